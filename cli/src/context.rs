@@ -34,11 +34,11 @@ impl Node {
             bail!("invalid cgroup parent {cgroup_parent}: it must not lead out of the cgroup tree");
         }
         let roots = Roots { root: absolute(&global.root)?, run_root: absolute(&global.run_root)?, cgroup_parent };
-        Ok(Self { engine: Engine::new(roots).with_load_balancer(load_balancer()), log_level })
+        Ok(Self { engine: Engine::new(roots).with_load_balancer(load_balancer_from_env()), log_level })
     }
 
     /// The global flags that make a child process of this binary use the same node.
-    pub(crate) fn flags(&self) -> Vec<OsString> {
+    pub(crate) fn child_process_flags(&self) -> Vec<OsString> {
         let roots = self.engine.roots();
         let flags: [(&str, OsString); 4] = [
             ("--log-level", self.log_level.clone().into()),
@@ -61,7 +61,7 @@ impl Node {
 }
 
 /// `SKEP_LOAD_BALANCER`: `ipvs` or `nftables`, overriding the choice made from the kernel's features.
-fn load_balancer() -> Option<Backend> {
+fn load_balancer_from_env() -> Option<Backend> {
     match std::env::var("SKEP_LOAD_BALANCER").as_deref() {
         Ok("ipvs") => Some(Backend::Ipvs),
         Ok("nftables") => Some(Backend::Nftables),
@@ -96,14 +96,14 @@ pub(crate) fn block_on_current_thread<T>(future: impl Future<Output = Result<T>>
 
 /// Runs the agent to completion. CPU-bound and blocking work runs on separate threads, on all CPUs. The async workers
 /// only pass messages, and are few because each is woken for every message.
-pub(crate) fn serve<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+pub(crate) fn run_on_agent_runtime<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     const THREADS_MAX: usize = 4;
     let threads = std::thread::available_parallelism().map_or(1, |all| (all.get() / 2).clamp(1, THREADS_MAX));
     run_on_runtime(tokio::runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("agent"), future)
 }
 
 fn run_on_runtime<T>(runtime: &mut tokio::runtime::Builder, future: impl Future<Output = Result<T>>) -> Result<T> {
-    install_crypto();
+    install_tls_provider();
     let runtime = runtime.enable_all().build().context("cannot start the async runtime")?;
     let result = runtime.block_on(future);
     // Abandoned blocking reads must not delay the command's exit.
@@ -112,19 +112,19 @@ fn run_on_runtime<T>(runtime: &mut tokio::runtime::Builder, future: impl Future<
 }
 
 /// TLS with ring, once for the whole process.
-pub(crate) fn install_crypto() {
+pub(crate) fn install_tls_provider() {
     // Fails only if it was done before.
     rustls::crypto::ring::default_provider().install_default().ok();
 }
 
 /// Registry options from the host's configuration and the user's environment.
 pub(crate) fn registry_options() -> Result<skep_image::PullOptions> {
-    install_crypto();
-    Ok(skep_image::PullOptions::for_environment(&environment())?)
+    install_tls_provider();
+    Ok(skep_image::PullOptions::for_environment(&registry_environment())?)
 }
 
 /// The user's environment for registry access. It uses the host UID, even in a user namespace where the user is root.
-pub(crate) fn environment() -> skep_image::Environment {
+pub(crate) fn registry_environment() -> skep_image::Environment {
     let own = rustix::process::getuid().as_raw();
     skep_image::Environment::new(|name| std::env::var_os(name), IdMap::of_users().outside(own).unwrap_or(own))
 }

@@ -15,7 +15,7 @@ use crate::context;
 use crate::parse::filter::{self, Filter};
 use crate::parse::options;
 
-const PLATFORM: &str = "DOCKER_DEFAULT_PLATFORM";
+const PLATFORM_VARIABLE: &str = "DOCKER_DEFAULT_PLATFORM";
 /// The proxy keys of `config.json`, and their environment variables.
 const PROXIES: [(&str, &str); 5] = [
     ("httpProxy", "HTTP_PROXY"),
@@ -41,14 +41,14 @@ struct Settings {
 }
 
 /// The current Docker context, if the file names one.
-pub(crate) fn current_context() -> Option<String> {
+pub(crate) fn current_docker_context() -> Option<String> {
     // Parse errors are reported when the other settings are read.
-    Settings::read().ok()?.current_context
+    Settings::read_docker_config().ok()?.current_context
 }
 
 /// The engine address of a Docker context, if the context exists and has one.
-pub(crate) fn host_of_context(name: &str) -> Option<String> {
-    let contexts = context::environment().docker_config_file()?.with_file_name("contexts").join("meta");
+pub(crate) fn host_of_docker_context(name: &str) -> Option<String> {
+    let contexts = context::registry_environment().docker_config_file()?.with_file_name("contexts").join("meta");
     let described = fs::read_dir(contexts).ok()?.flatten().find_map(|entry| {
         let text = fs::read(entry.path().join("meta.json")).ok()?;
         serde_json::from_slice::<Value>(&text).ok().filter(|context| context["Name"] == name)
@@ -62,32 +62,33 @@ pub(crate) fn host_of_context(name: &str) -> Option<String> {
 /// A setting that the command needs is invalid.
 pub(crate) fn fill_unset_flags(command: &mut Command) -> Result<()> {
     // As in Docker, an invalid file does not fail the command.
-    let settings = Settings::read().unwrap_or_else(|error| {
+    let settings = Settings::read_docker_config().unwrap_or_else(|error| {
         eprintln!("WARNING: ignoring Docker's config.json: {error}");
         Settings::default()
     });
-    apply(command, &settings, std::env::var(PLATFORM).ok())
+    apply_default_settings(command, &settings, std::env::var(PLATFORM_VARIABLE).ok())
 }
 
-fn apply(command: &mut Command, settings: &Settings, default_platform: Option<String>) -> Result<()> {
-    if let Some((format, name)) = format(command)
+fn apply_default_settings(command: &mut Command, settings: &Settings, default_platform: Option<String>) -> Result<()> {
+    if let Some((format, name)) = format_flag_mut(command)
         && format.is_none()
     {
         *format = settings.other.get(name).and_then(Value::as_str).map(str::to_owned);
     }
-    if let Some(keys) = detach_keys(command)
+    if let Some(keys) = detach_keys_flag_mut(command)
         && keys.is_none()
     {
-        let read = |text| options::detach_keys(text).map_err(|error| anyhow!("invalid detach keys ({text}): {error}"));
+        let read =
+            |text| options::parse_detach_keys(text).map_err(|error| anyhow!("invalid detach keys ({text}): {error}"));
         *keys = settings.detach_keys.as_deref().filter(|text| !text.is_empty()).map(read).transpose()?;
     }
-    if let Some(variables) = env_flags(command) {
-        settings.add_proxies(variables);
+    if let Some(variables) = env_flags_mut(command) {
+        settings.add_proxy_variables(variables);
     }
-    if let Some(filters) = prune_filters(command) {
+    if let Some(filters) = prune_filter_flags_mut(command) {
         settings.add_prune_filters(filters)?;
     }
-    if let Some(platform) = platform(command)
+    if let Some(platform) = platform_flag_mut(command)
         && platform.is_none()
     {
         *platform = default_platform.filter(|platform| !platform.is_empty());
@@ -96,8 +97,8 @@ fn apply(command: &mut Command, settings: &Settings, default_platform: Option<St
 }
 
 impl Settings {
-    fn read() -> serde_json::Result<Self> {
-        let file = context::environment().docker_config_file();
+    fn read_docker_config() -> serde_json::Result<Self> {
+        let file = context::registry_environment().docker_config_file();
         let text = file.and_then(|path| fs::read(path).ok()).unwrap_or_default();
         match text.trim_ascii() {
             [] => Ok(Self::default()),
@@ -109,7 +110,7 @@ impl Settings {
     /// from removal.
     fn add_prune_filters(&self, filters: &mut Vec<Filter>) -> Result<()> {
         for text in self.prune_filters.iter().flatten() {
-            let own = filter::filter(text)
+            let own = filter::parse_filter(text)
                 .map_err(|error| anyhow!("invalid pruneFilters in docker's config.json ({text}): {error}"))?;
             if !filters.iter().any(|given| *given == own || given.contradicts(&own)) {
                 filters.push(own);
@@ -119,7 +120,7 @@ impl Settings {
     }
 
     /// Adds the proxy variables in upper and lower case, as programs differ in which they read.
-    fn add_proxies(&self, variables: &mut Vec<String>) {
+    fn add_proxy_variables(&self, variables: &mut Vec<String>) {
         let Some(proxies) = self.proxies.as_ref().and_then(|proxies| proxies.get("default")) else { return };
         for (key, name) in PROXIES {
             let Some(value) = proxies.get(key).filter(|value| !value.is_empty()) else { continue };
@@ -133,7 +134,7 @@ impl Settings {
 }
 
 /// A command's `--format` value and its key in `config.json`; `None` with `--quiet`.
-fn format(command: &mut Command) -> Option<(&mut Option<String>, &'static str)> {
+fn format_flag_mut(command: &mut Command) -> Option<(&mut Option<String>, &'static str)> {
     let (list, name) = match command {
         Command::Stats(args) | Command::Container(OfContainer::Stats(args)) => {
             return Some((&mut args.format, "statsFormat"));
@@ -156,7 +157,7 @@ fn format(command: &mut Command) -> Option<(&mut Option<String>, &'static str)> 
     (!list.quiet).then_some((&mut list.format, name))
 }
 
-fn detach_keys(command: &mut Command) -> Option<&mut Option<Bytes>> {
+fn detach_keys_flag_mut(command: &mut Command) -> Option<&mut Option<Bytes>> {
     Some(match command {
         Command::Run(args) | Command::Container(OfContainer::Run(args)) => &mut args.detach_keys,
         Command::Start(args) | Command::Container(OfContainer::Start(args)) => &mut args.detach_keys,
@@ -169,7 +170,7 @@ fn detach_keys(command: &mut Command) -> Option<&mut Option<Bytes>> {
 }
 
 /// The filters of a `prune` command.
-fn prune_filters(command: &mut Command) -> Option<&mut Vec<Filter>> {
+fn prune_filter_flags_mut(command: &mut Command) -> Option<&mut Vec<Filter>> {
     Some(match command {
         Command::Builder(build::Command::Prune(args)) => &mut args.filter,
         Command::Container(OfContainer::Prune(args)) | Command::Network(network::Command::Prune(args)) => {
@@ -183,7 +184,7 @@ fn prune_filters(command: &mut Command) -> Option<&mut Vec<Filter>> {
 }
 
 /// The environment variables of `run` and `create`, or the build arguments of `build`.
-fn env_flags(command: &mut Command) -> Option<&mut Vec<String>> {
+fn env_flags_mut(command: &mut Command) -> Option<&mut Vec<String>> {
     Some(match command {
         Command::Run(args) | Command::Container(OfContainer::Run(args)) => &mut args.create.environment.env,
         Command::Create(args) | Command::Container(OfContainer::Create(args)) => &mut args.create.environment.env,
@@ -194,7 +195,7 @@ fn env_flags(command: &mut Command) -> Option<&mut Vec<String>> {
     })
 }
 
-fn platform(command: &mut Command) -> Option<&mut Option<String>> {
+fn platform_flag_mut(command: &mut Command) -> Option<&mut Option<String>> {
     Some(match command {
         Command::Run(args) | Command::Container(OfContainer::Run(args)) => &mut args.create.platform,
         Command::Create(args) | Command::Container(OfContainer::Create(args)) => &mut args.create.platform,
@@ -217,7 +218,7 @@ mod tests {
 
     fn read(line: &str) -> Command {
         let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        usage::parse(&words).unwrap().command.unwrap()
+        usage::parse_command_line(&words).unwrap().command.unwrap()
     }
 
     fn filled(line: &str) -> Command {
@@ -229,7 +230,8 @@ mod tests {
             "proxies": {"default": {"httpProxy": "http://p:1", "noProxy": "x.org", "ftpProxy": ""}}
         }"#;
         let mut command = read(line);
-        apply(&mut command, &serde_json::from_str(settings).unwrap(), Some("linux/arm64".to_owned())).unwrap();
+        apply_default_settings(&mut command, &serde_json::from_str(settings).unwrap(), Some("linux/arm64".to_owned()))
+            .unwrap();
         command
     }
 
@@ -237,15 +239,19 @@ mod tests {
     fn what_is_set_for_good_stands_in_for_flags() {
         let formats = ["ps", "container ls", "ps -q", "ps --format json", "images", "service ps x"];
         let formats =
-            formats.map(|line| format(&mut filled(&format!("skep {line}"))).and_then(|(text, _)| text.take()));
+            formats.map(|line| format_flag_mut(&mut filled(&format!("skep {line}"))).and_then(|(text, _)| text.take()));
         let expected = [Some("{{.ID}}"), Some("{{.ID}}"), None, Some("json"), None, Some("{{.Name}}")];
         assert_eq!(formats.each_ref().map(|text| text.as_deref()), expected);
         for (line, keys) in [("run x", 24), ("attach x", 24), ("exec --detach-keys a x y", 97)] {
             let mut command = filled(&format!("skep {line}"));
-            assert_eq!(detach_keys(&mut command).unwrap().as_deref(), Some(&[keys][..]), "{line}");
+            assert_eq!(detach_keys_flag_mut(&mut command).unwrap().as_deref(), Some(&[keys][..]), "{line}");
         }
         for (line, wanted) in [("pull x", "linux/arm64"), ("run --platform linux/amd64 x", "linux/amd64")] {
-            assert_eq!(platform(&mut filled(&format!("skep {line}"))).unwrap().as_deref(), Some(wanted), "{line}");
+            assert_eq!(
+                platform_flag_mut(&mut filled(&format!("skep {line}"))).unwrap().as_deref(),
+                Some(wanted),
+                "{line}"
+            );
         }
     }
 
@@ -253,8 +259,8 @@ mod tests {
     fn proxies_are_variables_unless_flags_name_them() {
         let mut command = filled("skep run -e HTTP_PROXY -e no_proxy=y x");
         let expected = ["HTTP_PROXY", "no_proxy=y", "http_proxy=http://p:1", "NO_PROXY=x.org"];
-        assert_eq!(*env_flags(&mut command).unwrap(), expected);
-        assert_eq!(env_flags(&mut filled("skep build .")).unwrap().len(), 4);
+        assert_eq!(*env_flags_mut(&mut command).unwrap(), expected);
+        assert_eq!(env_flags_mut(&mut filled("skep build .")).unwrap().len(), 4);
     }
 
     #[test]
@@ -263,7 +269,8 @@ mod tests {
             let set = Some(set.iter().map(|text| (*text).to_owned()).collect());
             let settings = Settings { prune_filters: set, ..Settings::default() };
             let mut command = read(&format!("skep {line}"));
-            apply(&mut command, &settings, None).map(|()| filter::to_filters(prune_filters(&mut command).unwrap()))
+            apply_default_settings(&mut command, &settings, None)
+                .map(|()| filter::to_filters(prune_filter_flags_mut(&mut command).unwrap()))
         };
         for noun in ["builder", "container", "image", "network", "system", "volume"] {
             let filters = pruned(&format!("{noun} prune"), &["label!=keep", "until=24h"]).unwrap();
@@ -279,7 +286,7 @@ mod tests {
         expected.iter().for_each(|(key, value)| assert_eq!(filters.values(key), [*value], "{key}"));
         let error = pruned("volume prune", &["keep"]).unwrap_err().to_string();
         assert!(error.starts_with("invalid pruneFilters in docker's config.json (keep): bad format"), "{error}");
-        apply(
+        apply_default_settings(
             &mut read("skep ps"),
             &Settings { prune_filters: Some(vec!["keep".to_owned()]), ..Settings::default() },
             None,
@@ -290,8 +297,8 @@ mod tests {
     #[test]
     fn keys_that_are_none_are_refused_where_they_are_needed() {
         let settings = Settings { detach_keys: Some("ctrl-1".to_owned()), ..Settings::default() };
-        let error = apply(&mut read("skep run x"), &settings, None).unwrap_err();
+        let error = apply_default_settings(&mut read("skep run x"), &settings, None).unwrap_err();
         assert!(error.to_string().starts_with("invalid detach keys (ctrl-1)"), "{error}");
-        apply(&mut read("skep ps"), &settings, None).unwrap();
+        apply_default_settings(&mut read("skep ps"), &settings, None).unwrap();
     }
 }

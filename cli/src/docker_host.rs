@@ -13,7 +13,7 @@ use crate::{context, defaults};
 const HOST: &str = "DOCKER_HOST";
 const CONTEXT: &str = "DOCKER_CONTEXT";
 /// The name of Docker's default context.
-const HERE: &str = "default";
+const DEFAULT_CONTEXT: &str = "default";
 const SOCKET: &str = "docker.sock";
 /// The default socket directories of Docker and skep.
 const SOCKET_DIRECTORIES: [&str; 2] = ["/run", "/run/skep"];
@@ -29,11 +29,11 @@ pub(crate) fn reject_remote_target(command: &Command, run_root: &Path) -> Result
         return Ok(());
     }
     let variable = |name: &str| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
-    let session = context::environment().runtime_directory;
+    let session = context::registry_environment().runtime_directory;
     let places = SOCKET_DIRECTORIES.into_iter().map(Path::new).chain([run_root]).chain(session.as_deref());
-    let contexts = Contexts { current: &defaults::current_context, host_of: &defaults::host_of_context };
-    let sockets = || places.clone().map(|place| place.join(SOCKET)).chain(other_sockets(run_root)).collect();
-    check(variable, &contexts, &sockets)
+    let contexts = Contexts { current: &defaults::current_docker_context, host_of: &defaults::host_of_docker_context };
+    let sockets = || places.clone().map(|place| place.join(SOCKET)).chain(read_registered_sockets(run_root)).collect();
+    require_local_target(variable, &contexts, &sockets)
 }
 
 /// Records a socket as this node's, so that a `DOCKER_HOST` pointing to it is accepted.
@@ -42,7 +42,7 @@ pub(crate) fn reject_remote_target(command: &Command, run_root: &Path) -> Result
 /// The list of sockets cannot be written.
 pub(crate) fn register_own_socket(socket: &Path, run_root: &Path) -> io::Result<()> {
     let socket = std::path::absolute(socket)?;
-    if socket == run_root.join(SOCKET) || other_sockets(run_root).contains(&socket) {
+    if socket == run_root.join(SOCKET) || read_registered_sockets(run_root).contains(&socket) {
         return Ok(());
     }
     skep_common::files::make_directory(run_root).map_err(|error| error.source)?;
@@ -50,7 +50,7 @@ pub(crate) fn register_own_socket(socket: &Path, run_root: &Path) -> io::Result<
     list.write_all(format!("{}\n", socket.display()).as_bytes())
 }
 
-fn other_sockets(run_root: &Path) -> Vec<PathBuf> {
+fn read_registered_sockets(run_root: &Path) -> Vec<PathBuf> {
     fs::read_to_string(run_root.join(EXTRA_SOCKETS_FILE)).unwrap_or_default().lines().map(PathBuf::from).collect()
 }
 
@@ -76,7 +76,7 @@ fn ignores_docker_host(command: &Command) -> bool {
 
 /// Makes a child skep process use this host, like its parent.
 pub(crate) fn force_local_target(program: &mut std::process::Command) {
-    program.env_remove(HOST).env(CONTEXT, HERE);
+    program.env_remove(HOST).env(CONTEXT, DEFAULT_CONTEXT);
 }
 
 /// Lookups in Docker's context files.
@@ -86,7 +86,7 @@ struct Contexts<'a> {
 }
 
 /// As in Docker, the host takes precedence over the context, and the environment over the file.
-fn check(
+fn require_local_target(
     variable: impl Fn(&str) -> Option<String>,
     contexts: &Contexts<'_>,
     sockets: &dyn Fn() -> Vec<PathBuf>,
@@ -105,10 +105,10 @@ fn check(
     let chosen = set(CONTEXT).map(|context| (CONTEXT, context)).or_else(in_file);
     let is_own = |context: &str| (contexts.host_of)(context).is_some_and(|host| is_local_socket(&host, &sockets()));
     if let Some((name, context)) =
-        chosen.filter(|(_, context)| !context.is_empty() && context != HERE && !is_own(context))
+        chosen.filter(|(_, context)| !context.is_empty() && context != DEFAULT_CONTEXT && !is_own(context))
     {
         bail!(
-            "{name} is {context}, but skep manages only this host's own containers: set {CONTEXT}={HERE} to use \
+            "{name} is {context}, but skep manages only this host's own containers: set {CONTEXT}={DEFAULT_CONTEXT} to use \
              them, or run ssh HOST skep … for another host"
         );
     }
@@ -145,7 +145,7 @@ mod tests {
             _ => None,
         };
         let contexts = Contexts { current: &|| file.map(str::to_owned), host_of: &host_of };
-        check(variable, &contexts, &|| sockets.to_vec()).err().map(|error| error.to_string())
+        require_local_target(variable, &contexts, &|| sockets.to_vec()).err().map(|error| error.to_string())
     }
 
     #[test]
@@ -157,7 +157,7 @@ mod tests {
                 "{said}"
             );
         }
-        let of_variable = said(&[(CONTEXT, "prod")], Some(HERE)).unwrap();
+        let of_variable = said(&[(CONTEXT, "prod")], Some(DEFAULT_CONTEXT)).unwrap();
         assert!(of_variable.starts_with("DOCKER_CONTEXT is prod, "), "{of_variable}");
         let of_file = said(&[(HOST, "")], Some("prod")).unwrap();
         assert!(of_file.starts_with("docker's currentContext is prod, "), "{of_file}");
@@ -170,7 +170,7 @@ mod tests {
             let path = format!("{place}/docker.sock");
             assert_eq!(said(&[(HOST, &format!("unix://{path}")), (CONTEXT, "prod")], Some("prod")), None, "{path}");
         }
-        assert_eq!(said(&[(CONTEXT, HERE)], Some("prod")), None);
+        assert_eq!(said(&[(CONTEXT, DEFAULT_CONTEXT)], Some("prod")), None);
         assert_eq!(said(&[], Some("rootless")), None);
         assert_eq!(said(&[], Some("")), None);
         assert_eq!(said(&[], None), None);
@@ -190,7 +190,11 @@ mod tests {
             ("skep swarm leave", false),
         ] {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            assert_eq!(ignores_docker_host(&usage::parse(&words).unwrap().command.unwrap()), expected, "{line}");
+            assert_eq!(
+                ignores_docker_host(&usage::parse_command_line(&words).unwrap().command.unwrap()),
+                expected,
+                "{line}"
+            );
         }
     }
 

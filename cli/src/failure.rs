@@ -25,9 +25,9 @@ impl fmt::Display for Failure {
 impl std::error::Error for Failure {}
 
 /// The failure of `run`, `create`: `skep: …`, a hint, and docker's 125, 126 or 127.
-pub(crate) fn run_failure(command: &str, error: &anyhow::Error) -> anyhow::Error {
+pub(crate) fn to_run_command_failure(command: &str, error: &anyhow::Error) -> anyhow::Error {
     if error.is::<Failure>() {
-        return Failure { message: error.to_string(), code: describe(error).code }.into();
+        return Failure { message: error.to_string(), code: to_printable_failure(error).code }.into();
     }
     let cause = error.chain().find_map(as_runtime_error);
     let code = match cause {
@@ -42,12 +42,12 @@ pub(crate) fn run_failure(command: &str, error: &anyhow::Error) -> anyhow::Error
         | None => 125,
         Some(cause) => cause.exit_code(),
     };
-    let message = format!("skep: {}\n\nRun 'skep {command} --help' for more information", chain(error));
+    let message = format!("skep: {}\n\nRun 'skep {command} --help' for more information", format_error_chain(error));
     Failure { message, code }.into()
 }
 
 /// The kind of the engine error in the chain, if any.
-pub(crate) fn kind(error: &anyhow::Error) -> Option<skep_engine::ErrorKind> {
+pub(crate) fn engine_error_kind(error: &anyhow::Error) -> Option<skep_engine::ErrorKind> {
     error.chain().find_map(|cause| cause.downcast_ref::<skep_engine::Error>()).map(skep_engine::Error::kind)
 }
 
@@ -62,15 +62,15 @@ fn as_runtime_error<'a>(cause: &'a (dyn std::error::Error + 'static)) -> Option<
 }
 
 /// What to print about an error.
-pub(crate) fn describe(error: &anyhow::Error) -> Failure {
+pub(crate) fn to_printable_failure(error: &anyhow::Error) -> Failure {
     match error.downcast_ref::<Failure>() {
         Some(failure) => Failure { message: failure.message.clone(), code: failure.code },
-        None => Failure { message: format!("Error: {}", chain(error)), code: 1 },
+        None => Failure { message: format!("Error: {}", format_error_chain(error)), code: 1 },
     }
 }
 
 /// An error and its causes on one line, omitting causes that the text already contains.
-pub(crate) fn chain(error: &anyhow::Error) -> String {
+pub(crate) fn format_error_chain(error: &anyhow::Error) -> String {
     skep_engine::error::chain_of(error.as_ref())
 }
 
@@ -82,9 +82,9 @@ pub(crate) async fn for_each_name_async(
     let mut code = 0;
     for name in names {
         match action(name).await {
-            Ok(()) => crate::format::output::line(name)?,
+            Ok(()) => crate::format::output::print_line(name)?,
             Err(error) => {
-                eprintln!("{}", describe(&error.into()).message);
+                eprintln!("{}", to_printable_failure(&error.into()).message);
                 code = 1;
             }
         }
@@ -127,9 +127,9 @@ pub(crate) fn for_each_name_parallel(
 fn print_outcome(done: anyhow::Result<String>) -> anyhow::Result<i32> {
     match done {
         Ok(said) if said.is_empty() => Ok(0),
-        Ok(said) => crate::format::output::line(said).map(|()| 0),
+        Ok(said) => crate::format::output::print_line(said).map(|()| 0),
         Err(error) => {
-            eprintln!("{}", describe(&error).message);
+            eprintln!("{}", to_printable_failure(&error).message);
             Ok(1)
         }
     }
@@ -142,16 +142,16 @@ mod tests {
     #[test]
     fn a_run_fails_with_125_for_want_of_another_container() {
         let missing = skep_runtime::Error::NoSuchContainer("nono".to_owned());
-        let failed = run_failure("run", &missing.into());
-        assert_eq!(describe(&failed).code, 125);
+        let failed = to_run_command_failure("run", &missing.into());
+        assert_eq!(to_printable_failure(&failed).code, 125);
         assert!(failed.to_string().contains("No such container: nono"), "{failed}");
     }
 
     #[test]
     fn causes_are_said_once() {
         let error = anyhow::anyhow!("no such file").context("cannot read /x").context("cannot read /x: no such file");
-        assert_eq!(chain(&error), "cannot read /x: no such file");
+        assert_eq!(format_error_chain(&error), "cannot read /x: no such file");
         let error = anyhow::anyhow!("inner").context("outer");
-        assert_eq!(describe(&error).message, "Error: outer: inner");
+        assert_eq!(to_printable_failure(&error).message, "Error: outer: inner");
     }
 }

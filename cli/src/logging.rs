@@ -17,7 +17,7 @@ use self::queue::{FlushGuard, Queue};
 use crate::traces::Traces;
 
 /// The level of `-l` and `-D`, or else `default`.
-pub(crate) fn level(asked: Option<&str>, debug: bool, default: &str) -> String {
+pub(crate) fn resolve_log_level(asked: Option<&str>, debug: bool, default: &str) -> String {
     match asked {
         _ if debug => "debug".to_owned(),
         Some("fatal") => "error".to_owned(),
@@ -27,26 +27,30 @@ pub(crate) fn level(asked: Option<&str>, debug: bool, default: &str) -> String {
 }
 
 /// Starts logging to the standard error.
-pub(crate) fn start(level: &str) -> Result<()> {
-    start_with(level, BoxMakeWriter::new(std::io::stderr), None)
+pub(crate) fn init_stderr_logging(level: &str) -> Result<()> {
+    init_logging_with_writer(level, BoxMakeWriter::new(std::io::stderr), None)
 }
 
 /// Starts an agent's non-blocking log, to `file` or stderr. Dropping the result flushes it.
-pub(crate) fn start_non_blocking(level: &str, file: Option<&Path>, traces: Option<Traces>) -> Result<FlushGuard> {
+pub(crate) fn init_non_blocking_logging(
+    level: &str,
+    file: Option<&Path>,
+    traces: Option<Traces>,
+) -> Result<FlushGuard> {
     let queue = match file {
         Some(path) => {
             let log = File::options().create(true).append(true).open(path);
-            Queue::start(log.with_context(|| format!("cannot open the log {}", path.display()))?)
+            Queue::spawn_writer_thread(log.with_context(|| format!("cannot open the log {}", path.display()))?)
         }
-        None => Queue::start(std::io::stderr()),
+        None => Queue::spawn_writer_thread(std::io::stderr()),
     };
     let queue = queue.context("cannot start the thread that writes the log")?;
-    start_with(level, BoxMakeWriter::new(queue.clone()), traces)?;
+    init_logging_with_writer(level, BoxMakeWriter::new(queue.clone()), traces)?;
     Ok(FlushGuard(queue))
 }
 
 /// `SKEP_LOG` refines the level, as `RUST_LOG` does elsewhere; what is traced does not depend on it.
-fn start_with(level: &str, writer: BoxMakeWriter, traces: Option<Traces>) -> Result<()> {
+fn init_logging_with_writer(level: &str, writer: BoxMakeWriter, traces: Option<Traces>) -> Result<()> {
     let filter = match std::env::var("SKEP_LOG") {
         Ok(directives) => EnvFilter::try_new(directives).context("SKEP_LOG is not a log filter")?,
         Err(_) => EnvFilter::try_new(format!("{level},h2=warn,hyper=warn,tower=warn,rustls=warn,openraft=off"))

@@ -25,42 +25,42 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     panic::install_hook();
     if let Some(code) = skep_runtime::dispatch() {
-        return exit_code(code);
+        return to_process_exit_code(code);
     }
     let words: Vec<std::ffi::OsString> = std::env::args_os().collect();
     if let Some((name, words)) = commands::oci::detect_invocation(&words) {
-        return exit_code(commands::oci::main(name, words));
+        return to_process_exit_code(commands::oci::main(name, words));
     }
-    if let Some(words) = commands::completion::requested_words(&words) {
-        return exit_code(commands::completion::print_candidates(words));
+    if let Some(words) = commands::completion::words_to_complete(&words) {
+        return to_process_exit_code(commands::completion::print_candidates(words));
     }
     if commands::version::is_version_only(&words) {
-        return exit_code(commands::version::short().unwrap_or(1));
+        return to_process_exit_code(commands::version::print_short_version().unwrap_or(1));
     }
-    let cli = match args::usage::parse(&words) {
+    let cli = match args::usage::parse_command_line(&words) {
         Ok(cli) => cli,
         Err(refusal) if refusal.asked_for => {
             format::output::print(&refusal.message).ok();
-            return exit_code(refusal.code);
+            return to_process_exit_code(refusal.code);
         }
         Err(refusal) => {
             eprint!("{}", refusal.message);
-            return exit_code(refusal.code);
+            return to_process_exit_code(refusal.code);
         }
     };
     match commands::dispatch(cli) {
-        Ok(code) => exit_code(code),
+        Ok(code) => to_process_exit_code(code),
         Err(error) => {
-            let failure = failure::describe(&error);
+            let failure = failure::to_printable_failure(&error);
             if !failure.message.is_empty() {
                 eprintln!("{}", failure.message);
             }
-            exit_code(failure.code)
+            to_process_exit_code(failure.code)
         }
     }
 }
 
-fn exit_code(code: i32) -> ExitCode {
+fn to_process_exit_code(code: i32) -> ExitCode {
     // As the shell has it: the low eight bits.
     ExitCode::from((code & 0xff) as u8)
 }

@@ -61,13 +61,13 @@ pub(crate) fn apply_user_directories(command: &Command, global: &mut Global) -> 
     }
     let usual = Roots::default();
     if global.root == usual.root {
-        global.root = data_directory(|name| std::env::var_os(name))?;
+        global.root = user_data_directory(|name| std::env::var_os(name))?;
     }
     if global.run_root == usual.run_root {
         let given = directory_from_env(&|name| std::env::var_os(name), "XDG_RUNTIME_DIR");
         global.run_root = match given.filter(|directory| !is_owned_by_other_user(directory)) {
             Some(directory) => directory.join("skep"),
-            None => runtime_directory()?,
+            None => fallback_runtime_directory()?,
         };
     }
     Ok(())
@@ -75,7 +75,7 @@ pub(crate) fn apply_user_directories(command: &Command, global: &mut Global) -> 
 
 /// Enters an unprivileged user's namespaces as root, if the command needs them. The process must be single-threaded,
 /// and must keep the result until it exits.
-pub(crate) fn enter(command: &Command, roots: &Roots) -> Result<Option<Presence>> {
+pub(crate) fn enter_rootless_namespaces(command: &Command, roots: &Roots) -> Result<Option<Presence>> {
     match Requirement::for_command(command) {
         _ if geteuid().is_root() => return Ok(None),
         Requirement::Nothing | Requirement::Place => return Ok(None),
@@ -84,7 +84,7 @@ pub(crate) fn enter(command: &Command, roots: &Roots) -> Result<Option<Presence>
     }
     let login = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok().filter(|name| !name.is_empty()));
     let entered = rootless::enter(roots, login.as_deref());
-    let (presence, warnings) = entered.map_err(|error| command_failure(command, error.into()))?;
+    let (presence, warnings) = entered.map_err(|error| to_command_failure(command, error.into()))?;
     for warning in warnings {
         eprintln!("WARNING: {warning}");
     }
@@ -92,10 +92,12 @@ pub(crate) fn enter(command: &Command, roots: &Roots) -> Result<Option<Presence>
 }
 
 /// Reports a failure to enter the namespaces with the command's own message format and exit code.
-fn command_failure(command: &Command, error: anyhow::Error) -> anyhow::Error {
+fn to_command_failure(command: &Command, error: anyhow::Error) -> anyhow::Error {
     match command {
-        Command::Run(_) | Command::Container(OfContainer::Run(_)) => failure::run_failure("run", &error),
-        Command::Create(_) | Command::Container(OfContainer::Create(_)) => failure::run_failure("create", &error),
+        Command::Run(_) | Command::Container(OfContainer::Run(_)) => failure::to_run_command_failure("run", &error),
+        Command::Create(_) | Command::Container(OfContainer::Create(_)) => {
+            failure::to_run_command_failure("create", &error)
+        }
         _ => error,
     }
 }
@@ -110,14 +112,14 @@ fn directory_from_env(read: &dyn Fn(&str) -> Option<OsString>, name: &str) -> Op
     read(name).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
-fn data_directory(read: impl Fn(&str) -> Option<OsString>) -> Result<PathBuf> {
+fn user_data_directory(read: impl Fn(&str) -> Option<OsString>) -> Result<PathBuf> {
     let data = directory_from_env(&read, "XDG_DATA_HOME")
         .or_else(|| Some(directory_from_env(&read, "HOME")?.join(".local/share")));
     Ok(data.context("HOME is not set: set it, or choose a data directory with --root")?.join("skep"))
 }
 
 /// The run root for a user without a session: in systemd's directory, or else in a private one under /tmp.
-fn runtime_directory() -> Result<PathBuf> {
+fn fallback_runtime_directory() -> Result<PathBuf> {
     let uid = getuid().as_raw();
     let is_own = |path: &Path| {
         let found = std::fs::symlink_metadata(path);
@@ -149,7 +151,7 @@ mod tests {
     fn a_user_keeps_his_containers_where_others_keep_theirs() {
         let with = |variables: &[(&str, &str)]| {
             let value = |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into());
-            data_directory(value).map_err(|error| error.to_string())
+            user_data_directory(value).map_err(|error| error.to_string())
         };
         assert_eq!(with(&[("HOME", "/h")]).unwrap(), Path::new("/h/.local/share/skep"));
         assert_eq!(with(&[("HOME", "/h"), ("XDG_DATA_HOME", "/d")]).unwrap(), Path::new("/d/skep"));
@@ -168,7 +170,11 @@ mod tests {
             ("skep service ls", Requirement::Root),
         ] {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            assert_eq!(Requirement::for_command(&usage::parse(&words).unwrap().command.unwrap()), need, "{line}");
+            assert_eq!(
+                Requirement::for_command(&usage::parse_command_line(&words).unwrap().command.unwrap()),
+                need,
+                "{line}"
+            );
         }
     }
 }

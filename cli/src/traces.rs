@@ -50,7 +50,7 @@ fn first_env_value(names: &[&str]) -> Option<String> {
 ///
 /// # Errors
 /// The configuration is invalid or unsupported.
-pub(crate) fn from_environment() -> Result<Option<Traces>> {
+pub(crate) fn exporter_from_environment() -> Result<Option<Traces>> {
     let is_off = first_env_value(&["OTEL_SDK_DISABLED"]).is_some_and(|value| value.eq_ignore_ascii_case("true"))
         || first_env_value(&["OTEL_TRACES_EXPORTER"]).is_some_and(|value| value == "none");
     if is_off || first_env_value(&["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"]).is_none() {
@@ -63,16 +63,17 @@ pub(crate) fn from_environment() -> Result<Option<Traces>> {
              collector's port for it (usually 4318)"
         );
     }
-    context::install_crypto();
-    let exporter = opentelemetry_otlp::SpanExporter::builder().with_http().with_http_client(client()?).build();
+    context::install_tls_provider();
+    let exporter =
+        opentelemetry_otlp::SpanExporter::builder().with_http().with_http_client(build_http_client()?).build();
     let exporter = exporter.context("cannot set up trace export from the OTEL_* environment variables")?;
     let mut processor = BatchSpanProcessor::builder(Exporter { exporter, is_away: AtomicBool::new(false) }).build();
-    processor.set_resource(&resource());
+    processor.set_resource(&agent_resource_attributes());
     Ok(Some(Traces(processor)))
 }
 
 /// The HTTP client. On a host without CA certificates, it trusts the same roots as registry access.
-fn client() -> Result<Client> {
+fn build_http_client() -> Result<Client> {
     let timeout = first_env_value(&["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"]);
     let timeout = timeout.and_then(|text| text.parse().ok()).map(Duration::from_millis);
     let timeout = timeout.unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
@@ -84,7 +85,7 @@ fn client() -> Result<Client> {
 }
 
 /// The resource attributes that identify this agent.
-fn resource() -> Resource {
+fn agent_resource_attributes() -> Resource {
     let host = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
     let resource = Resource::builder_empty()
         .with_service_name("skep")

@@ -46,11 +46,11 @@ fn corrupt_error(reason: &str) -> Error {
     Error::bad_argument(format!("invalid swarm snapshot: {reason}"))
 }
 
-fn checksum(sealed: &[u8]) -> String {
+fn sha256_hex(sealed: &[u8]) -> String {
     digest(&SHA256, sealed).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn parse_key(bytes: &[u8]) -> Result<DiskKey, Error> {
+fn parse_snapshot_key(bytes: &[u8]) -> Result<DiskKey, Error> {
     DiskKey::new(bytes).map_err(|_| Error::bad_argument("the snapshot's key must have 32 bytes"))
 }
 
@@ -63,7 +63,7 @@ pub fn new_key() -> Vec<u8> {
 ///
 /// # Errors
 /// If the key is invalid.
-pub(crate) fn write(view: &View, key_bytes: &[u8], now_ns: i64) -> Result<Vec<u8>, Error> {
+pub(crate) fn encode_encrypted_snapshot(view: &View, key_bytes: &[u8], now_ns: i64) -> Result<Vec<u8>, Error> {
     let mut description = Description {
         cluster_id: view.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
         version: view.version(),
@@ -76,9 +76,10 @@ pub(crate) fn write(view: &View, key_bytes: &[u8], now_ns: i64) -> Result<Vec<u8
         sha256: String::new(),
     };
     let internal = |error: &dyn std::error::Error| Error::new(ErrorKind::Internal, error.to_string());
-    let sealed =
-        parse_key(key_bytes)?.encrypt(MAGIC, view.snapshot().encode_to_vec()).map_err(|error| internal(&error))?;
-    description.sha256 = checksum(&sealed);
+    let sealed = parse_snapshot_key(key_bytes)?
+        .encrypt(MAGIC, view.to_snapshot().encode_to_vec())
+        .map_err(|error| internal(&error))?;
+    description.sha256 = sha256_hex(&sealed);
     let description = serde_json::to_vec(&description).map_err(|error| internal(&error))?;
     let length = u32::try_from(description.len()).map_err(|error| internal(&error))?;
     Ok([MAGIC.as_slice(), &length.to_le_bytes(), &description, &sealed].concat())
@@ -94,7 +95,7 @@ fn split_and_verify(file: &[u8]) -> Result<(Description, &[u8]), Error> {
     let (description, sealed) = parts.ok_or_else(|| corrupt_error("the file is truncated"))?;
     let description: Description =
         serde_json::from_slice(description).map_err(|_| corrupt_error("its description cannot be read"))?;
-    if checksum(sealed) != description.sha256 {
+    if sha256_hex(sealed) != description.sha256 {
         return Err(corrupt_error("checksum mismatch"));
     }
     Ok((description, sealed))
@@ -106,7 +107,7 @@ fn split_and_verify(file: &[u8]) -> Result<(Description, &[u8]), Error> {
 /// If it is damaged, or not sealed with the key, or a newer release has written it.
 pub fn describe(file: &[u8], key: Option<&[u8]>) -> Result<Description, Error> {
     if let Some(key) = key {
-        open(file, key)?;
+        decrypt_snapshot(file, key)?;
     }
     Ok(split_and_verify(file)?.0)
 }
@@ -115,9 +116,9 @@ pub fn describe(file: &[u8], key: Option<&[u8]>) -> Result<Description, Error> {
 ///
 /// # Errors
 /// As [`describe`].
-pub(crate) fn open(file: &[u8], key_bytes: &[u8]) -> Result<View, Error> {
+pub(crate) fn decrypt_snapshot(file: &[u8], key_bytes: &[u8]) -> Result<View, Error> {
     let (_, sealed) = split_and_verify(file)?;
-    let plain = parse_key(key_bytes)?.decrypt(MAGIC, sealed);
+    let plain = parse_snapshot_key(key_bytes)?.decrypt(MAGIC, sealed);
     let plain = plain.map_err(|_| Error::bad_argument("the snapshot was encrypted with another key"))?;
     let snapshot: StoreSnapshot =
         crate::raft::read_whole(&plain).map_err(|error| Error::new(ErrorKind::NotSupported, error.to_string()))?;
@@ -135,7 +136,7 @@ mod tests {
         let mut view = View::default();
         let cluster = Cluster { id: "c".into(), ..Cluster::default() };
         let actions = vec![create(cluster), create(Service { id: "secret".into(), ..Service::default() })];
-        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 7).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 7).unwrap();
         view
     }
 
@@ -144,23 +145,23 @@ mod tests {
     fn what_another_release_has_saved_is_opened() {
         let (path, key) = (concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/saved"), [7; 32]);
         if std::env::var("SKEP_GOLDEN").is_ok_and(|mode| mode == "write") && !std::path::Path::new(path).exists() {
-            std::fs::write(path, write(&state(), &key, 5).unwrap()).unwrap();
+            std::fs::write(path, encode_encrypted_snapshot(&state(), &key, 5).unwrap()).unwrap();
         }
         let file = std::fs::read(path).expect("SKEP_GOLDEN=write makes it");
         let described = describe(&file, Some(&key)).unwrap();
         assert_eq!((&*described.cluster_id, described.version, described.saved_at_ns), ("c", 7, 5));
         assert_eq!((described.nodes, described.services, described.networks, described.tasks), (0, 1, 0, 0));
-        assert_eq!(open(&file, &key).unwrap().services(), state().services());
+        assert_eq!(decrypt_snapshot(&file, &key).unwrap().services(), state().services());
     }
 
     #[test]
     fn a_saved_state_is_read_again_with_its_key_and_every_damage_is_told() {
         let (view, key) = (state(), new_key());
-        let file = write(&view, &key, 5).unwrap();
+        let file = encode_encrypted_snapshot(&view, &key, 5).unwrap();
         assert!(!file.windows(6).any(|window| window == b"secret"));
         let description = describe(&file, Some(&key)).unwrap();
         assert_eq!((&*description.cluster_id, description.version, description.services), ("c", 7, 1));
-        assert_eq!(open(&file, &key).unwrap().services(), view.services());
+        assert_eq!(decrypt_snapshot(&file, &key).unwrap().services(), view.services());
         let refused = |file: &[u8], key: &[u8]| describe(file, Some(key)).unwrap_err().kind();
         assert_eq!(refused(&file, &new_key()), ErrorKind::BadArgument);
         for byte in (0..MAGIC.len() + 4).chain([file.len() / 2, file.len() - 1]) {

@@ -90,7 +90,7 @@ impl ClientError {
 
 impl From<ClientError> for Error {
     fn from(error: ClientError) -> Self {
-        Self::new(error.kind(), crate::error::chain(&error))
+        Self::new(error.kind(), crate::error::format_error_chain(&error))
     }
 }
 
@@ -130,17 +130,17 @@ impl Client {
     }
 
     /// Client for operations on the local node.
-    fn local(&self) -> LocalClient<Channel> {
+    fn local_node_client(&self) -> LocalClient<Channel> {
         LocalClient::new(self.channel.clone())
     }
 
     /// Client for the swarm's control API.
-    fn control(&self) -> ControlClient<Channel> {
+    fn control_api_client(&self) -> ControlClient<Channel> {
         ControlClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Which node has which image.
-    fn images(&self) -> ImagesClient<Channel> {
+    fn images_client(&self) -> ImagesClient<Channel> {
         ImagesClient::new(self.channel.clone())
     }
 
@@ -150,7 +150,7 @@ impl Client {
     /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
     pub async fn watch_service(&self, request: WatchServiceRequest) -> Result<Answers<WatchServiceResponse>, Error> {
         let request = WatchServiceRequest { parts: true, ..request };
-        into_response_stream(self.control().watch_service(request).await).map(chunking::reassemble_responses)
+        into_response_stream(self.control_api_client().watch_service(request).await).map(chunking::reassemble_responses)
     }
 
     /// All nodes, services, tasks and networks, then what changes of them.
@@ -158,7 +158,7 @@ impl Client {
     /// # Errors
     /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
     pub async fn watch_swarm(&self) -> Result<Answers<WatchSwarmResponse>, Error> {
-        into_response_stream(self.control().watch_swarm(WatchSwarmRequest { parts: true }).await)
+        into_response_stream(self.control_api_client().watch_swarm(WatchSwarmRequest { parts: true }).await)
             .map(chunking::reassemble_responses)
     }
 
@@ -167,7 +167,7 @@ impl Client {
     /// # Errors
     /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
     pub async fn watch_events(&self, request: WatchEventsRequest) -> Result<Answers<WatchEventsResponse>, Error> {
-        into_response_stream(self.control().watch_events(request).await)
+        into_response_stream(self.control_api_client().watch_events(request).await)
     }
 
     /// What the tasks of services or of nodes use, every two seconds.
@@ -175,7 +175,7 @@ impl Client {
     /// # Errors
     /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
     pub async fn watch_usage(&self, request: WatchUsageRequest) -> Result<Answers<WatchUsageResponse>, Error> {
-        into_response_stream(self.control().watch_usage(request).await)
+        into_response_stream(self.control_api_client().watch_usage(request).await)
     }
 
     /// Streams, in chunks, a snapshot file from which the swarm can be restored.
@@ -183,7 +183,7 @@ impl Client {
     /// # Errors
     /// What the manager refuses; the stream ends with an error where a part is missing.
     pub async fn save_snapshot(&self, request: SaveSnapshotRequest) -> Result<Answers<SaveSnapshotResponse>, Error> {
-        into_response_stream(self.control().save_snapshot(request).await)
+        into_response_stream(self.control_api_client().save_snapshot(request).await)
     }
 
     /// Opens a tunnel into the container of a running task, given as SERVICE, SERVICE.SLOT, SERVICE.NODE or a task
@@ -196,7 +196,7 @@ impl Client {
         let target = TunnelTarget { r#ref: task.to_owned(), end: Some(end.into()) };
         // There is room for it.
         let _ = sender.try_send(tunnel::tunnel_message(Part::Open(target)));
-        let answer = self.control().open_tunnel(ReceiverStream::new(receiver)).await.map_err(Error::from)?;
+        let answer = self.control_api_client().open_tunnel(ReceiverStream::new(receiver)).await.map_err(Error::from)?;
         let mut parts = answer.into_inner();
         match parts.message().await.map_err(Error::from)?.and_then(|first| first.part) {
             Some(Part::Opened(opened)) => Ok(Tunnel { opened, parts: parts.boxed(), sender }),
@@ -212,7 +212,7 @@ impl Client {
     /// # Errors
     /// What the manager refuses; the stream ends with [`ErrorKind::Unavailable`] where a node's part is missing.
     pub async fn service_logs(&self, request: ServiceLogsRequest) -> Result<Answers<ServiceLogsResponse>, Error> {
-        into_response_stream(self.control().service_logs(request).await)
+        into_response_stream(self.control_api_client().service_logs(request).await)
     }
 }
 
@@ -225,7 +225,7 @@ macro_rules! calls {
                 /// # Errors
                 /// What the agent or the manager refuses; [`ErrorKind::Unavailable`] when the agent ends meanwhile.
                 pub async fn $method(&self, request: $request) -> Result<$response, Error> {
-                    check_size(stringify!($method), request.encoded_len())?;
+                    check_request_size(stringify!($method), request.encoded_len())?;
                     self.$service().$method(request).await.map(Response::into_inner).map_err(Error::from)
                 }
             )*
@@ -235,75 +235,75 @@ macro_rules! calls {
 
 calls! {
     /// What the node is in its swarm.
-    local info(InfoRequest) -> InfoResponse;
+    local_node_client info(InfoRequest) -> InfoResponse;
     /// Makes a swarm.
-    local init(InitRequest) -> InitResponse;
+    local_node_client init(InitRequest) -> InitResponse;
     /// Joins one.
-    local join(JoinRequest) -> JoinResponse;
+    local_node_client join(JoinRequest) -> JoinResponse;
     /// Leaves it.
-    local leave(LeaveRequest) -> LeaveResponse;
+    local_node_client leave(LeaveRequest) -> LeaveResponse;
     /// Opens the keys of a locked manager.
-    local unlock(UnlockRequest) -> UnlockResponse;
+    local_node_client unlock(UnlockRequest) -> UnlockResponse;
     /// Which managers there are, and how much each of them knows.
-    local quorum(QuorumRequest) -> QuorumResponse;
+    local_node_client quorum(QuorumRequest) -> QuorumResponse;
     /// The swarm's settings, and its join tokens.
-    control get_cluster(GetClusterRequest) -> GetClusterResponse;
+    control_api_client get_cluster(GetClusterRequest) -> GetClusterResponse;
     /// Changes them.
-    control update_cluster(UpdateClusterRequest) -> UpdateClusterResponse;
+    control_api_client update_cluster(UpdateClusterRequest) -> UpdateClusterResponse;
     /// What opens the managers' keys after a restart.
-    control get_unlock_key(GetUnlockKeyRequest) -> GetUnlockKeyResponse;
+    control_api_client get_unlock_key(GetUnlockKeyRequest) -> GetUnlockKeyResponse;
     /// Makes a join token with limits.
-    control create_join_token(CreateJoinTokenRequest) -> CreateJoinTokenResponse;
+    control_api_client create_join_token(CreateJoinTokenRequest) -> CreateJoinTokenResponse;
     /// Revokes such a token.
-    control remove_join_token(RemoveJoinTokenRequest) -> RemoveJoinTokenResponse;
+    control_api_client remove_join_token(RemoveJoinTokenRequest) -> RemoveJoinTokenResponse;
     /// All nodes.
-    control list_nodes(ListNodesRequest) -> ListNodesResponse;
+    control_api_client list_nodes(ListNodesRequest) -> ListNodesResponse;
     /// One node, by id, host name or the beginning of an id.
-    control get_node(GetNodeRequest) -> GetNodeResponse;
+    control_api_client get_node(GetNodeRequest) -> GetNodeResponse;
     /// Changes a node's specification.
-    control update_node(UpdateNodeRequest) -> UpdateNodeResponse;
+    control_api_client update_node(UpdateNodeRequest) -> UpdateNodeResponse;
     /// Removes a node that is down.
-    control remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
+    control_api_client remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
     /// Makes a service.
-    control create_service(CreateServiceRequest) -> CreateServiceResponse;
+    control_api_client create_service(CreateServiceRequest) -> CreateServiceResponse;
     /// All services, with the number of their tasks.
-    control list_services(ListServicesRequest) -> ListServicesResponse;
+    control_api_client list_services(ListServicesRequest) -> ListServicesResponse;
     /// One service, by id, name or the beginning of an id.
-    control get_service(GetServiceRequest) -> GetServiceResponse;
+    control_api_client get_service(GetServiceRequest) -> GetServiceResponse;
     /// Changes a service's specification, or goes back to the previous one.
-    control update_service(UpdateServiceRequest) -> UpdateServiceResponse;
+    control_api_client update_service(UpdateServiceRequest) -> UpdateServiceResponse;
     /// Removes a service.
-    control remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
-    control rebalance_service(RebalanceServiceRequest) -> RebalanceServiceResponse;
+    control_api_client remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
+    control_api_client rebalance_service(RebalanceServiceRequest) -> RebalanceServiceResponse;
     /// Dry run: why changes would be rejected, and what changes of secrets and configs would replace.
-    control try_changes(TryChangesRequest) -> TryChangesResponse;
+    control_api_client try_changes(TryChangesRequest) -> TryChangesResponse;
     /// One task, by id, name or the beginning of an id.
-    control get_task(GetTaskRequest) -> GetTaskResponse;
+    control_api_client get_task(GetTaskRequest) -> GetTaskResponse;
     /// Makes a network.
-    control create_network(CreateNetworkRequest) -> CreateNetworkResponse;
+    control_api_client create_network(CreateNetworkRequest) -> CreateNetworkResponse;
     /// All networks.
-    control list_networks(ListNetworksRequest) -> ListNetworksResponse;
+    control_api_client list_networks(ListNetworksRequest) -> ListNetworksResponse;
     /// One network with what is on it, by id, name or the beginning of an id.
-    control get_network(GetNetworkRequest) -> GetNetworkResponse;
+    control_api_client get_network(GetNetworkRequest) -> GetNetworkResponse;
     /// Removes an unused network.
-    control remove_network(RemoveNetworkRequest) -> RemoveNetworkResponse;
+    control_api_client remove_network(RemoveNetworkRequest) -> RemoveNetworkResponse;
     /// Creates a secret or a config.
-    control create_blob(CreateBlobRequest) -> CreateBlobResponse;
+    control_api_client create_blob(CreateBlobRequest) -> CreateBlobResponse;
     /// All secrets, or all configs, without what they hold.
-    control list_blobs(ListBlobsRequest) -> ListBlobsResponse;
+    control_api_client list_blobs(ListBlobsRequest) -> ListBlobsResponse;
     /// One of them, by id, name or the beginning of an id; a config with what it holds.
-    control get_blob(GetBlobRequest) -> GetBlobResponse;
+    control_api_client get_blob(GetBlobRequest) -> GetBlobResponse;
     /// Removes one that no service uses.
-    control remove_blob(RemoveBlobRequest) -> RemoveBlobResponse;
+    control_api_client remove_blob(RemoveBlobRequest) -> RemoveBlobResponse;
     /// Gives a secret or a config a new version, and the services that use it.
-    control update_blob(UpdateBlobRequest) -> SetBlobVersionResponse;
+    control_api_client update_blob(UpdateBlobRequest) -> SetBlobVersionResponse;
     /// Makes a retained version current again.
-    control roll_back_blob(RollBackBlobRequest) -> SetBlobVersionResponse;
+    control_api_client roll_back_blob(RollBackBlobRequest) -> SetBlobVersionResponse;
     /// Takes an address on a network for a single container of this node.
-    control create_attachment(CreateAttachmentRequest) -> CreateAttachmentResponse;
+    control_api_client create_attachment(CreateAttachmentRequest) -> CreateAttachmentResponse;
     /// Gives it back.
-    control update_attachment(UpdateAttachmentRequest) -> UpdateAttachmentResponse;
-    control remove_attachment(RemoveAttachmentRequest) -> RemoveAttachmentResponse;
+    control_api_client update_attachment(UpdateAttachmentRequest) -> UpdateAttachmentResponse;
+    control_api_client remove_attachment(RemoveAttachmentRequest) -> RemoveAttachmentResponse;
 }
 
 impl Client {
@@ -316,7 +316,7 @@ impl Client {
         while answer.more {
             let last = answer.tasks.last().map(|task| task.id.clone()).unwrap_or_default();
             let request = ListTasksRequest { after_id: Some(last), ..request.clone() };
-            answer.add(self.control().list_tasks(request).await?.into_inner());
+            answer.add(self.control_api_client().list_tasks(request).await?.into_inner());
         }
         Ok(answer)
     }
@@ -326,7 +326,7 @@ impl Client {
     /// # Errors
     /// What the manager refuses; [`ErrorKind::Unavailable`] when the agent ends meanwhile.
     pub async fn list_images(&self) -> Result<Vec<ImagePlaces>, Error> {
-        Ok(self.images().list(ListImagesRequest::default()).await?.into_inner().images)
+        Ok(self.images_client().list(ListImagesRequest::default()).await?.into_inner().images)
     }
 
     /// Which nodes have an image that no registry gives, by its whole name: with a digest that one, with a tag an answer for
@@ -335,7 +335,7 @@ impl Client {
     /// # Errors
     /// As [`Client::list_images`].
     pub async fn seek_image(&self, name: String) -> Result<Vec<ImagePlaces>, Error> {
-        Ok(self.images().list(ListImagesRequest { sought: name }).await?.into_inner().found)
+        Ok(self.images_client().list(ListImagesRequest { sought: name }).await?.into_inner().found)
     }
 
     /// Has the other nodes find an image here, by the digest of its manifest.
@@ -344,13 +344,13 @@ impl Client {
     /// As [`Client::list_images`].
     pub async fn offer_image(&self, digest: String) -> Result<(), Error> {
         let request = TellImagesRequest { images: vec![digest], more: true, ..TellImagesRequest::default() };
-        self.images().tell(request).await?;
+        self.images_client().tell(request).await?;
         Ok(())
     }
 }
 
 /// Rejects an oversized request before it is sent: the server's error would give no details.
-fn check_size(method: &str, bytes: usize) -> Result<(), Error> {
+fn check_request_size(method: &str, bytes: usize) -> Result<(), Error> {
     if bytes <= REQUEST_BYTES_MAX {
         return Ok(());
     }

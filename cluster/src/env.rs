@@ -68,7 +68,7 @@ pub trait Chance: Debug + Send + Sync + 'static {
 
     /// A new identifier.
     fn id(&self) -> String {
-        crate::id::from_numbers(|| self.number())
+        crate::id::generate_id(|| self.number())
     }
 
     /// Some value of `range`, each as likely as any other.
@@ -90,7 +90,7 @@ pub trait Threads: Debug + Send + Sync + 'static {
 }
 
 /// Passes `work` to `begin` at once and returns a receiver for its result, which fails if the work does not complete.
-pub(crate) fn dispatch_work<T: Send + 'static>(
+pub(crate) fn spawn_with_result_channel<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
     begin: impl FnOnce(Work),
 ) -> oneshot::Receiver<T> {
@@ -133,7 +133,7 @@ impl AgentEnv {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, oneshot::error::RecvError> {
         let span = tracing::Span::current();
-        dispatch_work(move || span.in_scope(work), |work| self.threads.begin(work)).await
+        spawn_with_result_channel(move || span.in_scope(work), |work| self.threads.begin(work)).await
     }
 
     /// Those of a simulation.
@@ -271,7 +271,7 @@ mod by_hand {
         }
 
         /// Sets the wall clock without advancing the monotonic one.
-        pub(crate) fn set(&self, wall: SystemTime) {
+        pub(crate) fn set_wall_clock(&self, wall: SystemTime) {
             self.hands.send_modify(|hands| hands.wall = wall);
         }
 
@@ -320,10 +320,10 @@ mod tests {
         clock.advance(Duration::from_secs(3));
         assert_eq!(clock.now_ns(), 4_000_000_000);
         assert!((&mut passing).now_or_never().is_none() && (&mut wall).now_or_never().is_none());
-        clock.set(UNIX_EPOCH + Duration::from_secs(60));
+        clock.set_wall_clock(UNIX_EPOCH + Duration::from_secs(60));
         assert!((&mut passing).now_or_never().is_none(), "no time has passed");
         assert!(wall.now_or_never().is_some());
-        clock.set(UNIX_EPOCH);
+        clock.set_wall_clock(UNIX_EPOCH);
         clock.advance(Duration::from_secs(2));
         assert!(passing.now_or_never().is_some());
     }

@@ -33,7 +33,7 @@ impl Error {
     }
 
     /// The same error, marked as raised before anything was changed.
-    pub(crate) fn untouched(self) -> Self {
+    pub(crate) fn mark_safe_to_resend(self) -> Self {
         Self { untouched: true, ..self }
     }
 
@@ -79,7 +79,7 @@ impl Error {
 
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
-        let mut status = status(code_of(error.kind), error.kind, error.message);
+        let mut status = status_with_kind(grpc_code_for_kind(error.kind), error.kind, error.message);
         if error.untouched {
             status.metadata_mut().insert(UNTOUCHED_METADATA, MetadataValue::from_static("yes"));
         }
@@ -89,9 +89,10 @@ impl From<Error> for Status {
 
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
-        let kind = kind_of(&status);
+        let kind = error_kind_of_status(&status);
         // Made on this side of a connection that broke: tonic's words would mean nothing to a user.
-        let broken = matches!(status.code(), Code::Unknown | Code::Cancelled | Code::Internal) && is_local(&status);
+        let broken = matches!(status.code(), Code::Unknown | Code::Cancelled | Code::Internal)
+            && is_local_connection_error(&status);
         let message = match broken {
             true => "the agent stopped during the request; see its log and try again".to_owned(),
             false => status.message().to_owned(),
@@ -109,7 +110,7 @@ pub(crate) fn node_removed_message(node_id: &str) -> String {
 }
 
 /// An error with all its causes in one line.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(error) = source {
@@ -123,14 +124,14 @@ pub(crate) fn chain(error: &dyn std::error::Error) -> String {
 }
 
 /// A status with another code than the kind's own.
-pub(crate) fn status(code: Code, kind: ErrorKind, message: impl Into<String>) -> Status {
+pub(crate) fn status_with_kind(code: Code, kind: ErrorKind, message: impl Into<String>) -> Status {
     let mut metadata = MetadataMap::new();
     metadata.insert(KIND_METADATA, MetadataValue::from_static(kind.name()));
     Status::with_metadata(code, message, metadata)
 }
 
 /// The kind that a status carries, or the one that its code suggests.
-pub(crate) fn kind_of(status: &Status) -> ErrorKind {
+pub(crate) fn error_kind_of_status(status: &Status) -> ErrorKind {
     let named = status.metadata().get(KIND_METADATA).and_then(|value| value.to_str().ok());
     named.and_then(ErrorKind::from_name).unwrap_or_else(|| match status.code() {
         Code::NotFound => ErrorKind::NotFound,
@@ -142,18 +143,18 @@ pub(crate) fn kind_of(status: &Status) -> ErrorKind {
         Code::Unimplemented => ErrorKind::NotSupported,
         Code::DeadlineExceeded => ErrorKind::Timeout,
         Code::Unavailable | Code::ResourceExhausted => ErrorKind::Unavailable,
-        Code::Unknown | Code::Cancelled | Code::Internal if is_local(status) => ErrorKind::Unavailable,
+        Code::Unknown | Code::Cancelled | Code::Internal if is_local_connection_error(status) => ErrorKind::Unavailable,
         Code::Ok | Code::Unknown | Code::Cancelled | Code::Internal | Code::DataLoss => ErrorKind::Internal,
     })
 }
 
 /// Whether the status was created locally because the connection failed.
-fn is_local(status: &Status) -> bool {
+fn is_local_connection_error(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }
 
 /// The code with which a kind is sent.
-fn code_of(kind: ErrorKind) -> Code {
+fn grpc_code_for_kind(kind: ErrorKind) -> Code {
     match kind {
         ErrorKind::NotFound => Code::NotFound,
         ErrorKind::Conflict => Code::AlreadyExists,

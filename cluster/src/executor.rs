@@ -121,7 +121,7 @@ pub struct Usage {
 
 impl Usage {
     /// What was used since `before`, and the memory that is in use now.
-    pub(crate) fn since(&self, before: &Self) -> Self {
+    pub(crate) fn usage_since(&self, before: &Self) -> Self {
         Self {
             cpu_ns: self.cpu_ns.saturating_sub(before.cpu_ns),
             memory_bytes: self.memory_bytes,
@@ -133,7 +133,7 @@ impl Usage {
     }
 
     /// What two use together.
-    pub(crate) fn plus(&self, other: &Self) -> Self {
+    pub(crate) fn saturating_sum(&self, other: &Self) -> Self {
         Self {
             cpu_ns: self.cpu_ns.saturating_add(other.cpu_ns),
             memory_bytes: self.memory_bytes.saturating_add(other.memory_bytes),

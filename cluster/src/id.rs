@@ -4,7 +4,7 @@ const ALPHABET: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 const LENGTH: usize = 25;
 
 /// An identifier (about 129 bits) of one number for each character.
-pub(crate) fn from_numbers(mut number: impl FnMut() -> u64) -> String {
+pub(crate) fn generate_id(mut number: impl FnMut() -> u64) -> String {
     let count = ALPHABET.len() as u64;
     (0..LENGTH)
         .map(|_| usize::try_from(number() % count).ok().and_then(|index| ALPHABET.get(index)).copied())
@@ -24,6 +24,6 @@ mod tests {
         assert!(a.bytes().all(|c| ALPHABET.contains(&c)));
         assert_ne!(a, b);
         let mut next = 0..;
-        assert_eq!(from_numbers(|| next.next().unwrap()), "0123456789abcdefghijklmno");
+        assert_eq!(generate_id(|| next.next().unwrap()), "0123456789abcdefghijklmno");
     }
 }

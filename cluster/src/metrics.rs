@@ -66,17 +66,23 @@ fn latency_histogram() -> Histogram {
 
 impl AgentMetrics {
     /// Metrics for an agent that is scraped: container usage is collected too.
-    pub fn scraped() -> Self {
+    pub fn with_container_metrics() -> Self {
         Self { containers: Some(Arc::default()), ..Self::default() }
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `with_container_metrics`")]
+    pub fn scraped() -> Self {
+        Self::with_container_metrics()
+    }
+
     /// Records how long a reconciler took to decide.
-    pub(crate) fn observe_decision(&self, brain: &str, took: Duration) {
+    pub(crate) fn record_reconcile_latency(&self, brain: &str, took: Duration) {
         self.decisions.get_or_create(&[("brain", brain.to_owned())]).observe(took.as_secs_f64());
     }
 
     /// A transaction was committed, and is applied here.
-    pub(crate) fn observe_commit(&self, took: Duration) {
+    pub(crate) fn record_commit_latency(&self, took: Duration) {
         self.commits.observe(took.as_secs_f64());
     }
 
@@ -87,12 +93,12 @@ impl AgentMetrics {
     }
 
     /// Whether container metrics are enabled.
-    pub(crate) fn has_containers(&self) -> bool {
+    pub(crate) fn has_container_metrics(&self) -> bool {
         self.containers.is_some()
     }
 
     /// What they use now, by service.
-    pub(crate) fn set_containers(&self, services: BTreeMap<String, ServiceUsage>) {
+    pub(crate) fn set_service_usage(&self, services: BTreeMap<String, ServiceUsage>) {
         if let Some(known) = &self.containers {
             *known.lock().unwrap_or_else(PoisonError::into_inner) = services;
         }
@@ -109,12 +115,12 @@ impl AgentMetrics {
         let drift = "Outside changes to this node's networks and load balancers that were repaired";
         registry.register("skep_network_repaired", drift, self.drift.clone());
         if let Some(services) = &self.containers {
-            register_services(&services.lock().unwrap_or_else(PoisonError::into_inner), registry);
+            register_service_metrics(&services.lock().unwrap_or_else(PoisonError::into_inner), registry);
         }
     }
 }
 
-fn register_services(services: &BTreeMap<String, ServiceUsage>, registry: &mut Registry) {
+fn register_service_metrics(services: &BTreeMap<String, ServiceUsage>, registry: &mut Registry) {
     let of = |value: UsageGetter| services.iter().map(move |(name, usage)| (name.clone(), value(usage)));
     let running = "Containers of a service that run on this node";
     register_gauges(registry, ("skep_service_containers", running), "service", of(|usage| usage.containers));
@@ -181,12 +187,12 @@ mod tests {
 
     #[test]
     fn who_scrapes_reads_what_was_counted() {
-        let measures = AgentMetrics::scraped();
-        measures.observe_decision("scheduler", Duration::from_millis(20));
-        measures.observe_commit(Duration::from_millis(2));
+        let measures = AgentMetrics::with_container_metrics();
+        measures.record_reconcile_latency("scheduler", Duration::from_millis(20));
+        measures.record_commit_latency(Duration::from_millis(2));
         measures.observe_network_apply(Duration::from_millis(7), 3);
         let used = Usage { cpu_ns: 1_500_000_000, memory_bytes: 4096, sent_bytes: 7, ..Usage::default() };
-        measures.set_containers([("web".to_owned(), ServiceUsage { containers: 2, used })].into());
+        measures.set_service_usage([("web".to_owned(), ServiceUsage { containers: 2, used })].into());
         let (mut registry, mut text) = (Registry::default(), String::new());
         measures.register(&mut registry);
         encode(&mut text, &registry).unwrap();
@@ -209,10 +215,10 @@ mod tests {
     #[test]
     fn what_containers_use_is_counted_for_who_asks() {
         let measures = AgentMetrics::default();
-        measures.set_containers([("web".to_owned(), ServiceUsage::default())].into());
+        measures.set_service_usage([("web".to_owned(), ServiceUsage::default())].into());
         let (mut registry, mut text) = (Registry::default(), String::new());
         measures.register(&mut registry);
         encode(&mut text, &registry).unwrap();
-        assert!(!measures.has_containers() && !text.contains("skep_service_"), "{text}");
+        assert!(!measures.has_container_metrics() && !text.contains("skep_service_"), "{text}");
     }
 }

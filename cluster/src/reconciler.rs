@@ -17,9 +17,10 @@ use tracing::Instrument;
 
 use crate::api::{self, Object, StoreAction, StoreTransaction, object, store_action};
 use crate::env::{AgentEnv, Clock};
-use crate::error::chain;
+use crate::error::format_error_chain;
 use crate::store::{
-    AllocationLock, DebounceBypass, ProposeError, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View, batch_units,
+    AllocationLock, DebounceBypass, ProposeError, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View,
+    batch_into_transactions,
 };
 
 /// A wall clock that gains this much between two decisions has been set.
@@ -43,18 +44,18 @@ pub(crate) struct Decision {
 
 impl Decision {
     /// Adds what was decided of another part.
-    pub(crate) fn join(&mut self, other: Self) {
+    pub(crate) fn merge_decision(&mut self, other: Self) {
         self.changes.extend(other.changes);
-        other.wake_at.into_iter().for_each(|time_ns| self.wake(time_ns));
+        other.wake_at.into_iter().for_each(|time_ns| self.schedule_wakeup(time_ns));
     }
 
     /// Adds a unit of one action.
-    pub(crate) fn change(&mut self, action: StoreAction) {
+    pub(crate) fn push_action(&mut self, action: StoreAction) {
         self.changes.push(vec![action]);
     }
 
     /// Asks to be called at `time_ns` at the latest.
-    pub(crate) fn wake(&mut self, time_ns: i64) {
+    pub(crate) fn schedule_wakeup(&mut self, time_ns: i64) {
         self.wake_at = Some(self.wake_at.map_or(time_ns, |at| at.min(time_ns)));
     }
 }
@@ -148,16 +149,16 @@ async fn turn(
         let Ok((decision, returned)) = decided.await else { return };
         brain = returned;
         let took = clock.instant().saturating_duration_since(begun);
-        measures.observe_decision(brain.name(), took);
+        measures.record_reconcile_latency(brain.name(), took);
         if took >= pace.debounce {
             // In a large swarm a decision costs more than the wait.
-            haste.exhaust();
+            haste.discard_remaining_bypasses();
         }
         let wake_at = decision.wake_at;
         // Cancel safe: the next leader waits for proposals in flight.
         let outcome = tokio::select! {
             () = cancel.cancelled() => return,
-            outcome = commit(store.as_ref(), decision, pack, &surroundings, pace) => outcome,
+            outcome = commit_decision(store.as_ref(), decision, pack, &surroundings, pace) => outcome,
         };
         drop(turn);
         match outcome {
@@ -189,19 +190,19 @@ async fn turn(
             () = clock.sleep(wait.unwrap_or_default()), if wait.is_some() => continue,
         }
         let has_paused = clock.instant().saturating_duration_since(quiet_since) >= pace.pause;
-        if !haste.try_take(&watch.borrow(), clock.instant(), has_paused) {
+        if !haste.try_skip_debounce(&watch.borrow(), clock.instant(), has_paused) {
             // Cancel safe: both arms only wait.
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
-                () = debounce(&mut watch, &mut haste, clock.as_ref(), pace) => {}
+                () = wait_for_commit_pause(&mut watch, &mut haste, clock.as_ref(), pace) => {}
             }
         }
     }
 }
 
 /// Waits until commits pause, or something is urgent.
-async fn debounce(
+async fn wait_for_commit_pause(
     watch: &mut tokio::sync::watch::Receiver<Arc<View>>,
     haste: &mut DebounceBypass,
     clock: &dyn Clock,
@@ -220,7 +221,7 @@ async fn debounce(
             // The caller finds the store gone, too.
             changed = next => if changed.is_err() { return },
         }
-        if haste.poll_urgent(&watch.borrow(), clock.instant()) {
+        if haste.poll_urgent_change(&watch.borrow(), clock.instant()) {
             return;
         }
     }
@@ -235,7 +236,7 @@ enum CommitOutcome {
 }
 
 /// The tasks that are made or changed, with the state that they get.
-fn tasks_in(actions: &[StoreAction]) -> Vec<(String, api::TaskState)> {
+fn task_states_in_actions(actions: &[StoreAction]) -> Vec<(String, api::TaskState)> {
     let task = |action: &StoreAction| match action.action.as_ref()? {
         store_action::Action::Create(Object { object: Some(object::Object::Task(task)) })
         | store_action::Action::Update(Object { object: Some(object::Object::Task(task)) }) => {
@@ -256,23 +257,26 @@ async fn submit_until_resolved(
 ) -> Result<u64, ProposeError> {
     loop {
         match store.submit(transaction.clone()).await {
-            Err(error @ ProposeError::NoQuorum) => tracing::warn!(error = chain(&error), "decision not committed yet"),
+            Err(error @ ProposeError::NoQuorum) => {
+                tracing::warn!(error = format_error_chain(&error), "decision not committed yet")
+            }
             settled => return settled,
         }
         clock.sleep(pause).await;
     }
 }
 
-async fn commit(
+async fn commit_decision(
     store: &dyn Store,
     decision: Decision,
     pack: usize,
     given: &AgentEnv,
     pace: ReconcileTiming,
 ) -> CommitOutcome {
-    for TransactionBatch { actions, units } in batch_units(decision.changes, pack) {
+    for TransactionBatch { actions, units } in batch_into_transactions(decision.changes, pack) {
         let count = actions.len();
-        let tasks = if tracing::enabled!(tracing::Level::DEBUG) { tasks_in(&actions) } else { Vec::new() };
+        let tasks =
+            if tracing::enabled!(tracing::Level::DEBUG) { task_states_in_actions(&actions) } else { Vec::new() };
         let transaction = StoreTransaction { actions, request_id: given.chance.id(), ..StoreTransaction::default() };
         match submit_until_resolved(store, transaction, given.clock.as_ref(), pace.retry).await {
             Ok(version) => {
@@ -283,20 +287,24 @@ async fn commit(
                 }
             }
             Err(ProposeError::Conflict(error)) => {
-                tracing::debug!(error = chain(&error), "deciding again");
+                tracing::debug!(error = format_error_chain(&error), "deciding again");
                 return CommitOutcome::Smaller;
             }
             Err(ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) if units > 1 => return CommitOutcome::Smaller,
             // Nothing that is decided here will make it fit, and the others must not wait for it.
             Err(error @ (ProposeError::TooLarge { .. } | ProposeError::NotYet(_))) => {
-                tracing::error!(count, error = chain(&error), "dropped a decision that cannot be committed");
+                tracing::error!(
+                    count,
+                    error = format_error_chain(&error),
+                    "dropped a decision that cannot be committed"
+                );
             }
             Err(error @ (ProposeError::NoQuorum | ProposeError::NotLeader { .. } | ProposeError::Full(_))) => {
-                tracing::warn!(error = chain(&error), "decision not committed");
+                tracing::warn!(error = format_error_chain(&error), "decision not committed");
                 return CommitOutcome::Retry;
             }
             Err(error @ ProposeError::Stopped(_)) => {
-                tracing::info!(error = chain(&error), "stopping");
+                tracing::info!(error = format_error_chain(&error), "stopping");
                 return CommitOutcome::Stop;
             }
         }

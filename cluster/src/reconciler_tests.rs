@@ -62,7 +62,7 @@ impl Reconciler for Counter {
         for node in view.nodes().values().filter(|n| n.data_path_addr.len() < 3) {
             let mut node = Node::clone(node);
             node.data_path_addr.push('x');
-            decision.change(update(node));
+            decision.push_action(update(node));
         }
         decision
     }
@@ -134,10 +134,10 @@ impl Reconciler for Alarm {
         let mut decision = Decision::default();
         for node in view.nodes().values().filter(|node| node.data_path_addr.is_empty()) {
             if now_ns < DUE_NS {
-                decision.wake(DUE_NS);
+                decision.schedule_wakeup(DUE_NS);
                 continue;
             }
-            decision.change(update(Node { data_path_addr: "marked".into(), ..Node::clone(node) }));
+            decision.push_action(update(Node { data_path_addr: "marked".into(), ..Node::clone(node) }));
         }
         decision
     }
@@ -283,7 +283,7 @@ async fn a_brain_sleeps_no_longer_for_a_clock_that_was_set_back() {
     let world = ByHand::start().await;
     world.add_node("a").await;
     world.pass(50).await;
-    world.clock.set(world.clock.now() - Duration::from_secs(600));
+    world.clock.set_wall_clock(world.clock.now() - Duration::from_secs(600));
     world.pass(10_000).await;
     assert_eq!(world.decisions(), 3);
     world.stop().await;
@@ -326,7 +326,7 @@ async fn a_brain_hears_of_a_clock_that_was_set_forward_before_it_decides() {
     };
     rest().await;
     for (ahead, passes, heard) in [(0, 10, 0), (20, 0, 1), (0, 10, 1), (3600, 5, 2)] {
-        clock.set(clock.now() + Duration::from_secs(ahead));
+        clock.set_wall_clock(clock.now() + Duration::from_secs(ahead));
         clock.advance(Duration::from_secs(passes));
         rest().await;
         assert_eq!(times.load(Ordering::SeqCst), heard, "{ahead} s ahead");
@@ -346,7 +346,7 @@ impl Reconciler for Maker {
     fn decide(&mut self, view: &View, _: i64, ids: IdSource<'_>) -> Decision {
         let mut decision = Decision::default();
         if view.nodes().is_empty() {
-            decision.change(create(Node { id: ids().into(), ..Node::default() }));
+            decision.push_action(create(Node { id: ids().into(), ..Node::default() }));
         }
         decision
     }

@@ -11,7 +11,7 @@ use crate::env::Clock;
 /// How long a client gets to receive the reason why its stream ends. A slower one only loses the stream.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
-/// The running stream tasks. Each ends when its own token is cancelled; [`StreamTasks::stop`] waits for that.
+/// The running stream tasks. Each ends when its own token is cancelled; [`StreamTasks::wait_or_abort_all`] waits for that.
 #[derive(Debug)]
 pub(crate) struct StreamTasks {
     running: Mutex<JoinSet<()>>,
@@ -33,7 +33,7 @@ impl StreamTasks {
     }
 
     /// Returns when all tasks have ended. Those that do not do so by themselves are aborted.
-    pub(crate) async fn stop(&self) {
+    pub(crate) async fn wait_or_abort_all(&self) {
         let mut running = std::mem::take(&mut *self.running.lock().unwrap_or_else(PoisonError::into_inner));
         let ended = async { while running.join_next().await.is_some() {} };
         if self.clock.timeout(SHUTDOWN_GRACE, ended).await.is_err() {
@@ -60,7 +60,7 @@ mod tests {
                 drop(alive);
             });
         }
-        streams.stop().await;
+        streams.wait_or_abort_all().await;
         assert_eq!(Arc::strong_count(&alive), 1);
     }
 }

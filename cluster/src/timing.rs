@@ -28,111 +28,111 @@ impl Timing {
 
     /// Time between two heartbeats of the raft leader.
     pub(crate) fn heartbeat_interval(self) -> Duration {
-        self.scale(400)
+        self.scaled_millis(400)
     }
 
     /// How long a follower has to answer the leader, which a busy machine or a slow disk needs more of than a network does.
-    pub(crate) fn follower_timeout(self) -> Duration {
-        self.scale(1000)
+    pub(crate) fn follower_response_timeout(self) -> Duration {
+        self.scaled_millis(1000)
     }
 
     /// After hearing of a leader, a member votes for no other for this long. It has to be longer than
-    /// [`Timing::follower_timeout`], as openraft wants it.
-    pub(crate) fn lease(self) -> Duration {
-        self.scale(1300)
+    /// [`Timing::follower_response_timeout`], as openraft wants it.
+    pub(crate) fn leader_lease_duration(self) -> Duration {
+        self.scaled_millis(1300)
     }
 
     /// How long a leader may be silent before another is elected. One that is known to be dead is followed when its lease
     /// is over.
     pub(crate) fn leader_silence_timeout(self) -> Duration {
-        self.scale(3000)
+        self.scaled_millis(3000)
     }
 
     /// A leader that no majority has answered for this long no longer acts as one.
     pub(crate) fn quorum_loss_timeout(self) -> Duration {
-        self.scale(5000)
+        self.scaled_millis(5000)
     }
 
     /// How long a write or a consistent read may wait for a majority.
     pub(crate) fn proposal_timeout(self) -> Duration {
-        self.scale(5000)
+        self.scaled_millis(5000)
     }
 
     /// How long a request waits for a leader to be elected.
     pub(crate) fn leader_wait_timeout(self) -> Duration {
-        self.scale(10_000)
+        self.scaled_millis(10_000)
     }
 
     /// A connection that has been idle for this long is sent a keepalive ping.
     pub(crate) fn keepalive_interval(self) -> Duration {
-        self.scale(1000)
+        self.scaled_millis(1000)
     }
 
     /// A connection that does not answer a keepalive ping within this time is considered dead.
     pub(crate) fn keepalive_timeout(self) -> Duration {
-        self.scale(if self.has_large_frames { 20_000 } else { 2500 })
+        self.scaled_millis(if self.has_large_frames { 20_000 } else { 2500 })
     }
 
     /// How long a node whose session broke has to register again, before its tasks are started elsewhere. Nodes notice
     /// the loss of the manager that passes their session on up to [`Timing::keepalive_interval`] after the leader does.
     pub(crate) fn node_reconnect_timeout(self) -> Duration {
-        self.scale(1500)
+        self.scaled_millis(1500)
     }
 
     /// How long a stopping task waits for a node to stop routing traffic to it. That node may be starting hundreds of
     /// other tasks.
     pub(crate) fn drain_timeout(self) -> Duration {
-        self.scale(20_000)
+        self.scaled_millis(20_000)
     }
 
     /// A node that no leader has answered for this long stops the tasks of which there may be only one.
     pub(crate) fn self_fence_timeout(self) -> Duration {
-        self.scale(15_000)
+        self.scaled_millis(15_000)
     }
 
     /// This long after a node is declared down, it has certainly begun to stop its `--single` tasks. It allows for a
     /// last response from a leader that had lost its majority, and for a busy host.
     pub(crate) fn self_fence_deadline(self) -> Duration {
-        self.self_fence_timeout() + self.quorum_loss_timeout() + self.scale(10_000)
+        self.self_fence_timeout() + self.quorum_loss_timeout() + self.scaled_millis(10_000)
     }
 
     /// Limit of a TCP connect and of a TLS handshake.
     pub(crate) fn connect_timeout(self) -> Duration {
-        self.scale(5000)
+        self.scaled_millis(5000)
     }
 
     /// A port at which a new connection is not answered within this time counts as closed. One lost packet is sent again in it.
     pub(crate) fn reachability_timeout(self) -> Duration {
-        self.scale(1500)
+        self.scaled_millis(1500)
     }
 
     /// Limit of a small request between nodes.
     pub(crate) fn request_timeout(self) -> Duration {
-        self.scale(10_000)
+        self.scaled_millis(10_000)
     }
 
     /// The same for one of so many bytes, on a link that leaves it 200 kbit/s.
     pub(crate) fn transfer_timeout(self, bytes: usize) -> Duration {
-        self.request_timeout() + self.scale(bytes as u64 / 25)
+        self.request_timeout() + self.scaled_millis(bytes as u64 / 25)
     }
 
     /// How long a connection without a certificate may last: enough to get one, a leader being elected meanwhile.
     pub(crate) fn anonymous_connection_timeout(self) -> Duration {
-        self.scale(60_000)
+        self.scaled_millis(60_000)
     }
 
     /// How long a new manager may take to catch up.
-    pub(crate) fn catch_up_timeout(self) -> Duration {
-        self.scale(60_000)
+    pub(crate) fn manager_catch_up_timeout(self) -> Duration {
+        self.scaled_millis(60_000)
     }
 
     /// How long an agent without a swarm waits for a request to create or join one.
     pub(crate) fn idle_exit_timeout(self) -> Duration {
-        self.scale(15_000)
+        self.scaled_millis(15_000)
     }
 
     /// How the limits are stretched, in percent of the usual ones.
-    pub(crate) fn percent(self) -> u64 {
+    pub(crate) fn scale_percent(self) -> u64 {
         self.scale_ms(100)
     }
 
@@ -142,7 +142,7 @@ impl Timing {
     }
 
     /// `ms` milliseconds, scaled.
-    pub(crate) fn scale(self, ms: u64) -> Duration {
+    pub(crate) fn scaled_millis(self, ms: u64) -> Duration {
         Duration::from_millis(self.scale_ms(ms))
     }
 

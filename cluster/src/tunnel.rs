@@ -85,20 +85,26 @@ impl Tunnel {
     ///
     /// # Errors
     /// The tunnel broke: the node or the leader is gone.
-    pub async fn carry(self, io: impl AsyncRead + AsyncWrite + Send) -> Result<(), Error> {
-        carry(io, self.parts, self.sender, |_| ready(()), &Notify::new(), pending()).await
+    pub async fn relay_bytes(self, io: impl AsyncRead + AsyncWrite + Send) -> Result<(), Error> {
+        relay_bytes(io, self.parts, self.sender, |_| ready(()), &Notify::new(), pending()).await
     }
 
-    /// As [`Tunnel::carry`], for an accepted connection. Once that stops reading, the tunnel is closed and the
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `relay_bytes`")]
+    pub async fn carry(self, io: impl AsyncRead + AsyncWrite + Send) -> Result<(), Error> {
+        self.relay_bytes(io).await
+    }
+
+    /// As [`Tunnel::relay_bytes`], for an accepted connection. Once that stops reading, the tunnel is closed and the
     /// remaining data is not fetched.
     ///
     /// # Errors
-    /// As [`Tunnel::carry`].
+    /// As [`Tunnel::relay_bytes`].
     pub async fn forward(self, io: impl AsyncRead + AsyncWrite + Send) -> Result<(), Error> {
         let unread = Notify::new();
         // Cancel safe: what is given up is the tunnel.
         tokio::select! {
-            carried = carry(io, self.parts, self.sender, |_| ready(()), &unread, pending()) => carried,
+            carried = relay_bytes(io, self.parts, self.sender, |_| ready(()), &unread, pending()) => carried,
             () = unread.notified() => Ok(()),
         }
     }
@@ -115,7 +121,7 @@ pub(crate) fn tunnel_message(part: Part) -> TunnelPart {
 ///
 /// # Errors
 /// The other side went before that.
-pub(crate) async fn carry<F: Future<Output = ()> + Send>(
+pub(crate) async fn relay_bytes<F: Future<Output = ()> + Send>(
     io: impl AsyncRead + AsyncWrite + Send,
     mut parts: impl Stream<Item = Result<TunnelPart, Status>> + Unpin + Send,
     sender: mpsc::Sender<TunnelPart>,
@@ -179,7 +185,7 @@ impl Window {
     }
 
     /// The other side has taken so many; more than it was sent do not count.
-    fn acknowledge(&self, count: u64) {
+    fn acknowledge_bytes(&self, count: u64) {
         let count = usize::try_from(count).unwrap_or(usize::MAX).min(self.lent.load(Ordering::Relaxed));
         self.lent.fetch_sub(count, Ordering::Relaxed);
         self.credit.add_permits(count);
@@ -266,7 +272,7 @@ async fn receive_messages<F: Future<Output = ()> + Send>(
                 // Read until an empty one.
                 let _ = queue.send(data);
             }
-            Some(Part::Taken(count)) => window.acknowledge(count),
+            Some(Part::Taken(count)) => window.acknowledge_bytes(count),
             Some(Part::Signal(number)) => signalled(number).await,
             Some(Part::Failed(failed)) => return Err(Error::conflict(failed.message)),
             // A message type from a newer release.
@@ -295,7 +301,7 @@ mod tests {
             signals.lock().unwrap().push(number);
             ready(())
         };
-        carry(io, ReceiverStream::new(parts).map(Ok), sender, noted, &Notify::new(), ready(())).await
+        relay_bytes(io, ReceiverStream::new(parts).map(Ok), sender, noted, &Notify::new(), ready(())).await
     }
 
     #[tokio::test]

@@ -29,7 +29,7 @@ struct Inner {
 pub(crate) struct UsageSubscription(UsageHub);
 
 /// Keeps only a node's reports about its own tasks.
-pub(crate) fn filter_own_tasks(
+pub(crate) fn filter_usage_by_node(
     view: &View,
     node: &NodeId,
     told: Vec<TaskUsage>,
@@ -54,29 +54,29 @@ impl UsageHub {
     }
 
     /// Stores a node's complete report of its own tasks.
-    pub(crate) fn report(&self, view: &View, node: &NodeId, told: Vec<TaskUsage>) {
-        let own = filter_own_tasks(view, node, told).collect();
-        let mut known = self.latest();
+    pub(crate) fn store_node_report(&self, view: &View, node: &NodeId, told: Vec<TaskUsage>) {
+        let own = filter_usage_by_node(view, node, told).collect();
+        let mut known = self.latest_reports();
         if *self.0.lookers.borrow() > 0 {
             known.insert(node.clone(), own);
         }
     }
 
-    fn latest(&self) -> MutexGuard<'_, UsageByNode> {
+    fn latest_reports(&self) -> MutexGuard<'_, UsageByNode> {
         self.0.told.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl UsageSubscription {
     /// The latest reports.
-    pub(crate) fn latest(&self) -> MutexGuard<'_, UsageByNode> {
-        self.0.latest()
+    pub(crate) fn latest_reports(&self) -> MutexGuard<'_, UsageByNode> {
+        self.0.latest_reports()
     }
 }
 
 impl Drop for UsageSubscription {
     fn drop(&mut self) {
-        let mut known = self.0.latest();
+        let mut known = self.0.latest_reports();
         let is_last = self.0.0.lookers.send_if_modified(|count| {
             *count -= 1;
             *count == 0
@@ -99,18 +99,20 @@ mod tests {
         let mut view = View::default();
         let task = |id: &str, node: &str| create(Task { id: id.into(), node_id: node.into(), ..Task::default() });
         let actions = vec![task("a", "n1"), task("b", "n2")];
-        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
         let usage = |id: &str| TaskUsage { task_id: id.into(), memory_bytes: 7, ..TaskUsage::default() };
         let (looks, node) = (UsageHub::default(), NodeId::from("n1"));
         let mut watched = looks.watch_subscriber_count();
-        looks.report(&view, &node, vec![usage("a")]);
+        looks.store_node_report(&view, &node, vec![usage("a")]);
         let (first, second) = (looks.subscribe(), looks.subscribe());
-        assert!(first.latest().is_empty() && watched.has_changed().unwrap() && *watched.borrow_and_update() == 2);
-        looks.report(&view, &node, vec![usage("a"), usage("b"), usage("gone")]);
-        assert_eq!(first.latest()["n1"].keys().map(TaskId::as_str).collect::<Vec<_>>(), ["a"]);
+        assert!(
+            first.latest_reports().is_empty() && watched.has_changed().unwrap() && *watched.borrow_and_update() == 2
+        );
+        looks.store_node_report(&view, &node, vec![usage("a"), usage("b"), usage("gone")]);
+        assert_eq!(first.latest_reports()["n1"].keys().map(TaskId::as_str).collect::<Vec<_>>(), ["a"]);
         drop(first);
-        assert!(!watched.has_changed().unwrap() && !second.latest().is_empty());
+        assert!(!watched.has_changed().unwrap() && !second.latest_reports().is_empty());
         drop(second);
-        assert!(watched.has_changed().unwrap() && looks.latest().is_empty());
+        assert!(watched.has_changed().unwrap() && looks.latest_reports().is_empty());
     }
 }

@@ -65,7 +65,7 @@ impl Algorithm {
     }
 
     /// Of a digest, in bytes.
-    fn length(self) -> usize {
+    fn length_in_bytes(self) -> usize {
         match self {
             Algorithm::Sha256 => 32,
             Algorithm::Sha512 => 64,
@@ -85,20 +85,20 @@ impl Digest {
     /// The sha256 digest of bytes that are in memory.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Digest {
-        Hasher::new().digest(bytes)
+        Hasher::new().digest_bytes(bytes)
     }
 
     /// The digest of other bytes, by the algorithm of this one.
     #[must_use]
     pub(crate) fn digest_with_same_algorithm(&self, bytes: &[u8]) -> Digest {
-        Hasher::matching(self).digest(bytes)
+        Hasher::with_algorithm_of(self).digest_bytes(bytes)
     }
 
     /// The hexadecimal digits, without the algorithm.
     #[must_use]
     pub fn hex(&self) -> String {
-        let mut hex = String::with_capacity(2 * self.algorithm.length());
-        for byte in &self.bytes[..self.algorithm.length()] {
+        let mut hex = String::with_capacity(2 * self.algorithm.length_in_bytes());
+        for byte in &self.bytes[..self.algorithm.length_in_bytes()] {
             for nibble in [byte >> 4, byte & 15] {
                 hex.push(char::from_digit(u32::from(nibble), 16).unwrap_or('0'));
             }
@@ -118,16 +118,16 @@ impl Digest {
     /// A digest from its hexadecimal digits, of which there are 64 or 128; `None` if the text is anything else.
     #[must_use]
     pub(crate) fn from_hex(hex: &str) -> Option<Digest> {
-        let algorithm = Algorithm::ALL.into_iter().find(|algorithm| hex.len() == 2 * algorithm.length())?;
+        let algorithm = Algorithm::ALL.into_iter().find(|algorithm| hex.len() == 2 * algorithm.length_in_bytes())?;
         let mut bytes = [0_u8; 64];
         for (byte, pair) in bytes.iter_mut().zip(hex.as_bytes().chunks_exact(2)) {
-            *byte = nibble(pair[0])? << 4 | nibble(pair[1])?;
+            *byte = parse_hex_digit(pair[0])? << 4 | parse_hex_digit(pair[1])?;
         }
         Some(Digest { algorithm, bytes })
     }
 }
 
-fn nibble(digit: u8) -> Option<u8> {
+fn parse_hex_digit(digit: u8) -> Option<u8> {
     match digit {
         b'0'..=b'9' => Some(digit - b'0'),
         b'a'..=b'f' => Some(digit - b'a' + 10),
@@ -147,7 +147,7 @@ impl FromStr for Digest {
         let Some(known) = Algorithm::ALL.into_iter().find(|known| known.name() == algorithm) else {
             return Err(DigestError::Algorithm { algorithm: algorithm.into() });
         };
-        let expected = 2 * known.length();
+        let expected = 2 * known.length_in_bytes();
         if hex.len() != expected {
             let (text, digits, algorithm) = (text.into(), hex.len(), known.name());
             return Err(DigestError::Length { text, digits, algorithm, expected });
@@ -195,7 +195,7 @@ impl Hasher {
     }
 
     /// For what is compared with a digest.
-    pub(crate) fn matching(digest: &Digest) -> Hasher {
+    pub(crate) fn with_algorithm_of(digest: &Digest) -> Hasher {
         Hasher::with_algorithm(digest.algorithm)
     }
 
@@ -213,11 +213,11 @@ impl Hasher {
 
     pub(crate) fn finish(self) -> Digest {
         let mut bytes = [0_u8; 64];
-        bytes[..self.algorithm.length()].copy_from_slice(self.context.finish().as_ref());
+        bytes[..self.algorithm.length_in_bytes()].copy_from_slice(self.context.finish().as_ref());
         Digest { algorithm: self.algorithm, bytes }
     }
 
-    fn digest(mut self, bytes: &[u8]) -> Digest {
+    fn digest_bytes(mut self, bytes: &[u8]) -> Digest {
         self.update(bytes);
         self.finish()
     }
@@ -292,7 +292,7 @@ mod tests {
         #[test]
         fn every_digest_survives_being_written(content in ".{0,9}", long: bool) {
             let hasher = Hasher::with_algorithm(if long { Algorithm::Sha512 } else { Algorithm::Sha256 });
-            let digest = hasher.digest(content.as_bytes());
+            let digest = hasher.digest_bytes(content.as_bytes());
             proptest::prop_assert_eq!(digest.to_string().parse::<Digest>(), Ok(digest));
             let json = serde_json::to_string(&digest).unwrap();
             proptest::prop_assert_eq!(serde_json::from_str::<Digest>(&json).unwrap(), digest);

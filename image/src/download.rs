@@ -22,14 +22,14 @@ pub async fn download<T: Send + 'static>(
     take: impl FnOnce(&mut dyn Read) -> T + Send + 'static,
 ) -> Result<T, RegistryError> {
     let (transport, url) = transport_for_url(url, settings)?;
-    let mut response = transport.get(&url).await?;
+    let mut response = transport.get_url(&url).await?;
     let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let taking =
         tokio::task::spawn_blocking(move || take(&mut ChunkReader { receiver, piece: Bytes::new(), is_over: false }));
     let mut pace = Throughput::default();
     let sending = async {
         loop {
-            let piece = transport.next_chunk(&mut response, &mut pace).await;
+            let piece = transport.next_body_chunk(&mut response, &mut pace).await;
             let is_last = !matches!(piece, Ok(Some(_)));
             let (told, failure) = match piece {
                 Ok(piece) => (Ok(piece.unwrap_or_default()), None),

@@ -66,7 +66,7 @@ impl Environment {
     }
 
     /// The user's own counterpart of `/etc/containers`, if the environment locates it.
-    pub(crate) fn containers_directory(&self) -> Option<PathBuf> {
+    pub(crate) fn containers_config_directory(&self) -> Option<PathBuf> {
         let config = self.config_directory.clone().or_else(|| Some(self.home.as_ref()?.join(".config")))?;
         Some(config.join("containers"))
     }
@@ -78,7 +78,7 @@ impl Environment {
         let runtime = self.runtime_directory.clone();
         let runtime = runtime.map(|directory| directory.join("containers"));
         paths.push(runtime.unwrap_or_else(|| format!("/run/containers/{}", self.user_id).into()).join("auth.json"));
-        paths.extend(self.containers_directory().map(|directory| directory.join("auth.json")));
+        paths.extend(self.containers_config_directory().map(|directory| directory.join("auth.json")));
         paths
     }
 }

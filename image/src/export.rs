@@ -36,12 +36,18 @@ pub struct ManifestSummary {
 ///
 /// # Errors
 /// If there is no such image, or the archive of a layer is missing.
-pub fn manifest_of(store: &ImageStore, id: &ImageId) -> Result<ManifestSummary, StoreError> {
+pub fn export_manifest_summary(store: &ImageStore, id: &ImageId) -> Result<ManifestSummary, StoreError> {
     let ExportManifest { digest, media_type, bytes, config, layers } =
         ExportManifest::for_image(store, &store.image(id)?)?;
     let size = bytes.len() as u64;
     let content = size + layers.iter().chain([&config]).map(|blob| blob.size).sum::<u64>();
     Ok(ManifestSummary { digest, media_type, size, content })
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `export_manifest_summary`")]
+pub fn manifest_of(store: &ImageStore, id: &ImageId) -> Result<ManifestSummary, StoreError> {
+    export_manifest_summary(store, id)
 }
 
 /// A manifest with its bytes, and what it lists.
@@ -59,7 +65,7 @@ impl ExportManifest {
     /// Finds the manifest of an image, or makes one.
     pub(crate) fn for_image(store: &ImageStore, image: &Image) -> Result<ExportManifest, StoreError> {
         if let Some(digest) = image.manifest
-            && let Some(portable) = ExportManifest::original(store, &image.id, digest)?
+            && let Some(portable) = ExportManifest::load_original_manifest(store, &image.id, digest)?
         {
             return Ok(portable);
         }
@@ -97,7 +103,11 @@ impl ExportManifest {
     }
 
     /// The manifest as it came, if all it lists is here.
-    fn original(store: &ImageStore, id: &ImageId, digest: Digest) -> Result<Option<ExportManifest>, StoreError> {
+    fn load_original_manifest(
+        store: &ImageStore,
+        id: &ImageId,
+        digest: Digest,
+    ) -> Result<Option<ExportManifest>, StoreError> {
         // One that is damaged is made anew, too.
         let Ok(Some(bytes)) = store.read_blob(&digest, MANIFEST_BYTES_MAX) else { return Ok(None) };
         let Ok(Manifest::Image(image)) = Manifest::parse(&digest, &bytes) else { return Ok(None) };
@@ -105,13 +115,13 @@ impl ExportManifest {
         if image.config.digest != id.0 || !image.layers.iter().all(is_here) {
             return Ok(None);
         }
-        let media_type = media_type_of(&bytes, Some(&image.config));
+        let media_type = detect_manifest_media_type(&bytes, Some(&image.config));
         Ok(Some(ExportManifest { digest, media_type, bytes, config: image.config, layers: image.layers }))
     }
 }
 
 /// A manifest need not say what it is; its configuration's type does then, and an index has none.
-pub(crate) fn media_type_of(manifest: &[u8], config: Option<&Descriptor>) -> String {
+pub(crate) fn detect_manifest_media_type(manifest: &[u8], config: Option<&Descriptor>) -> String {
     let stated = serde_json::from_slice::<Value>(manifest).ok();
     match (stated.as_ref().and_then(|manifest| manifest.get("mediaType")?.as_str()), config) {
         (Some(stated), _) => stated.to_owned(),

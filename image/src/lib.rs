@@ -52,12 +52,20 @@ pub use config::{HistoryEntry, ImageConfig};
 pub use digest::{Digest, ImageId};
 pub use download::download;
 pub use environment::Environment;
-pub use export::{ManifestSummary, manifest_of};
+#[allow(deprecated)]
+pub use export::manifest_of;
+pub use export::{ManifestSummary, export_manifest_summary};
 pub use load::{LayoutDirectory, LoadError, Loaded, load};
 pub use manifest::{LAYERS_MAX, ManifestError};
 #[allow(deprecated)]
 pub use peer_source::made_for;
-pub use peer_source::{OwnImage, image_platforms, own_images, pin, shared_blob};
+#[allow(deprecated)]
+pub use peer_source::own_images;
+#[allow(deprecated)]
+pub use peer_source::pin;
+#[allow(deprecated)]
+pub use peer_source::shared_blob;
+pub use peer_source::{OwnImage, image_platforms, list_local_only_images, open_blob_for_peer, pin_tag_to_digest};
 pub use platform::Platform;
 pub use policy::{PolicyError, PolicyFiles};
 pub use pull::{
@@ -70,10 +78,12 @@ pub use registries::{Registries, RegistriesError};
 #[allow(deprecated)]
 pub use registry::Found;
 #[allow(deprecated)]
+pub use registry::addresses_of;
+#[allow(deprecated)]
 pub use registry::addresses_of_now;
 pub use registry::{
-    Credentials, RegistryError, RegistrySettings, Resolver, SearchResult, Timeouts, addresses_of,
-    install_crypto_provider, resolve_blocking, tls_client,
+    Credentials, RegistryError, RegistrySettings, Resolver, SearchResult, Timeouts, install_crypto_provider,
+    resolve_blocking, resolve_host_name, tls_client,
 };
 pub use save::{SaveError, SavedImage, save};
 pub use search::search;

@@ -193,7 +193,7 @@ fn parse_layerless_manifest(digest: Digest, bytes: &[u8]) -> Result<OciImageMani
 }
 
 /// The platforms of an index's entries, ignoring signatures and similar entries that have none.
-pub(crate) fn platforms_of(entries: Vec<Descriptor>) -> Vec<Platform> {
+pub(crate) fn index_entry_platforms(entries: Vec<Descriptor>) -> Vec<Platform> {
     let known = entries.into_iter().filter_map(|entry| entry.platform);
     known.filter(|platform| platform.os != "unknown" && !platform.os.is_empty()).collect()
 }

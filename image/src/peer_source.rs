@@ -5,7 +5,7 @@ use std::fs::File;
 
 use crate::digest::{Digest, ImageId};
 use crate::export::ExportManifest;
-use crate::manifest::{INDEX_DEPTH_MAX, MANIFEST_BYTES_MAX, Manifest, platforms_of};
+use crate::manifest::{INDEX_DEPTH_MAX, MANIFEST_BYTES_MAX, Manifest, index_entry_platforms};
 use crate::platform::Platform;
 use crate::reference::Reference;
 use crate::store::{GcRoots, Image, ImageRecord, ImageStore, StoreError};
@@ -15,14 +15,25 @@ use crate::store::{GcRoots, Image, ImageRecord, ImageStore, StoreError};
 ///
 /// # Errors
 /// If the store cannot be read.
-pub fn shared_blob(store: &ImageStore, image: &Digest, blob: &Digest) -> Result<Option<File>, StoreError> {
-    match manifest_references(store, image, blob, INDEX_DEPTH_MAX)? {
+pub fn open_blob_for_peer(store: &ImageStore, image: &Digest, blob: &Digest) -> Result<Option<File>, StoreError> {
+    match manifest_references_blob(store, image, blob, INDEX_DEPTH_MAX)? {
         true => store.open_blob(blob),
         false => Ok(None),
     }
 }
 
-fn manifest_references(store: &ImageStore, manifest: &Digest, blob: &Digest, depth: usize) -> Result<bool, StoreError> {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `open_blob_for_peer`")]
+pub fn shared_blob(store: &ImageStore, image: &Digest, blob: &Digest) -> Result<Option<File>, StoreError> {
+    open_blob_for_peer(store, image, blob)
+}
+
+fn manifest_references_blob(
+    store: &ImageStore,
+    manifest: &Digest,
+    blob: &Digest,
+    depth: usize,
+) -> Result<bool, StoreError> {
     if manifest == blob {
         return Ok(true);
     }
@@ -33,7 +44,7 @@ fn manifest_references(store: &ImageStore, manifest: &Digest, blob: &Digest, dep
         }
         Ok(Manifest::Index(entries)) if depth > 1 => {
             for entry in &entries {
-                if manifest_references(store, &entry.digest, blob, depth - 1)? {
+                if manifest_references_blob(store, &entry.digest, blob, depth - 1)? {
                     return Ok(true);
                 }
             }
@@ -50,7 +61,7 @@ fn manifest_references(store: &ImageStore, manifest: &Digest, blob: &Digest, dep
 pub fn image_platforms(store: &ImageStore, image: &Image, digest: &Digest) -> Result<Vec<Platform>, StoreError> {
     let bytes = store.read_blob(digest, MANIFEST_BYTES_MAX)?;
     if let Some(Ok(Manifest::Index(entries))) = bytes.map(|bytes| Manifest::parse(digest, &bytes)) {
-        let listed = platforms_of(entries);
+        let listed = index_entry_platforms(entries);
         if !listed.is_empty() {
             return Ok(listed);
         }
@@ -72,17 +83,17 @@ pub struct OwnImage {
     pub id: ImageId,
     /// Without a digest.
     pub tag: Reference,
-    /// To which [`pin`] pins the tag.
+    /// To which [`pin_tag_to_digest`] pins the tag.
     pub digest: Digest,
     /// The platforms it supports.
     pub platforms: Vec<Platform>,
 }
 
-/// The images that were loaded or built here. Changes nothing: one that was not [`pin`]ned yet is not known by its digest.
+/// The images that were loaded or built here. Changes nothing: one that was not [`pin_tag_to_digest`]ned yet is not known by its digest.
 ///
 /// # Errors
 /// If the list of images cannot be read.
-pub fn own_images(store: &ImageStore) -> Result<Vec<OwnImage>, StoreError> {
+pub fn list_local_only_images(store: &ImageStore) -> Result<Vec<OwnImage>, StoreError> {
     let described = |(tag, image): (Reference, Image)| {
         // Without all layer archives the image cannot be served to peers.
         let made = || Some(ExportManifest::for_image(store, &image).ok()?.digest);
@@ -91,6 +102,12 @@ pub fn own_images(store: &ImageStore) -> Result<Vec<OwnImage>, StoreError> {
         Some(OwnImage { id: image.id, tag, digest, platforms })
     };
     Ok(store.local_only_tags()?.into_iter().filter_map(described).collect())
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `list_local_only_images`")]
+pub fn own_images(store: &ImageStore) -> Result<Vec<OwnImage>, StoreError> {
+    list_local_only_images(store)
 }
 
 /// The digest by which an image is known under the name that a tag has.
@@ -103,7 +120,7 @@ fn repo_digest_for(image: &Image, tag: &Reference) -> Option<Digest> {
 ///
 /// # Errors
 /// If the store cannot be read or written, or the archive of a layer is missing.
-pub fn pin(store: &ImageStore, name: &Reference) -> Result<Option<Reference>, StoreError> {
+pub fn pin_tag_to_digest(store: &ImageStore, name: &Reference) -> Result<Option<Reference>, StoreError> {
     let tag = name.without_digest();
     let Some(id) = store.lookup_image_id(&tag)? else { return Ok(None) };
     let image = store.image(&id)?;
@@ -116,7 +133,7 @@ pub fn pin(store: &ImageStore, name: &Reference) -> Result<Option<Reference>, St
     let portable = ExportManifest::for_image(store, &image)?;
     store.put_blob_if_missing(&work, &portable.digest, &portable.bytes, true)?;
     let layers = portable.layers.iter().map(|layer| layer.digest);
-    let pinned = tag.only_digest(portable.digest);
+    let pinned = tag.with_digest_only(portable.digest);
     let record = ImageRecord {
         manifest: Some(portable.digest),
         blobs: layers.chain([portable.digest, id.0]).collect(),
@@ -126,4 +143,10 @@ pub fn pin(store: &ImageStore, name: &Reference) -> Result<Option<Reference>, St
     };
     store.commit_image(&id, record, &[pinned])?;
     Ok(Some(tag.with_digest(portable.digest)))
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `pin_tag_to_digest`")]
+pub fn pin(store: &ImageStore, name: &Reference) -> Result<Option<Reference>, StoreError> {
+    pin_tag_to_digest(store, name)
 }

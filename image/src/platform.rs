@@ -47,7 +47,7 @@ impl Platform {
     pub fn host() -> Platform {
         let architecture = skep_common::host_architecture();
         let variant = match architecture {
-            "amd64" => Some(x86_level()),
+            "amd64" => Some(x86_microarchitecture_level()),
             "arm64" => Some("v8"),
             "arm" => Some("v7"),
             _ => None,
@@ -56,8 +56,8 @@ impl Platform {
     }
 
     /// How well an image made for `offered` runs here: greater is better, `None` is not at all.
-    fn suitability(&self, offered: &Platform) -> Option<u32> {
-        if offered.os != self.os || skep_common::architecture(&offered.architecture) != self.architecture {
+    fn compatibility_score(&self, offered: &Platform) -> Option<u32> {
+        if offered.os != self.os || skep_common::to_go_architecture(&offered.architecture) != self.architecture {
             return None;
         }
         let baseline = match self.architecture.as_str() {
@@ -73,12 +73,18 @@ impl Platform {
 
     /// Whether an image made for `offered` runs here. One that does not say what it is made for is taken at its word.
     #[must_use]
+    pub fn can_run_image_for(&self, offered: &Platform) -> bool {
+        offered.architecture.is_empty() || self.compatibility_score(offered).is_some()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `can_run_image_for`")]
     pub fn runs(&self, offered: &Platform) -> bool {
-        offered.architecture.is_empty() || self.suitability(offered).is_some()
+        self.can_run_image_for(offered)
     }
 
     /// The position of the best of the offered platforms; the first of equals.
-    pub(crate) fn choose<'a>(&self, offered: impl Iterator<Item = Option<&'a Platform>>) -> Option<usize> {
+    pub(crate) fn choose_best_match<'a>(&self, offered: impl Iterator<Item = Option<&'a Platform>>) -> Option<usize> {
         let mut best: Option<(usize, u32)> = None;
         let mut unlabelled = Vec::new();
         let mut count = 0;
@@ -88,7 +94,7 @@ impl Platform {
                 unlabelled.push(position);
                 continue;
             };
-            if let Some(score) = self.suitability(platform)
+            if let Some(score) = self.compatibility_score(platform)
                 && best.is_none_or(|(_, best)| score > best)
             {
                 best = Some((position, score));
@@ -104,7 +110,7 @@ fn variant_number(variant: Option<&str>) -> Option<u32> {
 }
 
 #[cfg(target_arch = "x86_64")]
-fn x86_level() -> &'static str {
+fn x86_microarchitecture_level() -> &'static str {
     use std::arch::is_x86_feature_detected as has;
     if !(has!("sse3") && has!("ssse3") && has!("sse4.1") && has!("sse4.2") && has!("popcnt")) {
         return "v1";
@@ -119,7 +125,7 @@ fn x86_level() -> &'static str {
 }
 
 #[cfg(not(target_arch = "x86_64"))]
-fn x86_level() -> &'static str {
+fn x86_microarchitecture_level() -> &'static str {
     "v1"
 }
 
@@ -135,7 +141,7 @@ impl FromStr for Platform {
         }
         Ok(Platform {
             os: parts[0].to_ascii_lowercase(),
-            architecture: skep_common::architecture(&parts[1].to_ascii_lowercase()).into(),
+            architecture: skep_common::to_go_architecture(&parts[1].to_ascii_lowercase()).into(),
             variant: parts.get(2).map(|variant| variant.to_ascii_lowercase()),
         })
     }
@@ -158,7 +164,7 @@ mod tests {
 
     fn choose(host: &str, offered: &[&str]) -> Option<usize> {
         let offered: Vec<Platform> = offered.iter().map(|text| text.parse().unwrap()).collect();
-        host.parse::<Platform>().unwrap().choose(offered.iter().map(Some))
+        host.parse::<Platform>().unwrap().choose_best_match(offered.iter().map(Some))
     }
 
     #[test]
@@ -175,17 +181,22 @@ mod tests {
     #[test]
     fn a_lone_entry_without_a_platform_is_taken() {
         let host: Platform = "linux/amd64".parse().unwrap();
-        assert_eq!(host.choose([None].into_iter()), Some(0));
-        assert_eq!(host.choose([None, None].into_iter()), None);
-        assert_eq!(host.choose([None, Some(&host)].into_iter()), Some(1));
+        assert_eq!(host.choose_best_match([None].into_iter()), Some(0));
+        assert_eq!(host.choose_best_match([None, None].into_iter()), None);
+        assert_eq!(host.choose_best_match([None, Some(&host)].into_iter()), Some(1));
     }
 
     #[test]
     fn an_image_for_another_processor_does_not_run() {
-        let runs = |here: &str, there: &str| here.parse::<Platform>().unwrap().runs(&there.parse().unwrap());
+        let runs =
+            |here: &str, there: &str| here.parse::<Platform>().unwrap().can_run_image_for(&there.parse().unwrap());
         assert!(runs("linux/amd64", "linux/amd64") && runs("linux/arm64", "linux/arm64/v8"));
         assert!(!runs("linux/arm64", "linux/amd64") && !runs("linux/amd64", "windows/amd64"));
-        assert!(Platform::host().runs(&Platform { os: String::new(), architecture: String::new(), variant: None }));
+        assert!(Platform::host().can_run_image_for(&Platform {
+            os: String::new(),
+            architecture: String::new(),
+            variant: None
+        }));
     }
 
     #[test]

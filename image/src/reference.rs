@@ -126,18 +126,24 @@ impl Reference {
 
     /// The reference as people write it, with tag and digest: `nginx:latest`.
     #[must_use]
+    pub fn familiar_reference(&self) -> String {
+        self.familiar_name() + &self.tag_and_digest_suffix()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `familiar_reference`")]
     pub fn familiar(&self) -> String {
-        self.familiar_name() + &self.suffix()
+        self.familiar_reference()
     }
 
     /// The whole reference: `docker.io/library/nginx:latest`.
     #[must_use]
     pub fn canonical(&self) -> String {
-        self.name() + &self.suffix()
+        self.name() + &self.tag_and_digest_suffix()
     }
 
     /// What follows the name: `:latest`, `@sha256:…`.
-    pub(crate) fn suffix(&self) -> String {
+    pub(crate) fn tag_and_digest_suffix(&self) -> String {
         let mut suffix = String::new();
         if let Some(tag) = &self.tag {
             suffix = format!(":{tag}");
@@ -170,8 +176,14 @@ impl Reference {
 
     /// The repository at a digest and nothing else: `docker.io/library/nginx@sha256:…`.
     #[must_use]
-    pub fn only_digest(&self, digest: Digest) -> Reference {
+    pub fn with_digest_only(&self, digest: Digest) -> Reference {
         Reference { tag: None, digest: Some(digest), ..self.clone() }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `with_digest_only`")]
+    pub fn only_digest(&self, digest: Digest) -> Reference {
+        self.with_digest_only(digest)
     }
 
     /// The same without its digest; a reference that had no tag gets `latest`.
@@ -209,7 +221,7 @@ impl FromStr for Reference {
             return Err(ReferenceError::Uppercase { name: path.into() });
         }
         check_domain(&domain).map_err(format)?;
-        check_path(path).map_err(format)?;
+        validate_repository_path(path).map_err(format)?;
         if path.len() > NAME_BYTES_MAX {
             return Err(ReferenceError::TooLong { length: path.len() });
         }
@@ -278,7 +290,7 @@ fn check_domain(domain: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-fn check_path(path: &str) -> Result<(), &'static str> {
+fn validate_repository_path(path: &str) -> Result<(), &'static str> {
     for component in path.split('/') {
         if component.is_empty() {
             return Err("a part of the repository name is empty");

@@ -11,7 +11,7 @@ const DIGEST: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca49
 fn check(text: &str, canonical: &str, familiar: &str) {
     let reference: Reference = text.parse().unwrap();
     assert_eq!(reference.canonical(), canonical);
-    assert_eq!(reference.familiar(), familiar);
+    assert_eq!(reference.familiar_reference(), familiar);
 }
 
 #[track_caller]
@@ -42,8 +42,8 @@ fn digests_stand_alone_or_beside_a_tag() {
     let both: Reference = format!("nginx:1.25@{DIGEST}").parse().unwrap();
     assert_eq!(both.tag(), Some("1.25"));
     assert_eq!(both.digest().unwrap().to_string(), DIGEST);
-    assert_eq!(both.without_digest().familiar(), "nginx:1.25");
-    assert_eq!(both.only_digest(*both.digest().unwrap()).familiar(), format!("nginx@{DIGEST}"));
+    assert_eq!(both.without_digest().familiar_reference(), "nginx:1.25");
+    assert_eq!(both.with_digest_only(*both.digest().unwrap()).familiar_reference(), format!("nginx@{DIGEST}"));
 }
 
 #[test]
@@ -89,7 +89,7 @@ proptest! {
     fn hostile_references_are_refused_or_stable(text in "[a-zA-Z0-9./:@_-]{0,40}") {
         if let Ok(reference) = text.parse::<Reference>() {
             prop_assert_eq!(&reference.canonical().parse::<Reference>().unwrap(), &reference);
-            prop_assert_eq!(&reference.familiar().parse::<Reference>().unwrap(), &reference);
+            prop_assert_eq!(&reference.familiar_reference().parse::<Reference>().unwrap(), &reference);
             prop_assert!(reference.tag().is_some() || reference.digest().is_some());
         }
     }

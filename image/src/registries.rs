@@ -191,22 +191,22 @@ impl Registries {
     /// If a file cannot be read or understood.
     pub fn for_environment(environment: &Environment) -> Result<Registries, RegistriesError> {
         let mut registries = Registries::default();
-        let user = environment.containers_directory();
+        let user = environment.containers_config_directory();
         let user_file = user.as_ref().map(|user| user.join("registries.conf")).filter(|file| file.exists());
         let user_directory = user.map(|user| user.join("registries.conf.d"));
         match (&environment.registries_file, user_file) {
-            (Some(path), _) => registries.add_file(path)?,
+            (Some(path), _) => registries.load_conf_file(path)?,
             // A user's own file replaces all of the system's.
-            (None, Some(file)) => registries.add_file(&file)?,
+            (None, Some(file)) => registries.load_conf_file(&file)?,
             (None, None) => registries = Registries::load(Path::new(SYSTEM_FILE), Path::new(SYSTEM_DIRECTORY))?,
         }
         if let (None, Some(directory)) = (&environment.registries_file, user_directory) {
             // A service may have a HOME that it cannot enter.
             if directory.exists() {
-                registries.add_directory(&directory)?;
+                registries.load_conf_directory(&directory)?;
             }
         }
-        registries.docker = DockerSettings::read()?;
+        registries.docker = DockerSettings::read_daemon_json()?;
         Ok(registries)
     }
 
@@ -216,37 +216,37 @@ impl Registries {
     /// If one exists and cannot be read or understood.
     pub fn load(file: &Path, directory: &Path) -> Result<Registries, RegistriesError> {
         let mut registries = Registries::default();
-        ignore_missing(registries.add_file(file))?;
-        ignore_missing(registries.add_directory(directory))?;
+        ignore_missing_file(registries.load_conf_file(file))?;
+        ignore_missing_file(registries.load_conf_directory(directory))?;
         Ok(registries)
     }
 
-    fn add_file(&mut self, path: &Path) -> Result<(), RegistriesError> {
+    fn load_conf_file(&mut self, path: &Path) -> Result<(), RegistriesError> {
         let bytes = fs::read(path).map_err(|source| RegistriesError::Read { path: path.into(), source })?;
         // Names are ASCII, so another encoding can only be in comments.
-        self.add(path, &String::from_utf8_lossy(&bytes))
+        self.add_entries_from_text(path, &String::from_utf8_lossy(&bytes))
     }
 
-    fn add_directory(&mut self, directory: &Path) -> Result<(), RegistriesError> {
+    fn load_conf_directory(&mut self, directory: &Path) -> Result<(), RegistriesError> {
         let listed = fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
         let mut files: Vec<PathBuf> =
             listed.map_err(|source| RegistriesError::Read { path: directory.into(), source })?;
         files.retain(|path| path.extension().is_some_and(|extension| extension == "conf"));
         files.sort();
-        files.iter().try_for_each(|path| ignore_missing(self.add_file(path)))
+        files.iter().try_for_each(|path| ignore_missing_file(self.load_conf_file(path)))
     }
 
     /// The mirrors and insecure registries of `daemon.json` as a `registries.conf`, for programs that only read that format.
     #[must_use]
     pub fn docker_settings_as_conf(&self) -> String {
-        self.docker.as_conf(|prefix| self.entries.contains_key(prefix))
+        self.docker.to_registries_conf(|prefix| self.entries.contains_key(prefix))
     }
 
     /// Adds the entries of one file's text.
     ///
     /// # Errors
     /// If it cannot be understood.
-    pub fn add(&mut self, path: &Path, text: &str) -> Result<(), RegistriesError> {
+    pub fn add_entries_from_text(&mut self, path: &Path, text: &str) -> Result<(), RegistriesError> {
         let malformed = |source| RegistriesError::Malformed { path: path.into(), source: Box::new(source) };
         let wire: WireFile = toml::from_str(text).map_err(malformed)?;
         let WireVersion1 { insecure, block } = wire.registries;
@@ -261,6 +261,12 @@ impl Registries {
             self.entries.insert(prefix, entry);
         }
         Ok(())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `add_entries_from_text`")]
+    pub fn add(&mut self, path: &Path, text: &str) -> Result<(), RegistriesError> {
+        self.add_entries_from_text(path, text)
     }
 
     /// Where a registry itself answers, for logging in: no mirrors and no rewriting, so that a password goes
@@ -282,17 +288,17 @@ impl Registries {
     pub fn endpoints(&self, reference: &Reference) -> Result<Vec<Endpoint>, RegistriesError> {
         let name = reference.name();
         let matching = self.entries.iter().filter_map(|(prefix, entry)| {
-            let matched = matched_bytes(prefix, reference)?;
+            let matched = matched_prefix_length(prefix, reference)?;
             Some((prefix.trim_start_matches('*').len(), matched, prefix, entry))
         });
         let Some((_, matched, prefix, entry)) = matching.max_by_key(|(length, ..)| *length) else {
-            let mut endpoints = self.docker.mirrors_of(reference);
+            let mut endpoints = self.docker.mirror_endpoints_for(reference);
             endpoints.extend(endpoints_for_location(&name, self.docker.is_insecure(reference.domain()), false));
             return Ok(endpoints);
         };
         if entry.blocked {
             let (prefix, path) = (prefix.clone(), entry.file.clone());
-            return Err(RegistriesError::Blocked { prefix, path, reference: reference.familiar() });
+            return Err(RegistriesError::Blocked { prefix, path, reference: reference.familiar_reference() });
         }
         // What a prefix with a tag matched is longer than the name.
         let rest = name.get(matched..).unwrap_or_default();
@@ -354,7 +360,7 @@ impl Entry {
 }
 
 /// How much of the reference's name a prefix covers; `None` if it does not.
-fn matched_bytes(prefix: &str, reference: &Reference) -> Option<usize> {
+fn matched_prefix_length(prefix: &str, reference: &Reference) -> Option<usize> {
     if let Some(suffix) = prefix.strip_prefix('*') {
         let host = reference.domain().split(':').next()?;
         return (host.len() > suffix.len() && host.ends_with(suffix)).then_some(host.len());
@@ -381,7 +387,7 @@ fn endpoints_for_location(location: &str, insecure: bool, is_mirror: bool) -> Ve
     schemes.iter().map(make).collect()
 }
 
-fn ignore_missing(result: Result<(), RegistriesError>) -> Result<(), RegistriesError> {
+fn ignore_missing_file(result: Result<(), RegistriesError>) -> Result<(), RegistriesError> {
     match result {
         Err(RegistriesError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
@@ -395,7 +401,7 @@ mod tests {
 
     fn registries(text: &str) -> Result<Registries, RegistriesError> {
         let mut registries = Registries::default();
-        registries.add(Path::new("registries.conf"), text).map(|()| registries)
+        registries.add_entries_from_text(Path::new("registries.conf"), text).map(|()| registries)
     }
 
     #[track_caller]

@@ -110,21 +110,21 @@ pub fn save(store: &ImageStore, images: &[SavedImage], output: impl Write) -> Re
         }
     }
     let manifests: Vec<Value> =
-        contents.values().flat_map(|(portable, names)| index_entries(portable, names)).collect();
+        contents.values().flat_map(|(portable, names)| oci_index_entries(portable, names)).collect();
     let index = json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.index.v1+json",
         "manifests": manifests,
     });
     archive.write_document("index.json", index.to_string().as_bytes())?;
-    let entries: Value = contents.values().map(|(portable, names)| docker_entry(portable, names)).collect();
+    let entries: Value = contents.values().map(|(portable, names)| docker_manifest_entry(portable, names)).collect();
     archive.write_document("manifest.json", entries.to_string().as_bytes())?;
     archive.write_document("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
     archive.finish()
 }
 
 /// One entry for each name, or one without any.
-fn index_entries(portable: &ExportManifest, names: &[Reference]) -> Vec<Value> {
+fn oci_index_entries(portable: &ExportManifest, names: &[Reference]) -> Vec<Value> {
     let entry = json!({"mediaType": portable.media_type, "digest": portable.digest, "size": portable.bytes.len()});
     if names.is_empty() {
         return vec![entry];
@@ -137,15 +137,16 @@ fn index_entries(portable: &ExportManifest, names: &[Reference]) -> Vec<Value> {
     names.iter().map(named).collect()
 }
 
-fn docker_entry(portable: &ExportManifest, names: &[Reference]) -> Value {
+fn docker_manifest_entry(portable: &ExportManifest, names: &[Reference]) -> Value {
     let layers: Vec<String> = portable.layers.iter().map(|layer| blob_name(&layer.digest)).collect();
-    let names: Option<Vec<String>> = (!names.is_empty()).then(|| names.iter().map(Reference::familiar).collect());
+    let names: Option<Vec<String>> =
+        (!names.is_empty()).then(|| names.iter().map(Reference::familiar_reference).collect());
     json!({"Config": blob_name(&portable.config.digest), "RepoTags": names, "Layers": layers})
 }
 
 /// A tar header with zero owner and mtime, so that archives are reproducible. It is preceded by a long-name entry if
 /// the name does not fit, as with sha512 digests.
-pub(crate) fn header(name: &str, kind: EntryType, mode: u32, size: u64) -> io::Result<Vec<u8>> {
+pub(crate) fn tar_header(name: &str, kind: EntryType, mode: u32, size: u64) -> io::Result<Vec<u8>> {
     let mut header = Header::new_ustar();
     header.set_entry_type(kind);
     header.set_mode(mode);
@@ -160,7 +161,7 @@ pub(crate) fn header(name: &str, kind: EntryType, mode: u32, size: u64) -> io::R
 }
 
 /// The number of zero bytes that pad `size` to a whole tar block.
-pub(crate) fn padding(size: u64) -> u64 {
+pub(crate) fn tar_padding(size: u64) -> u64 {
     size.next_multiple_of(BLOCK) - size
 }
 
@@ -170,52 +171,52 @@ struct TarWriter<W> {
 }
 
 impl<W: Write> TarWriter<W> {
-    fn write(&mut self, bytes: &[u8]) -> Result<(), SaveError> {
+    fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), SaveError> {
         self.output.write_all(bytes).map_err(SaveError::Write)
     }
 
-    fn header(&mut self, name: &str, kind: EntryType, mode: u32, size: u64) -> Result<(), SaveError> {
-        self.write(&header(name, kind, mode, size).map_err(SaveError::Write)?)
+    fn tar_header(&mut self, name: &str, kind: EntryType, mode: u32, size: u64) -> Result<(), SaveError> {
+        self.write_bytes(&tar_header(name, kind, mode, size).map_err(SaveError::Write)?)
     }
 
-    fn padding(&mut self, size: u64) -> Result<(), SaveError> {
-        self.write(&[0; BLOCK as usize][..padding(size) as usize])
+    fn tar_padding(&mut self, size: u64) -> Result<(), SaveError> {
+        self.write_bytes(&[0; BLOCK as usize][..tar_padding(size) as usize])
     }
 
     fn write_directory(&mut self, name: &str) -> Result<(), SaveError> {
-        self.header(name, EntryType::Directory, 0o755, 0)
+        self.tar_header(name, EntryType::Directory, 0o755, 0)
     }
 
     fn write_document(&mut self, name: &str, bytes: &[u8]) -> Result<(), SaveError> {
-        self.header(name, EntryType::Regular, 0o644, bytes.len() as u64)?;
-        self.write(bytes)?;
-        self.padding(bytes.len() as u64)
+        self.tar_header(name, EntryType::Regular, 0o644, bytes.len() as u64)?;
+        self.write_bytes(bytes)?;
+        self.tar_padding(bytes.len() as u64)
     }
 
     fn write_blob(&mut self, store: &ImageStore, digest: &Digest, name: &str) -> Result<(), SaveError> {
         let path = store.blob_path(digest);
         let mut file = File::open(&path).during("open", &path)?;
         let size = file.metadata().during("examine", &path)?.len();
-        self.header(name, EntryType::Regular, 0o644, size)?;
-        let mut hasher = Hasher::matching(digest);
+        self.tar_header(name, EntryType::Regular, 0o644, size)?;
+        let mut hasher = Hasher::with_algorithm_of(digest);
         let mut buffer = vec![0; BUFFER_BYTES];
         let mut left = size;
         while left > 0 {
             let wanted = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
             file.read_exact(&mut buffer[..wanted]).during("read", &path)?;
             hasher.update(&buffer[..wanted]);
-            self.write(&buffer[..wanted])?;
+            self.write_bytes(&buffer[..wanted])?;
             left -= wanted as u64;
         }
         let actual = hasher.finish();
         if actual != *digest {
             return Err(StoreError::DamagedBlob { expected: *digest, actual }.into());
         }
-        self.padding(size)
+        self.tar_padding(size)
     }
 
     fn finish(mut self) -> Result<(), SaveError> {
-        self.write(&[0; 2 * BLOCK as usize])?;
+        self.write_bytes(&[0; 2 * BLOCK as usize])?;
         self.output.flush().map_err(SaveError::Write)
     }
 }
@@ -239,7 +240,7 @@ mod tests {
                 let work = self.store.create_work_dir().unwrap();
                 let packed = work.path().join("packed");
                 std::fs::write(&packed, "packed").unwrap();
-                self.store.repack_layer(&self.layer, Digest::of(b"packed"), &packed).unwrap();
+                self.store.replace_layer_archive(&self.layer, Digest::of(b"packed"), &packed).unwrap();
                 self.store.prune(false, &|_| Vec::new()).unwrap();
             }
             self.written.extend_from_slice(bytes);

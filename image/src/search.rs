@@ -24,7 +24,7 @@ pub async fn search(term: &str, limit: u32, options: &PullOptions) -> Result<Vec
             *host = DOCKER_HUB_SEARCH.to_owned();
         }
     }
-    options.repository_at(&any, places).await?.search(words, limit).await.map_err(PullError::Registry)
+    options.repository_client_at(&any, places).await?.search(words, limit).await.map_err(PullError::Registry)
 }
 
 /// Splits a search term into registry and query, by Docker's rule for registry prefixes.

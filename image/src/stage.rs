@@ -20,7 +20,7 @@ use rustix::fs::{Advice, fadvise};
 
 use crate::digest::{Digest, Hasher};
 use crate::store::{ImageStore, IoContext, LayerRecord, StoreError};
-use crate::unpack::{ChunkReader, Decoded, UnpackError, chunk_channel, decode, unpack};
+use crate::unpack::{ChunkReader, Decoded, UnpackError, chunk_channel, decompress_into_channel, unpack};
 
 /// An [`LayerStream::with_eager_writeback`] copy starts writeback every this many bytes.
 const WRITEBACK_BYTES: u64 = 8 << 20;
@@ -73,7 +73,7 @@ impl<R: Read> LayerStream<R> {
             Some(path) => Some((File::create(path).during("create", path)?, path.to_owned())),
             None => None,
         };
-        let hasher = expected.map_or_else(Hasher::new, Hasher::matching);
+        let hasher = expected.map_or_else(Hasher::new, Hasher::with_algorithm_of);
         Ok(LayerStream {
             source,
             copy,
@@ -91,7 +91,7 @@ impl<R: Read> LayerStream<R> {
         Self { written_back: Some(0), ..self }
     }
 
-    fn write_copy(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
+    fn write_to_blob_copy(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
         let Some((file, path)) = &mut self.copy else { return Ok(()) };
         if let Some(from) = self.written_back.filter(|from| self.received >= from + WRITEBACK_BYTES) {
             // Linux starts writeback of the dirty range without waiting (posix_fadvise(2)). The later sync reports any
@@ -106,7 +106,7 @@ impl<R: Read> LayerStream<R> {
 impl<R: Read> Read for LayerStream<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let (copy_of_error, failure) = match self.source.read(buffer) {
-            Ok(count) => match self.write_copy(&buffer[..count]) {
+            Ok(count) => match self.write_to_blob_copy(&buffer[..count]) {
                 Ok(()) => {
                     self.hasher.update(&buffer[..count]);
                     self.received += count as u64;
@@ -148,11 +148,11 @@ pub(crate) fn stage(incoming: &mut LayerStream<impl Read>, directory: &Path) -> 
     let (decoded, unpacked) = std::thread::scope(|scope| {
         let (sender, reader) = chunk_channel();
         let root = &root;
-        let unpacking = std::thread::Builder::new().spawn_scoped(scope, move || unpack_pieces(reader, root));
+        let unpacking = std::thread::Builder::new().spawn_scoped(scope, move || unpack_chunks(reader, root));
         let unpacking = unpacking.during("start a thread for", root)?;
         // An uncompressed archive's diff id is the stream's digest, if that is sha256.
         let by_another = incoming.expected.is_some_and(|expected| !expected.is_sha256());
-        let decoded = decode(&mut *incoming, &sender, by_another);
+        let decoded = decompress_into_channel(&mut *incoming, &sender, by_another);
         drop(sender);
         Ok::<_, StoreError>((decoded, unpacking.join()))
     })?;
@@ -178,15 +178,15 @@ pub(crate) fn stage(incoming: &mut LayerStream<impl Read>, directory: &Path) -> 
 }
 
 /// The reader is dropped when unpacking ends, so that the sender notices.
-fn unpack_pieces(reader: ChunkReader, root: &Path) -> Result<u64, UnpackError> {
+fn unpack_chunks(reader: ChunkReader, root: &Path) -> Result<u64, UnpackError> {
     unpack(reader, root)
 }
 
 impl StagedLayer {
     /// Moves blob and layer into the store. The caller holds the layer's lock.
-    pub(crate) fn install(&self, store: &ImageStore) -> Result<(), StoreError> {
+    pub(crate) fn install_in_store(&self, store: &ImageStore) -> Result<(), StoreError> {
         if let Some(copy) = &self.copy {
-            store.adopt_blob(&self.blob, copy, false)?;
+            store.move_file_into_blobs(&self.blob, copy, false)?;
         }
         let record = LayerRecord {
             version: 1,
@@ -199,15 +199,17 @@ impl StagedLayer {
         store.install_layer(&self.directory, record)
     }
 
-    /// As [`StagedLayer::install`], but takes the layer's lock, waiting for concurrent fetches. If the layer exists by then,
+    /// As [`StagedLayer::install_in_store`], but takes the layer's lock, waiting for concurrent fetches. If the layer exists by then,
     /// only a missing archive is added.
     pub(crate) fn install_if_missing(&self, store: &ImageStore) -> Result<(), StoreError> {
         let _lock = store.lock_layer(&self.diff_id)?;
         if !store.has_layer(&self.diff_id)? {
-            return self.install(store);
+            return self.install_in_store(store);
         }
         match &self.copy {
-            Some(copy) if !store.has_archive(&self.diff_id) => store.repack_layer(&self.diff_id, self.blob, copy),
+            Some(copy) if !store.has_layer_archive(&self.diff_id) => {
+                store.replace_layer_archive(&self.diff_id, self.blob, copy)
+            }
             _ => Ok(()),
         }
     }

@@ -67,18 +67,36 @@ impl NetPaths {
     }
 
     /// The directory of network definitions.
-    pub fn networks(&self) -> PathBuf {
+    pub fn networks_directory(&self) -> PathBuf {
         self.root.join("networks")
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `networks_directory`")]
+    pub fn networks(&self) -> PathBuf {
+        self.networks_directory()
+    }
+
     /// The directory of namespace files.
-    pub fn namespaces(&self) -> PathBuf {
+    pub fn namespaces_directory(&self) -> PathBuf {
         self.run_root.join("netns")
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `namespaces_directory`")]
+    pub fn namespaces(&self) -> PathBuf {
+        self.namespaces_directory()
+    }
+
     /// The file of the namespace called `name`.
+    pub fn namespace_file(&self, name: &str) -> PathBuf {
+        self.namespaces_directory().join(name)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `namespace_file`")]
     pub fn namespace(&self, name: &str) -> PathBuf {
-        self.namespaces().join(name)
+        self.namespace_file(name)
     }
 
     /// The DNS record file of a network, see [`crate::dns::records`].
@@ -88,40 +106,46 @@ impl NetPaths {
 
     /// The record file that a resolver consults after an overlay's own: this host's current standalone containers on
     /// it, whether or not the managers know them yet.
-    pub fn dns_records_here(&self, network: &NetworkId) -> PathBuf {
+    pub fn local_dns_records_file(&self, network: &NetworkId) -> PathBuf {
         self.run_root.join("dns").join(format!("{network}.here"))
     }
 
-    pub(crate) fn sandboxes(&self) -> PathBuf {
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `local_dns_records_file`")]
+    pub fn dns_records_here(&self, network: &NetworkId) -> PathBuf {
+        self.local_dns_records_file(network)
+    }
+
+    pub(crate) fn sandboxes_directory(&self) -> PathBuf {
         self.run_root.join("net/sandboxes")
     }
 
-    pub(crate) fn sandbox(&self, id: &SandboxId) -> PathBuf {
-        self.sandboxes().join(format!("{id}.json"))
+    pub(crate) fn sandbox_file(&self, id: &SandboxId) -> PathBuf {
+        self.sandboxes_directory().join(format!("{id}.json"))
     }
 
-    pub(crate) fn sandbox_cache(&self) -> PathBuf {
+    pub(crate) fn sandbox_cache_file(&self) -> PathBuf {
         self.run_root.join("net/known.json")
     }
 
-    pub(crate) fn fingerprint(&self) -> PathBuf {
+    pub(crate) fn fingerprint_file(&self) -> PathBuf {
         self.run_root.join("net/landmarks.json")
     }
 
-    pub(crate) fn node(&self) -> PathBuf {
+    pub(crate) fn node_intent_file(&self) -> PathBuf {
         self.run_root.join("net/node.json")
     }
 
-    pub(crate) fn node_summary(&self) -> PathBuf {
+    pub(crate) fn node_summary_file(&self) -> PathBuf {
         self.run_root.join("net/brief.json")
     }
 
-    pub(crate) fn outcomes(&self) -> PathBuf {
+    pub(crate) fn network_outcomes_file(&self) -> PathBuf {
         self.run_root.join("net/outcomes.json")
     }
 
     /// There while forwarding is switched on for containers. Names the settings by which links did so before, one a line.
-    pub(crate) fn forwarding(&self, family: Family) -> PathBuf {
+    pub(crate) fn ip_forwarding_marker(&self, family: Family) -> PathBuf {
         self.run_root.join(match family {
             Family::Ipv4 => "net/forwarding",
             Family::Ipv6 => "net/forwarding-ipv6",
@@ -139,24 +163,24 @@ impl NetPaths {
     }
 
     /// Exists once the user has been warned about what blocks container traffic.
-    pub(crate) fn warned_marker(&self) -> PathBuf {
+    pub(crate) fn firewall_warning_marker(&self) -> PathBuf {
         self.run_root.join("net/warned")
     }
 
     /// There once something below the overlays was found to spoil checksums: that is the machine's, and outlives a reboot.
     pub(crate) fn bad_checksums_marker(&self) -> PathBuf {
-        self.networks().join(".checksums")
+        self.networks_directory().join(".checksums")
     }
 
-    fn lock(&self) -> PathBuf {
+    fn network_lock_file(&self) -> PathBuf {
         self.run_root.join("net/.lock")
     }
 
-    fn waiting(&self) -> PathBuf {
+    fn lock_waiters_file(&self) -> PathBuf {
         self.run_root.join("net/.waiting")
     }
 
-    fn queue(&self, queue: Queue) -> PathBuf {
+    fn queue_lock_file(&self, queue: Queue) -> PathBuf {
         self.run_root.join(match queue {
             Queue::Joining => "net/.joining",
             Queue::Leaving => "net/.leaving",
@@ -173,23 +197,24 @@ impl NetPaths {
 
     /// Takes the lock after waiting in a queue.
     pub(crate) fn acquire_lock_queued(&self, queue: Queue) -> Result<(FileLock, Option<FileLock>)> {
-        let queue = self.queue(queue);
+        let queue = self.queue_lock_file(queue);
         // The queue only orders waiters: if it is stuck, the lock's own error names the holder.
-        let place = FileLock::exclusive_within(&queue, LOCK_TIMEOUT / 2, stall_detector(&queue)).unwrap_or_default();
+        let place =
+            FileLock::exclusive_within(&queue, LOCK_TIMEOUT / 2, lock_stall_detector(&queue)).unwrap_or_default();
         let held = self.acquire_lock()?;
-        mark_acquired(&queue);
+        mark_lock_acquired(&queue);
         Ok((held, place))
     }
 
     /// When a member of the queue last acquired the lock.
     pub(crate) fn queue_last_acquired_at(&self, queue: Queue) -> Option<SystemTime> {
-        last_acquired_at(&self.queue(queue))
+        last_acquired_at(&self.queue_lock_file(queue))
     }
 
     /// As [`Self::acquire_lock`], but returns `None` if the lock is taken.
     pub(crate) fn try_acquire_lock(&self) -> Result<Option<FileLock>> {
-        let path = self.lock();
-        Ok(FileLock::attempt(&path)?.inspect(|_| mark_acquired(&path)))
+        let path = self.network_lock_file();
+        Ok(FileLock::try_exclusive(&path)?.inspect(|_| mark_lock_acquired(&path)))
     }
 
     /// Whether the lock is held for longer than a caller that can do without it should wait.
@@ -204,32 +229,32 @@ impl NetPaths {
     }
 
     fn yield_to_waiters_within(&self, courtesy: Duration) {
-        if let Err(failure) = FileLock::existing_within(&self.waiting(), courtesy) {
+        if let Err(failure) = FileLock::existing_within(&self.lock_waiters_file(), courtesy) {
             tracing::debug!(%failure, "cannot check for lock waiters");
         }
     }
 
     fn acquire_lock_within(&self, patience: Duration) -> Result<FileLock> {
-        let path = self.lock();
-        let _waiting = FileLock::shared(&self.waiting())?;
-        let Some(lock) = FileLock::exclusive_within(&path, patience, stall_detector(&path))? else {
+        let path = self.network_lock_file();
+        let _waiting = FileLock::shared(&self.lock_waiters_file())?;
+        let Some(lock) = FileLock::exclusive_within(&path, patience, lock_stall_detector(&path))? else {
             let holder = FileLock::holder(&path);
             let holder = holder.map_or_else(|| "another process".to_owned(), |process| format!("process {process}"));
             return Err(Error::Busy { holder, seconds: patience.as_secs() });
         };
-        mark_acquired(&path);
+        mark_lock_acquired(&path);
         Ok(lock)
     }
 }
 
 /// Signals to waiters that the lock has a new holder, by updating the file's mtime.
-fn mark_acquired(lock: &Path) {
+fn mark_lock_acquired(lock: &Path) {
     fs::write(lock, []).ok();
 }
 
 /// Returns a check for whether the lock has had no new holder since the last check. A long wait for many successive
 /// holders does not count as stuck.
-fn stall_detector(lock: &Path) -> impl FnMut() -> bool {
+fn lock_stall_detector(lock: &Path) -> impl FnMut() -> bool {
     let mut known = last_acquired_at(lock);
     move || {
         let last = last_acquired_at(lock);
@@ -242,27 +267,27 @@ fn last_acquired_at(lock: &Path) -> Option<SystemTime> {
 }
 
 /// Replaces `path` by `value` as JSON; a power cut leaves the old or the new one.
-pub(crate) fn store<T: Serialize>(path: &Path, value: &T) -> Result<()> {
-    replace(path, value, Durability::Durable)
+pub(crate) fn store_json_durably<T: Serialize>(path: &Path, value: &T) -> Result<()> {
+    replace_json_file(path, value, Durability::Durable)
 }
 
 /// The same without syncing, for files below the run root, which do not survive a reboot.
 pub(crate) fn store_volatile<T: Serialize>(path: &Path, value: &T) -> Result<()> {
-    replace(path, value, Durability::Volatile)
+    replace_json_file(path, value, Durability::Volatile)
 }
 
 /// The same, unless the file already has this content.
 pub(crate) fn store_if_changed<T: Serialize>(path: &Path, value: &T) -> Result<()> {
-    make_parent(path)?;
+    create_parent_directory(path)?;
     Ok(files::store_if_changed(path, value, Durability::Volatile)?)
 }
 
-fn replace<T: Serialize>(path: &Path, value: &T, durability: Durability) -> Result<()> {
-    make_parent(path)?;
+fn replace_json_file<T: Serialize>(path: &Path, value: &T, durability: Durability) -> Result<()> {
+    create_parent_directory(path)?;
     Ok(files::store(path, value, durability)?)
 }
 
-fn make_parent(path: &Path) -> Result<()> {
+fn create_parent_directory(path: &Path) -> Result<()> {
     let Some(parent) = path.parent() else { return Ok(()) };
     Ok(fs::create_dir_all(parent).map_err(FileError::context("create directory", parent))?)
 }
@@ -315,7 +340,7 @@ mod tests {
                 let _lock = paths.acquire_lock().unwrap();
                 had_turn.store(true, Ordering::SeqCst);
             });
-            while FileLock::attempt(&paths.waiting()).unwrap().is_some() {
+            while FileLock::try_exclusive(&paths.lock_waiters_file()).unwrap().is_some() {
                 std::thread::yield_now();
             }
             drop(held);
@@ -331,7 +356,7 @@ mod tests {
         let paths = NetPaths::new(directory.path(), directory.path());
         fs::create_dir(directory.path().join("net")).unwrap();
         let (held, place) = paths.acquire_lock_queued(Queue::Leaving).unwrap();
-        let queue = format!(":{} ", fs::metadata(paths.queue(Queue::Leaving)).unwrap().ino());
+        let queue = format!(":{} ", fs::metadata(paths.queue_lock_file(Queue::Leaving)).unwrap().ino());
         std::thread::scope(|scope| {
             let next = scope.spawn(|| drop(paths.acquire_lock_queued(Queue::Leaving).unwrap()));
             let waits = |line: &str| line.contains("->") && line.contains(&queue);
@@ -350,10 +375,10 @@ mod tests {
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let paths = NetPaths::new(directory.path(), directory.path());
         fs::create_dir(directory.path().join("net")).unwrap();
-        let file = fs::File::create(paths.lock()).unwrap();
+        let file = fs::File::create(paths.network_lock_file()).unwrap();
         let is_seen = |hold: &dyn Fn() -> Option<FileLock>| {
             file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
-            hold().is_some() && last_acquired_at(&paths.lock()) > Some(SystemTime::UNIX_EPOCH)
+            hold().is_some() && last_acquired_at(&paths.network_lock_file()) > Some(SystemTime::UNIX_EPOCH)
         };
         assert!(is_seen(&|| paths.acquire_lock().ok()) && is_seen(&|| paths.try_acquire_lock().unwrap()));
     }

@@ -28,7 +28,9 @@ mod state;
 
 pub use error::{Error, Result};
 pub use files::NetPaths;
+#[allow(deprecated)]
 pub use host::rootless::is_network_closed;
+pub use host::rootless::lacks_network_admin_rights;
 #[allow(deprecated)]
 pub use kernel::descriptors::have_descriptors;
 pub use kernel::descriptors::raise_open_file_limit;
@@ -60,6 +62,8 @@ pub use ports::ipv6_listeners::Doors;
 pub use ports::ipv6_listeners::Ipv6Listeners;
 pub use ports::reservation::{HeldPorts, HostPort};
 pub use ports::userland_proxy::run_userland_proxy as lead_to_ports;
+#[allow(deprecated)]
 pub use reconcile::observe::is_device;
+pub use reconcile::observe::is_physical_link;
 pub use skep_common::PortProtocol;
 pub use state::store::{NetworkSpec, NetworkStore};

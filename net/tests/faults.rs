@@ -54,7 +54,7 @@ fn a_caller_killed_anywhere_leaves_what_the_next_call_heals() {
                 assert_eq!(run("nft", &["list", "tables"]), "");
             }
         }
-        machine.net.gc(|_| false).unwrap();
+        machine.net.disconnect_dead_sandboxes(|_| false).unwrap();
         assert_eq!(std::fs::read_dir(paths.run_root.join("net/sandboxes")).unwrap().count(), 0);
     });
 }

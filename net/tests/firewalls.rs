@@ -107,12 +107,12 @@ fn what_iptables_legacy_keeps_back_is_told() {
         let legacy = |words: &str| run("iptables-legacy", &words.split(' ').collect::<Vec<_>>());
         let remedy = "iptables-legacy -P FORWARD ACCEPT";
         let is_told = || machine.net.diagnose().unwrap().iter().any(|finding| finding.remedy == remedy);
-        assert!(machine.net.warning().is_none() && !is_told());
+        assert!(machine.net.take_legacy_firewall_warning().is_none() && !is_told());
         legacy("-A FORWARD -p tcp --dport 22 -j DROP");
-        assert!(machine.net.warning().is_none() && !is_told(), "one port is not everything");
+        assert!(machine.net.take_legacy_firewall_warning().is_none() && !is_told(), "one port is not everything");
         legacy("-P FORWARD DROP");
-        assert!(machine.net.warning().unwrap().contains(remedy) && is_told());
-        assert!(machine.net.warning().is_none(), "once is enough");
+        assert!(machine.net.take_legacy_firewall_warning().unwrap().contains(remedy) && is_told());
+        assert!(machine.net.take_legacy_firewall_warning().is_none(), "once is enough");
         legacy("-I FORWARD -i skep0 -j ACCEPT");
         assert!(!is_told(), "its owner knows");
         legacy("-F FORWARD");
@@ -156,7 +156,7 @@ fn single_rules_links_and_addresses_come_back_with_the_next_command() {
         let machine = Machine::new();
         let web = common::connect_web(&machine, "bridge", None);
         let _server = common::Server::start(&web.namespace, 80, "web");
-        let whole = machine.net.examine(false).unwrap();
+        let whole = machine.net.diagnose_and_repair(false).unwrap();
         let links = run("ip", &["-br", "link", "show", "master", "skep0"]);
         let port = links.split('@').next().unwrap();
         for damage in [
@@ -168,10 +168,10 @@ fn single_rules_links_and_addresses_come_back_with_the_next_command() {
             &format!("ip link del {port}"),
         ] {
             run("sh", &["-c", damage]);
-            assert_ne!(machine.net.examine(false).unwrap(), whole, "{damage}");
+            assert_ne!(machine.net.diagnose_and_repair(false).unwrap(), whole, "{damage}");
             machine.net.restore_rules();
             common::ask_patiently(None, [127_u8, 0, 0, 1], 8080);
-            assert_eq!(machine.net.examine(false).unwrap(), whole, "{damage}");
+            assert_eq!(machine.net.diagnose_and_repair(false).unwrap(), whole, "{damage}");
         }
         // Whoever looks takes the lock, and so makes its file.
         let lock = machine.net.paths().run_root.join("net/.lock");

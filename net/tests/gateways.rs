@@ -110,7 +110,7 @@ fn the_host_has_no_address_where_it_is_to_have_none() {
             run("ip", &["addr", "add", "10.66.0.200/24", "dev", &bridge]);
             machine.net.connect(&container(&machine, 3, "app")).unwrap();
             assert!(addresses().contains("10.66.0.200/24"), "{}", addresses());
-            machine.net.gc(|_| false).unwrap();
+            machine.net.disconnect_dead_sandboxes(|_| false).unwrap();
             machine.net.remove_network("app").unwrap();
         }
     });
@@ -145,7 +145,7 @@ fn options_that_keep_something_out_are_kept_or_refused() {
         for (option, value, reason) in [
             ("bridge.gateway_mode_ipv4", "isolated", "gateway_mode_ipv4=isolated requires a network created with"),
             ("bridge.gateway_mode_ipv6", "bridged", "must be nat, nat-unprotected, routed or isolated"),
-            ("bridge.name", "lo", "bridge lo is there already"),
+            ("bridge.name", "lo", "bridge lo already exists"),
             ("bridge.host_binding_ipv4", "here", "is not an IPv4 address"),
             ("host_ipv6", "192.0.2.1", "is not an IPv6 address"),
             ("bridge.enable_icc", "perhaps", "is neither true nor false"),

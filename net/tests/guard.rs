@@ -190,7 +190,7 @@ fn a_kernel_without_rules_for_bridges_is_told_of() {
         send(&thief.namespace, victims, target, "stolen");
         assert_eq!(listener.hear(), "stolen");
         let told = |repair| {
-            let findings = machine.net.examine(repair).unwrap();
+            let findings = machine.net.diagnose_and_repair(repair).unwrap();
             findings.iter().any(|finding| finding.problem.contains("can spoof the addresses of others"))
         };
         assert!(told(false));

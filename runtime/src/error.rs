@@ -373,12 +373,12 @@ impl Error {
         self.kind() == ErrorKind::NotFound
     }
 
-    pub(crate) fn file(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn file_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { action, path, source }
     }
 
-    pub(crate) fn system(call: &'static str) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::System { call, source }
     }
 }
@@ -412,7 +412,7 @@ mod tests {
     }
 
     fn file() -> Error {
-        Error::file("write", "/x")(io::ErrorKind::StorageFull.into())
+        Error::file_error("write", "/x")(io::ErrorKind::StorageFull.into())
     }
 
     /// An error of each sort, with its kind, its exit code, and whether it is worth another attempt.
@@ -459,7 +459,7 @@ mod tests {
             (no_network.into(), ErrorKind::NotFound, 125, false),
             (not_here.into(), ErrorKind::Unavailable, 125, true),
             (file(), ErrorKind::Internal, 125, true),
-            (Error::system("fork")(source()), ErrorKind::Internal, 125, false),
+            (Error::syscall_error("fork")(source()), ErrorKind::Internal, 125, false),
         ]
     }
 

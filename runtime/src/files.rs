@@ -33,37 +33,37 @@ pub(crate) fn make_directory(path: &Path) -> Result<()> {
 }
 
 /// Makes a directory and its parents as everyone expects them, whatever the user's umask is.
-pub(crate) fn make_directory_for_all(path: &Path) -> Result<()> {
+pub(crate) fn make_world_readable_directory(path: &Path) -> Result<()> {
     Ok(common::make_directory_for_all(path)?)
 }
 
 /// Replaces `path` by `value` as JSON. A power cut does not undo it.
-pub(crate) fn store<T: Serialize>(path: &Path, value: &T) -> Result<()> {
+pub(crate) fn store_json<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     Ok(common::store(path, value, Durability::Durable)?)
 }
 
-/// As [`store`], but not safe from a power cut: for what a reboot makes worthless, and for what is written again soon.
-pub(crate) fn store_volatile<T: Serialize>(path: &Path, value: &T) -> Result<()> {
+/// As [`store_json`], but not safe from a power cut: for what a reboot makes worthless, and for what is written again soon.
+pub(crate) fn store_json_without_sync<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     Ok(common::store(path, value, Durability::Volatile)?)
 }
 
-/// As [`store`], also while the disk is full: for what is known only once.
-pub(crate) fn store_with_reserve<T: Serialize>(path: &Path, value: &T, durability: Durability) -> Result<()> {
+/// As [`store_json`], also while the disk is full: for what is known only once.
+pub(crate) fn store_json_with_reserve<T: Serialize>(path: &Path, value: &T, durability: Durability) -> Result<()> {
     Ok(common::store_with_reserve(path, value, durability)?)
 }
 
 /// Replaces `path` by `text`. A power cut does not undo it.
-pub(crate) fn replace(path: &Path, text: &[u8], mode: u32) -> Result<()> {
+pub(crate) fn replace_file(path: &Path, text: &[u8], mode: u32) -> Result<()> {
     Ok(common::replace(path, text, mode, Durability::Durable)?)
 }
 
-/// As [`replace`], but not safe from a power cut.
-pub(crate) fn replace_volatile(path: &Path, text: &[u8], mode: u32) -> Result<()> {
+/// As [`replace_file`], but not safe from a power cut.
+pub(crate) fn replace_file_without_sync(path: &Path, text: &[u8], mode: u32) -> Result<()> {
     Ok(common::replace(path, text, mode, Durability::Volatile)?)
 }
 
 /// Reads `path`; `None` when there is no such file.
-pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+pub(crate) fn load_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     Ok(common::load(path)?)
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn remove_tree(path: &Path) -> Result<()> {
 }
 
 /// Removes a file that is replaced as a whole, and what a writer that was killed left beside it.
-pub(crate) fn remove_replaced(path: &Path) -> Result<()> {
+pub(crate) fn remove_file_and_temporary(path: &Path) -> Result<()> {
     Ok(common::remove_replaced(path)?)
 }
 

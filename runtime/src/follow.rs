@@ -64,7 +64,7 @@ pub trait Follow {
             let mut fds = [PollFd::new(changes, PollFlags::POLLIN)];
             match poll(&mut fds, PollTimeout::try_from(self.patience()).unwrap_or(PollTimeout::MAX)) {
                 Ok(_) | Err(nix::errno::Errno::EINTR) => {}
-                Err(errno) => return Err(Error::system("poll")(errno.into())),
+                Err(errno) => return Err(Error::syscall_error("poll")(errno.into())),
             }
         }
     }

@@ -70,18 +70,19 @@ impl Launch {
     /// # Errors
     /// There is none, or it is damaged.
     pub(crate) fn load(paths: &ContainerPaths) -> Result<Self> {
-        Self::find(paths)?.ok_or_else(|| Error::file("read", paths.launch())(io::ErrorKind::NotFound.into()))
+        Self::load_if_exists(paths)?
+            .ok_or_else(|| Error::file_error("read", paths.launch_file())(io::ErrorKind::NotFound.into()))
     }
 
     /// Reads the launch in force, in the format of whichever release started the container. `None` if it is not started.
     ///
     /// # Errors
     /// The file is damaged.
-    pub(crate) fn find(paths: &ContainerPaths) -> Result<Option<Self>> {
-        if let Some(launch) = files::load(&paths.launch())? {
+    pub(crate) fn load_if_exists(paths: &ContainerPaths) -> Result<Option<Self>> {
+        if let Some(launch) = files::load_json(&paths.launch_file())? {
             return Ok(Some(launch));
         }
-        Ok(files::load::<Self>(&paths.legacy_launch())?.map(|mut launch| {
+        Ok(files::load_json::<Self>(&paths.legacy_launch_file())?.map(|mut launch| {
             launch.is_legacy = true;
             // That release applied no profile, and `exec` is confined like the container.
             launch.container.apparmor = AppArmor::Unconfined;
@@ -95,9 +96,9 @@ impl Launch {
     /// The file cannot be written.
     pub(crate) fn store(&self, paths: &ContainerPaths) -> Result<()> {
         if !self.is_legacy {
-            return files::store_volatile(&paths.launch(), self);
+            return files::store_json_without_sync(&paths.launch_file(), self);
         }
-        let path = paths.legacy_launch();
+        let path = paths.legacy_launch_file();
         let mut document =
             serde_json::to_value(self).map_err(|source| Error::Damaged { path: path.clone(), source })?;
         if let Some(fields) = document.as_object_mut()
@@ -105,7 +106,7 @@ impl Launch {
         {
             fields.insert("sandbox".to_owned(), container);
         }
-        files::store_volatile(&path, &document)
+        files::store_json_without_sync(&path, &document)
     }
 }
 
@@ -139,15 +140,15 @@ mod tests {
     fn a_launch_of_the_first_release_is_read_and_written_back_in_its_format() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().to_owned();
-        let paths = Roots { root: root.clone(), run_root: root, cgroup_parent: "/skep".into() }.container("c");
+        let paths = Roots { root: root.clone(), run_root: root, cgroup_parent: "/skep".into() }.container_paths("c");
         std::fs::create_dir_all(&paths.run).unwrap();
-        std::fs::write(paths.legacy_launch(), include_str!("../tests/formats/sandbox.json")).unwrap();
+        std::fs::write(paths.legacy_launch_file(), include_str!("../tests/formats/sandbox.json")).unwrap();
         let mut launch = Launch::load(&paths).unwrap();
         assert_eq!(launch.container.process.args, ["sleep", "100000"]);
         launch.restart = RestartPolicy::Always;
         launch.store(&paths).unwrap();
-        let written: serde_json::Value = files::load(&paths.legacy_launch()).unwrap().unwrap();
-        assert!(written["sandbox"].is_object() && written["container"].is_null() && !paths.launch().exists());
+        let written: serde_json::Value = files::load_json(&paths.legacy_launch_file()).unwrap().unwrap();
+        assert!(written["sandbox"].is_object() && written["container"].is_null() && !paths.launch_file().exists());
         assert_eq!(Launch::load(&paths).unwrap(), launch);
         paths.remove_run_directory().unwrap();
     }

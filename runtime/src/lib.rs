@@ -45,7 +45,11 @@ mod shim_log;
 mod streams;
 mod watch;
 
-pub use copy::{Change, ChangeKind, Owner, PathStatus, Placement, archive_pipe, pack_here, unpack_here};
+#[allow(deprecated)]
+pub use copy::pack_here;
+#[allow(deprecated)]
+pub use copy::unpack_here;
+pub use copy::{Change, ChangeKind, Owner, PathStatus, Placement, archive_pipe, pack_host_path, unpack_to_host_path};
 pub use error::{Error, Result};
 pub use events::{Event, EventReader, Journal, Subject};
 pub use follow::{Follow, LOOK_AGAIN, Read};

@@ -39,30 +39,30 @@ pub fn dispatch() -> Option<i32> {
     }
     let arguments: Vec<OsString> = arguments.take(7).collect();
     match arguments.first()?.to_str()? {
-        "__shim" => Some(match parse(&arguments) {
+        "__shim" => Some(match parse_roots_and_id(&arguments) {
             Some((roots, id)) => shim::main(roots, id),
             None => 125,
         }),
-        "__exec" => Some(match parse(&arguments) {
+        "__exec" => Some(match parse_roots_and_id(&arguments) {
             Some((roots, id)) => helper::main(&roots, &id),
             None => 125,
         }),
-        "__log" => Some(match parse(&arguments) {
+        "__log" => Some(match parse_roots_and_id(&arguments) {
             Some((roots, id)) => remote::main(&roots, &id, arguments.get(5).is_some_and(|word| word == "again")),
             None => 125,
         }),
-        "__ports" => Some(match parse(&arguments) {
+        "__ports" => Some(match parse_roots_and_id(&arguments) {
             Some((roots, id)) => shim::ports::main(&roots, &id),
             None => 125,
         }),
-        "__socket" => Some(parse(&arguments).map_or(125, |(roots, id)| activator::main(&roots, &id))),
+        "__socket" => Some(parse_roots_and_id(&arguments).map_or(125, |(roots, id)| activator::main(&roots, &id))),
         "__keeper" => Some(match arguments.as_slice() {
             [_, root, run_root] => {
                 rootless::main(&Roots { root: root.into(), run_root: run_root.into(), ..Roots::default() })
             }
             _ => 125,
         }),
-        "__compress" => Some(match arguments.get(1).map(|path| file::compress(path.as_ref())) {
+        "__compress" => Some(match arguments.get(1).map(|path| file::compress_rotated_file(path.as_ref())) {
             Some(Ok(())) => 0,
             _ => 1,
         }),
@@ -70,7 +70,7 @@ pub fn dispatch() -> Option<i32> {
     }
 }
 
-fn parse(arguments: &[OsString]) -> Option<(Roots, String)> {
+fn parse_roots_and_id(arguments: &[OsString]) -> Option<(Roots, String)> {
     let [_, root, run_root, cgroup_parent, id, ..] = arguments else { return None };
     let id = id.to_str().filter(|id| skep_common::names::is_id(id))?.to_owned();
     let cgroup_parent = cgroup_parent.to_str()?.to_owned();

@@ -22,7 +22,7 @@ use crate::kernel::cgroup::{self, Hierarchy};
 use crate::records::config::{ContainerRecord, MountPoint, MountType};
 use crate::records::docker_settings::address_pools;
 use crate::records::list::CachedContainer;
-use crate::records::roots::{ContainerPaths, Roots, cgroup_below_root};
+use crate::records::roots::{ContainerPaths, Roots, normalize_cgroup_parent};
 use crate::records::state::ContainerState;
 use crate::records::volumes::Volumes;
 
@@ -50,11 +50,11 @@ pub(crate) struct RuntimeCache {
 impl RuntimeCache {
     /// The host's cgroup hierarchies. Cached because they come from mountinfo, which grows with the number of
     /// containers.
-    pub(crate) fn hierarchies(&self) -> Result<Vec<Hierarchy>> {
+    pub(crate) fn cgroup_hierarchies(&self) -> Result<Vec<Hierarchy>> {
         if let Some(known) = self.hierarchies.get() {
             return Ok(known.clone());
         }
-        let found = cgroup::hierarchies()?;
+        let found = cgroup::discover_hierarchies()?;
         if found.is_empty() {
             // An ordinary user may have some later.
             return Ok(found);
@@ -71,7 +71,7 @@ impl Runtime {
     /// A directory cannot be made, or belongs to another user.
     pub fn open(roots: Roots) -> Result<Self> {
         let runtime = Self::open_existing(roots)?;
-        for (name, error) in runtime.recover()? {
+        for (name, error) in runtime.restart_containers_after_reboot()? {
             tracing::warn!(container.name = %name, error = %DisplayChain(&error), "cannot start the container after a reboot");
         }
         Ok(runtime)
@@ -79,14 +79,16 @@ impl Runtime {
 
     /// Opens a node's state without starting anything.
     pub(crate) fn open_existing(roots: Roots) -> Result<Self> {
-        let absolute = |path: &PathBuf| std::path::absolute(path).map_err(Error::file("find", path));
+        let absolute = |path: &PathBuf| std::path::absolute(path).map_err(Error::file_error("find", path));
         let roots = Roots {
             root: absolute(&roots.root)?,
             run_root: absolute(&roots.run_root)?,
-            cgroup_parent: cgroup_below_root(&roots.cgroup_parent)?,
+            cgroup_parent: normalize_cgroup_parent(&roots.cgroup_parent)?,
         };
         roots.ensure_owned_directories()?;
-        for directory in [&roots.containers(), &roots.names(), &roots.volumes(), &roots.run_containers()] {
+        for directory in
+            [&roots.containers(), &roots.name_reservations_dir(), &roots.volumes(), &roots.container_run_root()]
+        {
             files::make_directory(directory)?;
         }
         let images = ImageStore::open(&roots.images())?;
@@ -136,16 +138,16 @@ impl Runtime {
         if asked.is_empty() || asked.contains('/') {
             return Err(missing());
         }
-        if names::is_id(asked) && self.paths(asked).record().exists() {
+        if names::is_id(asked) && self.container_paths(asked).config_file().exists() {
             return Ok(asked.to_owned());
         }
-        if let Some(id) = self.name_owner(asked) {
+        if let Some(id) = self.container_id_by_name(asked) {
             return Ok(id);
         }
         if names::is_id(asked) || !asked.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(missing());
         }
-        let ids = self.ids()?;
+        let ids = self.all_container_ids()?;
         let mut matching = ids.iter().filter(|id| id.starts_with(asked));
         match (matching.next(), matching.next()) {
             (Some(id), None) => Ok(id.clone()),
@@ -160,16 +162,18 @@ impl Runtime {
     /// [`Error::NoSuchContainer`], [`Error::AmbiguousId`].
     pub fn record(&self, name_or_id: &str) -> Result<(ContainerRecord, ContainerState)> {
         let id = self.resolve(name_or_id)?;
-        if let Err(error) = self.heal_one(&id) {
+        if let Err(error) = self.repair_container(&id) {
             if !matches!(&error, Error::File { source, .. } if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem)
             {
                 return Err(error);
             }
             // That may last, and an agent has to learn that its task has ended.
-            let found = self.load(&id)?.map(|(record, state)| (record, self.unrepaired_state(&id, state)));
+            let found = self
+                .load_record_and_state(&id)?
+                .map(|(record, state)| (record, self.state_after_failed_repair(&id, state)));
             return found.filter(|(_, state)| !state.status.is_active()).ok_or(error);
         }
-        match self.load(&id)? {
+        match self.load_record_and_state(&id)? {
             Some(found) => Ok(found),
             None => Err(Error::NoSuchContainer(name_or_id.to_owned())),
         }
@@ -180,9 +184,15 @@ impl Runtime {
     ///
     /// # Errors
     /// The containers cannot be read.
-    pub fn labelled(&self, label: &str) -> Result<Vec<(String, String)>> {
+    pub fn containers_with_label(&self, label: &str) -> Result<Vec<(String, String)>> {
         let value = |mut record: ContainerRecord| Some((record.config.labels.remove(label)?, record.id));
-        Ok(self.records()?.into_iter().filter_map(value).collect())
+        Ok(self.load_all_records()?.into_iter().filter_map(value).collect())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `containers_with_label`")]
+    pub fn labelled(&self, label: &str) -> Result<Vec<(String, String)>> {
+        self.containers_with_label(label)
     }
 
     /// Containers made from an image, and those that it is mounted into, as [`ImageStore::remove`] asks for them.
@@ -190,34 +200,34 @@ impl Runtime {
         let image = image.to_string();
         let is_mounted = |point: &MountPoint| matches!(&point.kind, MountType::Image { id, .. } if *id == image);
         let uses = |record: &ContainerRecord| record.image_id == image || record.mounts.iter().any(is_mounted);
-        let records = self.records().unwrap_or_default().into_iter().filter(uses);
+        let records = self.load_all_records().unwrap_or_default().into_iter().filter(uses);
         records
             .map(|record| {
-                let state = self.state(&record.id).ok().flatten().unwrap_or_default();
+                let state = self.load_container_state(&record.id).ok().flatten().unwrap_or_default();
                 ImageUser { container: record.id, running: state.status.is_active() }
             })
             .collect()
     }
 
-    pub(crate) fn paths(&self, id: &str) -> ContainerPaths {
-        self.roots.container(id)
+    pub(crate) fn container_paths(&self, id: &str) -> ContainerPaths {
+        self.roots.container_paths(id)
     }
 
     /// Every container's id, those half made included.
-    pub(crate) fn ids(&self) -> Result<Arc<Vec<String>>> {
-        self.known.ids.get(&self.roots.containers(), ids_in)
+    pub(crate) fn all_container_ids(&self) -> Result<Arc<Vec<String>>> {
+        self.known.ids.get(&self.roots.containers(), list_container_ids_in)
     }
 
     /// The ids of the containers that have something in the run root, in order.
-    pub(crate) fn run_ids(&self) -> Result<Arc<Vec<String>>> {
-        self.known.run_ids.get(&self.roots.run_containers(), ids_in)
+    pub(crate) fn run_root_container_ids(&self) -> Result<Arc<Vec<String>>> {
+        self.known.run_ids.get(&self.roots.container_run_root(), list_container_ids_in)
     }
 
     /// Every container's record; what is damaged or half made is left out.
-    pub(crate) fn records(&self) -> Result<Vec<ContainerRecord>> {
+    pub(crate) fn load_all_records(&self) -> Result<Vec<ContainerRecord>> {
         let mut records = Vec::new();
-        for id in self.ids()?.iter() {
-            match files::load(&self.paths(id).record()) {
+        for id in self.all_container_ids()?.iter() {
+            match files::load_json(&self.container_paths(id).config_file()) {
                 Ok(record) => records.extend(record),
                 Err(error) => {
                     tracing::warn!(container.id = %id, %error, "skipping a container whose record cannot be read")
@@ -228,27 +238,30 @@ impl Runtime {
     }
 
     /// Record and state as they are on disk; `None` when the container is gone or half made.
-    pub(crate) fn load(&self, id: &str) -> Result<Option<(ContainerRecord, ContainerState)>> {
-        let Some(record) = files::load(&self.paths(id).record())? else { return Ok(None) };
-        Ok(Some((record, self.state(id)?.unwrap_or_default())))
+    pub(crate) fn load_record_and_state(&self, id: &str) -> Result<Option<(ContainerRecord, ContainerState)>> {
+        let Some(record) = files::load_json(&self.container_paths(id).config_file())? else { return Ok(None) };
+        Ok(Some((record, self.load_container_state(id)?.unwrap_or_default())))
     }
 
-    pub(crate) fn state(&self, id: &str) -> Result<Option<ContainerState>> {
-        let state = files::load::<ContainerState>(&self.paths(id).state())?;
-        Ok(state.map(|state| self.with_health(id, state)))
+    pub(crate) fn load_container_state(&self, id: &str) -> Result<Option<ContainerState>> {
+        let state = files::load_json::<ContainerState>(&self.container_paths(id).state_file())?;
+        Ok(state.map(|state| self.add_latest_health_results(id, state)))
     }
 
     /// Adds the latest health probe results, which are only kept in the run root: there are too many to write each to
     /// disk.
-    pub(crate) fn with_health(&self, id: &str, state: ContainerState) -> ContainerState {
-        let said =
-            if state.health.is_some() { files::load(&self.paths(id).health()).unwrap_or_default() } else { None };
+    pub(crate) fn add_latest_health_results(&self, id: &str, state: ContainerState) -> ContainerState {
+        let said = if state.health.is_some() {
+            files::load_json(&self.container_paths(id).health_file()).unwrap_or_default()
+        } else {
+            None
+        };
         ContainerState { health: said.or(state.health), ..state }
     }
 
     /// Takes the lock that is needed to change the container.
-    pub(crate) fn lock(&self, id: &str) -> Result<FileLock> {
-        let path = self.paths(id).lock();
+    pub(crate) fn lock_container(&self, id: &str) -> Result<FileLock> {
+        let path = self.container_paths(id).lock_file();
         match FileLock::existing_within(&path, LOCK_TIMEOUT) {
             Ok(Some(lock)) => Ok(lock),
             Ok(None) => Err(Error::Busy(id.to_owned())),
@@ -258,20 +271,20 @@ impl Runtime {
     }
 
     /// The container that has this name, if it exists (or is being created).
-    pub(crate) fn name_owner(&self, name: &str) -> Option<String> {
-        self.name_holder(name).filter(|id| self.is_current_name(id, name))
+    pub(crate) fn container_id_by_name(&self, name: &str) -> Option<String> {
+        self.name_reservation_holder(name).filter(|id| self.is_current_name(id, name))
     }
 
     /// The container that a name is reserved for, if it exists (or is being created).
-    fn name_holder(&self, name: &str) -> Option<String> {
-        let target = fs::read_link(self.roots.names().join(name)).ok()?;
+    fn name_reservation_holder(&self, name: &str) -> Option<String> {
+        let target = fs::read_link(self.roots.name_reservations_dir().join(name)).ok()?;
         let id = target.to_str().filter(|id| names::is_id(id))?;
-        self.paths(id).directory.is_dir().then(|| id.to_owned())
+        self.container_paths(id).directory.is_dir().then(|| id.to_owned())
     }
 
     /// Whether a container has no other name than this one, as far as it is known.
     fn is_current_name(&self, id: &str, name: &str) -> bool {
-        match files::load::<ContainerRecord>(&self.paths(id).record()) {
+        match files::load_json::<ContainerRecord>(&self.container_paths(id).config_file()) {
             Ok(Some(record)) => record.name == name,
             Ok(None) | Err(_) => true,
         }
@@ -287,27 +300,29 @@ impl Runtime {
         }
         // The process creating or removing the name's holder may have been killed. Done before taking the lock, which
         // recovery needs to release the name.
-        if let Some(holder) = self.name_holder(name).filter(|holder| !self.paths(holder).record().exists()) {
-            self.heal_one(&holder)?;
+        if let Some(holder) =
+            self.name_reservation_holder(name).filter(|holder| !self.container_paths(holder).config_file().exists())
+        {
+            self.repair_container(&holder)?;
         }
-        let _lock = FileLock::exclusive(&self.roots.names().join(".lock"))?;
-        let path = self.roots.names().join(name);
-        if let Some(owner) = self.name_holder(name).filter(|owner| owner != id) {
+        let _lock = FileLock::exclusive(&self.roots.name_reservations_dir().join(".lock"))?;
+        let path = self.roots.name_reservations_dir().join(name);
+        if let Some(owner) = self.name_reservation_holder(name).filter(|owner| owner != id) {
             // A reservation left by a killed rename is free; a rename in progress holds the lock.
             let left = !self.is_current_name(&owner, name)
-                && FileLock::attempt_existing(&self.paths(&owner).lock())?.is_some();
+                && FileLock::attempt_existing(&self.container_paths(&owner).lock_file())?.is_some();
             if !left {
                 return Err(Error::NameConflict { name: name.to_owned(), id: owner });
             }
         }
         files::remove_file(&path)?;
-        symlink(id, &path).map_err(Error::file("reserve name", &path))
+        symlink(id, &path).map_err(Error::file_error("reserve name", &path))
     }
 
     /// Gives a name back, if it is the container's.
     pub(crate) fn release_name(&self, name: &str, id: &str) -> Result<()> {
-        let _lock = FileLock::exclusive(&self.roots.names().join(".lock"))?;
-        let path = self.roots.names().join(name);
+        let _lock = FileLock::exclusive(&self.roots.name_reservations_dir().join(".lock"))?;
+        let path = self.roots.name_reservations_dir().join(name);
         if fs::read_link(&path).is_ok_and(|target| target.as_os_str() == id) {
             files::remove_file(&path)?;
         }
@@ -316,10 +331,10 @@ impl Runtime {
 }
 
 /// The names in a directory that are ids of containers, in order.
-fn ids_in(directory: &Path) -> Result<Vec<String>> {
+fn list_container_ids_in(directory: &Path) -> Result<Vec<String>> {
     let mut ids = Vec::new();
-    for entry in fs::read_dir(directory).map_err(Error::file("read", directory))? {
-        let name = entry.map_err(Error::file("read", directory))?.file_name();
+    for entry in fs::read_dir(directory).map_err(Error::file_error("read", directory))? {
+        let name = entry.map_err(Error::file_error("read", directory))?.file_name();
         ids.extend(name.to_str().filter(|name| names::is_id(name)).map(str::to_owned));
     }
     ids.sort();

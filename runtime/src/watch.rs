@@ -64,30 +64,30 @@ impl Watch {
     /// Watches the files in a directory.
     pub(crate) fn new(directory: &Path) -> Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)
-            .map_err(|errno| Error::system("inotify_init1")(errno.into()))?;
+            .map_err(|errno| Error::syscall_error("inotify_init1")(errno.into()))?;
         let flags = AddWatchFlags::IN_MODIFY
             | AddWatchFlags::IN_MOVED_TO
             | AddWatchFlags::IN_CREATE
             | AddWatchFlags::IN_DELETE_SELF
             | AddWatchFlags::IN_ONLYDIR;
-        inotify.add_watch(directory, flags).map_err(|errno| Error::file("watch", directory)(errno.into()))?;
+        inotify.add_watch(directory, flags).map_err(|errno| Error::file_error("watch", directory)(errno.into()))?;
         Ok(Self { inotify, _place: None })
     }
 
     /// Waits for a change, no longer than `patience`.
-    pub(crate) fn wait(&mut self, patience: Duration) -> Result<()> {
+    pub(crate) fn wait_for_change(&mut self, patience: Duration) -> Result<()> {
         let mut fds = [PollFd::new(self.inotify.as_fd(), PollFlags::POLLIN)];
         let timeout = PollTimeout::try_from(patience).unwrap_or(PollTimeout::MAX);
         match poll(&mut fds, timeout) {
             Ok(_) | Err(nix::errno::Errno::EINTR) => {}
-            Err(errno) => return Err(Error::system("poll")(errno.into())),
+            Err(errno) => return Err(Error::syscall_error("poll")(errno.into())),
         }
-        self.clear();
+        self.discard_pending_events();
         Ok(())
     }
 
     /// Forgets the changes until now: the descriptor is readable after the next one.
-    pub(crate) fn clear(&mut self) {
+    pub(crate) fn discard_pending_events(&mut self) {
         while self.inotify.read_events().is_ok_and(|events| !events.is_empty()) {}
     }
 }
@@ -104,9 +104,15 @@ impl Runtime {
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`], or the container cannot be watched.
-    pub fn changed(&self, name_or_id: &str, patience: Duration) -> Result<()> {
+    pub fn wait_for_container_change(&self, name_or_id: &str, patience: Duration) -> Result<()> {
         let id = self.resolve(name_or_id)?;
-        Watch::new(&self.paths(&id).directory)?.wait(patience)
+        Watch::new(&self.container_paths(&id).directory)?.wait_for_change(patience)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `wait_for_container_change`")]
+    pub fn changed(&self, name_or_id: &str, patience: Duration) -> Result<()> {
+        self.wait_for_container_change(name_or_id, patience)
     }
 }
 

@@ -41,7 +41,7 @@ impl Framing {
         }
     }
 
-    pub(crate) fn frame(self, channel: Channel, piece: &[u8]) -> Bytes {
+    pub(crate) fn encode_frame(self, channel: Channel, piece: &[u8]) -> Bytes {
         if self == Self::Raw {
             return Bytes::copy_from_slice(piece);
         }
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn a_piece_says_whose_it_is_and_how_long() {
-        assert_eq!(&Framing::Multiplexed.frame(Channel::Stderr, b"abc")[..], b"\x02\0\0\0\0\0\0\x03abc");
-        assert_eq!(&Framing::Raw.frame(Channel::Stderr, b"abc")[..], b"abc");
+        assert_eq!(&Framing::Multiplexed.encode_frame(Channel::Stderr, b"abc")[..], b"\x02\0\0\0\0\0\0\x03abc");
+        assert_eq!(&Framing::Raw.encode_frame(Channel::Stderr, b"abc")[..], b"abc");
     }
 }

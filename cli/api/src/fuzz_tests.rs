@@ -119,7 +119,7 @@ fn a_hostile_container_is_made_or_refused() {
         let image = ImportImage { reference: Some("sound".parse().unwrap()), ..ImportImage::default() };
         node.engine.import_image(&image, &mut &[0_u8; 1024][..]).unwrap();
     }
-    let router = crate::routes(node);
+    let router = crate::build_api_router(node);
     let made = Runtime::new().unwrap().block_on(make(&router, &sound));
     assert_eq!(made == StatusCode::CREATED, is_root, "{made}");
     each(&sound, async |body| make(&router, &body).await);

@@ -71,7 +71,7 @@ impl Hijack {
     /// connection closes when that stream ends. If the client disconnects, the stream is dropped, which ends the
     /// session.
     #[allow(clippy::disallowed_methods, reason = "it ends with its connection, for which the server waits")]
-    pub(crate) fn connect<S>(
+    pub(crate) fn respond_and_run_session<S>(
         self,
         content_type: &'static str,
         session: impl FnOnce(ClientReader) -> S + Send + 'static,

@@ -20,46 +20,46 @@ use skep_engine::error::chain_of;
 use skep_image::{Platform, Reference};
 
 pub(crate) use self::registry::registry_options;
-pub(crate) use self::store::{adapt_summary_to_version, manifest_descriptors};
+pub(crate) use self::store::{adapt_summary_to_version, load_manifest_descriptors};
 use crate::Node;
 use crate::failure::{Failure, Result, page_not_found};
 use crate::query::{Query, QueryPairs};
 
 pub(crate) fn routes() -> Router<Node> {
     Router::new()
-        .route("/images/{*address}", get(dispatch_get).post(dispatch_post).delete(store::remove))
+        .route("/images/{*address}", get(dispatch_get).post(dispatch_post).delete(store::remove_image))
         .route("/distribution/{*address}", get(dispatch_distribution))
-        .route("/commit", post(store::commit))
-        .route("/build/prune", post(store::prune_builds))
+        .route("/commit", post(store::commit_container))
+        .route("/build/prune", post(store::prune_build_cache))
 }
 
 async fn dispatch_get(State(node): State<Node>, Path(address): Path<String>, request: Request) -> Response {
     match split_name_and_action(&address) {
-        (None, "json") => Handler::call(store::list, request, node).await,
-        (None, "get") => Handler::call(archives::save_all, request, node).await,
-        (None, "search") => Handler::call(registry::search, request, node).await,
-        (Some(_), "json") => Handler::call(store::inspect, request, node).await,
-        (Some(_), "get") => Handler::call(archives::save, request, node).await,
-        (Some(_), "history") => Handler::call(store::history, request, node).await,
-        (Some(_), "attestations") => Handler::call(store::attestations, request, node).await,
+        (None, "json") => Handler::call(store::list_images, request, node).await,
+        (None, "get") => Handler::call(archives::save_named_images, request, node).await,
+        (None, "search") => Handler::call(registry::search_images, request, node).await,
+        (Some(_), "json") => Handler::call(store::inspect_image, request, node).await,
+        (Some(_), "get") => Handler::call(archives::save_image, request, node).await,
+        (Some(_), "history") => Handler::call(store::get_image_history, request, node).await,
+        (Some(_), "attestations") => Handler::call(store::reject_attestations_request, request, node).await,
         _ => page_not_found().await.into_response(),
     }
 }
 
 async fn dispatch_post(State(node): State<Node>, Path(address): Path<String>, request: Request) -> Response {
     match split_name_and_action(&address) {
-        (None, "create") => Handler::call(create, request, node).await,
-        (None, "load") => Handler::call(archives::load, request, node).await,
-        (None, "prune") => Handler::call(store::prune, request, node).await,
-        (Some(_), "push") => Handler::call(registry::push, request, node).await,
-        (Some(_), "tag") => Handler::call(store::tag, request, node).await,
+        (None, "create") => Handler::call(pull_or_import_image, request, node).await,
+        (None, "load") => Handler::call(archives::load_images, request, node).await,
+        (None, "prune") => Handler::call(store::prune_images, request, node).await,
+        (Some(_), "push") => Handler::call(registry::push_image, request, node).await,
+        (Some(_), "tag") => Handler::call(store::tag_image, request, node).await,
         _ => page_not_found().await.into_response(),
     }
 }
 
 async fn dispatch_distribution(State(node): State<Node>, Path(address): Path<String>, request: Request) -> Response {
     match split_name_and_action(&address) {
-        (Some(_), "json") => Handler::call(registry::inspect, request, node).await,
+        (Some(_), "json") => Handler::call(registry::inspect_remote_image, request, node).await,
         _ => page_not_found().await.into_response(),
     }
 }
@@ -97,7 +97,7 @@ struct CreateParams {
 }
 
 /// A pull, or an import.
-async fn create(
+async fn pull_or_import_image(
     State(node): State<Node>,
     Query(asked): Query<CreateParams>,
     all: QueryPairs,
@@ -105,8 +105,8 @@ async fn create(
     body: Body,
 ) -> Result<Response> {
     match (asked.from_image.is_empty(), asked.from_src.is_empty()) {
-        (false, _) => registry::pull(node, &asked, &headers).await,
-        (true, false) => archives::import(node, &asked, all.of("changes"), body).await,
+        (false, _) => registry::pull_image(node, &asked, &headers).await,
+        (true, false) => archives::import_image(node, &asked, all.of("changes"), body).await,
         (true, true) => Err(Failure::bad_request("either fromImage or fromSrc must be specified")),
     }
 }
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn a_name_comes_in_two_parts() {
         let name = |repository: &str, tag: &str| {
-            parse_repo_and_tag(repository, tag).map(|name| name.map(|name| name.familiar()))
+            parse_repo_and_tag(repository, tag).map(|name| name.map(|name| name.familiar_reference()))
         };
         assert_eq!(name("", "1").unwrap(), None);
         assert_eq!(name("app", "").unwrap().as_deref(), Some("app:latest"));

@@ -58,7 +58,7 @@ pub struct Node {
 }
 
 /// Every route, without the version before it.
-fn routes(node: Node) -> Router {
+fn build_api_router(node: Node) -> Router {
     Router::new()
         .merge(system::routes())
         .merge(containers::routes())

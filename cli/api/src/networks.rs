@@ -18,16 +18,16 @@ use crate::version::Version;
 
 pub(crate) fn routes() -> Router<Node> {
     Router::new()
-        .route("/networks", get(list))
-        .route("/networks/", get(list))
-        .route("/networks/{id}", get(inspect).delete(remove))
-        .route("/networks/create", post(create))
-        .route("/networks/prune", post(prune))
-        .route("/networks/{id}/connect", post(connect))
-        .route("/networks/{id}/disconnect", post(disconnect))
+        .route("/networks", get(list_networks))
+        .route("/networks/", get(list_networks))
+        .route("/networks/{id}", get(inspect_network).delete(remove_network))
+        .route("/networks/create", post(create_network))
+        .route("/networks/prune", post(prune_networks))
+        .route("/networks/{id}/connect", post(connect_container))
+        .route("/networks/{id}/disconnect", post(disconnect_container))
 }
 
-async fn list(
+async fn list_networks(
     State(node): State<Node>,
     version: Version,
     FiltersParam(filters): FiltersParam,
@@ -55,7 +55,7 @@ struct InspectParams {
     scope: Option<String>,
 }
 
-async fn inspect(
+async fn inspect_network(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
@@ -80,7 +80,7 @@ async fn inspect(
     Ok(Json(told))
 }
 
-async fn create(
+async fn create_network(
     State(node): State<Node>,
     version: Version,
     Body(mut request): Body<CreateRequest>,
@@ -92,11 +92,15 @@ async fn create(
     Ok((StatusCode::CREATED, Json(json!({ "Id": id, "Warning": "" }))))
 }
 
-async fn connect(State(node): State<Node>, Path(id): Path<String>, Body(request): Body<ConnectRequest>) -> Result<()> {
+async fn connect_container(
+    State(node): State<Node>,
+    Path(id): Path<String>,
+    Body(request): Body<ConnectRequest>,
+) -> Result<()> {
     node.engine.connect_network(&id, &request).await.map_err(conflict_as_forbidden)
 }
 
-async fn disconnect(
+async fn disconnect_container(
     State(node): State<Node>,
     Path(id): Path<String>,
     Body(request): Body<DisconnectRequest>,
@@ -104,12 +108,12 @@ async fn disconnect(
     node.engine.disconnect_network(&id, &request).await.map_err(conflict_as_forbidden)
 }
 
-async fn remove(State(node): State<Node>, Path(id): Path<String>) -> Result<StatusCode> {
+async fn remove_network(State(node): State<Node>, Path(id): Path<String>) -> Result<StatusCode> {
     node.engine.remove_network(&id).await.map_err(conflict_as_forbidden)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn prune(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Value>> {
+async fn prune_networks(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Value>> {
     let pruned = node.engine.prune_networks(&PruneNetworks { filters }).await?;
     if let Some(error) = &pruned.missing {
         tracing::warn!(%error, "cannot prune swarm networks");

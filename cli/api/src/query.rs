@@ -100,7 +100,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
 
     async fn from_request(request: Request, state: &S) -> Result<Self> {
         let address = request.uri().clone();
-        parse_json_body(&json_body(request, state).await?, &address).map(Self)
+        parse_json_body(&read_json_body(request, state).await?, &address).map(Self)
     }
 }
 
@@ -112,7 +112,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for OptionalB
 
     async fn from_request(request: Request, state: &S) -> Result<Self> {
         let address = request.uri().clone();
-        match json_body(request, state).await?.trim_ascii() {
+        match read_json_body(request, state).await?.trim_ascii() {
             b"" | b"null" => Ok(Self(T::default())),
             text => parse_json_body(text, &address).map(Self),
         }
@@ -139,7 +139,7 @@ async fn read_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes>
 }
 
 /// Reads a body that has to be JSON. Unlike Docker, this accepts a missing `Content-Type` and the default one of `curl -d`.
-async fn json_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes> {
+async fn read_json_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes> {
     let header = request.headers().get(axum::http::header::CONTENT_TYPE);
     let declared = header.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default();
     let body = read_body(request, state).await?;
@@ -151,7 +151,7 @@ async fn json_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes>
 }
 
 /// The error for a body that is not JSON, with Docker's wording for the two mistakes that clients test for.
-fn syntax_error(text: &[u8], error: &serde_json::Error) -> Failure {
+fn json_syntax_error(text: &[u8], error: &serde_json::Error) -> Failure {
     let reason = error.to_string();
     let line = text.split(|byte| *byte == b'\n').nth(error.line().saturating_sub(1)).unwrap_or_default();
     Failure::bad_request(match line.get(error.column().saturating_sub(1)) {
@@ -166,7 +166,7 @@ fn syntax_error(text: &[u8], error: &serde_json::Error) -> Failure {
 
 fn parse_json_body<T: DeserializeOwned>(text: &[u8], address: &Uri) -> Result<T> {
     let invalid = |error: serde_json::Error| Failure::bad_request(format!("invalid JSON: {error}"));
-    let mut body: Value = serde_json::from_slice(text).map_err(|error| syntax_error(text, &error))?;
+    let mut body: Value = serde_json::from_slice(text).map_err(|error| json_syntax_error(text, &error))?;
     if let Value::Object(fields) = &mut body {
         remove_query_fields(fields, address);
     }

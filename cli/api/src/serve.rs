@@ -39,7 +39,7 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
 use self::connection::{Connection, ConnectionPermit};
-use self::sockets::{AcceptedConnection, Socket};
+use self::sockets::{AcceptedConnection, ListeningSocket};
 pub use self::tls::{Identity, TlsFiles};
 use crate::hijack::ConnectionClaim;
 use crate::transfer::{ActivityCounts, PRESENT};
@@ -141,7 +141,7 @@ pub async fn serve(
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     let run_root = node.engine.roots().run_root.clone();
-    run_server(crate::routes(node), HttpDialect::Dockers, listening, terms, &run_root, stop).await
+    run_server(crate::build_api_router(node), HttpDialect::Dockers, listening, terms, &run_root, stop).await
 }
 
 /// Serves `router` as plain HTTP, without Docker's API versioning. `run_root` is skep's runtime state directory.
@@ -168,7 +168,7 @@ async fn run_server(
 ) -> Result<(), ServeError> {
     let mut doors = Vec::new();
     for listening in listening {
-        let socket = Socket::open(listening, terms, run_root).await?;
+        let socket = ListeningSocket::open(listening, terms, run_root).await?;
         doors.push(LimitedListener { socket, places: Arc::new(Semaphore::new(CONNECTIONS_MAX)) });
     }
     let server = Server {
@@ -183,7 +183,7 @@ async fn run_server(
     loop {
         let (closing, mut open) = (CancellationToken::new(), JoinSet::new());
         for door in doors {
-            open.spawn(server.clone().accept_loop(door, closing.clone()));
+            open.spawn(server.clone().accept_connections(door, closing.clone()));
         }
         // Cancel safe: both only wait.
         let is_told = tokio::select! {
@@ -216,7 +216,7 @@ async fn wait_until_idle(mut present: watch::Receiver<ActivityCounts>, idle: Opt
 
 /// A listening socket and its connection permits.
 struct LimitedListener {
-    socket: Socket,
+    socket: ListeningSocket,
     places: Arc<Semaphore>,
 }
 
@@ -241,7 +241,7 @@ struct Server {
 
 impl Server {
     /// Accepts connections until `closing` is cancelled.
-    async fn accept_loop(self, door: LimitedListener, closing: CancellationToken) -> LimitedListener {
+    async fn accept_connections(self, door: LimitedListener, closing: CancellationToken) -> LimitedListener {
         // Cancel safe: a connection is taken out of the queue only when `admit` returns it.
         while let Some(admitted) = closing.run_until_cancelled(self.accept_with_permit(&door)).await {
             match admitted {
@@ -273,7 +273,7 @@ impl Server {
     }
 
     async fn handshake_and_serve(self, arrival: AcceptedConnection, guest: ConnectionPermit) {
-        match arrival.handshake().await {
+        match arrival.perform_tls_handshake().await {
             Ok(stream) => self.serve_http(Connection::new(stream, guest)).await,
             Err(error) => tracing::warn!(%error, "refused a connection"),
         }
@@ -301,7 +301,7 @@ impl Server {
         match (claim, conversation.into_parts()) {
             (Some(claim), Some(parts)) => {
                 let connection = parts.io.into_inner();
-                claim.transfer_connection(parts.read_buf, connection.local_socket(), connection);
+                claim.transfer_connection(parts.read_buf, connection.duplicate_unix_socket_fd(), connection);
             }
             _ => tracing::debug!(%error, "a connection broke"),
         }
@@ -424,7 +424,7 @@ pub(crate) mod tests {
     async fn a_connection_is_a_programs_whether_or_not_its_client_asks_for_an_upgrade() {
         async fn repeat(request: Request<Body>) -> Result<Response<Body>, Failure> {
             let (hijack, IgnoredBody) = Hijack::read_request(request).await?;
-            Ok(hijack.connect("a/b", ReaderStream::new))
+            Ok(hijack.respond_and_run_session("a/b", ReaderStream::new))
         }
         let server = server(Router::new().route("/", post(repeat)));
         let asked = "Connection: Upgrade\r\nUpgrade: tcp\r\n";
@@ -456,7 +456,7 @@ pub(crate) mod tests {
     async fn what_a_program_says_at_once_does_not_come_with_the_head() {
         async fn say(request: Request<Body>) -> Result<Response<Body>, Failure> {
             let (hijack, IgnoredBody) = Hijack::read_request(request).await?;
-            Ok(hijack.connect("a/b", |_| ReaderStream::new(&b"said"[..])))
+            Ok(hijack.respond_and_run_session("a/b", |_| ReaderStream::new(&b"said"[..])))
         }
         let server = server(Router::new().route("/", post(say)));
         let (near, mut far) = UnixStream::pair().unwrap();
@@ -504,7 +504,7 @@ pub(crate) mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("docker.sock");
         let terms = ServeOptions { mode: 0o600, ..ServeOptions::default() };
-        let socket = Socket::open(Listening::Unix(path.clone()), &terms, Path::new("/nowhere")).await.unwrap();
+        let socket = ListeningSocket::open(Listening::Unix(path.clone()), &terms, Path::new("/nowhere")).await.unwrap();
         let door = LimitedListener { socket, places: Arc::new(Semaphore::new(1)) };
         let server = server(Router::new());
         let _clients = [UnixStream::connect(&path).await.unwrap(), UnixStream::connect(&path).await.unwrap()];

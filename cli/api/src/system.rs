@@ -27,20 +27,20 @@ const NO_PLUGINS: &str = "skep has no plugins: use volume mount options for file
 
 pub(crate) fn routes() -> Router<Node> {
     Router::new()
-        .route("/_ping", get(ping))
-        .route("/version", get(version))
-        .route("/info", get(info))
-        .route("/events", get(events::events))
-        .route("/system/df", get(usage::disk_usage))
-        .route("/auth", post(authenticate))
-        .route("/build", post(build::build))
+        .route("/_ping", get(handle_ping))
+        .route("/version", get(get_daemon_version))
+        .route("/info", get(get_daemon_info))
+        .route("/events", get(events::stream_events))
+        .route("/system/df", get(usage::get_disk_usage))
+        .route("/auth", post(check_registry_login))
+        .route("/build", post(build::handle_build_request))
         .route("/session", post(buildkit::relay_session))
         .route("/grpc", post(buildkit::relay_grpc))
-        .route("/plugins", get(plugins))
-        .route("/plugins/{*address}", any(no_plugin))
+        .route("/plugins", get(list_no_plugins))
+        .route("/plugins/{*address}", any(reject_plugin_request))
 }
 
-async fn ping(State(node): State<Node>, asked: HeaderMap) -> impl IntoResponse {
+async fn handle_ping(State(node): State<Node>, asked: HeaderMap) -> impl IntoResponse {
     let headers = [
         ("cache-control", "no-cache, no-store, must-revalidate"),
         ("pragma", "no-cache"),
@@ -62,15 +62,15 @@ fn swarm_header_value(swarm: &SwarmInfo) -> &'static str {
     }
 }
 
-async fn version() -> Json<Program> {
+async fn get_daemon_version() -> Json<Program> {
     Json(daemon_version(&Version::OLDEST.to_string(), &Version::NEWEST.to_string()))
 }
 
-async fn info(State(node): State<Node>, version: Version) -> Result<Json<Value>> {
-    Ok(Json(info_for_version(node.engine.daemon_info().await?, version)))
+async fn get_daemon_info(State(node): State<Node>, version: Version) -> Result<Json<Value>> {
+    Ok(Json(info_json_for_api_version(node.engine.daemon_info().await?, version)))
 }
 
-fn info_for_version(mut info: Info, version: Version) -> Value {
+fn info_json_for_api_version(mut info: Info, version: Version) -> Value {
     if version < Version(25) {
         let name = |option: &String| {
             let name = option.split(',').next().unwrap_or_default();
@@ -102,17 +102,17 @@ fn info_for_version(mut info: Info, version: Version) -> Value {
 }
 
 /// Validates registry credentials. The client stores them itself.
-async fn authenticate(State(node): State<Node>, Body(login): Body<Login>) -> Result<Json<Value>> {
+async fn check_registry_login(State(node): State<Node>, Body(login): Body<Login>) -> Result<Json<Value>> {
     check_login(&login, &node.environment).await?;
     Ok(Json(json!({ "Status": "Login Succeeded", "IdentityToken": "" })))
 }
 
-async fn plugins() -> Json<Value> {
+async fn list_no_plugins() -> Json<Value> {
     Json(json!([]))
 }
 
 /// Inspecting a plugin returns 404, so that clients that look up a name across all object types continue.
-async fn no_plugin(method: Method, Path(address): Path<String>) -> Failure {
+async fn reject_plugin_request(method: Method, Path(address): Path<String>) -> Failure {
     match address.strip_suffix("/json") {
         Some(name) if method == Method::GET => {
             Failure::new(StatusCode::NOT_FOUND, format!("plugin {name:?} not found: {NO_PLUGINS}"))
@@ -150,7 +150,7 @@ mod tests {
                 runc_commit: Some(commit),
                 ..Info::default()
             };
-            info_for_version(info, Version(version))
+            info_json_for_api_version(info, Version(version))
         };
         assert_eq!(shaped(24)["SecurityOptions"], json!(["seccomp"]));
         let (old, new) = (shaped(41), shaped(50));

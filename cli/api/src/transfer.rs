@@ -60,15 +60,15 @@ pub(crate) struct ActivityGuard {
 
 impl ActivityGuard {
     fn for_request() -> Self {
-        Self::increment(|present| &mut present.guests)
+        Self::increment_activity_count(|present| &mut present.guests)
     }
 
     /// Counts an exec process as activity.
     pub(crate) fn for_exec() -> Self {
-        Self::increment(|present| &mut present.programs)
+        Self::increment_activity_count(|present| &mut present.programs)
     }
 
-    fn increment(count: fn(&mut ActivityCounts) -> &mut usize) -> Self {
+    fn increment_activity_count(count: fn(&mut ActivityCounts) -> &mut usize) -> Self {
         let present = PRESENT.try_with(watch::Sender::clone).ok();
         if let Some(present) = &present {
             present.send_modify(|present| *count(present) += 1);
@@ -103,7 +103,7 @@ pub(crate) async fn run_blocking<T: Send + 'static, E: Into<Failure> + Send + 's
 
 /// Streams what `work` writes as the response body. An error before the first byte becomes the response; a later one
 /// aborts it.
-pub(crate) async fn stream_response<E: Into<Failure> + Send + 'static>(
+pub(crate) async fn stream_blocking_response<E: Into<Failure> + Send + 'static>(
     content_type: &'static str,
     work: impl FnOnce(&mut (dyn Write + Send)) -> std::result::Result<(), E> + Send + 'static,
 ) -> Result<Response> {
@@ -216,7 +216,7 @@ fn with_stall_timeout(bytes: BodyDataStream, patience: Duration) -> impl Stream<
 
 /// Streams progress as one JSON object per line, as Docker does for pull, push and build. An error becomes the last
 /// line, since the status has already been sent.
-pub(crate) fn progress_response<T: Serialize>(
+pub(crate) fn stream_progress_response<T: Serialize>(
     steps: impl futures::Stream<Item = Result<T>> + Send + 'static,
 ) -> Response {
     let lines = steps.map(|step| {
@@ -239,7 +239,7 @@ pub(crate) fn progress_response<T: Serialize>(
 ///
 /// # Errors
 /// The first item is an error.
-pub(crate) async fn check_first_item<T: Send + 'static>(
+pub(crate) async fn propagate_first_stream_error<T: Send + 'static>(
     steps: impl futures::Stream<Item = Result<T>> + Send + 'static,
 ) -> Result<impl futures::Stream<Item = Result<T>> + Send + 'static> {
     let mut steps = Box::pin(steps);
@@ -265,20 +265,21 @@ mod tests {
             });
             Ok(())
         };
-        let answer = stream_response("application/x-tar", work).await.unwrap();
+        let answer = stream_blocking_response("application/x-tar", work).await.unwrap();
         assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), vec![7; 3 * CHUNK_SIZE]);
     }
 
     #[tokio::test]
     async fn an_error_before_the_first_byte_is_the_answer() {
         let refused =
-            stream_response("application/x-tar", |_: &mut (dyn Write + Send)| Err(Failure::bad_request("no"))).await;
+            stream_blocking_response("application/x-tar", |_: &mut (dyn Write + Send)| Err(Failure::bad_request("no")))
+                .await;
         assert_eq!(refused.unwrap_err().message(), "no");
         let cut_off = |output: &mut (dyn Write + Send)| {
             output.write_all(&vec![7; 2 * CHUNK_SIZE]).unwrap();
             Err(Failure::bad_request("no"))
         };
-        let answer = stream_response("application/x-tar", cut_off).await.unwrap();
+        let answer = stream_blocking_response("application/x-tar", cut_off).await.unwrap();
         assert!(answer.into_body().collect().await.is_err());
     }
 

@@ -17,21 +17,21 @@ use crate::version::Version;
 
 pub(crate) fn routes() -> Router<Node> {
     Router::new()
-        .route("/volumes", get(list))
-        .route("/volumes/{name}", get(inspect).put(update).delete(remove))
-        .route("/volumes/create", post(create))
-        .route("/volumes/prune", post(prune))
+        .route("/volumes", get(list_volumes))
+        .route("/volumes/{name}", get(inspect_volume).put(reject_volume_update).delete(remove_volume))
+        .route("/volumes/create", post(create_volume))
+        .route("/volumes/prune", post(prune_volumes))
 }
 
-async fn list(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<List>> {
+async fn list_volumes(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<List>> {
     run_blocking(move || node.engine.list_volumes(&filters)).await.map(Json)
 }
 
-async fn inspect(State(node): State<Node>, Path(name): Path<String>) -> Result<Json<Volume>> {
+async fn inspect_volume(State(node): State<Node>, Path(name): Path<String>) -> Result<Json<Volume>> {
     run_blocking(move || node.engine.inspect_volume(&name)).await.map(Json)
 }
 
-async fn create(
+async fn create_volume(
     State(node): State<Node>,
     OptionalBody(request): OptionalBody<CreateRequest>,
 ) -> Result<(StatusCode, Json<Volume>)> {
@@ -40,7 +40,7 @@ async fn create(
 }
 
 /// Docker supports updates only for cluster volumes.
-async fn update(Path(name): Path<String>) -> Failure {
+async fn reject_volume_update(Path(name): Path<String>) -> Failure {
     let words = format!(
         "volume {name} cannot be updated: skep does not support Container Storage Interface (CSI) \
                          volumes"
@@ -54,7 +54,7 @@ struct RemoveParams {
     force: Flag,
 }
 
-async fn remove(
+async fn remove_volume(
     State(node): State<Node>,
     Path(name): Path<String>,
     Query(asked): Query<RemoveParams>,
@@ -63,7 +63,7 @@ async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn prune(
+async fn prune_volumes(
     State(node): State<Node>,
     version: Version,
     FiltersParam(mut filters): FiltersParam,

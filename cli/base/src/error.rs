@@ -175,7 +175,7 @@ impl Error {
 
     /// Whether the pulled reference is not an image but another artifact, such as a signature.
     pub fn is_no_image(&self) -> bool {
-        matches!(self, Self::Pull(error) if error.is_no_image())
+        matches!(self, Self::Pull(error) if error.is_non_image_artifact())
     }
 
     /// Whether a retry may succeed. This covers more than the kind does: a failed file write is an internal error, but

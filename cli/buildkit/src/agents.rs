@@ -11,13 +11,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::parts::{response_stream, stream_reader, to_grpc_status};
+use super::parts::{create_response_stream, messages_to_byte_reader, to_grpc_status};
 use skep_base::error::{Error, Result};
 
 /// The agent ID used when a step names none.
-const DEFAULT: &str = "default";
+const DEFAULT_AGENT_ID: &str = "default";
 /// Which agent a connection is for.
-const ID: &str = "buildkit.ssh.id";
+const AGENT_ID_HEADER: &str = "buildkit.ssh.id";
 /// The allowed requests of the agent protocol (draft-miller-ssh-agent): list keys, and sign.
 const ALLOWED_REQUESTS: [u8; 2] = [11, 13];
 /// The failure response to all other requests.
@@ -27,22 +27,22 @@ const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
 /// Agent socket paths, by the ID that build steps use.
 #[derive(Debug)]
-pub(crate) struct Agents(pub BTreeMap<String, PathBuf>);
+pub(crate) struct SshAgents(pub BTreeMap<String, PathBuf>);
 
-impl Agents {
-    fn socket(&self, id: &str) -> Result<PathBuf, Status> {
-        let id = if id.is_empty() { DEFAULT } else { id };
+impl SshAgents {
+    fn agent_socket_path(&self, id: &str) -> Result<PathBuf, Status> {
+        let id = if id.is_empty() { DEFAULT_AGENT_ID } else { id };
         let socket = self.0.get(id).cloned();
         socket.ok_or_else(|| Status::not_found(format!("the build was given no ssh agent {id:?}: use --ssh {id}")))
     }
 }
 
 #[tonic::async_trait]
-impl Ssh for Agents {
+impl Ssh for SshAgents {
     type ForwardAgentStream = BoxStream<'static, Result<BytesMessage, Status>>;
 
     async fn check_agent(&self, request: Request<CheckAgentRequest>) -> Result<Response<CheckAgentResponse>, Status> {
-        self.socket(&request.into_inner().id)?;
+        self.agent_socket_path(&request.into_inner().id)?;
         Ok(Response::new(CheckAgentResponse {}))
     }
 
@@ -50,13 +50,13 @@ impl Ssh for Agents {
         &self,
         request: Request<Streaming<BytesMessage>>,
     ) -> Result<Response<Self::ForwardAgentStream>, Status> {
-        let id = request.metadata().get(ID).and_then(|id| id.to_str().ok()).unwrap_or_default();
-        let socket = self.socket(id)?;
-        let mut agent = connect(&socket).await.map_err(|error| to_grpc_status(&error))?;
-        let mut questions = stream_reader(request.into_inner(), |part| part.data);
-        Ok(Response::new(response_stream(|sender| async move {
-            while let Ok(question) = read_message(&mut questions).await {
-                let data = forward_if_allowed(&question, &mut agent)
+        let id = request.metadata().get(AGENT_ID_HEADER).and_then(|id| id.to_str().ok()).unwrap_or_default();
+        let socket = self.agent_socket_path(id)?;
+        let mut agent = connect_to_ssh_agent(&socket).await.map_err(|error| to_grpc_status(&error))?;
+        let mut questions = messages_to_byte_reader(request.into_inner(), |part| part.data);
+        Ok(Response::new(create_response_stream(|sender| async move {
+            while let Ok(question) = read_agent_message(&mut questions).await {
+                let data = forward_allowed_agent_request(&question, &mut agent)
                     .await
                     .map_err(|error| Status::aborted(error.to_string()))?;
                 if sender.send(BytesMessage { data }).await.is_err() {
@@ -68,12 +68,12 @@ impl Ssh for Agents {
     }
 }
 
-async fn connect(socket: &Path) -> Result<UnixStream> {
+async fn connect_to_ssh_agent(socket: &Path) -> Result<UnixStream> {
     UnixStream::connect(socket).await.map_err(Error::file("connect to the ssh agent at", socket))
 }
 
 /// One message with its length.
-async fn read_message(source: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+async fn read_agent_message(source: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let length = source.read_u32().await?;
     let size = usize::try_from(length).ok().filter(|size| *size <= MESSAGE_BYTES_MAX);
     let size = size.ok_or_else(|| io::Error::other("a message of the ssh agent is too long"))?;
@@ -83,12 +83,15 @@ async fn read_message(source: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u
     Ok(message)
 }
 
-async fn forward_if_allowed(question: &[u8], agent: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<Vec<u8>> {
+async fn forward_allowed_agent_request(
+    question: &[u8],
+    agent: &mut (impl AsyncRead + AsyncWrite + Unpin),
+) -> io::Result<Vec<u8>> {
     if !question.get(size_of::<u32>()).is_some_and(|kind| ALLOWED_REQUESTS.contains(kind)) {
         return Ok(FAILURE_RESPONSE.to_vec());
     }
     agent.write_all(question).await?;
-    read_message(agent).await
+    read_agent_message(agent).await
 }
 
 #[cfg(test)]
@@ -101,12 +104,12 @@ mod tests {
         let (mut agent, mut other) = tokio::io::duplex(64);
         other.write_all(&[0, 0, 0, 2, 14, 7]).await.unwrap();
         // To remove all keys is 19.
-        assert_eq!(forward_if_allowed(&[0, 0, 0, 1, 19], &mut agent).await.unwrap(), FAILURE_RESPONSE);
-        assert_eq!(forward_if_allowed(&[0, 0, 0, 2, 13, 1], &mut agent).await.unwrap(), [0, 0, 0, 2, 14, 7]);
+        assert_eq!(forward_allowed_agent_request(&[0, 0, 0, 1, 19], &mut agent).await.unwrap(), FAILURE_RESPONSE);
+        assert_eq!(forward_allowed_agent_request(&[0, 0, 0, 2, 13, 1], &mut agent).await.unwrap(), [0, 0, 0, 2, 14, 7]);
         drop(agent);
         let mut heard = Vec::new();
         other.read_to_end(&mut heard).await.unwrap();
         assert_eq!(heard, [0, 0, 0, 2, 13, 1]);
-        assert!(read_message(&mut [1_u8, 0, 0, 0].as_slice()).await.is_err());
+        assert!(read_agent_message(&mut [1_u8, 0, 0, 0].as_slice()).await.is_err());
     }
 }

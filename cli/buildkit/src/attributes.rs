@@ -41,14 +41,14 @@ pub struct BuildPlace {
 }
 
 /// Builds the solve request, without its build and session ids.
-pub(crate) fn solve_request(
+pub(crate) fn build_solve_request(
     request: &BuildImage,
     inputs: Vec<(String, String)>,
     output: &BuildPlace,
     cache: [&[BuildPlace]; 2],
 ) -> Result<SolveRequest> {
     let [from, to] = cache;
-    let mut attributes = frontend_attributes(request)?;
+    let mut attributes = build_frontend_attributes(request)?;
     attributes.extend(inputs);
     if !from.is_empty() {
         // The frontend does not see the cache options of the solve request.
@@ -68,8 +68,8 @@ pub(crate) fn solve_request(
         frontend: FRONTEND.to_owned(),
         frontend_attrs: attributes,
         cache: Some(CacheOptions {
-            imports: cache_entries(from),
-            exports: cache_entries(to),
+            imports: to_cache_option_entries(from),
+            exports: to_cache_option_entries(to),
             ..CacheOptions::default()
         }),
         entitlements: entitlements.map(|_| HOST_NETWORK.to_owned()).collect(),
@@ -78,12 +78,12 @@ pub(crate) fn solve_request(
 }
 
 /// The image names in these exporter attributes.
-pub(crate) fn exported_names(result: &HashMap<String, String>) -> Vec<Reference> {
+pub(crate) fn parse_exported_image_names(result: &HashMap<String, String>) -> Vec<Reference> {
     let said = result.get("name").into_iter().flat_map(|names| names.split(','));
     said.filter_map(|name| name.parse().ok()).collect()
 }
 
-fn cache_entries(places: &[BuildPlace]) -> Vec<CacheOptionsEntry> {
+fn to_cache_option_entries(places: &[BuildPlace]) -> Vec<CacheOptionsEntry> {
     let entry = |place: &BuildPlace| CacheOptionsEntry {
         r#type: place.kind.clone(),
         attrs: place.attributes.clone().into_iter().collect(),
@@ -91,7 +91,7 @@ fn cache_entries(places: &[BuildPlace]) -> Vec<CacheOptionsEntry> {
     places.iter().map(entry).collect()
 }
 
-fn frontend_attributes(request: &BuildImage) -> Result<HashMap<String, String>> {
+fn build_frontend_attributes(request: &BuildImage) -> Result<HashMap<String, String>> {
     let unknown = request.options.iter().find(|(name, _)| !OPTIONS.contains(&name.as_str()));
     let unknown = unknown.map(|(name, _)| name.as_str()).or(request.squash.then_some("squash"));
     if let Some(name) = unknown {
@@ -178,7 +178,7 @@ mod tests {
         };
         let output = BuildPlace { kind: "docker".to_owned(), ..BuildPlace::default() };
         let inputs = vec![("filename".to_owned(), "x".to_owned())];
-        let asked = solve_request(&request, inputs, &output, [std::slice::from_ref(&from), &[]]).unwrap();
+        let asked = build_solve_request(&request, inputs, &output, [std::slice::from_ref(&from), &[]]).unwrap();
         let told: BTreeMap<&str, &str> =
             asked.frontend_attrs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let expected = BTreeMap::from([
@@ -199,15 +199,15 @@ mod tests {
         assert_eq!(asked.entitlements, [HOST_NETWORK]);
         assert_eq!(asked.exporters[0].attrs["name"], "docker.io/library/a:latest,r.example/b:2");
         assert_eq!(asked.exporter_attrs_deprecated, asked.exporters[0].attrs);
-        assert_eq!(exported_names(&asked.exporters[0].attrs), request.tags);
+        assert_eq!(parse_exported_image_names(&asked.exporters[0].attrs), request.tags);
     }
 
     #[test]
     fn what_buildkit_cannot_do_is_refused_by_its_name() {
         for (name, value) in [("memory", "1g"), ("network", "app"), ("shm-size", "x"), ("add-host", "x")] {
-            assert!(frontend_attributes(&request(&[(name, value)])).is_err(), "{name}");
+            assert!(build_frontend_attributes(&request(&[(name, value)])).is_err(), "{name}");
         }
         let squashed = BuildImage { squash: true, ..BuildImage::default() };
-        assert!(frontend_attributes(&squashed).unwrap_err().to_string().contains("--squash"));
+        assert!(build_frontend_attributes(&squashed).unwrap_err().to_string().contains("--squash"));
     }
 }

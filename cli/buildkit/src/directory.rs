@@ -30,7 +30,7 @@ pub(crate) enum Directory {
 
 impl Directory {
     /// Lists the files in BuildKit's format, each directory before its contents.
-    pub(crate) fn list(&self, wanted: &FileFilter) -> Result<Vec<Stat>> {
+    pub(crate) fn list_matching_files(&self, wanted: &FileFilter) -> Result<Vec<Stat>> {
         let root = match self {
             Self::Here(root) => root,
             Self::Made(files) => {
@@ -38,14 +38,14 @@ impl Directory {
                     path: name.clone(),
                     mode: 0o644,
                     size: saturating_i64(content.len() as u64),
-                    mod_time: content_mtime(content),
+                    mod_time: derive_mtime_from_content(content),
                     ..Stat::default()
                 });
                 return Ok(described.collect());
             }
         };
-        let mut walk = Walk { root, wanted, above: Vec::new(), names: HashMap::new(), found: Vec::new() };
-        walk.enter("")?;
+        let mut walk = DirectoryWalker { root, wanted, above: Vec::new(), names: HashMap::new(), found: Vec::new() };
+        walk.walk_directory("")?;
         Ok(walk.found)
     }
 
@@ -64,7 +64,7 @@ impl Directory {
 }
 
 /// Whether a listed entry has content that can be requested.
-pub(crate) fn is_file(listed: &Stat) -> bool {
+pub(crate) fn is_regular_file(listed: &Stat) -> bool {
     listed.mode & NON_REGULAR_MODE_BITS == 0
 }
 
@@ -88,7 +88,7 @@ impl FileFilter {
     }
 }
 
-struct Walk<'a> {
+struct DirectoryWalker<'a> {
     root: &'a Path,
     wanted: &'a FileFilter,
     /// The directories on the way that are sent only if something in them is.
@@ -98,8 +98,8 @@ struct Walk<'a> {
     found: Vec<Stat>,
 }
 
-impl Walk<'_> {
-    fn enter(&mut self, directory: &str) -> Result<()> {
+impl DirectoryWalker<'_> {
+    fn walk_directory(&mut self, directory: &str) -> Result<()> {
         let path = self.root.join(directory);
         let mut names = Vec::new();
         for entry in fs::read_dir(&path).map_err(Error::file("list", &path))? {
@@ -112,14 +112,14 @@ impl Walk<'_> {
                 return Err(Error::bad_argument(format!("{} cannot be sent: its name is not UTF-8", name.display())));
             };
             match directory {
-                "" => self.visit(name.to_owned())?,
-                directory => self.visit(format!("{directory}/{name}"))?,
+                "" => self.visit_entry(name.to_owned())?,
+                directory => self.visit_entry(format!("{directory}/{name}"))?,
             }
         }
         Ok(())
     }
 
-    fn visit(&mut self, name: String) -> Result<()> {
+    fn visit_entry(&mut self, name: String) -> Result<()> {
         let path = self.root.join(&name);
         let status = match fs::symlink_metadata(&path) {
             Ok(status) => status,
@@ -130,21 +130,21 @@ impl Walk<'_> {
         let (is_directory, is_wanted) = (status.is_dir(), self.wanted.matches(&name));
         if is_wanted {
             for (name, status) in std::mem::take(&mut self.above) {
-                self.describe(name, &status)?;
+                self.add_entry_stat(name, &status)?;
             }
-            self.describe(name.clone(), &status)?;
+            self.add_entry_stat(name.clone(), &status)?;
         }
         if is_directory && self.wanted.may_match_below(&name) {
             if !is_wanted {
                 self.above.push((name.clone(), status));
             }
-            self.enter(&name)?;
+            self.walk_directory(&name)?;
             self.above.pop_if(|(above, _)| *above == name);
         }
         Ok(())
     }
 
-    fn describe(&mut self, name: String, status: &Metadata) -> Result<()> {
+    fn add_entry_stat(&mut self, name: String, status: &Metadata) -> Result<()> {
         let path = self.root.join(&name);
         let kind = FileType::from_raw_mode(status.mode());
         // A socket is useless in an image: its listener is on this host.
@@ -152,7 +152,7 @@ impl Walk<'_> {
             return Ok(());
         }
         let mut described = Stat {
-            mode: go_mode(status.mode()),
+            mode: to_go_file_mode(status.mode()),
             mod_time: status.mtime().saturating_mul(1_000_000_000).saturating_add(status.mtime_nsec()),
             ..Stat::default()
         };
@@ -163,14 +163,14 @@ impl Walk<'_> {
                 described.linkname = link.to_string_lossy().into_owned();
                 described.size = saturating_i64(status.size());
             }
-            _ => self.describe_file(&name, status, &mut described),
+            _ => self.fill_file_stat(&name, status, &mut described),
         }
         described.path = name;
         self.found.push(described);
         Ok(())
     }
 
-    fn describe_file(&mut self, name: &str, status: &Metadata, described: &mut Stat) {
+    fn fill_file_stat(&mut self, name: &str, status: &Metadata, described: &mut Stat) {
         if status.nlink() > 1 {
             let first = self.names.entry((status.dev(), status.ino())).or_insert_with(|| name.to_owned());
             if first != name {
@@ -192,7 +192,7 @@ fn saturating_i64(size: u64) -> i64 {
 }
 
 /// An mtime derived from the content, because BuildKit reuses a file it has received if size and mtime are unchanged.
-fn content_mtime(content: &[u8]) -> i64 {
+fn derive_mtime_from_content(content: &[u8]) -> i64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(content);
     // Before 2007, which every file system can keep.
@@ -200,7 +200,7 @@ fn content_mtime(content: &[u8]) -> i64 {
 }
 
 /// A mode as Go has it, which BuildKit is written in: its own bits for whatever is not a permission.
-fn go_mode(mode: u32) -> u32 {
+fn to_go_file_mode(mode: u32) -> u32 {
     let kind = match FileType::from_raw_mode(mode) {
         FileType::Directory => 1 << 31,
         FileType::Symlink => 1 << 27,
@@ -227,7 +227,7 @@ mod tests {
             only: only.map(|only| Patterns::parse(only).unwrap()),
             left_out: Patterns::parse(left_out).unwrap(),
         };
-        let found = Directory::Here(root.to_owned()).list(&wanted).unwrap();
+        let found = Directory::Here(root.to_owned()).list_matching_files(&wanted).unwrap();
         found.into_iter().map(|file| file.path).collect()
     }
 
@@ -254,19 +254,19 @@ mod tests {
         fs::set_permissions(root.join("a"), fs::Permissions::from_mode(0o4755)).unwrap();
         fs::hard_link(root.join("a"), root.join("b")).unwrap();
         symlink("a", root.join("c")).unwrap();
-        let found = Directory::Here(root.to_owned()).list(&FileFilter::default()).unwrap();
+        let found = Directory::Here(root.to_owned()).list_matching_files(&FileFilter::default()).unwrap();
         let facts: Vec<_> = found.iter().map(|file| (file.mode, file.size, file.linkname.as_str(), file.uid)).collect();
         let program = 1 << 23 | 0o755;
         assert_eq!(facts, [(program, 4, "", 0), (program, 0, "a", 0), (1 << 27 | 0o777, 1, "a", 0)]);
-        assert_eq!(go_mode(0o041_777), 1 << 31 | 1 << 20 | 0o777);
-        assert_eq!(go_mode(0o020_600), 1 << 26 | 1 << 21 | 0o600);
+        assert_eq!(to_go_file_mode(0o041_777), 1 << 31 | 1 << 20 | 0o777);
+        assert_eq!(to_go_file_mode(0o020_600), 1 << 26 | 1 << 21 | 0o600);
     }
 
     #[test]
     fn a_made_file_that_has_changed_does_not_look_the_same() {
         let listed = |text: &str| {
             let files = BTreeMap::from([("Dockerfile".to_owned(), text.as_bytes().to_vec())]);
-            Directory::Made(files).list(&FileFilter::default()).unwrap()
+            Directory::Made(files).list_matching_files(&FileFilter::default()).unwrap()
         };
         assert_eq!(listed("FROM a"), listed("FROM a"));
         assert_ne!(listed("FROM a"), listed("FROM b"));

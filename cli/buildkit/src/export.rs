@@ -11,11 +11,11 @@ use bollard_buildkit_proto::moby::filesync::v1::file_send_server::FileSend;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use skep_image::{ImageId, Reference};
-use skep_runtime::unpack_here;
+use skep_runtime::unpack_to_host_path;
 use tokio_util::io::SyncIoBridge;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::parts::{stream_reader, to_grpc_status};
+use super::parts::{messages_to_byte_reader, to_grpc_status};
 use crate::ImageLoader;
 use skep_base::blocking::run_blocking;
 use skep_base::error::{Error, Result};
@@ -35,7 +35,7 @@ pub enum BuildTarget {
 
 /// Receives a build result, once.
 #[derive(Debug)]
-pub(crate) struct Export {
+pub(crate) struct ExportReceiver {
     loader: Arc<dyn ImageLoader>,
     target: Mutex<BuildTarget>,
     /// What an image may be called here, whatever BuildKit calls it.
@@ -43,17 +43,17 @@ pub(crate) struct Export {
     image: Mutex<Option<ImageId>>,
 }
 
-impl Export {
+impl ExportReceiver {
     pub(crate) fn new(loader: Arc<dyn ImageLoader>, target: BuildTarget, names: Vec<Reference>) -> Self {
         Self { loader, target: Mutex::new(target), names, image: Mutex::default() }
     }
 
     /// The built image, if it was loaded into the local store.
-    pub(crate) fn image(&self) -> Option<ImageId> {
+    pub(crate) fn loaded_image_id(&self) -> Option<ImageId> {
         *self.image.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn receive(&self, mut archive: impl Read) -> Result<()> {
+    fn write_archive_to_target(&self, mut archive: impl Read) -> Result<()> {
         let mut target = self.target.lock().unwrap_or_else(PoisonError::into_inner);
         match std::mem::replace(&mut *target, BuildTarget::Elsewhere) {
             BuildTarget::Images => {
@@ -65,7 +65,8 @@ impl Export {
             }
             BuildTarget::Directory(path) => {
                 fs::create_dir_all(&path).map_err(Error::file("create", &path))?;
-                unpack_here(&path.to_string_lossy(), false, &mut archive).map_err(Error::file("write to", &path))?;
+                unpack_to_host_path(&path.to_string_lossy(), false, &mut archive)
+                    .map_err(Error::file("write to", &path))?;
             }
             BuildTarget::Elsewhere => {}
         }
@@ -75,8 +76,8 @@ impl Export {
     }
 }
 
-/// [`Export`], as BuildKit calls it.
-pub(crate) struct ExportService(pub Arc<Export>);
+/// [`ExportReceiver`], as BuildKit calls it.
+pub(crate) struct ExportService(pub Arc<ExportReceiver>);
 
 #[tonic::async_trait]
 impl FileSend for ExportService {
@@ -86,9 +87,9 @@ impl FileSend for ExportService {
         &self,
         request: Request<Streaming<BytesMessage>>,
     ) -> Result<Response<Self::DiffCopyStream>, Status> {
-        let archive = SyncIoBridge::new(stream_reader(request.into_inner(), |part| part.data));
+        let archive = SyncIoBridge::new(messages_to_byte_reader(request.into_inner(), |part| part.data));
         let export = self.0.clone();
-        run_blocking(move || export.receive(archive)).await.map_err(|error| to_grpc_status(&error))?;
+        run_blocking(move || export.write_archive_to_target(archive)).await.map_err(|error| to_grpc_status(&error))?;
         Ok(Response::new(stream::empty().boxed()))
     }
 }

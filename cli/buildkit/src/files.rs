@@ -15,19 +15,19 @@ use tokio::sync::mpsc::error::TrySendError;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::directory::{Directory, FileFilter, is_file};
+use super::directory::{Directory, FileFilter, is_regular_file};
 use super::links::resolve_follow_paths;
-use super::parts::{read_in_chunks, response_stream, to_grpc_status};
+use super::parts::{create_response_stream, read_in_chunks, to_grpc_status};
 use super::patterns::Patterns;
 use skep_base::blocking::run_blocking;
 use skep_base::error::{Error, Result};
 
 /// The directories that a build may read, by name.
 #[derive(Debug)]
-pub(crate) struct Files(pub BTreeMap<String, Directory>);
+pub(crate) struct FileSyncService(pub BTreeMap<String, Directory>);
 
 #[tonic::async_trait]
-impl FileSync for Files {
+impl FileSync for FileSyncService {
     type DiffCopyStream = BoxStream<'static, Result<Packet, Status>>;
     type TarStreamStream = BoxStream<'static, Result<Packet, Status>>;
 
@@ -37,9 +37,9 @@ impl FileSync for Files {
             return Err(Status::not_found(format!("the build has no directory {:?}", asked.directory)));
         };
         let requests = request.into_inner();
-        Ok(Response::new(response_stream(|sender| async move {
+        Ok(Response::new(create_response_stream(|sender| async move {
             let listed = directory.clone();
-            let files = run_blocking(move || listed.list(&asked.to_filter(&listed)?))
+            let files = run_blocking(move || listed.list_matching_files(&asked.to_filter(&listed)?))
                 .await
                 .map_err(|error| to_grpc_status(&error))?;
             // One request per file, plus the end marker.
@@ -47,7 +47,7 @@ impl FileSync for Files {
             // Cancel safe: when either has ended, the other has nothing left to do.
             tokio::select! {
                 shared = serve_files(directory, files, heard, sender) => shared,
-                lost = receive_requests(requests, hearing) => Err(lost),
+                lost = receive_file_requests(requests, hearing) => Err(lost),
             }
         })))
     }
@@ -61,7 +61,7 @@ impl FileSync for Files {
 }
 
 /// Takes each request as soon as it comes, so that few wait in the connection: the number of a file, or `None` for the end.
-async fn receive_requests(
+async fn receive_file_requests(
     mut requests: impl Stream<Item = Result<Packet, Status>> + Unpin,
     hearing: mpsc::Sender<Option<u32>>,
 ) -> Status {
@@ -97,7 +97,7 @@ async fn serve_files(
     send_packet(&sender, PacketType::PacketStat, None).await?;
     while let Some(wanted) = requests.recv().await {
         let Some(id) = wanted else { return send_packet(&sender, PacketType::PacketFin, None).await };
-        let file = usize::try_from(id).ok().and_then(|at| files.get(at)).filter(|file| is_file(file));
+        let file = usize::try_from(id).ok().and_then(|at| files.get(at)).filter(|file| is_regular_file(file));
         let name = file
             .ok_or_else(|| {
                 Status::invalid_argument(
@@ -190,7 +190,7 @@ mod tests {
         symlink("/etc/passwd", directory.path().join("b")).unwrap();
         let here = Directory::Here(directory.path().to_owned());
         for (id, is_sent) in [(0, true), (1, false), (2, false)] {
-            let files = here.list(&FileFilter::default()).unwrap();
+            let files = here.list_matching_files(&FileFilter::default()).unwrap();
             let (hearing, heard) = mpsc::channel(2);
             let (sender, _receiver) = mpsc::channel(8);
             hearing.try_send(Some(id)).unwrap();
@@ -205,7 +205,7 @@ mod tests {
         let (hearing, _heard) = mpsc::channel(1);
         let request = Packet { r#type: PacketType::PacketReq.into(), ..Packet::default() };
         let requests = stream::iter([Ok(request.clone()), Ok(request)]);
-        assert_eq!(receive_requests(requests, hearing).await.code(), Code::ResourceExhausted);
+        assert_eq!(receive_file_requests(requests, hearing).await.code(), Code::ResourceExhausted);
     }
 
     #[test]
@@ -227,7 +227,7 @@ mod tests {
             (["*.log".to_owned(), "a b".to_owned()].as_slice(), ["ü x".to_owned()].as_slice())
         );
         let made = Directory::Made(BTreeMap::from([("Dockerfile".to_owned(), b"FROM scratch".to_vec())]));
-        let found = made.list(&asked.to_filter(&made).unwrap()).unwrap();
+        let found = made.list_matching_files(&asked.to_filter(&made).unwrap()).unwrap();
         assert_eq!((found[0].path.as_str(), found[0].size), ("Dockerfile", 12));
     }
 }

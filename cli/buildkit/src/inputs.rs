@@ -25,7 +25,7 @@ const HEADER_BYTES: u64 = 512;
 
 /// The files to send, and the frontend attributes that describe them.
 #[derive(Default)]
-pub(crate) struct Inputs {
+pub(crate) struct BuildInputs {
     pub attributes: Vec<(String, String)>,
     pub directories: BTreeMap<String, Directory>,
     pub upload: Option<Box<dyn Read + Send>>,
@@ -34,7 +34,7 @@ pub(crate) struct Inputs {
     pub shared: String,
 }
 
-impl Inputs {
+impl BuildInputs {
     /// `input` is what `-` stands for.
     pub(crate) fn from_request(request: &BuildImage, input: Box<dyn Read + Send>) -> Result<Self> {
         let mut inputs = Self::default();
@@ -54,11 +54,11 @@ impl Inputs {
                 }
                 inputs.directories.insert(CONTEXT.to_owned(), Directory::Here(path));
             }
-            (context, file) if is_remote(context) => {
-                inputs.add_attribute(CONTEXT, context);
+            (context, file) if is_remote_context(context) => {
+                inputs.add_frontend_attribute(CONTEXT, context);
                 match file {
                     Some(STDIN_ARG) => inputs.read_dockerfile_from(input)?,
-                    Some(file) => inputs.add_attribute("filename", file),
+                    Some(file) => inputs.add_frontend_attribute("filename", file),
                     None => {}
                 }
             }
@@ -70,7 +70,7 @@ impl Inputs {
         Ok(inputs)
     }
 
-    fn add_attribute(&mut self, name: impl Into<String>, value: impl Into<String>) {
+    fn add_frontend_attribute(&mut self, name: impl Into<String>, value: impl Into<String>) {
         self.attributes.push((name.into(), value.into()));
     }
 
@@ -88,9 +88,9 @@ impl Inputs {
             self.directories.insert(CONTEXT.to_owned(), Directory::Made(BTreeMap::new()));
             return self.read_dockerfile_from(input);
         }
-        self.add_attribute(CONTEXT, UPLOAD);
+        self.add_frontend_attribute(CONTEXT, UPLOAD);
         if let Some(file) = file {
-            self.add_attribute("filename", file);
+            self.add_frontend_attribute("filename", file);
         }
         self.upload = Some(input);
         Ok(())
@@ -102,7 +102,7 @@ impl Inputs {
         let files = BTreeMap::from([("Dockerfile".to_owned(), text)]);
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Made(files));
         // Needed even when the context is remote.
-        self.add_attribute("dockerfilekey", DOCKERFILE);
+        self.add_frontend_attribute("dockerfilekey", DOCKERFILE);
         Ok(())
     }
 
@@ -119,7 +119,7 @@ impl Inputs {
             files.insert(ignored, fs::read(&path).map_err(Error::file("read", &path))?);
         }
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Made(files));
-        self.add_attribute("filename", name);
+        self.add_frontend_attribute("filename", name);
         Ok(())
     }
 
@@ -127,7 +127,7 @@ impl Inputs {
     fn use_default_dockerfile(&mut self, context: &Path) {
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Here(context.to_owned()));
         if !context.join("Dockerfile").exists() && context.join("Containerfile").exists() {
-            self.add_attribute("filename", "Containerfile");
+            self.add_frontend_attribute("filename", "Containerfile");
         }
     }
 
@@ -135,9 +135,9 @@ impl Inputs {
     fn add_named_context(&mut self, named: &str) -> Result<()> {
         let invalid = || Error::bad_argument(format!("invalid context value: {named}, expected key=value"));
         let (name, place) = named.split_once('=').ok_or_else(invalid)?;
-        self.add_attribute("frontend.caps", "moby.buildkit.frontend.contexts+forward");
-        if is_remote(place) {
-            self.add_attribute(format!("context:{name}"), place);
+        self.add_frontend_attribute("frontend.caps", "moby.buildkit.frontend.contexts+forward");
+        if is_remote_context(place) {
+            self.add_frontend_attribute(format!("context:{name}"), place);
             return Ok(());
         }
         if !Path::new(place).is_dir() {
@@ -147,14 +147,14 @@ impl Inputs {
         }
         // The prefix avoids a clash with the names of the build's own directories.
         let key = format!("named-{name}");
-        self.add_attribute(format!("context:{name}"), format!("local:{key}"));
+        self.add_frontend_attribute(format!("context:{name}"), format!("local:{key}"));
         self.directories.insert(key, Directory::Here(place.into()));
         Ok(())
     }
 }
 
 /// Whether BuildKit fetches it: addresses of files and of repositories, and images.
-fn is_remote(place: &str) -> bool {
+fn is_remote_context(place: &str) -> bool {
     place.contains("://") || ["git@", "github.com/", "target:"].iter().any(|beginning| place.starts_with(beginning))
 }
 
@@ -164,17 +164,17 @@ mod tests {
     use super::super::directory::FileFilter;
     use super::*;
 
-    fn inputs(context: &str, options: &[(&str, &str)], input: &[u8]) -> Result<Inputs> {
+    fn inputs(context: &str, options: &[(&str, &str)], input: &[u8]) -> Result<BuildInputs> {
         let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let request = BuildImage { context: context.to_owned(), options, ..BuildImage::default() };
-        Inputs::from_request(&request, Box::new(io::Cursor::new(input.to_vec())))
+        BuildInputs::from_request(&request, Box::new(io::Cursor::new(input.to_vec())))
     }
 
-    fn told(inputs: &Inputs, name: &str) -> Option<String> {
+    fn told(inputs: &BuildInputs, name: &str) -> Option<String> {
         inputs.attributes.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone())
     }
 
-    fn dockerfile(inputs: &Inputs) -> String {
+    fn dockerfile(inputs: &BuildInputs) -> String {
         let mut text = String::new();
         let name = told(inputs, "filename").unwrap_or_else(|| "Dockerfile".to_owned());
         inputs.directories[DOCKERFILE].open(&name).unwrap().read_to_string(&mut text).unwrap();
@@ -192,7 +192,7 @@ mod tests {
         fs::write(directory.path().join("sub/other.dockerignore"), "*").unwrap();
         fs::write(directory.path().join("sub/secret"), "x").unwrap();
         let named = inputs(path, &[("file", "sub/other")], b"").unwrap();
-        let sent = named.directories[DOCKERFILE].list(&FileFilter::default()).unwrap();
+        let sent = named.directories[DOCKERFILE].list_matching_files(&FileFilter::default()).unwrap();
         assert_eq!(sent.iter().map(|file| file.path.as_str()).collect::<Vec<_>>(), ["other", "other.dockerignore"]);
         assert_eq!(dockerfile(&named), "FROM b");
         assert_eq!(dockerfile(&inputs(path, &[("file", "-")], b"FROM c").unwrap()), "FROM c");

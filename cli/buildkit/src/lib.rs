@@ -46,8 +46,8 @@ use tonic::transport::Channel;
 
 pub use self::attributes::BuildPlace;
 pub use self::export::BuildTarget;
-use self::export::Export;
-use self::inputs::Inputs;
+use self::export::ExportReceiver;
+use self::inputs::BuildInputs;
 #[allow(deprecated)]
 pub use self::progress::BuildNews;
 pub use self::progress::{BuildProgress, BuildStep, StepCount, StepOutput};
@@ -65,7 +65,7 @@ const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// An error includes the Dockerfile it refers to, and a file request includes all its patterns.
 const HEADER_BYTES_MAX: u32 = 4 << 20;
 /// BuildKit asks for each file in a message of a few bytes. How many of those may wait in a connection goes by its window.
-const WINDOW: u32 = 1 << 30;
+const HTTP2_WINDOW_SIZE: u32 = 1 << 30;
 /// How long to wait for remaining progress after a build has ended.
 const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -123,15 +123,15 @@ impl BuildKit {
         let control = ControlClient::new(self.connect().await?).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let BuildSession { input, secrets, agents, credentials, cache_from, cache_to, output, target } = build;
         let (request, inputs) = run_blocking(move || {
-            let inputs = Inputs::from_request(&request, input)?;
+            let inputs = BuildInputs::from_request(&request, input)?;
             Ok((request, inputs))
         })
         .await?;
-        let question = attributes::solve_request(&request, inputs.attributes, &output, [&cache_from, &cache_to])?;
-        let export = Arc::new(Export::new(
+        let question = attributes::build_solve_request(&request, inputs.attributes, &output, [&cache_from, &cache_to])?;
+        let export = Arc::new(ExportReceiver::new(
             Arc::new(loader),
             target,
-            attributes::exported_names(&question.exporter_attrs_deprecated),
+            attributes::parse_exported_image_names(&question.exporter_attrs_deprecated),
         ));
         let session = Session {
             id: random_id(),
@@ -146,25 +146,25 @@ impl BuildKit {
         let question = SolveRequest { r#ref: random_id(), session: session.id.clone(), ..question };
         // In its own task: BuildKit drops a session that does not respond, and `told` may be slow.
         let mut serving = JoinSet::new();
-        serving.spawn(session.serve(control.clone()));
+        serving.spawn(session.serve_buildkit_calls(control.clone()));
         // Cancel safe: without its session a build has no end, and without the build a session has none.
         let done = tokio::select! {
             biased;
-            done = solve(control, question, told) => done,
+            done = run_solve_with_progress(control, question, told) => done,
             Some(lost) = serving.join_next() => {
                 lost.unwrap_or_else(|_| Err(Status::internal("the BuildKit session failed"))).map(|never| match never {})
             }
         };
         let answer = done.map_err(|failure| {
-            told(BuildProgress { place: progress::error_source_excerpt(&failure), ..BuildProgress::default() });
+            told(BuildProgress { place: progress::dockerfile_excerpt_for_error(&failure), ..BuildProgress::default() });
             to_build_error(&failure)
         })?;
-        Ok(BuildResult { image: export.image(), details: progress::decode_exporter_response(answer) })
+        Ok(BuildResult { image: export.loaded_image_id(), details: progress::decode_exporter_response(answer) })
     }
 }
 
 /// Runs the solve request and reports progress; returns the exporter's response.
-async fn solve(
+async fn run_solve_with_progress(
     mut control: ControlClient<Channel>,
     question: SolveRequest,
     told: &(dyn Fn(BuildProgress) + Sync),

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use super::patterns::{Patterns, clean_path, is_pattern};
+use super::patterns::{Patterns, clean_path, has_wildcards};
 
 /// The paths under `root` that must be sent for `paths` to resolve; `None` means all.
 pub(crate) fn resolve_follow_paths(root: &Path, paths: &[String]) -> Option<BTreeSet<String>> {
     let mut links = SymlinkResolver { root, found: BTreeSet::new() };
-    paths.iter().for_each(|path| links.follow(path));
+    paths.iter().for_each(|path| links.follow_symlinks(path));
     (!links.found.contains("")).then_some(links.found)
 }
 
@@ -19,35 +19,35 @@ struct SymlinkResolver<'a> {
 }
 
 impl SymlinkResolver<'_> {
-    fn follow(&mut self, path: &str) {
+    fn follow_symlinks(&mut self, path: &str) {
         let path = clean_path(path);
         let ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]);
         for end in ends {
             let (current, rest) = path.split_at(end);
-            let targets = self.targets(current);
+            let targets = self.read_symlink_targets(current);
             if targets.is_empty() && !rest.is_empty() {
                 continue;
             }
             // Skip a link that was already visited: it may be a loop.
             if self.found.insert(current.to_owned()) {
-                targets.iter().for_each(|target| self.follow(&format!("{target}{rest}")));
+                targets.iter().for_each(|target| self.follow_symlinks(&format!("{target}{rest}")));
             }
             return;
         }
     }
 
     /// The targets of the symlinks that match `path`, confined to the root directory.
-    fn targets(&self, path: &str) -> Vec<String> {
+    fn read_symlink_targets(&self, path: &str) -> Vec<String> {
         let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
-        let names = match is_pattern(name) {
-            true => self.matching_names(parent, name),
+        let names = match has_wildcards(name) {
+            true => self.list_matching_names(parent, name),
             false => vec![name.to_owned()],
         };
         let links = names.iter().filter_map(|name| fs::read_link(self.root.join(parent).join(name)).ok());
         links.map(|link| Path::new("/").join(parent).join(link).to_string_lossy().into_owned()).collect()
     }
 
-    fn matching_names(&self, directory: &str, pattern: &str) -> Vec<String> {
+    fn list_matching_names(&self, directory: &str, pattern: &str) -> Vec<String> {
         let Ok(pattern) = Patterns::parse(&[pattern]) else { return Vec::new() };
         let entries = fs::read_dir(self.root.join(directory)).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());

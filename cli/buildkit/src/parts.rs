@@ -20,7 +20,9 @@ const CHUNK_BYTES: usize = 128 << 10;
 const CHANNEL_CAPACITY: usize = 8;
 
 /// A response stream that `work` feeds for as long as the peer reads it.
-pub(crate) fn response_stream<T, F>(work: impl FnOnce(mpsc::Sender<T>) -> F) -> BoxStream<'static, Result<T, Status>>
+pub(crate) fn create_response_stream<T, F>(
+    work: impl FnOnce(mpsc::Sender<T>) -> F,
+) -> BoxStream<'static, Result<T, Status>>
 where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
@@ -31,7 +33,7 @@ where
 }
 
 /// The bytes that messages carry.
-pub(crate) fn stream_reader<T: 'static>(
+pub(crate) fn messages_to_byte_reader<T: 'static>(
     messages: Streaming<T>,
     data: fn(T) -> Vec<u8>,
 ) -> impl AsyncRead + Send + Unpin + 'static {

@@ -43,15 +43,15 @@ impl Patterns {
 
     /// Whether something inside a directory may match although the directory does not.
     pub(crate) fn may_match_below(&self, directory: &str) -> bool {
-        self.reaches_into(directory, false)
+        self.any_prefix_overlaps_directory(directory, false)
     }
 
     /// Whether an exception may apply to something inside a matching directory.
     pub(crate) fn may_have_exception_below(&self, directory: &str) -> bool {
-        self.reaches_into(directory, true)
+        self.any_prefix_overlaps_directory(directory, true)
     }
 
-    fn reaches_into(&self, directory: &str, by_exceptions: bool) -> bool {
+    fn any_prefix_overlaps_directory(&self, directory: &str, by_exceptions: bool) -> bool {
         let directory = format!("{directory}/");
         let patterns = self.0.iter().filter(|pattern| pattern.is_exception == by_exceptions);
         let mut beginnings = patterns.map(|pattern| pattern.beginning.as_str());
@@ -74,7 +74,7 @@ pub(crate) fn clean_path(path: &str) -> String {
 }
 
 /// Whether a name contains wildcards.
-pub(crate) fn is_pattern(name: &str) -> bool {
+pub(crate) fn has_wildcards(name: &str) -> bool {
     name.contains(WILDCARDS)
 }
 
@@ -83,7 +83,7 @@ fn to_regex(pattern: &str) -> String {
     let mut text = "(?s)^".to_owned();
     let mut characters = pattern.chars().peekable();
     // As in Docker, `**.log` matches any path with that suffix, unless more wildcards follow.
-    if let Some(end) = pattern.strip_prefix("**").filter(|end| !end.starts_with('/') && !is_pattern(end)) {
+    if let Some(end) = pattern.strip_prefix("**").filter(|end| !end.starts_with('/') && !has_wildcards(end)) {
         text.push_str(".*");
         characters = end.chars().peekable();
     }

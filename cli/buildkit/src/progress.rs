@@ -128,19 +128,19 @@ impl BuildProgress {
     pub fn to_json(&self) -> Value {
         let time = |time: Option<Timestamp>| time.map(|time| time.to_string());
         let steps = self.steps.iter().map(|step| {
-            omit_empty(json!({
+            remove_empty_json_fields(json!({
                 "digest": step.id, "inputs": step.inputs, "name": step.name, "started": time(step.started),
                 "completed": time(step.completed), "cached": step.is_cached, "error": step.error,
             }))
         });
         let counts = self.counts.iter().map(|count| {
-            omit_empty(json!({
+            remove_empty_json_fields(json!({
                 "id": count.name, "vertex": count.step, "current": count.current, "total": count.total,
                 "timestamp": time(count.at), "started": time(count.started), "completed": time(count.completed),
             }))
         });
         let output = self.output.iter().map(|output| {
-            omit_empty(json!({
+            remove_empty_json_fields(json!({
                 "vertex": output.step, "stream": output.stream, "data": STANDARD.encode(&output.text),
                 "timestamp": time(output.at),
             }))
@@ -148,7 +148,7 @@ impl BuildProgress {
         let warnings = self.warnings.iter();
         let warnings =
             warnings.map(|(step, words)| json!({ "vertex": step, "level": 1, "short": STANDARD.encode(words) }));
-        omit_empty(json!({
+        remove_empty_json_fields(json!({
             "vertexes": steps.collect::<Vec<_>>(), "statuses": counts.collect::<Vec<_>>(),
             "logs": output.collect::<Vec<_>>(), "warnings": warnings.collect::<Vec<_>>(),
         }))
@@ -156,7 +156,7 @@ impl BuildProgress {
 }
 
 /// Removes empty fields from an object, like Go's `omitempty`.
-fn omit_empty(mut object: Value) -> Value {
+fn remove_empty_json_fields(mut object: Value) -> Value {
     if let Value::Object(fields) = &mut object {
         fields.retain(|_, value| {
             !matches!(value, Value::Null | Value::Bool(false)) && *value != "" && *value != json!([])
@@ -205,15 +205,15 @@ struct Position {
 }
 
 /// The lines of the Dockerfile that a failure is about, if it says so.
-pub(crate) fn error_source_excerpt(failure: &Status) -> Option<String> {
+pub(crate) fn dockerfile_excerpt_for_error(failure: &Status) -> Option<String> {
     let details = google::rpc::Status::decode(failure.details()).ok()?.details;
     // The last one is the innermost.
     let mut sources = details.iter().rev().filter(|detail| detail.type_url == SOURCE_TYPE_URL);
-    sources.find_map(|detail| format_excerpt(&serde_json::from_slice(&detail.value).ok()?))
+    sources.find_map(|detail| format_dockerfile_excerpt(&serde_json::from_slice(&detail.value).ok()?))
 }
 
 /// The lines with some around them, as docker shows them.
-fn format_excerpt(source: &Source) -> Option<String> {
+fn format_dockerfile_excerpt(source: &Source) -> Option<String> {
     const AROUND: usize = 2;
     let text = STANDARD.decode(&source.info.data).ok()?;
     let text = String::from_utf8_lossy(&text);
@@ -271,7 +271,7 @@ mod tests {
         let shown = format!(
             "Dockerfile:4\n{rule}\n   2 |     \n   3 |     RUN b\n   4 | >>> RUN c\n   5 |     \n   6 |     \n{rule}\n"
         );
-        assert_eq!(error_source_excerpt(&status), Some(shown));
-        assert_eq!(error_source_excerpt(&Status::unknown("no")), None);
+        assert_eq!(dockerfile_excerpt_for_error(&status), Some(shown));
+        assert_eq!(dockerfile_excerpt_for_error(&Status::unknown("no")), None);
     }
 }

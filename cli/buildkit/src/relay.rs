@@ -29,12 +29,12 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::{ServiceExt, service_fn};
 
-use super::export::{BuildTarget, Export, ExportService};
-use super::parts::stream_reader;
+use super::export::{BuildTarget, ExportReceiver, ExportService};
+use super::parts::messages_to_byte_reader;
 use super::server::BuildKit;
-use super::session::{BUFFER, METHOD, SESSION, open_session, to_message_stream};
+use super::session::{SESSION_ID_HEADER, SESSION_METHOD_HEADER, TUNNEL_BUFFER_BYTES, open_session, to_message_stream};
 use super::solve::{RawCodec, RewrittenSolve, encode_image_id};
-use super::{HEADER_BYTES_MAX, MESSAGE_BYTES_MAX, WINDOW};
+use super::{HEADER_BYTES_MAX, HTTP2_WINDOW_SIZE, MESSAGE_BYTES_MAX};
 use crate::ImageLoader;
 use skep_base::error::{Error, Result, chain_of};
 use skep_common::ErrorKind;
@@ -53,7 +53,7 @@ const EXPORTER_ID_HEADER: &str = "buildkit-attachable-exporter-id";
 type HttpRequest = hyper::Request<Incoming>;
 type HttpResponse = hyper::Response<Body>;
 /// Exports expected from running builds, by session and exporter index.
-type PendingExports = HashMap<(String, usize), Weak<Export>>;
+type PendingExports = HashMap<(String, usize), Weak<ExportReceiver>>;
 
 /// A proxy from Docker's clients to BuildKit, if one is configured. Images built for Docker's daemon are loaded into
 /// the local store.
@@ -81,7 +81,7 @@ impl BuildRelay {
 
     /// `/grpc`: serves a build client until it disconnects.
     pub async fn serve_grpc(self, client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
-        match self.connect().await {
+        match self.connect_to_buildkit().await {
             Ok(channel) => {
                 let line = RelayConnection { relay: self, channel };
                 serve_http2(client, move |request| line.clone().serve_grpc(request)).await;
@@ -103,7 +103,7 @@ impl BuildRelay {
 
     /// `/session`: proxies BuildKit's calls to a client until either disconnects. `headers` are the client's.
     pub async fn proxy_session(self, headers: HeaderMap, client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
-        let ended = match self.connect().await {
+        let ended = match self.connect_to_buildkit().await {
             Ok(channel) => RelayConnection { relay: self, channel }.proxy_session(&headers, client).await,
             Err(error) => Err(Status::unavailable(chain_of(&error))),
         };
@@ -118,16 +118,16 @@ impl BuildRelay {
         self.proxy_session(headers, client).await
     }
 
-    async fn connect(&self) -> Result<Channel> {
+    async fn connect_to_buildkit(&self) -> Result<Channel> {
         self.server()?.connect().await
     }
 
     /// Registers the images that a build will export, until the returned values are dropped.
-    fn register_exports(&self, question: &RewrittenSolve) -> Vec<Arc<Export>> {
+    fn register_exports(&self, question: &RewrittenSolve) -> Vec<Arc<ExportReceiver>> {
         let mut awaited = self.awaited.lock().unwrap_or_else(PoisonError::into_inner);
         awaited.retain(|_, export| export.strong_count() > 0);
         let take = |(number, names): &(usize, Vec<Reference>)| {
-            let export = Arc::new(Export::new(self.loader.clone(), BuildTarget::Images, names.clone()));
+            let export = Arc::new(ExportReceiver::new(self.loader.clone(), BuildTarget::Images, names.clone()));
             awaited.insert((question.session.clone(), *number), Arc::downgrade(&export));
             export
         };
@@ -146,7 +146,7 @@ impl RelayConnection {
     async fn serve_grpc(self, request: HttpRequest) -> Result<HttpResponse, Infallible> {
         Ok(match request.uri().path() {
             SOLVE_PATH => {
-                let solve = service_fn(move |question| self.clone().solve(question));
+                let solve = service_fn(move |question| self.clone().proxy_solve_request(question));
                 let mut call = tonic::server::Grpc::new(RawCodec).max_decoding_message_size(MESSAGE_BYTES_MAX);
                 call.unary(solve, request).await
             }
@@ -159,15 +159,16 @@ impl RelayConnection {
         })
     }
 
-    async fn solve(self, asked: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, Status> {
+    async fn proxy_solve_request(self, asked: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, Status> {
         let (metadata, extensions, message) = asked.into_parts();
-        let question = RewrittenSolve::rewrite(message).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let question = RewrittenSolve::rewrite_daemon_exports(message)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let exports = self.relay.register_exports(&question);
         let mut control = tonic::client::Grpc::new(self.channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        control.ready().await.map_err(|error| connection_lost(&error))?;
+        control.ready().await.map_err(|error| connection_lost_status(&error))?;
         let request = Request::from_parts(metadata, extensions, question.message);
         let mut answer = control.unary(request, PathAndQuery::from_static(SOLVE_PATH), RawCodec).await?;
-        if let Some(image) = exports.iter().find_map(|export| export.image()) {
+        if let Some(image) = exports.iter().find_map(|export| export.loaded_image_id()) {
             answer.get_mut().extend(encode_image_id(image));
         }
         Ok(answer)
@@ -179,8 +180,8 @@ impl RelayConnection {
         said: Request<Streaming<BytesMessage>>,
     ) -> Result<Response<BoxStream<'static, Result<BytesMessage, Status>>>, Status> {
         let (metadata, _, said) = said.into_parts();
-        let (near, far) = duplex(BUFFER);
-        let client = join(stream_reader(said, |part| part.data), near);
+        let (near, far) = duplex(TUNNEL_BUFFER_BYTES);
+        let client = join(messages_to_byte_reader(said, |part| part.data), near);
         let attending = async move { self.proxy_session(&metadata.into_headers(), client).await };
         let failure = stream::once(attending).filter_map(|ended| ready(ended.err().map(Err)));
         Ok(Response::new(stream::select(to_message_stream(far).map(Ok), failure).boxed()))
@@ -191,12 +192,12 @@ impl RelayConnection {
         headers: &HeaderMap,
         client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     ) -> Result<(), Status> {
-        let session = headers.get(SESSION).and_then(|name| name.to_str().ok()).unwrap_or_default().to_owned();
-        let introduction = session_metadata(headers);
+        let session = headers.get(SESSION_ID_HEADER).and_then(|name| name.to_str().ok()).unwrap_or_default().to_owned();
+        let introduction = build_session_metadata(headers);
         let mut http = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
-        http.initial_connection_window_size(WINDOW).max_header_list_size(HEADER_BYTES_MAX);
+        http.initial_connection_window_size(HTTP2_WINDOW_SIZE).max_header_list_size(HEADER_BYTES_MAX);
         let (client, connection) =
-            http.handshake(TokioIo::new(client)).await.map_err(|error| connection_lost(&error))?;
+            http.handshake(TokioIo::new(client)).await.map_err(|error| connection_lost_status(&error))?;
         let attended = SessionProxy { awaited: self.relay.awaited, session, client };
         let serve = |far| serve_http2(far, move |request| attended.clone().serve_grpc(request));
         // Cancel safe: once either side has disconnected, the other is useless.
@@ -217,7 +218,7 @@ struct SessionProxy {
 
 impl SessionProxy {
     async fn serve_grpc(mut self, request: HttpRequest) -> Result<HttpResponse, Infallible> {
-        match self.pending_export(&request) {
+        match self.find_pending_export(&request) {
             Some(image) => {
                 let image = FileSendServer::new(ExportService(image)).max_decoding_message_size(MESSAGE_BYTES_MAX);
                 image.oneshot(request).await
@@ -227,7 +228,7 @@ impl SessionProxy {
     }
 
     /// The export that this request delivers, if it is meant for the local store.
-    fn pending_export(&self, request: &HttpRequest) -> Option<Arc<Export>> {
+    fn find_pending_export(&self, request: &HttpRequest) -> Option<Arc<ExportReceiver>> {
         if request.uri().path() != EXPORT_PATH {
             return None;
         }
@@ -239,11 +240,11 @@ impl SessionProxy {
 }
 
 /// The metadata that announces a session to BuildKit. It always offers the export method, even if the client does not.
-fn session_metadata(headers: &HeaderMap) -> MetadataMap {
+fn build_session_metadata(headers: &HeaderMap) -> MetadataMap {
     let is_about = |name: &str| SESSION_HEADER_PREFIXES.iter().any(|beginning| name.starts_with(beginning));
     let said = headers.iter().filter(|(name, _)| is_about(name.as_str()));
     let mut said: HeaderMap = said.map(|(name, value)| (name.clone(), value.clone())).collect();
-    said.append(METHOD, HeaderValue::from_static(EXPORT_PATH));
+    said.append(SESSION_METHOD_HEADER, HeaderValue::from_static(EXPORT_PATH));
     MetadataMap::from_headers(said)
 }
 
@@ -255,7 +256,7 @@ async fn serve_http2<F>(
     F: Future<Output = Result<HttpResponse, Infallible>> + Send + 'static,
 {
     let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-    http.initial_connection_window_size(WINDOW).max_header_list_size(HEADER_BYTES_MAX);
+    http.initial_connection_window_size(HTTP2_WINDOW_SIZE).max_header_list_size(HEADER_BYTES_MAX);
     let service = hyper::service::service_fn(answer);
     if let Err(error) = http.serve_connection(TokioIo::new(connection), service).await {
         tracing::debug!(%error, "a build connection closed with an error");
@@ -269,10 +270,10 @@ where
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     E: std::error::Error + 'static,
 {
-    answer.map_or_else(|error| connection_lost(&error).into_http(), |answer| answer.map(Body::new))
+    answer.map_or_else(|error| connection_lost_status(&error).into_http(), |answer| answer.map(Body::new))
 }
 
-fn connection_lost(error: &(dyn std::error::Error + 'static)) -> Status {
+fn connection_lost_status(error: &(dyn std::error::Error + 'static)) -> Status {
     Status::unavailable(format!("the connection between the build client and BuildKit was lost: {}", chain_of(error)))
 }
 
@@ -296,7 +297,7 @@ mod tests {
 
     #[tokio::test]
     async fn whoever_asks_where_there_is_no_buildkit_is_told_what_to_set() {
-        let (near, far) = duplex(BUFFER);
+        let (near, far) = duplex(TUNNEL_BUFFER_BYTES);
         let asked = async {
             let http = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
             let (mut client, connection) = http.handshake(TokioIo::new(far)).await.unwrap();
@@ -317,11 +318,16 @@ mod tests {
 
     #[test]
     fn buildkit_hears_of_a_session_what_the_client_says_and_that_images_can_be_brought() {
-        let said = [("host", "docker"), (SESSION, "a"), (METHOD, "/b"), (METHOD, "/c")];
+        let said = [
+            ("host", "docker"),
+            (SESSION_ID_HEADER, "a"),
+            (SESSION_METHOD_HEADER, "/b"),
+            (SESSION_METHOD_HEADER, "/c"),
+        ];
         let said = said.map(|(name, value)| (name.parse().unwrap(), HeaderValue::from_static(value)));
-        let told = session_metadata(&HeaderMap::from_iter(said)).into_headers();
-        assert_eq!((told.get(SESSION).unwrap(), told.get("host")), (&HeaderValue::from_static("a"), None));
-        assert_eq!(told.get_all(METHOD).iter().collect::<Vec<_>>(), ["/b", "/c", EXPORT_PATH]);
+        let told = build_session_metadata(&HeaderMap::from_iter(said)).into_headers();
+        assert_eq!((told.get(SESSION_ID_HEADER).unwrap(), told.get("host")), (&HeaderValue::from_static("a"), None));
+        assert_eq!(told.get_all(SESSION_METHOD_HEADER).iter().collect::<Vec<_>>(), ["/b", "/c", EXPORT_PATH]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
-use super::{HEADER_BYTES_MAX, WINDOW};
+use super::{HEADER_BYTES_MAX, HTTP2_WINDOW_SIZE};
 use skep_base::error::{Error, Result, chain_of};
 use skep_common::ErrorKind;
 
@@ -30,7 +30,10 @@ pub struct BuildKit {
 
 impl BuildKit {
     pub(crate) async fn connect(&self) -> Result<Channel> {
-        let endpoint = self.endpoint()?.connect_timeout(CONNECT_TIMEOUT).initial_connection_window_size(WINDOW);
+        let endpoint = self
+            .build_grpc_endpoint()?
+            .connect_timeout(CONNECT_TIMEOUT)
+            .initial_connection_window_size(HTTP2_WINDOW_SIZE);
         let endpoint =
             endpoint.tcp_keepalive(Some(KEEPALIVE_INTERVAL)).tcp_keepalive_interval(Some(KEEPALIVE_INTERVAL));
         let endpoint = endpoint.tcp_keepalive_retries(Some(KEEPALIVE_PROBES));
@@ -40,7 +43,7 @@ impl BuildKit {
         })
     }
 
-    fn endpoint(&self) -> Result<Endpoint> {
+    fn build_grpc_endpoint(&self) -> Result<Endpoint> {
         let unusable = || {
             let message =
                 format!("{:?} is not a valid BuildKit address: use unix://PATH or tcp://HOST:PORT", self.address);
@@ -57,14 +60,15 @@ impl BuildKit {
             let message = format!("the certificates in {} cannot be used: {}", directory.display(), chain_of(&error));
             Error::bad_argument(message)
         };
-        endpoint.tls_config(self.tls(directory)?).map_err(malformed)
+        endpoint.tls_config(self.load_tls_config(directory)?).map_err(malformed)
     }
 
-    fn tls(&self, directory: &Path) -> Result<ClientTlsConfig> {
+    fn load_tls_config(&self, directory: &Path) -> Result<ClientTlsConfig> {
         let missing = || Error::bad_argument(format!("{} has neither ca.pem nor ca.crt", directory.display()));
-        let authority = read_first_existing(directory, ["ca.pem", "ca.crt"])?.ok_or_else(missing)?;
+        let authority = read_first_existing_file(directory, ["ca.pem", "ca.crt"])?.ok_or_else(missing)?;
         let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(authority));
-        let own = [["cert.pem", "tls.crt"], ["key.pem", "tls.key"]].map(|names| read_first_existing(directory, names));
+        let own =
+            [["cert.pem", "tls.crt"], ["key.pem", "tls.key"]].map(|names| read_first_existing_file(directory, names));
         let [certificate, key] = own;
         if let (Some(certificate), Some(key)) = (certificate?, key?) {
             tls = tls.identity(Identity::from_pem(certificate, key));
@@ -77,7 +81,7 @@ impl BuildKit {
 }
 
 /// The first of the files that is there.
-fn read_first_existing(directory: &Path, names: [&str; 2]) -> Result<Option<Vec<u8>>> {
+fn read_first_existing_file(directory: &Path, names: [&str; 2]) -> Result<Option<Vec<u8>>> {
     for path in names.map(|name| directory.join(name)) {
         match fs::read(&path) {
             Ok(content) => return Ok(Some(content)),
@@ -96,13 +100,13 @@ mod tests {
     fn refusal(address: &str, certificates: Option<&Path>) -> String {
         let certificates = certificates.map(Path::to_owned);
         let server = BuildKit { address: address.to_owned(), certificates, server_name: None };
-        server.endpoint().unwrap_err().to_string()
+        server.build_grpc_endpoint().unwrap_err().to_string()
     }
 
     #[test]
     fn an_address_is_a_socket_s_or_a_server_s() {
         for address in ["unix:///run/buildkit/buildkitd.sock", "tcp://build.example:1234", "tcp://[::1]:1234"] {
-            BuildKit { address: address.to_owned(), ..BuildKit::default() }.endpoint().unwrap();
+            BuildKit { address: address.to_owned(), ..BuildKit::default() }.build_grpc_endpoint().unwrap();
         }
         for address in ["/run/buildkitd.sock", "docker-container://x", "tcp://a b"] {
             assert!(refusal(address, None).contains("use unix://PATH or tcp://HOST:PORT"), "{address}");

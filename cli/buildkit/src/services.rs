@@ -25,7 +25,7 @@ use futures::stream::{self, BoxStream};
 use skep_image::CredentialFiles;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::parts::{read_in_chunks, response_stream, to_grpc_status};
+use super::parts::{create_response_stream, read_in_chunks, to_grpc_status};
 use skep_base::blocking::run_blocking;
 use skep_base::error::Error;
 
@@ -72,26 +72,26 @@ impl Auth for AuthService {
     }
 
     async fn fetch_token(&self, _: Request<FetchTokenRequest>) -> Result<Response<FetchTokenResponse>, Status> {
-        Err(tokens_unsupported())
+        Err(tokens_unsupported_status())
     }
 
     async fn get_token_authority(
         &self,
         _: Request<GetTokenAuthorityRequest>,
     ) -> Result<Response<GetTokenAuthorityResponse>, Status> {
-        Err(tokens_unsupported())
+        Err(tokens_unsupported_status())
     }
 
     async fn verify_token_authority(
         &self,
         _: Request<VerifyTokenAuthorityRequest>,
     ) -> Result<Response<VerifyTokenAuthorityResponse>, Status> {
-        Err(tokens_unsupported())
+        Err(tokens_unsupported_status())
     }
 }
 
 /// On this error, BuildKit falls back to requesting the credentials.
-fn tokens_unsupported() -> Status {
+fn tokens_unsupported_status() -> Status {
     Status::unimplemented("fetching tokens is not supported")
 }
 
@@ -128,7 +128,7 @@ impl Upload for UploadService {
         let input = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         let input =
             input.ok_or_else(|| Status::not_found("no build context on standard input, or it was already sent"))?;
-        Ok(Response::new(response_stream(|sender| async move {
+        Ok(Response::new(create_response_stream(|sender| async move {
             let give = move |data| sender.blocking_send(BytesMessage { data }).is_ok();
             run_blocking(move || read_in_chunks(input, give).map_err(Error::Pipe))
                 .await

@@ -24,21 +24,21 @@ use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Server};
 use tonic::{Extensions, Request, Status};
 
-use super::agents::Agents;
+use super::agents::SshAgents;
 use super::directory::Directory;
-use super::export::{Export, ExportService};
-use super::files::Files;
-use super::parts::stream_reader;
+use super::export::{ExportReceiver, ExportService};
+use super::files::FileSyncService;
+use super::parts::messages_to_byte_reader;
 use super::services::{AuthService, BuildSecret, HealthService, SecretService, UploadService};
-use super::{HEADER_BYTES_MAX, MESSAGE_BYTES_MAX, WINDOW};
+use super::{HEADER_BYTES_MAX, HTTP2_WINDOW_SIZE, MESSAGE_BYTES_MAX};
 
 /// Buffer size of the tunnel between the services and the gRPC stream.
-pub(crate) const BUFFER: usize = 256 << 10;
+pub(crate) const TUNNEL_BUFFER_BYTES: usize = 256 << 10;
 /// The headers that announce a session: its id, and each method that it offers.
-pub(crate) const SESSION: &str = "x-docker-expose-session-uuid";
-pub(crate) const METHOD: &str = "x-docker-expose-session-grpc-method";
+pub(crate) const SESSION_ID_HEADER: &str = "x-docker-expose-session-uuid";
+pub(crate) const SESSION_METHOD_HEADER: &str = "x-docker-expose-session-grpc-method";
 /// The calls that BuildKit may make: it makes no other.
-const METHODS: [(&str, &str); 8] = [
+const OFFERED_METHODS: [(&str, &str); 8] = [
     (auth_server::SERVICE_NAME, "Credentials"),
     (file_send_server::SERVICE_NAME, "DiffCopy"),
     (file_sync_server::SERVICE_NAME, "DiffCopy"),
@@ -59,7 +59,7 @@ pub(crate) struct Session {
     pub secrets: BTreeMap<String, BuildSecret>,
     pub agents: BTreeMap<String, PathBuf>,
     pub credentials: CredentialFiles,
-    pub export: Arc<Export>,
+    pub export: Arc<ExportReceiver>,
 }
 
 impl Session {
@@ -67,33 +67,33 @@ impl Session {
     ///
     /// # Errors
     /// Always fails eventually, when BuildKit disconnects.
-    pub(crate) async fn serve(self, control: ControlClient<Channel>) -> Result<Infallible, Status> {
-        let introduction = self.session_metadata()?;
+    pub(crate) async fn serve_buildkit_calls(self, control: ControlClient<Channel>) -> Result<Infallible, Status> {
+        let introduction = self.build_session_metadata()?;
         let services = Server::builder()
-            .initial_connection_window_size(WINDOW)
+            .initial_connection_window_size(HTTP2_WINDOW_SIZE)
             .http2_max_header_list_size(HEADER_BYTES_MAX)
             .add_service(HealthServer::new(HealthService))
             .add_service(AuthServer::new(AuthService(self.credentials)))
             .add_service(SecretsServer::new(SecretService(self.secrets)))
-            .add_service(SshServer::new(Agents(self.agents)))
+            .add_service(SshServer::new(SshAgents(self.agents)))
             .add_service(UploadServer::new(UploadService(Mutex::new(self.input))))
-            .add_service(FileSyncServer::new(Files(self.directories)))
+            .add_service(FileSyncServer::new(FileSyncService(self.directories)))
             .add_service(FileSendServer::new(ExportService(self.export)).max_decoding_message_size(MESSAGE_BYTES_MAX));
         let serve =
             |far| services.serve_with_incoming(stream::iter([Ok::<_, io::Error>(far)]).chain(stream::pending()));
         open_session(control, introduction, serve).await
     }
 
-    fn session_metadata(&self) -> Result<MetadataMap, Status> {
+    fn build_session_metadata(&self) -> Result<MetadataMap, Status> {
         let value = |text: &str| {
             let value = text.parse::<MetadataValue<Ascii>>();
             value.map_err(|_| Status::internal("invalid session metadata"))
         };
         let mut metadata = MetadataMap::new();
-        metadata.insert(SESSION, value(&self.id)?);
+        metadata.insert(SESSION_ID_HEADER, value(&self.id)?);
         metadata.insert("x-docker-expose-session-sharedkey", value(&self.shared)?);
-        for (service, method) in METHODS {
-            metadata.append(METHOD, value(&format!("/{service}/{method}"))?);
+        for (service, method) in OFFERED_METHODS {
+            metadata.append(SESSION_METHOD_HEADER, value(&format!("/{service}/{method}"))?);
         }
         Ok(metadata)
     }
@@ -109,10 +109,10 @@ pub(crate) async fn open_session<S: Future>(
     introduction: MetadataMap,
     serve: impl FnOnce(DuplexStream) -> S,
 ) -> Result<Infallible, Status> {
-    let (near, far) = duplex(BUFFER);
+    let (near, far) = duplex(TUNNEL_BUFFER_BYTES);
     let (said, mut heard) = split(near);
     let request = Request::from_parts(introduction, Extensions::default(), to_message_stream(said));
-    let mut calls = stream_reader(control.session(request).await?.into_inner(), |part| part.data);
+    let mut calls = messages_to_byte_reader(control.session(request).await?.into_inner(), |part| part.data);
     // Cancel safe: once either side has ended, the other is useless.
     tokio::select! {
         _ = serve(far) => {}
@@ -125,6 +125,6 @@ pub(crate) async fn open_session<S: Future>(
 pub(crate) fn to_message_stream(
     source: impl AsyncRead + Send + 'static,
 ) -> impl Stream<Item = BytesMessage> + Send + 'static {
-    let parts = ReaderStream::with_capacity(source, BUFFER).filter_map(|part| ready(part.ok()));
+    let parts = ReaderStream::with_capacity(source, TUNNEL_BUFFER_BYTES).filter_map(|part| ready(part.ok()));
     parts.map(|part| BytesMessage { data: part.into() })
 }

@@ -13,7 +13,7 @@ use skep_image::{ImageId, Reference};
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-use super::attributes::exported_names;
+use super::attributes::parse_exported_image_names;
 
 /// The exporter with which Docker's BuildKit stores a result in its daemon.
 const MOBY_EXPORTER: &str = "moby";
@@ -41,7 +41,7 @@ impl RewrittenSolve {
     ///
     /// # Errors
     /// The message cannot be decoded.
-    pub(crate) fn rewrite(message: Vec<u8>) -> Result<Self, DecodeError> {
+    pub(crate) fn rewrite_daemon_exports(message: Vec<u8>) -> Result<Self, DecodeError> {
         let asked = SolveRequest::decode(message.as_slice())?;
         let mut results = asked.exporters;
         if results.is_empty() && !asked.exporter_deprecated.is_empty() {
@@ -52,7 +52,7 @@ impl RewrittenSolve {
             if result.r#type != MOBY_EXPORTER {
                 continue;
             }
-            images.push((number, exported_names(&result.attrs)));
+            images.push((number, parse_exported_image_names(&result.attrs)));
             result.r#type = OCI_EXPORTER.to_owned();
         }
         let message = match images.is_empty() {
@@ -72,13 +72,13 @@ fn replace_exporters(message: &[u8], results: Vec<Exporter>) -> Result<Vec<u8>, 
         exporters: results,
         ..SolveRequest::default()
     };
-    let mut message = strip_fields(message, &EXPORTER_FIELDS)?;
+    let mut message = strip_protobuf_fields(message, &EXPORTER_FIELDS)?;
     message.extend(said.encode_to_vec());
     Ok(message)
 }
 
 /// Copies an encoded message without the given fields.
-fn strip_fields(mut message: &[u8], fields: &[u32]) -> Result<Vec<u8>, DecodeError> {
+fn strip_protobuf_fields(mut message: &[u8], fields: &[u32]) -> Result<Vec<u8>, DecodeError> {
     let mut kept = Vec::with_capacity(message.len());
     while !message.is_empty() {
         let mut after = message;
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn images_for_the_daemon_come_as_archives() {
         let here = result("moby", &[("name", "app,r.example/app:1")]);
-        let question = RewrittenSolve::rewrite(asked(&[result("local", &[]), here.clone()])).unwrap();
+        let question = RewrittenSolve::rewrite_daemon_exports(asked(&[result("local", &[]), here.clone()])).unwrap();
         let names = ["app", "r.example/app:1"].map(|name| name.parse().unwrap());
         assert_eq!((question.session.as_str(), question.images), ("s", vec![(1, names.to_vec())]));
         let told = SolveRequest::decode(question.message.as_slice()).unwrap();
@@ -182,7 +182,7 @@ mod tests {
             exporter_attrs_deprecated: here.attrs,
             ..SolveRequest::default()
         };
-        let question = RewrittenSolve::rewrite(old.encode_to_vec()).unwrap();
+        let question = RewrittenSolve::rewrite_daemon_exports(old.encode_to_vec()).unwrap();
         assert_eq!(question.images, [(0, names.to_vec())]);
         assert_eq!(SolveRequest::decode(question.message.as_slice()).unwrap().exporter_deprecated, "oci");
     }
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn what_the_client_pushes_itself_only_comes_here() {
         let pushed = result("moby", &[("name", "r.example/app"), ("push", "true")]);
-        let question = RewrittenSolve::rewrite(asked(&[pushed, result("local", &[])])).unwrap();
+        let question = RewrittenSolve::rewrite_daemon_exports(asked(&[pushed, result("local", &[])])).unwrap();
         let told = SolveRequest::decode(question.message.as_slice()).unwrap();
         let kinds: Vec<&str> = told.exporters.iter().map(|result| result.r#type.as_str()).collect();
         assert_eq!((kinds, told.exporter_deprecated.as_str()), (vec!["oci", "local"], "oci"));
@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn what_every_buildkit_knows_is_asked_as_it_was() {
         let message = asked(&[result("local", &[])]);
-        let question = RewrittenSolve::rewrite(message.clone()).unwrap();
+        let question = RewrittenSolve::rewrite_daemon_exports(message.clone()).unwrap();
         assert_eq!((question.message, question.images.len()), (message, 0));
     }
 

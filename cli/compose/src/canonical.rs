@@ -9,52 +9,52 @@ use crate::short_syntax;
 type Normalizer = fn(Node) -> Result<Node>;
 
 /// The service keys that have a short syntax, and the function that expands each.
-const SERVICE: &[(&str, Normalizer)] = &[
+const SERVICE_NORMALIZERS: &[(&str, Normalizer)] = &[
     ("annotations", to_string_map),
-    ("build", build),
-    ("command", command),
-    ("configs", file_mounts),
-    ("depends_on", dependencies),
-    ("deploy", deploy),
-    ("devices", devices),
+    ("build", normalize_build),
+    ("command", normalize_command),
+    ("configs", normalize_file_mounts),
+    ("depends_on", normalize_depends_on),
+    ("deploy", normalize_deploy),
+    ("devices", normalize_devices),
     ("dns", to_list),
     ("dns_opt", to_list),
     ("dns_search", to_list),
-    ("entrypoint", command),
-    ("env_file", env_files),
+    ("entrypoint", normalize_command),
+    ("env_file", normalize_env_files),
     ("environment", to_variable_map),
-    ("extends", extends),
-    ("extra_hosts", extra_hosts),
-    ("gpus", gpus),
-    ("healthcheck", health_check),
+    ("extends", normalize_extends),
+    ("extra_hosts", normalize_extra_hosts),
+    ("gpus", normalize_gpus),
+    ("healthcheck", normalize_health_check),
     ("label_file", to_list),
     ("labels", to_string_map),
     ("models", to_variable_map),
     ("networks", to_variable_map),
-    ("ports", ports),
-    ("post_start", hooks),
-    ("pre_stop", hooks),
+    ("ports", normalize_ports),
+    ("post_start", normalize_hooks),
+    ("pre_stop", normalize_hooks),
     ("profiles", to_list),
-    ("secrets", file_mounts),
+    ("secrets", normalize_file_mounts),
     ("sysctls", to_string_map),
     ("tmpfs", to_list),
-    ("ulimits", ulimits),
-    ("volumes", volumes),
+    ("ulimits", normalize_ulimits),
+    ("volumes", normalize_volumes),
 ];
 
-const BUILD: &[(&str, Normalizer)] = &[
+const BUILD_NORMALIZERS: &[(&str, Normalizer)] = &[
     ("additional_contexts", to_string_map),
     ("args", to_variable_map),
-    ("extra_hosts", extra_hosts),
+    ("extra_hosts", normalize_extra_hosts),
     ("labels", to_string_map),
     ("no_cache_filter", to_list),
-    ("secrets", file_mounts),
+    ("secrets", normalize_file_mounts),
     ("ssh", to_string_map),
     ("tags", to_list),
-    ("ulimits", ulimits),
+    ("ulimits", normalize_ulimits),
 ];
 
-const RESOURCE: &[(&str, Normalizer)] = &[("labels", to_string_map)];
+const RESOURCE_NORMALIZERS: &[(&str, Normalizer)] = &[("labels", to_string_map)];
 
 /// Expands all short syntax in a document.
 ///
@@ -64,22 +64,22 @@ pub(crate) fn normalize_document(document: &mut Node) -> Result<()> {
     let Some(top) = document.as_map_mut() else { return Err(document.type_error("a mapping")) };
     for entry in &mut top.0 {
         let change: Normalizer = match entry.key.as_str() {
-            "services" => service,
-            "networks" | "volumes" | "secrets" | "configs" => resource,
+            "services" => normalize_service,
+            "networks" | "volumes" | "secrets" | "configs" => normalize_resource,
             _ => continue,
         };
         let key = entry.key.clone();
         entry
             .value
-            .transform_keeping_mark(|node| normalize_values(node, change))
-            .map_err(|error| error.under_key(&key))?;
+            .transform_keeping_merge_mark(|node| normalize_values(node, change))
+            .map_err(|error| error.prepend_path_key(&key))?;
     }
     Ok(())
 }
 
 impl Node {
     /// Replaces the node with the result of `change`, keeping its merge mark.
-    fn transform_keeping_mark(&mut self, change: impl FnOnce(Node) -> Result<Node>) -> Result<()> {
+    fn transform_keeping_merge_mark(&mut self, change: impl FnOnce(Node) -> Result<Node>) -> Result<()> {
         let mark = self.mark;
         if mark == MergeMark::Reset {
             return Ok(());
@@ -96,8 +96,8 @@ fn normalize_values(mut node: Node, change: Normalizer) -> Result<Node> {
         Value::Map(map) => {
             let mut size = TreeSize::default();
             for entry in &mut map.0 {
-                entry.value.transform_keeping_mark(change).map_err(|error| error.under_key(&entry.key))?;
-                size.charge(entry.value.tree_size(), &entry.place)?;
+                entry.value.transform_keeping_merge_mark(change).map_err(|error| error.prepend_path_key(&entry.key))?;
+                size.add_within_limits(entry.value.tree_size(), &entry.place)?;
             }
         }
         _ => return Err(node.type_error("a mapping")),
@@ -119,19 +119,21 @@ fn normalize_fields(mut node: Node, changes: &[(&str, Normalizer)]) -> Result<No
     for (key, change) in changes {
         if let Some(value) = map.get_mut(key) {
             let place = value.place.clone();
-            value.transform_keeping_mark(change).map_err(|error| error.or_position(&place).under_key(key))?;
+            value
+                .transform_keeping_merge_mark(change)
+                .map_err(|error| error.with_default_position(&place).prepend_path_key(key))?;
         }
     }
     Ok(node)
 }
 
-fn service(node: Node) -> Result<Node> {
-    normalize_fields(node, SERVICE)
+fn normalize_service(node: Node) -> Result<Node> {
+    normalize_fields(node, SERVICE_NORMALIZERS)
 }
 
 /// `external` was once a mapping with the name in it.
-fn resource(node: Node) -> Result<Node> {
-    let mut node = normalize_fields(node, RESOURCE)?;
+fn normalize_resource(node: Node) -> Result<Node> {
+    let mut node = normalize_fields(node, RESOURCE_NORMALIZERS)?;
     if let Some(map) = node.as_map_mut()
         && let Some(external) = map.get("external").filter(|external| external.as_map().is_some()).cloned()
     {
@@ -181,18 +183,18 @@ fn to_variable_map(node: Node) -> Result<Node> {
     pairs_to_map(node, |place| Node::new(place, Value::Null))
 }
 
-fn dependencies(node: Node) -> Result<Node> {
+fn normalize_depends_on(node: Node) -> Result<Node> {
     pairs_to_map(node, |place| Node::string_map(place, [("condition", "service_started"), ("required", "true")]))
 }
 
-fn command(node: Node) -> Result<Node> {
+fn normalize_command(node: Node) -> Result<Node> {
     let Some(text) = node.as_text() else { return Ok(node) };
     let words = shell_words::split(text).map_err(|words| Error::at(&node.place, words))?;
     let words = words.into_iter().map(|word| Node::text(&node.place, word)).collect();
     Ok(Node::new(&node.place, Value::List(words)))
 }
 
-fn health_check(node: Node) -> Result<Node> {
+fn normalize_health_check(node: Node) -> Result<Node> {
     // A string is a shell command.
     let test: Normalizer = |node| match node.as_text() {
         Some(text) => {
@@ -204,69 +206,75 @@ fn health_check(node: Node) -> Result<Node> {
     normalize_fields(node, &[("test", test)])
 }
 
-fn build(node: Node) -> Result<Node> {
+fn normalize_build(node: Node) -> Result<Node> {
     match node.as_text() {
         Some(context) => Ok(Node::string_map(&node.place, [("context", context)])),
-        None => normalize_fields(node, BUILD),
+        None => normalize_fields(node, BUILD_NORMALIZERS),
     }
 }
 
-fn extends(node: Node) -> Result<Node> {
+fn normalize_extends(node: Node) -> Result<Node> {
     match node.as_text() {
         Some(service) => Ok(Node::string_map(&node.place, [("service", service)])),
         None => Ok(node),
     }
 }
 
-fn deploy(node: Node) -> Result<Node> {
+fn normalize_deploy(node: Node) -> Result<Node> {
     let resources: Normalizer = |node| {
-        normalize_fields(node, &[("reservations", |node| normalize_fields(node, &[("devices", device_requests)]))])
+        normalize_fields(
+            node,
+            &[("reservations", |node| normalize_fields(node, &[("devices", normalize_device_requests)]))],
+        )
     };
     normalize_fields(node, &[("labels", to_string_map), ("resources", resources)])
 }
 
-fn hooks(node: Node) -> Result<Node> {
-    normalize_items(node, |hook| normalize_fields(hook, &[("command", command), ("environment", to_variable_map)]))
+fn normalize_hooks(node: Node) -> Result<Node> {
+    normalize_items(node, |hook| {
+        normalize_fields(hook, &[("command", normalize_command), ("environment", to_variable_map)])
+    })
 }
 
-fn file_mounts(node: Node) -> Result<Node> {
+fn normalize_file_mounts(node: Node) -> Result<Node> {
     normalize_items(node, |mount| match mount.as_text() {
         Some(source) => Ok(Node::string_map(&mount.place, [("source", source)])),
         None => Ok(mount),
     })
 }
 
-fn env_files(node: Node) -> Result<Node> {
+fn normalize_env_files(node: Node) -> Result<Node> {
     normalize_items(node, |file| match file.as_text() {
         Some(path) => Ok(Node::string_map(&file.place, [("path", path)])),
         None => Ok(file),
     })
 }
 
-fn devices(node: Node) -> Result<Node> {
+fn normalize_devices(node: Node) -> Result<Node> {
     normalize_items(node, |device| match device.as_text() {
         Some(text) => Ok(short_syntax::expand_device(&device.place, text)),
         None => Ok(device),
     })
 }
 
-fn volumes(node: Node) -> Result<Node> {
+fn normalize_volumes(node: Node) -> Result<Node> {
     normalize_items(node, |mount| match mount.as_text() {
         Some(text) => short_syntax::expand_volume(&mount.place, text),
         None => normalize_fields(mount, &[("volume", |volume| normalize_fields(volume, &[("labels", to_string_map)]))]),
     })
 }
 
-fn ports(node: Node) -> Result<Node> {
+fn normalize_ports(node: Node) -> Result<Node> {
     let place = node.place.clone();
     let Value::List(items) = to_list(node)?.value else { return Err(Error::at(&place, "must be a list")) };
     let mut ports = Vec::new();
     for item in items {
         // Each port becomes six values.
-        TreeSize::default().charge(TreeSize { values: 6 * ports.len(), ..TreeSize::default() }, &item.place)?;
+        TreeSize::default()
+            .add_within_limits(TreeSize { values: 6 * ports.len(), ..TreeSize::default() }, &item.place)?;
         match item.as_text() {
             Some(text) => ports.extend(short_syntax::expand_ports(&item.place, text)?),
-            None if item.text_of("target").contains('-') => ports.extend(short_syntax::expand_port_range(&item)?),
+            None if item.text_at_key("target").contains('-') => ports.extend(short_syntax::expand_port_range(&item)?),
             None => ports.push(item),
         }
     }
@@ -274,7 +282,7 @@ fn ports(node: Node) -> Result<Node> {
 }
 
 /// Both limits are the same where there is one number.
-fn ulimits(node: Node) -> Result<Node> {
+fn normalize_ulimits(node: Node) -> Result<Node> {
     normalize_values(node, |limit| match limit.as_text() {
         Some(number) => Ok(Node::string_map(&limit.place, [("soft", number), ("hard", number)])),
         None => Ok(limit),
@@ -282,7 +290,7 @@ fn ulimits(node: Node) -> Result<Node> {
 }
 
 /// `NAME=ADDRESS`, of which a name may have several.
-fn extra_hosts(node: Node) -> Result<Node> {
+fn normalize_extra_hosts(node: Node) -> Result<Node> {
     let place = node.place.clone();
     let mut lines = Vec::new();
     let line = |place: &Place, name: &str, address: &str| {
@@ -316,18 +324,18 @@ fn extra_hosts(node: Node) -> Result<Node> {
 }
 
 /// `all`, or a list of device requests.
-fn gpus(node: Node) -> Result<Node> {
+fn normalize_gpus(node: Node) -> Result<Node> {
     match node.as_text() {
         Some("all") => {
             let all = Node::string_map(&node.place, [("count", "-1")]);
             Ok(Node::new(&node.place, Value::List(vec![all])))
         }
         Some(_) => Err(node.type_error("`all` or a list")),
-        None => device_requests(node),
+        None => normalize_device_requests(node),
     }
 }
 
-fn device_requests(node: Node) -> Result<Node> {
+fn normalize_device_requests(node: Node) -> Result<Node> {
     let count: Normalizer = |count| match count.as_text() {
         Some("all") => Ok(Node::text(&count.place, "-1")),
         _ => Ok(count),

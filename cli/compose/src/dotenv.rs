@@ -26,12 +26,12 @@ pub(crate) fn parse_env_file(
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let (mut place, mut size) = (Place { file: Arc::from(file), line: 1 }, TreeSize::default());
     let (mut rest, mut previous) = (text, text);
-    while let Some(statement) = next_statement(&mut rest) {
+    while let Some(statement) = skip_to_next_statement(&mut rest) {
         place.line += previous[..previous.len() - statement.len()].matches('\n').count();
         previous = statement;
-        let mut interpolation = Interpolation::redacting(&known);
-        let (name, value) =
-            read_statement(statement, &mut rest, &mut interpolation).map_err(|words| Error::at(&place, words))?;
+        let mut interpolation = Interpolation::with_redacted_errors(&known);
+        let (name, value) = parse_variable_assignment(statement, &mut rest, &mut interpolation)
+            .map_err(|words| Error::at(&place, words))?;
         // What looks like a variable may be the rest of a password, so it is not quoted.
         if !interpolation.take_warnings(&place).is_empty() {
             let message = format!(
@@ -41,8 +41,8 @@ pub(crate) fn parse_env_file(
             warnings.push(Warning { place: Some(place.clone()), message });
         }
         if let Some(value) = value.or_else(|| environment.get(&name).cloned()) {
-            text::check_decoded(&value).map_err(|words| Error::at(&place, words))?;
-            size.charge(TreeSize { values: 1, bytes: value.len(), depth: 0 }, &place)?;
+            text::reject_undecodable_text(&value).map_err(|words| Error::at(&place, words))?;
+            size.add_within_limits(TreeSize { values: 1, bytes: value.len(), depth: 0 }, &place)?;
             if !environment.contains_key(&name) {
                 known.insert(name.clone(), value.clone());
             }
@@ -64,7 +64,7 @@ pub(crate) fn parse_raw_env_file(file: &str, text: &str, environment: &Environme
         }
         let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| (name, Some(value.to_owned())));
         let place = Place { file: Arc::from(file), line: index + 1 };
-        text::check_decoded(line).map_err(|words| Error::at(&place, words))?;
+        text::reject_undecodable_text(line).map_err(|words| Error::at(&place, words))?;
         if name.is_empty() || name.contains(char::is_whitespace) {
             return Err(Error::at(&place, INVALID_LINE));
         }
@@ -76,7 +76,7 @@ pub(crate) fn parse_raw_env_file(file: &str, text: &str, environment: &Environme
 }
 
 /// Skips whitespace and comments, and returns the input from the next statement on.
-fn next_statement<'a>(rest: &mut &'a str) -> Option<&'a str> {
+fn skip_to_next_statement<'a>(rest: &mut &'a str) -> Option<&'a str> {
     loop {
         *rest = rest.trim_start();
         match rest.strip_prefix('#') {
@@ -86,7 +86,7 @@ fn next_statement<'a>(rest: &mut &'a str) -> Option<&'a str> {
     }
 }
 
-fn read_statement<'a>(
+fn parse_variable_assignment<'a>(
     statement: &'a str,
     rest: &mut &'a str,
     interpolation: &mut Interpolation<'_>,
@@ -96,7 +96,7 @@ fn read_statement<'a>(
     let end = line.find(['=', ':']).unwrap_or(line.len());
     let name = line[..end].trim();
     let name = name.strip_prefix("export ").map_or(name, str::trim_start);
-    text::check_decoded(name)?;
+    text::reject_undecodable_text(name)?;
     let is_name = |character: char| character.is_alphanumeric() || "_.-[]".contains(character);
     if name.is_empty() || !name.chars().all(is_name) {
         return Err(INVALID_LINE.to_owned());
@@ -108,7 +108,7 @@ fn read_statement<'a>(
     let value = statement[end + 1..].trim_start_matches([' ', '\t']);
     let (value, after) = match value.chars().next() {
         Some(quote @ ('"' | '\'')) => {
-            let (inner, after) = split_quoted(&value[1..], quote)
+            let (inner, after) = split_at_closing_quote(&value[1..], quote)
                 .ok_or_else(|| format!("the value of {name} has a quote that is not closed"))?;
             if after.starts_with(|next: char| !next.is_whitespace() && next != '#') {
                 return Err(format!(
@@ -128,7 +128,7 @@ fn read_statement<'a>(
 }
 
 /// What is between quotes, which may be written within them after a `\`, and what comes after.
-fn split_quoted(text: &str, quote: char) -> Option<(String, &str)> {
+fn split_at_closing_quote(text: &str, quote: char) -> Option<(String, &str)> {
     let (mut inner, mut is_escaped) = (String::new(), false);
     for (index, character) in text.char_indices() {
         match character {

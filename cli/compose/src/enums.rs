@@ -25,21 +25,22 @@ const ENUMS: &[(&str, &[&str])] = &[
     ("volumes.type", &["bind", "volume", "tmpfs", "image", "cluster", "npipe"]),
 ];
 
-pub(crate) fn check(project: &Node) -> Result<()> {
+pub(crate) fn validate_enum_values(project: &Node) -> Result<()> {
     for service in project.get("services").and_then(Node::as_map).iter().flat_map(|services| &services.0) {
         for (path, words) in ENUMS {
-            check_at(&service.value, path, words)
-                .map_err(|error| error.under_key(path).under_key(&service.key).under_key("services"))?;
+            validate_enum_at_path(&service.value, path, words).map_err(|error| {
+                error.prepend_path_key(path).prepend_path_key(&service.key).prepend_path_key("services")
+            })?;
         }
     }
     Ok(())
 }
 
-fn check_at(node: &Node, path: &str, words: &[&str]) -> Result<()> {
+fn validate_enum_at_path(node: &Node, path: &str, words: &[&str]) -> Result<()> {
     let (key, rest) = path.split_once('.').unwrap_or((path, ""));
     match &node.value {
-        Value::List(items) => items.iter().try_for_each(|item| check_at(item, path, words)),
-        Value::Map(map) => map.get(key).map_or(Ok(()), |inner| check_at(inner, rest, words)),
+        Value::List(items) => items.iter().try_for_each(|item| validate_enum_at_path(item, path, words)),
+        Value::Map(map) => map.get(key).map_or(Ok(()), |inner| validate_enum_at_path(inner, rest, words)),
         Value::Text(text)
             if path.is_empty() && !text.is_empty() && !words.iter().any(|word| word.eq_ignore_ascii_case(text)) =>
         {

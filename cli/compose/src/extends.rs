@@ -10,16 +10,16 @@ use crate::paths::PathBase;
 use crate::{Environment, merge};
 
 /// The services of each file that was needed, by name. A resolved service replaces its definition.
-type Files = BTreeMap<PathBuf, BTreeMap<String, Node>>;
+type ServicesByFile = BTreeMap<PathBuf, BTreeMap<String, Node>>;
 
-fn services_of(document: &Node) -> impl Iterator<Item = (String, Node)> {
+fn services_in_document(document: &Node) -> impl Iterator<Item = (String, Node)> {
     let services = document.get("services").and_then(Node::as_map).into_iter().flat_map(|services| &services.0);
     services.map(|entry| (entry.key.clone(), entry.value.clone()))
 }
 
 impl Loader<'_> {
     /// Merges each service of `document` over the one that it extends, which may be an `included` one.
-    pub(crate) fn extend(
+    pub(crate) fn apply_service_extends(
         &mut self,
         document: &mut Node,
         included: &Node,
@@ -32,24 +32,28 @@ impl Loader<'_> {
         {
             return Ok(());
         }
-        let mut files = Files::from([(path.to_owned(), services_of(included).chain(services_of(document)).collect())]);
+        let mut files = ServicesByFile::from([(
+            path.to_owned(),
+            services_in_document(included).chain(services_in_document(document)).collect(),
+        )]);
         let Some(services) = document.as_map_mut().and_then(|top| top.get_mut("services")?.as_map_mut()) else {
             return Ok(());
         };
         for entry in services.0.iter_mut().filter(|entry| extends(&entry.value)) {
-            entry.value = self.resolve(&mut files, (path.to_owned(), entry.key.clone()), base, environment)?;
+            entry.value =
+                self.resolve_extends_chain(&mut files, (path.to_owned(), entry.key.clone()), base, environment)?;
         }
         Ok(())
     }
 
-    fn resolve(
+    fn resolve_extends_chain(
         &mut self,
-        files: &mut Files,
+        files: &mut ServicesByFile,
         start: (PathBuf, String),
         base: &PathBase,
         environment: &Environment,
     ) -> Result<Node> {
-        let (mut here, mut base) = (start, self.base(&base.directory));
+        let (mut here, mut base) = (start, self.path_base_for_directory(&base.directory));
         let (mut chain, mut seen) = (Vec::new(), BTreeSet::new());
         // Down the chain, to a service that extends no other.
         let mut resolved = loop {
@@ -62,16 +66,16 @@ impl Loader<'_> {
             if !seen.insert(here.clone()) {
                 return Err(Error::at(&extends.place, format!("Circular reference: service {name:?} extends itself")));
             }
-            let (other, mut file) = (extends.text_of("service").to_owned(), here.0.clone());
-            if !extends.text_of("file").is_empty() {
-                file = base.resolve(extends.text_of("file"));
-                base = self.base(file.parent().unwrap_or(&base.directory));
+            let (other, mut file) = (extends.text_at_key("service").to_owned(), here.0.clone());
+            if !extends.text_at_key("file").is_empty() {
+                file = base.to_absolute_path(extends.text_at_key("file"));
+                base = self.path_base_for_directory(file.parent().unwrap_or(&base.directory));
             }
             if !files.contains_key(&file) {
                 let mut documents = self.load_documents(&file, &base, environment)?.into_iter();
-                let whole =
-                    documents.try_fold(Node::default(), |whole, document| merge::merge_over(whole, document, &[]))?;
-                files.insert(file.clone(), services_of(&whole).collect());
+                let whole = documents
+                    .try_fold(Node::default(), |whole, document| merge::merge_with_override(whole, document, &[]))?;
+                files.insert(file.clone(), services_in_document(&whole).collect());
             }
             if !files.get(&file).is_some_and(|services| services.contains_key(&other)) {
                 let words =
@@ -82,9 +86,9 @@ impl Loader<'_> {
         };
         for ((file, name), service) in chain.into_iter().rev() {
             // `!reset` in the extended service applies to its own files only.
-            merge::finalize(&mut resolved, &["services", &name]);
-            self.copied.charge(resolved.tree_size(), &service.place)?;
-            resolved = merge::merge_over(resolved, service, &["services", &name])?;
+            merge::finalize_merged_tree(&mut resolved, &["services", &name]);
+            self.copied.add_within_limits(resolved.tree_size(), &service.place)?;
+            resolved = merge::merge_with_override(resolved, service, &["services", &name])?;
             files.entry(file).or_default().insert(name, resolved.clone());
         }
         Ok(resolved)

@@ -24,7 +24,7 @@ pub(crate) struct Includes {
 
 impl Loader<'_> {
     /// Removes `include` from `document`, and returns the resources of all that it names.
-    pub(crate) fn take_includes(
+    pub(crate) fn extract_and_load_includes(
         &mut self,
         document: &mut Node,
         base: &PathBase,
@@ -32,23 +32,23 @@ impl Loader<'_> {
     ) -> Result<Node> {
         let mut all = Node::new(&document.place, Value::Map(Map::default()));
         let Some(include) = document.as_map_mut().and_then(|top| top.remove("include")) else { return Ok(all) };
-        for one in include.as_list().ok_or_else(|| include.type_error("a list").under_key("include"))? {
-            let mut included = self.include(one, base, environment)?;
-            drop_equal(&mut included, &all);
-            if let Some((section, entry, earlier)) = common_resources(&included, &all).next() {
+        for one in include.as_list().ok_or_else(|| include.type_error("a list").prepend_path_key("include"))? {
+            let mut included = self.load_included_project(one, base, environment)?;
+            remove_identical_resources(&mut included, &all);
+            if let Some((section, entry, earlier)) = resources_defined_in_both(&included, &all).next() {
                 let words =
                     format!("conflicts with what is included from {}: define it in one of them only", earlier.place);
-                return Err(Error::at(&entry.place, words).under_key(&entry.key).under_key(section));
+                return Err(Error::at(&entry.place, words).prepend_path_key(&entry.key).prepend_path_key(section));
             }
-            all = merge::merge_over(all, included, &[])?;
+            all = merge::merge_with_override(all, included, &[])?;
         }
         Ok(all)
     }
 
-    fn include(&mut self, one: &Node, base: &PathBase, environment: &Environment) -> Result<Node> {
+    fn load_included_project(&mut self, one: &Node, base: &PathBase, environment: &Environment) -> Result<Node> {
         let resolved = |node: Option<&Node>| -> Vec<PathBuf> {
             let items = node.map_or(&[][..], |node| node.as_list().unwrap_or(std::slice::from_ref(node)));
-            items.iter().filter_map(Node::as_text).map(|path| base.resolve(path)).collect()
+            items.iter().filter_map(Node::as_text).map(|path| base.to_absolute_path(path)).collect()
         };
         let files = resolved(one.get("path").or(Some(one)));
         let first = files.first().ok_or_else(|| Error::at(&one.place, "include: a path is missing"))?;
@@ -63,9 +63,9 @@ impl Loader<'_> {
         if open.len() >= DEPTH_MAX {
             return Err(Error::at(&one.place, format!("includes are nested more than {DEPTH_MAX} deep")));
         }
-        let own = self.base(&match one.text_of("project_directory") {
+        let own = self.path_base_for_directory(&match one.text_at_key("project_directory") {
             "" => first.parent().unwrap_or(&base.directory).to_owned(),
-            directory => base.resolve(directory),
+            directory => base.to_absolute_path(directory),
         });
         let mut environment = environment.clone();
         read_env_files(
@@ -75,13 +75,13 @@ impl Loader<'_> {
             self.request.read,
             &mut self.warnings,
         )
-        .map_err(|error| error.or_position(&one.place))?;
+        .map_err(|error| error.with_default_position(&one.place))?;
         let key = (files, own.directory.clone(), environment);
         let included = match self.includes.loaded.get(&key) {
             Some(included) => included.clone(),
             None => {
                 self.includes.open.push(key.0.clone());
-                let mut included = self.load_and_merge(&key.0, &own, &key.2)?;
+                let mut included = self.load_and_merge_files(&key.0, &own, &key.2)?;
                 self.includes.open.pop();
                 own.set_default_build_contexts(&mut included);
                 if let Some(top) = included.as_map_mut() {
@@ -91,19 +91,22 @@ impl Loader<'_> {
                 included
             }
         };
-        self.copied.charge(included.tree_size(), &one.place)?;
+        self.copied.add_within_limits(included.tree_size(), &one.place)?;
         Ok(included)
     }
 }
 
 /// Merges a document over what it includes, as an override file would be.
 pub(crate) fn merge_over_included(mut included: Node, document: Node) -> Result<Node> {
-    drop_equal(&mut included, &document);
-    merge::merge_over(included, document, &[])
+    remove_identical_resources(&mut included, &document);
+    merge::merge_with_override(included, document, &[])
 }
 
 /// The resources that both define: the section, the entry of `included` and that of `other`.
-fn common_resources<'a>(included: &'a Node, other: &'a Node) -> impl Iterator<Item = (&'a str, &'a Entry, &'a Entry)> {
+fn resources_defined_in_both<'a>(
+    included: &'a Node,
+    other: &'a Node,
+) -> impl Iterator<Item = (&'a str, &'a Entry, &'a Entry)> {
     RESOURCES.into_iter().flat_map(move |section| {
         let (own, others) = (included.get(section).and_then(Node::as_map), other.get(section).and_then(Node::as_map));
         let entries = own.into_iter().flat_map(|map| &map.0);
@@ -112,7 +115,7 @@ fn common_resources<'a>(included: &'a Node, other: &'a Node) -> impl Iterator<It
 }
 
 /// Removes the resources that `other` defines in the same way: merging would repeat the items of their lists.
-fn drop_equal(included: &mut Node, other: &Node) {
+fn remove_identical_resources(included: &mut Node, other: &Node) {
     for section in included.as_map_mut().into_iter().flat_map(|top| &mut top.0) {
         if let (Some(entries), Some(others)) = (section.value.as_map_mut(), other.get(&section.key)) {
             entries.0.retain(|entry| others.get(&entry.key) != Some(&entry.value));

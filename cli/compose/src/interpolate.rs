@@ -26,7 +26,7 @@ impl<'a> Interpolation<'a> {
     }
 
     /// For texts that may be passwords.
-    pub(crate) fn redacting(environment: &'a Environment) -> Self {
+    pub(crate) fn with_redacted_errors(environment: &'a Environment) -> Self {
         Self { is_discreet: true, ..Self::new(environment) }
     }
 
@@ -45,10 +45,10 @@ impl<'a> Interpolation<'a> {
         match &mut node.value {
             Value::Null => Ok(()),
             Value::List(list) => list.iter_mut().enumerate().try_for_each(|(index, item)| {
-                self.interpolate_node(item, warnings).map_err(|error| error.under_key(&index.to_string()))
+                self.interpolate_node(item, warnings).map_err(|error| error.prepend_path_key(&index.to_string()))
             }),
             Value::Map(map) => map.0.iter_mut().try_for_each(|entry| {
-                self.interpolate_node(&mut entry.value, warnings).map_err(|error| error.under_key(&entry.key))
+                self.interpolate_node(&mut entry.value, warnings).map_err(|error| error.prepend_path_key(&entry.key))
             }),
             Value::Text(text) if !text.contains('$') => Ok(()),
             Value::Text(text) => {
@@ -61,7 +61,7 @@ impl<'a> Interpolation<'a> {
 
     /// A warning for each unset variable since the last call.
     pub(crate) fn take_warnings(&mut self, place: &Place) -> Vec<Warning> {
-        std::mem::take(&mut self.missing).iter().map(|name| unset_warning(place, name)).collect()
+        std::mem::take(&mut self.missing).iter().map(|name| unset_variable_warning(place, name)).collect()
     }
 
     /// Interpolates one string.
@@ -91,12 +91,12 @@ impl<'a> Interpolation<'a> {
             } else if let Some(inner) = after.strip_prefix('{') {
                 let end = find_closing_brace(inner).ok_or_else(invalid)?;
                 let (inner, after) = inner.split_at(end);
-                out.push_str(&self.expand_braced(inner, depth)?.ok_or_else(invalid)?);
+                out.push_str(&self.expand_braced_variable(inner, depth)?.ok_or_else(invalid)?);
                 rest = after.strip_prefix('}').unwrap_or(after);
             } else {
-                let (name, after) = after.split_at(name_length(after));
+                let (name, after) = after.split_at(variable_name_length(after));
                 // Before any other character, `$` is literal: `$(date)`, `^word$`.
-                out.push_str(&if name.is_empty() { "$".to_owned() } else { self.lookup(name) });
+                out.push_str(&if name.is_empty() { "$".to_owned() } else { self.lookup_variable(name) });
                 rest = after;
             }
             self.expanded += out.len() - length;
@@ -109,13 +109,13 @@ impl<'a> Interpolation<'a> {
     }
 
     /// Expands the contents of `${…}`: a name and an optional operator. `None` if the syntax is invalid.
-    fn expand_braced(&mut self, inner: &str, depth: usize) -> Result<Option<String>, String> {
-        let (name, rest) = inner.split_at(name_length(inner));
+    fn expand_braced_variable(&mut self, inner: &str, depth: usize) -> Result<Option<String>, String> {
+        let (name, rest) = inner.split_at(variable_name_length(inner));
         if name.is_empty() {
             return Ok(None);
         }
         if rest.is_empty() {
-            return Ok(Some(self.lookup(name)));
+            return Ok(Some(self.lookup_variable(name)));
         }
         let (is_strict, operation) = match rest.strip_prefix(':') {
             Some(operation) => (true, operation),
@@ -137,7 +137,7 @@ impl<'a> Interpolation<'a> {
         }))
     }
 
-    fn lookup(&mut self, name: &str) -> String {
+    fn lookup_variable(&mut self, name: &str) -> String {
         match self.environment.get(name) {
             Some(value) => value.clone(),
             None => {
@@ -148,13 +148,13 @@ impl<'a> Interpolation<'a> {
     }
 }
 
-fn unset_warning(place: &Place, name: &str) -> Warning {
+fn unset_variable_warning(place: &Place, name: &str) -> Warning {
     let message = format!("The {name:?} variable is not set. Defaulting to a blank string.");
     Warning { place: Some(place.clone()), message }
 }
 
 /// How much of a text is the name of a variable.
-fn name_length(text: &str) -> usize {
+fn variable_name_length(text: &str) -> usize {
     if text.starts_with(|first: char| first.is_ascii_digit()) {
         return 0;
     }

@@ -62,12 +62,12 @@ pub fn load(request: &Request<'_>) -> Result<Loaded> {
     let mut loader =
         Loader { request, warnings: Vec::new(), includes: Includes::default(), copied: TreeSize::default() };
     let mut environment = request.environment.clone();
-    let base = loader.base(&request.directory);
+    let base = loader.path_base_for_directory(&request.directory);
     read_env_files(&mut environment, &request.directory, &request.env_files, request.read, &mut loader.warnings)?;
-    let name = loader.project_name(&environment)?;
+    let name = loader.resolve_project_name(&environment)?;
     let usual_name = environment.insert(PROJECT_NAME.to_owned(), name.clone());
-    let mut tree = loader.load_and_merge(&request.files, &base, &environment)?;
-    merge::finalize(&mut tree, &[]);
+    let mut tree = loader.load_and_merge_files(&request.files, &base, &environment)?;
+    merge::finalize_merged_tree(&mut tree, &[]);
     loader.remove_obsolete_keys(&mut tree);
     let context = project::LoadContext { request, name, usual_name, environment };
     let project = Project::new(tree, context, &mut loader.warnings)?;
@@ -81,10 +81,10 @@ pub fn load(request: &Request<'_>) -> Result<Loaded> {
 /// # Errors
 /// It cannot be read: in Go's words.
 pub(crate) fn read_file(request: &Request<'_>, path: &Path) -> Result<String> {
-    (request.read)(path).map_err(|failure| open_error(path, &failure))
+    (request.read)(path).map_err(|failure| file_open_error(path, &failure))
 }
 
-fn open_error(path: &Path, failure: &io::Error) -> Error {
+fn file_open_error(path: &Path, failure: &io::Error) -> Error {
     let words = match failure.kind() {
         io::ErrorKind::NotFound => "no such file or directory".to_owned(),
         io::ErrorKind::InvalidData => "it is not UTF-8 text".to_owned(),
@@ -134,7 +134,7 @@ pub(crate) fn read_env_files(
             |error: &io::Error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory);
         let text = match read(&path) {
             Err(error) if named.is_empty() && is_absent(&error) => continue,
-            text => text.map_err(|error| open_error(&path, &error))?,
+            text => text.map_err(|error| file_open_error(&path, &error))?,
         };
         dotenv::parse_env_file(&path.display().to_string(), &text, environment, &mut found, warnings)?;
     }
@@ -154,13 +154,13 @@ pub(crate) struct Loader<'a> {
 }
 
 impl Loader<'_> {
-    pub(crate) fn base(&self, directory: &Path) -> PathBase {
+    pub(crate) fn path_base_for_directory(&self, directory: &Path) -> PathBase {
         let home = self.request.environment.get("HOME").map(PathBuf::from);
         PathBase { directory: directory.to_owned(), home }
     }
 
     /// Determines the project name. It is needed first, because interpolation can refer to it.
-    fn project_name(&self, environment: &Environment) -> Result<String> {
+    fn resolve_project_name(&self, environment: &Environment) -> Result<String> {
         if let Some(name) = &self.request.name {
             return Ok(name.clone());
         }
@@ -172,18 +172,18 @@ impl Loader<'_> {
                     && let Some(text) = node.as_text()
                 {
                     let text = Interpolation::new(environment).interpolate(text);
-                    name = Some(project::normalised_name(&text.map_err(|words| Error::at(&node.place, words))?));
+                    name = Some(project::normalize_project_name(&text.map_err(|words| Error::at(&node.place, words))?));
                 }
             }
         }
-        match name.unwrap_or_else(|| project::name_from_directory(&self.request.directory)) {
+        match name.unwrap_or_else(|| project::project_name_from_directory(&self.request.directory)) {
             name if name.is_empty() => Err(Error::new("project name must not be empty: set one with --project-name")),
             name => Ok(name),
         }
     }
 
     /// Merges the files in order, with everything they include and extend.
-    pub(crate) fn load_and_merge(
+    pub(crate) fn load_and_merge_files(
         &mut self,
         files: &[PathBuf],
         base: &PathBase,
@@ -192,10 +192,11 @@ impl Loader<'_> {
         let mut whole = None;
         for path in files {
             for mut document in self.load_documents(path, base, environment)? {
-                let included = self.take_includes(&mut document, base, environment)?;
-                self.extend(&mut document, &included, path, base, environment)?;
+                let included = self.extract_and_load_includes(&mut document, base, environment)?;
+                self.apply_service_extends(&mut document, &included, path, base, environment)?;
                 let below = whole.unwrap_or_else(|| Node::new(&crate::Place::default(), Value::Map(Map::default())));
-                whole = Some(merge::merge_over(below, include::merge_over_included(included, document)?, &[])?);
+                whole =
+                    Some(merge::merge_with_override(below, include::merge_over_included(included, document)?, &[])?);
             }
         }
         // An override file may hold nothing but comments.
@@ -215,10 +216,10 @@ impl Loader<'_> {
         for document in &mut documents {
             if !self.request.is_raw {
                 self.warnings.extend(Interpolation::interpolate_document(environment, document)?);
-                self.warnings.extend(short_syntax::unknown_volume_options(document));
+                self.warnings.extend(short_syntax::unknown_volume_option_warnings(document));
             }
             canonical::normalize_document(document)?;
-            base.resolve_document(document);
+            base.resolve_document_paths(document);
         }
         Ok(documents)
     }

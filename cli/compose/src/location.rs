@@ -62,17 +62,17 @@ impl Error {
 
     /// An error at a source position.
     pub fn at(place: &Place, message: impl Into<String>) -> Self {
-        Self::new(message).or_position(place)
+        Self::new(message).with_default_position(place)
     }
 
     /// Sets the source position, unless a more precise one is already set.
-    pub(crate) fn or_position(mut self, place: &Place) -> Self {
+    pub(crate) fn with_default_position(mut self, place: &Place) -> Self {
         self.place.get_or_insert_with(|| place.clone());
         self
     }
 
     /// Prepends `key` to the error's key path.
-    pub(crate) fn under_key(mut self, key: &str) -> Self {
+    pub(crate) fn prepend_path_key(mut self, key: &str) -> Self {
         self.path.push(key.to_owned());
         self
     }
@@ -99,7 +99,7 @@ impl serde::de::Error for Error {
     }
 
     fn unknown_field(field: &str, known: &'static [&'static str]) -> Self {
-        let hint = match skep_common::suggest::closest(field, known.iter().copied()) {
+        let hint = match skep_common::suggest::closest_match(field, known.iter().copied()) {
             Some(key) => format!(": did you mean '{key}'?"),
             None if known.contains(&"services") => ": a service belongs below `services:`".to_owned(),
             None => String::new(),

@@ -13,8 +13,8 @@ use crate::node::{Map, MergeMark, Node, Value};
 ///
 /// # Errors
 /// They are of different kinds.
-pub(crate) fn merge_over(below: Node, above: Node, path: &[&str]) -> Result<Node> {
-    if above.mark != MergeMark::None || below.mark == MergeMark::Reset || is_replaced(path) {
+pub(crate) fn merge_with_override(below: Node, above: Node, path: &[&str]) -> Result<Node> {
+    if above.mark != MergeMark::None || below.mark == MergeMark::Reset || is_replaced_instead_of_merged(path) {
         return Ok(above);
     }
     if above.value == Value::Null {
@@ -23,7 +23,7 @@ pub(crate) fn merge_over(below: Node, above: Node, path: &[&str]) -> Result<Node
     let (place, mark) = (above.place, below.mark);
     let value = match (below.value, above.value) {
         (Value::Null, above) => above,
-        (Value::Map(below), Value::Map(above)) if is_another_driver(path, &below, &above) => Value::Map(above),
+        (Value::Map(below), Value::Map(above)) if log_drivers_differ(path, &below, &above) => Value::Map(above),
         (Value::Map(below), Value::Map(above)) => Value::Map(merge_maps(below, above, path)?),
         (Value::List(mut below), Value::List(above)) => {
             below.extend(above);
@@ -31,7 +31,7 @@ pub(crate) fn merge_over(below: Node, above: Node, path: &[&str]) -> Result<Node
         }
         (Value::Text(_), Value::Text(above)) => Value::Text(above),
         (below, above) => {
-            let kind = |value| Node::new(&place, value).kind();
+            let kind = |value| Node::new(&place, value).describe_value_type();
             let words = format!("cannot override {}: {} with {}", path.join("."), kind(below), kind(above));
             return Err(Error::at(&place, words));
         }
@@ -49,7 +49,7 @@ fn merge_maps(mut below: Map, above: Map, path: &[&str]) -> Result<Map> {
         };
         let present = &mut below.0[index];
         let path: Vec<&str> = path.iter().copied().chain([entry.key.as_str()]).collect();
-        present.value = merge_over(std::mem::take(&mut present.value), entry.value, &path)?;
+        present.value = merge_with_override(std::mem::take(&mut present.value), entry.value, &path)?;
         present.place = entry.place;
     }
     Ok(below)
@@ -57,7 +57,7 @@ fn merge_maps(mut below: Map, above: Map, path: &[&str]) -> Result<Map> {
 
 /// Whether the later file's value replaces the earlier one entirely. For a variable, null is a value too: it selects
 /// the caller's.
-fn is_replaced(path: &[&str]) -> bool {
+fn is_replaced_instead_of_merged(path: &[&str]) -> bool {
     matches!(
         path,
         ["services", _, "command" | "entrypoint"]
@@ -68,26 +68,26 @@ fn is_replaced(path: &[&str]) -> bool {
 }
 
 /// The options of one log driver mean nothing to another.
-fn is_another_driver(path: &[&str], below: &Map, above: &Map) -> bool {
+fn log_drivers_differ(path: &[&str], below: &Map, above: &Map) -> bool {
     let drivers = (below.get("driver"), above.get("driver"));
     matches!(path, ["services", _, "logging"]) && matches!(drivers, (Some(below), Some(above)) if below != above)
 }
 
 /// Finishes a merge: applies and clears the merge marks, and keeps the later of two list items with the same key.
-pub(crate) fn finalize(node: &mut Node, path: &[&str]) {
+pub(crate) fn finalize_merged_tree(node: &mut Node, path: &[&str]) {
     node.mark = MergeMark::None;
     match &mut node.value {
         Value::Map(map) => {
             map.0.retain(|entry| entry.value.mark != MergeMark::Reset);
             for entry in &mut map.0 {
                 let path: Vec<&str> = path.iter().copied().chain([entry.key.as_str()]).collect();
-                finalize(&mut entry.value, &path);
+                finalize_merged_tree(&mut entry.value, &path);
             }
         }
         Value::List(list) => {
             list.retain(|item| item.mark != MergeMark::Reset);
-            list.iter_mut().for_each(|item| finalize(item, path));
-            if let Some(identity) = dedup_key_for(path) {
+            list.iter_mut().for_each(|item| finalize_merged_tree(item, path));
+            if let Some(identity) = dedup_key_for_path(path) {
                 *list = dedup_by_key(std::mem::take(list), identity);
             }
         }
@@ -113,18 +113,18 @@ fn dedup_by_key(list: Vec<Node>, identity: DedupKeyFn) -> Vec<Node> {
 }
 
 /// The function that identifies items of the list at `path`, if they must be unique.
-fn dedup_key_for(path: &[&str]) -> Option<DedupKeyFn> {
+fn dedup_key_for_path(path: &[&str]) -> Option<DedupKeyFn> {
     let text = |item: &Node| item.as_text().unwrap_or_default().to_owned();
     Some(match path {
-        ["networks", _, "ipam", "config"] => |item| item.text_of("subnet").to_owned(),
-        ["services", _, "ports"] => port_key,
+        ["networks", _, "ipam", "config"] => |item| item.text_at_key("subnet").to_owned(),
+        ["services", _, "ports"] => port_dedup_key,
         ["services", _, "volumes" | "devices"] => |item| {
-            let target = item.text_of("target");
+            let target = item.text_at_key("target");
             mount_point::target(target).unwrap_or_else(|| target.to_owned())
         },
         ["services", _, "secrets"] => |item| file_target_path("/run/secrets", item),
         ["services", _, "configs"] => |item| file_target_path("/", item),
-        ["services", _, "env_file"] => |item| item.text_of("path").to_owned(),
+        ["services", _, "env_file"] => |item| item.text_at_key("path").to_owned(),
         [
             "services",
             _,
@@ -138,15 +138,15 @@ fn dedup_key_for(path: &[&str]) -> Option<DedupKeyFn> {
 
 /// The path of a secret or config inside the container.
 fn file_target_path(directory: &str, item: &Node) -> String {
-    let target = Some(item.text_of("target")).filter(|target| !target.is_empty());
-    Path::new(directory).join(target.unwrap_or(item.text_of("source"))).display().to_string()
+    let target = Some(item.text_at_key("target")).filter(|target| !target.is_empty());
+    Path::new(directory).join(target.unwrap_or(item.text_at_key("source"))).display().to_string()
 }
 
-fn port_key(item: &Node) -> String {
-    let or = |key: &str, usual: &str| match item.text_of(key) {
+fn port_dedup_key(item: &Node) -> String {
+    let or = |key: &str, usual: &str| match item.text_at_key(key) {
         "" => usual.to_owned(),
         text => text.to_owned(),
     };
-    let (host, published) = (or("host_ip", "0.0.0.0"), item.text_of("published"));
-    format!("{host}:{published}:{}/{}", item.text_of("target"), or("protocol", "tcp"))
+    let (host, published) = (or("host_ip", "0.0.0.0"), item.text_at_key("published"));
+    format!("{host}:{published}:{}/{}", item.text_at_key("target"), or("protocol", "tcp"))
 }

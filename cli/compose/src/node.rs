@@ -38,7 +38,7 @@ pub(crate) const BYTES_MAX: usize = 64 << 20;
 
 impl TreeSize {
     /// Adds to a running total, and refuses one that no project needs.
-    pub(crate) fn charge(&mut self, more: TreeSize, place: &Place) -> Result<(), Error> {
+    pub(crate) fn add_within_limits(&mut self, more: TreeSize, place: &Place) -> Result<(), Error> {
         (self.values, self.bytes) = (self.values + more.values, self.bytes + more.bytes);
         if self.values > VALUES_MAX {
             return Err(Error::at(
@@ -177,15 +177,15 @@ impl Node {
     }
 
     /// The text of a key, or nothing.
-    pub(crate) fn text_of(&self, key: &str) -> &str {
+    pub(crate) fn text_at_key(&self, key: &str) -> &str {
         self.get(key).and_then(Node::as_text).unwrap_or_default()
     }
 
     /// The source position of the last key of a nested key path.
-    pub(crate) fn position_of(&self, path: &[&str]) -> Option<&Place> {
+    pub(crate) fn position_of_key_path(&self, path: &[&str]) -> Option<&Place> {
         let (key, rest) = path.split_first()?;
         let entry = self.as_map()?.entry(key)?;
-        if rest.is_empty() { Some(&entry.place) } else { entry.value.position_of(rest) }
+        if rest.is_empty() { Some(&entry.place) } else { entry.value.position_of_key_path(rest) }
     }
 
     /// Its size with everything below it.
@@ -204,7 +204,7 @@ impl Node {
     }
 
     /// What it is, in a word.
-    pub(crate) fn kind(&self) -> &'static str {
+    pub(crate) fn describe_value_type(&self) -> &'static str {
         match &self.value {
             Value::Null => "nothing",
             Value::Text(_) => "a text",
@@ -215,6 +215,6 @@ impl Node {
 
     /// The error for a value that is not of the `expected` type.
     pub(crate) fn type_error(&self, expected: &str) -> Error {
-        Error::at(&self.place, format!("must be {expected}, not {}", self.kind()))
+        Error::at(&self.place, format!("must be {expected}, not {}", self.describe_value_type()))
     }
 }

@@ -16,12 +16,12 @@ enum VisitState {
 pub(crate) fn topological_sort<'a>(needs: &BTreeMap<&'a str, Vec<&'a str>>) -> Result<Vec<&'a str>, Vec<&'a str>> {
     let (mut seen, mut sorted) = (BTreeMap::new(), Vec::new());
     for &name in needs.keys() {
-        visit(name, needs, &mut seen, &mut Vec::new(), &mut sorted)?;
+        visit_dependencies_first(name, needs, &mut seen, &mut Vec::new(), &mut sorted)?;
     }
     Ok(sorted)
 }
 
-fn visit<'a>(
+fn visit_dependencies_first<'a>(
     name: &'a str,
     needs: &BTreeMap<&'a str, Vec<&'a str>>,
     seen: &mut BTreeMap<&'a str, VisitState>,
@@ -38,7 +38,7 @@ fn visit<'a>(
         None => {
             seen.insert(name, VisitState::Open);
             for &needed in needs.get(name).into_iter().flatten() {
-                visit(needed, needs, seen, trail, sorted)?;
+                visit_dependencies_first(needed, needs, seen, trail, sorted)?;
             }
             seen.insert(name, VisitState::Done);
             sorted.push(name);

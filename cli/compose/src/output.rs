@@ -41,13 +41,14 @@ pub(crate) fn project_to_json(project: &Project, tree: &Node) -> Result<Value> {
     ];
     for (name, section) in sections {
         let Value::Object(entries) = section else { continue };
-        let section: Map<String, Value> = entries.into_iter().map(|(key, entry)| (key, prune_item(entry))).collect();
+        let section: Map<String, Value> =
+            entries.into_iter().map(|(key, entry)| (key, prune_collection_item(entry))).collect();
         if !section.is_empty() || name == "services" {
             top.insert(name.to_owned(), Value::Object(section));
         }
     }
     for entry in tree.as_map().into_iter().flat_map(|map| &map.0).filter(|entry| entry.key.starts_with("x-")) {
-        top.insert(entry.key.clone(), read::from_node(&entry.value)?);
+        top.insert(entry.key.clone(), read::deserialize_from_node(&entry.value)?);
     }
     Ok(Value::Object(top))
 }
@@ -71,32 +72,32 @@ fn section_to_json(section: &impl Serialize) -> Result<Value> {
 }
 
 /// Prunes an element of a collection, keeping it even if it is empty.
-fn prune_item(value: Value) -> Value {
+fn prune_collection_item(value: Value) -> Value {
     match value {
         Value::String(text) => Value::String(text),
-        value => prune_empty("", value).unwrap_or(Value::Null),
+        value => remove_empty_values("", value).unwrap_or(Value::Null),
     }
 }
 
 /// Removes empty and default values. `None` if nothing remains.
-fn prune_empty(key: &str, value: Value) -> Option<Value> {
+fn remove_empty_values(key: &str, value: Value) -> Option<Value> {
     match value {
         Value::Null => None,
         Value::Bool(false) if !KEEP_FALSE_KEYS.contains(&key) => None,
         Value::String(text) if text.is_empty() => None,
         Value::Array(list) if list.is_empty() && !VERBATIM_KEYS.contains(&key) => None,
-        Value::Array(list) => Some(Value::Array(list.into_iter().map(prune_item).collect())),
+        Value::Array(list) => Some(Value::Array(list.into_iter().map(prune_collection_item).collect())),
         Value::Object(fields) if VERBATIM_KEYS.contains(&key) => (!fields.is_empty()).then_some(Value::Object(fields)),
         // A name alone says that it is used.
         Value::Object(fields) if matches!(key, "networks" | "depends_on") => {
             let fields: Map<String, Value> =
-                fields.into_iter().map(|(name, field)| (name, prune_item(field))).collect();
+                fields.into_iter().map(|(name, field)| (name, prune_collection_item(field))).collect();
             (!fields.is_empty()).then_some(Value::Object(fields))
         }
         Value::Object(fields) => {
             let fields: Map<String, Value> = fields
                 .into_iter()
-                .filter_map(|(name, field)| prune_empty(&name, field).map(|field| (name, field)))
+                .filter_map(|(name, field)| remove_empty_values(&name, field).map(|field| (name, field)))
                 .collect();
             (!fields.is_empty()).then_some(Value::Object(fields))
         }

@@ -13,7 +13,7 @@ pub(crate) struct PathBase {
 
 impl PathBase {
     /// A path of a file, absolute.
-    pub(crate) fn resolve(&self, path: &str) -> PathBuf {
+    pub(crate) fn to_absolute_path(&self, path: &str) -> PathBuf {
         let home =
             path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')).zip(self.home.as_ref());
         normalize_path(&match home {
@@ -23,15 +23,15 @@ impl PathBase {
     }
 
     /// Resolves every host path in a document.
-    pub(crate) fn resolve_document(&self, document: &mut Node) {
-        for_each_in_section(document, "services", |service| self.resolve_service(service));
+    pub(crate) fn resolve_document_paths(&self, document: &mut Node) {
+        for_each_in_section(document, "services", |service| self.resolve_service_paths(service));
         for kind in ["secrets", "configs"] {
             for_each_in_section(document, kind, |blob| self.field(blob, "file"));
         }
         for_each_in_section(document, "volumes", |volume| {
             // A volume of the `local` driver that bind-mounts a directory.
             if let Some(options) = field(volume, "driver_opts")
-                && options.text_of("o").split(',').any(|option| option == "bind")
+                && options.text_at_key("o").split(',').any(|option| option == "bind")
             {
                 self.field(options, "device");
             }
@@ -50,23 +50,23 @@ impl PathBase {
         });
     }
 
-    fn resolve_service(&self, service: &mut Node) {
+    fn resolve_service_paths(&self, service: &mut Node) {
         if let Some(build) = field(service, "build") {
-            if is_local(build.text_of("context")) {
+            if is_local_build_context(build.text_at_key("context")) {
                 self.field(build, "context");
             }
             if let Some(contexts) = field(build, "additional_contexts").and_then(Node::as_map_mut) {
                 contexts.0.iter_mut().for_each(|entry| {
-                    if entry.value.as_text().is_some_and(is_local) {
-                        self.resolve_node(&mut entry.value);
+                    if entry.value.as_text().is_some_and(is_local_build_context) {
+                        self.resolve_path_in_node(&mut entry.value);
                     }
                 });
             }
         }
         for_each_item(service, "env_file", |file| self.field(file, "path"));
-        for_each_item(service, "label_file", |file| self.resolve_node(file));
+        for_each_item(service, "label_file", |file| self.resolve_path_in_node(file));
         for_each_item(service, "volumes", |mount| {
-            if mount.text_of("type") == "bind" {
+            if mount.text_at_key("type") == "bind" {
                 self.field(mount, "source");
             }
         });
@@ -74,15 +74,15 @@ impl PathBase {
 
     fn field(&self, node: &mut Node, key: &str) {
         if let Some(value) = field(node, key) {
-            self.resolve_node(value);
+            self.resolve_path_in_node(value);
         }
     }
 
-    fn resolve_node(&self, node: &mut Node) {
+    fn resolve_path_in_node(&self, node: &mut Node) {
         if let Value::Text(text) = &mut node.value
             && !text.is_empty()
         {
-            *text = self.resolve(text).display().to_string();
+            *text = self.to_absolute_path(text).display().to_string();
         }
     }
 }
@@ -104,7 +104,7 @@ fn for_each_item(node: &mut Node, key: &str, change: impl Fn(&mut Node)) {
 }
 
 /// Whether a build context is a local directory, not a remote repository or image.
-fn is_local(context: &str) -> bool {
+fn is_local_build_context(context: &str) -> bool {
     !context.contains("://")
         && !["git@", "github.com/", "service:", "target:"].iter().any(|far| context.starts_with(far))
 }
@@ -139,8 +139,12 @@ mod tests {
             ("~/e", "/root/e"),
             ("~user", "/srv/shop/~user"),
         ] {
-            assert_eq!(base.resolve(path), Path::new(expected), "{path}");
+            assert_eq!(base.to_absolute_path(path), Path::new(expected), "{path}");
         }
-        assert!(is_local("./app") && !is_local("https://a/b.git") && !is_local("docker-image://a"));
+        assert!(
+            is_local_build_context("./app")
+                && !is_local_build_context("https://a/b.git")
+                && !is_local_build_context("docker-image://a")
+        );
     }
 }

@@ -69,11 +69,12 @@ impl Project {
     pub(crate) fn new(tree: Node, context: LoadContext<'_>, warnings: &mut Vec<Warning>) -> Result<Self> {
         let LoadContext { request, name, usual_name, environment } = context;
         if !request.is_raw {
-            crate::enums::check(&tree)?;
+            crate::enums::validate_enum_values(&tree)?;
         }
-        let Model { name: said, services, networks, volumes, secrets, configs, models } = read::from_node(&tree)?;
+        let Model { name: said, services, networks, volumes, secrets, configs, models } =
+            read::deserialize_from_node(&tree)?;
         let usual_name = usual_name.into_iter().chain([said]).find(|name| !name.is_empty());
-        let usual_name = usual_name.unwrap_or_else(|| name_from_directory(&request.directory));
+        let usual_name = usual_name.unwrap_or_else(|| project_name_from_directory(&request.directory));
         let profiles: Vec<&str> = match request.profiles.as_slice() {
             [] => environment.get(PROFILES).map(|list| list.split(',').map(str::trim).collect()).unwrap_or_default(),
             named => named.iter().map(String::as_str).collect(),
@@ -109,8 +110,8 @@ impl Project {
             return Err(project.key_error(&["services", name, "models"], words));
         }
         project.apply_service_defaults(request, warnings)?;
-        project.name_resources();
-        project.validate(warnings)?;
+        project.assign_default_resource_names();
+        project.validate_services_and_dependencies(warnings)?;
         Ok(project)
     }
 
@@ -118,9 +119,9 @@ impl Project {
     pub fn place(&self, path: &[&str]) -> Option<&Place> {
         match path {
             ["services", name, rest @ ..] if !rest.is_empty() => {
-                service_entries(&self.tree).get(*self.positions.get(*name)?)?.value.position_of(rest)
+                service_entries(&self.tree).get(*self.positions.get(*name)?)?.value.position_of_key_path(rest)
             }
-            _ => self.tree.position_of(path),
+            _ => self.tree.position_of_key_path(path),
         }
     }
 
@@ -141,16 +142,22 @@ impl Project {
     }
 
     /// The services' names, those first on which others depend.
-    pub fn ordered(&self) -> Vec<&str> {
+    pub fn services_in_dependency_order(&self) -> Vec<&str> {
         // Cycles were rejected when the project was loaded.
         order::topological_sort(&self.dependency_graph()).unwrap_or_default()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `services_in_dependency_order`")]
+    pub fn ordered(&self) -> Vec<&str> {
+        self.services_in_dependency_order()
     }
 
     /// The services that are named and those on which they depend, all of them for no name, in their order.
     ///
     /// # Errors
     /// There is no such service.
-    pub fn selected(&self, names: &[String], with_dependencies: bool) -> Result<Vec<&str>> {
+    pub fn select_services(&self, names: &[String], with_dependencies: bool) -> Result<Vec<&str>> {
         if let Some(name) = names.iter().find(|name| !self.services.contains_key(*name)) {
             return Err(Error::new(format!("no such service: {name}")));
         }
@@ -162,11 +169,21 @@ impl Project {
             let more: Vec<&str> = more.filter(|name| !wanted.contains(name)).collect();
             wanted.extend(more);
         }
-        Ok(self.ordered().into_iter().filter(|name| names.is_empty() || wanted.contains(name)).collect())
+        Ok(self
+            .services_in_dependency_order()
+            .into_iter()
+            .filter(|name| names.is_empty() || wanted.contains(name))
+            .collect())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `select_services`")]
+    pub fn selected(&self, names: &[String], with_dependencies: bool) -> Result<Vec<&str>> {
+        self.select_services(names, with_dependencies)
     }
 
     /// These services, and those that are to be restarted with them.
-    pub fn restarted_with(&self, names: &[String]) -> Vec<String> {
+    pub fn with_restarted_dependents(&self, names: &[String]) -> Vec<String> {
         let (mut found, mut next) = (names.to_vec(), 0);
         while let Some(name) = found.get(next).cloned() {
             next += 1;
@@ -177,11 +194,17 @@ impl Project {
         found
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `with_restarted_dependents`")]
+    pub fn restarted_with(&self, names: &[String]) -> Vec<String> {
+        self.with_restarted_dependents(names)
+    }
+
     /// Where a secret or a config comes from. `kind` is `secrets` or `configs`.
     ///
     /// # Errors
     /// It has no source, or names an unset variable.
-    pub fn source(&self, kind: &str, key: &str, blob: &Blob) -> Result<Source> {
+    pub fn secret_or_config_source(&self, kind: &str, key: &str, blob: &Blob) -> Result<Source> {
         match (blob, &blob.environment) {
             (Blob { external: true, .. }, _) => Ok(Source::External),
             (Blob { file: Some(file), .. }, _) => Ok(Source::File(PathBuf::from(file))),
@@ -192,6 +215,12 @@ impl Project {
             },
             _ => Err(self.key_error(&[kind, key], "one of file, environment, content or external must be set")),
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `secret_or_config_source`")]
+    pub fn source(&self, kind: &str, key: &str, blob: &Blob) -> Result<Source> {
+        self.secret_or_config_source(kind, key, blob)
     }
 
     /// The whole of it as one file, with everything in its long form.
@@ -245,7 +274,7 @@ impl Project {
     }
 
     /// An unnamed resource is called `PROJECT_KEY`, or just `KEY` if it is external.
-    fn name_resources(&mut self) {
+    fn assign_default_resource_names(&mut self) {
         let project = &self.name;
         let settle = |key: &String, name: &mut String, external: bool| {
             if name.is_empty() {
@@ -258,7 +287,7 @@ impl Project {
         blobs.for_each(|(key, blob)| settle(key, &mut blob.name, blob.external));
     }
 
-    fn validate(&mut self, warnings: &mut Vec<Warning>) -> Result<()> {
+    fn validate_services_and_dependencies(&mut self, warnings: &mut Vec<Warning>) -> Result<()> {
         let known: BTreeSet<String> = self.services.keys().cloned().collect();
         for service in self.services.values_mut() {
             service.depends_on.retain(|name, dependency| dependency.required || known.contains(name));
@@ -344,19 +373,19 @@ fn with_same_profile_dependencies(services: &BTreeMap<String, Service>, named: &
 }
 
 /// The default project name for a directory.
-pub(crate) fn name_from_directory(directory: &Path) -> String {
-    normalised_name(&directory.file_name().unwrap_or_default().to_string_lossy())
+pub(crate) fn project_name_from_directory(directory: &Path) -> String {
+    normalize_project_name(&directory.file_name().unwrap_or_default().to_string_lossy())
 }
 
 /// Lower case, without the characters that a project name may not have.
-pub(crate) fn normalised_name(name: &str) -> String {
-    let name: String = name.to_lowercase().chars().filter(|character| is_name_char(*character)).collect();
+pub(crate) fn normalize_project_name(name: &str) -> String {
+    let name: String = name.to_lowercase().chars().filter(|character| is_project_name_char(*character)).collect();
     name.trim_start_matches(['-', '_']).to_owned()
 }
 
 /// Whether a project can be called so on one machine.
 pub fn is_valid_project_name(name: &str) -> bool {
-    name.chars().all(is_name_char) && !name.starts_with(['-', '_']) && !name.is_empty()
+    name.chars().all(is_project_name_char) && !name.starts_with(['-', '_']) && !name.is_empty()
 }
 
 #[doc(hidden)]
@@ -365,7 +394,7 @@ pub fn is_name(name: &str) -> bool {
     is_valid_project_name(name)
 }
 
-fn is_name_char(character: char) -> bool {
+fn is_project_name_char(character: char) -> bool {
     character.is_ascii_lowercase() || character.is_ascii_digit() || matches!(character, '-' | '_')
 }
 
@@ -375,8 +404,8 @@ fn service_entries(tree: &Node) -> &[crate::node::Entry] {
 }
 
 fn with_key_position(tree: &Node, error: Error, path: &[&str]) -> Error {
-    match tree.position_of(path) {
-        Some(place) => error.or_position(place),
+    match tree.position_of_key_path(path) {
+        Some(place) => error.with_default_position(place),
         None => error,
     }
 }

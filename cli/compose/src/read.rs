@@ -12,8 +12,8 @@ use crate::node::{Entry, Node, Value};
 ///
 /// # Errors
 /// The node has the wrong type or an unknown key.
-pub(crate) fn from_node<'de, T: serde::Deserialize<'de>>(node: &'de Node) -> Result<T> {
-    T::deserialize(node).map_err(|error| error.or_position(&node.place))
+pub(crate) fn deserialize_from_node<'de, T: serde::Deserialize<'de>>(node: &'de Node) -> Result<T> {
+    T::deserialize(node).map_err(|error| error.with_default_position(&node.place))
 }
 
 /// Parses Go's and YAML's boolean spellings.
@@ -160,8 +160,9 @@ impl<'de> SeqAccess<'de> for Items<'de> {
         let Some((first, rest)) = self.left.split_first() else { return Ok(None) };
         let number = self.number;
         (self.left, self.number) = (rest, number + 1);
-        let read =
-            seed.deserialize(first).map_err(|error| error.or_position(&first.place).under_key(&number.to_string()));
+        let read = seed
+            .deserialize(first)
+            .map_err(|error| error.with_default_position(&first.place).prepend_path_key(&number.to_string()));
         read.map(Some)
     }
 }
@@ -193,11 +194,12 @@ impl<'de> MapAccess<'de> for Entries<'de> {
         let Some((first, rest)) = self.left.split_first() else { return Ok(None) };
         (self.left, self.current) = (rest, Some(first));
         let key: StrDeserializer<'_, Error> = first.key.as_str().into_deserializer();
-        seed.deserialize(key).map(Some).map_err(|error| error.or_position(&first.place))
+        seed.deserialize(key).map(Some).map_err(|error| error.with_default_position(&first.place))
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value> {
         let Some(entry) = self.current.take() else { return Err(Error::custom("a value without a key")) };
-        seed.deserialize(&entry.value).map_err(|error| error.or_position(&entry.value.place).under_key(&entry.key))
+        seed.deserialize(&entry.value)
+            .map_err(|error| error.with_default_position(&entry.value.place).prepend_path_key(&entry.key))
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn expand_ports(place: &Place, text: &str) -> Result<Vec<Node>> {
         ];
         Node::string_map(place, fields)
     };
-    Ok(pair_ports(published, target, invalid)?.into_iter().map(port).collect())
+    Ok(pair_host_and_container_ports(published, target, invalid)?.into_iter().map(port).collect())
 }
 
 /// A port in the long syntax whose `target` is a range: one like it for each.
@@ -45,11 +45,18 @@ pub(crate) fn expand_port_range(long: &Node) -> Result<Vec<Node>> {
         }
         port
     };
-    Ok(pair_ports(long.text_of("published"), long.text_of("target"), invalid)?.into_iter().map(port).collect())
+    Ok(pair_host_and_container_ports(long.text_at_key("published"), long.text_at_key("target"), invalid)?
+        .into_iter()
+        .map(port)
+        .collect())
 }
 
 /// Pairs of published port and container port.
-fn pair_ports(published: &str, target: &str, invalid: impl Fn(&str) -> Error) -> Result<Vec<(String, String)>> {
+fn pair_host_and_container_ports(
+    published: &str,
+    target: &str,
+    invalid: impl Fn(&str) -> Error,
+) -> Result<Vec<(String, String)>> {
     let (first, last) = parse_range(target)
         .filter(|(first, _)| *first > 0)
         .ok_or_else(|| invalid(&format!("{target:?} is neither a port of the container nor a range of them")))?;
@@ -97,7 +104,7 @@ pub(crate) fn expand_volume(place: &Place, text: &str) -> Result<Node> {
             "nocopy" => no_copy = "true",
             "z" | "Z" => bind.push(("selinux", option)),
             "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" => bind.push(("propagation", option)),
-            // Consistency options are for Docker Desktop. See `unknown_volume_options` for the rest.
+            // Consistency options are for Docker Desktop. See `unknown_volume_option_warnings` for the rest.
             _ => {}
         }
     }
@@ -116,7 +123,7 @@ pub(crate) fn expand_volume(place: &Place, text: &str) -> Result<Node> {
 }
 
 /// A warning for each option of a short volume that Compose ignores.
-pub(crate) fn unknown_volume_options(document: &Node) -> Vec<Warning> {
+pub(crate) fn unknown_volume_option_warnings(document: &Node) -> Vec<Warning> {
     const KNOWN: &str = "ro rw nocopy cached consistent delegated z Z private rprivate shared rshared slave rslave";
     let services = document.get("services").and_then(Node::as_map).into_iter().flat_map(|services| &services.0);
     let volumes = services.filter_map(|service| service.value.get("volumes")?.as_list()).flatten();
@@ -137,7 +144,7 @@ pub(crate) fn expand_device(place: &Place, text: &str) -> Node {
     let mut parts = text.splitn(3, ':');
     let source = parts.next().unwrap_or_default();
     let (target, permissions) = (parts.next().unwrap_or(source), parts.next().unwrap_or_default());
-    let (target, permissions) = match is_permissions(target) {
+    let (target, permissions) = match is_device_permissions(target) {
         // As in Docker's client, a second part that is not a path is the permissions.
         true => (source, target),
         false => (target, permissions),
@@ -145,6 +152,6 @@ pub(crate) fn expand_device(place: &Place, text: &str) -> Node {
     Node::string_map(place, [("source", source), ("target", target), ("permissions", permissions)])
 }
 
-fn is_permissions(text: &str) -> bool {
+fn is_device_permissions(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| b"rwm".contains(&byte))
 }

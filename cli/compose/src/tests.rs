@@ -172,7 +172,10 @@ fn other_projects_are_included_with_their_own_directory_and_variables() {
     let db = &project.services["db"];
     assert_eq!((db.image.as_deref(), db.tty), (Some("db:5"), Some(true)));
     assert_eq!(db.volumes[0].source.as_deref(), Some("/p/db/data"));
-    assert_eq!((project.volumes["more"].name.as_str(), project.ordered()), ("p_more", vec!["db", "web"]));
+    assert_eq!(
+        (project.volumes["more"].name.as_str(), project.services_in_dependency_order()),
+        ("p_more", vec!["db", "web"])
+    );
     assert!(refused("include: [compose.yaml]\nservices: {}\n").contains("include cycle"));
 }
 
@@ -251,13 +254,13 @@ fn dependencies_have_conditions_and_an_order() {
     let text = "services:\n  a:\n    image: a\n    depends_on:\n      b: {condition: service_healthy}\n      c: {condition: service_completed_successfully}\n      \
                 none: {condition: service_started, required: false}\n  b: {image: b, links: [\"c:d\"]}\n  c: {image: c}\n";
     let project = project(text);
-    assert_eq!(project.ordered(), ["c", "b", "a"]);
+    assert_eq!(project.services_in_dependency_order(), ["c", "b", "a"]);
     let needed = &project.services["a"].depends_on;
     assert_eq!((needed["b"].condition, needed["c"].condition), (Condition::Healthy, Condition::Completed));
     assert_eq!(needed.len(), 2);
-    assert_eq!(project.selected(&["b".to_owned()], true).unwrap(), ["c", "b"]);
-    assert_eq!(project.selected(&["b".to_owned()], false).unwrap(), ["b"]);
-    assert!(project.selected(&["d".to_owned()], true).is_err());
+    assert_eq!(project.select_services(&["b".to_owned()], true).unwrap(), ["c", "b"]);
+    assert_eq!(project.select_services(&["b".to_owned()], false).unwrap(), ["b"]);
+    assert!(project.select_services(&["d".to_owned()], true).is_err());
     let error = refused(&web("depends_on: {web: {condition: ready}}"));
     assert!(error.contains("\"ready\" is not one of service_started"), "{error}");
 }
@@ -267,8 +270,8 @@ fn who_is_restarted_with_others_is_known() {
     let text = "services:\n  db: {image: a}\n  app: {image: a, depends_on: {db: {condition: service_started, restart: true}}}\n  \
                 web: {image: a, links: [app]}\n  other: {image: a, depends_on: [db]}\n";
     let project = project(text);
-    assert_eq!(project.restarted_with(&["db".to_owned()]), ["db", "app", "web"]);
-    assert_eq!(project.restarted_with(&["other".to_owned()]), ["other"]);
+    assert_eq!(project.with_restarted_dependents(&["db".to_owned()]), ["db", "app", "web"]);
+    assert_eq!(project.with_restarted_dependents(&["other".to_owned()]), ["other"]);
     let error = refused(&web("models: [llm]"));
     assert!(error.starts_with("/p/compose.yaml:4: services.web.models: models are not supported"), "{error}");
 }
@@ -278,12 +281,12 @@ fn secrets_and_configs_come_from_everywhere() {
     let text = "services: {}\nsecrets:\n  file: {file: ./s}\n  variable: {environment: A}\n  there: {external: true}\n  old: {external: {name: older}}\n  \
                 none: {}\nconfigs:\n  inline: {content: \"a is ${A}\"}\n";
     let project = project(text);
-    let source = |key: &str| project.source("secrets", key, &project.secrets[key]);
+    let source = |key: &str| project.secret_or_config_source("secrets", key, &project.secrets[key]);
     assert_eq!(source("file").unwrap(), Source::File("/p/s".into()));
     assert_eq!(source("variable").unwrap(), Source::Text("1".to_owned()));
     assert_eq!(source("there").unwrap(), Source::External);
     assert!(source("none").unwrap_err().to_string().starts_with("/p/compose.yaml:7: secrets.none"));
-    let inline = project.source("configs", "inline", &project.configs["inline"]).unwrap();
+    let inline = project.secret_or_config_source("configs", "inline", &project.configs["inline"]).unwrap();
     assert_eq!(inline, Source::Text("a is 1".to_owned()));
     assert_eq!((project.secrets["there"].name.as_str(), project.secrets["old"].name.as_str()), ("there", "older"));
 }
@@ -299,7 +302,7 @@ fn a_project_is_called_as_its_file_or_directory_says() {
     let files = [("/p/compose.yaml", text), ("/p/.env", "COMPOSE_PROJECT_NAME=other\n")];
     let stack = loaded(&files, |request| request.name = Some("mine".to_owned())).unwrap().project;
     assert_eq!((stack.name.as_str(), stack.usual_name.as_str()), ("mine", "other"));
-    assert_eq!(crate::project::name_from_directory(Path::new("/srv/My Shop.2")), "myshop2");
+    assert_eq!(crate::project::project_name_from_directory(Path::new("/srv/My Shop.2")), "myshop2");
 }
 
 #[test]
@@ -370,7 +373,7 @@ fn every_key_is_read_and_written() {
 fn many_services_are_read() {
     let services: String =
         (0..200).map(|n| format!("  s{n}:\n    image: nginx\n    ports: [\"{}:80\"]\n", 8000 + n)).collect();
-    assert_eq!(project(&format!("services:\n{services}")).ordered().len(), 200);
+    assert_eq!(project(&format!("services:\n{services}")).services_in_dependency_order().len(), 200);
 }
 
 #[test]

@@ -20,7 +20,7 @@ pub fn decode(bytes: &[u8]) -> String {
 }
 
 /// Refuses a key or value that [`decode`] could not decode.
-pub(crate) fn check_decoded(text: &str) -> Result<(), String> {
+pub(crate) fn reject_undecodable_text(text: &str) -> Result<(), String> {
     match text.contains([INVALID, '\0']) {
         true => Err("the line is not UTF-8 text: save the file as UTF-8".to_owned()),
         false => Ok(()),

@@ -28,8 +28,8 @@ const MERGE: &str = "<<";
 pub(crate) fn parse_documents(file: &Arc<str>, text: &str) -> Result<Vec<Node>> {
     let text = repair_indentation(text.strip_prefix('\u{feff}').unwrap_or(text));
     let mut reader =
-        Reader { parser: Parser::new_from_str(&text), file, anchors: BTreeMap::new(), size: TreeSize::default() };
-    reader.documents().map_err(|error| {
+        YamlReader { parser: Parser::new_from_str(&text), file, anchors: BTreeMap::new(), size: TreeSize::default() };
+    reader.read_documents().map_err(|error| {
         // Text that was copied from a web page.
         match text.lines().position(|line| line.trim_start_matches(' ').starts_with('\u{a0}')) {
             Some(index) => {
@@ -74,7 +74,7 @@ fn repair_indentation(text: &str) -> String {
             "invalid indentation" | "invalid indentation in flow construct" => line..=line,
             "invalid indentation in quoted scalar" => {
                 let rest = lines.clone().skip(line).flat_map(str::chars).skip(column);
-                let Some(breaks) = breaks_in_quotes(rest) else { break };
+                let Some(breaks) = count_newlines_in_quotes(rest) else { break };
                 line + 1..=line + breaks
             }
             _ => break,
@@ -90,7 +90,7 @@ fn repair_indentation(text: &str) -> String {
 }
 
 /// How many lines end between the quote that comes first and the one that closes it, if one does.
-fn breaks_in_quotes(text: impl Iterator<Item = char>) -> Option<usize> {
+fn count_newlines_in_quotes(text: impl Iterator<Item = char>) -> Option<usize> {
     let mut text = text.peekable();
     let (quote, mut breaks) = (text.next()?, 0);
     loop {
@@ -104,16 +104,16 @@ fn breaks_in_quotes(text: impl Iterator<Item = char>) -> Option<usize> {
     }
 }
 
-struct Reader<'a> {
+struct YamlReader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     file: &'a Arc<str>,
     anchors: BTreeMap<usize, Node>,
     size: TreeSize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> YamlReader<'a> {
     /// Empty documents, as after a final `---`, are left out.
-    fn documents(&mut self) -> Result<Vec<Node>> {
+    fn read_documents(&mut self) -> Result<Vec<Node>> {
         let mut documents = Vec::new();
         loop {
             match self.next_event()?.0 {
@@ -149,16 +149,16 @@ impl<'a> Reader<'a> {
     fn node_from_event(&mut self, event: Event<'a>, place: Place, depth: usize) -> Result<Node> {
         let bytes = match &event {
             Event::Scalar(text, ..) => {
-                text::check_decoded(text).map(|()| text.len()).map_err(|words| Error::at(&place, words))?
+                text::reject_undecodable_text(text).map(|()| text.len()).map_err(|words| Error::at(&place, words))?
             }
             _ => 0,
         };
-        self.charge_size(TreeSize { values: 1, bytes, depth }, &place)?;
+        self.count_against_size_limits(TreeSize { values: 1, bytes, depth }, &place)?;
         let (anchor, tag, value) = match event {
             Event::Alias(anchor) => return self.resolve_alias(anchor, depth, &place),
             Event::Scalar(text, style, anchor, tag) => {
                 let is_text = tag.as_deref().is_some_and(|tag| tag.is_yaml_core_schema() && tag.suffix == "str");
-                let is_null = style == ScalarStyle::Plain && !is_text && is_null(&text);
+                let is_null = style == ScalarStyle::Plain && !is_text && is_null_literal(&text);
                 let value = if is_null { Value::Null } else { Value::Text(text.into_owned()) };
                 (anchor, tag, value)
             }
@@ -177,16 +177,16 @@ impl<'a> Reader<'a> {
         let Some(extent) = self.anchors.get(&anchor).map(Node::tree_size) else {
             return Err(Error::at(place, "yaml: an alias refers to a node that contains it"));
         };
-        self.charge_size(TreeSize { depth: depth + extent.depth, ..extent }, place)?;
+        self.count_against_size_limits(TreeSize { depth: depth + extent.depth, ..extent }, place)?;
         Ok(self.anchors.get(&anchor).cloned().unwrap_or_default())
     }
 
     /// Counts more values against the depth and size limits.
-    fn charge_size(&mut self, more: TreeSize, place: &Place) -> Result<()> {
+    fn count_against_size_limits(&mut self, more: TreeSize, place: &Place) -> Result<()> {
         if more.depth > DEPTH_MAX {
             return Err(Error::at(place, format!("values are nested more than {DEPTH_MAX} deep")));
         }
-        self.size.charge(more, place)
+        self.size.add_within_limits(more, place)
     }
 
     fn read_list(&mut self, depth: usize) -> Result<Vec<Node>> {
@@ -205,7 +205,7 @@ impl<'a> Reader<'a> {
             let (key, place) = match self.next_event()? {
                 (Event::MappingEnd, _) => break,
                 // As text, also where a value would be null.
-                (Event::Scalar(key, _, 0, _), place) if is_null(&key) => (key.into_owned(), place),
+                (Event::Scalar(key, _, 0, _), place) if is_null_literal(&key) => (key.into_owned(), place),
                 (event, place) => match self.node_from_event(event, place.clone(), depth)?.value {
                     Value::Text(key) => (key, place),
                     _ => return Err(Error::at(&place, "yaml: a key must be text, not a list or a mapping")),
@@ -243,7 +243,7 @@ fn apply_merge_key(map: &mut Map, from: Node) -> Result<()> {
     }
 }
 
-fn is_null(text: &str) -> bool {
+fn is_null_literal(text: &str) -> bool {
     matches!(text, "" | "~" | "null" | "Null" | "NULL")
 }
 

@@ -35,18 +35,18 @@ static ASSETS: &[Asset] = assets! {
     "/words.js" SCRIPT "words.js",
 };
 
-fn find(path: &str) -> Option<&'static Asset> {
+fn find_asset(path: &str) -> Option<&'static Asset> {
     ASSETS.iter().find(|(there, ..)| *there == path)
 }
 
 /// Whether there is a file at this address.
 pub(crate) fn is_asset_path(path: &str) -> bool {
-    find(path).is_some()
+    find_asset(path).is_some()
 }
 
 /// Serves the requested static file.
 pub(crate) async fn serve_asset(address: Uri) -> Response {
-    match find(address.path()) {
+    match find_asset(address.path()) {
         Some((_, kind, content)) => {
             ([(header::CONTENT_TYPE, HeaderValue::from_static(kind))], *content).into_response()
         }

@@ -24,11 +24,11 @@ const READ_ONLY_MESSAGE: &str = "this dashboard only shows the swarm: start it w
 
 pub(crate) fn routes(may_change: bool) -> Router<AppState> {
     Router::new()
-        .route("/services/{id}/scale", post(scale))
-        .route("/services/{id}/step", post(step))
-        .route("/services/{id}/restart", post(restart))
-        .route("/nodes/{id}/availability", post(availability))
-        .route("/tasks/{id}/shell", get(shell::shell))
+        .route("/services/{id}/scale", post(scale_service))
+        .route("/services/{id}/step", post(apply_service_update_step))
+        .route("/services/{id}/restart", post(restart_service))
+        .route("/nodes/{id}/availability", post(set_node_availability))
+        .route("/tasks/{id}/shell", get(shell::open_task_shell))
         .route_layer(from_fn_with_state(may_change, require_allow_changes))
 }
 
@@ -44,11 +44,15 @@ struct ScaleRequest {
     replicas: u64,
 }
 
-async fn scale(State(served): State<AppState>, Path(id): Path<String>, Json(asked): Json<ScaleRequest>) -> Result<()> {
+async fn scale_service(
+    State(served): State<AppState>,
+    Path(id): Path<String>,
+    Json(asked): Json<ScaleRequest>,
+) -> Result<()> {
     run_service_edit(served.engine, async move |swarm| swarm.scale_service(&id, asked.replicas).await.map(drop)).await
 }
 
-async fn restart(State(served): State<AppState>, Path(id): Path<String>) -> Result<()> {
+async fn restart_service(State(served): State<AppState>, Path(id): Path<String>) -> Result<()> {
     let edit = Edit { force: true, ..Edit::default() };
     run_service_edit(served.engine, async move |swarm| {
         swarm.edit_service(&id, &edit, || Ok(PullOptions::default()), Pinning::default()).await.map(drop)
@@ -71,7 +75,11 @@ struct StepRequest {
     step: Step,
 }
 
-async fn step(State(served): State<AppState>, Path(id): Path<String>, Json(asked): Json<StepRequest>) -> Result<()> {
+async fn apply_service_update_step(
+    State(served): State<AppState>,
+    Path(id): Path<String>,
+    Json(asked): Json<StepRequest>,
+) -> Result<()> {
     served.engine.swarm().await?.step_service(&id, asked.step).await?;
     Ok(())
 }
@@ -81,7 +89,7 @@ struct AvailabilityRequest {
     availability: String,
 }
 
-async fn availability(
+async fn set_node_availability(
     State(served): State<AppState>,
     Path(id): Path<String>,
     Json(asked): Json<AvailabilityRequest>,

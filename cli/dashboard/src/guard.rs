@@ -61,7 +61,7 @@ impl fmt::Debug for Token {
 
 /// The outcome of the access check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Verdict {
+enum AccessDecision {
     /// Allowed.
     Welcome,
     /// The token is missing or wrong.
@@ -80,18 +80,18 @@ impl Guard {
         Self { token }
     }
 
-    fn authorize(&self, address: &Uri, headers: &HeaderMap) -> Verdict {
+    fn authorize_request(&self, address: &Uri, headers: &HeaderMap) -> AccessDecision {
         let text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
         let host = text(header::HOST).unwrap_or_default();
         if let Some(origin) = text(header::ORIGIN)
             && !origin.split_once("://").is_some_and(|(_, place)| place.eq_ignore_ascii_case(host))
         {
-            return Verdict::Strange("cross-origin requests are not allowed");
+            return AccessDecision::Strange("cross-origin requests are not allowed");
         }
         let Some(token) = &self.token else {
             return match is_loopback_host(host) {
-                true => Verdict::Welcome,
-                false => Verdict::Strange(
+                true => AccessDecision::Welcome,
+                false => AccessDecision::Strange(
                     "open the dashboard as localhost: other host names are rejected to prevent DNS \
                          rebinding",
                 ),
@@ -103,8 +103,8 @@ impl Guard {
         let mut shown = borne.into_iter().chain(said.filter_map(|said| said.strip_prefix("token=")));
         // The static files reveal nothing about the swarm.
         match shown.any(|value| token.matches_constant_time(value)) || assets::is_asset_path(address.path()) {
-            true => Verdict::Welcome,
-            false => Verdict::Unknown,
+            true => AccessDecision::Welcome,
+            false => AccessDecision::Unknown,
         }
     }
 }
@@ -117,11 +117,11 @@ fn is_loopback_host(host: &str) -> bool {
 }
 
 /// Middleware that passes a request on or rejects it, and adds the security headers.
-pub(crate) async fn check(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
-    let mut answer = match guard.authorize(request.uri(), request.headers()) {
-        Verdict::Welcome => next.run(request).await,
-        Verdict::Unknown => (StatusCode::UNAUTHORIZED, MISSING_TOKEN_MESSAGE).into_response(),
-        Verdict::Strange(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
+pub(crate) async fn enforce_access_control(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
+    let mut answer = match guard.authorize_request(request.uri(), request.headers()) {
+        AccessDecision::Welcome => next.run(request).await,
+        AccessDecision::Unknown => (StatusCode::UNAUTHORIZED, MISSING_TOKEN_MESSAGE).into_response(),
+        AccessDecision::Strange(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
     };
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, CSP_HEADER),
@@ -139,13 +139,13 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn judged(guard: &Guard, address: &'static str, headers: &[(HeaderName, &str)]) -> Verdict {
+    fn judged(guard: &Guard, address: &'static str, headers: &[(HeaderName, &str)]) -> AccessDecision {
         let pairs = headers.iter().map(|(name, value)| (name.clone(), HeaderValue::try_from(*value).unwrap()));
-        guard.authorize(&Uri::from_static(address), &pairs.collect())
+        guard.authorize_request(&Uri::from_static(address), &pairs.collect())
     }
 
-    fn is_strange(verdict: &Verdict) -> bool {
-        matches!(verdict, Verdict::Strange(_))
+    fn is_strange(verdict: &AccessDecision) -> bool {
+        matches!(verdict, AccessDecision::Strange(_))
     }
 
     #[test]
@@ -154,19 +154,22 @@ mod tests {
         let place = (header::HOST, "node1:8443");
         let asked = |address| judged(&guard, address, std::slice::from_ref(&place));
         for known in ["/feed?token=secret", "/tasks/a/shell?rows=24&token=secret", "/", "/main.js"] {
-            assert_eq!(asked(known), Verdict::Welcome, "{known}");
+            assert_eq!(asked(known), AccessDecision::Welcome, "{known}");
         }
         for wrong in ["secreT", "secre", "secret1", ""] {
             let address = format!("/feed?token={wrong}").parse().unwrap();
-            assert_eq!(guard.authorize(&address, &HeaderMap::new()), Verdict::Unknown, "{wrong}");
+            assert_eq!(guard.authorize_request(&address, &HeaderMap::new()), AccessDecision::Unknown, "{wrong}");
         }
         for unknown in ["/feed", "/feed?other=secret", "/nothing", "/main.js/"] {
-            assert_eq!(asked(unknown), Verdict::Unknown, "{unknown}");
+            assert_eq!(asked(unknown), AccessDecision::Unknown, "{unknown}");
         }
         let bearer = |value| judged(&guard, "/feed", &[(header::AUTHORIZATION, value)]);
-        assert_eq!((bearer("Bearer secret"), bearer("Basic secret")), (Verdict::Welcome, Verdict::Unknown));
+        assert_eq!(
+            (bearer("Bearer secret"), bearer("Basic secret")),
+            (AccessDecision::Welcome, AccessDecision::Unknown)
+        );
         // Other ports of this host see its cookies.
-        assert_eq!(judged(&guard, "/feed", &[(header::COOKIE, "token=secret")]), Verdict::Unknown);
+        assert_eq!(judged(&guard, "/feed", &[(header::COOKIE, "token=secret")]), AccessDecision::Unknown);
     }
 
     #[test]
@@ -176,7 +179,7 @@ mod tests {
             let bearer = (header::AUTHORIZATION, "Bearer secret");
             judged(&guard, "/shell", &[(header::HOST, "node1:8443"), (header::ORIGIN, origin), bearer])
         };
-        assert_eq!(asked("https://node1:8443"), Verdict::Welcome);
+        assert_eq!(asked("https://node1:8443"), AccessDecision::Welcome);
         for strange in ["https://node1", "https://evil.example", "null", "https://node1:8443.evil.example"] {
             assert!(is_strange(&asked(strange)), "{strange}");
         }
@@ -186,7 +189,7 @@ mod tests {
     fn without_a_token_the_place_has_to_be_called_by_a_name_that_only_it_has() {
         let guard = Guard::new(None);
         for own in ["localhost", "localhost:8080", "LOCALHOST:1", "127.0.0.1:8080", "[::1]", "[::1]:8080"] {
-            assert_eq!(judged(&guard, "/", &[(header::HOST, own)]), Verdict::Welcome, "{own}");
+            assert_eq!(judged(&guard, "/", &[(header::HOST, own)]), AccessDecision::Welcome, "{own}");
         }
         for strange in ["evil.example:8080", "localhost.evil.example", "", "10.0.0.1", "::1", "evil:localhost"] {
             assert!(is_strange(&judged(&guard, "/", &[(header::HOST, strange)])), "{strange}");

@@ -20,8 +20,8 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::snapshot::{About, Snapshot, SwarmUpdate};
-use crate::sse_event;
+use crate::encode_sse_event;
+use crate::snapshot::{DashboardInfo, Snapshot, SwarmUpdate};
 
 /// How long changes are batched before they are sent to pages.
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -44,28 +44,30 @@ pub(crate) struct Hub {
 
 impl Hub {
     pub(crate) fn new(engine: Engine, may_change: bool) -> Self {
-        let about = About { manager: hostname(), version: VERSION, may_change };
+        let about = DashboardInfo { manager: hostname(), version: VERSION, may_change };
         let (news, _) = broadcast::channel(BROADCAST_CAPACITY);
         Self { engine, picture: Mutex::new(Snapshot::new(about)), news, arrived: Notify::new() }
     }
 
     /// The event stream for one page. Dropping it unsubscribes.
-    pub(crate) fn subscribe(self: Arc<Self>) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static {
+    pub(crate) fn subscribe_to_updates(
+        self: Arc<Self>,
+    ) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static {
         let (first, news) = {
             let picture = self.lock_snapshot();
-            (picture.full_update(), self.news.subscribe())
+            (picture.encode_full_update(), self.news.subscribe())
         };
         self.arrived.notify_one();
         stream::unfold((self, first, news), async |(hub, first, mut news)| {
             let said = match first {
                 Some(first) => first,
-                None => hub.next_update(&mut news).await?,
+                None => hub.receive_next_update(&mut news).await?,
             };
             Some((Ok(said), (hub, None, news)))
         })
     }
 
-    async fn next_update(&self, news: &mut broadcast::Receiver<Bytes>) -> Option<Bytes> {
+    async fn receive_next_update(&self, news: &mut broadcast::Receiver<Bytes>) -> Option<Bytes> {
         loop {
             match news.recv().await {
                 Ok(said) => return Some(said),
@@ -73,7 +75,7 @@ impl Hub {
                 Err(RecvError::Lagged(_)) => {
                     let picture = self.lock_snapshot();
                     *news = self.news.subscribe();
-                    if let Some(whole) = picture.full_update() {
+                    if let Some(whole) = picture.encode_full_update() {
                         return Some(whole);
                     }
                 }
@@ -82,34 +84,34 @@ impl Hub {
     }
 
     /// Watches the swarm while any page is open. Never returns.
-    pub(crate) async fn run(&self) {
+    pub(crate) async fn watch_while_pages_open(&self) {
         loop {
             while self.news.receiver_count() == 0 {
                 self.arrived.notified().await;
             }
             // Cancel safe: the snapshot is discarded.
             tokio::select! {
-                () = self.watch_with_retry() => {}
-                () = self.wait_until_idle() => self.lock_snapshot().reset(),
+                () = self.watch_swarm_with_retry() => {}
+                () = self.wait_until_pages_closed() => self.lock_snapshot().reset(),
             }
         }
     }
 
     /// Returns once no page has been open for a while.
-    async fn wait_until_idle(&self) {
+    async fn wait_until_pages_closed(&self) {
         while self.news.receiver_count() > 0 {
             self.news.closed().await;
             sleep(LINGER).await;
         }
     }
 
-    async fn watch_with_retry(&self) {
+    async fn watch_swarm_with_retry(&self) {
         loop {
             if let Err(error) = self.watch_swarm().await {
                 let reason = chain_of(&error);
                 tracing::debug!(reason, "swarm watch failed; retrying");
                 // There may be no subscribers.
-                self.news.send(sse_event("trouble", &json!({ "message": reason }))).ok();
+                self.news.send(encode_sse_event("trouble", &json!({ "message": reason }))).ok();
             }
             sleep(RETRY_DELAY).await;
         }
@@ -121,12 +123,16 @@ impl Hub {
         // Past events are sent again, too.
         self.lock_snapshot().reset();
         while let Some(news) = told.next().await {
-            self.lock_snapshot().apply(news?);
+            self.lock_snapshot().apply_swarm_update(news?);
             // Send the first snapshot without delay.
-            let due = if self.lock_snapshot().is_new() { Instant::now() } else { Instant::now() + BATCH_INTERVAL };
+            let due = if self.lock_snapshot().needs_full_broadcast() {
+                Instant::now()
+            } else {
+                Instant::now() + BATCH_INTERVAL
+            };
             // Cancel safe: an update is either received whole or stays in the stream.
             while let Ok(Some(news)) = timeout_at(due, told.next()).await {
-                self.lock_snapshot().apply(news?);
+                self.lock_snapshot().apply_swarm_update(news?);
             }
             let mut picture = self.lock_snapshot();
             if let Some(news) = picture.pending_changes() {

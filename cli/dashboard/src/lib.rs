@@ -84,27 +84,28 @@ pub async fn serve(
         stop.await;
         stopping.cancel();
     };
-    let router = routes(served, may_change).layer(from_fn_with_state(Arc::new(Guard::new(token)), guard::check));
+    let router = routes(served, may_change)
+        .layer(from_fn_with_state(Arc::new(Guard::new(token)), guard::enforce_access_control));
     let mut serving = pin!(skep_api::serve_pages(router, vec![listening], terms, &run_root, stop));
     // Cancel safe: the hub never returns, and is not needed once the server has stopped.
     tokio::select! {
         served = &mut serving => served,
-        () = hub.run() => Ok(()),
+        () = hub.watch_while_pages_open() => Ok(()),
     }
 }
 
 fn routes(served: AppState, may_change: bool) -> Router {
     Router::new()
-        .route("/feed", get(feed))
-        .route("/logs/{id}", get(logs::logs))
+        .route("/feed", get(stream_swarm_updates))
+        .route("/logs/{id}", get(logs::stream_service_or_task_logs))
         .merge(changes::routes(may_change))
         .fallback(assets::serve_asset)
         .with_state(served)
 }
 
 /// `GET /feed`: the swarm, then what changes of it.
-async fn feed(State(served): State<AppState>) -> Response {
-    sse_response(served.hub.subscribe(), served.stopping)
+async fn stream_swarm_updates(State(served): State<AppState>) -> Response {
+    sse_response(served.hub.subscribe_to_updates(), served.stopping)
 }
 
 /// A server-sent events response.
@@ -118,7 +119,7 @@ where
 }
 
 /// Encodes one server-sent event.
-fn sse_event(name: &str, said: &impl Serialize) -> Bytes {
+fn encode_sse_event(name: &str, said: &impl Serialize) -> Bytes {
     // JSON has no line breaks of its own.
     let said = serde_json::to_string(said).unwrap_or_default();
     format!("event: {name}\ndata: {said}\n\n").into()

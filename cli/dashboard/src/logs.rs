@@ -11,7 +11,7 @@ use skep_engine::services::logs::{ReadServiceLogs, ServiceLog, ServiceLogLine};
 use skep_runtime::LogStream;
 
 use crate::failure::Result;
-use crate::{AppState, sse_event, sse_response};
+use crate::{AppState, encode_sse_event, sse_response};
 
 /// Number of past lines per task, unless the page requests fewer.
 const TAIL: u64 = 500;
@@ -35,7 +35,7 @@ struct LogLine {
     text: String,
 }
 
-pub(crate) async fn logs(
+pub(crate) async fn stream_service_or_task_logs(
     State(served): State<AppState>,
     Path(id): Path<String>,
     Query(asked): Query<LogsParams>,
@@ -46,8 +46,8 @@ pub(crate) async fn logs(
     let lines =
         logs.map(|log| log.map_or_else(|error| notice_line(chain_of(&error)), to_log_line)).ready_chunks(LINES_MAX);
     // A page would treat the end of the response as a lost connection, and reconnect.
-    let end = stream::once(std::future::ready(sse_event("end", &())));
-    let news = lines.map(|lines| sse_event("lines", &lines)).chain(end);
+    let end = stream::once(std::future::ready(encode_sse_event("end", &())));
+    let news = lines.map(|lines| encode_sse_event("lines", &lines)).chain(end);
     Ok(sse_response(news.map(Ok::<_, Infallible>), served.stopping))
 }
 

@@ -28,20 +28,20 @@ pub(crate) struct WindowSize {
     columns: u16,
 }
 
-pub(crate) async fn shell(
+pub(crate) async fn open_task_shell(
     State(served): State<AppState>,
     Path(task): Path<String>,
     Query(window): Query<WindowSize>,
     upgrade: WebSocketUpgrade,
 ) -> Response {
     upgrade.on_upgrade(move |socket| async move {
-        let talk = serve_shell(socket, served.engine, task, window);
+        let talk = serve_shell_websocket(socket, served.engine, task, window);
         served.stopping.run_until_cancelled(talk).await;
     })
 }
 
 /// Browsers hide a failed websocket handshake's response from the page, so errors are sent over the websocket instead.
-async fn serve_shell(socket: WebSocket, engine: Engine, task: String, window: WindowSize) {
+async fn serve_shell_websocket(socket: WebSocket, engine: Engine, task: String, window: WindowSize) {
     let (mut shown, typed) = socket.split();
     let said = match run_shell_session(&mut shown, typed, &engine, &task, window).await {
         Ok(Some(code)) => json!({ "ended": code }),
@@ -91,13 +91,13 @@ async fn run_shell_session(
     // Cancel safe: once one branch ends, the others are not needed.
     tokio::select! {
         ended = showing => ended,
-        () = forward_input(typed, &input) => Ok(None),
+        () = forward_terminal_input(typed, &input) => Ok(None),
         () = carried => Ok(None),
     }
 }
 
 /// Forwards input and resizes from the page until it disconnects.
-async fn forward_input(mut typed: SplitStream<WebSocket>, input: &SessionInput) {
+async fn forward_terminal_input(mut typed: SplitStream<WebSocket>, input: &SessionInput) {
     while let Some(Ok(message)) = typed.next().await {
         let passed = match message {
             Message::Binary(bytes) => input.send(Input::Stdin(&bytes)).await,

@@ -8,7 +8,7 @@ use skep_engine::docker::event::Message;
 use skep_engine::swarm::overview::{NetworkLine, NodeLine, Overview, ServiceLine, TaskLine};
 use skep_engine::swarm::usage::TasksUsage;
 
-use crate::sse_event;
+use crate::encode_sse_event;
 
 /// Number of past events sent to a newly opened page.
 const EVENTS_MAX: usize = 300;
@@ -70,7 +70,7 @@ impl<T> Default for Table<T> {
 }
 
 impl<T: Line> Table<T> {
-    fn put(&mut self, lines: impl IntoIterator<Item = T>) {
+    fn upsert_rows(&mut self, lines: impl IntoIterator<Item = T>) {
         for line in lines {
             let id = line.id().to_owned();
             if self.lines.get(&id) != Some(&line) {
@@ -80,13 +80,13 @@ impl<T: Line> Table<T> {
         }
     }
 
-    fn remove(&mut self, id: &str) {
+    fn remove_row(&mut self, id: &str) {
         if self.lines.remove(id).is_some() {
             self.untold.insert(id.to_owned());
         }
     }
 
-    fn all(&self) -> Vec<&T> {
+    fn all_rows(&self) -> Vec<&T> {
         self.lines.values().collect()
     }
 
@@ -103,7 +103,7 @@ impl<T: Line> Table<T> {
 #[serde(rename_all = "camelCase")]
 struct PageUpdate<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
-    about: Option<About>,
+    about: Option<DashboardInfo>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     nodes: Vec<&'a NodeLine>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -123,7 +123,7 @@ struct PageUpdate<'a> {
 /// What a page has to know of the dashboard itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct About {
+pub(crate) struct DashboardInfo {
     /// The manager's host name.
     pub(crate) manager: String,
     /// Of its skep.
@@ -134,7 +134,7 @@ pub(crate) struct About {
 /// The last known state of the swarm.
 #[derive(Default)]
 pub(crate) struct Snapshot {
-    about: About,
+    about: DashboardInfo,
     /// The full snapshot has not been broadcast since it arrived.
     is_new: bool,
     is_known: bool,
@@ -150,7 +150,7 @@ pub(crate) struct Snapshot {
 
 impl Snapshot {
     /// Nothing is known yet.
-    pub(crate) fn new(about: About) -> Self {
+    pub(crate) fn new(about: DashboardInfo) -> Self {
         Self { about, ..Self::default() }
     }
 
@@ -160,14 +160,14 @@ impl Snapshot {
     }
 
     /// Whether the full snapshot has yet to be broadcast.
-    pub(crate) fn is_new(&self) -> bool {
+    pub(crate) fn needs_full_broadcast(&self) -> bool {
         self.is_new
     }
 
-    pub(crate) fn apply(&mut self, news: SwarmUpdate) {
+    pub(crate) fn apply_swarm_update(&mut self, news: SwarmUpdate) {
         match news {
-            SwarmUpdate::Objects(overview) => self.apply_objects(overview),
-            SwarmUpdate::Usage(usage) => self.loads.put(usage.into_iter().map(Load::from)),
+            SwarmUpdate::Objects(overview) => self.apply_object_overview(overview),
+            SwarmUpdate::Usage(usage) => self.loads.upsert_rows(usage.into_iter().map(Load::from)),
             SwarmUpdate::Event(event) => {
                 self.events.push_back(event);
                 self.events_untold += 1;
@@ -178,7 +178,7 @@ impl Snapshot {
         }
     }
 
-    fn apply_objects(&mut self, overview: Overview) {
+    fn apply_object_overview(&mut self, overview: Overview) {
         if !overview.changes {
             self.nodes = Table::default();
             self.services = Table::default();
@@ -186,34 +186,34 @@ impl Snapshot {
             self.networks = Table::default();
             (self.is_new, self.is_known) = (true, true);
         }
-        self.nodes.put(overview.nodes);
-        self.services.put(overview.services);
-        self.tasks.put(overview.tasks);
-        self.networks.put(overview.networks);
+        self.nodes.upsert_rows(overview.nodes);
+        self.services.upsert_rows(overview.services);
+        self.tasks.upsert_rows(overview.tasks);
+        self.networks.upsert_rows(overview.networks);
         for id in overview.gone {
-            self.nodes.remove(&id);
-            self.services.remove(&id);
-            self.tasks.remove(&id);
-            self.networks.remove(&id);
-            self.loads.remove(&id);
+            self.nodes.remove_row(&id);
+            self.services.remove_row(&id);
+            self.tasks.remove_row(&id);
+            self.networks.remove_row(&id);
+            self.loads.remove_row(&id);
         }
     }
 
     /// The full snapshot, for a new page; `None` until the first one has arrived.
-    pub(crate) fn full_update(&self) -> Option<Bytes> {
+    pub(crate) fn encode_full_update(&self) -> Option<Bytes> {
         // The remaining events are in the next delta and would appear twice.
         let events_told = self.events.len().saturating_sub(self.events_untold);
         let told = PageUpdate {
             about: Some(self.about.clone()),
-            nodes: self.nodes.all(),
-            services: self.services.all(),
-            tasks: self.tasks.all(),
-            networks: self.networks.all(),
-            loads: self.loads.all(),
+            nodes: self.nodes.all_rows(),
+            services: self.services.all_rows(),
+            tasks: self.tasks.all_rows(),
+            networks: self.networks.all_rows(),
+            loads: self.loads.all_rows(),
             events: self.events.iter().take(events_told).collect(),
             gone: Vec::new(),
         };
-        self.is_known.then(|| sse_event("all", &told))
+        self.is_known.then(|| encode_sse_event("all", &told))
     }
 
     /// Takes the update for pages that are current so far; `None` if nothing changed.
@@ -223,9 +223,9 @@ impl Snapshot {
         }
         let said = if self.is_new {
             self.events_untold = 0;
-            self.full_update()
+            self.encode_full_update()
         } else {
-            self.delta_update()
+            self.encode_delta_update()
         };
         self.is_new = false;
         self.events_untold = 0;
@@ -237,7 +237,7 @@ impl Snapshot {
         said
     }
 
-    fn delta_update(&self) -> Option<Bytes> {
+    fn encode_delta_update(&self) -> Option<Bytes> {
         let mut gone = Vec::new();
         let told = PageUpdate {
             about: None,
@@ -250,7 +250,7 @@ impl Snapshot {
             events: self.events.iter().skip(self.events.len().saturating_sub(self.events_untold)).collect(),
             gone,
         };
-        (told != PageUpdate::default()).then(|| sse_event("news", &told))
+        (told != PageUpdate::default()).then(|| encode_sse_event("news", &told))
     }
 }
 
@@ -282,26 +282,29 @@ mod tests {
 
     #[test]
     fn pages_are_told_everything_once_and_then_what_differs() {
-        let mut picture = Snapshot::new(About { may_change: true, ..About::default() });
-        picture.apply(SwarmUpdate::Event(Message::default()));
-        assert!(picture.full_update().is_none() && picture.pending_changes().is_none(), "events alone are no swarm");
-        picture.apply(of_tasks(false, vec![task("a", "running"), task("b", "running")], &[]));
-        assert!(picture.is_new());
+        let mut picture = Snapshot::new(DashboardInfo { may_change: true, ..DashboardInfo::default() });
+        picture.apply_swarm_update(SwarmUpdate::Event(Message::default()));
+        assert!(
+            picture.encode_full_update().is_none() && picture.pending_changes().is_none(),
+            "events alone are no swarm"
+        );
+        picture.apply_swarm_update(of_tasks(false, vec![task("a", "running"), task("b", "running")], &[]));
+        assert!(picture.needs_full_broadcast());
         let (name, said) = read(picture.pending_changes());
         assert_eq!((&*name, ids(&said["tasks"]), &said["about"]["mayChange"]), ("all", vec!["a", "b"], &json!(true)));
         assert_eq!(said["events"].as_array().unwrap().len(), 1);
         assert!(picture.pending_changes().is_none());
         // What changes in a way that nobody sees is no news; what changes twice is told once.
-        picture.apply(of_tasks(true, vec![task("a", "running")], &[]));
+        picture.apply_swarm_update(of_tasks(true, vec![task("a", "running")], &[]));
         assert!(picture.pending_changes().is_none());
-        picture.apply(of_tasks(true, vec![task("a", "failed"), task("c", "new")], &["b"]));
-        picture.apply(of_tasks(true, vec![task("c", "running")], &["never there"]));
+        picture.apply_swarm_update(of_tasks(true, vec![task("a", "failed"), task("c", "new")], &["b"]));
+        picture.apply_swarm_update(of_tasks(true, vec![task("c", "running")], &["never there"]));
         let (name, said) = read(picture.pending_changes());
         assert_eq!((&*name, ids(&said["tasks"]), &said["gone"]), ("news", vec!["a", "c"], &json!(["b"])));
         assert_eq!(said["tasks"][1]["state"], "running");
-        assert_eq!(read(picture.full_update()).1["tasks"].as_array().unwrap().len(), 2);
+        assert_eq!(read(picture.encode_full_update()).1["tasks"].as_array().unwrap().len(), 2);
         picture.reset();
-        assert!(picture.full_update().is_none());
+        assert!(picture.encode_full_update().is_none());
     }
 
     #[test]
@@ -311,26 +314,29 @@ mod tests {
             SwarmUpdate::Usage(vec![TasksUsage { id, nano_cpus, memory_bytes, ..TasksUsage::default() }])
         };
         let mut picture = Snapshot::default();
-        picture.apply(of_tasks(false, Vec::new(), &[]));
-        picture.apply(usage(500_000_000, 7 << 20));
+        picture.apply_swarm_update(of_tasks(false, Vec::new(), &[]));
+        picture.apply_swarm_update(usage(500_000_000, 7 << 20));
         assert_eq!(read(picture.pending_changes()).1["loads"], json!([{"id": "n", "cpu": 50, "memoryMib": 7}]));
-        picture.apply(usage(500_000_001, (7 << 20) + 4096));
+        picture.apply_swarm_update(usage(500_000_001, (7 << 20) + 4096));
         assert!(picture.pending_changes().is_none());
     }
 
     #[test]
     fn old_events_make_room() {
         let mut picture = Snapshot::default();
-        picture.apply(of_tasks(false, Vec::new(), &[]));
+        picture.apply_swarm_update(of_tasks(false, Vec::new(), &[]));
         picture.pending_changes();
         for time in 0..=EVENTS_MAX {
-            picture.apply(SwarmUpdate::Event(Message { time: time.try_into().unwrap(), ..Message::default() }));
+            picture.apply_swarm_update(SwarmUpdate::Event(Message {
+                time: time.try_into().unwrap(),
+                ..Message::default()
+            }));
         }
         let (_, said) = read(picture.pending_changes());
         assert_eq!((said["events"].as_array().unwrap().len(), &said["events"][0]["time"]), (EVENTS_MAX, &json!(1)));
-        picture.apply(SwarmUpdate::Event(Message::default()));
+        picture.apply_swarm_update(SwarmUpdate::Event(Message::default()));
         // Who comes now is told the last one with all others.
-        assert_eq!(read(picture.full_update()).1["events"].as_array().unwrap().len(), EVENTS_MAX - 1);
+        assert_eq!(read(picture.encode_full_update()).1["events"].as_array().unwrap().len(), EVENTS_MAX - 1);
         assert_eq!(read(picture.pending_changes()).1["events"].as_array().unwrap().len(), 1);
     }
 }

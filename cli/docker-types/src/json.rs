@@ -71,7 +71,7 @@ impl<'de> Deserializer<'de> for Lenient {
         visitor: V,
     ) -> Result<V::Value, Error> {
         match self.0 {
-            Value::Object(fields) => Fields(fields).take(names).deserialize_map(visitor),
+            Value::Object(fields) => Fields(fields).take_named_fields(names).deserialize_map(visitor),
             value => Self(value).deserialize_map(visitor),
         }
     }
@@ -106,7 +106,7 @@ impl<'de> IntoDeserializer<'de, Error> for Lenient {
 pub(crate) struct Fields(Map<String, Value>);
 
 impl Fields {
-    fn take(&mut self, names: &'static [&'static str]) -> Lenient {
+    fn take_named_fields(&mut self, names: &'static [&'static str]) -> Lenient {
         let mut taken = Map::new();
         for (name, value) in mem::take(&mut self.0) {
             // Go, too, goes by the last one where a field is there twice.
@@ -138,7 +138,7 @@ impl<'de> Deserializer<'de> for &mut Fields {
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.take(names).deserialize_map(visitor)
+        self.take_named_fields(names).deserialize_map(visitor)
     }
 
     forward_to_deserialize_any! {

@@ -50,7 +50,10 @@ fn field_names<T>(read: impl FnOnce(FieldNameProbe) -> Result<T, Error>) -> Vec<
 
 #[test]
 fn each_published_field_is_read_or_left_out_for_a_reason() {
-    for (body, known, published) in [containers(), others(), swarms(), services()].concat() {
+    for (body, known, published) in
+        [container_request_fields(), exec_volume_network_fields(), swarm_request_fields(), service_request_fields()]
+            .concat()
+    {
         assert!(!known.is_empty(), "{body}");
         for name in published.split_whitespace() {
             let is_known = known.iter().any(|known| known.eq_ignore_ascii_case(name));
@@ -60,7 +63,7 @@ fn each_published_field_is_read_or_left_out_for_a_reason() {
     }
 }
 
-fn containers() -> Vec<Body> {
+fn container_request_fields() -> Vec<Body> {
     vec![
         (
             "POST /containers/create",
@@ -120,7 +123,7 @@ fn containers() -> Vec<Body> {
     ]
 }
 
-fn others() -> Vec<Body> {
+fn exec_volume_network_fields() -> Vec<Body> {
     vec![
         (
             "POST /containers/{id}/exec",
@@ -146,7 +149,7 @@ fn others() -> Vec<Body> {
     ]
 }
 
-fn swarms() -> Vec<Body> {
+fn swarm_request_fields() -> Vec<Body> {
     vec![
         (
             "POST /swarm/init",
@@ -179,7 +182,7 @@ fn swarms() -> Vec<Body> {
     ]
 }
 
-fn services() -> Vec<Body> {
+fn service_request_fields() -> Vec<Body> {
     vec![
         (
             "ServiceSpec",

@@ -207,7 +207,7 @@ impl Client<'_> {
             What::Change => _ = swarm.update_blob(BlobKind::Config, name, &data, None).await?,
             What::Remove => swarm.remove_blob(BlobKind::Config, name).await?,
             What::Read => {
-                let data = swarm.blob(BlobKind::Config, name).await?.spec.data.unwrap_or_default();
+                let data = swarm.get_secret_or_config(BlobKind::Config, name).await?.spec.data.unwrap_or_default();
                 return Ok(Answer::Holds(String::from_utf8_lossy(&data.0).parse().ok()));
             }
         }

@@ -44,7 +44,7 @@ async fn ask(engine: &Engine, client: u32, end: Instant, reads: bool) -> Result<
     let (mut answered, mut id) = (0, None::<String>);
     while Instant::now() < end {
         match &id {
-            Some(id) if reads => drop(swarm.blob(BlobKind::Config, id).await?),
+            Some(id) if reads => drop(swarm.get_secret_or_config(BlobKind::Config, id).await?),
             _ => {
                 let name = Some(format!("{prefix}-{answered}"));
                 let spec = BlobSpec { name, data: Some(Data(b"bench".to_vec())), ..BlobSpec::default() };

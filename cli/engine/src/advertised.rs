@@ -40,7 +40,7 @@ impl AdvertisedState {
     }
 
     /// The generic resources.
-    pub(crate) fn resources(&self) -> Resources {
+    pub(crate) fn generic_resources(&self) -> Resources {
         let units = |(kind, names): (&String, &Vec<String>)| (kind.clone(), ResourceUnits { names: names.clone() });
         Resources {
             generic: self.counted.clone(),
@@ -58,7 +58,7 @@ impl AdvertisedState {
             self.labels.clone_from(labels);
         }
         if let Some(resources) = &given.generic_resources {
-            let resources = generic_resources::parse_advertised(resources)?;
+            let resources = generic_resources::parse_advertised_resources(resources)?;
             self.counted = resources.generic;
             self.named = resources.named.into_iter().map(|(kind, units)| (kind, units.names)).collect();
         }
@@ -73,7 +73,7 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::Forbidden`] for non-root callers, [`ErrorKind::BadArgument`] for invalid resources; the file cannot
     /// be written.
-    pub(crate) fn advertise(&self, given: &Advertised) -> Result<()> {
+    pub(crate) fn store_advertised_settings(&self, given: &Advertised) -> Result<()> {
         if *given == Advertised::default() {
             return Ok(());
         }
@@ -102,8 +102,8 @@ mod tests {
         told.apply_changes(&Advertised { generic_resources: Some(vec![ssds]), ..Advertised::default() }).unwrap();
         let labels = BTreeMap::from([("disk".to_owned(), "ssd".to_owned())]);
         told.apply_changes(&Advertised { engine_labels: Some(labels.clone()), ..Advertised::default() }).unwrap();
-        assert_eq!((told.resources().generic["SSD"], &told.labels), (2, &labels));
+        assert_eq!((told.generic_resources().generic["SSD"], &told.labels), (2, &labels));
         told.apply_changes(&Advertised { generic_resources: Some(Vec::new()), ..Advertised::default() }).unwrap();
-        assert_eq!((told.resources(), &told.labels), (Resources::default(), &labels));
+        assert_eq!((told.generic_resources(), &told.labels), (Resources::default(), &labels));
     }
 }

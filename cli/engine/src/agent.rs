@@ -24,7 +24,7 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::Forbidden`] for non-root callers, [`ErrorKind::NotInSwarm`], and [`ErrorKind::Unavailable`] if the
     /// agent is not running.
-    pub(crate) async fn agent(&self) -> Result<Client> {
+    pub(crate) async fn connect_to_local_agent(&self) -> Result<Client> {
         // First, because only root can read the directory that is checked next.
         self.require_root()?;
         if !self.is_in_swarm() {

@@ -35,15 +35,15 @@ impl ListBlobs {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
     pub fn check(&self) -> Result<()> {
-        self.filters.accept(&["id", "label", "name", "names"])
+        self.filters.reject_unknown_keys(&["id", "label", "name", "names"])
     }
 
     fn matches(&self, blob: &docker::Blob) -> bool {
         let empty = BTreeMap::new();
-        self.filters.any("id", |id| blob.id.starts_with(id))
-            && self.filters.any("name", |name| blob.name().starts_with(name))
-            && self.filters.any("names", |name| blob.name() == name)
-            && self.filters.labels("label", blob.spec.labels.as_ref().unwrap_or(&empty))
+        self.filters.any_value_matches("id", |id| blob.id.starts_with(id))
+            && self.filters.any_value_matches("name", |name| blob.name().starts_with(name))
+            && self.filters.any_value_matches("names", |name| blob.name() == name)
+            && self.filters.all_labels_match("label", blob.spec.labels.as_ref().unwrap_or(&empty))
     }
 }
 
@@ -87,9 +87,15 @@ impl Swarm {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
-    pub async fn blob(&self, kind: BlobKind, name: &str) -> Result<docker::Blob> {
+    pub async fn get_secret_or_config(&self, kind: BlobKind, name: &str) -> Result<docker::Blob> {
         let request = GetBlobRequest { kind: kind.into(), r#ref: name.to_owned() };
         Ok(to_docker_blob(&self.client().get_blob(request).await?.blob.unwrap_or_default()))
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `get_secret_or_config`")]
+    pub async fn blob(&self, kind: BlobKind, name: &str) -> Result<docker::Blob> {
+        self.get_secret_or_config(kind, name).await
     }
 
     /// Lists the matching secrets or configs, sorted by name.
@@ -118,7 +124,7 @@ impl Swarm {
         data: &Data,
         on_change: Option<&str>,
     ) -> Result<NewVersion> {
-        let blob = self.blob(kind, name).await?;
+        let blob = self.get_secret_or_config(kind, name).await?;
         if blob.spec.templating.is_some() {
             check_template(kind, &data.0)?;
         }
@@ -133,7 +139,7 @@ impl Swarm {
     /// # Errors
     /// As [`Swarm::update_blob`], [`crate::ErrorKind::BadArgument`] for a changed name or template driver,
     /// [`crate::ErrorKind::OutOfSequence`] for an older version.
-    pub async fn respecify_blob(
+    pub async fn update_secret_or_config_spec(
         &self,
         kind: BlobKind,
         name: &str,
@@ -141,8 +147,20 @@ impl Swarm {
         spec: &docker::BlobSpec,
     ) -> Result<NewVersion> {
         reject_unsupported_fields(spec)?;
-        let blob = self.blob(kind, name).await?;
+        let blob = self.get_secret_or_config(kind, name).await?;
         Ok(self.client().update_blob(to_update_request(kind, &blob, version, spec)?).await?.into())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `update_secret_or_config_spec`")]
+    pub async fn respecify_blob(
+        &self,
+        kind: BlobKind,
+        name: &str,
+        version: u64,
+        spec: &docker::BlobSpec,
+    ) -> Result<NewVersion> {
+        self.update_secret_or_config_spec(kind, name, version, spec).await
     }
 
     /// Rolls the content back to `version`, or to the one before the current version.
@@ -160,8 +178,8 @@ impl Swarm {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
-    pub async fn blob_history(&self, kind: BlobKind, name: &str) -> Result<Vec<UsedVersion>> {
-        let blob = self.blob(kind, name).await?;
+    pub async fn list_content_versions(&self, kind: BlobKind, name: &str) -> Result<Vec<UsedVersion>> {
+        let blob = self.get_secret_or_config(kind, name).await?;
         let services = self.client().list_services(ListServicesRequest {}).await?.services;
         let present = blob.content_version.unwrap_or_default();
         let used = |number: u64| {
@@ -188,6 +206,12 @@ impl Swarm {
         Ok(versions.collect())
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `list_content_versions`")]
+    pub async fn blob_history(&self, kind: BlobKind, name: &str) -> Result<Vec<UsedVersion>> {
+        self.list_content_versions(kind, name).await
+    }
+
     /// Removes one that no service uses.
     ///
     /// # Errors
@@ -203,12 +227,12 @@ fn reject_unsupported_fields(spec: &docker::BlobSpec) -> Result<()> {
     reject_if_set("Driver", &spec.driver)
 }
 
-fn annotations(spec: &docker::BlobSpec) -> Annotations {
+fn to_annotations(spec: &docker::BlobSpec) -> Annotations {
     Annotations { name: spec.name.clone().unwrap_or_default(), labels: spec.labels.clone().unwrap_or_default() }
 }
 
 /// The template driver's name, or "" if the content is not a template.
-fn template_driver(spec: &docker::BlobSpec) -> String {
+fn template_driver_name(spec: &docker::BlobSpec) -> String {
     spec.templating.as_ref().and_then(|driver| driver.name.clone()).unwrap_or_default()
 }
 
@@ -223,8 +247,8 @@ pub(crate) fn to_create_request(kind: BlobKind, spec: &docker::BlobSpec) -> Resu
     }
     Ok(CreateBlobRequest {
         kind: kind.into(),
-        annotations: Some(annotations(spec)),
-        template_driver: template_driver(spec),
+        annotations: Some(to_annotations(spec)),
+        template_driver: template_driver_name(spec),
         data: spec.data.as_ref().map(|data| data.0.clone()).unwrap_or_default().into(),
     })
 }
@@ -240,7 +264,7 @@ pub(crate) fn to_update_request(
     spec: &docker::BlobSpec,
 ) -> Result<UpdateBlobRequest> {
     let data = spec.data.clone().unwrap_or_default().0;
-    if spec.templating.is_some() && template_driver(spec) != template_driver(&present.spec) {
+    if spec.templating.is_some() && template_driver_name(spec) != template_driver_name(&present.spec) {
         return Err(Error::bad_argument(format!(
             "the template driver of a {kind} cannot be changed: create a new one instead"
         )));
@@ -252,7 +276,7 @@ pub(crate) fn to_update_request(
         kind: kind.into(),
         r#ref: present.id.clone(),
         data: data.into(),
-        annotations: Some(annotations(spec)),
+        annotations: Some(to_annotations(spec)),
         seen_version: version,
         ..UpdateBlobRequest::default()
     })
@@ -263,7 +287,7 @@ fn check_template(kind: BlobKind, data: &[u8]) -> Result<()> {
     let lookups = LOOKUPS.map(|name| (name, Box::new(|_: &str| Ok(String::new())) as Lookup));
     let text =
         std::str::from_utf8(data).map_err(|_| Error::bad_argument(format!("a {kind} template has to be text")))?;
-    match (template::compile_with(text, lookups.into()), kind) {
+    match (template::compile_with_lookups(text, lookups.into()), kind) {
         (Ok(_), _) => Ok(()),
         (Err(words), BlobKind::Config) => Err(Error::bad_argument(words)),
         // The error message would quote the secret.

@@ -15,7 +15,7 @@ impl Swarm {
     }
 
     /// Registries whose credential check timed out, so that a stack waits once per registry, not once per service.
-    pub(crate) fn silent_registries(&self) -> MutexGuard<'_, BTreeSet<String>> {
+    pub(crate) fn lock_timed_out_registries(&self) -> MutexGuard<'_, BTreeSet<String>> {
         self.silent_registries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -27,7 +27,7 @@ impl Swarm {
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
-    pub(crate) async fn cluster(&self) -> Result<Cluster> {
+    pub(crate) async fn fetch_cluster_object(&self) -> Result<Cluster> {
         Ok(self.client().get_cluster(GetClusterRequest {}).await?.cluster.unwrap_or_default())
     }
 }
@@ -42,7 +42,7 @@ pub struct Swarm {
 }
 
 /// Converts a cluster error, replacing the message of a not-found error.
-pub(crate) fn map_not_found(error: skep_cluster::Error, missing: impl FnOnce() -> String) -> Error {
+pub(crate) fn replace_not_found_message(error: skep_cluster::Error, missing: impl FnOnce() -> String) -> Error {
     match error.kind() {
         ErrorKind::NotFound => Error::not_found(missing()),
         _ => error.into(),
@@ -88,6 +88,10 @@ impl Engine {
     /// [`ErrorKind::Forbidden`] for non-root callers, [`ErrorKind::NotInSwarm`], and [`ErrorKind::Unavailable`] if the
     /// agent is not running.
     pub async fn swarm(&self) -> Result<Swarm> {
-        Ok(Swarm { client: self.agent().await?, engine: self.clone(), silent_registries: Arc::default() })
+        Ok(Swarm {
+            client: self.connect_to_local_agent().await?,
+            engine: self.clone(),
+            silent_registries: Arc::default(),
+        })
     }
 }

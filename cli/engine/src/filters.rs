@@ -31,16 +31,28 @@ impl Filters {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
-    pub fn accept(&self, known: &[&str]) -> Result<()> {
+    pub fn reject_unknown_keys(&self, known: &[&str]) -> Result<()> {
         match self.0.keys().find(|key| !known.contains(&key.as_str())) {
             Some(key) => Err(Error::bad_argument(format!("invalid filter '{key}'"))),
             None => Ok(()),
         }
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `reject_unknown_keys`")]
+    pub fn accept(&self, known: &[&str]) -> Result<()> {
+        self.reject_unknown_keys(known)
+    }
+
     /// Whether no filter has this key, or one of those that have holds.
-    pub fn any(&self, key: &str, holds: impl Fn(&str) -> bool) -> bool {
+    pub fn any_value_matches(&self, key: &str, holds: impl Fn(&str) -> bool) -> bool {
         self.0.get(key).is_none_or(|values| values.iter().any(|value| holds(value)))
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `any_value_matches`")]
+    pub fn any(&self, key: &str, holds: impl Fn(&str) -> bool) -> bool {
+        self.any_value_matches(key, holds)
     }
 
     /// The values given for a key.
@@ -54,16 +66,23 @@ impl Filters {
     }
 
     /// Whether the labels satisfy every filter of this key.
-    pub fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
+    pub fn all_labels_match(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(key).iter().all(|wanted| match wanted.split_once('=') {
             Some((name, value)) => labels.get(name).is_some_and(|found| found == value),
             None => labels.contains_key(wanted),
         })
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `all_labels_match`")]
+    pub fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
+        self.all_labels_match(key, labels)
+    }
+
     /// Whether `label` holds for these labels and `label!`, if it is given, does not.
     pub(crate) fn matches_label_filters(&self, labels: &BTreeMap<String, String>) -> bool {
-        self.labels("label", labels) && (self.values("label!").is_empty() || !self.labels("label!", labels))
+        self.all_labels_match("label", labels)
+            && (self.values("label!").is_empty() || !self.all_labels_match("label!", labels))
     }
 
     /// The names that a key lets through: the very name, or what a regular expression matches, as docker has it. Every
@@ -74,7 +93,7 @@ impl Filters {
     pub fn names(&self, key: &str) -> Result<Names> {
         let read = |value: &String| match Regex::new(value) {
             Ok(pattern) => Ok((value.clone(), pattern)),
-            Err(_) => Err(invalid(key, value)),
+            Err(_) => Err(invalid_filter_error(key, value)),
         };
         Ok(Names(self.0.get(key).map(|values| values.iter().map(read).collect()).transpose()?))
     }
@@ -84,30 +103,39 @@ impl Filters {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] if the value is not a boolean.
     pub fn flag(&self, key: &str) -> Result<Option<bool>> {
-        self.values(key).first().map(|value| parse_go_bool(value).ok_or_else(|| invalid(key, value))).transpose()
+        self.values(key)
+            .first()
+            .map(|value| parse_go_bool(value).ok_or_else(|| invalid_filter_error(key, value)))
+            .transpose()
     }
 
     /// Refuses values of a key that are not among those that exist.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
+    pub fn validate_values(&self, key: &str, possible: &[&str]) -> Result<()> {
+        self.validate_values_with(key, |value| possible.contains(&value))
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `validate_values`")]
     pub fn check(&self, key: &str, possible: &[&str]) -> Result<()> {
-        self.check_each(key, |value| possible.contains(&value))
+        self.validate_values(key, possible)
     }
 
     /// Refuses values of a key that cannot be read.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
-    pub(crate) fn check_each(&self, key: &str, readable: impl Fn(&str) -> bool) -> Result<()> {
+    pub(crate) fn validate_values_with(&self, key: &str, readable: impl Fn(&str) -> bool) -> Result<()> {
         match self.values(key).iter().find(|value| !readable(value)) {
-            Some(value) => Err(invalid(key, value)),
+            Some(value) => Err(invalid_filter_error(key, value)),
             None => Ok(()),
         }
     }
 }
 
-fn invalid(key: &str, value: &str) -> Error {
+fn invalid_filter_error(key: &str, value: &str) -> Error {
     Error::bad_argument(format!("invalid filter '{key}={value}'"))
 }
 
@@ -184,14 +212,14 @@ mod tests {
     #[test]
     fn keys_are_and_values_are_or() {
         let filters = filters(&[("name", "a"), ("name", "b"), ("label", "x"), ("label", "y=1")]);
-        assert!(filters.any("name", |value| value == "b"));
-        assert!(!filters.any("name", |value| value == "c"));
-        assert!(filters.any("other", |_| false));
+        assert!(filters.any_value_matches("name", |value| value == "b"));
+        assert!(!filters.any_value_matches("name", |value| value == "c"));
+        assert!(filters.any_value_matches("other", |_| false));
         let labels = BTreeMap::from([("x".to_owned(), String::new()), ("y".to_owned(), "1".to_owned())]);
-        assert!(filters.labels("label", &labels));
-        assert!(!filters.labels("label", &BTreeMap::new()));
-        filters.accept(&["name", "label"]).unwrap();
-        let refused = filters.accept(&["label"]).unwrap_err();
+        assert!(filters.all_labels_match("label", &labels));
+        assert!(!filters.all_labels_match("label", &BTreeMap::new()));
+        filters.reject_unknown_keys(&["name", "label"]).unwrap();
+        let refused = filters.reject_unknown_keys(&["label"]).unwrap_err();
         assert_eq!((refused.to_string().as_str(), refused.kind()), ("invalid filter 'name'", ErrorKind::BadArgument));
     }
 
@@ -224,7 +252,7 @@ mod tests {
             ("invalid filter 'name=we[b'", ErrorKind::BadArgument)
         );
         assert!(filters(&[("dangling", "maybe")]).flag("dangling").is_err());
-        assert!(filters(&[("status", "foo")]).check("status", &["running"]).is_err());
+        assert!(filters(&[("status", "foo")]).validate_values("status", &["running"]).is_err());
     }
 
     #[test]

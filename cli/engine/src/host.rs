@@ -36,7 +36,7 @@ pub(crate) fn supports_swap_limit() -> bool {
 }
 
 /// How many files this process has open.
-pub(crate) fn open_files() -> i64 {
+pub(crate) fn open_file_count() -> i64 {
     let count = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     i64::try_from(count).unwrap_or(i64::MAX)
 }

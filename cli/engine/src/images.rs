@@ -88,7 +88,7 @@ impl PlatformChoice {
             // Docker's clients may name only the operating system, or only this machine's architecture.
             let text = match text {
                 "linux" | "windows" => format!("{text}/{}", host.architecture),
-                _ if skep_common::architecture(text) == host.architecture => format!("{}/{text}", host.os),
+                _ if skep_common::to_go_architecture(text) == host.architecture => format!("{}/{text}", host.os),
                 _ => text.to_owned(),
             };
             text.parse::<Platform>().map_err(|error| Error::bad_argument(error.to_string()))
@@ -104,14 +104,16 @@ impl PlatformChoice {
     pub fn check(&self, name: &str, image: &Image) -> Result<Option<String>> {
         let variant = image.variant.clone().filter(|variant| !variant.is_empty());
         let made_for = Platform { os: image.os.clone(), architecture: image.architecture.clone(), variant };
-        let fits = |wanted: &Platform| image.listed_for.iter().chain([&made_for]).any(|platform| wanted.runs(platform));
+        let fits = |wanted: &Platform| {
+            image.listed_for.iter().chain([&made_for]).any(|platform| wanted.can_run_image_for(platform))
+        };
         let host = Platform::host();
         match &self.0 {
             Some(wanted) if !fits(wanted) => Err(Error::not_found(format!(
                 "image with reference {name} was found but its platform ({made_for}) does not match the specified \
                  platform ({wanted})"
             ))),
-            None if !host.runs(&made_for) => Ok(Some(format!(
+            None if !host.can_run_image_for(&made_for) => Ok(Some(format!(
                 "The requested image's platform ({made_for}) does not match the detected host platform ({host}) and no \
                  specific platform was requested"
             ))),
@@ -123,7 +125,7 @@ impl PlatformChoice {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
-    pub(crate) fn require(&self, name: &str, image: &Image) -> Result<()> {
+    pub(crate) fn require_requested_platform(&self, name: &str, image: &Image) -> Result<()> {
         match self.0 {
             Some(_) => self.check(name, image).map(drop),
             None => Ok(()),
@@ -162,7 +164,7 @@ impl PruneImages {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
     pub fn all(&self) -> Result<bool> {
-        self.filters.accept(&["dangling", "until", "label", "label!"])?;
+        self.filters.reject_unknown_keys(&["dangling", "until", "label", "label!"])?;
         Ok(self.filters.flag("dangling")? == Some(false))
     }
 }
@@ -217,7 +219,7 @@ impl Engine {
     ) -> Result<Pulled> {
         let engine = self.clone();
         let runtime = run_blocking(move || engine.runtime()).await?;
-        Ok(pull(&runtime, reference, options, progress).await?)
+        Ok(pull_and_log_event(&runtime, reference, options, progress).await?)
     }
 
     /// Everything about an image.
@@ -227,7 +229,7 @@ impl Engine {
     pub fn inspect_image(&self, name: &str, platform: &PlatformChoice) -> Result<docker::Image> {
         let runtime = self.runtime()?;
         let image = runtime.images().resolve(name)?;
-        platform.require(name, &image)?;
+        platform.require_requested_platform(name, &image)?;
         Ok(to_docker_image(&image, runtime.images().last_checked_at(&image.id)))
     }
 
@@ -238,8 +240,13 @@ impl Engine {
     pub fn tag_image(&self, name: &str, target: &Reference) -> Result<()> {
         let runtime = self.runtime()?;
         runtime.images().tag(name, target)?;
-        if let Ok(image) = runtime.images().resolve(&target.familiar()) {
-            runtime.journal().image("tag", &image.id.to_string(), &target.familiar(), &image.config.labels);
+        if let Ok(image) = runtime.images().resolve(&target.familiar_reference()) {
+            runtime.journal().record_image_event(
+                "tag",
+                &image.id.to_string(),
+                &target.familiar_reference(),
+                &image.config.labels,
+            );
         }
         Ok(())
     }
@@ -253,9 +260,9 @@ impl Engine {
         let runtime = self.runtime()?;
         // One that is damaged can be removed, too.
         let known: Vec<Image> = runtime.images().resolve(name).into_iter().collect();
-        known.iter().try_for_each(|image| platform.require(name, image))?;
+        known.iter().try_for_each(|image| platform.require_requested_platform(name, image))?;
         let removed = runtime.images().remove(name, force, &|image| runtime.image_users(image))?;
-        journal_removal(&runtime, &known, &removed);
+        log_removal_events(&runtime, &known, &removed);
         Ok(removed.into_iter().map(to_docker_deleted).collect())
     }
 
@@ -277,8 +284,8 @@ impl Engine {
         let takes_any = ["until", "label", "label!"].iter().all(|key| request.filters.values(key).is_empty());
         let is_meant = |id: &ImageId| takes_any || known.iter().any(|image| image.id == *id && is_meant(image));
         let sizes: Vec<(String, u64)> = known.iter().map(|image| (image.id.to_string(), image.size)).collect();
-        let removed = runtime.images().prune_among(all, &is_meant, &|image| runtime.image_users(image))?;
-        journal_removal(&runtime, &known, &removed);
+        let removed = runtime.images().prune_matching_images(all, &is_meant, &|image| runtime.image_users(image))?;
+        log_removal_events(&runtime, &known, &removed);
         let size = |removed: &Removed| match removed {
             Removed::Deleted(id) => sizes.iter().find(|(other, _)| other == id).map(|(_, size)| *size),
             Removed::Untagged(_) => None,
@@ -293,7 +300,7 @@ impl Engine {
 ///
 /// # Errors
 /// As [`skep_image::pull`].
-pub(crate) async fn pull(
+pub(crate) async fn pull_and_log_event(
     runtime: &Runtime,
     reference: &Reference,
     options: &PullOptions,
@@ -303,7 +310,12 @@ pub(crate) async fn pull(
     let (runtime, reference, id) = (runtime.clone(), reference.clone(), pulled.id);
     let told = run_blocking(move || {
         let labels = runtime.images().image(&id)?.config.labels;
-        runtime.journal().image("pull", &reference.familiar(), &reference.familiar_name(), &labels);
+        runtime.journal().record_image_event(
+            "pull",
+            &reference.familiar_reference(),
+            &reference.familiar_name(),
+            &labels,
+        );
         // A reference by digest never becomes stale.
         if reference.digest().is_none() {
             runtime.images().set_last_checked_at(&id, Timestamp::now())?;
@@ -316,7 +328,7 @@ pub(crate) async fn pull(
 }
 
 /// Writes `untag` and `delete` events for the `known` images to the journal.
-fn journal_removal(runtime: &Runtime, known: &[Image], removed: &[Removed]) {
+fn log_removal_events(runtime: &Runtime, known: &[Image], removed: &[Removed]) {
     for removed in removed {
         let (action, image) = match removed {
             Removed::Untagged(name) => ("untag", known.iter().find(|image| has_reference(image, name))),
@@ -325,13 +337,13 @@ fn journal_removal(runtime: &Runtime, known: &[Image], removed: &[Removed]) {
         };
         if let Some(image) = image {
             let id = image.id.to_string();
-            runtime.journal().image(action, &id, &id, &image.config.labels);
+            runtime.journal().record_image_event(action, &id, &id, &image.config.labels);
         }
     }
 }
 
 fn has_reference(image: &Image, name: &str) -> bool {
-    image.references.iter().chain(&image.repo_digests).any(|reference| reference.familiar() == name)
+    image.references.iter().chain(&image.repo_digests).any(|reference| reference.familiar_reference() == name)
 }
 
 fn to_docker_deleted(removed: Removed) -> docker::Deleted {
@@ -342,11 +354,16 @@ fn to_docker_deleted(removed: Removed) -> docker::Deleted {
 }
 
 fn to_docker_image(image: &Image, asked: Option<Timestamp>) -> docker::Image {
-    let digests = image.repo_digests.iter().filter_map(digest_name).collect();
+    let digests = image.repo_digests.iter().filter_map(format_repo_digest).collect();
     docker::Image {
         id: image.id.to_string(),
         parent: image.parent.map(|id| id.to_string()).unwrap_or_default(),
-        repo_tags: image.references.iter().filter(|name| name.tag().is_some()).map(Reference::familiar).collect(),
+        repo_tags: image
+            .references
+            .iter()
+            .filter(|name| name.tag().is_some())
+            .map(Reference::familiar_reference)
+            .collect(),
         repo_digests: digests,
         created: rfc3339(image.created),
         author: image.author.clone().unwrap_or_default(),
@@ -375,7 +392,7 @@ fn to_docker_image(image: &Image, asked: Option<Timestamp>) -> docker::Image {
 }
 
 /// `nginx@sha256:…`
-fn digest_name(name: &Reference) -> Option<String> {
+fn format_repo_digest(name: &Reference) -> Option<String> {
     name.digest().map(|digest| format!("{}@{digest}", name.familiar_name()))
 }
 

@@ -69,7 +69,7 @@ impl Engine {
             images: runtime.images().list()?.len() as u64,
             driver: "overlay".to_owned(),
             logging_driver: "json-file".to_owned(),
-            plugins: Some(plugins()),
+            plugins: Some(builtin_plugins()),
             cgroup_driver: if cgroup::are_available() { "cgroupfs" } else { "none" }.to_owned(),
             cgroup_version: Some(host::cgroup_version().to_owned()),
             kernel_version: text(host.as_ref().map(|host| host.release())),
@@ -84,7 +84,7 @@ impl Engine {
             security_options: security_options(&runtime),
             cdi_spec_dirs: Some(roots.device_directories().map(|path| path.to_string_lossy().into_owned()).to_vec()),
             discovered_devices: Some(discovered).filter(|found| !found.is_empty()),
-            warnings: Some(warnings(&runtime, &devices)),
+            warnings: Some(collect_host_warnings(&runtime, &devices)),
             cgroup_parent: Some(roots.cgroup_parent.clone()),
             load_balancer: Some(host::load_balancer(runtime.net()).to_owned()),
             root_dir: Some(roots.root.to_string_lossy().into_owned()),
@@ -135,7 +135,7 @@ fn security_options(runtime: &Runtime) -> Vec<String> {
     present.chain(["name=seccomp,profile=builtin"]).map(str::to_owned).collect()
 }
 
-fn warnings(runtime: &Runtime, devices: &Devices) -> Vec<String> {
+fn collect_host_warnings(runtime: &Runtime, devices: &Devices) -> Vec<String> {
     let findings = runtime.net().diagnose().unwrap_or_default();
     let findings = findings.iter().map(|finding| format!("{} ({})", finding.problem, finding.remedy));
     let problems = devices.problems().iter().map(|problem| format!("CDI: {problem}"));
@@ -143,7 +143,7 @@ fn warnings(runtime: &Runtime, devices: &Devices) -> Vec<String> {
 }
 
 /// What is compiled in, under docker's names for it.
-pub(crate) fn plugins() -> Map<String, Value> {
+pub(crate) fn builtin_plugins() -> Map<String, Value> {
     let network = ["bridge", "host", "ipvlan", "macvlan", "null", "overlay"];
     let listed = [("Volume", json!(["local"])), ("Network", json!(network)), ("Authorization", Value::Null)];
     let all = listed.into_iter().chain([("Log", json!(LOG_DRIVERS))]);

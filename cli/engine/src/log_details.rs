@@ -22,11 +22,11 @@ pub fn prefix(details: &LogDetails) -> String {
 
 /// URL-encodes names and values, as Docker's engine does; its clients decode them.
 pub fn escaped(details: &LogDetails) -> LogDetails {
-    details.iter().map(|(name, value)| (escape(name), escape(value))).collect()
+    details.iter().map(|(name, value)| (url_query_escape(name), url_query_escape(value))).collect()
 }
 
 /// As Go writes what is part of a query.
-fn escape(text: &str) -> String {
+fn url_query_escape(text: &str) -> String {
     let escaped = text.bytes().map(|byte| match byte {
         b' ' => "+".to_owned(),
         b'-' | b'_' | b'.' | b'~' => char::from(byte).to_string(),
@@ -45,7 +45,7 @@ impl Swarm {
         let found = self.client().get_task(GetTaskRequest { r#ref: task.to_owned() }).await?;
         let task = Task::from(found.task.unwrap_or_default());
         let options = task.log_driver().map(|driver| driver.options.clone()).unwrap_or_default();
-        Ok(log_attributes(&options, &task_to_container::labels(&task), &task.spec.container.env)?)
+        Ok(log_attributes(&options, &task_to_container::task_container_labels(&task), &task.spec.container.env)?)
     }
 }
 

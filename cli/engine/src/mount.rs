@@ -110,7 +110,7 @@ impl MountSpec {
 ///
 /// # Errors
 /// Docker's words.
-pub fn check(mount: &MountSpec) -> Result<(), String> {
+pub fn validate_mount(mount: &MountSpec) -> Result<(), String> {
     let invalid = |reason: &str| Err(format!("invalid mount config for type \"{}\": {reason}", mount.kind.name()));
     let requires = |how: &str, other: &str| {
         Err(format!("option 'bind-recursive={how}' requires '{other}' to be specified in conjunction"))
@@ -142,6 +142,12 @@ pub fn check(mount: &MountSpec) -> Result<(), String> {
     }
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `validate_mount`")]
+pub fn check(mount: &MountSpec) -> Result<(), String> {
+    validate_mount(mount)
+}
+
 /// Accepts only the `local` volume driver.
 ///
 /// # Errors
@@ -157,7 +163,7 @@ pub(crate) fn validate_volume_driver(name: &str) -> Result<(), String> {
 }
 
 /// The mount as a service's specification has it.
-pub(crate) fn to_api(mount: &MountSpec) -> ApiMount {
+pub(crate) fn to_proto_mount_spec(mount: &MountSpec) -> ApiMount {
     let kind = match mount.kind {
         Kind::Bind => MountType::Bind,
         Kind::Volume => MountType::Volume,
@@ -183,7 +189,7 @@ pub(crate) fn to_api(mount: &MountSpec) -> ApiMount {
 }
 
 /// And back, on the node that makes the container.
-pub(crate) fn from_api(mount: &ApiMount) -> MountSpec {
+pub(crate) fn from_proto_mount(mount: &ApiMount) -> MountSpec {
     MountSpec {
         kind: match mount.r#type() {
             MountType::Bind => Kind::Bind,
@@ -212,7 +218,7 @@ pub(crate) fn from_api(mount: &ApiMount) -> MountSpec {
 ///
 /// # Errors
 /// It needs what skep's volumes do not have; in the user's words.
-pub(crate) fn to_runtime(spec: &MountSpec) -> Result<RuntimeMount, String> {
+pub(crate) fn to_runtime_mount(spec: &MountSpec) -> Result<RuntimeMount, String> {
     let kind = match spec.kind {
         Kind::Bind => RuntimeMountType::Bind {
             source: PathBuf::from(&spec.source),
@@ -249,7 +255,7 @@ pub(crate) fn to_runtime(spec: &MountSpec) -> Result<RuntimeMount, String> {
 }
 
 /// Converts a runtime mount back, for inspecting a container.
-pub(crate) fn from_runtime(mount: &RuntimeMount) -> MountSpec {
+pub(crate) fn from_runtime_mount(mount: &RuntimeMount) -> MountSpec {
     let spec = MountSpec { target: mount.target.clone(), read_only: mount.read_only, ..MountSpec::default() };
     match mount.kind.clone() {
         RuntimeMountType::Bind { source, create_source, propagation, non_recursive, writable_below, relabel } => {

@@ -41,7 +41,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::Conflict`].
-    pub(crate) async fn check_network_name(&self, request: &CreateRequest) -> Result<()> {
+    pub(crate) async fn reject_duplicate_network_name(&self, request: &CreateRequest) -> Result<()> {
         if !self.is_in_swarm() || request.config_only == Some(true) {
             return Ok(());
         }
@@ -54,10 +54,10 @@ impl Engine {
                 .flatten()
                 .filter(is_local_scope)
                 .and_then(|view| view.definition);
-            own.is_some_and(|network| network.name == name && network.has_names())
+            own.is_some_and(|network| network.name == name && network.resolves_container_names())
         } else {
             let asked = tokio::time::timeout(NAME_CHECK_TIMEOUT, self.get_swarm_network(name.to_owned())).await;
-            matches!(asked, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|it| network::from_swarm_network(it).name == name))
+            matches!(asked, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|it| network::swarm_network_to_list_entry(it).name == name))
         };
         match is_taken {
             true => Err(Error::conflict(format!("network with name {name} already exists"))),
@@ -71,7 +71,7 @@ impl Engine {
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::Conflict`] for a name that is taken, and
     /// for an overlay what the swarm says.
     pub async fn create_network(&self, request: &CreateRequest) -> Result<String> {
-        self.check_network_name(request).await?;
+        self.reject_duplicate_network_name(request).await?;
         let (engine, asked) = (self.clone(), request.clone());
         match run_blocking(move || engine.create_network_blocking(&asked)).await? {
             Some(id) => Ok(id),
@@ -107,7 +107,7 @@ impl Engine {
     }
 
     fn create_local_network(&self, request: &CreateRequest, moves_here: bool) -> Result<Option<String>> {
-        reject_unsupported(request)?;
+        reject_unsupported_options(request)?;
         let driver = if request.driver.is_empty() { "bridge" } else { request.driver.as_str() };
         // A config-only network is always local: as in Docker, driver and scope are ignored.
         let (driver, scope) = match request.config_only {
@@ -116,7 +116,7 @@ impl Engine {
         };
         match (driver, scope) {
             ("overlay", _) => Ok(None),
-            ("bridge" | "macvlan" | "ipvlan", Some("swarm")) if config_from(request).is_some() => Ok(None),
+            ("bridge" | "macvlan" | "ipvlan", Some("swarm")) if config_source_network(request).is_some() => Ok(None),
             ("bridge" | "macvlan" | "ipvlan", Some("swarm")) => Err(Error::bad_argument(format!(
                 "a swarm-scoped {driver} network needs per-node settings: store them on each node with network \
                  create --config-only and refer to them with --config-from, or use the overlay driver"
@@ -145,7 +145,7 @@ impl Engine {
     /// [`ErrorKind::BadArgument`], or what the swarm says.
     pub async fn create_overlay(&self, request: &CreateRequest) -> Result<String> {
         let asked = to_overlay_request(request)?;
-        Ok(self.agent().await?.create_network(asked).await?.network.unwrap_or_default().id)
+        Ok(self.connect_to_local_agent().await?.create_network(asked).await?.network.unwrap_or_default().id)
     }
 
     /// One network: what this machine has of it, and what the swarm knows.
@@ -171,11 +171,11 @@ impl Engine {
                 if is_local_scope(&view)
                     && view.definition.as_ref().is_some_and(|network| is_unambiguously_local(network, name)) =>
             {
-                Ok(Some(network::from_local_view(&view)))
+                Ok(Some(network::local_view_to_docker(&view)))
             }
             _ if self.is_in_swarm() => Ok(None),
-            Some(view) => Ok(Some(network::from_local_view(&view))),
-            None => Err(not_found(name)),
+            Some(view) => Ok(Some(network::local_view_to_docker(&view))),
+            None => Err(network_not_found_error(name)),
         }
     }
 
@@ -191,14 +191,14 @@ impl Engine {
     /// As [`Self::inspect_network`].
     pub async fn inspect_overlay(&self, name: &str) -> Result<Network> {
         match self.resolve_network(name).await {
-            Ok(ResolvedNetwork::Machines(view)) => Ok(network::from_local_view(&view)),
+            Ok(ResolvedNetwork::Machines(view)) => Ok(network::local_view_to_docker(&view)),
             Ok(ResolvedNetwork::Swarms(answer)) => {
                 let id = answer.network.as_ref().map_or("", |network| &network.id);
                 Ok(network::swarm_network_to_docker(&answer, self.local_network_view_async(id).await?.as_ref()))
             }
             // A worker cannot ask, but knows what it carries.
             Err(error) => {
-                self.local_network_view_async(name).await?.map(|view| network::from_local_view(&view)).ok_or(error)
+                self.local_network_view_async(name).await?.map(|view| network::local_view_to_docker(&view)).ok_or(error)
             }
         }
     }
@@ -224,7 +224,7 @@ impl Engine {
             (Err(error), Some(view)) if error.kind() == ErrorKind::NotFound => {
                 Ok(ResolvedNetwork::Machines(Box::new(view)))
             }
-            (Err(error), None) if error.kind() == ErrorKind::NotFound => Err(not_found(name)),
+            (Err(error), None) if error.kind() == ErrorKind::NotFound => Err(network_not_found_error(name)),
             (Err(error), _) => Err(error),
         }
     }
@@ -243,7 +243,7 @@ impl Engine {
     }
 
     async fn get_swarm_network(&self, name: String) -> Result<GetNetworkResponse> {
-        Ok(self.agent().await?.get_network(GetNetworkRequest { r#ref: name }).await?)
+        Ok(self.connect_to_local_agent().await?.get_network(GetNetworkRequest { r#ref: name }).await?)
     }
 }
 
@@ -257,7 +257,7 @@ pub(crate) fn to_overlay_request(request: &CreateRequest) -> Result<CreateNetwor
             "IPv4 cannot be disabled in a Swarm scoped network: its IPv6 addresses are derived from the IPv4 ones";
         return Err(Error::new(ErrorKind::NotSupported, words));
     }
-    let Pools { ipv4, ipv6 } = parse_pools(request)?;
+    let Pools { ipv4, ipv6 } = parse_address_pools(request)?;
     if ipv6.as_ref().is_some_and(|pool| Ipv6Pool { subnet: pool.subnet, ..Ipv6Pool::default() } != *pool) {
         return Err(Error::bad_argument(
             "on an overlay the IPv6 addresses follow from the IPv4 addresses: leave out the IPv6 gateway, range and \
@@ -275,7 +275,7 @@ pub(crate) fn to_overlay_request(request: &CreateRequest) -> Result<CreateNetwor
     let spec = SwarmSpec {
         annotations: Some(Annotations { name: request.name.clone(), labels: labels.into_iter().collect() }),
         driver: if request.driver.is_empty() { "overlay".to_owned() } else { request.driver.clone() },
-        config_from: config_from(request).unwrap_or_default(),
+        config_from: config_source_network(request).unwrap_or_default(),
         driver_options: request.options.clone().unwrap_or_default().into_iter().collect(),
         internal: request.internal,
         attachable: request.attachable,
@@ -311,15 +311,15 @@ fn has_name(view: &NetworkView, name: &str) -> bool {
 
 fn matches_id_or_name(answer: &GetNetworkResponse, name: &str) -> bool {
     let Some(network) = &answer.network else { return false };
-    network.id == name || network::from_swarm_network(network).name == name
+    network.id == name || network::swarm_network_to_list_entry(network).name == name
 }
 
-fn not_found(name: &str) -> Error {
+fn network_not_found_error(name: &str) -> Error {
     Error::not_found(format!("network {name} not found"))
 }
 
 /// Rejects requested options that skep's networks do not support.
-fn reject_unsupported(request: &CreateRequest) -> Result<()> {
+fn reject_unsupported_options(request: &CreateRequest) -> Result<()> {
     reject_unknown_fields(&request.other)?;
     let Some(ipam) = &request.ipam else { return Ok(()) };
     if let Some(option) = ipam.options.iter().flat_map(BTreeMap::keys).next() {
@@ -345,7 +345,7 @@ struct Ipv4Pool {
     reserved: BTreeMap<String, Ipv4Addr>,
 }
 
-fn invalid(what: &str, text: &str) -> Error {
+fn invalid_value_error(what: &str, text: &str) -> Error {
     Error::bad_argument(format!("invalid {what} {text}"))
 }
 
@@ -353,15 +353,15 @@ fn non_empty(text: &Option<String>) -> Option<String> {
     text.clone().filter(|text| !text.is_empty())
 }
 
-fn parse_pools(request: &CreateRequest) -> Result<Pools> {
+fn parse_address_pools(request: &CreateRequest) -> Result<Pools> {
     let configs = request.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());
     let mut pools = Pools::default();
     for config in configs {
-        match parse_optional("subnet", &config.subnet)? {
-            Some(IpNet::V4(subnet)) => pools.ipv4.push(ipv4_pool(subnet, config)?),
+        match parse_optional_field("subnet", &config.subnet)? {
+            Some(IpNet::V4(subnet)) => pools.ipv4.push(parse_ipv4_pool(subnet, config)?),
             Some(IpNet::V6(_)) if pools.ipv6.is_some() => return Err(multiple_subnets_error(&request.driver)),
-            Some(IpNet::V6(subnet)) => pools.ipv6 = Some(ipv6_pool(subnet, config)?),
-            None => reject_without_subnet(config)?,
+            Some(IpNet::V6(subnet)) => pools.ipv6 = Some(parse_ipv6_pool(subnet, config)?),
+            None => reject_addresses_without_subnet(config)?,
         }
     }
     match (request.enable_ipv6.flatten(), &pools.ipv6) {
@@ -392,7 +392,7 @@ fn multiple_subnets_error(driver: &str) -> Error {
 }
 
 /// Rejects a gateway, range or auxiliary address that has no subnet.
-fn reject_without_subnet(config: &IpamPool) -> Result<()> {
+fn reject_addresses_without_subnet(config: &IpamPool) -> Result<()> {
     let homeless = [
         ("gateway", non_empty(&config.gateway).is_some()),
         ("range", non_empty(&config.ip_range).is_some()),
@@ -404,36 +404,37 @@ fn reject_without_subnet(config: &IpamPool) -> Result<()> {
     }
 }
 
-fn ipv4_pool(subnet: Ipv4Net, config: &IpamPool) -> Result<Ipv4Pool> {
+fn parse_ipv4_pool(subnet: Ipv4Net, config: &IpamPool) -> Result<Ipv4Pool> {
     Ok(Ipv4Pool {
         subnet,
-        gateway: parse_optional("gateway", &config.gateway)?,
-        range: parse_optional("ip-range", &config.ip_range)?,
+        gateway: parse_optional_field("gateway", &config.gateway)?,
+        range: parse_optional_field("ip-range", &config.ip_range)?,
         reserved: parse_aux_addresses(config)?,
     })
 }
 
-fn ipv6_pool(subnet: Ipv6Net, config: &IpamPool) -> Result<Ipv6Pool> {
+fn parse_ipv6_pool(subnet: Ipv6Net, config: &IpamPool) -> Result<Ipv6Pool> {
     Ok(Ipv6Pool {
         subnet: Some(subnet),
-        gateway: parse_optional("gateway", &config.gateway)?,
-        ip_range: parse_optional("ip-range", &config.ip_range)?,
+        gateway: parse_optional_field("gateway", &config.gateway)?,
+        ip_range: parse_optional_field("ip-range", &config.ip_range)?,
         reserved: parse_aux_addresses(config)?,
     })
 }
 
-fn parse_optional<T: FromStr>(what: &str, text: &Option<String>) -> Result<Option<T>> {
-    non_empty(text).map(|text| text.parse().map_err(|_| invalid(what, &text))).transpose()
+fn parse_optional_field<T: FromStr>(what: &str, text: &Option<String>) -> Result<Option<T>> {
+    non_empty(text).map(|text| text.parse().map_err(|_| invalid_value_error(what, &text))).transpose()
 }
 
 /// The addresses of others, by what they are called.
 fn parse_aux_addresses<T: FromStr>(config: &IpamPool) -> Result<BTreeMap<String, T>> {
     let all = config.auxiliary_addresses.iter().flatten();
-    all.map(|(name, text)| Ok((name.clone(), text.parse().map_err(|_| invalid("aux-address", text))?))).collect()
+    all.map(|(name, text)| Ok((name.clone(), text.parse().map_err(|_| invalid_value_error("aux-address", text))?)))
+        .collect()
 }
 
 /// The network whose settings it is to have.
-fn config_from(request: &CreateRequest) -> Option<String> {
+fn config_source_network(request: &CreateRequest) -> Option<String> {
     request.config_from.as_ref()?.as_ref().map(|source| source.network.clone()).filter(|name| !name.is_empty())
 }
 
@@ -442,7 +443,7 @@ fn to_local_spec(request: &CreateRequest, driver: &str) -> Result<NetworkSpec> {
     if request.ingress {
         return Err(Error::bad_argument("--ingress is for overlay networks only: add --driver overlay"));
     }
-    let Pools { mut ipv4, ipv6 } = parse_pools(request)?;
+    let Pools { mut ipv4, ipv6 } = parse_address_pools(request)?;
     let pool = ipv4.pop();
     if !ipv4.is_empty() {
         return Err(multiple_subnets_error(driver));
@@ -455,7 +456,7 @@ fn to_local_spec(request: &CreateRequest, driver: &str) -> Result<NetworkSpec> {
             _ => NetworkDriver::Bridge,
         },
         config_only: request.config_only == Some(true),
-        config_from: config_from(request),
+        config_from: config_source_network(request),
         swarm_id: None,
         subnet: pool.as_ref().map(|pool| pool.subnet),
         moves_here: false,
@@ -478,7 +479,7 @@ mod tests {
 
     fn read_bridge(body: &str) -> Result<NetworkSpec> {
         let request: CreateRequest = serde_json::from_str(body).unwrap();
-        reject_unsupported(&request)?;
+        reject_unsupported_options(&request)?;
         to_local_spec(&request, "bridge")
     }
 
@@ -510,7 +511,7 @@ mod tests {
     fn each_subnet_has_its_own_gateway_and_range() {
         let body = r#"{"Name":"n","Driver":"overlay","IPAM":{"Config":[{"Subnet":"10.9.0.0/24","Gateway":"10.9.0.9"},{},
             {"Subnet":"10.8.0.0/24","IPRange":"10.8.0.128/25","AuxiliaryAddresses":{"router":"10.8.0.7"}}]}}"#;
-        let pools = parse_pools(&serde_json::from_str(body).unwrap()).unwrap();
+        let pools = parse_address_pools(&serde_json::from_str(body).unwrap()).unwrap();
         let [first, second] = &pools.ipv4[..] else { panic!("{} subnets", pools.ipv4.len()) };
         assert_eq!((first.gateway, first.range), (Some(Ipv4Addr::new(10, 9, 0, 9)), None));
         assert_eq!((second.gateway, second.range), (None, Some("10.8.0.128/25".parse().unwrap())));

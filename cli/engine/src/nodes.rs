@@ -11,7 +11,7 @@ use skep_common::names::natural_order;
 
 use crate::ErrorKind;
 use crate::client::{Role, Swarm};
-use crate::convert::ca::tls_info;
+use crate::convert::ca::to_docker_tls_info;
 use crate::convert::enum_names::EnumName;
 use crate::convert::generic_resources;
 use crate::docker::{node as docker, reject_unknown_fields, service as docker_service};
@@ -36,7 +36,7 @@ impl ListNodes {
     /// # Errors
     /// [`ErrorKind::BadArgument`].
     pub fn check(&self) -> Result<()> {
-        self.filters.accept(&["id", "label", "node.label", "membership", "name", "role"])?;
+        self.filters.reject_unknown_keys(&["id", "label", "node.label", "membership", "name", "role"])?;
         for (key, possible) in [("role", ["worker", "manager"]), ("membership", ["accepted", "pending"])] {
             if let Some(value) = self.filters.values(key).iter().find(|value| !possible.contains(&value.as_str())) {
                 return Err(Error::bad_argument(format!("invalid {key} filter: '{value}'")));
@@ -48,13 +48,13 @@ impl ListNodes {
     fn matches(&self, node: &docker::Node) -> bool {
         let empty = BTreeMap::new();
         let filters = &self.filters;
-        filters.any("id", |id| node.id.starts_with(id))
-            && filters.any("name", |name| node.hostname().starts_with(name))
-            && filters.any("role", |role| node.spec.role.as_deref() == Some(role))
+        filters.any_value_matches("id", |id| node.id.starts_with(id))
+            && filters.any_value_matches("name", |name| node.hostname().starts_with(name))
+            && filters.any_value_matches("role", |role| node.spec.role.as_deref() == Some(role))
             // Every node with a certificate is accepted.
-            && filters.any("membership", |membership| membership == "accepted")
-            && filters.labels("node.label", node.spec.labels.as_ref().unwrap_or(&empty))
-            && filters.labels("label", node.description.engine.labels.as_ref().unwrap_or(&empty))
+            && filters.any_value_matches("membership", |membership| membership == "accepted")
+            && filters.all_labels_match("node.label", node.spec.labels.as_ref().unwrap_or(&empty))
+            && filters.all_labels_match("label", node.description.engine.labels.as_ref().unwrap_or(&empty))
     }
 }
 
@@ -83,7 +83,7 @@ impl NodeChange {
         Ok(())
     }
 
-    fn apply(&self, spec: &mut docker::NodeSpec) -> Result<()> {
+    fn apply_to_spec(&self, spec: &mut docker::NodeSpec) -> Result<()> {
         if self.availability.is_some() {
             spec.availability.clone_from(&self.availability);
         }
@@ -124,7 +124,7 @@ impl Swarm {
     ///
     /// # Errors
     /// The agent does not answer.
-    pub(crate) async fn node_refs(&self, names: &[String]) -> Result<Vec<String>> {
+    pub(crate) async fn resolve_self_node_names(&self, names: &[String]) -> Result<Vec<String>> {
         let mut refs = names.to_vec();
         for own in refs.iter_mut().filter(|name| *name == "self") {
             *own = self.info().await?.node_id;
@@ -165,7 +165,7 @@ impl Swarm {
         let mut attempt = 0;
         loop {
             let docker::Node { id, version, mut spec, .. } = self.node(name).await?;
-            change.apply(&mut spec)?;
+            change.apply_to_spec(&mut spec)?;
             attempt += 1;
             match self.update_node(&id, version.index, &spec).await {
                 Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
@@ -225,16 +225,16 @@ fn to_docker_node(node: &Node, root: &RootCa) -> docker::Node {
             resources: docker::Resources {
                 nano_cpus: Some(resources.nano_cpus),
                 memory_bytes: Some(resources.memory_bytes),
-                generic_resources: generic_resources::to_docker_list(&resources),
+                generic_resources: generic_resources::to_docker_generic_resources(&resources),
             },
             engine: docker::EngineDescription {
                 engine_version: Some(description.engine_version),
                 labels: Some(description.engine_labels),
-                plugins: Some(plugins()),
+                plugins: Some(builtin_node_plugins()),
                 load_balancer: Some(description.load_balancer),
                 devices: Some(description.devices).filter(|devices| !devices.is_empty()),
             },
-            tls_info: node.authority.as_ref().map(|authority| tls_info(root, authority)),
+            tls_info: node.authority.as_ref().map(|authority| to_docker_tls_info(root, authority)),
         },
         status: docker::NodeStatus {
             state: Some(status.state().word().to_owned()),
@@ -251,8 +251,8 @@ fn to_docker_node(node: &Node, root: &RootCa) -> docker::Node {
 }
 
 /// What every node has compiled in.
-fn plugins() -> Vec<docker::Plugin> {
-    let all = crate::info::plugins();
+fn builtin_node_plugins() -> Vec<docker::Plugin> {
+    let all = crate::info::builtin_plugins();
     let plugins = ["Log", "Network", "Volume"].into_iter().flat_map(|kind| {
         let names = all.get(kind).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
         names.map(move |name| docker::Plugin { kind: Some(kind.to_owned()), name: Some(name.to_owned()) })
@@ -367,7 +367,7 @@ mod tests {
             ..docker::NodeSpec::default()
         };
         let mut changed = seen.clone();
-        NodeChange::default().apply(&mut changed).unwrap();
+        NodeChange::default().apply_to_spec(&mut changed).unwrap();
         assert_eq!(changed, seen);
         let change = NodeChange {
             availability: Some("drain".to_owned()),
@@ -376,7 +376,7 @@ mod tests {
             ..NodeChange::default()
         };
         change.check().unwrap();
-        change.apply(&mut changed).unwrap();
+        change.apply_to_spec(&mut changed).unwrap();
         assert_eq!((changed.role, changed.labels), (seen.role, Some(labels(&["b", "c"]))));
         assert_eq!(changed.availability.as_deref(), Some("drain"));
     }
@@ -384,7 +384,7 @@ mod tests {
     #[test]
     fn a_change_that_cannot_be_is_refused() {
         let missing = NodeChange { labels_removed: vec!["x".to_owned()], ..NodeChange::default() };
-        let error = missing.apply(&mut docker::NodeSpec::default()).unwrap_err();
+        let error = missing.apply_to_spec(&mut docker::NodeSpec::default()).unwrap_err();
         assert_eq!(error.to_string(), "key x doesn't exist in node's labels");
         let boss = NodeChange { role: Some("boss".to_owned()), ..NodeChange::default() };
         assert_eq!(

@@ -66,10 +66,14 @@ impl Engine {
     pub fn stored_data(&self) -> Option<StoredData> {
         let root = &self.roots().root;
         let size = |path: &Path| directory_size(path).disk_bytes;
-        let volumes = entries(&root.join("volumes")).into_iter().filter(|path| path.join("_data").exists());
+        let volumes =
+            sorted_directory_entries(&root.join("volumes")).into_iter().filter(|path| path.join("_data").exists());
         root.exists().then(|| StoredData {
-            containers: entries(&root.join("containers")).iter().filter(|it| it.join("config.json").exists()).count(),
-            volumes: volumes.map(|path| (name_of(&path), size(&path))).collect(),
+            containers: sorted_directory_entries(&root.join("containers"))
+                .iter()
+                .filter(|it| it.join("config.json").exists())
+                .count(),
+            volumes: volumes.map(|path| (file_name_lossy(&path), size(&path))).collect(),
             image_bytes: size(&root.join("images")),
             has_swarm: self.is_in_swarm(),
         })
@@ -77,7 +81,7 @@ impl Engine {
 
     /// The process id of this node's agent, if one is running.
     pub fn agent_pid(&self) -> Option<i32> {
-        FileLock::holder(&self.agent_lock()).and_then(|pid| i32::try_from(pid).ok())
+        FileLock::holder(&self.agent_lock_path()).and_then(|pid| i32::try_from(pid).ok())
     }
 
     /// Stops the agent and all containers, and removes their links, firewall rules, cgroups and the run root. Stored data stays.
@@ -89,7 +93,7 @@ impl Engine {
         let roots = self.roots();
         if let Some(pid) = self.agent_pid() {
             kill(Pid::from_raw(pid), Signal::SIGTERM).ok();
-            if matches!(FileLock::existing_within(&self.agent_lock(), AGENT_TIMEOUT), Ok(None)) {
+            if matches!(FileLock::existing_within(&self.agent_lock_path(), AGENT_TIMEOUT), Ok(None)) {
                 let message = format!("the agent (pid {pid}) does not exit: kill it and try again");
                 return Err(Error::new(ErrorKind::Timeout, message));
             }
@@ -97,7 +101,7 @@ impl Engine {
         if roots.root.join("containers").exists() {
             Runtime::shut_down(roots.clone())?;
         }
-        remove_own_entries(&roots.run_root).map(drop)
+        remove_skep_directory_entries(&roots.run_root).map(drop)
     }
 
     /// Deletes containers, images, volumes, networks and the swarm's state, after [`Self::shut_down`]. Whatever is mounted below
@@ -107,24 +111,24 @@ impl Engine {
     /// Something cannot be removed. Calling it again continues.
     pub fn delete_stored_data(&self) -> Result<Vec<PathBuf>> {
         self.require_root()?;
-        remove_own_entries(&self.roots().root)
+        remove_skep_directory_entries(&self.roots().root)
     }
 
-    fn agent_lock(&self) -> PathBuf {
+    fn agent_lock_path(&self) -> PathBuf {
         self.roots().root.join("swarm.lock")
     }
 }
 
 /// A directory that is not called `skep` may have been given by `--root`, and shared with other data.
-fn remove_own_entries(root: &Path) -> Result<Vec<PathBuf>> {
+fn remove_skep_directory_entries(root: &Path) -> Result<Vec<PathBuf>> {
     // Mount points are listed by their real paths.
     let Ok(real) = fs::canonicalize(root) else { return Ok(Vec::new()) };
     let is_own = |path: &PathBuf| {
-        let name = name_of(path);
+        let name = file_name_lossy(path);
         root.ends_with("skep")
             || name.trim_start_matches('.').split('.').next().is_some_and(|it| OWN_ENTRIES.contains(&it))
     };
-    let (own, others): (Vec<PathBuf>, Vec<PathBuf>) = entries(&real).into_iter().partition(is_own);
+    let (own, others): (Vec<PathBuf>, Vec<PathBuf>) = sorted_directory_entries(&real).into_iter().partition(is_own);
     for path in own {
         // One may be a mount point itself. Failing that, it is not.
         nix::mount::umount2(&path, nix::mount::MntFlags::MNT_DETACH | nix::mount::MntFlags::UMOUNT_NOFOLLOW).ok();
@@ -138,12 +142,12 @@ fn remove_own_entries(root: &Path) -> Result<Vec<PathBuf>> {
     Ok(others)
 }
 
-fn entries(directory: &Path) -> Vec<PathBuf> {
+fn sorted_directory_entries(directory: &Path) -> Vec<PathBuf> {
     let mut paths: Vec<PathBuf> = fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path()).collect();
     paths.sort();
     paths
 }
 
-fn name_of(path: &Path) -> String {
+fn file_name_lossy(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }

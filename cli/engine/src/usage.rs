@@ -131,17 +131,17 @@ impl Engine {
         let containers = self.list_containers(&listed)?;
         if wants(Kind::Image) {
             let mut images = self.runtime()?.images().list()?;
-            usage.layers_size = Layers::from_images(&images).size();
+            usage.layers_size = Layers::from_images(&images).total_size();
             images.retain(|image| containers.iter().any(|container| container.image_id == image.id.to_string()));
-            usage.used_layers_size = Layers::from_images(&images).size();
+            usage.used_layers_size = Layers::from_images(&images).total_size();
             let listed = ListImages { shared_size: true, containers: true, ..ListImages::default() };
             usage.images = self.list_images(&listed)?;
         }
         if wants(Kind::Volume) {
-            usage.volumes = self.volumes_usage(&containers)?;
+            usage.volumes = self.list_volumes_with_usage(&containers)?;
         }
         if wants(Kind::BuildCache) {
-            usage.build_cache = self.build_cache().into_iter().collect();
+            usage.build_cache = self.build_cache_usage().into_iter().collect();
         }
         if wants(Kind::Container) {
             usage.containers = containers;

@@ -37,9 +37,15 @@ impl PruneVolumes {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
-    pub fn all(&self) -> Result<bool> {
-        self.filters.accept(&["label", "label!", "all"])?;
+    pub fn includes_named_volumes(&self) -> Result<bool> {
+        self.filters.reject_unknown_keys(&["label", "label!", "all"])?;
         Ok(self.filters.flag("all")?.unwrap_or(false))
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `includes_named_volumes`")]
+    pub fn all(&self) -> Result<bool> {
+        self.includes_named_volumes()
     }
 }
 
@@ -71,7 +77,7 @@ impl Engine {
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
     pub fn list_volumes(&self, filters: &Filters) -> Result<docker::List> {
         let runtime = self.runtime()?;
-        filters.accept(&["dangling", "driver", "label", "name"])?;
+        filters.reject_unknown_keys(&["dangling", "driver", "label", "name"])?;
         let (dangling, names) = (filters.flag("dangling")?, filters.names("name")?);
         let mut used = Vec::new();
         if dangling.is_some() {
@@ -83,9 +89,9 @@ impl Engine {
             }
         }
         let wanted = |volume: &Volume| {
-            filters.labels("label", &volume.labels)
+            filters.all_labels_match("label", &volume.labels)
                 && names.has(&volume.name)
-                && filters.any("driver", |driver| driver == "local")
+                && filters.any_value_matches("driver", |driver| driver == "local")
                 && dangling.is_none_or(|dangling| dangling != used.contains(&volume.name))
         };
         let volumes = runtime.volumes().list()?.iter().filter(|volume| wanted(volume)).map(to_docker_volume).collect();
@@ -96,7 +102,7 @@ impl Engine {
     ///
     /// # Errors
     /// They cannot be read.
-    pub(crate) fn volumes_usage(&self, containers: &[Summary]) -> Result<Vec<docker::Volume>> {
+    pub(crate) fn list_volumes_with_usage(&self, containers: &[Summary]) -> Result<Vec<docker::Volume>> {
         let uses = |container: &Summary, name: &str| {
             container.mounts.iter().any(|mount| mount.kind == "volume" && mount.name == name)
         };
@@ -124,7 +130,7 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
     pub fn prune_volumes(&self, request: &PruneVolumes) -> Result<PrunedVolumes> {
-        let all = request.all()?;
+        let all = request.includes_named_volumes()?;
         let runtime = self.runtime()?;
         let volumes = runtime.volumes();
         let sizes: BTreeMap<String, u64> = volumes

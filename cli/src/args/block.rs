@@ -9,18 +9,18 @@ use crate::parse::block;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct BlockFlags {
     /// Block IO weight (relative device weight)
-    #[arg(long, value_name = "list", value_parser = block::weight)]
+    #[arg(long, value_name = "list", value_parser = block::parse_device_weight)]
     pub blkio_weight_device: Vec<WeightDevice>,
     /// Limit read rate (bytes per second) from a device
-    #[arg(long, value_name = "list", value_parser = block::bytes_per_second)]
+    #[arg(long, value_name = "list", value_parser = block::parse_device_byte_rate)]
     pub device_read_bps: Vec<ThrottleDevice>,
     /// Limit read rate (IO per second) from a device
-    #[arg(long, value_name = "list", value_parser = block::operations_per_second)]
+    #[arg(long, value_name = "list", value_parser = block::parse_device_iops)]
     pub device_read_iops: Vec<ThrottleDevice>,
     /// Limit write rate (bytes per second) to a device
-    #[arg(long, value_name = "list", value_parser = block::bytes_per_second)]
+    #[arg(long, value_name = "list", value_parser = block::parse_device_byte_rate)]
     pub device_write_bps: Vec<ThrottleDevice>,
     /// Limit write rate (IO per second) to a device
-    #[arg(long, value_name = "list", value_parser = block::operations_per_second)]
+    #[arg(long, value_name = "list", value_parser = block::parse_device_iops)]
     pub device_write_iops: Vec<ThrottleDevice>,
 }

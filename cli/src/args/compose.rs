@@ -188,7 +188,7 @@ pub(crate) struct Create {
     #[arg(long)]
     pub remove_orphans: bool,
     /// Scale SERVICE to NUM instances. Overrides the scale setting in the Compose file if present
-    #[arg(long, value_name = "SERVICE=NUM", value_parser = scale)]
+    #[arg(long, value_name = "SERVICE=NUM", value_parser = parse_scale_flag)]
     pub scale: Vec<(String, u64)>,
     /// The services (default: all)
     #[arg(value_name = "SERVICE")]
@@ -266,7 +266,7 @@ pub(crate) struct Kill {
     #[arg(long)]
     pub remove_orphans: bool,
     /// SIGNAL to send to the container
-    #[arg(short, long, value_name = "string", default_value = "SIGKILL", value_parser = options::signal_name)]
+    #[arg(short, long, value_name = "string", default_value = "SIGKILL", value_parser = options::parse_signal_name)]
     pub signal: String,
     /// The services (default: all)
     #[arg(value_name = "SERVICE")]
@@ -521,7 +521,7 @@ pub(crate) struct Up {
     pub wait: bool,
 }
 
-fn scale(text: &str) -> Result<(String, u64), String> {
+fn parse_scale_flag(text: &str) -> Result<(String, u64), String> {
     let read = text.split_once('=').and_then(|(service, number)| Some((service.to_owned(), number.parse().ok()?)));
     read.ok_or_else(|| format!("invalid --scale option {text:?}. Should be SERVICE=NUM"))
 }

@@ -21,7 +21,7 @@ impl Kind for Config {
 #[command(override_usage = "[OPTIONS] CONFIG file|-")]
 pub(crate) struct Create {
     /// Config labels
-    #[arg(short, long, value_name = "list", value_parser = env::label)]
+    #[arg(short, long, value_name = "list", value_parser = env::parse_label)]
     pub label: Vec<String>,
     /// Template driver
     #[arg(long, value_name = "string")]

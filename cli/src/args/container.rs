@@ -130,7 +130,7 @@ pub(crate) struct Run {
     #[arg(short, long)]
     pub detach: bool,
     /// Override the key sequence for detaching a container
-    #[arg(long, value_name = "string", value_parser = options::detach_keys)]
+    #[arg(long, value_name = "string", value_parser = options::parse_detach_keys)]
     pub detach_keys: Option<Bytes>,
     /// Proxy received signals to the process
     #[arg(long, default_value = "true", num_args = 0..=1, require_equals = true, default_missing_value = "true",
@@ -160,10 +160,10 @@ pub(crate) struct Create {
 #[derive(Debug, Args)]
 pub(crate) struct ContainerFlags {
     /// Add a custom host-to-IP mapping (host:ip)
-    #[arg(long, value_name = "list", value_parser = options::host)]
+    #[arg(long, value_name = "list", value_parser = options::parse_extra_host)]
     pub add_host: Vec<(String, String)>,
     /// Add an annotation to the container
-    #[arg(long, value_name = "map", value_parser = env::pair)]
+    #[arg(long, value_name = "map", value_parser = env::parse_key_value)]
     pub annotation: Vec<String>,
     /// Attach to STDIN, STDOUT or STDERR
     #[arg(short, long, value_name = "list", value_parser = ["stdin", "stdout", "stderr", "STDIN", "STDOUT", "STDERR"])]
@@ -199,7 +199,7 @@ pub(crate) struct ContainerFlags {
     #[arg(long, value_name = "list")]
     pub device_cgroup_rule: Vec<String>,
     /// Set custom DNS servers
-    #[arg(long, value_name = "list", value_parser = options::address)]
+    #[arg(long, value_name = "list", value_parser = options::parse_ip_address)]
     pub dns: Vec<std::net::IpAddr>,
     /// Set DNS options
     #[arg(long, value_name = "list", alias = "dns-opt")]
@@ -220,7 +220,7 @@ pub(crate) struct ContainerFlags {
     #[arg(long, value_name = "list")]
     pub expose: Vec<String>,
     /// GPU devices to add to the container ('all' to pass all GPUs)
-    #[arg(long, value_name = "gpu-request", value_parser = gpu::request)]
+    #[arg(long, value_name = "gpu-request", value_parser = gpu::parse_gpu_request)]
     pub gpus: Vec<DeviceRequest>,
     /// Add additional groups to join
     #[arg(long, value_name = "list")]
@@ -238,10 +238,10 @@ pub(crate) struct ContainerFlags {
     #[arg(short, long)]
     pub interactive: bool,
     /// IPv4 address (e.g., 172.30.100.104)
-    #[arg(long, value_name = "ip", value_parser = network::address)]
+    #[arg(long, value_name = "ip", value_parser = network::parse_ipv4_address)]
     pub ip: Option<std::net::Ipv4Addr>,
     /// IPv6 address (e.g., 2001:db8::33)
-    #[arg(long, value_name = "ip", value_parser = network::ipv6_address)]
+    #[arg(long, value_name = "ip", value_parser = network::parse_ipv6_address)]
     pub ip6: Option<std::net::Ipv6Addr>,
     /// IPC mode to use
     #[arg(long, value_name = "string")]
@@ -253,7 +253,7 @@ pub(crate) struct ContainerFlags {
     #[command(flatten)]
     pub kernel_memory: KernelMemory,
     /// Set meta data on a container
-    #[arg(short, long, value_name = "list", value_parser = env::label)]
+    #[arg(short, long, value_name = "list", value_parser = env::parse_label)]
     pub label: Vec<String>,
     /// Read in a line delimited file of labels
     #[arg(long, value_name = "list")]
@@ -268,7 +268,7 @@ pub(crate) struct ContainerFlags {
     #[arg(long, value_name = "string")]
     pub log_driver: Option<String>,
     /// Log driver options
-    #[arg(long, value_name = "list", value_parser = env::pair)]
+    #[arg(long, value_name = "list", value_parser = env::parse_key_value)]
     pub log_opt: Vec<String>,
     /// Container MAC address (e.g., 92:d0:c6:0a:29:33)
     #[arg(long, value_name = "string")]
@@ -286,7 +286,7 @@ pub(crate) struct ContainerFlags {
     #[arg(long, value_name = "string")]
     pub name: Option<String>,
     /// Connect a container to a network
-    #[arg(long, value_name = "network", alias = "net", value_parser = network::network)]
+    #[arg(long, value_name = "network", alias = "net", value_parser = network::parse_network_spec)]
     pub network: Vec<NetworkSpec>,
     /// Add network-scoped alias for the container
     #[arg(long, value_name = "list", alias = "net-alias")]
@@ -340,25 +340,25 @@ pub(crate) struct ContainerFlags {
     #[arg(long, value_name = "bytes", value_parser = human::parse_binary_size)]
     pub shm_size: Option<i64>,
     /// Signal to stop the container
-    #[arg(long, value_name = "string", value_parser = options::signal_name)]
+    #[arg(long, value_name = "string", value_parser = options::parse_signal_name)]
     pub stop_signal: Option<String>,
     /// Timeout (in seconds) to stop a container
     #[arg(long, value_name = "int")]
     pub stop_timeout: Option<i64>,
     /// Storage driver options for the container
-    #[arg(long, value_name = "list", value_parser = options::storage_option)]
+    #[arg(long, value_name = "list", value_parser = options::parse_storage_option)]
     pub storage_opt: Vec<(String, String)>,
     /// Sysctl options
-    #[arg(long, value_name = "map", value_parser = env::pair)]
+    #[arg(long, value_name = "map", value_parser = env::parse_key_value)]
     pub sysctl: Vec<String>,
     /// Mount a tmpfs directory
-    #[arg(long, value_name = "list", value_parser = mount::tmpfs)]
+    #[arg(long, value_name = "list", value_parser = mount::parse_tmpfs)]
     pub tmpfs: Vec<MountSpec>,
     /// Allocate a pseudo-TTY
     #[arg(short, long)]
     pub tty: bool,
     /// Ulimit options
-    #[arg(long, value_name = "ulimit", value_parser = options::ulimit)]
+    #[arg(long, value_name = "ulimit", value_parser = options::parse_ulimit)]
     pub ulimit: Vec<Ulimit>,
     /// Username or UID (format: <name|uid>[:<group|gid>])
     #[arg(short, long, value_name = "string")]
@@ -387,7 +387,7 @@ pub(crate) struct ContainerFlags {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct EnvFlags {
     /// Set environment variables
-    #[arg(short, long, value_name = "list", value_parser = env::variable)]
+    #[arg(short, long, value_name = "list", value_parser = env::parse_env_variable)]
     pub env: Vec<String>,
     /// Read in a file of environment variables
     #[arg(long, value_name = "list")]
@@ -433,7 +433,7 @@ pub(crate) struct MemoryFlags {
     #[arg(long, value_name = "bytes", value_parser = human::parse_binary_size)]
     pub memory_reservation: Option<i64>,
     /// Swap limit equal to memory plus swap: '-1' to enable unlimited swap
-    #[arg(long, value_name = "bytes", value_parser = options::bytes_or_unlimited)]
+    #[arg(long, value_name = "bytes", value_parser = options::parse_bytes_or_unlimited)]
     pub memory_swap: Option<i64>,
 }
 
@@ -456,7 +456,7 @@ pub(crate) struct ExecFlags {
     #[arg(short, long)]
     pub detach: bool,
     /// Override the key sequence for detaching a container
-    #[arg(long, value_name = "string", value_parser = options::detach_keys)]
+    #[arg(long, value_name = "string", value_parser = options::parse_detach_keys)]
     pub detach_keys: Option<Bytes>,
     /// `--env` and `--env-file`.
     #[command(flatten)]
@@ -569,7 +569,7 @@ pub(crate) struct Attach {
 #[derive(Debug, Args)]
 pub(crate) struct AttachFlags {
     /// Override the key sequence for detaching a container
-    #[arg(long, value_name = "string", value_parser = options::detach_keys)]
+    #[arg(long, value_name = "string", value_parser = options::parse_detach_keys)]
     pub detach_keys: Option<Bytes>,
     /// Do not attach STDIN
     #[arg(long)]
@@ -646,7 +646,7 @@ pub(crate) struct Start {
     #[arg(short, long)]
     pub attach: bool,
     /// Override the key sequence for detaching a container
-    #[arg(long, value_name = "string", value_parser = options::detach_keys)]
+    #[arg(long, value_name = "string", value_parser = options::parse_detach_keys)]
     pub detach_keys: Option<Bytes>,
     /// Attach container's STDIN
     #[arg(short, long)]

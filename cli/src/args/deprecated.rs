@@ -21,7 +21,7 @@ pub(crate) struct KernelMemory {
 
 impl ContentTrust {
     /// Prints a deprecation warning if the flag is set.
-    pub(crate) fn warn(&self) {
+    pub(crate) fn warn_if_flag_set(&self) {
         if self.disable_content_trust.is_some() {
             eprintln!("Flag --disable-content-trust has been deprecated, support for docker content trust was removed");
         }
@@ -30,7 +30,7 @@ impl ContentTrust {
 
 impl KernelMemory {
     /// Prints a deprecation warning if the flag is set.
-    pub(crate) fn warn(&self) {
+    pub(crate) fn warn_if_flag_set(&self) {
         if self.kernel_memory.is_some() {
             eprintln!("Flag --kernel-memory has been deprecated, and no longer supported by the kernel");
         }

@@ -88,7 +88,7 @@ pub(crate) struct Push {
 #[command(override_usage = "[OPTIONS] TERM")]
 pub(crate) struct Search {
     /// Filter output based on conditions provided
-    #[arg(short, long, value_name = "filter", value_parser = filter::filter)]
+    #[arg(short, long, value_name = "filter", value_parser = filter::parse_filter)]
     pub filter: Vec<Filter>,
     /// Pretty-print search using a Go template
     #[arg(long, value_name = "string")]
@@ -265,7 +265,7 @@ pub(crate) struct Prune {
     #[arg(short, long)]
     pub all: bool,
     /// Provide filter values
-    #[arg(long, value_name = "filter", value_parser = filter::filter)]
+    #[arg(long, value_name = "filter", value_parser = filter::parse_filter)]
     pub filter: Vec<Filter>,
     /// Do not prompt for confirmation
     #[arg(short, long)]

@@ -261,7 +261,7 @@ pub(crate) enum Command {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ListFlags {
     /// Filter output based on conditions provided
-    #[arg(short, long, value_name = "filter", value_parser = crate::parse::filter::filter)]
+    #[arg(short, long, value_name = "filter", value_parser = crate::parse::filter::parse_filter)]
     pub filter: Vec<crate::parse::filter::Filter>,
     /// Format output using a custom template: 'table', 'table TEMPLATE', 'json', or a Go template
     #[arg(long, value_name = "string")]
@@ -275,7 +275,7 @@ pub(crate) struct ListFlags {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct EventFlags {
     /// Filter output based on conditions provided
-    #[arg(short, long, value_name = "filter", value_parser = crate::parse::filter::filter)]
+    #[arg(short, long, value_name = "filter", value_parser = crate::parse::filter::parse_filter)]
     pub filter: Vec<crate::parse::filter::Filter>,
     /// Format output using a custom template: 'json', or a Go template
     #[arg(long, value_name = "string")]
@@ -329,7 +329,7 @@ pub(crate) struct TaskListFlags {
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Prune {
     /// Provide filter values (e.g. "until=<timestamp>")
-    #[arg(long, value_name = "filter", value_parser = crate::parse::filter::filter)]
+    #[arg(long, value_name = "filter", value_parser = crate::parse::filter::parse_filter)]
     pub filter: Vec<crate::parse::filter::Filter>,
     /// Do not prompt for confirmation
     #[arg(short, long)]

@@ -43,10 +43,10 @@ pub(crate) struct Connect {
     #[arg(long, value_name = "int", allow_hyphen_values = true)]
     pub gw_priority: Option<i32>,
     /// IPv4 address (e.g., "172.30.100.104")
-    #[arg(long, value_name = "ip", value_parser = crate::parse::network::address)]
+    #[arg(long, value_name = "ip", value_parser = crate::parse::network::parse_ipv4_address)]
     pub ip: Option<std::net::Ipv4Addr>,
     /// IPv6 address (e.g., "2001:db8::33")
-    #[arg(long, value_name = "ip", value_parser = crate::parse::network::ipv6_address)]
+    #[arg(long, value_name = "ip", value_parser = crate::parse::network::parse_ipv6_address)]
     pub ip6: Option<std::net::Ipv6Addr>,
     /// Add link to another container
     #[arg(long, value_name = "list")]
@@ -100,7 +100,7 @@ pub(crate) struct Create {
     #[arg(long)]
     pub attachable: bool,
     /// Auxiliary IPv4 or IPv6 addresses used by Network driver
-    #[arg(long, value_name = "map", value_parser = env::pair)]
+    #[arg(long, value_name = "map", value_parser = env::parse_key_value)]
     pub aux_address: Vec<String>,
     /// The network from which to copy the configuration
     #[arg(long, value_name = "string")]
@@ -136,7 +136,7 @@ pub(crate) struct Create {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub ipv6: Option<bool>,
     /// Set metadata on a network
-    #[arg(long, value_name = "list", value_parser = env::label)]
+    #[arg(long, value_name = "list", value_parser = env::parse_label)]
     pub label: Vec<String>,
     /// Set driver specific options
     #[arg(short, long, value_name = "map")]

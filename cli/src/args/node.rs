@@ -50,7 +50,7 @@ pub(crate) struct Add {
     #[arg(short = 'o', long, value_name = "list")]
     pub ssh_option: Vec<String>,
     /// The host to add; the user must be root or have passwordless sudo
-    #[arg(value_name = "ssh://[USER@]HOST[:PORT]", value_parser = crate::parse::ssh::destination)]
+    #[arg(value_name = "ssh://[USER@]HOST[:PORT]", value_parser = crate::parse::ssh::parse_ssh_destination)]
     pub destination: crate::parse::ssh::Destination,
 }
 
@@ -143,7 +143,7 @@ pub(crate) struct Update {
     #[arg(long, value_name = "string")]
     pub availability: Option<String>,
     /// Add or update a node label (key=value)
-    #[arg(long, value_name = "list", value_parser = env::label)]
+    #[arg(long, value_name = "list", value_parser = env::parse_label)]
     pub label_add: Vec<String>,
     /// Remove a node label if exists
     #[arg(long, value_name = "list")]

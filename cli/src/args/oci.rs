@@ -328,13 +328,13 @@ pub(crate) struct Update {
     #[arg(long, value_name = "string")]
     pub cpuset_mems: Option<String>,
     /// Memory limit ('-1' for none)
-    #[arg(long, value_name = "bytes", value_parser = options::bytes_or_unlimited)]
+    #[arg(long, value_name = "bytes", value_parser = options::parse_bytes_or_unlimited)]
     pub memory: Option<i64>,
     /// Memory soft limit ('-1' for none)
-    #[arg(long, value_name = "bytes", value_parser = options::bytes_or_unlimited)]
+    #[arg(long, value_name = "bytes", value_parser = options::parse_bytes_or_unlimited)]
     pub memory_reservation: Option<i64>,
     /// Limit of memory plus swap: '-1' to enable unlimited swap
-    #[arg(long, value_name = "bytes", value_parser = options::bytes_or_unlimited)]
+    #[arg(long, value_name = "bytes", value_parser = options::parse_bytes_or_unlimited)]
     pub memory_swap: Option<i64>,
     /// Maximum number of processes (set -1 for unlimited)
     #[arg(long, value_name = "int")]

@@ -24,7 +24,7 @@ pub(crate) struct Create {
     #[arg(short, long, value_name = "string")]
     pub driver: Option<String>,
     /// Secret labels
-    #[arg(short, long, value_name = "list", value_parser = env::label)]
+    #[arg(short, long, value_name = "list", value_parser = env::parse_label)]
     pub label: Vec<String>,
     /// Template driver
     #[arg(long, value_name = "string")]

@@ -96,19 +96,19 @@ pub(crate) struct Create {
     #[command(flatten)]
     pub common: Common,
     /// Specify configurations to expose to the service
-    #[arg(long, value_name = "config", value_parser = blob::config)]
+    #[arg(long, value_name = "config", value_parser = blob::parse_config_reference)]
     pub config: Vec<FileReference>,
     /// Placement constraints
     #[arg(long, value_name = "list")]
     pub constraint: Vec<String>,
     /// Container labels
-    #[arg(long, value_name = "list", value_parser = env::label)]
+    #[arg(long, value_name = "list", value_parser = env::parse_label)]
     pub container_label: Vec<String>,
     /// Add a host device to each container, by path or CDI name (vendor.com/class=name)
     #[arg(long, value_name = "list")]
     pub device: Vec<String>,
     /// Set custom DNS servers
-    #[arg(long, value_name = "list", value_parser = options::address)]
+    #[arg(long, value_name = "list", value_parser = options::parse_ip_address)]
     pub dns: Vec<std::net::IpAddr>,
     /// Set DNS options
     #[arg(long, value_name = "list")]
@@ -117,22 +117,22 @@ pub(crate) struct Create {
     #[arg(long, value_name = "list")]
     pub dns_search: Vec<String>,
     /// Set environment variables
-    #[arg(short, long, value_name = "list", value_parser = env::variable)]
+    #[arg(short, long, value_name = "list", value_parser = env::parse_env_variable)]
     pub env: Vec<String>,
     /// Read in a file of environment variables
     #[arg(long, value_name = "list")]
     pub env_file: Vec<String>,
     /// User defined resources, as KIND=NUMBER
-    #[arg(long, value_name = "list", value_parser = placement::reservation)]
+    #[arg(long, value_name = "list", value_parser = placement::parse_resource_reservation)]
     pub generic_resource: Vec<(String, i64)>,
     /// Set one or more supplementary user groups for the container
     #[arg(long, value_name = "list")]
     pub group: Vec<String>,
     /// Set one or more custom host-to-IP mappings (host:ip)
-    #[arg(long, value_name = "list", value_parser = options::host)]
+    #[arg(long, value_name = "list", value_parser = options::parse_extra_host)]
     pub host: Vec<(String, String)>,
     /// Service labels
-    #[arg(short, long, value_name = "list", value_parser = env::label)]
+    #[arg(short, long, value_name = "list", value_parser = env::parse_label)]
     pub label: Vec<String>,
     /// Service mode ("replicated", "global", "replicated-job", "global-job", "cron")
     #[arg(long, value_name = "string", default_value = "replicated")]
@@ -144,25 +144,25 @@ pub(crate) struct Create {
     #[arg(long, value_name = "string")]
     pub name: Option<String>,
     /// Network attachments
-    #[arg(long, value_name = "network", value_parser = network::network)]
+    #[arg(long, value_name = "network", value_parser = network::parse_network_spec)]
     pub network: Vec<NetworkSpec>,
     /// Add a placement preference (spread=LABEL, affinity=service:NAME, anti-affinity=service:NAME)
-    #[arg(long, value_name = "pref", value_parser = placement::preference)]
+    #[arg(long, value_name = "pref", value_parser = placement::parse_placement_preference)]
     pub placement_pref: Vec<Preference>,
     /// Publish a port as a node port
-    #[arg(short, long, value_name = "port", value_parser = port::service)]
+    #[arg(short, long, value_name = "port", value_parser = port::parse_service_ports)]
     pub publish: Vec<Ports>,
     /// Specify secrets to expose to the service
-    #[arg(long, value_name = "secret", value_parser = blob::secret)]
+    #[arg(long, value_name = "secret", value_parser = blob::parse_secret_reference)]
     pub secret: Vec<FileReference>,
     /// Security Options
     #[arg(long, value_name = "list")]
     pub security_opt: Vec<String>,
     /// Sysctl options
-    #[arg(long, value_name = "list", value_parser = env::pair)]
+    #[arg(long, value_name = "list", value_parser = env::parse_key_value)]
     pub sysctl: Vec<String>,
     /// Ulimit options
-    #[arg(long, value_name = "ulimit", value_parser = options::ulimit)]
+    #[arg(long, value_name = "ulimit", value_parser = options::parse_ulimit)]
     pub ulimit: Vec<Ulimit>,
     /// Image, command and arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "IMAGE")]
@@ -173,7 +173,7 @@ pub(crate) struct Create {
 #[derive(Debug, Args)]
 pub(crate) struct Common {
     /// Start tasks only after another service reaches a state (SERVICE=started, SERVICE=healthy, SERVICE=completed)
-    #[arg(long, value_name = "list", value_parser = placement::dependency)]
+    #[arg(long, value_name = "list", value_parser = placement::parse_service_dependency)]
     pub after: Vec<Dependency>,
     /// `--autoscale-*`
     #[command(flatten)]
@@ -230,13 +230,13 @@ pub(crate) struct Common {
     #[arg(long, value_name = "string")]
     pub log_driver: Option<String>,
     /// Logging driver options
-    #[arg(long, value_name = "list", value_parser = env::pair)]
+    #[arg(long, value_name = "list", value_parser = env::parse_key_value)]
     pub log_opt: Vec<String>,
     /// Number of job tasks to run concurrently (default equal to --replicas)
     #[arg(long, value_name = "uint")]
     pub max_concurrent: Option<u64>,
     /// Swap allowed in addition to the memory limit; requires a memory limit (-1 for unlimited)
-    #[arg(long, value_name = "bytes", value_parser = options::swap)]
+    #[arg(long, value_name = "bytes", value_parser = options::parse_memory_swap)]
     pub memory_swap: Option<Swap>,
     /// Tune memory swappiness (0 to 100, -1 for the node's default)
     #[arg(long, value_name = "int")]
@@ -315,7 +315,7 @@ pub(crate) struct Common {
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub stop_grace_period: Option<i64>,
     /// Signal to stop the container
-    #[arg(long, value_name = "string", value_parser = options::signal_name_or_none)]
+    #[arg(long, value_name = "string", value_parser = options::parse_optional_signal_name)]
     pub stop_signal: Option<String>,
     /// Time zone of the schedule, such as Europe/Berlin (default UTC)
     #[arg(long, value_name = "string")]
@@ -543,7 +543,7 @@ pub(crate) struct PortForward {
     #[arg(value_name = "SERVICE")]
     pub task: String,
     /// Local address (default 127.0.0.1) and port to listen on, and the task port to forward to
-    #[arg(required = true, value_name = "PORT", value_parser = port::forward)]
+    #[arg(required = true, value_name = "PORT", value_parser = port::parse_port_forward)]
     pub ports: Vec<port::Forward>,
 }
 

@@ -76,7 +76,7 @@ pub(crate) struct Ca {
     #[arg(short, long)]
     pub detach: bool,
     /// Specifications of one or more certificate signing endpoints
-    #[arg(long, value_name = "external-ca", value_parser = crate::parse::external_ca::external_ca)]
+    #[arg(long, value_name = "external-ca", value_parser = crate::parse::external_ca::parse_external_ca)]
     pub external_ca: Vec<ExternalCa>,
     /// Suppress progress output
     #[arg(short, long)]
@@ -96,7 +96,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub dispatcher_heartbeat: Option<i64>,
     /// Specifications of one or more certificate signing endpoints
-    #[arg(long, value_name = "external-ca", value_parser = crate::parse::external_ca::optional_external_ca)]
+    #[arg(long, value_name = "external-ca", value_parser = crate::parse::external_ca::parse_optional_external_ca)]
     pub external_ca: Vec<MaybeExternalCa>,
     /// Number of additional Raft snapshots to retain (default 0)
     #[arg(long, value_name = "uint64")]
@@ -111,7 +111,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "string")]
     pub log_driver: Option<String>,
     /// Options for the default logging driver
-    #[arg(long, value_name = "list", value_parser = env::pair)]
+    #[arg(long, value_name = "list", value_parser = env::parse_key_value)]
     pub log_opt: Vec<String>,
     /// Spread tasks across nodes, or pack tasks with reservations onto as few nodes as possible ("spread", "binpack")
     #[arg(long, value_name = "string")]

@@ -97,7 +97,7 @@ pub(crate) struct Prune {
     #[arg(short, long)]
     pub all: bool,
     /// Provide filter values (e.g. "label=<key>=<value>")
-    #[arg(long, value_name = "filter", value_parser = filter::filter)]
+    #[arg(long, value_name = "filter", value_parser = filter::parse_filter)]
     pub filter: Vec<Filter>,
     /// Do not prompt for confirmation
     #[arg(short, long)]
@@ -167,7 +167,7 @@ pub(crate) struct Agent {
     #[arg(long, value_name = "string")]
     pub api_group: Option<String>,
     /// File mode of the API's Unix socket (default: 0660)
-    #[arg(long, value_name = "string", value_parser = listen::mode)]
+    #[arg(long, value_name = "string", value_parser = listen::parse_socket_mode)]
     pub api_mode: Option<u32>,
     /// Log to this file instead of STDERR
     #[arg(long, value_name = "file")]
@@ -176,7 +176,7 @@ pub(crate) struct Agent {
     #[arg(long)]
     pub exit_when_idle: bool,
     /// Serve /metrics and /health over plain HTTP at ADDRESS:PORT or unix://PATH
-    #[arg(long, value_name = "address", value_parser = listen::metrics)]
+    #[arg(long, value_name = "address", value_parser = listen::parse_metrics_address)]
     pub metrics: Option<MetricsAddress>,
     /// What this node advertises to the swarm.
     #[command(flatten)]
@@ -200,13 +200,13 @@ pub(crate) struct Api {
     #[arg(long)]
     pub insecure_tcp: bool,
     /// Address to listen on: unix://PATH or tcp://ADDRESS:PORT
-    #[arg(long, value_name = "list", value_parser = listen::address)]
+    #[arg(long, value_name = "list", value_parser = listen::parse_listen_address)]
     pub listen: Vec<listen::Address>,
     /// Serve on the listening socket passed as STDIN. Running containers rely on this flag after an upgrade
     #[arg(long, hide = true)]
     pub listen_stdin: bool,
     /// File mode of the Unix sockets
-    #[arg(long, value_name = "string", default_value = "0660", value_parser = listen::mode)]
+    #[arg(long, value_name = "string", default_value = "0660", value_parser = listen::parse_socket_mode)]
     pub mode: u32,
     /// Accept only TCP clients with a certificate signed by this CA
     #[arg(long, value_name = "file")]
@@ -230,7 +230,7 @@ pub(crate) struct Dashboard {
     #[arg(long, value_name = "string")]
     pub group: Option<String>,
     /// Address to listen on: tcp://ADDRESS:PORT or unix://PATH (default: dashboard.sock in --run-root)
-    #[arg(long, value_name = "address", value_parser = listen::address)]
+    #[arg(long, value_name = "address", value_parser = listen::parse_listen_address)]
     pub listen: Option<listen::Address>,
     /// Path to the TLS server certificate (default: a self-signed certificate)
     #[arg(long, value_name = "file")]
@@ -257,7 +257,7 @@ pub(crate) struct Ui {
 #[command(override_usage = "[OPTIONS] SHELL")]
 pub(crate) struct Completion {
     /// Command name to complete, e.g. that of an alias or symlink
-    #[arg(long, value_name = "string", default_value = "skep", value_parser = options::program_name)]
+    #[arg(long, value_name = "string", default_value = "skep", value_parser = options::parse_program_name)]
     pub name: String,
     /// bash, elvish, fish, powershell or zsh
     #[arg(value_name = "SHELL")]

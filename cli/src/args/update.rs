@@ -24,7 +24,7 @@ pub(crate) struct Update {
     #[arg(long, value_name = "command", value_parser = shell_words::split)]
     pub args: Option<CommandArgs>,
     /// Add or update a config file on a service
-    #[arg(long, value_name = "config", value_parser = blob::config)]
+    #[arg(long, value_name = "config", value_parser = blob::parse_config_reference)]
     pub config_add: Vec<FileReference>,
     /// Remove a configuration file
     #[arg(long, value_name = "list")]
@@ -36,7 +36,7 @@ pub(crate) struct Update {
     #[arg(long, value_name = "list")]
     pub constraint_rm: Vec<String>,
     /// Add or update a container label
-    #[arg(long, value_name = "list", value_parser = env::label)]
+    #[arg(long, value_name = "list", value_parser = env::parse_label)]
     pub container_label_add: Vec<String>,
     /// Remove a container label by its key
     #[arg(long, value_name = "list")]
@@ -48,7 +48,7 @@ pub(crate) struct Update {
     #[arg(long, value_name = "list")]
     pub device_rm: Vec<String>,
     /// Add or update a custom DNS server
-    #[arg(long, value_name = "list", value_parser = options::address)]
+    #[arg(long, value_name = "list", value_parser = options::parse_ip_address)]
     pub dns_add: Vec<std::net::IpAddr>,
     /// Add or update a DNS option
     #[arg(long, value_name = "list")]
@@ -57,7 +57,7 @@ pub(crate) struct Update {
     #[arg(long, value_name = "list")]
     pub dns_option_rm: Vec<String>,
     /// Remove a custom DNS server
-    #[arg(long, value_name = "list", value_parser = options::address)]
+    #[arg(long, value_name = "list", value_parser = options::parse_ip_address)]
     pub dns_rm: Vec<std::net::IpAddr>,
     /// Add or update a custom DNS search domain
     #[arg(long, value_name = "list")]
@@ -72,7 +72,7 @@ pub(crate) struct Update {
     #[arg(long)]
     pub fail_on_rollback: bool,
     /// Add or update an environment variable
-    #[arg(long, value_name = "list", value_parser = env::variable)]
+    #[arg(long, value_name = "list", value_parser = env::parse_env_variable)]
     pub env_add: Vec<String>,
     /// Remove an environment variable
     #[arg(long, value_name = "list")]
@@ -84,7 +84,7 @@ pub(crate) struct Update {
     #[arg(long, value_name = "string", default_value = "pretty", value_parser = ["pretty", "json"])]
     pub format: String,
     /// Add a Generic resource, as KIND=NUMBER
-    #[arg(long, value_name = "list", value_parser = placement::reservation)]
+    #[arg(long, value_name = "list", value_parser = placement::parse_resource_reservation)]
     pub generic_resource_add: Vec<(String, i64)>,
     /// Remove a Generic resource by its kind
     #[arg(long, value_name = "list")]
@@ -96,7 +96,7 @@ pub(crate) struct Update {
     #[arg(long, value_name = "list")]
     pub group_rm: Vec<String>,
     /// Add a custom host-to-IP mapping ("host:ip")
-    #[arg(long, value_name = "list", value_parser = options::host)]
+    #[arg(long, value_name = "list", value_parser = options::parse_extra_host)]
     pub host_add: Vec<(String, String)>,
     /// Remove a custom host-to-IP mapping ("host:ip")
     #[arg(long, value_name = "list")]
@@ -105,7 +105,7 @@ pub(crate) struct Update {
     #[arg(long, value_name = "string")]
     pub image: Option<String>,
     /// Add or update a service label
-    #[arg(long, value_name = "list", value_parser = env::label)]
+    #[arg(long, value_name = "list", value_parser = env::parse_label)]
     pub label_add: Vec<String>,
     /// Remove a label by its key
     #[arg(long, value_name = "list")]
@@ -117,22 +117,22 @@ pub(crate) struct Update {
     #[arg(long, value_name = "list")]
     pub mount_rm: Vec<String>,
     /// Add a network
-    #[arg(long, value_name = "network", value_parser = network::network)]
+    #[arg(long, value_name = "network", value_parser = network::parse_network_spec)]
     pub network_add: Vec<NetworkSpec>,
     /// Remove a network
     #[arg(long, value_name = "list")]
     pub network_rm: Vec<String>,
     /// Add a placement preference
-    #[arg(long, value_name = "pref", value_parser = placement::preference)]
+    #[arg(long, value_name = "pref", value_parser = placement::parse_placement_preference)]
     pub placement_pref_add: Vec<Preference>,
     /// Remove a placement preference
-    #[arg(long, value_name = "pref", value_parser = placement::preference)]
+    #[arg(long, value_name = "pref", value_parser = placement::parse_placement_preference)]
     pub placement_pref_rm: Vec<Preference>,
     /// Add or update a published port
-    #[arg(long, value_name = "port", value_parser = port::service)]
+    #[arg(long, value_name = "port", value_parser = port::parse_service_ports)]
     pub publish_add: Vec<Ports>,
     /// Remove a published port by its target port
-    #[arg(long, value_name = "port", value_parser = port::service)]
+    #[arg(long, value_name = "port", value_parser = port::parse_service_ports)]
     pub publish_rm: Vec<Ports>,
     /// Source of registry credentials when --with-registry-auth is not set ("spec", "previous-spec")
     #[arg(long, value_name = "string", value_parser = ["spec", "previous-spec"], default_value = "spec")]
@@ -141,7 +141,7 @@ pub(crate) struct Update {
     #[arg(long = "rollback")]
     pub roll_back: bool,
     /// Add or update a secret on a service
-    #[arg(long, value_name = "secret", value_parser = blob::secret)]
+    #[arg(long, value_name = "secret", value_parser = blob::parse_secret_reference)]
     pub secret_add: Vec<FileReference>,
     /// Remove a secret
     #[arg(long, value_name = "list")]
@@ -153,13 +153,13 @@ pub(crate) struct Update {
     #[arg(long, value_name = "list")]
     pub security_opt_rm: Vec<String>,
     /// Add or update a Sysctl option
-    #[arg(long, value_name = "list", value_parser = env::pair)]
+    #[arg(long, value_name = "list", value_parser = env::parse_key_value)]
     pub sysctl_add: Vec<String>,
     /// Remove a Sysctl option
     #[arg(long, value_name = "list")]
     pub sysctl_rm: Vec<String>,
     /// Add or update a ulimit option
-    #[arg(long, value_name = "ulimit", value_parser = options::ulimit)]
+    #[arg(long, value_name = "ulimit", value_parser = options::parse_ulimit)]
     pub ulimit_add: Vec<Ulimit>,
     /// Remove a ulimit option
     #[arg(long, value_name = "list")]

@@ -9,7 +9,7 @@ use clap::builder::Resettable;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, CommandFactory, FromArgMatches};
-use skep_common::suggest::closest;
+use skep_common::suggest::closest_match;
 
 use super::oci::Oci;
 use super::update::Update;
@@ -27,39 +27,42 @@ pub(crate) struct UsageOutput {
 }
 
 /// Reads a command line (the program's name first).
-pub(crate) fn parse(words: &[OsString]) -> Result<Cli, UsageOutput> {
-    let named = || parse_fast(<Cli>::command(), words);
-    parse_fast(Cli::<FrequentCommand>::command(), words).or_else(named).map_or_else(|| parse_with_full_tree(words), Ok)
+pub(crate) fn parse_command_line(words: &[OsString]) -> Result<Cli, UsageOutput> {
+    let named = || parse_with_partial_tree(<Cli>::command(), words);
+    parse_with_partial_tree(Cli::<FrequentCommand>::command(), words)
+        .or_else(named)
+        .map_or_else(|| parse_with_full_tree(words), Ok)
 }
 
 fn parse_with_full_tree(words: &[OsString]) -> Result<Cli, UsageOutput> {
-    let command = command();
-    let matches = command.clone().try_get_matches_from(words).map_err(|error| usage_output(&command, words, &error))?;
-    if is_mixed_rollback(&matches) {
+    let command = full_command_tree();
+    let matches =
+        command.clone().try_get_matches_from(words).map_err(|error| error_to_usage_output(&command, words, &error))?;
+    if is_rollback_with_other_flags(&matches) {
         let message = "other flags may not be combined with --rollback\n".to_owned();
         return Err(UsageOutput { message, asked_for: false, code: 1 });
     }
-    Cli::from_arg_matches(&matches).map_err(|error| usage_output(&command, words, &error))
+    Cli::from_arg_matches(&matches).map_err(|error| error_to_usage_output(&command, words, &error))
 }
 
 /// Fast path: parses with only the named subcommands built, as building the whole tree takes longer than many commands.
 /// Returns `None` if the whole tree is needed to report an error or print help.
-fn parse_fast(tree: Command, words: &[OsString]) -> Option<Cli> {
+fn parse_with_partial_tree(tree: Command, words: &[OsString]) -> Option<Cli> {
     let (_, path) = resolve_subcommand(&tree, words);
     let names: Vec<&str> = path.split(' ').skip(1).collect();
     names.first()?;
-    let matches = build_path(tree, &names).try_get_matches_from(words).ok()?;
+    let matches = build_subcommand_path(tree, &names).try_get_matches_from(words).ok()?;
     let mut inner = Some(&matches);
     for name in names {
         inner = inner?.subcommand_matches(name);
     }
-    let is_read = inner?.subcommand_name().is_none() && !is_mixed_rollback(&matches);
+    let is_read = inner?.subcommand_name().is_none() && !is_rollback_with_other_flags(&matches);
     is_read.then(|| Cli::from_arg_matches(&matches).ok())?
 }
 
 /// The root command, for callers that descend one argument at a time with [`build_subcommand`]. Its subcommands have only their
 /// names so far.
-pub(crate) fn root() -> Command {
+pub(crate) fn root_command() -> Command {
     apply_pflag_style(<Cli>::command())
 }
 
@@ -69,11 +72,11 @@ pub(crate) fn build_subcommand(command: &Command, word: &str) -> Option<Command>
 }
 
 /// Builds the subcommands on the path `names`, with pflag's conventions. The others keep only their names.
-fn build_path(command: Command, names: &[&str]) -> Command {
+fn build_subcommand_path(command: Command, names: &[&str]) -> Command {
     let command = apply_pflag_style(command);
     let Some((name, rest)) = names.split_first() else { return command };
     command.mut_subcommands(|sub| match sub.get_name() == *name {
-        true => build_path(sub, rest),
+        true => build_subcommand_path(sub, rest),
         false => Command::new(sub.get_name().to_owned()),
     })
 }
@@ -82,7 +85,7 @@ fn build_path(command: Command, names: &[&str]) -> Command {
 pub(crate) fn parse_oci(name: &'static str, words: &[OsString]) -> Result<Oci, UsageOutput> {
     let command = oci_command(name);
     let refused = |error: clap::Error| {
-        let refusal = usage_output(&command, words, &error);
+        let refusal = error_to_usage_output(&command, words, &error);
         UsageOutput { code: refusal.code.min(1), ..refusal }
     };
     let matches = command.clone().try_get_matches_from(words).map_err(refused)?;
@@ -95,7 +98,7 @@ pub(crate) fn oci_command(name: &'static str) -> Command {
 }
 
 /// Whether `service update --rollback` is combined with other changes, which it would ignore.
-fn is_mixed_rollback(matches: &ArgMatches) -> bool {
+fn is_rollback_with_other_flags(matches: &ArgMatches) -> bool {
     let service = matches.subcommand_matches("service");
     let Some(update) = service.and_then(|service| service.subcommand_matches("update")) else { return false };
     let flags = Update::augment_args(Command::new("update"));
@@ -107,13 +110,13 @@ fn is_mixed_rollback(matches: &ArgMatches) -> bool {
 }
 
 /// The whole command tree, with pflag's conventions.
-pub(crate) fn command() -> Command {
+pub(crate) fn full_command_tree() -> Command {
     apply_pflag_style_recursively(<Cli>::command(), "skep")
 }
 
 fn apply_pflag_style_recursively(command: Command, path: &str) -> Command {
     let mut command = apply_pflag_style(command.disable_help_subcommand(path != "skep"));
-    if let Some(usage) = own_usage(&mut command) {
+    if let Some(usage) = render_usage_line(&mut command) {
         command = command.override_usage(format!("{path} {usage}"));
     }
     command.mut_subcommands(|sub| {
@@ -157,7 +160,7 @@ fn parse_bool(text: &str) -> Result<bool, String> {
         .ok_or_else(|| format!("strconv.ParseBool: parsing {text:?}: invalid syntax (expected true or false)"))
 }
 
-fn own_usage(command: &mut Command) -> Option<String> {
+fn render_usage_line(command: &mut Command) -> Option<String> {
     let usage = command.render_usage().to_string();
     usage.strip_prefix("Usage: ").map(|usage| usage.trim().to_owned())
 }
@@ -204,7 +207,7 @@ pub(crate) fn matches_flag(flag: &Arg, word: &str) -> bool {
     }
 }
 
-fn usage_output(tree: &Command, words: &[OsString], error: &clap::Error) -> UsageOutput {
+fn error_to_usage_output(tree: &Command, words: &[OsString], error: &clap::Error) -> UsageOutput {
     let (command, path) = resolve_subcommand(tree, words);
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
@@ -217,13 +220,13 @@ fn usage_output(tree: &Command, words: &[OsString], error: &clap::Error) -> Usag
         _ => {}
     }
     // As in Docker, -h asks for help unless the command uses it for something else.
-    if error.kind() == ErrorKind::UnknownArgument && context(error, ContextKind::InvalidArg) == "-h" {
+    if error.kind() == ErrorKind::UnknownArgument && error_context_text(error, ContextKind::InvalidArg) == "-h" {
         let words: Vec<&str> = path.split(' ').chain(["--help"]).collect();
         if let Err(help) = tree.clone().try_get_matches_from(words) {
             return UsageOutput { message: help.render().to_string(), asked_for: true, code: 0 };
         }
     }
-    let unknown = format!("{path} {}", context(error, ContextKind::InvalidSubcommand));
+    let unknown = format!("{path} {}", error_context_text(error, ContextKind::InvalidSubcommand));
     if let Some(reason) = unknown.strip_prefix("skep ").and_then(unsupported::unsupported_command_hint) {
         return UsageOutput {
             message: format!("skep: {unknown} is not supported: {reason}\n"),
@@ -231,7 +234,7 @@ fn usage_output(tree: &Command, words: &[OsString], error: &clap::Error) -> Usag
             code: 1,
         };
     }
-    let usage = own_usage(&mut command.clone()).unwrap_or_default();
+    let usage = render_usage_line(&mut command.clone()).unwrap_or_default();
     let usage = usage.strip_prefix(&path).map_or_else(|| format!("{path} {usage}"), |rest| format!("{path}{rest}"));
     let help = format!("Usage:  {usage}\n\nRun '{path} --help' for more information");
     let (said, code) = match words.iter().find(|word| word.to_str().is_none()) {
@@ -241,21 +244,22 @@ fn usage_output(tree: &Command, words: &[OsString], error: &clap::Error) -> Usag
         }
         _ => describe_error(command, &path, error),
     };
-    let hint = suggestion(tree, command, &path, error).map(|hint| format!("\n{hint}")).unwrap_or_default();
+    let hint = suggest_correction(tree, command, &path, error).map(|hint| format!("\n{hint}")).unwrap_or_default();
     UsageOutput { message: format!("{said}{hint}\n\n{help}\n"), asked_for: false, code }
 }
 
 /// What the user may have meant by an unknown command or flag.
-fn suggestion(tree: &Command, command: &Command, path: &str, error: &clap::Error) -> Option<String> {
+fn suggest_correction(tree: &Command, command: &Command, path: &str, error: &clap::Error) -> Option<String> {
     let typed = match error.kind() {
-        ErrorKind::InvalidSubcommand => context(error, ContextKind::InvalidSubcommand),
-        ErrorKind::UnknownArgument => context(error, ContextKind::InvalidArg),
+        ErrorKind::InvalidSubcommand => error_context_text(error, ContextKind::InvalidSubcommand),
+        ErrorKind::UnknownArgument => error_context_text(error, ContextKind::InvalidArg),
         _ => return None,
     };
     if let Some(name) = typed.strip_prefix("--").and_then(|name| name.split('=').next()) {
         let global = tree.get_arguments().filter(|flag| flag.is_global_set());
         let flags = command.get_arguments().chain(global).filter(|flag| !flag.is_hide_set()).filter_map(Arg::get_long);
-        let flag = closest(name, flags).filter(|_| unsupported_flag_message(path, &format!("--{name}")).is_none())?;
+        let flag =
+            closest_match(name, flags).filter(|_| unsupported_flag_message(path, &format!("--{name}")).is_none())?;
         return Some(format!("Did you mean --{flag}?"));
     }
     let remedy = match (path, typed.as_str()) {
@@ -266,7 +270,7 @@ fn suggestion(tree: &Command, command: &Command, path: &str, error: &clap::Error
         _ => {
             let commands = command.get_subcommands().filter(|sub| !sub.is_hide_set());
             let names = commands.flat_map(|sub| sub.get_all_aliases().chain([sub.get_name()]));
-            return closest(&typed, names).map(|name| format!("Did you mean `{path} {name}`?"));
+            return closest_match(&typed, names).map(|name| format!("Did you mean `{path} {name}`?"));
         }
     };
     Some(remedy.to_owned())
@@ -274,7 +278,7 @@ fn suggestion(tree: &Command, command: &Command, path: &str, error: &clap::Error
 
 /// The error message and the exit code: 125 for flag errors, 1 for the rest.
 fn describe_error(command: &Command, path: &str, error: &clap::Error) -> (String, i32) {
-    let given = context(error, ContextKind::InvalidArg);
+    let given = error_context_text(error, ContextKind::InvalidArg);
     match error.kind() {
         ErrorKind::UnknownArgument if given.starts_with("--") => {
             let name = given.split('=').next().unwrap_or_default();
@@ -286,13 +290,13 @@ fn describe_error(command: &Command, path: &str, error: &clap::Error) -> (String
             (unsupported_flag_message(path, &format!("-{letter}")).unwrap_or_else(unknown), 125)
         }
         ErrorKind::InvalidSubcommand => {
-            (format!("skep: unknown command: {path} {}", context(error, ContextKind::InvalidSubcommand)), 1)
+            (format!("skep: unknown command: {path} {}", error_context_text(error, ContextKind::InvalidSubcommand)), 1)
         }
         ErrorKind::UnknownArgument if command.has_subcommands() => {
             (format!("skep: unknown command: {path} {given}"), 1)
         }
-        ErrorKind::InvalidValue if context(error, ContextKind::InvalidValue).is_empty() => {
-            let flag = flag(&given);
+        ErrorKind::InvalidValue if error_context_text(error, ContextKind::InvalidValue).is_empty() => {
+            let flag = extract_flag_name(&given);
             let flag = match flag.strip_prefix("--") {
                 Some(_) => format!("--{}", flag.trim_start_matches("--")),
                 None => flag,
@@ -301,17 +305,18 @@ fn describe_error(command: &Command, path: &str, error: &clap::Error) -> (String
         }
         ErrorKind::InvalidValue | ErrorKind::ValueValidation if given.starts_with('-') => {
             let reason = std::error::Error::source(error).map(ToString::to_string);
-            let reason = reason.unwrap_or_else(|| format!("must be one of {}", possible_values(error)));
-            let value = context(error, ContextKind::InvalidValue);
+            let reason = reason.unwrap_or_else(|| format!("must be one of {}", format_possible_values(error)));
+            let value = error_context_text(error, ContextKind::InvalidValue);
             (format!("invalid argument {value:?} for {:?} flag: {reason}", flag_display_name(command, &given)), 125)
         }
         ErrorKind::InvalidValue | ErrorKind::ValueValidation => {
-            let value = context(error, ContextKind::InvalidValue);
-            let reason =
-                std::error::Error::source(error).map(ToString::to_string).unwrap_or_else(|| possible_values(error));
+            let value = error_context_text(error, ContextKind::InvalidValue);
+            let reason = std::error::Error::source(error)
+                .map(ToString::to_string)
+                .unwrap_or_else(|| format_possible_values(error));
             (format!("skep: invalid argument {value:?}: {reason}"), 1)
         }
-        _ => (format!("skep: {}", arity_message(command, path)), 1),
+        _ => (format!("skep: {}", argument_count_message(command, path)), 1),
     }
 }
 
@@ -321,7 +326,7 @@ fn unsupported_flag_message(path: &str, name: &str) -> Option<String> {
     unsupported::unsupported_flag_hint(path, name).map(|reason| format!("{name} is not supported: {reason}"))
 }
 
-fn possible_values(error: &clap::Error) -> String {
+fn format_possible_values(error: &clap::Error) -> String {
     match error.get(ContextKind::ValidValue) {
         Some(ContextValue::Strings(values)) => {
             let mut values: Vec<String> =
@@ -333,7 +338,7 @@ fn possible_values(error: &clap::Error) -> String {
     }
 }
 
-fn context(error: &clap::Error, kind: ContextKind) -> String {
+fn error_context_text(error: &clap::Error, kind: ContextKind) -> String {
     match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),
         Some(ContextValue::Strings(texts)) => texts.first().cloned().unwrap_or_default(),
@@ -342,13 +347,13 @@ fn context(error: &clap::Error, kind: ContextKind) -> String {
 }
 
 /// `--memory` of clap's `--memory <bytes>`.
-fn flag(given: &str) -> String {
+fn extract_flag_name(given: &str) -> String {
     given.split([' ', '[', '=']).next().unwrap_or_default().to_owned()
 }
 
 /// `-m, --memory`, as pflag names a flag.
 fn flag_display_name(command: &Command, given: &str) -> String {
-    let long = flag(given);
+    let long = extract_flag_name(given);
     let short = command
         .get_arguments()
         .find(|argument| argument.get_long().is_some_and(|name| long == format!("--{name}")))
@@ -357,7 +362,7 @@ fn flag_display_name(command: &Command, given: &str) -> String {
 }
 
 /// `'skep run' requires at least 1 argument`.
-fn arity_message(command: &Command, path: &str) -> String {
+fn argument_count_message(command: &Command, path: &str) -> String {
     let count = |least: usize| match least {
         1 => "1 argument".to_owned(),
         least => format!("{least} arguments"),
@@ -388,7 +393,7 @@ mod tests {
 
     fn read(line: &str) -> Result<Cli, UsageOutput> {
         let words: Vec<OsString> = line.split(' ').filter(|word| !word.is_empty()).map(OsString::from).collect();
-        parse(&words)
+        parse_command_line(&words)
     }
 
     fn refused(line: &str, code: i32, said: &str) {
@@ -399,7 +404,8 @@ mod tests {
 
     #[test]
     fn mistyped_commands_and_flags_get_a_suggestion() {
-        let said = |line: &str| parse(&line.split(' ').map(OsString::from).collect::<Vec<_>>()).unwrap_err();
+        let said =
+            |line: &str| parse_command_line(&line.split(' ').map(OsString::from).collect::<Vec<_>>()).unwrap_err();
         for (line, hint) in [
             ("skep servce ls", "Did you mean `skep service`?"),
             ("skep service udpate a", "Did you mean `skep service update`?"),
@@ -415,7 +421,7 @@ mod tests {
 
     #[test]
     fn the_tree_is_sound() {
-        command().debug_assert();
+        full_command_tree().debug_assert();
         oci_command("skep oci").debug_assert();
     }
 
@@ -430,7 +436,7 @@ mod tests {
             command.get_subcommands().for_each(|sub| leaves(sub, &format!("{path} {}", sub.get_name()), lines));
         }
         let mut lines = Vec::new();
-        leaves(&command(), "skep", &mut lines);
+        leaves(&full_command_tree(), "skep", &mut lines);
         let written =
             ["skep -D --root /a ps -a", "skep -l debug ps", "skep run --rm=false -dit --name=a x ls -l", "skep rmi x"];
         lines.extend(written.map(str::to_owned));
@@ -438,7 +444,7 @@ mod tests {
         for line in &lines {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let trees = [Cli::<FrequentCommand>::command(), <Cli>::command()];
-            for part in trees.into_iter().filter_map(|tree| parse_fast(tree, &words)) {
+            for part in trees.into_iter().filter_map(|tree| parse_with_partial_tree(tree, &words)) {
                 assert_eq!(format!("{part:?}"), format!("{:?}", parse_with_full_tree(&words).unwrap()), "{line}");
                 read += 1;
             }
@@ -555,7 +561,7 @@ mod tests {
         let bad = <OsString as std::os::unix::ffi::OsStringExt>::from_vec(b"a\xff".to_vec());
         for (line, code) in [("run busybox echo", 125), ("exec web echo", 125), ("run -e", 125), ("stop", 1)] {
             let words = "skep".split(' ').chain(line.split(' ')).map(OsString::from).chain([bad.clone()]);
-            let refusal = parse(&words.collect::<Vec<_>>()).unwrap_err();
+            let refusal = parse_command_line(&words.collect::<Vec<_>>()).unwrap_err();
             assert!(refusal.message.starts_with(r#"skep: the argument "a\xFF" is not valid UTF-8"#), "{refusal:?}");
             assert_eq!(refusal.code, code, "{line}");
         }

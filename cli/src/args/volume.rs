@@ -32,7 +32,7 @@ pub(crate) struct Create {
     #[arg(short, long, value_name = "string", default_value = "local")]
     pub driver: String,
     /// Set metadata for a volume
-    #[arg(long, value_name = "list", value_parser = env::label)]
+    #[arg(long, value_name = "list", value_parser = env::parse_label)]
     pub label: Vec<String>,
     /// Set driver specific options
     #[arg(short, long, value_name = "map")]
@@ -83,7 +83,7 @@ pub(crate) struct Prune {
     #[arg(short, long)]
     pub all: bool,
     /// Provide filter values (e.g. "label=<label>")
-    #[arg(long, value_name = "filter", value_parser = filter::filter)]
+    #[arg(long, value_name = "filter", value_parser = filter::parse_filter)]
     pub filter: Vec<Filter>,
     /// Do not prompt for confirmation
     #[arg(short, long)]

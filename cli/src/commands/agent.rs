@@ -25,7 +25,7 @@ use crate::context::{self, Node};
 const TRIM_INTERVAL: Duration = Duration::from_secs(60);
 
 /// `agent`. `log` is dropped, which flushes it, before the agent exits or restarts.
-pub(super) fn run<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
+pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     node.engine().require_root()?;
     let binary = context::current_binary()?;
     // Leave the caller's session, so that closing the terminal does not kill the agent.
@@ -37,16 +37,16 @@ pub(super) fn run<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     skep_net::raise_open_file_limit();
     spawn_memory_trimmer(TRIM_INTERVAL);
     if args.api {
-        api_child::serve(node, args)?;
+        api_child::spawn_api_supervisor(node, args)?;
     } else if args.api_group.is_some() || args.api_mode.is_some() {
         bail!("--api-group and --api-mode require --api");
     }
     // An agent started by a command has only inherited `NOTIFY_SOCKET`.
     let systemd = std::env::var_os("NOTIFY_SOCKET").filter(|_| !args.exit_when_idle);
     let serving = AgentOptions {
-        registries: Box::new(|| PullOptions::for_environment(&context::environment())),
-        time_scale: time_scale(),
-        advertised: args.advertised.request().map_err(|error| anyhow!(error))?,
+        registries: Box::new(|| PullOptions::for_environment(&context::registry_environment())),
+        time_scale: time_scale_from_env(),
+        advertised: args.advertised.parse_labels_and_resources().map_err(|error| anyhow!(error))?,
         exit_when_idle: args.exit_when_idle,
         // The API would exit with the agent. And until systemd restarted the agent, `swarm join` would start one of its
         // own.
@@ -58,7 +58,8 @@ pub(super) fn run<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
             }
         }),
     };
-    let exit = context::serve(async { Ok(node.engine().serve_swarm_from(serving, binary.clone()).await?) })?;
+    let exit =
+        context::run_on_agent_runtime(async { Ok(node.engine().serve_swarm_from(serving, binary.clone()).await?) })?;
     drop(log);
     match exit {
         AgentExit::Stopped => Ok(0),
@@ -94,6 +95,6 @@ pub(super) fn spawn_memory_trimmer(pause: Duration) {
 }
 
 /// By how much `SKEP_TIME_SCALE` stretches the swarm's time limits, for slow (emulated) machines.
-fn time_scale() -> Option<f64> {
+fn time_scale_from_env() -> Option<f64> {
     std::env::var("SKEP_TIME_SCALE").ok().and_then(|text| text.parse().ok())
 }

@@ -31,16 +31,16 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often freed heap memory is returned to the kernel.
 const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 /// The group whose members may use Docker without being root.
-const GROUP: &str = "docker";
+const DEFAULT_SOCKET_GROUP: &str = "docker";
 
 /// `api`
-pub(super) fn run(node: &Node, args: &Api) -> Result<i32> {
+pub(super) fn run_api_server(node: &Node, args: &Api) -> Result<i32> {
     node.engine().require_root()?;
     if let Some(agent) = args.agent {
         exit_with_parent(agent)?;
     }
     let open = match args.listen_stdin {
-        true => vec![take_stdin().context("cannot take over the socket on the standard input")?],
+        true => vec![take_stdin_socket().context("cannot take over the socket on the standard input")?],
         false => {
             inherited_sockets(context::listen_fds_count()).context("cannot take over the sockets of $LISTEN_FDS")?
         }
@@ -67,9 +67,9 @@ pub(super) fn run(node: &Node, args: &Api) -> Result<i32> {
     }
     let served = skep_api::Node {
         engine: node.engine().clone(),
-        program: swarm::agent_program(node)?,
-        environment: context::environment(),
-        builds: BuildRelay::new(node.engine().clone(), buildkit::server()),
+        program: swarm::agent_launch_settings(node)?,
+        environment: context::registry_environment(),
+        builds: BuildRelay::new(node.engine().clone(), buildkit::daemon_from_environment()),
     };
     skep_net::raise_open_file_limit();
     agent::spawn_memory_trimmer(TRIM_INTERVAL);
@@ -81,7 +81,7 @@ pub(super) fn run(node: &Node, args: &Api) -> Result<i32> {
 }
 
 /// Replaces the standard input by /dev/null, so that no child inherits the socket.
-fn take_stdin() -> std::io::Result<OwnedFd> {
+fn take_stdin_socket() -> std::io::Result<OwnedFd> {
     let socket = std::io::stdin().as_fd().try_clone_to_owned()?;
     nix::unistd::dup2_stdin(fs::File::open("/dev/null")?)?;
     Ok(socket)
@@ -150,7 +150,7 @@ fn tcp_client_policy(args: &Api) -> Result<TcpClients> {
 /// The GID for the sockets: that of the requested group, or else of `docker` if that group exists.
 pub(super) fn resolve_socket_gid(asked: Option<&str>) -> Result<Option<u32>> {
     let groups = fs::read_to_string("/etc/group").unwrap_or_default();
-    let Some(name) = asked else { return Ok(find_gid(&groups, GROUP)) };
+    let Some(name) = asked else { return Ok(find_gid(&groups, DEFAULT_SOCKET_GROUP)) };
     let number = name.parse().ok().or_else(|| find_gid(&groups, name));
     number.map(Some).with_context(|| format!("group {name} does not exist; create it with groupadd --system {name}"))
 }

@@ -23,64 +23,66 @@ use crate::format::output::{self, List};
 use crate::parse::{env, filter};
 
 /// Runs one of `secret …`.
-pub(super) fn secret(node: &Node, command: Command<Secret>) -> Result<i32> {
-    run(node, BlobKind::Secret, command, |args| {
+pub(super) fn run_secret_command(node: &Node, command: Command<Secret>) -> Result<i32> {
+    run_secret_or_config_command(node, BlobKind::Secret, command, |args| {
         if args.driver.is_some() && args.file.is_some() {
             bail!("When using secret driver secret data must be empty");
         }
         let data = match args.driver {
             Some(_) => None,
-            None => Some(read(BlobKind::Secret, args.file.as_deref().unwrap_or_default())?),
+            None => Some(read_payload(BlobKind::Secret, args.file.as_deref().unwrap_or_default())?),
         };
-        let spec = spec(args.name, &args.label, args.template_driver);
-        Ok(BlobSpec { driver: args.driver.map(driver), data, ..spec })
+        let spec = build_blob_spec(args.name, &args.label, args.template_driver);
+        Ok(BlobSpec { driver: args.driver.map(driver_from_name), data, ..spec })
     })
 }
 
 /// Runs one of `config …`.
-pub(super) fn config(node: &Node, command: Command<Config>) -> Result<i32> {
-    run(node, BlobKind::Config, command, |args| {
-        let failed = || format!("error reading content from {}", human::quote(&args.file));
-        let data = Some(read(BlobKind::Config, &args.file).with_context(failed)?);
-        Ok(BlobSpec { data, ..spec(args.name, &args.label, args.template_driver) })
+pub(super) fn run_config_command(node: &Node, command: Command<Config>) -> Result<i32> {
+    run_secret_or_config_command(node, BlobKind::Config, command, |args| {
+        let failed = || format!("error reading content from {}", human::quote_like_go(&args.file));
+        let data = Some(read_payload(BlobKind::Config, &args.file).with_context(failed)?);
+        Ok(BlobSpec { data, ..build_blob_spec(args.name, &args.label, args.template_driver) })
     })
 }
 
-fn run<K: Kind>(
+fn run_secret_or_config_command<K: Kind>(
     node: &Node,
     kind: BlobKind,
     command: Command<K>,
     new: impl FnOnce(K::Create) -> Result<BlobSpec>,
 ) -> Result<i32> {
     match command {
-        Command::Create(args) => create(node, kind, &new(args)?),
-        Command::History(args) => history(node, kind, &args.name, args.format.as_deref(), args.quiet),
-        Command::Inspect(args) => inspect(node, kind, &args.names, args.format.as_deref(), args.pretty),
-        Command::Ls(args) => list(node, kind, &args.list),
-        Command::Rm(args) => remove(node, kind, &args.names),
-        Command::Rollback(args) => change_version(node, &args.name, &args.progress, async |swarm| {
+        Command::Create(args) => create_secret_or_config(node, kind, &new(args)?),
+        Command::History(args) => print_version_history(node, kind, &args.name, args.format.as_deref(), args.quiet),
+        Command::Inspect(args) => {
+            inspect_secrets_or_configs(node, kind, &args.names, args.format.as_deref(), args.pretty)
+        }
+        Command::Ls(args) => list_secrets_or_configs(node, kind, &args.list),
+        Command::Rm(args) => remove_secrets_or_configs(node, kind, &args.names),
+        Command::Rollback(args) => change_version_and_wait(node, &args.name, &args.progress, async |swarm| {
             Ok(swarm.roll_back_blob(kind, &args.name, args.version).await?)
         }),
         Command::Update(args) => {
-            let data = read(kind, &args.file)?;
-            change_version(node, &args.name, &args.progress, async |swarm| {
+            let data = read_payload(kind, &args.file)?;
+            change_version_and_wait(node, &args.name, &args.progress, async |swarm| {
                 Ok(swarm.update_blob(kind, &args.name, &data, args.on_change.as_deref()).await?)
             })
         }
     }
 }
 
-fn driver(name: String) -> Driver {
+fn driver_from_name(name: String) -> Driver {
     Driver { name: Some(name), options: None }
 }
 
-fn spec(name: String, labels: &[String], template_driver: Option<String>) -> BlobSpec {
-    let templating = template_driver.filter(|name| !name.is_empty()).map(driver);
-    BlobSpec { name: Some(name), labels: Some(env::pairs(labels)), templating, ..BlobSpec::default() }
+fn build_blob_spec(name: String, labels: &[String], template_driver: Option<String>) -> BlobSpec {
+    let templating = template_driver.filter(|name| !name.is_empty()).map(driver_from_name);
+    BlobSpec { name: Some(name), labels: Some(env::key_values_to_map(labels)), templating, ..BlobSpec::default() }
 }
 
 /// Reads a file or stdin. Oversized input is cut off at a length that still fails the size check.
-fn read(kind: BlobKind, file: &str) -> Result<Data> {
+fn read_payload(kind: BlobKind, file: &str) -> Result<Data> {
     let (source, place): (Box<dyn Read>, _) = match file {
         "" => bail!("{kind} file is required"),
         "-" => (Box::new(std::io::stdin()), "STDIN"),
@@ -98,15 +100,15 @@ fn read(kind: BlobKind, file: &str) -> Result<Data> {
     Ok(Data(data))
 }
 
-fn create(node: &Node, kind: BlobKind, spec: &BlobSpec) -> Result<i32> {
+fn create_secret_or_config(node: &Node, kind: BlobKind, spec: &BlobSpec) -> Result<i32> {
     let id =
         context::block_on_current_thread(async { Ok(node.engine().swarm().await?.create_blob(kind, spec).await?) })?;
-    output::line(id)?;
+    output::print_line(id)?;
     Ok(0)
 }
 
 /// Switches to another version, and waits for the affected services to converge.
-fn change_version(
+fn change_version_and_wait(
     node: &Node,
     name: &str,
     flags: &ProgressFlags,
@@ -115,22 +117,23 @@ fn change_version(
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let changed = change(&swarm).await?;
-        output::line(name)?;
+        output::print_line(name)?;
         if !flags.detach {
-            converge::wait_for_all(&swarm, &changed.services, flags.quiet).await?;
+            converge::wait_for_services(&swarm, &changed.services, flags.quiet).await?;
         }
         Ok(0)
     })
 }
 
-fn history(node: &Node, kind: BlobKind, name: &str, format: Option<&str>, quiet: bool) -> Result<i32> {
-    let versions =
-        context::block_on_current_thread(async { Ok(node.engine().swarm().await?.blob_history(kind, name).await?) })?;
+fn print_version_history(node: &Node, kind: BlobKind, name: &str, format: Option<&str>, quiet: bool) -> Result<i32> {
+    let versions = context::block_on_current_thread(async {
+        Ok(node.engine().swarm().await?.list_content_versions(kind, name).await?)
+    })?;
     let now = jiff::Timestamp::now();
     let row = |used: &UsedVersion| {
         json!({
             "Version": used.version.number.to_string(),
-            "CreatedAt": docker::parse_json_time(&used.version.created_at).map(|then| human::ago(then, now)).unwrap_or_default(),
+            "CreatedAt": docker::parse_json_time(&used.version.created_at).map(|then| human::format_time_ago(then, now)).unwrap_or_default(),
             "Current": if used.is_in_force { "*" } else { "" },
             "Services": used.services.join(","),
         })
@@ -143,26 +146,32 @@ fn history(node: &Node, kind: BlobKind, name: &str, format: Option<&str>, quiet:
 
 /// A secret or config as Docker's inspect JSON.
 pub(super) fn inspect_json(node: &Node, kind: BlobKind, name: &str) -> Result<Value> {
-    Ok(serde_json::to_value(find(node, kind, name)?)?)
+    Ok(serde_json::to_value(fetch_secret_or_config(node, kind, name)?)?)
 }
 
-fn find(node: &Node, kind: BlobKind, name: &str) -> Result<Blob> {
-    context::block_on_current_thread(async { Ok(node.engine().swarm().await?.blob(kind, name).await?) })
+fn fetch_secret_or_config(node: &Node, kind: BlobKind, name: &str) -> Result<Blob> {
+    context::block_on_current_thread(async { Ok(node.engine().swarm().await?.get_secret_or_config(kind, name).await?) })
 }
 
-fn inspect(node: &Node, kind: BlobKind, names: &[String], format: Option<&str>, pretty: bool) -> Result<i32> {
+fn inspect_secrets_or_configs(
+    node: &Node,
+    kind: BlobKind,
+    names: &[String],
+    format: Option<&str>,
+    pretty: bool,
+) -> Result<i32> {
     if !pretty {
         return print_objects(names, format, |name| inspect_json(node, kind, name));
     }
     if output::non_empty_format(format).is_some() {
         bail!("--format is incompatible with human friendly format");
     }
-    for_each_name(names, |name| Ok(format_pretty(kind, &find(node, kind, name)?)))
+    for_each_name(names, |name| Ok(format_pretty(kind, &fetch_secret_or_config(node, kind, name)?)))
 }
 
 /// Formats a secret or config for `inspect --pretty`.
 fn format_pretty(kind: BlobKind, blob: &Blob) -> String {
-    let time = |text: &str| docker::parse_json_time(text).map(human::local_time).unwrap_or_default();
+    let time = |text: &str| docker::parse_json_time(text).map(human::format_local_time).unwrap_or_default();
     let labels = blob.spec.labels.iter().flatten().map(|(key, value)| match value.as_str() {
         "" => format!("\n - {key}"),
         value => format!("\n - {key}={value}"),
@@ -187,7 +196,7 @@ fn format_pretty(kind: BlobKind, blob: &Blob) -> String {
     }
 }
 
-fn list(node: &Node, kind: BlobKind, args: &ListFlags) -> Result<i32> {
+fn list_secrets_or_configs(node: &Node, kind: BlobKind, args: &ListFlags) -> Result<i32> {
     let request = ListBlobs { filters: filter::to_filters(&args.filter) };
     request.check()?;
     let blobs =
@@ -198,15 +207,16 @@ fn list(node: &Node, kind: BlobKind, args: &ListFlags) -> Result<i32> {
         BlobKind::Secret | BlobKind::Login => vec![id, name, ("DRIVER", "Driver"), created, updated],
         BlobKind::Config => vec![id, name, created, updated],
     };
-    let rows = blobs.iter().map(|blob| row(kind, blob)).collect();
+    let rows = blobs.iter().map(|blob| build_table_row(kind, blob)).collect();
     let list = List { columns: &columns, more: &[("LABELS", "Labels")], rows };
     list.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
     Ok(0)
 }
 
-fn row(kind: BlobKind, blob: &Blob) -> Value {
+fn build_table_row(kind: BlobKind, blob: &Blob) -> Value {
     let now = jiff::Timestamp::now();
-    let ago = |text: &str| docker::parse_json_time(text).map(|then| human::ago(then, now)).unwrap_or_default();
+    let ago =
+        |text: &str| docker::parse_json_time(text).map(|then| human::format_time_ago(then, now)).unwrap_or_default();
     let labels = blob.spec.labels.clone().unwrap_or_default();
     let listed: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mut row = json!({
@@ -223,7 +233,7 @@ fn row(kind: BlobKind, blob: &Blob) -> Value {
     row
 }
 
-fn remove(node: &Node, kind: BlobKind, names: &[String]) -> Result<i32> {
+fn remove_secrets_or_configs(node: &Node, kind: BlobKind, names: &[String]) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         failure::for_each_name_async(names, async |name| swarm.remove_blob(kind, name).await).await

@@ -13,11 +13,11 @@ use crate::parse::filter;
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Build(args) => image::dispatch(node, OfImage::Build(args)),
-        Command::Prune(args) => prune(node, &args),
+        Command::Prune(args) => prune_build_cache(node, &args),
     }
 }
 
-fn prune(node: &Node, args: &Prune) -> Result<i32> {
+fn prune_build_cache(node: &Node, args: &Prune) -> Result<i32> {
     let going = if args.all { "all build cache" } else { "all dangling build cache" };
     if !args.force && !prompt_confirmation(&format!("WARNING! This will remove {going}."))? {
         return Ok(0);

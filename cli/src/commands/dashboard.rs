@@ -25,7 +25,7 @@ struct DashboardListener {
 }
 
 /// `dashboard`
-pub(super) fn run(node: &Node, args: &Dashboard) -> Result<i32> {
+pub(super) fn serve_dashboard(node: &Node, args: &Dashboard) -> Result<i32> {
     node.engine().require_root()?;
     context::block_on(async {
         let swarm = node.engine().swarm().await?;

@@ -14,13 +14,13 @@ use crate::format::human;
 use crate::format::output::{self, List, non_empty_format};
 
 /// `system df`
-pub(super) fn run(node: &Node, args: &Df) -> Result<i32> {
+pub(super) fn print_disk_usage(node: &Node, args: &Df) -> Result<i32> {
     let usage = node.engine().disk_usage(&Kind::ALL)?;
     let format = non_empty_format(args.format.as_deref()).filter(|format| *format != "table");
     match (args.verbose, format) {
-        (false, _) => summary(&usage).print(format, None)?,
+        (false, _) => summary_table(&usage).print(format, None)?,
         (true, None) => print_details(&usage)?,
-        (true, Some(format)) => output::print_single(verbose_json(&usage), format)?,
+        (true, Some(format)) => output::print_single_object(verbose_json(&usage), format)?,
     }
     Ok(0)
 }
@@ -46,7 +46,7 @@ fn summary_row(kind: Kind, usage: &DiskUsage) -> Value {
     })
 }
 
-fn summary(usage: &DiskUsage) -> List<'static> {
+fn summary_table(usage: &DiskUsage) -> List<'static> {
     List {
         columns: &[
             ("TYPE", "Type"),
@@ -61,16 +61,16 @@ fn summary(usage: &DiskUsage) -> List<'static> {
 }
 
 /// The rows of each kind, with all fields that templates can use.
-fn rows(usage: &DiskUsage, no_trunc: bool) -> [Vec<Value>; 3] {
+fn detail_rows_by_kind(usage: &DiskUsage, no_trunc: bool) -> [Vec<Value>; 3] {
     let now = Timestamp::now();
     [
-        usage.images.iter().filter_map(|image| image::list::first_row(image, no_trunc, now)).collect(),
+        usage.images.iter().filter_map(|image| image::list::row_for_first_name(image, no_trunc, now)).collect(),
         usage
             .containers
             .iter()
-            .map(|container| container::list::row(&without_image_size(container), now, no_trunc))
+            .map(|container| container::list::container_table_row(&without_image_size(container), now, no_trunc))
             .collect(),
-        usage.volumes.iter().map(volume::row).collect(),
+        usage.volumes.iter().map(volume::volume_table_row).collect(),
     ]
 }
 
@@ -80,7 +80,7 @@ fn without_image_size(container: &Summary) -> Summary {
 }
 
 fn print_details(usage: &DiskUsage) -> Result<()> {
-    let [images, containers, volumes] = rows(usage, false);
+    let [images, containers, volumes] = detail_rows_by_kind(usage, false);
     output::print("Images space usage:\n\n")?;
     let columns = &[
         ("REPOSITORY", "Repository"),
@@ -127,8 +127,8 @@ fn print_details(usage: &DiskUsage) -> Result<()> {
 
 /// All of it as one object, for a template.
 fn verbose_json(usage: &DiskUsage) -> Value {
-    let [images, containers, volumes] =
-        rows(usage, true).map(|rows| rows.into_iter().map(output::without_method_field).collect::<Vec<_>>());
+    let [images, containers, volumes] = detail_rows_by_kind(usage, true)
+        .map(|rows| rows.into_iter().map(output::strip_template_method_field).collect::<Vec<_>>());
     json!({ "Images": images, "Containers": containers, "Volumes": volumes, "BuildCache": usage.build_cache })
 }
 

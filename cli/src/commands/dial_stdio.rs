@@ -16,16 +16,16 @@ use crate::context::{self, Node};
 
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(super) fn run(node: &Node) -> Result<i32> {
-    let socket = connect(node)?;
+pub(super) fn relay_stdio_to_api(node: &Node) -> Result<i32> {
+    let socket = connect_or_start_api(node)?;
     let (input, sender) = (File::from(io::stdin().as_fd().try_clone_to_owned()?), socket.try_clone()?);
     let send = move || {
         // The response shows why the API has stopped reading.
-        relay(&input, &sender).ok();
+        copy_without_splice(&input, &sender).ok();
         sender.shutdown(Shutdown::Write).ok();
     };
     thread::Builder::new().spawn(send)?;
-    match relay(&socket, &File::from(io::stdout().as_fd().try_clone_to_owned()?)) {
+    match copy_without_splice(&socket, &File::from(io::stdout().as_fd().try_clone_to_owned()?)) {
         Err(error) if !matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => {
             Err(error.into())
         }
@@ -34,7 +34,7 @@ pub(super) fn run(node: &Node) -> Result<i32> {
 }
 
 /// Not `io::copy`: its splice(2) holds the pipe's lock while it waits for the socket.
-fn relay(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
+fn copy_without_splice(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
     let mut buffer = vec![0; 64 << 10];
     loop {
         match from.read(&mut buffer)? {
@@ -46,7 +46,7 @@ fn relay(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
 
 /// Connects to the host's API. If none runs, starts one that only root can use and that exits when it is idle. All connections of a
 /// client have to reach the same process, which keeps its exec sessions.
-fn connect(node: &Node) -> Result<UnixStream> {
+fn connect_or_start_api(node: &Node) -> Result<UnixStream> {
     let run_root = &node.engine().roots().run_root;
     let (public, private) = (run_root.join("docker.sock"), run_root.join("dial-stdio.sock"));
     match UnixStream::connect(&public) {
@@ -61,7 +61,7 @@ fn connect(node: &Node) -> Result<UnixStream> {
     }
     node.engine().require_root()?;
     let mut api = Command::new(context::current_binary()?);
-    api.args(node.flags())
+    api.args(node.child_process_flags())
         .args(["api", "--idle=1m", "--mode=0600"])
         .arg(format!("--listen=unix://{}", private.display()));
     api.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).current_dir("/").process_group(0);

@@ -18,23 +18,23 @@ use crate::args::service::Events as OfServices;
 use crate::args::system::Events;
 use crate::context::{self, Node};
 use crate::failure::Failure;
-use crate::format::human::zone;
+use crate::format::human::local_time_zone;
 use crate::format::output;
 use crate::parse::filter;
 
 /// `events`
-pub(super) fn run(node: &Node, args: &Events) -> Result<i32> {
+pub(super) fn stream_events(node: &Node, args: &Events) -> Result<i32> {
     let (form, request) = read(&args.flags)?;
     if args.swarm {
         return context::block_on(async {
-            form.print_all(node.engine().swarm().await?.all_events(request).await?).await
+            form.print_event_stream(node.engine().swarm().await?.all_events(request).await?).await
         });
     }
     if node.engine().is_in_swarm() {
-        return context::block_on(async { form.print_all(node.engine().events(request).await?).await });
+        return context::block_on(async { form.print_event_stream(node.engine().events(request).await?).await });
     }
     for event in node.engine().begin_events(request)? {
-        if !form.print(&event?)? {
+        if !form.print_event(&event?)? {
             break;
         }
     }
@@ -45,7 +45,7 @@ pub(super) fn run(node: &Node, args: &Events) -> Result<i32> {
 pub(super) fn run_service_events(node: &Node, args: &OfServices) -> Result<i32> {
     let (form, request) = read(&args.flags)?;
     context::block_on(async {
-        form.print_all(node.engine().swarm().await?.service_events(&args.services, request).await?).await
+        form.print_event_stream(node.engine().swarm().await?.service_events(&args.services, request).await?).await
     })
 }
 
@@ -53,7 +53,7 @@ pub(super) fn run_service_events(node: &Node, args: &OfServices) -> Result<i32> 
 pub(super) fn run_node_events(node: &Node, args: &OfNodes) -> Result<i32> {
     let (form, request) = read(&args.flags)?;
     context::block_on(async {
-        form.print_all(node.engine().swarm().await?.node_events(&args.nodes, request).await?).await
+        form.print_event_stream(node.engine().swarm().await?.node_events(&args.nodes, request).await?).await
     })
 }
 
@@ -94,16 +94,16 @@ impl EventFormat {
             Some("json" | "{{json .}}") => Ok(Self::Json),
             Some(text) => {
                 let template = template::compile(text, Data::Object).map_err(refused)?;
-                template.render(&fields(&Message::default())).map_err(refused)?;
+                template.render(&event_template_fields(&Message::default())).map_err(refused)?;
                 Ok(Self::Template(template))
             }
         }
     }
 
-    async fn print_all(&self, mut events: skep_engine::events::Events) -> Result<i32> {
+    async fn print_event_stream(&self, mut events: skep_engine::events::Events) -> Result<i32> {
         while let Some(news) = events.next().await {
             match news? {
-                EventItem::Event(event) if !self.print(&event)? => break,
+                EventItem::Event(event) if !self.print_event(&event)? => break,
                 EventItem::Event(_) => {}
                 EventItem::Notice(notice) => eprintln!("WARNING: incomplete events: {notice}"),
             }
@@ -112,11 +112,13 @@ impl EventFormat {
     }
 
     /// Prints an event. Returns false if the reader has closed the pipe.
-    fn print(&self, event: &Message) -> Result<bool> {
+    fn print_event(&self, event: &Message) -> Result<bool> {
         let text = match self {
-            Self::Line => line(event, &zone()),
+            Self::Line => format_event_line(event, &local_time_zone()),
             Self::Json => serde_json::to_string(event)?,
-            Self::Template(template) => template.render(&fields(event)).map_err(|error| anyhow!(error))?,
+            Self::Template(template) => {
+                template.render(&event_template_fields(event)).map_err(|error| anyhow!(error))?
+            }
         };
         let mut out = std::io::stdout().lock();
         match out.write_all(format!("{text}\n").as_bytes()).and_then(|()| out.flush()) {
@@ -127,7 +129,7 @@ impl EventFormat {
 }
 
 /// The event's fields, under the names that templates use.
-fn fields(event: &Message) -> Value {
+fn event_template_fields(event: &Message) -> Value {
     let Message { status, id, from, kind, action, actor, scope, time, time_nano } = event;
     json!({
         "Status": status, "ID": id, "From": from, "Type": kind, "Action": action, "Actor": actor, "Scope": scope,
@@ -136,7 +138,7 @@ fn fields(event: &Message) -> Value {
 }
 
 /// `2026-01-02T03:04:05.000000006Z container start ID (image=nginx, name=web)`
-fn line(event: &Message, zone: &TimeZone) -> String {
+fn format_event_line(event: &Message, zone: &TimeZone) -> String {
     let time = Timestamp::from_nanosecond(event.time_nano.into()).unwrap_or_default().to_zoned(zone.clone());
     let offset = if time.offset().seconds() == 0 { "Z".to_owned() } else { time.strftime("%:z").to_string() };
     let attributes: Vec<String> =
@@ -168,16 +170,16 @@ mod tests {
     fn lines_are_dockers() {
         let (east, plain) = (TimeZone::fixed(jiff::tz::offset(2)), Message { actor: Actor::default(), ..event() });
         assert_eq!(
-            line(&event(), &TimeZone::UTC),
+            format_event_line(&event(), &TimeZone::UTC),
             "2023-11-14T22:13:20.000000007Z container start c0ffee (image=nginx, name=web)"
         );
-        assert_eq!(line(&plain, &east), "2023-11-15T00:13:20.000000007+02:00 container start ");
+        assert_eq!(format_event_line(&plain, &east), "2023-11-15T00:13:20.000000007+02:00 container start ");
     }
 
     #[test]
     fn templates_name_fields_as_go_does_and_are_tried_before_anything_happens() {
         let rendered = |format: &str| match EventFormat::read(Some(format)).unwrap() {
-            EventFormat::Template(template) => template.render(&fields(&event())).unwrap(),
+            EventFormat::Template(template) => template.render(&event_template_fields(&event())).unwrap(),
             EventFormat::Line | EventFormat::Json => panic!("{format}"),
         };
         assert_eq!(rendered("{{.Type}} {{.Actor.Attributes.name}} {{.TimeNano}}"), "container web 1700000000000000007");

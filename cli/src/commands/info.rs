@@ -11,7 +11,7 @@ use crate::format::human;
 use crate::format::output;
 
 /// The order of the fields in JSON output.
-const ORDER: [&str; 28] = [
+const FIELD_ORDER: [&str; 28] = [
     "ID",
     "Containers",
     "ContainersRunning",
@@ -46,7 +46,7 @@ const ORDER: [&str; 28] = [
 const ORDER_WITHOUT_SWARM: [&str; 4] = ["LocalNodeState", "NodeID", "ControlAvailable", "Error"];
 
 /// `info`
-pub(super) fn run(node: &Node, args: &Info) -> Result<i32> {
+pub(super) fn print_system_info(node: &Node, args: &Info) -> Result<i32> {
     let (engine, format) = (node.engine(), output::non_empty_format(args.format.as_deref()));
     let info = match format {
         // Scripts may ask for any field that the Docker daemon reports.
@@ -56,7 +56,7 @@ pub(super) fn run(node: &Node, args: &Info) -> Result<i32> {
     };
     let facts = info_json(&info)?;
     match format {
-        Some(format) => output::print_single(facts, format)?,
+        Some(format) => output::print_single_object(facts, format)?,
         None => {
             output::print(&format_info(&facts))?;
             for warning in info.warnings.iter().flatten() {
@@ -68,7 +68,7 @@ pub(super) fn run(node: &Node, args: &Info) -> Result<i32> {
 }
 
 fn info_json(info: &docker::Info) -> Result<Value> {
-    let mut facts = order_fields(serde_json::to_value(info)?, &ORDER);
+    let mut facts = order_fields(serde_json::to_value(info)?, &FIELD_ORDER);
     if let Some(swarm) = facts.get_mut("Swarm").filter(|swarm| swarm.get("Cluster").is_none()) {
         *swarm = order_fields(swarm.take(), &ORDER_WITHOUT_SWARM);
     }

@@ -12,10 +12,11 @@ use crate::context::Node;
 use crate::failure;
 use crate::format::output;
 
-const KINDS: [&str; 9] = ["container", "image", "network", "volume", "service", "task", "node", "secret", "config"];
+const OBJECT_KINDS: [&str; 9] =
+    ["container", "image", "network", "volume", "service", "task", "node", "secret", "config"];
 
 /// `inspect`
-pub(super) fn run(node: &Node, args: &Inspect) -> Result<i32> {
+pub(super) fn inspect_objects(node: &Node, args: &Inspect) -> Result<i32> {
     print_objects(&args.names, args.format.as_deref(), |name| find_any_object(node, name, args))
 }
 
@@ -31,12 +32,12 @@ pub(super) fn print_objects(
         match object(name) {
             Ok(object) => found.push(object),
             Err(error) => {
-                eprintln!("{}", failure::describe(&error).message);
+                eprintln!("{}", failure::to_printable_failure(&error).message);
                 code = 1;
             }
         }
     }
-    output::inspect(&found, format)?;
+    output::print_inspect_output(&found, format)?;
     Ok(code)
 }
 
@@ -44,13 +45,13 @@ fn find_any_object(node: &Node, name: &str, args: &Inspect) -> Result<Value> {
     if let Some(kind) = &args.r#type {
         return find_object_of_kind(node, name, kind, args.size);
     }
-    for kind in KINDS {
+    for kind in OBJECT_KINDS {
         if matches!(kind, "service" | "task" | "node" | "secret" | "config") && !node.engine().is_in_swarm() {
             continue;
         }
         match find_object_of_kind(node, name, kind, args.size) {
             Ok(found) => return Ok(found),
-            Err(error) if failure::kind(&error).is_none_or(may_be_of_another_kind) => {}
+            Err(error) if failure::engine_error_kind(&error).is_none_or(may_be_of_another_kind) => {}
             Err(error) => return Err(error),
         }
     }

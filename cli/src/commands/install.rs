@@ -10,29 +10,29 @@ use skep_engine::VERSION;
 use skep_engine::uninstall::StoredData;
 
 use super::container::prune::prompt_confirmation;
-use super::swarm::agent_program;
+use super::swarm::agent_launch_settings;
 use crate::args::system::{Install, Uninstall};
 use crate::context::{self, Node};
 use crate::failure;
 use crate::format::output;
 use crate::install::layout::Layout;
 use crate::install::state::State;
-use crate::install::{SETTINGS, firewall, kernel, migrate, selinux, systemd, warn};
+use crate::install::{SETTINGS_DIRECTORY, firewall, kernel, migrate, selinux, systemd, warn_if_step_failed};
 
 /// `system install`
-pub(super) fn install(node: &Node, args: &Install) -> Result<i32> {
+pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     let prefix = args.prefix.as_deref().map(Path::new);
     if let Some(destdir) = &args.destdir {
-        Layout::staged(destdir, prefix).write_files(args.docker)?;
+        Layout::in_destdir(destdir, prefix).write_files(args.docker)?;
         return Ok(0);
     }
     require_root()?;
-    let layout = Layout::on_host(prefix)?;
-    let mut state = State::open()?;
+    let layout = Layout::detect_on_host(prefix)?;
+    let mut state = State::lock_and_load()?;
     let mut units_moved = false;
     if layout.is_packaged() {
         ensure!(
-            fs::canonicalize(context::current_binary()?).ok() == fs::canonicalize(layout.binary()).ok(),
+            fs::canonicalize(context::current_binary()?).ok() == fs::canonicalize(layout.binary_path()).ok(),
             "a package of skep is installed: upgrade it with apt or dnf, or remove it first"
         );
         ensure!(!args.docker, "a package of skep is installed: install the package skep-docker for --docker");
@@ -41,45 +41,45 @@ pub(super) fn install(node: &Node, args: &Install) -> Result<i32> {
         layout.write_files(args.docker)?;
     }
     units_moved |= migrate::remove_old_units()?;
-    state.create_settings()?;
+    state.create_settings_template()?;
     state.record.no_firewall |= args.no_firewall;
     state.save()?;
-    systemd::enable(&mut state, units_moved)?;
-    if !systemd::is_running() {
-        output::line(format!(
+    systemd::enable_units(&mut state, units_moved)?;
+    if !systemd::is_systemd_running() {
+        output::print_line(format!(
             "Installed skep {VERSION} as {}. systemd is not running, so kernel modules, sysctls, the firewall and \
              services were left alone: run `skep system install` again once it is.",
-            layout.binary().display()
+            layout.binary_path().display()
         ))?;
         return Ok(0);
     }
-    warn("load kernel modules", kernel::load_modules());
-    warn("apply sysctls", kernel::apply_sysctls());
-    warn("update the AppArmor profile", kernel::update_apparmor_profile());
-    warn("label the binary for SELinux", selinux::label(&mut state, &layout.binary()));
-    warn("open the swarm's ports", firewall::open(&mut state));
-    warn("provide /var/run/docker.sock", layout.link_docker_socket());
-    systemd::reload()?;
+    warn_if_step_failed("load kernel modules", kernel::load_modules());
+    warn_if_step_failed("apply sysctls", kernel::apply_sysctls());
+    warn_if_step_failed("update the AppArmor profile", kernel::update_apparmor_profile());
+    warn_if_step_failed("label the binary for SELinux", selinux::label_binary(&mut state, &layout.binary_path()));
+    warn_if_step_failed("open the swarm's ports", firewall::open_swarm_ports(&mut state));
+    warn_if_step_failed("provide /var/run/docker.sock", layout.link_docker_socket());
+    systemd::reload_systemd_config()?;
     if !args.no_start {
         start_services(node, &mut state, &layout)?;
     }
-    output::line(format!("Installed skep {VERSION} as {}.", layout.binary().display()))?;
+    output::print_line(format!("Installed skep {VERSION} as {}.", layout.binary_path().display()))?;
     Ok(0)
 }
 
 /// Never restarts `skep.service`, whose stop halts all containers, nor a manager's agent: unattended upgrades could restart all
 /// managers at the same time.
 fn start_services(node: &Node, state: &mut State, layout: &Layout) -> Result<()> {
-    let Some(pid) = node.engine().agent_pid() else { return systemd::start(state) };
+    let Some(pid) = node.engine().agent_pid() else { return systemd::start_units_once(state) };
     let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
     if !systemd::is_agent_active() {
-        output::line(format!(
+        output::print_line(format!(
             "An agent that systemd did not start is running. Hand over with: kill {pid} && systemctl start skep-agent"
         ))?;
-    } else if identity(Path::new(&format!("/proc/{pid}/exe"))) == identity(&layout.binary()) {
-        systemd::start(state)?;
+    } else if identity(Path::new(&format!("/proc/{pid}/exe"))) == identity(&layout.binary_path()) {
+        systemd::start_units_once(state)?;
     } else if may_be_manager(node) {
-        output::line(
+        output::print_line(
             "This node is a manager, and its agent still runs the old version. Restart the managers one at a time: \
              `systemctl restart skep-agent`, or `skep swarm upgrade`. Containers keep running.",
         )?;
@@ -98,24 +98,24 @@ fn may_be_manager(node: &Node) -> bool {
 }
 
 /// `system uninstall`
-pub(super) fn uninstall(node: &Node, args: &Uninstall) -> Result<i32> {
+pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> {
     require_root()?;
-    let (engine, layout) = (node.engine(), Layout::on_host(None)?);
+    let (engine, layout) = (node.engine(), Layout::detect_on_host(None)?);
     let data = engine.stored_data();
-    let summary = describe(&engine.roots().root, data.as_ref(), args.purge);
+    let summary = format_uninstall_summary(&engine.roots().root, data.as_ref(), args.purge);
     if args.force {
-        output::line(&summary)?;
+        output::print_line(&summary)?;
     } else if !prompt_confirmation(&summary)? {
         bail!("nothing was changed; use --force to skip the confirmation");
     }
-    let mut state = State::open()?;
+    let mut state = State::lock_and_load()?;
     if args.purge && engine.is_in_swarm() {
         leave_swarm(node);
     }
-    systemd::stop_and_disable()?;
+    systemd::stop_and_disable_units()?;
     engine.shut_down()?;
-    firewall::close(&mut state)?;
-    warn("remove the SELinux file context", selinux::unlabel(&mut state));
+    firewall::close_swarm_ports(&mut state)?;
+    warn_if_step_failed("remove the SELinux file context", selinux::remove_file_context(&mut state));
     layout.unlink_docker_socket()?;
     kernel::remove_bridge_settings()?;
     if args.purge {
@@ -124,37 +124,37 @@ pub(super) fn uninstall(node: &Node, args: &Uninstall) -> Result<i32> {
         }
         migrate::remove_overrides()?;
     }
-    state.remove(args.purge)?;
+    state.remove_install_record(args.purge)?;
     if layout.is_packaged() {
-        output::line("skep is stopped. Its program files belong to the package, which apt or dnf removes.")?;
+        output::print_line("skep is stopped. Its program files belong to the package, which apt or dnf removes.")?;
     } else {
         migrate::remove_old_units()?;
         layout.remove_files()?;
-        systemd::forget_units()?;
-        output::line("skep is uninstalled.")?;
+        systemd::unload_removed_units()?;
+        output::print_line("skep is uninstalled.")?;
     }
     Ok(0)
 }
 
 /// Notifies the managers, if they are reachable. The node's state is deleted either way.
 fn leave_swarm(node: &Node) {
-    let left = context::block_on(async { Ok(node.engine().swarm_leave(true, &agent_program(node)?).await?) });
+    let left = context::block_on(async { Ok(node.engine().swarm_leave(true, &agent_launch_settings(node)?).await?) });
     match left {
         Ok(warning) => warning.iter().for_each(|warning| eprintln!("WARNING: {warning}")),
         Err(error) => eprintln!(
             "WARNING: cannot leave the swarm ({}): remove this node on a manager with `skep node rm --force`",
-            failure::chain(&error)
+            failure::format_error_chain(&error)
         ),
     }
 }
 
-fn describe(root: &Path, data: Option<&StoredData>, purges: bool) -> String {
+fn format_uninstall_summary(root: &Path, data: Option<&StoredData>, purges: bool) -> String {
     let size = |bytes: u64| binary_size(bytes as f64);
     let mut lines = vec![
         "This stops all containers on this host and removes skep's services, network links and firewall rules."
             .to_owned(),
         if purges { "WARNING! It DELETES:" } else { "It keeps:" }.to_owned(),
-        format!("  - the settings in {SETTINGS}"),
+        format!("  - the settings in {SETTINGS_DIRECTORY}"),
     ];
     if let Some(data) = data {
         lines.push(format!("  - the data in {}:", root.display()));

@@ -11,30 +11,30 @@ use skep_engine::VERSION;
 use crate::args::{system, usage};
 
 /// `man`
-pub(super) fn run(args: &system::Man) -> Result<i32> {
+pub(super) fn write_man_pages(args: &system::Man) -> Result<i32> {
     let directory = &args.directory;
     let write = || {
         create_dir_all(directory)?;
-        pages()?.into_iter().try_for_each(|(name, page)| std::fs::write(directory.join(name), page))
+        generate_man_pages()?.into_iter().try_for_each(|(name, page)| std::fs::write(directory.join(name), page))
     };
     write().with_context(|| format!("cannot write manual pages to {}", directory.display()))?;
     Ok(0)
 }
 
 /// The file name and the content of every page.
-pub(crate) fn pages() -> io::Result<Vec<(String, Vec<u8>)>> {
+pub(crate) fn generate_man_pages() -> io::Result<Vec<(String, Vec<u8>)>> {
     // The `help` command would only repeat the pages.
-    let mut tree = usage::command().mut_subcommand("help", |help| help.hide(true));
+    let mut tree = usage::full_command_tree().mut_subcommand("help", |help| help.hide(true));
     // Gives each command the name of its page: skep-service-create.
     tree.build();
     let mut pages = Vec::new();
-    render(&tree, &mut pages)?;
+    render_pages_recursively(&tree, &mut pages)?;
     Ok(pages)
 }
 
-fn render(command: &Command, pages: &mut Vec<(String, Vec<u8>)>) -> io::Result<()> {
+fn render_pages_recursively(command: &Command, pages: &mut Vec<(String, Vec<u8>)>) -> io::Result<()> {
     for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
-        render(sub, pages)?;
+        render_pages_recursively(sub, pages)?;
     }
     let (page, mut text) = (Man::new(command.clone()).source(format!("skep {VERSION}")).manual("skep"), Vec::new());
     page.render(&mut text)?;

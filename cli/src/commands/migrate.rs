@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use serde_json::json;
 use skep_engine::migrate::{Docker, Item, Kind, MigrationAction, MigrationOptions, Part, Plan, VolumeMode};
 
-use super::container::lifecycle::warn;
+use super::container::lifecycle::print_warnings;
 use super::container::prune::prompt_confirmation;
 use crate::args::migrate::{Command, Docker as Flags};
 use crate::context::{self, Node};
@@ -18,11 +18,11 @@ use crate::format::progress::PullProgress;
 /// Runs a `migrate` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
-        Command::Docker(args) => docker(node, &args),
+        Command::Docker(args) => migrate_from_docker(node, &args),
     }
 }
 
-fn docker(node: &Node, args: &Flags) -> Result<i32> {
+fn migrate_from_docker(node: &Node, args: &Flags) -> Result<i32> {
     let format = output::non_empty_format(args.format.as_deref());
     if format.is_some() && !args.dry_run {
         bail!("--format applies only to the plan: add --dry-run");
@@ -58,15 +58,15 @@ async fn apply_plan(node: &Node, docker: &Docker, plan: &Plan) -> Result<i32> {
     let mut code = 0;
     for step in plan.steps() {
         for item in &step {
-            output::line(format!("Bringing {} {}", item.kind.word(), item.name))?;
+            output::print_line(format!("Bringing {} {}", item.kind.word(), item.name))?;
         }
         let progress = Arc::new(PullProgress::new(io::stdout().is_terminal(), false));
         let brought = node.engine().apply_migration_step(docker, &step, progress.clone()).await;
         progress.finish();
         match brought {
-            Ok(warnings) => warn(&warnings),
+            Ok(warnings) => print_warnings(&warnings),
             Err(error) => {
-                eprintln!("{}", failure::describe(&error.into()).message);
+                eprintln!("{}", failure::to_printable_failure(&error.into()).message);
                 code = 1;
             }
         }
@@ -93,7 +93,7 @@ fn format_plan(plan: &Plan) -> String {
     let mut parts = Vec::new();
     for (fate, title) in titles {
         let items = plan.items.iter().filter(|item| item.fate == fate);
-        let lines: String = items.map(line).collect();
+        let lines: String = items.map(format_plan_item).collect();
         if !lines.is_empty() {
             parts.push(format!("{title}\n{lines}"));
         }
@@ -111,7 +111,7 @@ fn format_plan(plan: &Plan) -> String {
     }
 }
 
-fn line(item: &Item) -> String {
+fn format_plan_item(item: &Item) -> String {
     let note = if item.note.is_empty() { String::new() } else { format!(": {}", item.note) };
     format!("  - {} {}{note}\n", item.kind.word(), item.name)
 }
@@ -136,7 +136,7 @@ mod tests {
         let expected = "This will bring over from docker:\n  - volume data\n  - container web: docker runs it\n\n\
                         This is here already:\n  - image busybox:latest\n\n\
                         This cannot be brought over:\n  - secret key: docker tells nobody what it holds\n\n\
-                        What containers have written outside of volumes stays: docker commit makes images of it.\n";
+                        Files that containers wrote outside of volumes are not migrated: save them as images with docker commit.\n";
         assert_eq!(format_plan(&Plan { items }), expected);
     }
 }

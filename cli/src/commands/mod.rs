@@ -43,26 +43,31 @@ use crate::{defaults, docker_host, logging, rootless, traces};
 /// Sets up logging and the node, and runs the parsed command.
 pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
     if cli.version {
-        return version::short();
+        return version::print_short_version();
     }
     let Some(mut command) = cli.command else {
-        crate::format::output::print(&usage::command().render_help().to_string())?;
+        crate::format::output::print(&usage::full_command_tree().render_help().to_string())?;
         return Ok(0);
     };
     let is_server = matches!(command, Command::Agent(_) | Command::Api(_));
     if is_server {
         disable_core_dumps();
     }
-    let level = logging::level(cli.log_level.as_deref(), cli.debug, if is_server { "info" } else { "error" });
+    let level =
+        logging::resolve_log_level(cli.log_level.as_deref(), cli.debug, if is_server { "info" } else { "error" });
     rootless::apply_user_directories(&command, &mut cli.global)?;
     docker_host::reject_remote_target(&command, &cli.global.run_root)?;
     let node = Node::new(&cli.global, level.clone())?;
-    let _presence = rootless::enter(&command, node.engine().roots())?;
+    let _presence = rootless::enter_rootless_namespaces(&command, node.engine().roots())?;
     if let Command::Agent(agent) = &command {
-        let log = logging::start_non_blocking(&level, agent.log_file.as_deref(), traces::from_environment()?)?;
-        return agent::run(&node, agent, log);
+        let log = logging::init_non_blocking_logging(
+            &level,
+            agent.log_file.as_deref(),
+            traces::exporter_from_environment()?,
+        )?;
+        return agent::run_agent(&node, agent, log);
     }
-    logging::start(&level)?;
+    logging::init_stderr_logging(&level)?;
     defaults::fill_unset_flags(&mut command)?;
     run_command(&node, command)
 }
@@ -85,25 +90,25 @@ fn run_command(node: &Node, command: Command) -> Result<i32> {
         Command::Volume(command) => volume::dispatch(node, command),
         Command::Swarm(command) => swarm::dispatch(node, command),
         Command::Node(command) => node::dispatch(node, command),
-        Command::Config(command) => blob::config(node, command),
-        Command::Secret(command) => blob::secret(node, command),
+        Command::Config(command) => blob::run_config_command(node, command),
+        Command::Secret(command) => blob::run_secret_command(node, command),
         Command::Service(command) => service::dispatch(node, command),
         Command::Stack(command) => stack::dispatch(node, command),
         Command::Compose(args) => compose::dispatch(node, *args),
         Command::System(command) => dispatch_system(node, command),
-        Command::Info(args) => info::run(node, &args),
-        Command::Events(args) => events::run(node, &args),
-        Command::Version(args) => version::run(&args),
-        Command::Completion(args) => completion::run(&args),
-        Command::Man(args) => man::run(&args),
-        Command::Agent(args) => agent::run(node, &args, ()),
-        Command::Api(args) => api::run(node, &args),
-        Command::Ui(args) => ui::run(node, &args),
-        Command::Dashboard(args) => dashboard::run(node, &args),
+        Command::Info(args) => info::print_system_info(node, &args),
+        Command::Events(args) => events::stream_events(node, &args),
+        Command::Version(args) => version::print_version_details(&args),
+        Command::Completion(args) => completion::print_completion_script(&args),
+        Command::Man(args) => man::write_man_pages(&args),
+        Command::Agent(args) => agent::run_agent(node, &args, ()),
+        Command::Api(args) => api::run_api_server(node, &args),
+        Command::Ui(args) => ui::run_terminal_ui(node, &args),
+        Command::Dashboard(args) => dashboard::serve_dashboard(node, &args),
         Command::Migrate(command) => migrate::dispatch(node, command),
         // As the first argument, `oci` is handled by its own parser.
         Command::Oci(_) => bail!("'oci' has its own flags and must be the first argument"),
-        Command::Inspect(args) => inspect::run(node, &args),
+        Command::Inspect(args) => inspect::inspect_objects(node, &args),
 
         Command::Attach(args) => container::dispatch(node, OfContainer::Attach(args)),
         Command::Commit(args) => container::dispatch(node, OfContainer::Commit(args)),
@@ -139,7 +144,7 @@ fn run_command(node: &Node, command: Command) -> Result<i32> {
         Command::Rmi(args) => image::dispatch(node, OfImage::Rm(args)),
         Command::Save(args) => image::dispatch(node, OfImage::Save(args)),
         Command::Tag(args) => image::dispatch(node, OfImage::Tag(args)),
-        Command::Search(args) => image::search::run(node, &args),
+        Command::Search(args) => image::search::search_registry(node, &args),
         Command::Login(args) => image::login::login(node, &args),
         Command::Logout(args) => image::login::logout(&args),
     }
@@ -147,14 +152,14 @@ fn run_command(node: &Node, command: Command) -> Result<i32> {
 
 fn dispatch_system(node: &Node, command: system::Command) -> Result<i32> {
     match command {
-        system::Command::Check(args) => network::doctor::check(node, &args),
-        system::Command::Df(args) => df::run(node, &args),
-        system::Command::DialStdio => dial_stdio::run(node),
-        system::Command::Events(args) => events::run(node, &args),
+        system::Command::Check(args) => network::doctor::check_host(node, &args),
+        system::Command::Df(args) => df::print_disk_usage(node, &args),
+        system::Command::DialStdio => dial_stdio::relay_stdio_to_api(node),
+        system::Command::Events(args) => events::stream_events(node, &args),
         system::Command::Halt => Ok(node.engine().halt_containers().map(|()| 0)?),
-        system::Command::Info(args) => info::run(node, &args),
-        system::Command::Install(args) => install::install(node, &args),
-        system::Command::Prune(args) => prune::run(node, &args),
-        system::Command::Uninstall(args) => install::uninstall(node, &args),
+        system::Command::Info(args) => info::print_system_info(node, &args),
+        system::Command::Install(args) => install::install_on_host(node, &args),
+        system::Command::Prune(args) => prune::prune_system(node, &args),
+        system::Command::Uninstall(args) => install::uninstall_from_host(node, &args),
     }
 }

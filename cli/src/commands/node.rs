@@ -18,26 +18,26 @@ use crate::context::{self, Node};
 use crate::failure;
 use crate::format::human;
 use crate::format::output::{self, List};
-use crate::parse::placement::resource_texts;
+use crate::parse::placement::format_generic_resources;
 use crate::parse::{env, filter};
 
 /// Runs a `node` subcommand.
 pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
-        Command::Add(args) => add::run(node, &args),
-        Command::Demote(args) => set_role(node, &args, Role::Worker),
+        Command::Add(args) => add::add_node_over_ssh(node, &args),
+        Command::Demote(args) => set_node_roles(node, &args, Role::Worker),
         Command::Events(args) => events::run_node_events(node, &args),
-        Command::Inspect(args) => inspect(node, &args),
-        Command::Ls(args) => list(node, &args),
-        Command::Promote(args) => set_role(node, &args, Role::Manager),
-        Command::Ps(args) => ps(node, &args),
-        Command::Rm(args) => remove(node, &args),
+        Command::Inspect(args) => inspect_nodes(node, &args),
+        Command::Ls(args) => list_nodes(node, &args),
+        Command::Promote(args) => set_node_roles(node, &args, Role::Manager),
+        Command::Ps(args) => list_node_tasks(node, &args),
+        Command::Rm(args) => remove_nodes(node, &args),
         Command::Top(args) => top::run_node_top(node, &args),
-        Command::Update(args) => update(node, &args),
+        Command::Update(args) => update_node(node, &args),
     }
 }
 
-fn manager_status(node: &SwarmNode) -> String {
+fn format_manager_status(node: &SwarmNode) -> String {
     let Some(status) = &node.manager_status else { return String::new() };
     let word = match status.leader {
         Some(true) => "Leader".to_owned(),
@@ -46,7 +46,7 @@ fn manager_status(node: &SwarmNode) -> String {
     status.trouble.as_ref().map_or(word.clone(), |trouble| format!("{word} ({trouble})"))
 }
 
-fn list(node: &Node, args: &ListFlags) -> Result<i32> {
+fn list_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
     let request = ListNodes { filters: filter::to_filters(&args.list.filter) };
     request.check()?;
     let (nodes, own, wanted) = context::block_on(async {
@@ -54,7 +54,8 @@ fn list(node: &Node, args: &ListFlags) -> Result<i32> {
         Ok((swarm.list_nodes(&request).await?, swarm.info().await?.node_id, swarm.wanted_tls_info().await?))
     })?;
     let is_default_table = matches!(output::non_empty_format(args.list.format.as_deref()), None | Some("table"));
-    let rows = nodes.iter().map(|node| row(node, &own, tls_status(node, &wanted), is_default_table)).collect();
+    let rows =
+        nodes.iter().map(|node| node_table_row(node, &own, tls_status(node, &wanted), is_default_table)).collect();
     let list = List {
         columns: &[
             ("ID", "IDAndSelf"),
@@ -78,7 +79,7 @@ fn list(node: &Node, args: &ListFlags) -> Result<i32> {
     Ok(0)
 }
 
-fn row(node: &SwarmNode, own: &str, tls_status: &str, is_default_table: bool) -> Value {
+fn node_table_row(node: &SwarmNode, own: &str, tls_status: &str, is_default_table: bool) -> Value {
     let is_self = node.id == own;
     let note = if is_default_table && node.is_restart_pending() { " (restart pending)" } else { "" };
     json!({
@@ -88,7 +89,7 @@ fn row(node: &SwarmNode, own: &str, tls_status: &str, is_default_table: bool) ->
         "Hostname": node.hostname(),
         "Status": capitalize(node.status.state.as_deref().unwrap_or_default()),
         "Availability": capitalize(node.spec.availability.as_deref().unwrap_or_default()),
-        "ManagerStatus": manager_status(node),
+        "ManagerStatus": format_manager_status(node),
         "TLSStatus": tls_status,
         "EngineVersion": node.description.engine.engine_version.as_ref().map(|version| format!("{version}{note}")),
         "RestartPending": node.is_restart_pending(),
@@ -104,7 +105,7 @@ pub(crate) fn inspect_json(node: &Node, name: &str) -> Result<Value> {
     })
 }
 
-fn inspect(node: &Node, args: &Inspect) -> Result<i32> {
+fn inspect_nodes(node: &Node, args: &Inspect) -> Result<i32> {
     let mut code = 0;
     let mut found = Vec::new();
     context::block_on(async {
@@ -113,7 +114,7 @@ fn inspect(node: &Node, args: &Inspect) -> Result<i32> {
             match swarm.node(name).await {
                 Ok(one) => found.push(one),
                 Err(error) => {
-                    eprintln!("{}", failure::describe(&error.into()).message);
+                    eprintln!("{}", failure::to_printable_failure(&error.into()).message);
                     code = 1;
                 }
             }
@@ -121,10 +122,10 @@ fn inspect(node: &Node, args: &Inspect) -> Result<i32> {
         Ok(())
     })?;
     if args.pretty {
-        let pages: Vec<String> = found.iter().map(pretty).collect();
+        let pages: Vec<String> = found.iter().map(format_node_pretty).collect();
         output::print(&pages.join("\n"))?;
     } else {
-        output::inspect(
+        output::print_inspect_output(
             &found.iter().map(serde_json::to_value).collect::<Result<Vec<_>, _>>()?,
             args.format.as_deref(),
         )?;
@@ -132,11 +133,11 @@ fn inspect(node: &Node, args: &Inspect) -> Result<i32> {
     Ok(code)
 }
 
-fn pretty(node: &SwarmNode) -> String {
-    fn text(field: &Option<String>) -> &str {
+fn format_node_pretty(node: &SwarmNode) -> String {
+    fn or_empty(field: &Option<String>) -> &str {
         field.as_deref().unwrap_or_default()
     }
-    let created = docker::parse_json_time(&node.created_at).map(human::local_time).unwrap_or_default();
+    let created = docker::parse_json_time(&node.created_at).map(human::format_local_time).unwrap_or_default();
     let mut page = format!("ID:\t\t\t{}\n", node.id);
     let labels = node.spec.labels.as_ref().filter(|labels| !labels.is_empty());
     if let Some(labels) = labels {
@@ -149,10 +150,10 @@ fn pretty(node: &SwarmNode) -> String {
     let message = node.status.message.as_ref().filter(|message| !message.is_empty());
     page.push_str(&format!(
         "Status:\n State:\t\t\t{}\n{} Availability:         \t{}\n Address:\t\t{}\n",
-        capitalize(text(&node.status.state)),
+        capitalize(or_empty(&node.status.state)),
         message.map(|message| format!(" Message:\t\t{message}\n")).unwrap_or_default(),
-        capitalize(text(&node.spec.availability)),
-        text(&node.status.addr)
+        capitalize(or_empty(&node.spec.availability)),
+        or_empty(&node.status.addr)
     ));
     if let Some(manager) = &node.manager_status {
         let leader = if manager.leader == Some(true) { "Yes" } else { "No" };
@@ -160,22 +161,22 @@ fn pretty(node: &SwarmNode) -> String {
         let reach = if is_reachable { "Reachable" } else { "Unreachable" };
         page.push_str(&format!(
             "Manager Status:\n Address:\t\t{}\n Raft Status:\t\t{reach}\n Leader:\t\t{leader}\n",
-            text(&manager.addr)
+            or_empty(&manager.addr)
         ));
     }
     let (platform, resources) = (&node.description.platform, &node.description.resources);
     page.push_str(&format!(
         "Platform:\n Operating System:\t{}\n Architecture:\t\t{}\nResources:\n CPUs:\t\t\t{}\n Memory:\t\t{}\n",
-        text(&platform.os),
-        text(&platform.architecture),
+        or_empty(&platform.os),
+        or_empty(&platform.architecture),
         resources.nano_cpus.unwrap_or_default() / 1_000_000_000,
         human::binary_size(resources.memory_bytes.unwrap_or_default() as f64)
     ));
     if let Some(generic) = &resources.generic_resources {
-        page.push_str(&format!(" Generic:\t\t{}\n", resource_texts(generic)));
+        page.push_str(&format!(" Generic:\t\t{}\n", format_generic_resources(generic)));
     }
     let engine = &node.description.engine;
-    page.push_str(&format!("Engine Version:\t\t{}\n", text(&engine.engine_version)));
+    page.push_str(&format!("Engine Version:\t\t{}\n", or_empty(&engine.engine_version)));
     // Docker's heading for them.
     for (index, (key, value)) in engine.labels.iter().flatten().enumerate() {
         let heading = if index == 0 { "Engine Labels:\n" } else { "" };
@@ -184,27 +185,27 @@ fn pretty(node: &SwarmNode) -> String {
     page
 }
 
-fn update(node: &Node, args: &Update) -> Result<i32> {
+fn update_node(node: &Node, args: &Update) -> Result<i32> {
     let change = NodeChange {
         availability: args.availability.clone(),
         role: args.role.clone(),
-        labels_added: env::pairs(&args.label_add),
+        labels_added: env::key_values_to_map(&args.label_add),
         labels_removed: args.label_rm.clone(),
     };
     change.check()?;
     context::block_on_current_thread(async {
         Ok(node.engine().swarm().await?.change_node(&args.node, &change).await?)
     })?;
-    output::line(&args.node)?;
+    output::print_line(&args.node)?;
     Ok(0)
 }
 
-fn set_role(node: &Node, args: &Names, wanted: Role) -> Result<i32> {
+fn set_node_roles(node: &Node, args: &Names, wanted: Role) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         for name in &args.nodes {
             let changed = swarm.set_role(name, wanted).await?;
-            output::line(match (changed, wanted) {
+            output::print_line(match (changed, wanted) {
                 (true, Role::Manager) => format!("Node {name} promoted to a manager in the swarm."),
                 (true, Role::Worker) => format!("Manager {name} demoted in the swarm."),
                 (false, role) => format!("Node {name} is already a {}.", role.word()),
@@ -214,14 +215,14 @@ fn set_role(node: &Node, args: &Names, wanted: Role) -> Result<i32> {
     })
 }
 
-fn remove(node: &Node, args: &Remove) -> Result<i32> {
+fn remove_nodes(node: &Node, args: &Remove) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         failure::for_each_name_async(&args.nodes, async |name| swarm.remove_node(name, args.force).await).await
     })
 }
 
-fn ps(node: &Node, args: &Tasks) -> Result<i32> {
+fn list_node_tasks(node: &Node, args: &Tasks) -> Result<i32> {
     let names = if args.nodes.is_empty() { vec!["self".to_owned()] } else { args.nodes.clone() };
     let found = context::block_on(async {
         let swarm = node.engine().swarm().await?;
@@ -232,6 +233,6 @@ fn ps(node: &Node, args: &Tasks) -> Result<i32> {
         let filters = filter::to_filters(&args.shown.list.filter);
         Ok(swarm.list_tasks(&ListTasks { node_ids, filters, ..ListTasks::default() }).await?)
     })?;
-    tasks::print(found, &args.shown)?;
+    tasks::print_task_table(found, &args.shown)?;
     Ok(0)
 }

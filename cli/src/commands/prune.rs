@@ -16,7 +16,7 @@ use crate::parse::filter;
 const FILTERS: [&str; 3] = ["label", "label!", "until"];
 
 /// `system prune`
-pub(super) fn run(node: &Node, args: &Prune) -> Result<i32> {
+pub(super) fn prune_system(node: &Node, args: &Prune) -> Result<i32> {
     let filters = filter::to_filters(&args.filter);
     if args.volumes && !filters.values("until").is_empty() {
         bail!("the \"until\" filter is not supported with \"--volumes\"");
@@ -29,20 +29,20 @@ pub(super) fn run(node: &Node, args: &Prune) -> Result<i32> {
     if args.all {
         images.filters.set("dangling", "false");
     }
-    if !args.force && !prompt_confirmation(&warning(args, &filters))? {
+    if !args.force && !prompt_confirmation(&format_prune_warning(args, &filters))? {
         return Ok(0);
     }
     let pruned = node.engine().prune_containers(&containers)?;
     print_removed("Deleted Containers:", &pruned.containers_deleted)?;
     let mut reclaimed = pruned.space_reclaimed;
-    let networks = network::remove::prune_now(node, &networks);
+    let networks = network::remove::prune_networks_without_prompt(node, &networks);
     if args.volumes {
         let pruned = node.engine().prune_volumes(&volumes)?;
         print_removed("Deleted Volumes:", &pruned.volumes_deleted)?;
         reclaimed += pruned.space_reclaimed;
     }
-    reclaimed += image::remove::prune_now(node, &images)?;
-    if removes_builds(&filters) {
+    reclaimed += image::remove::prune_images_without_prompt(node, &images)?;
+    if should_prune_build_cache(&filters) {
         reclaimed += node.engine().prune_builds(&Filters::default())?;
     }
     print_reclaimed_space(reclaimed)?;
@@ -51,12 +51,12 @@ pub(super) fn run(node: &Node, args: &Prune) -> Result<i32> {
 }
 
 /// Whether the build cache is pruned. It is removed as a whole, and has no age or labels to filter by.
-fn removes_builds(filters: &Filters) -> bool {
+fn should_prune_build_cache(filters: &Filters) -> bool {
     ["label", "until"].iter().all(|key| filters.values(key).is_empty())
 }
 
 /// The confirmation text: what will be removed, and the filters.
-fn warning(args: &Prune, filters: &Filters) -> String {
+fn format_prune_warning(args: &Prune, filters: &Filters) -> String {
     let mut going = vec!["all stopped containers", "all networks not used by at least one container"];
     if args.volumes {
         going.push("all anonymous volumes not used by at least one container");
@@ -65,7 +65,7 @@ fn warning(args: &Prune, filters: &Filters) -> String {
         true => "all images without at least one container associated to them",
         false => "all dangling images",
     });
-    if removes_builds(filters) {
+    if should_prune_build_cache(filters) {
         going.push(if args.all { "all build cache" } else { "unused build cache" });
     }
     let lines = |lines: &[String]| lines.iter().map(|line| format!("\n  - {line}")).collect::<String>();
@@ -91,17 +91,17 @@ mod tests {
         let mut filters = Filters::default();
         let plain = "WARNING! This will remove:\n  - all stopped containers\n  \
                      - all networks not used by at least one container\n  - all dangling images\n  - unused build cache\n";
-        assert_eq!(warning(&args, &filters), plain);
+        assert_eq!(format_prune_warning(&args, &filters), plain);
         (args.all, args.volumes) = (true, true);
         filters.add("label!", "keep");
         assert!(
-            warning(&args, &filters)
+            format_prune_warning(&args, &filters)
                 .ends_with("  - all build cache\n\n  Items to be pruned will be filtered with:\n  - label!=keep\n")
         );
         filters = Filters::default();
         filters.add("until", "1h");
         filters.add("label", "a=b");
-        let said = warning(&args, &filters);
+        let said = format_prune_warning(&args, &filters);
         assert!(
             said.contains("\n  - all anonymous volumes not used by at least one container\n  - all images without")
         );

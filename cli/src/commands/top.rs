@@ -19,15 +19,15 @@ const UNKNOWN: &str = "--";
 
 /// `service top`
 pub(super) fn run_service_top(node: &Node, args: &OfServices) -> Result<i32> {
-    run(node, UsageOf::Services, &args.services, &args.flags)
+    watch_task_usage(node, UsageOf::Services, &args.services, &args.flags)
 }
 
 /// `node top`
 pub(super) fn run_node_top(node: &Node, args: &OfNodes) -> Result<i32> {
-    run(node, UsageOf::Nodes, &args.nodes, &args.flags)
+    watch_task_usage(node, UsageOf::Nodes, &args.nodes, &args.flags)
 }
 
-fn run(node: &Node, of: UsageOf, names: &[String], flags: &TopFlags) -> Result<i32> {
+fn watch_task_usage(node: &Node, of: UsageOf, names: &[String], flags: &TopFlags) -> Result<i32> {
     context::block_on(async {
         let mut looks = node.engine().swarm().await?.watch_usage(of, names).await?.enumerate();
         while let Some((number, usages)) = looks.next().await {
@@ -37,17 +37,17 @@ fn run(node: &Node, of: UsageOf, names: &[String], flags: &TopFlags) -> Result<i
                 if number + 1 < SAMPLES_MAX && usages.iter().any(|usage| usage.measured < usage.running) {
                     continue;
                 }
-                print(&usages, flags)?;
+                print_usage_table(&usages, flags)?;
                 return Ok(0);
             }
             output::clear_for_redraw(flags.format.as_deref())?;
-            print(&usages, flags)?;
+            print_usage_table(&usages, flags)?;
         }
         Ok(0)
     })
 }
 
-fn print(usages: &[TasksUsage], flags: &TopFlags) -> Result<()> {
+fn print_usage_table(usages: &[TasksUsage], flags: &TopFlags) -> Result<()> {
     let list = List {
         columns: &[
             ("NAME", "Name"),
@@ -60,13 +60,13 @@ fn print(usages: &[TasksUsage], flags: &TopFlags) -> Result<()> {
             ("RESTARTS", "Restarts"),
         ],
         more: &[("ID", "ID")],
-        rows: usages.iter().map(row).collect(),
+        rows: usages.iter().map(usage_table_row).collect(),
     };
     list.print(flags.format.as_deref(), None)
 }
 
 /// The table row for the usage of a service's or a node's tasks.
-pub(super) fn row(usage: &TasksUsage) -> Value {
+pub(super) fn usage_table_row(usage: &TasksUsage) -> Value {
     let (memory, limit) = (usage.memory_bytes as f64, usage.memory_limit_bytes as f64);
     let is_known = usage.measured > 0 || usage.running == 0;
     let known = |text: String| if is_known { text } else { UNKNOWN.to_owned() };
@@ -78,8 +78,8 @@ pub(super) fn row(usage: &TasksUsage) -> Value {
         "CPUPerc": known(format!("{:.2}%", usage.nano_cpus as f64 / 1e7)),
         "MemUsage": known(format!("{} / {}", human::binary_size(memory), human::binary_size(limit))),
         "MemPerc": known(format!("{:.2}%", if limit > 0.0 { memory / limit * 100.0 } else { 0.0 })),
-        "NetIO": known(human::io_pair(usage.received_bytes, usage.sent_bytes)),
-        "BlockIO": known(human::io_pair(usage.read_bytes, usage.written_bytes)),
+        "NetIO": known(human::format_io_pair(usage.received_bytes, usage.sent_bytes)),
+        "BlockIO": known(human::format_io_pair(usage.read_bytes, usage.written_bytes)),
         "Restarts": usage.restarts.to_string(),
     })
 }
@@ -101,7 +101,7 @@ mod tests {
             ..TasksUsage::default()
         };
         let shown = |usage: &TasksUsage| {
-            let row = row(usage);
+            let row = usage_table_row(usage);
             ["Name", "Tasks", "CPUPerc", "MemUsage", "MemPerc", "NetIO"].map(|field| row[field].clone())
         };
         assert_eq!(shown(&usage), ["web", "2", "150.00%", "64MiB / 256MiB", "25.00%", "1.2kB / 0B"]);

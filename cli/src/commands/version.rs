@@ -17,16 +17,16 @@ pub(crate) fn is_version_only(words: &[OsString]) -> bool {
 }
 
 /// `-v`
-pub(crate) fn short() -> Result<i32> {
-    output::line(format!("skep version {VERSION}"))?;
+pub(crate) fn print_short_version() -> Result<i32> {
+    output::print_line(format!("skep version {VERSION}"))?;
     Ok(0)
 }
 
 /// `version`
-pub(crate) fn run(args: &Version) -> Result<i32> {
+pub(crate) fn print_version_details(args: &Version) -> Result<i32> {
     let version = info::version();
     if let Some(format) = output::non_empty_format(args.format.as_deref()) {
-        output::print_single(json!({"Client": version, "Server": version}), format)?;
+        output::print_single_object(json!({"Client": version, "Server": version}), format)?;
         return Ok(0);
     }
     output::print(&format!(
@@ -41,7 +41,7 @@ pub(crate) fn run(args: &Version) -> Result<i32> {
 
 /// `compose version`. Tools choose their flags by it, so it prints the version of Docker Compose that skep follows.
 pub(crate) fn run_compose_version(args: &compose::Version) -> Result<i32> {
-    output::line(match args.format.as_str() {
+    output::print_line(match args.format.as_str() {
         _ if args.short => COMPOSE_VERSION.to_owned(),
         "json" => json!({"version": format!("v{COMPOSE_VERSION}")}).to_string(),
         _ => format!("Docker Compose version v{COMPOSE_VERSION} (skep {VERSION})"),

@@ -6,7 +6,7 @@ use skep_common::names::natural_order;
 use skep_engine::docker::volume::{CreateRequest, Volume};
 use skep_engine::volumes::PruneVolumes;
 
-use super::container::prune::{prompt_confirmation, report};
+use super::container::prune::{print_prune_report, prompt_confirmation};
 use super::inspect::print_objects;
 use crate::args::volume::{Command, Create, Inspect, List as ListFlags, Prune, Remove};
 use crate::context::Node;
@@ -18,23 +18,23 @@ use crate::parse::{env, filter};
 /// Runs a `volume` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
-        Command::Create(args) => create(node, &args),
-        Command::Inspect(args) => inspect(node, &args),
-        Command::Ls(args) => list(node, &args),
-        Command::Prune(args) => prune(node, &args),
-        Command::Rm(args) => remove(node, &args),
+        Command::Create(args) => create_volume(node, &args),
+        Command::Inspect(args) => inspect_volumes(node, &args),
+        Command::Ls(args) => list_volumes(node, &args),
+        Command::Prune(args) => prune_volumes(node, &args),
+        Command::Rm(args) => remove_volumes(node, &args),
     }
 }
 
-fn create(node: &Node, args: &Create) -> Result<i32> {
+fn create_volume(node: &Node, args: &Create) -> Result<i32> {
     let request = CreateRequest {
         name: args.name.clone(),
         driver: Some(args.driver.clone()),
-        driver_opts: Some(env::pairs(&args.opt)),
-        labels: Some(env::pairs(&args.label)),
+        driver_opts: Some(env::key_values_to_map(&args.opt)),
+        labels: Some(env::key_values_to_map(&args.label)),
         ..CreateRequest::default()
     };
-    output::line(node.engine().create_volume(&request)?.name)?;
+    output::print_line(node.engine().create_volume(&request)?.name)?;
     Ok(0)
 }
 
@@ -43,14 +43,14 @@ pub(super) fn inspect_json(node: &Node, name: &str) -> Result<Value> {
     Ok(serde_json::to_value(node.engine().inspect_volume(name)?)?)
 }
 
-fn inspect(node: &Node, args: &Inspect) -> Result<i32> {
+fn inspect_volumes(node: &Node, args: &Inspect) -> Result<i32> {
     print_objects(&args.volumes, args.format.as_deref(), |name| inspect_json(node, name))
 }
 
-fn list(node: &Node, args: &ListFlags) -> Result<i32> {
+fn list_volumes(node: &Node, args: &ListFlags) -> Result<i32> {
     let mut volumes = node.engine().list_volumes(&filter::to_filters(&args.list.filter))?.volumes;
     volumes.sort_by(|a, b| natural_order(&a.name, &b.name));
-    let rows = volumes.iter().map(row).collect();
+    let rows = volumes.iter().map(volume_table_row).collect();
     let list = List {
         columns: &[("DRIVER", "Driver"), ("VOLUME NAME", "Name")],
         more: &[
@@ -67,7 +67,7 @@ fn list(node: &Node, args: &ListFlags) -> Result<i32> {
 }
 
 /// A volume's row, with all fields that templates can use.
-pub(super) fn row(volume: &Volume) -> Value {
+pub(super) fn volume_table_row(volume: &Volume) -> Value {
     let usage = volume.usage_data;
     let size = usage.filter(|usage| usage.size >= 0).map(|usage| human::size(usage.size as f64, 4));
     let labels = volume.labels.clone().unwrap_or_default();
@@ -87,7 +87,7 @@ pub(super) fn row(volume: &Volume) -> Value {
     })
 }
 
-fn remove(node: &Node, args: &Remove) -> Result<i32> {
+fn remove_volumes(node: &Node, args: &Remove) -> Result<i32> {
     node.runtime()?;
     for_each_name(&args.volumes, |name| {
         node.engine().remove_volume(name, args.force)?;
@@ -95,12 +95,12 @@ fn remove(node: &Node, args: &Remove) -> Result<i32> {
     })
 }
 
-fn prune(node: &Node, args: &Prune) -> Result<i32> {
+fn prune_volumes(node: &Node, args: &Prune) -> Result<i32> {
     let mut request = PruneVolumes { filters: filter::to_filters(&args.filter) };
     if args.all {
         request.filters.set("all", "true");
     }
-    let warning = match request.all()? {
+    let warning = match request.includes_named_volumes()? {
         true => "WARNING! This will remove all local volumes not used by at least one container.",
         false => "WARNING! This will remove anonymous local volumes not used by at least one container.",
     };
@@ -108,6 +108,6 @@ fn prune(node: &Node, args: &Prune) -> Result<i32> {
         return Ok(0);
     }
     let pruned = node.engine().prune_volumes(&request)?;
-    report("Deleted Volumes:", &pruned.volumes_deleted, pruned.space_reclaimed)?;
+    print_prune_report("Deleted Volumes:", &pruned.volumes_deleted, pruned.space_reclaimed)?;
     Ok(0)
 }

@@ -10,7 +10,11 @@ use anyhow::{Result, anyhow, bail};
 use skep_common::files::{Durability, FileError, replace_by};
 
 /// `what` names the operation in the error for an invalid path, as in "failed to save image".
-pub(crate) fn write(path: Option<&str>, what: &str, write: impl FnOnce(&File) -> Result<()>) -> Result<()> {
+pub(crate) fn write_to_file_or_stdout(
+    path: Option<&str>,
+    what: &str,
+    write: impl FnOnce(&File) -> Result<()>,
+) -> Result<()> {
     let Some(path) = path.filter(|path| !path.is_empty()).map(Path::new) else {
         if io::stdout().is_terminal() {
             bail!("cowardly refusing to save to a terminal. Use the -o flag or redirect");

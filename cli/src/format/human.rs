@@ -10,13 +10,13 @@ pub(crate) use skep_common::names::short_id;
 pub(crate) use skep_engine::time::rfc3339;
 
 /// `4 seconds ago`.
-pub(crate) fn ago(then: Timestamp, now: Timestamp) -> String {
+pub(crate) fn format_time_ago(then: Timestamp, now: Timestamp) -> String {
     format!("{} ago", duration(now.as_second() - then.as_second()))
 }
 
 /// The time zone of `TZ`, or of this machine. The latter is read from where localtime(5) has it: to find its name, too, some
 /// twenty directories would be listed.
-pub(crate) fn zone() -> TimeZone {
+pub(crate) fn local_time_zone() -> TimeZone {
     static ZONE: OnceLock<TimeZone> = OnceLock::new();
     if std::env::var_os("TZ").is_some() {
         return TimeZone::system();
@@ -26,17 +26,17 @@ pub(crate) fn zone() -> TimeZone {
 }
 
 /// As Go prints a time: `2026-01-02 03:04:05 +0000 UTC`.
-pub(crate) fn local_time(time: Timestamp) -> String {
-    time.to_zoned(zone()).strftime("%Y-%m-%d %H:%M:%S %z %Z").to_string()
+pub(crate) fn format_local_time(time: Timestamp) -> String {
+    time.to_zoned(local_time_zone()).strftime("%Y-%m-%d %H:%M:%S %z %Z").to_string()
 }
 
 /// Formats a pair of I/O byte counts: `1.2kB / 648B`.
-pub(crate) fn io_pair(first: u64, second: u64) -> String {
+pub(crate) fn format_io_pair(first: u64, second: u64) -> String {
     format!("{} / {}", size(first as f64, 3), size(second as f64, 3))
 }
 
 /// A text in quotes as Go's `strconv.Quote` has it: nothing in it can act on a terminal.
-pub(crate) fn quote(text: &str) -> String {
+pub(crate) fn quote_like_go(text: &str) -> String {
     let mut quoted = String::from("\"");
     for character in text.chars() {
         match character {
@@ -75,15 +75,15 @@ mod tests {
             ("é…日本", "\"é…日本\""),
             ("\u{85}\u{200b}\u{a0}\u{e0001}", "\"\\u0085\\u200b\\u00a0\\U000e0001\""),
         ] {
-            assert_eq!(quote(text), quoted);
+            assert_eq!(quote_like_go(text), quoted);
         }
     }
 
     #[test]
     fn ages_are_durations() {
         let (then, now) = (Timestamp::from_second(1_000).unwrap(), Timestamp::from_second(1_125).unwrap());
-        assert_eq!(ago(then, now), "2 minutes ago");
-        assert_eq!(ago(now, then), "Less than a second ago");
+        assert_eq!(format_time_ago(then, now), "2 minutes ago");
+        assert_eq!(format_time_ago(now, then), "Less than a second ago");
     }
 
     #[test]

@@ -26,23 +26,26 @@ impl List<'_> {
     /// Prints it: `-q` prints the `id_field` only.
     pub(crate) fn print(&self, format: Option<&str>, quiet: Option<&str>) -> Result<()> {
         let text = match (quiet, non_empty_format(format)) {
-            (Some(field), None) => self.rows.iter().map(|row| format!("{}\n", cell(row, field))).collect(),
-            (_, None | Some("table")) => self.table(),
-            (_, Some("json")) => self.sorted_rows().map(|row| format!("{}\n", without_method_field(row))).collect(),
+            (Some(field), None) => self.rows.iter().map(|row| format!("{}\n", field_as_text(row, field))).collect(),
+            (_, None | Some("table")) => self.render_default_table(),
+            (_, Some("json")) => {
+                self.sorted_rows().map(|row| format!("{}\n", strip_template_method_field(row))).collect()
+            }
             (_, Some(format)) => match format.strip_prefix("table") {
                 Some(rest) if rest.starts_with([' ', '\t']) || rest.starts_with("\\t") => {
-                    self.templated_table(rest.trim_start())?
+                    self.render_template_as_table(rest.trim_start())?
                 }
-                _ => self.templated(format)?,
+                _ => self.render_with_template(format)?,
             },
         };
         print(&text)
     }
 
-    fn table(&self) -> String {
+    fn render_default_table(&self) -> String {
         let header = self.columns.iter().map(|(title, _)| (*title).to_owned()).collect();
-        let rows = self.rows.iter().map(|row| self.columns.iter().map(|(_, field)| cell(row, field)).collect());
-        table::aligned(&std::iter::once(header).chain(rows).collect::<Vec<_>>())
+        let rows =
+            self.rows.iter().map(|row| self.columns.iter().map(|(_, field)| field_as_text(row, field)).collect());
+        table::format_aligned_rows(&std::iter::once(header).chain(rows).collect::<Vec<_>>())
     }
 
     /// The rows with their fields sorted alphabetically. Inspect output keeps its own order.
@@ -56,7 +59,7 @@ impl List<'_> {
         })
     }
 
-    fn templated(&self, format: &str) -> Result<String> {
+    fn render_with_template(&self, format: &str) -> Result<String> {
         let template = template::compile(format, Data::Row).map_err(|error| anyhow!(error))?;
         let mut text = String::new();
         for row in self.sorted_rows() {
@@ -66,7 +69,7 @@ impl List<'_> {
         Ok(text)
     }
 
-    fn templated_table(&self, format: &str) -> Result<String> {
+    fn render_template_as_table(&self, format: &str) -> Result<String> {
         let template = template::compile(format, Data::Headers).map_err(|error| anyhow!(error))?;
         let headers: serde_json::Map<String, Value> = self
             .columns
@@ -75,7 +78,7 @@ impl List<'_> {
             .map(|(title, field)| ((*field).to_owned(), Value::String((*title).to_owned())))
             .collect();
         let header = template.render_headers(&Value::Object(headers)).map_err(|error| anyhow!(error))?;
-        Ok(table::from_tabs(&format!("{header}\n{}", self.templated(format)?)))
+        Ok(table::align_tab_separated(&format!("{header}\n{}", self.render_with_template(format)?)))
     }
 }
 
@@ -90,14 +93,14 @@ pub(crate) fn clear_for_redraw(format: Option<&str>) -> Result<()> {
 }
 
 /// Removes the field that backs a row's template method.
-pub(crate) fn without_method_field(mut row: Value) -> Value {
+pub(crate) fn strip_template_method_field(mut row: Value) -> Value {
     if let Some(fields) = row.as_object_mut() {
         fields.shift_remove(template::METHOD);
     }
     row
 }
 
-fn cell(row: &Value, field: &str) -> String {
+fn field_as_text(row: &Value, field: &str) -> String {
     match row.get(field) {
         Some(Value::String(text)) => text.clone(),
         Some(Value::Null) | None => String::new(),
@@ -106,9 +109,9 @@ fn cell(row: &Value, field: &str) -> String {
 }
 
 /// Prints the objects of an `inspect`: an array, or by a template one line each.
-pub(crate) fn inspect(objects: &[Value], format: Option<&str>) -> Result<()> {
+pub(crate) fn print_inspect_output(objects: &[Value], format: Option<&str>) -> Result<()> {
     let text = match non_empty_format(format) {
-        None => format!("{}\n", indented(&Value::Array(objects.to_vec()))?),
+        None => format!("{}\n", to_indented_json(&Value::Array(objects.to_vec()))?),
         Some("json") => format!("{}\n", Value::Array(objects.to_vec())),
         Some(format) => {
             let template = template::compile(format, Data::Object).map_err(|error| anyhow!(error))?;
@@ -124,12 +127,12 @@ pub(crate) fn inspect(objects: &[Value], format: Option<&str>) -> Result<()> {
 }
 
 /// Prints a single object; as JSON, it is not wrapped in an array.
-pub(crate) fn print_single(object: Value, format: &str) -> Result<()> {
-    if format == "json" { line(object) } else { inspect(&[object], Some(format)) }
+pub(crate) fn print_single_object(object: Value, format: &str) -> Result<()> {
+    if format == "json" { print_line(object) } else { print_inspect_output(&[object], Some(format)) }
 }
 
 /// JSON with docker's four spaces.
-pub(crate) fn indented(value: &Value) -> Result<String> {
+pub(crate) fn to_indented_json(value: &Value) -> Result<String> {
     let mut bytes = Vec::new();
     let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
     let mut serializer = serde_json::Serializer::with_formatter(&mut bytes, formatter);
@@ -147,7 +150,7 @@ pub(crate) fn print(text: &str) -> Result<()> {
 }
 
 /// Prints a line; a closed pipe is not an error.
-pub(crate) fn line(text: impl std::fmt::Display) -> Result<()> {
+pub(crate) fn print_line(text: impl std::fmt::Display) -> Result<()> {
     print(&format!("{text}\n"))
 }
 
@@ -167,18 +170,21 @@ mod tests {
 
     #[test]
     fn tables_have_headers() {
-        assert_eq!(list().table(), "ID        NAME\nabc       web\n");
-        assert_eq!(list().templated_table("{{.Names}}\\t{{.Size}}").unwrap(), "NAME      SIZE\nweb       1kB\n");
-        assert_eq!(list().templated("{{.ID}}").unwrap(), "abc\n");
+        assert_eq!(list().render_default_table(), "ID        NAME\nabc       web\n");
+        assert_eq!(
+            list().render_template_as_table("{{.Names}}\\t{{.Size}}").unwrap(),
+            "NAME      SIZE\nweb       1kB\n"
+        );
+        assert_eq!(list().render_with_template("{{.ID}}").unwrap(), "abc\n");
     }
 
     #[test]
     fn helpers_of_the_table_are_not_data() {
         let rows = vec![json!({"ID": "abc", "IDAndSelf": "abc *", "Label": {"k": "v"}})];
         let list = List { rows, ..list() };
-        assert_eq!(list.templated("{{json .}} {{.Label \"k\"}}").unwrap(), "{\"ID\":\"abc\"} v\n");
-        assert!(list.templated("{{.IDAndSelf}}").is_err());
-        let rows: Vec<Value> = list.sorted_rows().map(without_method_field).collect();
+        assert_eq!(list.render_with_template("{{json .}} {{.Label \"k\"}}").unwrap(), "{\"ID\":\"abc\"} v\n");
+        assert!(list.render_with_template("{{.IDAndSelf}}").is_err());
+        let rows: Vec<Value> = list.sorted_rows().map(strip_template_method_field).collect();
         assert_eq!(rows, [json!({"ID": "abc"})]);
     }
 
@@ -191,13 +197,13 @@ mod tests {
     #[test]
     fn rows_are_sorted_and_inspections_are_not() {
         let rows = vec![json!({"Names": "web", "ID": "abc"})];
-        let text = List { rows, ..list() }.templated("{{json .}}").unwrap();
+        let text = List { rows, ..list() }.render_with_template("{{json .}}").unwrap();
         assert_eq!(text, "{\"ID\":\"abc\",\"Names\":\"web\"}\n");
         assert_eq!(json!({"Names": "web", "ID": "abc"}).to_string(), "{\"Names\":\"web\",\"ID\":\"abc\"}");
     }
 
     #[test]
     fn json_is_indented_by_four() {
-        assert_eq!(indented(&json!([{"a": 1}])).unwrap(), "[\n    {\n        \"a\": 1\n    }\n]");
+        assert_eq!(to_indented_json(&json!([{"a": 1}])).unwrap(), "[\n    {\n        \"a\": 1\n    }\n]");
     }
 }

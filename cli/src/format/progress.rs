@@ -33,8 +33,8 @@ impl PullProgress {
     }
 
     /// The line before the layers.
-    pub(crate) fn heading(&self, text: &str) {
-        self.line(text);
+    pub(crate) fn print_heading(&self, text: &str) {
+        self.print_line(text);
     }
 
     /// Leaves the bars as they are.
@@ -45,22 +45,22 @@ impl PullProgress {
         }
     }
 
-    fn line(&self, text: &str) {
+    fn print_line(&self, text: &str) {
         match (&self.bars, self.to_stderr) {
             (_, true) => eprintln!("{text}"),
             (_, false) => {
-                super::output::line(text).ok();
+                super::output::print_line(text).ok();
             }
         }
     }
 
-    fn show_bar(&self, bars: &MultiProgress, layer: &mut Layer, name: &str, event: &LayerEvent) {
+    fn update_layer_bar(&self, bars: &MultiProgress, layer: &mut Layer, name: &str, event: &LayerEvent) {
         let bar = layer.bar.get_or_insert_with(|| {
             let bar = bars.add(ProgressBar::new(0));
             bar.set_prefix(name.to_owned());
             bar
         });
-        let counted = event.count();
+        let counted = event.bytes_done_and_total();
         let template = match counted {
             Some(_) => "{prefix}: {msg} [{bar:50}] {bytes}/{total_bytes}",
             None => "{prefix}: {msg}",
@@ -82,18 +82,18 @@ impl Progress for PullProgress {
         let mut layers = self.layers.lock().unwrap_or_else(PoisonError::into_inner);
         let layer = layers.entry(name.clone()).or_default();
         if let Some(bars) = &self.bars {
-            self.show_bar(bars, layer, &name, &event);
+            self.update_layer_bar(bars, layer, &name, &event);
             return;
         }
         let text = words::layer_status(&event);
         // Without a terminal, print only status changes, not byte counts.
-        if event.count().is_none() && layer.said != text {
+        if event.bytes_done_and_total().is_none() && layer.said != text {
             layer.said.clone_from(&text);
-            self.line(&format!("{name}: {text}"));
+            self.print_line(&format!("{name}: {text}"));
         }
     }
 
     fn message(&self, text: &str) {
-        self.line(text);
+        self.print_line(text);
     }
 }

@@ -4,15 +4,15 @@ const WIDTH_MIN: usize = 10;
 const PADDING: usize = 3;
 
 /// The lines of a table, each cell but the last padded to its column's width.
-pub(crate) fn aligned(rows: &[Vec<String>]) -> String {
-    aligned_to(WIDTH_MIN, rows)
+pub(crate) fn format_aligned_rows(rows: &[Vec<String>]) -> String {
+    format_with_min_width(WIDTH_MIN, rows)
 }
 
-/// As [`aligned`], with columns at least `width_min` wide.
-pub(crate) fn aligned_to(width_min: usize, rows: &[Vec<String>]) -> String {
+/// As [`format_aligned_rows`], with columns at least `width_min` wide.
+pub(crate) fn format_with_min_width(width_min: usize, rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
-        let longest = rows.iter().filter(|row| column + 1 < row.len()).map(|row| length(&row[column])).max();
+        let longest = rows.iter().filter(|row| column + 1 < row.len()).map(|row| cell_char_count(&row[column])).max();
         longest.map_or(0, |longest| (longest + PADDING).max(width_min))
     };
     let widths: Vec<usize> = (0..columns).map(width).collect();
@@ -21,7 +21,7 @@ pub(crate) fn aligned_to(width_min: usize, rows: &[Vec<String>]) -> String {
         for (column, cell) in row.iter().enumerate() {
             text.push_str(cell);
             if column + 1 < row.len() {
-                let padding = widths[column].saturating_sub(length(cell));
+                let padding = widths[column].saturating_sub(cell_char_count(cell));
                 text.extend(std::iter::repeat_n(' ', padding));
             }
         }
@@ -31,12 +31,12 @@ pub(crate) fn aligned_to(width_min: usize, rows: &[Vec<String>]) -> String {
 }
 
 /// Tab-separated lines, aligned.
-pub(crate) fn from_tabs(lines: &str) -> String {
+pub(crate) fn align_tab_separated(lines: &str) -> String {
     let rows: Vec<Vec<String>> = lines.lines().map(|line| line.split('\t').map(str::to_owned).collect()).collect();
-    aligned(&rows)
+    format_aligned_rows(&rows)
 }
 
-fn length(cell: &str) -> usize {
+fn cell_char_count(cell: &str) -> usize {
     cell.chars().count()
 }
 
@@ -47,8 +47,8 @@ mod tests {
     #[test]
     fn pads_as_docker_does() {
         let rows = [["ID", "NAME", "PORTS"], ["abc", "a-longer-name", ""]].map(|row| row.map(str::to_owned).to_vec());
-        assert_eq!(aligned(&rows), "ID        NAME            PORTS\nabc       a-longer-name   \n");
-        assert_eq!(from_tabs("a\tb\n"), "a         b\n");
-        assert_eq!(aligned(&[]), "");
+        assert_eq!(format_aligned_rows(&rows), "ID        NAME            PORTS\nabc       a-longer-name   \n");
+        assert_eq!(align_tab_separated("a\tb\n"), "a         b\n");
+        assert_eq!(format_aligned_rows(&[]), "");
     }
 }

@@ -22,17 +22,17 @@ pub(crate) enum Rule {
 }
 
 /// Does nothing where no firewall is active; a later installation then looks again.
-pub(crate) fn open(state: &mut State) -> Result<()> {
+pub(crate) fn open_swarm_ports(state: &mut State) -> Result<()> {
     if state.record.no_firewall || state.record.firewall_opened {
         return Ok(());
     }
-    let (name, missing): (String, Vec<Rule>) = if let Some(firewalld) = running_firewalld() {
-        let zone = firewalld.run(&["--get-default-zone"])?;
-        let open = firewalld.run(&["--permanent", "--zone", &zone, "--list-ports"])?;
+    let (name, missing): (String, Vec<Rule>) = if let Some(firewalld) = find_running_firewalld() {
+        let zone = firewalld.run_for_stdout(&["--get-default-zone"])?;
+        let open = firewalld.run_for_stdout(&["--permanent", "--zone", &zone, "--list-ports"])?;
         let missing = PORTS.into_iter().filter(|port| !open.split_whitespace().any(|known| known == *port));
         let rules = missing.map(|port| Rule::Firewalld { zone: zone.clone(), port: port.to_owned() }).collect();
         (format!("firewalld's zone {zone}"), rules)
-    } else if let Some(status) = Tool::find("ufw").map(|ufw| ufw.run(&["status"])).transpose()?
+    } else if let Some(status) = Tool::find_in_path("ufw").map(|ufw| ufw.run_for_stdout(&["status"])).transpose()?
         && status.starts_with("Status: active")
     {
         // Any rule for the port is the operator's decision, also one that denies it or limits its sources.
@@ -48,27 +48,29 @@ pub(crate) fn open(state: &mut State) -> Result<()> {
         let (Rule::Firewalld { port, .. } | Rule::Ufw { port }) = rule;
         match rule {
             Rule::Firewalld { zone, .. } => change_firewalld(zone, &format!("--add-port={port}"))?,
-            Rule::Ufw { .. } => drop(Tool::require("ufw")?.run(&["allow", port, "comment", "skep"])?),
+            Rule::Ufw { .. } => drop(Tool::find_or_fail("ufw")?.run_for_stdout(&["allow", port, "comment", "skep"])?),
         }
-        output::line(format!("Opened {port} in {name}."))?;
+        output::print_line(format!("Opened {port} in {name}."))?;
     }
     state.record.firewall_opened = true;
     state.save()
 }
 
-/// Removes the rules that [`open`] has added, unless their firewall was uninstalled.
-pub(crate) fn close(state: &mut State) -> Result<()> {
+/// Removes the rules that [`open_swarm_ports`] has added, unless their firewall was uninstalled.
+pub(crate) fn close_swarm_ports(state: &mut State) -> Result<()> {
     while let Some(rule) = state.record.firewall_rules.pop() {
         match rule {
             Rule::Firewalld { zone, port } => {
                 let remove = format!("--remove-port={port}");
-                if running_firewalld().is_some() {
+                if find_running_firewalld().is_some() {
                     change_firewalld(&zone, &remove)?;
-                } else if let Some(offline) = Tool::find("firewall-offline-cmd") {
-                    offline.run(&["--zone", &zone, &remove])?;
+                } else if let Some(offline) = Tool::find_in_path("firewall-offline-cmd") {
+                    offline.run_for_stdout(&["--zone", &zone, &remove])?;
                 }
             }
-            Rule::Ufw { port } => drop(Tool::find("ufw").map(|ufw| ufw.run(&["delete", "allow", &port])).transpose()?),
+            Rule::Ufw { port } => {
+                drop(Tool::find_in_path("ufw").map(|ufw| ufw.run_for_stdout(&["delete", "allow", &port])).transpose()?)
+            }
         }
         state.record.firewall_opened = false;
         state.save()?;
@@ -76,13 +78,13 @@ pub(crate) fn close(state: &mut State) -> Result<()> {
     Ok(())
 }
 
-fn running_firewalld() -> Option<Tool> {
-    Tool::find("firewall-cmd").filter(|firewalld| firewalld.succeeds(&["--state"]))
+fn find_running_firewalld() -> Option<Tool> {
+    Tool::find_in_path("firewall-cmd").filter(|firewalld| firewalld.exits_successfully(&["--state"]))
 }
 
 /// In the running and in the permanent configuration.
 fn change_firewalld(zone: &str, change: &str) -> Result<()> {
-    let firewalld = Tool::require("firewall-cmd")?;
-    firewalld.run(&["--permanent", "--zone", zone, change])?;
-    firewalld.run(&["--zone", zone, change]).map(drop)
+    let firewalld = Tool::find_or_fail("firewall-cmd")?;
+    firewalld.run_for_stdout(&["--permanent", "--zone", zone, change])?;
+    firewalld.run_for_stdout(&["--zone", zone, change]).map(drop)
 }

@@ -17,25 +17,26 @@ const BRIDGE_FILES: [(&str, &str); 2] =
     [("/etc/modules-load.d/skep-bridge.conf", "br_netfilter\n"), ("/etc/sysctl.d/90-skep-bridge.conf", BRIDGE_SYSCTLS)];
 
 pub(crate) fn load_modules() -> Result<()> {
-    let modprobe = Tool::require("modprobe")?;
-    let modules = settings(MODULES).chain(has_global_br_netfilter().then_some("br_netfilter"));
-    let missing: Vec<&str> = modules.filter(|module| !modprobe.succeeds(&["--use-blacklist", module])).collect();
+    let modprobe = Tool::find_or_fail("modprobe")?;
+    let modules = non_comment_lines(MODULES).chain(has_global_br_netfilter().then_some("br_netfilter"));
+    let missing: Vec<&str> =
+        modules.filter(|module| !modprobe.exits_successfully(&["--use-blacklist", module])).collect();
     ensure!(missing.is_empty(), "{}. `skep info` shows what this kernel lacks", missing.join(", "));
     Ok(())
 }
 
 /// Sets only skep's keys, to the values that all of sysctl.d gives them, so the operator's overrides hold.
 pub(crate) fn apply_sysctls() -> Result<()> {
-    let mut lines: Vec<&str> = settings(SYSCTLS).collect();
+    let mut lines: Vec<&str> = non_comment_lines(SYSCTLS).collect();
     if has_global_br_netfilter() {
         for (path, content) in BRIDGE_FILES.into_iter().filter(|(path, _)| !Path::new(path).exists()) {
             files::replace(Path::new(path), content.as_bytes(), 0o644, Durability::Durable)?;
         }
-        lines.extend(settings(BRIDGE_SYSCTLS));
+        lines.extend(non_comment_lines(BRIDGE_SYSCTLS));
     }
     let keys: Vec<String> =
         lines.iter().filter_map(|line| line.split(' ').next()).map(|key| format!("--prefix={key}")).collect();
-    Tool::require("systemd-sysctl")?.run(&keys.iter().map(String::as_str).collect::<Vec<_>>()).map(drop)
+    Tool::find_or_fail("systemd-sysctl")?.run_for_stdout(&keys.iter().map(String::as_str).collect::<Vec<_>>()).map(drop)
 }
 
 pub(crate) fn remove_bridge_settings() -> Result<()> {
@@ -52,7 +53,7 @@ pub(crate) fn update_apparmor_profile() -> Result<()> {
     Ok(())
 }
 
-fn settings(file: &str) -> impl Iterator<Item = &str> {
+fn non_comment_lines(file: &str) -> impl Iterator<Item = &str> {
     file.lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 

@@ -38,40 +38,40 @@ enum Entry {
 }
 
 impl Layout {
-    pub(crate) fn staged(destdir: &Path, prefix: Option<&Path>) -> Self {
+    pub(crate) fn in_destdir(destdir: &Path, prefix: Option<&Path>) -> Self {
         Self { root: destdir.to_owned(), prefix: prefix.unwrap_or(Path::new(LOCAL_PREFIX)).to_owned() }
     }
 
     /// The package's if one is installed; else at `prefix`, or where this binary is installed.
-    pub(crate) fn on_host(prefix: Option<&Path>) -> Result<Self> {
+    pub(crate) fn detect_on_host(prefix: Option<&Path>) -> Result<Self> {
         let (own, packaged) = (context::current_binary()?, Path::new(PACKAGE_PREFIX));
         let current = release::prefix_of(&own).filter(|current| *current == packaged);
         let prefix = release::package_marker(packaged).exists().then_some(packaged).or(prefix).or(current);
-        Ok(Self::staged(Path::new("/"), prefix))
+        Ok(Self::in_destdir(Path::new("/"), prefix))
     }
 
     pub(crate) fn is_packaged(&self) -> bool {
-        self.on_disk(&release::package_marker(&self.prefix)).exists()
+        self.path_under_root(&release::package_marker(&self.prefix)).exists()
     }
 
     /// The binary's path on the installed host.
-    pub(crate) fn binary(&self) -> PathBuf {
+    pub(crate) fn binary_path(&self) -> PathBuf {
         self.prefix.join(BINARY)
     }
 
-    fn on_disk(&self, path: &Path) -> PathBuf {
+    fn path_under_root(&self, path: &Path) -> PathBuf {
         self.root.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    fn has_docker(&self) -> bool {
-        self.on_disk(&self.prefix.join(DOCKER_TMPFILES)).exists()
+    fn has_docker_aliases(&self) -> bool {
+        self.path_under_root(&self.prefix.join(DOCKER_TMPFILES)).exists()
     }
 
     /// Writes all files. `docker` adds Docker's names, which later installations keep.
     pub(crate) fn write_files(&self, docker: bool) -> Result<()> {
-        let (entries, before) = (self.entries(docker || self.has_docker())?, self.read_manifest()?);
+        let (entries, before) = (self.files_to_install(docker || self.has_docker_aliases())?, self.read_manifest()?);
         for (path, entry) in &entries {
-            let found = self.on_disk(path);
+            let found = self.path_under_root(path);
             if let Entry::Link(target) = entry
                 && fs::symlink_metadata(&found).is_ok()
                 && !fs::read_link(&found).is_ok_and(|old| old == Path::new(target))
@@ -81,27 +81,27 @@ impl Layout {
         }
         // A binary without documents beside it keeps those that are installed.
         let kept = before.iter().filter(|path| path.starts_with(self.prefix.join(DOCUMENTS)));
-        let now: BTreeSet<PathBuf> = entries.keys().chain(kept).cloned().chain([self.binary()]).collect();
+        let now: BTreeSet<PathBuf> = entries.keys().chain(kept).cloned().chain([self.binary_path()]).collect();
         self.write_manifest(&(&before | &now))?;
         // The largest file first: on a full disk nothing else changes.
-        self.write(
-            &self.binary(),
+        self.write_file_if_changed(
+            &self.binary_path(),
             &fs::read("/proc/self/exe").context("cannot read this binary")?,
             0o755,
             Durability::Durable,
         )?;
         for (path, entry) in &entries {
             match entry {
-                Entry::File(content) => self.write(path, content, 0o644, Durability::Volatile)?,
-                Entry::Link(target) => self.link(path, target)?,
+                Entry::File(content) => self.write_file_if_changed(path, content, 0o644, Durability::Volatile)?,
+                Entry::Link(target) => self.create_symlink(path, target)?,
             }
         }
         // One sync for some hundred small files.
-        let prefix = fs::File::open(self.on_disk(&self.prefix));
+        let prefix = fs::File::open(self.path_under_root(&self.prefix));
         prefix
             .and_then(|prefix| Ok(rustix::fs::syncfs(prefix)?))
             .context("cannot write the installed files to the disk")?;
-        before.difference(&now).try_for_each(|path| self.remove(path))?;
+        before.difference(&now).try_for_each(|path| self.remove_installed_file(path))?;
         self.write_manifest(&now)
     }
 
@@ -111,17 +111,17 @@ impl Layout {
     }
 
     pub(super) fn remove_files_except(&self, kept: Option<&Path>) -> Result<()> {
-        let (listed, binary) = (self.read_manifest()?, self.binary());
+        let (listed, binary) = (self.read_manifest()?, self.binary_path());
         if listed.is_empty() {
             return Ok(());
         }
         let others = listed.iter().filter(|path| **path != binary && Some(path.as_path()) != kept);
-        others.chain([&binary, &release::manifest(&self.prefix)]).try_for_each(|path| self.remove(path))
+        others.chain([&binary, &release::manifest(&self.prefix)]).try_for_each(|path| self.remove_installed_file(path))
     }
 
     /// Creates now what tmpfiles.d creates at each boot, if Docker's names are installed.
     pub(crate) fn link_docker_socket(&self) -> Result<()> {
-        if !self.has_docker() || is_docker_socket_ours() {
+        if !self.has_docker_aliases() || is_docker_socket_ours() {
             return Ok(());
         }
         symlink(API_SOCKET, DOCKER_SOCKET).with_context(|| {
@@ -134,27 +134,27 @@ impl Layout {
     }
 
     /// Everything but the binary, by its path on the installed host.
-    fn entries(&self, docker: bool) -> Result<BTreeMap<PathBuf, Entry>> {
+    fn files_to_install(&self, docker: bool) -> Result<BTreeMap<PathBuf, Entry>> {
         let mut entries = BTreeMap::new();
         let mut file =
             |path: &str, content: &[u8]| entries.insert(self.prefix.join(path), Entry::File(content.to_vec()));
         for (name, unit) in systemd::UNITS {
-            let unit = unit.replace("@BINARY@", &self.binary().to_string_lossy());
+            let unit = unit.replace("@BINARY@", &self.binary_path().to_string_lossy());
             file(&format!("lib/systemd/system/{name}"), unit.as_bytes());
         }
         file("lib/systemd/network/00-skep.network", include_bytes!("data/skep.network"));
         file("lib/modules-load.d/skep.conf", kernel::MODULES.as_bytes());
         file("lib/sysctl.d/90-skep.conf", kernel::SYSCTLS.as_bytes());
         for name in ["skep"].into_iter().chain(docker.then_some("docker")) {
-            let script = |shell| completion::script(shell, name);
+            let script = |shell| completion::generate_completion_script(shell, name);
             file(&format!("share/bash-completion/completions/{name}"), script(Shell::Bash).as_bytes());
             file(&format!("share/zsh/site-functions/_{name}"), script(Shell::Zsh).as_bytes());
             file(&format!("share/fish/vendor_completions.d/{name}.fish"), script(Shell::Fish).as_bytes());
         }
-        for (name, page) in man::pages()? {
+        for (name, page) in man::generate_man_pages()? {
             file(&format!("share/man/man1/{name}"), &page);
         }
-        for (name, content) in bundled_documents()? {
+        for (name, content) in read_bundled_licences()? {
             file(&format!("{DOCUMENTS}/{name}"), &content);
         }
         if docker {
@@ -162,25 +162,25 @@ impl Layout {
             entries.insert(self.prefix.join("bin/docker"), Entry::Link("skep"));
         }
         // There, sudo's secure_path lacks /usr/local/bin.
-        if self.prefix == Path::new(LOCAL_PREFIX) && self.on_disk(Path::new("/etc/redhat-release")).exists() {
+        if self.prefix == Path::new(LOCAL_PREFIX) && self.path_under_root(Path::new("/etc/redhat-release")).exists() {
             entries.insert("/usr/bin/skep".into(), Entry::Link("../local/bin/skep"));
         }
         Ok(entries)
     }
 
     /// A file with this content stays, so that a repeated installation asks for no restart.
-    fn write(&self, path: &Path, content: &[u8], mode: u32, durability: Durability) -> Result<()> {
-        let path = self.on_disk(path);
+    fn write_file_if_changed(&self, path: &Path, content: &[u8], mode: u32, durability: Durability) -> Result<()> {
+        let path = self.path_under_root(path);
         if fs::read(&path).is_ok_and(|old| old == content) {
             return Ok(());
         }
-        make_parent(&path)?;
+        create_parent_directory(&path)?;
         Ok(files::replace(&path, content, mode, durability)?)
     }
 
-    fn link(&self, path: &Path, target: &str) -> Result<()> {
-        let path = self.on_disk(path);
-        make_parent(&path)?;
+    fn create_symlink(&self, path: &Path, target: &str) -> Result<()> {
+        let path = self.path_under_root(path);
+        create_parent_directory(&path)?;
         match symlink(target, &path) {
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
             linked => linked.with_context(|| format!("cannot create {}", path.display())),
@@ -188,17 +188,17 @@ impl Layout {
     }
 
     /// Also removes the directories that this leaves empty, except for the standard ones.
-    fn remove(&self, path: &Path) -> Result<()> {
-        files::remove_replaced(&self.on_disk(path))?;
+    fn remove_installed_file(&self, path: &Path) -> Result<()> {
+        files::remove_replaced(&self.path_under_root(path))?;
         let is_standard =
             |directory: &Path| ["bin", "lib", "share", "share/man"].iter().any(|it| self.prefix.join(it) == directory);
         let parents = path.ancestors().skip(1).take_while(|it| it.starts_with(&self.prefix) && !is_standard(it));
-        parents.map(|directory| fs::remove_dir(self.on_disk(directory))).find(Result::is_err);
+        parents.map(|directory| fs::remove_dir(self.path_under_root(directory))).find(Result::is_err);
         Ok(())
     }
 
     fn read_manifest(&self) -> Result<BTreeSet<PathBuf>> {
-        let path = self.on_disk(&release::manifest(&self.prefix));
+        let path = self.path_under_root(&release::manifest(&self.prefix));
         let text = match fs::read_to_string(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
             read => read.with_context(|| format!("cannot read {}", path.display()))?,
@@ -215,11 +215,11 @@ impl Layout {
 
     fn write_manifest(&self, listed: &BTreeSet<PathBuf>) -> Result<()> {
         let text: String = listed.iter().map(|path| format!("{}\n", path.display())).collect();
-        self.write(&release::manifest(&self.prefix), text.as_bytes(), 0o644, Durability::Durable)
+        self.write_file_if_changed(&release::manifest(&self.prefix), text.as_bytes(), 0o644, Durability::Durable)
     }
 }
 
-fn make_parent(path: &Path) -> Result<()> {
+fn create_parent_directory(path: &Path) -> Result<()> {
     Ok(path.parent().map_or(Ok(()), files::make_directory_for_all)?)
 }
 
@@ -228,7 +228,7 @@ fn is_docker_socket_ours() -> bool {
 }
 
 /// The licence texts of the unpacked tarball, or of the installation, that this binary is part of.
-fn bundled_documents() -> Result<Vec<(String, Vec<u8>)>> {
+fn read_bundled_licences() -> Result<Vec<(String, Vec<u8>)>> {
     let directory = context::current_binary()?.with_file_name("..").join(DOCUMENTS);
     let read = |name: &str| Some((name.to_owned(), fs::read(directory.join(name)).ok()?));
     Ok(["LICENSE", "THIRD-PARTY-NOTICES"].into_iter().filter_map(read).collect())

@@ -47,11 +47,11 @@ pub(crate) fn remove_old_units() -> Result<bool> {
 
 /// For a package: the binary and the units in /usr/local would come before its own. Returns whether there were units.
 pub(crate) fn remove_local_installation(package: &Layout) -> Result<bool> {
-    let local = Layout::staged(Path::new("/"), Some(Path::new(LOCAL_PREFIX)));
+    let local = Layout::in_destdir(Path::new("/"), Some(Path::new(LOCAL_PREFIX)));
     let had_units = skep_engine::release::manifest(Path::new(LOCAL_PREFIX)).exists();
-    local.remove_files_except(Some(&package.binary()))?;
-    if local.binary().exists() {
-        eprintln!("WARNING: {} comes before the package's binary in PATH: delete it", local.binary().display());
+    local.remove_files_except(Some(&package.binary_path()))?;
+    if local.binary_path().exists() {
+        eprintln!("WARNING: {} comes before the package's binary in PATH: delete it", local.binary_path().display());
     }
     Ok(had_units)
 }

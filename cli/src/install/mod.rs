@@ -15,11 +15,11 @@ pub(crate) mod systemd;
 mod tool;
 
 /// The directory of the operator's settings and of the record of the installation.
-pub(crate) const SETTINGS: &str = "/etc/skep";
+pub(crate) const SETTINGS_DIRECTORY: &str = "/etc/skep";
 
 /// Reports a step without which skep still works in part, so that it does not fail a package's installation.
-pub(crate) fn warn(action: &str, outcome: anyhow::Result<()>) {
+pub(crate) fn warn_if_step_failed(action: &str, outcome: anyhow::Result<()>) {
     if let Err(error) = outcome {
-        eprintln!("WARNING: cannot {action}: {}", crate::failure::chain(&error));
+        eprintln!("WARNING: cannot {action}: {}", crate::failure::format_error_chain(&error));
     }
 }

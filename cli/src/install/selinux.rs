@@ -13,14 +13,14 @@ const TYPE: &str = "container_runtime_exec_t";
 const REMEDY: &str = "containers will not be confined by SELinux. Install container-selinux and \
                       policycoreutils-python-utils, then run `skep system install` and restart skep-agent";
 
-pub(crate) fn label(state: &mut State, binary: &Path) -> Result<()> {
+pub(crate) fn label_binary(state: &mut State, binary: &Path) -> Result<()> {
     if !Path::new("/sys/fs/selinux/enforce").exists() {
         return Ok(());
     }
     let binary = binary.to_string_lossy();
     let added = add_file_context(state, &binary).context(REMEDY);
     // At every installation, because an upgrade brings a new file.
-    Tool::require("restorecon").context(REMEDY)?.run(&[&binary])?;
+    Tool::find_or_fail("restorecon").context(REMEDY)?.run_for_stdout(&[&binary])?;
     added
 }
 
@@ -28,19 +28,20 @@ fn add_file_context(state: &mut State, binary: &str) -> Result<()> {
     if state.record.selinux_binary.as_deref() == Some(binary) {
         return Ok(());
     }
-    unlabel(state)?;
-    let semanage = Tool::require("semanage")?;
+    remove_file_context(state)?;
+    let semanage = Tool::find_or_fail("semanage")?;
     // `--add` fails where the context exists, as after an interrupted installation.
-    if let Err(error) = semanage.run(&["fcontext", "--add", "--type", TYPE, binary]) {
-        semanage.run(&["fcontext", "--modify", "--type", TYPE, binary]).map_err(|_| error)?;
+    if let Err(error) = semanage.run_for_stdout(&["fcontext", "--add", "--type", TYPE, binary]) {
+        semanage.run_for_stdout(&["fcontext", "--modify", "--type", TYPE, binary]).map_err(|_| error)?;
     }
     state.record.selinux_binary = Some(binary.to_owned());
     state.save()
 }
 
-pub(crate) fn unlabel(state: &mut State) -> Result<()> {
+pub(crate) fn remove_file_context(state: &mut State) -> Result<()> {
     let Some(binary) = state.record.selinux_binary.take() else { return Ok(()) };
-    let deleted = Tool::require("semanage").and_then(|semanage| semanage.run(&["fcontext", "--delete", &binary]));
+    let deleted =
+        Tool::find_or_fail("semanage").and_then(|semanage| semanage.run_for_stdout(&["fcontext", "--delete", &binary]));
     state.save()?;
     deleted.map(drop)
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use skep_common::files::{self, Durability};
 
-use super::SETTINGS;
+use super::SETTINGS_DIRECTORY;
 use super::firewall::Rule;
 
 /// The record, locked against other installations for as long as this value lives.
@@ -35,10 +35,10 @@ pub(crate) struct Record {
 }
 
 impl State {
-    pub(crate) fn open() -> Result<Self> {
-        files::make_directory_for_all(Path::new(SETTINGS))?;
-        let lock = File::open(SETTINGS).and_then(|directory| directory.lock().map(|()| directory));
-        let lock = lock.with_context(|| format!("cannot lock {SETTINGS}"))?;
+    pub(crate) fn lock_and_load() -> Result<Self> {
+        files::make_directory_for_all(Path::new(SETTINGS_DIRECTORY))?;
+        let lock = File::open(SETTINGS_DIRECTORY).and_then(|directory| directory.lock().map(|()| directory));
+        let lock = lock.with_context(|| format!("cannot lock {SETTINGS_DIRECTORY}"))?;
         let record = files::load(&record_path());
         let record = record.with_context(|| format!("repair or delete {}", record_path().display()))?;
         Ok(Self { record: record.unwrap_or_default(), _lock: lock })
@@ -49,8 +49,8 @@ impl State {
     }
 
     /// Writes the template of skep.env, unless there is such a file.
-    pub(crate) fn create_settings(&self) -> Result<()> {
-        let path = Path::new(SETTINGS).join("skep.env");
+    pub(crate) fn create_settings_template(&self) -> Result<()> {
+        let path = Path::new(SETTINGS_DIRECTORY).join("skep.env");
         if fs::symlink_metadata(&path).is_err() {
             // A proxy's address may hold a password.
             files::replace(&path, include_bytes!("data/skep.env"), 0o600, Durability::Durable)?;
@@ -59,17 +59,17 @@ impl State {
     }
 
     /// Removes the record, and with `purge` the operator's settings.
-    pub(crate) fn remove(self, purge: bool) -> Result<()> {
+    pub(crate) fn remove_install_record(self, purge: bool) -> Result<()> {
         if purge {
-            return Ok(files::remove_tree(Path::new(SETTINGS))?);
+            return Ok(files::remove_tree(Path::new(SETTINGS_DIRECTORY))?);
         }
         files::remove_replaced(&record_path())?;
         // It stays if it has settings.
-        fs::remove_dir(SETTINGS).ok();
+        fs::remove_dir(SETTINGS_DIRECTORY).ok();
         Ok(())
     }
 }
 
 fn record_path() -> PathBuf {
-    Path::new(SETTINGS).join("installed.json")
+    Path::new(SETTINGS_DIRECTORY).join("installed.json")
 }

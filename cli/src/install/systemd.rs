@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use super::state::State;
 use super::tool::Tool;
-use super::warn;
+use super::warn_if_step_failed;
 
 const AGENT: &str = "skep-agent.service";
 const API: &str = "skep-api.service";
@@ -24,80 +24,83 @@ pub(super) const UNITS: [(&str, &str); 4] = [
 ];
 
 /// As sd_booted(3).
-pub(crate) fn is_running() -> bool {
+pub(crate) fn is_systemd_running() -> bool {
     Path::new("/run/systemd/system").exists()
 }
 
 /// Enables the units at the first installation. If their files have `moved`, it renews the links of those that are enabled.
-pub(crate) fn enable(state: &mut State, moved: bool) -> Result<()> {
-    let Some(systemctl) = Tool::find("systemctl") else { return Ok(()) };
+pub(crate) fn enable_units(state: &mut State, moved: bool) -> Result<()> {
+    let Some(systemctl) = Tool::find_in_path("systemctl") else { return Ok(()) };
     for unit in ENABLED {
         let is_masked = std::fs::read_link(Path::new("/etc/systemd/system").join(unit))
             .is_ok_and(|to| to == Path::new("/dev/null"));
         if is_masked {
             continue;
         }
-        if !state.record.units_enabled || (moved && systemctl.succeeds(&["is-enabled", "--quiet", unit])) {
-            systemctl.run(&["reenable", unit])?;
+        if !state.record.units_enabled || (moved && systemctl.exits_successfully(&["is-enabled", "--quiet", unit])) {
+            systemctl.run_for_stdout(&["reenable", unit])?;
         }
     }
     state.record.units_enabled = true;
     state.save()
 }
 
-pub(crate) fn reload() -> Result<()> {
-    let systemctl = Tool::require("systemctl")?;
-    systemctl.run(&["daemon-reload"])?;
-    if systemctl.succeeds(&["is-active", "--quiet", "systemd-networkd"]) {
-        let reloaded = Tool::require("networkctl").and_then(|networkctl| networkctl.run(&["reload"]));
-        warn("reload systemd-networkd (restart it before you run containers)", reloaded.map(drop));
+pub(crate) fn reload_systemd_config() -> Result<()> {
+    let systemctl = Tool::find_or_fail("systemctl")?;
+    systemctl.run_for_stdout(&["daemon-reload"])?;
+    if systemctl.exits_successfully(&["is-active", "--quiet", "systemd-networkd"]) {
+        let reloaded = Tool::find_or_fail("networkctl").and_then(|networkctl| networkctl.run_for_stdout(&["reload"]));
+        warn_if_step_failed("reload systemd-networkd (restart it before you run containers)", reloaded.map(drop));
     }
     Ok(())
 }
 
 /// Starts the enabled units, once. Later, a stopped unit is the operator's choice.
-pub(crate) fn start(state: &mut State) -> Result<()> {
+pub(crate) fn start_units_once(state: &mut State) -> Result<()> {
     if state.record.units_started {
         return Ok(());
     }
-    let systemctl = Tool::require("systemctl")?;
-    for unit in ENABLED.into_iter().filter(|unit| systemctl.succeeds(&["is-enabled", "--quiet", unit])) {
-        systemctl.run(&["start", unit])?;
+    let systemctl = Tool::find_or_fail("systemctl")?;
+    for unit in ENABLED.into_iter().filter(|unit| systemctl.exits_successfully(&["is-enabled", "--quiet", unit])) {
+        systemctl.run_for_stdout(&["start", unit])?;
     }
     state.record.units_started = true;
     state.save()
 }
 
 pub(crate) fn is_agent_active() -> bool {
-    Tool::find("systemctl").is_some_and(|systemctl| systemctl.succeeds(&["is-active", "--quiet", AGENT]))
+    Tool::find_in_path("systemctl")
+        .is_some_and(|systemctl| systemctl.exits_successfully(&["is-active", "--quiet", AGENT]))
 }
 
 /// Restarts the agent and the API. Containers keep running.
 pub(crate) fn restart_agent() -> Result<()> {
-    Tool::require("systemctl")?.run(&["try-restart", AGENT, API]).map(drop)
+    Tool::find_or_fail("systemctl")?.run_for_stdout(&["try-restart", AGENT, API]).map(drop)
 }
 
-/// `skep.service` refuses to be stopped; [`forget_units`] does that once its file is gone.
-pub(crate) fn stop_and_disable() -> Result<()> {
-    let Some(systemctl) = Tool::find("systemctl") else { return Ok(()) };
+/// `skep.service` refuses to be stopped; [`unload_removed_units`] does that once its file is gone.
+pub(crate) fn stop_and_disable_units() -> Result<()> {
+    let Some(systemctl) = Tool::find_in_path("systemctl") else { return Ok(()) };
     for unit in [API_SOCKET, API, AGENT] {
-        if is_running() && systemctl.run(&["show", "--value", "--property=LoadState", unit])? != "not-found" {
-            systemctl.run(&["stop", unit])?;
+        if is_systemd_running()
+            && systemctl.run_for_stdout(&["show", "--value", "--property=LoadState", unit])? != "not-found"
+        {
+            systemctl.run_for_stdout(&["stop", unit])?;
         }
     }
-    for unit in ENABLED.into_iter().filter(|unit| systemctl.succeeds(&["is-enabled", "--quiet", unit])) {
-        systemctl.run(&["disable", unit])?;
+    for unit in ENABLED.into_iter().filter(|unit| systemctl.exits_successfully(&["is-enabled", "--quiet", unit])) {
+        systemctl.run_for_stdout(&["disable", unit])?;
     }
     Ok(())
 }
 
 /// After the unit files were removed.
-pub(crate) fn forget_units() -> Result<()> {
-    if is_running() {
-        let systemctl = Tool::require("systemctl")?;
-        systemctl.run(&["daemon-reload"])?;
+pub(crate) fn unload_removed_units() -> Result<()> {
+    if is_systemd_running() {
+        let systemctl = Tool::find_or_fail("systemctl")?;
+        systemctl.run_for_stdout(&["daemon-reload"])?;
         // It fails where the unit was never started.
-        systemctl.succeeds(&["stop", CONTAINERS]);
+        systemctl.exits_successfully(&["stop", CONTAINERS]);
     }
     Ok(())
 }

@@ -12,20 +12,20 @@ const DIRECTORIES: [&str; 6] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/
 pub(super) struct Tool(PathBuf);
 
 impl Tool {
-    pub(super) fn find(name: &str) -> Option<Self> {
+    pub(super) fn find_in_path(name: &str) -> Option<Self> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let directories =
             std::env::split_paths(&path).filter(|it| it.is_absolute()).chain(DIRECTORIES.map(PathBuf::from));
         directories.map(|directory| directory.join(name)).find(|path| path.is_file()).map(Self)
     }
 
-    pub(super) fn require(name: &str) -> Result<Self> {
-        Self::find(name).with_context(|| format!("{name} is not installed"))
+    pub(super) fn find_or_fail(name: &str) -> Result<Self> {
+        Self::find_in_path(name).with_context(|| format!("{name} is not installed"))
     }
 
     /// Returns its standard output; it has to succeed.
-    pub(super) fn run(&self, arguments: &[&str]) -> Result<String> {
-        let Output { status, stdout, stderr } = self.output(arguments)?;
+    pub(super) fn run_for_stdout(&self, arguments: &[&str]) -> Result<String> {
+        let Output { status, stdout, stderr } = self.run_and_capture_output(arguments)?;
         let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
         let reason = if stderr.trim().is_empty() { stdout.trim() } else { stderr.trim() };
         ensure!(status.success(), "`{} {}` failed ({status}): {reason}", self.0.display(), arguments.join(" "));
@@ -33,11 +33,11 @@ impl Tool {
     }
 
     /// For questions that it answers by its exit code.
-    pub(super) fn succeeds(&self, arguments: &[&str]) -> bool {
-        self.output(arguments).is_ok_and(|output| output.status.success())
+    pub(super) fn exits_successfully(&self, arguments: &[&str]) -> bool {
+        self.run_and_capture_output(arguments).is_ok_and(|output| output.status.success())
     }
 
-    fn output(&self, arguments: &[&str]) -> Result<Output> {
+    fn run_and_capture_output(&self, arguments: &[&str]) -> Result<Output> {
         let output = Command::new(&self.0).args(arguments).env("LC_ALL", "C").stdin(Stdio::null()).output();
         output.with_context(|| format!("cannot run {}", self.0.display()))
     }

@@ -29,7 +29,7 @@ pub(crate) struct FlushGuard(pub(super) Arc<Queue>);
 
 impl Queue {
     /// Starts the thread that writes to `sink`.
-    pub(super) fn start(sink: impl Write + Send + 'static) -> io::Result<Arc<Self>> {
+    pub(super) fn spawn_writer_thread(sink: impl Write + Send + 'static) -> io::Result<Arc<Self>> {
         let queue = Arc::new(Self::default());
         let own = queue.clone();
         std::thread::Builder::new().name("log".to_owned()).spawn(move || own.run_writer(sink))?;
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn a_log_that_hangs_holds_up_nobody_and_says_what_it_has_missed() {
         let (reader, sink) = io::pipe().unwrap();
-        let queue = Queue::start(sink).unwrap();
+        let queue = Queue::spawn_writer_thread(sink).unwrap();
         let mut writer: &Queue = &queue;
         let line = format!("{}\n", "x".repeat(BYTES_MAX));
         for _ in 0..4 {

@@ -5,13 +5,13 @@ use skep_engine::docker::service::{FileReference, FileTarget};
 use super::csv;
 
 /// One `--secret`: `NAME`, or `source=NAME[,target=FILE][,uid=…][,gid=…][,mode=…][,on-change=signal=HUP|none]`.
-pub(crate) fn secret(text: &str) -> Result<FileReference, String> {
+pub(crate) fn parse_secret_reference(text: &str) -> Result<FileReference, String> {
     let (name, reference) = parse_reference(text, "secret")?;
     Ok(FileReference { secret_name: Some(name), ..reference })
 }
 
-/// One `--config`, which is written as [`secret`] is.
-pub(crate) fn config(text: &str) -> Result<FileReference, String> {
+/// One `--config`, which is written as [`parse_secret_reference`] is.
+pub(crate) fn parse_config_reference(text: &str) -> Result<FileReference, String> {
     let (name, reference) = parse_reference(text, "config")?;
     Ok(FileReference { config_name: Some(name), ..reference })
 }
@@ -20,7 +20,7 @@ fn parse_reference(text: &str, what: &str) -> Result<(String, FileReference), St
     let zero = || Some("0".to_owned());
     let mut file = FileTarget { name: None, uid: zero(), gid: zero(), mode: Some(0o444) };
     let (mut name, mut on_change) = (String::new(), None);
-    let fields = csv::fields(text)?;
+    let fields = csv::split_csv_fields(text)?;
     match fields.as_slice() {
         [only] if !only.contains('=') => name.clone_from(only),
         fields => {
@@ -33,7 +33,7 @@ fn parse_reference(text: &str, what: &str) -> Result<(String, FileReference), St
                     "uid" => file.uid = Some(value.to_owned()),
                     "gid" => file.gid = Some(value.to_owned()),
                     "on-change" => on_change = Some(value.to_owned()),
-                    "mode" => file.mode = Some(mode(value)?),
+                    "mode" => file.mode = Some(parse_file_mode(value)?),
                     _ => return Err(format!("invalid field in {what} request: {key}")),
                 }
             }
@@ -47,7 +47,7 @@ fn parse_reference(text: &str, what: &str) -> Result<(String, FileReference), St
 }
 
 /// As Go reads a number: octal with a leading zero, else decimal.
-fn mode(text: &str) -> Result<u32, String> {
+fn parse_file_mode(text: &str) -> Result<u32, String> {
     let lower = text.to_ascii_lowercase();
     let invalid = || format!("invalid mode specified: strconv.ParseUint: parsing {text:?}: invalid syntax");
     if text.contains('+') {
@@ -70,13 +70,13 @@ mod tests {
 
     #[test]
     fn reads_both_forms() {
-        let short = secret("db").unwrap();
+        let short = parse_secret_reference("db").unwrap();
         assert_eq!(short.secret_name.as_deref(), Some("db"));
         let file = short.file.unwrap();
         assert_eq!((file.name.as_deref(), file.uid.as_deref(), file.mode), (Some("db"), Some("0"), Some(0o444)));
-        let live = secret("source=db,on-change=signal=HUP").unwrap();
+        let live = parse_secret_reference("source=db,on-change=signal=HUP").unwrap();
         assert_eq!(live.on_change.as_deref(), Some("signal=HUP"));
-        let long = config("source=app,target=/etc/app.conf,uid=33,gid=44,mode=0440").unwrap();
+        let long = parse_config_reference("source=app,target=/etc/app.conf,uid=33,gid=44,mode=0440").unwrap();
         assert_eq!(long.config_name.as_deref(), Some("app"));
         let file = long.file.unwrap();
         assert_eq!(
@@ -95,9 +95,12 @@ mod tests {
             ("source=db,colour=red", "invalid field in secret request: colour"),
             ("source=db,mode=rw", "invalid mode specified: strconv.ParseUint: parsing \"rw\": invalid syntax"),
         ] {
-            assert_eq!(secret(text).unwrap_err(), words, "{text}");
+            assert_eq!(parse_secret_reference(text).unwrap_err(), words, "{text}");
         }
-        assert_eq!((mode("0o400").unwrap(), mode("256").unwrap(), mode("0").unwrap()), (0o400, 0o400, 0));
-        assert!(mode("0x").is_err() && mode("+1").is_err());
+        assert_eq!(
+            (parse_file_mode("0o400").unwrap(), parse_file_mode("256").unwrap(), parse_file_mode("0").unwrap()),
+            (0o400, 0o400, 0)
+        );
+        assert!(parse_file_mode("0x").is_err() && parse_file_mode("+1").is_err());
     }
 }

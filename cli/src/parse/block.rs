@@ -4,8 +4,8 @@ use skep_common::human;
 use skep_engine::docker::create::{ThrottleDevice, WeightDevice};
 
 /// Bytes a second, with a unit or without.
-pub(crate) fn bytes_per_second(text: &str) -> Result<ThrottleDevice, String> {
-    let (path, value) = split(text)?;
+pub(crate) fn parse_device_byte_rate(text: &str) -> Result<ThrottleDevice, String> {
+    let (path, value) = split_device_and_value(text)?;
     let rate = human::parse_binary_size(value).ok().and_then(|bytes| u64::try_from(bytes).ok());
     let form =
         "<device-path>:<number>[<unit>]. Number must be a positive integer. Unit is optional and can be kb, mb, or gb";
@@ -14,16 +14,16 @@ pub(crate) fn bytes_per_second(text: &str) -> Result<ThrottleDevice, String> {
 }
 
 /// Reads or writes a second.
-pub(crate) fn operations_per_second(text: &str) -> Result<ThrottleDevice, String> {
-    let (path, value) = split(text)?;
+pub(crate) fn parse_device_iops(text: &str) -> Result<ThrottleDevice, String> {
+    let (path, value) = split_device_and_value(text)?;
     let form = "<device-path>:<number>. Number must be a positive integer";
     let wrong = |_| format!("invalid rate for device: {text}. The correct format is {form}");
     Ok(ThrottleDevice { path: path.to_owned(), rate: value.parse().map_err(wrong)? })
 }
 
 /// A weight from 10 to 1000.
-pub(crate) fn weight(text: &str) -> Result<WeightDevice, String> {
-    let (path, value) = split(text)?;
+pub(crate) fn parse_device_weight(text: &str) -> Result<WeightDevice, String> {
+    let (path, value) = split_device_and_value(text)?;
     let weight = value.parse().ok().filter(|weight| matches!(weight, 0 | 10..=1000));
     Ok(WeightDevice {
         path: path.to_owned(),
@@ -31,7 +31,7 @@ pub(crate) fn weight(text: &str) -> Result<WeightDevice, String> {
     })
 }
 
-fn split(text: &str) -> Result<(&str, &str), String> {
+fn split_device_and_value(text: &str) -> Result<(&str, &str), String> {
     match text.split_once(':') {
         None | Some(("", _)) => Err(format!("bad format: {text}")),
         Some((path, _)) if !path.starts_with("/dev/") => Err(format!("bad format for device path: {text}")),
@@ -47,17 +47,17 @@ mod tests {
     #[test]
     fn a_device_and_a_value() {
         assert_eq!(
-            bytes_per_second("/dev/sda:1mb").unwrap(),
+            parse_device_byte_rate("/dev/sda:1mb").unwrap(),
             ThrottleDevice { path: "/dev/sda".to_owned(), rate: 1 << 20 }
         );
-        assert_eq!(operations_per_second("/dev/sda:7").unwrap().rate, 7);
-        assert_eq!(weight("/dev/sda:500").unwrap().weight, 500);
+        assert_eq!(parse_device_iops("/dev/sda:7").unwrap().rate, 7);
+        assert_eq!(parse_device_weight("/dev/sda:500").unwrap().weight, 500);
         for (text, words) in
             [("/dev/sda", "bad format: "), ("sda:1", "bad format for device path"), ("/dev/sda:x", "invalid rate")]
         {
-            assert!(bytes_per_second(text).unwrap_err().contains(words), "{text}");
+            assert!(parse_device_byte_rate(text).unwrap_err().contains(words), "{text}");
         }
-        assert!(operations_per_second("/dev/sda:1mb").unwrap_err().contains("invalid rate"));
-        assert!(weight("/dev/sda:5").unwrap_err().contains("invalid weight"));
+        assert!(parse_device_iops("/dev/sda:1mb").unwrap_err().contains("invalid rate"));
+        assert!(parse_device_weight("/dev/sda:5").unwrap_err().contains("invalid weight"));
     }
 }

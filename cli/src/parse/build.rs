@@ -9,12 +9,12 @@ use skep_image::Reference;
 use super::csv;
 
 /// One `--secret`: `id=ID[,src=FILE | ,env=VARIABLE]`. With neither, the variable or else the file named ID is used.
-pub(crate) fn secret(
+pub(crate) fn parse_build_secret(
     text: &str,
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<(String, BuildSecret), String> {
     let (mut id, mut kind, mut source, mut variable) = (None, None, None, None);
-    for (key, value) in pairs(text)? {
+    for (key, value) in parse_key_value_pairs(text)? {
         match key.as_str() {
             "id" => id = Some(value),
             "type" => kind = Some(value),
@@ -42,7 +42,10 @@ pub(crate) fn secret(
 }
 
 /// One `--ssh`: `ID[=SOCKET]`, by default that of the user's agent.
-pub(crate) fn ssh_agent(text: &str, environment: impl Fn(&str) -> Option<String>) -> Result<(String, PathBuf), String> {
+pub(crate) fn parse_ssh_agent(
+    text: &str,
+    environment: impl Fn(&str) -> Option<String>,
+) -> Result<(String, PathBuf), String> {
     let (id, given) = text.split_once('=').unwrap_or((text, ""));
     let mut sockets = [Some(given.to_owned()), environment("SSH_AUTH_SOCK")].into_iter().flatten();
     let socket = sockets.find(|socket| !socket.is_empty());
@@ -51,13 +54,13 @@ pub(crate) fn ssh_agent(text: &str, environment: impl Fn(&str) -> Option<String>
 }
 
 /// One `--cache-from` or `--cache-to`: names in registries, or `type=KIND,KEY=VALUE`.
-pub(crate) fn cache(text: &str) -> Result<Vec<BuildPlace>, String> {
+pub(crate) fn parse_cache_locations(text: &str) -> Result<Vec<BuildPlace>, String> {
     if !text.contains('=') {
         let place = |name: String| BuildPlace {
             kind: "registry".to_owned(),
             attributes: BTreeMap::from([("ref".to_owned(), name)]),
         };
-        return Ok(csv::fields(text)?.into_iter().map(place).collect());
+        return Ok(csv::split_csv_fields(text)?.into_iter().map(place).collect());
     }
     let place = parse_typed_attributes(text)?;
     match place.kind.as_str() {
@@ -68,17 +71,17 @@ pub(crate) fn cache(text: &str) -> Result<Vec<BuildPlace>, String> {
 }
 
 /// Like `cache`, for buildah, which keeps caches in repositories with one tag per step.
-pub(crate) fn cache_repositories(text: &str) -> Result<Vec<String>, String> {
+pub(crate) fn parse_cache_repositories(text: &str) -> Result<Vec<String>, String> {
     let repository = |place: BuildPlace| {
         let name = place.attributes.get("ref").filter(|_| place.kind == "registry");
         let name = name.ok_or_else(|| format!("only BuildKit has a cache of type {}", place.kind))?;
         name.parse::<Reference>().map(|name| name.name()).map_err(|error| error.to_string())
     };
-    cache(text)?.into_iter().map(repository).collect()
+    parse_cache_locations(text)?.into_iter().map(repository).collect()
 }
 
 /// `--provenance` and `--sbom`: the attributes if enabled, otherwise `None`. Giving attributes enables it.
-pub(crate) fn attestation(text: &str) -> Option<String> {
+pub(crate) fn parse_attestation_flag(text: &str) -> Option<String> {
     match csv::parse_go_bool(text) {
         Some(is_wanted) => is_wanted.then(String::new),
         None => Some(text.to_owned()).filter(|text| !text.is_empty()),
@@ -87,7 +90,7 @@ pub(crate) fn attestation(text: &str) -> Option<String> {
 
 /// `--output`: `type=KIND,dest=PATH,KEY=VALUE`, a directory, or `-` for an archive. Returns the exporter and its
 /// destination.
-pub(crate) fn output(text: &str) -> Result<(BuildPlace, Option<String>), String> {
+pub(crate) fn parse_output_flag(text: &str) -> Result<(BuildPlace, Option<String>), String> {
     if !text.contains('=') {
         let kind = if text == "-" { "tar" } else { "local" };
         return Ok((BuildPlace { kind: kind.to_owned(), ..BuildPlace::default() }, Some(text.to_owned())));
@@ -108,16 +111,16 @@ pub(crate) fn output(text: &str) -> Result<(BuildPlace, Option<String>), String>
 }
 
 fn parse_typed_attributes(text: &str) -> Result<BuildPlace, String> {
-    let mut attributes: BTreeMap<String, String> = pairs(text)?.into_iter().collect();
+    let mut attributes: BTreeMap<String, String> = parse_key_value_pairs(text)?.into_iter().collect();
     Ok(BuildPlace { kind: attributes.remove("type").unwrap_or_default(), attributes })
 }
 
-fn pairs(text: &str) -> Result<Vec<(String, String)>, String> {
+fn parse_key_value_pairs(text: &str) -> Result<Vec<(String, String)>, String> {
     let pair = |field: String| match field.split_once('=') {
         Some((key, value)) => Ok((key.trim().to_lowercase(), value.to_owned())),
         None => Err(format!("invalid field '{field}' must be a key=value pair")),
     };
-    csv::fields(text)?.into_iter().map(pair).collect()
+    csv::split_csv_fields(text)?.into_iter().map(pair).collect()
 }
 
 #[cfg(test)]
@@ -140,38 +143,38 @@ mod tests {
             ("id=TOKEN", "TOKEN", value("/TOKEN")),
             ("id=a", "a", BuildSecret::File("a".into())),
         ] {
-            assert_eq!(secret(text, environment), Ok((id.to_owned(), expected)), "{text}");
+            assert_eq!(parse_build_secret(text, environment), Ok((id.to_owned(), expected)), "{text}");
         }
         for text in ["src=/x", "id", "id=a,x=y", "type=x,id=a"] {
-            assert!(secret(text, environment).is_err(), "{text}");
+            assert!(parse_build_secret(text, environment).is_err(), "{text}");
         }
-        assert_eq!(ssh_agent("default", environment), Ok(("default".to_owned(), "/SSH_AUTH_SOCK".into())));
-        assert_eq!(ssh_agent("a=/s", environment), Ok(("a".to_owned(), "/s".into())));
-        assert!(ssh_agent("a", |_| None).is_err());
+        assert_eq!(parse_ssh_agent("default", environment), Ok(("default".to_owned(), "/SSH_AUTH_SOCK".into())));
+        assert_eq!(parse_ssh_agent("a=/s", environment), Ok(("a".to_owned(), "/s".into())));
+        assert!(parse_ssh_agent("a", |_| None).is_err());
     }
 
     #[test]
     fn places_are_said_in_short_or_at_length() {
-        let (place, destination) = output("type=tar,dest=a.tar,x=y").unwrap();
+        let (place, destination) = parse_output_flag("type=tar,dest=a.tar,x=y").unwrap();
         assert_eq!((place.kind.as_str(), place.attributes.len(), destination.as_deref()), ("tar", 1, Some("a.tar")));
-        assert_eq!(output("-").unwrap().0.kind, "tar");
-        assert_eq!(output("out").unwrap().0.kind, "local");
-        assert_eq!(output("type=docker").unwrap().1, None);
-        let pushed = output("type=registry").unwrap().0;
+        assert_eq!(parse_output_flag("-").unwrap().0.kind, "tar");
+        assert_eq!(parse_output_flag("out").unwrap().0.kind, "local");
+        assert_eq!(parse_output_flag("type=docker").unwrap().1, None);
+        let pushed = parse_output_flag("type=registry").unwrap().0;
         assert_eq!((pushed.kind.as_str(), pushed.attributes["push"].as_str()), ("image", "true"));
-        assert!(output("dest=x").is_err() && output("type=local").is_err());
-        assert_eq!(cache("a,b").unwrap().len(), 2);
-        assert_eq!(cache("type=inline").unwrap()[0].kind, "inline");
-        assert!(cache("type=local,src=x").is_err() && cache("ref=x").is_err());
+        assert!(parse_output_flag("dest=x").is_err() && parse_output_flag("type=local").is_err());
+        assert_eq!(parse_cache_locations("a,b").unwrap().len(), 2);
+        assert_eq!(parse_cache_locations("type=inline").unwrap()[0].kind, "inline");
+        assert!(parse_cache_locations("type=local,src=x").is_err() && parse_cache_locations("ref=x").is_err());
         let repositories = ["docker.io/library/a", "r.example:5000/b"];
-        assert_eq!(cache_repositories("a:1,r.example:5000/b:cache").unwrap(), repositories);
-        assert_eq!(cache_repositories("type=registry,ref=a,mode=max").unwrap(), repositories[..1]);
-        assert_eq!(cache_repositories("type=gha").unwrap_err(), "only BuildKit has a cache of type gha");
+        assert_eq!(parse_cache_repositories("a:1,r.example:5000/b:cache").unwrap(), repositories);
+        assert_eq!(parse_cache_repositories("type=registry,ref=a,mode=max").unwrap(), repositories[..1]);
+        assert_eq!(parse_cache_repositories("type=gha").unwrap_err(), "only BuildKit has a cache of type gha");
     }
 
     #[test]
     fn an_attestation_is_wanted_or_not() {
-        let wanted = ["true", "false", "", "mode=max"].map(attestation);
+        let wanted = ["true", "false", "", "mode=max"].map(parse_attestation_flag);
         assert_eq!(wanted, [Some(String::new()), None, None, Some("mode=max".to_owned())]);
     }
 }

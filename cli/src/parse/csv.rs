@@ -3,7 +3,7 @@
 pub(crate) use skep_engine::filters::parse_go_bool;
 
 /// The fields of one line; `"` quotes a field that holds commas, `""` is a quote within it.
-pub(crate) fn fields(line: &str) -> Result<Vec<String>, String> {
+pub(crate) fn split_csv_fields(line: &str) -> Result<Vec<String>, String> {
     let mut fields = Vec::new();
     let mut field = String::new();
     let mut quoted = false;
@@ -35,8 +35,8 @@ mod tests {
 
     #[test]
     fn quotes_hold_commas() {
-        assert_eq!(fields("a,\"b,c\"\"d\",").unwrap(), ["a", "b,c\"d", ""]);
-        assert!(fields("a,\"b").is_err());
-        assert!(fields("a\"b").is_err());
+        assert_eq!(split_csv_fields("a,\"b,c\"\"d\",").unwrap(), ["a", "b,c\"d", ""]);
+        assert!(split_csv_fields("a,\"b").is_err());
+        assert!(split_csv_fields("a\"b").is_err());
     }
 }

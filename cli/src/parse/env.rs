@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use skep_engine::services::edit::dedup_env;
 
 /// One `-e`: `NAME=VALUE`, or `NAME` to pass on the caller's.
-pub(crate) fn variable(text: &str) -> Result<String, String> {
+pub(crate) fn parse_env_variable(text: &str) -> Result<String, String> {
     if text.is_empty() || text.starts_with('=') {
         return Err(format!("invalid environment variable: {text}"));
     }
@@ -16,7 +16,10 @@ pub(crate) fn variable(text: &str) -> Result<String, String> {
 }
 
 /// `NAME` alone is taken from `environment`, and left out when it is not set there.
-pub(crate) fn resolved(variables: &[String], environment: impl Fn(&str) -> Option<String>) -> Vec<String> {
+pub(crate) fn resolve_bare_variables(
+    variables: &[String],
+    environment: impl Fn(&str) -> Option<String>,
+) -> Vec<String> {
     let value = |variable: &String| match variable.contains('=') {
         true => Some(variable.clone()),
         false => environment(variable).map(|value| format!("{variable}={value}")),
@@ -24,22 +27,22 @@ pub(crate) fn resolved(variables: &[String], environment: impl Fn(&str) -> Optio
     variables.iter().filter_map(value).collect()
 }
 
-/// The process's own environment, for [`resolved`].
-pub(crate) fn process_variable(name: &str) -> Option<String> {
+/// The process's own environment, for [`resolve_bare_variables`].
+pub(crate) fn read_process_variable(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
 /// The lines of an `--env-file` or `--label-file`, without comments.
-pub(crate) fn file(path: &str) -> Result<Vec<String>, String> {
+pub(crate) fn read_env_file(path: &str) -> Result<Vec<String>, String> {
     let text = std::fs::read_to_string(path).map_err(|failure| match failure.kind() {
         std::io::ErrorKind::NotFound => format!("open {path}: no such file or directory"),
         std::io::ErrorKind::InvalidData => format!("invalid env file ({path}): it is not UTF-8 text"),
         _ => format!("open {path}: {failure}"),
     })?;
-    lines(path, &text)
+    parse_env_file_lines(path, &text)
 }
 
-fn lines(path: &str, text: &str) -> Result<Vec<String>, String> {
+fn parse_env_file_lines(path: &str, text: &str) -> Result<Vec<String>, String> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut variables = Vec::new();
     for line in text.lines().map(str::trim_start) {
@@ -60,18 +63,18 @@ fn lines(path: &str, text: &str) -> Result<Vec<String>, String> {
 
 /// Merges files, then flags; a later value replaces an earlier one in place. A name that gets no value is kept bare,
 /// which unsets the image's variable.
-pub(crate) fn merged(files: &[String], flags: &[String]) -> Result<Vec<String>, String> {
+pub(crate) fn merge_env_files_and_flags(files: &[String], flags: &[String]) -> Result<Vec<String>, String> {
     let mut all = Vec::new();
     for path in files {
-        all.extend(file(path)?);
+        all.extend(read_env_file(path)?);
     }
     all.extend(flags.iter().cloned());
-    let valued = resolved(&all, process_variable);
+    let valued = resolve_bare_variables(&all, read_process_variable);
     Ok(dedup_env(all.into_iter().chain(valued)))
 }
 
 /// One `--label`: `KEY` or `KEY=VALUE`.
-pub(crate) fn label(text: &str) -> Result<String, String> {
+pub(crate) fn parse_label(text: &str) -> Result<String, String> {
     if text.is_empty() || text.starts_with('=') {
         Err(format!("invalid label '{text}': empty name"))
     } else {
@@ -80,17 +83,20 @@ pub(crate) fn label(text: &str) -> Result<String, String> {
 }
 
 /// Labels from files and flags.
-pub(crate) fn labels(files: &[String], flags: &[String]) -> Result<BTreeMap<String, String>, String> {
+pub(crate) fn merge_label_files_and_flags(
+    files: &[String],
+    flags: &[String],
+) -> Result<BTreeMap<String, String>, String> {
     let mut all = Vec::new();
     for path in files {
-        all.extend(file(path).map_err(|error| error.replace("invalid env file", "invalid label file"))?);
+        all.extend(read_env_file(path).map_err(|error| error.replace("invalid env file", "invalid label file"))?);
     }
     all.extend(flags.iter().cloned());
-    Ok(pairs(&all))
+    Ok(key_values_to_map(&all))
 }
 
 /// `KEY=VALUE` words as a map; a key alone has an empty value.
-pub(crate) fn pairs(words: &[String]) -> BTreeMap<String, String> {
+pub(crate) fn key_values_to_map(words: &[String]) -> BTreeMap<String, String> {
     words
         .iter()
         .map(|word| word.split_once('=').unwrap_or((word, "")))
@@ -99,7 +105,7 @@ pub(crate) fn pairs(words: &[String]) -> BTreeMap<String, String> {
 }
 
 /// One `KEY=VALUE` flag, such as `--sysctl` and `--opt`.
-pub(crate) fn pair(text: &str) -> Result<String, String> {
+pub(crate) fn parse_key_value(text: &str) -> Result<String, String> {
     match text.split_once('=') {
         Some((key, _)) if !key.is_empty() => Ok(text.to_owned()),
         _ => Err(format!("bad format for key=value: {text}")),
@@ -115,21 +121,21 @@ mod tests {
     fn passes_on_the_callers_variables() {
         let environment = |name: &str| (name == "HERE").then(|| "yes".to_owned());
         let variables = ["A=1", "HERE", "GONE"].map(str::to_owned);
-        assert_eq!(resolved(&variables, environment), ["A=1", "HERE=yes"]);
-        assert_eq!(variable("=a").unwrap_err(), "invalid environment variable: =a");
+        assert_eq!(resolve_bare_variables(&variables, environment), ["A=1", "HERE=yes"]);
+        assert_eq!(parse_env_variable("=a").unwrap_err(), "invalid environment variable: =a");
     }
 
     #[test]
     fn reads_files() {
-        assert_eq!(lines("f", "# c\n\n  A=b c\nD\n").unwrap(), ["A=b c", "D"]);
-        assert!(lines("f", "A B=c").unwrap_err().contains("contains whitespaces"));
-        assert!(lines("f", "=c").unwrap_err().contains("no variable name"));
-        assert_eq!(file("/nope").unwrap_err(), "open /nope: no such file or directory");
+        assert_eq!(parse_env_file_lines("f", "# c\n\n  A=b c\nD\n").unwrap(), ["A=b c", "D"]);
+        assert!(parse_env_file_lines("f", "A B=c").unwrap_err().contains("contains whitespaces"));
+        assert!(parse_env_file_lines("f", "=c").unwrap_err().contains("no variable name"));
+        assert_eq!(read_env_file("/nope").unwrap_err(), "open /nope: no such file or directory");
     }
 
     #[test]
     fn a_name_without_a_value_is_kept_and_replaces_none() {
         let flags = ["UNSET_A", "UNSET_B=", "UNSET_B", "C=1", "C=2"].map(str::to_owned);
-        assert_eq!(merged(&[], &flags).unwrap(), ["UNSET_A", "UNSET_B=", "C=2"]);
+        assert_eq!(merge_env_files_and_flags(&[], &flags).unwrap(), ["UNSET_A", "UNSET_B=", "C=2"]);
     }
 }

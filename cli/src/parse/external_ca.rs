@@ -7,9 +7,9 @@ use skep_engine::docker::swarm::ExternalCa;
 use super::csv;
 
 /// `protocol=cfssl,url=https://HOST/PATH[,cacert=FILE]`
-pub(crate) fn external_ca(text: &str) -> Result<ExternalCa, String> {
+pub(crate) fn parse_external_ca(text: &str) -> Result<ExternalCa, String> {
     let (mut protocol, mut url, mut authority) = (None, None, ExternalCa::default());
-    for field in csv::fields(text)? {
+    for field in csv::split_csv_fields(text)? {
         let Some((key, value)) = field.split_once('=') else {
             return Err(format!("invalid field '{field}' must be a key=value pair"));
         };
@@ -17,7 +17,7 @@ pub(crate) fn external_ca(text: &str) -> Result<ExternalCa, String> {
             "protocol" if value.eq_ignore_ascii_case("cfssl") => protocol = Some("cfssl".to_owned()),
             "protocol" => return Err(format!("unrecognized external CA protocol {value}")),
             "url" => url = Some(value.to_owned()),
-            "cacert" => authority.ca_cert = certificate(value)?,
+            "cacert" => authority.ca_cert = read_pem_certificate(value)?,
             _ => _ = authority.options.insert(key.to_owned(), value.to_owned()),
         }
     }
@@ -27,11 +27,11 @@ pub(crate) fn external_ca(text: &str) -> Result<ExternalCa, String> {
 }
 
 /// Also accepts an empty value, which makes the managers sign certificates themselves.
-pub(crate) fn optional_external_ca(text: &str) -> Result<Option<ExternalCa>, String> {
-    (!text.is_empty()).then(|| external_ca(text)).transpose()
+pub(crate) fn parse_optional_external_ca(text: &str) -> Result<Option<ExternalCa>, String> {
+    (!text.is_empty()).then(|| parse_external_ca(text)).transpose()
 }
 
-fn certificate(path: &str) -> Result<String, String> {
+fn read_pem_certificate(path: &str) -> Result<String, String> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| format!("unable to read CA cert for external CA: {path}: {error}"))?;
     match CertificateDer::from_pem_slice(text.as_bytes()) {
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_is_refused_in_dockers_words() {
-        let read = external_ca("Protocol=CFSSL,url=https://x/y,a=b").unwrap();
+        let read = parse_external_ca("Protocol=CFSSL,url=https://x/y,a=b").unwrap();
         assert_eq!(
             (read.protocol.as_str(), read.url.as_str(), read.options["a"].as_str()),
             ("cfssl", "https://x/y", "b")
@@ -59,8 +59,10 @@ mod tests {
             ("url=https://x", "the external-ca option needs a protocol= parameter"),
             ("protocol=cfssl,url=https://x,cacert=/dev/null", "CA cert for external CA must be in PEM format"),
         ] {
-            assert_eq!(external_ca(text).unwrap_err(), words);
+            assert_eq!(parse_external_ca(text).unwrap_err(), words);
         }
-        assert!(external_ca("cacert=/nowhere").unwrap_err().starts_with("unable to read CA cert for external CA: "));
+        assert!(
+            parse_external_ca("cacert=/nowhere").unwrap_err().starts_with("unable to read CA cert for external CA: ")
+        );
     }
 }

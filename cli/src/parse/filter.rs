@@ -18,7 +18,7 @@ impl Filter {
 }
 
 /// Reads one `--filter`.
-pub(crate) fn filter(text: &str) -> Result<Filter, String> {
+pub(crate) fn parse_filter(text: &str) -> Result<Filter, String> {
     let (key, value) = text.split_once('=').ok_or("bad format of filter (expected name=value)")?;
     Ok(Filter { key: key.trim().to_ascii_lowercase(), value: value.trim().to_owned() })
 }
@@ -38,7 +38,7 @@ mod tests {
 
     #[test]
     fn reads_keys_and_values() {
-        assert_eq!(filter(" Label = a=b "), Ok(Filter { key: "label".to_owned(), value: "a=b".to_owned() }));
-        assert!(filter("foo").is_err());
+        assert_eq!(parse_filter(" Label = a=b "), Ok(Filter { key: "label".to_owned(), value: "a=b".to_owned() }));
+        assert!(parse_filter("foo").is_err());
     }
 }

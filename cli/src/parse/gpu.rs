@@ -6,24 +6,24 @@ use super::csv;
 use super::env;
 
 /// `all`, a number, or `KEY=VALUE` pairs, of which one with commas is quoted: `"device=0,1",driver=nvidia`.
-pub(crate) fn request(text: &str) -> Result<DeviceRequest, String> {
+pub(crate) fn parse_gpu_request(text: &str) -> Result<DeviceRequest, String> {
     let mut request = DeviceRequest::default();
     let mut seen: Vec<String> = Vec::new();
     let words = |value: &str| value.split(',').map(str::to_owned).collect::<Vec<_>>();
-    for field in csv::fields(text)? {
+    for field in csv::split_csv_fields(text)? {
         // A bare number is the count.
         let (key, value) = field.split_once('=').unwrap_or(("count", &field));
         if seen.iter().any(|other| other == key) {
             return Err(format!("gpu request key '{key}' can be specified only once"));
         }
         match key {
-            "count" => request.count = count(value)?,
+            "count" => request.count = parse_gpu_count(value)?,
             "driver" => request.driver = value.to_owned(),
             "device" => request.device_ids = Some(words(value)),
             "capabilities" => {
                 request.capabilities = Some(vec![words(value).into_iter().chain(["gpu".to_owned()]).collect()]);
             }
-            "options" => request.options = Some(env::pairs(&csv::fields(value)?)),
+            "options" => request.options = Some(env::key_values_to_map(&csv::split_csv_fields(value)?)),
             _ => return Err(format!("unexpected key '{key}' in '{field}'")),
         }
         seen.push(key.to_owned());
@@ -37,7 +37,7 @@ pub(crate) fn request(text: &str) -> Result<DeviceRequest, String> {
 }
 
 /// `all` is -1.
-fn count(text: &str) -> Result<i64, String> {
+fn parse_gpu_count(text: &str) -> Result<i64, String> {
     match text {
         "all" => Ok(-1),
         number => {
@@ -56,17 +56,17 @@ mod tests {
         let gpu = || vec!["gpu".to_owned()];
         for (text, count, ids) in [("all", -1, None), ("2", 2, None), ("count=3", 3, None), ("driver=nvidia", 1, None)]
         {
-            let found = request(text).unwrap();
+            let found = parse_gpu_request(text).unwrap();
             assert_eq!((found.count, found.device_ids, found.capabilities), (count, ids, Some(vec![gpu()])), "{text}");
         }
-        let found = request("\"device=0,GPU-1\",\"capabilities=utility,video\",options=a=b").unwrap();
+        let found = parse_gpu_request("\"device=0,GPU-1\",\"capabilities=utility,video\",options=a=b").unwrap();
         assert_eq!((found.count, found.device_ids.unwrap()), (0, vec!["0".to_owned(), "GPU-1".to_owned()]));
         assert_eq!(found.capabilities.unwrap()[0], ["utility", "video", "gpu"]);
         assert_eq!(found.options.unwrap()["a"], "b");
         for (text, words) in
             [("some", "invalid count (some)"), ("1,count=2", "only once"), ("x=1", "unexpected key 'x'")]
         {
-            assert!(request(text).unwrap_err().contains(words), "{text}");
+            assert!(parse_gpu_request(text).unwrap_err().contains(words), "{text}");
         }
     }
 }

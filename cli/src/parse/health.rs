@@ -31,7 +31,7 @@ pub(crate) struct HealthFlags {
 
 impl HealthFlags {
     /// The health check, if any flag is given. Unset values are zero, which means inherited.
-    pub(crate) fn spec(&self) -> Result<Option<HealthCheck>, String> {
+    pub(crate) fn to_health_check(&self) -> Result<Option<HealthCheck>, String> {
         let any = self.health_cmd.is_some()
             || self.health_retries.is_some()
             || [self.health_interval, self.health_start_interval, self.health_start_period, self.health_timeout]
@@ -73,17 +73,17 @@ mod tests {
 
     #[test]
     fn flags_become_a_check() {
-        assert_eq!(HealthFlags::default().spec().unwrap(), None);
+        assert_eq!(HealthFlags::default().to_health_check().unwrap(), None);
         let flags = HealthFlags {
             health_cmd: Some("true".to_owned()),
             health_interval: Some(1_000_000_000),
             ..HealthFlags::default()
         };
-        let spec = flags.spec().unwrap().unwrap();
+        let spec = flags.to_health_check().unwrap().unwrap();
         assert_eq!(spec.test, ["CMD-SHELL", "true"]);
         let conflict = HealthFlags { no_healthcheck: true, ..flags };
-        assert_eq!(conflict.spec().unwrap_err(), "--no-healthcheck conflicts with --health-* options");
+        assert_eq!(conflict.to_health_check().unwrap_err(), "--no-healthcheck conflicts with --health-* options");
         let none = HealthFlags { no_healthcheck: true, ..HealthFlags::default() };
-        assert_eq!(none.spec().unwrap().unwrap().test, ["NONE"]);
+        assert_eq!(none.to_health_check().unwrap().unwrap().test, ["NONE"]);
     }
 }

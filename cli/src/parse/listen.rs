@@ -15,7 +15,7 @@ pub(crate) enum Address {
 }
 
 /// `unix://PATH` or `tcp://ADDRESS:PORT`
-pub(crate) fn address(text: &str) -> Result<Address, String> {
+pub(crate) fn parse_listen_address(text: &str) -> Result<Address, String> {
     match text.split_once("://") {
         Some(("unix", path)) if !path.is_empty() => Ok(Address::Unix(path.into())),
         Some(("tcp", address)) => {
@@ -27,12 +27,12 @@ pub(crate) fn address(text: &str) -> Result<Address, String> {
     }
 }
 
-/// `ADDRESS:PORT`, as docker has it, or as [`address`].
-pub(crate) fn metrics(text: &str) -> Result<MetricsAddress, String> {
+/// `ADDRESS:PORT`, as docker has it, or as [`parse_listen_address`].
+pub(crate) fn parse_metrics_address(text: &str) -> Result<MetricsAddress, String> {
     if let Ok(found) = text.parse() {
         return Ok(MetricsAddress::Tcp(found));
     }
-    match address(text) {
+    match parse_listen_address(text) {
         Ok(Address::Unix(path)) => Ok(MetricsAddress::Unix(path)),
         Ok(Address::Tcp(found)) => Ok(MetricsAddress::Tcp(found)),
         Err(_) => Err("expected an IP address with a port, or unix://PATH".to_owned()),
@@ -40,7 +40,7 @@ pub(crate) fn metrics(text: &str) -> Result<MetricsAddress, String> {
 }
 
 /// The mode of a file, as chmod(1) takes it.
-pub(crate) fn mode(text: &str) -> Result<u32, String> {
+pub(crate) fn parse_socket_mode(text: &str) -> Result<u32, String> {
     let read = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
     read.ok_or_else(|| "expected an octal mode, such as 0660".to_owned())
 }
@@ -52,29 +52,32 @@ mod tests {
 
     #[test]
     fn addresses_are_dockers() {
-        assert_eq!(address("unix:///run/docker.sock").unwrap(), Address::Unix("/run/docker.sock".into()));
-        assert_eq!(address("tcp://0.0.0.0:2376").unwrap(), Address::Tcp("0.0.0.0:2376".parse().unwrap()));
-        assert_eq!(address("tcp://[::1]:2376").unwrap(), Address::Tcp("[::1]:2376".parse().unwrap()));
+        assert_eq!(parse_listen_address("unix:///run/docker.sock").unwrap(), Address::Unix("/run/docker.sock".into()));
+        assert_eq!(parse_listen_address("tcp://0.0.0.0:2376").unwrap(), Address::Tcp("0.0.0.0:2376".parse().unwrap()));
+        assert_eq!(parse_listen_address("tcp://[::1]:2376").unwrap(), Address::Tcp("[::1]:2376".parse().unwrap()));
         for wrong in ["/run/docker.sock", "unix://", "tcp://localhost:2376", "tcp://127.0.0.1", "fd://", "npipe://x"] {
-            address(wrong).unwrap_err();
+            parse_listen_address(wrong).unwrap_err();
         }
     }
 
     #[test]
     fn metrics_have_an_address_or_a_socket() {
         let tcp = MetricsAddress::Tcp("127.0.0.1:9323".parse().unwrap());
-        assert_eq!([metrics("127.0.0.1:9323").unwrap(), metrics("tcp://127.0.0.1:9323").unwrap()], [tcp.clone(), tcp]);
-        assert_eq!(metrics("unix:///run/m.sock").unwrap(), MetricsAddress::Unix("/run/m.sock".into()));
+        assert_eq!(
+            [parse_metrics_address("127.0.0.1:9323").unwrap(), parse_metrics_address("tcp://127.0.0.1:9323").unwrap()],
+            [tcp.clone(), tcp]
+        );
+        assert_eq!(parse_metrics_address("unix:///run/m.sock").unwrap(), MetricsAddress::Unix("/run/m.sock".into()));
         for wrong in ["9323", ":9323", "localhost:9323", "/run/m.sock", "unix://"] {
-            metrics(wrong).unwrap_err();
+            parse_metrics_address(wrong).unwrap_err();
         }
     }
 
     #[test]
     fn modes_are_octal() {
-        assert_eq!((mode("0660").unwrap(), mode("666").unwrap()), (0o660, 0o666));
+        assert_eq!((parse_socket_mode("0660").unwrap(), parse_socket_mode("666").unwrap()), (0o660, 0o666));
         for wrong in ["", "rw", "0888", "4755"] {
-            mode(wrong).unwrap_err();
+            parse_socket_mode(wrong).unwrap_err();
         }
     }
 }

@@ -3,7 +3,7 @@
 use skep_common::human::parse_binary_size;
 use skep_common::mount_point::normalised;
 use skep_engine::containers::mounts::parse_bind_with;
-use skep_engine::mount::{Kind, MountSpec, PROPAGATIONS, check};
+use skep_engine::mount::{Kind, MountSpec, PROPAGATIONS, validate_mount};
 
 use super::csv;
 
@@ -11,7 +11,7 @@ use super::csv;
 pub(crate) fn parse_mount(text: &str) -> Result<MountSpec, String> {
     let mut mount = MountSpec::default();
     let mut groups = Vec::new();
-    for field in csv::fields(text)? {
+    for field in csv::split_csv_fields(text)? {
         let (key, value) = match field.split_once('=') {
             Some((key, value)) => (key.to_ascii_lowercase(), value),
             None if matches!(field.as_str(), "readonly" | "ro" | "volume-nocopy" | "bind-create-src") => {
@@ -33,9 +33,9 @@ pub(crate) fn parse_mount(text: &str) -> Result<MountSpec, String> {
         return Err(format!("cannot mix '{group}-*' options with mount type '{}'", mount.kind.name()));
     }
     if mount.kind == Kind::Bind {
-        mount.source = host_path(&mount.source);
+        mount.source = resolve_relative_host_path(&mount.source);
     }
-    check(&mount)?;
+    validate_mount(&mount)?;
     Ok(mount)
 }
 
@@ -84,11 +84,11 @@ fn set_mount_option(mount: &mut MountSpec, key: &str, value: &str, field: &str) 
 
 /// One `-v`: `[SOURCE:]TARGET[:OPTIONS]`.
 pub(crate) fn parse_volume(text: &str) -> Result<MountSpec, String> {
-    parse_bind_with(text, host_path)
+    parse_bind_with(text, resolve_relative_host_path)
 }
 
 /// `./x` and `~/x` are host paths, as docker's client reads them.
-fn host_path(source: &str) -> String {
+fn resolve_relative_host_path(source: &str) -> String {
     if !source.starts_with('.') {
         return source.to_owned();
     }
@@ -99,7 +99,7 @@ fn host_path(source: &str) -> String {
 }
 
 /// One `--tmpfs`: `TARGET[:OPTIONS]`.
-pub(crate) fn tmpfs(text: &str) -> Result<MountSpec, String> {
+pub(crate) fn parse_tmpfs(text: &str) -> Result<MountSpec, String> {
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
     if !target.starts_with('/') {
         return Err(format!("invalid tmpfs mount '{text}': mount path must be absolute"));
@@ -194,10 +194,10 @@ mod tests {
 
     #[test]
     fn reads_tmpfs() {
-        let mount = tmpfs("/run:size=64m,mode=755").unwrap();
+        let mount = parse_tmpfs("/run:size=64m,mode=755").unwrap();
         assert_eq!((mount.target.as_str(), mount.tmpfs_options.as_str()), ("/run", "size=64m,mode=755"));
-        assert!(tmpfs("run").is_err());
-        assert!(tmpfs("/run:size=x").is_err());
+        assert!(parse_tmpfs("run").is_err());
+        assert!(parse_tmpfs("/run:size=x").is_err());
     }
 
     proptest! {
@@ -206,7 +206,7 @@ mod tests {
         fn never_panics(text in "[a-z:/=,.\"-]{0,24}") {
             parse_mount(&text).ok();
             parse_volume(&text).ok();
-            tmpfs(&text).ok();
+            parse_tmpfs(&text).ok();
         }
     }
 }

@@ -27,7 +27,7 @@ pub(crate) struct NetworkSpec {
 }
 
 /// One `--network`, short (`NAME`) or long (`name=NAME,alias=…`).
-pub(crate) fn network(text: &str) -> Result<NetworkSpec, String> {
+pub(crate) fn parse_network_spec(text: &str) -> Result<NetworkSpec, String> {
     let mut network = NetworkSpec::default();
     if !text.contains('=') {
         network.name = text.to_owned();
@@ -36,14 +36,14 @@ pub(crate) fn network(text: &str) -> Result<NetworkSpec, String> {
             _ => Ok(network),
         };
     }
-    for field in csv::fields(text)? {
+    for field in csv::split_csv_fields(text)? {
         let (key, value) = field.split_once('=').ok_or_else(|| format!("invalid field {field}"))?;
         let (key, value) = (key.trim().to_ascii_lowercase(), value.trim());
         match key.as_str() {
             "name" => network.name = value.to_owned(),
             "alias" => network.aliases.push(value.to_owned()),
-            "ip" => network.address = Some(address(value)?),
-            "ip6" => network.ipv6_address = Some(ipv6_address(value)?),
+            "ip" => network.address = Some(parse_ipv4_address(value)?),
+            "ip6" => network.ipv6_address = Some(parse_ipv6_address(value)?),
             "mac-address" => network.mac_address = Some(value.to_owned()),
             "driver-opt" => {
                 let (key, value) = value.split_once('=').ok_or("invalid key value pair format in driver options")?;
@@ -63,12 +63,12 @@ pub(crate) fn network(text: &str) -> Result<NetworkSpec, String> {
 }
 
 /// An IPv4 address of a flag.
-pub(crate) fn address(text: &str) -> Result<Ipv4Addr, String> {
+pub(crate) fn parse_ipv4_address(text: &str) -> Result<Ipv4Addr, String> {
     text.parse().map_err(|_| format!("invalid IPv4 address: {text}"))
 }
 
 /// An IPv6 address of a flag.
-pub(crate) fn ipv6_address(text: &str) -> Result<Ipv6Addr, String> {
+pub(crate) fn parse_ipv6_address(text: &str) -> Result<Ipv6Addr, String> {
     text.parse().map_err(|_| format!("invalid IPv6 address: {text}"))
 }
 
@@ -79,16 +79,17 @@ mod tests {
 
     #[test]
     fn reads_both_forms() {
-        assert_eq!(network("app").unwrap().name, "app");
-        let long =
-            network("name=app,alias=db,alias=db2,ip=10.0.0.7,driver-opt=a=b,gw-priority=3,link-local-ip=fe80::7")
-                .unwrap();
+        assert_eq!(parse_network_spec("app").unwrap().name, "app");
+        let long = parse_network_spec(
+            "name=app,alias=db,alias=db2,ip=10.0.0.7,driver-opt=a=b,gw-priority=3,link-local-ip=fe80::7",
+        )
+        .unwrap();
         assert_eq!(long.aliases, ["db", "db2"]);
         assert_eq!(long.address, Some(Ipv4Addr::new(10, 0, 0, 7)));
         assert_eq!((long.gateway_priority, long.link_local), (3, vec!["fe80::7".to_owned()]));
-        assert_eq!(network("name=foo,bar").unwrap_err(), "invalid field bar");
-        assert_eq!(network("name=foo,x=y").unwrap_err(), "invalid field key x");
-        assert_eq!(network("alias=foo").unwrap_err(), "network name/id is not specified");
-        assert!(network("").is_err());
+        assert_eq!(parse_network_spec("name=foo,bar").unwrap_err(), "invalid field bar");
+        assert_eq!(parse_network_spec("name=foo,x=y").unwrap_err(), "invalid field key x");
+        assert_eq!(parse_network_spec("alias=foo").unwrap_err(), "network name/id is not specified");
+        assert!(parse_network_spec("").is_err());
     }
 }

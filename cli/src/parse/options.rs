@@ -25,7 +25,7 @@ const ULIMITS: [&str; 16] = [
 ];
 
 /// One `--ulimit`: `NAME=SOFT[:HARD]`.
-pub(crate) fn ulimit(text: &str) -> Result<Ulimit, String> {
+pub(crate) fn parse_ulimit(text: &str) -> Result<Ulimit, String> {
     let (name, limits) = text.split_once('=').ok_or_else(|| format!("invalid ulimit argument: {text}"))?;
     if !ULIMITS.contains(&name) {
         return Err(format!("invalid ulimit type: {name}"));
@@ -43,23 +43,23 @@ pub(crate) fn ulimit(text: &str) -> Result<Ulimit, String> {
 }
 
 /// One `--storage-opt`: `NAME=VALUE`.
-pub(crate) fn storage_option(text: &str) -> Result<(String, String), &'static str> {
+pub(crate) fn parse_storage_option(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) = text.split_once('=').ok_or("invalid storage option")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
 /// Bytes in binary units, or -1 for "without limit".
-pub(crate) fn bytes_or_unlimited(text: &str) -> Result<i64, SizeError> {
+pub(crate) fn parse_bytes_or_unlimited(text: &str) -> Result<i64, SizeError> {
     if text == "-1" { Ok(-1) } else { human::parse_binary_size(text) }
 }
 
 /// A service's `--memory-swap`. Zero means no swap, so the empty string means unset.
-pub(crate) fn swap(text: &str) -> Result<Option<i64>, SizeError> {
-    (!text.is_empty()).then(|| bytes_or_unlimited(text)).transpose()
+pub(crate) fn parse_memory_swap(text: &str) -> Result<Option<i64>, SizeError> {
+    (!text.is_empty()).then(|| parse_bytes_or_unlimited(text)).transpose()
 }
 
 /// `--restart`: `NAME[:COUNT]`.
-pub(crate) fn restart(text: &str) -> Result<RestartPolicy, String> {
+pub(crate) fn parse_restart_policy(text: &str) -> Result<RestartPolicy, String> {
     let (name, count) = match text.split_once(':') {
         Some((name, count)) => (name, Some(count)),
         None => (text, None),
@@ -83,17 +83,17 @@ pub(crate) fn restart(text: &str) -> Result<RestartPolicy, String> {
 }
 
 /// `--stop-signal`, kept as it was written.
-pub(crate) fn signal_name(text: &str) -> Result<String, SignalError> {
+pub(crate) fn parse_signal_name(text: &str) -> Result<String, SignalError> {
     signal::parse(text).map(|_| text.to_owned())
 }
 
 /// `--stop-signal` of a service; an empty value restores the image's.
-pub(crate) fn signal_name_or_none(text: &str) -> Result<String, SignalError> {
-    if text.is_empty() { Ok(String::new()) } else { signal_name(text) }
+pub(crate) fn parse_optional_signal_name(text: &str) -> Result<String, SignalError> {
+    if text.is_empty() { Ok(String::new()) } else { parse_signal_name(text) }
 }
 
 /// A command name that is safe to put unquoted into any shell's script.
-pub(crate) fn program_name(text: &str) -> Result<String, String> {
+pub(crate) fn parse_program_name(text: &str) -> Result<String, String> {
     match names::is_restricted(text) {
         true => Ok(text.to_owned()),
         false => Err("only letters, digits, '_', '.' and '-' are allowed".to_owned()),
@@ -101,7 +101,7 @@ pub(crate) fn program_name(text: &str) -> Result<String, String> {
 }
 
 /// `NAME:IP` or `NAME=IP`, as `--add-host` and `--host` take it.
-pub(crate) fn host(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_extra_host(text: &str) -> Result<(String, String), String> {
     let invalid = || format!("bad format for add-host: {text:?}");
     let (name, address) = text.split_once('=').or_else(|| text.split_once(':')).ok_or_else(invalid)?;
     if name.is_empty() {
@@ -114,12 +114,12 @@ pub(crate) fn host(text: &str) -> Result<(String, String), String> {
 }
 
 /// `--dns`.
-pub(crate) fn address(text: &str) -> Result<std::net::IpAddr, String> {
+pub(crate) fn parse_ip_address(text: &str) -> Result<std::net::IpAddr, String> {
     text.trim().parse().map_err(|_| format!("{text} is not an ip address"))
 }
 
 /// A container's or service's name.
-pub(crate) fn container_name(text: &str) -> Result<String, String> {
+pub(crate) fn parse_container_name(text: &str) -> Result<String, String> {
     let text = text.strip_prefix('/').unwrap_or(text);
     if names::is_object_name(text) {
         return Ok(text.to_owned());
@@ -128,8 +128,8 @@ pub(crate) fn container_name(text: &str) -> Result<String, String> {
 }
 
 /// Detach keys: `ctrl-p,ctrl-q`, as bytes.
-pub(crate) fn detach_keys(text: &str) -> Result<Vec<u8>, String> {
-    skep_engine::streams::detach_keys(text).map_err(|error| error.to_string())
+pub(crate) fn parse_detach_keys(text: &str) -> Result<Vec<u8>, String> {
+    skep_engine::streams::parse_detach_keys(text).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -139,46 +139,47 @@ mod tests {
 
     #[test]
     fn a_name_in_a_script_is_no_more_than_that() {
-        assert_eq!(program_name("docker-1.2").unwrap(), "docker-1.2");
+        assert_eq!(parse_program_name("docker-1.2").unwrap(), "docker-1.2");
         for text in ["", "-x", "a b", "a;b", "$(a)"] {
-            assert!(program_name(text).is_err(), "{text}");
+            assert!(parse_program_name(text).is_err(), "{text}");
         }
     }
 
     #[test]
     fn reads_ulimits() {
-        assert_eq!(ulimit("nofile=1024:2048").unwrap().hard, 2048);
-        assert_eq!(ulimit("core=-1").unwrap().soft, -1);
-        assert_eq!(ulimit("foo").unwrap_err(), "invalid ulimit argument: foo");
-        assert_eq!(ulimit("foo=1").unwrap_err(), "invalid ulimit type: foo");
-        assert!(ulimit("nofile=3:2").is_err());
+        assert_eq!(parse_ulimit("nofile=1024:2048").unwrap().hard, 2048);
+        assert_eq!(parse_ulimit("core=-1").unwrap().soft, -1);
+        assert_eq!(parse_ulimit("foo").unwrap_err(), "invalid ulimit argument: foo");
+        assert_eq!(parse_ulimit("foo=1").unwrap_err(), "invalid ulimit type: foo");
+        assert!(parse_ulimit("nofile=3:2").is_err());
     }
 
     #[test]
     fn memory_may_be_without_limit() {
-        assert_eq!(bytes_or_unlimited("-1"), Ok(-1));
-        assert_eq!(bytes_or_unlimited("6m"), Ok(6 << 20));
-        assert!(bytes_or_unlimited("-2").is_err());
+        assert_eq!(parse_bytes_or_unlimited("-1"), Ok(-1));
+        assert_eq!(parse_bytes_or_unlimited("6m"), Ok(6 << 20));
+        assert!(parse_bytes_or_unlimited("-2").is_err());
     }
 
     #[test]
     fn reads_restart_policies() {
-        let policy = |text: &str| restart(text).map(|policy| (policy.name, policy.maximum_retry_count)).unwrap();
+        let policy =
+            |text: &str| parse_restart_policy(text).map(|policy| (policy.name, policy.maximum_retry_count)).unwrap();
         assert_eq!(policy("on-failure:3"), ("on-failure".to_owned(), 3));
         assert_eq!(policy("unless-stopped"), ("unless-stopped".to_owned(), 0));
         assert_eq!(policy(""), ("no".to_owned(), 0));
-        assert!(restart("foo").unwrap_err().contains("unknown policy 'foo'"));
-        assert!(restart("always:3").unwrap_err().contains("can only be used with 'on-failure'"));
-        assert_eq!(restart("on-failure:x").unwrap_err(), "maximum retry count must be an integer");
+        assert!(parse_restart_policy("foo").unwrap_err().contains("unknown policy 'foo'"));
+        assert!(parse_restart_policy("always:3").unwrap_err().contains("can only be used with 'on-failure'"));
+        assert_eq!(parse_restart_policy("on-failure:x").unwrap_err(), "maximum retry count must be an integer");
     }
 
     #[test]
     fn reads_hosts_and_names() {
-        assert_eq!(host("db:10.0.0.1").unwrap(), ("db".to_owned(), "10.0.0.1".to_owned()));
-        assert_eq!(host("db=host-gateway").unwrap().1, "host-gateway");
-        assert!(host("db").is_err());
-        assert!(host("db:foo").is_err());
-        assert!(container_name("a/b").is_err());
-        assert_eq!(container_name("/web").unwrap(), "web");
+        assert_eq!(parse_extra_host("db:10.0.0.1").unwrap(), ("db".to_owned(), "10.0.0.1".to_owned()));
+        assert_eq!(parse_extra_host("db=host-gateway").unwrap().1, "host-gateway");
+        assert!(parse_extra_host("db").is_err());
+        assert!(parse_extra_host("db:foo").is_err());
+        assert!(parse_container_name("a/b").is_err());
+        assert_eq!(parse_container_name("/web").unwrap(), "web");
     }
 }

@@ -25,21 +25,23 @@ pub(crate) struct AdvertisedFlags {
 
 impl AdvertisedFlags {
     /// The values to advertise from now on; those without a flag stay unchanged.
-    pub(crate) fn request(&self) -> Result<Advertised, String> {
+    pub(crate) fn parse_labels_and_resources(&self) -> Result<Advertised, String> {
         let given = |texts: &[String]| texts.iter().filter(|text| !text.is_empty()).cloned().collect::<Vec<_>>();
-        let labels = given(&self.label).iter().map(|text| env::label(text)).collect::<Result<Vec<_>, _>>()?;
-        let resources =
-            given(&self.node_generic_resource).iter().map(|text| node_resource(text)).collect::<Result<_, _>>()?;
+        let labels = given(&self.label).iter().map(|text| env::parse_label(text)).collect::<Result<Vec<_>, _>>()?;
+        let resources = given(&self.node_generic_resource)
+            .iter()
+            .map(|text| parse_node_resource(text))
+            .collect::<Result<_, _>>()?;
         Ok(Advertised {
-            engine_labels: (!self.label.is_empty()).then(|| env::pairs(&labels)),
+            engine_labels: (!self.label.is_empty()).then(|| env::key_values_to_map(&labels)),
             generic_resources: (!self.node_generic_resource.is_empty()).then_some(resources),
         })
     }
 }
 
 /// `KIND=NUMBER` or `KIND=ID`
-fn node_resource(text: &str) -> Result<GenericResource, String> {
-    let (kind, value) = pair(text)?;
+fn parse_node_resource(text: &str) -> Result<GenericResource, String> {
+    let (kind, value) = split_kind_and_value(text)?;
     let kind = Some(kind.to_owned());
     Ok(match value.parse() {
         Ok(count) => GenericResource {
@@ -53,14 +55,14 @@ fn node_resource(text: &str) -> Result<GenericResource, String> {
     })
 }
 
-fn pair(text: &str) -> Result<(&str, &str), String> {
+fn split_kind_and_value(text: &str) -> Result<(&str, &str), String> {
     let pair = text.split_once('=').filter(|(kind, value)| !kind.is_empty() && !value.is_empty());
     pair.ok_or_else(|| format!("incorrect term {text}, missing '=' or malformed expression"))
 }
 
 /// One `--generic-resource`: `KIND=NUMBER`.
-pub(crate) fn reservation(text: &str) -> Result<(String, i64), String> {
-    let (kind, count) = pair(text)?;
+pub(crate) fn parse_resource_reservation(text: &str) -> Result<(String, i64), String> {
+    let (kind, count) = split_kind_and_value(text)?;
     match count.parse() {
         Ok(count) if count > 0 => Ok((kind.to_owned(), count)),
         _ => Err(format!(
@@ -70,7 +72,7 @@ pub(crate) fn reservation(text: &str) -> Result<(String, i64), String> {
 }
 
 /// One `--placement-pref`: `spread=node.labels.zone`, `affinity=service:db,weight=10` or `anti-affinity=service:db`.
-pub(crate) fn preference(text: &str) -> Result<Preference, String> {
+pub(crate) fn parse_placement_preference(text: &str) -> Result<Preference, String> {
     let (strategy, value) =
         text.split_once('=').ok_or("placement preference must be of the format \"<strategy>=<arg>\"")?;
     match strategy {
@@ -78,15 +80,15 @@ pub(crate) fn preference(text: &str) -> Result<Preference, String> {
             let spread = Spread { spread_descriptor: value.to_owned() };
             Ok(Preference { spread: Some(spread), ..Preference::default() })
         }
-        "affinity" => affinity(text, value, 1),
-        "anti-affinity" => affinity(text, value, -1),
+        "affinity" => parse_affinity(text, value, 1),
+        "anti-affinity" => parse_affinity(text, value, -1),
         _ => Err(format!(
             "unsupported placement preference {strategy} (only spread, affinity and anti-affinity are supported)"
         )),
     }
 }
 
-fn affinity(text: &str, value: &str, sign: i64) -> Result<Preference, String> {
+fn parse_affinity(text: &str, value: &str, sign: i64) -> Result<Preference, String> {
     let invalid = || format!("invalid placement preference {text}: use service:NAME[,weight=NUMBER]");
     let (service, weight) = match value.split_once(',') {
         None => (value, WEIGHT_DEFAULT),
@@ -101,7 +103,7 @@ fn affinity(text: &str, value: &str, sign: i64) -> Result<Preference, String> {
 }
 
 /// One `--after`: `db=healthy`.
-pub(crate) fn dependency(text: &str) -> Result<Dependency, String> {
+pub(crate) fn parse_service_dependency(text: &str) -> Result<Dependency, String> {
     let condition = |word: &&str| ["started", "healthy", "completed"].contains(word);
     match text.split_once('=') {
         Some((service, word)) if !service.is_empty() && condition(&word) => {
@@ -112,7 +114,7 @@ pub(crate) fn dependency(text: &str) -> Result<Dependency, String> {
 }
 
 /// As it is given to `--placement-pref`.
-pub(crate) fn preference_text(preference: &Preference) -> String {
+pub(crate) fn format_placement_preference(preference: &Preference) -> String {
     match preference {
         Preference { spread: Some(spread), .. } => format!("spread={}", spread.spread_descriptor),
         Preference { affinity: Some(Affinity { service, weight }), .. } => {
@@ -124,7 +126,7 @@ pub(crate) fn preference_text(preference: &Preference) -> String {
 }
 
 /// `KIND=NUMBER` or `KIND=ID`, as it is given to `--node-generic-resource`.
-pub(crate) fn resource_texts(resources: &[GenericResource]) -> String {
+pub(crate) fn format_generic_resources(resources: &[GenericResource]) -> String {
     let text = |resource: &GenericResource| match resource {
         GenericResource { named_resource_spec: Some(NamedResource { kind, value }), .. } => {
             format!("{}={}", kind.as_deref().unwrap_or_default(), value.as_deref().unwrap_or_default())
@@ -145,9 +147,12 @@ mod tests {
     #[test]
     fn preferences_are_read_and_written_back() {
         for text in ["spread=node.labels.zone", "affinity=service:db,weight=10", "anti-affinity=service:db,weight=2"] {
-            assert_eq!(preference_text(&preference(text).unwrap()), text);
+            assert_eq!(format_placement_preference(&parse_placement_preference(text).unwrap()), text);
         }
-        assert_eq!(preference_text(&preference("affinity=service:db").unwrap()), "affinity=service:db,weight=1");
+        assert_eq!(
+            format_placement_preference(&parse_placement_preference("affinity=service:db").unwrap()),
+            "affinity=service:db,weight=1"
+        );
         for (text, words) in [
             ("spread", "must be of the format"),
             ("pack=x", "unsupported placement preference pack"),
@@ -155,32 +160,32 @@ mod tests {
             ("affinity=service:db,weight=0", "use service:NAME"),
             ("affinity=service:,weight=1", "use service:NAME"),
         ] {
-            assert!(preference(text).unwrap_err().contains(words), "{text}");
+            assert!(parse_placement_preference(text).unwrap_err().contains(words), "{text}");
         }
     }
 
     #[test]
     fn the_order_names_a_service_and_a_condition() {
         let expected = Dependency { service: "db".to_owned(), condition: Some("healthy".to_owned()) };
-        assert_eq!(dependency("db=healthy"), Ok(expected));
+        assert_eq!(parse_service_dependency("db=healthy"), Ok(expected));
         for text in ["db", "=started", "db=", "db=there"] {
-            assert!(dependency(text).is_err(), "{text}");
+            assert!(parse_service_dependency(text).is_err(), "{text}");
         }
     }
 
     #[test]
     fn resources_are_counted_or_named() {
-        assert_eq!(reservation("GPU=2").unwrap(), ("GPU".to_owned(), 2));
+        assert_eq!(parse_resource_reservation("GPU=2").unwrap(), ("GPU".to_owned(), 2));
         for text in ["GPU", "GPU=", "=2", "GPU=a", "GPU=0"] {
-            assert!(reservation(text).is_err(), "{text}");
+            assert!(parse_resource_reservation(text).is_err(), "{text}");
         }
         let flags = |texts: &[&str]| AdvertisedFlags {
             node_generic_resource: texts.iter().map(|text| (*text).to_owned()).collect(),
             ..AdvertisedFlags::default()
         };
-        let asked = flags(&["GPU=a1", "SSD=2"]).request().unwrap().generic_resources.unwrap();
+        let asked = flags(&["GPU=a1", "SSD=2"]).parse_labels_and_resources().unwrap().generic_resources.unwrap();
         assert!(asked[0].named_resource_spec.is_some() && asked[1].discrete_resource_spec.is_some());
-        assert_eq!(flags(&[""]).request().unwrap().generic_resources, Some(Vec::new()));
-        assert_eq!(flags(&[]).request().unwrap(), Advertised::default());
+        assert_eq!(flags(&[""]).parse_labels_and_resources().unwrap().generic_resources, Some(Vec::new()));
+        assert_eq!(flags(&[]).parse_labels_and_resources().unwrap(), Advertised::default());
     }
 }

@@ -9,7 +9,7 @@ use skep_net::PortProtocol;
 
 use super::csv;
 
-fn host_address(text: &str) -> Result<IpAddr, String> {
+fn parse_host_ip(text: &str) -> Result<IpAddr, String> {
     text.parse().map_err(|_| format!("invalid IP address: {text}"))
 }
 
@@ -36,12 +36,12 @@ impl fmt::Display for Range {
     }
 }
 
-fn range(text: &str) -> Option<Range> {
+fn parse_port_range(text: &str) -> Option<Range> {
     parse_range(text).map(|(first, last)| Range(first, last))
 }
 
 /// `IP`, host part and container part of a specification.
-fn parts(spec: &str) -> Result<(Option<&str>, &str, &str), String> {
+fn split_port_spec(spec: &str) -> Result<(Option<&str>, &str, &str), String> {
     if let Some(rest) = spec.strip_prefix('[') {
         let (address, ports) = rest.split_once("]:").ok_or_else(|| format!("invalid IP address: {spec}"))?;
         return match ports.split_once(':') {
@@ -58,22 +58,23 @@ fn parts(spec: &str) -> Result<(Option<&str>, &str, &str), String> {
 }
 
 /// One `-p` of `run`: a single port, or several for a range.
-pub(crate) fn published(spec: &str) -> Result<Vec<PortSpec>, String> {
-    let (address, host_text, container) = parts(spec)?;
+pub(crate) fn parse_published_ports(spec: &str) -> Result<Vec<PortSpec>, String> {
+    let (address, host_text, container) = split_port_spec(spec)?;
     let (container, protocol_text) = split_protocol(container);
     if container.is_empty() {
         return Err(format!("no port specified: {spec}<empty>"));
     }
-    let Range(first, last) =
-        range(container).filter(|range| range.0 > 0).ok_or_else(|| format!("invalid containerPort: {container}"))?;
+    let Range(first, last) = parse_port_range(container)
+        .filter(|range| range.0 > 0)
+        .ok_or_else(|| format!("invalid containerPort: {container}"))?;
     let protocol: PortProtocol = protocol_text.parse().map_err(|error: PortProtocolError| error.to_string())?;
     let host_ip = match address {
         None | Some("") => None,
-        Some(text) => Some(host_address(text)?),
+        Some(text) => Some(parse_host_ip(text)?),
     };
     let host = match host_text {
         "" => None,
-        text => Some(range(text).ok_or_else(|| format!("invalid hostPort: {text}"))?),
+        text => Some(parse_port_range(text).ok_or_else(|| format!("invalid hostPort: {text}"))?),
     };
     let each = pair_port_ranges(host, Range(first, last))?.into_iter();
     Ok(each
@@ -118,7 +119,7 @@ pub(crate) struct Forward {
 }
 
 /// One port of `service port-forward`: `[ADDRESS:][LOCAL:]PORT`. The address defaults to 127.0.0.1.
-pub(crate) fn forward(spec: &str) -> Result<Forward, String> {
+pub(crate) fn parse_port_forward(spec: &str) -> Result<Forward, String> {
     let mut parts = spec.rsplitn(3, ':');
     let number = |text: &str| text.parse::<u16>().map_err(|_| format!("invalid port: {text:?}"));
     let port = parts.next().map(number).transpose()?.filter(|port| *port > 0);
@@ -139,20 +140,20 @@ pub(crate) fn forward(spec: &str) -> Result<Forward, String> {
 }
 
 /// `80`, `80/udp` or `8000-8010/tcp` of `--expose` and of an image.
-pub(crate) fn exposed(spec: &str) -> Result<Vec<(u16, PortProtocol)>, String> {
+pub(crate) fn parse_exposed_port_range(spec: &str) -> Result<Vec<(u16, PortProtocol)>, String> {
     let ports = parse_exposed(spec).ok_or_else(|| format!("invalid range format for --expose: {spec}"))?;
     let (first, last, protocol) = ports;
     Ok((first..=last).map(|port| (port, protocol)).collect())
 }
 
 /// One `--publish` of a service, short or long.
-pub(crate) fn service(spec: &str) -> Result<Vec<PortConfig>, String> {
+pub(crate) fn parse_service_ports(spec: &str) -> Result<Vec<PortConfig>, String> {
     if !spec.contains('=') {
-        return short_service(spec);
+        return parse_short_service_ports(spec);
     }
     let mut port = PortConfig::default();
     let (mut host, mut target) = (None, None);
-    for field in csv::fields(spec)? {
+    for field in csv::split_csv_fields(spec)? {
         let lower = field.to_ascii_lowercase();
         let (key, value) =
             lower.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or_else(|| format!("invalid field {field}"))?;
@@ -176,7 +177,7 @@ pub(crate) fn service(spec: &str) -> Result<Vec<PortConfig>, String> {
                 }
                 port.source = Some(value.to_owned());
             }
-            "host_ip" => port.host_ip = Some(host_address(value)?.to_string()),
+            "host_ip" => port.host_ip = Some(parse_host_ip(value)?.to_string()),
             "target" => target = Some(parse_port_field("target", value)?),
             "published" => host = Some(parse_port_field("published", value)?),
             _ => return Err(format!("invalid field key {key}")),
@@ -185,7 +186,7 @@ pub(crate) fn service(spec: &str) -> Result<Vec<PortConfig>, String> {
     let target = target.filter(|range| range.0 > 0).ok_or("missing mandatory field 'target'")?;
     let mut ports = Vec::new();
     for (possible, container) in pair_port_ranges(host, target)? {
-        for published in host_ports(possible) {
+        for published in expand_host_port_range(possible) {
             let published_port = host.is_some().then_some(u32::from(published));
             ports.push(PortConfig { target_port: Some(container.into()), published_port, ..port.clone() });
         }
@@ -195,7 +196,7 @@ pub(crate) fn service(spec: &str) -> Result<Vec<PortConfig>, String> {
 
 fn parse_port_field(which: &str, value: &str) -> Result<Range, String> {
     if value.contains('-') && !value.starts_with('-') {
-        let ports = range(value).filter(|range| range.0 > 0);
+        let ports = parse_port_range(value).filter(|range| range.0 > 0);
         return ports.ok_or_else(|| format!("invalid {which} port ({value}): a range is LOW-HIGH, within 1-65535"));
     }
     let invalid = |reason| format!("invalid {which} port ({value}): value must be an integer: {reason}");
@@ -207,13 +208,13 @@ fn parse_port_field(which: &str, value: &str) -> Result<Range, String> {
 }
 
 /// A service publishes every port of a range; 0 is any.
-fn host_ports(host: Option<Range>) -> std::ops::RangeInclusive<u16> {
+fn expand_host_port_range(host: Option<Range>) -> std::ops::RangeInclusive<u16> {
     host.map_or(0..=0, |Range(low, high)| low..=high)
 }
 
-fn short_service(spec: &str) -> Result<Vec<PortConfig>, String> {
-    let ports = published(spec)?.into_iter().flat_map(|port| {
-        host_ports(port.host.map(|(low, high)| Range(low, high))).map(move |published| PortConfig {
+fn parse_short_service_ports(spec: &str) -> Result<Vec<PortConfig>, String> {
+    let ports = parse_published_ports(spec)?.into_iter().flat_map(|port| {
+        expand_host_port_range(port.host.map(|(low, high)| Range(low, high))).map(move |published| PortConfig {
             protocol: Some(port.protocol.to_string()),
             target_port: Some(port.container.into()),
             published_port: Some(published.into()),
@@ -242,23 +243,24 @@ mod tests {
                 protocol: *protocol,
             })
             .collect();
-        assert_eq!(published(spec).unwrap(), expected, "{spec}");
+        assert_eq!(parse_published_ports(spec).unwrap(), expected, "{spec}");
     }
 
     #[test]
     fn a_forwarded_port_listens_on_this_machine_only_unless_it_is_said() {
-        let check =
-            |spec: &str, listen: &str| assert_eq!(forward(spec).unwrap().listen, listen.parse().unwrap(), "{spec}");
+        let check = |spec: &str, listen: &str| {
+            assert_eq!(parse_port_forward(spec).unwrap().listen, listen.parse().unwrap(), "{spec}")
+        };
         check("80", "127.0.0.1:80");
         check("8080:80", "127.0.0.1:8080");
         check(":80", "127.0.0.1:0");
         check("0.0.0.0:8080:80", "0.0.0.0:8080");
         check("[::1]:8080:80", "[::1]:8080");
-        assert_eq!(forward("8080:80").unwrap().port, 80);
+        assert_eq!(parse_port_forward("8080:80").unwrap().port, 80);
         for (spec, words) in
             [("", "invalid port"), ("0", "invalid port"), ("x:80", "invalid port"), ("h:1:2", "invalid IP address")]
         {
-            assert!(forward(spec).unwrap_err().contains(words), "{spec}");
+            assert!(parse_port_forward(spec).unwrap_err().contains(words), "{spec}");
         }
     }
 
@@ -287,16 +289,16 @@ mod tests {
             ("90-80", "invalid containerPort: 90-80"),
             ("0", "invalid containerPort: 0"),
         ] {
-            assert_eq!(published(spec).unwrap_err(), words, "{spec}");
+            assert_eq!(parse_published_ports(spec).unwrap_err(), words, "{spec}");
         }
         for spec in ["[::1]:80", "[::1", "[::g]:80:80"] {
-            assert!(published(spec).is_err(), "{spec}");
+            assert!(parse_published_ports(spec).is_err(), "{spec}");
         }
     }
 
     #[test]
     fn reads_services_ports() {
-        let port = service("target=80,published=8080,mode=host,protocol=udp").unwrap();
+        let port = parse_service_ports("target=80,published=8080,mode=host,protocol=udp").unwrap();
         assert_eq!(
             port,
             [PortConfig {
@@ -307,12 +309,12 @@ mod tests {
                 ..PortConfig::default()
             }]
         );
-        assert_eq!(service("8080:80").unwrap()[0].published_port, Some(8080));
-        assert_eq!(service("8080-8081:80-81").unwrap().len(), 2);
+        assert_eq!(parse_service_ports("8080:80").unwrap()[0].published_port, Some(8080));
+        assert_eq!(parse_service_ports("8080-8081:80-81").unwrap().len(), 2);
         for spec in ["127.0.0.1:8080:80", "target=80,published=8080,host_ip=127.0.0.1"] {
-            assert_eq!(service(spec).unwrap()[0].host_ip.as_deref(), Some("127.0.0.1"), "{spec}");
+            assert_eq!(parse_service_ports(spec).unwrap()[0].host_ip.as_deref(), Some("127.0.0.1"), "{spec}");
         }
-        assert_eq!(service("0.0.0.0:8080:80").unwrap()[0].host_ip.as_deref(), Some("0.0.0.0"));
+        assert_eq!(parse_service_ports("0.0.0.0:8080:80").unwrap()[0].host_ip.as_deref(), Some("0.0.0.0"));
         for (spec, words) in [
             ("published=80", "missing mandatory field 'target'"),
             ("target=80,mode=x", "invalid publish mode value x"),
@@ -323,7 +325,7 @@ mod tests {
             ("1:80:80", "invalid IP address: 1"),
             ("target=80,foo", "invalid field foo"),
         ] {
-            assert_eq!(service(spec).unwrap_err(), words, "{spec}");
+            assert_eq!(parse_service_ports(spec).unwrap_err(), words, "{spec}");
         }
     }
 
@@ -331,12 +333,15 @@ mod tests {
     fn the_long_form_has_the_ranges_of_the_short_one() {
         for (host, target) in [("8000-8010", "80-90"), ("0", "80-81"), ("1-3", "80-81"), ("1-3", "80"), ("1", "80-81")]
         {
-            let long = service(&format!("published={host},target={target},protocol=udp"));
-            assert_eq!(long, service(&format!("{host}:{target}/udp")));
+            let long = parse_service_ports(&format!("published={host},target={target},protocol=udp"));
+            assert_eq!(long, parse_service_ports(&format!("{host}:{target}/udp")));
         }
-        assert_eq!(service("target=80-81,mode=host").unwrap()[1..], service("target=81,mode=host").unwrap()[..]);
+        assert_eq!(
+            parse_service_ports("target=80-81,mode=host").unwrap()[1..],
+            parse_service_ports("target=81,mode=host").unwrap()[..]
+        );
         for spec in ["target=81-80", "target=0-1", "target=1-65536"] {
-            assert!(service(spec).unwrap_err().contains("LOW-HIGH"), "{spec}");
+            assert!(parse_service_ports(spec).unwrap_err().contains("LOW-HIGH"), "{spec}");
         }
     }
 
@@ -344,9 +349,9 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
         fn never_panics(spec in "[0-9a-z:./=,-]{0,20}") {
-            published(&spec).ok();
-            service(&spec).ok();
-            exposed(&spec).ok();
+            parse_published_ports(&spec).ok();
+            parse_service_ports(&spec).ok();
+            parse_exposed_port_range(&spec).ok();
         }
     }
 }

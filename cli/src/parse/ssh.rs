@@ -10,7 +10,7 @@ pub(crate) struct Destination {
 }
 
 /// Neither the user nor the host can be taken for an option of `ssh`, or for shell syntax in a `ProxyCommand`.
-pub(crate) fn destination(text: &str) -> Result<Destination, String> {
+pub(crate) fn parse_ssh_destination(text: &str) -> Result<Destination, String> {
     let invalid = || "expected ssh://[USER@]HOST[:PORT]".to_owned();
     let rest = text.strip_prefix("ssh://").ok_or_else(invalid)?.trim_end_matches('/');
     let (user, address) = rest.rsplit_once('@').map_or((None, rest), |(user, address)| (Some(user), address));
@@ -42,13 +42,16 @@ mod tests {
         let of = |user: Option<&str>, host: &str, port| {
             Ok(Destination { user: user.map(Into::into), host: host.into(), port })
         };
-        assert_eq!(destination("ssh://web-1"), of(None, "web-1", None));
-        assert_eq!(destination("ssh://ops@corp@10.0.0.2:2222/"), of(Some("ops@corp"), "10.0.0.2", Some(2222)));
-        assert_eq!(destination("ssh://root@[fd00::2]:22"), of(Some("root"), "fd00::2", Some(22)));
+        assert_eq!(parse_ssh_destination("ssh://web-1"), of(None, "web-1", None));
+        assert_eq!(
+            parse_ssh_destination("ssh://ops@corp@10.0.0.2:2222/"),
+            of(Some("ops@corp"), "10.0.0.2", Some(2222))
+        );
+        assert_eq!(parse_ssh_destination("ssh://root@[fd00::2]:22"), of(Some("root"), "fd00::2", Some(22)));
         for wrong in
             ["host", "ssh://", "ssh://-oX", "ssh://-l@h", "ssh://h;x", "ssh://u:pw@h", "ssh://h:0", "ssh://h/x"]
         {
-            assert!(destination(wrong).is_err(), "{wrong}");
+            assert!(parse_ssh_destination(wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -28,7 +28,7 @@ impl Canvas {
         Self { bytes: Vec::new(), is_coloured, worn: (Color::Reset, Modifier::empty()), cursor: None }
     }
 
-    fn put(&mut self, text: &str) {
+    fn append_text(&mut self, text: &str) {
         self.bytes.extend_from_slice(text.as_bytes());
     }
 
@@ -41,13 +41,13 @@ impl Canvas {
         let modifiers =
             [(Modifier::BOLD, "1"), (Modifier::DIM, "2"), (Modifier::UNDERLINED, "4"), (Modifier::REVERSED, "7")];
         let worn = modifiers.into_iter().filter(|(one, _)| modifier.contains(*one)).map(|(_, code)| code);
-        let codes: Vec<&str> = std::iter::once("0").chain(worn).chain(colour_code(colour)).collect();
-        self.put(&format!("\x1b[{}m", codes.join(";")));
+        let codes: Vec<&str> = std::iter::once("0").chain(worn).chain(ansi_colour_code(colour)).collect();
+        self.append_text(&format!("\x1b[{}m", codes.join(";")));
     }
 }
 
 /// The SGR code of one of the sixteen colours; others use the terminal's default.
-fn colour_code(colour: Color) -> Option<&'static str> {
+fn ansi_colour_code(colour: Color) -> Option<&'static str> {
     Some(match colour {
         Color::Black => "30",
         Color::Red => "31",
@@ -79,10 +79,10 @@ impl Backend for Canvas {
         let mut next = None;
         for (x, y, cell) in content {
             if next != Some((x, y)) {
-                self.put(&format!("\x1b[{};{}H", u32::from(y) + 1, u32::from(x) + 1));
+                self.append_text(&format!("\x1b[{};{}H", u32::from(y) + 1, u32::from(x) + 1));
             }
             self.set_style(cell.fg, cell.modifier);
-            self.put(cell.symbol());
+            self.append_text(cell.symbol());
             next = Some((x.saturating_add(1), y));
         }
         Ok(())
@@ -90,7 +90,7 @@ impl Backend for Canvas {
 
     fn hide_cursor(&mut self) -> Result<(), Infallible> {
         if self.cursor.take().is_some() {
-            self.put("\x1b[?25l");
+            self.append_text("\x1b[?25l");
         }
         Ok(())
     }
@@ -98,7 +98,7 @@ impl Backend for Canvas {
     fn show_cursor(&mut self) -> Result<(), Infallible> {
         if self.cursor.is_none() {
             self.cursor = Some(Position::ORIGIN);
-            self.put("\x1b[?25h");
+            self.append_text("\x1b[?25h");
         }
         Ok(())
     }
@@ -110,7 +110,7 @@ impl Backend for Canvas {
     fn set_cursor_position<P: Into<Position>>(&mut self, position: P) -> Result<(), Infallible> {
         let position = position.into();
         self.cursor = self.cursor.map(|_| position);
-        self.put(&format!("\x1b[{};{}H", u32::from(position.y) + 1, u32::from(position.x) + 1));
+        self.append_text(&format!("\x1b[{};{}H", u32::from(position.y) + 1, u32::from(position.x) + 1));
         Ok(())
     }
 
@@ -121,7 +121,7 @@ impl Backend for Canvas {
     fn clear_region(&mut self, region: ClearType) -> Result<(), Infallible> {
         // Cleared cells take the current style.
         self.set_style(Color::Reset, Modifier::empty());
-        self.put(match region {
+        self.append_text(match region {
             ClearType::All => "\x1b[2J",
             ClearType::AfterCursor => "\x1b[J",
             ClearType::BeforeCursor => "\x1b[1J",
@@ -132,7 +132,7 @@ impl Backend for Canvas {
     }
 
     fn size(&self) -> Result<Size, Infallible> {
-        let (rows, columns) = raw::size().unwrap_or(DEFAULT_SIZE);
+        let (rows, columns) = raw::terminal_size().unwrap_or(DEFAULT_SIZE);
         Ok(Size::new(columns, rows))
     }
 

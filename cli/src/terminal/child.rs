@@ -28,7 +28,7 @@ const WRITE_FAILED: &str = "cannot write the process's output";
 pub(crate) fn supervise_child(pid: i32, terminal: Option<OwnedFd>, signals: &Signals) -> Result<i32> {
     let stdin = io::stdin();
     let raw = match &terminal {
-        Some(_) => RawTerminal::enter(stdin.as_fd()).context("cannot set up the terminal")?,
+        Some(_) => RawTerminal::enter_raw_mode(stdin.as_fd()).context("cannot set up the terminal")?,
         None => None,
     };
     let mut console = terminal.map(|master| Console::new(master, io::stdout().as_fd())).transpose()?;
@@ -36,7 +36,7 @@ pub(crate) fn supervise_child(pid: i32, terminal: Option<OwnedFd>, signals: &Sig
     // It may have exited before SIGCHLD was blocked.
     let mut exit_code = reap_children(pid)?;
     loop {
-        let happened = wait(signals, console.as_ref(), stdin.as_fd(), exit_code.is_some())?;
+        let happened = poll_event_sources(signals, console.as_ref(), stdin.as_fd(), exit_code.is_some())?;
         let is_behind = console.as_ref().is_some_and(Console::has_pending_output);
         if let Some(code) = exit_code.filter(|_| !is_behind && !happened.contains(&Source::Output)) {
             drop(raw);
@@ -44,10 +44,10 @@ pub(crate) fn supervise_child(pid: i32, terminal: Option<OwnedFd>, signals: &Sig
         }
         for source in happened {
             match (source, &mut console) {
-                (Source::Signals, console) => on_signals(pid, signals, console, &mut exit_code)?,
+                (Source::Signals, console) => forward_pending_signals(pid, signals, console, &mut exit_code)?,
                 (Source::Keys, Some(console)) => console.read_keys(stdin.as_fd()),
                 (Source::Input, Some(console)) => console.flush_input(),
-                (Source::Output, Some(console)) => console.print()?,
+                (Source::Output, Some(console)) => console.relay_process_output()?,
                 (Source::Screen, Some(console)) => console.screen.flush().context(WRITE_FAILED)?,
                 (_, None) => {}
             }
@@ -56,8 +56,13 @@ pub(crate) fn supervise_child(pid: i32, terminal: Option<OwnedFd>, signals: &Sig
 }
 
 /// Forwards pending signals while the process is running.
-fn on_signals(pid: i32, signals: &Signals, console: &mut Option<Console>, exit_code: &mut Option<i32>) -> Result<()> {
-    while let Some(signal) = signals.next() {
+fn forward_pending_signals(
+    pid: i32,
+    signals: &Signals,
+    console: &mut Option<Console>,
+    exit_code: &mut Option<i32>,
+) -> Result<()> {
+    while let Some(signal) = signals.next_pending_signal() {
         match Signal::try_from(signal) {
             Ok(Signal::SIGCHLD) => *exit_code = exit_code.or(reap_children(pid)?),
             Ok(Signal::SIGWINCH) if console.is_some() => console.iter().for_each(Console::sync_window_size),
@@ -105,7 +110,7 @@ impl Console {
 
     /// Resizes the process's terminal to match ours.
     fn sync_window_size(&self) {
-        if let Some((rows, columns)) = raw::size() {
+        if let Some((rows, columns)) = raw::terminal_size() {
             let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
             tcsetwinsize(&self.master, size).ok();
         }
@@ -125,7 +130,7 @@ impl Console {
         } else if !ended && self.reads {
             watched.push((Source::Keys, keys, PollFlags::POLLIN));
         }
-        match self.screen.blocked_fd() {
+        match self.screen.fd_awaiting_writability() {
             Some(screen) => watched.push((Source::Screen, screen, PollFlags::POLLOUT)),
             None if self.prints => watched.push((Source::Output, self.master.as_fd(), PollFlags::POLLIN)),
             None => {}
@@ -152,18 +157,18 @@ impl Console {
     fn flush_input(&mut self) {
         match self.master.write(&self.typed) {
             Ok(count) => _ = self.typed.drain(..count),
-            Err(error) if is_transient(&error) => {}
+            Err(error) if is_transient_io_error(&error) => {}
             // The other end has closed.
             Err(_) => (self.reads, self.typed) = (false, Vec::new()),
         }
     }
 
     /// Shows what the program prints.
-    fn print(&mut self) -> Result<()> {
+    fn relay_process_output(&mut self) -> Result<()> {
         let mut buffer = [0; READ_SIZE];
         match self.master.read(&mut buffer) {
             Ok(count) if count > 0 => self.screen.write(&buffer[..count]).context(WRITE_FAILED)?,
-            Err(error) if is_transient(&error) => {}
+            Err(error) if is_transient_io_error(&error) => {}
             // A pseudo-terminal returns EIO once its last user has closed it.
             _ => self.prints = false,
         }
@@ -171,12 +176,17 @@ impl Console {
     }
 }
 
-fn is_transient(error: &io::Error) -> bool {
+fn is_transient_io_error(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
 }
 
 /// Polls for events. Once the process has `ended`, it blocks only while output is waiting for the screen.
-fn wait(signals: &Signals, console: Option<&Console>, keys: BorrowedFd<'_>, ended: bool) -> Result<Vec<Source>> {
+fn poll_event_sources(
+    signals: &Signals,
+    console: Option<&Console>,
+    keys: BorrowedFd<'_>,
+    ended: bool,
+) -> Result<Vec<Source>> {
     let mut watched = vec![(Source::Signals, signals.as_fd(), PollFlags::POLLIN)];
     watched.extend(console.into_iter().flat_map(|console| console.poll_targets(keys, ended)));
     let mut fds: Vec<PollFd<'_>> = watched.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();

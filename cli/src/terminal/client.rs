@@ -62,7 +62,7 @@ pub(crate) enum End {
 pub(crate) fn relay_session(session: Session, signals: Signals, options: &Options) -> Result<End> {
     let with_keys = session.has_terminal() && session.takes_input();
     let raw = match with_keys {
-        true => RawTerminal::enter(io::stdin().as_fd()).context("cannot set up the terminal")?,
+        true => RawTerminal::enter_raw_mode(io::stdin().as_fd()).context("cannot set up the terminal")?,
         false => None,
     };
     let (has_terminal, reads_input) = (session.has_terminal(), session.takes_input());
@@ -122,23 +122,23 @@ impl Client {
     fn run_loop(&mut self) -> Result<End> {
         let mut buffer = vec![0; READ_SIZE];
         loop {
-            for (source, events) in self.wait()? {
+            for (source, events) in self.poll_event_sources()? {
                 let end = match source {
-                    Source::Signals => self.on_signals(),
-                    Source::Keys => self.on_keys(&mut buffer),
-                    Source::Socket => self.on_socket(events, &mut buffer)?,
+                    Source::Signals => self.handle_pending_signals(),
+                    Source::Keys => self.read_and_queue_input(&mut buffer),
+                    Source::Socket => self.read_session_output(events, &mut buffer)?,
                     Source::Sink(index) => {
                         let flushed = self.sinks[index].flush();
-                        self.check_write(flushed)?;
+                        self.handle_write_result(flushed)?;
                         None
                     }
                 };
                 if let Some(end) = end {
-                    self.send();
+                    self.send_queued_input();
                     return Ok(end);
                 }
             }
-            self.send();
+            self.send_queued_input();
             if let Some(exit_code) = self.exit_code
                 && self.sinks.iter().all(|sink| sink.pending_bytes() == 0)
             {
@@ -147,7 +147,7 @@ impl Client {
         }
     }
 
-    fn wait(&self) -> Result<Vec<(Source, PollFlags)>> {
+    fn poll_event_sources(&self) -> Result<Vec<(Source, PollFlags)>> {
         let stdin = io::stdin();
         let mut watched: Vec<(Source, BorrowedFd<'_>, PollFlags)> =
             vec![(Source::Signals, self.signals.as_fd(), PollFlags::POLLIN)];
@@ -163,7 +163,7 @@ impl Client {
             watched.push((Source::Socket, self.socket.as_fd(), flags));
         }
         for (index, sink) in self.sinks.iter().enumerate() {
-            watched.extend(sink.blocked_fd().map(|fd| (Source::Sink(index), fd, PollFlags::POLLOUT)));
+            watched.extend(sink.fd_awaiting_writability().map(|fd| (Source::Sink(index), fd, PollFlags::POLLOUT)));
         }
         let mut fds: Vec<PollFd<'_>> = watched.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
         match poll(&mut fds, PollTimeout::NONE) {
@@ -175,8 +175,8 @@ impl Client {
     }
 
     /// Forwards signals, or performs their default action.
-    fn on_signals(&mut self) -> Option<End> {
-        while let Some(signal) = self.signals.next() {
+    fn handle_pending_signals(&mut self) -> Option<End> {
+        while let Some(signal) = self.signals.next_pending_signal() {
             if signal == Signal::SIGCONT as i32 {
                 self.on_resume();
             }
@@ -194,7 +194,7 @@ impl Client {
             } else {
                 match signals::default_action(signal) {
                     DefaultAction::Nothing => {}
-                    DefaultAction::Stop => self.stop(),
+                    DefaultAction::Stop => self.suspend_process(),
                     DefaultAction::End => return Some(End::Signalled(signal)),
                 }
             }
@@ -203,9 +203,9 @@ impl Client {
     }
 
     /// Stops this process; the terminal is the shell's meanwhile.
-    fn stop(&self) {
-        self.raw.iter().for_each(RawTerminal::restore);
-        signals::stop();
+    fn suspend_process(&self) {
+        self.raw.iter().for_each(RawTerminal::restore_previous_mode);
+        signals::suspend_until_sigcont();
     }
 
     /// Handles SIGCONT: the shell has used the terminal while this process was stopped.
@@ -218,7 +218,7 @@ impl Client {
         self.queue_window_size();
     }
 
-    fn on_keys(&mut self, buffer: &mut [u8]) -> Option<End> {
+    fn read_and_queue_input(&mut self, buffer: &mut [u8]) -> Option<End> {
         // Without the buffer that `Stdin` has.
         let count = match rustix::io::read(io::stdin(), &mut *buffer) {
             Ok(count) => count,
@@ -232,7 +232,7 @@ impl Client {
             return None;
         }
         let (bytes, leaves) = match &mut self.detach {
-            Some(keys) => keys.take(&buffer[..count]),
+            Some(keys) => keys.scan_input(&buffer[..count]),
             None => (buffer[..count].to_vec(), false),
         };
         Input::Stdin(&bytes).encode(&mut self.waiting);
@@ -243,7 +243,7 @@ impl Client {
         None
     }
 
-    fn on_socket(&mut self, events: PollFlags, buffer: &mut [u8]) -> Result<Option<End>> {
+    fn read_session_output(&mut self, events: PollFlags, buffer: &mut [u8]) -> Result<Option<End>> {
         if !events.intersects(PollFlags::POLLIN | PollFlags::POLLHUP | PollFlags::POLLERR) {
             return Ok(None);
         }
@@ -265,11 +265,11 @@ impl Client {
             match output {
                 Output::Stdout(bytes) => {
                     let written = self.sinks[0].write(&bytes);
-                    self.check_write(written)?;
+                    self.handle_write_result(written)?;
                 }
                 Output::Stderr(bytes) => {
                     let written = self.sinks[1].write(&bytes);
-                    self.check_write(written)?;
+                    self.handle_write_result(written)?;
                 }
                 Output::Ended(exit_code) => self.exit_code = Some(exit_code),
             }
@@ -278,22 +278,22 @@ impl Client {
     }
 
     /// A closed output ends the client. The session is notified, so that the process ends as it would on a broken pipe.
-    fn check_write(&mut self, outcome: io::Result<()>) -> Result<()> {
+    fn handle_write_result(&mut self, outcome: io::Result<()>) -> Result<()> {
         if outcome.is_err() {
             Input::EndOfOutput.encode(&mut self.waiting);
-            self.send();
+            self.send_queued_input();
         }
         outcome.context(WRITE_FAILED)
     }
 
     fn queue_window_size(&mut self) {
-        if let Some((rows, columns)) = raw::size().filter(|_| self.has_terminal) {
+        if let Some((rows, columns)) = raw::terminal_size().filter(|_| self.has_terminal) {
             Input::Window { rows, columns }.encode(&mut self.waiting);
         }
     }
 
     /// Sends as much queued input as the socket accepts.
-    fn send(&mut self) {
+    fn send_queued_input(&mut self) {
         let mut sent = 0;
         while sent < self.waiting.len() {
             match self.socket.write(&self.waiting[sent..]) {

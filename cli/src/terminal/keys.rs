@@ -36,7 +36,7 @@ pub(super) struct KeyDecoder {
 
 impl KeyDecoder {
     /// Adds bytes, and returns the keys that are now complete.
-    pub(super) fn feed(&mut self, bytes: &[u8]) -> Vec<Key> {
+    pub(super) fn decode_bytes(&mut self, bytes: &[u8]) -> Vec<Key> {
         self.waiting.extend_from_slice(bytes);
         let mut keys = Vec::new();
         while let Some((key, length)) = decode_key(&self.waiting) {
@@ -47,12 +47,12 @@ impl KeyDecoder {
     }
 
     /// Whether an incomplete sequence is pending, which may be a lone Escape.
-    pub(super) fn has_pending(&self) -> bool {
+    pub(super) fn has_incomplete_sequence(&self) -> bool {
         !self.waiting.is_empty()
     }
 
     /// Ends a pending sequence after no more input has arrived.
-    pub(super) fn flush_pending(&mut self) -> Option<Key> {
+    pub(super) fn finish_incomplete_sequence(&mut self) -> Option<Key> {
         let begun = std::mem::take(&mut self.waiting);
         (begun.as_slice() == [ESCAPE]).then_some(Key::Escape)
     }
@@ -81,9 +81,9 @@ fn decode_escape_sequence(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
                 return (rest.len() > SEQUENCE_MAX).then_some((None, bytes.len()));
             };
             let (numbers, end) = rest.split_at(last);
-            Some((special_key(numbers.split(|byte| *byte == b';').next()?, *end.first()?), last + 2))
+            Some((decode_special_key(numbers.split(|byte| *byte == b';').next()?, *end.first()?), last + 2))
         }
-        (b'O', rest) => Some((special_key(&[], *rest.first()?), 2)),
+        (b'O', rest) => Some((decode_special_key(&[], *rest.first()?), 2)),
         // The terminal's reply to a program that has exited. That program chose its contents, so they must not count as
         // keys.
         (b']' | b'P', rest) => {
@@ -96,7 +96,7 @@ fn decode_escape_sequence(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
     }
 }
 
-fn special_key(number: &[u8], last: u8) -> Option<Key> {
+fn decode_special_key(number: &[u8], last: u8) -> Option<Key> {
     Some(match (last, number) {
         (b'A', _) => Key::Up,
         (b'B', _) => Key::Down,
@@ -144,31 +144,31 @@ mod tests {
             Key::BackTab,
             Key::Char('日'),
         ];
-        assert_eq!(KeyDecoder::default().feed(typed.as_bytes()), expected);
+        assert_eq!(KeyDecoder::default().decode_bytes(typed.as_bytes()), expected);
         let mut keys = KeyDecoder::default();
-        let one_by_one: Vec<Key> = typed.bytes().flat_map(|byte| keys.feed(&[byte])).collect();
+        let one_by_one: Vec<Key> = typed.bytes().flat_map(|byte| keys.decode_bytes(&[byte])).collect();
         assert_eq!(one_by_one, expected);
-        assert!(!keys.has_pending());
+        assert!(!keys.has_incomplete_sequence());
     }
 
     #[test]
     fn an_escape_is_a_key_when_nothing_follows() {
         let mut keys = KeyDecoder::default();
-        assert!(keys.feed(b"\x1b").is_empty() && keys.has_pending());
-        assert_eq!((keys.flush_pending(), keys.has_pending()), (Some(Key::Escape), false));
-        assert_eq!(keys.feed(b"\x1b\x1b[B"), [Key::Escape, Key::Down]);
-        assert_eq!(keys.feed(b"\x1bq"), [Key::Escape, Key::Char('q')]);
+        assert!(keys.decode_bytes(b"\x1b").is_empty() && keys.has_incomplete_sequence());
+        assert_eq!((keys.finish_incomplete_sequence(), keys.has_incomplete_sequence()), (Some(Key::Escape), false));
+        assert_eq!(keys.decode_bytes(b"\x1b\x1b[B"), [Key::Escape, Key::Down]);
+        assert_eq!(keys.decode_bytes(b"\x1bq"), [Key::Escape, Key::Char('q')]);
         let endless = [b"\x1b[".as_slice(), &[b'1'; SEQUENCE_MAX + 1]].concat();
-        assert!(keys.feed(&endless).is_empty() && !keys.has_pending());
-        assert_eq!(keys.feed(b"\xff\xc3x"), [Key::Char('x')]);
+        assert!(keys.decode_bytes(&endless).is_empty() && !keys.has_incomplete_sequence());
+        assert_eq!(keys.decode_bytes(b"\xff\xc3x"), [Key::Char('x')]);
     }
 
     #[test]
     fn what_the_terminal_answers_is_not_typed() {
         let answers = b"\x1b]11;rgb:ff/ff/ff\x1b\\\x1b]lxy\x07\x1bP1$rxy\x1b\\q";
-        assert_eq!(KeyDecoder::default().feed(answers), [Key::Char('q')]);
+        assert_eq!(KeyDecoder::default().decode_bytes(answers), [Key::Char('q')]);
         let mut keys = KeyDecoder::default();
-        let one_by_one: Vec<Key> = answers.iter().flat_map(|byte| keys.feed(&[*byte])).collect();
+        let one_by_one: Vec<Key> = answers.iter().flat_map(|byte| keys.decode_bytes(&[*byte])).collect();
         assert_eq!(one_by_one, [Key::Char('q')]);
     }
 }

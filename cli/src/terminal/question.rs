@@ -12,7 +12,7 @@ const LINE_BYTES_MAX: usize = 4096;
 ///
 /// # Errors
 /// [`io::ErrorKind::Interrupted`] if the user presses Ctrl-C, or the terminal's I/O error.
-pub(crate) fn ask(question: &str, is_secret: bool) -> io::Result<String> {
+pub(crate) fn prompt_for_line(question: &str, is_secret: bool) -> io::Result<String> {
     let mut out = io::stdout().lock();
     let mut put = || write!(out, "{question}").and_then(|()| out.flush());
     let stdin = io::stdin();

@@ -14,7 +14,7 @@ pub(super) struct RawTerminal {
 
 impl RawTerminal {
     /// Puts a terminal into raw mode; `None` when it is no terminal.
-    pub(super) fn enter(fd: BorrowedFd<'_>) -> io::Result<Option<Self>> {
+    pub(super) fn enter_raw_mode(fd: BorrowedFd<'_>) -> io::Result<Option<Self>> {
         if !isatty(fd) {
             return Ok(None);
         }
@@ -31,19 +31,19 @@ impl RawTerminal {
     }
 
     /// Restores the previous mode. Errors are ignored, as a terminal that has hung up has no mode.
-    pub(super) fn restore(&self) {
+    pub(super) fn restore_previous_mode(&self) {
         tcsetattr(&self.fd, OptionalActions::Now, &self.before).ok();
     }
 }
 
 impl Drop for RawTerminal {
     fn drop(&mut self) {
-        self.restore();
+        self.restore_previous_mode();
     }
 }
 
 /// Rows and columns of the terminal on standard output, or else on standard input; `None` when neither is one.
-pub(crate) fn size() -> Option<(u16, u16)> {
+pub(crate) fn terminal_size() -> Option<(u16, u16)> {
     window_size(io::stdout()).or_else(|| window_size(io::stdin()))
 }
 

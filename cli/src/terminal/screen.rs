@@ -72,31 +72,37 @@ impl Screen {
     /// There is none.
     pub(crate) fn open(signals: Arc<Signals>, is_coloured: bool) -> io::Result<Self> {
         let sink = Sink::new(io::stdout().as_fd())?;
-        let raw = Arc::new(RawTerminal::enter(io::stdin().as_fd())?.ok_or(io::ErrorKind::NotConnected)?);
+        let raw = Arc::new(RawTerminal::enter_raw_mode(io::stdin().as_fd())?.ok_or(io::ErrorKind::NotConnected)?);
         restore_on_panic(Arc::clone(&raw));
-        let mut screen =
-            Self { canvas: blank(is_coloured), is_coloured, sink, keys: KeyDecoder::default(), signals, raw };
-        screen.enter()?;
+        let mut screen = Self {
+            canvas: new_blank_terminal(is_coloured),
+            is_coloured,
+            sink,
+            keys: KeyDecoder::default(),
+            signals,
+            raw,
+        };
+        screen.enter_alternate_screen()?;
         Ok(screen)
     }
 
-    fn enter(&mut self) -> io::Result<()> {
+    fn enter_alternate_screen(&mut self) -> io::Result<()> {
         self.raw.make_raw()?;
-        self.canvas = blank(self.is_coloured);
+        self.canvas = new_blank_terminal(self.is_coloured);
         self.sink.write(ENTER)
     }
 
     /// Restores the terminal; output that it does not accept in time is dropped.
-    fn leave(&mut self) {
+    fn leave_alternate_screen(&mut self) {
         self.sink.write(LEAVE).ok();
-        while let Some(fd) = self.sink.blocked_fd() {
+        while let Some(fd) = self.sink.fd_awaiting_writability() {
             let mut waited = [PollFd::new(fd, PollFlags::POLLOUT)];
             if !matches!(poll(&mut waited, PollTimeout::from(DRAIN_TIMEOUT_MS)), Ok(1..)) {
                 break;
             }
             self.sink.flush().ok();
         }
-        self.raw.restore();
+        self.raw.restore_previous_mode();
     }
 
     /// Whether the last frame is fully written; otherwise a new one would only queue.
@@ -108,7 +114,7 @@ impl Screen {
     ///
     /// # Errors
     /// It cannot be written.
-    pub(crate) fn draw(&mut self, picture: impl FnOnce(&mut Frame<'_>)) -> io::Result<()> {
+    pub(crate) fn draw_frame(&mut self, picture: impl FnOnce(&mut Frame<'_>)) -> io::Result<()> {
         let Ok(_) = self.canvas.draw(picture);
         let bytes = std::mem::take(&mut self.canvas.backend_mut().bytes);
         self.sink.write(&bytes)
@@ -118,14 +124,14 @@ impl Screen {
     ///
     /// # Errors
     /// The terminal fails.
-    pub(crate) fn wait(&mut self, bell: BorrowedFd<'_>) -> io::Result<Vec<InputEvent>> {
+    pub(crate) fn wait_for_input(&mut self, bell: BorrowedFd<'_>) -> io::Result<Vec<InputEvent>> {
         let stdin = io::stdin();
         let mut waited = vec![
             PollFd::new(stdin.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
             PollFd::new(bell, PollFlags::POLLIN),
         ];
-        waited.extend(self.sink.blocked_fd().map(|fd| PollFd::new(fd, PollFlags::POLLOUT)));
+        waited.extend(self.sink.fd_awaiting_writability().map(|fd| PollFd::new(fd, PollFlags::POLLOUT)));
         match poll(&mut waited, PollTimeout::NONE) {
             // EINTR after the process was stopped: the pending signal is handled below.
             Ok(_) | Err(Errno::EINTR) => {}
@@ -133,26 +139,26 @@ impl Screen {
         }
         let is_typed = waited.first().and_then(PollFd::revents).is_some_and(|events| !events.is_empty());
         self.sink.flush()?;
-        let mut presses = self.on_signals()?;
+        let mut presses = self.handle_pending_signals()?;
         if is_typed {
-            presses.extend(self.on_keys()?);
+            presses.extend(self.read_key_events()?);
         }
         Ok(presses)
     }
 
-    fn on_signals(&mut self) -> io::Result<Vec<InputEvent>> {
+    fn handle_pending_signals(&mut self) -> io::Result<Vec<InputEvent>> {
         let mut presses = Vec::new();
-        while let Some(signal) = self.signals.next() {
+        while let Some(signal) = self.signals.next_pending_signal() {
             match (Signal::try_from(signal), default_action(signal)) {
                 (Ok(Signal::SIGCHLD), _) => {}
                 (Ok(Signal::SIGCONT), _) => {
                     // The shell has used the terminal meanwhile.
-                    self.enter()?;
+                    self.enter_alternate_screen()?;
                     presses.push(InputEvent::Window);
                 }
                 (_, DefaultAction::Nothing) => presses.push(InputEvent::Window),
                 (_, DefaultAction::Stop) => {
-                    self.stop()?;
+                    self.suspend_until_resumed()?;
                     presses.push(InputEvent::Window);
                 }
                 (_, DefaultAction::End) => presses.push(InputEvent::End(signal)),
@@ -161,7 +167,7 @@ impl Screen {
         Ok(presses)
     }
 
-    fn on_keys(&mut self) -> io::Result<Vec<InputEvent>> {
+    fn read_key_events(&mut self) -> io::Result<Vec<InputEvent>> {
         let stdin = io::stdin();
         let mut buffer = [0; READ_SIZE];
         // Without the buffer that `Stdin` has, which would keep what is typed for another program.
@@ -174,19 +180,19 @@ impl Screen {
         if count == 0 {
             return Ok(vec![InputEvent::End(Signal::SIGHUP as i32)]);
         }
-        let mut keys = self.keys.feed(buffer.get(..count).unwrap_or_default());
+        let mut keys = self.keys.decode_bytes(buffer.get(..count).unwrap_or_default());
         // The rest of an escape sequence follows immediately. Poll only stdin here, or a steady stream of updates would
         // delay the key.
-        if self.keys.has_pending() {
+        if self.keys.has_incomplete_sequence() {
             let mut waited = [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)];
             if !matches!(poll(&mut waited, PollTimeout::from(ESCAPE_MS)), Ok(1..)) {
-                keys.extend(self.keys.flush_pending());
+                keys.extend(self.keys.finish_incomplete_sequence());
             }
         }
         let mut presses = Vec::new();
         for key in keys {
             if key == Key::Ctrl('z') {
-                self.stop()?;
+                self.suspend_until_resumed()?;
                 presses.push(InputEvent::Window);
             } else {
                 presses.push(InputEvent::Key(key));
@@ -196,10 +202,10 @@ impl Screen {
     }
 
     /// Suspends this process, giving the terminal to the shell until it is resumed.
-    fn stop(&mut self) -> io::Result<()> {
-        self.leave();
-        self.signals.stop_job()?;
-        self.enter()
+    fn suspend_until_resumed(&mut self) -> io::Result<()> {
+        self.leave_alternate_screen();
+        self.signals.suspend_process_group()?;
+        self.enter_alternate_screen()
     }
 
     /// Runs a child process that has the terminal until it exits.
@@ -207,9 +213,9 @@ impl Screen {
     /// # Errors
     /// It cannot be started.
     pub(crate) fn run_child(&mut self, command: &mut Command) -> io::Result<ChildOutcome> {
-        self.leave();
+        self.leave_alternate_screen();
         let lent = self.spawn_and_wait(command);
-        self.enter()?;
+        self.enter_alternate_screen()?;
         lent
     }
 
@@ -217,7 +223,7 @@ impl Screen {
         // A memfd, because a pipe could be held open by processes that outlive the child.
         let mut said = File::from(memfd_create(c"said", MFdFlags::MFD_CLOEXEC)?);
         command.stderr(said.try_clone()?);
-        let status = self.wait_for_child(self.signals.with_unblocked(|| command.spawn())??)?;
+        let status = self.wait_for_child(self.signals.with_signals_unblocked(|| command.spawn())??)?;
         said.rewind()?;
         let mut bytes = Vec::new();
         said.take(STDERR_BYTES_MAX).read_to_end(&mut bytes)?;
@@ -238,7 +244,7 @@ impl Screen {
                 Ok(_) | Err(Errno::EINTR) => {}
                 Err(errno) => return Err(errno.into()),
             }
-            while let Some(signal) = self.signals.next() {
+            while let Some(signal) = self.signals.next_pending_signal() {
                 if let Ok(signal @ (Signal::SIGTERM | Signal::SIGHUP)) = Signal::try_from(signal) {
                     // Interactive shells ignore SIGTERM.
                     kill(program, Signal::SIGHUP).ok();
@@ -251,11 +257,11 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        self.leave();
+        self.leave_alternate_screen();
     }
 }
 
-fn blank(is_coloured: bool) -> Terminal<Canvas> {
+fn new_blank_terminal(is_coloured: bool) -> Terminal<Canvas> {
     let Ok(terminal) = Terminal::new(Canvas::new(is_coloured));
     terminal
 }
@@ -265,7 +271,7 @@ fn restore_on_panic(raw: Arc<RawTerminal>) {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         io::stdout().write_all(LEAVE).and_then(|()| io::stdout().flush()).ok();
-        raw.restore();
+        raw.restore_previous_mode();
         usual(panic);
     }));
 }

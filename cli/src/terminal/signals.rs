@@ -61,7 +61,7 @@ impl Signals {
     /// to.
     pub(crate) async fn wait_for_termination(&self) -> i32 {
         loop {
-            match self.next() {
+            match self.next_pending_signal() {
                 Some(signal) if default_action(signal) == DefaultAction::End => return signal,
                 Some(_) => {}
                 // Polled, because tokio's way to wait for a descriptor is not a safe one.
@@ -71,7 +71,7 @@ impl Signals {
     }
 
     /// Runs `work` with the original signal mask, because a spawned child inherits the mask.
-    pub(super) fn with_unblocked<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
+    pub(super) fn with_signals_unblocked<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
         let held = self.before.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_SETMASK)?;
         let done = work();
         held.thread_set_mask()?;
@@ -80,12 +80,12 @@ impl Signals {
 
     /// Stops the whole process group, as Ctrl-Z does on a terminal that is not raw. If no shell could resume it, the
     /// kernel ignores this.
-    pub(super) fn stop_job(&self) -> io::Result<()> {
-        Ok(self.with_unblocked(|| kill(Pid::from_raw(0), Signal::SIGTSTP))??)
+    pub(super) fn suspend_process_group(&self) -> io::Result<()> {
+        Ok(self.with_signals_unblocked(|| kill(Pid::from_raw(0), Signal::SIGTSTP))??)
     }
 
     /// The number of the next pending signal.
-    pub(super) fn next(&self) -> Option<i32> {
+    pub(super) fn next_pending_signal(&self) -> Option<i32> {
         self.waiting.read_signal().ok().flatten().map(|signal| signal.ssi_signo as i32)
     }
 }
@@ -99,7 +99,7 @@ impl AsFd for Signals {
 impl Drop for Signals {
     fn drop(&mut self) {
         // Discard them: they were meant for the process, which has exited or was detached from.
-        while self.next().is_some() {}
+        while self.next_pending_signal().is_some() {}
         self.before.thread_set_mask().ok();
     }
 }
@@ -114,6 +114,6 @@ pub(super) fn default_action(signal: i32) -> DefaultAction {
 }
 
 /// Stops this process until it gets SIGCONT.
-pub(super) fn stop() {
+pub(super) fn suspend_until_sigcont() {
     raise(Signal::SIGSTOP).ok();
 }

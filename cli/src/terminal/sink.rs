@@ -56,7 +56,7 @@ impl Sink {
     }
 
     /// The descriptor to wait for, if anything waits.
-    pub(super) fn blocked_fd(&self) -> Option<BorrowedFd<'_>> {
+    pub(super) fn fd_awaiting_writability(&self) -> Option<BorrowedFd<'_>> {
         (!self.waiting.is_empty()).then_some(match &self.way {
             WriteMode::Reopened(file) | WriteMode::Plain(file) => file.as_fd(),
             WriteMode::Socket(socket) => socket.as_fd(),
@@ -122,7 +122,7 @@ mod tests {
         for part in sent.chunks(10_000) {
             sink.write(part).unwrap();
         }
-        assert!(sink.pending_bytes() > 0 && sink.blocked_fd().is_some());
+        assert!(sink.pending_bytes() > 0 && sink.fd_awaiting_writability().is_some());
         let mut read = Vec::new();
         let mut buffer = vec![0; 1 << 16];
         while read.len() < sent.len() {
@@ -130,7 +130,7 @@ mod tests {
             let count = far.read(&mut buffer).unwrap();
             read.extend_from_slice(&buffer[..count]);
         }
-        assert!(read == sent && sink.blocked_fd().is_none());
+        assert!(read == sent && sink.fd_awaiting_writability().is_none());
     }
 
     #[test]

@@ -44,7 +44,7 @@ impl Assigned {
     ///
     /// # Errors
     /// If it is an incremental update for a different set than the current one.
-    pub(crate) fn apply(&mut self, batch: Batch) -> Result<(), OutOfSequence> {
+    pub(crate) fn apply_assignment_batch(&mut self, batch: Batch) -> Result<(), OutOfSequence> {
         if batch.complete {
             *self = Self { complete: true, ..Self::default() };
         } else if batch.applies_to != self.sequence {
@@ -75,7 +75,7 @@ impl Assigned {
     }
 
     /// The secrets and configs that its tasks need.
-    pub(crate) fn blobs(&self) -> impl Iterator<Item = &Arc<AssignedBlob>> {
+    pub(crate) fn secrets_and_configs(&self) -> impl Iterator<Item = &Arc<AssignedBlob>> {
         self.set.range(AssignmentKey::Blob(BlobId::default(), 0)..).filter_map(|(_, assignment)| match assignment {
             Assignment::Blob(blob) => Some(blob),
             _ => None,
@@ -83,7 +83,7 @@ impl Assigned {
     }
 
     /// Adds the assigned networks, endpoints and services to the swarm-wide `tables`.
-    pub(crate) fn tables(&self, tables: NetworkTables) -> NetworkTables {
+    pub(crate) fn merge_into_network_tables(&self, tables: NetworkTables) -> NetworkTables {
         let networks = self.set.values().map_while(|assignment| match assignment {
             Assignment::Network(network) => Some(network.as_ref().clone()),
             _ => None,

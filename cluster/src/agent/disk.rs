@@ -20,7 +20,7 @@ use prost::Message;
 use skep_common::files::{self, Durability, FileError};
 
 use crate::api::{self, WorkerState};
-use crate::error::chain;
+use crate::error::format_error_chain;
 use crate::executor::NodeNetwork;
 use crate::model::{NetworkTables, Task};
 use crate::timing::Timing;
@@ -37,7 +37,7 @@ const PROBE_FILES: usize = 32;
 /// The worker's directory. A dedicated thread does the writes in order, so that a slow disk does not block the async
 /// runtime. Dropping it waits for them.
 #[derive(Debug)]
-pub(super) struct Disk {
+pub(super) struct WorkerStateDir {
     root: PathBuf,
     run_dir: PathBuf,
     queue: Arc<Queue>,
@@ -96,7 +96,7 @@ impl Queue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn put(&self, path: PathBuf, content: Content) {
+    fn enqueue_write(&self, path: PathBuf, content: Content) {
         self.lock().files.insert(path, content);
         self.changed.notify_all();
     }
@@ -108,10 +108,10 @@ impl Queue {
     }
 
     /// Writes a file, and records whether it failed.
-    fn write(&self, path: &Path, content: Content) {
+    fn write_state_file(&self, path: &Path, content: Content) {
         let is_probe = matches!(content, Content::Probe(_));
         self.lock().is_writing = true;
-        let error = write(path, content).err().map(|error| chain(&error));
+        let error = write_state_file(path, content).err().map(|error| format_error_chain(&error));
         if let Some(error) = error.as_ref().filter(|_| !is_probe) {
             tracing::error!(%error, "cannot write the worker's state");
         }
@@ -125,7 +125,7 @@ impl Queue {
 
     /// The next writes, after a delay of `rest` that closing or an urgent write ends early; `None` once closed and
     /// empty.
-    fn take(&self, rest: Duration) -> Option<BTreeMap<PathBuf, Content>> {
+    fn wait_for_queued_writes(&self, rest: Duration) -> Option<BTreeMap<PathBuf, Content>> {
         let rested = self.changed.wait_timeout_while(self.lock(), rest, |state| !state.closed && !state.is_urgent);
         let (state, _) = rested.unwrap_or_else(PoisonError::into_inner);
         let state = self.changed.wait_while(state, |state| state.files.is_empty() && !state.closed);
@@ -136,7 +136,7 @@ impl Queue {
     }
 }
 
-impl Disk {
+impl WorkerStateDir {
     /// Opens or makes the directory. `run_dir` is only probed.
     ///
     /// # Errors
@@ -147,10 +147,10 @@ impl Disk {
         let work = queue.clone();
         let writer = std::thread::Builder::new().name("worker-state".into()).spawn(move || {
             let mut rest = Duration::ZERO;
-            while let Some(files) = work.take(rest) {
+            while let Some(files) = work.wait_for_queued_writes(rest) {
                 rest = files.values().map(Content::throttle_delay).sum();
                 for (path, content) in files {
-                    work.write(&path, content);
+                    work.write_state_file(&path, content);
                 }
             }
         })?;
@@ -171,11 +171,11 @@ impl Disk {
             None => return None,
         };
         let since = *state.noticed.get_or_insert(now);
-        (now.saturating_duration_since(since) >= timing.scale(patience_ms)).then_some(reason)
+        (now.saturating_duration_since(since) >= timing.scaled_millis(patience_ms)).then_some(reason)
     }
 
     /// Probes the disk at the next health check: it may have space for these small files, but not for a container.
-    pub(super) fn request_probe(&self) {
+    pub(super) fn request_free_space_probe(&self) {
         self.queue.lock().is_doubted = true;
     }
 
@@ -183,7 +183,7 @@ impl Disk {
     ///
     /// # Errors
     /// If the directory cannot be read, or an unreadable file cannot be removed.
-    pub(super) fn tasks(&self) -> io::Result<Vec<Task>> {
+    pub(super) fn load_tasks(&self) -> io::Result<Vec<Task>> {
         let mut tasks: Vec<Task> = Vec::new();
         for entry in std::fs::read_dir(self.root.join("tasks"))? {
             let path = entry?.path();
@@ -210,7 +210,7 @@ impl Disk {
     ///
     /// # Errors
     /// If the file is there and cannot be read.
-    pub(super) fn tables(&self) -> io::Result<Option<NetworkTables>> {
+    pub(super) fn load_network_tables(&self) -> io::Result<Option<NetworkTables>> {
         match std::fs::read(self.root.join("tables")) {
             Ok(bytes) => Ok(WorkerState::decode(bytes.as_slice()).ok().map(NetworkTables::from)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -223,7 +223,7 @@ impl Disk {
     ///
     /// # Errors
     /// If the file is there and cannot be read.
-    pub(super) fn lease(&self) -> io::Result<Option<i64>> {
+    pub(super) fn load_lease_expiry(&self) -> io::Result<Option<i64>> {
         match std::fs::read_to_string(self.root.join("lease")) {
             // A corrupt file counts as an expired lease.
             Ok(text) => Ok(Some(text.trim().parse().unwrap_or(0))),
@@ -233,29 +233,29 @@ impl Disk {
     }
 
     /// Stores the expiry of that lease.
-    pub(super) fn put_lease(&self, until_ns: i64) {
-        self.queue.put(self.root.join("lease"), Content::Bytes(until_ns.to_string().into_bytes()));
+    pub(super) fn store_lease_expiry(&self, until_ns: i64) {
+        self.queue.enqueue_write(self.root.join("lease"), Content::Bytes(until_ns.to_string().into_bytes()));
         self.queue.flush_now();
     }
 
     /// Stores a task without its registry credentials.
-    pub(super) fn put_task(&self, task: &Task) {
+    pub(super) fn store_task(&self, task: &Task) {
         let mut task = task.clone();
         task.spec.container.registry_auth.clear();
         let path = self.task_path(&task.id);
-        self.queue.put(path, Content::Task(api::Task::from(task).encode_to_vec()));
+        self.queue.enqueue_write(path, Content::Task(api::Task::from(task).encode_to_vec()));
     }
 
     /// Deletes a task's file.
     pub(super) fn remove_task(&self, id: &str) {
-        self.queue.put(self.task_path(id), Content::Nothing);
+        self.queue.enqueue_write(self.task_path(id), Content::Nothing);
     }
 
     /// Stores the network tables; `before` is their previous value.
-    pub(super) fn put_tables(&self, network: Arc<NodeNetwork>, before: Option<&NodeNetwork>) {
+    pub(super) fn store_network_tables(&self, network: Arc<NodeNetwork>, before: Option<&NodeNetwork>) {
         // Urgent, because the next agent would remove an overlay that it does not know from the containers on it.
         let has_others = before.is_none_or(|before| before.tables.networks != network.tables.networks);
-        self.queue.put(self.root.join("tables"), Content::Tables(network));
+        self.queue.enqueue_write(self.root.join("tables"), Content::Tables(network));
         if has_others {
             self.queue.flush_now();
         }
@@ -266,7 +266,7 @@ impl Disk {
     }
 }
 
-impl Drop for Disk {
+impl Drop for WorkerStateDir {
     fn drop(&mut self) {
         self.queue.lock().closed = true;
         self.queue.changed.notify_all();
@@ -276,13 +276,13 @@ impl Drop for Disk {
     }
 }
 
-fn write(path: &Path, content: Content) -> Result<(), FileError> {
+fn write_state_file(path: &Path, content: Content) -> Result<(), FileError> {
     let replace = |bytes: &[u8]| files::replace(path, bytes, 0o600, Durability::Durable);
     match content {
         Content::Bytes(bytes) => replace(&bytes),
         Content::Task(bytes) => files::replace(path, &bytes, 0o600, Durability::Whole),
         Content::Tables(network) => replace(&WorkerState::from(network.tables.clone()).encode_to_vec()),
-        Content::Probe(other) => probe(path).and_then(|()| probe(&other)),
+        Content::Probe(other) => write_probe_files(path).and_then(|()| write_probe_files(&other)),
         Content::Nothing => match std::fs::remove_file(path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(FileError::context("remove", path)(source)),
             _ => Ok(()),
@@ -290,14 +290,14 @@ fn write(path: &Path, content: Content) -> Result<(), FileError> {
     }
 }
 
-fn probe(path: &Path) -> Result<(), FileError> {
+fn write_probe_files(path: &Path) -> Result<(), FileError> {
     let empty: Vec<PathBuf> = (0..PROBE_FILES).map(|number| path.with_extension(number.to_string())).collect();
     let made = empty.iter().try_for_each(|file| std::fs::write(file, b"").map_err(FileError::context("write", file)));
-    let made = made.and_then(|()| write(path, Content::Bytes([0_u8].repeat(PROBE_BYTES))));
+    let made = made.and_then(|()| write_state_file(path, Content::Bytes([0_u8].repeat(PROBE_BYTES))));
     for file in empty {
         std::fs::remove_file(file).ok();
     }
-    made.and_then(|()| write(path, Content::Nothing))
+    made.and_then(|()| write_state_file(path, Content::Nothing))
 }
 
 #[cfg(test)]
@@ -307,22 +307,22 @@ mod tests {
     #[test]
     fn tasks_come_back_and_torn_files_do_not() {
         let root = tempfile::tempdir().unwrap();
-        let disk = Disk::open(root.path(), root.path()).unwrap();
+        let disk = WorkerStateDir::open(root.path(), root.path()).unwrap();
         let task = Task { id: "a".into(), slot: 3, ..Task::default() };
-        disk.put_task(&Task { slot: 2, ..task.clone() });
-        disk.put_task(&task);
+        disk.store_task(&Task { slot: 2, ..task.clone() });
+        disk.store_task(&task);
         let tables = NetworkTables { data_path_port: 5, ..NetworkTables::default() };
-        disk.put_tables(Arc::new(NodeNetwork { tables, ..NodeNetwork::default() }), None);
-        assert_eq!(disk.lease().unwrap(), None);
-        disk.put_lease(7);
+        disk.store_network_tables(Arc::new(NodeNetwork { tables, ..NodeNetwork::default() }), None);
+        assert_eq!(disk.load_lease_expiry().unwrap(), None);
+        disk.store_lease_expiry(7);
         drop(disk);
         std::fs::write(root.path().join("tasks/b"), b"\xff\xff").unwrap();
         std::fs::write(root.path().join("tasks/c"), b"").unwrap();
-        let disk = Disk::open(root.path(), root.path()).unwrap();
-        assert_eq!(disk.tasks().unwrap(), [task]);
+        let disk = WorkerStateDir::open(root.path(), root.path()).unwrap();
+        assert_eq!(disk.load_tasks().unwrap(), [task]);
         assert!(!root.path().join("tasks/b").exists());
-        assert_eq!(disk.tables().unwrap().unwrap().data_path_port, 5);
-        assert_eq!(disk.lease().unwrap(), Some(7));
+        assert_eq!(disk.load_network_tables().unwrap().unwrap().data_path_port, 5);
+        assert_eq!(disk.load_lease_expiry().unwrap(), Some(7));
         disk.remove_task("a");
         disk.remove_task("a");
         drop(disk);
@@ -333,16 +333,17 @@ mod tests {
     fn a_disk_that_refuses_or_hangs_is_told_of_until_it_works() {
         let directory = tempfile::tempdir().unwrap();
         let run_dir = directory.path().to_owned();
-        let disk = Disk { root: directory.path().join("blocked"), run_dir, queue: Arc::default(), writer: None };
+        let disk =
+            WorkerStateDir { root: directory.path().join("blocked"), run_dir, queue: Arc::default(), writer: None };
         let begun = Instant::now();
         let trouble = |seconds| disk.check_health(begun + Duration::from_secs(seconds), Timing::default());
         let work = || {
-            for (path, content) in disk.queue.take(Duration::ZERO).unwrap() {
-                disk.queue.write(&path, content);
+            for (path, content) in disk.queue.wait_for_queued_writes(Duration::ZERO).unwrap() {
+                disk.queue.write_state_file(&path, content);
             }
         };
         std::fs::write(&disk.root, b"").unwrap();
-        disk.put_lease(7);
+        disk.store_lease_expiry(7);
         work();
         assert_eq!(trouble(0), None);
         work();
@@ -356,7 +357,7 @@ mod tests {
         assert!(trouble(80).unwrap().ends_with("does not answer"));
         // Some files can be made, but too few.
         std::fs::create_dir(disk.root.join("probe.9")).unwrap();
-        disk.request_probe();
+        disk.request_free_space_probe();
         assert!(trouble(85).is_some());
         work();
         assert!(trouble(90).unwrap().contains("probe.9"));
@@ -365,7 +366,7 @@ mod tests {
         work();
         // The disk is well, and the memory is not.
         std::fs::create_dir(disk.run_dir.join("probe.7")).unwrap();
-        disk.request_probe();
+        disk.request_free_space_probe();
         assert_eq!(trouble(95), None);
         work();
         assert_eq!(trouble(100), None);
@@ -375,13 +376,13 @@ mod tests {
     #[test]
     fn a_rest_ends_for_what_is_urgent_and_for_closing() {
         let (queue, for_ever) = (Queue::default(), Duration::from_secs(3600));
-        queue.put("a".into(), Content::Nothing);
-        queue.put("b".into(), Content::Nothing);
+        queue.enqueue_write("a".into(), Content::Nothing);
+        queue.enqueue_write("b".into(), Content::Nothing);
         queue.flush_now();
-        assert_eq!(queue.take(for_ever).unwrap().len(), 2);
-        queue.put("c".into(), Content::Nothing);
+        assert_eq!(queue.wait_for_queued_writes(for_ever).unwrap().len(), 2);
+        queue.enqueue_write("c".into(), Content::Nothing);
         queue.lock().closed = true;
-        assert_eq!(queue.take(for_ever).unwrap().len(), 1);
-        assert!(queue.take(for_ever).is_none());
+        assert_eq!(queue.wait_for_queued_writes(for_ever).unwrap().len(), 1);
+        assert!(queue.wait_for_queued_writes(for_ever).is_none());
     }
 }

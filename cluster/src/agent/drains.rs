@@ -24,7 +24,7 @@ const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) type Session = (Arc<dyn ManagerLink>, watch::Receiver<Option<SessionMessage>>);
 
 /// Waits for tasks to be drained.
-pub(super) struct Drains {
+pub(super) struct TaskDrainer {
     /// `None`: the managers are not queried.
     managers: Option<Session>,
     /// The fixed delay to use if no manager can confirm.
@@ -34,7 +34,7 @@ pub(super) struct Drains {
     clock: Arc<dyn Clock>,
 }
 
-impl Drains {
+impl TaskDrainer {
     /// `managers` are queried in the current session.
     pub(super) fn new(managers: Option<Session>, usually: Duration, longest: Duration, clock: Arc<dyn Clock>) -> Self {
         Self { managers, usually, longest, clock }
@@ -42,7 +42,7 @@ impl Drains {
 
     /// Waits until no node sends new traffic to the task.
     pub(super) async fn wait_until_unrouted(&self, task: &TaskId) {
-        match self.clock.timeout(self.longest, self.confirm_drained(task)).await {
+        match self.clock.timeout(self.longest, self.managers_confirm_drained(task)).await {
             Ok(true) => self.clock.sleep(IN_FLIGHT_GRACE).await,
             Ok(false) => self.clock.sleep(self.usually).await,
             Err(_) => {
@@ -53,7 +53,7 @@ impl Drains {
     }
 
     /// Whether the managers confirm this for every node.
-    async fn confirm_drained(&self, task: &TaskId) -> bool {
+    async fn managers_confirm_drained(&self, task: &TaskId) -> bool {
         let Some((managers, session)) = &self.managers else { return false };
         let Some(session_id) = session.borrow().as_ref().map(|session| session.session_id.clone()) else {
             return false;
@@ -65,7 +65,7 @@ impl Drains {
     }
 
     /// Waits until the container has no inbound connections, for at most `longest`.
-    pub(super) async fn wait_for_connections(&self, controller: &dyn Controller, longest: Duration) {
+    pub(super) async fn wait_for_connections_to_close(&self, controller: &dyn Controller, longest: Duration) {
         let begun = self.clock.instant();
         while self.clock.instant().saturating_duration_since(begun) < longest {
             match controller.connections().await {
@@ -108,7 +108,7 @@ mod tests {
         let (_session, told) = watch::channel(Some(SessionMessage::default()));
         let managers: Session = (Arc::new(Hanging), told);
         let longest = Duration::from_secs(8);
-        let drains = Drains::new(Some(managers), Duration::ZERO, longest, Arc::new(hands.clone()));
+        let drains = TaskDrainer::new(Some(managers), Duration::ZERO, longest, Arc::new(hands.clone()));
         let task = TaskId::from("t");
         let mut asking = Box::pin(drains.wait_until_unrouted(&task));
         assert!((&mut asking).now_or_never().is_none());

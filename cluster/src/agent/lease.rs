@@ -33,7 +33,7 @@ impl Moment {
         Self { passed: clock.instant(), wall_ns: clock.now_ns() }
     }
 
-    fn after(self, duration: Duration) -> Self {
+    fn plus_duration(self, duration: Duration) -> Self {
         Self { passed: self.passed + duration, wall_ns: self.wall_ns.saturating_add(nanoseconds(duration)) }
     }
 }
@@ -51,47 +51,47 @@ pub(super) struct Lease {
 impl Lease {
     /// Resumes the previous agent's lease, given its expiry in nanoseconds since the epoch. A node that had none starts
     /// with a full lease.
-    pub(super) fn resumed(clock: Arc<dyn Clock>, length: Duration, until_ns: Option<i64>) -> Self {
+    pub(super) fn resume_from_expiry(clock: Arc<dyn Clock>, length: Duration, until_ns: Option<i64>) -> Self {
         let left =
             until_ns.map(|until| Duration::from_nanos(until.saturating_sub(clock.now_ns()).max(0).unsigned_abs()));
-        let until = Moment::now(clock.as_ref()).after(left.unwrap_or(length).min(length));
+        let until = Moment::now(clock.as_ref()).plus_duration(left.unwrap_or(length).min(length));
         Self { clock, length, until: Mutex::new(until), renewals: watch::Sender::default() }
     }
 
     /// The current time, to be taken just before sending a heartbeat.
-    pub(super) fn moment(&self) -> Moment {
+    pub(super) fn current_time(&self) -> Moment {
         Moment::now(self.clock.as_ref())
     }
 
     /// Renews the lease after a leader answered the heartbeat sent at `sent`. Returns the new expiry, in nanoseconds
     /// since the epoch.
     pub(super) fn renew(&self, sent: Moment) -> i64 {
-        *self.until.lock().unwrap_or_else(PoisonError::into_inner) = sent.after(self.length);
+        *self.until.lock().unwrap_or_else(PoisonError::into_inner) = sent.plus_duration(self.length);
         self.renewals.send_modify(|renewals| *renewals += 1);
-        self.clock.now_ns().saturating_add(nanoseconds(self.remaining()))
+        self.clock.now_ns().saturating_add(nanoseconds(self.time_until_expiry()))
     }
 
     /// Signals every renewal.
-    pub(super) fn renewals(&self) -> watch::Receiver<u64> {
+    pub(super) fn subscribe_to_renewals(&self) -> watch::Receiver<u64> {
         self.renewals.subscribe()
     }
 
     /// How long a container may still run if this agent, which would stop it earlier, dies.
-    pub(super) fn remaining_without_agent(&self) -> Duration {
-        self.remaining() + self.length / 8
+    pub(super) fn time_until_shim_deadline(&self) -> Duration {
+        self.time_until_expiry() + self.length / 8
     }
 
     /// The time remaining; zero once expired.
-    pub(super) fn remaining(&self) -> Duration {
+    pub(super) fn time_until_expiry(&self) -> Duration {
         let until = *self.until.lock().unwrap_or_else(PoisonError::into_inner);
         let wall_ns = until.wall_ns.saturating_sub(self.clock.now_ns()).max(0);
         until.passed.saturating_duration_since(self.clock.instant()).min(Duration::from_nanos(wall_ns.unsigned_abs()))
     }
 
     /// Waits until the lease expires.
-    pub(super) async fn expired(&self) {
+    pub(super) async fn wait_until_expired(&self) {
         loop {
-            let left = self.remaining();
+            let left = self.time_until_expiry();
             if left.is_zero() {
                 return;
             }
@@ -116,34 +116,37 @@ mod tests {
     fn it_counts_from_the_question_and_outlives_the_agent() {
         let hands = ManualClock::starting_at(1_000_000_000_000);
         let clock: Arc<dyn Clock> = Arc::new(hands.clone());
-        let lease = Lease::resumed(clock.clone(), LENGTH, None);
-        assert_eq!(lease.remaining(), LENGTH);
-        let sent = lease.moment();
+        let lease = Lease::resume_from_expiry(clock.clone(), LENGTH, None);
+        assert_eq!(lease.time_until_expiry(), LENGTH);
+        let sent = lease.current_time();
         hands.advance(Duration::from_secs(4));
         let until = lease.renew(sent);
-        assert_eq!((lease.remaining(), until), (Duration::from_secs(11), clock.now_ns() + 11_000_000_000));
+        assert_eq!((lease.time_until_expiry(), until), (Duration::from_secs(11), clock.now_ns() + 11_000_000_000));
         hands.advance(Duration::from_secs(5));
-        assert_eq!(Lease::resumed(clock.clone(), LENGTH, Some(until)).remaining(), Duration::from_secs(6));
+        assert_eq!(
+            Lease::resume_from_expiry(clock.clone(), LENGTH, Some(until)).time_until_expiry(),
+            Duration::from_secs(6)
+        );
         hands.advance(Duration::from_secs(7));
-        assert_eq!(Lease::resumed(clock.clone(), LENGTH, Some(until)).remaining(), Duration::ZERO);
+        assert_eq!(Lease::resume_from_expiry(clock.clone(), LENGTH, Some(until)).time_until_expiry(), Duration::ZERO);
         // Whatever the clock says meanwhile, it is never longer.
-        assert_eq!(Lease::resumed(clock, LENGTH, Some(i64::MAX)).remaining(), LENGTH);
-        assert_eq!(lease.remaining(), Duration::ZERO);
+        assert_eq!(Lease::resume_from_expiry(clock, LENGTH, Some(i64::MAX)).time_until_expiry(), LENGTH);
+        assert_eq!(lease.time_until_expiry(), Duration::ZERO);
     }
 
     #[test]
     fn it_goes_on_while_the_machine_sleeps() {
         let hands = ManualClock::starting_at(1_000_000_000_000);
-        let lease = Lease::resumed(Arc::new(hands.clone()), LENGTH, None);
-        let sent = lease.moment();
-        hands.set(hands.now() + Duration::from_secs(6));
-        assert_eq!(lease.remaining(), Duration::from_secs(9));
-        hands.set(hands.now() + Duration::from_secs(3600));
-        assert_eq!(lease.remaining(), Duration::ZERO);
+        let lease = Lease::resume_from_expiry(Arc::new(hands.clone()), LENGTH, None);
+        let sent = lease.current_time();
+        hands.set_wall_clock(hands.now() + Duration::from_secs(6));
+        assert_eq!(lease.time_until_expiry(), Duration::from_secs(9));
+        hands.set_wall_clock(hands.now() + Duration::from_secs(3600));
+        assert_eq!(lease.time_until_expiry(), Duration::ZERO);
         lease.renew(sent);
-        assert_eq!(lease.remaining(), Duration::ZERO, "the question is as old");
-        lease.renew(lease.moment());
-        hands.set(hands.now() - Duration::from_secs(3600));
-        assert_eq!(lease.remaining(), LENGTH, "a clock that is set back gives nothing");
+        assert_eq!(lease.time_until_expiry(), Duration::ZERO, "the question is as old");
+        lease.renew(lease.current_time());
+        hands.set_wall_clock(hands.now() - Duration::from_secs(3600));
+        assert_eq!(lease.time_until_expiry(), LENGTH, "a clock that is set back gives nothing");
     }
 }

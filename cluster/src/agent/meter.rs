@@ -16,21 +16,21 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 const BATCH_SIZE: usize = 100;
 
 /// Keeps the previous sample, because CPU usage is the difference between two readings of CPU time.
-pub(super) struct Meter {
+pub(super) struct UsageSampler {
     executor: Arc<dyn Executor>,
     local: LocalTasks,
     clock: Arc<dyn Clock>,
     last: BTreeMap<TaskId, (Instant, u64)>,
 }
 
-impl Meter {
+impl UsageSampler {
     /// Creates a sampler with no previous samples.
     pub(super) fn new(executor: Arc<dyn Executor>, local: LocalTasks, clock: Arc<dyn Clock>) -> Self {
         Self { executor, local, clock, last: BTreeMap::new() }
     }
 
     /// The usage of these tasks since their previous sample. Tasks sampled for the first time are omitted.
-    pub(super) async fn read(&mut self, tasks: &[String]) -> Vec<TaskUsage> {
+    pub(super) async fn sample_task_usage(&mut self, tasks: &[String]) -> Vec<TaskUsage> {
         let asked: BTreeSet<&str> = tasks.iter().map(String::as_str).collect();
         self.last.retain(|known, _| asked.contains(known.as_str()));
         let known: Vec<_> = tasks.iter().filter_map(|id| self.local.get(id)).collect();

@@ -76,7 +76,7 @@ pub(crate) trait ManagerLink: Send + Sync + 'static {
 #[async_trait]
 impl ManagerLink for Managers {
     async fn channel(&self, lane: ConnectionKind) -> Result<Channel, ConnectError> {
-        Self::channel(self, lane).await.map_err(|error: WireError| {
+        Self::current_manager_channel(self, lane).await.map_err(|error: WireError| {
             let cause = error.source().map(|source| format!(": {source}")).unwrap_or_default();
             ConnectError(format!("{error}{cause}"))
         })
@@ -87,11 +87,11 @@ impl ManagerLink for Managers {
     }
 
     async fn find(&self) {
-        Self::select_responsive(self).await;
+        Self::select_responsive_manager(self).await;
     }
 
     async fn has_better(&self, session: &str) -> bool {
-        self.try_return_to_preferred(session).await
+        self.try_use_preferred_manager(session).await
     }
 }
 
@@ -144,21 +144,21 @@ impl Agent {
     /// If the worker's directory cannot be used.
     pub(crate) async fn run(self, stop: CancellationToken) -> io::Result<()> {
         let span = tracing::info_span!("agent", node.id = %self.config.node_id);
-        self.work(stop).instrument(span).await
+        self.run_worker_and_session(stop).instrument(span).await
     }
 
-    async fn work(self, stop: CancellationToken) -> io::Result<()> {
+    async fn run_worker_and_session(self, stop: CancellationToken) -> io::Result<()> {
         let mut worker = Worker::start(self.config.clone(), stop.clone())?;
         tokio::select! {
             () = stop.cancelled() => session::announce_restart(&self.config).await,
-            () = self.keep_session(&mut worker) => {}
+            () = self.maintain_leader_session(&mut worker) => {}
         }
         worker.stop().await;
         Ok(())
     }
 
     /// Reconnects with exponential backoff whenever the session ends; never returns.
-    async fn keep_session(&self, worker: &mut Worker) {
+    async fn maintain_leader_session(&self, worker: &mut Worker) {
         let clock = self.config.surroundings.clock.clone();
         let mut backoff = BACKOFF_MIN;
         let mut lost_at = None;
@@ -169,14 +169,14 @@ impl Agent {
                 self.config.trouble.send_replace(None);
             };
             self.config.managers.find().await;
-            let error = session::run(&self.config, worker, taken_in).await;
+            let error = session::run_leader_session(&self.config, worker, taken_in).await;
             if registered {
                 backoff = BACKOFF_MIN;
                 lost_at = None;
             }
             // The threshold is longer than an election takes.
             let lost = clock.instant().saturating_duration_since(*lost_at.get_or_insert_with(|| clock.instant()));
-            if error.is_forbidden() || lost >= self.config.timing.scale(SESSION_LOSS_REPORT_MS) {
+            if error.is_forbidden() || lost >= self.config.timing.scaled_millis(SESSION_LOSS_REPORT_MS) {
                 self.config.trouble.send_replace(Some(format!("no session with a manager: {error}")));
             }
             match &error {

@@ -64,7 +64,7 @@ struct ResyncSchedule {
 
 impl ResyncSchedule {
     /// The state to pass to the executor in this iteration.
-    fn next(&mut self, newest: impl FnOnce() -> Option<DesiredNetwork>) -> Option<DesiredNetwork> {
+    fn next_desired_state(&mut self, newest: impl FnOnce() -> Option<DesiredNetwork>) -> Option<DesiredNetwork> {
         let next = if std::mem::take(&mut self.is_overdue) { self.given.clone() } else { newest() };
         let is_same = self.given.iter().zip(&next).all(|(given, next)| Arc::ptr_eq(&given.network, &next.network));
         if is_same {
@@ -83,7 +83,7 @@ impl ResyncSchedule {
 }
 
 /// Applies each state from `wanted` until `stop`, and publishes the result in `carried`.
-pub(super) async fn run(
+pub(super) async fn reconcile_data_plane(
     executor: Arc<dyn Executor>,
     AgentEnv { clock, measures, .. }: AgentEnv,
     mut wanted: watch::Receiver<Option<DesiredNetwork>>,
@@ -98,7 +98,7 @@ pub(super) async fn run(
     let mut looks = ResyncSchedule::default();
     loop {
         let begun = clock.instant();
-        let newest = looks.next(|| wanted.borrow_and_update().clone());
+        let newest = looks.next_desired_state(|| wanted.borrow_and_update().clone());
         let is_made = |newest: &DesiredNetwork| made.as_ref().is_some_and(|made| Arc::ptr_eq(made, &newest.network));
         let is_news = newest.as_ref().is_some_and(|newest| !is_made(newest));
         if let Some(newest) = newest.as_ref().filter(|_| is_news) {
@@ -110,7 +110,7 @@ pub(super) async fn run(
                 false
             });
         }
-        let span = span(is_news);
+        let span = network_apply_span(is_news);
         let pause = match newest {
             None => Duration::MAX,
             // A half-made change is not interrupted, or the kernel and the plan would differ until the next one.
@@ -165,7 +165,7 @@ pub(super) async fn run(
 }
 
 /// Resyncs are not traced, as there is one every few seconds.
-fn span(is_news: bool) -> Span {
+fn network_apply_span(is_news: bool) -> Span {
     match is_news {
         true => tracing::info_span!(target: TRACED, "networks", error = Empty),
         false => Span::none(),
@@ -244,7 +244,7 @@ mod tests {
         let (sender, mut carried) = watch::channel(DataPlaneStatus::default());
         let stop = CancellationToken::new();
         let machine = Arc::new(Machine { never: true, ..Machine::default() });
-        let running = tokio::spawn(run(machine, AgentEnv::system(), receiver, sender, stop.clone()));
+        let running = tokio::spawn(reconcile_data_plane(machine, AgentEnv::system(), receiver, sender, stop.clone()));
         for name in ["1", "2"] {
             let newest = wanted(name);
             wanting.send(Some(newest.clone())).unwrap();
@@ -262,8 +262,13 @@ mod tests {
         let (_wanted, receiver) = watch::channel(Some(newest));
         let (sender, mut carried) = watch::channel(DataPlaneStatus::default());
         let stop = CancellationToken::new();
-        let running =
-            tokio::spawn(run(Arc::new(Machine::default()), AgentEnv::system(), receiver, sender, stop.clone()));
+        let running = tokio::spawn(reconcile_data_plane(
+            Arc::new(Machine::default()),
+            AgentEnv::system(),
+            receiver,
+            sender,
+            stop.clone(),
+        ));
         carried.changed().await.unwrap();
         let first = carried.borrow_and_update().clone();
         assert_eq!(first.networks, ["healthy".into()].into());
@@ -293,7 +298,8 @@ mod tests {
             let machine = Arc::new(Machine { attempts: 1.into(), ..Machine::default() });
             let surroundings = AgentEnv { clock: clock.clone(), ..AgentEnv::system() };
             let carried = watch::Sender::default();
-            let running = tokio::spawn(run(machine.clone(), surroundings, receiver, carried, stop.clone()));
+            let running =
+                tokio::spawn(reconcile_data_plane(machine.clone(), surroundings, receiver, carried, stop.clone()));
             let last = (0..).take_while(|number| apart * *number < RESYNC_INTERVAL * 7 / 2).last().unwrap();
             for number in 0..=last {
                 let network = NodeNetwork { data_path_addr: number.to_string(), ..NodeNetwork::default() };

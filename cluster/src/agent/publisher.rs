@@ -25,7 +25,7 @@ use crate::model::{BrokerRequest, LogBatch, LogOptions, NodeId, TaskId, TaskLine
 
 const RETRY: Duration = Duration::from_secs(1);
 /// Lines in one message.
-const CHUNK: usize = 64;
+const LINES_PER_MESSAGE: usize = 64;
 /// Messages queued for the leader; when it is slow, the log readers wait.
 const QUEUE_DEPTH: usize = 8;
 
@@ -41,7 +41,12 @@ struct Publisher {
 }
 
 /// Serves subscriptions as long as it is polled; never returns. `tunnels` has a receiver for each tunnel that is open.
-pub(super) async fn run(config: &AgentConfig, channel: Channel, tasks: LocalTasks, tunnels: watch::Sender<()>) {
+pub(super) async fn serve_log_subscriptions(
+    config: &AgentConfig,
+    channel: Channel,
+    tasks: LocalTasks,
+    tunnels: watch::Sender<()>,
+) {
     let clock = &config.surroundings.clock;
     let publisher = Arc::new(Publisher {
         client: LogBrokerClient::new(channel),
@@ -53,14 +58,14 @@ pub(super) async fn run(config: &AgentConfig, channel: Channel, tasks: LocalTask
         clock: clock.clone(),
     });
     loop {
-        if let Err(status) = listen(&publisher).await {
+        if let Err(status) = listen_for_subscriptions(&publisher).await {
             tracing::debug!(error = %status.message(), "cannot listen for the leader's log subscriptions; retrying");
         }
         clock.sleep(RETRY).await;
     }
 }
 
-async fn listen(publisher: &Arc<Publisher>) -> Result<(), Status> {
+async fn listen_for_subscriptions(publisher: &Arc<Publisher>) -> Result<(), Status> {
     let mut client = publisher.client.clone();
     let mut subscriptions = client.listen_subscriptions(ListenSubscriptionsRequest {}).await?.into_inner();
     // Dropped on return, which aborts all transfers.
@@ -83,7 +88,7 @@ async fn listen(publisher: &Arc<Publisher>) -> Result<(), Status> {
                 let publisher = publisher.clone();
                 let span = tracing::info_span!("logs", subscription.id = id);
                 let sent = async move {
-                    token.run_until_cancelled_owned(publish(&publisher, &id, &task_ids, &options)).await;
+                    token.run_until_cancelled_owned(publish_task_logs(&publisher, &id, &task_ids, &options)).await;
                     id
                 };
                 sending.spawn(sent.instrument(span));
@@ -95,8 +100,8 @@ async fn listen(publisher: &Arc<Publisher>) -> Result<(), Status> {
                     let _open = publisher.tunnels.subscribe();
                     let container = publisher.tasks.get(&task_id).map(|task| publisher.executor.controller(&task));
                     let (managers, clock) = (&*publisher.managers, &*publisher.clock);
-                    let opened = tunnel::open(&*publisher.executor, container, end.as_ref()).await;
-                    if let Err(status) = tunnel::serve(managers, clock, opened, id.clone()).await {
+                    let opened = tunnel::open_tunnel_target(&*publisher.executor, container, end.as_ref()).await;
+                    if let Err(status) = tunnel::relay_tunnel_to_leader(managers, clock, opened, id.clone()).await {
                         tracing::debug!(error = %status.message(), "cannot hand the tunnel to a manager");
                     }
                     id
@@ -108,14 +113,14 @@ async fn listen(publisher: &Arc<Publisher>) -> Result<(), Status> {
     Ok(())
 }
 
-async fn publish(publisher: &Publisher, id: &str, task_ids: &[TaskId], options: &LogOptions) {
+async fn publish_task_logs(publisher: &Publisher, id: &str, task_ids: &[TaskId], options: &LogOptions) {
     let (sender, receiver) = mpsc::channel(QUEUE_DEPTH);
     let mut client = publisher.client.clone();
     let mut sending = std::pin::pin!(client.publish_logs(ReceiverStream::new(receiver)));
     // Stop reading as soon as the leader ends the call, even if the containers print nothing more.
     let sent = tokio::select! {
         sent = &mut sending => sent,
-        () = read(publisher, id, task_ids, options, sender) => sending.await,
+        () = read_logs_into_channel(publisher, id, task_ids, options, sender) => sending.await,
     };
     if let Err(status) = sent {
         tracing::debug!(error = %status.message(), "cannot send task logs to the leader");
@@ -145,7 +150,7 @@ fn merge_by_time(streams: Vec<Lines>) -> impl Stream<Item = Result<TaskLine, Exe
     })
 }
 
-async fn read(
+async fn read_logs_into_channel(
     publisher: &Publisher,
     id: &str,
     task_ids: &[TaskId],
@@ -165,7 +170,7 @@ async fn read(
     let answer = |lines, end| PublishLogsMessage::from(LogBatch { id: id.to_owned(), lines, end });
     let mut error = String::new();
     let lines = if options.follow { select_all(streams).boxed() } else { merge_by_time(streams).boxed() };
-    let mut chunks = lines.ready_chunks(CHUNK);
+    let mut chunks = lines.ready_chunks(LINES_PER_MESSAGE);
     while let Some(chunk) = chunks.next().await {
         let mut lines = Vec::new();
         for line in chunk {

@@ -23,30 +23,30 @@ struct Entry {
 }
 
 impl Reporter {
-    fn with<T>(&self, work: impl FnOnce(&mut BTreeMap<TaskId, Entry>) -> T) -> T {
+    fn with_locked_statuses<T>(&self, work: impl FnOnce(&mut BTreeMap<TaskId, Entry>) -> T) -> T {
         work(&mut self.tasks.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// A task has a new status.
-    pub(super) fn report(&self, task_id: &TaskId, status: TaskStatus) {
-        self.with(|tasks| tasks.insert(task_id.clone(), Entry { status, taken: false }));
+    pub(super) fn queue_task_status(&self, task_id: &TaskId, status: TaskStatus) {
+        self.with_locked_statuses(|tasks| tasks.insert(task_id.clone(), Entry { status, taken: false }));
         self.arrived.notify_one();
     }
 
     /// A task is no longer assigned.
-    pub(super) fn forget(&self, task_id: &str) {
-        self.with(|tasks| tasks.remove(task_id));
+    pub(super) fn remove_task_status(&self, task_id: &str) {
+        self.with_locked_statuses(|tasks| tasks.remove(task_id));
     }
 
     /// Marks all statuses unacknowledged: a new session's leader may have missed what its predecessor acknowledged.
-    pub(super) fn send_all_again(&self) {
-        self.with(|tasks| tasks.values_mut().for_each(|entry| entry.taken = false));
+    pub(super) fn mark_all_unacknowledged(&self) {
+        self.with_locked_statuses(|tasks| tasks.values_mut().for_each(|entry| entry.taken = false));
         self.arrived.notify_one();
     }
 
     /// The statuses that the leader has not acknowledged yet.
-    pub(super) fn unacknowledged(&self) -> Vec<(TaskId, TaskStatus)> {
-        self.with(|tasks| {
+    pub(super) fn unacknowledged_statuses(&self) -> Vec<(TaskId, TaskStatus)> {
+        self.with_locked_statuses(|tasks| {
             let waiting = tasks.iter().filter(|(_, entry)| !entry.taken);
             waiting.map(|(id, entry)| (id.clone(), entry.status.clone())).collect()
         })
@@ -54,14 +54,14 @@ impl Reporter {
 
     /// Waits until no task is starting. Until then, more statuses will follow soon.
     pub(super) async fn wait_until_none_starting(&self) {
-        while self.with(|tasks| tasks.values().any(|entry| entry.status.state == TaskState::Starting)) {
+        while self.with_locked_statuses(|tasks| tasks.values().any(|entry| entry.status.state == TaskState::Starting)) {
             self.arrived.notified().await;
         }
     }
 
     /// Marks these statuses as acknowledged by the leader.
-    pub(super) fn acknowledge(&self, reports: &[(TaskId, TaskStatus)]) {
-        self.with(|tasks| {
+    pub(super) fn mark_acknowledged(&self, reports: &[(TaskId, TaskStatus)]) {
+        self.with_locked_statuses(|tasks| {
             for (id, status) in reports {
                 if let Some(entry) = tasks.get_mut(id) {
                     entry.taken |= entry.status == *status;
@@ -75,7 +75,7 @@ impl Reporter {
     pub(super) async fn wait_until_acknowledged(&self, task_id: &str) {
         loop {
             let took = self.took.notified();
-            if self.with(|tasks| tasks.get(task_id).is_none_or(|entry| entry.taken)) {
+            if self.with_locked_statuses(|tasks| tasks.get(task_id).is_none_or(|entry| entry.taken)) {
                 return;
             }
             took.await;
@@ -93,20 +93,21 @@ mod tests {
     fn what_changed_while_it_was_sent_is_sent_again() {
         let status = |state: TaskState| TaskStatus { state, ..TaskStatus::default() };
         let reporter = Reporter::default();
-        reporter.report(&"a".into(), status(TaskState::Starting));
-        reporter.report(&"b".into(), status(TaskState::Running));
-        let sent = reporter.unacknowledged();
-        reporter.report(&"a".into(), status(TaskState::Running));
-        reporter.acknowledge(&sent);
-        assert_eq!(reporter.unacknowledged().iter().map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["a"]);
-        reporter.send_all_again();
-        assert_eq!(reporter.unacknowledged().len(), 2);
+        reporter.queue_task_status(&"a".into(), status(TaskState::Starting));
+        reporter.queue_task_status(&"b".into(), status(TaskState::Running));
+        let sent = reporter.unacknowledged_statuses();
+        reporter.queue_task_status(&"a".into(), status(TaskState::Running));
+        reporter.mark_acknowledged(&sent);
+        assert_eq!(reporter.unacknowledged_statuses().iter().map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["a"]);
+        reporter.mark_all_unacknowledged();
+        assert_eq!(reporter.unacknowledged_statuses().len(), 2);
     }
 
     #[test]
     fn news_is_collected_until_the_last_start_has_ended() {
         let reporter = Reporter::default();
-        let report = |task: &str, state| reporter.report(&task.into(), TaskStatus { state, ..TaskStatus::default() });
+        let report =
+            |task: &str, state| reporter.queue_task_status(&task.into(), TaskStatus { state, ..TaskStatus::default() });
         report("a", TaskState::Starting);
         report("b", TaskState::Starting);
         report("held", TaskState::Ready);

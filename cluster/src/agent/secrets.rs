@@ -9,7 +9,7 @@ use crate::model::{AssignedBlob, BlobKind, ContainerSpec, blob_references};
 
 /// Secrets, configs and registry credentials, keyed by ID and version.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Blobs(BTreeMap<(String, u64), Arc<AssignedBlob>>);
+pub(super) struct SecretCache(BTreeMap<(String, u64), Arc<AssignedBlob>>);
 
 /// A secret or config has not arrived yet. It was assigned with the task, so it will shortly, if it still exists.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -19,9 +19,9 @@ pub(super) struct MissingBlob {
     name: String,
 }
 
-impl Blobs {
+impl SecretCache {
     /// Replaces the contents; returns false if nothing changed.
-    pub(super) fn replace<'a>(&mut self, wanted: impl Iterator<Item = &'a Arc<AssignedBlob>>) -> bool {
+    pub(super) fn replace_contents<'a>(&mut self, wanted: impl Iterator<Item = &'a Arc<AssignedBlob>>) -> bool {
         let wanted: BTreeMap<_, _> = wanted.map(|blob| ((blob.id.clone(), blob.version), blob.clone())).collect();
         let numbers = |blobs: &BTreeMap<_, Arc<AssignedBlob>>| -> Vec<_> {
             blobs.values().map(|blob| (blob.id.clone(), blob.version, blob.number)).collect()
@@ -35,7 +35,7 @@ impl Blobs {
     ///
     /// # Errors
     /// They have not arrived yet.
-    pub(super) fn login(&self, container: &ContainerSpec) -> Result<String, MissingBlob> {
+    pub(super) fn registry_credentials_for(&self, container: &ContainerSpec) -> Result<String, MissingBlob> {
         let id = &container.registry_login;
         if id.is_empty() {
             // Older releases store them in the spec.
@@ -49,7 +49,10 @@ impl Blobs {
     ///
     /// # Errors
     /// The first one that has not arrived yet.
-    pub(super) fn for_container(&self, container: &ContainerSpec) -> Result<Vec<Arc<AssignedBlob>>, MissingBlob> {
+    pub(super) fn mounted_by_container(
+        &self,
+        container: &ContainerSpec,
+    ) -> Result<Vec<Arc<AssignedBlob>>, MissingBlob> {
         let found = blob_references(container).map(|(kind, reference)| {
             let found = self.0.get(&(reference.blob_id.clone(), reference.version));
             found.cloned().ok_or_else(|| MissingBlob { kind, name: reference.name.clone() })

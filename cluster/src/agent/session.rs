@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
-use super::meter::Meter;
+use super::meter::UsageSampler;
 use super::network::DataPlaneStatus;
 use super::publisher;
 use super::reporter::Reporter;
@@ -80,7 +80,7 @@ pub(super) enum SessionError {
 impl SessionError {
     /// Whether the node is denied access, as after its removal. An election does not fix that.
     pub(super) fn is_forbidden(&self) -> bool {
-        matches!(self, Self::Refused(status) if crate::error::kind_of(status) == ErrorKind::Forbidden)
+        matches!(self, Self::Refused(status) if crate::error::error_kind_of_status(status) == ErrorKind::Forbidden)
     }
 }
 
@@ -104,21 +104,25 @@ async fn call_with_timeout_ms<T>(
     what: &'static str,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, SessionError> {
-    match config.surroundings.clock.timeout(config.timing.scale(limit_ms), call).await {
+    match config.surroundings.clock.timeout(config.timing.scaled_millis(limit_ms), call).await {
         Ok(answer) => Ok(answer?.into_inner()),
         Err(_) => Err(SessionError::Timeout(what)),
     }
 }
 
 /// Runs until something fails. `registered` is called once the leader has taken the node in.
-pub(super) async fn run(config: &AgentConfig, worker: &mut Worker, registered: impl FnOnce()) -> SessionError {
-    match try_run(config, worker, registered).await {
+pub(super) async fn run_leader_session(
+    config: &AgentConfig,
+    worker: &mut Worker,
+    registered: impl FnOnce(),
+) -> SessionError {
+    match register_and_run_session(config, worker, registered).await {
         Ok(never) => match never {},
         Err(error) => error,
     }
 }
 
-async fn try_run(
+async fn register_and_run_session(
     config: &AgentConfig,
     worker: &mut Worker,
     registered: impl FnOnce(),
@@ -138,7 +142,8 @@ async fn try_run(
         disk_trouble: publish_disk_error(config, worker.shared()),
     };
     let mut session = call_with_timeout(config, "the registration", client.session(Request::new(request))).await?;
-    let first = config.surroundings.clock.timeout(config.timing.scale(RESPONSE_TIMEOUT_MS), session.message()).await;
+    let first =
+        config.surroundings.clock.timeout(config.timing.scaled_millis(RESPONSE_TIMEOUT_MS), session.message()).await;
     let first = first.map_err(|_| SessionError::Timeout("the registration"))??.ok_or(SessionError::Ended)?;
     let session_id = first.session_id.clone();
     tracing::info!(session.id = session_id, "registered with the leader");
@@ -146,18 +151,20 @@ async fn try_run(
     config.session.send_replace(Some(first));
     registered();
     let shared = worker.shared().clone();
-    shared.reporter.send_all_again();
+    shared.reporter.mark_all_unacknowledged();
     let request = AssignmentsRequest { session_id: session_id.clone() };
     let mut assignments = call_with_timeout(config, "the request for assignments", client.assignments(request)).await?;
-    let meter = Meter::new(config.executor.clone(), worker.local().clone(), config.surroundings.clock.clone());
-    let beating = heartbeat(config, client.clone(), session_id.clone(), meter, (&shared, worker.local().clone()));
-    let telling = report_usage(config, client.clone(), &session_id, worker.local().clone());
+    let meter =
+        UsageSampler::new(config.executor.clone(), worker.local_tasks().clone(), config.surroundings.clock.clone());
+    let beating =
+        send_heartbeats(config, client.clone(), session_id.clone(), meter, (&shared, worker.local_tasks().clone()));
+    let telling = report_usage(config, client.clone(), &session_id, worker.local_tasks().clone());
     let reporting = report_statuses(config, client.clone(), session_id.clone(), &shared.reporter);
-    let acknowledging = acknowledge(config, client.clone(), &session_id, shared.carried.clone());
-    let describing = watch_description(config, description);
+    let acknowledging = acknowledge_applied_assignments(config, client.clone(), &session_id, shared.carried.clone());
+    let describing = wait_for_description_change(config, description);
     let (tunnels, output) = (watch::Sender::new(()), config.managers.channel(ConnectionKind::Output).await?);
-    let publishing = publisher::run(config, output, worker.local().clone(), tunnels.clone());
-    let moving = watch_managers(&*config.managers, &config.surroundings, &session_id, &tunnels);
+    let publishing = publisher::serve_log_subscriptions(config, output, worker.local_tasks().clone(), tunnels.clone());
+    let moving = wait_for_better_manager(&*config.managers, &config.surroundings, &session_id, &tunnels);
     tokio::pin!(beating, telling, reporting, acknowledging, describing, publishing, moving);
     loop {
         tokio::select! {
@@ -175,7 +182,7 @@ async fn try_run(
                 worker.apply_session_message(&message);
                 config.session.send_replace(Some(message));
             }
-            message = next_message(&mut assignments) => worker.apply(&session_id, message?.message.into())?,
+            message = next_message(&mut assignments) => worker.apply_assignment_batch(&session_id, message?.message.into())?,
         }
     }
 }
@@ -191,17 +198,17 @@ fn publish_disk_error(config: &AgentConfig, shared: &Shared) -> String {
     trouble
 }
 
-async fn heartbeat(
+async fn send_heartbeats(
     config: &AgentConfig,
     mut client: DispatcherClient<Channel>,
     session_id: String,
-    mut meter: Meter,
+    mut meter: UsageSampler,
     (shared, local): (&Shared, LocalTasks),
 ) -> SessionError {
     let clock = config.surroundings.clock.as_ref();
     let mut measured = Vec::new();
     loop {
-        let usage = meter.read(&measured).await;
+        let usage = meter.sample_task_usage(&measured).await;
         let reading = config.surroundings.clock.timeout(NETWORK_REPORT_TIMEOUT, config.executor.network_report());
         let network_report = reading.await.ok();
         let (session_id, busy_quarters) = (session_id.clone(), config.executor.busy_quarters());
@@ -216,20 +223,20 @@ async fn heartbeat(
             disk_trouble,
             restart_pending,
         };
-        let sent = shared.lease.moment();
+        let sent = shared.lease.current_time();
         match call_with_timeout(config, "a heartbeat", client.heartbeat(request)).await {
             Ok(answer) => {
                 measured = answer.measured_tasks;
                 let until_ns = shared.lease.renew(sent);
-                if local.has_single() {
-                    shared.disk.put_lease(until_ns);
+                if local.has_single_instance_task() {
+                    shared.disk.store_lease_expiry(until_ns);
                 }
                 let mut period = Duration::from_nanos(answer.period_ns.unsigned_abs()).max(HEARTBEAT_MIN);
                 while !period.is_zero() {
                     let pause = period.min(shared.lease.renewal_interval());
                     let has_news = clock.timeout(pause, config.executor.network_news()).await.is_ok();
                     // A task that depends on it may have come meanwhile.
-                    period = if has_news || local.has_single() { Duration::ZERO } else { period - pause };
+                    period = if has_news || local.has_single_instance_task() { Duration::ZERO } else { period - pause };
                 }
             }
             Err(error) => return error,
@@ -250,13 +257,14 @@ async fn report_usage(
     loop {
         // The sender is in `config`.
         let _ = session.wait_for(is_looked_at).await;
-        let mut meter = Meter::new(config.executor.clone(), local.clone(), clock.clone());
+        let mut meter = UsageSampler::new(config.executor.clone(), local.clone(), clock.clone());
         for pause in usage_sample_intervals() {
             if !is_looked_at(&session.borrow()) {
                 break;
             }
-            let tasks: Vec<String> = local.all().iter().map(|task| task.id.to_string()).collect();
-            let request = TellUsageRequest { session_id: session_id.to_owned(), usage: meter.read(&tasks).await };
+            let tasks: Vec<String> = local.all_assigned_tasks().iter().map(|task| task.id.to_string()).collect();
+            let request =
+                TellUsageRequest { session_id: session_id.to_owned(), usage: meter.sample_task_usage(&tasks).await };
             if let Err(error) = call_with_timeout(config, "a usage report", client.tell_usage(request)).await {
                 tracing::debug!(%error, "cannot report task resource usage");
             }
@@ -274,7 +282,7 @@ pub(super) async fn announce_restart(config: &AgentConfig) {
         client.heartbeat(farewell).await.map_err(SessionError::from)
     };
     // If the leader misses this, it marks the node down after the usual, shorter timeout.
-    let _ = config.surroundings.clock.timeout(config.timing.scale(LAST_HEARTBEAT_TIMEOUT_MS), told).await;
+    let _ = config.surroundings.clock.timeout(config.timing.scaled_millis(LAST_HEARTBEAT_TIMEOUT_MS), told).await;
 }
 
 async fn report_statuses(
@@ -285,7 +293,7 @@ async fn report_statuses(
 ) -> SessionError {
     let clock = &config.surroundings.clock;
     loop {
-        let waiting = reporter.unacknowledged();
+        let waiting = reporter.unacknowledged_statuses();
         if waiting.is_empty() {
             reporter.arrived.notified().await;
             continue;
@@ -296,7 +304,7 @@ async fn report_statuses(
             let request = UpdateTaskStatusRequest { session_id: session_id.clone(), updates };
             match call_with_timeout_ms(COMMIT_TIMEOUT_MS, config, "a report", client.update_task_status(request)).await
             {
-                Ok(_) => reporter.acknowledge(reports),
+                Ok(_) => reporter.mark_acknowledged(reports),
                 Err(error) => return error,
             }
         }
@@ -306,7 +314,7 @@ async fn report_statuses(
 }
 
 /// Acknowledges to the leader which assignment set the node's networks have applied: other nodes wait for it.
-async fn acknowledge(
+async fn acknowledge_applied_assignments(
     config: &AgentConfig,
     mut client: DispatcherClient<Channel>,
     session_id: &str,
@@ -337,7 +345,7 @@ fn to_status_update((id, status): &(TaskId, TaskStatus)) -> TaskStatusUpdate {
 
 /// Returns when another manager should relay the session. Never while a tunnel is open, so that clients attached to a
 /// container are not disconnected.
-async fn watch_managers(
+async fn wait_for_better_manager(
     managers: &dyn ManagerLink,
     AgentEnv { clock, chance, .. }: &AgentEnv,
     session_id: &str,
@@ -351,7 +359,7 @@ async fn watch_managers(
     }
 }
 
-async fn watch_description(config: &AgentConfig, registered: Option<NodeDescription>) -> SessionError {
+async fn wait_for_description_change(config: &AgentConfig, registered: Option<NodeDescription>) -> SessionError {
     loop {
         config.surroundings.clock.sleep(DESCRIBE_INTERVAL).await;
         match config.executor.describe(&config.data_path_addr).await {
@@ -394,7 +402,7 @@ mod tests {
     #[test]
     fn a_removed_node_is_shut_out_but_not_one_whose_manager_was_demoted() {
         assert!(SessionError::from(Status::permission_denied("removed")).is_forbidden());
-        let demoted = crate::error::status(Code::PermissionDenied, ErrorKind::NotAManager, "demoted");
+        let demoted = crate::error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, "demoted");
         assert!(!SessionError::from(demoted).is_forbidden());
     }
 
@@ -402,7 +410,7 @@ mod tests {
     fn a_session_goes_over_to_another_manager_when_nobody_is_in_a_container() {
         let (clock, tunnels) = (ManualClock::starting_at(0), watch::Sender::new(()));
         let surroundings = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
-        let mut moving = Box::pin(watch_managers(&Better, &surroundings, "session", &tunnels));
+        let mut moving = Box::pin(wait_for_better_manager(&Better, &surroundings, "session", &tunnels));
         assert!((&mut moving).now_or_never().is_none());
         let open = tunnels.subscribe();
         clock.advance(REBALANCE_INTERVAL * 2);

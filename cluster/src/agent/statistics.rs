@@ -11,18 +11,22 @@ use crate::metrics::ServiceUsage;
 use crate::model::{Task, TaskId};
 
 /// Sampling interval, independent of scrapes, so that a scrape does not have to read a thousand containers.
-const PERIOD: Duration = Duration::from_secs(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Samples usage periodically, if container metrics are enabled.
-pub(super) async fn run(executor: Arc<dyn Executor>, local: LocalTasks, AgentEnv { clock, measures, .. }: AgentEnv) {
-    if !measures.has_containers() {
+pub(super) async fn sample_service_usage_periodically(
+    executor: Arc<dyn Executor>,
+    local: LocalTasks,
+    AgentEnv { clock, measures, .. }: AgentEnv,
+) {
+    if !measures.has_container_metrics() {
         return;
     }
     let mut tally = UsageTotals::default();
     loop {
-        let found = executor.usage(local.all()).await;
-        measures.set_containers(tally.add_sample(&found));
-        clock.sleep(PERIOD).await;
+        let found = executor.usage(local.all_assigned_tasks()).await;
+        measures.set_service_usage(tally.add_sample(&found));
+        clock.sleep(SAMPLE_INTERVAL).await;
     }
 }
 
@@ -48,7 +52,7 @@ impl UsageTotals {
                 ServiceUsage { containers: 0, used: Usage { memory_bytes: 0, ..used } }
             });
             service.containers += 1;
-            service.used = service.used.plus(&usage.since(&before));
+            service.used = service.used.saturating_sum(&usage.usage_since(&before));
         }
         self.last = Some(found.iter().map(|(task, usage)| (task.id.clone(), *usage)).collect());
         self.services = services;

@@ -33,11 +33,16 @@ pub(crate) enum Action {
 const PAUSED: &str = "paused";
 
 /// Decides the next step of `task` (its status: what this node reached).
-pub(crate) fn step(task: &Task, observed: &ContainerObservation, network_ready: bool, now_ns: i64) -> Action {
+pub(crate) fn decide_next_action(
+    task: &Task,
+    observed: &ContainerObservation,
+    network_ready: bool,
+    now_ns: i64,
+) -> Action {
     let state = task.state();
     let (desired, is_paused) = (task.desired_state, task.status.message == PAUSED);
     let to = |state, message: &str, err: String| {
-        advance(task, observed, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
+        advanced_task_status(task, observed, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
     };
     if state > TaskState::Running {
         // The managers gave the task up while this node was unreachable.
@@ -52,7 +57,7 @@ pub(crate) fn step(task: &Task, observed: &ContainerObservation, network_ready: 
     }
     match state {
         TaskState::Running | TaskState::Starting if observed.started && !observed.running => {
-            on_container_exit(task, observed, now_ns)
+            action_after_container_exit(task, observed, now_ns)
         }
         TaskState::Running if !observed.exists => {
             to(TaskState::Failed, "failed", "task: its container no longer exists".into())
@@ -92,7 +97,7 @@ pub(crate) fn step(task: &Task, observed: &ContainerObservation, network_ready: 
 }
 
 /// The end of a container that ended by itself.
-fn on_container_exit(task: &Task, observed: &ContainerObservation, now_ns: i64) -> Action {
+fn action_after_container_exit(task: &Task, observed: &ContainerObservation, now_ns: i64) -> Action {
     let code = observed.container.exit_code;
     let (state, message, err) = match (&observed.error, code) {
         (None, 0) => (TaskState::Complete, "finished", String::new()),
@@ -100,11 +105,11 @@ fn on_container_exit(task: &Task, observed: &ContainerObservation, now_ns: i64) 
         (Some(error), 0) => (TaskState::Failed, "failed", format!("task: {error}")),
         (Some(error), code) => (TaskState::Failed, "failed", format!("task: non-zero exit ({code}): {error}")),
     };
-    advance(task, observed, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
+    advanced_task_status(task, observed, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
 }
 
 /// The status in a later state, with what is seen of the container; `None` if the state would not be later.
-pub(crate) fn advance(
+pub(crate) fn advanced_task_status(
     task: &Task,
     observed: &ContainerObservation,
     state: TaskState,
@@ -112,7 +117,7 @@ pub(crate) fn advance(
     err: String,
     now_ns: i64,
 ) -> Option<TaskStatus> {
-    let mut next = task.status.advance(state, message, now_ns)?;
+    let mut next = task.status.with_later_state(state, message, now_ns)?;
     next.err = err;
     next.draining = false;
     if observed.container != ContainerStatus::default() {
@@ -126,7 +131,7 @@ pub(crate) fn advance(
 
 /// The status of a starting task, with its container once that runs: some clients wait only for that, not for the
 /// health check.
-pub(crate) fn starting_status(task: &Task, observed: &ContainerObservation) -> Option<TaskStatus> {
+pub(crate) fn status_with_started_container(task: &Task, observed: &ContainerObservation) -> Option<TaskStatus> {
     let is_told = task.status.container.as_ref().is_some_and(|told| told.pid == observed.container.pid);
     let is_news = task.state() == TaskState::Starting && observed.running && !is_told;
     is_news.then(|| TaskStatus { container: Some(observed.container.clone()), ..task.status.clone() })
@@ -145,7 +150,7 @@ mod tests {
     }
 
     fn check(state: TaskState, desired: TaskState, observed: &ContainerObservation, expect: &str) {
-        let text = match step(&task(state, desired), observed, true, 1) {
+        let text = match decide_next_action(&task(state, desired), observed, true, 1) {
             Action::Advance(status) => format!("{:?} {}", status.state, status.err).trim_end().to_owned(),
             other => format!("{other:?}"),
         };
@@ -166,10 +171,12 @@ mod tests {
                 paused,
                 ..ContainerObservation::default()
             };
-            let Action::Advance(status) = step(&task, &observed, true, 0) else { panic!("nothing is reported") };
+            let Action::Advance(status) = decide_next_action(&task, &observed, true, 0) else {
+                panic!("nothing is reported")
+            };
             assert_eq!((status.state, status.draining), (TaskState::Running, paused));
             task.status = status;
-            assert!(matches!(step(&task, &observed, true, 0), Action::Wait));
+            assert!(matches!(decide_next_action(&task, &observed, true, 0), Action::Wait));
         }
     }
 
@@ -227,9 +234,9 @@ mod tests {
     fn it_is_made_and_started_only_on_a_node_that_carries_its_networks() {
         let made = ContainerObservation { exists: true, ..ContainerObservation::default() };
         let nothing = ContainerObservation::default();
-        assert_eq!(step(&task(TaskState::Preparing, RUNNING), &nothing, false, 1), Action::WaitNetwork);
-        assert_eq!(step(&task(TaskState::Ready, RUNNING), &made, false, 1), Action::WaitNetwork);
-        assert_eq!(step(&task(TaskState::Starting, RUNNING), &made, false, 1), Action::WaitNetwork);
+        assert_eq!(decide_next_action(&task(TaskState::Preparing, RUNNING), &nothing, false, 1), Action::WaitNetwork);
+        assert_eq!(decide_next_action(&task(TaskState::Ready, RUNNING), &made, false, 1), Action::WaitNetwork);
+        assert_eq!(decide_next_action(&task(TaskState::Starting, RUNNING), &made, false, 1), Action::WaitNetwork);
     }
 
     const STATES: [TaskState; 11] = [
@@ -258,7 +265,7 @@ mod tests {
                 container: ContainerStatus { exit_code: code, ..ContainerStatus::default() },
                 ..ContainerObservation::default()
             };
-            if let Action::Advance(next) = step(&task(STATES[state], desired), &observed, true, 1) {
+            if let Action::Advance(next) = decide_next_action(&task(STATES[state], desired), &observed, true, 1) {
                 prop_assert!(next.state > STATES[state]);
             }
         }

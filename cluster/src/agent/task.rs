@@ -1,4 +1,4 @@
-//! The task manager: runs the actions that [`step`] returns until the task ends, and removes its container once it is
+//! The task manager: runs the actions that [`decide_next_action`] returns until the task ends, and removes its container once it is
 //! unassigned. Cancellation leaves everything in place for the next agent to resume.
 
 use std::borrow::Cow;
@@ -12,13 +12,13 @@ use tracing::field::Empty;
 
 /// Prefix of the reason why an in-place update failed, when secrets or configs are the cause.
 const FILES_ERROR_PREFIX: &str = "its files: ";
-use super::disk::Disk;
-use super::drains::Drains;
+use super::disk::WorkerStateDir;
+use super::drains::TaskDrainer;
 use super::lease::Lease;
 use super::network::DataPlaneStatus;
 use super::reporter::Reporter;
-use super::secrets::{Blobs, MissingBlob};
-use super::step::{Action, advance, starting_status, step};
+use super::secrets::{MissingBlob, SecretCache};
+use super::step::{Action, advanced_task_status, decide_next_action, status_with_started_container};
 use crate::env::Clock;
 use crate::executor::{ContainerObservation, Controller, ExecutorError};
 use crate::model::{NOT_ADJUSTED, PREDEFINED_NETWORKS, PublishMode, Task, TaskState, TaskStatus, blob_references};
@@ -41,7 +41,7 @@ const BUSY_LOOP_DELAY: Duration = Duration::from_millis(10);
 /// Status error of a single-instance task that was stopped because its lease expired.
 const LEASE_EXPIRED_MESSAGE: &str = "stopped: no manager was reachable, and another task may have taken its place";
 
-/// Status error of a task whose `post_start` hooks are still running. They have no timeout.
+/// Status error of a task whose `run_post_start_hooks` hooks are still running. They have no timeout.
 const HOOKS_PENDING_MESSAGE: &str = "its post_start hooks have not ended yet";
 
 /// What the managers want of a task.
@@ -56,7 +56,7 @@ pub(super) enum DesiredTask {
 /// What all tasks of a node share.
 pub(super) struct Shared {
     /// The worker's persistent state.
-    pub disk: Disk,
+    pub disk: WorkerStateDir,
     /// How long single-instance tasks may keep running.
     pub lease: Lease,
     /// Queues status reports for the leader.
@@ -64,9 +64,9 @@ pub(super) struct Shared {
     /// Networks that are ready.
     pub carried: watch::Receiver<DataPlaneStatus>,
     /// Secrets and configs that are here.
-    pub blobs: watch::Receiver<Blobs>,
+    pub blobs: watch::Receiver<SecretCache>,
     /// Tracks when a task stops receiving new connections.
-    pub drains: Drains,
+    pub drains: TaskDrainer,
     /// Time.
     pub clock: Arc<dyn Clock>,
 }
@@ -78,7 +78,7 @@ pub(super) struct TaskManager {
     controller: Arc<dyn Controller>,
     shared: Arc<Shared>,
     /// Secrets and configs that are here.
-    blobs: watch::Receiver<Blobs>,
+    blobs: watch::Receiver<SecretCache>,
     /// The versions that the running container has of them; `None` where that is not known.
     given: Option<Vec<u64>>,
     retry: Duration,
@@ -107,7 +107,7 @@ impl TaskManager {
         controller: Arc<dyn Controller>,
         shared: Arc<Shared>,
     ) -> Self {
-        let (blobs, renewals) = (shared.blobs.clone(), shared.lease.renewals());
+        let (blobs, renewals) = (shared.blobs.clone(), shared.lease.subscribe_to_renewals());
         Self {
             task,
             wanted,
@@ -127,12 +127,12 @@ impl TaskManager {
     }
 
     /// Works until the task is no longer assigned and its container is gone.
-    pub(super) async fn run(mut self) {
-        self.shared.reporter.report(&self.task.id, self.task.status.clone());
+    pub(super) async fn run_until_task_removed(mut self) {
+        self.shared.reporter.queue_task_status(&self.task.id, self.task.status.clone());
         loop {
             let wanted = self.wanted.borrow_and_update().clone();
             match wanted {
-                DesiredTask::Removed => return self.remove().await,
+                DesiredTask::Removed => return self.remove_container_and_state().await,
                 DesiredTask::Assigned(task) => self.apply_assignment(&task),
             }
             if !self.run_step().await {
@@ -155,7 +155,7 @@ impl TaskManager {
             self.task.status = own;
         }
         if changed {
-            self.shared.disk.put_task(&self.task);
+            self.shared.disk.store_task(&self.task);
         }
     }
 
@@ -163,7 +163,7 @@ impl TaskManager {
         self.task.state()
     }
 
-    fn network_ready(&self) -> bool {
+    fn are_task_networks_ready(&self) -> bool {
         let carried = self.shared.carried.borrow();
         let networks = self.task.networks.iter().map(|n| n.network_id.as_str());
         networks.filter(|id| !PREDEFINED_NETWORKS.contains(id)).all(|id| carried.networks.contains(id))
@@ -172,29 +172,29 @@ impl TaskManager {
     /// One step; false when the agent ends.
     async fn run_step(&mut self) -> bool {
         // Before it was prepared there is nothing to see.
-        let observed = if self.state() < TaskState::Preparing && self.task.is_wanted() {
+        let observed = if self.state() < TaskState::Preparing && self.task.is_desired_to_run() {
             Ok(ContainerObservation::default())
         } else {
             self.controller.observe().await
         };
         let observed = match observed {
             Ok(observed) => observed,
-            Err(error) => return self.back_off("cannot inspect the container", &error).await,
+            Err(error) => return self.report_error_and_back_off("cannot inspect the container", &error).await,
         };
-        if observed.exists && self.task.is_wanted() && !self.adjusted {
+        if observed.exists && self.task.is_desired_to_run() && !self.adjusted {
             self.update_container().await;
         }
-        if let Some(status) = starting_status(&self.task, &observed) {
+        if let Some(status) = status_with_started_container(&self.task, &observed) {
             self.task.status = status.clone();
-            self.shared.reporter.report(&self.task.id, status);
+            self.shared.reporter.queue_task_status(&self.task.id, status);
         }
         let is_alone = self.task.desired_state == TaskState::Running
-            && (self.is_let_go || self.lease_left() == Some(Duration::ZERO));
+            && (self.is_let_go || self.remaining_lease_time() == Some(Duration::ZERO));
         let wanted = match is_alone {
             true => Cow::Owned(Task { desired_state: TaskState::Shutdown, ..self.task.clone() }),
             false => Cow::Borrowed(&self.task),
         };
-        let action = step(&wanted, &observed, self.network_ready(), self.shared.clock.now_ns());
+        let action = decide_next_action(&wanted, &observed, self.are_task_networks_ready(), self.shared.clock.now_ns());
         match action {
             Action::Advance(mut status) => {
                 if is_alone {
@@ -203,43 +203,43 @@ impl TaskManager {
                 self.set_status(status);
                 true
             }
-            Action::Prepare => self.prepare(&observed).await,
-            Action::Start => self.start(&observed).await,
-            Action::PostStart => self.post_start(&observed).await,
+            Action::Prepare => self.prepare_image_and_container(&observed).await,
+            Action::Start => self.start_container(&observed).await,
+            Action::PostStart => self.run_post_start_hooks(&observed).await,
             Action::Stop { drain } => {
                 self.is_let_go |= is_alone;
-                self.stop(drain).await
+                self.drain_and_stop_container(drain).await
             }
-            Action::StopUnhealthy => self.stop_unhealthy(&observed).await,
+            Action::StopUnhealthy => self.stop_unhealthy_container(&observed).await,
             Action::Wait if observed.running => match self.refresh_secrets().await {
                 Ok(()) => {
-                    self.forward_lease().await;
-                    self.wait(true).await
+                    self.forward_lease_to_shim().await;
+                    self.wait_for_task_change(true).await
                 }
                 Err(error) => {
                     // Forget the versions, so that the next ones are delivered whichever they are, which clears this
                     // error.
                     self.given = None;
-                    self.forward_lease().await;
-                    self.back_off(
+                    self.forward_lease_to_shim().await;
+                    self.report_error_and_back_off(
                         "secrets and configs cannot be changed",
                         &format!("{NOT_ADJUSTED}{FILES_ERROR_PREFIX}{error}"),
                     )
                     .await
                 }
             },
-            Action::Wait => self.wait(true).await,
-            Action::WaitNetwork => self.wait_network().await,
+            Action::Wait => self.wait_for_task_change(true).await,
+            Action::WaitNetwork => self.wait_for_task_networks().await,
             Action::Done => {
-                self.remove_unused(&observed).await;
-                self.wait(false).await
+                self.remove_never_started_container(&observed).await;
+                self.wait_for_task_change(false).await
             }
         }
     }
 
     /// Removes a container that was never started: it has no output, and a prune would take it for one that is about to
     /// start. One that is not observed may still be being created.
-    async fn remove_unused(&self, observed: &ContainerObservation) {
+    async fn remove_never_started_container(&self, observed: &ContainerObservation) {
         let is_used = self.task.has_started() || observed.started || observed.error.is_some();
         if !is_used && let Err(error) = self.controller.remove().await {
             tracing::warn!(%error, "cannot remove the unused container; it stays until its task is removed");
@@ -247,25 +247,25 @@ impl TaskManager {
     }
 
     /// How long it may run while no leader answers; `None`: for ever.
-    fn lease_left(&self) -> Option<Duration> {
-        self.task.spec.single.then(|| self.shared.lease.remaining())
+    fn remaining_lease_time(&self) -> Option<Duration> {
+        self.task.spec.single.then(|| self.shared.lease.time_until_expiry())
     }
 
     /// Forwards the remaining lease time to the container's shim: if this agent dies, nothing else would stop it.
-    async fn forward_lease(&mut self) {
+    async fn forward_lease_to_shim(&mut self) {
         let renewals = *self.renewals.borrow_and_update();
-        if self.lease_left().is_none_or(|left| left.is_zero()) || self.leased == Some(renewals) {
+        if self.remaining_lease_time().is_none_or(|left| left.is_zero()) || self.leased == Some(renewals) {
             return;
         }
-        let telling = self.controller.lease(self.shared.lease.remaining_without_agent());
+        let telling = self.controller.lease(self.shared.lease.time_until_shim_deadline());
         let told = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, telling).await;
         match told.unwrap_or_else(|_| Err(ExecutorError::Temporary("its shim does not answer".to_owned()))) {
             Ok(()) => {
                 self.leased = Some(renewals);
                 if self.task.status.single_since != self.task.single_since {
                     self.task.status.single_since = self.task.single_since;
-                    self.shared.disk.put_task(&self.task);
-                    self.shared.reporter.report(&self.task.id, self.task.status.clone());
+                    self.shared.disk.store_task(&self.task);
+                    self.shared.reporter.queue_task_status(&self.task.id, self.task.status.clone());
                 }
             }
             // A shim of an earlier release always rejects it, and is retried at every renewal.
@@ -278,12 +278,12 @@ impl TaskManager {
     }
 
     /// Forwards every lease renewal during `work`: draining and hooks may take longer than one lease.
-    async fn with_lease<T>(&self, work: impl Future<Output = T>) -> T {
+    async fn run_while_forwarding_lease<T>(&self, work: impl Future<Output = T>) -> T {
         let mut renewals = self.renewals.clone();
         let renewing = async {
             while self.task.spec.single && !self.is_let_go && renewals.changed().await.is_ok() {
-                if !self.shared.lease.remaining().is_zero() {
-                    let telling = self.controller.lease(self.shared.lease.remaining_without_agent());
+                if !self.shared.lease.time_until_expiry().is_zero() {
+                    let telling = self.controller.lease(self.shared.lease.time_until_shim_deadline());
                     // A shim that misses the renewal stops its container earlier, which is safe.
                     let _ = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, telling).await;
                 }
@@ -299,7 +299,7 @@ impl TaskManager {
 
     /// Updates the container in place. A failure does not stop it: it is reported, and retried at the next poll.
     async fn update_container(&mut self) {
-        self.adjusted_early = !self.network_ready();
+        self.adjusted_early = !self.are_task_networks_ready();
         match self.controller.adjust(&self.task).await {
             Ok(()) => {
                 self.adjusted = true;
@@ -315,8 +315,8 @@ impl TaskManager {
     }
 
     /// Goes on to a later state, with what is seen of the container.
-    fn advance(&mut self, seen: &ContainerObservation, state: TaskState, message: &str, err: String) {
-        if let Some(status) = advance(&self.task, seen, state, message, err, self.shared.clock.now_ns()) {
+    fn advance_task_state(&mut self, seen: &ContainerObservation, state: TaskState, message: &str, err: String) {
+        if let Some(status) = advanced_task_status(&self.task, seen, state, message, err, self.shared.clock.now_ns()) {
             self.set_status(status);
         }
     }
@@ -325,20 +325,20 @@ impl TaskManager {
         let state = status.state;
         tracing::info!(state = ?state, err = status.err, "task");
         if self.state() < TaskState::Running && matches!(state, TaskState::Rejected | TaskState::Failed) {
-            self.shared.disk.request_probe();
+            self.shared.disk.request_free_space_probe();
         }
         self.retry = RETRY_MIN;
         self.task.status = status.clone();
         // The states before are cheap to go through again, and its container shows whether it was started.
         if state > TaskState::Starting {
-            self.shared.disk.put_task(&self.task);
+            self.shared.disk.store_task(&self.task);
         }
-        self.shared.reporter.report(&self.task.id, status);
+        self.shared.reporter.queue_task_status(&self.task.id, status);
     }
 
     /// A pull may last: it is given up when the task is no longer wanted.
-    async fn prepare(&mut self, observed: &ContainerObservation) -> bool {
-        let found = self.blobs.borrow_and_update().login(&self.task.spec.container);
+    async fn prepare_image_and_container(&mut self, observed: &ContainerObservation) -> bool {
+        let found = self.blobs.borrow_and_update().registry_credentials_for(&self.task.spec.container);
         let registry_auth = match found {
             Ok(found) => found,
             Err(missing) => return self.wait_for_secrets(&missing).await,
@@ -351,36 +351,36 @@ impl TaskManager {
         };
         if outcome.is_ok() {
             let seen = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
-            self.advance(&seen, TaskState::Ready, "prepared", String::new());
+            self.advance_task_state(&seen, TaskState::Ready, "prepared", String::new());
             return true;
         }
-        self.handle_outcome(outcome, observed).await
+        self.handle_executor_result(outcome, observed).await
     }
 
     /// The container is handed its secrets and configs, which are nowhere but in the memory of this node.
-    async fn start(&mut self, observed: &ContainerObservation) -> bool {
-        let found = self.blobs.borrow_and_update().for_container(&self.task.spec.container);
+    async fn start_container(&mut self, observed: &ContainerObservation) -> bool {
+        let found = self.blobs.borrow_and_update().mounted_by_container(&self.task.spec.container);
         let blobs = match found {
             Ok(found) => found,
             Err(missing) => return self.wait_for_secrets(&missing).await,
         };
-        let lease = self.lease_left().map(|_| self.shared.lease.remaining_without_agent());
+        let lease = self.remaining_lease_time().map(|_| self.shared.lease.time_until_shim_deadline());
         let span = tracing::info_span!(target: TRACED, "start", error = Empty);
         let outcome = traced(span, self.controller.start(&blobs, lease)).await;
         if std::mem::replace(&mut self.was_started, true) {
             self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
         }
-        self.handle_outcome(outcome, observed).await
+        self.handle_executor_result(outcome, observed).await
     }
 
     /// The task has failed where one of its hooks has. They are given up when it is no longer wanted, or may run no longer.
-    async fn post_start(&mut self, observed: &ContainerObservation) -> bool {
+    async fn run_post_start_hooks(&mut self, observed: &ContainerObservation) -> bool {
         let controller = self.controller.clone();
         let span = tracing::info_span!(target: TRACED, "post_start", error = Empty);
         let mut hooks = pin!(traced(span, controller.post_start()));
         let (mut patience, mut is_held_up) = (self.shared.clock.sleep(POLL_INTERVAL), false);
         let outcome = loop {
-            let has_lease = self.lease_left().is_some_and(|left| !left.is_zero());
+            let has_lease = self.remaining_lease_time().is_some_and(|left| !left.is_zero());
             tokio::select! {
                 outcome = &mut hooks => break outcome,
                 () = &mut patience, if !is_held_up => {
@@ -388,9 +388,9 @@ impl TaskManager {
                     self.report_error(HOOKS_PENDING_MESSAGE.to_owned());
                 }
                 unwanted = wait_for_stop_request(&mut self.wanted) => return unwanted,
-                () = self.shared.lease.expired(), if has_lease => return true,
+                () = self.shared.lease.wait_until_expired(), if has_lease => return true,
                 renewed = self.renewals.changed(), if has_lease => match renewed {
-                    Ok(()) => self.forward_lease().await,
+                    Ok(()) => self.forward_lease_to_shim().await,
                     Err(_) => return false,
                 },
             }
@@ -400,10 +400,10 @@ impl TaskManager {
         }
         match outcome {
             Ok(()) => true,
-            Err(error) if error.is_retryable() => self.back_off("trying again", &error).await,
+            Err(error) if error.is_retryable() => self.report_error_and_back_off("trying again", &error).await,
             // If the container has exited by itself, its exit status is reported instead.
             Err(_) if self.controller.observe().await.is_ok_and(|seen| !seen.running) => true,
-            Err(error) => self.stop_failed(observed, "starting", error.to_string()).await,
+            Err(error) => self.stop_container_and_fail_task(observed, "starting", error.to_string()).await,
         }
     }
 
@@ -417,17 +417,19 @@ impl TaskManager {
     }
 
     /// Whether it finds secrets or configs as files, which may change while it runs.
-    fn has_files(&self) -> bool {
+    fn mounts_secrets_or_configs(&self) -> bool {
         blob_references(&self.task.spec.container).next().is_some()
     }
 
     /// Hands the running container what is new of its secrets and configs, where its service wants that.
     async fn refresh_secrets(&mut self) -> Result<(), ExecutorError> {
-        if !self.has_files() {
+        if !self.mounts_secrets_or_configs() {
             return Ok(());
         }
         // A missing secret or config wakes the task when it arrives.
-        let Ok(blobs) = self.blobs.borrow_and_update().for_container(&self.task.spec.container) else { return Ok(()) };
+        let Ok(blobs) = self.blobs.borrow_and_update().mounted_by_container(&self.task.spec.container) else {
+            return Ok(());
+        };
         let numbers: Vec<u64> = blobs.iter().map(|blob| blob.number).collect();
         if self.given.as_ref() != Some(&numbers) {
             self.controller.refresh(&blobs).await?;
@@ -446,33 +448,37 @@ impl TaskManager {
     }
 
     /// Goes on after success, ends the task after a fatal failure, and tries again after another.
-    async fn handle_outcome(&mut self, outcome: Result<(), ExecutorError>, observed: &ContainerObservation) -> bool {
+    async fn handle_executor_result(
+        &mut self,
+        outcome: Result<(), ExecutorError>,
+        observed: &ContainerObservation,
+    ) -> bool {
         match outcome {
             Ok(()) => true,
-            Err(error) if error.is_retryable() => self.back_off("trying again", &error).await,
+            Err(error) if error.is_retryable() => self.report_error_and_back_off("trying again", &error).await,
             Err(error) => {
                 let (state, message) = if self.state() < TaskState::Starting {
                     (TaskState::Rejected, "preparing")
                 } else {
                     (TaskState::Failed, "starting")
                 };
-                self.advance(observed, state, message, error.to_string());
+                self.advance_task_state(observed, state, message, error.to_string());
                 true
             }
         }
     }
 
     /// Reports the error and waits with exponential backoff.
-    async fn back_off(&mut self, what: &str, error: &(impl Display + Sync)) -> bool {
+    async fn report_error_and_back_off(&mut self, what: &str, error: &(impl Display + Sync)) -> bool {
         tracing::warn!(%error, what, "task");
         if self.state() < TaskState::Running {
-            self.shared.disk.request_probe();
+            self.shared.disk.request_free_space_probe();
         }
         self.report_error(error.to_string());
         let pause = self.retry;
         self.retry = (self.retry * 2).min(RETRY_MAX);
-        let lease_left = self.lease_left().filter(|left| !left.is_zero());
-        let has_files = self.state() == TaskState::Running && self.has_files();
+        let lease_left = self.remaining_lease_time().filter(|left| !left.is_zero());
+        let has_files = self.state() == TaskState::Running && self.mounts_secrets_or_configs();
         tokio::select! {
             () = self.shared.clock.sleep(lease_left.map_or(pause, |left| left.min(pause))) => true,
             changed = self.blobs.changed(), if has_files => changed.is_ok(),
@@ -484,29 +490,29 @@ impl TaskManager {
     fn report_error(&mut self, reason: String) {
         if self.task.status.err != reason {
             self.task.status.err = reason;
-            self.shared.reporter.report(&self.task.id, self.task.status.clone());
+            self.shared.reporter.queue_task_status(&self.task.id, self.task.status.clone());
         }
     }
 
-    async fn stop(&mut self, drain: bool) -> bool {
-        if drain && (self.on_overlay() || self.has_host_ports()) {
-            self.with_lease(self.drain()).await;
+    async fn drain_and_stop_container(&mut self, drain: bool) -> bool {
+        if drain && (self.has_overlay_address() || self.has_host_ports()) {
+            self.run_while_forwarding_lease(self.drain_connections()).await;
         }
-        match self.shut_down().await {
+        match self.shut_down_container().await {
             Ok(()) => {
                 self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
                 true
             }
-            Err(error) => self.back_off("the container does not stop", &error).await,
+            Err(error) => self.report_error_and_back_off("the container does not stop", &error).await,
         }
     }
 
-    async fn shut_down(&self) -> Result<(), ExecutorError> {
+    async fn shut_down_container(&self) -> Result<(), ExecutorError> {
         let span = tracing::info_span!(target: TRACED, "stop", error = Empty);
-        self.with_lease(traced(span, self.controller.shutdown())).await
+        self.run_while_forwarding_lease(traced(span, self.controller.shutdown())).await
     }
 
-    fn on_overlay(&self) -> bool {
+    fn has_overlay_address(&self) -> bool {
         self.task.networks.iter().any(|n| !n.address.is_empty())
     }
 
@@ -516,12 +522,12 @@ impl TaskManager {
         !is_hosts && self.task.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Host)
     }
 
-    async fn stop_unhealthy(&mut self, observed: &ContainerObservation) -> bool {
-        if self.state() == TaskState::Running && self.on_overlay() {
-            self.announce_drain().await;
+    async fn stop_unhealthy_container(&mut self, observed: &ContainerObservation) -> bool {
+        if self.state() == TaskState::Running && self.has_overlay_address() {
+            self.report_draining_and_wait().await;
         }
         let separator = if observed.health_output.is_empty() { "" } else { ": " };
-        self.stop_failed(
+        self.stop_container_and_fail_task(
             observed,
             "unhealthy",
             format!("task: unhealthy container{separator}{}", observed.health_output),
@@ -530,24 +536,29 @@ impl TaskManager {
     }
 
     /// Stops the container before reporting failure, so that no replacement starts while it still runs.
-    async fn stop_failed(&mut self, observed: &ContainerObservation, message: &str, err: String) -> bool {
-        if let Err(error) = self.shut_down().await {
-            return self.back_off("the container does not stop", &error).await;
+    async fn stop_container_and_fail_task(
+        &mut self,
+        observed: &ContainerObservation,
+        message: &str,
+        err: String,
+    ) -> bool {
+        if let Err(error) = self.shut_down_container().await {
+            return self.report_error_and_back_off("the container does not stop", &error).await;
         }
         let seen = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
-        self.advance(&seen, TaskState::Failed, message, err);
+        self.advance_task_state(&seen, TaskState::Failed, message, err);
         true
     }
 
     /// Only this node knows that the task must stop: reports it as draining, and lets it serve until the other nodes
     /// know.
-    async fn announce_drain(&mut self) {
+    async fn report_draining_and_wait(&mut self) {
         if self.task.status.draining {
             return;
         }
         self.task.status.draining = true;
-        self.shared.disk.put_task(&self.task);
-        self.shared.reporter.report(&self.task.id, self.task.status.clone());
+        self.shared.disk.store_task(&self.task);
+        self.shared.reporter.queue_task_status(&self.task.id, self.task.status.clone());
         let told = self.shared.reporter.wait_until_acknowledged(&self.task.id);
         if self.shared.clock.timeout(DRAIN_REPORT_TIMEOUT, told).await.is_err() {
             tracing::debug!("stopping the task before a manager has acknowledged that it drains");
@@ -556,32 +567,32 @@ impl TaskManager {
     }
 
     /// New connections go elsewhere first, then those that it has may end.
-    async fn drain(&self) {
+    async fn drain_connections(&self) {
         if self.has_host_ports()
             && let Err(error) = self.controller.close_ports().await
         {
             tracing::warn!(%error, "cannot close the published ports; new connections arrive until the container \
                          stops");
         }
-        if self.on_overlay() {
+        if self.has_overlay_address() {
             self.shared.drains.wait_until_unrouted(&self.task.id).await;
         }
-        let longest = Duration::from_nanos(self.task.spec.drain_ns().unsigned_abs());
-        self.shared.drains.wait_for_connections(self.controller.as_ref(), longest).await;
+        let longest = Duration::from_nanos(self.task.spec.connection_drain_timeout_ns().unsigned_abs());
+        self.shared.drains.wait_for_connections_to_close(self.controller.as_ref(), longest).await;
     }
 
-    async fn wait(&mut self, for_container: bool) -> bool {
+    async fn wait_for_task_change(&mut self, for_container: bool) -> bool {
         let mut carried = self.shared.carried.clone();
         carried.mark_unchanged();
-        if self.adjusted_early && self.network_ready() {
+        if self.adjusted_early && self.are_task_networks_ready() {
             (self.adjusted, self.adjusted_early) = (false, false);
             return true;
         }
         let controller = self.controller.clone();
-        let has_files = for_container && self.has_files();
-        let has_lease = for_container && self.lease_left().is_some_and(|left| !left.is_zero());
+        let has_files = for_container && self.mounts_secrets_or_configs();
+        let has_lease = for_container && self.remaining_lease_time().is_some_and(|left| !left.is_zero());
         tokio::select! {
-            () = self.shared.lease.expired(), if has_lease => true,
+            () = self.shared.lease.wait_until_expired(), if has_lease => true,
             renewed = self.renewals.changed(), if has_lease => renewed.is_ok(),
             changed = self.wanted.changed() => changed.is_ok(),
             changed = self.blobs.changed(), if has_files => changed.is_ok(),
@@ -594,10 +605,10 @@ impl TaskManager {
         }
     }
 
-    async fn wait_network(&mut self) -> bool {
+    async fn wait_for_task_networks(&mut self) -> bool {
         let mut carried = self.shared.carried.clone();
         carried.mark_unchanged();
-        if self.network_ready() {
+        if self.are_task_networks_ready() {
             return true;
         }
         let trouble = {
@@ -614,7 +625,7 @@ impl TaskManager {
         }
     }
 
-    async fn remove(mut self) {
+    async fn remove_container_and_state(mut self) {
         loop {
             let removing = async {
                 match self.controller.shutdown().await {
@@ -632,7 +643,7 @@ impl TaskManager {
             }
         }
         self.shared.disk.remove_task(&self.task.id);
-        self.shared.reporter.forget(&self.task.id);
+        self.shared.reporter.remove_task_status(&self.task.id);
     }
 }
 
@@ -640,7 +651,7 @@ impl TaskManager {
 async fn wait_for_stop_request(wanted: &mut watch::Receiver<DesiredTask>) -> bool {
     let unwanted = |wanted: &DesiredTask| match wanted {
         DesiredTask::Removed => true,
-        DesiredTask::Assigned(task) => !task.is_wanted(),
+        DesiredTask::Assigned(task) => !task.is_desired_to_run(),
     };
     wanted.wait_for(unwanted).await.is_ok()
 }

@@ -37,12 +37,12 @@ impl Slow {
 fn alone(hands: &ManualClock, state: &std::path::Path, until_ns: i64) -> (Arc<Shared>, Task) {
     let clock: Arc<dyn Clock> = Arc::new(hands.clone());
     let shared = Arc::new(Shared {
-        disk: Disk::open(state, state).unwrap(),
-        lease: Lease::resumed(clock.clone(), Duration::from_secs(16), Some(until_ns)),
+        disk: WorkerStateDir::open(state, state).unwrap(),
+        lease: Lease::resume_from_expiry(clock.clone(), Duration::from_secs(16), Some(until_ns)),
         reporter: Reporter::default(),
         carried: watch::channel(DataPlaneStatus::default()).1,
-        blobs: watch::channel(Blobs::default()).1,
-        drains: Drains::new(None, Duration::ZERO, Duration::from_secs(2), clock.clone()),
+        blobs: watch::channel(SecretCache::default()).1,
+        drains: TaskDrainer::new(None, Duration::ZERO, Duration::from_secs(2), clock.clone()),
         clock,
     });
     let task = Task {
@@ -138,7 +138,7 @@ async fn what_is_stopped_for_want_of_a_leader_has_not_ended_by_itself() {
 
     let mut stopping = Box::pin(manager.run_step());
     assert_eq!((&mut stopping).now_or_never(), None);
-    shared.lease.renew(shared.lease.moment());
+    shared.lease.renew(shared.lease.current_time());
     assert_eq!((&mut stopping).now_or_never(), None);
     assert!(controller.leases.lock().unwrap().is_empty(), "it gets no more time");
     controller.may_end.send_replace(true);
@@ -186,7 +186,7 @@ async fn a_hook_that_fails_ends_its_task_and_one_that_hangs_keeps_none() {
     let mut hanging = manager();
     let mut waiting = Box::pin(hanging.run_step());
     assert_eq!((&mut waiting).now_or_never(), None);
-    let said = || shared.reporter.unacknowledged()[0].1.err.clone();
+    let said = || shared.reporter.unacknowledged_statuses()[0].1.err.clone();
     assert_eq!(said(), "");
     hands.advance(POLL_INTERVAL);
     assert_eq!(((&mut waiting).now_or_never(), said()), (None, HOOKS_PENDING_MESSAGE.to_owned()));
@@ -214,7 +214,7 @@ async fn a_container_is_told_how_long_it_may_run_without_its_agent() {
     assert_eq!((manager.run_step().now_or_never(), told()), (None, vec![18]), "there is nothing new");
     let mut waiting = Box::pin(manager.run_step());
     assert_eq!((&mut waiting).now_or_never(), None);
-    let sent = shared.lease.moment();
+    let sent = shared.lease.current_time();
     hands.advance(Duration::from_secs(1));
     shared.lease.renew(sent);
     assert!(waiting.await, "it looks again at once");
@@ -303,7 +303,7 @@ async fn a_container_keeps_its_lease_while_its_clients_and_hooks_end() {
     for clients in [1, 1, 0, 0] {
         controller.clients.send_replace(clients);
         hands.advance(Duration::from_secs(1));
-        shared.lease.renew(shared.lease.moment());
+        shared.lease.renew(shared.lease.current_time());
         assert_eq!((&mut stopping).now_or_never(), None);
         assert_eq!(controller.leases.lock().unwrap().pop(), Some(Duration::from_secs(18)), "{clients} clients");
     }

@@ -25,20 +25,21 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// It cannot be opened, or is not known to this release.
-pub(super) async fn open(
+pub(super) async fn open_tunnel_target(
     executor: &dyn Executor,
     container: Option<Arc<dyn Controller>>,
     end: Option<&TunnelEnd>,
 ) -> Result<OpenedTunnel, TunnelOpenError> {
     match (container, end) {
-        (_, None) => Err(open_error("the node runs a release that cannot do this: upgrade it")),
+        (_, None) => Err(tunnel_open_error("the node runs a release that cannot do this: upgrade it")),
         (_, Some(TunnelEnd::Examination { repair })) => {
-            let found = executor.examine_network(*repair).await.map_err(|error| open_error(&error.to_string()))?;
+            let found =
+                executor.examine_network(*repair).await.map_err(|error| tunnel_open_error(&error.to_string()))?;
             let stream = Box::new(tokio::io::join(std::io::Cursor::new(found), tokio::io::sink()));
             Ok(OpenedTunnel { stream, program: None, terminal: false, takes_input: false, warnings: Vec::new() })
         }
         (Some(container), Some(end)) => container.open(end).await,
-        (None, _) => Err(open_error("the task is no longer on its node")),
+        (None, _) => Err(tunnel_open_error("the task is no longer on its node")),
     }
 }
 
@@ -46,7 +47,7 @@ pub(super) async fn open(
 ///
 /// # Errors
 /// The leader is unreachable, or the client no longer waits for the tunnel.
-pub(super) async fn serve(
+pub(super) async fn relay_tunnel_to_leader(
     managers: &dyn ManagerLink,
     clock: &dyn Clock,
     opened: Result<OpenedTunnel, TunnelOpenError>,
@@ -86,12 +87,12 @@ pub(super) async fn serve(
         }
     };
     let patience = async { clock.sleep(DRAIN_TIMEOUT).await };
-    if let Err(error) = tunnel::carry(stream, parts, sender, signalled, &Notify::new(), patience).await {
+    if let Err(error) = tunnel::relay_bytes(stream, parts, sender, signalled, &Notify::new(), patience).await {
         tracing::debug!(%error, "the tunnel was cut");
     }
     Ok(())
 }
 
-fn open_error(message: &str) -> TunnelOpenError {
+fn tunnel_open_error(message: &str) -> TunnelOpenError {
     TunnelOpenError { message: message.to_owned(), exit_code: 1 }
 }

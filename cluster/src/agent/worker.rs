@@ -12,12 +12,12 @@ use tracing::Instrument;
 
 use super::AgentConfig;
 use super::assigned::{Assigned, OutOfSequence};
-use super::disk::Disk;
-use super::drains::Drains;
+use super::disk::WorkerStateDir;
+use super::drains::TaskDrainer;
 use super::lease::Lease;
 use super::network::{self, AssignmentSetId, DataPlaneStatus};
 use super::reporter::Reporter;
-use super::secrets::Blobs;
+use super::secrets::SecretCache;
 use super::statistics;
 use super::task::{DesiredTask, Shared, TaskManager};
 use crate::api::SessionMessage;
@@ -42,22 +42,22 @@ impl LocalTasks {
     }
 
     /// All of them, as assigned.
-    pub(super) fn all(&self) -> Vec<Arc<Task>> {
+    pub(super) fn all_assigned_tasks(&self) -> Vec<Arc<Task>> {
         self.lock().assigned.values().cloned().collect()
     }
 
     /// Whether any task is single-instance.
-    pub(super) fn has_single(&self) -> bool {
+    pub(super) fn has_single_instance_task(&self) -> bool {
         self.lock().assigned.values().any(|task| task.spec.single)
     }
 
     /// Whether a task manager on this node handles the task.
-    fn is_managed(&self, id: &str) -> bool {
+    fn has_task_manager(&self, id: &str) -> bool {
         let local = self.lock();
         local.assigned.contains_key(id) || local.leaving.contains(id)
     }
 
-    fn set(&self, local: Local) {
+    fn replace_tasks(&self, local: Local) {
         *self.lock() = local;
     }
 
@@ -81,7 +81,7 @@ pub(super) struct Worker {
     network: watch::Sender<Option<network::DesiredNetwork>>,
     /// The set of assignments that is here.
     set: Option<AssignmentSetId>,
-    blobs: watch::Sender<Blobs>,
+    blobs: watch::Sender<SecretCache>,
     local: LocalTasks,
     /// Removes containers of unknown tasks.
     cleaner: Option<AbortHandle>,
@@ -97,14 +97,14 @@ impl Worker {
     /// # Errors
     /// If the worker's directory cannot be used.
     pub(super) fn start(config: AgentConfig, stop: CancellationToken) -> io::Result<Self> {
-        let disk = Disk::open(&config.state_dir, &config.run_dir)?;
-        let tasks = disk.tasks()?;
-        let tables = disk.tables()?;
+        let disk = WorkerStateDir::open(&config.state_dir, &config.run_dir)?;
+        let tasks = disk.load_tasks()?;
+        let tables = disk.load_network_tables()?;
         let (carried, carried_receiver) = watch::channel(DataPlaneStatus::default());
         let network = watch::Sender::new(None);
-        let blobs = watch::Sender::new(Blobs::default());
+        let blobs = watch::Sender::new(SecretCache::default());
         let mut running = JoinSet::new();
-        running.spawn(network::run(
+        running.spawn(network::reconcile_data_plane(
             config.executor.clone(),
             config.surroundings.clone(),
             network.subscribe(),
@@ -113,14 +113,14 @@ impl Worker {
         ));
         let local = LocalTasks::default();
         let (clock, length) = (config.surroundings.clock.clone(), config.timing.self_fence_timeout());
-        let lease = Lease::resumed(clock, length, disk.lease()?);
+        let lease = Lease::resume_from_expiry(clock, length, disk.load_lease_expiry()?);
         let shared = Arc::new(Shared {
             disk,
             lease,
             reporter: Reporter::default(),
             carried: carried_receiver,
             blobs: blobs.subscribe(),
-            drains: Drains::new(
+            drains: TaskDrainer::new(
                 Some((config.managers.clone(), config.session.subscribe())),
                 config.drain,
                 config.timing.drain_timeout() + config.timing.keepalive_interval(),
@@ -158,7 +158,11 @@ impl Worker {
         worker.reconcile_tasks();
         // Started last, so that its first sample covers the adopted tasks.
         let (executor, surroundings) = (worker.config.executor.clone(), worker.config.surroundings.clone());
-        worker.running.spawn(statistics::run(executor, worker.local.clone(), surroundings));
+        worker.running.spawn(statistics::sample_service_usage_periodically(
+            executor,
+            worker.local.clone(),
+            surroundings,
+        ));
         Ok(worker)
     }
 
@@ -173,7 +177,7 @@ impl Worker {
     }
 
     /// The tasks on this node.
-    pub(super) fn local(&self) -> &LocalTasks {
+    pub(super) fn local_tasks(&self) -> &LocalTasks {
         &self.local
     }
 
@@ -199,20 +203,20 @@ impl Worker {
     ///
     /// # Errors
     /// If it is an increment on another set than the one that is here.
-    pub(super) fn apply(&mut self, session_id: &str, batch: Batch) -> Result<(), OutOfSequence> {
+    pub(super) fn apply_assignment_batch(&mut self, session_id: &str, batch: Batch) -> Result<(), OutOfSequence> {
         let complete = batch.complete;
         let set = AssignmentSetId { session_id: session_id.to_owned(), name: batch.results_in.clone() };
         let networks_differ = complete || batch.changes.iter().any(Change::affects_networks);
-        self.assigned.apply(batch)?;
+        self.assigned.apply_assignment_batch(batch)?;
         self.set = Some(set);
         // First what tasks that start wait for.
         if networks_differ {
             self.reconcile_network();
         }
-        self.blobs.send_if_modified(|present| present.replace(self.assigned.blobs()));
+        self.blobs.send_if_modified(|present| present.replace_contents(self.assigned.secrets_and_configs()));
         self.reconcile_tasks();
         if complete {
-            self.remove_orphans();
+            self.remove_orphan_containers();
         }
         Ok(())
     }
@@ -221,7 +225,7 @@ impl Worker {
         let network = NodeNetwork {
             node_id: self.config.node_id.clone(),
             data_path_addr: self.config.data_path_addr.clone(),
-            tables: self.assigned.tables(self.everywhere.clone()),
+            tables: self.assigned.merge_into_network_tables(self.everywhere.clone()),
             keys: self.network_keys.clone(),
         };
         let known = self.network.borrow().as_ref().map(|wanted| wanted.network.clone());
@@ -229,7 +233,7 @@ impl Worker {
             Some(known) if *known == network => known,
             before => {
                 let network = Arc::new(network);
-                self.shared.disk.put_tables(network.clone(), before.as_deref());
+                self.shared.disk.store_network_tables(network.clone(), before.as_deref());
                 network
             }
         };
@@ -248,7 +252,7 @@ impl Worker {
             self.assigned.tasks().map(|task| (task.id.clone(), task.clone())).collect();
         let leaving = self.managed.keys().filter(|id| !tasks.contains_key(*id)).cloned().collect();
         // Register tasks before their containers are created: a container of an unknown task is removed.
-        self.local.set(Local { assigned: tasks.clone(), leaving });
+        self.local.replace_tasks(Local { assigned: tasks.clone(), leaving });
         for (id, managed) in &self.managed {
             let wanted = tasks.get(id).map_or(DesiredTask::Removed, |task| DesiredTask::Assigned(task.clone()));
             managed.wanted.send_if_modified(|present| {
@@ -269,28 +273,28 @@ impl Worker {
     }
 
     fn spawn_task_manager(&mut self, task: Arc<Task>) {
-        self.shared.disk.put_task(&task);
+        self.shared.disk.store_task(&task);
         let (wanted, receiver) = watch::channel(DesiredTask::Assigned(task.clone()));
         let controller = self.config.executor.controller(&task);
         let manager = TaskManager::new(Task::clone(&task), receiver, controller, self.shared.clone());
         let span = tracing::info_span!("task", task.id = %task.id, service.id = %task.service_id);
-        let handle = self.running.spawn(manager.run().instrument(span));
+        let handle = self.running.spawn(manager.run_until_task_removed().instrument(span));
         self.managed.insert(task.id.clone(), Managed { wanted, task: handle });
     }
 
     /// Removes containers of tasks that are not assigned here, perhaps left from before this agent lost its state.
-    fn remove_orphans(&mut self) {
-        let cleaning = remove_orphans(self.config.clone(), self.local.clone(), self.stop.clone());
+    fn remove_orphan_containers(&mut self) {
+        let cleaning = remove_orphan_containers(self.config.clone(), self.local.clone(), self.stop.clone());
         if let Some(earlier) = self.cleaner.replace(self.running.spawn(cleaning)) {
             earlier.abort();
         }
     }
 }
 
-async fn remove_orphans(config: AgentConfig, local: LocalTasks, stop: CancellationToken) {
+async fn remove_orphan_containers(config: AgentConfig, local: LocalTasks, stop: CancellationToken) {
     let mut pause = Duration::from_secs(1);
     while !stop.is_cancelled() {
-        match try_remove_orphans(config.executor.as_ref(), &local).await {
+        match try_remove_orphan_containers(config.executor.as_ref(), &local).await {
             Ok(()) => return,
             Err(error) => tracing::warn!(%error, "containers of unknown tasks could not be removed"),
         }
@@ -300,22 +304,22 @@ async fn remove_orphans(config: AgentConfig, local: LocalTasks, stop: Cancellati
 }
 
 /// Tries all of them; the error of the last that could not be removed.
-async fn try_remove_orphans(executor: &dyn Executor, local: &LocalTasks) -> Result<(), ExecutorError> {
+async fn try_remove_orphan_containers(executor: &dyn Executor, local: &LocalTasks) -> Result<(), ExecutorError> {
     let mut outcome = Ok(());
     for id in executor.present_tasks().await? {
         // Looked up now: tasks come while others are being removed.
-        if local.is_managed(&id) {
+        if local.has_task_manager(&id) {
             continue;
         }
         let span = tracing::info_span!("task", task.id = %id);
-        if let Err(error) = remove_orphan(executor, id).instrument(span).await {
+        if let Err(error) = remove_orphan_container(executor, id).instrument(span).await {
             outcome = Err(error);
         }
     }
     outcome
 }
 
-async fn remove_orphan(executor: &dyn Executor, id: TaskId) -> Result<(), ExecutorError> {
+async fn remove_orphan_container(executor: &dyn Executor, id: TaskId) -> Result<(), ExecutorError> {
     tracing::info!("removing the container of a task that is not assigned");
     let controller = executor.controller(&Arc::new(Task { id, ..Task::default() }));
     controller.shutdown().await?;

@@ -55,12 +55,12 @@ struct SubnetPool {
 
 /// Whether the task may still make a node join its networks. A node's existing tasks are handled before any address is
 /// allocated.
-fn is_unplaced(task: &Task) -> bool {
+fn is_task_awaiting_node(task: &Task) -> bool {
     task.state() == TaskState::Pending && task.node_id.is_empty()
 }
 
 /// The address without prefix length, if it is one.
-pub(crate) fn parse(address: &str) -> Option<Ipv4Addr> {
+pub(crate) fn parse_address_without_prefix(address: &str) -> Option<Ipv4Addr> {
     address.split('/').next()?.parse().ok()
 }
 
@@ -71,12 +71,12 @@ impl AddressSpaces {
     }
 
     /// Exchanges the spaces that were read with those of the cache.
-    pub(super) fn swap(&mut self, cache: &mut AddressCache) {
+    pub(super) fn swap_with_cache(&mut self, cache: &mut AddressCache) {
         std::mem::swap(&mut self.read, &mut cache.0);
     }
 
     /// Whether the network has a subnet, or needs none.
-    pub(crate) fn contains(&self, network: &str) -> bool {
+    pub(crate) fn is_network_ready(&self, network: &str) -> bool {
         self.is_node_local(network)
             || self
                 .networks
@@ -90,10 +90,10 @@ impl AddressSpaces {
     }
 
     /// With all uses that are committed, and those of this call.
-    fn space(&mut self, network: &str) -> Option<&mut AddressSpace> {
+    fn load_address_space(&mut self, network: &str) -> Option<&mut AddressSpace> {
         if !self.read.contains_key(network) {
             let network = self.networks.get(network)?;
-            self.read.insert(network.id.clone(), AddressSpace::read(&self.view, network)?);
+            self.read.insert(network.id.clone(), AddressSpace::from_committed_state(&self.view, network)?);
         }
         self.read.get_mut(network)
     }
@@ -103,36 +103,40 @@ impl AddressSpaces {
     ///
     /// # Errors
     /// A user-facing message, if there is no such network or it is full.
-    pub(crate) fn take(&mut self, network: &str) -> Result<String, String> {
-        self.next(network, |space| space.unplaced.min(space.bare_nodes))
+    pub(crate) fn allocate_address(&mut self, network: &str) -> Result<String, String> {
+        self.allocate_address_leaving_reserve(network, |space| space.unplaced.min(space.bare_nodes))
     }
 
     /// Takes the next free address for a task that may go to any node.
     ///
     /// # Errors
-    /// As [`AddressSpaces::take`].
-    pub(crate) fn take_for_task(&mut self, network: &str) -> Result<String, String> {
-        self.next_for_task(network, |space| (space.unplaced + 1).min(space.bare_nodes))
+    /// As [`AddressSpaces::allocate_address`].
+    pub(crate) fn allocate_task_address(&mut self, network: &str) -> Result<String, String> {
+        self.allocate_for_unscheduled_task(network, |space| (space.unplaced + 1).min(space.bare_nodes))
     }
 
     /// Takes the next free address for a task that goes to the node where the one before it has given one up.
     ///
     /// # Errors
-    /// As [`AddressSpaces::take`].
-    pub(crate) fn take_for_successor(&mut self, network: &str, node: &Node) -> Result<String, String> {
+    /// As [`AddressSpaces::allocate_address`].
+    pub(crate) fn allocate_successor_task_address(&mut self, network: &str, node: &Node) -> Result<String, String> {
         let is_bare = node.attachments.iter().all(|own| own.network_id != *network);
-        self.next_for_task(network, |_| usize::from(is_bare))
+        self.allocate_for_unscheduled_task(network, |_| usize::from(is_bare))
     }
 
     /// Whether there are nodes without an address, and too few for so many more tasks if they went there.
     pub(crate) fn is_low_on_addresses(&mut self, network: &str, tasks: usize) -> bool {
-        let Some(space) = self.space(network) else { return false };
-        space.bare_nodes > 0 && space.free_count() < tasks + (space.unplaced + tasks).min(space.bare_nodes)
+        let Some(space) = self.load_address_space(network) else { return false };
+        space.bare_nodes > 0 && space.free_address_count() < tasks + (space.unplaced + tasks).min(space.bare_nodes)
     }
 
-    fn next_for_task(&mut self, network: &str, kept: impl FnOnce(&AddressSpace) -> usize) -> Result<String, String> {
-        let taken = self.next(network, kept)?;
-        if let Some(space) = self.space(network) {
+    fn allocate_for_unscheduled_task(
+        &mut self,
+        network: &str,
+        kept: impl FnOnce(&AddressSpace) -> usize,
+    ) -> Result<String, String> {
+        let taken = self.allocate_address_leaving_reserve(network, kept)?;
+        if let Some(space) = self.load_address_space(network) {
             space.unplaced += 1;
         }
         Ok(taken)
@@ -141,44 +145,53 @@ impl AddressSpaces {
     /// Takes the next free address for a node's load balancer: what the others left for it.
     ///
     /// # Errors
-    /// As [`AddressSpaces::take`].
-    pub(crate) fn take_for_node(&mut self, network: &str, node: &Node) -> Result<String, String> {
-        let taken = self.next(network, |_| 0)?;
-        if let Some(space) = self.space(network).filter(|_| node.may_take_tasks()) {
+    /// As [`AddressSpaces::allocate_address`].
+    pub(crate) fn allocate_node_balancer_address(&mut self, network: &str, node: &Node) -> Result<String, String> {
+        let taken = self.allocate_address_leaving_reserve(network, |_| 0)?;
+        if let Some(space) = self.load_address_space(network).filter(|_| node.may_take_tasks()) {
             space.bare_nodes = space.bare_nodes.saturating_sub(1);
         }
         Ok(taken)
     }
 
     /// The next free address, if so many others are left besides.
-    fn next(&mut self, network: &str, kept: impl FnOnce(&AddressSpace) -> usize) -> Result<String, String> {
+    fn allocate_address_leaving_reserve(
+        &mut self,
+        network: &str,
+        kept: impl FnOnce(&AddressSpace) -> usize,
+    ) -> Result<String, String> {
         if self.is_node_local(network) {
             return Ok(String::new());
         }
-        let name = self.name(network);
-        let Some(space) = self.space(network) else {
+        let name = self.network_name(network);
+        let Some(space) = self.load_address_space(network) else {
             return Err(format!("network {name} not found or without a subnet yet"));
         };
-        if space.free_count() > kept(space)
-            && let Some(free) = space.parts.iter_mut().find_map(SubnetPool::allocate_next)
+        if space.free_address_count() > kept(space)
+            && let Some(free) = space.parts.iter_mut().find_map(SubnetPool::allocate_next_address)
         {
             return Ok(free);
         }
-        Err(format!("no free address in {} of network {name}: remove tasks or use a larger subnet", space.subnets()))
+        Err(format!(
+            "no free address in {} of network {name}: remove tasks or use a larger subnet",
+            space.format_subnet_list()
+        ))
     }
 
     /// Takes a certain address.
     ///
     /// # Errors
     /// A user-facing message, if the address is outside the network or in use.
-    pub(crate) fn take_specific(&mut self, network: &str, address: &str) -> Result<String, String> {
-        let name = self.name(network);
-        let Some(space) = self.space(network) else {
+    pub(crate) fn allocate_requested_address(&mut self, network: &str, address: &str) -> Result<String, String> {
+        let name = self.network_name(network);
+        let Some(space) = self.load_address_space(network) else {
             return Err(format!("network {name} not found or without a subnet yet"));
         };
-        let Some(wanted) = parse(address) else { return Err(format!("{address} is not an IPv4 address")) };
+        let Some(wanted) = parse_address_without_prefix(address) else {
+            return Err(format!("{address} is not an IPv4 address"));
+        };
         let Some(part) = space.pool_containing(wanted) else {
-            return Err(format!("address {wanted} is not in {} of network {name}", space.subnets()));
+            return Err(format!("address {wanted} is not in {} of network {name}", space.format_subnet_list()));
         };
         if [part.subnet.network(), part.subnet.broadcast()].contains(&wanted) {
             return Err(format!(
@@ -186,7 +199,7 @@ impl AddressSpaces {
                 part.subnet.trunc()
             ));
         }
-        if !part.reserve(u32::from(wanted)) {
+        if !part.mark_address_used(u32::from(wanted)) {
             return Err(format!("address {wanted} is already in use on network {name}"));
         }
         Ok(format!("{wanted}/{}", part.subnet.prefix_len()))
@@ -195,38 +208,43 @@ impl AddressSpaces {
     /// The same for a service, which may also have the auxiliary address that bears its name.
     ///
     /// # Errors
-    /// As [`AddressSpaces::take_specific`].
-    pub(crate) fn take_for_service(&mut self, network: &str, address: &str, service: &str) -> Result<String, String> {
-        let is_it = |other: &String| parse(other) == parse(address);
+    /// As [`AddressSpaces::allocate_requested_address`].
+    pub(crate) fn allocate_requested_service_address(
+        &mut self,
+        network: &str,
+        address: &str,
+        service: &str,
+    ) -> Result<String, String> {
+        let is_it = |other: &String| parse_address_without_prefix(other) == parse_address_without_prefix(address);
         let mut pools = self.networks.get(network).into_iter().flat_map(|network| &network.ipam);
         let is_reserved = pools.any(|pool| pool.reserved.get(service).is_some_and(is_it));
         // One of the same name may still be on its way out.
         let mut given = self.view.services().values().flat_map(|service| service.virtual_ips());
         if is_reserved && !given.any(|vip| vip.network_id == network && is_it(&vip.address)) {
-            self.free(network, address);
+            self.release_uncommitted_address(network, address);
         }
-        self.take_specific(network, address)
+        self.allocate_requested_address(network, address)
     }
 
     /// Frees an address that was just taken. A committed address is free only once the change that releases it is
     /// committed: otherwise it could be allocated twice if that change failed.
-    pub(crate) fn free(&mut self, network: &str, address: &str) {
-        if let Some(address) = parse(address)
-            && let Some(part) = self.space(network).and_then(|space| space.pool_containing(address))
+    pub(crate) fn release_uncommitted_address(&mut self, network: &str, address: &str) {
+        if let Some(address) = parse_address_without_prefix(address)
+            && let Some(part) = self.load_address_space(network).and_then(|space| space.pool_containing(address))
         {
-            part.release(u32::from(address));
+            part.mark_address_free(u32::from(address));
         }
     }
 
     /// Gives a task's address back that was taken just now.
     pub(crate) fn free_task_address(&mut self, network: &str, address: &str) {
-        self.free(network, address);
-        if let Some(space) = self.space(network) {
+        self.release_uncommitted_address(network, address);
+        if let Some(space) = self.load_address_space(network) {
             space.unplaced = space.unplaced.saturating_sub(1);
         }
     }
 
-    fn name(&self, network: &str) -> String {
+    fn network_name(&self, network: &str) -> String {
         self.networks.get(network).map_or(network, |network| network.name()).to_owned()
     }
 }
@@ -237,33 +255,33 @@ fn subnet_of(ipam: &IpamConfig) -> Option<Ipv4Net> {
 
 impl AddressSpace {
     /// The network's space with all uses in `view`.
-    fn read(view: &View, network: &Network) -> Option<Self> {
+    fn from_committed_state(view: &View, network: &Network) -> Option<Self> {
         let parts: Vec<SubnetPool> = network.ipam.iter().filter_map(SubnetPool::new).collect();
         (!parts.is_empty()).then_some(())?;
-        let bare_nodes = view.nodes().len() - view.nodes_in(&NodeGroup::Unavailable).count();
+        let bare_nodes = view.nodes().len() - view.nodes_in_group(&NodeGroup::Unavailable).count();
         let mut space = Self { parts, unplaced: 0, bare_nodes };
         for node in view.nodes_of_network(&network.id) {
             space.bare_nodes -= usize::from(node.may_take_tasks());
             let own = node.attachments.iter().find(|attachment| attachment.network_id == network.id);
-            own.into_iter().for_each(|attachment| space.mark(&attachment.address, i64::MIN, true));
+            own.into_iter().for_each(|attachment| space.record_address_use(&attachment.address, i64::MIN, true));
         }
-        for service in view.services_in(&ServiceGroup::AddressedOn(network.id.clone())) {
+        for service in view.services_in_group(&ServiceGroup::AddressedOn(network.id.clone())) {
             let own = service.virtual_ips().iter().filter(|vip| vip.network_id == network.id);
-            own.for_each(|vip| space.mark(&vip.address, service.meta.created_at_ns, true));
+            own.for_each(|vip| space.record_address_use(&vip.address, service.meta.created_at_ns, true));
         }
         for task in view.tasks_of_network(&network.id) {
             // Dead tasks show which address was allocated last, and hold theirs only until their replacements are
             // created.
-            let alive = task.state() <= TaskState::Running || task.is_wanted() && !task.has_completed();
+            let alive = task.state() <= TaskState::Running || task.is_desired_to_run() && !task.has_completed();
             for own in task.networks.iter().filter(|own| own.network_id == network.id) {
-                space.mark(&own.address, task.meta.created_at_ns, alive);
-                space.unplaced += usize::from(is_unplaced(task));
+                space.record_address_use(&own.address, task.meta.created_at_ns, alive);
+                space.unplaced += usize::from(is_task_awaiting_node(task));
             }
         }
         for attachment in view.attachments().values().filter(|a| a.network_id == network.id) {
             if attachment.is_allocated() {
-                space.mark(&attachment.address, attachment.meta.created_at_ns, true);
-            } else if let Some(address) = parse(&attachment.address)
+                space.record_address_use(&attachment.address, attachment.meta.created_at_ns, true);
+            } else if let Some(address) = parse_address_without_prefix(&attachment.address)
                 && let Some(part) = space.pool_containing(address)
             {
                 part.asked.insert(u32::from(address));
@@ -273,16 +291,16 @@ impl AddressSpace {
     }
 
     /// How many addresses are free.
-    fn free_count(&self) -> usize {
+    fn free_address_count(&self) -> usize {
         self.parts.iter().map(|part| part.left).sum()
     }
 
-    fn mark(&mut self, address: &str, time: i64, alive: bool) {
-        let Some(address) = parse(address) else { return };
+    fn record_address_use(&mut self, address: &str, time: i64, alive: bool) {
+        let Some(address) = parse_address_without_prefix(address) else { return };
         let Some(part) = self.pool_containing(address) else { return };
         let address = u32::from(address);
         if alive {
-            part.reserve(address);
+            part.mark_address_used(address);
         }
         if (time, address) > (part.cursor_time, part.cursor) && (part.first..=part.last).contains(&address) {
             (part.cursor_time, part.cursor) = (time, address);
@@ -295,7 +313,7 @@ impl AddressSpace {
     }
 
     /// The subnets as a comma-separated list.
-    fn subnets(&self) -> String {
+    fn format_subnet_list(&self) -> String {
         self.parts.iter().map(|part| part.subnet.to_string()).collect::<Vec<_>>().join(", ")
     }
 }
@@ -317,25 +335,28 @@ impl SubnetPool {
             cursor: first.saturating_sub(1),
             cursor_time: i64::MIN,
         };
-        for held in std::iter::once(&ipam.gateway).chain(ipam.reserved.values()).filter_map(|address| parse(address)) {
-            part.reserve(u32::from(held));
+        for held in std::iter::once(&ipam.gateway)
+            .chain(ipam.reserved.values())
+            .filter_map(|address| parse_address_without_prefix(address))
+        {
+            part.mark_address_used(u32::from(held));
         }
         Some(part)
     }
 
     /// Gives out the next free address, with prefix length.
-    fn allocate_next(&mut self) -> Option<String> {
+    fn allocate_next_address(&mut self) -> Option<String> {
         (self.left > 0).then_some(())?;
         let after = (self.cursor.saturating_add(1)..=self.last).chain(self.first..=self.cursor.min(self.last));
         let mut unused = after.filter(|address| !self.used.contains(address));
         let free = unused.clone().find(|address| !self.asked.contains(address)).or_else(|| unused.next())?;
-        self.reserve(free);
+        self.mark_address_used(free);
         self.cursor = free;
         Some(format!("{}/{}", Ipv4Addr::from(free), self.subnet.prefix_len()))
     }
 
     /// Whether the address was free.
-    fn reserve(&mut self, address: u32) -> bool {
+    fn mark_address_used(&mut self, address: u32) -> bool {
         let new = self.used.insert(address);
         if new && (self.first..=self.last).contains(&address) {
             self.left = self.left.saturating_sub(1);
@@ -343,7 +364,7 @@ impl SubnetPool {
         new
     }
 
-    fn release(&mut self, address: u32) {
+    fn mark_address_free(&mut self, address: u32) {
         if self.used.remove(&address) && (self.first..=self.last).contains(&address) {
             self.left += 1;
         }
@@ -366,12 +387,12 @@ mod tests {
     #[test]
     fn a_freed_address_rests_until_the_others_were_used() {
         let mut spaces = spaces("10.0.1.0/29", "");
-        let given: Vec<_> = (0..3).map(|_| spaces.take("n").unwrap()).collect();
+        let given: Vec<_> = (0..3).map(|_| spaces.allocate_address("n").unwrap()).collect();
         assert_eq!(given, ["10.0.1.2/29", "10.0.1.3/29", "10.0.1.4/29"]);
-        spaces.free("n", "10.0.1.3/29");
-        let given: Vec<_> = (0..3).map(|_| spaces.take("n").unwrap()).collect();
+        spaces.release_uncommitted_address("n", "10.0.1.3/29");
+        let given: Vec<_> = (0..3).map(|_| spaces.allocate_address("n").unwrap()).collect();
         assert_eq!(given, ["10.0.1.5/29", "10.0.1.6/29", "10.0.1.3/29"]);
-        assert!(spaces.take("n").unwrap_err().starts_with("no free address in 10.0.1.0/29"));
+        assert!(spaces.allocate_address("n").unwrap_err().starts_with("no free address in 10.0.1.0/29"));
     }
 
     #[test]
@@ -383,12 +404,12 @@ mod tests {
         let ipam = vec![subnet("10.0.1.0/29", "10.0.1.1"), subnet("10.7.0.0/24", "10.7.0.1")];
         let network = Network { id: "n".into(), ipam, ..Network::default() };
         let mut spaces = AddressSpaces::new(&View::default(), BTreeMap::from([("n".into(), Arc::new(network))]));
-        let given: Vec<_> = (0..7).map(|_| spaces.take("n").unwrap()).collect();
+        let given: Vec<_> = (0..7).map(|_| spaces.allocate_address("n").unwrap()).collect();
         assert_eq!(given[4..], ["10.0.1.6/29", "10.7.0.2/24", "10.7.0.3/24"]);
-        spaces.free("n", "10.0.1.4/29");
-        assert_eq!(spaces.take("n").unwrap(), "10.0.1.4/29");
-        assert_eq!(spaces.take_specific("n", "10.7.0.200").unwrap(), "10.7.0.200/24");
-        let refused = spaces.take_specific("n", "10.8.0.1").unwrap_err();
+        spaces.release_uncommitted_address("n", "10.0.1.4/29");
+        assert_eq!(spaces.allocate_address("n").unwrap(), "10.0.1.4/29");
+        assert_eq!(spaces.allocate_requested_address("n", "10.7.0.200").unwrap(), "10.7.0.200/24");
+        let refused = spaces.allocate_requested_address("n", "10.8.0.1").unwrap_err();
         assert_eq!(refused, "address 10.8.0.1 is not in 10.0.1.0/29, 10.7.0.0/24 of network n");
     }
 
@@ -399,21 +420,21 @@ mod tests {
             IpamConfig { subnet: "10.0.1.0/29".into(), gateway: "10.0.1.1".into(), reserved, ..Default::default() };
         let network = Network { id: "n".into(), ipam: vec![ipam], ..Network::default() };
         let mut spaces = AddressSpaces::new(&View::default(), BTreeMap::from([("n".into(), Arc::new(network))]));
-        assert_eq!(spaces.take("n").unwrap(), "10.0.1.3/29");
-        assert!(spaces.take_specific("n", "10.0.1.2").unwrap_err().contains("already in use"));
+        assert_eq!(spaces.allocate_address("n").unwrap(), "10.0.1.3/29");
+        assert!(spaces.allocate_requested_address("n", "10.0.1.2").unwrap_err().contains("already in use"));
     }
 
     #[test]
     fn a_range_limits_what_is_given_but_not_what_is_asked_for() {
         let mut spaces = spaces("10.0.1.0/24", "10.0.1.128/30");
-        let given: Vec<_> = (0..4).map(|_| spaces.take("n").unwrap()).collect();
+        let given: Vec<_> = (0..4).map(|_| spaces.allocate_address("n").unwrap()).collect();
         assert_eq!(given, ["10.0.1.128/24", "10.0.1.129/24", "10.0.1.130/24", "10.0.1.131/24"]);
-        assert!(spaces.take("n").is_err());
-        assert_eq!(spaces.take_specific("n", "10.0.1.9").unwrap(), "10.0.1.9/24");
-        assert!(spaces.take_specific("n", "10.0.1.9").unwrap_err().contains("already in use"));
-        assert!(spaces.take_specific("n", "10.0.2.9").unwrap_err().contains("is not in 10.0.1.0/24"));
-        assert!(spaces.take_specific("n", "10.0.1.1").unwrap_err().contains("already in use"));
-        assert!(spaces.take_specific("n", "nine").unwrap_err().contains("is not an IPv4 address"));
+        assert!(spaces.allocate_address("n").is_err());
+        assert_eq!(spaces.allocate_requested_address("n", "10.0.1.9").unwrap(), "10.0.1.9/24");
+        assert!(spaces.allocate_requested_address("n", "10.0.1.9").unwrap_err().contains("already in use"));
+        assert!(spaces.allocate_requested_address("n", "10.0.2.9").unwrap_err().contains("is not in 10.0.1.0/24"));
+        assert!(spaces.allocate_requested_address("n", "10.0.1.1").unwrap_err().contains("already in use"));
+        assert!(spaces.allocate_requested_address("n", "nine").unwrap_err().contains("is not an IPv4 address"));
     }
 
     proptest! {
@@ -423,14 +444,14 @@ mod tests {
             let mut held: Vec<String> = Vec::new();
             for take in ops {
                 if take {
-                    if let Ok(address) = spaces.take("n") {
+                    if let Ok(address) = spaces.allocate_address("n") {
                         prop_assert!(!held.contains(&address) && address != "10.0.1.1/26");
                         held.push(address);
                     } else {
                         prop_assert_eq!(held.len(), 61);
                     }
                 } else if !held.is_empty() {
-                    spaces.free("n", &held.remove(0));
+                    spaces.release_uncommitted_address("n", &held.remove(0));
                 }
             }
         }

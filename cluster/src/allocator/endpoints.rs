@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::addresses::{AddressCache, AddressSpaces, parse};
+use super::addresses::{AddressCache, AddressSpaces, parse_address_without_prefix};
 use super::networks;
-use super::ports::Ports;
+use super::ports::PortAllocator;
 use crate::model::{Endpoint, EndpointMode, Network, NetworkId, PREDEFINED_NETWORKS, Service, ServiceId, VirtualIp};
 use crate::reconciler::Decision;
 use crate::store::{View, ViewChanges, update};
 
 /// Tracks the services that need another allocation pass; the others are fully allocated.
 #[derive(Debug, Default)]
-pub(super) struct Endpoints {
+pub(super) struct EndpointAllocator {
     /// Where something was given or missing last time.
     open: BTreeSet<ServiceId>,
     ingress: Option<NetworkId>,
@@ -19,9 +19,9 @@ pub(super) struct Endpoints {
     found: BTreeMap<ServiceId, Result<Endpoint, String>>,
 }
 
-impl Endpoints {
+impl EndpointAllocator {
     /// Allocates what each service lacks, oldest service first.
-    pub(super) fn allocate(
+    pub(super) fn allocate_service_endpoints(
         &mut self,
         view: &View,
         news: Option<&ViewChanges>,
@@ -30,7 +30,7 @@ impl Endpoints {
         decision: &mut Decision,
     ) {
         let mut services = self.affected_services(view, news, ingress);
-        let mut ports = Ports::new(view, port_holders(view, &services));
+        let mut ports = PortAllocator::new(view, services_holding_ports(view, &services));
         services.sort_by(|a, b| (a.meta.created_at_ns, &a.id).cmp(&(b.meta.created_at_ns, &b.id)));
         self.ingress = ingress.cloned();
         self.open.clear();
@@ -44,7 +44,7 @@ impl Endpoints {
             let is_new = service.endpoint.as_ref() != given || service.allocation_error != error;
             if is_new {
                 let (endpoint, allocation_error) = (given.cloned(), error.to_owned());
-                decision.change(update(Service { endpoint, allocation_error, ..service.clone() }));
+                decision.push_action(update(Service { endpoint, allocation_error, ..service.clone() }));
             }
             if is_new || outcome.is_err() {
                 self.open.insert(service.id.clone());
@@ -70,13 +70,13 @@ impl Endpoints {
         let is_concerned = |service: &&Service| {
             news.services.contains(&service.id)
                 || self.open.contains(&service.id)
-                || news.networks.iter().any(|network| service.is_on(network))
+                || news.networks.iter().any(|network| service.is_attached_to_network(network))
         };
         live_services(view).filter(is_concerned).collect()
     }
 
     /// What a service has, or why it has not all that it needs; `None` if it is to go.
-    pub(super) fn endpoint_of(&self, view: &View, id: &ServiceId) -> Option<Result<Endpoint, String>> {
+    pub(super) fn service_endpoint_or_error(&self, view: &View, id: &ServiceId) -> Option<Result<Endpoint, String>> {
         let committed = || view.services().get(id).filter(|service| !service.pending_delete)?.endpoint.clone().map(Ok);
         self.found.get(id).cloned().or_else(committed)
     }
@@ -87,7 +87,7 @@ fn live_services(view: &View) -> impl Iterator<Item = &Service> {
 }
 
 /// The services that may hold a port that one of these services requests.
-fn port_holders<'a>(view: &'a View, asking: &[&Service]) -> impl Iterator<Item = &'a Service> + use<'a> {
+fn services_holding_ports<'a>(view: &'a View, asking: &[&Service]) -> impl Iterator<Item = &'a Service> + use<'a> {
     let asks = asking.iter().any(|service| service.ingress_ports().next().is_some());
     asks.then(|| live_services(view)).into_iter().flatten()
 }
@@ -104,16 +104,16 @@ pub(crate) fn preview_endpoint(
     let networks = networks::live_networks(view);
     let is_bare = |network: &Network| network.ipam.is_empty() && network.is_overlay();
     let meshed = service.ingress_ports().next().is_some();
-    if networks.values().any(|n| is_bare(n) && (service.is_on(&n.id) || meshed && n.spec.ingress)) {
+    if networks.values().any(|n| is_bare(n) && (service.is_attached_to_network(&n.id) || meshed && n.spec.ingress)) {
         return Ok(None);
     }
     let ingress = networks::ingress_network(&networks);
     let mut spaces = AddressSpaces::new(view, networks);
-    let others = port_holders(view, &[service]).filter(|other| other.id != service.id);
-    let mut ports = Ports::new(view, others.chain([service]));
-    spaces.swap(cache);
+    let others = services_holding_ports(view, &[service]).filter(|other| other.id != service.id);
+    let mut ports = PortAllocator::new(view, others.chain([service]));
+    spaces.swap_with_cache(cache);
     let endpoint = allocate_endpoint(view, service, ingress.as_ref(), &mut spaces, &mut ports);
-    spaces.swap(cache);
+    spaces.swap_with_cache(cache);
     endpoint.map(Some)
 }
 
@@ -121,11 +121,11 @@ pub(crate) fn preview_endpoint(
 fn networks_being_left<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a NetworkId> {
     let is_plain = |id: &NetworkId| view.networks().get(id).is_some_and(|it| !it.spec.ingress && !it.pending_delete);
     let serves = |id: &NetworkId| {
-        let wanted = view.tasks_of_service(&service.id).filter(|task| task.is_wanted());
+        let wanted = view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
         wanted.flat_map(|task| &task.spec.networks).any(|network| network.target == *id)
     };
     let networks = service.virtual_ips().iter().map(|vip| &vip.network_id);
-    networks.filter(move |id| !service.is_on(id) && is_plain(id) && serves(id))
+    networks.filter(move |id| !service.is_attached_to_network(id) && is_plain(id) && serves(id))
 }
 
 fn allocate_endpoint(
@@ -133,10 +133,10 @@ fn allocate_endpoint(
     service: &Service,
     ingress: Option<&NetworkId>,
     spaces: &mut AddressSpaces,
-    ports: &mut Ports<'_>,
+    ports: &mut PortAllocator<'_>,
 ) -> Result<Endpoint, String> {
     let mode = service.spec.endpoint.mode;
-    let ports = ports.resolve(service)?;
+    let ports = ports.allocate_published_ports(service)?;
     let mut wanted: Vec<&NetworkId> = Vec::new();
     if mode == EndpointMode::Vip {
         if service.ingress_ports().next().is_some() {
@@ -158,19 +158,23 @@ fn allocate_endpoint(
         Some(attachment.virtual_address.as_str()).filter(|address| !address.is_empty())
     };
     for network in wanted {
-        let kept = present.iter().find(|v| v.network_id == *network && spaces.contains(network));
-        let kept = kept.filter(|vip| asked(network).is_none_or(|address| parse(address) == parse(&vip.address)));
+        let kept = present.iter().find(|v| v.network_id == *network && spaces.is_network_ready(network));
+        let kept = kept.filter(|vip| {
+            asked(network).is_none_or(|address| {
+                parse_address_without_prefix(address) == parse_address_without_prefix(&vip.address)
+            })
+        });
         let taken = match (kept, asked(network)) {
             (Some(vip), _) => Ok(vip.address.clone()),
-            (None, Some(address)) => spaces.take_for_service(network, address, service.name()),
-            (None, None) => spaces.take(network),
+            (None, Some(address)) => spaces.allocate_requested_service_address(network, address, service.name()),
+            (None, None) => spaces.allocate_address(network),
         };
         match taken {
             Ok(address) => virtual_ips.push(VirtualIp { network_id: network.clone(), address }),
             Err(reason) => {
                 // What was taken just now is not committed: others may have it, unless it may be reserved.
                 for vip in virtual_ips.iter().filter(|v| !present.contains(v) && asked(&v.network_id).is_none()) {
-                    spaces.free(&vip.network_id, &vip.address);
+                    spaces.release_uncommitted_address(&vip.network_id, &vip.address);
                 }
                 return Err(reason);
             }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::{Network, chosen_vni};
+use crate::model::{Network, parse_vxlan_id_option};
 use crate::store::{NodeGroup, View};
 
 const VNI_MIN: u32 = 4096;
@@ -16,7 +16,7 @@ const FOREIGN_MAX: usize = 8;
 
 /// The VNIs that other software uses on the nodes.
 pub(super) fn foreign_vnis(view: &View) -> BTreeSet<u32> {
-    let nodes = view.nodes_in(&NodeGroup::WithForeignVnis);
+    let nodes = view.nodes_in_group(&NodeGroup::WithForeignVnis);
     let told = nodes.filter_map(|node| node.description.as_ref()).map(|known| &known.taken_vnis);
     told.filter(|taken| taken.len() <= FOREIGN_MAX).flatten().copied().collect()
 }
@@ -27,7 +27,7 @@ pub(super) fn has_vni_conflict(network: &Network, foreign: &BTreeSet<u32>) -> bo
 }
 
 fn has_user_chosen_vni(network: &Network) -> bool {
-    chosen_vni(&network.spec.driver_options) == Ok(Some(network.vni))
+    parse_vxlan_id_option(&network.spec.driver_options) == Ok(Some(network.vni))
 }
 
 /// Gives identifiers out, one after the other, so that a freed one rests before it is used again.
@@ -51,8 +51,10 @@ impl<'a> VniAllocator<'a> {
     }
 
     /// The one that the user chose for a network, or the next.
-    pub(super) fn allocate(&mut self, network: &'a Network) -> Result<u32, String> {
-        let Some(chosen) = chosen_vni(&network.spec.driver_options)? else { return self.next(network) };
+    pub(super) fn allocate_network_vni(&mut self, network: &'a Network) -> Result<u32, String> {
+        let Some(chosen) = parse_vxlan_id_option(&network.spec.driver_options)? else {
+            return self.allocate_next_free_vni(network);
+        };
         match self.used.insert(chosen, network.name()) {
             None => Ok(chosen),
             Some(other) => {
@@ -64,7 +66,7 @@ impl<'a> VniAllocator<'a> {
 
     /// The next free VNI. The step grows with the number of known foreign VNIs: they are often consecutive, and a node
     /// notices only those that conflict.
-    pub(super) fn next(&mut self, network: &'a Network) -> Result<u32, String> {
+    pub(super) fn allocate_next_free_vni(&mut self, network: &'a Network) -> Result<u32, String> {
         let step = 1_u32 << self.foreign.len().min(STEP_MAX);
         let begin = VNI_MIN + (self.last + step - VNI_MIN) % (VNI_MAX - VNI_MIN + 1);
         let mut next = (begin..=VNI_MAX).chain(VNI_MIN..begin);
@@ -87,7 +89,7 @@ mod tests {
             while others(network.vni) {
                 known.insert(network.vni);
                 let networks = [Arc::new(network.clone())];
-                network.vni = VniAllocator::new(&networks, known.clone()).next(&networks[0]).unwrap();
+                network.vni = VniAllocator::new(&networks, known.clone()).allocate_next_free_vni(&networks[0]).unwrap();
             }
             assert!(known.len() <= FOREIGN_MAX, "{known:?}");
         }

@@ -18,7 +18,7 @@ const ROTATION_PERIOD: Duration = Duration::from_secs(3600);
 const RETAINED_KEYS: usize = 4;
 
 /// Makes the keys that are due.
-pub(super) fn renew(view: &View, now_ns: i64, ids: IdSource<'_>, decision: &mut Decision) {
+pub(super) fn rotate_network_keys(view: &View, now_ns: i64, ids: IdSource<'_>, decision: &mut Decision) {
     let Some(cluster) = view.cluster() else { return };
     if !view.networks().values().any(|network| network.is_encrypted()) {
         return;
@@ -27,11 +27,11 @@ pub(super) fn renew(view: &View, now_ns: i64, ids: IdSource<'_>, decision: &mut 
     // A timestamp from a clock that was ahead would extend the key's use by as much.
     if let Some(last) = keys.last_mut().filter(|last| last.made_at_ns > now_ns) {
         last.made_at_ns = now_ns;
-        return decision.change(update(Cluster { network_keys: keys, ..Cluster::clone(cluster) }));
+        return decision.push_action(update(Cluster { network_keys: keys, ..Cluster::clone(cluster) }));
     }
     let due = keys.last().map_or(now_ns, |last| last.made_at_ns.saturating_add(nanoseconds(ROTATION_PERIOD)));
     if due > now_ns {
-        return decision.wake(due);
+        return decision.schedule_wakeup(due);
     }
     while keys.len() < 2 || keys.last().is_some_and(|last| last.made_at_ns != now_ns) {
         let number = keys.last().map_or(0, |last| last.number).wrapping_add(1);
@@ -39,8 +39,8 @@ pub(super) fn renew(view: &View, now_ns: i64, ids: IdSource<'_>, decision: &mut 
         keys.push(NetworkKey { number, secret: format!("{}{}", ids(), ids()), made_at_ns: now_ns });
     }
     keys.drain(..keys.len().saturating_sub(RETAINED_KEYS));
-    decision.wake(now_ns.saturating_add(nanoseconds(ROTATION_PERIOD)));
-    decision.change(update(Cluster { network_keys: keys, ..Cluster::clone(cluster) }));
+    decision.schedule_wakeup(now_ns.saturating_add(nanoseconds(ROTATION_PERIOD)));
+    decision.push_action(update(Cluster { network_keys: keys, ..Cluster::clone(cluster) }));
 }
 
 #[cfg(test)]
@@ -55,7 +55,7 @@ mod tests {
         let mut view = View::default();
         let apply = |actions, view: &mut View| {
             let version = view.version() + 1;
-            view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, version).unwrap();
+            view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, version).unwrap();
         };
         apply(vec![create(Cluster { id: "c".into(), ..Cluster::default() })], &mut view);
         let mut next = 0;
@@ -65,7 +65,7 @@ mod tests {
                 next += 1;
                 next.to_string()
             };
-            renew(view, now_ns, &mut ids, &mut decision);
+            rotate_network_keys(view, now_ns, &mut ids, &mut decision);
             decision
         };
         assert!(decide(&view, 1).changes.is_empty(), "nobody needs one");

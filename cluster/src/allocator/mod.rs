@@ -18,8 +18,8 @@ mod tasks;
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{AllocationLock, ChangeReader, View};
 use addresses::AddressSpaces;
-use endpoints::Endpoints;
-use nodes::Nodes;
+use endpoints::EndpointAllocator;
+use nodes::NodeAddressAllocator;
 
 pub(crate) use addresses::AddressCache;
 pub(crate) use endpoints::preview_endpoint as endpoint;
@@ -29,8 +29,8 @@ pub(crate) use endpoints::preview_endpoint as endpoint;
 pub(crate) struct Allocator {
     turn: AllocationLock,
     reader: ChangeReader,
-    nodes: Nodes,
-    endpoints: Endpoints,
+    nodes: NodeAddressAllocator,
+    endpoints: EndpointAllocator,
 }
 
 impl Allocator {
@@ -47,14 +47,14 @@ impl Reconciler for Allocator {
 
     fn decide(&mut self, view: &View, now_ns: i64, ids: IdSource<'_>) -> Decision {
         let mut decision = Decision::default();
-        keys::renew(view, now_ns, ids, &mut decision);
-        let networks = networks::allocate(view, &mut decision);
+        keys::rotate_network_keys(view, now_ns, ids, &mut decision);
+        let networks = networks::allocate_subnets_and_vnis(view, &mut decision);
         let (ingress, everywhere) = (networks::ingress_network(&networks), networks::networks_on_all_nodes(&networks));
         let mut spaces = AddressSpaces::new(view, networks);
-        let news = self.reader.read(view, now_ns);
-        self.nodes.allocate(view, news.as_ref(), everywhere, &mut spaces, &mut decision);
-        self.endpoints.allocate(view, news.as_ref(), ingress.as_ref(), &mut spaces, &mut decision);
-        tasks::allocate(view, now_ns, ingress.as_ref(), &self.endpoints, &mut spaces, &mut decision);
+        let news = self.reader.read_changes(view, now_ns);
+        self.nodes.allocate_balancer_addresses(view, news.as_ref(), everywhere, &mut spaces, &mut decision);
+        self.endpoints.allocate_service_endpoints(view, news.as_ref(), ingress.as_ref(), &mut spaces, &mut decision);
+        tasks::allocate_new_tasks(view, now_ns, ingress.as_ref(), &self.endpoints, &mut spaces, &mut decision);
         tasks::allocate_attachments(view, &mut spaces, &mut decision);
         decision
     }

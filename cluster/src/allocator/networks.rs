@@ -40,7 +40,7 @@ pub(super) fn networks_on_all_nodes(networks: &BTreeMap<NetworkId, Arc<Network>>
 }
 
 /// Allocates missing subnets, and replaces VXLAN IDs that other software uses on a node. Returns all live networks.
-pub(super) fn allocate(view: &View, decision: &mut Decision) -> BTreeMap<NetworkId, Arc<Network>> {
+pub(super) fn allocate_subnets_and_vnis(view: &View, decision: &mut Decision) -> BTreeMap<NetworkId, Arc<Network>> {
     let mut networks = live_networks(view);
     let mut pending: Vec<Arc<Network>> =
         networks.values().filter(|n| n.ipam.is_empty() && n.is_overlay()).cloned().collect();
@@ -52,16 +52,18 @@ pub(super) fn allocate(view: &View, decision: &mut Decision) -> BTreeMap<Network
     }
     pending.sort_by_key(|n| (!n.spec.ingress, n.meta.created_at_ns, n.id.clone()));
     let all: Vec<Arc<Network>> = networks.values().cloned().collect();
-    let mut taken = UsedSubnets::new(view, subnet::named_subnets(all.iter().map(|n| (n.ipam.as_slice(), n.name()))));
+    let mut taken =
+        UsedSubnets::new(view, subnet::subnets_with_network_names(all.iter().map(|n| (n.ipam.as_slice(), n.name()))));
     let mut identifiers = VniAllocator::new(&all, foreign);
     let mut changed: Vec<Network> = Vec::new();
     for network in &pending {
-        let given = choose_subnets(view, network, &taken).and_then(|ipam| Ok((ipam, identifiers.allocate(network)?)));
+        let given = choose_subnets(view, network, &taken)
+            .and_then(|ipam| Ok((ipam, identifiers.allocate_network_vni(network)?)));
         let mut now = Network::clone(network);
         match given {
             Ok((ipam, vni)) => {
                 let given = ipam.iter().filter_map(|ipam| ipam.subnet.parse::<Ipv4Net>().ok());
-                given.for_each(|subnet| taken.add(subnet, network.name()));
+                given.for_each(|subnet| taken.mark_subnet_used(subnet, network.name()));
                 (now.ipam, now.vni) = (ipam, vni);
                 now.allocation_error.clear();
             }
@@ -71,10 +73,12 @@ pub(super) fn allocate(view: &View, decision: &mut Decision) -> BTreeMap<Network
     }
     for network in &displaced {
         // Without another it stays as it is: most nodes can carry it.
-        changed.extend(identifiers.next(network).ok().map(|vni| Network { vni, ..Network::clone(network) }));
+        changed.extend(
+            identifiers.allocate_next_free_vni(network).ok().map(|vni| Network { vni, ..Network::clone(network) }),
+        );
     }
     for network in changed {
-        decision.change(update(network.clone()));
+        decision.push_action(update(network.clone()));
         networks.insert(network.id.clone(), Arc::new(network));
     }
     networks
@@ -84,12 +88,12 @@ pub(super) fn allocate(view: &View, decision: &mut Decision) -> BTreeMap<Network
 fn choose_subnets(view: &View, network: &Network, taken: &UsedSubnets<'_>) -> Result<Vec<IpamConfig>, String> {
     let asked = &network.spec.ipam;
     let checked = if asked.iter().any(|ipam| !ipam.subnet.is_empty()) {
-        subnet::check_all(asked, network.name(), taken.subnets.clone())
+        subnet::validate_network_subnets(asked, network.name(), taken.subnets.clone())
     } else {
         let free = find_free_subnet(view, taken, network.spec.ingress)?.to_string();
         let chosen = IpamConfig { subnet: free, ..asked.first().cloned().unwrap_or_default() };
         // What is free need not be compared with each of the others.
-        subnet::check(&chosen, &[]).map(|chosen| vec![chosen])
+        subnet::validate_subnet(&chosen, &[]).map(|chosen| vec![chosen])
     };
     checked.map_err(|error| error.to_string())
 }
@@ -112,22 +116,24 @@ struct UsedSubnets<'a> {
 impl<'a> UsedSubnets<'a> {
     fn new(view: &View, subnets: Vec<(Ipv4Net, &'a str)>) -> Self {
         let mut taken = Self::default();
-        subnets.into_iter().for_each(|(subnet, name)| taken.add(subnet, name));
+        subnets.into_iter().for_each(|(subnet, name)| taken.mark_subnet_used(subnet, name));
         let nodes = || view.nodes().values();
         let addresses = nodes().flat_map(|node| [node.data_path_addr.as_str(), node.status.addr.as_str()]);
         for address in addresses.filter_map(|address| address.parse::<Ipv4Addr>().ok()) {
-            taken.needed.insert(&address.into());
-            Ipv4Net::new(address, NODE_VICINITY_PREFIX_LEN).iter().for_each(|around| taken.reached.insert(around));
+            taken.needed.insert_subnet(&address.into());
+            Ipv4Net::new(address, NODE_VICINITY_PREFIX_LEN)
+                .iter()
+                .for_each(|around| taken.reached.insert_subnet(around));
         }
         let routes = nodes().filter_map(|node| node.description.as_ref()).flat_map(|known| &known.routes);
-        routes.filter_map(|route| route.parse().ok()).for_each(|route| taken.reached.insert(&route));
+        routes.filter_map(|route| route.parse().ok()).for_each(|route| taken.reached.insert_subnet(&route));
         taken
     }
 
-    fn add(&mut self, subnet: Ipv4Net, network: &'a str) {
+    fn mark_subnet_used(&mut self, subnet: Ipv4Net, network: &'a str) {
         self.subnets.push((subnet, network));
-        self.needed.insert(&subnet);
-        self.reached.insert(&subnet);
+        self.needed.insert_subnet(&subnet);
+        self.reached.insert_subnet(&subnet);
     }
 }
 
@@ -135,7 +141,7 @@ impl<'a> UsedSubnets<'a> {
 /// contains a node's address and, if possible, overlaps no node's routes.
 fn find_free_subnet(view: &View, taken: &UsedSubnets<'_>, ingress: bool) -> Result<Ipv4Net, String> {
     let cluster = view.cluster().map(AsRef::as_ref);
-    let (pools, size) = pools(cluster);
+    let (pools, size) = default_address_pools(cluster);
     let wanted = match ingress {
         true => INGRESS_SIZE,
         // The user configured a non-default subnet size.
@@ -146,7 +152,7 @@ fn find_free_subnet(view: &View, taken: &UsedSubnets<'_>, ingress: bool) -> Resu
     // Where no large one is left, one of the usual size has to do.
     let tries = pools.iter().map(|pool| (pool, large(pool))).chain(pools.iter().map(|pool| (pool, size)));
     let tries = tries.clone().map(|found| (found, &taken.reached)).chain(tries.map(|found| (found, &taken.needed)));
-    let free = tries.into_iter().find_map(|((pool, size), taken)| taken.find_free(pool, size, ingress));
+    let free = tries.into_iter().find_map(|((pool, size), taken)| taken.find_free_subnet(pool, size, ingress));
     free.ok_or_else(|| "all default address pools are used up: remove networks or give a --subnet".into())
 }
 
@@ -156,7 +162,7 @@ fn prefix_len_for_nodes(nodes: usize) -> u8 {
     32_u8.saturating_sub(u8::try_from(addresses.ilog2()).unwrap_or(u8::MAX))
 }
 
-fn pools(cluster: Option<&Cluster>) -> (Vec<Ipv4Net>, u8) {
+fn default_address_pools(cluster: Option<&Cluster>) -> (Vec<Ipv4Net>, u8) {
     let mut pools: Vec<Ipv4Net> =
         cluster.iter().flat_map(|c| &c.default_address_pool).filter_map(|p| p.parse().ok()).collect();
     if pools.is_empty() {
@@ -183,7 +189,7 @@ mod tests {
             let nodes = (0..nodes).map(|id| create(Node { id: id.to_string().into(), ..Node::default() }));
             let actions = std::iter::once(create(cluster)).chain(nodes).collect();
             let mut view = View::default();
-            view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+            view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
             view
         };
         let check = |nodes: usize, (pool, size): (&str, u32), taken: &[String], expected: [&str; 2]| {
@@ -208,7 +214,8 @@ mod tests {
             let node = Node { id: "n".into(), data_path_addr: "10.0.7.5".into(), ..Node::default() };
             let node = Node { description: Some(description), ..node };
             let mut view = View::default();
-            view.apply(&StoreTransaction { actions: vec![create(node)], ..StoreTransaction::default() }, 1).unwrap();
+            view.apply_transaction(&StoreTransaction { actions: vec![create(node)], ..StoreTransaction::default() }, 1)
+                .unwrap();
             [true, false].map(|ingress| {
                 find_free_subnet(&view, &UsedSubnets::new(&view, Vec::new()), ingress).unwrap().to_string()
             })
@@ -228,8 +235,8 @@ mod tests {
         let network = |id: &str, spec| Network { id: id.into(), spec, ..Network::default() };
         let mut view = View::default();
         let actions = vec![create(network("a", spec.clone())), create(network("b", spec))];
-        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
-        let networks = allocate(&view, &mut Decision::default());
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        let networks = allocate_subnets_and_vnis(&view, &mut Decision::default());
         let gateways: Vec<&str> = networks["a"].ipam.iter().map(|ipam| ipam.gateway.as_str()).collect();
         assert_eq!(gateways, ["10.5.0.1", "10.6.0.1"]);
         assert_eq!(networks["b"].allocation_error, "subnet 10.5.0.0/24 overlaps with 10.5.0.0/24 of network a");
@@ -253,11 +260,11 @@ mod tests {
         let mut view = View::default();
         let mut after = |actions: Vec<_>| {
             let version = view.version() + 1;
-            view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, version).unwrap();
+            view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, version).unwrap();
             let mut decision = Decision::default();
-            let networks = allocate(&view, &mut decision);
+            let networks = allocate_subnets_and_vnis(&view, &mut decision);
             let actions = decision.changes.into_iter().flatten().collect();
-            view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, version + 1).unwrap();
+            view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, version + 1).unwrap();
             networks.values().map(|network| (network.vni, network.allocation_error.clone())).collect::<Vec<_>>()
         };
         let fine = |vni: u32| (vni, String::new());
@@ -281,11 +288,11 @@ mod tests {
         };
         let mut view = View::default();
         let mut commit = |actions, version| {
-            view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, version).unwrap();
+            view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, version).unwrap();
             let mut decision = Decision::default();
-            let networks = allocate(&view, &mut decision);
+            let networks = allocate_subnets_and_vnis(&view, &mut decision);
             let actions = decision.changes.into_iter().flatten().collect();
-            view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, version + 1).unwrap();
+            view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, version + 1).unwrap();
             networks
         };
         commit((0..10_000).map(network).collect(), 1);

@@ -10,15 +10,15 @@ use crate::store::{View, ViewChanges, update};
 
 /// Tracks the nodes that need another allocation pass; the others have exactly the addresses that they need.
 #[derive(Debug, Default)]
-pub(super) struct Nodes {
+pub(super) struct NodeAddressAllocator {
     /// Where an address was given or missing last time.
     open: BTreeSet<NodeId>,
     everywhere: Vec<NetworkId>,
 }
 
-impl Nodes {
+impl NodeAddressAllocator {
     /// All nodes that have ever registered are on the networks that are `everywhere`; on others those with a task or a container of it.
-    pub(super) fn allocate(
+    pub(super) fn allocate_balancer_addresses(
         &mut self,
         view: &View,
         news: Option<&ViewChanges>,
@@ -34,7 +34,7 @@ impl Nodes {
         };
         self.open.clear();
         for node in nodes.iter().filter_map(|id| view.nodes().get(id)) {
-            if !allocate(view, node, &self.everywhere, spaces, decision) {
+            if !allocate_balancer_addresses(view, node, &self.everywhere, spaces, decision) {
                 self.open.insert(node.id.clone());
             }
         }
@@ -43,14 +43,14 @@ impl Nodes {
     fn affected_nodes(&self, view: &View, news: &ViewChanges, spaces: &AddressSpaces) -> BTreeSet<NodeId> {
         let mut nodes: BTreeSet<NodeId> = news.nodes.iter().chain(&self.open).cloned().collect();
         // Nodes that wait for a new network are already in `open`.
-        let gone = news.networks.iter().filter(|network| !spaces.contains(network));
+        let gone = news.networks.iter().filter(|network| !spaces.is_network_ready(network));
         nodes.extend(gone.flat_map(|network| view.nodes_of_network(network)).map(|node| node.id.clone()));
         nodes
     }
 }
 
 /// Allocates the addresses that a node needs. Returns whether it already had exactly those.
-fn allocate(
+fn allocate_balancer_addresses(
     view: &View,
     node: &Arc<Node>,
     everywhere: &[NetworkId],
@@ -58,13 +58,13 @@ fn allocate(
     decision: &mut Decision,
 ) -> bool {
     let registered = node.description.is_some();
-    let wanted = networks_of(view, &node.id, if registered { everywhere } else { &[] });
-    let is_kept = |own: &&NodeAttachment| wanted.contains(&own.network_id) && spaces.contains(&own.network_id);
+    let wanted = networks_needed_by_node(view, &node.id, if registered { everywhere } else { &[] });
+    let is_kept = |own: &&NodeAttachment| wanted.contains(&own.network_id) && spaces.is_network_ready(&own.network_id);
     let mut kept: Vec<NodeAttachment> = node.attachments.iter().filter(is_kept).cloned().collect();
     let present: BTreeSet<NetworkId> = kept.iter().map(|own| own.network_id.clone()).collect();
     let mut has_all = true;
     for network in wanted.into_iter().filter(|network| !present.contains(*network)) {
-        match spaces.take_for_node(network, node) {
+        match spaces.allocate_node_balancer_address(network, node) {
             Ok(address) => kept.push(NodeAttachment { network_id: network.clone(), address }),
             Err(reason) => {
                 has_all = false;
@@ -73,7 +73,7 @@ fn allocate(
         }
     }
     if kept != node.attachments {
-        decision.change(update(Node { attachments: kept, ..Node::clone(node) }));
+        decision.push_action(update(Node { attachments: kept, ..Node::clone(node) }));
         has_all = false;
     }
     has_all
@@ -84,16 +84,18 @@ fn allocate(
 fn report_missing_address(view: &View, node: &Node, network: &NetworkId, reason: &str, decision: &mut Decision) {
     let reason = format!("its node has no address for its load balancer: {reason}");
     let waits = |task: &&Arc<Task>| {
-        task.is_wanted() && task.is_on(network) && (TaskState::Assigned..TaskState::Running).contains(&task.state())
+        task.is_desired_to_run()
+            && task.is_attached_to_network(network)
+            && (TaskState::Assigned..TaskState::Running).contains(&task.state())
     };
     for task in view.tasks_of_node(&node.id).filter(waits).filter(|task| task.status.err != reason) {
         let mut told = Task::clone(task);
         told.status.err.clone_from(&reason);
-        decision.change(update(told));
+        decision.push_action(update(told));
     }
 }
 
-fn networks_of<'a>(view: &'a View, node: &NodeId, everywhere: &'a [NetworkId]) -> BTreeSet<&'a NetworkId> {
+fn networks_needed_by_node<'a>(view: &'a View, node: &NodeId, everywhere: &'a [NetworkId]) -> BTreeSet<&'a NetworkId> {
     let tasks = view
         .tasks_of_node(node)
         .filter(|t| (TaskState::Pending..=TaskState::Running).contains(&t.state()))

@@ -11,8 +11,8 @@ pub(super) struct AddressRanges(BTreeMap<u64, u64>);
 
 impl AddressRanges {
     /// Marks a subnet as used.
-    pub(super) fn insert(&mut self, part: &Ipv4Net) {
-        let (mut first, mut end) = bounds(part);
+    pub(super) fn insert_subnet(&mut self, part: &Ipv4Net) {
+        let (mut first, mut end) = subnet_address_bounds(part);
         while let Some((from, to)) = self.last_range_starting_by(end).filter(|(_, to)| *to >= first) {
             self.0.remove(&from);
             (first, end) = (first.min(from), end.max(to));
@@ -21,8 +21,8 @@ impl AddressRanges {
     }
 
     /// The first free part of the pool that has a prefix of this length, or the last one.
-    pub(super) fn find_free(&self, pool: &Ipv4Net, size: u8, is_last: bool) -> Option<Ipv4Net> {
-        let (first, end) = bounds(pool);
+    pub(super) fn find_free_subnet(&self, pool: &Ipv4Net, size: u8, is_last: bool) -> Option<Ipv4Net> {
+        let (first, end) = subnet_address_bounds(pool);
         let size = size.max(pool.prefix_len());
         let step = 1_u64 << (32 - size);
         let mut at = if is_last { end - step } else { first };
@@ -41,7 +41,7 @@ impl AddressRanges {
     }
 }
 
-fn bounds(part: &Ipv4Net) -> (u64, u64) {
+fn subnet_address_bounds(part: &Ipv4Net) -> (u64, u64) {
     (u64::from(u32::from(part.network())), u64::from(u32::from(part.broadcast())) + 1)
 }
 
@@ -50,7 +50,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::subnet::overlap;
+    use crate::model::subnet::subnets_overlap;
 
     proptest! {
         #[test]
@@ -65,10 +65,10 @@ mod tests {
             };
             let taken: Vec<Ipv4Net> = taken.into_iter().map(part).collect();
             let mut parts = AddressRanges::default();
-            taken.iter().for_each(|part| parts.insert(part));
-            let mut free = pool.subnets(size.max(20)).unwrap().filter(|part| !taken.iter().any(|other| overlap(other, part)));
+            taken.iter().for_each(|part| parts.insert_subnet(part));
+            let mut free = pool.subnets(size.max(20)).unwrap().filter(|part| !taken.iter().any(|other| subnets_overlap(other, part)));
             let expected = if is_last { free.last() } else { free.next() };
-            prop_assert_eq!(parts.find_free(&pool, size, is_last), expected);
+            prop_assert_eq!(parts.find_free_subnet(&pool, size, is_last), expected);
         }
     }
 }

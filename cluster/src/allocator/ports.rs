@@ -13,7 +13,7 @@ type Port = (PortProtocol, u32);
 
 /// Which service has which port: (id, name).
 #[derive(Debug)]
-pub(crate) struct Ports<'a> {
+pub(crate) struct PortAllocator<'a> {
     owners: BTreeMap<Port, (ServiceId, String)>,
     /// Those that tasks have on their own nodes, where the mesh would take their clients.
     of_hosts: BTreeSet<Port>,
@@ -30,14 +30,17 @@ fn matching_allocated_ports(spec: &PortConfig, service: &Service) -> impl Iterat
     ports.filter(same).map(|p| p.published_port)
 }
 
-impl<'a> Ports<'a> {
+impl<'a> PortAllocator<'a> {
     /// What `services` (without those to be deleted) hold already.
     pub(crate) fn new<'s>(view: &'a View, services: impl Iterator<Item = &'s Service>) -> Self {
         let mut ports = Self { owners: BTreeMap::new(), of_hosts: BTreeSet::new(), view };
         for service in services {
             // Includes ports that the service no longer requests: the nodes publish them until new ones are allocated.
             for port in service.allocated_ports().iter().filter(|port| port.is_ingress()) {
-                ports.owners.entry((port.protocol, port.published_port)).or_insert_with(|| owner(service));
+                ports
+                    .owners
+                    .entry((port.protocol, port.published_port))
+                    .or_insert_with(|| service_id_and_name(service));
             }
             ports.of_hosts.extend(service.spec.endpoint.host_ports());
         }
@@ -48,7 +51,7 @@ impl<'a> Ports<'a> {
     ///
     /// # Errors
     /// A user-facing message, if a port is in use or none is left.
-    pub(crate) fn resolve(&mut self, service: &Service) -> Result<Vec<PortConfig>, String> {
+    pub(crate) fn allocate_published_ports(&mut self, service: &Service) -> Result<Vec<PortConfig>, String> {
         let mut resolved = Vec::new();
         let asked = &service.spec.endpoint.ports;
         // A number that the user specifies is never given to a port without one.
@@ -65,7 +68,7 @@ impl<'a> Ports<'a> {
                     None => self.find_free_port(port.protocol, &own)?,
                 };
                 own.insert((port.protocol, number));
-                let owner = self.owners.entry((port.protocol, number)).or_insert_with(|| owner(service));
+                let owner = self.owners.entry((port.protocol, number)).or_insert_with(|| service_id_and_name(service));
                 if owner.0 != service.id {
                     return Err(format!(
                         "port '{number}' is already in use by service '{}' ({}) as an ingress port",
@@ -81,7 +84,8 @@ impl<'a> Ports<'a> {
 
     fn find_free_port(&self, protocol: PortProtocol, own: &BTreeSet<Port>) -> Result<u32, String> {
         // Where a node's own program listens, the service would not be reached on every node.
-        let is_listened_at = |number| self.view.nodes().values().any(|node| node.listens_at(protocol, number));
+        let is_listened_at =
+            |number| self.view.nodes().values().any(|node| node.has_host_listener_on_port(protocol, number));
         let is_taken = |port| self.owners.contains_key(&port) || self.of_hosts.contains(&port) || own.contains(&port);
         let mut range = DYNAMIC_PORTS;
         range
@@ -90,7 +94,7 @@ impl<'a> Ports<'a> {
     }
 }
 
-fn owner(service: &Service) -> (ServiceId, String) {
+fn service_id_and_name(service: &Service) -> (ServiceId, String) {
     (service.id.clone(), service.name().to_owned())
 }
 
@@ -107,10 +111,11 @@ mod tests {
         let network_report = Some(NetworkReport { listened, ..NetworkReport::default() });
         let mut view = View::default();
         let actions = vec![create(Node { id: "n".into(), network_report, ..Node::default() })];
-        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
         let endpoint = EndpointSpec { ports: vec![PortConfig::default()], ..EndpointSpec::default() };
         let spec = ServiceSpec { endpoint, ..ServiceSpec::default() };
-        let resolved = Ports::new(&view, std::iter::empty()).resolve(&Service { spec, ..Service::default() });
+        let resolved = PortAllocator::new(&view, std::iter::empty())
+            .allocate_published_ports(&Service { spec, ..Service::default() });
         assert_eq!(resolved.unwrap()[0].published_port, 30001);
     }
 
@@ -124,7 +129,9 @@ mod tests {
     }
 
     fn numbers(asking: &Service, others: &[Service]) -> Vec<u32> {
-        let resolved = Ports::new(&View::default(), others.iter().chain([asking])).resolve(asking).unwrap();
+        let resolved = PortAllocator::new(&View::default(), others.iter().chain([asking]))
+            .allocate_published_ports(asking)
+            .unwrap();
         resolved.iter().map(|port| port.published_port).collect()
     }
 

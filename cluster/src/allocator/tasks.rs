@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::addresses::AddressSpaces;
-use super::endpoints::Endpoints;
+use super::endpoints::EndpointAllocator;
 use crate::model::{
     Attachment, Endpoint, NetworkAttachment, NetworkId, Node, PREDEFINED_NETWORKS, Resources, ServiceId, Task,
     TaskSlot, TaskState, constraints,
@@ -12,32 +12,32 @@ use crate::reconciler::Decision;
 use crate::store::{View, update};
 
 /// Allocates every NEW task whose service has its endpoint; the others get the reason as their error.
-pub(super) fn allocate(
+pub(super) fn allocate_new_tasks(
     view: &View,
     now_ns: i64,
     ingress: Option<&NetworkId>,
-    endpoints: &Endpoints,
+    endpoints: &EndpointAllocator,
     spaces: &mut AddressSpaces,
     decision: &mut Decision,
 ) {
-    let is_new = |t: &&Task| t.state() == TaskState::New && t.is_wanted();
-    let mut tasks: Vec<&Task> = view.unassigned().filter(is_new).collect();
+    let is_new = |t: &&Task| t.state() == TaskState::New && t.is_desired_to_run();
+    let mut tasks: Vec<&Task> = view.unassigned_tasks().filter(is_new).collect();
     tasks.sort_by(|a, b| (a.meta.created_at_ns, a.slot, &a.id).cmp(&(b.meta.created_at_ns, b.slot, &b.id)));
     let short = networks_low_on_addresses(&tasks, ingress, spaces);
     let mut former = Predecessors::new();
     if !short.is_empty() || tasks.iter().any(|task| !task.status.err.is_empty()) {
-        former = predecessors(view, &tasks);
+        former = find_slot_predecessors(view, &tasks);
         // An address that a task gives up goes to the next in its place, however long others have waited.
         tasks.sort_by_cached_key(|task| {
             let before = former.get(&(task.service_id.clone(), task.task_slot()));
-            (before.is_none(), before.is_some_and(|before| !has_ended(before)))
+            (before.is_none(), before.is_some_and(|before| !has_task_ended(before)))
         });
     }
     for task in tasks {
         let before = former.get(&(task.service_id.clone(), task.task_slot())).copied();
         let before = before.filter(|before| before.networks.iter().any(|own| short.contains(&own.network_id)));
-        let follows = before.and_then(|before| Some((before, successor_node(view, task, before)?)));
-        let Some(endpoint) = endpoints.endpoint_of(view, &task.service_id) else { continue };
+        let follows = before.and_then(|before| Some((before, node_for_replacement_task(view, task, before)?)));
+        let Some(endpoint) = endpoints.service_endpoint_or_error(view, &task.service_id) else { continue };
         let outcome = endpoint.and_then(|endpoint| {
             let current = view.services().get(&task.service_id).is_some_and(|s| s.spec_version == task.spec_version);
             let endpoint = if current { endpoint } else { task.endpoint.clone() };
@@ -45,7 +45,7 @@ pub(super) fn allocate(
         });
         let changed = match outcome {
             Ok((networks, endpoint)) => {
-                let pending = task.advanced(TaskState::Pending, "pending task scheduling", now_ns);
+                let pending = task.with_later_state(TaskState::Pending, "pending task scheduling", now_ns);
                 let preferred_node = follows.map_or(&task.preferred_node, |(before, _)| &before.node_id).clone();
                 pending.map(|pending| Task { networks, endpoint, preferred_node, ..pending })
             }
@@ -57,7 +57,7 @@ pub(super) fn allocate(
             }
         };
         if let Some(changed) = changed {
-            decision.change(update(changed));
+            decision.push_action(update(changed));
         }
     }
 }
@@ -83,10 +83,10 @@ fn networks_low_on_addresses(
 type Predecessors<'a> = BTreeMap<(ServiceId, TaskSlot), &'a Task>;
 
 /// Those of the services of `tasks`.
-fn predecessors<'a>(view: &'a View, tasks: &[&Task]) -> Predecessors<'a> {
+fn find_slot_predecessors<'a>(view: &'a View, tasks: &[&Task]) -> Predecessors<'a> {
     let services: BTreeSet<_> = tasks.iter().map(|task| &task.service_id).collect();
     let all = services.into_iter().flat_map(|service| view.tasks_of_service(service));
-    let rank = |task: &'a Task| (!has_ended(task), task.has_started(), task.age());
+    let rank = |task: &'a Task| (!has_task_ended(task), task.has_started(), task.creation_order_key());
     let mut former = Predecessors::new();
     for task in all.map(|task| &**task).filter(|task| !task.networks.is_empty()) {
         let place = (task.service_id.clone(), task.task_slot());
@@ -97,16 +97,16 @@ fn predecessors<'a>(view: &'a View, tasks: &[&Task]) -> Predecessors<'a> {
     former
 }
 
-fn has_ended(task: &Task) -> bool {
+fn has_task_ended(task: &Task) -> bool {
     task.state() > TaskState::Running
 }
 
 /// The node of the task `before`, if `task` may follow it there: it then needs no more addresses than that one has given up.
 /// Else another that has its balancers, as the scheduler will look for one when it refuses the first.
-fn successor_node<'a>(view: &'a View, task: &Task, before: &Task) -> Option<&'a Node> {
-    let node = view.node_of(before).filter(|_| has_ended(before) && !before.has_completed())?;
-    let of_volumes = view.services().get(&task.service_id)?.volume_node(task.slot);
-    let rules = constraints::parse_stored(&task.spec.placement.constraints);
+fn node_for_replacement_task<'a>(view: &'a View, task: &Task, before: &Task) -> Option<&'a Node> {
+    let node = view.node_of(before).filter(|_| has_task_ended(before) && !before.has_completed())?;
+    let of_volumes = view.services().get(&task.service_id)?.node_holding_slot_volumes(task.slot);
+    let rules = constraints::parse_stored_constraints(&task.spec.placement.constraints);
     let takes = |node: &Node| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
     if takes(node) && of_volumes.is_none_or(|id| id == node.id.as_str()) {
         return Some(node);
@@ -121,7 +121,7 @@ fn successor_node<'a>(view: &'a View, task: &Task, before: &Task) -> Option<&'a 
     view.nodes().values().map(|other| &**other).find(|other| before.has_load_balancers_on(other) && takes(other))
 }
 
-/// All its addresses, or none. `follows` is the task before it, and the node that is its [`successor_node`].
+/// All its addresses, or none. `follows` is the task before it, and the node that is its [`node_for_replacement_task`].
 fn allocate_task_addresses(
     task: &Task,
     follows: Option<(&Task, &Node)>,
@@ -146,8 +146,10 @@ fn allocate_task_addresses(
             continue;
         }
         let address = match follows {
-            Some((before, node)) if before.is_on(&network_id) => spaces.take_for_successor(&network_id, node),
-            _ => spaces.take_for_task(&network_id),
+            Some((before, node)) if before.is_attached_to_network(&network_id) => {
+                spaces.allocate_successor_task_address(&network_id, node)
+            }
+            _ => spaces.allocate_task_address(&network_id),
         };
         match address {
             Ok(address) => taken.push(NetworkAttachment { network_id, address, aliases }),
@@ -164,9 +166,9 @@ fn allocate_task_addresses(
 pub(super) fn allocate_attachments(view: &View, spaces: &mut AddressSpaces, decision: &mut Decision) {
     for attachment in view.attachments().values().filter(|a| !a.is_allocated()) {
         let outcome = if attachment.address.is_empty() {
-            spaces.take(&attachment.network_id)
+            spaces.allocate_address(&attachment.network_id)
         } else {
-            spaces.take_specific(&attachment.network_id, &attachment.address)
+            spaces.allocate_requested_address(&attachment.network_id, &attachment.address)
         };
         let mut changed = Attachment::clone(attachment);
         match outcome {
@@ -177,7 +179,7 @@ pub(super) fn allocate_attachments(view: &View, spaces: &mut AddressSpaces, deci
             Err(reason) => changed.allocation_error = reason,
         }
         if changed != **attachment {
-            decision.change(update(changed));
+            decision.push_action(update(changed));
         }
     }
 }

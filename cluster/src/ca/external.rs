@@ -17,7 +17,7 @@ use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::{CaError, digest_of};
+use super::{CaError, root_certificate_digest};
 use crate::api::{ClusterSpec, ExternalCa, ExternalCaProtocol, RootCa};
 use crate::env::Clock;
 use crate::executor::Executor;
@@ -131,7 +131,7 @@ pub(crate) fn validate_external_ca(authority: &ExternalCa) -> Result<(), String>
         Some(uri) if uri.scheme_str() == Some("https") && !https::host_of(&uri).is_empty() => {}
         _ => return Err(format!("invalid URL {url:?} of an external CA: give https://HOST[:PORT]/PATH")),
     }
-    match authority.ca_cert.is_empty() || digest_of(&authority.ca_cert).is_ok() {
+    match authority.ca_cert.is_empty() || root_certificate_digest(&authority.ca_cert).is_ok() {
         true => Ok(()),
         false => Err(format!("the certificate of the external CA at {url} is not PEM")),
     }
@@ -146,7 +146,9 @@ pub(crate) fn fill_in_ca_certs(spec: &mut ClusterSpec, present: &RootCa) {
 
 /// Those that sign with the key of `root`, by their URLs.
 pub(crate) fn external_ca_urls<'a>(spec: &'a ClusterSpec, root: &RootCa) -> Vec<&'a str> {
-    let is_its = |authority: &&ExternalCa| digest_of(&authority.ca_cert).is_ok_and(|digest| digest == root.cert_digest);
+    let is_its = |authority: &&ExternalCa| {
+        root_certificate_digest(&authority.ca_cert).is_ok_and(|digest| digest == root.cert_digest)
+    };
     spec.external_cas.iter().filter(is_its).map(|authority| authority.url.as_str()).collect()
 }
 
@@ -156,7 +158,7 @@ impl ExternalCaClient {
     ///
     /// # Errors
     /// The failure of each CA.
-    pub(super) async fn sign_node(
+    pub(super) async fn sign_node_certificate(
         &self,
         urls: &[&str],
         trusted_pem: &[u8],
@@ -164,20 +166,25 @@ impl ExternalCaClient {
         csr: &str,
         node: &Caller,
     ) -> Result<String, CaError> {
-        let check = |signed: &str| check_signed(signed, &root.cert_pem, csr, node, self.clock.now());
-        self.try_each_ca(urls, trusted_pem, &SignRequest::for_node(csr, node), check).await
+        let check = |signed: &str| verify_signed_certificate(signed, &root.cert_pem, csr, node, self.clock.now());
+        self.sign_with_first_working_ca(urls, trusted_pem, &SignRequest::for_node(csr, node), check).await
     }
 
     /// Has one of them certify another root.
     ///
     /// # Errors
-    /// As [`Self::sign_node`].
-    pub(super) async fn sign_root(&self, urls: &[&str], trusted_pem: &[u8], csr: &str) -> Result<String, CaError> {
+    /// As [`Self::sign_node_certificate`].
+    pub(super) async fn cross_sign_root_certificate(
+        &self,
+        urls: &[&str],
+        trusted_pem: &[u8],
+        csr: &str,
+    ) -> Result<String, CaError> {
         // The result is verified later, together with the rest of the chain.
-        self.try_each_ca(urls, trusted_pem, &SignRequest::for_root(csr), |_| Ok(())).await
+        self.sign_with_first_working_ca(urls, trusted_pem, &SignRequest::for_root(csr), |_| Ok(())).await
     }
 
-    async fn try_each_ca(
+    async fn sign_with_first_working_ca(
         &self,
         urls: &[&str],
         trusted_pem: &[u8],
@@ -215,11 +222,12 @@ impl ExternalCaClient {
             Err(_) => self.machine.look_up(host).await.map_err(|error| error.to_string())?,
         };
         let address = found.first().ok_or_else(|| format!("{host} has no address"))?;
-        let tls = transport::external_client(self.tls.as_deref(), trusted_pem, &self.clock);
-        let tls = tls.map_err(|error| crate::error::chain(&error))?;
+        let tls = transport::external_client_config(self.tls.as_deref(), trusted_pem, &self.clock);
+        let tls = tls.map_err(|error| crate::error::format_error_chain(&error))?;
         let json = serde_json::to_vec(request).map_err(|error| error.to_string())?;
         let to = SocketAddr::new(*address, uri.port_u16().unwrap_or(HTTPS_PORT));
-        let (status, body) = https::post(to, &uri, tls, json).await.map_err(|error| crate::error::chain(&error))?;
+        let (status, body) =
+            https::post_json(to, &uri, tls, json).await.map_err(|error| crate::error::format_error_chain(&error))?;
         parse_sign_response(status, &body)
     }
 }
@@ -241,11 +249,17 @@ fn parse_sign_response(status: StatusCode, body: &[u8]) -> Result<String, String
 ///
 /// # Errors
 /// How it differs from the request.
-fn check_signed(signed: &str, root_pem: &[u8], csr: &str, node: &Caller, now: SystemTime) -> Result<(), String> {
+fn verify_signed_certificate(
+    signed: &str,
+    root_pem: &[u8],
+    csr: &str,
+    node: &Caller,
+    now: SystemTime,
+) -> Result<(), String> {
     let unreadable = || "it answered with what is not a certificate".to_owned();
     let der = CertificateDer::from_pem_slice(signed.as_bytes()).map_err(|_| unreadable())?;
     let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| unreadable())?;
-    let identity = transport::identity_of(&der).map_err(|error| error.to_string())?;
+    let identity = transport::parse_certificate_identity(&der).map_err(|error| error.to_string())?;
     if identity != (Caller { addr: None, ..node.clone() }) {
         let (id, role) = (identity.node_id, identity.role.as_str_name());
         return Err(format!("its certificate is for {id} ({role}) of swarm {}", identity.cluster_id));
@@ -268,7 +282,7 @@ fn check_signed(signed: &str, root_pem: &[u8], csr: &str, node: &Caller, now: Sy
     match transport::is_signed_by(&root, signed.as_bytes(), now) {
         Ok(true) => Ok(()),
         Ok(false) => Err("its certificate is not signed by the swarm's root, or not valid for TLS now".to_owned()),
-        Err(error) => Err(crate::error::chain(&error)),
+        Err(error) => Err(crate::error::format_error_chain(&error)),
     }
 }
 
@@ -313,7 +327,9 @@ mod tests {
         let own = node("n", NodeRole::Worker, "c");
         let sign =
             |root, key: &NodeKey, node: &Caller| sign_node(root, &key.request_pem, node, NODE_VALIDITY, now).unwrap();
-        let check = |signed: &str, now| check_signed(signed, root.cert_pem.as_bytes(), &key.request_pem, &own, now);
+        let check = |signed: &str, now| {
+            verify_signed_certificate(signed, root.cert_pem.as_bytes(), &key.request_pem, &own, now)
+        };
         assert_eq!(check(&sign(&root, &key, &own), now), Ok(()));
         for (signed, words) in [
             (sign(&other, &key, &own), "is not signed by the swarm's root"),
@@ -334,7 +350,7 @@ mod tests {
     #[test]
     fn an_authority_is_for_the_root_that_it_was_named_for() {
         let now = SystemTime::now();
-        let root = || super::super::new_authority(now).unwrap();
+        let root = || super::super::generate_root_ca(now).unwrap();
         let (present, next) = (root(), root());
         let named =
             |url: &str, ca_cert: &[u8]| ExternalCa { url: url.into(), ca_cert: ca_cert.to_vec(), ..Default::default() };

@@ -46,7 +46,7 @@ pub fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
     params.distinguished_name.push(DnType::CommonName, DnValue::PrintableString(ROOT_NAME.try_into().map_err(error)?));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params.serial_number = Some(serial());
+    params.serial_number = Some(random_serial_number());
     params.not_before = (now - BACKDATE).into();
     params.not_after = (now + ROOT_VALIDITY).into();
     let certificate = params.self_signed(&key).map_err(error)?;
@@ -58,19 +58,19 @@ pub fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
 ///
 /// # Errors
 /// If one of them is not what it should be, or has a name that cannot be written again letter by letter.
-pub(super) fn cross_sign(next_pem: &[u8], present: &RootKey, now: SystemTime) -> Result<String, CaError> {
+pub(super) fn cross_sign_root(next_pem: &[u8], present: &RootKey, now: SystemTime) -> Result<String, CaError> {
     let given = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
     let error = |source| CaError::Make { what: "the cross-signed certificate", source };
-    let (_, next_key) = super::name_and_key(next_pem).ok_or_else(unreadable_root)?;
+    let (_, next_key) = super::name_and_key(next_pem).ok_or_else(unreadable_root_error)?;
     let next_key = SubjectPublicKeyInfo::from_der(&next_key).map_err(given)?;
     let key = KeyPair::from_pem(&present.key_pem).map_err(error)?;
     let issuer = Issuer::from_ca_cert_pem(&present.cert_pem, key).map_err(error)?;
     let mut params = CertificateParams::default();
-    params.distinguished_name = subject_of(next_pem)?;
+    params.distinguished_name = parse_subject_name(next_pem)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.use_authority_key_identifier_extension = true;
-    params.serial_number = Some(serial());
+    params.serial_number = Some(random_serial_number());
     params.not_before = (now - BACKDATE).into();
     params.not_after = (now + ROOT_VALIDITY).into();
     Ok(params.signed_by(&next_key, &issuer).map_err(error)?.pem())
@@ -79,21 +79,21 @@ pub(super) fn cross_sign(next_pem: &[u8], present: &RootKey, now: SystemTime) ->
 /// The signing request (PEM) with which an external CA certifies a root.
 ///
 /// # Errors
-/// As [`cross_sign`].
-pub(super) fn root_csr(root: &RootKey) -> Result<String, CaError> {
+/// As [`cross_sign_root`].
+pub(super) fn create_root_csr(root: &RootKey) -> Result<String, CaError> {
     let given = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
     let mut params = CertificateParams::default();
-    params.distinguished_name = subject_of(root.cert_pem.as_bytes())?;
+    params.distinguished_name = parse_subject_name(root.cert_pem.as_bytes())?;
     let key = KeyPair::from_pem(&root.key_pem).map_err(given)?;
     params.serialize_request(&key).and_then(|request| request.pem()).map_err(given)
 }
 
-fn unreadable_root() -> CaError {
+fn unreadable_root_error() -> CaError {
     CaError::GivenRoot("its certificate, or the name in it, cannot be read".into())
 }
 
-fn subject_of(root_pem: &[u8]) -> Result<DistinguishedName, CaError> {
-    let refused = unreadable_root;
+fn parse_subject_name(root_pem: &[u8]) -> Result<DistinguishedName, CaError> {
+    let refused = unreadable_root_error;
     let der = CertificateDer::from_pem_slice(root_pem).map_err(|_| refused())?;
     let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| refused())?;
     let mut name = DistinguishedName::new();
@@ -136,7 +136,7 @@ pub fn sign_node(
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
-    params.serial_number = Some(serial());
+    params.serial_number = Some(random_serial_number());
     params.not_before = (now - BACKDATE).into();
     params.not_after = (now + validity.max(super::NODE_VALIDITY_MIN)).into();
     let certificate = params.signed_by(&request.public_key, &issuer).map_err(error)?;
@@ -150,7 +150,7 @@ pub(super) fn subject_alt_names(node: &Caller) -> Vec<String> {
     [node.node_id.to_string(), unit(NodeRole::Worker)].into_iter().chain(manager).collect()
 }
 
-fn serial() -> SerialNumber {
+fn random_serial_number() -> SerialNumber {
     let mut bytes = [0; 16];
     rand::rng().fill_bytes(&mut bytes);
     // Positive, and never shortened.
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
     use crate::ca::{NODE_VALIDITY, NodeKey};
     use crate::env::AgentEnv;
-    use crate::transport::{Credentials, identity_of};
+    use crate::transport::{Credentials, parse_certificate_identity};
 
     #[test]
     fn a_signed_certificate_names_its_node_and_works_for_tls() {
@@ -176,7 +176,10 @@ mod tests {
         let key = NodeKey::generate().unwrap();
         let node = Caller { node_id: "n1".into(), role: NodeRole::Manager, cluster_id: "c1".into(), addr: None };
         let chain = sign_node(&root, &key.request_pem, &node, NODE_VALIDITY, now).unwrap();
-        assert_eq!(identity_of(&CertificateDer::from_pem_slice(chain.as_bytes()).unwrap()).unwrap(), node);
+        assert_eq!(
+            parse_certificate_identity(&CertificateDer::from_pem_slice(chain.as_bytes()).unwrap()).unwrap(),
+            node
+        );
         let credentials =
             Credentials::from_pem(root.cert_pem.as_bytes(), chain.as_bytes(), key.key_pem.as_bytes(), &clock).unwrap();
         assert_eq!(credentials.identity, node);
@@ -205,8 +208,14 @@ mod tests {
         let own = Caller { node_id: "n1".into(), role: NodeRole::Worker, cluster_id: "c1".into(), addr: None };
         let check = |signer: &RootKey, node: &Caller, at: SystemTime| {
             let chain = sign_node(signer, &key.request_pem, node, NODE_VALIDITY, at).unwrap();
-            crate::ca::check_issued(root.cert_pem.as_bytes(), chain.as_bytes(), key.key_pem.as_bytes(), &own, &clock)
-                .err()
+            crate::ca::verify_issued_certificate(
+                root.cert_pem.as_bytes(),
+                chain.as_bytes(),
+                key.key_pem.as_bytes(),
+                &own,
+                &clock,
+            )
+            .err()
         };
         assert!(check(&root, &own, now).is_none());
         assert!(matches!(check(&root, &own, now + NODE_VALIDITY), Some(CaError::Clock { .. })));

@@ -10,22 +10,26 @@ mod token;
 mod token_auth;
 mod unlock;
 
-pub(crate) use self::token_auth::is_spent;
+pub(crate) use self::token_auth::is_expired_or_used_up;
 pub(crate) use external::{ExternalCaClient, external_ca_urls, fill_in_ca_certs, validate_external_ca};
 pub(crate) use issue::ROOT_VALIDITY;
 pub use issue::{RootKey, new_root, sign_node};
-pub(crate) use renew::{check_current, check_issued, renewal_due, validity, validity_error};
+pub(crate) use renew::{
+    certificate_validity_period, check_certificate_valid_now, choose_renewal_time, validity_error,
+    verify_issued_certificate,
+};
 pub use request::NodeKey;
-pub(crate) use request::{IssuedCertificate, JoinParams, fetch_root, request_certificate};
+pub(crate) use request::{IssuedCertificate, JoinParams, fetch_root_certificate, request_certificate};
 pub use rotation::name_and_key;
 pub(crate) use rotation::{
     ExternalSignatures, RootRotationReconciler, node_trust_status, request_external_signatures, requested_root_ca,
     start_rotation,
 };
 pub(crate) use server::{
-    CaService, blacklist_expiry, longest_validity, new_authority, new_node, self_issue_certificate,
+    CaService, certificate_blacklist_expiry, generate_root_ca, longest_certificate_validity, new_node,
+    self_issue_certificate,
 };
-pub(crate) use token::{JoinToken, digest_of, new_secret};
+pub(crate) use token::{JoinToken, generate_token_secret, root_certificate_digest};
 pub(crate) use unlock::UnlockKey;
 
 use std::time::Duration;

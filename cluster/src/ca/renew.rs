@@ -19,7 +19,7 @@ use crate::transport::{Caller, Credentials, WireError};
 ///
 /// # Errors
 /// If it is not a certificate.
-pub(crate) fn validity(chain_pem: &[u8]) -> Result<Range<SystemTime>, CaError> {
+pub(crate) fn certificate_validity_period(chain_pem: &[u8]) -> Result<Range<SystemTime>, CaError> {
     let malformed = || CaError::Malformed { what: "the node's certificate" };
     let der = CertificateDer::from_pem_slice(chain_pem).map_err(|_| malformed())?;
     let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| malformed())?;
@@ -53,8 +53,8 @@ pub(crate) fn validity_error(validity: &Range<SystemTime>, now: SystemTime) -> O
 ///
 /// # Errors
 /// If the chain cannot be read, or is not valid at `now`: then the manager's clock or this node's is wrong.
-pub(crate) fn check_current(chain_pem: &[u8], now: SystemTime) -> Result<(), CaError> {
-    let validity = validity(chain_pem)?;
+pub(crate) fn check_certificate_valid_now(chain_pem: &[u8], now: SystemTime) -> Result<(), CaError> {
+    let validity = certificate_validity_period(chain_pem)?;
     match validity.contains(&now) {
         true => Ok(()),
         false => Err(CaError::Clock {
@@ -70,20 +70,20 @@ pub(crate) fn check_current(chain_pem: &[u8], now: SystemTime) -> Result<(), CaE
 ///
 /// # Errors
 /// If it is another node's, no root in `root_pem` vouches for it, or it is not valid at `now`.
-pub(crate) fn check_issued(
+pub(crate) fn verify_issued_certificate(
     root_pem: &[u8],
     chain_pem: &[u8],
     key_pem: &[u8],
     own: &Caller,
     clock: &Arc<dyn Clock>,
 ) -> Result<(), CaError> {
-    check_current(chain_pem, clock.now())?;
-    let refused = |error: WireError| CaError::NotOurs(crate::error::chain(&error));
+    check_certificate_valid_now(chain_pem, clock.now())?;
+    let refused = |error: WireError| CaError::NotOurs(crate::error::format_error_chain(&error));
     let issued = Credentials::from_pem(root_pem, chain_pem, key_pem, clock).map_err(refused)?.identity;
     if (&issued.node_id, &issued.cluster_id) != (&own.node_id, &own.cluster_id) {
         return Err(CaError::NotOurs(format!("it names node {} of swarm {}", issued.node_id, issued.cluster_id)));
     }
-    transport::verify(root_pem, chain_pem, clock.now()).map_err(refused)
+    transport::verify_pem_chain(root_pem, chain_pem, clock.now()).map_err(refused)
 }
 
 fn format_rfc3339(time: SystemTime) -> String {
@@ -92,7 +92,7 @@ fn format_rfc3339(time: SystemTime) -> String {
 }
 
 /// From when on a certificate with this validity is to be renewed.
-pub(crate) fn renewal_due(validity: &Range<SystemTime>, chance: &dyn Chance) -> SystemTime {
+pub(crate) fn choose_renewal_time(validity: &Range<SystemTime>, chance: &dyn Chance) -> SystemTime {
     let whole = validity.end.duration_since(validity.start).unwrap_or_default();
     validity.start + whole.mul_f64(chance.within(0.5..0.8))
 }
@@ -122,7 +122,7 @@ mod tests {
         let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let validity = start..start + Duration::from_secs(1000);
         for _ in 0..50 {
-            let due = renewal_due(&validity, &SystemRng).duration_since(start).unwrap();
+            let due = choose_renewal_time(&validity, &SystemRng).duration_since(start).unwrap();
             assert!(due >= Duration::from_secs(500) && due <= Duration::from_secs(800));
         }
     }

@@ -9,14 +9,14 @@ use rustls_pki_types::pem::PemObject;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{CaError, JoinToken, digest_of};
+use super::{CaError, JoinToken, root_certificate_digest};
 use crate::api::ca_client::CaClient;
 use crate::api::{GetRootCaRequest, IssueCertificateRequest};
 use crate::env::Clock;
-use crate::error::{Error, kind_of};
+use crate::error::{Error, error_kind_of_status};
 use crate::model::{NodeAvailability, NodeRole};
 use crate::timing::Timing;
-use crate::transport::{bootstrap_client, channel_with};
+use crate::transport::{bootstrap_client_config, channel_with_tls_config};
 
 /// A node's key and the request that goes with it, PEM.
 pub struct NodeKey {
@@ -58,18 +58,18 @@ pub(crate) struct IssuedCertificate {
 ///
 /// # Errors
 /// If the manager is unreachable, or the certificate does not match the token.
-pub(crate) async fn fetch_root(
+pub(crate) async fn fetch_root_certificate(
     addr: &str,
     token: &JoinToken,
     timing: Timing,
     clock: &Arc<dyn Clock>,
 ) -> Result<Vec<u8>, CaError> {
-    let channel = channel_with(addr, timing, clock, bootstrap_client(clock)?)?;
+    let channel = channel_with_tls_config(addr, timing, clock, bootstrap_client_config(clock)?)?;
     let call = CaClient::new(channel).get_root_ca(GetRootCaRequest {}).await;
     let root = call.map_err(|status| to_ca_error(addr, &status))?.into_inner().cert_pem;
     // Any additional certificate would be trusted too, although the token does not cover it.
     let is_one = CertificateDer::pem_slice_iter(&root).count() == 1;
-    if !is_one || digest_of(&root)? != token.digest {
+    if !is_one || root_certificate_digest(&root)? != token.digest {
         return Err(CaError::Fingerprint { expected: token.digest.clone() });
     }
     Ok(root)
@@ -121,6 +121,6 @@ fn to_ca_error(addr: &str, status: &Status) -> CaError {
         Code::Unavailable | Code::Unknown | Code::DeadlineExceeded | Code::Cancelled => {
             CaError::Unreachable { addr: addr.to_owned(), reason }
         }
-        _ => CaError::Refused(Error::new(kind_of(status), reason)),
+        _ => CaError::Refused(Error::new(error_kind_of_status(status), reason)),
     }
 }

@@ -8,10 +8,10 @@ use rustls_pki_types::pem::PemObject;
 use skep_common::duration::nanoseconds;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::issue::{cross_sign, root_csr};
+use super::issue::{create_root_csr, cross_sign_root};
 use super::{
-    CaError, ExternalCaClient, JoinToken, NODE_VALIDITY_MIN, NodeKey, RootKey, digest_of, external_ca_urls, new_root,
-    new_secret, sign_node,
+    CaError, ExternalCaClient, JoinToken, NODE_VALIDITY_MIN, NodeKey, RootKey, external_ca_urls, generate_token_secret,
+    new_root, root_certificate_digest, sign_node,
 };
 use crate::api::{JoinTokens, RootCa, RotateRoot};
 use crate::model::{Cluster, Node, NodeAuthority, NodeRole};
@@ -25,8 +25,8 @@ use crate::transport::Caller;
 /// # Errors
 /// If the certificate cannot be read.
 pub(super) fn root_ca_from_key(root: RootKey) -> Result<RootCa, CaError> {
-    let cert_digest = digest_of(root.cert_pem.as_bytes())?;
-    let token = || JoinToken { digest: cert_digest.clone(), secret: new_secret() }.to_string();
+    let cert_digest = root_certificate_digest(root.cert_pem.as_bytes())?;
+    let token = || JoinToken { digest: cert_digest.clone(), secret: generate_token_secret() }.to_string();
     let join_tokens = Some(JoinTokens { worker: token(), manager: token() });
     let (cert_pem, key_pem) = (root.cert_pem.into_bytes(), root.key_pem.into_bytes());
     Ok(RootCa { cert_pem, key_pem, cert_digest, join_tokens, rotation: None })
@@ -80,7 +80,7 @@ pub(crate) async fn request_external_signatures(
                 return Err(CaError::GivenRoot("its key is not given, and no external CA is named that has it".into()));
             }
             let csr = NodeKey::generate()?.request_pem;
-            Some(outside.sign_node(&urls, &trusted, next, &csr, &trial_identity()).await?)
+            Some(outside.sign_node_certificate(&urls, &trusted, next, &csr, &test_certificate_identity()).await?)
         }
         false => None,
     };
@@ -96,7 +96,8 @@ pub(crate) async fn request_external_signatures(
             if urls.is_empty() {
                 return Err(CaError::NoSigner);
             }
-            let signed = outside.sign_root(&urls, &trusted, &root_csr(&to_root_key(next)?)?).await?;
+            let signed =
+                outside.cross_sign_root_certificate(&urls, &trusted, &create_root_csr(&to_root_key(next)?)?).await?;
             Some((present.cert_digest.clone(), format!("{}\n", signed.trim())))
         }
         false => None,
@@ -119,7 +120,7 @@ pub(crate) fn start_rotation(
         RootCa { rotation: None, key_pem: next.key_pem, ..present }
     } else {
         let cross_signed = match &certified.next {
-            _ if !present.key_pem.is_empty() => cross_sign(&next.cert_pem, &to_root_key(&present)?, now)?,
+            _ if !present.key_pem.is_empty() => cross_sign_root(&next.cert_pem, &to_root_key(&present)?, now)?,
             Some((by, signed)) if *by == present.cert_digest => signed.clone(),
             _ => return Err(CaError::NoSigner),
         };
@@ -129,19 +130,25 @@ pub(crate) fn start_rotation(
     Ok(succeeded)
 }
 
-fn trial_identity() -> Caller {
+fn test_certificate_identity() -> Caller {
     Caller { node_id: "trial".into(), role: NodeRole::Worker, cluster_id: "trial".into(), addr: None }
 }
 
 fn verify_rotation(root: &RootCa, certified: &ExternalSignatures, now: SystemTime) -> Result<(), CaError> {
-    let unusable = |error: &dyn std::error::Error| CaError::GivenRoot(crate::error::chain(error));
+    let unusable = |error: &dyn std::error::Error| CaError::GivenRoot(crate::error::format_error_chain(error));
     let chain = match &certified.trial {
-        Some(signed) => with_cross_signed(signed, root),
-        None => sign(root, &NodeKey::generate()?.request_pem, &trial_identity(), NODE_VALIDITY_MIN, now)
-            .map_err(|error| unusable(&error))?,
+        Some(signed) => append_cross_signed_certificate(signed, root),
+        None => sign_node_certificate_chain(
+            root,
+            &NodeKey::generate()?.request_pem,
+            &test_certificate_identity(),
+            NODE_VALIDITY_MIN,
+            now,
+        )
+        .map_err(|error| unusable(&error))?,
     };
     for trusted in [&root.cert_pem, &root.signer().cert_pem] {
-        transport::verify(trusted, chain.as_bytes(), now).map_err(|error| unusable(&error))?;
+        transport::verify_pem_chain(trusted, chain.as_bytes(), now).map_err(|error| unusable(&error))?;
     }
     Ok(())
 }
@@ -151,18 +158,18 @@ fn verify_rotation(root: &RootCa, certified: &ExternalSignatures, now: SystemTim
 ///
 /// # Errors
 /// If the request or the root is not what it should be.
-pub(super) fn sign(
+pub(super) fn sign_node_certificate_chain(
     root: &RootCa,
     csr: &str,
     node: &Caller,
     validity: std::time::Duration,
     now: SystemTime,
 ) -> Result<String, CaError> {
-    Ok(with_cross_signed(&sign_node(&to_root_key(root.signer())?, csr, node, validity, now)?, root))
+    Ok(append_cross_signed_certificate(&sign_node(&to_root_key(root.signer())?, csr, node, validity, now)?, root))
 }
 
 /// The chain of a certificate that the root which signs now has signed (PEM).
-pub(super) fn with_cross_signed(signed: &str, root: &RootCa) -> String {
+pub(super) fn append_cross_signed_certificate(signed: &str, root: &RootCa) -> String {
     let cross_signed = root.rotation.as_ref().map(|rotation| String::from_utf8_lossy(&rotation.cross_signed_pem));
     format!("{}\n{}", signed.trim_end(), cross_signed.unwrap_or_default())
 }
@@ -178,7 +185,7 @@ fn to_root_key(root: &RootCa) -> Result<RootKey, CaError> {
 /// # Errors
 /// If one of them cannot be read.
 pub(crate) fn node_trust_status(root_pem: &[u8], chain_pem: &[u8]) -> Result<NodeAuthority, CaError> {
-    let begin = super::validity(chain_pem)?.start;
+    let begin = super::certificate_validity_period(chain_pem)?.start;
     let mut standing = NodeAuthority::default();
     for root in CertificateDer::pem_slice_iter(root_pem) {
         let root = root.map_err(|_| CaError::Malformed { what: "the root certificate" })?;
@@ -201,12 +208,12 @@ pub fn name_and_key(root_pem: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
 
 /// Until when the rotation waits for a node that has not followed, in nanoseconds since the epoch. An absent node must
 /// rejoin once its certificate has expired, whatever the root is.
-fn awaited_until_ns(cluster: &Cluster, node: &Node) -> i64 {
+fn node_rotation_deadline_ns(cluster: &Cluster, node: &Node) -> i64 {
     if node.has_registered() && !node.is_down() {
         return i64::MAX;
     }
     let away_since_ns = node.status.since_ns.max(node.meta.created_at_ns);
-    away_since_ns.saturating_add(nanoseconds(super::longest_validity(cluster)))
+    away_since_ns.saturating_add(nanoseconds(super::longest_certificate_validity(cluster)))
 }
 
 /// Drops the former root once no node needs it. Decides again from the state alone, so that a new leader goes on.
@@ -223,14 +230,14 @@ impl Reconciler for RootRotationReconciler {
         let Some(root) = &cluster.root_ca else { return decision };
         let Some(next) = root.next() else { return decision };
         let wanted = root.desired_node_authority();
-        let missing = view.nodes().values().filter(|node| !node.has_left() && !node.has_authority(&wanted));
-        match missing.map(|node| awaited_until_ns(cluster, node)).max() {
+        let missing = view.nodes().values().filter(|node| !node.has_left() && !node.has_reported_authority(&wanted));
+        match missing.map(|node| node_rotation_deadline_ns(cluster, node)).max() {
             Some(i64::MAX) => {}
-            Some(until_ns) if until_ns > now_ns => decision.wake(until_ns),
+            Some(until_ns) if until_ns > now_ns => decision.schedule_wakeup(until_ns),
             left_behind => {
                 let left_behind = left_behind.is_some();
                 tracing::info!(digest = next.cert_digest, left_behind, "no node needs the former root certificate");
-                decision.change(update(Cluster {
+                decision.push_action(update(Cluster {
                     root_ca: Some(next.clone()),
                     // They contain the digest of the former root.
                     limited_tokens: Vec::new(),
@@ -254,7 +261,14 @@ mod tests {
 
     fn certificate(root: &RootCa) -> String {
         let node = Caller { node_id: "n".into(), role: NodeRole::Manager, cluster_id: "c".into(), addr: None };
-        sign(root, &NodeKey::generate().unwrap().request_pem, &node, NODE_VALIDITY_MIN, SystemTime::now()).unwrap()
+        sign_node_certificate_chain(
+            root,
+            &NodeKey::generate().unwrap().request_pem,
+            &node,
+            NODE_VALIDITY_MIN,
+            SystemTime::now(),
+        )
+        .unwrap()
     }
 
     #[test]
@@ -265,7 +279,7 @@ mod tests {
         let both = start_rotation(first.clone(), next.clone(), &ExternalSignatures::default(), now).unwrap();
         let during = certificate(&both);
         let after = certificate(&next);
-        let trusts = |root: &[u8], chain: &str| transport::verify(root, chain.as_bytes(), now).is_ok();
+        let trusts = |root: &[u8], chain: &str| transport::verify_pem_chain(root, chain.as_bytes(), now).is_ok();
         for (root, believes) in [
             (&first.cert_pem, [true, true, false]),
             (&both.trusted_pem(), [true, true, true]),
@@ -327,10 +341,12 @@ mod tests {
                 create(node("b", others)),
             ];
             let mut view = View::default();
-            view.apply(&crate::api::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
+            view.apply_transaction(&crate::api::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1)
+                .unwrap();
             let decision = RootRotationReconciler.decide(&view, 2, &mut String::new);
             for actions in decision.changes {
-                view.apply(&crate::api::StoreTransaction { actions, time_ns: 2, ..Default::default() }, 2).unwrap();
+                view.apply_transaction(&crate::api::StoreTransaction { actions, time_ns: 2, ..Default::default() }, 2)
+                    .unwrap();
             }
             view.cluster().unwrap().root_ca.clone().unwrap()
         };
@@ -343,12 +359,13 @@ mod tests {
     fn who_is_away_is_waited_for_until_its_certificate_has_expired() {
         let both = start_rotation(made(), made(), &ExternalSignatures::default(), SystemTime::now()).unwrap();
         let cluster = Cluster { id: "c".into(), root_ca: Some(both), ..Cluster::default() };
-        let valid_ns = nanoseconds(crate::ca::longest_validity(&cluster));
+        let valid_ns = nanoseconds(crate::ca::longest_certificate_validity(&cluster));
         let decide = |state, since_ns, now_ns| {
             let status = NodeStatus { state, since_ns, ..NodeStatus::default() };
             let node = Node { id: "n".into(), status, ..Node::default() };
             let (actions, mut view) = (vec![create(cluster.clone()), create(node)], View::default());
-            view.apply(&crate::api::StoreTransaction { actions, time_ns: 5, ..Default::default() }, 1).unwrap();
+            view.apply_transaction(&crate::api::StoreTransaction { actions, time_ns: 5, ..Default::default() }, 1)
+                .unwrap();
             let decision = RootRotationReconciler.decide(&view, now_ns, &mut String::new);
             (decision.changes.len(), decision.wake_at)
         };

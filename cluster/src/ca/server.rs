@@ -14,7 +14,7 @@ use crate::api::{
     GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest, IssueCertificateResponse, ca_server::Ca,
 };
 use crate::env::AgentEnv;
-use crate::error::{Error, chain, node_removed_message, status};
+use crate::error::{Error, format_error_chain, node_removed_message, status_with_kind};
 use crate::model::{Cluster, Node, NodeAvailability, NodeRole, NodeSpec, NodeStatus};
 use crate::store::{ProposeError, Store, View, create, update};
 use crate::transport::{Caller, LogThrottle, Peer};
@@ -48,7 +48,7 @@ impl CaService {
         Self { outside: Some(outside), ..self }
     }
 
-    fn cluster(&self) -> Result<Arc<Cluster>, Status> {
+    fn cluster_or_unavailable(&self) -> Result<Arc<Cluster>, Status> {
         self.store.view().cluster().cloned().ok_or_else(|| Status::unavailable("the swarm is being set up; try again"))
     }
 
@@ -76,7 +76,7 @@ impl CaService {
         let clock = &self.surroundings.clock;
         let mut is_counted = false;
         for _ in 0..ATTEMPTS {
-            let cluster = self.cluster()?;
+            let cluster = self.cluster_or_unavailable()?;
             let entry = validate_join_token(&cluster, &request.token, clock.now_ns())
                 .map_err(|error| self.reject_join(&error, &peer))?;
             if entry.role == NodeRole::Manager && !request.unable_to_manage.is_empty() {
@@ -91,7 +91,7 @@ impl CaService {
                 cluster_id: cluster.id.to_string(),
                 addr: peer.as_ref().filter(|peer| peer.caller.is_none()).and_then(|peer| peer.addr),
             };
-            let chain = self.sign(&cluster, csr, &node).await?;
+            let chain = self.sign_node_csr(&cluster, csr, &node).await?;
             let object = new_node(&node, request.availability());
             let actions = std::iter::once(create(object)).chain(entry.spent.map(update)).collect();
             match self.store.propose(actions).await {
@@ -104,10 +104,10 @@ impl CaService {
         Err(Status::unavailable("too many concurrent changes to the swarm; try again"))
     }
 
-    async fn sign(&self, cluster: &Cluster, csr: &str, node: &Caller) -> Result<String, Status> {
-        let signed = sign(cluster, csr, node, self.outside.as_ref(), self.surroundings.clock.now()).await;
+    async fn sign_node_csr(&self, cluster: &Cluster, csr: &str, node: &Caller) -> Result<String, Status> {
+        let signed = sign_node_csr(cluster, csr, node, self.outside.as_ref(), self.surroundings.clock.now()).await;
         // Another manager would not do better: it is the leader that signs.
-        signed.map_err(|error| status(Code::Internal, error.kind(), chain(&error)))
+        signed.map_err(|error| status_with_kind(Code::Internal, error.kind(), format_error_chain(&error)))
     }
 
     fn reject_join(&self, error: &CaError, peer: &Option<Peer>) -> Status {
@@ -145,7 +145,7 @@ impl Ca for CaService {
         let caller = request.extensions().get::<Caller>().cloned();
         let peer = request.extensions().get::<Peer>().cloned();
         let request = request.into_inner();
-        let cluster = self.cluster()?;
+        let cluster = self.cluster_or_unavailable()?;
         let csr = std::str::from_utf8(&request.csr_pem)
             .map_err(|_| Status::invalid_argument("the certificate request is not PEM"))?;
         // Before a node object is made for it.
@@ -154,7 +154,7 @@ impl Ca for CaService {
         let (node, chain) = match caller {
             Some(caller) if request.token.is_empty() => {
                 let node = self.renewal_identity(&cluster, &caller)?;
-                let chain = self.sign(&cluster, csr, &node).await?;
+                let chain = self.sign_node_csr(&cluster, csr, &node).await?;
                 (node, chain)
             }
             _ => self.admit_new_node(&request, csr, peer).await?,
@@ -184,7 +184,7 @@ pub(crate) fn new_node(node: &Caller, availability: NodeAvailability) -> Node {
 }
 
 /// Signs a node's request, or has the swarm's external CAs sign it.
-async fn sign(
+async fn sign_node_csr(
     cluster: &Cluster,
     csr: &str,
     node: &Caller,
@@ -195,11 +195,11 @@ async fn sign(
     let (signer, others) = (root.signer(), external_ca_urls(&cluster.spec, root.signer()));
     match outside.filter(|_| !others.is_empty()) {
         Some(outside) => {
-            let signed = outside.sign_node(&others, &root.trusted_pem(), signer, csr, node).await?;
-            Ok(rotation::with_cross_signed(&signed, root))
+            let signed = outside.sign_node_certificate(&others, &root.trusted_pem(), signer, csr, node).await?;
+            Ok(rotation::append_cross_signed_certificate(&signed, root))
         }
         None if signer.key_pem.is_empty() => Err(CaError::NoSigner),
-        None => rotation::sign(root, csr, node, node_validity(cluster), now),
+        None => rotation::sign_node_certificate_chain(root, csr, node, node_certificate_validity(cluster), now),
     }
 }
 
@@ -225,31 +225,31 @@ pub(crate) async fn self_issue_certificate(
         Caller { node_id: node_id.into(), role: NodeRole::Manager, cluster_id: cluster.id.to_string(), addr: None };
     let key = NodeKey::generate()?;
     let has_key = cluster.root_ca.as_ref().is_some_and(|root| !root.signer().key_pem.is_empty());
-    let chain = sign(cluster, &key.request_pem, &own, Some(outside).filter(|_| !has_key), now).await?;
+    let chain = sign_node_csr(cluster, &key.request_pem, &own, Some(outside).filter(|_| !has_key), now).await?;
     Ok((key, chain.into_bytes()))
 }
 
 /// The authority of a new swarm with its tokens.
-pub(crate) fn new_authority(now: SystemTime) -> Result<crate::api::RootCa, CaError> {
+pub(crate) fn generate_root_ca(now: SystemTime) -> Result<crate::api::RootCa, CaError> {
     rotation::root_ca_from_key(new_root(now)?)
 }
 
 /// The time (seconds since the epoch) until which a removed node's certificate must be refused: as long as one may be valid
 /// that was ever issued, and as long again, as the clock of a leader may be ahead when the list is cleared.
-pub(crate) fn blacklist_expiry(cluster: &Cluster, now_ns: i64) -> i64 {
-    now_ns.saturating_add(duration::nanoseconds(longest_validity(cluster) * 2)) / duration::SECOND_NS
+pub(crate) fn certificate_blacklist_expiry(cluster: &Cluster, now_ns: i64) -> i64 {
+    now_ns.saturating_add(duration::nanoseconds(longest_certificate_validity(cluster) * 2)) / duration::SECOND_NS
 }
 
 /// The longest life that any certificate of the swarm can have.
-pub(crate) fn longest_validity(cluster: &Cluster) -> Duration {
+pub(crate) fn longest_certificate_validity(cluster: &Cluster) -> Duration {
     // External CAs choose their own validity.
     let outside = if cluster.spec.external_cas.is_empty() { Duration::ZERO } else { super::ROOT_VALIDITY };
-    node_validity(cluster)
+    node_certificate_validity(cluster)
         .max(outside)
         .max(duration::positive_duration(cluster.longest_cert_expiry_ns).unwrap_or_default())
 }
 
-fn node_validity(cluster: &Cluster) -> Duration {
+fn node_certificate_validity(cluster: &Cluster) -> Duration {
     duration::positive_duration(cluster.spec.node_cert_expiry_ns).unwrap_or(super::NODE_VALIDITY)
 }
 
@@ -257,21 +257,21 @@ fn node_validity(cluster: &Cluster) -> Duration {
 mod tests {
     use super::*;
     use crate::api::{StoreAction, StoreTransaction};
-    use crate::ca::validity;
+    use crate::ca::certificate_validity_period;
 
     fn view(role: NodeRole, removed: bool) -> View {
         let now = SystemTime::now();
         let blacklisted_nodes = removed.then(|| ("n".into(), i64::MAX)).into_iter().collect();
         let cluster = Cluster {
             id: "c".into(),
-            root_ca: Some(new_authority(now).unwrap()),
+            root_ca: Some(generate_root_ca(now).unwrap()),
             blacklisted_nodes,
             ..Cluster::default()
         };
         let node = Node { id: "n".into(), role, ..Node::default() };
         let actions: Vec<StoreAction> = vec![create(cluster), create(node)];
         let mut view = View::default();
-        view.apply(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
         view
     }
 
@@ -282,7 +282,7 @@ mod tests {
         let outside = ExternalCaClient { tls: None, machine, timing: crate::timing::Timing::default(), clock };
         let now = SystemTime::now() + Duration::from_secs(1 << 30);
         let (_, chain) = self_issue_certificate(&view(NodeRole::Manager, false), "n", &outside, now).await.unwrap();
-        assert!(validity(&chain).unwrap().contains(&now));
+        assert!(certificate_validity_period(&chain).unwrap().contains(&now));
         for (view, node) in [
             (View::default(), "n"),
             (view(NodeRole::Manager, false), "other"),

@@ -45,7 +45,7 @@ impl JoinToken {
     }
 
     /// Whether both are the same, in a time that tells nothing about where they differ.
-    pub(crate) fn matches(&self, other: &str) -> bool {
+    pub(crate) fn equals_in_constant_time(&self, other: &str) -> bool {
         let (a, b) = (self.to_string(), other);
         a.len() == b.len() && a.bytes().zip(b.bytes()).fold(0, |difference, (x, y)| difference | (x ^ y)) == 0
     }
@@ -67,25 +67,25 @@ impl fmt::Debug for JoinToken {
 ///
 /// # Errors
 /// If it is not PEM.
-pub(crate) fn digest_of(root_pem: &[u8]) -> Result<String, CaError> {
+pub(crate) fn root_certificate_digest(root_pem: &[u8]) -> Result<String, CaError> {
     let der =
         CertificateDer::from_pem_slice(root_pem).map_err(|_| CaError::Malformed { what: "the root certificate" })?;
     Ok(digest_of_der(&der))
 }
 
-/// As [`digest_of`].
+/// As [`root_certificate_digest`].
 pub(super) fn digest_of_der(root: &CertificateDer<'_>) -> String {
-    base36(digest(&SHA256, root).as_ref(), DIGEST_LENGTH)
+    encode_base36(digest(&SHA256, root).as_ref(), DIGEST_LENGTH)
 }
 
 /// A new secret of 16 random bytes.
-pub(crate) fn new_secret() -> String {
+pub(crate) fn generate_token_secret() -> String {
     let mut bytes = [0; 16];
     rand::rng().fill_bytes(&mut bytes);
-    base36(&bytes, SECRET_LENGTH)
+    encode_base36(&bytes, SECRET_LENGTH)
 }
 
-fn base36(bytes: &[u8], length: usize) -> String {
+fn encode_base36(bytes: &[u8], length: usize) -> String {
     let mut number = bytes.to_vec();
     let mut digits = vec![b'0'; length];
     for digit in digits.iter_mut().rev() {
@@ -106,24 +106,24 @@ mod tests {
 
     #[test]
     fn base36_is_padded_and_big_endian() {
-        assert_eq!(base36(&[0, 0, 35], 4), "000z");
-        assert_eq!(base36(&[1, 0], 4), "0074");
-        assert_eq!(base36(&[0xff; 16], SECRET_LENGTH), "f5lxx1zz5pnorynqglhzmsp33");
-        assert_eq!(base36(&[0xff; 32], DIGEST_LENGTH), "6dp5qcb22im238nr3wvp0ic7q99w035jmy2iw7i6n43d37jtof");
+        assert_eq!(encode_base36(&[0, 0, 35], 4), "000z");
+        assert_eq!(encode_base36(&[1, 0], 4), "0074");
+        assert_eq!(encode_base36(&[0xff; 16], SECRET_LENGTH), "f5lxx1zz5pnorynqglhzmsp33");
+        assert_eq!(encode_base36(&[0xff; 32], DIGEST_LENGTH), "6dp5qcb22im238nr3wvp0ic7q99w035jmy2iw7i6n43d37jtof");
     }
 
     #[test]
     fn tokens_survive_the_way_through_text_and_malformed_ones_do_not() {
-        let token = JoinToken { digest: base36(&[7; 32], DIGEST_LENGTH), secret: new_secret() };
+        let token = JoinToken { digest: encode_base36(&[7; 32], DIGEST_LENGTH), secret: generate_token_secret() };
         let text = token.to_string();
         assert_eq!(JoinToken::parse(&text).unwrap(), token);
-        assert!(token.matches(&text));
-        assert!(!token.matches(&text[..text.len() - 1]));
+        assert!(token.equals_in_constant_time(&text));
+        assert!(!token.equals_in_constant_time(&text[..text.len() - 1]));
         for bad in
             ["", "SWMTKN-1-a-b", &text[..text.len() - 1], &text.replace("SWMTKN-1", "SWMTKN-2"), &text.to_uppercase()]
         {
             assert!(matches!(JoinToken::parse(bad), Err(CaError::Token)), "{bad}");
-            assert!(!token.matches(bad));
+            assert!(!token.equals_in_constant_time(bad));
         }
     }
 }

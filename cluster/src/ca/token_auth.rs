@@ -19,10 +19,13 @@ pub(super) struct Admission {
 pub(super) fn validate_join_token(cluster: &Cluster, token: &str, now_ns: i64) -> Result<Admission, CaError> {
     let given = JoinToken::parse(token)?;
     let tokens = cluster.root_ca.as_ref().and_then(|root| root.join_tokens.clone()).unwrap_or_default();
-    let (worker, manager) = (given.matches(&tokens.worker), given.matches(&tokens.manager));
+    let (worker, manager) =
+        (given.equals_in_constant_time(&tokens.worker), given.equals_in_constant_time(&tokens.manager));
     let limited = cluster.limited_tokens.iter().enumerate();
-    let limited =
-        limited.fold(None, |found, (at, limited)| if given.matches(&limited.token) { Some(at) } else { found });
+    let limited = limited.fold(
+        None,
+        |found, (at, limited)| if given.equals_in_constant_time(&limited.token) { Some(at) } else { found },
+    );
     if worker || manager {
         let role = if manager { NodeRole::Manager } else { NodeRole::Worker };
         return Ok(Admission { role, spent: None });
@@ -44,7 +47,7 @@ fn is_expired(token: &LimitedToken, now_ns: i64) -> bool {
 }
 
 /// Whether the token is expired or used up.
-pub(crate) fn is_spent(token: &LimitedToken, now_ns: i64) -> bool {
+pub(crate) fn is_expired_or_used_up(token: &LimitedToken, now_ns: i64) -> bool {
     is_expired(token, now_ns) || token.uses_left == Some(0)
 }
 
@@ -52,10 +55,10 @@ pub(crate) fn is_spent(token: &LimitedToken, now_ns: i64) -> bool {
 mod tests {
     use super::*;
     use crate::api::{JoinTokens, RootCa};
-    use crate::ca::new_secret;
+    use crate::ca::generate_token_secret;
 
     fn token() -> String {
-        JoinToken { digest: "0".repeat(50), secret: new_secret() }.to_string()
+        JoinToken { digest: "0".repeat(50), secret: generate_token_secret() }.to_string()
     }
 
     #[test]
@@ -98,6 +101,9 @@ mod tests {
             assert_eq!(cluster.limited_tokens[1].uses_left, Some(left));
         }
         assert!(matches!(role(&cluster, &counted, 0), Err(CaError::TokenUsedUp)));
-        assert!(is_spent(&cluster.limited_tokens[1], 0) && !is_spent(&cluster.limited_tokens[0], 9));
+        assert!(
+            is_expired_or_used_up(&cluster.limited_tokens[1], 0)
+                && !is_expired_or_used_up(&cluster.limited_tokens[0], 9)
+        );
     }
 }

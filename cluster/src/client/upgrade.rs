@@ -18,7 +18,7 @@ impl Client {
     /// # Errors
     /// The node is unreachable, or refuses.
     pub async fn binary_status(&self, node_id: &str) -> Result<Option<BinaryStatus>, Error> {
-        match self.upgrade().get_binary(for_node(node_id, GetBinaryRequest {})?).await {
+        match self.upgrade_client().get_binary(request_targeting_node(node_id, GetBinaryRequest {})?).await {
             Ok(status) => Ok(Some(status.into_inner())),
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(status.into()),
@@ -35,7 +35,7 @@ impl Client {
             data: binary.slice(start..binary.len().min(start + CHUNK_BYTES)).into(),
             sha256: std::mem::take(&mut sha256),
         });
-        self.upgrade().install_binary(for_node(node_id, stream::iter(chunks))?).await?;
+        self.upgrade_client().install_binary(request_targeting_node(node_id, stream::iter(chunks))?).await?;
         Ok(())
     }
 
@@ -44,16 +44,16 @@ impl Client {
     /// # Errors
     /// The node is unreachable, or its binary does not run.
     pub async fn restart_agent(&self, node_id: &str) -> Result<(), Error> {
-        self.upgrade().restart_agent(for_node(node_id, RestartAgentRequest {})?).await?;
+        self.upgrade_client().restart_agent(request_targeting_node(node_id, RestartAgentRequest {})?).await?;
         Ok(())
     }
 
-    fn upgrade(&self) -> UpgradeClient<Channel> {
+    fn upgrade_client(&self) -> UpgradeClient<Channel> {
         UpgradeClient::new(self.channel.clone())
     }
 }
 
-fn for_node<T>(node_id: &str, message: T) -> Result<Request<T>, Error> {
+fn request_targeting_node<T>(node_id: &str, message: T) -> Result<Request<T>, Error> {
     let id = node_id.parse().map_err(|_| Error::bad_argument(format!("invalid node id {node_id:?}")))?;
     let mut request = Request::new(message);
     request.metadata_mut().insert(TARGET_NODE, id);

@@ -26,10 +26,10 @@ impl ControlService {
         let caller = request.extensions().get::<Caller>().cloned();
         let mut request = request.into_inner();
         spec::check_encoded_size("a container's names", &request)?;
-        request.node_id = authorize_node(caller.as_ref(), &request.node_id)?;
+        request.node_id = authorize_caller_for_node(caller.as_ref(), &request.node_id)?;
         let id = self
-            .write(|view| {
-                let network = refs::network(view, &request.network_ref)?;
+            .decide_and_commit(|view| {
+                let network = refs::resolve_network(view, &request.network_ref)?;
                 if !network.spec.attachable {
                     let name = network.name();
                     return Err(Error::forbidden(format!("network {name} not manually attachable")));
@@ -69,9 +69,9 @@ impl ControlService {
         let caller = request.extensions().get::<Caller>().cloned();
         let request = request.into_inner();
         spec::check_encoded_size("a container's names", &request)?;
-        self.write(|view| {
+        self.decide_and_commit(|view| {
             let mut actions = Vec::new();
-            for stored in filter_by_caller(
+            for stored in attachments_caller_may_change(
                 caller.as_ref(),
                 container_attachments(view, &request.container_id, &request.network_id),
             )? {
@@ -91,9 +91,9 @@ impl ControlService {
     ) -> Result<RemoveAttachmentResponse, Error> {
         let caller = request.extensions().get::<Caller>().cloned();
         let request = request.into_inner();
-        self.write(|view| {
+        self.decide_and_commit(|view| {
             let mut actions = Vec::new();
-            for attachment in filter_by_caller(
+            for attachment in attachments_caller_may_change(
                 caller.as_ref(),
                 container_attachments(view, &request.container_id, &request.network_id),
             )? {
@@ -125,7 +125,7 @@ impl ControlService {
             None => Some(Error::not_found("the attachment was removed meanwhile")),
         };
         if let Some(refused) = refused {
-            self.write(|_| Ok((vec![remove(ObjectKind::Attachment, id)], ()))).await?;
+            self.decide_and_commit(|_| Ok((vec![remove(ObjectKind::Attachment, id)], ()))).await?;
             return Err(refused);
         }
         let network = attachment.as_ref().and_then(|a| view.networks().get(&a.network_id));
@@ -139,7 +139,7 @@ impl ControlService {
 /// A container's attachments on a network, or on all if none is named. A caller that was killed while requesting an
 /// address knows the network only by the user's reference.
 fn container_attachments<'a>(view: &'a View, container: &str, network: &str) -> Vec<&'a Attachment> {
-    let called = refs::network(view, network).ok();
+    let called = refs::resolve_network(view, network).ok();
     let is_meant = |own: &&Attachment| {
         network.is_empty() || own.network_id == *network || called.as_ref().is_some_and(|it| it.id == own.network_id)
     };
@@ -148,16 +148,20 @@ fn container_attachments<'a>(view: &'a View, container: &str, network: &str) -> 
 }
 
 /// The attachments that the caller may change. Another node's attachment with the same container ID does not block it.
-fn filter_by_caller<'a>(caller: Option<&Caller>, all: Vec<&'a Attachment>) -> Result<Vec<&'a Attachment>, Error> {
-    let (own, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| authorize_node(caller, &it.node_id).is_ok());
+fn attachments_caller_may_change<'a>(
+    caller: Option<&Caller>,
+    all: Vec<&'a Attachment>,
+) -> Result<Vec<&'a Attachment>, Error> {
+    let (own, others): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|it| authorize_caller_for_node(caller, &it.node_id).is_ok());
     if let Some(other) = others.first().filter(|_| own.is_empty()) {
-        authorize_node(caller, &other.node_id)?;
+        authorize_caller_for_node(caller, &other.node_id)?;
     }
     Ok(own)
 }
 
 /// The node that the request is for. A worker may act only for itself.
-fn authorize_node(caller: Option<&Caller>, node_id: &str) -> Result<String, Error> {
+fn authorize_caller_for_node(caller: Option<&Caller>, node_id: &str) -> Result<String, Error> {
     match caller {
         Some(caller) if node_id.is_empty() || caller.node_id == *node_id => Ok(caller.node_id.to_string()),
         Some(caller) if !caller.is_manager() => Err(Error::forbidden("a worker can only attach its own containers")),

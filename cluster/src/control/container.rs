@@ -14,7 +14,7 @@ const NETWORKS_MAX: usize = 100;
 const HOOKS_MAX: usize = 100;
 const OOM_SCORES: std::ops::RangeInclusive<i64> = -1000..=1000;
 
-fn invalid<T>(text: impl Into<String>) -> Result<T, Error> {
+fn invalid_argument_error<T>(text: impl Into<String>) -> Result<T, Error> {
     Err(Error::bad_argument(text))
 }
 
@@ -22,45 +22,51 @@ fn invalid<T>(text: impl Into<String>) -> Result<T, Error> {
 ///
 /// # Errors
 /// What is wrong with it, in docker's words where it has any.
-pub(super) fn check(container: &ContainerSpec) -> Result<(), Error> {
+pub(super) fn validate_container_spec(container: &ContainerSpec) -> Result<(), Error> {
     for device in container.devices.iter().filter(|device| !device.is_named()) {
         if !device.source.starts_with('/') {
-            return invalid(format!(
+            return invalid_argument_error(format!(
                 "{} is not an absolute path, nor a device's name, such as vendor.com/class=name",
                 device.source
             ));
         }
         if !device.target.starts_with("/dev/") || device.target.split('/').any(|part| part == "..") {
-            return invalid(format!("device {:?} is not below /dev", device.target));
+            return invalid_argument_error(format!("device {:?} is not below /dev", device.target));
         }
         if device.permissions.is_empty() || !device.permissions.bytes().all(|byte| b"rwm".contains(&byte)) {
-            return invalid(format!("invalid device mode: {}: it is made of r, w and m", device.permissions));
+            return invalid_argument_error(format!(
+                "invalid device mode: {}: it is made of r, w and m",
+                device.permissions
+            ));
         }
     }
     // The tasks of a service come and go, each on a node of its own: there is no container to share with.
     if !matches!(container.pid_mode.as_str(), "" | "host") {
-        return invalid(format!("invalid PID mode: {}: for a service it is \"host\" or left out", container.pid_mode));
+        return invalid_argument_error(format!(
+            "invalid PID mode: {}: for a service it is \"host\" or left out",
+            container.pid_mode
+        ));
     }
     if !matches!(container.ipc_mode.as_str(), "" | "none" | "private" | "shareable" | "host") {
         let words = "for a service it is \"private\", \"shareable\", \"none\" or \"host\"";
-        return invalid(format!("invalid IPC mode: {}: {words}", container.ipc_mode));
+        return invalid_argument_error(format!("invalid IPC mode: {}: {words}", container.ipc_mode));
     }
     if container.shm_size_bytes < 0 {
-        return invalid("SHM size can not be less than 0");
+        return invalid_argument_error("SHM size can not be less than 0");
     }
     if !OOM_SCORES.contains(&container.oom_score_adj) {
         let score = container.oom_score_adj;
-        return invalid(format!("Invalid value {score}, range for oom score adj is [-1000, 1000]"));
+        return invalid_argument_error(format!("Invalid value {score}, range for oom score adj is [-1000, 1000]"));
     }
     for (when, hooks) in [("post_start", &container.post_start), ("pre_stop", &container.pre_stop)] {
         if hooks.len() > HOOKS_MAX {
             let count = hooks.len();
-            return invalid(format!(
+            return invalid_argument_error(format!(
                 "{when}: there can be {HOOKS_MAX} hooks at most, and not {count}: put them into one script"
             ));
         }
         if hooks.iter().any(|hook| hook.command.first().is_none_or(String::is_empty)) {
-            return invalid(format!("{when}: a hook has no command"));
+            return invalid_argument_error(format!("{when}: a hook has no command"));
         }
     }
     Ok(())
@@ -70,10 +76,10 @@ pub(super) fn check(container: &ContainerSpec) -> Result<(), Error> {
 ///
 /// # Errors
 /// Which of them do not.
-pub(super) fn check_networks(spec: &ServiceSpec) -> Result<(), Error> {
+pub(super) fn validate_service_networks(spec: &ServiceSpec) -> Result<(), Error> {
     let networks = &spec.task.networks;
     if networks.len() > NETWORKS_MAX {
-        return invalid(format!(
+        return invalid_argument_error(format!(
             "a service can be on {NETWORKS_MAX} networks at most, and not on {}: put services that communicate on a \
              shared network",
             networks.len()
@@ -82,13 +88,13 @@ pub(super) fn check_networks(spec: &ServiceSpec) -> Result<(), Error> {
     for network in networks {
         let name = &network.target;
         if !network.driver_opts.is_empty() && NETWORKS_WITHOUT_INTERFACE.contains(&name.as_str()) {
-            return invalid(format!(
+            return invalid_argument_error(format!(
                 "network {name}: no container has an interface of its own there: leave out driver-opt"
             ));
         }
         check_virtual_address(network, spec.endpoint.mode)?;
         if !network.aliases.is_empty() && PREDEFINED_NETWORKS.contains(&name.as_str()) {
-            return invalid(format!(
+            return invalid_argument_error(format!(
                 "network-scoped alias is supported only for containers in user defined networks: leave it out on {name}"
             ));
         }
@@ -98,7 +104,7 @@ pub(super) fn check_networks(spec: &ServiceSpec) -> Result<(), Error> {
         return Ok(());
     };
     if networks.len() > 1 {
-        return invalid(format!(
+        return invalid_argument_error(format!(
             "conflicting options: cannot attach both user-defined and non-user-defined network-modes: {} goes with no other",
             alone.target
         ));
@@ -106,7 +112,7 @@ pub(super) fn check_networks(spec: &ServiceSpec) -> Result<(), Error> {
     // Host-mode ports are not checked: Docker accepts them.
     if spec.endpoint.ports.iter().any(PortConfig::is_ingress) {
         let name = &alone.target;
-        return invalid(format!(
+        return invalid_argument_error(format!(
             "conflicting options: the routing mesh does not reach the network {name}: publish no port, or with mode=host"
         ));
     }
@@ -119,10 +125,10 @@ fn check_virtual_address(network: &NetworkAttachmentSpec, mode: EndpointMode) ->
         return Ok(());
     }
     if address.parse::<Ipv4Addr>().is_err() {
-        return invalid(format!("network {target}: {address:?} is not an IPv4 address"));
+        return invalid_argument_error(format!("network {target}: {address:?} is not an IPv4 address"));
     }
     if mode != EndpointMode::Vip || PREDEFINED_NETWORKS.contains(&target.as_str()) {
-        return invalid(format!(
+        return invalid_argument_error(format!(
             "network {target}: a fixed virtual IP requires an overlay network and the endpoint mode vip: leave out \
              {address}"
         ));
@@ -153,11 +159,11 @@ mod tests {
             ipc_mode: "shareable".into(),
             ..ContainerSpec::default()
         };
-        assert!(check(&good).is_ok());
+        assert!(validate_container_spec(&good).is_ok());
         let refused = |change: &dyn Fn(&mut ContainerSpec), words: &str| {
             let mut container = good.clone();
             change(&mut container);
-            let error = check(&container).unwrap_err();
+            let error = validate_container_spec(&container).unwrap_err();
             assert!(error.message().contains(words), "{error}");
         };
         refused(&|container| container.devices.push(device("fuse", "rw")), "fuse is not an absolute path");
@@ -179,7 +185,7 @@ mod tests {
             spec.task.networks = networks.split_whitespace().map(attached).collect();
             let port = |publish_mode| PortConfig { publish_mode, ..PortConfig::default() };
             spec.endpoint = EndpointSpec { ports: published.map(port).into_iter().collect(), ..Default::default() };
-            check_networks(&spec).map_err(|error| error.message().to_owned())
+            validate_service_networks(&spec).map_err(|error| error.message().to_owned())
         };
         let (mesh, node) = (Some(PublishMode::Ingress), Some(PublishMode::Host));
         for (networks, published) in [("host", None), ("host", node), ("none", None), ("app bridge", mesh), ("", mesh)]
@@ -195,8 +201,8 @@ mod tests {
         let options = [("a".to_owned(), "b".to_owned())].into();
         let attached = NetworkAttachmentSpec { target: "app".into(), driver_opts: options, ..Default::default() };
         spec.task.networks = vec![attached];
-        assert!(check_networks(&spec).is_ok());
+        assert!(validate_service_networks(&spec).is_ok());
         spec.task.networks[0].target = "host".into();
-        assert!(check_networks(&spec).unwrap_err().message().contains("interface of its own"));
+        assert!(validate_service_networks(&spec).unwrap_err().message().contains("interface of its own"));
     }
 }

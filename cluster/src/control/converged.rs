@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::services::counts;
+use super::services::count_service_tasks;
 use crate::api::object_facts::Object;
 use crate::api::{SwarmEvent, TaskState};
 use crate::model::{Service, ServiceId, Task};
@@ -16,7 +16,9 @@ impl ConvergenceTracker {
     /// Starts with the services that are not converged now.
     pub(super) fn from_view(view: &View) -> Self {
         let began = |service: &Service| {
-            let missing = view.tasks_of_service(&service.id).filter(|task| task.is_wanted() && !task.is_up());
+            let missing = view
+                .tasks_of_service(&service.id)
+                .filter(|task| task.is_desired_to_run() && !task.is_running_as_desired());
             missing.map(|task| task.meta.created_at_ns).min().unwrap_or(service.meta.updated_at_ns)
         };
         let services = view.services().values().filter(|service| !service.spec.mode.is_job());
@@ -38,7 +40,7 @@ impl ConvergenceTracker {
                 _ => continue,
             };
             *concerned.entry(id.clone()).or_insert(self.0.contains_key(&id)) |= sets_out;
-            self.0.entry(id).or_insert_with(|| start_time_ns(view, event));
+            self.0.entry(id).or_insert_with(|| change_start_time_ns(view, event));
         }
         for (id, was_on_its_way) in concerned {
             let service = view.services().get(&id).filter(|service| !service.pending_delete);
@@ -56,7 +58,7 @@ impl ConvergenceTracker {
 }
 
 /// When the change started whose first event this is: a running task was created earlier.
-fn start_time_ns(view: &View, event: &SwarmEvent) -> i64 {
+fn change_start_time_ns(view: &View, event: &SwarmEvent) -> i64 {
     let task = view.tasks().get(event.id.as_str()).filter(|task| task.state() <= TaskState::Running);
     task.map_or(event.time_ns, |task| task.meta.created_at_ns)
 }
@@ -67,9 +69,10 @@ fn is_task_running(view: &View, event: &SwarmEvent) -> bool {
 
 /// Whether the desired number of tasks is running, all with the current spec.
 fn is_converged(view: &View, service: &Service) -> bool {
-    let counts = counts(view, service);
-    let is_old = |task: &Task| view.is_dirty(service, task);
-    counts.running == counts.desired && !view.tasks_of_service(&service.id).any(|task| task.is_up() && is_old(task))
+    let counts = count_service_tasks(view, service);
+    let is_old = |task: &Task| view.is_task_outdated(service, task);
+    counts.running == counts.desired
+        && !view.tasks_of_service(&service.id).any(|task| task.is_running_as_desired() && is_old(task))
 }
 
 #[cfg(test)]
@@ -90,10 +93,11 @@ mod tests {
         fn commit(&mut self, time_ns: i64, actions: Vec<StoreAction>) -> Vec<i64> {
             let version = self.view.version();
             self.view
-                .apply(&StoreTransaction { actions, time_ns, ..StoreTransaction::default() }, version + 1)
+                .apply_transaction(&StoreTransaction { actions, time_ns, ..StoreTransaction::default() }, version + 1)
                 .unwrap();
             let tables = [self.view.events(), self.view.task_events()];
-            let mut events = tables.into_iter().flat_map(|table| table.since(version).unwrap()).cloned().collect();
+            let mut events =
+                tables.into_iter().flat_map(|table| table.keys_changed_since(version).unwrap()).cloned().collect();
             self.on_their_way.append_converged_events(&self.view, &mut events);
             events.iter().filter_map(|event| event.converged_after_ns).collect()
         }

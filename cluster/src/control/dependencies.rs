@@ -18,7 +18,7 @@ pub(super) fn resolve_dependencies(view: &View, spec: &mut ServiceSpec, own: Opt
     let mut named = BTreeSet::new();
     for before in &mut spec.after {
         if before.service != name {
-            match refs::service(view, &before.service) {
+            match refs::resolve_service(view, &before.service) {
                 Ok(found) => check_dependency(&found, before)?,
                 Err(_) if stored.iter().any(|known| known.service == before.service) => {}
                 Err(error) => return Err(error),
@@ -31,7 +31,7 @@ pub(super) fn resolve_dependencies(view: &View, spec: &mut ServiceSpec, own: Opt
             return Err(Error::bad_argument(format!("service {name} is to wait for service {} twice", before.service)));
         }
     }
-    match find_cycle(view, &name, &spec.after) {
+    match find_dependency_cycle(view, &name, &spec.after) {
         Some(names) => Err(Error::bad_argument(format!(
             "service {name} cannot wait for service {}: {}",
             names.first().copied().unwrap_or_default(),
@@ -53,7 +53,7 @@ fn check_dependency(found: &Service, before: &mut Dependency) -> Result<(), Erro
 }
 
 /// The way from one of these services back to `name`, if one of them waits for it in the end.
-fn find_cycle<'a>(view: &'a View, name: &'a str, after: &'a [Dependency]) -> Option<Vec<&'a str>> {
+fn find_dependency_cycle<'a>(view: &'a View, name: &'a str, after: &'a [Dependency]) -> Option<Vec<&'a str>> {
     let awaited_by = |name: &'a str| {
         let service = view.services_named(name).find(|service| !service.pending_delete);
         service.map_or(&[][..], |service| service.spec.after.as_slice())
@@ -94,7 +94,7 @@ mod tests {
         };
         let mut view = View::default();
         let actions = specs.iter().map(|given| create(service(given))).collect();
-        view.apply(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
         view
     }
 
@@ -129,7 +129,7 @@ mod tests {
         job.spec.mode = Mode::GlobalJob;
         let mut view = view;
         let actions = vec![crate::store::update(job)];
-        view.apply(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 2).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 2).unwrap();
         assert!(settled(&view, wanted).is_ok());
     }
 }

@@ -21,7 +21,7 @@ impl ControlService {
             let words = format!("{} changes are too many to be tried at once: {TRIALS_MAX} at most", trials.len());
             return Err(Error::bad_argument(words));
         }
-        let view = self.read().await?;
+        let view = self.read_linearizable_view().await?;
         let store = MemoryStore::with_view(View::clone(&view)).with_clock(self.surroundings.clock.clone());
         store.enforce_schema_level();
         let mut copy = Self {
@@ -60,7 +60,7 @@ impl ControlService {
             Some(Change::CreateService(request)) => self.create_service(Request::new(request)).await.map(drop),
             Some(Change::UpdateService(request)) => {
                 // The client reads the service again before it makes the real change.
-                let version = refs::service(&self.store.view(), &request.r#ref)?.meta.version;
+                let version = refs::resolve_service(&self.store.view(), &request.r#ref)?.meta.version;
                 self.update_service(Request::new(UpdateServiceRequest { version, ..request })).await.map(drop)
             }
             Some(Change::RemoveService(request)) => self.remove_service(Request::new(request)).await.map(drop),

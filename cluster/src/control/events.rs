@@ -29,7 +29,7 @@ type Sender = mpsc::Sender<Result<WatchEventsResponse, Error>>;
 
 impl ControlService {
     pub(super) async fn watch_events(&self, request: WatchEventsRequest) -> Result<Stream<WatchEventsResponse>, Error> {
-        let view = self.read().await?;
+        let view = self.read_linearizable_view().await?;
         let wanted = EventFilter::from_request(&view, &request)?;
         let (sender, receiver) = mpsc::channel(QUEUE);
         self.streams.spawn(stream_events(self.clone(), wanted, request, sender));
@@ -43,16 +43,16 @@ async fn stream_events(control: ControlService, wanted: EventFilter, request: Wa
     let mut on_their_way = (wanted.scope == EventScope::All).then(|| ConvergenceTracker::from_view(&view));
     let mut answer = match request.after_version {
         0 => wanted.initial_batch(&view, request.since_ns),
-        version => wanted.batch_after(&view, version, on_their_way.as_mut()),
+        version => wanted.event_batch_after_version(&view, version, on_their_way.as_mut()),
     };
     let mut told = view.version();
     // The first response is always sent: it completes the requested history.
     let mut is_due = true;
     loop {
-        if (is_due || !answer.is_empty()) && !answer.send(&sender, told, &wanted.ids).await {
+        if (is_due || !answer.is_empty()) && !answer.send_in_chunks(&sender, told, &wanted.ids).await {
             return;
         }
-        if !wanted.has_live_targets(&view) {
+        if !wanted.any_watched_object_exists(&view) {
             return;
         }
         // Cancel safe: all arms only wait.
@@ -66,7 +66,7 @@ async fn stream_events(control: ControlService, wanted: EventFilter, request: Wa
         }
         is_due = false;
         view = views.borrow_and_update().clone();
-        answer = wanted.batch_after(&view, told, on_their_way.as_mut());
+        answer = wanted.event_batch_after_version(&view, told, on_their_way.as_mut());
         told = view.version();
     }
 }
@@ -84,7 +84,7 @@ impl EventBatch {
     }
 
     /// Returns false when the client has disconnected.
-    async fn send(self, sender: &Sender, version: u64, ids: &BTreeSet<String>) -> bool {
+    async fn send_in_chunks(self, sender: &Sender, version: u64, ids: &BTreeSet<String>) -> bool {
         let mut events = self.events;
         while events.len() > EVENTS_PER_RESPONSE_MAX {
             let rest = events.split_off(EVENTS_PER_RESPONSE_MAX);
@@ -112,8 +112,8 @@ impl EventFilter {
     fn from_request(view: &View, request: &WatchEventsRequest) -> Result<Self, Error> {
         let scope = request.scope();
         let id = |reference: &String| match scope {
-            EventScope::Nodes => refs::node(view, reference).map(|node| node.id.to_string()),
-            EventScope::Services => refs::service(view, reference).map(|service| service.id.to_string()),
+            EventScope::Nodes => refs::resolve_node(view, reference).map(|node| node.id.to_string()),
+            EventScope::Services => refs::resolve_service(view, reference).map(|service| service.id.to_string()),
             EventScope::Objects | EventScope::All => {
                 Err(Error::bad_argument("events of all objects cannot be filtered by reference"))
             }
@@ -126,7 +126,7 @@ impl EventFilter {
         }
     }
 
-    fn matches(&self, view: &View, event: &SwarmEvent) -> bool {
+    fn matches_event(&self, view: &View, event: &SwarmEvent) -> bool {
         let Some(object) = event.now.as_ref().or(event.before.as_ref()).and_then(|facts| facts.object.as_ref()) else {
             return false;
         };
@@ -161,19 +161,24 @@ impl EventFilter {
     }
 
     /// The events after a version, including the services that have converged through them.
-    fn batch_after(&self, view: &View, version: u64, on_their_way: Option<&mut ConvergenceTracker>) -> EventBatch {
+    fn event_batch_after_version(
+        &self,
+        view: &View,
+        version: u64,
+        on_their_way: Option<&mut ConvergenceTracker>,
+    ) -> EventBatch {
         let mut events = Vec::new();
         for recent in self.event_logs(view) {
-            let Some(recent) = recent.since(version) else {
+            let Some(recent) = recent.keys_changed_since(version) else {
                 return EventBatch { events: Vec::new(), notice: EVENTS_LOST_NOTICE.to_owned() };
             };
-            events.extend(recent.filter(|event| self.matches(view, event)).cloned());
+            events.extend(recent.filter(|event| self.matches_event(view, event)).cloned());
         }
         let mut events = sort_and_name_nodes(view, events);
         if let Some(on_their_way) = on_their_way {
             on_their_way.append_converged_events(view, &mut events);
         }
-        let lost = events.iter().filter(|_| self.scope != EventScope::Objects).filter_map(lost_node);
+        let lost = events.iter().filter(|_| self.scope != EventScope::Objects).filter_map(name_of_node_gone_down);
         let notice = nodes_down_notice(lost);
         EventBatch { events, notice }
     }
@@ -183,12 +188,12 @@ impl EventFilter {
     fn events_since(&self, view: &View, since_ns: i64) -> Vec<SwarmEvent> {
         let mut events: Vec<SwarmEvent> = self.event_logs(view).flat_map(ChangeLog::all).cloned().collect();
         if self.scope != EventScope::Objects {
-            let state = |event: &SwarmEvent| task_of(event).map(|task| (event.id.clone(), task.state));
+            let state = |event: &SwarmEvent| task_facts_of_event(event).map(|task| (event.id.clone(), task.state));
             let known: BTreeSet<_> = events.iter().filter_map(state).collect();
             let older = view.tasks().values().flat_map(reconstruct_task_events);
             events.extend(older.filter(|event| state(event).is_some_and(|state| !known.contains(&state))));
         }
-        events.retain(|event| event.time_ns >= since_ns && self.matches(view, event));
+        events.retain(|event| event.time_ns >= since_ns && self.matches_event(view, event));
         sort_and_name_nodes(view, events)
     }
 
@@ -199,7 +204,7 @@ impl EventFilter {
     }
 
     /// Whether any requested service or node can still produce events.
-    fn has_live_targets(&self, view: &View) -> bool {
+    fn any_watched_object_exists(&self, view: &View) -> bool {
         let exists = |id: &String| match self.scope {
             EventScope::Objects | EventScope::All => true,
             EventScope::Services => view.services().contains_key(&**id) || view.tasks_of_service(id).next().is_some(),
@@ -218,7 +223,7 @@ fn nodes_down_notice<'a>(away: impl Iterator<Item = &'a str>) -> String {
 }
 
 /// The name of a node that was lost with this event.
-fn lost_node(event: &SwarmEvent) -> Option<&str> {
+fn name_of_node_gone_down(event: &SwarmEvent) -> Option<&str> {
     let state = |facts: &Option<ObjectFacts>| match facts.as_ref()?.object.as_ref()? {
         Object::Node(node) => Some(node.state()),
         _ => None,
@@ -227,7 +232,7 @@ fn lost_node(event: &SwarmEvent) -> Option<&str> {
     event.now.as_ref().filter(|_| was_lost).map(|node| node.name.as_str())
 }
 
-fn task_of(event: &SwarmEvent) -> Option<&TaskFacts> {
+fn task_facts_of_event(event: &SwarmEvent) -> Option<&TaskFacts> {
     match event.now.as_ref()?.object.as_ref()? {
         Object::Task(task) => Some(task),
         _ => None,
@@ -313,7 +318,7 @@ mod tests {
             (past.notice.as_str(), past.ids),
             ("node host-m1 is down: its events are reported when it is back", vec!["svc1".to_owned()])
         );
-        let tasks: Vec<&TaskFacts> = past.events.iter().filter_map(task_of).collect();
+        let tasks: Vec<&TaskFacts> = past.events.iter().filter_map(task_facts_of_event).collect();
         assert_eq!(tasks.iter().map(|task| task.node_name.as_str()).collect::<Vec<_>>(), ["host-m1"]);
         store.propose(vec![remove(ObjectKind::Task, "t"), remove(ObjectKind::Service, "svc1")]).await.unwrap();
         let last = events.next().await.unwrap().unwrap();

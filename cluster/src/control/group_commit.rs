@@ -15,7 +15,7 @@ use super::{ControlService, idempotency, propose_error_to_api};
 use crate::api::store_action::Action;
 use crate::api::{Object, RequestDone, StoreAction, StoreTransaction, object};
 use crate::error::Error;
-use crate::store::{ObjectId, ProposeError, View, check_level};
+use crate::store::{ObjectId, ProposeError, View, check_actions_fit_level};
 
 /// How often a change is decided again when something else changed the same object.
 const ATTEMPTS: usize = 20;
@@ -41,14 +41,14 @@ pub(super) struct WriteState {
 struct RecentRejections(VecDeque<(String, Error)>);
 
 impl RecentRejections {
-    fn record(&mut self, request_id: String, refusal: Error) {
+    fn record_rejection(&mut self, request_id: String, refusal: Error) {
         if !request_id.is_empty() {
             self.0.truncate(REJECTIONS_MAX - 1);
             self.0.push_front((request_id, refusal));
         }
     }
 
-    fn find(&self, request_id: &str) -> Option<&Error> {
+    fn find_rejection(&self, request_id: &str) -> Option<&Error> {
         self.0.iter().find(|(id, _)| id == request_id).map(|(_, refusal)| refusal)
     }
 }
@@ -101,7 +101,7 @@ enum WriteScope<'a> {
 
 impl WriteScope<'_> {
     /// Whether the decision is the same before and after `action`.
-    fn ignores(self, action: &StoreAction) -> bool {
+    fn is_unaffected_by_action(self, action: &StoreAction) -> bool {
         match (self, &action.action) {
             (Self::BlobsCalled(name), Some(Action::Create(Object { object: Some(object::Object::Blob(blob)) }))) => {
                 blob.annotations.as_ref().is_some_and(|annotations| annotations.name != name)
@@ -119,70 +119,72 @@ enum Decision<T> {
 
 impl ControlService {
     /// Decides on a fresh view and commits; decides again when an object was changed in between.
-    pub(super) async fn write<T: Serialize + DeserializeOwned + Send>(
+    pub(super) async fn decide_and_commit<T: Serialize + DeserializeOwned + Send>(
         &self,
         decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.write_with_scope(WriteScope::State, decide).await
+        self.decide_and_commit_in_scope(WriteScope::State, decide).await
     }
 
     /// The same for a call that reads only the secrets and configs of one name.
-    pub(super) async fn write_blob_named<T: Serialize + DeserializeOwned + Send>(
+    pub(super) async fn commit_named_secret_change<T: Serialize + DeserializeOwned + Send>(
         &self,
         name: &str,
         decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.write_with_scope(WriteScope::BlobsCalled(name), decide).await
+        self.decide_and_commit_in_scope(WriteScope::BlobsCalled(name), decide).await
     }
 
     /// The same for a call that allocates addresses or ports: the allocator is locked out meanwhile.
-    pub(super) async fn write_endpoint<T: Serialize + DeserializeOwned + Send>(
+    pub(super) async fn commit_with_allocation_lock<T: Serialize + DeserializeOwned + Send>(
         &self,
         decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.write_with_scope(WriteScope::Turn, decide).await
+        self.decide_and_commit_in_scope(WriteScope::Turn, decide).await
     }
 
-    async fn write_with_scope<T: Serialize + DeserializeOwned + Send>(
+    async fn decide_and_commit_in_scope<T: Serialize + DeserializeOwned + Send>(
         &self,
         need: WriteScope<'_>,
         mut decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
         let gives = need == WriteScope::Turn;
-        let request_id = idempotency::next_change_key();
+        let request_id = idempotency::next_idempotency_key();
         let mut decide = |view: &View| {
             if let Some(answer) = view.cached_response(&request_id).and_then(idempotency::decode_response) {
                 tracing::info!(request_id, "repeated request: returning the stored response");
                 return Decision::Answer(Ok(answer));
             }
             match decide(view) {
-                Ok((actions, result)) if !actions.is_empty() => match check_level(self.store.level(), &actions) {
-                    Ok(()) => Decision::Change(actions, result),
-                    Err(error) => Decision::Answer(Err(propose_error_to_api(&error.into()))),
-                },
+                Ok((actions, result)) if !actions.is_empty() => {
+                    match check_actions_fit_level(self.store.level(), &actions) {
+                        Ok(()) => Decision::Change(actions, result),
+                        Err(error) => Decision::Answer(Err(propose_error_to_api(&error.into()))),
+                    }
+                }
                 answer => Decision::Answer(answer.map(|(_, result)| result)),
             }
         };
         for _ in 0..ATTEMPTS {
             let (mut writing, turn) = self.lock_write_state(gives).await?;
-            if let Some(refusal) = writing.refused.find(&request_id) {
+            if let Some(refusal) = writing.refused.find_rejection(&request_id) {
                 return Err(refusal.clone());
             }
-            let (mut round, mut members) = self.open_batch(&mut writing, gives, turn).await?;
-            let mut decision = decide(round.view(need, self.surroundings.clock.now_ns()));
-            if !round.accepts(&decision) {
-                let turn = self.commit(&mut writing).await.filter(|_| gives);
-                (round, members) = self.open_batch(&mut writing, gives, turn).await?;
-                decision = decide(round.view(need, self.surroundings.clock.now_ns()));
+            let (mut round, mut members) = self.join_or_open_batch(&mut writing, gives, turn).await?;
+            let mut decision = decide(round.view_with_pending_actions(need, self.surroundings.clock.now_ns()));
+            if !round.can_accept_decision(&decision) {
+                let turn = self.commit_open_batch(&mut writing).await.filter(|_| gives);
+                (round, members) = self.join_or_open_batch(&mut writing, gives, turn).await?;
+                decision = decide(round.view_with_pending_actions(need, self.surroundings.clock.now_ns()));
             }
             let result = match decision {
                 Decision::Answer(_) => {
                     writing.round = None;
                     // Without a commit, nothing proves that this manager is still the leader and up to date.
-                    match decide(&*self.read().await?) {
+                    match decide(&*self.read_linearizable_view().await?) {
                         Decision::Answer(answer) => {
                             if let Err(refusal) = &answer {
-                                writing.refused.record(request_id.clone(), refusal.clone());
+                                writing.refused.record_rejection(request_id.clone(), refusal.clone());
                             }
                             return answer;
                         }
@@ -196,7 +198,7 @@ impl ControlService {
                         answer: idempotency::encode_response(&result),
                         ..RequestDone::default()
                     };
-                    round.add(actions, done);
+                    round.add_write_actions(actions, done);
                     result
                 }
             };
@@ -241,7 +243,7 @@ impl ControlService {
     }
 
     /// The batch that currently accepts changes.
-    async fn open_batch<'a>(
+    async fn join_or_open_batch<'a>(
         &self,
         writing: &'a mut WriteState,
         gives: bool,
@@ -254,7 +256,7 @@ impl ControlService {
         let (members, view) = match members {
             Some(members) => (members, self.store.view()),
             None => {
-                let turn = turn.or(self.commit(writing).await);
+                let turn = turn.or(self.commit_open_batch(writing).await);
                 self.resolve_pending_proposal(&mut writing.unsettled).await?;
                 let turn = match turn.or(writing.turn.take()).filter(|_| gives) {
                     None if gives => Some(self.giving.clone().lock_owned().await),
@@ -265,7 +267,7 @@ impl ControlService {
                 let view = if self.raft.as_ref().is_some_and(|raft| raft.is_leader()) {
                     self.store.view()
                 } else {
-                    self.read().await?
+                    self.read_linearizable_view().await?
                 };
                 (Arc::new(BatchWaiters { outcome: OnceLock::new(), gives, turn: Mutex::new(turn) }), view)
             }
@@ -286,7 +288,7 @@ impl ControlService {
         if members.outcome.get().is_none() {
             let mut writing = self.writing.lock().await;
             if members.outcome.get().is_none() {
-                self.commit(&mut writing).await;
+                self.commit_open_batch(&mut writing).await;
             }
         }
         members.outcome.get().cloned().unwrap_or(Err(ProposeError::NoQuorum))
@@ -294,7 +296,7 @@ impl ControlService {
 
     /// Commits the batch, if there is one and a call waits for it. Returns the allocation lock, if the batch held it
     /// and its outcome is known.
-    async fn commit(&self, writing: &mut WriteState) -> Option<OwnedMutexGuard<()>> {
+    async fn commit_open_batch(&self, writing: &mut WriteState) -> Option<OwnedMutexGuard<()>> {
         let members = writing.round.as_ref()?.members.upgrade();
         if let (Some(members), Some(round)) = (members, &mut writing.round) {
             round.view = None;
@@ -302,7 +304,7 @@ impl ControlService {
             writing.turn = turn.or(writing.turn.take());
             let transaction = round.transaction.clone();
             // Where this call ends here, the others of the round submit it again, and it counts once.
-            let outcome = self.submit(&mut writing.unsettled, transaction).await;
+            let outcome = self.submit_transaction(&mut writing.unsettled, transaction).await;
             // No other outcome can be set: setting one requires the lock.
             let _ = members.outcome.set(outcome);
         }
@@ -321,7 +323,7 @@ impl ControlService {
                     break;
                 }
                 drop(writing);
-                self.surroundings.clock.sleep(self.timing.scale(500)).await;
+                self.surroundings.clock.sleep(self.timing.scaled_millis(500)).await;
             }
         }
     }
@@ -329,14 +331,14 @@ impl ControlService {
     /// An earlier transaction may still be committed: its objects must be visible before any check that a name is free.
     async fn resolve_pending_proposal(&self, unsettled: &mut Option<StoreTransaction>) -> Result<(), Error> {
         let Some(earlier) = unsettled.clone() else { return Ok(()) };
-        match self.submit(unsettled, earlier).await {
+        match self.submit_transaction(unsettled, earlier).await {
             Ok(_) | Err(ProposeError::Conflict(_) | ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) => Ok(()),
             Err(error) => Err(propose_error_to_api(&error)),
         }
     }
 
     /// Submits, and keeps in `unsettled` what may be committed later, also where the caller hangs up meanwhile.
-    async fn submit(
+    async fn submit_transaction(
         &self,
         unsettled: &mut Option<StoreTransaction>,
         transaction: StoreTransaction,
@@ -364,7 +366,7 @@ impl ControlService {
 impl WriteBatch {
     /// Whether a call may join with what it has decided. One that changes nothing must not answer by what is not
     /// committed yet.
-    fn accepts<T>(&self, decision: &Decision<T>) -> bool {
+    fn can_accept_decision<T>(&self, decision: &Decision<T>) -> bool {
         if self.transaction.actions.is_empty() {
             return true;
         }
@@ -379,17 +381,17 @@ impl WriteBatch {
 
     /// The view for the next writer. Each change copies part of the stored view, so actions are applied only when a
     /// writer needs them.
-    fn view(&mut self, need: WriteScope<'_>, now_ns: i64) -> &View {
+    fn view_with_pending_actions(&mut self, need: WriteScope<'_>, now_ns: i64) -> &View {
         let unseen = self.transaction.actions.get(self.foreseen..).unwrap_or_default();
         let view = self.view.get_or_insert_default();
-        if !unseen.iter().all(|action| need.ignores(action)) {
+        if !unseen.iter().all(|action| need.is_unaffected_by_action(action)) {
             view.apply_speculatively(unseen, now_ns);
             self.foreseen += unseen.len();
         }
         view
     }
 
-    fn add(&mut self, actions: Vec<StoreAction>, done: RequestDone) {
+    fn add_write_actions(&mut self, actions: Vec<StoreAction>, done: RequestDone) {
         self.bytes += encoded_size(&actions);
         self.changed.extend(actions.iter().filter_map(ObjectId::from_action));
         self.transaction.actions.extend(actions);

@@ -28,13 +28,13 @@ impl IdempotencyKey {
     }
 
     /// Runs `work`; its changes use this key.
-    pub(super) async fn scope<W: Future>(self, work: W) -> W::Output {
+    pub(super) async fn run_with_key<W: Future>(self, work: W) -> W::Output {
         CALL.scope(self, work).await
     }
 }
 
 /// The name of the next change; "" where the call has none.
-pub(super) fn next_change_key() -> String {
+pub(super) fn next_idempotency_key() -> String {
     let next = |call: &IdempotencyKey| {
         let number = call.changes.fetch_add(1, Ordering::Relaxed);
         call.name.as_ref().map(|name| format!("{name}/{number}"))
@@ -89,7 +89,7 @@ mod tests {
         let control =
             ControlService::new(store.clone(), None, logs, Timing::default(), AgentEnv::system(), stop.clone());
         let create = async |request: Request<CreateServiceRequest>| {
-            let answer = IdempotencyKey::from_request(&request).scope(control.create_service(request)).await;
+            let answer = IdempotencyKey::from_request(&request).run_with_key(control.create_service(request)).await;
             answer.map(|answer| answer.service.unwrap().id)
         };
         let first = create(request("a", "web")).await.unwrap();
@@ -110,7 +110,7 @@ mod tests {
         let control = ControlService::new(store, None, logs, Timing::default(), AgentEnv::system(), stop);
         let create = async |name: &str| {
             let request = request(name, "web");
-            IdempotencyKey::from_request(&request).scope(control.create_service(request)).await
+            IdempotencyKey::from_request(&request).run_with_key(control.create_service(request)).await
         };
         create("a").await.unwrap();
         assert_eq!(create("b").await.unwrap_err().kind(), ErrorKind::Conflict);

@@ -129,7 +129,7 @@ impl Client {
         loop {
             let mut request = Request::new(message.clone());
             request.metadata_mut().insert(REQUEST_METADATA, name.parse().unwrap());
-            match idempotency::IdempotencyKey::from_request(&request).scope(call(request)).await {
+            match idempotency::IdempotencyKey::from_request(&request).run_with_key(call(request)).await {
                 Err(error) if error.kind() == ErrorKind::NoQuorum => tokio::task::yield_now().await,
                 answer => return answer,
             }
@@ -311,7 +311,7 @@ async fn the_allocator_has_no_turn_before_it_is_known_what_was_given_out() {
         );
         let turn = control.allocation_lock();
         assert!(turn.try_lock().is_err(), "what the service was given may be given to another");
-        let running = tokio::spawn(control.run());
+        let running = tokio::spawn(control.resolve_proposals_until_stopped());
         drop(turn.lock().await);
         assert_eq!(store.view().services().len(), 1, "it was committed before");
         stop.cancel();

@@ -12,7 +12,7 @@ use crate::model::{Annotations, Blob, BlobKind, BlobVersion, ContainerSpec, Phas
 use crate::store::{View, create, remove, update};
 
 /// Names of users that only say what kind of token the password is, and that several accounts at a registry have side by side.
-const NO_ACCOUNTS: [&str; 5] = ["", "_json_key", "_json_key_base64", "gitlab-ci-token", "x-access-token"];
+const TOKEN_USERNAMES: [&str; 5] = ["", "_json_key", "_json_key_base64", "gitlab-ci-token", "x-access-token"];
 
 /// What is read of docker's `X-Registry-Auth`.
 #[derive(Default, Deserialize)]
@@ -44,7 +44,7 @@ pub(super) fn store_credentials(
         }
         return Ok(None);
     }
-    let name = account_name(&header, spec)?;
+    let name = registry_account_name(&header, spec)?;
     let known = refs::blob_by_name(view, BlobKind::Login, &name);
     let login = match known {
         Some(known) => Blob::clone(known),
@@ -76,13 +76,19 @@ fn with_new_credentials(mut login: Blob, header: &[u8], now_ns: i64) -> Option<B
 ///
 /// # Errors
 /// If no service pulls with that account.
-pub(super) fn update_password(view: &View, name: &str, header: &[u8], now_ns: i64) -> Result<Vec<StoreAction>, Error> {
+pub(super) fn update_registry_password(
+    view: &View,
+    name: &str,
+    header: &[u8],
+    now_ns: i64,
+) -> Result<Vec<StoreAction>, Error> {
     let is_of_service = |other: &str| {
         let (account, registry) = other.rsplit_once('@')?;
         Some(name.rsplit_once('@')? == (account.rsplit_once(':')?.0, registry))
     };
     let is_meant = |other: &str| other == name || is_of_service(other).unwrap_or_default();
-    let mut logins = refs::blobs(view, BlobKind::Login).filter(|login| is_meant(login.name())).peekable();
+    let mut logins =
+        refs::list_secrets_or_configs(view, BlobKind::Login).filter(|login| is_meant(login.name())).peekable();
     if logins.peek().is_none() {
         return Err(Error::not_found(format!("no service pulls as {name}")));
     }
@@ -91,32 +97,36 @@ pub(super) fn update_password(view: &View, name: &str, header: &[u8], now_ns: i6
 
 /// Removes the credentials that are unused once `changed` is applied: by any service, and by any task that still has an
 /// earlier spec.
-pub(super) fn remove_unused<'a>(view: &'a View, changed: &'a Service) -> impl Iterator<Item = StoreAction> + 'a {
+pub(super) fn remove_unused_credentials<'a>(
+    view: &'a View,
+    changed: &'a Service,
+) -> impl Iterator<Item = StoreAction> + 'a {
     let services = move || {
         let others = view.services().values().map(AsRef::as_ref).filter(move |other: &&Service| other.id != changed.id);
         others.chain([changed]).filter(|service| !service.pending_delete)
     };
-    let pulls =
-        |task: &Task, id: &str| task.is_wanted() && !task.has_completed() && task.spec.container.registry_login == id;
+    let pulls = |task: &Task, id: &str| {
+        task.is_desired_to_run() && !task.has_completed() && task.spec.container.registry_login == id
+    };
     // Others have such tasks only while they are being updated.
     let is_under_way = move |service: &&Service| service.id == changed.id || service.phase() != Phase::Idle;
     let is_used = move |id: &str| {
         let has_task = |service: &Service| view.tasks_of_service(&service.id).any(|task| pulls(task, id));
         services().any(|service| service.uses_registry_login(id)) || services().filter(is_under_way).any(has_task)
     };
-    let unused = refs::blobs(view, BlobKind::Login).filter(move |login| !is_used(&login.id));
+    let unused = refs::list_secrets_or_configs(view, BlobKind::Login).filter(move |login| !is_used(&login.id));
     unused.map(|login| remove(ObjectKind::Blob, login.id.clone()))
 }
 
 /// `ACCOUNT@REGISTRY`. Tokens without an account, and passwords that may be outdated, are stored per service.
-fn account_name(header: &str, spec: &ServiceSpec) -> Result<String, Error> {
+fn registry_account_name(header: &str, spec: &ServiceSpec) -> Result<String, Error> {
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     let json = GeneralPurpose::new(&base64::alphabet::URL_SAFE, config).decode(header.trim()).ok();
     let account = json.and_then(|json| serde_json::from_slice::<Account>(&json).ok());
     let account = account.ok_or_else(|| Error::bad_argument("the credentials for the registry cannot be read"))?;
     let service = &spec.annotations.name;
     let account = match account {
-        Account { username, .. } if NO_ACCOUNTS.contains(&username.as_str()) => format!(":{service}"),
+        Account { username, .. } if TOKEN_USERNAMES.contains(&username.as_str()) => format!(":{service}"),
         Account { username, refused: true } => format!("{username}:{service}"),
         Account { username, .. } => username,
     };

@@ -67,8 +67,8 @@ use crate::usage::UsageHub;
 
 pub(crate) use self::idempotency::REQUEST_METADATA;
 #[cfg(test)]
-pub(crate) use runs::runs;
-pub(crate) use services::counts;
+pub(crate) use runs::list_job_runs;
+pub(crate) use services::count_service_tasks;
 
 type Stream<T> = BoxStream<'static, Result<T, Error>>;
 
@@ -139,19 +139,19 @@ impl ControlService {
     }
 
     /// Resolves proposals abandoned by their callers until `stop`; then waits for all streams to end.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn resolve_proposals_until_stopped(self) {
         // Cancel safe: the next leader knows what was committed.
         tokio::select! {
             () = self.stop.cancelled() => {}
             () = self.resolve_abandoned_proposals() => {}
         }
-        self.streams.stop().await;
+        self.streams.wait_or_abort_all().await;
     }
 
     /// A view with everything that was committed before this call.
-    async fn read(&self) -> Result<Arc<View>, Error> {
+    async fn read_linearizable_view(&self) -> Result<Arc<View>, Error> {
         if let Some(raft) = &self.raft {
-            raft.read_barrier().await.map_err(|error| propose_error_to_api(&error).untouched())?;
+            raft.read_barrier().await.map_err(|error| propose_error_to_api(&error).mark_safe_to_resend())?;
         }
         Ok(self.store.view())
     }
@@ -159,13 +159,13 @@ impl ControlService {
 
 fn propose_error_to_api(error: &ProposeError) -> Error {
     match error {
-        ProposeError::Conflict(_) => Error::new(ErrorKind::OutOfSequence, crate::error::chain(error)),
+        ProposeError::Conflict(_) => Error::new(ErrorKind::OutOfSequence, crate::error::format_error_chain(error)),
         ProposeError::TooLarge { .. } => Error::bad_argument(error.to_string()),
         ProposeError::NotYet(_) => Error::conflict(error.to_string()),
         ProposeError::Full(_) => Error::new(ErrorKind::Unavailable, error.to_string()),
         // The new leader has to be found first: to the user that is the same as no leader.
         ProposeError::NotLeader { .. } => {
-            Error::new(ErrorKind::NoQuorum, ProposeError::NoQuorum.to_string()).untouched()
+            Error::new(ErrorKind::NoQuorum, ProposeError::NoQuorum.to_string()).mark_safe_to_resend()
         }
         ProposeError::NoQuorum | ProposeError::Stopped(_) => {
             Error::new(ErrorKind::NoQuorum, ProposeError::NoQuorum.to_string())
@@ -174,7 +174,7 @@ fn propose_error_to_api(error: &ProposeError) -> Error {
 }
 
 /// The error for an update that is based on an outdated version.
-fn out_of_sequence(what: &str) -> Error {
+fn out_of_sequence_error(what: &str) -> Error {
     let words =
         format!("update out of sequence: {what} was changed since it was read: read it again, and repeat the change");
     Error::new(ErrorKind::OutOfSequence, words)
@@ -199,7 +199,7 @@ macro_rules! delegate {
 
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let name = idempotency::IdempotencyKey::from_request(&request);
-                Ok(name.scope(self.$method(request)).await.map(Response::new)?)
+                Ok(name.run_with_key(self.$method(request)).await.map(Response::new)?)
             })*
 
             async fn watch_service(

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use ipnet::{Ipv4Net, Ipv6Net};
 
-use super::spec::{check_name, invalid};
+use super::spec::{check_name, invalid_argument_error};
 use crate::error::Error;
 use crate::model::subnet::{self, SubnetError};
-use crate::model::{IpamConfig, Network, NetworkSpec, Node, PREDEFINED_NETWORKS, chosen_vni, is_encrypted};
-use crate::store::{View, check_min_level};
+use crate::model::{IpamConfig, Network, NetworkSpec, Node, PREDEFINED_NETWORKS, is_encrypted, parse_vxlan_id_option};
+use crate::store::{View, require_min_schema_level};
 
 /// IPv4's smallest, and the largest that a link can have.
 const MTU_MIN: u32 = 68;
@@ -27,9 +27,9 @@ pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), E
         spec.driver = "overlay".into();
     }
     if !spec.config_from.is_empty() {
-        check_node_local(spec)?;
+        check_node_local_network(spec)?;
     } else if spec.driver != "overlay" {
-        return Err(invalid(format!("network driver {:?} cannot span nodes: use overlay", spec.driver)));
+        return Err(invalid_argument_error(format!("network driver {:?} cannot span nodes: use overlay", spec.driver)));
     }
     let name = spec.annotations.name.as_str();
     if PREDEFINED_NETWORKS.contains(&name) || name == "skep_gwbridge" || name == "docker_gwbridge" {
@@ -51,37 +51,41 @@ pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), E
         // One that the allocator has not seen yet is going to have what it asks for.
         let both =
             live().flat_map(|network| [&network.ipam, &network.spec.ipam].map(|ipam| (&ipam[..], network.name())));
-        let taken = subnet::named_subnets(both);
-        subnet::check_all(&spec.ipam, name, taken).map_err(|error| match error {
+        let taken = subnet::subnets_with_network_names(both);
+        subnet::validate_network_subnets(&spec.ipam, name, taken).map_err(|error| match error {
             SubnetError::Taken { .. } => Error::conflict(format!("invalid pool request: {error}")),
-            _ => invalid(error.to_string()),
+            _ => invalid_argument_error(error.to_string()),
         })?;
     }
     spec.ipam.iter().try_for_each(|config| check_node_address_overlap(view, config))?;
     spec.ipam.iter().try_for_each(|config| check_node_route_overlap(view, config))?;
-    check_ipv6(live(), spec)
+    check_ipv6_subnet(live(), spec)
 }
 
 /// Whether an overlay can have several subnets.
 fn check_multiple_subnets(view: &View, spec: &NetworkSpec) -> Result<(), Error> {
     if spec.ingress {
-        return Err(invalid("the ingress network can have only one subnet: remove the others, or use a larger one"));
+        return Err(invalid_argument_error(
+            "the ingress network can have only one subnet: remove the others, or use a larger one",
+        ));
     }
     if spec.ipam.iter().any(|config| config.subnet.is_empty()) {
-        return Err(invalid("subnets are not chosen automatically when there are several: name each with --subnet"));
+        return Err(invalid_argument_error(
+            "subnets are not chosen automatically when there are several: name each with --subnet",
+        ));
     }
-    check_min_level(view, SEVERAL_SUBNETS_SINCE, "a network with several subnets")
+    require_min_schema_level(view, SEVERAL_SUBNETS_SINCE, "a network with several subnets")
         .map_err(|error| Error::conflict(error.to_string()))
 }
 
 /// An overlay's IPv6 subnet must have room for the IPv4 addresses and overlap no other.
-fn check_ipv6<'a>(live: impl Iterator<Item = &'a Arc<Network>>, spec: &NetworkSpec) -> Result<(), Error> {
+fn check_ipv6_subnet<'a>(live: impl Iterator<Item = &'a Arc<Network>>, spec: &NetworkSpec) -> Result<(), Error> {
     if spec.ipv6_subnet.is_empty() {
         return Ok(());
     }
     let subnet = spec.ipv6_subnet.parse::<Ipv6Net>().ok().filter(|subnet| subnet.trunc() == *subnet);
     let Some(subnet) = subnet.filter(|subnet| subnet.prefix_len() <= 96) else {
-        return Err(invalid(format!(
+        return Err(invalid_argument_error(format!(
             "invalid IPv6 subnet {}: expected a network address with a prefix of at most 96 \
                          bits",
             spec.ipv6_subnet
@@ -100,18 +104,18 @@ fn check_ipv6<'a>(live: impl Iterator<Item = &'a Arc<Network>>, spec: &NetworkSp
 }
 
 /// Validates a node-local network, which each node creates from its own configuration.
-fn check_node_local(spec: &NetworkSpec) -> Result<(), Error> {
+fn check_node_local_network(spec: &NetworkSpec) -> Result<(), Error> {
     if !["macvlan", "ipvlan", "bridge"].contains(&spec.driver.as_str()) {
-        return Err(invalid(format!(
+        return Err(invalid_argument_error(format!(
             "a {} network cannot use per-node settings: leave out --config-from, or use macvlan or ipvlan",
             spec.driver
         )));
     }
     if spec.ingress {
-        return Err(invalid("--ingress is for overlay networks only"));
+        return Err(invalid_argument_error("--ingress is for overlay networks only"));
     }
     if !spec.ipam.is_empty() || !spec.driver_options.is_empty() || spec.internal {
-        return Err(invalid(format!(
+        return Err(invalid_argument_error(format!(
             "the network takes its settings from {} on each node: remove --subnet, --opt and \
                          --internal",
             spec.config_from
@@ -139,7 +143,7 @@ fn check_node_address_overlap(view: &View, config: &IpamConfig) -> Result<(), Er
 fn check_node_route_overlap(view: &View, config: &IpamConfig) -> Result<(), Error> {
     let Ok(subnet) = config.subnet.parse::<Ipv4Net>() else { return Ok(()) };
     for node in view.nodes().values().filter(|node| !node.is_down()) {
-        if let Some(route) = routes(node).find(|route| subnet::overlap(route, &subnet)) {
+        if let Some(route) = non_default_routes(node).find(|route| subnet::subnets_overlap(route, &subnet)) {
             return Err(Error::conflict(format!(
                 "invalid pool request: subnet {subnet} overlaps with {route}, which node {} reaches elsewhere: take another \
                  --subnet",
@@ -151,33 +155,33 @@ fn check_node_route_overlap(view: &View, config: &IpamConfig) -> Result<(), Erro
 }
 
 /// The node's routes, without default routes. VPNs set a pair of /1 routes as a default route.
-fn routes(node: &Node) -> impl Iterator<Item = Ipv4Net> {
+fn non_default_routes(node: &Node) -> impl Iterator<Item = Ipv4Net> {
     let routes = node.description.iter().flat_map(|known| &known.routes);
     routes.filter_map(|route| route.parse::<Ipv4Net>().ok()).filter(|route| route.prefix_len() > 1)
 }
 
 /// Describes a route conflict of a node that joined after the networks were created; its tasks keep running. `taken`
 /// holds the networks' subnets.
-pub(super) fn route_conflict(node: &Node, taken: &[(Ipv4Net, &str)]) -> Option<String> {
-    routes(node).find_map(|route| {
-        let (subnet, network) = taken.iter().find(|(subnet, _)| subnet::overlap(&route, subnet))?;
+pub(super) fn describe_route_conflict(node: &Node, taken: &[(Ipv4Net, &str)]) -> Option<String> {
+    non_default_routes(node).find_map(|route| {
+        let (subnet, network) = taken.iter().find(|(subnet, _)| subnet::subnets_overlap(&route, subnet))?;
         Some(format!("subnet {subnet} of network {network} overlaps with {route}, which the node reaches elsewhere"))
     })
 }
 
 /// Rejects options that no node could apply, before every node fails on them.
 fn check_driver_options(spec: &NetworkSpec) -> Result<(), Error> {
-    is_encrypted(&spec.driver_options).map_err(invalid)?;
-    chosen_vni(&spec.driver_options).map_err(invalid)?;
+    is_encrypted(&spec.driver_options).map_err(invalid_argument_error)?;
+    parse_vxlan_id_option(&spec.driver_options).map_err(invalid_argument_error)?;
     if let Some(mtu) = spec.driver_options.get("com.docker.network.driver.mtu")
         && !mtu.parse::<u32>().is_ok_and(|mtu| (MTU_MIN..=MTU_MAX).contains(&mtu))
     {
-        return Err(invalid(format!("invalid MTU {mtu:?}: it must be between {MTU_MIN} and {MTU_MAX}")));
+        return Err(invalid_argument_error(format!("invalid MTU {mtu:?}: it must be between {MTU_MIN} and {MTU_MAX}")));
     }
     // Most bridge options restrict traffic, and would have no effect here.
     let of_bridges = |option: &&String| option.starts_with("com.docker.network.bridge.");
     match spec.driver_options.keys().find(of_bridges) {
-        Some(option) => Err(invalid(format!("option {option} is for networks with --driver bridge"))),
+        Some(option) => Err(invalid_argument_error(format!("option {option} is for networks with --driver bridge"))),
         None => Ok(()),
     }
 }
@@ -195,8 +199,8 @@ mod tests {
         let description = Some(NodeDescription { routes, ..NodeDescription::default() });
         let node = Node { description, ..Node::default() };
         let subnets = ["10.1.0.0/24", "10.0.3.0/24"].map(|subnet| (subnet.parse::<Ipv4Net>().unwrap(), "app"));
-        assert_eq!(route_conflict(&node, &subnets[..1]), None);
-        let told = route_conflict(&node, &subnets).unwrap();
+        assert_eq!(describe_route_conflict(&node, &subnets[..1]), None);
+        let told = describe_route_conflict(&node, &subnets).unwrap();
         assert!(told.starts_with("subnet 10.0.3.0/24 of network app overlaps with 10.0.0.0/16,"), "{told}");
     }
 
@@ -212,7 +216,7 @@ mod tests {
         let routes = ["0.0.0.0/1", "192.168.0.0/16"].map(str::to_owned).to_vec();
         let description = Some(NodeDescription { hostname: "host1".into(), routes, ..NodeDescription::default() });
         let actions = vec![create(app), create(Node { id: "m".into(), description, ..Node::default() })];
-        view.apply(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
         let check = |change: &dyn Fn(&mut NetworkSpec)| {
             let mut spec = spec("web");
             change(&mut spec);

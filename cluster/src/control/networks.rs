@@ -20,7 +20,7 @@ impl ControlService {
         request: Request<CreateNetworkRequest>,
     ) -> Result<CreateNetworkResponse, Error> {
         let request = request.into_inner();
-        self.await_removals(&request.spec.clone().unwrap_or_default().into()).await?;
+        self.wait_for_conflicting_removals(&request.spec.clone().unwrap_or_default().into()).await?;
         let id = self.store_new_network(request).await?;
         let network = self.wait_for_network_allocation(&id).await?;
         Ok(CreateNetworkResponse { network: Some(network.into()) })
@@ -28,13 +28,14 @@ impl ControlService {
 
     /// Waits a while for networks that are being removed and overlap this one: they keep their addresses until their
     /// last task is gone. Also waits for the previous ingress network, as no node can have two.
-    async fn await_removals(&self, asked: &NetworkSpec) -> Result<(), Error> {
-        let wanted = subnet::named_subnets(std::iter::once((asked.ipam.as_slice(), "")));
+    async fn wait_for_conflicting_removals(&self, asked: &NetworkSpec) -> Result<(), Error> {
+        let wanted = subnet::subnets_with_network_names(std::iter::once((asked.ipam.as_slice(), "")));
         let holder = |view: &View| {
             let going = view.networks().values().filter(|network| network.pending_delete);
             let mut held =
-                subnet::named_subnets(going.map(|network| (network.ipam.as_slice(), network.name()))).into_iter();
-            let found = held.find(|(held, _)| wanted.iter().any(|(wanted, _)| subnet::overlap(held, wanted)));
+                subnet::subnets_with_network_names(going.map(|network| (network.ipam.as_slice(), network.name())))
+                    .into_iter();
+            let found = held.find(|(held, _)| wanted.iter().any(|(wanted, _)| subnet::subnets_overlap(held, wanted)));
             let in_use = found.map(|(subnet, name)| format!("subnet {subnet} is in use by network {name}"));
             in_use.or_else(|| {
                 Some(format!(
@@ -56,7 +57,7 @@ impl ControlService {
         spec::check_encoded_size("a network", &asked)?;
         let asked = NetworkSpec::from(asked);
         let id = self.surroundings.chance.id();
-        let made = self.write(|view| {
+        let made = self.decide_and_commit(|view| {
             let mut wanted = asked.clone();
             network_spec::check_network(view, &mut wanted)?;
             let network = Network { id: id.as_str().into(), spec: wanted, ..Network::default() };
@@ -67,21 +68,21 @@ impl ControlService {
     }
 
     pub(super) async fn list_networks(&self, _: Request<ListNetworksRequest>) -> Result<ListNetworksResponse, Error> {
-        let view = self.read().await?;
+        let view = self.read_linearizable_view().await?;
         let networks = view.networks().values().filter(|network| !network.pending_delete);
         Ok(ListNetworksResponse { networks: networks.map(|network| Network::clone(network).into()).collect() })
     }
 
     pub(super) async fn get_network(&self, request: Request<GetNetworkRequest>) -> Result<GetNetworkResponse, Error> {
-        let view = self.read().await?;
-        let network = refs::network(&view, &request.into_inner().r#ref)?;
+        let view = self.read_linearizable_view().await?;
+        let network = refs::resolve_network(&view, &request.into_inner().r#ref)?;
         let lacking = view.nodes().values().filter(|node| node.has_network_failure(&network.id));
         let nodes: BTreeMap<&NodeId, &Arc<Node>> =
             view.nodes_of_network(&network.id).chain(lacking).map(|node| (&node.id, node)).collect();
-        let taken = subnet::named_subnets(std::iter::once((network.ipam.as_slice(), network.name())));
+        let taken = subnet::subnets_with_network_names(std::iter::once((network.ipam.as_slice(), network.name())));
         let shown = |node: &Arc<Node>| {
             let mut node = Node::clone(node);
-            if let Some(clash) = network_spec::route_conflict(&node, &taken) {
+            if let Some(clash) = network_spec::describe_route_conflict(&node, &taken) {
                 let report = node.network_report.get_or_insert_default();
                 report.failures.entry(network.id.to_string()).or_insert(clash);
             }
@@ -100,9 +101,9 @@ impl ControlService {
     ) -> Result<RemoveNetworkResponse, Error> {
         let request = request.into_inner();
         let id = self
-            .write(|view| {
-                let network = refs::network(view, &request.r#ref)?;
-                check_unused(view, &network)?;
+            .decide_and_commit(|view| {
+                let network = refs::resolve_network(view, &request.r#ref)?;
+                check_network_unused(view, &network)?;
                 let mut network = Network::clone(&network);
                 network.pending_delete = true;
                 let id = network.id.clone();
@@ -129,7 +130,7 @@ impl ControlService {
             return Ok(Network::clone(network));
         }
         let reason = network.allocation_error.clone();
-        self.write(|view| {
+        self.decide_and_commit(|view| {
             let Some(network) = view.networks().get(id) else { return Ok((vec![], ())) };
             let mut network = Network::clone(network);
             network.pending_delete = true;
@@ -140,7 +141,7 @@ impl ControlService {
     }
 }
 
-fn is_live(task: &Task) -> bool {
+fn is_task_live(task: &Task) -> bool {
     task.state() <= TaskState::Running
 }
 
@@ -148,14 +149,14 @@ fn is_live(task: &Task) -> bool {
 fn ingress_being_removed(view: &View) -> Option<&Arc<Network>> {
     let answers = |task: &Task| view.node_of(task).is_some_and(|node| !node.is_down());
     let mut going = view.networks().values().filter(|network| network.spec.ingress && network.pending_delete);
-    going.find(|network| view.tasks_of_network(&network.id).any(|task| is_live(task) && answers(task)))
+    going.find(|network| view.tasks_of_network(&network.id).any(|task| is_task_live(task) && answers(task)))
 }
 
-fn check_unused(view: &View, network: &Network) -> Result<(), Error> {
+fn check_network_unused(view: &View, network: &Network) -> Result<(), Error> {
     let name = network.name();
     let live = || view.services().values().filter(|service| !service.pending_delete);
     if network.spec.ingress
-        && let Some(service) = live().find(|service| service.needs_mesh())
+        && let Some(service) = live().find(|service| service.needs_ingress_network())
     {
         return Err(Error::in_use(format!(
             "ingress network {name} cannot be removed because service {} depends on it: remove that, or its ports",
@@ -170,7 +171,9 @@ fn check_unused(view: &View, network: &Network) -> Result<(), Error> {
     }
     // Tasks that are on their way out do not hold the network: it goes when the last of them has gone.
     let stays = |task: &Task| {
-        is_live(task) && task.desired_state < TaskState::Shutdown && live().any(|service| service.id == task.service_id)
+        is_task_live(task)
+            && task.desired_state < TaskState::Shutdown
+            && live().any(|service| service.id == task.service_id)
     };
     if let Some(task) = view.tasks_of_network(&network.id).find(|task| stays(task)) {
         let service = view.services().get(&task.service_id).map(|service| service.name()).unwrap_or_default();

@@ -6,33 +6,33 @@ use ipnet::Ipv4Net;
 use skep_common::duration::SECOND_NS;
 use tonic::Request;
 
-use super::{ControlService, network_spec, out_of_sequence, refs, spec};
+use super::{ControlService, network_spec, out_of_sequence_error, refs, spec};
 use crate::api::{
     self, GetNodeRequest, GetNodeResponse, ListNodesRequest, ListNodesResponse, ObjectKind, RemoveNodeRequest,
     RemoveNodeResponse, UpdateNodeRequest, UpdateNodeResponse,
 };
-use crate::ca::blacklist_expiry;
+use crate::ca::certificate_blacklist_expiry;
 use crate::error::Error;
 use crate::model::{Cluster, Node, NodeRole, NodeSpec, NodeState, Reachability, subnet};
 use crate::store::{View, remove, update};
 
 impl ControlService {
     pub(super) async fn list_nodes(&self, _: Request<ListNodesRequest>) -> Result<ListNodesResponse, Error> {
-        let view = self.read().await?;
+        let view = self.read_linearizable_view().await?;
         let taken = used_subnets(&view);
         let shown = |node: &Arc<Node>| {
-            with_route_conflict(self.with_raft_status(node), network_spec::route_conflict(node, &taken))
+            with_route_conflict(self.with_raft_status(node), network_spec::describe_route_conflict(node, &taken))
         };
         Ok(ListNodesResponse { nodes: view.nodes().values().map(shown).collect() })
     }
 
     pub(super) async fn get_node(&self, request: Request<GetNodeRequest>) -> Result<GetNodeResponse, Error> {
-        let view = self.read().await?;
-        let node = refs::node(&view, &request.into_inner().r#ref)?;
+        let view = self.read_linearizable_view().await?;
+        let node = refs::resolve_node(&view, &request.into_inner().r#ref)?;
         Ok(GetNodeResponse {
             node: Some(with_route_conflict(
                 self.with_raft_status(&node),
-                network_spec::route_conflict(&node, &used_subnets(&view)),
+                network_spec::describe_route_conflict(&node, &used_subnets(&view)),
             )),
         })
     }
@@ -42,15 +42,15 @@ impl ControlService {
         let spec = request.spec.ok_or_else(|| Error::bad_argument("no node specification given"))?;
         spec::check_encoded_size("a node", &spec)?;
         let spec = NodeSpec::from(spec);
-        let node = refs::node(&self.store.view(), &request.r#ref)?;
+        let node = refs::resolve_node(&self.store.view(), &request.r#ref)?;
         if spec.desired_role == NodeRole::Worker && node.manager_status.is_some() {
             self.wait_for_voters(&node).await;
         }
         let id = self
-            .write(|view| {
-                let mut node = Node::clone(&*refs::node(view, &request.r#ref)?);
+            .decide_and_commit(|view| {
+                let mut node = Node::clone(&*refs::resolve_node(view, &request.r#ref)?);
                 if node.meta.version != request.version {
-                    return Err(out_of_sequence(&format!("node {}", node.id)));
+                    return Err(out_of_sequence_error(&format!("node {}", node.id)));
                 }
                 let demoted = node.spec.desired_role == NodeRole::Manager && spec.desired_role == NodeRole::Worker;
                 if demoted {
@@ -69,8 +69,8 @@ impl ControlService {
         let request = request.into_inner();
         self.wait_for_demotion(&request.r#ref).await;
         let id = self
-            .write(|view| {
-                let node = refs::node(view, &request.r#ref)?;
+            .decide_and_commit(|view| {
+                let node = refs::resolve_node(view, &request.r#ref)?;
                 if is_being_demoted(&node) {
                     return Err(Error::conflict(format!(
                         "node {} is being demoted, and still a member of the raft cluster: the managers have not agreed on \
@@ -78,7 +78,7 @@ impl ControlService {
                         node.id
                     )));
                 }
-                if self.is_member(&node.id) {
+                if self.is_raft_member(&node.id) {
                     return Err(Error::conflict(format!(
                         "node {} is a cluster manager and is a member of the raft cluster. It must be demoted to worker \
                          before removal",
@@ -98,7 +98,7 @@ impl ControlService {
                     let now_ns = self.surroundings.clock.now_ns();
                     let now = now_ns / SECOND_NS;
                     cluster.blacklisted_nodes.retain(|_, until| *until > now);
-                    cluster.blacklisted_nodes.insert(node.id.clone(), blacklist_expiry(&cluster, now_ns));
+                    cluster.blacklisted_nodes.insert(node.id.clone(), certificate_blacklist_expiry(&cluster, now_ns));
                     actions.push(update(cluster));
                 }
                 Ok((actions, node.id.clone()))
@@ -110,7 +110,8 @@ impl ControlService {
     /// Waits until a node that is being demoted is a worker, or the timeout passes.
     async fn wait_for_demotion(&self, reference: &str) {
         let mut views = self.store.watch();
-        let is_through = |view: &Arc<View>| !refs::node(view, reference).is_ok_and(|node| is_being_demoted(&node));
+        let is_through =
+            |view: &Arc<View>| !refs::resolve_node(view, reference).is_ok_and(|node| is_being_demoted(&node));
         // Cancel safe: both arms only wait. Where this manager leads no more, perhaps for being demoted, the next one waits.
         tokio::select! {
             () = self.stop.cancelled() => {}
@@ -136,7 +137,7 @@ impl ControlService {
         raft.wait_for_voters().await;
     }
 
-    fn is_member(&self, node_id: &str) -> bool {
+    fn is_raft_member(&self, node_id: &str) -> bool {
         self.raft.as_ref().is_some_and(|raft| raft.members().iter().any(|member| member.node_id == node_id))
     }
 
@@ -152,7 +153,7 @@ impl ControlService {
         let Some(raft) = &self.raft else { return Ok(()) };
         let members = raft.members();
         let remaining: Vec<_> = members.iter().filter(|m| m.voter && node.id != m.node_id).collect();
-        let reachable = remaining.iter().filter(|m| raft.is_reachable(m.raft_id)).count();
+        let reachable = remaining.iter().filter(|m| raft.is_member_reachable(m.raft_id)).count();
         if reachable < remaining.len() / 2 + 1 {
             return Err(Error::conflict(format!(
                 "can't remove member from the raft: this would result in a loss of quorum: without node {} only {reachable} of \
@@ -176,10 +177,10 @@ impl ControlService {
                 status.leader = member.raft_id == raft.id();
                 if status.leader {
                     status.trouble = raft.storage_error().unwrap_or_default();
-                } else if status.trouble.is_empty() && raft.is_inbound_only(member.raft_id) {
+                } else if status.trouble.is_empty() && raft.has_inbound_only_connectivity(member.raft_id) {
                     status.trouble = format!("it runs: is {} closed by a firewall?", status.addr);
                 }
-                status.set_reachability(match raft.is_reachable(member.raft_id) {
+                status.set_reachability(match raft.is_member_reachable(member.raft_id) {
                     true => Reachability::Reachable,
                     false => Reachability::Unreachable,
                 });
@@ -194,7 +195,7 @@ impl ControlService {
 /// The subnets of all networks.
 fn used_subnets(view: &View) -> Vec<(Ipv4Net, &str)> {
     let networks = view.networks().values().filter(|network| !network.pending_delete);
-    subnet::named_subnets(networks.map(|network| (network.ipam.as_slice(), network.name())))
+    subnet::subnets_with_network_names(networks.map(|network| (network.ipam.as_slice(), network.name())))
 }
 
 /// Sets a route conflict as the node's status message, unless it already has one.

@@ -11,11 +11,11 @@ use crate::store::{Table, View};
 
 impl ControlService {
     pub(super) async fn watch_swarm(&self, request: WatchSwarmRequest) -> Result<Stream<WatchSwarmResponse>, Error> {
-        self.read().await?;
+        self.read_linearizable_view().await?;
         let control = self.clone();
         let tell = move |before: Option<&View>, view: &View| {
             let mut told = match before {
-                Some(before) => delta_since(before, view)?,
+                Some(before) => swarm_changes_since(before, view)?,
                 None => full_snapshot(view),
             };
             for node in &mut told.nodes {
@@ -43,15 +43,25 @@ fn full_snapshot(view: &View) -> WatchSwarmResponse {
 }
 
 /// The changes since an older state; `None` if nothing reported has changed.
-fn delta_since(before: &View, view: &View) -> Option<WatchSwarmResponse> {
-    let Some(changed) = view.changed_since(before.version()) else { return Some(full_snapshot(view)) };
+fn swarm_changes_since(before: &View, view: &View) -> Option<WatchSwarmResponse> {
+    let Some(changed) = view.objects_changed_since(before.version()) else { return Some(full_snapshot(view)) };
     let mut gone_ids = Vec::new();
     let news = WatchSwarmResponse {
         changes: true,
-        nodes: collect_changed(view.nodes(), &changed.nodes, |_| true, &mut gone_ids),
-        services: collect_changed(view.services(), &changed.services, |service| !service.pending_delete, &mut gone_ids),
-        tasks: collect_changed(view.tasks(), &changed.tasks, |_| true, &mut gone_ids),
-        networks: collect_changed(view.networks(), &changed.networks, |network| !network.pending_delete, &mut gone_ids),
+        nodes: collect_changed_objects(view.nodes(), &changed.nodes, |_| true, &mut gone_ids),
+        services: collect_changed_objects(
+            view.services(),
+            &changed.services,
+            |service| !service.pending_delete,
+            &mut gone_ids,
+        ),
+        tasks: collect_changed_objects(view.tasks(), &changed.tasks, |_| true, &mut gone_ids),
+        networks: collect_changed_objects(
+            view.networks(),
+            &changed.networks,
+            |network| !network.pending_delete,
+            &mut gone_ids,
+        ),
         gone_ids,
         more: false,
     };
@@ -60,7 +70,7 @@ fn delta_since(before: &View, view: &View) -> Option<WatchSwarmResponse> {
 }
 
 /// The objects among `ids` that users can see; the other IDs go to `gone`.
-fn collect_changed<K: Ord + Display, V: Clone + Into<T>, T>(
+fn collect_changed_objects<K: Ord + Display, V: Clone + Into<T>, T>(
     table: &Table<K, V>,
     ids: &BTreeSet<K>,
     is_there: impl Fn(&V) -> bool,
@@ -101,8 +111,8 @@ mod tests {
         let mut after = |actions: Vec<StoreAction>| {
             let before = view.clone();
             let transaction = StoreTransaction { actions, ..StoreTransaction::default() };
-            view.apply(&transaction, before.version() + 1).unwrap();
-            (view.clone(), delta_since(&before, &view).map(ids))
+            view.apply_transaction(&transaction, before.version() + 1).unwrap();
+            (view.clone(), swarm_changes_since(&before, &view).map(ids))
         };
         let told = |ids: [&str; 5]| Some(ids.map(str::to_owned));
         let service = Service { id: "s".into(), ..Service::default() };

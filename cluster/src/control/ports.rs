@@ -15,9 +15,9 @@ const REPORT_MS: u64 = 500;
 ///
 /// # Errors
 /// What holds one of the ports, or why it is unavailable.
-pub(super) fn check(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
+pub(super) fn check_published_ports(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
     check_reserved_ports(view, ports, own)?;
-    check_listeners(view, ports, own)?;
+    check_host_port_conflicts(view, ports, own)?;
     check_host_addresses(view, ports)?;
     for port in ports.iter().filter(|port| port.published_port != 0) {
         let mut others = view.services().values().filter(|other| Some(other.id.as_str()) != own);
@@ -42,11 +42,12 @@ impl ControlService {
     /// Waits briefly if a node is reported to use one of the ports: a client that has just removed a container there
     /// may arrive before the node's report. `own` names the service on an update.
     pub(super) async fn wait_for_free_ports(&self, ports: &[PortConfig], own: Option<&str>) {
-        let is_free = |view: &Arc<View>| check_listeners(view, ports, own).is_ok();
+        let is_free = |view: &Arc<View>| check_host_port_conflicts(view, ports, own).is_ok();
         if !is_free(&self.store.view()) {
             let mut views = self.store.watch();
             // If the port is still in use afterwards, the request is rejected.
-            let _ = self.surroundings.clock.timeout(self.timing.scale(REPORT_MS), views.wait_for(is_free)).await;
+            let _ =
+                self.surroundings.clock.timeout(self.timing.scaled_millis(REPORT_MS), views.wait_for(is_free)).await;
         }
     }
 }
@@ -77,7 +78,7 @@ fn check_reserved_ports(view: &View, ports: &[PortConfig], own: Option<&str>) ->
         } else {
             continue;
         };
-        if !port.is_ingress() && (is_kept(port) || !is_at_swarms_address(view, port)) {
+        if !port.is_ingress() && (is_kept(port) || !overlaps_swarm_listen_address(view, port)) {
             continue;
         }
         let number = port.published_port;
@@ -87,7 +88,7 @@ fn check_reserved_ports(view: &View, ports: &[PortConfig], own: Option<&str>) ->
 }
 
 /// Whether the swarm is known to listen at the address that `port` is published on.
-fn is_at_swarms_address(view: &View, port: &PortConfig) -> bool {
+fn overlaps_swarm_listen_address(view: &View, port: &PortConfig) -> bool {
     let Some(chosen) = port.host_ip.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified()) else { return true };
     if port.protocol == PortProtocol::Udp {
         // The tunnels' socket is bound to all addresses of its family.
@@ -104,14 +105,14 @@ fn is_at_swarms_address(view: &View, port: &PortConfig) -> bool {
 
 /// The mesh would take its clients away from a program of a node that listens there. A port that the service has already stays:
 /// such a node is left out.
-fn check_listeners(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
+fn check_host_port_conflicts(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
     let stored = own.and_then(|id| view.services().get(id));
     let is_new = |port: &&PortConfig| stored.is_none_or(|service| !service.ports().any(|had| had.is_same_port(port)));
     let is_any = |address: &str| address.parse::<IpAddr>().ok().is_none_or(|address| address.is_unspecified());
     let everywhere = |port: &&PortConfig| port.is_ingress() && port.published_port != 0 && is_any(&port.host_ip);
     for port in ports.iter().filter(everywhere).filter(is_new) {
         let mut nodes = view.nodes().values().filter(|node| !node.is_down());
-        if let Some(node) = nodes.find(|node| node.listens_at(port.protocol, port.published_port)) {
+        if let Some(node) = nodes.find(|node| node.has_host_listener_on_port(port.protocol, port.published_port)) {
             return Err(Error::conflict(format!(
                 "port '{}' is in use on node {}: stop the program or container that has it, or publish another one",
                 port.published_port,
@@ -165,8 +166,8 @@ mod tests {
         let service = Service { id: "w1".into(), spec, ..Service::default() };
         let mut view = View::default();
         let actions = vec![create(node), create(service)];
-        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
-        let check = |port, own| check(&view, &[port], own).map_err(|error| error.to_string());
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        let check = |port, own| check_published_ports(&view, &[port], own).map_err(|error| error.to_string());
         let refused = check(port(22, PublishMode::Ingress), None).unwrap_err();
         assert!(refused.contains("port '22' is in use on node host1"), "{refused}");
         assert_eq!(
@@ -183,13 +184,13 @@ mod tests {
     fn the_mesh_has_ipv6_addresses_where_its_network_has_ipv6() {
         let at = |mode| PortConfig { host_ip: "2001:db8::1".into(), ..port(8080, mode) };
         let mut view = View::default();
-        assert!(check(&view, &[at(PublishMode::Host)], None).is_ok());
-        let refused = check(&view, &[at(PublishMode::Ingress)], None).unwrap_err().to_string();
+        assert!(check_published_ports(&view, &[at(PublishMode::Host)], None).is_ok());
+        let refused = check_published_ports(&view, &[at(PublishMode::Ingress)], None).unwrap_err().to_string();
         assert!(refused.contains("the routing mesh has no IPv6"), "{refused}");
         let spec = NetworkSpec { ingress: true, ipv6_subnet: "fd00::/64".into(), ..NetworkSpec::default() };
         let actions = vec![create(Network { id: "i".into(), spec, ..Network::default() })];
-        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
-        assert!(check(&view, &[at(PublishMode::Ingress)], None).is_ok());
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        assert!(check_published_ports(&view, &[at(PublishMode::Ingress)], None).is_ok());
     }
 
     #[test]
@@ -201,7 +202,7 @@ mod tests {
         let spec = ServiceSpec { endpoint, ..ServiceSpec::default() };
         let actions = vec![create(node), create(Service { id: "w1".into(), spec, ..Service::default() })];
         let mut view = View::default();
-        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
         for (number, protocol, address, is_refused) in [
             (2377, Tcp, "", true),
             (2377, Tcp, "192.0.2.1", true),
@@ -214,10 +215,14 @@ mod tests {
             (4789, Tcp, "", false),
         ] {
             let asked = PortConfig { protocol, host_ip: address.into(), ..port(number, PublishMode::Host) };
-            assert_eq!(check(&view, &[asked], None).is_err(), is_refused, "{address}:{number}/{protocol:?}");
+            assert_eq!(
+                check_published_ports(&view, &[asked], None).is_err(),
+                is_refused,
+                "{address}:{number}/{protocol:?}"
+            );
         }
-        assert!(check(&view, &[port(2377, PublishMode::Host)], Some("w1")).is_ok());
-        assert!(check(&view, &[port(2377, PublishMode::Ingress)], Some("w1")).is_err());
-        assert!(check(&view, &[port(7946, PublishMode::Host)], Some("w1")).is_err());
+        assert!(check_published_ports(&view, &[port(2377, PublishMode::Host)], Some("w1")).is_ok());
+        assert!(check_published_ports(&view, &[port(2377, PublishMode::Ingress)], Some("w1")).is_err());
+        assert!(check_published_ports(&view, &[port(7946, PublishMode::Host)], Some("w1")).is_err());
     }
 }

@@ -10,7 +10,7 @@ use crate::model::{Blob, BlobKind, BlobReference, Network, Node, Service, Task};
 use crate::store::{Table, View};
 
 /// Finds an object by ID, then by name, then by ID prefix. `named` holds the objects with that name.
-fn find<K: Ord + Borrow<str>, V>(
+fn resolve_object_reference<K: Ord + Borrow<str>, V>(
     kind: &str,
     reference: &str,
     all: &Table<K, V>,
@@ -45,31 +45,31 @@ pub(super) fn matches_id_filter(ids: &BTreeSet<String>, id: &str) -> bool {
 ///
 /// # Errors
 /// If there is none, or more than one.
-pub(super) fn service(view: &View, reference: &str) -> Result<Arc<Service>, Error> {
+pub(super) fn resolve_service(view: &View, reference: &str) -> Result<Arc<Service>, Error> {
     let named = view.services_named(reference).cloned();
-    find("service", reference, view.services(), named, |service| !service.pending_delete)
+    resolve_object_reference("service", reference, view.services(), named, |service| !service.pending_delete)
 }
 
 /// A network that is not being removed.
 ///
 /// # Errors
 /// If there is none, or more than one.
-pub(super) fn network(view: &View, reference: &str) -> Result<Arc<Network>, Error> {
+pub(super) fn resolve_network(view: &View, reference: &str) -> Result<Arc<Network>, Error> {
     let named = view.networks_named(reference).cloned();
-    find("network", reference, view.networks(), named, |network| !network.pending_delete)
+    resolve_object_reference("network", reference, view.networks(), named, |network| !network.pending_delete)
 }
 
 /// A secret or a config.
 ///
 /// # Errors
 /// If there is none, or more than one.
-pub(super) fn blob(view: &View, kind: BlobKind, reference: &str) -> Result<Arc<Blob>, Error> {
+pub(super) fn resolve_secret_or_config(view: &View, kind: BlobKind, reference: &str) -> Result<Arc<Blob>, Error> {
     let named = view.blobs_named(reference).cloned();
-    find(&kind.to_string(), reference, view.blobs(), named, |blob| blob.kind == kind)
+    resolve_object_reference(&kind.to_string(), reference, view.blobs(), named, |blob| blob.kind == kind)
 }
 
 /// All secrets, or all configs.
-pub(super) fn blobs(view: &View, kind: BlobKind) -> impl Iterator<Item = &Arc<Blob>> {
+pub(super) fn list_secrets_or_configs(view: &View, kind: BlobKind) -> impl Iterator<Item = &Arc<Blob>> {
     view.blobs().values().filter(move |blob| blob.kind == kind)
 }
 
@@ -98,18 +98,18 @@ pub(super) fn resolve_blob_reference(
 ///
 /// # Errors
 /// If there is none, or more than one.
-pub(super) fn node(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
+pub(super) fn resolve_node(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
     let named = view.nodes().values().filter(|node| node.hostname() == reference).cloned();
-    find("node", reference, view.nodes(), named, |_| true)
+    resolve_object_reference("node", reference, view.nodes(), named, |_| true)
 }
 
 /// A task. Its name is `SERVICE.SLOT.ID`.
 ///
 /// # Errors
 /// If there is none, or more than one.
-pub(super) fn task(view: &View, reference: &str) -> Result<Arc<Task>, Error> {
+pub(super) fn resolve_task(view: &View, reference: &str) -> Result<Arc<Task>, Error> {
     let id = reference.rsplit_once('.').map_or(reference, |(_, id)| id);
-    find("task", id, view.tasks(), std::iter::empty(), |_| true)
+    resolve_object_reference("task", id, view.tasks(), std::iter::empty(), |_| true)
         .map_err(|error| Error::new(error.kind(), error.message().replace(id, reference)))
 }
 
@@ -128,15 +128,17 @@ mod tests {
             create(service)
         });
         let mut view = View::default();
-        view.apply(&StoreTransaction { actions: actions.collect(), time_ns: 1, ..Default::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions: actions.collect(), time_ns: 1, ..Default::default() }, 1)
+            .unwrap();
         view
     }
 
     #[test]
     fn ids_win_over_names_and_names_over_prefixes() {
         let view = view(&[("abc1", "web", false), ("abc2", "abc1", false), ("web9", "old", true)]);
-        let check =
-            |reference: &str| service(&view, reference).map(|s| s.id.to_string()).map_err(|e| e.message().to_owned());
+        let check = |reference: &str| {
+            resolve_service(&view, reference).map(|s| s.id.to_string()).map_err(|e| e.message().to_owned())
+        };
         assert_eq!(check("abc1"), Ok("abc1".into()));
         assert_eq!(check("web"), Ok("abc1".into()));
         assert_eq!(check("abc2"), Ok("abc2".into()));

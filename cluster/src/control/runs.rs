@@ -7,7 +7,7 @@ use crate::model::{Service, Task, TaskState};
 use crate::store::View;
 
 /// The runs that are kept, newest first; none of a service without a schedule.
-pub(crate) fn runs(view: &View, service: &Service) -> Vec<JobRun> {
+pub(crate) fn list_job_runs(view: &View, service: &Service) -> Vec<JobRun> {
     if service.spec.schedule.is_none() {
         return Vec::new();
     }
@@ -25,9 +25,9 @@ pub(crate) fn runs(view: &View, service: &Service) -> Vec<JobRun> {
 }
 
 fn to_job_run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
-    let state = run_state(view, tasks);
-    let lost =
-        (state == TaskState::Failed && tasks.iter().any(|task| is_lost(view, task))).then_some("its node was lost");
+    let state = job_run_state(view, tasks);
+    let lost = (state == TaskState::Failed && tasks.iter().any(|task| is_task_lost(view, task)))
+        .then_some("its node was lost");
     let held = tasks.iter().map(|task| task.waits_for.as_str()).find(|it| state == TaskState::Missed && !it.is_empty());
     let last = tasks.iter().filter(|task| task.state() == state).max_by_key(|task| task.applied_at_ns());
     let ended = tasks.iter().map(|task| task.applied_at_ns()).max().unwrap_or_default();
@@ -45,24 +45,24 @@ fn to_job_run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
 }
 
 /// The worst outcome of any slot counts; a successful retry cancels an earlier failure.
-fn run_state(view: &View, tasks: &[&Task]) -> TaskState {
+fn job_run_state(view: &View, tasks: &[&Task]) -> TaskState {
     let completed: BTreeSet<_> =
         tasks.iter().filter(|task| task.has_completed()).map(|task| task.task_slot()).collect();
     let open: Vec<&&Task> = tasks.iter().filter(|task| !completed.contains(&task.task_slot())).collect();
     let any = |state: TaskState| open.iter().any(|task| task.state() == state);
     match () {
         () if open.is_empty() => TaskState::Complete,
-        () if open.iter().any(|task| task.is_wanted()) => TaskState::Running,
+        () if open.iter().any(|task| task.is_desired_to_run()) => TaskState::Running,
         () if any(TaskState::Missed) => TaskState::Missed,
         () if any(TaskState::Failed) || any(TaskState::Rejected) => TaskState::Failed,
-        () if open.iter().any(|task| is_lost(view, task)) => TaskState::Failed,
+        () if open.iter().any(|task| is_task_lost(view, task)) => TaskState::Failed,
         () if open.iter().any(|task| !task.waits_for.is_empty()) => TaskState::Missed,
         () => TaskState::Shutdown,
     }
 }
 
 /// Whether the task's node disappeared without reporting how the task ended.
-fn is_lost(view: &View, task: &Task) -> bool {
+fn is_task_lost(view: &View, task: &Task) -> bool {
     let is_open = (TaskState::Assigned..=TaskState::Running).contains(&task.state());
     task.state() == TaskState::Orphaned || is_open && view.node_of(task).is_none_or(|node| node.is_down())
 }

@@ -16,7 +16,7 @@ use crate::store::{View, create, remove};
 /// The only supported template driver.
 const TEMPLATE_DRIVER: &str = "golang";
 
-pub(super) fn check_data(kind: BlobKind, name: &str, data: &[u8]) -> Result<(), Error> {
+pub(super) fn check_data_size(kind: BlobKind, name: &str, data: &[u8]) -> Result<(), Error> {
     let limit = kind.bytes_max();
     let remedy = match data.len() {
         0 => "would be empty: give it some content",
@@ -35,7 +35,7 @@ impl ControlService {
         let annotations = request.annotations.unwrap_or_default();
         names::check_blob_name(&annotations.name).map_err(|error| Error::bad_argument(error.to_string()))?;
         spec::check_encoded_size("a secret or a config", &annotations)?;
-        check_data(kind, &annotations.name, &request.data)?;
+        check_data_size(kind, &annotations.name, &request.data)?;
         if !["", TEMPLATE_DRIVER].contains(&request.template_driver.as_str()) {
             let driver = &request.template_driver;
             return Err(Error::bad_argument(format!("template driver {driver:?} is not known: use {TEMPLATE_DRIVER}")));
@@ -51,32 +51,33 @@ impl ControlService {
             version: 1,
             ..Blob::default()
         };
-        let made = self.write_blob_named(blob.name(), |view| match refs::blob_by_name(view, kind, blob.name()) {
-            Some(_) => Err(Error::conflict(format!("{kind} {} already exists", blob.name()))),
-            None => Ok((vec![create(blob.clone())], id.clone())),
-        });
+        let made =
+            self.commit_named_secret_change(blob.name(), |view| match refs::blob_by_name(view, kind, blob.name()) {
+                Some(_) => Err(Error::conflict(format!("{kind} {} already exists", blob.name()))),
+                None => Ok((vec![create(blob.clone())], id.clone())),
+            });
         // Differs from `id` if the request is a retry.
         Ok(CreateBlobResponse { id: made.await? })
     }
 
     pub(super) async fn list_blobs(&self, request: Request<ListBlobsRequest>) -> Result<ListBlobsResponse, Error> {
-        let view = self.read().await?;
-        let blobs = refs::blobs(&view, request.into_inner().kind());
+        let view = self.read_linearizable_view().await?;
+        let blobs = refs::list_secrets_or_configs(&view, request.into_inner().kind());
         Ok(ListBlobsResponse { blobs: blobs.map(|blob| to_redacted_proto(blob, false)).collect() })
     }
 
     pub(super) async fn get_blob(&self, request: Request<GetBlobRequest>) -> Result<GetBlobResponse, Error> {
         let request = request.into_inner();
-        let view = self.read().await?;
-        let blob = refs::blob(&view, request.kind(), &request.r#ref)?;
+        let view = self.read_linearizable_view().await?;
+        let blob = refs::resolve_secret_or_config(&view, request.kind(), &request.r#ref)?;
         Ok(GetBlobResponse { blob: Some(to_redacted_proto(&blob, blob.kind == BlobKind::Config)) })
     }
 
     pub(super) async fn remove_blob(&self, request: Request<RemoveBlobRequest>) -> Result<RemoveBlobResponse, Error> {
         let request = request.into_inner();
-        self.write(|view| {
-            let blob = refs::blob(view, request.kind(), &request.r#ref)?;
-            check_unused(view, &blob)?;
+        self.decide_and_commit(|view| {
+            let blob = refs::resolve_secret_or_config(view, request.kind(), &request.r#ref)?;
+            check_not_used_by_services(view, &blob)?;
             Ok((vec![remove(ObjectKind::Blob, blob.id.clone())], ()))
         })
         .await?;
@@ -93,9 +94,9 @@ fn to_redacted_proto(blob: &Blob, with_data: bool) -> api::Blob {
     blob.into()
 }
 
-fn check_unused(view: &View, blob: &Blob) -> Result<(), Error> {
+fn check_not_used_by_services(view: &View, blob: &Blob) -> Result<(), Error> {
     let uses = |service: &Service| {
-        service.uses_blob(&blob.id) || view.blobs_of_tasks(service).any(|it| it.blob_id == *blob.id)
+        service.uses_secret_or_config(&blob.id) || view.secrets_used_by_tasks(service).any(|it| it.blob_id == *blob.id)
     };
     let live = view.services().values().filter(|service| !service.pending_delete && uses(service));
     let users: Vec<&str> = live.map(|service| Service::name(service)).collect();

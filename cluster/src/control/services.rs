@@ -8,9 +8,9 @@ use futures::{StreamExt, TryStreamExt};
 use skep_common::ErrorKind;
 use tonic::Request;
 
-use super::runs::runs;
+use super::runs::list_job_runs;
 use super::updates::{abort_update, promote_canary, rollback_error, start_rollback, with_new_spec};
-use super::{ControlService, Stream, logins, out_of_sequence, refs, spec};
+use super::{ControlService, Stream, logins, out_of_sequence_error, refs, spec};
 use crate::allocator;
 use crate::allocator::AddressCache;
 use crate::api::{
@@ -41,7 +41,7 @@ impl ControlService {
         let asked = spec::parse_service_spec(asked)?;
         self.wait_for_free_ports(&asked.endpoint.ports, None).await;
         let id = self.surroundings.chance.id();
-        let made = self.write_endpoint(|view| {
+        let made = self.commit_with_allocation_lock(|view| {
             let mut wanted = asked.clone();
             spec::check_service(view, &mut wanted, None)?;
             check_name_unused(view, &wanted)?;
@@ -73,19 +73,19 @@ impl ControlService {
     }
 
     pub(super) async fn list_services(&self, _: Request<ListServicesRequest>) -> Result<ListServicesResponse, Error> {
-        let view = self.read().await?;
+        let view = self.read_linearizable_view().await?;
         let services: Vec<_> = view.services().values().filter(|service| !service.pending_delete).collect();
         Ok(ListServicesResponse {
-            counts: services.iter().map(|service| counts(&view, service)).collect(),
+            counts: services.iter().map(|service| count_service_tasks(&view, service)).collect(),
             services: services.into_iter().map(|service| without_credentials(service).into()).collect(),
         })
     }
 
     pub(super) async fn get_service(&self, request: Request<GetServiceRequest>) -> Result<GetServiceResponse, Error> {
-        let view = self.read().await?;
-        let service = refs::service(&view, &request.into_inner().r#ref)?;
+        let view = self.read_linearizable_view().await?;
+        let service = refs::resolve_service(&view, &request.into_inner().r#ref)?;
         Ok(GetServiceResponse {
-            runs: runs(&view, &service),
+            runs: list_job_runs(&view, &service),
             kept_ports: blocked_ingress_ports(&view, &service).collect(),
             service: Some(Service::clone(&service).into()),
         })
@@ -98,18 +98,18 @@ impl ControlService {
         let request = request.into_inner();
         let wanted = request.spec.clone().ok_or_else(|| Error::bad_argument("no specification given"));
         let wanted = wanted.and_then(spec::parse_service_spec);
-        let stored = refs::service(&self.store.view(), &request.r#ref);
+        let stored = refs::resolve_service(&self.store.view(), &request.r#ref);
         if let (Ok(wanted), Ok(stored)) = (&wanted, stored) {
             self.wait_for_free_ports(&wanted.endpoint.ports, Some(&stored.id)).await;
         }
         let id = self
-            .write_endpoint(|view| {
-                let stored = refs::service(view, &request.r#ref)?;
+            .commit_with_allocation_lock(|view| {
+                let stored = refs::resolve_service(view, &request.r#ref)?;
                 // What the system wrote since is no reason to refuse: the specification is still the one that was read.
                 // Services that an earlier release carried into a new log name versions of the older one's, greater than all.
                 let read_since = stored.spec_version.min(stored.meta.version)..=stored.meta.version;
                 if !read_since.contains(&request.version) {
-                    return Err(out_of_sequence(&format!("service {}", stored.name())));
+                    return Err(out_of_sequence_error(&format!("service {}", stored.name())));
                 }
                 let now_ns = self.surroundings.clock.now_ns();
                 let mut login = None;
@@ -139,13 +139,13 @@ impl ControlService {
                 // What was forced once is not forced again by going back to it.
                 let is_forced = !request.rollback && stored.spec.task.force_update < updated.spec.task.force_update;
                 if is_forced {
-                    check_overlap(view, &updated)?;
+                    check_job_overlap_policy(view, &updated)?;
                 }
                 if !request.only_logs_in || updated.spec != stored.spec {
                     start_or_schedule_job(&mut updated, Some(&stored), is_forced, now_ns);
                 }
                 let id = updated.id.clone();
-                let unused: Vec<_> = logins::remove_unused(view, &updated).collect();
+                let unused: Vec<_> = logins::remove_unused_credentials(view, &updated).collect();
                 Ok((login.into_iter().chain(unused).chain([update(updated)]).collect(), id))
             })
             .await?;
@@ -158,11 +158,11 @@ impl ControlService {
     ) -> Result<RemoveServiceResponse, Error> {
         let request = request.into_inner();
         let id = self
-            .write(|view| {
-                let mut service = Service::clone(&*refs::service(view, &request.r#ref)?);
+            .decide_and_commit(|view| {
+                let mut service = Service::clone(&*refs::resolve_service(view, &request.r#ref)?);
                 let id = service.id.clone();
                 service.pending_delete = true;
-                let mut actions: Vec<_> = logins::remove_unused(view, &service).collect();
+                let mut actions: Vec<_> = logins::remove_unused_credentials(view, &service).collect();
                 actions.push(update(service));
                 Ok((actions, id))
             })
@@ -176,8 +176,8 @@ impl ControlService {
     ) -> Result<RebalanceServiceResponse, Error> {
         let request = request.into_inner();
         let id = self
-            .write(|view| {
-                let stored = refs::service(view, &request.r#ref)?;
+            .decide_and_commit(|view| {
+                let stored = refs::resolve_service(view, &request.r#ref)?;
                 let mut service = Service::clone(&stored);
                 if !matches!(service.spec.mode, Mode::Replicated(_)) {
                     return Err(Error::bad_argument(format!(
@@ -185,7 +185,7 @@ impl ControlService {
                         service.name()
                     )));
                 }
-                if service.spec.task.never_overlaps() {
+                if service.spec.task.requires_stop_before_replacement() {
                     return Err(Error::not_supported(format!(
                         "service {}: its tasks are --single, or write to volumes or directories of their nodes, \
                          and stay there",
@@ -212,7 +212,7 @@ impl ControlService {
 
     pub(super) async fn list_tasks(&self, request: Request<ListTasksRequest>) -> Result<ListTasksResponse, Error> {
         let request = request.into_inner();
-        let view = self.read().await?;
+        let view = self.read_linearizable_view().await?;
         let (services, nodes) = (BTreeSet::from_iter(&request.service_ids), BTreeSet::from_iter(&request.node_ids));
         let is_there = |task: &&Arc<Task>| nodes.is_empty() || nodes.iter().any(|id| task.node_id == id.as_str());
         let tasks: Vec<&Arc<Task>> = match (services.is_empty(), nodes.is_empty()) {
@@ -224,16 +224,16 @@ impl ControlService {
     }
 
     pub(super) async fn get_task(&self, request: Request<GetTaskRequest>) -> Result<GetTaskResponse, Error> {
-        let view = self.read().await?;
-        let task = refs::task(&view, &request.into_inner().r#ref)?;
+        let view = self.read_linearizable_view().await?;
+        let task = refs::resolve_task(&view, &request.into_inner().r#ref)?;
         Ok(GetTaskResponse { task: Some(Task::clone(&task).into()) })
     }
 
     pub(super) async fn service_logs(&self, request: ServiceLogsRequest) -> Result<Stream<ServiceLogsResponse>, Error> {
-        let view = self.read().await?;
-        let target = match refs::service(&view, &request.r#ref) {
+        let view = self.read_linearizable_view().await?;
+        let target = match refs::resolve_service(&view, &request.r#ref) {
             Ok(service) => service.id.to_string(),
-            Err(no_service) => match refs::task(&view, &request.r#ref) {
+            Err(no_service) => match refs::resolve_task(&view, &request.r#ref) {
                 Ok(task) => task.id.to_string(),
                 Err(_) if no_service.kind() != ErrorKind::NotFound => return Err(no_service),
                 Err(_) => latest_task_in_slot(&view, &request.r#ref)
@@ -275,7 +275,7 @@ fn check_name_unused(view: &View, wanted: &ServiceSpec) -> Result<(), Error> {
 }
 
 /// A run that is forced would end the one that is under way.
-fn check_overlap(view: &View, service: &Service) -> Result<(), Error> {
+fn check_job_overlap_policy(view: &View, service: &Service) -> Result<(), Error> {
     let is_forbidden = service.spec.schedule.as_ref().is_some_and(|schedule| schedule.overlap == Overlap::Forbid);
     if is_forbidden && view.has_job_run_in_progress(service) {
         return Err(Error::conflict(format!(
@@ -297,7 +297,7 @@ fn start_or_schedule_job(service: &mut Service, previous: Option<&Service>, is_f
     let times = |schedule: &Schedule| (schedule.cron.clone(), schedule.time_zone.clone());
     let before = previous.and_then(|previous| previous.spec.schedule.as_ref());
     if before.map(times) != Some(times(&schedule)) {
-        let next = Calendar::new(&schedule).ok().and_then(|calendar| calendar.next_after(now_ns));
+        let next = Calendar::new(&schedule).ok().and_then(|calendar| calendar.next_run_after(now_ns));
         service.job_status.get_or_insert_default().next_execution_ns = next.unwrap_or(i64::MAX);
     }
     if is_forced {
@@ -308,7 +308,7 @@ fn start_or_schedule_job(service: &mut Service, previous: Option<&Service>, is_f
 /// The ID of the task that `SERVICE.SLOT` or `SERVICE.NODE` means for logs: the newest one that has been started.
 fn latest_task_in_slot(view: &View, reference: &str) -> Option<String> {
     let (name, slot) = reference.rsplit_once('.')?;
-    let service = refs::service(view, name).ok()?;
+    let service = refs::resolve_service(view, name).ok()?;
     let tasks = view.tasks_of_service(&service.id).filter(|task| super::tunnels::is_in_slot_or_node(view, task, slot));
     let latest = tasks.max_by_key(|task| (task.state() >= crate::api::TaskState::Running, task.meta.created_at_ns))?;
     Some(latest.id.to_string())
@@ -336,16 +336,16 @@ fn apply_spec_update(view: &View, stored: &Service, mut wanted: ServiceSpec, now
 }
 
 /// How many of a service's tasks run, and how many should.
-pub(crate) fn counts(view: &View, service: &Service) -> ServiceCounts {
+pub(crate) fn count_service_tasks(view: &View, service: &Service) -> ServiceCounts {
     let tasks = || view.tasks_of_service(&service.id).filter(|task| task.job_iteration == service.job_iteration());
     let completed = tasks().filter(|task| task.has_completed()).map(|task| task.task_slot()).collect::<BTreeSet<_>>();
-    let running = tasks().filter(|task| task.is_up()).count() as u64;
+    let running = tasks().filter(|task| task.is_running_as_desired()).count() as u64;
     let desired = match service.spec.mode {
-        Mode::Replicated(replicas) => service.scaled(replicas),
+        Mode::Replicated(replicas) => service.effective_replicas(replicas),
         Mode::ReplicatedJob(job) => job.max_concurrent,
         // A task that waits to replace another one of its node does not count twice.
         Mode::Global | Mode::GlobalJob => {
-            let wanted = tasks().filter(|task| task.is_wanted() && !task.has_completed());
+            let wanted = tasks().filter(|task| task.is_desired_to_run() && !task.has_completed());
             wanted.map(|task| &task.node_id).collect::<BTreeSet<_>>().len() as u64
         }
     };

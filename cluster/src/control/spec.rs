@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use prost::Message;
 use skep_common::{limits, mount_point, names};
 
-use super::refs::{network, resolve_blob_reference};
+use super::refs::{resolve_blob_reference, resolve_network};
 use super::{container, dependencies, ports};
 use crate::api;
 use crate::error::Error;
@@ -30,7 +30,7 @@ const COPIES_BYTES_MAX: u64 = 1 << 30;
 const IDLE_TIMEOUT_NS: RangeInclusive<i64> = 1_000_000_000..=30 * 24 * 3600 * 1_000_000_000;
 
 /// A `BadArgument` error.
-pub(super) fn invalid(text: impl Into<String>) -> Error {
+pub(super) fn invalid_argument_error(text: impl Into<String>) -> Error {
     Error::bad_argument(text)
 }
 
@@ -39,7 +39,7 @@ pub(super) fn invalid(text: impl Into<String>) -> Error {
 /// # Errors
 /// If it is not one, in docker's words.
 pub(super) fn check_name(annotations: &Annotations) -> Result<(), Error> {
-    names::check_swarm_name(&annotations.name).map_err(|error| invalid(error.to_string()))
+    names::check_swarm_name(&annotations.name).map_err(|error| invalid_argument_error(error.to_string()))
 }
 
 /// A service's spec as it was asked for; an older state may have gaps that a new one must not have.
@@ -49,18 +49,18 @@ pub(super) fn check_name(annotations: &Annotations) -> Result<(), Error> {
 pub(super) fn parse_service_spec(asked: api::ServiceSpec) -> Result<ServiceSpec, Error> {
     check_name(asked.annotations.as_ref().unwrap_or(&Annotations::default()))?;
     if asked.task.as_ref().is_none_or(|task| task.container.is_none()) {
-        return Err(invalid("TaskSpec: missing runtime"));
+        return Err(invalid_argument_error("TaskSpec: missing runtime"));
     }
     if asked.mode.is_none() {
-        return Err(invalid("the mode of the service is missing"));
+        return Err(invalid_argument_error("the mode of the service is missing"));
     }
     let bytes = asked.encoded_len() as u64;
     let asked = ServiceSpec::from(asked);
-    check_size(bytes, &asked)?;
+    check_service_spec_size(bytes, &asked)?;
     Ok(asked)
 }
 
-fn check_size(bytes: u64, spec: &ServiceSpec) -> Result<(), Error> {
+fn check_service_spec_size(bytes: u64, spec: &ServiceSpec) -> Result<(), Error> {
     let tasks = match spec.mode {
         Mode::Replicated(replicas) => {
             spec.autoscale.as_ref().map_or(replicas, |it| it.max_replicas).clamp(1, REPLICAS_MAX)
@@ -72,7 +72,7 @@ fn check_size(bytes: u64, spec: &ServiceSpec) -> Result<(), Error> {
     if bytes <= limit {
         return Ok(());
     }
-    Err(invalid(format!(
+    Err(invalid_argument_error(format!(
         "the specification has {bytes} bytes, and with {tasks} tasks may have at most {limit}: keep what is large in a \
          config, and use that"
     )))
@@ -88,7 +88,7 @@ pub(super) fn check_encoded_size(what: &str, asked: &impl Message) -> Result<(),
     if bytes <= SPEC_BYTES_MAX {
         return Ok(());
     }
-    Err(invalid(format!(
+    Err(invalid_argument_error(format!(
         "the labels and options of {what} have {bytes} bytes, and may have at most {SPEC_BYTES_MAX}: keep what is large in a \
          config"
     )))
@@ -101,30 +101,30 @@ pub(super) fn check_encoded_size(what: &str, asked: &impl Message) -> Result<(),
 /// What is wrong with it, in docker's words.
 pub(super) fn check_service(view: &View, spec: &mut ServiceSpec, own: Option<&str>) -> Result<(), Error> {
     check_name(&spec.annotations)?;
-    container::check_networks(spec)?;
-    check_task(view, &mut spec.task)?;
+    container::validate_service_networks(spec)?;
+    check_task_spec(view, &mut spec.task)?;
     if let Mode::Replicated(replicas) = spec.mode
         && replicas > REPLICAS_MAX
     {
-        return Err(invalid(format!("{replicas} replicas are more than {REPLICAS_MAX}")));
+        return Err(invalid_argument_error(format!("{replicas} replicas are more than {REPLICAS_MAX}")));
     }
-    check_job(spec)?;
-    check_single(spec)?;
+    check_job_spec(spec)?;
+    check_single_requires_replicated(spec)?;
     check_volume_affinity(spec)?;
     dependencies::resolve_dependencies(view, spec, own)?;
     check_autoscale(spec)?;
-    check_update(spec.update.as_ref())?;
-    check_update(spec.rollback.as_ref())?;
+    check_update_config(spec.update.as_ref())?;
+    check_update_config(spec.rollback.as_ref())?;
     check_endpoint(&spec.endpoint)?;
-    ports::check(view, &spec.endpoint.ports, own)
+    ports::check_published_ports(view, &spec.endpoint.ports, own)
 }
 
-fn check_job(spec: &ServiceSpec) -> Result<(), Error> {
+fn check_job_spec(spec: &ServiceSpec) -> Result<(), Error> {
     if let Some(schedule) = &spec.schedule {
         if !matches!(spec.mode, Mode::ReplicatedJob(_)) {
-            return Err(invalid("only a replicated job can have a schedule: use --mode cron"));
+            return Err(invalid_argument_error("only a replicated job can have a schedule: use --mode cron"));
         }
-        Calendar::new(schedule).map_err(|error| invalid(error.to_string()))?;
+        Calendar::new(schedule).map_err(|error| invalid_argument_error(error.to_string()))?;
     }
     if !spec.mode.is_job() {
         return Ok(());
@@ -132,86 +132,94 @@ fn check_job(spec: &ServiceSpec) -> Result<(), Error> {
     if let Mode::ReplicatedJob(job) = spec.mode
         && job.total_completions > REPLICAS_MAX
     {
-        return Err(invalid(format!("{} completions are more than {REPLICAS_MAX}", job.total_completions)));
+        return Err(invalid_argument_error(format!(
+            "{} completions are more than {REPLICAS_MAX}",
+            job.total_completions
+        )));
     }
     match (&spec.update, &spec.rollback) {
         (None, None) => Ok(()),
-        (Some(_), _) => Err(invalid("Jobs may not have an update config: leave out --update-…")),
-        (None, Some(_)) => Err(invalid("Jobs may not have a rollback config: leave out --rollback-…")),
+        (Some(_), _) => Err(invalid_argument_error("Jobs may not have an update config: leave out --update-…")),
+        (None, Some(_)) => Err(invalid_argument_error("Jobs may not have a rollback config: leave out --rollback-…")),
     }
 }
 
-fn check_single(spec: &ServiceSpec) -> Result<(), Error> {
+fn check_single_requires_replicated(spec: &ServiceSpec) -> Result<(), Error> {
     match spec.mode {
         Mode::Replicated(_) => Ok(()),
         _ if !spec.task.single => Ok(()),
-        _ => Err(invalid("single can only be used with replicated mode")),
+        _ => Err(invalid_argument_error("single can only be used with replicated mode")),
     }
 }
 
 fn check_volume_affinity(spec: &ServiceSpec) -> Result<(), Error> {
     match spec.mode {
         _ if !spec.volume_affinity => Ok(()),
-        Mode::Replicated(_) if spec.task.has_volumes() => Ok(()),
-        Mode::Replicated(_) => Err(invalid(
+        Mode::Replicated(_) if spec.task.has_writable_local_volumes() => Ok(()),
+        Mode::Replicated(_) => Err(invalid_argument_error(
             "volume-affinity needs a local volume with a name that tasks write to: --mount source=NAME,target=PATH",
         )),
-        _ => Err(invalid("volume-affinity can only be used with replicated mode")),
+        _ => Err(invalid_argument_error("volume-affinity can only be used with replicated mode")),
     }
 }
 
 fn check_autoscale(spec: &ServiceSpec) -> Result<(), Error> {
     let Some(limits) = &spec.autoscale else { return Ok(()) };
     if !matches!(spec.mode, Mode::Replicated(_)) {
-        return Err(invalid("autoscale can only be used with replicated mode"));
+        return Err(invalid_argument_error("autoscale can only be used with replicated mode"));
     }
     if !(1..=REPLICAS_MAX).contains(&limits.min_replicas)
         || !(limits.min_replicas..=REPLICAS_MAX).contains(&limits.max_replicas)
     {
-        return Err(invalid(format!(
+        return Err(invalid_argument_error(format!(
             "autoscale: invalid range of {} to {} tasks: it must be ascending, and within 1 to {REPLICAS_MAX}",
             limits.min_replicas, limits.max_replicas
         )));
     }
     if limits.cpu_percent == 0 && limits.memory_percent == 0 {
-        return Err(invalid("autoscale: specify a target load with --autoscale-cpu or --autoscale-memory"));
+        return Err(invalid_argument_error(
+            "autoscale: specify a target load with --autoscale-cpu or --autoscale-memory",
+        ));
     }
     let resources = &spec.task.resources;
     if limits.memory_percent > 0 && resources.limits.memory_bytes == 0 && resources.reservations.memory_bytes == 0 {
-        return Err(invalid(
+        return Err(invalid_argument_error(
             "autoscale: a memory target is a percentage of --limit-memory or --reserve-memory: set one of them",
         ));
     }
     Ok(())
 }
 
-fn check_task(view: &View, task: &mut TaskSpec) -> Result<(), Error> {
+fn check_task_spec(view: &View, task: &mut TaskSpec) -> Result<(), Error> {
     let container = &task.container;
     if container.image.is_empty() {
-        return Err(invalid("ContainerSpec: image reference must be provided"));
+        return Err(invalid_argument_error("ContainerSpec: image reference must be provided"));
     }
     if container.image.chars().any(char::is_whitespace) {
-        return Err(invalid(format!("ContainerSpec: {:?} is not a valid repository/tag", container.image)));
+        return Err(invalid_argument_error(format!(
+            "ContainerSpec: {:?} is not a valid repository/tag",
+            container.image
+        )));
     }
     let targets = || container.mounts.iter().map(|mount| mount.target.as_str());
     if let Some(target) = targets().find(|target| !target.starts_with('/')) {
-        return Err(invalid(format!("invalid mount target {target:?}: it must be an absolute path")));
+        return Err(invalid_argument_error(format!("invalid mount target {target:?}: it must be an absolute path")));
     }
     if let Some(target) = mount_point::duplicate(targets()) {
-        return Err(invalid(format!("ContainerSpec: duplicate mount point: {target}")));
+        return Err(invalid_argument_error(format!("ContainerSpec: duplicate mount point: {target}")));
     }
-    container::check(container)?;
+    container::validate_container_spec(container)?;
     resolve_blob_references(view, &mut task.container)?;
     check_resources(&task.resources)?;
     if let Some(restart) = &task.restart {
         if restart.delay_ns.is_some_and(|delay| delay < 0) {
-            return Err(invalid("TaskSpec: restart-delay cannot be negative"));
+            return Err(invalid_argument_error("TaskSpec: restart-delay cannot be negative"));
         }
         if restart.delay_max_ns.is_some_and(|delay| delay < 0) {
-            return Err(invalid("TaskSpec: restart-max-delay cannot be negative"));
+            return Err(invalid_argument_error("TaskSpec: restart-max-delay cannot be negative"));
         }
         if restart.window_ns < 0 {
-            return Err(invalid("TaskSpec: restart-window cannot be negative"));
+            return Err(invalid_argument_error("TaskSpec: restart-window cannot be negative"));
         }
     }
     check_placement(&task.placement)?;
@@ -219,16 +227,16 @@ fn check_task(view: &View, task: &mut TaskSpec) -> Result<(), Error> {
         if PREDEFINED_NETWORKS.contains(&attachment.target.as_str()) {
             continue;
         }
-        let found = network(view, &attachment.target)?;
+        let found = resolve_network(view, &attachment.target)?;
         if found.spec.ingress {
-            return Err(invalid(format!(
+            return Err(invalid_argument_error(format!(
                 "Service cannot be explicitly attached to the ingress network {:?}",
                 found.name()
             )));
         }
         if !attachment.virtual_address.is_empty() && !found.is_overlay() {
             let (name, address) = (found.name(), &attachment.virtual_address);
-            return Err(invalid(format!(
+            return Err(invalid_argument_error(format!(
                 "network {name}: addresses are assigned by each node, so a virtual IP cannot be set: leave out \
                  {address}"
             )));
@@ -237,20 +245,20 @@ fn check_task(view: &View, task: &mut TaskSpec) -> Result<(), Error> {
     }
     let unique: BTreeSet<_> = task.networks.iter().map(|attachment| attachment.target.as_str()).collect();
     if unique.len() < task.networks.len() {
-        return Err(invalid("a service cannot be attached to the same network twice"));
+        return Err(invalid_argument_error("a service cannot be attached to the same network twice"));
     }
     Ok(())
 }
 
 fn check_placement(placement: &Placement) -> Result<(), Error> {
-    constraints::parse(&placement.constraints).map_err(|error| invalid(error.to_string()))?;
-    constraints::check_spread(&placement.spread).map_err(|error| invalid(error.to_string()))?;
+    constraints::parse(&placement.constraints).map_err(|error| invalid_argument_error(error.to_string()))?;
+    constraints::check_spread(&placement.spread).map_err(|error| invalid_argument_error(error.to_string()))?;
     for Affinity { service, weight } in &placement.affinities {
         if service.is_empty() {
-            return Err(invalid("invalid placement preference: an affinity needs a service"));
+            return Err(invalid_argument_error("invalid placement preference: an affinity needs a service"));
         }
         if *weight == 0 || weight.unsigned_abs() > AFFINITY_MAX.unsigned_abs() {
-            return Err(invalid(format!(
+            return Err(invalid_argument_error(format!(
                 "invalid placement preference for service {service}: the weight must be between 1 and {AFFINITY_MAX}"
             )));
         }
@@ -260,17 +268,17 @@ fn check_placement(placement: &Placement) -> Result<(), Error> {
 
 /// Finds the secrets and configs of a container, and the versions that it is to have.
 fn resolve_blob_references(view: &View, container: &mut ContainerSpec) -> Result<(), Error> {
-    check_blob_references(container).map_err(|error| invalid(error.to_string()))?;
+    check_blob_references(container).map_err(|error| invalid_argument_error(error.to_string()))?;
     let secrets = container.secrets.iter_mut().map(|reference| (BlobKind::Secret, reference));
     for (kind, reference) in secrets.chain(container.configs.iter_mut().map(|reference| (BlobKind::Config, reference)))
     {
         let blob = resolve_blob_reference(view, kind, reference)?;
         reference.version = match reference.version {
-            _ if reference.is_live() => 0,
+            _ if reference.updates_in_running_task() => 0,
             0 => blob.version,
             version => version,
         };
-        if blob.to_assigned(reference.version).is_none() {
+        if blob.to_node_assignment(reference.version).is_none() {
             let (name, version) = (blob.name(), reference.version);
             return Err(Error::conflict(format!("version {version} of {kind} {name} is no longer kept")));
         }
@@ -282,23 +290,25 @@ fn resolve_blob_references(view: &View, container: &mut ContainerSpec) -> Result
 }
 
 fn check_resources(requirements: &ResourceRequirements) -> Result<(), Error> {
-    let refused = |error: limits::LimitError| invalid(error.to_string());
+    let refused = |error: limits::LimitError| invalid_argument_error(error.to_string());
     let check_cpus = |resources: &Resources| {
         if resources.nano_cpus != 0 && resources.nano_cpus < NANO_CPUS_MIN {
             #[allow(clippy::cast_precision_loss)]
             let (cpus, least) = (resources.nano_cpus as f64 / 1e9, NANO_CPUS_MIN as f64 / 1e9);
-            return Err(invalid(format!("invalid cpu value {cpus}: Must be at least {least}")));
+            return Err(invalid_argument_error(format!("invalid cpu value {cpus}: Must be at least {least}")));
         }
         Ok(())
     };
     if !requirements.limits.generic.is_empty() || !requirements.limits.named.is_empty() {
-        return Err(invalid("generic resources can be reserved, not limited"));
+        return Err(invalid_argument_error("generic resources can be reserved, not limited"));
     }
     if let Some(kind) = requirements.reservations.named.keys().next() {
-        return Err(invalid(format!("generic resources are reserved by number: use {kind}=NUMBER")));
+        return Err(invalid_argument_error(format!("generic resources are reserved by number: use {kind}=NUMBER")));
     }
     if let Some((kind, count)) = requirements.reservations.generic.iter().find(|(_, count)| **count < 1) {
-        return Err(invalid(format!("invalid generic resource {kind}={count}: the number must be at least 1")));
+        return Err(invalid_argument_error(format!(
+            "invalid generic resource {kind}={count}: the number must be at least 1"
+        )));
     }
     check_cpus(&requirements.limits)?;
     check_cpus(&requirements.reservations)?;
@@ -312,35 +322,35 @@ fn check_resources(requirements: &ResourceRequirements) -> Result<(), Error> {
         return Err(refused(limits::LimitError::SwapWithoutMemory));
     }
     if requirements.swap_bytes.is_some_and(|swap| swap < -1) {
-        return Err(invalid("invalid swap limit: expected a number of bytes, or -1 for unlimited"));
+        return Err(invalid_argument_error("invalid swap limit: expected a number of bytes, or -1 for unlimited"));
     }
     limits::check_swappiness(requirements.memory_swappiness).map_err(refused)?;
     if requirements.limit_pids < 0 {
-        return Err(invalid("the limit of processes cannot be negative"));
+        return Err(invalid_argument_error("the limit of processes cannot be negative"));
     }
     Ok(())
 }
 
-fn check_update(update: Option<&UpdateConfig>) -> Result<(), Error> {
+fn check_update_config(update: Option<&UpdateConfig>) -> Result<(), Error> {
     let Some(update) = update else { return Ok(()) };
     if update.delay_ns < 0 {
-        return Err(invalid("TaskSpec: update-delay cannot be negative"));
+        return Err(invalid_argument_error("TaskSpec: update-delay cannot be negative"));
     }
     if update.progress_deadline_ns < 0 {
-        return Err(invalid("TaskSpec: update-progress-deadline cannot be negative"));
+        return Err(invalid_argument_error("TaskSpec: update-progress-deadline cannot be negative"));
     }
     if update.monitor_ns.is_some_and(|monitor| monitor < 0) {
-        return Err(invalid("TaskSpec: update-monitor cannot be negative"));
+        return Err(invalid_argument_error("TaskSpec: update-monitor cannot be negative"));
     }
     if !(0.0..=1.0).contains(&update.max_failure_ratio) {
-        return Err(invalid("TaskSpec: update-maxfailureratio cannot be less than 0 or bigger than 1"));
+        return Err(invalid_argument_error("TaskSpec: update-maxfailureratio cannot be less than 0 or bigger than 1"));
     }
     Ok(())
 }
 
 fn check_endpoint(endpoint: &EndpointSpec) -> Result<(), Error> {
     if endpoint.mode == EndpointMode::Dnsrr && endpoint.balance != Balance::default() {
-        return Err(invalid(
+        return Err(invalid_argument_error(
             "EndpointSpec: a balancing method cannot be used in dnsrr mode: clients choose among the addresses",
         ));
     }
@@ -348,20 +358,20 @@ fn check_endpoint(endpoint: &EndpointSpec) -> Result<(), Error> {
     let mut published = BTreeSet::new();
     for port in &endpoint.ports {
         if port.target_port == 0 || port.target_port > 65535 || port.published_port > 65535 {
-            return Err(invalid(format!(
+            return Err(invalid_argument_error(format!(
                 "invalid port {}:{}: ports are 1 to 65535",
                 port.published_port, port.target_port
             )));
         }
         if !port.host_ip.is_empty() && port.host_ip.parse::<IpAddr>().is_err() {
-            return Err(invalid(format!(
+            return Err(invalid_argument_error(format!(
                 "invalid host address {:?}: specify an IP address of a node, or omit it",
                 port.host_ip
             )));
         }
         let ingress = port.is_ingress();
         if ingress && endpoint.mode == EndpointMode::Dnsrr {
-            return Err(invalid(format!(
+            return Err(invalid_argument_error(format!(
                 "EndpointSpec: port published with ingress mode can't be used with dnsrr mode: publish {} with mode=host, or \
                  use --endpoint-mode vip",
                 port.target_port
@@ -371,7 +381,7 @@ fn check_endpoint(endpoint: &EndpointSpec) -> Result<(), Error> {
             let number = port.published_port;
             let remedy =
                 if port.host_ip.is_empty() { "" } else { ": without an address, it is on all of both families" };
-            return Err(invalid(format!(
+            return Err(invalid_argument_error(format!(
                 "EndpointSpec: duplicate published ports provided: {number} is there twice{remedy}"
             )));
         }
@@ -384,19 +394,21 @@ fn check_idle_timeout(endpoint: &EndpointSpec) -> Result<(), Error> {
         return Ok(());
     }
     if !IDLE_TIMEOUT_NS.contains(&endpoint.idle_timeout_ns) {
-        return Err(invalid(
+        return Err(invalid_argument_error(
             "EndpointSpec: the idle timeout must be between a second and 30 days, or 0 for the kernel's default",
         ));
     }
     if endpoint.mode == EndpointMode::Dnsrr {
-        return Err(invalid(
+        return Err(invalid_argument_error(
             "EndpointSpec: an idle timeout cannot be used in dnsrr mode: there is no load balancer between clients \
              and tasks",
         ));
     }
     // Only IPVS counts connections, and it has one time-out for those of all services.
     if endpoint.balance == Balance::LeastConnections {
-        return Err(invalid("EndpointSpec: least-connections and an idle timeout cannot be combined: leave out one"));
+        return Err(invalid_argument_error(
+            "EndpointSpec: least-connections and an idle timeout cannot be combined: leave out one",
+        ));
     }
     Ok(())
 }
@@ -450,7 +462,7 @@ mod tests {
         let host =
             Service { id: "h1".into(), spec: spec("host", vec![port(9090, PublishMode::Host)]), ..Default::default() };
         let actions = vec![create(web), create(host)];
-        view.apply(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
         assert_eq!(
             check(&view, spec("other", vec![port(8080, PublishMode::Ingress)])),
             Err(format!("port '8080' is already in use by service 'web' (w1): {remedy}"))
@@ -549,8 +561,11 @@ mod tests {
     fn a_large_specification_is_for_few_tasks_whoever_makes_them() {
         let sized = |replicas, most: Option<u64>| {
             let autoscale = most.map(|max_replicas| api::Autoscale { max_replicas, ..api::Autoscale::default() });
-            check_size(100_000, &ServiceSpec { mode: Mode::Replicated(replicas), autoscale, ..spec("a", Vec::new()) })
-                .is_ok()
+            check_service_spec_size(
+                100_000,
+                &ServiceSpec { mode: Mode::Replicated(replicas), autoscale, ..spec("a", Vec::new()) },
+            )
+            .is_ok()
         };
         assert!(sized(10_000, None) && sized(1, Some(10_000)));
         assert!(!sized(100_000, None) && !sized(1, Some(100_000)));

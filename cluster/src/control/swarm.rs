@@ -3,24 +3,24 @@
 use skep_common::duration::{self, nanoseconds};
 use tonic::Request;
 
-use super::{ControlService, out_of_sequence, spec};
+use super::{ControlService, out_of_sequence_error, spec};
 use crate::api::{
     GetClusterRequest, GetClusterResponse, GetUnlockKeyRequest, GetUnlockKeyResponse, UpdateClusterRequest,
     UpdateClusterResponse,
 };
-use crate::ca::{self, CaError, ExternalSignatures, JoinToken, NODE_VALIDITY_MIN, UnlockKey, new_secret};
-use crate::error::{Error, chain};
-use crate::model::{Cluster, ClusterSpec, RootCa, check_heartbeat};
+use crate::ca::{self, CaError, ExternalSignatures, JoinToken, NODE_VALIDITY_MIN, UnlockKey, generate_token_secret};
+use crate::error::{Error, format_error_chain};
+use crate::model::{Cluster, ClusterSpec, RootCa, check_heartbeat_period};
 use crate::store::update;
 
 impl ControlService {
     pub(super) async fn get_cluster(&self, _: Request<GetClusterRequest>) -> Result<GetClusterResponse, Error> {
-        let view = self.read().await?;
+        let view = self.read_linearizable_view().await?;
         Ok(GetClusterResponse { cluster: view.cluster().map(|cluster| without_keys(cluster).into()) })
     }
 
     pub(super) async fn get_unlock_key(&self, _: Request<GetUnlockKeyRequest>) -> Result<GetUnlockKeyResponse, Error> {
-        let view = self.read().await?;
+        let view = self.read_linearizable_view().await?;
         let unlock_key = view.cluster().map(|cluster| cluster.unlock_key.clone()).unwrap_or_default();
         Ok(GetUnlockKeyResponse { unlock_key })
     }
@@ -36,27 +36,30 @@ impl ControlService {
             if spec.node_cert_expiry_ns != 0 && spec.node_cert_expiry_ns < minimum {
                 return Err(Error::bad_argument("minimum certificate expiry time must be: 1h0m0s"));
             }
-            check_heartbeat(spec.dispatcher_heartbeat_ns).map_err(Error::bad_argument)?;
+            check_heartbeat_period(spec.dispatcher_heartbeat_ns).map_err(Error::bad_argument)?;
             spec.external_cas.iter().try_for_each(ca::validate_external_ca).map_err(Error::bad_argument)?;
         }
-        let secrets = (request.rotate_worker_token.then(new_secret), request.rotate_manager_token.then(new_secret));
+        let secrets = (
+            request.rotate_worker_token.then(generate_token_secret),
+            request.rotate_manager_token.then(generate_token_secret),
+        );
         let unlock_key = UnlockKey::generate();
         let now = self.surroundings.clock.now();
         let next_root = request.rotate_root.as_ref().map(|asked| ca::requested_root_ca(asked, now));
         let next_root = next_root.transpose().map_err(ca_error_to_api)?;
         let certified = match &next_root {
-            Some(next) => self.external_signatures(request.spec.as_ref(), next).await?,
+            Some(next) => self.fetch_external_ca_signatures(request.spec.as_ref(), next).await?,
             None => ExternalSignatures::default(),
         };
-        self.write(|view| {
+        self.decide_and_commit(|view| {
             let mut cluster = Cluster::clone(view.cluster().ok_or_else(|| Error::not_found("cluster not found"))?);
             let stored = cluster.meta.version;
             // A rotation alone overwrites nothing that a client may have read, so it needs no version check.
             if request.spec.is_some() && request.version != stored {
-                return Err(out_of_sequence("the swarm"));
+                return Err(out_of_sequence_error("the swarm"));
             }
             // Certificates of before stay valid.
-            cluster.longest_cert_expiry_ns = duration::nanoseconds(ca::longest_validity(&cluster));
+            cluster.longest_cert_expiry_ns = duration::nanoseconds(ca::longest_certificate_validity(&cluster));
             if let Some(spec) = &request.spec {
                 cluster.spec = spec.clone();
             }
@@ -86,12 +89,12 @@ impl ControlService {
     }
 
     /// What authorities outside of the swarm have to sign before the root can be replaced.
-    async fn external_signatures(
+    async fn fetch_external_ca_signatures(
         &self,
         spec: Option<&ClusterSpec>,
         next: &RootCa,
     ) -> Result<ExternalSignatures, Error> {
-        let view = self.read().await?;
+        let view = self.read_linearizable_view().await?;
         let mut cluster = Cluster::clone(view.cluster().ok_or_else(|| Error::not_found("cluster not found"))?);
         cluster.spec = spec.cloned().unwrap_or(cluster.spec);
         if let Some(present) = &cluster.root_ca {
@@ -102,7 +105,7 @@ impl ControlService {
 }
 
 fn ca_error_to_api(error: CaError) -> Error {
-    Error::new(error.kind(), chain(&error))
+    Error::new(error.kind(), format_error_chain(&error))
 }
 
 /// Gives the swarm an unlock key or takes it away, as its settings say.

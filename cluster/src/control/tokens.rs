@@ -5,7 +5,7 @@ use tonic::Request;
 
 use super::ControlService;
 use crate::api::{CreateJoinTokenRequest, CreateJoinTokenResponse, RemoveJoinTokenRequest, RemoveJoinTokenResponse};
-use crate::ca::{JoinToken, is_spent, new_secret};
+use crate::ca::{JoinToken, generate_token_secret, is_expired_or_used_up};
 use crate::error::Error;
 use crate::model::{Cluster, LimitedToken};
 use crate::store::{View, update};
@@ -37,12 +37,12 @@ impl ControlService {
             uses_left: request.uses,
             ..LimitedToken::default()
         };
-        let secret = new_secret();
-        let noted = self.write(|view| {
-            let mut cluster = cluster(view)?;
+        let secret = generate_token_secret();
+        let noted = self.decide_and_commit(|view| {
+            let mut cluster = clone_cluster_object(view)?;
             let digest = cluster.root_ca.clone().unwrap_or_default().cert_digest;
             made.token = JoinToken { digest, secret: secret.clone() }.to_string();
-            cluster.limited_tokens.retain(|token| !is_spent(token, now_ns));
+            cluster.limited_tokens.retain(|token| !is_expired_or_used_up(token, now_ns));
             if cluster.limited_tokens.len() >= TOKENS_MAX {
                 return Err(Error::conflict(format!(
                     "there are {TOKENS_MAX} join tokens with limits already: remove one with \"skep swarm join-token rm\""
@@ -53,7 +53,7 @@ impl ControlService {
         });
         // Differs from the ID generated here if the request is a retry.
         let id = noted.await?;
-        let noted = cluster(&self.store.view())?.limited_tokens.into_iter().find(|token| token.id == id);
+        let noted = clone_cluster_object(&self.store.view())?.limited_tokens.into_iter().find(|token| token.id == id);
         Ok(CreateJoinTokenResponse { token: Some(noted.unwrap_or(made)) })
     }
 
@@ -62,8 +62,8 @@ impl ControlService {
         request: Request<RemoveJoinTokenRequest>,
     ) -> Result<RemoveJoinTokenResponse, Error> {
         let id = request.into_inner().id;
-        self.write(|view| {
-            let mut cluster = cluster(view)?;
+        self.decide_and_commit(|view| {
+            let mut cluster = clone_cluster_object(view)?;
             let named = |token: &LimitedToken| !id.is_empty() && token.id.starts_with(&id);
             match cluster.limited_tokens.iter().filter(|token| named(token)).count() {
                 0 => return Err(Error::not_found(format!("join token {id} not found"))),
@@ -79,6 +79,6 @@ impl ControlService {
     }
 }
 
-fn cluster(view: &View) -> Result<Cluster, Error> {
+fn clone_cluster_object(view: &View) -> Result<Cluster, Error> {
     view.cluster().map(|cluster| Cluster::clone(cluster)).ok_or_else(|| Error::not_found("cluster not found"))
 }

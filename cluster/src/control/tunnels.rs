@@ -25,15 +25,15 @@ impl ControlService {
             return Err(Error::bad_argument("the tunnel request has no target"));
         };
         if let Some(End::Examination(_)) = &target.end {
-            let node = refs::node(&*self.read().await?, &target.r#ref)?;
+            let node = refs::resolve_node(&*self.read_linearizable_view().await?, &target.r#ref)?;
             if node.is_down() {
                 let reason = format!("node {} is down: see `skep node ls`", node.hostname());
                 return Err(Error::new(ErrorKind::Unavailable, reason));
             }
-            return self.logs.open_tunnel(&node.id, TaskId::default(), target.into_end(), parts.boxed()).await;
+            return self.logs.open_tunnel(&node.id, TaskId::default(), target.into_tunnel_end(), parts.boxed()).await;
         }
-        let task = resolve_running_task(&*self.read().await?, &target.r#ref)?;
-        self.logs.open_tunnel(&task.node_id, task.id.clone(), target.into_end(), parts.boxed()).await
+        let task = resolve_running_task(&*self.read_linearizable_view().await?, &target.r#ref)?;
+        self.logs.open_tunnel(&task.node_id, task.id.clone(), target.into_tunnel_end(), parts.boxed()).await
     }
 }
 
@@ -41,14 +41,16 @@ impl ControlService {
 /// run, the one in the lowest slot.
 fn resolve_running_task(view: &View, reference: &str) -> Result<Arc<Task>, Error> {
     let unfound = |error: &Error| error.kind() == ErrorKind::NotFound;
-    let candidates = match refs::service(view, reference) {
-        Ok(service) => tasks_of(view, &service, |_| true),
+    let candidates = match refs::resolve_service(view, reference) {
+        Ok(service) => filter_service_tasks(view, &service, |_| true),
         Err(error) if !unfound(&error) => return Err(error),
         Err(_) => {
             let place = reference.rsplit_once('.');
-            match place.map(|(name, place)| (refs::service(view, name), place)) {
-                Some((Ok(service), place)) => tasks_of(view, &service, |task| is_in_slot_or_node(view, task, place)),
-                _ => vec![refs::task(view, reference).map_err(|error| match unfound(&error) {
+            match place.map(|(name, place)| (refs::resolve_service(view, name), place)) {
+                Some((Ok(service), place)) => {
+                    filter_service_tasks(view, &service, |task| is_in_slot_or_node(view, task, place))
+                }
+                _ => vec![refs::resolve_task(view, reference).map_err(|error| match unfound(&error) {
                     true => Error::not_found(format!("no such task or service: {reference}")),
                     false => error,
                 })?],
@@ -60,7 +62,9 @@ fn resolve_running_task(view: &View, reference: &str) -> Result<Arc<Task>, Error
     let is_doubted =
         |task: &Task| view.nodes().get(&task.node_id).is_none_or(|node| node.status.state != NodeState::Ready);
     let order = |task: &Task| (is_lost(task), is_doubted(task), task.desired_state > TaskState::Running, task.slot);
-    let first = |a: &&Arc<Task>, b: &&Arc<Task>| order(a).cmp(&order(b)).then_with(|| a.age().cmp(&b.age()));
+    let first = |a: &&Arc<Task>, b: &&Arc<Task>| {
+        order(a).cmp(&order(b)).then_with(|| a.creation_order_key().cmp(&b.creation_order_key()))
+    };
     let Some(task) = candidates.iter().filter(runs).min_by(first) else {
         return Err(Error::conflict(format!("no task of {reference} is running: see `skep service ps`")));
     };
@@ -72,7 +76,7 @@ fn resolve_running_task(view: &View, reference: &str) -> Result<Arc<Task>, Error
     Ok(task.clone())
 }
 
-fn tasks_of(view: &View, service: &Service, wanted: impl Fn(&Task) -> bool) -> Vec<Arc<Task>> {
+fn filter_service_tasks(view: &View, service: &Service, wanted: impl Fn(&Task) -> bool) -> Vec<Arc<Task>> {
     view.tasks_of_service(&service.id).filter(|task| wanted(task)).cloned().collect()
 }
 
@@ -122,7 +126,7 @@ mod tests {
         ];
         actions.extend(tasks.map(|(id, service, slot, node, state)| create(task(id, service, slot, node, state))));
         let mut view = View::default();
-        view.apply(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
         view
     }
 

@@ -26,7 +26,7 @@ pub(super) fn with_new_spec(view: &View, stored: &Service, wanted: ServiceSpec, 
             copy_if_changed(&mut back.mode, &present.mode, &wanted.mode);
             if !redeploys {
                 carry_into_rollback_spec(&mut back, present, wanted);
-                let settled = with_changed_settings(back.clone(), present, wanted);
+                let settled = carry_service_settings_into_rollback(back.clone(), present, wanted);
                 // They may need something of the update's, a limit or a volume.
                 if settled != back && spec::check_service(view, &mut settled.clone(), Some(&stored.id)).is_ok() {
                     back = settled;
@@ -50,7 +50,10 @@ pub(super) fn with_new_spec(view: &View, stored: &Service, wanted: ServiceSpec, 
         service.autoscale = None;
     } else if present.autoscale != wanted.autoscale {
         // The load is what it was.
-        let same = |status: AutoscaleStatus| AutoscaleStatus { replicas: stored.scaled(status.replicas), ..status };
+        let same = |status: AutoscaleStatus| AutoscaleStatus {
+            replicas: stored.effective_replicas(status.replicas),
+            ..status
+        };
         service.autoscale = stored.autoscale.map(same);
     }
     // Clients would take the end of the last update for the end of a new one.
@@ -67,7 +70,9 @@ fn starts_new_update(view: &View, stored: &Service, changed: &Service) -> bool {
     }
     let mut placed_alike = changed.spec.clone();
     placed_alike.task.placement.clone_from(&stored.spec.task.placement);
-    let has_to_go = |task: &Task| task.is_wanted() && !view.is_dirty(stored, task) && view.is_dirty(changed, task);
+    let has_to_go = |task: &Task| {
+        task.is_desired_to_run() && !view.is_task_outdated(stored, task) && view.is_task_outdated(changed, task)
+    };
     requires_replacement(&stored.spec, &placed_alike)
         || placed_alike != changed.spec && view.tasks_of_service(&stored.id).any(|task| has_to_go(task))
 }
@@ -98,7 +103,11 @@ fn copy_changed_ports(back: &mut Vec<PortConfig>, present: &[PortConfig], wanted
 
 /// The rollback spec with the service-level settings that were changed during an update. The update's own changes are
 /// still undone.
-fn with_changed_settings(mut back: ServiceSpec, present: &ServiceSpec, wanted: &ServiceSpec) -> ServiceSpec {
+fn carry_service_settings_into_rollback(
+    mut back: ServiceSpec,
+    present: &ServiceSpec,
+    wanted: &ServiceSpec,
+) -> ServiceSpec {
     copy_if_changed(&mut back.update, &present.update, &wanted.update);
     copy_if_changed(&mut back.rollback, &present.rollback, &wanted.rollback);
     copy_if_changed(&mut back.autoscale, &present.autoscale, &wanted.autoscale);
@@ -134,7 +143,7 @@ fn carry_into_rollback_spec(back: &mut ServiceSpec, present: &ServiceSpec, wante
     let container = &mut back.task.container;
     for (_, new) in files(present).zip(files(wanted)).filter(|(old, new)| old.version != new.version) {
         let own = container.secrets.iter_mut().chain(&mut container.configs);
-        for own in own.filter(|own| own.blob_id == new.blob_id && !own.is_live()) {
+        for own in own.filter(|own| own.blob_id == new.blob_id && !own.updates_in_running_task()) {
             (own.version, own.in_place) = (new.version, new.in_place);
         }
     }
@@ -153,8 +162,9 @@ fn continued_update_status(
     // A user who scales up after a failed update needs tasks that work.
     let only_scales =
         present.mode != wanted.mode && ServiceSpec { mode: wanted.mode, ..present.clone() }.has_same_settings(wanted);
-    let has_old_tasks =
-        || view.tasks_of_service(&stored.id).any(|task| task.is_wanted() && view.is_dirty(changed, task));
+    let has_old_tasks = || {
+        view.tasks_of_service(&stored.id).any(|task| task.is_desired_to_run() && view.is_task_outdated(changed, task))
+    };
     match status.state {
         // The canaries that there are count.
         UpdateState::Canary if canary_count(present) != canary_count(wanted) => {
@@ -179,14 +189,15 @@ fn canary_count(spec: &ServiceSpec) -> u64 {
 
 /// The service with its update going on after the canary.
 pub(super) fn promote_canary(stored: &Service) -> Result<Service, Error> {
-    let status = stored.update_status.clone().filter(|_| stored.canary().is_some()).ok_or_else(|| {
-        let name = stored.name();
-        let remedy = match stored.update_state() {
-            UpdateState::Paused => "its update has failed, and `service update` takes it up",
-            _ => "`service update --update-canary` makes one",
-        };
-        Error::conflict(format!("service {name} has no canary to promote: {remedy}"))
-    })?;
+    let status =
+        stored.update_status.clone().filter(|_| stored.unpromoted_canary_count().is_some()).ok_or_else(|| {
+            let name = stored.name();
+            let remedy = match stored.update_state() {
+                UpdateState::Paused => "its update has failed, and `service update` takes it up",
+                _ => "`service update --update-canary` makes one",
+            };
+            Error::conflict(format!("service {name} has no canary to promote: {remedy}"))
+        })?;
     let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.into());
     let status = UpdateStatus { state, message, promoted: true, ..status };
     Ok(Service { update_status: Some(status), ..stored.clone() })
@@ -307,6 +318,9 @@ mod tests {
         };
         let autoscale = Some(AutoscaleStatus { replicas: 3, ..AutoscaleStatus::default() });
         let stored = Service { spec: up_to(3), autoscale, ..Service::default() };
-        assert_eq!([4, 2].map(|most| with_new_spec(&View::default(), &stored, up_to(most), 0).scaled(1)), [3, 2]);
+        assert_eq!(
+            [4, 2].map(|most| with_new_spec(&View::default(), &stored, up_to(most), 0).effective_replicas(1)),
+            [3, 2]
+        );
     }
 }

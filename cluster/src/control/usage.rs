@@ -20,7 +20,7 @@ const QUEUE: usize = 1;
 
 impl ControlService {
     pub(super) async fn watch_usage(&self, request: WatchUsageRequest) -> Result<Stream<WatchUsageResponse>, Error> {
-        let view = self.read().await?;
+        let view = self.read_linearizable_view().await?;
         let wanted = UsageFilter::from_request(&view, &request)?;
         let (sender, receiver) = mpsc::channel(QUEUE);
         self.streams.spawn(stream_usage(self.clone(), wanted, sender));
@@ -35,7 +35,7 @@ async fn stream_usage(
 ) {
     let look = control.looks.subscribe();
     for pause in usage_sample_intervals() {
-        let sums = wanted.sums(&control.store.view(), &look.latest());
+        let sums = wanted.sum_usage_by_scope(&control.store.view(), &look.latest_reports());
         if sender.send(Ok(WatchUsageResponse { sums })).await.is_err() {
             return;
         }
@@ -64,13 +64,13 @@ impl UsageFilter {
     fn from_request(view: &View, request: &WatchUsageRequest) -> Result<Self, Error> {
         let scope = request.scope();
         let id = |reference: &String| match scope {
-            UsageScope::Services => refs::service(view, reference).map(|service| service.id.to_string()),
-            UsageScope::Nodes => refs::node(view, reference).map(|node| node.id.to_string()),
+            UsageScope::Services => refs::resolve_service(view, reference).map(|service| service.id.to_string()),
+            UsageScope::Nodes => refs::resolve_node(view, reference).map(|node| node.id.to_string()),
         };
         Ok(Self { scope, ids: request.refs.iter().map(id).collect::<Result<_, _>>()? })
     }
 
-    fn sums(&self, view: &View, told: &UsageByNode) -> Vec<UsageSum> {
+    fn sum_usage_by_scope(&self, view: &View, told: &UsageByNode) -> Vec<UsageSum> {
         let mut sums: Vec<UsageSum> = match self.scope {
             UsageScope::Services => {
                 let services = view
@@ -83,7 +83,7 @@ impl UsageFilter {
             UsageScope::Nodes => {
                 let nodes = view.nodes().values().filter(|node| refs::matches_id_filter(&self.ids, &node.id));
                 let sum = |node: &Node| UsageSum {
-                    memory_limit_bytes: memory_of(node),
+                    memory_limit_bytes: node_memory_bytes(node),
                     ..sum_usage(view, told, &node.id, node.hostname(), view.tasks_of_node(&node.id))
                 };
                 nodes.map(|node| sum(node)).collect()
@@ -94,7 +94,7 @@ impl UsageFilter {
     }
 }
 
-fn memory_of(node: &Node) -> u64 {
+fn node_memory_bytes(node: &Node) -> u64 {
     let resources = node.description.as_ref().and_then(|description| description.resources.as_ref());
     resources.map_or(0, |resources| resources.memory_bytes.max(0).unsigned_abs())
 }
@@ -114,7 +114,7 @@ fn sum_usage<'a>(
         let Some(node) = node.filter(|_| task.state() == TaskState::Running) else { continue };
         sum.running += 1;
         let limit = task.spec.resources.limits.memory_bytes.max(0).unsigned_abs();
-        sum.memory_limit_bytes += if limit == 0 { memory_of(node) } else { limit.min(memory_of(node)) };
+        sum.memory_limit_bytes += if limit == 0 { node_memory_bytes(node) } else { limit.min(node_memory_bytes(node)) };
         let Some(usage) = told.get(&task.node_id).and_then(|of_node| of_node.get(&task.id)) else { continue };
         sum.measured += 1;
         sum.nano_cpus += usage.nano_cpus;
@@ -167,7 +167,7 @@ mod tests {
         let told = UsageByNode::from([("n1".into(), [("a".into(), usage("a"))].into())]);
         let sums = |scope, ids: &[&str]| {
             let wanted = UsageFilter { scope, ids: ids.iter().map(|id| (*id).to_owned()).collect() };
-            let told = wanted.sums(&store.view(), &told).into_iter();
+            let told = wanted.sum_usage_by_scope(&store.view(), &told).into_iter();
             let part = |sum: UsageSum| {
                 (sum.id, [sum.running, sum.measured, sum.memory_bytes, sum.memory_limit_bytes, sum.restarts])
             };
@@ -188,7 +188,7 @@ mod tests {
         let names = answers.next().await.unwrap().unwrap().sums.into_iter().map(|sum| sum.name).collect::<Vec<_>>();
         assert_eq!((names, *lookers.borrow()), (vec!["old".into(), "published".into(), "web".into()], 1));
         drop(answers);
-        control.streams.stop().await;
+        control.streams.wait_or_abort_all().await;
         assert_eq!(*lookers.borrow(), 0);
         let unknown = WatchUsageRequest { refs: vec!["nobody".into()], ..WatchUsageRequest::default() };
         assert_eq!(control.watch_usage(unknown).await.err().map(|error| error.kind()), Some(ErrorKind::NotFound));

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use tonic::Request;
 
-use super::secrets::check_data;
-use super::services::counts;
+use super::secrets::check_data_size;
+use super::services::count_service_tasks;
 use super::updates::with_new_spec;
-use super::{ControlService, logins, out_of_sequence, refs, spec};
+use super::{ControlService, logins, out_of_sequence_error, refs, spec};
 use crate::api::{RollBackBlobRequest, SetBlobVersionResponse, StoreAction, UpdateBlobRequest};
 use crate::error::Error;
 use crate::model::{
@@ -30,7 +30,7 @@ impl ControlService {
         let keeps_data = request.annotations.is_some() && request.data.is_empty();
         request.annotations.iter().try_for_each(|labels| spec::check_encoded_size("a secret or a config", labels))?;
         if !keeps_data {
-            check_data(kind, &request.r#ref, &request.data)?;
+            check_data_size(kind, &request.r#ref, &request.data)?;
         }
         let on_change = &request.on_change;
         if !["", RESTART].contains(&on_change.as_str()) && !is_in_place_on_change(on_change) {
@@ -38,24 +38,24 @@ impl ControlService {
                 format!("invalid on-change {on_change:?}: use restart, signal=NAME, such as signal=HUP, or none");
             return Err(Error::bad_argument(words));
         }
-        self.write(|view| {
+        self.decide_and_commit(|view| {
             let now_ns = self.surroundings.clock.now_ns();
             if kind == BlobKind::Login && !keeps_data {
                 return Ok((
-                    logins::update_password(view, &request.r#ref, &request.data, now_ns)?,
+                    logins::update_registry_password(view, &request.r#ref, &request.data, now_ns)?,
                     VersionResult::default(),
                 ));
             }
-            let stored = refs::blob(view, kind, &request.r#ref)?;
+            let stored = refs::resolve_secret_or_config(view, kind, &request.r#ref)?;
             if ![0, stored.meta.version].contains(&request.seen_version) {
-                return Err(out_of_sequence(&format!("{kind} {}", stored.name())));
+                return Err(out_of_sequence_error(&format!("{kind} {}", stored.name())));
             }
-            let mut blob = relabelled(&stored, request.annotations.as_ref())?;
+            let mut blob = with_new_labels(&stored, request.annotations.as_ref())?;
             if keeps_data || blob.version(blob.version).is_some_and(|present| present.data == request.data) {
                 if request.annotations.is_none() {
                     return Ok(reapply_version(view, blob, &request.except_service_ids, now_ns));
                 }
-                let (mut actions, answer) = unchanged(&blob);
+                let (mut actions, answer) = empty_version_change(&blob);
                 actions.extend((blob.annotations != stored.annotations).then(|| update(blob)));
                 return Ok((actions, answer));
             }
@@ -73,10 +73,10 @@ impl ControlService {
         request: Request<RollBackBlobRequest>,
     ) -> Result<SetBlobVersionResponse, Error> {
         let request = request.into_inner();
-        self.write(|view| {
+        self.decide_and_commit(|view| {
             let now_ns = self.surroundings.clock.now_ns();
-            let mut blob = Blob::clone(&*refs::blob(view, request.kind(), &request.r#ref)?);
-            let number = rollback_version(&blob, request.version)?;
+            let mut blob = Blob::clone(&*refs::resolve_secret_or_config(view, request.kind(), &request.r#ref)?);
+            let number = resolve_rollback_version(&blob, request.version)?;
             if number == blob.version {
                 return Ok(reapply_version(view, blob, &[], now_ns));
             }
@@ -89,7 +89,7 @@ impl ControlService {
 }
 
 /// The secret or config with other labels, if they are given: its name it keeps.
-fn relabelled(stored: &Blob, given: Option<&Annotations>) -> Result<Blob, Error> {
+fn with_new_labels(stored: &Blob, given: Option<&Annotations>) -> Result<Blob, Error> {
     let annotations = given.unwrap_or(&stored.annotations).clone();
     if annotations.name != stored.annotations.name {
         return Err(Error::bad_argument(format!("a {} cannot be renamed: make another one", stored.kind)));
@@ -98,7 +98,7 @@ fn relabelled(stored: &Blob, given: Option<&Annotations>) -> Result<Blob, Error>
 }
 
 /// The requested version; 0 means the newest one before the current version.
-fn rollback_version(blob: &Blob, wanted: u64) -> Result<u64, Error> {
+fn resolve_rollback_version(blob: &Blob, wanted: u64) -> Result<u64, Error> {
     let (kind, name, present) = (blob.kind, blob.name(), blob.version);
     let mut numbers = blob.versions.iter().map(|version| version.number);
     match wanted {
@@ -126,13 +126,13 @@ impl From<VersionResult> for SetBlobVersionResponse {
 
 type VersionChange = (Vec<StoreAction>, VersionResult);
 
-fn unchanged(blob: &Blob) -> VersionChange {
+fn empty_version_change(blob: &Blob) -> VersionChange {
     (Vec::new(), VersionResult { version: blob.version, service_ids: Vec::new() })
 }
 
 /// Reapplies the current version to services that were rolled back to another one.
 fn reapply_version(view: &View, blob: Blob, except: &[String], now_ns: i64) -> VersionChange {
-    let nothing = unchanged(&blob);
+    let nothing = empty_version_change(&blob);
     // One of them is the blob's own.
     Some(activate_version(view, blob, false, except, now_ns))
         .filter(|(actions, _)| actions.len() > 1)
@@ -188,25 +188,25 @@ fn reports_template_errors(view: &View, service: &Service, blob: &Blob) -> bool 
     if blob.template_driver.is_empty() || !tracks_current_version(&service.spec.task.container, &blob.id) {
         return false;
     }
-    let counts = counts(view, service);
+    let counts = count_service_tasks(view, service);
     let is_at_rest = !service.spec.mode.is_job() && service.phase() == Phase::Idle;
     is_at_rest && counts.running > 0 && counts.running == counts.desired
 }
 
 /// Whether a container has the version in force, whichever that is.
 fn tracks_current_version(container: &ContainerSpec, id: &str) -> bool {
-    blob_references(container).any(|(_, reference)| reference.blob_id == id && reference.is_live())
+    blob_references(container).any(|(_, reference)| reference.blob_id == id && reference.updates_in_running_task())
 }
 
 /// The references by which a container keeps the version that it has.
 fn pinned_references<'a>(container: &'a mut ContainerSpec, id: &'a str) -> impl Iterator<Item = &'a mut BlobReference> {
     let all = container.secrets.iter_mut().chain(&mut container.configs);
-    all.filter(move |reference| reference.blob_id == id && !reference.is_live())
+    all.filter(move |reference| reference.blob_id == id && !reference.updates_in_running_task())
 }
 
 /// The versions that a service or one of its tasks has, or that it may go back to.
 fn versions_in_use(view: &View, service: &Service, id: &str) -> BTreeSet<u64> {
     let specs = service.previous_spec.iter().chain([&service.spec]);
     let references = specs.flat_map(|spec| blob_references(&spec.task.container)).map(|(_, reference)| reference);
-    references.chain(view.blobs_of_tasks(service)).filter(|it| it.blob_id == id).map(|it| it.version).collect()
+    references.chain(view.secrets_used_by_tasks(service)).filter(|it| it.blob_id == id).map(|it| it.version).collect()
 }

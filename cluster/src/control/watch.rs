@@ -22,12 +22,11 @@ impl ControlService {
         &self,
         request: WatchServiceRequest,
     ) -> Result<Stream<WatchServiceResponse>, Error> {
-        let view = self.read().await?;
-        let id = refs::service(&view, &request.r#ref)?.id.clone();
+        let view = self.read_linearizable_view().await?;
+        let id = refs::resolve_service(&view, &request.r#ref)?.id.clone();
         let tell = move |before: Option<&View>, view: &View| match before {
-            Some(before) => {
-                delta_since(before, view, &id).map(|news| if request.changes { news } else { full_snapshot(view, &id) })
-            }
+            Some(before) => service_changes_since(before, view, &id)
+                .map(|news| if request.changes { news } else { full_snapshot(view, &id) }),
             None => Some(full_snapshot(view, &id)),
         };
         let told = self.spawn_watch_stream(tell, |news| news.removed);
@@ -79,12 +78,12 @@ async fn stream_changes<T: Send>(
 fn full_snapshot(view: &View, id: &ServiceId) -> WatchServiceResponse {
     let tasks = view.tasks_of_service(id);
     let node_ids: BTreeSet<&NodeId> = view.tasks_of_service(id).map(|task| &task.node_id).collect();
-    build_response(view, id, tasks, node_ids)
+    build_watch_response(view, id, tasks, node_ids)
 }
 
 /// What differs from an older state; `None` if nothing does that concerns the service.
-fn delta_since(before: &View, view: &View, id: &ServiceId) -> Option<WatchServiceResponse> {
-    let Some(changed) = view.changed_since(before.version()) else { return Some(full_snapshot(view, id)) };
+fn service_changes_since(before: &View, view: &View, id: &ServiceId) -> Option<WatchServiceResponse> {
+    let Some(changed) = view.objects_changed_since(before.version()) else { return Some(full_snapshot(view, id)) };
     let of_service = |view: &View, task: &TaskId| view.tasks().get(task).filter(|task| task.service_id == *id).cloned();
     let tasks: Vec<Arc<Task>> = changed.tasks.iter().filter_map(|task| of_service(view, task)).collect();
     let is_gone = |task: &&TaskId| of_service(view, task).is_none() && of_service(before, task).is_some();
@@ -94,11 +93,11 @@ fn delta_since(before: &View, view: &View, id: &ServiceId) -> Option<WatchServic
     let node_ids: BTreeSet<&NodeId> =
         changed.nodes.iter().filter(has_task).chain(tasks.iter().map(|task| &task.node_id)).collect();
     let is_same = !changed.services.contains(id) && tasks.is_empty() && gone_task_ids.is_empty() && node_ids.is_empty();
-    let news = || build_response(view, id, tasks.iter(), node_ids);
+    let news = || build_watch_response(view, id, tasks.iter(), node_ids);
     (!is_same).then(|| WatchServiceResponse { changes: true, gone_task_ids, ..news() })
 }
 
-fn build_response<'a>(
+fn build_watch_response<'a>(
     view: &View,
     id: &ServiceId,
     tasks: impl Iterator<Item = &'a Arc<Task>>,
@@ -135,8 +134,8 @@ mod tests {
         let mut after = |actions: Vec<StoreAction>| {
             let before = view.clone();
             let version = before.version() + 1;
-            view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, version).unwrap();
-            let news = delta_since(&before, &view, &"web".into());
+            view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, version).unwrap();
+            let news = service_changes_since(&before, &view, &"web".into());
             let ids = |news: WatchServiceResponse| {
                 let tasks: Vec<String> = news.tasks.into_iter().map(|task| task.id).collect();
                 let nodes: Vec<String> = news.nodes.into_iter().map(|node| node.id).collect();

@@ -58,29 +58,29 @@ impl SentAssignments {
 
     /// Forces the node's own assignments to be recomputed next time. Its own status reports trigger no update, so old
     /// versions of its tasks would stay in memory, as would the changes cached for other nodes.
-    pub(crate) fn refresh(&mut self) {
+    pub(crate) fn invalidate_cached_assignments(&mut self) {
         self.looked_at = 0;
         self.shared.clear();
     }
 
     /// The next update that brings the node in line with `tables`, or its first part; `None` if the node is up to date.
-    pub(crate) fn advance(&mut self, tables: &Tables, node_id: &str) -> Option<AssignmentUpdate> {
+    pub(crate) fn compute_next_update(&mut self, tables: &Tables, node_id: &str) -> Option<AssignmentUpdate> {
         let mut changes = Vec::new();
-        if self.has_more || self.looked_at == 0 || self.looked_at < tables.own_changed_at(node_id) {
-            changes = self.diff_own(tables.own_assignments(node_id));
+        if self.has_more || self.looked_at == 0 || self.looked_at < tables.node_assignments_version(node_id) {
+            changes = self.diff_node_assignments(tables.node_specific_assignments(node_id));
             self.looked_at = tables.view().version();
         }
         let networks = self.own.keys().map_while(|key| match key {
             AssignmentKey::Network(id) => Some(id),
             _ => None,
         });
-        let carried = networks.filter_map(|id| Some((id.clone(), tables.table(id)?.clone()))).collect();
-        let shared = self.diff_tables(carried, &mut changes);
+        let carried = networks.filter_map(|id| Some((id.clone(), tables.network_table(id)?.clone()))).collect();
+        let shared = self.diff_network_tables(carried, &mut changes);
         self.build_update(changes, shared)
     }
 
-    fn diff_own(&mut self, mut own: Assignments) -> Vec<Change> {
-        self.defer_excess_blobs(&mut own);
+    fn diff_node_assignments(&mut self, mut own: Assignments) -> Vec<Change> {
+        self.defer_excess_secrets(&mut own);
         let (mut changes, mut news) = (Vec::new(), Vec::new());
         for pair in self.own.iter().merge_join_by(&own, |(sent, _), (key, _)| sent.cmp(key)) {
             match pair {
@@ -97,9 +97,13 @@ impl SentAssignments {
     }
 
     /// What is new in them. What goes with the networks that the node has left is added to `changes`.
-    fn diff_tables(&mut self, tables: BTreeMap<NetworkId, Table>, changes: &mut Vec<Change>) -> Vec<EncodedChanges> {
+    fn diff_network_tables(
+        &mut self,
+        tables: BTreeMap<NetworkId, Table>,
+        changes: &mut Vec<Change>,
+    ) -> Vec<EncodedChanges> {
         let left = self.tables.iter().filter(|(network, _)| !tables.contains_key(*network));
-        changes.extend(left.flat_map(|(_, table)| table.removals()));
+        changes.extend(left.flat_map(|(_, table)| table.changes_removing_all_entries()));
         let news = tables.iter().filter_map(|(network, table)| table.changes_since(self.tables.get(network))).collect();
         self.tables = tables;
         news
@@ -118,7 +122,7 @@ impl SentAssignments {
     }
 
     /// Leaves out secrets and configs that would make the message too large: their tasks wait for them anyway.
-    fn defer_excess_blobs(&mut self, wanted: &mut Assignments) {
+    fn defer_excess_secrets(&mut self, wanted: &mut Assignments) {
         let mut bytes = 0;
         let before = wanted.len();
         wanted.retain(|key, assignment| match assignment {
@@ -150,7 +154,7 @@ mod tests {
     }
 
     fn step(sent: &mut SentAssignments, own: Assignments) -> Option<Batch> {
-        let changes = sent.diff_own(own);
+        let changes = sent.diff_node_assignments(own);
         sent.build_update(changes, Vec::new()).map(|parcel| parcel.batch)
     }
 

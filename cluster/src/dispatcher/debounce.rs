@@ -27,16 +27,16 @@ impl Default for Debouncer {
 
 impl Debouncer {
     /// How long to wait for more changes, now that one has arrived.
-    pub(super) fn delay(&mut self, view: &View, now: Instant) -> Duration {
+    pub(super) fn next_batch_delay(&mut self, view: &View, now: Instant) -> Duration {
         let has_paused = self.last.replace(now).is_none_or(|last| now.saturating_duration_since(last) >= PAUSE);
-        if self.haste.try_take(view, now, has_paused) { FAST_DELAY } else { BATCH_DELAY }
+        if self.haste.try_skip_debounce(view, now, has_paused) { FAST_DELAY } else { BATCH_DELAY }
     }
 
     /// The same for node reports. A node sends no more until it gets a response, so a long wait is pointless with few
     /// nodes.
     pub(super) fn delay_for_reports(&mut self, view: &View, now: Instant) -> Duration {
         let nodes = u32::try_from(view.nodes().len()).unwrap_or(u32::MAX);
-        self.delay(view, now).min(FAST_DELAY.saturating_mul(nodes))
+        self.next_batch_delay(view, now).min(FAST_DELAY.saturating_mul(nodes))
     }
 }
 
@@ -49,7 +49,8 @@ mod tests {
     #[test]
     fn little_news_is_passed_on_soon_and_much_together() {
         let (begun, mut pacing) = (Instant::now(), Debouncer::default());
-        let mut at = |milliseconds| pacing.delay(&View::default(), begun + Duration::from_millis(milliseconds));
+        let mut at =
+            |milliseconds| pacing.next_batch_delay(&View::default(), begun + Duration::from_millis(milliseconds));
         assert!((0..8).all(|turn| at(turn * 10) == FAST_DELAY));
         assert_eq!((at(80), at(130), at(629)), (BATCH_DELAY, BATCH_DELAY, BATCH_DELAY));
         assert_eq!(at(1129), FAST_DELAY);
@@ -58,7 +59,7 @@ mod tests {
     #[tokio::test]
     async fn the_fewer_nodes_there_are_the_less_they_wait_for_each_other() {
         let (store, now, mut pacing) = (MemoryStore::new(), Instant::now(), Debouncer::default());
-        (0..FAST_BATCHES).for_each(|_| _ = pacing.delay(&store.view(), now));
+        (0..FAST_BATCHES).for_each(|_| _ = pacing.next_batch_delay(&store.view(), now));
         let mut waits = Vec::new();
         for number in 0..20 {
             store.propose(vec![create(Node { id: format!("n{number}").into(), ..Node::default() })]).await.unwrap();

@@ -61,20 +61,20 @@ impl ApplyProgress {
     }
 
     /// Whether the node has applied, or at least been sent, the tables of `version`.
-    fn has_reached(&self, version: u64) -> bool {
+    fn has_applied_version(&self, version: u64) -> bool {
         self.told >= version && self.pending.front().is_none_or(|(behind, _)| *behind >= version)
     }
 }
 
 /// Whether a node reaches `version` in time. A busy node takes seconds; a hung one delays only the first task that
 /// stops.
-async fn wait_for_version(
+async fn wait_for_applied_version(
     progress: &watch::Sender<ApplyProgress>,
     version: u64,
     late: impl Future<Output = ()>,
 ) -> bool {
     let mut seen = progress.subscribe();
-    let settled = async { seen.wait_for(|it| it.hangs || it.has_reached(version)).await.is_ok() };
+    let settled = async { seen.wait_for(|it| it.hangs || it.has_applied_version(version)).await.is_ok() };
     tokio::select! {
         biased;
         _ = settled => {}
@@ -83,13 +83,13 @@ async fn wait_for_version(
             progress.send_modify(|progress| progress.hangs = !progress.pending.is_empty());
         }
     }
-    progress.borrow().has_reached(version)
+    progress.borrow().has_applied_version(version)
 }
 
 impl Shared {
     /// Waits until no node in session sends new connections to the task, which the store records as stopping. Returns
     /// true if some node does not acknowledge, or not in time.
-    pub(super) async fn drained(&self, task: &Arc<Task>) -> bool {
+    pub(super) async fn wait_for_task_drained(&self, task: &Arc<Task>) -> bool {
         let version = self.store.view().version();
         let mut newest = self.tables.subscribe();
         let Ok(tables) =
@@ -99,7 +99,7 @@ impl Shared {
         };
         let (mut unsure, mut waiting) = (false, Vec::new());
         for network in &task.networks {
-            let Some(version) = tables.table(&network.network_id).map(Table::version) else { continue };
+            let Some(version) = tables.network_table(&network.network_id).map(Table::version) else { continue };
             for node in tables.view().nodes_of_network(&network.network_id) {
                 let Some(session) = self.sessions.session_of(&node.id) else { continue };
                 unsure |= !session.progress.borrow().acknowledges;
@@ -109,7 +109,7 @@ impl Shared {
                          balancer; it may still send connections to stopping tasks");
                     });
                     tokio::select! {
-                        has_come = wait_for_version(&session.progress, version, late) => has_come,
+                        has_come = wait_for_applied_version(&session.progress, version, late) => has_come,
                         () = session.ended.cancelled() => true,
                     }
                 };
@@ -128,28 +128,28 @@ mod tests {
     fn a_version_is_in_force_when_all_parts_that_tell_of_it_are() {
         let mut node = ApplyProgress::new(true);
         node.record_sent(10, Some(1));
-        assert!(!node.has_reached(10));
+        assert!(!node.has_applied_version(10));
         node.record_applied(1);
-        assert!(node.has_reached(10) && !node.has_reached(11));
+        assert!(node.has_applied_version(10) && !node.has_applied_version(11));
         // What concerns others only changes nothing here.
         node.record_sent(12, None);
-        assert!(node.has_reached(12));
+        assert!(node.has_applied_version(12));
         node.record_sent(15, Some(3));
         node.record_sent(18, Some(4));
-        assert!(node.has_reached(12) && !node.has_reached(13));
+        assert!(node.has_applied_version(12) && !node.has_applied_version(13));
         node.record_applied(3);
-        assert!(node.has_reached(15) && !node.has_reached(16));
+        assert!(node.has_applied_version(15) && !node.has_applied_version(16));
         node.record_applied(4);
-        assert!(node.has_reached(18));
+        assert!(node.has_applied_version(18));
     }
 
     #[test]
     fn a_node_that_hangs_is_waited_for_once_and_again_when_it_goes_on() {
         let node = watch::Sender::new(ApplyProgress::new(true));
-        let at_once = |version| wait_for_version(&node, version, std::future::pending()).now_or_never();
+        let at_once = |version| wait_for_applied_version(&node, version, std::future::pending()).now_or_never();
         node.send_modify(|node| (1..=2).for_each(|version| node.record_sent(version, Some(version))));
         assert_eq!(at_once(1), None);
-        assert_eq!(wait_for_version(&node, 1, async {}).now_or_never(), Some(false));
+        assert_eq!(wait_for_applied_version(&node, 1, async {}).now_or_never(), Some(false));
         assert_eq!(at_once(2), Some(false));
         node.send_modify(|node| node.record_applied(1));
         assert_eq!([at_once(1), at_once(2)], [Some(true), None]);
@@ -162,8 +162,8 @@ mod tests {
             stuck.record_sent(version, Some(version));
             silent.record_sent(version, Some(version));
         }
-        assert!(stuck.pending.len() <= PENDING_SETS_MAX && !stuck.has_reached(9_000));
+        assert!(stuck.pending.len() <= PENDING_SETS_MAX && !stuck.has_applied_version(9_000));
         stuck.record_applied(9_999);
-        assert!(stuck.has_reached(9_999) && silent.has_reached(9_999));
+        assert!(stuck.has_applied_version(9_999) && silent.has_applied_version(9_999));
     }
 }

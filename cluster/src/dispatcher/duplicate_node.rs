@@ -21,23 +21,25 @@ impl Shared {
     /// If that session outlasts any whose connection is dead.
     pub(super) async fn reject_duplicate_node(&self, caller: &Caller) -> Result<(), Status> {
         let (clock, timing) = (&self.surroundings.clock, self.timing);
-        let deadline =
-            clock.instant() + timing.keepalive_interval() + timing.keepalive_timeout() + timing.scale(MARGIN_MS);
-        while let Some(addr) = self.in_session_elsewhere(caller) {
+        let deadline = clock.instant()
+            + timing.keepalive_interval()
+            + timing.keepalive_timeout()
+            + timing.scaled_millis(MARGIN_MS);
+        while let Some(addr) = self.conflicting_session_address(caller) {
             if clock.instant() >= deadline {
                 return Err(Status::already_exists(format!(
                     "this node is in session from {addr}, too: on the machine that is a copy, stop the agent and delete its \
                      swarm directory"
                 )));
             }
-            clock.sleep(timing.scale(POLL_INTERVAL_MS)).await;
+            clock.sleep(timing.scaled_millis(POLL_INTERVAL_MS)).await;
         }
         Ok(())
     }
 
     /// The address of a conflicting session, if any. A manager that calls from its Raft address is the original,
     /// whichever came first.
-    fn in_session_elsewhere(&self, caller: &Caller) -> Option<String> {
+    fn conflicting_session_address(&self, caller: &Caller) -> Option<String> {
         let view = self.store.view();
         let node = view.nodes().get(&caller.node_id)?;
         let ip = caller.addr?.ip().to_canonical();

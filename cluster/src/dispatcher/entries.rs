@@ -17,7 +17,7 @@ const TEMPLATE_BYTES_MAX: usize = 4096;
 const NAME_BYTES_MAX: usize = 253;
 
 /// The entries of those `objects` that exist in `view`.
-pub(super) fn network_entries(view: &View, objects: &ChangedObjects) -> Assignments {
+pub(super) fn build_network_entries(view: &View, objects: &ChangedObjects) -> Assignments {
     let mut entries = EntriesBuilder { view, all: Assignments::new() };
     objects.services.iter().filter_map(|id| view.services().get(id)).for_each(|found| entries.add_service(found));
     objects.nodes.iter().filter_map(|id| view.nodes().get(id)).for_each(|found| entries.add_node(found));
@@ -44,7 +44,7 @@ pub(super) fn node_name<'a>(view: &'a View, node: &str) -> Option<&'a str> {
 }
 
 /// A task's host name, as its node makes it of the template. `None` where that cannot be expanded.
-fn hostname(view: &View, task: &Task) -> Option<String> {
+fn task_hostname(view: &View, task: &Task) -> Option<String> {
     let text = &task.spec.container.hostname;
     if text.is_empty() {
         // The host name is the container's short ID. It is sent when the task starts serving, so it costs no extra
@@ -70,7 +70,7 @@ struct EntriesBuilder<'a> {
 }
 
 impl EntriesBuilder<'_> {
-    fn put(&mut self, assignment: Assignment) {
+    fn insert_assignment(&mut self, assignment: Assignment) {
         self.all.insert(assignment.key(), assignment);
     }
 
@@ -78,7 +78,7 @@ impl EntriesBuilder<'_> {
     fn add_endpoint(&mut self, endpoint: NetworkEndpoint) {
         if let Some((node_addr, _)) = node_reachability(self.view, &endpoint.node_id) {
             let node_addr = node_addr.to_owned();
-            self.put(Assignment::Endpoint(Arc::new(NetworkEndpoint { node_addr, ..endpoint })));
+            self.insert_assignment(Assignment::Endpoint(Arc::new(NetworkEndpoint { node_addr, ..endpoint })));
         }
     }
 
@@ -87,7 +87,7 @@ impl EntriesBuilder<'_> {
     /// go unanswered.
     fn add_removed_service(&mut self, service: &Service) {
         for vip in service.virtual_ips() {
-            self.put(Assignment::Service(Arc::new(NetworkService {
+            self.insert_assignment(Assignment::Service(Arc::new(NetworkService {
                 network_id: vip.network_id.clone(),
                 service_id: service.id.clone(),
                 name: service.id.to_string(),
@@ -121,7 +121,7 @@ impl EntriesBuilder<'_> {
                 balance: service.spec.endpoint.balance,
                 idle_timeout_ns: service.spec.endpoint.idle_timeout_ns,
             };
-            self.put(Assignment::Service(Arc::new(entry)));
+            self.insert_assignment(Assignment::Service(Arc::new(entry)));
         };
         for network in networks {
             add(&network.target, network.aliases.clone(), Vec::new());
@@ -129,7 +129,9 @@ impl EntriesBuilder<'_> {
         // Without virtual addresses, only its update tells that tasks may still serve on a network that it has given up.
         let is_through = matches!(service.update_state(), UpdateState::Completed | UpdateState::RollbackCompleted);
         let left = service.previous_spec.iter().filter(|spec| !is_through && spec.endpoint.mode == EndpointMode::Dnsrr);
-        for network in left.flat_map(|spec| &spec.task.networks).filter(|network| !service.is_on(&network.target)) {
+        for network in
+            left.flat_map(|spec| &spec.task.networks).filter(|network| !service.is_attached_to_network(&network.target))
+        {
             add(&network.target, network.aliases.clone(), Vec::new());
         }
         // A service that was taken back has the addresses of its update until it gets others: those lead to no ports.
@@ -137,7 +139,7 @@ impl EntriesBuilder<'_> {
             if view.networks().get(&vip.network_id).is_some_and(|network| network.spec.ingress) {
                 let ports = endpoint.ports.iter().filter(|p| p.is_ingress()).cloned();
                 add(&vip.network_id, Vec::new(), ports.collect());
-            } else if !service.is_on(&vip.network_id) {
+            } else if !service.is_attached_to_network(&vip.network_id) {
                 // Tasks that an update has not reached still serve there.
                 let mut before = service.previous_spec.iter().flat_map(|spec| &spec.task.networks);
                 let aliases = before.find(|network| network.target == vip.network_id).map(|it| it.aliases.clone());
@@ -163,8 +165,8 @@ impl EntriesBuilder<'_> {
         }
         let answers = node_reachability(self.view, &task.node_id).is_some_and(|(_, answers)| answers);
         let running = task.state() == TaskState::Running && answers;
-        let wanted = task.is_wanted() && !task.status.draining;
-        let hostname = hostname(self.view, task);
+        let wanted = task.is_desired_to_run() && !task.status.draining;
+        let hostname = task_hostname(self.view, task);
         for network in task.networks.iter().filter(|n| !n.address.is_empty()) {
             // A host name must not shadow a service name, or lookups would bypass the virtual IP.
             let mut taken = network.aliases.iter().chain([&task.service_annotations.name, &task.annotations.name]);

@@ -31,31 +31,36 @@ impl Shared {
     }
 
     /// Keeps the tables at the newest view and wakes the affected sessions, for as long as it is polled.
-    pub(super) async fn follow_store(&self) {
+    pub(super) async fn sync_tables_with_store(&self) {
         let mut watch = self.store.watch();
         let view = watch.borrow_and_update().clone();
         let Some(mut directory) = self.run_blocking(|| Directory::new(view)).await else { return };
         self.tables.send_replace(Arc::new(directory.tables()));
-        self.sessions.wake(&AffectedNodes::All);
+        self.sessions.notify_affected_sessions(&AffectedNodes::All);
         let (clock, mut pacing) = (&self.surroundings.clock, Debouncer::default());
         while watch.changed().await.is_ok() {
-            let wait = pacing.delay(&watch.borrow(), clock.instant());
+            let wait = pacing.next_batch_delay(&watch.borrow(), clock.instant());
             clock.sleep(wait).await;
             let view = watch.borrow_and_update().clone();
             let advanced = self.run_blocking(move || {
-                let concerned = directory.advance(view);
+                let concerned = directory.advance_to_view(view);
                 (directory, concerned)
             });
             let Some((advanced, concerned)) = advanced.await else { return };
             directory = advanced;
             // Publish the tables before waking their readers.
             self.tables.send_replace(Arc::new(directory.tables()));
-            self.sessions.wake(&concerned);
+            self.sessions.notify_affected_sessions(&concerned);
         }
     }
 
     /// The newest tables, once they are those of `version` or later; `None` when the stream is over before that.
-    async fn tables_at<T>(&self, version: u64, session: &Session, sender: &Sender<T>) -> Option<Arc<Tables>> {
+    async fn wait_for_tables_version<T>(
+        &self,
+        version: u64,
+        session: &Session,
+        sender: &Sender<T>,
+    ) -> Option<Arc<Tables>> {
         let mut tables = self.tables.subscribe();
         tokio::select! {
             reached = tables.wait_for(|tables| tables.view().version() >= version) => Some(reached.ok()?.clone()),
@@ -97,13 +102,13 @@ impl SessionSnapshot {
         node.authority = None;
         let carried = object.attachments.iter().filter_map(|own| tables.view().networks().get(&own.network_id));
         let encrypts = carried.into_iter().any(|network| network.is_encrypted());
-        Self { object: object.clone(), node, common: tables.common().clone(), encrypts, is_looked_at }
+        Self { object: object.clone(), node, common: tables.cluster_settings().clone(), encrypts, is_looked_at }
     }
 
     /// Whether nothing in the snapshot has been written since.
     fn is_up_to_date(&self, tables: &Tables, object: &Arc<Node>, is_looked_at: bool) -> bool {
         Arc::ptr_eq(&self.object, object)
-            && Arc::ptr_eq(&self.common, tables.common())
+            && Arc::ptr_eq(&self.common, tables.cluster_settings())
             && self.is_looked_at == is_looked_at
     }
 
@@ -131,7 +136,7 @@ impl SessionSnapshot {
 }
 
 /// Feeds a session stream: once the tables are those of `version`, and whenever something in the message changes.
-pub(super) async fn send_session(
+pub(super) async fn stream_session_messages(
     shared: &Shared,
     node_id: &NodeId,
     session: &Session,
@@ -140,9 +145,9 @@ pub(super) async fn send_session(
 ) {
     let (mut news, mut looks) = (session.news.subscribe(), shared.looks.watch_subscriber_count());
     let mut last: Option<SessionSnapshot> = None;
-    while let Some(tables) = shared.tables_at(version, session, &sender).await {
+    while let Some(tables) = shared.wait_for_tables_version(version, session, &sender).await {
         let Some(node) = tables.view().nodes().get(node_id) else {
-            shared.sessions.forget(node_id);
+            shared.sessions.remove_node_session(node_id);
             // The reader may be gone already.
             let _ = sender.send(Err(Status::not_found(crate::error::node_removed_message(node_id)))).await;
             return;
@@ -176,7 +181,7 @@ pub(super) async fn send_assignments(
     let mut news = session.news.subscribe();
     let mut sent = SentAssignments::default();
     loop {
-        let Some(tables) = shared.tables_at(version, &session, &sender).await else { return };
+        let Some(tables) = shared.wait_for_tables_version(version, &session, &sender).await else { return };
         let message = if sent.is_empty() {
             // It is never closed.
             let _turn = shared.complete_sets.acquire().await;
@@ -204,7 +209,7 @@ pub(super) async fn send_assignments(
         // Cancel safe: both arms only wait.
         tokio::select! {
             goes_on = wait_for_update(&mut news, &session, &sender) => if !goes_on { return },
-            () = shared.surroundings.clock.sleep(REFRESH_INTERVAL) => sent.refresh(),
+            () = shared.surroundings.clock.sleep(REFRESH_INTERVAL) => sent.invalidate_cached_assignments(),
         }
     }
 }
@@ -215,15 +220,15 @@ fn message(
     node_id: &NodeId,
     session: &Session,
 ) -> Option<SplicedAssignments> {
-    let parcel = sent.advance(tables, node_id);
+    let parcel = sent.compute_next_update(tables, node_id);
     let part = parcel.as_ref().filter(|parcel| parcel.affects_networks()).map(|_| sent.sequence);
     session.progress.send_modify(|progress| progress.record_sent(tables.view().version(), part));
     let parcel = parcel?;
-    trace_batch(&parcel.batch);
+    log_sent_tasks(&parcel.batch);
     Some(parcel.into())
 }
 
-fn trace_batch(batch: &Batch) {
+fn log_sent_tasks(batch: &Batch) {
     for change in &batch.changes {
         let (task, remove) = match change {
             Change::Put(Assignment::Task(task)) => (&task.id, false),

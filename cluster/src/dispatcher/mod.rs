@@ -40,7 +40,7 @@ use crate::api::{
 use crate::env::AgentEnv;
 use crate::model::{
     Cluster, HEARTBEAT_DEFAULT, NetworkReport, Node, NodeId, NodeState, SPEC_BYTES_MAX, TaskId, TaskStatus,
-    is_data_path,
+    is_usable_data_path_address,
 };
 use crate::store::Store;
 use crate::streams::StreamTasks;
@@ -48,9 +48,9 @@ use crate::timing::Timing;
 use crate::transport::{Caller, ConnectionLiveness, LogThrottle, Peer};
 use crate::usage::UsageHub;
 use drains::ApplyProgress;
-use nodes::{NodeChanges, set_state};
+use nodes::{NodeChanges, set_node_state};
 use sessions::Sessions;
-use status::Reports;
+use status::TaskStatusQueue;
 use tables::Tables;
 
 /// How often heartbeats are checked, unless a deadline comes earlier.
@@ -83,7 +83,7 @@ struct Shared {
     sessions: Arc<Sessions>,
     streams: StreamTasks,
     nodes: NodeChanges,
-    reports: Reports,
+    reports: TaskStatusQueue,
     usages: usage::Usages,
     loads: usage::Loads,
     looks: UsageHub,
@@ -107,7 +107,7 @@ impl Dispatcher {
                 complaints: LogThrottle::new(surroundings.clock.clone()),
                 surroundings,
                 nodes: NodeChanges::new(),
-                reports: Reports::default(),
+                reports: TaskStatusQueue::default(),
                 usages: usage::Usages::default(),
                 loads: usage::Loads::default(),
                 looks: UsageHub::default(),
@@ -130,7 +130,7 @@ impl Dispatcher {
     }
 
     /// How busy the nodes are, in quarters of their processors.
-    pub(crate) fn loads(&self) -> Arc<BTreeMap<NodeId, u32>> {
+    pub(crate) fn node_cpu_loads(&self) -> Arc<BTreeMap<NodeId, u32>> {
         self.shared.loads.snapshot()
     }
 
@@ -140,11 +140,11 @@ impl Dispatcher {
     pub(crate) async fn run(&self, fallen: impl Future<Output = Option<NodeId>>) {
         let shared = &self.shared;
         let minding = async {
-            let restarting = shared.expect_known_nodes().await;
+            let restarting = shared.require_nodes_to_reregister().await;
             let missing = async {
                 if let Some(node) = fallen.await.filter(|node| !restarting.contains(node)) {
-                    shared.sessions.expire_now(&node);
-                    shared.expire().await;
+                    shared.sessions.expire_unregistered_node(&node);
+                    shared.expire_silent_nodes().await;
                 }
             };
             tokio::join!(missing, shared.watch_heartbeats());
@@ -153,54 +153,59 @@ impl Dispatcher {
             () = shared.stop.cancelled() => {}
             () = minding => {}
             () = shared.run_stall_detector() => {}
-            () = shared.nodes.commit_all(shared.store.as_ref()) => {}
-            () = shared.commit_reports() => {}
-            () = shared.follow_store() => {}
+            () = shared.nodes.run_commit_loop(shared.store.as_ref()) => {}
+            () = shared.commit_task_status_reports() => {}
+            () = shared.sync_tables_with_store() => {}
             () = shared.run_autoscaler() => {}
         }
         shared.nodes.close();
-        shared.streams.stop().await;
+        shared.streams.wait_or_abort_all().await;
     }
 }
 
 impl Shared {
     /// The time between two heartbeats of a node.
-    fn period(&self) -> Duration {
-        let set = self.store.view().cluster().map_or(HEARTBEAT_DEFAULT, |cluster| Cluster::heartbeat(cluster));
+    fn heartbeat_period(&self) -> Duration {
+        let set = self.store.view().cluster().map_or(HEARTBEAT_DEFAULT, |cluster| Cluster::heartbeat_period(cluster));
         self.timing.scale_duration(set)
     }
 
     /// Another live node with the data path address that this one claims. A silent one may be the same host, which has
     /// rejoined.
-    fn other_node_at(&self, addr: &str, node: &NodeId) -> Option<Arc<Node>> {
+    fn find_node_with_same_address(&self, addr: &str, node: &NodeId) -> Option<Arc<Node>> {
         let view = self.store.view();
         let is_there = |other: &&Arc<Node>| {
             other.id != *node
                 && !other.is_down()
                 && other.data_path() == Some(addr)
-                && self.sessions.is_alive(&other.id)
+                && self.sessions.is_node_alive(&other.id)
         };
         view.nodes().values().find(is_there).cloned()
     }
 
     /// A new leader does not know which nodes are alive, so each has to register again. Returns the nodes whose agents
     /// are restarting.
-    async fn expect_known_nodes(&self) -> Vec<NodeId> {
+    async fn require_nodes_to_reregister(&self) -> Vec<NodeId> {
         let view = self.store.view();
         let restarting = view.nodes().values().filter(|node| node.status.message == AGENT_RESTART_MESSAGE);
         let restarting = restarting.map(|node| node.id.clone()).collect();
         let alive = |node: &&Arc<Node>| !node.is_down() && node.has_registered();
         let ids: Vec<NodeId> = view.nodes().values().filter(alive).map(|node| node.id.clone()).collect();
-        self.sessions.expect(ids.iter(), self.period());
+        self.sessions.await_node_registration(ids.iter(), self.heartbeat_period());
         let now_ns = self.surroundings.clock.now_ns();
         let sessions = self.sessions.clone();
-        let doubted = self.nodes.apply(ids, move |node| {
+        let doubted = self.nodes.update_nodes(ids, move |node| {
             if !sessions.has_session(&node.id) && node.status.state == NodeState::Ready {
-                set_state(node, NodeState::Unknown, "waiting for the node to reconnect after a leader change", now_ns);
+                set_node_state(
+                    node,
+                    NodeState::Unknown,
+                    "waiting for the node to reconnect after a leader change",
+                    now_ns,
+                );
             }
         });
         if let Err(error) = doubted.await {
-            tracing::debug!(error = crate::error::chain(&error), "nodes not marked as unknown");
+            tracing::debug!(error = crate::error::format_error_chain(&error), "nodes not marked as unknown");
         }
         restarting
     }
@@ -209,7 +214,7 @@ impl Shared {
     /// stalled process.
     async fn run_stall_detector(&self) {
         loop {
-            self.sessions.tick();
+            self.sessions.compensate_for_process_stall();
             self.surroundings.clock.sleep(TICK_INTERVAL).await;
         }
     }
@@ -217,7 +222,7 @@ impl Shared {
     async fn watch_heartbeats(&self) {
         let clock = self.surroundings.clock.as_ref();
         loop {
-            let next = self.expire().await;
+            let next = self.expire_silent_nodes().await;
             clock
                 .sleep(
                     next.map_or(TICK_INTERVAL, |at| at.saturating_duration_since(clock.instant()).min(TICK_INTERVAL)),
@@ -227,20 +232,20 @@ impl Shared {
     }
 
     /// Marks the nodes whose heartbeats have timed out. Returns the next deadline.
-    async fn expire(&self) -> Option<Instant> {
+    async fn expire_silent_nodes(&self) -> Option<Instant> {
         let managers = self.store.view().nodes().values().filter(|node| node.manager_status.is_some()).count();
-        let expired = self.sessions.expire(self.period(), managers > 2);
+        let expired = self.sessions.expire_timed_out_nodes(self.heartbeat_period(), managers > 2);
         if !expired.doubted.is_empty() {
-            self.mark_unknown(&expired.doubted).await;
+            self.mark_nodes_unknown(&expired.doubted).await;
         }
         if !expired.given_up.is_empty() {
-            self.mark_down(&expired.given_up).await;
+            self.mark_nodes_down(&expired.given_up).await;
         }
         expired.next
     }
 
     /// Marks nodes as of unknown state: they get no new tasks, and keep those that they have.
-    async fn mark_unknown(&self, silent: &[NodeId]) {
+    async fn mark_nodes_unknown(&self, silent: &[NodeId]) {
         tracing::warn!(
             silent = silent.len(),
             "more than half of the nodes missed their heartbeats; this manager's own network may be at fault, so \
@@ -248,29 +253,29 @@ impl Shared {
         );
         let now_ns = self.surroundings.clock.now_ns();
         let sessions = self.sessions.clone();
-        let doubted = self.nodes.apply(silent.to_vec(), move |node| {
-            if sessions.is_suspected(&node.id) {
-                set_state(node, NodeState::Unknown, MASS_FAILURE_MESSAGE, now_ns);
+        let doubted = self.nodes.update_nodes(silent.to_vec(), move |node| {
+            if sessions.is_node_suspected_down(&node.id) {
+                set_node_state(node, NodeState::Unknown, MASS_FAILURE_MESSAGE, now_ns);
             }
         });
         if let Err(error) = doubted.await {
-            tracing::debug!(error = crate::error::chain(&error), "nodes not marked as unknown");
+            tracing::debug!(error = crate::error::format_error_chain(&error), "nodes not marked as unknown");
         }
     }
 
     /// Marks nodes as down, except those that register meanwhile.
-    async fn mark_down(&self, expired: &[NodeId]) {
+    async fn mark_nodes_down(&self, expired: &[NodeId]) {
         if let Some(excuse) = self.excuse.get()
             && excuse().await
         {
-            self.sessions.expect(expired.iter(), self.period());
+            self.sessions.await_node_registration(expired.iter(), self.heartbeat_period());
             return;
         }
         let now_ns = self.surroundings.clock.now_ns();
         let sessions = self.sessions.clone();
-        let changed = self.nodes.apply(expired.to_vec(), move |node| {
+        let changed = self.nodes.update_nodes(expired.to_vec(), move |node| {
             if !sessions.has_session(&node.id) {
-                set_state(node, NodeState::Down, "heartbeat failure", now_ns);
+                set_node_state(node, NodeState::Down, "heartbeat failure", now_ns);
             }
         });
         match changed.await {
@@ -279,14 +284,14 @@ impl Shared {
                 for id in expired {
                     match view.nodes().contains_key(id) {
                         true => tracing::info!(node.id = %id, "node is down"),
-                        false => self.sessions.forget(id),
+                        false => self.sessions.remove_node_session(id),
                     }
                 }
             }
             // No quorum now; the next leader restarts the timeouts.
             Err(error) => {
-                tracing::warn!(error = crate::error::chain(&error), "nodes not marked as down");
-                self.sessions.expect(expired.iter(), self.period());
+                tracing::warn!(error = crate::error::format_error_chain(&error), "nodes not marked as down");
+                self.sessions.await_node_registration(expired.iter(), self.heartbeat_period());
             }
         }
     }
@@ -304,15 +309,16 @@ impl Shared {
         let is_doubted = node.status.state != NodeState::Ready;
         let network_report = network_report.filter(fits_size_limit);
         // Before every manager knows such reports, none is stored.
-        let news = network_report.filter(|report| self.store.level() >= REPORTS_SINCE && !node.has_reported(report));
-        if !is_doubted && news.is_none() && node.has_message_like(&message) {
+        let news = network_report
+            .filter(|report| self.store.level() >= REPORTS_SINCE && !node.has_same_network_report(report));
+        if !is_doubted && news.is_none() && node.has_equivalent_status_message(&message) {
             return Ok(());
         }
         let now_ns = self.surroundings.clock.now_ns();
-        let changed = self.nodes.apply(vec![id.clone()], move |node| {
+        let changed = self.nodes.update_nodes(vec![id.clone()], move |node| {
             // A registration that found the node Ready wrote nothing, and so did not stop a new leader's doubt that
             // was on its way.
-            set_state(node, NodeState::Ready, &message, now_ns);
+            set_node_state(node, NodeState::Ready, &message, now_ns);
             if news.is_some() {
                 node.network_report.clone_from(&news);
             }
@@ -320,7 +326,7 @@ impl Shared {
         match changed.await {
             Err(error) if is_doubted => Err(Status::unavailable(error.to_string())),
             Err(error) => {
-                tracing::debug!(node.id = %id, error = crate::error::chain(&error), "a network report is not stored");
+                tracing::debug!(node.id = %id, error = crate::error::format_error_chain(&error), "a network report is not stored");
                 Ok(())
             }
             Ok(()) => Ok(()),
@@ -335,21 +341,22 @@ impl Shared {
         if !is_manager || !view.nodes().values().any(is_other_manager) {
             return;
         }
-        let noted =
-            self.nodes.apply(vec![id.clone()], |node| AGENT_RESTART_MESSAGE.clone_into(&mut node.status.message));
+        let noted = self
+            .nodes
+            .update_nodes(vec![id.clone()], |node| AGENT_RESTART_MESSAGE.clone_into(&mut node.status.message));
         if let Err(error) = noted.await {
-            tracing::debug!(node.id = %id, error = crate::error::chain(&error), "cannot record the agent restart; a new \
+            tracing::debug!(node.id = %id, error = crate::error::format_error_chain(&error), "cannot record the agent restart; a new \
                          leader will not wait for the node");
         }
     }
 
-    async fn commit_reports(&self) {
+    async fn commit_task_status_reports(&self) {
         let (clock, mut pacing) = (&self.surroundings.clock, Debouncer::default());
         loop {
             self.reports.arrived.notified().await;
             let wait = pacing.delay_for_reports(&self.store.view(), clock.instant());
             clock.sleep(wait).await;
-            self.reports.flush(self.store.as_ref(), self.surroundings.clock.as_ref()).await;
+            self.reports.commit_pending_reports(self.store.as_ref(), self.surroundings.clock.as_ref()).await;
         }
     }
 
@@ -357,7 +364,7 @@ impl Shared {
     ///
     /// # Errors
     /// If one of the tasks is another node's.
-    fn validate_reports(
+    fn validate_task_status_reports(
         &self,
         node: &NodeId,
         updates: impl Iterator<Item = (TaskId, Option<TaskStatus>)>,
@@ -394,7 +401,7 @@ fn fits_size_limit(told: &impl Message) -> bool {
 
 /// An oversized report is stripped, but its state counts: if rejected, it would be resent and block the node's other
 /// reports.
-fn truncate_status(report: api::TaskStatus) -> TaskStatus {
+fn truncate_oversized_task_status(report: api::TaskStatus) -> TaskStatus {
     if fits_size_limit(&report) {
         return report.into();
     }
@@ -402,13 +409,13 @@ fn truncate_status(report: api::TaskStatus) -> TaskStatus {
     TaskStatus { message: String::new(), err, container: None, port_status: None, ..TaskStatus::from(report) }
 }
 
-fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
+fn authenticated_caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = request.extensions().get::<Caller>().cloned();
     caller.ok_or_else(|| Status::unauthenticated("a certificate of the swarm is needed"))
 }
 
 /// The node's own connection; an unknown one if a manager relays the call.
-fn direct_connection<T>(request: &Request<T>, caller: &Caller) -> ConnectionLiveness {
+fn direct_connection_liveness<T>(request: &Request<T>, caller: &Caller) -> ConnectionLiveness {
     let peer = request.extensions().get::<Peer>();
     let own = peer.filter(|peer| peer.caller.as_ref().is_some_and(|it| it.node_id == caller.node_id));
     own.map(|peer| peer.line.clone()).unwrap_or_default()
@@ -422,14 +429,14 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
     type AssignmentsStream = MessageStream<SplicedAssignments>;
 
     async fn session(&self, request: Request<SessionRequest>) -> Result<Response<Self::SessionStream>, Status> {
-        let caller = caller(&request)?;
-        let line = direct_connection(&request, &caller);
+        let caller = authenticated_caller(&request)?;
+        let line = direct_connection_liveness(&request, &caller);
         let request = request.into_inner();
         if !fits_size_limit(&request) {
             let words = format!("a node's description may have {SPEC_BYTES_MAX} bytes at most: give it fewer labels");
             return Err(Status::invalid_argument(words));
         }
-        if !request.data_path_addr.is_empty() && !is_data_path(&request.data_path_addr) {
+        if !request.data_path_addr.is_empty() && !is_usable_data_path_address(&request.data_path_addr) {
             let addr = &request.data_path_addr;
             return Err(Status::invalid_argument(format!("data path address {addr:?} is not a node's IPv4 address")));
         }
@@ -440,7 +447,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         self.shared.reject_duplicate_node(&caller).await?;
         let cluster_version = store.view().cluster().map_or(0, |cluster| cluster.meta.version);
         self.shared.sessions.reset_rate_limit_on_change(&caller.node_id, cluster_version);
-        if let Some(other) = self.shared.other_node_at(&request.data_path_addr, &caller.node_id) {
+        if let Some(other) = self.shared.find_node_with_same_address(&request.data_path_addr, &caller.node_id) {
             return Err(Status::already_exists(format!(
                 "address {} is that of node {} ({}), and packets for one of the two would reach the other: join with another \
                  --data-path-addr",
@@ -450,16 +457,22 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             )));
         }
         let progress = ApplyProgress::new(request.acknowledges);
-        let (period, level) = (self.shared.period(), store.level());
-        let session =
-            self.shared.sessions.register(&caller.node_id, &self.shared.stop, period, progress, level, line)?;
+        let (period, level) = (self.shared.heartbeat_period(), store.level());
+        let session = self.shared.sessions.register_node_session(
+            &caller.node_id,
+            &self.shared.stop,
+            period,
+            progress,
+            level,
+            line,
+        )?;
         let now_ns = self.shared.surroundings.clock.now_ns();
         let addr = caller.addr;
         self.shared.sessions.set_source_address(&caller.node_id, addr.map(|addr| addr.ip().to_canonical()));
         let view = store.view();
-        let registered = self.shared.nodes.apply(vec![caller.node_id.clone()], move |node| {
+        let registered = self.shared.nodes.update_nodes(vec![caller.node_id.clone()], move |node| {
             let is_first = node.description.is_none();
-            set_state(node, NodeState::Ready, &Node::disk_error_message(&request.disk_trouble), now_ns);
+            set_node_state(node, NodeState::Ready, &Node::disk_error_message(&request.disk_trouble), now_ns);
             if let Some(addr) = addr {
                 node.status.addr = node.display_address(addr.ip().to_canonical()).to_string();
             }
@@ -489,7 +502,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let span = session.span(&caller.node_id);
         let shared = self.shared.clone();
         let sending = async move {
-            feeds::send_session(&shared, &caller.node_id, &session, version, sender).await;
+            feeds::stream_session_messages(&shared, &caller.node_id, &session, version, sender).await;
             if !session.ended.is_cancelled() {
                 let patience = shared.timing.node_reconnect_timeout();
                 shared.sessions.mark_disconnected(&caller.node_id, &session.id, patience);
@@ -500,8 +513,8 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
     }
 
     async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Result<Response<HeartbeatResponse>, Status> {
-        let caller = caller(&request)?;
-        let period = self.shared.period();
+        let caller = authenticated_caller(&request)?;
+        let period = self.shared.heartbeat_period();
         let HeartbeatRequest {
             session_id,
             returns,
@@ -511,7 +524,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             disk_trouble,
             restart_pending,
         } = request.into_inner();
-        let session = self.shared.sessions.heartbeat(&caller.node_id, &session_id, returns, period)?;
+        let session = self.shared.sessions.record_node_heartbeat(&caller.node_id, &session_id, returns, period)?;
         let store = self.shared.store.as_ref();
         if store.level() > session.level && !returns {
             // What had to be left out of its registration can be stored now.
@@ -522,7 +535,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let view = store.view();
         self.shared.usages.record(&view, &caller.node_id, usage);
         self.shared.loads.record(&view, &caller.node_id, busy_quarters);
-        let measured_tasks = usage::measured_tasks(&view, &caller.node_id);
+        let measured_tasks = usage::autoscaled_task_ids(&view, &caller.node_id);
         let message = match restart_pending && disk_trouble.is_empty() {
             true => Node::RESTART_PENDING.to_owned(),
             false => Node::disk_error_message(&disk_trouble),
@@ -540,7 +553,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         &self,
         request: Request<AssignmentsRequest>,
     ) -> Result<Response<Self::AssignmentsStream>, Status> {
-        let caller = caller(&request)?;
+        let caller = authenticated_caller(&request)?;
         let session = self.shared.sessions.get(&caller.node_id, &request.get_ref().session_id)?;
         let (sender, receiver) = mpsc::channel(STREAM_DEPTH);
         let span = session.span(&caller.node_id);
@@ -554,16 +567,16 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         &self,
         request: Request<UpdateTaskStatusRequest>,
     ) -> Result<Response<UpdateTaskStatusResponse>, Status> {
-        let caller = caller(&request)?;
+        let caller = authenticated_caller(&request)?;
         let request = request.into_inner();
         self.shared.sessions.get(&caller.node_id, &request.session_id)?;
         let updates = request.updates.into_iter().map(|update| {
-            let status = update.status.map(truncate_status);
+            let status = update.status.map(truncate_oversized_task_status);
             (TaskId::from(update.task_id), status)
         });
-        let reports = self.shared.validate_reports(&caller.node_id, updates)?;
+        let reports = self.shared.validate_task_status_reports(&caller.node_id, updates)?;
         if !reports.is_empty() {
-            let committed = self.shared.reports.add(reports);
+            let committed = self.shared.reports.enqueue_reports(reports);
             let not_leading = || Status::unavailable("this manager no longer leads");
             tokio::select! {
                 () = self.shared.stop.cancelled() => return Err(not_leading()),
@@ -574,7 +587,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
     }
 
     async fn applied(&self, request: Request<AppliedRequest>) -> Result<Response<AppliedResponse>, Status> {
-        let caller = caller(&request)?;
+        let caller = authenticated_caller(&request)?;
         let AppliedRequest { session_id, set } = request.into_inner();
         let session = self.shared.sessions.get(&caller.node_id, &session_id)?;
         let number =
@@ -584,33 +597,33 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
     }
 
     async fn drained(&self, request: Request<DrainedRequest>) -> Result<Response<DrainedResponse>, Status> {
-        let caller = caller(&request)?;
+        let caller = authenticated_caller(&request)?;
         let DrainedRequest { session_id, task_id } = request.into_inner();
         self.shared.sessions.get(&caller.node_id, &session_id)?;
         let unsure = match self.shared.store.view().tasks().get(task_id.as_str()) {
             Some(task) if task.node_id != caller.node_id => {
                 return Err(self.shared.reject_foreign_task(&caller.node_id, &task_id));
             }
-            Some(task) => self.shared.drained(task).await,
+            Some(task) => self.shared.wait_for_task_drained(task).await,
             None => false,
         };
         Ok(Response::new(DrainedResponse { unsure }))
     }
 
     async fn tell_usage(&self, request: Request<TellUsageRequest>) -> Result<Response<TellUsageResponse>, Status> {
-        let caller = caller(&request)?;
+        let caller = authenticated_caller(&request)?;
         let TellUsageRequest { session_id, usage } = request.into_inner();
         self.shared.sessions.get(&caller.node_id, &session_id)?;
-        self.shared.looks.report(&self.shared.store.view(), &caller.node_id, usage);
+        self.shared.looks.store_node_report(&self.shared.store.view(), &caller.node_id, usage);
         Ok(Response::new(TellUsageResponse {}))
     }
 
     async fn sign_off(&self, request: Request<SignOffRequest>) -> Result<Response<SignOffResponse>, Status> {
-        let caller = caller(&request)?;
-        self.shared.sessions.forget(&caller.node_id);
+        let caller = authenticated_caller(&request)?;
+        self.shared.sessions.remove_node_session(&caller.node_id);
         let now_ns = self.shared.surroundings.clock.now_ns();
-        let changed = self.shared.nodes.apply(vec![caller.node_id.clone()], move |node| {
-            set_state(node, NodeState::Down, Node::LEFT_MESSAGE, now_ns);
+        let changed = self.shared.nodes.update_nodes(vec![caller.node_id.clone()], move |node| {
+            set_node_state(node, NodeState::Down, Node::LEFT_MESSAGE, now_ns);
         });
         changed.await.map_err(|error| Status::unavailable(error.to_string()))?;
         tracing::info!(node.id = %caller.node_id, "node left");
@@ -628,7 +641,7 @@ mod tests {
     fn on_slow_machines_heartbeats_have_more_time() {
         let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
         let dispatcher = Dispatcher::new(store, Timing::scaled(4.0), AgentEnv::system(), stop);
-        assert_eq!(dispatcher.shared.period(), HEARTBEAT_DEFAULT * 4);
+        assert_eq!(dispatcher.shared.heartbeat_period(), HEARTBEAT_DEFAULT * 4);
     }
 
     #[tokio::test]
@@ -637,7 +650,7 @@ mod tests {
         let task = Task { id: "t".into(), node_id: "other".into(), ..Task::default() };
         store.propose(vec![create(task)]).await.unwrap();
         let shared = Dispatcher::new(store, Timing::default(), AgentEnv::system(), stop).shared;
-        let refused = shared.validate_reports(&"n".into(), [("t".into(), None)].into_iter()).unwrap_err();
+        let refused = shared.validate_task_status_reports(&"n".into(), [("t".into(), None)].into_iter()).unwrap_err();
         assert_eq!(refused.message(), "task t is not assigned to node n");
         assert_eq!(shared.complaints.should_log(None, "n"), None, "it was told");
     }
@@ -645,8 +658,8 @@ mod tests {
     #[test]
     fn of_a_report_that_is_too_large_the_state_is_kept() {
         let failed = |err: String| TaskStatus { state: crate::model::TaskState::Failed, err, ..TaskStatus::default() };
-        assert_eq!(truncate_status(failed("why".into()).into()), failed("why".into()));
-        let kept = truncate_status(failed("x".repeat(1 << 20)).into());
+        assert_eq!(truncate_oversized_task_status(failed("why".into()).into()), failed("why".into()));
+        let kept = truncate_oversized_task_status(failed("x".repeat(1 << 20)).into());
         assert_eq!(kept, failed("the status reported by its node exceeds 524288 bytes".into()));
     }
 }

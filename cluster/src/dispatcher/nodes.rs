@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, oneshot};
 
 use crate::model::{Node, NodeId, NodeState};
-use crate::store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, batch_units, update};
+use crate::store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, batch_into_transactions, update};
 
 type Change = Box<dyn Fn(&mut Node) + Send + Sync>;
 
@@ -42,7 +42,7 @@ impl NodeChanges {
     ///
     /// # Errors
     /// If this manager cannot commit now.
-    pub(super) async fn apply(
+    pub(super) async fn update_nodes(
         &self,
         nodes: Vec<NodeId>,
         change: impl Fn(&mut Node) + Send + Sync + 'static,
@@ -54,14 +54,14 @@ impl NodeChanges {
     }
 
     /// Commits what comes, for as long as it is polled.
-    pub(super) async fn commit_all(&self, store: &dyn Store) {
+    pub(super) async fn run_commit_loop(&self, store: &dyn Store) {
         loop {
             let requests = self.lock().as_mut().map(std::mem::take).unwrap_or_default();
             if requests.is_empty() {
                 self.arrived.notified().await;
                 continue;
             }
-            let refused = commit(store, &requests).await;
+            let refused = commit_node_changes(store, &requests).await;
             for Request { nodes, answer, .. } in requests {
                 let error = nodes.iter().find_map(|id| refused.get(id)).cloned();
                 // A caller that no longer listens will retry.
@@ -77,7 +77,7 @@ impl NodeChanges {
 }
 
 /// Commits all that can be; why the rest could not, by node.
-async fn commit(store: &dyn Store, requests: &[Request]) -> BTreeMap<NodeId, ProposeError> {
+async fn commit_node_changes(store: &dyn Store, requests: &[Request]) -> BTreeMap<NodeId, ProposeError> {
     let mut left: BTreeMap<&NodeId, Vec<&Change>> = BTreeMap::new();
     for request in requests {
         request.nodes.iter().for_each(|id| left.entry(id).or_default().push(&request.change));
@@ -93,7 +93,9 @@ async fn commit(store: &dyn Store, requests: &[Request]) -> BTreeMap<NodeId, Pro
         });
         let (ids, changed): (Vec<&NodeId>, Vec<Node>) = changed.unzip();
         let units = changed.into_iter().map(|node| vec![update(node)]);
-        let Some(part) = batch_units(units, TRANSACTION_ACTIONS_MAX).into_iter().next() else { return refused };
+        let Some(part) = batch_into_transactions(units, TRANSACTION_ACTIONS_MAX).into_iter().next() else {
+            return refused;
+        };
         let ids = ids.into_iter().take(part.units);
         match store.propose(part.actions).await {
             Ok(_) => ids.for_each(|id| _ = left.remove(id)),
@@ -113,7 +115,7 @@ async fn commit(store: &dyn Store, requests: &[Request]) -> BTreeMap<NodeId, Pro
 }
 
 /// Sets a node's state, with the time (nanoseconds since the epoch) if it is a new one.
-pub(super) fn set_state(node: &mut Node, state: NodeState, message: &str, now_ns: i64) {
+pub(super) fn set_node_state(node: &mut Node, state: NodeState, message: &str, now_ns: i64) {
     if node.status.state != state {
         node.status.since_ns = now_ns;
     }
@@ -138,10 +140,11 @@ mod tests {
         }
         let before = store.view().version();
         let changes = NodeChanges::new();
-        let register = |id: &NodeId| changes.apply(vec![id.clone()], |node| set_state(node, NodeState::Ready, "", 7));
+        let register =
+            |id: &NodeId| changes.update_nodes(vec![id.clone()], |node| set_node_state(node, NodeState::Ready, "", 7));
         let registered = join_all(ids.iter().map(register));
         tokio::select! {
-            () = changes.commit_all(&store) => {}
+            () = changes.run_commit_loop(&store) => {}
             answers = registered => assert!(answers.iter().all(Result::is_ok)),
         }
         let view = store.view();

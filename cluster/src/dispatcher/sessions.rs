@@ -68,7 +68,7 @@ struct LastHeartbeat {
 
 impl LastHeartbeat {
     /// Until when the node is believed to be alive.
-    fn expires(self) -> Instant {
+    fn expiry_time(self) -> Instant {
         self.at + self.period * self.missed
     }
 
@@ -113,11 +113,11 @@ impl Entry {
 
     /// Until when it is presumed alive; `None` if it is not, or no heartbeat is expected.
     fn deadline(&self) -> Option<Instant> {
-        [self.sign.map(LastHeartbeat::expires), self.lost].into_iter().flatten().min()
+        [self.sign.map(LastHeartbeat::expiry_time), self.lost].into_iter().flatten().min()
     }
 
     /// `quiet`: a connection that works has not been so for this long.
-    fn is_silent(&self, now: Instant, quiet: Duration) -> bool {
+    fn has_missed_heartbeats(&self, now: Instant, quiet: Duration) -> bool {
         let heard = || self.line.last_activity().filter(|_| self.session.is_some());
         let is_quiet = || heard().is_some_and(|last| now.saturating_duration_since(last) > quiet);
         self.lost.is_some() || self.given_up.is_some() || self.sign.is_some_and(|sign| sign.is_late(now)) || is_quiet()
@@ -143,7 +143,7 @@ impl Entry {
 
 /// Counts of silent nodes.
 #[derive(Debug, Clone, Copy)]
-struct Silence {
+struct SilentNodeCounts {
     /// Of so many.
     known: usize,
     silent: usize,
@@ -153,9 +153,9 @@ struct Silence {
     managers_answer: bool,
 }
 
-impl Silence {
+impl SilentNodeCounts {
     /// Whether it is the nodes that are gone, and not this manager's own network.
-    fn is_node_failure(self) -> bool {
+    fn indicates_node_failure(self) -> bool {
         let half = (self.known / 2).max(1);
         self.silent <= half || self.silent <= SMALL_FAILURE_MAX && (self.vanished <= half || self.managers_answer)
     }
@@ -163,7 +163,7 @@ impl Silence {
 
 /// The nodes whose heartbeats have timed out.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Expired {
+pub(super) struct ExpiredNodes {
     /// Their sessions are ended.
     pub given_up: Vec<NodeId>,
     /// Not marked down, since so many are silent that this manager may be the one cut off. Each is listed once.
@@ -181,7 +181,7 @@ pub(super) struct Sessions {
     turned: Mutex<Instant>,
 }
 
-fn invalid_session() -> Status {
+fn invalid_session_error() -> Status {
     Status::failed_precondition("invalid session: register again")
 }
 
@@ -201,7 +201,7 @@ impl Sessions {
         self.timing.keepalive_interval() * 2
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut BTreeMap<NodeId, Entry>) -> T) -> T {
+    fn with_entries<T>(&self, work: impl FnOnce(&mut BTreeMap<NodeId, Entry>) -> T) -> T {
         work(&mut self.nodes.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -209,7 +209,7 @@ impl Sessions {
     ///
     /// # Errors
     /// If the node registers too often.
-    pub(super) fn register(
+    pub(super) fn register_node_session(
         &self,
         node: &NodeId,
         stop: &CancellationToken,
@@ -219,7 +219,7 @@ impl Sessions {
         line: ConnectionLiveness,
     ) -> Result<Session, Status> {
         let now = self.now();
-        self.with(|nodes| {
+        self.with_entries(|nodes| {
             let entry = nodes.entry(node.clone()).or_default();
             (entry.lost, entry.returns) = (None, false);
             while entry.registrations.front().is_some_and(|at| now.duration_since(*at) > RATE_WINDOW) {
@@ -251,7 +251,7 @@ impl Sessions {
     /// The node's registrations before this version of the cluster object do not count against the next: each step to another root
     /// has it register again, and waits for that.
     pub(super) fn reset_rate_limit_on_change(&self, node: &NodeId, cluster_version: u64) {
-        self.with(|nodes| {
+        self.with_entries(|nodes| {
             let entry = nodes.entry(node.clone()).or_default();
             if std::mem::replace(&mut entry.cluster_version, cluster_version) != cluster_version {
                 entry.registrations.clear();
@@ -264,30 +264,30 @@ impl Sessions {
     /// # Errors
     /// If it does not: the node has to register again.
     pub(super) fn get(&self, node: &NodeId, id: &str) -> Result<Session, Status> {
-        self.with(|nodes| nodes.get(node).and_then(|e| e.session.clone()))
+        self.with_entries(|nodes| nodes.get(node).and_then(|e| e.session.clone()))
             .filter(|s| s.id == id)
-            .ok_or_else(invalid_session)
+            .ok_or_else(invalid_session_error)
     }
 
     /// The node's session, if it is in one.
     pub(super) fn session_of(&self, node: &NodeId) -> Option<Session> {
-        self.with(|nodes| nodes.get(node).and_then(|entry| entry.session.clone()))
+        self.with_entries(|nodes| nodes.get(node).and_then(|entry| entry.session.clone()))
     }
 
     /// The node is alive; `returns` if it stops to start again. Returns its session.
     ///
     /// # Errors
     /// If the session is not the node's: it has to register again.
-    pub(super) fn heartbeat(
+    pub(super) fn record_node_heartbeat(
         &self,
         node: &NodeId,
         session: &str,
         returns: bool,
         period: Duration,
     ) -> Result<Session, Status> {
-        self.with(|nodes| {
-            let entry = nodes.get_mut(node).ok_or_else(invalid_session)?;
-            let session = entry.session.clone().filter(|s| s.id == session).ok_or_else(invalid_session)?;
+        self.with_entries(|nodes| {
+            let entry = nodes.get_mut(node).ok_or_else(invalid_session_error)?;
+            let session = entry.session.clone().filter(|s| s.id == session).ok_or_else(invalid_session_error)?;
             entry.record_heartbeat(self.now(), period);
             entry.returns = returns;
             Ok(session)
@@ -297,7 +297,7 @@ impl Sessions {
     /// The node's connection broke, or was closed by it: it has `patience` to register again.
     pub(super) fn mark_disconnected(&self, node: &NodeId, session: &str, patience: Duration) {
         let until = self.now() + patience;
-        self.with(|nodes| {
+        self.with_entries(|nodes| {
             if let Some(entry) = nodes.get_mut(node)
                 && entry.session.as_ref().is_some_and(|s| s.id == session)
                 && !entry.returns
@@ -308,9 +308,9 @@ impl Sessions {
     }
 
     /// Gives nodes that are not yet in session with a new leader time to come.
-    pub(super) fn expect<'a>(&self, ids: impl Iterator<Item = &'a NodeId>, period: Duration) {
+    pub(super) fn await_node_registration<'a>(&self, ids: impl Iterator<Item = &'a NodeId>, period: Duration) {
         let sign = Some(LastHeartbeat { at: self.now(), period, missed: MISSED_BY_NEW_LEADER });
-        self.with(|nodes| {
+        self.with_entries(|nodes| {
             for id in ids {
                 let entry = nodes.entry(id.clone()).or_default();
                 if entry.session.is_none() {
@@ -321,9 +321,9 @@ impl Sessions {
     }
 
     /// Expires an expected node at once, unless it has registered.
-    pub(super) fn expire_now(&self, node: &NodeId) {
+    pub(super) fn expire_unregistered_node(&self, node: &NodeId) {
         let now = self.now();
-        self.with(|nodes| {
+        self.with_entries(|nodes| {
             if let Some(entry) = nodes.get_mut(node).filter(|entry| entry.session.is_none() && entry.sign.is_some()) {
                 entry.lost = Some(now);
             }
@@ -332,35 +332,35 @@ impl Sessions {
 
     /// Must be called every second. A longer gap means that this process stalled, not the nodes, so all their timeouts
     /// restart.
-    pub(super) fn tick(&self) {
+    pub(super) fn compensate_for_process_stall(&self) {
         let now = self.now();
         let last = std::mem::replace(&mut *self.turned.lock().unwrap_or_else(PoisonError::into_inner), now);
         let away = now.saturating_duration_since(last);
         if away > LATE_TICK_THRESHOLD {
             let until = now + self.timing.node_reconnect_timeout();
             let returns = |entry: &mut Entry| entry.lost.iter_mut().for_each(|lost| *lost = until.max(*lost));
-            self.with(|nodes| nodes.values_mut().for_each(returns));
+            self.with_entries(|nodes| nodes.values_mut().for_each(returns));
         }
         if away > STALL_THRESHOLD {
             let signs = |entry: &mut Entry| entry.sign.iter_mut().for_each(|sign| sign.at = now);
-            self.with(|nodes| nodes.values_mut().for_each(signs));
+            self.with_entries(|nodes| nodes.values_mut().for_each(signs));
         }
     }
 
     /// Gives up the nodes whose time is over, unless too many are silent at once. `period` is that of the heartbeats now;
     /// `managers_answer`, if what becomes of it can only be committed while other managers are in touch.
-    pub(super) fn expire(&self, period: Duration, managers_answer: bool) -> Expired {
-        self.tick();
+    pub(super) fn expire_timed_out_nodes(&self, period: Duration, managers_answer: bool) -> ExpiredNodes {
+        self.compensate_for_process_stall();
         let (now, quiet) = (self.now(), self.idle_timeout());
-        self.with(|nodes| {
+        self.with_entries(|nodes| {
             for entry in nodes.values_mut() {
                 entry.given_up = entry.given_up.filter(|at| now.duration_since(*at) < period * MISSED_HEARTBEATS_MAX);
             }
             let count = |is: &dyn Fn(&Entry) -> bool| nodes.values().filter(|entry| is(entry)).count();
             let known = count(&Entry::is_tracked);
-            let silent = count(&|entry| entry.is_silent(now, quiet));
-            let vanished = count(&|entry| entry.is_silent(now, quiet) && !entry.line.is_closed_by_peer());
-            let are_gone = Silence { known, silent, vanished, managers_answer }.is_node_failure();
+            let silent = count(&|entry| entry.has_missed_heartbeats(now, quiet));
+            let vanished = count(&|entry| entry.has_missed_heartbeats(now, quiet) && !entry.line.is_closed_by_peer());
+            let are_gone = SilentNodeCounts { known, silent, vanished, managers_answer }.indicates_node_failure();
             // A few are waited for as long as Docker does: moving their tasks costs less than the requests that they lose.
             let are_few = silent <= SMALL_FAILURE_MAX;
             let mut left = match count(&|entry| entry.given_up.is_some()) {
@@ -373,11 +373,11 @@ impl Sessions {
                 nodes.retain(|_, entry| entry.is_tracked());
             }
             let returned = nodes.values().filter_map(|entry| entry.registrations.back().copied()).max();
-            let mut expired = Expired::default();
+            let mut expired = ExpiredNodes::default();
             for (id, entry) in nodes.iter_mut() {
                 let Some(at) = entry.deadline() else { continue };
                 let deadline =
-                    entry.sign.map(|sign| if are_few { sign.expires() } else { sign.mass_failure_deadline() });
+                    entry.sign.map(|sign| if are_few { sign.expiry_time() } else { sign.mass_failure_deadline() });
                 let is_long_silent = deadline.is_none_or(|deadline| deadline <= now);
                 expired.next = [expired.next, deadline.filter(|at| are_few && *at > now)].into_iter().flatten().min();
                 if at > now {
@@ -400,17 +400,17 @@ impl Sessions {
     }
 
     /// Signals those of the nodes that are in session that there is something new for them.
-    pub(super) fn wake(&self, concerned: &AffectedNodes) {
+    pub(super) fn notify_affected_sessions(&self, concerned: &AffectedNodes) {
         let wake = |entry: &Entry| entry.session.iter().for_each(|session| session.news.send_replace(()));
-        self.with(|nodes| match concerned {
+        self.with_entries(|nodes| match concerned {
             AffectedNodes::All => nodes.values().for_each(wake),
             AffectedNodes::Nodes(ids) => ids.iter().filter_map(|id| nodes.get(id)).for_each(wake),
         });
     }
 
     /// Forgets a node that was removed.
-    pub(super) fn forget(&self, node: &NodeId) {
-        self.with(|nodes| {
+    pub(super) fn remove_node_session(&self, node: &NodeId) {
+        self.with_entries(|nodes| {
             if let Some(Entry { session: Some(session), .. }) = nodes.remove(node) {
                 session.ended.cancel();
             }
@@ -418,19 +418,21 @@ impl Sessions {
     }
 
     /// Whether the node has timed out but is not marked down yet.
-    pub(super) fn is_suspected(&self, node: &NodeId) -> bool {
-        self.with(|nodes| nodes.get(node).is_some_and(|entry| entry.doubted.is_some()))
+    pub(super) fn is_node_suspected_down(&self, node: &NodeId) -> bool {
+        self.with_entries(|nodes| nodes.get(node).is_some_and(|entry| entry.doubted.is_some()))
     }
 
     /// Whether the node was heard of lately, or has its time to come to a new leader.
-    pub(super) fn is_alive(&self, node: &NodeId) -> bool {
+    pub(super) fn is_node_alive(&self, node: &NodeId) -> bool {
         let (now, quiet) = (self.now(), self.idle_timeout());
-        self.with(|nodes| nodes.get(node).is_some_and(|entry| entry.sign.is_some() && !entry.is_silent(now, quiet)))
+        self.with_entries(|nodes| {
+            nodes.get(node).is_some_and(|entry| entry.sign.is_some() && !entry.has_missed_heartbeats(now, quiet))
+        })
     }
 
     /// The node has just registered `from` there.
     pub(super) fn set_source_address(&self, node: &NodeId, from: Option<IpAddr>) {
-        self.with(|nodes| {
+        self.with_entries(|nodes| {
             if let Some(entry) = nodes.get_mut(node) {
                 entry.from = from;
             }
@@ -440,12 +442,12 @@ impl Sessions {
     /// Whether the node is in a session that is not `from` there, and of which nothing says that it is over.
     pub(super) fn has_session_elsewhere(&self, node: &NodeId, from: IpAddr) -> bool {
         let stays = |entry: &Entry| entry.session.is_some() && !entry.returns && entry.from != Some(from);
-        self.is_alive(node) && self.with(|nodes| nodes.get(node).is_some_and(stays))
+        self.is_node_alive(node) && self.with_entries(|nodes| nodes.get(node).is_some_and(stays))
     }
 
     /// Whether the node is in session now.
     pub(super) fn has_session(&self, node: &NodeId) -> bool {
-        self.with(|nodes| nodes.get(node).is_some_and(|e| e.session.is_some()))
+        self.with_entries(|nodes| nodes.get(node).is_some_and(|e| e.session.is_some()))
     }
 }
 
@@ -467,7 +469,9 @@ mod tests {
     }
 
     fn register(sessions: &Sessions, node: &NodeId, line: &ConnectionLiveness) -> Session {
-        sessions.register(node, &CancellationToken::new(), PERIOD, ApplyProgress::default(), 0, line.clone()).unwrap()
+        sessions
+            .register_node_session(node, &CancellationToken::new(), PERIOD, ApplyProgress::default(), 0, line.clone())
+            .unwrap()
     }
 
     impl Swarm {
@@ -497,10 +501,10 @@ mod tests {
                 for (number, (id, session)) in self.nodes.iter().enumerate() {
                     if !silent.contains(&number) {
                         // One that was given up would have to register.
-                        let _ = self.sessions.heartbeat(id, &session.id, false, PERIOD);
+                        let _ = self.sessions.record_node_heartbeat(id, &session.id, false, PERIOD);
                     }
                 }
-                let expired = self.sessions.expire(PERIOD, false);
+                let expired = self.sessions.expire_timed_out_nodes(PERIOD, false);
                 count = (count.0 + expired.given_up.len(), count.1 + expired.doubted.len());
             }
             count
@@ -525,7 +529,7 @@ mod tests {
         let swarm = Swarm::new(5);
         let (id, session) = &swarm.nodes[0];
         swarm.lose(0);
-        swarm.sessions.heartbeat(id, &session.id, true, PERIOD).unwrap();
+        swarm.sessions.record_node_heartbeat(id, &session.id, true, PERIOD).unwrap();
         swarm.lose(0);
         assert_eq!(swarm.after(PERIOD, &[0]), (0, 0));
         assert_eq!(swarm.after(PERIOD * MISSED_HEARTBEATS_MAX, &[0]), (1, 0));
@@ -535,7 +539,7 @@ mod tests {
     fn a_process_that_stood_still_takes_nobody_for_dead() {
         let swarm = Swarm::new(5);
         swarm.clock.advance(PERIOD * MISSED_HEARTBEATS_MAX * 2);
-        assert!(swarm.sessions.expire(PERIOD, false).given_up.is_empty());
+        assert!(swarm.sessions.expire_timed_out_nodes(PERIOD, false).given_up.is_empty());
         assert_eq!(swarm.after(PERIOD * MISSED_HEARTBEATS_MAX, &[0]), (1, 0));
     }
 
@@ -544,7 +548,7 @@ mod tests {
         let swarm = Swarm::new(5);
         swarm.lose(0);
         swarm.clock.advance(PATIENCE * 2);
-        assert!(swarm.sessions.expire(PERIOD, false).given_up.is_empty());
+        assert!(swarm.sessions.expire_timed_out_nodes(PERIOD, false).given_up.is_empty());
         assert_eq!(swarm.after(PATIENCE * 2, &[0]), (1, 0));
     }
 
@@ -561,7 +565,7 @@ mod tests {
     #[test]
     fn a_few_that_are_surely_gone_may_be_more_than_half() {
         let is_theirs = |known, silent, vanished, managers_answer| {
-            Silence { known, silent, vanished, managers_answer }.is_node_failure()
+            SilentNodeCounts { known, silent, vanished, managers_answer }.indicates_node_failure()
         };
         // The only manager and two workers, whose agents have ended, or which say nothing any more.
         assert!(is_theirs(3, 2, 0, false) && is_theirs(3, 2, 1, false) && !is_theirs(3, 2, 2, false));
@@ -592,7 +596,7 @@ mod tests {
             let swarm = Swarm::new(3);
             swarm.lines.iter().for_each(|line| line.record_activity(swarm.sessions.now()));
             swarm.clock.advance(PERIOD / 2);
-            swarm.sessions.tick();
+            swarm.sessions.compensate_for_process_stall();
             swarm.lose(1);
             if !is_quiet {
                 swarm.lines[2].record_activity(swarm.sessions.now());

@@ -8,14 +8,14 @@ use tonic::Status;
 
 use crate::env::Clock;
 use crate::model::{Task, TaskId, TaskStatus};
-use crate::store::{ProposeError, Store, View, batch_units, update};
+use crate::store::{ProposeError, Store, View, batch_into_transactions, update};
 
 /// Most reports in one transaction.
 const BATCH: usize = 200;
 
 /// Reports that wait to be committed.
 #[derive(Debug, Default)]
-pub(crate) struct Reports {
+pub(crate) struct TaskStatusQueue {
     waiting: Mutex<Waiting>,
     /// Signals that there are some.
     pub arrived: Notify,
@@ -29,12 +29,12 @@ struct Waiting {
 
 /// The task with its node's report applied, or `None` if that changes nothing.
 pub(crate) fn apply_report(task: &Task, report: &TaskStatus, now_ns: i64) -> Option<Task> {
-    Some(Task { status: task.status.with_report(report, now_ns)?, ..task.clone() })
+    Some(Task { status: task.status.with_node_report(report, now_ns)?, ..task.clone() })
 }
 
-impl Reports {
+impl TaskStatusQueue {
     /// Adds reports; the receiver learns when they are committed.
-    pub(crate) fn add(
+    pub(crate) fn enqueue_reports(
         &self,
         reports: impl IntoIterator<Item = (TaskId, TaskStatus)>,
     ) -> oneshot::Receiver<Result<(), Status>> {
@@ -53,10 +53,10 @@ impl Reports {
     }
 
     /// Commits all pending reports and responds to their senders.
-    pub(crate) async fn flush(&self, store: &dyn Store, clock: &dyn Clock) {
+    pub(crate) async fn commit_pending_reports(&self, store: &dyn Store, clock: &dyn Clock) {
         let Waiting { newest, answers } =
             std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
-        let outcome = commit(store, clock, newest).await;
+        let outcome = commit_task_statuses(store, clock, newest).await;
         for answer in answers {
             // A node that no longer listens will report again.
             let _ = answer.send(outcome.clone());
@@ -64,7 +64,11 @@ impl Reports {
     }
 }
 
-async fn commit(store: &dyn Store, clock: &dyn Clock, newest: BTreeMap<TaskId, TaskStatus>) -> Result<(), Status> {
+async fn commit_task_statuses(
+    store: &dyn Store,
+    clock: &dyn Clock,
+    newest: BTreeMap<TaskId, TaskStatus>,
+) -> Result<(), Status> {
     let newest: Vec<(TaskId, TaskStatus)> = newest.into_iter().collect();
     for chunk in newest.chunks(BATCH) {
         let mut settled = BTreeSet::new();
@@ -80,13 +84,13 @@ async fn commit(store: &dyn Store, clock: &dyn Clock, newest: BTreeMap<TaskId, T
             let Some(first) = ids.first().cloned() else { break };
             let units = tasks.into_iter().map(|task| vec![update(task)]);
             // What does not fit is news again the next time.
-            let Some(part) = batch_units(units, BATCH).into_iter().next() else { break };
+            let Some(part) = batch_into_transactions(units, BATCH).into_iter().next() else { break };
             match store.propose(part.actions).await {
                 // What is not written for the sake of an older manager would be news for ever.
                 Ok(_) => settled.extend(ids.into_iter().take(part.units)),
                 Err(ProposeError::Conflict(_)) => {}
                 Err(error @ ProposeError::TooLarge { .. }) if part.units == 1 => {
-                    tracing::error!(task.id = %first, error = crate::error::chain(&error), "dropped a task status report that is too large to commit");
+                    tracing::error!(task.id = %first, error = crate::error::format_error_chain(&error), "dropped a task status report that is too large to commit");
                     settled.insert(first);
                 }
                 Err(error) => return Err(Status::unavailable(error.to_string())),
@@ -119,7 +123,7 @@ mod tests {
         store.enforce_schema_level();
         let container = ContainerStatus { health: ContainerHealth::Healthy.into(), ..ContainerStatus::default() };
         let report = TaskStatus { container: Some(container), ..status(TaskState::Running) };
-        commit(&store, &crate::env::SystemClock, BTreeMap::from([("t".into(), report)])).await.unwrap();
+        commit_task_statuses(&store, &crate::env::SystemClock, BTreeMap::from([("t".into(), report)])).await.unwrap();
         assert_eq!(store.view().tasks()["t"].state(), TaskState::Running);
     }
 
@@ -133,7 +137,7 @@ mod tests {
         let before = store.view().version();
         let err = "e".repeat(TRANSACTION_BYTES_MAX / 2 - 1000);
         let report = TaskStatus { err, ..status(TaskState::Failed) };
-        commit(
+        commit_task_statuses(
             &store,
             &crate::env::SystemClock,
             (0..8).map(|index| (format!("t{index}").into(), report.clone())).collect(),

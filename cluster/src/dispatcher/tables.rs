@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use imbl::OrdMap;
 use prost::Message;
 
-use super::entries::{network_entries, node_name, node_reachability, strip_prefix_len};
+use super::entries::{build_network_entries, node_name, node_reachability, strip_prefix_len};
 use crate::api::{AssignmentsMessage, EncodedChanges, ManagerPeer};
 use crate::model::{
     AssignedNetwork, Assignment, AssignmentKey as Key, Assignments, BlobId, Change, IpamConfig, Network, NetworkId,
@@ -49,7 +49,7 @@ pub(crate) struct Table {
 struct DeltaCache(Mutex<BTreeMap<Option<u64>, Weak<Vec<u8>>>>);
 
 impl DeltaCache {
-    fn since(&self, version: Option<u64>, find: impl FnOnce() -> Vec<Change>) -> EncodedChanges {
+    fn get_or_encode_delta(&self, version: Option<u64>, find: impl FnOnce() -> Vec<Change>) -> EncodedChanges {
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = lock().get(&version).and_then(Weak::upgrade) {
             return known;
@@ -73,7 +73,7 @@ impl Table {
     }
 
     /// Sets what the key names, or removes it; whether that differs from before.
-    fn set(&mut self, key: &Key, entry: Option<&Assignment>) -> bool {
+    fn set_or_remove_entry(&mut self, key: &Key, entry: Option<&Assignment>) -> bool {
         match (self.entries.get(key), entry) {
             (None, None) => false,
             (Some(known), Some(entry)) if known.has_same_content(entry) => false,
@@ -89,14 +89,14 @@ impl Table {
     pub(crate) fn changes_since(&self, known: Option<&Self>) -> Option<EncodedChanges> {
         let news = match known {
             Some(known) if known.version == self.version => return None,
-            Some(known) => self.steps.since(Some(known.version), || self.differences(known)),
-            None => self.steps.since(None, || self.entries.values().cloned().map(Change::Put).collect()),
+            Some(known) => self.steps.get_or_encode_delta(Some(known.version), || self.diff_entries(known)),
+            None => self.steps.get_or_encode_delta(None, || self.entries.values().cloned().map(Change::Put).collect()),
         };
         (!news.is_empty()).then_some(news)
     }
 
-    fn differences(&self, known: &Self) -> Vec<Change> {
-        let keys: BTreeSet<&Key> = match self.recent.since(known.version) {
+    fn diff_entries(&self, known: &Self) -> Vec<Change> {
+        let keys: BTreeSet<&Key> = match self.recent.keys_changed_since(known.version) {
             Some(keys) => keys.collect(),
             None => known.entries.keys().chain(self.entries.keys()).collect(),
         };
@@ -110,7 +110,7 @@ impl Table {
     }
 
     /// The changes that remove the whole table from a node.
-    pub(crate) fn removals(&self) -> impl Iterator<Item = Change> {
+    pub(crate) fn changes_removing_all_entries(&self) -> impl Iterator<Item = Change> {
         self.entries.keys().cloned().map(Change::Remove)
     }
 }
@@ -153,9 +153,9 @@ impl ClusterSettings {
             root_ca_pem: root.map(RootCa::trusted_pem).unwrap_or_default(),
             data_path_port: cluster.map_or(0, |cluster| cluster.data_path_port),
             signer: root.map(|root| root.signer().cert_digest.clone()).unwrap_or_default(),
-            keeps_source: view.nodes().values().all(|node| !hides_source(node)),
+            keeps_source: view.nodes().values().all(|node| !requires_source_nat(node)),
             underlay_mtu: underlay_mtu.unwrap_or(0),
-            untranslated: view.nodes().values().all(|node| !is_translated(node)),
+            untranslated: view.nodes().values().all(|node| !is_behind_nat(node)),
             is_alone: view.nodes().values().nth(1).is_none(),
             network_keys: cluster.map(|cluster| cluster.network_keys.clone()).unwrap_or_default(),
         }
@@ -181,30 +181,32 @@ impl Tables {
     }
 
     /// The settings sent to every node. The same `Arc` until they change.
-    pub(crate) fn common(&self) -> &Arc<ClusterSettings> {
+    pub(crate) fn cluster_settings(&self) -> &Arc<ClusterSettings> {
         &self.common
     }
 
     /// The endpoints and services of a network.
-    pub(crate) fn table(&self, network: &str) -> Option<&Table> {
+    pub(crate) fn network_table(&self, network: &str) -> Option<&Table> {
         self.by_network.get(network)
     }
 
     /// The version in which this node's own assignments last changed, or a later one.
-    pub(crate) fn own_changed_at(&self, node_id: &str) -> u64 {
+    pub(crate) fn node_assignments_version(&self, node_id: &str) -> u64 {
         self.own.get(node_id).copied().unwrap_or(self.begun)
     }
 
     /// The assignments specific to this node: its tasks, their secrets and configs, and the networks on which it has an
     /// address.
-    pub(crate) fn own_assignments(&self, node_id: &str) -> Assignments {
+    pub(crate) fn node_specific_assignments(&self, node_id: &str) -> Assignments {
         let view = &self.view;
         let tasks = || view.tasks_of_node(node_id).filter(|task| task.state() >= TaskState::Assigned);
-        let own = tasks().map(|task| Assignment::Task(task.clone())).chain(tasks().flat_map(|task| blobs(view, task)));
+        let own = tasks()
+            .map(|task| Assignment::Task(task.clone()))
+            .chain(tasks().flat_map(|task| secret_assignments_for_task(view, task)));
         let mut all: Assignments = own.map(|assignment| (assignment.key(), assignment)).collect();
         for attachment in view.nodes().get(node_id).into_iter().flat_map(|node| &node.attachments) {
             if let Some(network) = view.networks().get(&attachment.network_id) {
-                let assigned = assigned_network(network, strip_prefix_len(&attachment.address));
+                let assigned = to_assigned_network(network, strip_prefix_len(&attachment.address));
                 all.entry(Key::Network(network.id.clone())).or_insert(Assignment::Network(Arc::new(assigned)));
             }
         }
@@ -214,7 +216,7 @@ impl Tables {
     /// Brings the tables to what the changed objects say now; the networks on which that differs.
     fn update_tables(&mut self, before: &View, changed: &ChangedObjects) -> BTreeSet<NetworkId> {
         let version = self.view.version();
-        let (old, new) = (network_entries(before, changed), network_entries(&self.view, changed));
+        let (old, new) = (build_network_entries(before, changed), build_network_entries(&self.view, changed));
         let keys: BTreeSet<&Key> = old.keys().chain(new.keys()).collect();
         let mut by_network: BTreeMap<&NetworkId, Vec<&Key>> = BTreeMap::new();
         for key in keys {
@@ -227,7 +229,8 @@ impl Tables {
             let known = self.by_network.get(network).cloned();
             let is_new = known.is_none();
             let mut table = known.unwrap_or_else(|| Table::new(version));
-            let set: Vec<Key> = keys.into_iter().filter(|key| table.set(key, new.get(key))).cloned().collect();
+            let set: Vec<Key> =
+                keys.into_iter().filter(|key| table.set_or_remove_entry(key, new.get(key))).cloned().collect();
             if set.is_empty() {
                 continue;
             }
@@ -239,7 +242,7 @@ impl Tables {
             (table.version, table.steps) = (version, Arc::default());
             if !is_new {
                 let most = table.entries.len().max(RECENT_MIN);
-                table.recent.record(version, set, most);
+                table.recent.record_changed_keys(version, set, most);
             }
             self.by_network.insert(network.clone(), table);
         }
@@ -280,12 +283,12 @@ impl Directory {
     }
 
     /// Advances to `view` and returns the affected nodes. A view that is not newer changes nothing.
-    pub(crate) fn advance(&mut self, view: Arc<View>) -> AffectedNodes {
+    pub(crate) fn advance_to_view(&mut self, view: Arc<View>) -> AffectedNodes {
         let known = self.tables.view.version();
         if view.version() <= known {
             return AffectedNodes::Nodes(BTreeSet::new());
         }
-        match view.changed_since(known) {
+        match view.objects_changed_since(known) {
             Some(changed) => self.apply_changes(view, changed),
             None => {
                 *self = Self::new(view);
@@ -296,7 +299,7 @@ impl Directory {
 
     fn apply_changes(&mut self, view: Arc<View>, mut changed: ChangedObjects) -> AffectedNodes {
         let before = std::mem::replace(&mut self.tables.view, view.clone());
-        self.index_blob_users(&before, &changed);
+        self.index_tasks_by_secret(&before, &changed);
         let mut nodes = changed.nodes.clone();
         for id in &changed.tasks {
             nodes
@@ -313,7 +316,7 @@ impl Directory {
         };
         let ways = |view: &View, id: &NodeId| {
             let node = view.nodes().get(id)?;
-            Some((hides_source(node), node.description.as_ref().map(|known| known.underlay_mtu)))
+            Some((requires_source_nat(node), node.description.as_ref().map(|known| known.underlay_mtu)))
         };
         let other_ways = changed.nodes.iter().any(|id| ways(&before, id) != ways(&view, id));
         nodes.extend(carriers(&changed.networks));
@@ -330,27 +333,33 @@ impl Directory {
         AffectedNodes::Nodes(nodes)
     }
 
-    fn index_blob_users(&mut self, before: &View, changed: &ChangedObjects) {
-        let blobs = |task: &Arc<Task>| references(task).map(|(id, _)| BlobId::from(id)).collect::<Vec<_>>();
+    fn index_tasks_by_secret(&mut self, before: &View, changed: &ChangedObjects) {
+        let blobs =
+            |task: &Arc<Task>| secret_and_config_references(task).map(|(id, _)| BlobId::from(id)).collect::<Vec<_>>();
         for id in &changed.tasks {
             let old = before.tasks().get(id).map(blobs).unwrap_or_default();
             let new = self.tables.view.tasks().get(id).map(blobs).unwrap_or_default();
-            reindex(&mut self.users, id, old, new);
+            update_reverse_index(&mut self.users, id, old, new);
         }
     }
 }
 
 /// Whether a node may have tasks whose answers to a client of another node would not find back to it.
-fn hides_source(node: &Node) -> bool {
+fn requires_source_nat(node: &Node) -> bool {
     !node.is_down() && node.description.as_ref().is_some_and(|description| !description.keeps_source)
 }
 
 /// Whether a node may send from another address than it is known by: it finds no link that has that one.
-fn is_translated(node: &Node) -> bool {
+fn is_behind_nat(node: &Node) -> bool {
     node.description.as_ref().is_some_and(|description| description.underlay_mtu == 0)
 }
 
-fn reindex<K: Ord, V: Ord + Clone>(index: &mut BTreeMap<K, BTreeSet<V>>, member: &V, old: Vec<K>, new: Vec<K>) {
+fn update_reverse_index<K: Ord, V: Ord + Clone>(
+    index: &mut BTreeMap<K, BTreeSet<V>>,
+    member: &V,
+    old: Vec<K>,
+    new: Vec<K>,
+) {
     for key in old.iter().filter(|key| !new.contains(key)) {
         if let Some(members) = index.get_mut(key) {
             members.remove(member);
@@ -388,7 +397,7 @@ fn tasks_to_resend<'a>(
     let same = before.zip(after).is_some_and(|(before, after)| {
         let is_assigned = |task: &Task| task.state() >= TaskState::Assigned;
         is_assigned(before) == is_assigned(after)
-            && needed_references(before).eq(needed_references(after))
+            && needed_secret_references(before).eq(needed_secret_references(after))
             && before.assignment_fields() == after.assignment_fields()
     });
     let placed = move |task: &&Arc<Task>| !same && !task.node_id.is_empty();
@@ -396,26 +405,27 @@ fn tasks_to_resend<'a>(
 }
 
 /// The secrets and configs of a task, and what its image is pulled with: ids and versions.
-fn references(task: &Task) -> impl Iterator<Item = (&str, u64)> {
+fn secret_and_config_references(task: &Task) -> impl Iterator<Item = (&str, u64)> {
     let container = &task.spec.container;
     let login = Some((container.registry_login.as_str(), 0)).filter(|(id, _)| !id.is_empty());
     blob_references(container).map(|(_, reference)| (reference.blob_id.as_str(), reference.version)).chain(login)
 }
 
 /// Those of them that it may yet need: its files while it may be started, and the last until its image is there.
-fn needed_references(task: &Task) -> impl Iterator<Item = (&str, u64)> {
-    let may_start = task.is_on_its_node() && task.is_wanted();
+fn needed_secret_references(task: &Task) -> impl Iterator<Item = (&str, u64)> {
+    let may_start = task.is_on_its_node() && task.is_desired_to_run();
     let is_pulled = task.state() >= TaskState::Ready;
     let login = task.spec.container.registry_login.as_str();
-    references(task).filter(move |(id, _)| may_start && !(is_pulled && *id == login))
+    secret_and_config_references(task).filter(move |(id, _)| may_start && !(is_pulled && *id == login))
 }
 
-fn blobs<'a>(view: &'a View, task: &'a Task) -> impl Iterator<Item = Assignment> + 'a {
-    needed_references(task)
-        .filter_map(|(id, version)| Some(Assignment::Blob(Arc::new(view.blobs().get(id)?.to_assigned(version)?))))
+fn secret_assignments_for_task<'a>(view: &'a View, task: &'a Task) -> impl Iterator<Item = Assignment> + 'a {
+    needed_secret_references(task).filter_map(|(id, version)| {
+        Some(Assignment::Blob(Arc::new(view.blobs().get(id)?.to_node_assignment(version)?)))
+    })
 }
 
-fn assigned_network(network: &Network, lb_address: String) -> AssignedNetwork {
+fn to_assigned_network(network: &Network, lb_address: String) -> AssignedNetwork {
     let mut subnets = network.ipam.iter();
     let ipam = subnets.next().cloned().unwrap_or_default();
     let with_length = |ipam: &IpamConfig| Some(format!("{}/{}", ipam.gateway, ipam.subnet.split_once('/')?.1));

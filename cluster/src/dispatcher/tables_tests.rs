@@ -14,7 +14,7 @@ use crate::store::{create, remove, update};
 fn commit(view: &mut Arc<View>, actions: Vec<StoreAction>) {
     let mut next = View::clone(view);
     let version = view.version() + 1;
-    next.apply(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, version).unwrap();
+    next.apply_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, version).unwrap();
     *view = Arc::new(next);
 }
 
@@ -44,7 +44,7 @@ impl Agent {
     /// Takes what there is for it; the number of changes in each message.
     fn hear(&mut self, tables: &Tables, node: &str) -> Vec<usize> {
         let mut messages = Vec::new();
-        while let Some(parcel) = self.sent.advance(tables, node) {
+        while let Some(parcel) = self.sent.compute_next_update(tables, node) {
             let is_of_networks = parcel.affects_networks();
             let batch = received(&parcel.into());
             assert_eq!(is_of_networks, batch.complete || batch.changes.iter().any(Change::affects_networks));
@@ -288,9 +288,9 @@ proptest! {
             }
             if forgetful && index % 10 == 0 {
                 // As after a long pause: what has changed is not known any more.
-                view = Arc::new(View::from_snapshot(view.snapshot()));
+                view = Arc::new(View::from_snapshot(view.to_snapshot()));
             }
-            let concerned = directory.advance(view.clone());
+            let concerned = directory.advance_to_view(view.clone());
             let tables = directory.tables();
             for (id, agent) in &mut agents {
                 let is_concerned = match &concerned {
@@ -317,7 +317,7 @@ fn a_table_and_its_changes_are_encoded_once_and_not_kept() {
     let mut sessions = [("n1", SentAssignments::default()), ("n2", SentAssignments::default())];
     let mut tell = |tables: Tables| {
         let [one, other] = sessions.each_mut().map(|(node, sent)| {
-            let message = SplicedAssignments::from(sent.advance(&tables, node).unwrap());
+            let message = SplicedAssignments::from(sent.compute_next_update(&tables, node).unwrap());
             Arc::downgrade(&message.shared[0])
         });
         assert!(one.ptr_eq(&other));
@@ -325,10 +325,10 @@ fn a_table_and_its_changes_are_encoded_once_and_not_kept() {
     };
     let whole = tell(directory.tables());
     commit(&mut view, vec![remove(ObjectKind::Task, "a")]);
-    directory.advance(view);
+    directory.advance_to_view(view);
     let step = tell(directory.tables());
     assert_eq!((whole.strong_count(), step.strong_count()), (0, 2));
-    sessions.iter_mut().for_each(|(_, sent)| sent.refresh());
+    sessions.iter_mut().for_each(|(_, sent)| sent.invalidate_cached_assignments());
     assert_eq!(step.strong_count(), 0);
 }
 
@@ -338,7 +338,7 @@ fn an_older_view_changes_nothing() {
     let mut second = first.clone();
     commit(&mut second, vec![remove(ObjectKind::Task, "a")]);
     let mut directory = Directory::new(second.clone());
-    assert_eq!(directory.advance(first), AffectedNodes::Nodes(BTreeSet::new()));
+    assert_eq!(directory.advance_to_view(first), AffectedNodes::Nodes(BTreeSet::new()));
     assert!(Arc::ptr_eq(directory.tables().view(), &second));
 }
 
@@ -390,7 +390,7 @@ fn a_service_in_a_large_swarm_concerns_only_the_nodes_that_see_it() {
         assert_eq!(agent.hear(&directory.tables(), id), [2 + 10 + 300 + 10 + 100]);
     }
     let mut bring = |view: &Arc<View>| {
-        let AffectedNodes::Nodes(concerned) = directory.advance(view.clone()) else {
+        let AffectedNodes::Nodes(concerned) = directory.advance_to_view(view.clone()) else {
             panic!("not everybody's business")
         };
         let tables = directory.tables();
@@ -428,11 +428,11 @@ fn everybody_is_told_whether_an_address_is_translated() {
     let mut view = Arc::new(View::default());
     commit(&mut view, vec![create(described("a", 1500)), create(described("b", 1400))]);
     let mut directory = Directory::new(view.clone());
-    assert!(directory.tables().common().untranslated);
+    assert!(directory.tables().cluster_settings().untranslated);
     let translated = put(&view, described("b", 0));
     commit(&mut view, vec![translated]);
-    assert_eq!(directory.advance(view), AffectedNodes::All);
-    assert!(!directory.tables().common().untranslated);
+    assert_eq!(directory.advance_to_view(view), AffectedNodes::All);
+    assert!(!directory.tables().cluster_settings().untranslated);
 }
 
 #[test]
@@ -441,10 +441,10 @@ fn a_node_is_told_when_it_is_alone_no_more() {
     let mut view = Arc::new(View::default());
     commit(&mut view, vec![node("a")]);
     let mut directory = Directory::new(view.clone());
-    assert!(directory.tables().common().is_alone);
+    assert!(directory.tables().cluster_settings().is_alone);
     commit(&mut view, vec![node("b")]);
-    assert_eq!(directory.advance(view), AffectedNodes::All);
-    assert!(!directory.tables().common().is_alone);
+    assert_eq!(directory.advance_to_view(view), AffectedNodes::All);
+    assert!(!directory.tables().cluster_settings().is_alone);
 }
 
 #[test]
@@ -455,7 +455,7 @@ fn a_node_is_told_all_subnets_of_its_networks() {
         ..IpamConfig::default()
     };
     let ipam = vec![ipam("10.0.1.0/24", "10.0.1.1"), ipam("10.0.2.0/25", "10.0.2.7")];
-    let told = assigned_network(&Network { id: "n".into(), ipam, ..Network::default() }, String::new());
+    let told = to_assigned_network(&Network { id: "n".into(), ipam, ..Network::default() }, String::new());
     assert_eq!((told.subnet.as_str(), told.more_subnets), ("10.0.1.0/24", vec!["10.0.2.7/25".to_owned()]));
 }
 
@@ -485,7 +485,7 @@ fn a_task_is_found_by_its_host_name() {
         let description = Some(NodeDescription { hostname: "host1".into(), ..NodeDescription::default() });
         let described = update(Node { description, ..Node::clone(&view.nodes()["n1"]) });
         commit(&mut view, vec![described]);
-        directory.advance(view);
+        directory.advance_to_view(view);
         let mut agent = Agent::default();
         agent.hear(&directory.tables(), "n1");
         match agent.known.remove(&Key::Endpoint("net".into(), "10.0.1.10".into())) {
@@ -556,6 +556,6 @@ fn everybody_is_told_of_a_node_that_joins_with_a_translated_address() {
     let description = Some(NodeDescription { keeps_source: true, ..NodeDescription::default() });
     let described = put(&view, Node { description, ..joined });
     commit(&mut view, vec![described]);
-    assert_eq!(directory.advance(view), AffectedNodes::All);
-    assert!(!directory.tables().common().untranslated);
+    assert_eq!(directory.advance_to_view(view), AffectedNodes::All);
+    assert!(!directory.tables().cluster_settings().untranslated);
 }

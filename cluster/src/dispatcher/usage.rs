@@ -9,7 +9,7 @@ use super::Shared;
 use crate::api::TaskUsage;
 use crate::model::{Load, Mode, NodeId, Service, TaskId};
 use crate::store::{ProposeError, ServiceGroup, View, update};
-use crate::usage::filter_own_tasks;
+use crate::usage::filter_usage_by_node;
 
 /// Heartbeat periods between two evaluations.
 const HEARTBEATS_PER_EVALUATION: u32 = 3;
@@ -24,7 +24,7 @@ impl Usages {
         if told.is_empty() {
             return;
         }
-        let own = filter_own_tasks(view, node, told);
+        let own = filter_usage_by_node(view, node, told);
         self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(own);
     }
 
@@ -54,12 +54,12 @@ impl Loads {
 }
 
 /// The tasks whose usage the node must report.
-pub(super) fn measured_tasks(view: &View, node: &NodeId) -> Vec<String> {
+pub(super) fn autoscaled_task_ids(view: &View, node: &NodeId) -> Vec<String> {
     let follows = |id: &str| view.services().get(id).is_some_and(|service| service.spec.autoscale.is_some());
-    if view.services_in(&ServiceGroup::Autoscaled).next().is_none() {
+    if view.services_in_group(&ServiceGroup::Autoscaled).next().is_none() {
         return Vec::new();
     }
-    let tasks = view.tasks_of_node(node).filter(|task| task.is_up() && follows(&task.service_id));
+    let tasks = view.tasks_of_node(node).filter(|task| task.is_running_as_desired() && follows(&task.service_id));
     tasks.map(|task| task.id.to_string()).collect()
 }
 
@@ -67,20 +67,20 @@ impl Shared {
     /// Gives services that follow their load as many tasks as it calls for, until this manager no longer leads.
     pub(super) async fn run_autoscaler(&self) {
         loop {
-            let pause: Duration = self.period() * HEARTBEATS_PER_EVALUATION;
+            let pause: Duration = self.heartbeat_period() * HEARTBEATS_PER_EVALUATION;
             self.surroundings.clock.sleep(pause).await;
             let usages = self.usages.take();
             if usages.is_empty() {
                 continue;
             }
             let view = self.store.view();
-            for changed in scaled_services(&view, &usages, self.surroundings.clock.now_ns()) {
+            for changed in compute_autoscaled_services(&view, &usages, self.surroundings.clock.now_ns()) {
                 let id = changed.id.clone();
                 match self.store.propose(vec![update(changed)]).await {
                     // A concurrent change of the service wins; the next evaluation comes soon.
                     Ok(_) | Err(ProposeError::Conflict(_)) => {}
                     Err(error) => {
-                        tracing::warn!(service.id = %id, error = crate::error::chain(&error), "not scaled");
+                        tracing::warn!(service.id = %id, error = crate::error::format_error_chain(&error), "not scaled");
                     }
                 }
             }
@@ -88,16 +88,16 @@ impl Shared {
     }
 }
 
-fn scaled_services(view: &View, usages: &BTreeMap<TaskId, TaskUsage>, now_ns: i64) -> Vec<Service> {
+fn compute_autoscaled_services(view: &View, usages: &BTreeMap<TaskId, TaskUsage>, now_ns: i64) -> Vec<Service> {
     let follow = |service: &Service| {
         let Mode::Replicated(replicas) = service.spec.mode else { return None };
-        let tasks = view.tasks_of_service(&service.id).filter(|task| task.is_up());
+        let tasks = view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired());
         let load = |usage: &TaskUsage, task| Load::from_usage(task, usage.nano_cpus, usage.memory_bytes);
         let loads: Vec<Load> = tasks.filter_map(|task| Some(load(usages.get(&task.id)?, task))).collect();
         let status = service.next_autoscale_status(replicas, Load::average(&loads)?, loads.len() as u64, now_ns)?;
         Some(Service { autoscale: Some(status), ..service.clone() })
     };
-    let services = view.services_in(&ServiceGroup::Autoscaled).filter(|s| !s.pending_delete);
+    let services = view.services_in_group(&ServiceGroup::Autoscaled).filter(|s| !s.pending_delete);
     services.filter_map(|service| follow(service)).collect()
 }
 
@@ -112,7 +112,7 @@ mod tests {
     fn the_load_of_a_node_that_is_gone_is_forgotten() {
         let mut view = View::default();
         let actions = vec![create(Node { id: "n".into(), ..Node::default() })];
-        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
         let loads = Loads::default();
         for node in ["gone", "n"] {
             loads.record(&view, &node.into(), 2);

@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tonic::{Request, Response, Status};
 
-use super::digest_of;
 use super::locations::{IMAGES_MAX, ImageLocations};
+use super::pinned_image_digest;
 use crate::api::{
     AuthorizeImageRequest, AuthorizeImageResponse, ImagePlaces, ImageSource, ListImagesRequest, ListImagesResponse,
     MountType, SeekImageRequest, SeekImageResponse, TellImagesRequest, TellImagesResponse, images_server,
 };
 use crate::env::Clock;
-use crate::model::constraints::architecture;
+use crate::model::constraints::normalize_architecture;
 use crate::model::{ContainerSpec, Node, NodeId, NodeRole};
 use crate::store::{Store, View};
 use crate::transport::Caller;
@@ -33,31 +33,32 @@ impl Broker {
 
     /// The nodes that have reported having a task's image.
     pub(crate) fn nodes_with_image(&self, image: &str) -> BTreeSet<NodeId> {
-        let Some(digest) = digest_of(image) else { return BTreeSet::new() };
-        self.places().holders_and_downloaders(digest).0.into_iter().cloned().collect()
+        let Some(digest) = pinned_image_digest(image) else { return BTreeSet::new() };
+        self.lock_image_locations().holders_and_downloaders(digest).0.into_iter().cloned().collect()
     }
 
-    fn places(&self) -> MutexGuard<'_, ImageLocations> {
+    fn lock_image_locations(&self) -> MutexGuard<'_, ImageLocations> {
         self.places.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The digests of the images that a container is made of, or mounts.
-fn digests(container: &ContainerSpec) -> impl Iterator<Item = &str> {
+fn container_image_digests(container: &ContainerSpec) -> impl Iterator<Item = &str> {
     let mounted = container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
-    mounted.map(|mount| &mount.source).chain([&container.image]).filter_map(|name| digest_of(name))
+    mounted.map(|mount| &mount.source).chain([&container.image]).filter_map(|name| pinned_image_digest(name))
 }
 
 /// Whether a node has a task that needs an image.
 fn node_needs_image(view: &View, node: &str, image: &str) -> bool {
-    view.tasks_of_node(node).any(|task| task.is_wanted() && digests(&task.spec.container).any(|it| it == image))
+    view.tasks_of_node(node)
+        .any(|task| task.is_desired_to_run() && container_image_digests(&task.spec.container).any(|it| it == image))
 }
 
 /// Of more images than are remembered, those come first that services have, or would be rolled back to.
-fn sort_used_first(view: &View, mut told: TellImagesRequest) -> TellImagesRequest {
+fn sort_used_images_first(view: &View, mut told: TellImagesRequest) -> TellImagesRequest {
     if told.images.len().max(told.tagged.len()) > IMAGES_MAX {
         let specs = view.services().values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
-        let used: BTreeSet<&str> = specs.flat_map(|spec| digests(&spec.task.container)).collect();
+        let used: BTreeSet<&str> = specs.flat_map(|spec| container_image_digests(&spec.task.container)).collect();
         told.images.sort_by_key(|image| !used.contains(image.as_str()));
         told.tagged.sort_by_key(|image| !used.contains(image.digest.as_str()));
     }
@@ -65,18 +66,19 @@ fn sort_used_first(view: &View, mut told: TellImagesRequest) -> TellImagesReques
 }
 
 /// Where a node is reached by the others; `None` while it is down.
-fn address(node: &Node) -> Option<&str> {
+fn reachable_node_address(node: &Node) -> Option<&str> {
     node.data_path().filter(|_| !node.is_down())
 }
 
 /// Whether two nodes take the same of an image that is made for several platforms, as far as is known.
 fn have_same_platform(one: &Node, other: &Node) -> bool {
     let (Some(one), Some(other)) = (one.platform(), other.platform()) else { return true };
-    one.os.eq_ignore_ascii_case(&other.os) && architecture(&one.architecture) == architecture(&other.architecture)
+    one.os.eq_ignore_ascii_case(&other.os)
+        && normalize_architecture(&one.architecture) == normalize_architecture(&other.architecture)
 }
 
 /// The node's host name, or its ID if it has reported none.
-fn name_of(node: &Node) -> &str {
+fn node_display_name(node: &Node) -> &str {
     if node.hostname().is_empty() { node.id.as_str() } else { node.hostname() }
 }
 
@@ -84,12 +86,12 @@ fn name_of(node: &Node) -> &str {
 /// claim could keep a service off all nodes.
 fn locate_image(view: &View, places: &ImageLocations, sought: &str) -> Vec<ImagePlaces> {
     let mut found: BTreeMap<&str, ImagePlaces> = BTreeMap::new();
-    for node in view.nodes().values().filter(|node| address(node).is_some()) {
-        let Some((digest, platforms)) = places.find_on_node(&node.id, sought) else { continue };
+    for node in view.nodes().values().filter(|node| reachable_node_address(node).is_some()) {
+        let Some((digest, platforms)) = places.find_image_on_node(&node.id, sought) else { continue };
         let image = found.entry(digest).or_default();
-        image.here.push(name_of(node).to_owned());
+        image.here.push(node_display_name(node).to_owned());
         if node.role == NodeRole::Manager {
-            image.managers.push(name_of(node).to_owned());
+            image.managers.push(node_display_name(node).to_owned());
             // One that has it by its digest alone does not know.
             if !platforms.is_empty() {
                 image.platforms = platforms.to_vec();
@@ -100,7 +102,7 @@ fn locate_image(view: &View, places: &ImageLocations, sought: &str) -> Vec<Image
     found.into_iter().map(named).collect()
 }
 
-fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
+fn authenticated_caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = request.extensions().get::<Caller>().cloned();
     caller.ok_or_else(|| Status::unauthenticated("a certificate of the swarm is needed"))
 }
@@ -108,14 +110,14 @@ fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
 #[tonic::async_trait]
 impl images_server::Images for Broker {
     async fn tell(&self, request: Request<TellImagesRequest>) -> Result<Response<TellImagesResponse>, Status> {
-        let caller = caller(&request)?;
+        let caller = authenticated_caller(&request)?;
         let (view, now) = (self.store.view(), self.clock.instant());
-        let TellImagesRequest { images, more, tagged } = sort_used_first(&view, request.into_inner());
+        let TellImagesRequest { images, more, tagged } = sort_used_images_first(&view, request.into_inner());
         // A worker could fill the leader's memory with images that do not exist.
         if more && !caller.is_manager() {
             return Err(Status::permission_denied("only a manager may offer an image outside of a full image report"));
         }
-        let mut places = self.places();
+        let mut places = self.lock_image_locations();
         places.retain_nodes(|known| view.nodes().contains_key(known));
         match (more, images.as_slice()) {
             (false, _) => {
@@ -125,7 +127,7 @@ impl images_server::Images for Broker {
             (true, [image]) => {
                 let is_here = places.holders_and_downloaders(image).0.contains(&&caller.node_id);
                 if !is_here {
-                    places.start_download(&caller.node_id, image, now);
+                    places.record_download_start(&caller.node_id, image, now);
                 }
             }
             (true, _) => return Err(Status::invalid_argument("one image is offered at a time")),
@@ -134,17 +136,18 @@ impl images_server::Images for Broker {
     }
 
     async fn seek(&self, request: Request<SeekImageRequest>) -> Result<Response<SeekImageResponse>, Status> {
-        let node = caller(&request)?.node_id;
+        let node = authenticated_caller(&request)?.node_id;
         let (view, image) = (self.store.view(), request.into_inner().image);
         if !node_needs_image(&view, &node, &image) {
             return Err(Status::permission_denied(format!("no task of node {node} needs image {image}")));
         }
-        let address_of = |id: &NodeId| view.nodes().get(id).and_then(|node| address(node).map(str::to_owned));
+        let address_of =
+            |id: &NodeId| view.nodes().get(id).and_then(|node| reachable_node_address(node).map(str::to_owned));
         let own = view.nodes().get(&node);
         let is_like_it =
             |id: &NodeId| own.zip(view.nodes().get(id)).is_none_or(|(own, other)| have_same_platform(own, other));
         let is_there = |id: &NodeId| address_of(id).is_some() && is_like_it(id);
-        let found = self.places().choose_sources(&node, &image, is_there, self.clock.instant());
+        let found = self.lock_image_locations().choose_sources(&node, &image, is_there, self.clock.instant());
         let source = |id: NodeId| {
             let hostname = view.nodes().get(&id)?.hostname().to_owned();
             Some(ImageSource { addr: address_of(&id)?, hostname, node_id: id.into() })
@@ -164,13 +167,13 @@ impl images_server::Images for Broker {
     async fn list(&self, request: Request<ListImagesRequest>) -> Result<Response<ListImagesResponse>, Status> {
         let (view, sought) = (self.store.view(), request.into_inner().sought);
         if !sought.is_empty() {
-            let found = locate_image(&view, &self.places(), &sought);
+            let found = locate_image(&view, &self.lock_image_locations(), &sought);
             return Ok(Response::new(ListImagesResponse { found, ..ListImagesResponse::default() }));
         }
         let images = view.services().values().map(|service| service.spec.task.container.image.rsplit_once('@'));
         let pinned: BTreeSet<(&str, &str)> = images.flatten().collect();
-        let hostname = |id: &&NodeId| Some(name_of(view.nodes().get(*id)?).to_owned());
-        let places = self.places();
+        let hostname = |id: &&NodeId| Some(node_display_name(view.nodes().get(*id)?).to_owned());
+        let places = self.lock_image_locations();
         let places_of = |(name, digest): &(&str, &str)| {
             let (here, coming) = places.holders_and_downloaders(digest);
             let names = |nodes: Vec<&NodeId>| {
@@ -295,13 +298,13 @@ mod tests {
         };
         assert_eq!(offer(NodeRole::Worker, &["sha256:a"]).await, tonic::Code::PermissionDenied);
         assert_eq!(offer(NodeRole::Manager, &["sha256:a", "sha256:b"]).await, tonic::Code::InvalidArgument);
-        assert_eq!(broker.places().holders_and_downloaders("sha256:a"), (vec![], vec![]));
+        assert_eq!(broker.lock_image_locations().holders_and_downloaders("sha256:a"), (vec![], vec![]));
         assert_eq!(offer(NodeRole::Manager, &["sha256:a"]).await, tonic::Code::Ok);
-        assert_eq!(broker.places().holders_and_downloaders("sha256:a"), (vec![], vec![&"n3".into()]));
+        assert_eq!(broker.lock_image_locations().holders_and_downloaders("sha256:a"), (vec![], vec![&"n3".into()]));
         broker.tell(from("n3", telling(&["sha256:a"]))).await.unwrap();
         assert_eq!(offer(NodeRole::Manager, &["sha256:a"]).await, tonic::Code::Ok);
         assert_eq!(
-            broker.places().holders_and_downloaders("sha256:a"),
+            broker.lock_image_locations().holders_and_downloaders("sha256:a"),
             (vec![&"n3".into()], vec![]),
             "who has it does not get it"
         );

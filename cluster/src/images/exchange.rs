@@ -78,7 +78,7 @@ impl ImageExchange {
 
     /// Serves other nodes at the data path address `addr` until `stop`, and reports the local images to each leader.
     /// The routes in `beside` are served on the same port.
-    pub(crate) async fn run(
+    pub(crate) async fn serve_and_report_images(
         self,
         addr: &str,
         beside: Routes,
@@ -89,12 +89,13 @@ impl ImageExchange {
         // Cancel safe: no client has connected yet.
         let listener = tokio::select! {
             () = stop.cancelled() => None,
-            listener = listen(SocketAddr::new(ip, NODE_PORT), self.shared.clock.as_ref()) => Some(listener),
+            listener = bind_with_retry(SocketAddr::new(ip, NODE_PORT), self.shared.clock.as_ref()) => Some(listener),
         };
         let Some(listener) = listener else { return };
         let (tls, timing, clock) = (self.shared.tls.clone(), self.shared.timing, self.shared.clock.clone());
         let routes = beside.add_service(LayersServer::new(self.clone())).prepare();
-        let serving = transport::serve(listener, tls, timing.with_large_frames(), clock, routes, stop.clone());
+        let serving =
+            transport::serve_grpc_over_tls(listener, tls, timing.with_large_frames(), clock, routes, stop.clone());
         let telling = async {
             // Cancel safe: the next agent reports to the leader again.
             tokio::select! {
@@ -104,7 +105,7 @@ impl ImageExchange {
         };
         if let (Err(error), ()) = tokio::join!(serving, telling) {
             tracing::error!(
-                error = crate::error::chain(&error),
+                error = crate::error::format_error_chain(&error),
                 "the image server failed; other nodes cannot fetch images from this one"
             );
         }
@@ -118,9 +119,9 @@ impl ImageExchange {
             let Ok(Some(leader)) = leader else { return };
             let now = (leader, self.shared.shelf.images().await);
             // Recorded first, so that anything the leader forgets meanwhile is reported again.
-            let before = self.shared.last_report().replace(now.clone());
+            let before = self.shared.lock_last_image_report().replace(now.clone());
             if before.as_ref() != Some(&now) && !self.report_images(now.1).await {
-                *self.shared.last_report() = None;
+                *self.shared.lock_last_image_report() = None;
             }
             wait_for_next_poll(&self.shared.clock, &mut session).await;
         }
@@ -128,7 +129,7 @@ impl ImageExchange {
 
     /// Whether the leader accepted the report, or does not support reports.
     async fn report_images(&self, request: TellImagesRequest) -> bool {
-        let told = async { self.shared.call_with_timeout(self.shared.leader().await?.tell(request)).await };
+        let told = async { self.shared.call_with_timeout(self.shared.connect_to_leader().await?.tell(request)).await };
         match told.await {
             Ok(_) => true,
             Err(status) => {
@@ -154,10 +155,10 @@ async fn wait_for_next_poll(clock: &Arc<dyn Clock>, session: &mut watch::Receive
 }
 
 /// Tries until it works: a machine that boots may get its address after this.
-async fn listen(addr: SocketAddr, clock: &dyn Clock) -> TcpListener {
+async fn bind_with_retry(addr: SocketAddr, clock: &dyn Clock) -> TcpListener {
     let mut is_told = false;
     loop {
-        match transport::listen(addr).await {
+        match transport::bind_node_listener(addr).await {
             Ok(listener) => return listener,
             Err(error) => {
                 if !std::mem::replace(&mut is_told, true) {
@@ -171,8 +172,8 @@ async fn listen(addr: SocketAddr, clock: &dyn Clock) -> TcpListener {
 }
 
 impl Shared {
-    async fn leader(&self) -> Result<ImagesClient<Channel>, Status> {
-        let channel = self.managers.channel(ConnectionKind::Calls).await;
+    async fn connect_to_leader(&self) -> Result<ImagesClient<Channel>, Status> {
+        let channel = self.managers.current_manager_channel(ConnectionKind::Calls).await;
         Ok(ImagesClient::new(channel.map_err(|error| Status::unavailable(error.to_string()))?))
     }
 
@@ -182,50 +183,55 @@ impl Shared {
         answer.map_err(|_| Status::deadline_exceeded("the manager did not answer in time"))?.map(Response::into_inner)
     }
 
-    fn avoided(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
+    fn lock_timed_out_nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
         self.avoided.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn last_report(&self) -> MutexGuard<'_, Option<(String, TellImagesRequest)>> {
+    fn lock_last_image_report(&self) -> MutexGuard<'_, Option<(String, TellImagesRequest)>> {
         self.told.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn is_avoided(&self, node: &NodeId) -> bool {
+    fn has_node_timed_out_recently(&self, node: &NodeId) -> bool {
         let now = self.clock.instant();
-        let mut avoided = self.avoided();
+        let mut avoided = self.lock_timed_out_nodes();
         avoided.retain(|_, since| now.saturating_duration_since(*since) < AVOID_PERIOD);
         avoided.contains_key(node)
     }
 
     /// Connects to one source. The error names the node and the reason.
-    async fn connect(&self, source: &ImageSource, image: &str, effort: Effort) -> Result<Arc<dyn ImagePeer>, String> {
+    async fn connect_to_image_source(
+        &self,
+        source: &ImageSource,
+        image: &str,
+        effort: Effort,
+    ) -> Result<Arc<dyn ImagePeer>, String> {
         let node = NodeId::from(source.node_id.as_str());
         let name = if source.hostname.is_empty() { &source.node_id } else { &source.hostname };
         let failure =
             |reason: &str| format!("node {name} has it but is unreachable at {}:{NODE_PORT}: {reason}", source.addr);
         let ip = source.addr.parse::<IpAddr>().map_err(|error| failure(&error.to_string()))?;
-        if effort == Effort::Quick && self.is_avoided(&node) {
+        if effort == Effort::Quick && self.has_node_timed_out_recently(&node) {
             return Err(failure("a recent connection timed out"));
         }
         let connecting = transport::channel_to_node(SocketAddr::new(ip, NODE_PORT), &node, &self.tls, self.timing);
-        let channel = match self.clock.timeout(self.timing.scale(CONNECT_TIMEOUT_MS), connecting).await {
-            Ok(connected) => connected.map_err(|error| failure(&crate::error::chain(&error)))?,
+        let channel = match self.clock.timeout(self.timing.scaled_millis(CONNECT_TIMEOUT_MS), connecting).await {
+            Ok(connected) => connected.map_err(|error| failure(&crate::error::format_error_chain(&error)))?,
             Err(timeout) => {
-                self.avoided().insert(node, self.clock.instant());
+                self.lock_timed_out_nodes().insert(node, self.clock.instant());
                 return Err(failure(&timeout.to_string()));
             }
         };
-        self.avoided().remove(&node);
+        self.lock_timed_out_nodes().remove(&node);
         let (clock, patience) = (self.clock.clone(), self.timing.request_timeout());
         Ok(Arc::new(Peer { node, image: image.to_owned(), channel, clock, patience, received: Arc::default() }))
     }
 
     /// Asks the leader which nodes have an image.
-    async fn locate(&self, image: &str) -> Vec<ImageSource> {
+    async fn request_image_sources(&self, image: &str) -> Vec<ImageSource> {
         let request = SeekImageRequest { image: image.to_owned() };
-        let found = async { self.call_with_timeout(self.leader().await?.seek(request)).await }.await;
+        let found = async { self.call_with_timeout(self.connect_to_leader().await?.seek(request)).await }.await;
         // The leader now assumes that this node no longer has the image.
-        *self.last_report() = None;
+        *self.lock_last_image_report() = None;
         found.map(|found| found.sources).unwrap_or_else(|status| {
             tracing::debug!(
                 image,
@@ -245,11 +251,13 @@ impl ImagePeers for ImageExchange {
 
     async fn sources(&self, image: &str, effort: Effort) -> ImageSources {
         let shared = &self.shared;
-        let sources = shared.locate(image).await;
-        let deadline = shared.clock.instant() + shared.timing.scale(RETRY_MS);
+        let sources = shared.request_image_sources(image).await;
+        let deadline = shared.clock.instant() + shared.timing.scaled_millis(RETRY_MS);
         loop {
             let mut found = ImageSources::default();
-            for connected in join_all(sources.iter().map(|source| shared.connect(source, image, effort))).await {
+            for connected in
+                join_all(sources.iter().map(|source| shared.connect_to_image_source(source, image, effort))).await
+            {
                 match connected {
                     Ok(peer) => found.peers.push(peer),
                     Err(reason) => found.unreachable.push(reason),
@@ -263,7 +271,7 @@ impl ImagePeers for ImageExchange {
                     .for_each(|reason| tracing::info!(image, reason, "skipped a source of an image"));
                 return found;
             }
-            shared.clock.sleep(shared.timing.scale(RETRY_PAUSE_MS)).await;
+            shared.clock.sleep(shared.timing.scaled_millis(RETRY_PAUSE_MS)).await;
         }
     }
 }
@@ -280,7 +288,7 @@ impl Layers for ImageExchange {
         let place = place
             .map_err(|_| Status::resource_exhausted("this node has reached its limit of concurrent image uploads"))?;
         let asked = AuthorizeImageRequest { node_id: caller.node_id.to_string(), image: image.clone() };
-        if !self.shared.call_with_timeout(self.shared.leader().await?.authorize(asked)).await?.allowed {
+        if !self.shared.call_with_timeout(self.shared.connect_to_leader().await?.authorize(asked)).await?.allowed {
             return Err(Status::permission_denied(format!("no task of node {} needs image {image}", caller.node_id)));
         }
         let parts = self.shared.shelf.part(&image, &digest).map(move |part| {
@@ -304,7 +312,7 @@ mod tests {
         let clock = ManualClock::starting_at(1);
         let taken = TcpListener::bind("127.0.0.77:0").await.unwrap();
         let addr = taken.local_addr().unwrap();
-        let mut listening = Box::pin(listen(addr, &clock));
+        let mut listening = Box::pin(bind_with_retry(addr, &clock));
         assert!((&mut listening).now_or_never().is_none());
         drop(taken);
         clock.advance(POLL_INTERVAL);
@@ -313,7 +321,7 @@ mod tests {
 
     #[tokio::test]
     async fn packets_with_images_fit_through_tunnels() {
-        let listener = listen("127.0.0.1:0".parse().unwrap(), &ManualClock::starting_at(1)).await;
+        let listener = bind_with_retry("127.0.0.1:0".parse().unwrap(), &ManualClock::starting_at(1)).await;
         let caller = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         assert!(socket2::SockRef::from(&caller).tcp_mss().unwrap() <= 1220);
     }

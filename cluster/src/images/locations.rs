@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 
-use super::digest_of;
+use super::pinned_image_digest;
 use crate::api::ImagePlaces;
 use crate::model::{NodeId, Platform};
 
@@ -61,8 +61,8 @@ impl ImageLocations {
     }
 
     /// What a node has of an image, by a tag or by its digest: the digest, and what the node says that it is made for.
-    pub(super) fn find_on_node<'a>(&'a self, node: &NodeId, name: &'a str) -> Option<(&'a str, &'a [Platform])> {
-        let by_digest = digest_of(name);
+    pub(super) fn find_image_on_node<'a>(&'a self, node: &NodeId, name: &'a str) -> Option<(&'a str, &'a [Platform])> {
+        let by_digest = pinned_image_digest(name);
         let is_it = |image: &&ImagePlaces| match by_digest {
             Some(digest) => image.digest == digest,
             None => image.name == name,
@@ -94,12 +94,12 @@ impl ImageLocations {
         if let Some(images) = self.here.get_mut(node) {
             images.remove(image);
         }
-        let place = self.start_download(node, image, now);
+        let place = self.record_download_start(node, image, now);
         let Some(coming) = self.coming.get_mut(image) else { return Vec::new() };
         let burden = |other: &NodeId| {
             coming.iter().filter(|known| known.node != *node && known.from.first() == Some(other)).count()
         };
-        let waiting = waiting_for(coming, node);
+        let waiting = nodes_waiting_for(coming, node);
         let having = self.here.iter().filter(|(_, images)| images.contains(image)).map(|(other, _)| other);
         let getting = coming.iter().take(place).map(|known| &known.node);
         let found = having.chain(getting).filter(|other| is_there(other) && !waiting.contains(other));
@@ -122,7 +122,7 @@ impl ImageLocations {
     }
 
     /// Records that a node is fetching an image, or is about to report it. Returns its position among the downloaders.
-    pub(super) fn start_download(&mut self, node: &NodeId, image: &str, now: Instant) -> usize {
+    pub(super) fn record_download_start(&mut self, node: &NodeId, image: &str, now: Instant) -> usize {
         self.coming.retain(|_, nodes| {
             nodes.retain(|coming| now.saturating_duration_since(coming.since) < DOWNLOAD_TIMEOUT);
             !nodes.is_empty()
@@ -137,7 +137,7 @@ impl ImageLocations {
 }
 
 /// The nodes that wait for a node, directly or indirectly.
-fn waiting_for<'a>(coming: &'a [Download], node: &'a NodeId) -> BTreeSet<&'a NodeId> {
+fn nodes_waiting_for<'a>(coming: &'a [Download], node: &'a NodeId) -> BTreeSet<&'a NodeId> {
     let (mut waiting, mut asked) = (BTreeSet::new(), vec![node]);
     while let Some(source) = asked.pop() {
         let direct = coming.iter().filter(|known| known.from.contains(source)).map(|known| &known.node);
@@ -228,23 +228,23 @@ mod tests {
             ..ImagePlaces::default()
         };
         places.set_tags(&id(1), vec![called("app:1"), called(&long)]);
-        assert_eq!(places.find_on_node(&id(1), "app:1"), None, "it does not have it");
+        assert_eq!(places.find_image_on_node(&id(1), "app:1"), None, "it does not have it");
         for node in [1, 2] {
             places.set_images(&id(node), [IMAGE.to_owned()].into_iter());
         }
-        assert_eq!(places.find_on_node(&id(1), "app:1"), Some((IMAGE, platforms.as_slice())));
-        assert_eq!(places.find_on_node(&id(1), &format!("other@{IMAGE}")), Some((IMAGE, platforms.as_slice())));
-        assert_eq!(places.find_on_node(&id(1), &long), None);
-        assert_eq!(places.find_on_node(&id(2), "app:1"), None);
-        assert_eq!(places.find_on_node(&id(2), &format!("app:1@{IMAGE}")), Some((IMAGE, [].as_slice())));
+        assert_eq!(places.find_image_on_node(&id(1), "app:1"), Some((IMAGE, platforms.as_slice())));
+        assert_eq!(places.find_image_on_node(&id(1), &format!("other@{IMAGE}")), Some((IMAGE, platforms.as_slice())));
+        assert_eq!(places.find_image_on_node(&id(1), &long), None);
+        assert_eq!(places.find_image_on_node(&id(2), "app:1"), None);
+        assert_eq!(places.find_image_on_node(&id(2), &format!("app:1@{IMAGE}")), Some((IMAGE, [].as_slice())));
         places.retain_nodes(|node| *node != id(1));
-        assert_eq!(places.find_on_node(&id(1), "app:1"), None);
+        assert_eq!(places.find_image_on_node(&id(1), "app:1"), None);
     }
 
     #[test]
     fn an_image_that_was_loaded_is_found_before_its_node_tells_of_it() {
         let (mut places, now) = (ImageLocations::default(), Instant::now());
-        places.start_download(&id(7), IMAGE, now);
+        places.record_download_start(&id(7), IMAGE, now);
         places.set_images(&id(7), std::iter::empty());
         assert_eq!(places.choose_sources(&id(1), IMAGE, |_| true, now), [id(7)]);
     }

@@ -21,6 +21,6 @@ pub(crate) use exchange::ImageExchange;
 
 /// The digest to which a task's image is pinned. One that is not means another image at any time, and is no business of the
 /// other nodes'.
-fn digest_of(image: &str) -> Option<&str> {
+fn pinned_image_digest(image: &str) -> Option<&str> {
     image.rsplit_once('@').map(|(_, digest)| digest)
 }

@@ -79,9 +79,9 @@ impl LogBroker {
     }
 
     /// Waits for `stop`, and then until nothing is read or fed any more.
-    pub(crate) async fn run(&self) {
+    pub(crate) async fn wait_for_shutdown(&self) {
         self.shared.stop.cancelled().await;
-        self.shared.streams.stop().await;
+        self.shared.streams.wait_or_abort_all().await;
     }
 
     /// The output of a service or a task (by id): what there is in order of time, and, when it is followed, what comes.
@@ -102,13 +102,13 @@ impl LogBroker {
         }
         let (output, receiver) = mpsc::channel(DEPTH);
         let reader = Reader::new(self.shared.clone(), target, options, last);
-        self.shared.streams.spawn(reader.run(output));
+        self.shared.streams.spawn(reader.stream_merged_logs(output));
         Ok(Box::pin(ReceiverStream::new(receiver)))
     }
 
     /// The request channel to a node whose agent is listening.
     pub(super) fn node_sender(&self, node: &NodeId) -> Option<NodeSender> {
-        self.shared.nodes().get(node).map(|listener| listener.sender.clone())
+        self.shared.lock_node_listeners().get(node).map(|listener| listener.sender.clone())
     }
 
     /// Clients whose tunnel the node has yet to open, by order.
@@ -122,8 +122,8 @@ impl LogBroker {
     }
 
     /// What a user calls a node.
-    pub(super) fn name_of(&self, node: &NodeId) -> String {
-        self.shared.name_of(node)
+    pub(super) fn node_display_name(&self, node: &NodeId) -> String {
+        self.shared.node_display_name(node)
     }
 
     /// Cancelled when this manager no longer leads.
@@ -139,24 +139,26 @@ impl LogBroker {
 
 impl Shared {
     /// What a user calls a node.
-    pub(super) fn name_of(&self, node: &NodeId) -> String {
+    pub(super) fn node_display_name(&self, node: &NodeId) -> String {
         let view = self.store.view();
         let hostname = view.nodes().get(node).map(|node| node.hostname()).filter(|name| !name.is_empty());
         hostname.unwrap_or(node.as_str()).to_owned()
     }
 
     /// Agents that listen.
-    pub(super) fn nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, Listener>> {
+    pub(super) fn lock_node_listeners(&self) -> MutexGuard<'_, BTreeMap<NodeId, Listener>> {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Where the news of each subscription goes.
-    pub(super) fn readers(&self) -> MutexGuard<'_, BTreeMap<String, mpsc::Sender<SubscriptionEvent>>> {
+    pub(super) fn lock_subscription_readers(
+        &self,
+    ) -> MutexGuard<'_, BTreeMap<String, mpsc::Sender<SubscriptionEvent>>> {
         self.readers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
+fn authenticated_caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = request.extensions().get::<Caller>().cloned();
     caller.ok_or_else(|| Status::unauthenticated("a certificate of the swarm is needed"))
 }
@@ -172,14 +174,16 @@ impl api::log_broker_server::LogBroker for LogBroker {
         &self,
         request: Request<ListenSubscriptionsRequest>,
     ) -> Result<Response<Self::ListenSubscriptionsStream>, Status> {
-        let caller = caller(&request)?;
+        let caller = authenticated_caller(&request)?;
         let (sender, receiver) = mpsc::channel(NODE_DEPTH);
         let number = self.shared.listeners.fetch_add(1, Ordering::Relaxed);
         let cut = CancellationToken::new();
         let listener = Listener { sender: sender.clone(), cut: cut.clone(), number };
         let view = self.shared.store.view();
-        self.shared.nodes().retain(|node, known| !known.sender.is_closed() || view.nodes().contains_key(node));
-        self.shared.nodes().insert(caller.node_id, listener);
+        self.shared
+            .lock_node_listeners()
+            .retain(|node, known| !known.sender.is_closed() || view.nodes().contains_key(node));
+        self.shared.lock_node_listeners().insert(caller.node_id, listener);
         let stop = self.shared.stop.clone();
         self.shared.streams.spawn(async move {
             tokio::select! {
@@ -198,10 +202,10 @@ impl api::log_broker_server::LogBroker for LogBroker {
         &self,
         request: Request<Streaming<PublishLogsMessage>>,
     ) -> Result<Response<PublishLogsResponse>, Status> {
-        let caller = caller(&request)?;
+        let caller = authenticated_caller(&request)?;
         let mut stream = request.into_inner();
         let mut unfinished = None;
-        let outcome = self.relay(&caller.node_id, &mut stream, &mut unfinished).await;
+        let outcome = self.relay_node_logs(&caller.node_id, &mut stream, &mut unfinished).await;
         if let Some(reader) = unfinished {
             // It may be gone.
             let _ = reader.send(SubscriptionEvent::Broken).await;
@@ -213,8 +217,8 @@ impl api::log_broker_server::LogBroker for LogBroker {
         &self,
         request: Request<Streaming<TunnelPart>>,
     ) -> Result<Response<Self::ServeTunnelStream>, Status> {
-        let caller = caller(&request)?;
-        self.join_tunnel(&caller.node_id, request.into_inner()).await.map(Response::new)
+        let caller = authenticated_caller(&request)?;
+        self.accept_tunnel_callback(&caller.node_id, request.into_inner()).await.map(Response::new)
     }
 }
 
@@ -229,11 +233,11 @@ async fn wait_for_reader_closed(reader: Option<&mpsc::Sender<SubscriptionEvent>>
 impl LogBroker {
     /// Subscriptions that are read.
     #[cfg(test)]
-    pub(crate) fn subscriptions(&self) -> usize {
-        self.shared.readers().len()
+    pub(crate) fn subscription_count(&self) -> usize {
+        self.shared.lock_subscription_readers().len()
     }
 
-    async fn relay(
+    async fn relay_node_logs(
         &self,
         node: &NodeId,
         stream: &mut Streaming<PublishLogsMessage>,
@@ -249,8 +253,8 @@ impl LogBroker {
             let Some(message) = message else { return Ok(()) };
             let LogBatch { id: subscription, mut lines, end } = message.into();
             // An older release takes a tunnel request for a subscription without tasks: fail the waiting client.
-            self.refuse_tunnel(node, &subscription);
-            let reader = self.shared.readers().get(&subscription).cloned().ok_or_else(gone)?;
+            self.fail_unsupported_tunnel(node, &subscription);
+            let reader = self.shared.lock_subscription_readers().get(&subscription).cloned().ok_or_else(gone)?;
             unfinished.get_or_insert_with(|| reader.clone());
             // A node speaks for its own tasks only.
             let view = self.shared.store.view();
@@ -289,14 +293,17 @@ mod tests {
         store.propose(tasks).await.unwrap();
         let broker = LogBroker::new(store, AgentEnv::system(), CancellationToken::new());
         let (sender, mut orders) = mpsc::channel(NODE_DEPTH);
-        broker.shared.nodes().insert("n".into(), Listener { sender, cut: CancellationToken::new(), number: 0 });
+        broker
+            .shared
+            .lock_node_listeners()
+            .insert("n".into(), Listener { sender, cut: CancellationToken::new(), number: 0 });
         let options = LogOptions { follow: true, tail: Some(0), ..LogOptions::default() };
         let lines = broker.service_logs("s", options, BTreeMap::new()).unwrap();
         asked(&mut orders).await;
         assert!(
             broker
                 .shared
-                .readers()
+                .lock_subscription_readers()
                 .values()
                 .all(|reader| reader.try_send(SubscriptionEvent::Done(String::new())).is_ok())
         );

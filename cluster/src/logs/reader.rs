@@ -133,7 +133,7 @@ impl Reader {
         }
     }
 
-    pub(super) async fn run(mut self, output: Output) {
+    pub(super) async fn stream_merged_logs(mut self, output: Output) {
         let mut watch = self.shared.store.watch();
         let mut ended = None;
         loop {
@@ -162,12 +162,12 @@ impl Reader {
                     break;
                 }
                 () = output.closed() => break,
-                (id, news) = next_event(&mut self.open) => self.handle_event(&id, news),
+                (id, news) = next_event(&mut self.open) => self.handle_subscription_event(&id, news),
                 changed = watch.changed(), if self.options.follow => if changed.is_err() { break },
                 () = self.shared.surroundings.clock.sleep(if self.awaits { FAST_POLL_INTERVAL } else { POLL_INTERVAL }) => {}
             }
         }
-        self.close();
+        self.close_subscriptions();
         let told = self.options.follow;
         let reasons: Vec<String> = self.missing.into_values().filter(|_| !told).chain(ended).collect();
         if !reasons.is_empty() {
@@ -194,8 +194,8 @@ impl Reader {
         let is_patient = self.shared.surroundings.clock.instant() < self.patient_until;
         self.awaits = false;
         for ((node, last, _), task_ids) in wanted {
-            let listener = self.shared.nodes().get(&node).cloned();
-            if listener.is_some_and(|listener| self.subscribe(view, &node, &listener, last, &task_ids)) {
+            let listener = self.shared.lock_node_listeners().get(&node).cloned();
+            if listener.is_some_and(|listener| self.subscribe_to_node(view, &node, &listener, last, &task_ids)) {
                 self.asked.extend(task_ids);
                 continue;
             }
@@ -203,7 +203,7 @@ impl Reader {
                 self.awaits = true;
                 continue;
             }
-            self.record_missing(&node, "is not available");
+            self.record_missing_node_logs(&node, "is not available");
             if !self.live {
                 self.asked.extend(task_ids);
             }
@@ -212,7 +212,7 @@ impl Reader {
     }
 
     /// Asks one node, from the line after `last` on if there was one; false if it does not listen.
-    fn subscribe(
+    fn subscribe_to_node(
         &mut self,
         view: &View,
         node: &NodeId,
@@ -229,9 +229,9 @@ impl Reader {
         }
         let order = BrokerRequest::Read { id: id.clone(), task_ids: task_ids.to_vec(), options };
         let (sender, news) = mpsc::channel(DEPTH);
-        self.shared.readers().insert(id.clone(), sender);
+        self.shared.lock_subscription_readers().insert(id.clone(), sender);
         if listener.sender.try_send(Ok(order.into())).is_err() {
-            self.shared.readers().remove(&id);
+            self.shared.lock_subscription_readers().remove(&id);
             return false;
         }
         if self.live {
@@ -252,9 +252,9 @@ impl Reader {
     }
 
     /// Records why a node's lines are missing; a following client is notified once.
-    fn record_missing(&mut self, node: &NodeId, reason: &str) {
+    fn record_missing_node_logs(&mut self, node: &NodeId, reason: &str) {
         if !self.missing.contains_key(node) {
-            let reason = format!("node {} {reason}", self.shared.name_of(node));
+            let reason = format!("node {} {reason}", self.shared.node_display_name(node));
             self.notices.extend(self.options.follow.then(|| reason.clone()));
             self.missing.insert(node.clone(), reason);
         }
@@ -279,7 +279,7 @@ impl Reader {
         (!lines.is_empty()).then_some(LogOutput::Lines(lines))
     }
 
-    fn handle_event(&mut self, id: &str, news: SubscriptionEvent) {
+    fn handle_subscription_event(&mut self, id: &str, news: SubscriptionEvent) {
         let Some(open) = self.open.get_mut(id) else { return };
         match news {
             SubscriptionEvent::Lines(lines) => {
@@ -295,9 +295,9 @@ impl Reader {
                 if self.live {
                     self.early.append(&mut open.early);
                 }
-                self.shared.readers().remove(id);
+                self.shared.lock_subscription_readers().remove(id);
                 if !error.is_empty() {
-                    self.record_missing(&node, &format!("sent incomplete logs: {error}"));
+                    self.record_missing_node_logs(&node, &format!("sent incomplete logs: {error}"));
                 }
             }
             SubscriptionEvent::Broken => self.end_lost_subscription(id, "broke off"),
@@ -315,7 +315,7 @@ impl Reader {
             self.asked.remove(&id);
         }
         let lost: Vec<String> = {
-            let nodes = self.shared.nodes();
+            let nodes = self.shared.lock_node_listeners();
             let listens = |open: &Subscription| {
                 nodes.get(&open.node).is_some_and(|l| l.number == open.listener && !l.sender.is_closed())
             };
@@ -328,7 +328,7 @@ impl Reader {
 
     /// Lines already received are still passed on. When following, the tasks are subscribed to again.
     fn end_lost_subscription(&mut self, subscription: &str, reason: &str) {
-        self.shared.readers().remove(subscription);
+        self.shared.lock_subscription_readers().remove(subscription);
         let Some(open) = self.open.get_mut(subscription) else { return };
         open.over = true;
         let (node, task_ids) = (open.node.clone(), std::mem::take(&mut open.task_ids));
@@ -336,15 +336,15 @@ impl Reader {
             self.asked.retain(|id| !task_ids.contains(id));
             self.patient_until = self.shared.surroundings.clock.instant() + RECONNECT_TIMEOUT;
         } else {
-            self.record_missing(&node, reason);
+            self.record_missing_node_logs(&node, reason);
         }
     }
 
-    fn close(&self) {
+    fn close_subscriptions(&self) {
         for (id, open) in self.open.iter().filter(|(_, open)| !open.over) {
-            self.shared.readers().remove(id);
+            self.shared.lock_subscription_readers().remove(id);
             let order = BrokerRequest::Close { id: id.clone() };
-            let mut nodes = self.shared.nodes();
+            let mut nodes = self.shared.lock_node_listeners();
             let has_it = |listener: &Listener| listener.sender.try_send(Ok(order.into())).is_ok();
             if !nodes.get(&open.node).is_none_or(has_it)
                 && let Some(listener) = nodes.remove(&open.node)

@@ -62,13 +62,15 @@ impl LogBroker {
         parts: Parts,
     ) -> Result<Parts, Error> {
         let unavailable = |reason: String| Error::new(ErrorKind::Unavailable, reason);
-        let name = self.name_of(node);
+        let name = self.node_display_name(node);
         let away = || unavailable(format!("node {name} cannot be reached now: see `skep node ls`, and try again"));
-        let orders = self.clock().timeout(RECONNECT_TIMEOUT, self.wait_for_listener(node)).await.map_err(|_| away())?;
+        let orders =
+            self.clock().timeout(RECONNECT_TIMEOUT, self.wait_for_node_listener(node)).await.map_err(|_| away())?;
         let (called, call) = oneshot::channel();
         let place = PendingTunnelGuard { broker: self, id: self.new_id() };
         let stop = self.stop_token();
-        let waiting = PendingTunnel { node: node.clone(), parts: until_leadership_lost(parts, stop.clone()), called };
+        let waiting =
+            PendingTunnel { node: node.clone(), parts: stream_until_leadership_lost(parts, stop.clone()), called };
         self.pending_tunnels().insert(place.id.clone(), waiting);
         let order = BrokerRequest::Tunnel { id: place.id.clone(), task_id, end };
         orders.try_send(Ok(order.into())).map_err(|_| away())?;
@@ -81,7 +83,7 @@ impl LogBroker {
                     // It never says why itself.
                     let broke_off = unavailable(format!("node {name} broke off"));
                     let lost = move |_: Status| Status::from(broke_off.clone());
-                    Ok(until_leadership_lost(answers.map_err(lost).boxed(), stop.clone()))
+                    Ok(stream_until_leadership_lost(answers.map_err(lost).boxed(), stop.clone()))
                 }
                 Err(_) => Err(Error::not_supported(format!("node {name} runs a release without tunnels: upgrade it"))),
             },
@@ -90,7 +92,7 @@ impl LogBroker {
     }
 
     /// The request channel to a node, once it is listening.
-    async fn wait_for_listener(&self, node: &NodeId) -> NodeSender {
+    async fn wait_for_node_listener(&self, node: &NodeId) -> NodeSender {
         loop {
             match self.node_sender(node).filter(|orders| !orders.is_closed()) {
                 Some(orders) => return orders,
@@ -103,7 +105,11 @@ impl LogBroker {
     ///
     /// # Errors
     /// No client waits for it.
-    pub(super) async fn join_tunnel(&self, node: &NodeId, mut parts: Streaming<TunnelPart>) -> Result<Parts, Status> {
+    pub(super) async fn accept_tunnel_callback(
+        &self,
+        node: &NodeId,
+        mut parts: Streaming<TunnelPart>,
+    ) -> Result<Parts, Status> {
         let Some(Part::Serves(id)) = parts.message().await?.and_then(|first| first.part) else {
             return Err(Status::invalid_argument("the tunnel request has no ID"));
         };
@@ -120,7 +126,7 @@ impl LogBroker {
     }
 
     /// A node answers an order for a tunnel with something else: it does not know what one is.
-    pub(super) fn refuse_tunnel(&self, node: &NodeId, id: &str) {
+    pub(super) fn fail_unsupported_tunnel(&self, node: &NodeId, id: &str) {
         let mut waiting = self.pending_tunnels();
         if waiting.get(id).is_some_and(|client| client.node == *node) {
             waiting.remove(id);
@@ -129,7 +135,7 @@ impl LogBroker {
 }
 
 /// What comes until this manager no longer leads, and then why it ends.
-fn until_leadership_lost(parts: Parts, stop: CancellationToken) -> Parts {
+fn stream_until_leadership_lost(parts: Parts, stop: CancellationToken) -> Parts {
     let stopped = stop.clone();
     let last = futures::stream::once(async move { stopped.is_cancelled() })
         .filter(|stopped| std::future::ready(*stopped))

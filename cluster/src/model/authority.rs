@@ -62,7 +62,7 @@ impl RootCa {
 
 impl Node {
     /// Whether the node has reported this signer and these trusted roots.
-    pub(crate) fn has_authority(&self, wanted: &NodeAuthority) -> bool {
+    pub(crate) fn has_reported_authority(&self, wanted: &NodeAuthority) -> bool {
         self.authority.as_ref() == Some(wanted)
     }
 }
@@ -86,9 +86,10 @@ mod tests {
         let wanted = NodeAuthority { signer: "c".into(), trusted: vec!["a".into(), "c".into()] };
         assert_eq!(both.desired_node_authority(), wanted);
         let node = |authority| Node { authority, ..Node::default() };
-        assert!(node(Some(wanted.clone())).has_authority(&wanted));
+        assert!(node(Some(wanted.clone())).has_reported_authority(&wanted));
         assert!(
-            !node(Some(alone.desired_node_authority())).has_authority(&wanted) && !node(None).has_authority(&wanted)
+            !node(Some(alone.desired_node_authority())).has_reported_authority(&wanted)
+                && !node(None).has_reported_authority(&wanted)
         );
         let told = format!("{:?}", both.without_keys());
         assert!(

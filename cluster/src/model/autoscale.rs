@@ -71,10 +71,16 @@ fn replicas_for_load(limits: &Autoscale, load: Load, running: u64) -> u64 {
 
 impl Service {
     /// The replica count after autoscaling, given the count in the spec.
-    pub fn scaled(&self, replicas: u64) -> u64 {
+    pub fn effective_replicas(&self, replicas: u64) -> u64 {
         let Some(limits) = &self.spec.autoscale else { return replicas };
         let wanted = self.autoscale.map_or(replicas, |status| status.replicas);
         wanted.min(limits.max_replicas).max(limits.min_replicas)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `effective_replicas`")]
+    pub fn scaled(&self, replicas: u64) -> u64 {
+        self.effective_replicas(replicas)
     }
 
     /// The autoscale status after `running` tasks had this load; `None` if it is unchanged. `replicas` is the count in
@@ -87,7 +93,7 @@ impl Service {
         now_ns: i64,
     ) -> Option<AutoscaleStatus> {
         let limits = self.spec.autoscale.as_ref()?;
-        let now = self.scaled(replicas);
+        let now = self.effective_replicas(replicas);
         let before = self.autoscale.unwrap_or(AutoscaleStatus { replicas: now, ..AutoscaleStatus::default() });
         let mut status = AutoscaleStatus { replicas: now, ..before };
         // A clock that was ahead may have written them down.
@@ -137,11 +143,11 @@ mod tests {
         for _ in 0..seconds / 15 {
             *clock += 15 * SECOND_NS;
             let load = Load { cpu_percent, memory_percent: 0 };
-            if let Some(status) = service.next_autoscale_status(2, load, service.scaled(2), *clock) {
+            if let Some(status) = service.next_autoscale_status(2, load, service.effective_replicas(2), *clock) {
                 service.autoscale = Some(status);
             }
         }
-        service.scaled(2)
+        service.effective_replicas(2)
     }
 
     fn service() -> Service {
@@ -196,7 +202,7 @@ mod tests {
             let load = Load { cpu_percent, memory_percent: 0 };
             service.autoscale = service.next_autoscale_status(replicas, load, running, now_ns).or(service.autoscale);
         }
-        service.scaled(replicas)
+        service.effective_replicas(replicas)
     }
 
     #[test]

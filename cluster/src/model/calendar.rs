@@ -54,14 +54,14 @@ impl Calendar {
             name => TimeZone::get(name).map_err(|_| CalendarError::Zone(name.to_owned()))?,
         };
         let calendar = Self { cron, zone };
-        match calendar.next_after(0) {
+        match calendar.next_run_after(0) {
             Some(_) => Ok(calendar),
             None => Err(CalendarError::Never(schedule.cron.clone())),
         }
     }
 
     /// When it is due next after a time, both in nanoseconds since the epoch; `None`: never.
-    pub(crate) fn next_after(&self, time_ns: i64) -> Option<i64> {
+    pub(crate) fn next_run_after(&self, time_ns: i64) -> Option<i64> {
         let start = Timestamp::from_nanosecond(time_ns.into()).ok()?.to_zoned(self.zone.clone());
         let next = self.cron.find_next_occurrence(&CronTime(start), false).ok()?;
         i64::try_from(next.0.timestamp().as_nanosecond()).ok()
@@ -130,7 +130,7 @@ mod tests {
         let calendar = calendar(cron, "Europe/Berlin").unwrap();
         let mut time = i64::try_from(from.parse::<Timestamp>().unwrap().as_nanosecond()).unwrap();
         let mut step = || {
-            time = calendar.next_after(time).unwrap();
+            time = calendar.next_run_after(time).unwrap();
             calendar.format_time(time)
         };
         (0..count).map(|_| step()).collect()

@@ -23,7 +23,7 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(500);
 ///
 /// # Errors
 /// Why it cannot be.
-pub(crate) fn check_heartbeat(period_ns: i64) -> Result<(), &'static str> {
+pub(crate) fn check_heartbeat_period(period_ns: i64) -> Result<(), &'static str> {
     match duration::positive_duration(period_ns) {
         _ if period_ns < 0 => Err("heartbeat time period cannot be a negative duration"),
         Some(period) if period < HEARTBEAT_MIN => Err("minimum heartbeat time period must be: 500ms"),
@@ -78,7 +78,7 @@ impl Cluster {
     }
 
     /// Time between two heartbeats of a node.
-    pub(crate) fn heartbeat(&self) -> Duration {
+    pub(crate) fn heartbeat_period(&self) -> Duration {
         duration::positive_duration(self.spec.dispatcher_heartbeat_ns).unwrap_or(HEARTBEAT_DEFAULT).max(HEARTBEAT_MIN)
     }
 }

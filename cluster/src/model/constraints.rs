@@ -78,7 +78,7 @@ const SYMBOLS: [(&str, Comparison); 6] = [
 ];
 
 #[derive(Debug, Clone, PartialEq)]
-enum Test {
+enum ConstraintPredicate {
     /// Whether it has to be one of the values, or none.
     OneOf(bool, Vec<String>),
     Number(Comparison, f64),
@@ -91,7 +91,7 @@ enum Test {
 pub struct Constraint {
     text: String,
     key: Key,
-    test: Test,
+    test: ConstraintPredicate,
 }
 
 /// Reads all constraints, or tells what is wrong with the first bad one.
@@ -99,17 +99,17 @@ pub struct Constraint {
 /// # Errors
 /// The first that is not one.
 pub fn parse(constraints: &[String]) -> Result<Vec<Constraint>, ConstraintError> {
-    constraints.iter().map(|text| parse_one(text)).collect()
+    constraints.iter().map(|text| parse_constraint(text)).collect()
 }
 
 /// As [`parse`], of a specification that was accepted before: no node meets what cannot be read.
-pub(crate) fn parse_stored(constraints: &[String]) -> Vec<Constraint> {
-    let unread = |text: &String| Constraint { text: text.clone(), key: Key::Id, test: Test::Never };
-    constraints.iter().map(|text| parse_one(text).unwrap_or_else(|_| unread(text))).collect()
+pub(crate) fn parse_stored_constraints(constraints: &[String]) -> Vec<Constraint> {
+    let unread = |text: &String| Constraint { text: text.clone(), key: Key::Id, test: ConstraintPredicate::Never };
+    constraints.iter().map(|text| parse_constraint(text).unwrap_or_else(|_| unread(text))).collect()
 }
 
-fn parse_one(text: &str) -> Result<Constraint, ConstraintError> {
-    let (key, comparison, value) = split(text).ok_or_else(|| ConstraintError::Operator(text.into()))?;
+fn parse_constraint(text: &str) -> Result<Constraint, ConstraintError> {
+    let (key, comparison, value) = split_at_operator(text).ok_or_else(|| ConstraintError::Operator(text.into()))?;
     let values: Vec<String> = match comparison {
         Comparison::In(_) => value.split(',').map(|value| value.trim().to_owned()).collect(),
         _ => vec![value.to_owned()],
@@ -119,22 +119,22 @@ fn parse_one(text: &str) -> Result<Constraint, ConstraintError> {
         return Err(ConstraintError::Value(text.into()));
     }
     let key = parse_key(key).ok_or_else(|| ConstraintError::Key(text.into()))?;
-    if key == Key::Ip && !values.iter().all(|value| network(value).is_some()) {
+    if key == Key::Ip && !values.iter().all(|value| parse_address_or_subnet(value).is_some()) {
         return Err(ConstraintError::Address(text.into()));
     }
     let test = match comparison {
-        Comparison::Is(wanted) | Comparison::In(wanted) => Test::OneOf(wanted, values),
+        Comparison::Is(wanted) | Comparison::In(wanted) => ConstraintPredicate::OneOf(wanted, values),
         _ => {
             let number = value.parse().ok().filter(|number: &f64| number.is_finite());
             let number = number.filter(|_| matches!(key, Key::Label(_) | Key::EngineLabel(_)));
-            Test::Number(comparison, number.ok_or_else(|| ConstraintError::Number(text.into()))?)
+            ConstraintPredicate::Number(comparison, number.ok_or_else(|| ConstraintError::Number(text.into()))?)
         }
     };
     Ok(Constraint { text: text.trim().to_owned(), key, test })
 }
 
 /// Key, comparison and value.
-fn split(text: &str) -> Option<(&str, Comparison, &str)> {
+fn split_at_operator(text: &str) -> Option<(&str, Comparison, &str)> {
     if let Some(at) = text.find(['=', '!', '<', '>']) {
         let (key, rest) = text.split_at(at);
         let found = SYMBOLS.iter().find_map(|(symbol, comparison)| Some((*comparison, rest.strip_prefix(symbol)?)));
@@ -173,13 +173,13 @@ fn parse_key(key: &str) -> Option<Key> {
 }
 
 /// An address is the network of itself.
-fn network(text: &str) -> Option<IpNet> {
+fn parse_address_or_subnet(text: &str) -> Option<IpNet> {
     text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
 }
 
 /// One name for what kernels, Go and images call differently.
-pub(crate) fn architecture(name: &str) -> String {
-    skep_common::architecture(&name.to_lowercase()).to_owned()
+pub(crate) fn normalize_architecture(name: &str) -> String {
+    skep_common::to_go_architecture(&name.to_lowercase()).to_owned()
 }
 
 /// Whether a text is as the pattern says, in which `*` stands for anything.
@@ -208,9 +208,9 @@ impl Constraint {
     /// looked at: see [`Constraint::service_affinity`].
     pub(crate) fn matches(&self, node: &Node) -> bool {
         match &self.test {
-            Test::Never => false,
-            Test::Number(comparison, number) => {
-                let actual: Option<f64> = self.value(node).trim().parse().ok();
+            ConstraintPredicate::Never => false,
+            ConstraintPredicate::Number(comparison, number) => {
+                let actual: Option<f64> = self.node_attribute(node).trim().parse().ok();
                 actual.is_some_and(|actual| match comparison {
                     Comparison::Above => actual > *number,
                     Comparison::AtLeast => actual >= *number,
@@ -218,23 +218,25 @@ impl Constraint {
                     _ => actual <= *number,
                 })
             }
-            Test::OneOf(..) if self.key == Key::Service => true,
-            Test::OneOf(wanted, values) => values.iter().any(|value| self.matches_value(node, value)) == *wanted,
+            ConstraintPredicate::OneOf(..) if self.key == Key::Service => true,
+            ConstraintPredicate::OneOf(wanted, values) => {
+                values.iter().any(|value| self.matches_value(node, value)) == *wanted
+            }
         }
     }
 
     fn matches_value(&self, node: &Node, value: &str) -> bool {
-        let actual = self.value(node);
+        let actual = self.node_attribute(node);
         match self.key {
-            Key::Ip => {
-                network(value).zip(actual.parse().ok()).is_some_and(|(net, addr): (_, IpAddr)| net.contains(&addr))
-            }
-            Key::Architecture => matches_glob(&architecture(value), &architecture(actual)),
+            Key::Ip => parse_address_or_subnet(value)
+                .zip(actual.parse().ok())
+                .is_some_and(|(net, addr): (_, IpAddr)| net.contains(&addr)),
+            Key::Architecture => matches_glob(&normalize_architecture(value), &normalize_architecture(actual)),
             _ => !actual.is_empty() && matches_glob(value, actual),
         }
     }
 
-    fn value<'a>(&self, node: &'a Node) -> &'a str {
+    fn node_attribute<'a>(&self, node: &'a Node) -> &'a str {
         let platform = node.platform();
         match &self.key {
             Key::Id => &node.id,
@@ -261,7 +263,7 @@ impl Constraint {
     /// that it speaks of has to be there, or none may.
     pub(crate) fn service_affinity(&self, service: &Service) -> Option<(bool, bool)> {
         match &self.test {
-            Test::OneOf(wanted, names) if self.key == Key::Service => {
+            ConstraintPredicate::OneOf(wanted, names) if self.key == Key::Service => {
                 Some((names.iter().any(|name| matches_service(service, name)), *wanted))
             }
             _ => None,
@@ -279,14 +281,14 @@ pub(crate) fn matches_service(service: &Service, name: &str) -> bool {
 /// # Errors
 /// Nodes have no such value.
 pub fn check_spread(spread: &[String]) -> Result<(), SpreadError> {
-    match spread.iter().find(|level| spread_value(&Node::default(), level).is_none()) {
+    match spread.iter().find(|level| node_spread_attribute(&Node::default(), level).is_none()) {
         Some(unknown) => Err(SpreadError(unknown.clone())),
         None => Ok(()),
     }
 }
 
 /// The node's value for a descriptor to spread over (`node.labels.zone`); `None` if it is no such descriptor.
-pub(crate) fn spread_value<'a>(node: &'a Node, descriptor: &str) -> Option<&'a str> {
+pub(crate) fn node_spread_attribute<'a>(node: &'a Node, descriptor: &str) -> Option<&'a str> {
     Some(match parse_key(descriptor)? {
         Key::Id => &node.id,
         Key::Hostname => node.hostname(),
@@ -386,7 +388,7 @@ mod tests {
 
     #[test]
     fn what_an_older_release_accepted_is_met_by_nobody() {
-        let rules = parse_stored(&["node.ip==nonsense".to_owned()]);
+        let rules = parse_stored_constraints(&["node.ip==nonsense".to_owned()]);
         assert!(rules.len() == 1 && !rules[0].matches(&node()));
     }
 

@@ -49,16 +49,16 @@ pub(crate) use assignment::{Assignment, AssignmentKey, Assignments, Batch, Chang
 pub(crate) use attachment::Attachment;
 pub(crate) use autoscale::Load;
 pub(crate) use cluster::{
-    Cluster, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, NODE_PORT, check_heartbeat,
+    Cluster, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, NODE_PORT, check_heartbeat_period,
 };
 pub(crate) use ids::{AttachmentId, BlobId, ClusterId, ServiceId};
 pub use ids::{NetworkId, NodeId, TaskId};
 pub(crate) use log::{BrokerRequest, LogBatch, TaskLine};
 pub use log::{LogLine, LogOptions, LogStream};
-pub(crate) use network::{Network, NetworkSpec, chosen_vni};
+pub(crate) use network::{Network, NetworkSpec, parse_vxlan_id_option};
 pub use network::{PREDEFINED_NETWORKS, is_encrypted};
 pub use node::Node;
-pub(crate) use node::{NodeAttachment, NodeSpec, NodeStatus, is_data_path};
+pub(crate) use node::{NodeAttachment, NodeSpec, NodeStatus, is_usable_data_path_address};
 pub(crate) use resources::{FreeResources, ResourceKind};
 pub use service::{Endpoint, Mode, PortConfig, SPEC_BYTES_MAX, Schedule, Service};
 pub(crate) use service::{EndpointSpec, ServiceSpec, UpdateStatus, VirtualIp};

@@ -73,7 +73,7 @@ const VXLAN_IDENTIFIERS: &str = "com.docker.network.driver.overlay.vxlanid_list"
 ///
 /// # Errors
 /// It is none.
-pub(crate) fn chosen_vni(driver_options: &BTreeMap<String, String>) -> Result<Option<u32>, String> {
+pub(crate) fn parse_vxlan_id_option(driver_options: &BTreeMap<String, String>) -> Result<Option<u32>, String> {
     let Some(text) = driver_options.get(VXLAN_IDENTIFIERS) else { return Ok(None) };
     let chosen = text.parse().ok().filter(|vni| (1..1 << 24).contains(vni));
     chosen.map(Some).ok_or_else(|| {

@@ -9,9 +9,9 @@ use super::NetworkKey;
 /// Octets of a key for AES-GCM in ESP: 16 for AES, and 4 of salt (RFC 4106, section 8.1).
 const ESP_KEY_LENGTH: usize = 20;
 
-struct Length;
+struct EspKeyLength;
 
-impl KeyType for Length {
+impl KeyType for EspKeyLength {
     fn len(&self) -> usize {
         ESP_KEY_LENGTH
     }
@@ -20,13 +20,19 @@ impl KeyType for Length {
 impl NetworkKey {
     /// The key of one direction between two nodes. No two directions share one: AES-GCM breaks where a key meets the same
     /// counter twice.
-    pub fn between(&self, from: Ipv4Addr, to: Ipv4Addr) -> [u8; ESP_KEY_LENGTH] {
+    pub fn derive_esp_key(&self, from: Ipv4Addr, to: Ipv4Addr) -> [u8; ESP_KEY_LENGTH] {
         let mut seal = [0; ESP_KEY_LENGTH];
         let secret = Salt::new(HKDF_SHA256, b"skep encrypted overlay").extract(self.secret.as_bytes());
         let (from, to) = (from.octets(), to.octets());
-        let filled = secret.expand(&[&from, &to], Length).and_then(|key| key.fill(&mut seal));
+        let filled = secret.expand(&[&from, &to], EspKeyLength).and_then(|key| key.fill(&mut seal));
         debug_assert!(filled.is_ok(), "the length is far below what HKDF can give");
         seal
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `derive_esp_key`")]
+    pub fn between(&self, from: Ipv4Addr, to: Ipv4Addr) -> [u8; ESP_KEY_LENGTH] {
+        self.derive_esp_key(from, to)
     }
 }
 
@@ -41,8 +47,8 @@ mod tests {
         let mut seen = std::collections::BTreeSet::new();
         for secret in ["a", "b"] {
             for (from, to) in nodes.iter().flat_map(|from| nodes.iter().map(move |to| (*from, *to))) {
-                assert!(seen.insert(key(secret).between(from, to)));
-                assert_eq!(key(secret).between(from, to), key(secret).between(from, to));
+                assert!(seen.insert(key(secret).derive_esp_key(from, to)));
+                assert_eq!(key(secret).derive_esp_key(from, to), key(secret).derive_esp_key(from, to));
             }
         }
     }

@@ -80,7 +80,7 @@ impl Node {
 
     /// Whether the status message reports the same condition as `message`. Details of a disk failure do not count: each change is
     /// a write to the Raft log.
-    pub(crate) fn has_message_like(&self, message: &str) -> bool {
+    pub(crate) fn has_equivalent_status_message(&self, message: &str) -> bool {
         let condition =
             |message: &str| (message.starts_with(Self::DISK_ERROR_PREFIX), message == Self::RESTART_PENDING);
         condition(&self.status.message) == condition(message)
@@ -94,7 +94,7 @@ impl Node {
     }
 
     /// Whether its disk is full, read-only or hangs: what runs there may well go on, but nothing starts.
-    pub(crate) fn cannot_write(&self) -> bool {
+    pub(crate) fn has_disk_error(&self) -> bool {
         self.status.message.starts_with(Self::DISK_ERROR_PREFIX)
     }
 
@@ -112,7 +112,7 @@ impl Node {
     pub fn may_take_tasks(&self) -> bool {
         self.status.state == NodeState::Ready
             && self.spec.availability == NodeAvailability::Active
-            && !self.cannot_write()
+            && !self.has_disk_error()
     }
 
     /// Whether the tasks that are there may stay.
@@ -146,12 +146,12 @@ impl Node {
     }
 
     /// Whether that is known already.
-    pub(crate) fn has_reported(&self, report: &NetworkReport) -> bool {
+    pub(crate) fn has_same_network_report(&self, report: &NetworkReport) -> bool {
         self.network_report.as_ref().map_or(*report == NetworkReport::default(), |known| known == report)
     }
 
     /// Whether a program of its machine listens there for others: the node keeps such a port out of the routing mesh.
-    pub(crate) fn listens_at(&self, protocol: PortProtocol, port: u32) -> bool {
+    pub(crate) fn has_host_listener_on_port(&self, protocol: PortProtocol, port: u32) -> bool {
         let mut listened = self.network_report.iter().flat_map(|report| &report.listened);
         listened.any(|listened| (listened.protocol(), listened.port) == (protocol, port))
     }
@@ -181,12 +181,12 @@ impl Node {
     /// the others' data planes.
     pub fn data_path(&self) -> Option<&str> {
         let addr = if self.data_path_addr.is_empty() { &self.status.addr } else { &self.data_path_addr };
-        is_data_path(addr).then_some(addr)
+        is_usable_data_path_address(addr).then_some(addr)
     }
 }
 
 /// Whether other nodes could send VXLAN there.
-pub(crate) fn is_data_path(addr: &str) -> bool {
+pub(crate) fn is_usable_data_path_address(addr: &str) -> bool {
     let unusable = |addr: Ipv4Addr| addr.is_unspecified() || addr.is_multicast() || addr.is_broadcast();
     addr.parse().is_ok_and(|addr| !unusable(addr))
 }

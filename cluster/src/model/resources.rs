@@ -54,7 +54,7 @@ impl FreeResources {
     }
 
     /// How much of a kind is free.
-    pub(crate) fn amount(&self, kind: &ResourceKind) -> i64 {
+    pub(crate) fn free_amount(&self, kind: &ResourceKind) -> i64 {
         match kind {
             ResourceKind::Cpus => self.nano_cpus,
             ResourceKind::Memory => self.memory_bytes,
@@ -66,8 +66,11 @@ impl FreeResources {
     }
 
     /// The kinds of which there is less than a reservation asks for, each with what it asks for.
-    pub(crate) fn shortages<'a>(&'a self, reserved: &'a Resources) -> impl Iterator<Item = (ResourceKind, i64)> + 'a {
-        requested_amounts(reserved).filter(|(kind, amount)| self.amount(kind) < *amount)
+    pub(crate) fn find_resource_shortages<'a>(
+        &'a self,
+        reserved: &'a Resources,
+    ) -> impl Iterator<Item = (ResourceKind, i64)> + 'a {
+        requested_amounts(reserved).filter(|(kind, amount)| self.free_amount(kind) < *amount)
     }
 
     /// The node's utilization in thousandths with `fewer` such reservations removed, for the most used of the kinds
@@ -75,8 +78,8 @@ impl FreeResources {
     pub(crate) fn utilization_permille(&self, total: &Self, reserved: &Resources, fewer: usize) -> i64 {
         let fewer = i64::try_from(fewer).unwrap_or(i64::MAX);
         let taken = |(kind, amount): (ResourceKind, i64)| {
-            let total = total.amount(&kind).max(1);
-            let taken = total.saturating_sub(self.amount(&kind)).saturating_sub(amount.saturating_mul(fewer));
+            let total = total.free_amount(&kind).max(1);
+            let taken = total.saturating_sub(self.free_amount(&kind)).saturating_sub(amount.saturating_mul(fewer));
             taken.saturating_mul(1000) / total
         };
         requested_amounts(reserved).map(taken).max().unwrap_or(0)
@@ -86,7 +89,9 @@ impl FreeResources {
     pub(crate) fn has_room_for(&self, task: &Task) -> bool {
         let reserved = &task.spec.resources.reservations;
         let machine = reserved.nano_cpus <= self.nano_cpus && reserved.memory_bytes <= self.memory_bytes;
-        let Some(given) = &task.assigned_resources else { return machine && self.shortages(reserved).next().is_none() };
+        let Some(given) = &task.assigned_resources else {
+            return machine && self.find_resource_shortages(reserved).next().is_none();
+        };
         let counted = |(kind, count): (&String, &i64)| self.counted.get(kind).is_some_and(|left| left >= count);
         let named = |(kind, units): (&String, &ResourceUnits)| {
             self.named.get(kind).is_some_and(|left| units.names.iter().all(|name| left.contains(name)))
@@ -95,7 +100,7 @@ impl FreeResources {
     }
 
     /// Counts a task that is there, or will be.
-    pub(crate) fn reserve(&mut self, task: &Task) {
+    pub(crate) fn reserve_for_task(&mut self, task: &Task) {
         let reserved = &task.spec.resources.reservations;
         self.nano_cpus -= reserved.nano_cpus;
         self.memory_bytes -= reserved.memory_bytes;
@@ -112,7 +117,7 @@ impl FreeResources {
 
     /// The generic resources that a task with this reservation gets: the first names that are free, or a count. `None`
     /// when it reserves none.
-    pub(crate) fn claim(&self, reserved: &Resources) -> Option<Resources> {
+    pub(crate) fn select_generic_resources(&self, reserved: &Resources) -> Option<Resources> {
         let mut given = Resources::default();
         for (kind, count) in reserved.generic.iter().filter(|(_, count)| **count > 0) {
             match self.named.get(kind) {
@@ -148,7 +153,7 @@ mod tests {
     }
 
     fn task(free: &FreeResources, reservations: Resources) -> Task {
-        let assigned_resources = free.claim(&reservations);
+        let assigned_resources = free.select_generic_resources(&reservations);
         let resources = ResourceRequirements { reservations, ..ResourceRequirements::default() };
         Task { spec: TaskSpec { resources, ..TaskSpec::default() }, assigned_resources, ..Task::default() }
     }
@@ -158,13 +163,13 @@ mod tests {
         let mut free = node();
         let first = task(&free, reserving("GPU", 2));
         assert_eq!(first.assigned_resources.clone().unwrap().named["GPU"].names, ["a", "b"]);
-        free.reserve(&first);
-        assert_eq!(free.amount(&ResourceKind::Generic("GPU".into())), 1);
+        free.reserve_for_task(&first);
+        assert_eq!(free.free_amount(&ResourceKind::Generic("GPU".into())), 1);
         assert_eq!(task(&free, reserving("GPU", 1)).assigned_resources.unwrap().named["GPU"].names, ["c"]);
-        free.reserve(&task(&free, reserving("SSD", 1)));
-        let short: Vec<_> = free.shortages(&reserving("SSD", 2)).collect();
+        free.reserve_for_task(&task(&free, reserving("SSD", 1)));
+        let short: Vec<_> = free.find_resource_shortages(&reserving("SSD", 2)).collect();
         assert_eq!(short, [(ResourceKind::Generic("SSD".into()), 2)]);
-        assert_eq!(free.claim(&Resources { nano_cpus: 1, ..Resources::default() }), None);
+        assert_eq!(free.select_generic_resources(&Resources { nano_cpus: 1, ..Resources::default() }), None);
     }
 
     #[test]

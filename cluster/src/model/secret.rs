@@ -53,7 +53,7 @@ impl Blob {
 
     /// The assignment sent to a node for the referenced version, 0 being the current one; `None` if that version is no
     /// longer stored.
-    pub(crate) fn to_assigned(&self, version: u64) -> Option<AssignedBlob> {
+    pub(crate) fn to_node_assignment(&self, version: u64) -> Option<AssignedBlob> {
         let found = self.version(if version == 0 { self.version } else { version })?;
         let is_in_force = found.number == self.version;
         Some(AssignedBlob {
@@ -91,14 +91,26 @@ impl BlobKind {
 
 impl BlobReference {
     /// Whether its file changes while the task runs, whichever version comes.
-    pub fn is_live(&self) -> bool {
+    pub fn updates_in_running_task(&self) -> bool {
         !self.on_change.is_empty()
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `updates_in_running_task`")]
+    pub fn is_live(&self) -> bool {
+        self.updates_in_running_task()
+    }
+
     /// The signal that notifies the process of the file's new content.
-    pub fn signal<'a>(&'a self, new: &'a AssignedBlob) -> Option<&'a str> {
+    pub fn reload_signal<'a>(&'a self, new: &'a AssignedBlob) -> Option<&'a str> {
         let on_change = if new.on_change.is_empty() { &self.on_change } else { &new.on_change };
         on_change.strip_prefix("signal=")
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `reload_signal`")]
+    pub fn signal<'a>(&'a self, new: &'a AssignedBlob) -> Option<&'a str> {
+        self.reload_signal(new)
     }
 
     /// Where in the container the file is.
@@ -174,7 +186,7 @@ pub fn check_blob_references(container: &ContainerSpec) -> Result<(), BlobRefere
         if reference.mode > MODE_MAX {
             return Err(BlobReferenceError::Mode { kind, name, mode: reference.mode });
         }
-        if reference.is_live() && !is_in_place_on_change(&reference.on_change) {
+        if reference.updates_in_running_task() && !is_in_place_on_change(&reference.on_change) {
             return Err(BlobReferenceError::OnChange { kind, name, on_change: reference.on_change.clone() });
         }
         if !taken.insert(mount_point::normalised(&path)) {

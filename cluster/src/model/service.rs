@@ -231,7 +231,7 @@ impl Service {
     }
 
     /// Whether its tasks join the network.
-    pub(crate) fn is_on(&self, network_id: &str) -> bool {
+    pub(crate) fn is_attached_to_network(&self, network_id: &str) -> bool {
         self.spec.task.networks.iter().any(|network| network.target == *network_id)
     }
 
@@ -239,7 +239,7 @@ impl Service {
     /// rolled back on failure.
     fn specs_in_use(&self) -> impl Iterator<Item = &ServiceSpec> {
         let is_undone = self.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback);
-        let is_unproved = self.canary().is_some() || self.update_state() == UpdateState::Paused;
+        let is_unproved = self.unpromoted_canary_count().is_some() || self.update_state() == UpdateState::Paused;
         self.previous_spec
             .iter()
             .filter(move |_| (is_undone || is_unproved) && self.phase() != Phase::Idle)
@@ -252,12 +252,12 @@ impl Service {
     }
 
     /// The same of the routing mesh.
-    pub(crate) fn needs_mesh(&self) -> bool {
+    pub(crate) fn needs_ingress_network(&self) -> bool {
         self.specs_in_use().flat_map(|spec| &spec.endpoint.ports).any(PortConfig::is_ingress)
     }
 
     /// Whether its tasks need the secret or config, or will if its update is taken back.
-    pub(crate) fn uses_blob(&self, id: &str) -> bool {
+    pub(crate) fn uses_secret_or_config(&self, id: &str) -> bool {
         let previous = self.previous_spec.iter().filter(|_| self.phase() != Phase::Idle);
         let mut containers = previous.chain([&self.spec]).map(|spec| &spec.task.container);
         containers.any(|container| blob_references(container).any(|(_, reference)| reference.blob_id == id))
@@ -270,11 +270,11 @@ impl Service {
 
     /// Whether its tasks have volumes to stay with, and are to.
     pub(crate) fn has_volume_affinity(&self) -> bool {
-        self.spec.volume_affinity && self.spec.task.has_volumes()
+        self.spec.volume_affinity && self.spec.task.has_writable_local_volumes()
     }
 
     /// The node where the volumes of a slot are, if its tasks are to stay with them.
-    pub(crate) fn volume_node(&self, slot: u64) -> Option<&str> {
+    pub(crate) fn node_holding_slot_volumes(&self, slot: u64) -> Option<&str> {
         self.volume_nodes.get(&slot).map(String::as_str).filter(|_| self.has_volume_affinity())
     }
 
@@ -295,7 +295,7 @@ impl Service {
     }
 
     /// Whether a job's earlier iterations go on beside the present one.
-    pub(crate) fn may_overlap(&self) -> bool {
+    pub(crate) fn allows_overlapping_runs(&self) -> bool {
         self.spec.schedule.as_ref().is_some_and(|schedule| schedule.overlap == Overlap::Allow)
     }
 
@@ -333,7 +333,7 @@ impl Service {
 
     /// The first version of the specification of which the tasks are its update's. Versions, not moments: clocks of
     /// different leaders disagree.
-    pub(crate) fn update_since_version(&self) -> u64 {
+    pub(crate) fn update_start_spec_version(&self) -> u64 {
         let since = self.update_status.as_ref().map_or(0, |status| status.since_version);
         if since == 0 { self.spec_version } else { since }
     }

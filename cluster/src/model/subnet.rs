@@ -61,12 +61,12 @@ pub(crate) enum SubnetError {
 }
 
 /// Whether two networks have an address in common.
-pub(crate) fn overlap(a: &Ipv4Net, b: &Ipv4Net) -> bool {
+pub(crate) fn subnets_overlap(a: &Ipv4Net, b: &Ipv4Net) -> bool {
     a.contains(b) || b.contains(a)
 }
 
 /// The subnets of networks, each with the network's name.
-pub(crate) fn named_subnets<'a>(
+pub(crate) fn subnets_with_network_names<'a>(
     networks: impl Iterator<Item = (&'a [IpamConfig], &'a str)>,
 ) -> Vec<(Ipv4Net, &'a str)> {
     let parsed = |ipam: &IpamConfig| ipam.subnet.parse().ok();
@@ -77,7 +77,7 @@ pub(crate) fn named_subnets<'a>(
 ///
 /// # Errors
 /// If it is not a subnet, not one that can be used, or overlaps with a taken one.
-pub(crate) fn check(asked: &IpamConfig, taken: &[(Ipv4Net, &str)]) -> Result<IpamConfig, SubnetError> {
+pub(crate) fn validate_subnet(asked: &IpamConfig, taken: &[(Ipv4Net, &str)]) -> Result<IpamConfig, SubnetError> {
     if asked.subnet.is_empty() {
         let parts = [("gateway", &asked.gateway), ("range", &asked.range)];
         let reserved = asked.reserved.values().map(|address| ("aux-address", address));
@@ -122,7 +122,7 @@ pub(crate) fn check(asked: &IpamConfig, taken: &[(Ipv4Net, &str)]) -> Result<Ipa
             return Err(malformed("aux-address", text));
         }
     }
-    if let Some((other, network)) = taken.iter().find(|(other, _)| overlap(other, &subnet)) {
+    if let Some((other, network)) = taken.iter().find(|(other, _)| subnets_overlap(other, &subnet)) {
         return Err(SubnetError::Taken { subnet, other: *other, network: (*network).to_owned() });
     }
     Ok(IpamConfig { subnet: subnet.to_string(), gateway: gateway.to_string(), ..asked.clone() })
@@ -131,15 +131,15 @@ pub(crate) fn check(asked: &IpamConfig, taken: &[(Ipv4Net, &str)]) -> Result<Ipa
 /// The same for all subnets of the network `name`, which may not overlap with each other either.
 ///
 /// # Errors
-/// As [`check`].
-pub(crate) fn check_all<'a>(
+/// As [`validate_subnet`].
+pub(crate) fn validate_network_subnets<'a>(
     asked: &[IpamConfig],
     name: &'a str,
     mut taken: Vec<(Ipv4Net, &'a str)>,
 ) -> Result<Vec<IpamConfig>, SubnetError> {
     let mut checked = Vec::new();
     for one in asked {
-        let one = check(one, &taken)?;
+        let one = validate_subnet(one, &taken)?;
         taken.extend(one.subnet.parse::<Ipv4Net>().map(|subnet| (subnet, name)));
         checked.push(one);
     }
@@ -158,14 +158,14 @@ mod tests {
     fn a_subnet_is_completed_or_refused_with_the_reason() {
         let net = |text: &str| text.parse::<Ipv4Net>().unwrap();
         let taken = [(net("10.1.0.0/16"), "app")];
-        let good = check(&asked("10.0.0.7/24", "", "10.0.0.128/25"), &taken).unwrap();
+        let good = validate_subnet(&asked("10.0.0.7/24", "", "10.0.0.128/25"), &taken).unwrap();
         assert_eq!(good, asked("10.0.0.0/24", "10.0.0.1", "10.0.0.128/25"));
-        assert_eq!(check(&IpamConfig::default(), &taken), Ok(IpamConfig::default()));
+        assert_eq!(validate_subnet(&IpamConfig::default(), &taken), Ok(IpamConfig::default()));
         let reserved = |address: &str| {
             let reserved = [("router".to_owned(), address.to_owned())].into();
             IpamConfig { reserved, ..asked("10.0.0.0/24", "", "") }
         };
-        assert!(check(&reserved("10.0.0.2"), &taken).unwrap().reserved.contains_key("router"));
+        assert!(validate_subnet(&reserved("10.0.0.2"), &taken).unwrap().reserved.contains_key("router"));
         for (bad, words) in [
             (reserved("10.0.1.2"), "aux-address 10.0.1.2 is not in subnet 10.0.0.0/24"),
             (reserved("10.0.0.1"), "invalid aux-address \"10.0.0.1\""),
@@ -181,11 +181,11 @@ mod tests {
             (asked("10.1.2.0/24", "", ""), "subnet 10.1.2.0/24 overlaps with 10.1.0.0/16 of network app"),
             (asked("10.0.0.0/8", "", ""), "subnet 10.0.0.0/8 overlaps with 10.1.0.0/16 of network app"),
         ] {
-            assert_eq!(check(&bad, &taken).unwrap_err().to_string(), words);
+            assert_eq!(validate_subnet(&bad, &taken).unwrap_err().to_string(), words);
         }
         let several = [asked("10.0.0.0/24", "", ""), asked("10.0.1.0/24", "", ""), asked("10.0.0.128/25", "", "")];
-        assert_eq!(check_all(&several[..2], "new", taken.to_vec()).unwrap()[1].gateway, "10.0.1.1");
-        let refused = check_all(&several, "new", taken.to_vec()).unwrap_err().to_string();
+        assert_eq!(validate_network_subnets(&several[..2], "new", taken.to_vec()).unwrap()[1].gateway, "10.0.1.1");
+        let refused = validate_network_subnets(&several, "new", taken.to_vec()).unwrap_err().to_string();
         assert_eq!(refused, "subnet 10.0.0.128/25 overlaps with 10.0.0.0/24 of network new");
     }
 }

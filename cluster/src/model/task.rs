@@ -69,7 +69,7 @@ pub struct RestartPolicy {
 
 impl RestartPolicy {
     /// Restart backoff: nanoseconds before the next task runs, after this many consecutive failures.
-    pub(crate) fn delay_after(&self, failures: u32) -> i64 {
+    pub(crate) fn backoff_after_failures(&self, failures: u32) -> i64 {
         let delay = self.delay_ns.unwrap_or(RESTART_DELAY_DEFAULT_NS).max(0);
         let longest = self.delay_max_ns.unwrap_or(delay).max(delay);
         delay.saturating_mul(1 << failures.saturating_sub(1).min(62)).min(longest)
@@ -115,7 +115,7 @@ pub struct TaskSpec {
 impl TaskSpec {
     /// Whether it writes to volumes or directories that others may have, too: where they lie is not known here, and two
     /// of its tasks at once might write to the same files.
-    fn shares_files(&self) -> bool {
+    fn writes_shared_mounts(&self) -> bool {
         let is_shared = |mount: &Mount| {
             matches!(mount.r#type(), MountType::Bind | MountType::Volume)
                 && !mount.source.is_empty()
@@ -125,12 +125,12 @@ impl TaskSpec {
     }
 
     /// Whether one of its tasks has to be stopped before another is started in its place, also where that is elsewhere.
-    pub(crate) fn never_overlaps(&self) -> bool {
-        self.single || self.shares_files()
+    pub(crate) fn requires_stop_before_replacement(&self) -> bool {
+        self.single || self.writes_shared_mounts()
     }
 
     /// Whether it writes to volumes that its node keeps after it.
-    pub(crate) fn has_volumes(&self) -> bool {
+    pub(crate) fn has_writable_local_volumes(&self) -> bool {
         let is_kept = |mount: &Mount| {
             mount.r#type() == MountType::Volume
                 && !mount.source.is_empty()
@@ -146,12 +146,12 @@ impl TaskSpec {
     }
 
     /// For how many nanoseconds a task that is to stop keeps its connections at most.
-    pub(crate) fn drain_ns(&self) -> i64 {
+    pub(crate) fn connection_drain_timeout_ns(&self) -> i64 {
         self.stop_drain_ns.unwrap_or(STOP_DRAIN_DEFAULT_NS).max(0)
     }
 
     /// Nanoseconds between the stop signal and the end by force.
-    pub(crate) fn grace_ns(&self) -> i64 {
+    pub(crate) fn stop_grace_period_ns(&self) -> i64 {
         self.container.stop_grace_period_ns.unwrap_or(GRACE_DEFAULT_NS)
     }
 }
@@ -274,8 +274,14 @@ impl Task {
     }
 
     /// Orders the tasks of a slot, oldest first, regardless of the clocks of the leaders that created them.
-    pub fn age(&self) -> (u64, i64, &TaskId) {
+    pub fn creation_order_key(&self) -> (u64, i64, &TaskId) {
         (self.made_at_version, self.meta.created_at_ns, &self.id)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `creation_order_key`")]
+    pub fn age(&self) -> (u64, i64, &TaskId) {
+        self.creation_order_key()
     }
 
     /// Since when it waits to be made RUNNING, in nanoseconds since the epoch.
@@ -304,7 +310,7 @@ impl Task {
     }
 
     /// Consecutive failures in its slot, this task included.
-    pub(crate) fn failures_so_far(&self) -> u32 {
+    pub(crate) fn consecutive_failure_count(&self) -> u32 {
         match self.state() {
             TaskState::Complete => 0,
             _ if self.was_ended_by_platform() => self.failures,
@@ -322,7 +328,7 @@ impl Task {
     /// when the next is made.
     pub fn crash_loop_until_ns(&self) -> Option<i64> {
         let waits = self.desired_state == TaskState::Ready && self.not_before_ns != 0;
-        (waits && self.failures_so_far() > 1).then_some(self.not_before_ns)
+        (waits && self.consecutive_failure_count() > 1).then_some(self.not_before_ns)
     }
 
     /// When it last made progress, in nanoseconds since the epoch; `None` if it runs or is not meant to.
@@ -342,12 +348,18 @@ impl Task {
     }
 
     /// Whether it is meant to run, now or soon.
-    pub fn is_wanted(&self) -> bool {
+    pub fn is_desired_to_run(&self) -> bool {
         self.desired_state <= TaskState::Running
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `is_desired_to_run`")]
+    pub fn is_wanted(&self) -> bool {
+        self.is_desired_to_run()
+    }
+
     /// Whether another task is to take its place, on another node.
-    pub(crate) fn is_leaving(&self) -> bool {
+    pub(crate) fn is_moving_to_other_node(&self) -> bool {
         !self.node_id.is_empty() && !self.preferred_node.is_empty() && self.preferred_node != self.node_id
     }
 
@@ -357,12 +369,12 @@ impl Task {
     pub fn should_stop_rebalance<'a>(tasks: impl IntoIterator<Item = &'a Self>, requested_at_ns: i64) -> bool {
         let tasks: Vec<&Self> = tasks.into_iter().filter(|task| task.desired_state < TaskState::Remove).collect();
         let filled: BTreeSet<TaskSlot> =
-            tasks.iter().filter(|task| task.is_wanted()).map(|task| task.task_slot()).collect();
+            tasks.iter().filter(|task| task.is_desired_to_run()).map(|task| task.task_slot()).collect();
         tasks.iter().any(|task| match task.state() {
             TaskState::Failed | TaskState::Complete if task.status.running_at_ns != 0 => {
                 task.meta.created_at_ns >= requested_at_ns || !filled.contains(&task.task_slot())
             }
-            _ => task.is_wanted() && !task.is_up() && task.failures > 0,
+            _ => task.is_desired_to_run() && !task.is_running_as_desired() && task.failures > 0,
         })
     }
 
@@ -373,8 +385,8 @@ impl Task {
     }
 
     /// Whether it runs, and is meant to.
-    pub(crate) fn is_up(&self) -> bool {
-        self.state() == TaskState::Running && self.is_wanted()
+    pub(crate) fn is_running_as_desired(&self) -> bool {
+        self.state() == TaskState::Running && self.is_desired_to_run()
     }
 
     /// Whether its container ever ran, as far as is known.
@@ -391,12 +403,12 @@ impl Task {
     }
 
     /// Whether its reservation on its node is kept for the next task in its slot.
-    pub(crate) fn passes_on_reservation(&self) -> bool {
+    pub(crate) fn keeps_reservation_for_successor(&self) -> bool {
         self.has_started() && self.job_iteration.is_none()
     }
 
     /// Whether its container runs, and its health check has yet to say how it is.
-    pub(crate) fn is_starting_up(&self) -> bool {
+    pub(crate) fn awaits_first_health_check(&self) -> bool {
         self.state() == TaskState::Starting && self.status.container.as_ref().is_some_and(|it| it.pid != 0)
     }
 
@@ -411,7 +423,7 @@ impl Task {
     }
 
     /// Whether it has an address on the network, or had one.
-    pub(crate) fn is_on(&self, network_id: &str) -> bool {
+    pub(crate) fn is_attached_to_network(&self, network_id: &str) -> bool {
         self.networks.iter().any(|network| network.network_id == *network_id)
     }
 
@@ -475,8 +487,8 @@ impl Task {
     }
 
     /// The task in a later state; `None` if that would not be later.
-    pub(crate) fn advanced(&self, state: TaskState, message: &str, now_ns: i64) -> Option<Self> {
-        Some(Self { status: self.status.advance(state, message, now_ns)?, ..self.clone() })
+    pub(crate) fn with_later_state(&self, state: TaskState, message: &str, now_ns: i64) -> Option<Self> {
+        Some(Self { status: self.status.with_later_state(state, message, now_ns)?, ..self.clone() })
     }
 }
 
@@ -488,7 +500,7 @@ impl TaskStatus {
 
     /// The status in a later state, without an error; `None` if that would not be later: a state never goes back.
     /// What is known of the container stays. `now_ns` is in nanoseconds since the epoch.
-    pub(crate) fn advance(&self, state: TaskState, message: &str, now_ns: i64) -> Option<Self> {
+    pub(crate) fn with_later_state(&self, state: TaskState, message: &str, now_ns: i64) -> Option<Self> {
         if state <= self.state {
             return None;
         }
@@ -496,7 +508,7 @@ impl TaskStatus {
             state,
             timestamp_ns: now_ns,
             applied_at_ns: now_ns,
-            running_at_ns: self.running_at_after(state, now_ns),
+            running_at_ns: self.first_running_time_ns(state, now_ns),
             message: message.to_owned(),
             err: String::new(),
             ..self.clone()
@@ -505,18 +517,18 @@ impl TaskStatus {
 
     /// The status with its node's report applied; `None` if nothing changes or a node may not report that state.
     /// `now_ns` is the leader's clock in nanoseconds since the epoch.
-    pub(crate) fn with_report(&self, report: &Self, now_ns: i64) -> Option<Self> {
+    pub(crate) fn with_node_report(&self, report: &Self, now_ns: i64) -> Option<Self> {
         if !(TaskState::Accepted..=TaskState::Rejected).contains(&report.state) {
             return None;
         }
-        let next = match self.advance(report.state, &report.message, now_ns) {
+        let next = match self.with_later_state(report.state, &report.message, now_ns) {
             Some(next) => {
                 Self { applied_at_ns: next.applied_at_ns, running_at_ns: next.running_at_ns, ..report.clone() }
             }
             // A report in the same state is about details: the time stays that of the state.
             None if report.state == self.state && self.state <= TaskState::Running => Self {
                 applied_at_ns: self.applied_at_ns,
-                running_at_ns: self.running_at_after(report.state, now_ns),
+                running_at_ns: self.first_running_time_ns(report.state, now_ns),
                 timestamp_ns: self.timestamp_ns,
                 ..report.clone()
             },
@@ -525,7 +537,7 @@ impl TaskStatus {
         (next != *self).then_some(next)
     }
 
-    fn running_at_after(&self, state: TaskState, now_ns: i64) -> i64 {
+    fn first_running_time_ns(&self, state: TaskState, now_ns: i64) -> i64 {
         if state == TaskState::Running && self.running_at_ns == 0 { now_ns } else { self.running_at_ns }
     }
 }
@@ -540,7 +552,8 @@ mod tests {
 
     #[test]
     fn the_delay_doubles_up_to_its_limit() {
-        let seconds = |policy: RestartPolicy| [0, 1, 2, 3, 4, 5, 99].map(|n| policy.delay_after(n) / SECOND_NS);
+        let seconds =
+            |policy: RestartPolicy| [0, 1, 2, 3, 4, 5, 99].map(|n| policy.backoff_after_failures(n) / SECOND_NS);
         let growing = RestartPolicy { delay_max_ns: Some(RESTART_DELAY_MAX_DEFAULT_NS), ..RestartPolicy::default() };
         assert_eq!(seconds(growing), [5, 5, 10, 20, 40, 60, 60]);
         assert_eq!(seconds(RestartPolicy::default()), [5; 7], "as an older release stored it");
@@ -557,14 +570,14 @@ mod tests {
                 applied_at_ns: (1 + ran_s) * SECOND_NS,
                 ..TaskStatus::default()
             };
-            Task { failures: 3, status, ..Task::default() }.failures_so_far()
+            Task { failures: 3, status, ..Task::default() }.consecutive_failure_count()
         };
         assert_eq!(ended(TaskState::Failed, 29), 4);
         assert_eq!(ended(TaskState::Failed, 30), 1);
         assert_eq!(ended(TaskState::Complete, 1), 0);
         assert_eq!(ended(TaskState::Running, 1), 3, "its node is lost");
         let never_ran = TaskStatus { state: TaskState::Rejected, applied_at_ns: 1 << 60, ..TaskStatus::default() };
-        assert_eq!(Task { status: never_ran, ..Task::default() }.failures_so_far(), 1);
+        assert_eq!(Task { status: never_ran, ..Task::default() }.consecutive_failure_count(), 1);
     }
 
     #[test]
@@ -580,31 +593,31 @@ mod tests {
     #[test]
     fn a_state_only_goes_on_and_remembers_when_it_ran() {
         let created = TaskStatus { err: "no address".into(), ..TaskStatus::created(1) };
-        let pending = created.advance(TaskState::Pending, "pending", 2).unwrap();
+        let pending = created.with_later_state(TaskState::Pending, "pending", 2).unwrap();
         assert_eq!((pending.state, pending.applied_at_ns, pending.err.as_str()), (TaskState::Pending, 2, ""));
-        assert_eq!(pending.advance(TaskState::Pending, "again", 3), None);
-        assert_eq!(pending.advance(TaskState::New, "back", 3), None);
-        let running = pending.advance(TaskState::Running, "started", 4).unwrap();
-        let failed = running.advance(TaskState::Failed, "failed", 5).unwrap();
+        assert_eq!(pending.with_later_state(TaskState::Pending, "again", 3), None);
+        assert_eq!(pending.with_later_state(TaskState::New, "back", 3), None);
+        let running = pending.with_later_state(TaskState::Running, "started", 4).unwrap();
+        let failed = running.with_later_state(TaskState::Failed, "failed", 5).unwrap();
         assert_eq!((failed.running_at_ns, failed.applied_at_ns), (4, 5));
     }
 
     #[test]
     fn a_report_only_grows_and_the_end_is_final() {
-        let running = status(TaskState::Starting).with_report(&status(TaskState::Running), 5).unwrap();
+        let running = status(TaskState::Starting).with_node_report(&status(TaskState::Running), 5).unwrap();
         assert_eq!(running.running_at_ns, 5);
-        assert_eq!(running.with_report(&status(TaskState::Starting), 6), None);
-        let ended = running.with_report(&status(TaskState::Failed), 7).unwrap();
+        assert_eq!(running.with_node_report(&status(TaskState::Starting), 6), None);
+        let ended = running.with_node_report(&status(TaskState::Failed), 7).unwrap();
         assert_eq!((ended.running_at_ns, ended.applied_at_ns), (5, 7));
         let again = TaskStatus { message: "again".into(), ..status(TaskState::Failed) };
-        assert_eq!(ended.with_report(&again, 8), None);
+        assert_eq!(ended.with_node_report(&again, 8), None);
     }
 
     #[test]
     fn a_node_can_neither_assign_nor_orphan() {
-        assert_eq!(status(TaskState::Assigned).with_report(&status(TaskState::Assigned), 1), None);
-        assert_eq!(status(TaskState::Running).with_report(&status(TaskState::Orphaned), 1), None);
+        assert_eq!(status(TaskState::Assigned).with_node_report(&status(TaskState::Assigned), 1), None);
+        assert_eq!(status(TaskState::Running).with_node_report(&status(TaskState::Orphaned), 1), None);
         // REMOVE lies between REJECTED and ORPHANED, and is no observed state.
-        assert_eq!(status(TaskState::Running).with_report(&status(TaskState::Remove), 1), None);
+        assert_eq!(status(TaskState::Running).with_node_report(&status(TaskState::Remove), 1), None);
     }
 }

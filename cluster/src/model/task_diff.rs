@@ -29,7 +29,7 @@ pub fn within_new_limit<'a>(
     let limit = service.spec.task.placement.max_replicas_per_node;
     let (kept, mut others): (Vec<&Task>, Vec<&Task>) =
         tasks.iter().partition(|task| task.spec.placement.max_replicas_per_node == limit);
-    others.sort_by_key(|task| (!task.is_up(), task.slot));
+    others.sort_by_key(|task| (!task.is_running_as_desired(), task.slot));
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     kept.iter().for_each(|task| *counts.entry(task.node_id.as_str()).or_default() += 1);
     let mut adopted = Vec::new();
@@ -65,7 +65,7 @@ pub(crate) fn updated_in_place(service: &Service, task: &Task, node: Option<&Nod
     }
     if is_dirty(service, task, node) {
         let with_ports = with_new_ports(service, task, node);
-        return with_new_files(service, with_ports.as_ref().unwrap_or(task)).or(with_ports);
+        return with_updated_secret_versions(service, with_ports.as_ref().unwrap_or(task)).or(with_ports);
     }
     let mut renewed = task.clone();
     if task.spec != service.spec.task {
@@ -111,12 +111,13 @@ fn with_new_ports(service: &Service, task: &Task, node: Option<&Node>) -> Option
 }
 
 /// A secret or a config that is swapped in place does not wait for an update, which may have put it elsewhere among the others.
-fn with_new_files(service: &Service, task: &Task) -> Option<Task> {
+fn with_updated_secret_versions(service: &Service, task: &Task) -> Option<Task> {
     let (wanted, mut swapped) = (&service.spec.task.container, None);
     for new in wanted.secrets.iter().chain(&wanted.configs).filter(|new| new.in_place) {
         let container = &mut swapped.get_or_insert_with(|| task.clone()).spec.container;
         let own = container.secrets.iter_mut().chain(&mut container.configs);
-        own.filter(|own| own.blob_id == new.blob_id && !own.is_live()).for_each(|own| update_file_version(own, new));
+        own.filter(|own| own.blob_id == new.blob_id && !own.updates_in_running_task())
+            .for_each(|own| update_secret_version(own, new));
     }
     swapped.filter(|swapped| swapped != task)
 }
@@ -137,7 +138,7 @@ fn spec_updated_in_place(wanted: &TaskSpec, task: &Task, node: Option<&Node>) ->
         (&mut spec.container.configs, &wanted.container.configs),
     ];
     for (present, wanted) in containers {
-        present.iter_mut().zip(wanted).for_each(|(present, wanted)| update_file_version(present, wanted));
+        present.iter_mut().zip(wanted).for_each(|(present, wanted)| update_secret_version(present, wanted));
     }
     // An unreachable node still follows its previous assignment.
     if task.node_id.is_empty() || node.is_some_and(|node| !node.is_down()) {
@@ -163,7 +164,7 @@ fn spec_updated_in_place(wanted: &TaskSpec, task: &Task, node: Option<&Node>) ->
 }
 
 /// Switches a file to the wanted version, if that is marked as in-place.
-fn update_file_version(present: &mut BlobReference, wanted: &BlobReference) {
+fn update_secret_version(present: &mut BlobReference, wanted: &BlobReference) {
     if wanted.in_place || wanted.version == present.version {
         (present.version, present.in_place) = (wanted.version, wanted.in_place);
     }

@@ -81,7 +81,7 @@ impl Service {
     }
 
     /// How many slots are the canary of the update that is under way or waits; `None` where it is not one, or promoted.
-    pub(crate) fn canary(&self) -> Option<usize> {
+    pub(crate) fn unpromoted_canary_count(&self) -> Option<usize> {
         let is_on = matches!(self.update_state(), UpdateState::Updating | UpdateState::Canary);
         let promoted = self.update_status.as_ref().is_some_and(|status| status.promoted);
         let canary = self.spec.update.map_or(0, |config| config.canary);
@@ -89,17 +89,17 @@ impl Service {
     }
 
     /// The ID of the node on which a slot's tasks must run, if there is only one.
-    pub(crate) fn required_node<'a>(&'a self, place: &'a TaskSlot) -> Option<&'a str> {
+    pub(crate) fn required_node_for_slot<'a>(&'a self, place: &'a TaskSlot) -> Option<&'a str> {
         match place {
             TaskSlot::Node(id) => Some(id.as_str()),
-            TaskSlot::Slot(number) => self.volume_node(*number),
+            TaskSlot::Slot(number) => self.node_holding_slot_volumes(*number),
         }
     }
 
     /// Whether an update skips a slot: its next task could only run on `node`, which accepts none.
     pub fn update_skips_slot(&self, place: &TaskSlot, node: &Node) -> bool {
-        let takes_none = node.spec.availability != NodeAvailability::Active || node.cannot_write();
-        takes_none && self.required_node(place) == Some(node.id.as_str())
+        let takes_none = node.spec.availability != NodeAvailability::Active || node.has_disk_error();
+        takes_none && self.required_node_for_slot(place) == Some(node.id.as_str())
     }
 
     #[doc(hidden)]
@@ -109,14 +109,14 @@ impl Service {
     }
 
     /// Whether tasks that an update has not reached yet come back as they were.
-    pub(crate) fn is_update_held(&self) -> bool {
-        self.phase() == Phase::Paused || self.canary().is_some()
+    pub(crate) fn is_rollout_paused_or_canary(&self) -> bool {
+        self.phase() == Phase::Paused || self.unpromoted_canary_count().is_some()
     }
 
     /// The service as it was before its canary, or before an update that `has_failed`. Other slots are still filled
     /// from it.
-    pub(crate) fn before_update(&self, has_failed: bool) -> Option<Self> {
-        let is_unproved = self.canary().is_some() || has_failed;
+    pub(crate) fn with_pre_update_spec(&self, has_failed: bool) -> Option<Self> {
+        let is_unproved = self.unpromoted_canary_count().is_some() || has_failed;
         let spec = self.previous_spec.as_ref().filter(|_| is_unproved)?.clone();
         Some(Self { spec, spec_version: self.previous_spec_version, ..self.clone() })
     }

@@ -22,7 +22,7 @@ use super::layout::{Layout, file_error, remove_dir};
 use super::leader_proxy::LeaderProxy;
 use super::local::StartResponder;
 use super::manager::{Manager, ManagerDeps, Membership};
-use super::setup::bind;
+use super::setup::bind_manager_port;
 use super::state::{NodeFiles, State, StoredManager as KnownManager};
 use super::{NodeConfig, NodeError};
 use crate::agent::{Agent, AgentConfig};
@@ -31,7 +31,7 @@ use crate::api::dispatcher_client::DispatcherClient;
 use crate::api::{self, InfoResponse, InitResponse, JoinResponse, LocalState, SessionMessage};
 use crate::ca::ExternalCaClient;
 use crate::env::Clock;
-use crate::error::{chain, kind_of};
+use crate::error::{error_kind_of_status, format_error_chain};
 use crate::executor::ExecutorError;
 use crate::images::ImageExchange;
 use crate::model::{NodeAuthority, NodeRole};
@@ -86,11 +86,11 @@ impl ActiveNode {
     ) -> Result<Arc<Self>, NodeError> {
         files.recover_raft_reset()?;
         let state = files.load_state()?;
-        let tls = Arc::new(Tls::new(files.credentials(&config.surroundings.clock)?));
+        let tls = Arc::new(Tls::new(files.load_tls_credentials(&config.surroundings.clock)?));
         let peers = Arc::new(Peers::new(tls.clone(), config.timing, config.surroundings.clock.clone()));
         let managers = {
             let clock = config.surroundings.clock.clone();
-            let managers = Managers::new(peers.clone(), &state.node_id, state.peers(), config.timing, clock);
+            let managers = Managers::new(peers.clone(), &state.node_id, state.manager_peers(), config.timing, clock);
             Arc::new(managers.with_fallback_addrs(state.detours.clone()))
         };
         let active = Arc::new(Self {
@@ -114,21 +114,21 @@ impl ActiveNode {
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         });
-        if let Err(error) = active.self_issue_if_invalid().await {
-            tracing::error!(error = %chain(&error), "the node's certificate cannot be used");
+        if let Err(error) = active.self_issue_certificate_if_invalid().await {
+            tracing::error!(error = %format_error_chain(&error), "the node's certificate cannot be used");
         }
         if active.role() == NodeRole::Manager
             && let Err(error) = active.start_manager(listener).await
         {
             // The worker's part goes on; the loop below tries again.
-            tracing::error!(error = %chain(&error), "the manager cannot run");
-            active.set_error(chain(&error));
+            tracing::error!(error = %format_error_chain(&error), "the manager cannot run");
+            active.set_error(format_error_chain(&error));
         }
         active.publish_trust_status();
         active.start_worker();
         active.tasks.spawn(active.clone().reconcile_role());
         active.tasks.spawn(active.clone().run_certificate_renewal());
-        active.tasks.spawn(active.clone().watch_addresses());
+        active.tasks.spawn(active.clone().watch_host_address_changes());
         Ok(active)
     }
 
@@ -141,13 +141,14 @@ impl ActiveNode {
     }
 
     /// The proxy to the manager's services, if this node is a manager.
-    pub(super) fn gate(&self) -> Option<LeaderProxy> {
+    pub(super) fn leader_proxy(&self) -> Option<LeaderProxy> {
         self.manager.borrow().as_ref().map(|manager| manager.leader_proxy())
     }
 
     /// What keeps it from being the manager that its certificate says it is.
     pub(super) fn manager_error(&self) -> Option<String> {
-        let reason = Some(get(&self.error)).filter(|error| !error.is_empty() && self.role() == NodeRole::Manager)?;
+        let reason = Some(get_locked_string(&self.error))
+            .filter(|error| !error.is_empty() && self.role() == NodeRole::Manager)?;
         Some(format!("This manager does not work: {reason}"))
     }
 
@@ -164,7 +165,7 @@ impl ActiveNode {
 
     /// Who this node is.
     pub(super) fn identity(&self) -> Caller {
-        self.tls.current().identity.clone()
+        self.tls.current_credentials().identity.clone()
     }
 
     /// The connections to the managers.
@@ -173,20 +174,20 @@ impl ActiveNode {
     }
 
     /// What `skep info` shows.
-    pub(super) fn info(&self) -> InfoResponse {
+    pub(super) fn swarm_info(&self) -> InfoResponse {
         let state = self.state().clone();
         let manager = self.manager.borrow().clone();
         let certificate = self.certificate_error().unwrap_or_default();
-        let errors = [certificate, get(&self.error), get(&self.worker_error)];
+        let errors = [certificate, get_locked_string(&self.error), get_locked_string(&self.worker_error)];
         let error = errors.into_iter().filter(|error| !error.is_empty()).collect::<Vec<_>>().join("; ");
-        let joined = manager.as_ref().is_none_or(|m| *m.membership().borrow() == Membership::Member);
+        let joined = manager.as_ref().is_none_or(|m| *m.watch_raft_membership().borrow() == Membership::Member);
         let mut info = InfoResponse {
             node_id: state.node_id.clone(),
             node_addr: state.data_path_addr.clone(),
             cluster_id: state.cluster_id.clone(),
             control_available: manager.is_some(),
-            managers: self.managers.known(),
-            unlock_version: self.files.keys().lock_version(),
+            managers: self.managers.known_managers(),
+            unlock_version: self.files.keys().autolock_version(),
             error,
             ..InfoResponse::default()
         };
@@ -197,7 +198,7 @@ impl ActiveNode {
         });
         // The cause comes before its consequences.
         if info.error.is_empty() {
-            info.error = get(&self.address_trouble);
+            info.error = get_locked_string(&self.address_trouble);
         }
         if info.error.is_empty() {
             info.error = manager.as_ref().map(|manager| manager.address_error()).unwrap_or_default();
@@ -216,7 +217,7 @@ impl ActiveNode {
             info.manager_count = u32::try_from(managers).unwrap_or(u32::MAX);
             info.external_cas = view.cluster().map(|found| found.spec.external_cas.clone()).unwrap_or_default();
             info.set_placement_strategy(view.cluster().map(|found| found.placement_strategy()).unwrap_or_default());
-            info.error = match &*manager.membership().borrow() {
+            info.error = match &*manager.watch_raft_membership().borrow() {
                 Membership::Joining(reason) if info.error.is_empty() && info.state() == LocalState::Pending => {
                     reason.clone()
                 }
@@ -232,14 +233,14 @@ impl ActiveNode {
     /// Answers an init or a join once the node has become what was asked for.
     pub(super) async fn respond_when_ready(self: Arc<Self>, answer: StartResponder) {
         match answer {
-            StartResponder::Init(answer) => answer.send(self.wait_for_swarm().await),
+            StartResponder::Init(answer) => answer.send(self.wait_for_swarm_init().await),
             StartResponder::Join(answer) => answer.send(self.wait_for_membership().await),
         }
     }
 
-    async fn wait_for_swarm(&self) -> Result<InitResponse, NodeError> {
+    async fn wait_for_swarm_init(&self) -> Result<InitResponse, NodeError> {
         let manager = self.manager.borrow().clone();
-        let manager = manager.ok_or_else(|| NodeError::refused(ErrorKind::Internal, self.info().error))?;
+        let manager = manager.ok_or_else(|| NodeError::refused(ErrorKind::Internal, self.swarm_info().error))?;
         let mut views = manager.raft().watch();
         let ready =
             self.clock().timeout(self.config.timing.request_timeout(), views.wait_for(|view| view.cluster().is_some()));
@@ -253,7 +254,7 @@ impl ActiveNode {
                 ));
             }
         };
-        let _ = manager.membership().wait_for(|membership| *membership == Membership::Member).await;
+        let _ = manager.watch_raft_membership().wait_for(|membership| *membership == Membership::Member).await;
         self.wait_for_autolock(&view).await?;
         let root = view.cluster().and_then(|cluster| cluster.root_ca.clone());
         Ok(InitResponse {
@@ -280,7 +281,7 @@ impl ActiveNode {
             if identity.role == NodeRole::Manager {
                 let mut manager = self.manager.subscribe();
                 let running = manager.wait_for(Option::is_some).await.ok()?.clone()?;
-                running.membership().wait_for(|m| *m == Membership::Member).await.ok()?;
+                running.watch_raft_membership().wait_for(|m| *m == Membership::Member).await.ok()?;
             }
             self.session.subscribe().wait_for(Option::is_some).await.ok()?;
             Some(())
@@ -309,7 +310,7 @@ impl ActiveNode {
     /// # Errors
     /// If a manager would leave without `force`, or files cannot be removed: then [`ActiveNode::is_stopped`], and the node is
     /// still in the swarm.
-    pub(super) async fn leave(&self, force: bool, layout: &Layout) -> Result<Option<String>, NodeError> {
+    pub(super) async fn leave_swarm(&self, force: bool, layout: &Layout) -> Result<Option<String>, NodeError> {
         if !force {
             self.wait_for_demotion().await;
         }
@@ -335,8 +336,8 @@ impl ActiveNode {
             }
         }
         self.stop().await;
-        self.sign_off().await;
-        if let Err(error) = self.clean_up_host().await {
+        self.notify_leader_of_leave().await;
+        if let Err(error) = self.remove_swarm_containers_and_networks().await {
             // The others do not count on this node any more: it must not stay half a member for a container's sake.
             warnings.push(format!(
                 "this node left, but not all of its tasks' containers and networks could be removed ({error}): see \
@@ -352,23 +353,27 @@ impl ActiveNode {
         self.stop.is_cancelled()
     }
 
-    async fn clean_up_host(&self) -> Result<(), ExecutorError> {
+    async fn remove_swarm_containers_and_networks(&self) -> Result<(), ExecutorError> {
         for _ in 1..CLEAR_ATTEMPTS {
             match self.config.executor.leave().await {
                 Ok(()) => return Ok(()),
                 Err(error) => tracing::warn!(%error, "cannot remove the swarm's containers and networks; retrying"),
             }
-            self.clock().sleep(self.config.timing.scale(1000)).await;
+            self.clock().sleep(self.config.timing.scaled_millis(1000)).await;
         }
         self.config.executor.leave().await
     }
 
     /// Notifies the leader, so that no more traffic is sent here before the containers are removed. If that fails, the
     /// others wait for the heartbeat timeout.
-    async fn sign_off(&self) {
+    async fn notify_leader_of_leave(&self) {
         let asking = async {
-            for _ in self.managers.known() {
-                let channel = self.managers.channel(ConnectionKind::Calls).await.map_err(|error| error.to_string())?;
+            for _ in self.managers.known_managers() {
+                let channel = self
+                    .managers
+                    .current_manager_channel(ConnectionKind::Calls)
+                    .await
+                    .map_err(|error| error.to_string())?;
                 match DispatcherClient::new(channel).sign_off(api::SignOffRequest {}).await {
                     Ok(_) => return Ok(()),
                     Err(status) => {
@@ -382,7 +387,7 @@ impl ActiveNode {
             }
             Err("no manager answers".to_owned())
         };
-        let asked = self.clock().timeout(self.config.timing.scale(3000), asking).await;
+        let asked = self.clock().timeout(self.config.timing.scaled_millis(3000), asking).await;
         match asked.unwrap_or_else(|_| Err("no answer in time".into())) {
             Ok(()) => self.clock().sleep(crate::agent::DRAIN_DEFAULT).await,
             Err(reason) => tracing::info!(reason, "left the swarm without notifying the leader"),
@@ -406,15 +411,15 @@ impl ActiveNode {
 
     /// Whether the leader has this node as a worker, or is about to.
     async fn is_demoted(&self) -> bool {
-        let Ok(channel) = self.managers.channel(ConnectionKind::Calls).await else { return false };
+        let Ok(channel) = self.managers.current_manager_channel(ConnectionKind::Calls).await else { return false };
         let mut request = tonic::Request::new(api::GetNodeRequest { r#ref: self.identity().node_id.into() });
-        request.set_timeout(self.config.timing.scale(3000));
+        request.set_timeout(self.config.timing.scaled_millis(3000));
         match ControlClient::new(channel).get_node(request).await {
             Ok(answer) => {
                 let spec = answer.into_inner().node.and_then(|node| node.spec);
                 spec.is_some_and(|spec| spec.desired_role() == NodeRole::Worker)
             }
-            Err(status) => kind_of(&status) == ErrorKind::NotAManager,
+            Err(status) => error_kind_of_status(&status) == ErrorKind::NotAManager,
         }
     }
 
@@ -456,7 +461,7 @@ impl ActiveNode {
     }
 
     fn role(&self) -> NodeRole {
-        self.tls.current().identity.role
+        self.tls.current_credentials().identity.role
     }
 
     fn state(&self) -> std::sync::MutexGuard<'_, State> {
@@ -464,7 +469,7 @@ impl ActiveNode {
     }
 
     fn set_error(&self, error: String) {
-        set(&self.error, error);
+        set_locked_string(&self.error, error);
     }
 
     fn start_worker(self: &Arc<Self>) {
@@ -476,12 +481,13 @@ impl ActiveNode {
         while !self.stop.is_cancelled() {
             let stop = self.stop.child_token();
             *self.worker.lock().unwrap_or_else(PoisonError::into_inner) = stop.clone();
-            join3(self.run_worker(stop.clone()), self.serve_nodes(stop.clone()), self.announce_new_address(stop)).await;
+            join3(self.run_worker(stop.clone()), self.serve_node_port(stop.clone()), self.announce_new_address(stop))
+                .await;
         }
     }
 
     /// Serves the node port: images for other nodes, managers' new addresses and upgrades.
-    async fn serve_nodes(self: &Arc<Self>, stop: CancellationToken) {
+    async fn serve_node_port(self: &Arc<Self>, stop: CancellationToken) {
         let Some(shelf) = self.config.executor.shelf() else { return };
         let clock = self.config.surroundings.clock.clone();
         let exchange = ImageExchange::new(shelf, self.managers.clone(), self.tls.clone(), self.config.timing, clock);
@@ -489,7 +495,7 @@ impl ActiveNode {
         let addr = super::addresses::node_port_address(&self.state());
         let services =
             self.address_change_routes().add_service(api::upgrade_server::UpgradeServer::from_arc(Arc::clone(self)));
-        exchange.run(&addr, services, self.session.subscribe(), stop).await;
+        exchange.serve_and_report_images(&addr, services, self.session.subscribe(), stop).await;
     }
 
     async fn run_worker(&self, stop: CancellationToken) {
@@ -511,15 +517,15 @@ impl ActiveNode {
         };
         while let Err(source) = Agent::new(config.clone()).run(stop.clone()).await {
             let error = file_error("use", &config.state_dir)(source);
-            let reason = chain(&error);
+            let reason = format_error_chain(&error);
             tracing::error!(error = reason, "the worker cannot run");
-            set(&self.worker_error, reason);
+            set_locked_string(&self.worker_error, reason);
             // Cancel safe: both arms only wait.
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.clock().sleep(self.config.timing.scale(5000)) => {}
+                () = self.clock().sleep(self.config.timing.scaled_millis(5000)) => {}
             }
-            set(&self.worker_error, String::new());
+            set_locked_string(&self.worker_error, String::new());
         }
     }
 
@@ -527,9 +533,9 @@ impl ActiveNode {
         let state = self.state().clone();
         let listener = match listener {
             Some(listener) => listener,
-            None => bind(&state.listen_addr).await?,
+            None => bind_manager_port(&state.listen_addr).await?,
         };
-        self.peers.set_address_override(super::addresses::hairpin_shortcut(&state));
+        self.peers.set_address_override(super::addresses::hairpin_nat_bypass_address(&state));
         let parts = ManagerDeps {
             files: self.files.clone(),
             state,
@@ -544,7 +550,7 @@ impl ActiveNode {
             fresh_certificate: self.fresh_certificate.clone(),
         };
         let manager = Manager::start(parts).await?;
-        manager.serve(listener);
+        manager.serve_manager_port(listener);
         self.set_error(String::new());
         self.manager.send_replace(Some(manager));
         Ok(())
@@ -561,7 +567,7 @@ impl ActiveNode {
     /// Applies the leader's session messages: this node's role and the list of managers.
     async fn reconcile_role(self: Arc<Self>) {
         let mut session = self.session.subscribe();
-        let mut delay = self.config.timing.scale(100);
+        let mut delay = self.config.timing.scaled_millis(100);
         loop {
             let message = session.borrow_and_update().clone();
             let followed = match message {
@@ -571,19 +577,19 @@ impl ActiveNode {
             match followed.and(self.supervise_manager().await) {
                 Ok(()) => {
                     self.set_error(String::new());
-                    delay = self.config.timing.scale(100);
+                    delay = self.config.timing.scaled_millis(100);
                 }
                 Err(error) => {
-                    tracing::error!(error = %chain(&error), "the node cannot fulfil its role");
-                    self.set_error(chain(&error));
-                    delay = (delay * 2).min(self.config.timing.scale(30_000));
+                    tracing::error!(error = %format_error_chain(&error), "the node cannot fulfil its role");
+                    self.set_error(format_error_chain(&error));
+                    delay = (delay * 2).min(self.config.timing.scaled_millis(30_000));
                 }
             }
             // Cancel safe: all arms only wait.
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 changed = session.changed() => if changed.is_err() { return },
-                () = self.clock().sleep(delay.max(self.config.timing.scale(1000))) => {}
+                () = self.clock().sleep(delay.max(self.config.timing.scaled_millis(1000))) => {}
             }
         }
     }
@@ -607,7 +613,7 @@ impl ActiveNode {
         if let (Some(manager), Some(node)) = (manager, &message.node)
             && node.role() == NodeRole::Manager
         {
-            manager.verify_membership(node.manager_status.as_ref()).await;
+            manager.verify_raft_membership(node.manager_status.as_ref()).await;
         }
         Ok(())
     }
@@ -616,7 +622,7 @@ impl ActiveNode {
     fn update_managers(&self, managers: Vec<api::ManagerPeer>) -> Result<(), NodeError> {
         let known: Vec<KnownManager> =
             managers.iter().map(|m| KnownManager { node_id: m.node_id.clone(), addr: m.addr.clone() }).collect();
-        self.managers.set(managers);
+        self.managers.set_managers(managers);
         let changed = {
             let mut state = self.state();
             let changed = state.managers != known;
@@ -644,11 +650,11 @@ impl ActiveNode {
             // Its manager could not run. If it is promoted again, it must start with empty state.
             (NodeRole::Worker, None) if self.files.raft_dir().exists() => self.remove_raft_state(),
             (NodeRole::Manager, Some(manager)) => {
-                if *manager.membership().borrow() == Membership::Removed {
+                if *manager.watch_raft_membership().borrow() == Membership::Removed {
                     tracing::warn!("this manager was removed from raft while it was away; it joins as a new member");
                     self.stop_manager().await;
                     // With it, the node would found a swarm of its own.
-                    super::bootstrap::remove_file(&self.files.bootstrap_path())?;
+                    super::bootstrap::remove_bootstrap_file(&self.files.bootstrap_path())?;
                     return remove_dir(&self.files.raft_dir());
                 }
                 let failed = manager.raft().leadership().borrow().failed.clone();
@@ -665,35 +671,35 @@ impl ActiveNode {
 
     /// Removes what only a manager has.
     fn remove_raft_state(&self) -> Result<(), NodeError> {
-        super::bootstrap::remove_file(&self.files.bootstrap_path())?;
+        super::bootstrap::remove_bootstrap_file(&self.files.bootstrap_path())?;
         remove_dir(&self.files.raft_dir())?;
-        self.files.keys().reset()
+        self.files.keys().reset_to_unlocked_key()
     }
 
     /// What this manager's files tell of the swarm, while raft does not run on them.
-    fn view_on_disk(&self) -> Result<View, NodeError> {
+    fn load_state_from_raft_files(&self) -> Result<View, NodeError> {
         let key = self.files.disk_key();
         let view = match self.files.raft_dir() {
-            dir if dir.exists() => crate::raft::last_known_view(&dir, key.clone())?,
+            dir if dir.exists() => crate::raft::load_view_from_raft_files(&dir, key.clone())?,
             _ => View::default(),
         };
         if view.cluster().is_some() {
             return Ok(view);
         }
         // Killed before the first objects were committed, or all of them.
-        match super::bootstrap::load(&self.files.bootstrap_path(), &key)? {
-            Some(first) => super::bootstrap::to_view(&first)
+        match super::bootstrap::load_bootstrap_transaction(&self.files.bootstrap_path(), &key)? {
+            Some(first) => super::bootstrap::view_from_transaction(&first)
                 .map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string())),
             None => Ok(view),
         }
     }
 }
 
-fn set(text: &Mutex<String>, value: String) {
+fn set_locked_string(text: &Mutex<String>, value: String) {
     *text.lock().unwrap_or_else(PoisonError::into_inner) = value;
 }
 
-fn get(text: &Mutex<String>) -> String {
+fn get_locked_string(text: &Mutex<String>) -> String {
     text.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
@@ -703,7 +709,7 @@ fn manager_leave_error(raft: &RaftNode) -> String {
     let members = raft.members();
     let voters = members.iter().filter(|member| member.voter);
     let all = voters.clone().count();
-    let reachable = voters.filter(|member| raft.is_reachable(member.raft_id)).count();
+    let reachable = voters.filter(|member| raft.is_member_reachable(member.raft_id)).count();
     if raft.leadership().borrow().leader.is_none() {
         text.push_str("Doing so may lose the consensus of your cluster. ");
     } else if all <= 1 {

@@ -38,12 +38,12 @@ impl AddressChange {
 }
 
 /// Compares the stored addresses with the host's current ones.
-pub(super) fn detect_change(state: &State) -> AddressChange {
+pub(super) fn detect_address_change(state: &State) -> AddressChange {
     let others = state.managers.iter().filter(|manager| manager.addr != state.advertise_addr);
     let target = others.filter_map(|manager| manager.addr.parse().ok()).next().unwrap_or(ROUTE_PROBE_ADDR);
     let outward = address_towards(target).ok();
     let to_world = address_towards(ROUTE_PROBE_ADDR).ok();
-    compare(state, is_local_address, outward, to_world)
+    compare_with_host_addresses(state, is_local_address, outward, to_world)
 }
 
 /// Only that there is no such address says that it is gone.
@@ -66,7 +66,7 @@ pub(super) fn node_port_address(state: &State) -> String {
 
 /// A manager's advertised address, if the host has never had it, and the local address to use instead: not every NAT
 /// router supports hairpinning.
-pub(super) fn hairpin_shortcut(state: &State) -> Option<(SocketAddr, SocketAddr)> {
+pub(super) fn hairpin_nat_bypass_address(state: &State) -> Option<(SocketAddr, SocketAddr)> {
     let advertise: SocketAddr = state.advertise_addr.parse().ok()?;
     let mut listen: SocketAddr = state.listen_addr.parse().ok()?;
     if listen.ip().is_unspecified() {
@@ -77,7 +77,7 @@ pub(super) fn hairpin_shortcut(state: &State) -> Option<(SocketAddr, SocketAddr)
 }
 
 /// `outward` is the address from which the machine reaches the others now, `to_world` that of its default route.
-fn compare(
+fn compare_with_host_addresses(
     state: &State,
     is_own: impl Fn(IpAddr) -> bool,
     outward: Option<IpAddr>,
@@ -145,21 +145,33 @@ mod tests {
         let both = LocalAddressFlags { advertise: true, data_path: true };
         let outward = Some(ip("10.0.0.6"));
         let (old, public) = (ip("10.0.0.5"), ip("203.0.113.5"));
-        let first = compare(&state(LocalAddressFlags::default()), has(&["10.0.0.5"]), Some(old), Some(public));
+        let first = compare_with_host_addresses(
+            &state(LocalAddressFlags::default()),
+            has(&["10.0.0.5"]),
+            Some(old),
+            Some(public),
+        );
         assert_eq!(first, AddressChange::Seen(both, vec![public, old]));
         let state = |own| State { beside: vec![public, old], ..state(own) };
-        assert_eq!(compare(&state(both), has(&["10.0.0.5"]), Some(old), None), AddressChange::Same);
+        assert_eq!(compare_with_host_addresses(&state(both), has(&["10.0.0.5"]), Some(old), None), AddressChange::Same);
         // Behind a translation of addresses, say.
-        let translated = compare(&state(LocalAddressFlags::default()), has(&["10.0.0.6"]), outward, outward);
+        let translated =
+            compare_with_host_addresses(&state(LocalAddressFlags::default()), has(&["10.0.0.6"]), outward, outward);
         assert_eq!(translated, AddressChange::Seen(LocalAddressFlags::default(), vec![ip("10.0.0.6"), public, old]));
-        assert_eq!(compare(&state(both), has(&[]), None, None), AddressChange::Same);
+        assert_eq!(compare_with_host_addresses(&state(both), has(&[]), None, None), AddressChange::Same);
         let moved = |advertise: &str, data_path: &str| {
             let (listen, advertise, data_path) = ("0.0.0.0:2377".into(), advertise.into(), data_path.into());
             AddressChange::Moved(Addresses { listen, advertise, data_path })
         };
-        assert_eq!(compare(&state(both), has(&["10.0.0.6"]), outward, None), moved("10.0.0.6:2377", "10.0.0.6"));
+        assert_eq!(
+            compare_with_host_addresses(&state(both), has(&["10.0.0.6"]), outward, None),
+            moved("10.0.0.6:2377", "10.0.0.6")
+        );
         let data_path = LocalAddressFlags { data_path: true, ..LocalAddressFlags::default() };
-        assert_eq!(compare(&state(data_path), has(&["10.0.0.6"]), outward, None), moved("10.0.0.5:2377", "10.0.0.6"));
+        assert_eq!(
+            compare_with_host_addresses(&state(data_path), has(&["10.0.0.6"]), outward, None),
+            moved("10.0.0.5:2377", "10.0.0.6")
+        );
     }
 
     #[test]
@@ -167,7 +179,7 @@ mod tests {
         let text = r#"{"version": 1, "node_id": "n", "cluster_id": "c", "listen_addr": "0.0.0.0:2377",
             "advertise_addr": "192.0.2.7:2377", "data_path_addr": "192.0.2.7", "managers": [{"addr": "127.0.0.1:2377"}],
             "own": {"advertise": true, "data_path": true}, "beside": ["127.0.0.1"]}"#;
-        let found = detect_change(&serde_json::from_str(text).unwrap());
+        let found = detect_address_change(&serde_json::from_str(text).unwrap());
         assert_eq!(found, AddressChange::Lost(IpAddr::from([192, 0, 2, 7])));
         assert!(found.error_message().contains("has lost 192.0.2.7"));
     }

@@ -15,7 +15,7 @@ use crate::error;
 use crate::model::NodeRole;
 use crate::raft::RaftNode;
 use crate::store::{Store, View};
-use crate::transport::access::{Access, HandledBy, allows, method_rule};
+use crate::transport::access::{Access, HandledBy, access_rule_for_method, role_has_access};
 use crate::transport::{Caller, LogThrottle, Peer};
 
 /// The header with the original caller of a request that a manager forwards. Only managers may set it.
@@ -45,7 +45,7 @@ impl IncomingCall {
     pub(super) fn from_request(request: &mut Request<Body>) -> Result<IncomingCall, Status> {
         let path = request.uri().path().to_owned();
         let (access, place, _) =
-            method_rule(&path).ok_or_else(|| Status::unimplemented(format!("unknown method {path}")))?;
+            access_rule_for_method(&path).ok_or_else(|| Status::unimplemented(format!("unknown method {path}")))?;
         let peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
         let header = request.headers_mut().remove(CALLER);
         let passed_on = header.is_some();
@@ -53,9 +53,9 @@ impl IncomingCall {
             Some(_) if !peer.caller.as_ref().is_some_and(Caller::is_manager) => {
                 // One that is being demoted has a worker's certificate before it stops passing on what its user asks.
                 let words = "only managers may speak for other nodes";
-                return Err(error::status(Code::PermissionDenied, ErrorKind::NotAManager, words));
+                return Err(error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, words));
             }
-            Some(value) => read_caller(&value)?,
+            Some(value) => parse_caller_header(&value)?,
             None => peer.caller.clone(),
         };
         Ok(IncomingCall { path, place, caller, passed_on, access, peer })
@@ -65,17 +65,17 @@ impl IncomingCall {
     ///
     /// # Errors
     /// Why it may not.
-    pub(super) fn admit(&self, raft: &RaftNode) -> Result<(), Status> {
+    pub(super) fn authorize_by_certificate(&self, raft: &RaftNode) -> Result<(), Status> {
         let view = raft.view();
         for node in [&self.peer.caller, &self.caller].into_iter().flatten() {
             if view.cluster().is_some_and(|cluster| cluster.blacklisted_nodes.contains_key(node.node_id.as_str())) {
                 return Err(Status::permission_denied(error::node_removed_message(&node.node_id)));
             }
         }
-        self.check(self.caller.as_ref().map(|caller| caller.role))?;
+        self.check_role_access(self.caller.as_ref().map(|caller| caller.role))?;
         match &self.caller {
             Some(caller) if self.path.starts_with(RAFT) && has_left_raft(caller, &view, raft) => {
-                self.check(Some(NodeRole::Worker))
+                self.check_role_access(Some(NodeRole::Worker))
             }
             _ => Ok(()),
         }
@@ -85,7 +85,7 @@ impl IncomingCall {
     ///
     /// # Errors
     /// Why it may not.
-    pub(super) fn admit_on_leader(&self, view: &View) -> Result<(), Status> {
+    pub(super) fn authorize_by_current_role(&self, view: &View) -> Result<(), Status> {
         for node in [&self.peer.caller, &self.caller].into_iter().flatten() {
             if !view.nodes().contains_key(node.node_id.as_str()) {
                 // Removed so long ago that it is no longer noted.
@@ -96,11 +96,13 @@ impl IncomingCall {
         if self.passed_on && self.peer.caller.as_ref().is_none_or(is_demoted) {
             return Err(self.managers_only_error());
         }
-        self.check(self.caller.as_ref().map(|caller| if is_demoted(caller) { NodeRole::Worker } else { caller.role }))
+        self.check_role_access(
+            self.caller.as_ref().map(|caller| if is_demoted(caller) { NodeRole::Worker } else { caller.role }),
+        )
     }
 
-    fn check(&self, role: Option<NodeRole>) -> Result<(), Status> {
-        match (allows(self.access, role), role) {
+    fn check_role_access(&self, role: Option<NodeRole>) -> Result<(), Status> {
+        match (role_has_access(self.access, role), role) {
             (true, _) => Ok(()),
             (false, None) => Err(Status::unauthenticated(format!("{} needs a certificate of this swarm", self.path))),
             (false, Some(_)) => Err(self.managers_only_error()),
@@ -109,11 +111,11 @@ impl IncomingCall {
 
     fn managers_only_error(&self) -> Status {
         let words = format!("{} may be called by managers only", self.path);
-        error::status(Code::PermissionDenied, ErrorKind::NotAManager, words)
+        error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, words)
     }
 
     /// Where a request without a certificate came in. `None` if another manager has let it in.
-    pub(super) fn anonymous_source(&self) -> Option<IpAddr> {
+    pub(super) fn unauthenticated_source_ip(&self) -> Option<IpAddr> {
         (!self.passed_on).then(|| self.peer.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip()))
     }
 
@@ -129,7 +131,7 @@ impl IncomingCall {
     ///
     /// # Errors
     /// If the caller cannot be written in a header.
-    pub(super) fn caller_header(&self) -> Result<HeaderValue, Status> {
+    pub(super) fn encode_caller_header(&self) -> Result<HeaderValue, Status> {
         let text = match &self.caller {
             None => ANONYMOUS.to_owned(),
             Some(caller) => {
@@ -155,7 +157,7 @@ fn has_left_raft(caller: &Caller, view: &View, raft: &RaftNode) -> bool {
     led_by_another && is_worker(caller, view) && raft.members().iter().all(|member| caller.node_id != member.node_id)
 }
 
-fn read_caller(value: &HeaderValue) -> Result<Option<Caller>, Status> {
+fn parse_caller_header(value: &HeaderValue) -> Result<Option<Caller>, Status> {
     let malformed = || Status::invalid_argument("malformed caller header in a forwarded request");
     let text = value.to_str().map_err(|_| malformed())?;
     if text == ANONYMOUS {
@@ -188,10 +190,10 @@ mod tests {
         };
         let local = Caller { addr: None, ..caller.clone() };
         for caller in [Some(caller), Some(local), None] {
-            assert_eq!(read_caller(&call(caller.clone()).caller_header().unwrap()).unwrap(), caller);
+            assert_eq!(parse_caller_header(&call(caller.clone()).encode_caller_header().unwrap()).unwrap(), caller);
         }
         for bad in ["", "n 1 c", "n 9 c -", "n x c -", "n 1 c nowhere"] {
-            assert!(read_caller(&HeaderValue::from_static(bad)).is_err(), "{bad}");
+            assert!(parse_caller_header(&HeaderValue::from_static(bad)).is_err(), "{bad}");
         }
     }
 
@@ -202,15 +204,15 @@ mod tests {
         let node = crate::model::Node { id: "n".into(), role: NodeRole::Manager, ..Default::default() };
         let actions = vec![crate::store::create(node)];
         let mut view = View::default();
-        view.apply(&crate::api::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
+        view.apply_transaction(&crate::api::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
         let asked_by = |peer: &str, caller: &str| IncomingCall {
             peer: Peer { caller: named(peer), ..Peer::default() },
             passed_on: peer != caller,
             ..call(named(caller))
         };
-        assert!(asked_by("n", "n").admit_on_leader(&view).is_ok());
+        assert!(asked_by("n", "n").authorize_by_current_role(&view).is_ok());
         for (peer, caller) in [("gone", "gone"), ("n", "gone"), ("gone", "n")] {
-            let refused = asked_by(peer, caller).admit_on_leader(&view).unwrap_err();
+            let refused = asked_by(peer, caller).authorize_by_current_role(&view).unwrap_err();
             assert_eq!(refused.code(), Code::PermissionDenied);
             assert!(refused.message().starts_with("node gone was removed from the swarm: run"), "{refused}");
         }

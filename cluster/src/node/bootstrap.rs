@@ -9,17 +9,17 @@ use skep_common::ErrorKind;
 use skep_common::duration::{self, nanoseconds};
 
 use super::NodeError;
-use super::layout::{file_error, write_private};
+use super::layout::{file_error, write_private_file};
 use crate::api::{InitRequest, StoreAction, StoreTransaction, object, store_action};
 use crate::ca;
 use crate::env::AgentEnv;
-use crate::model::subnet::overlap;
+use crate::model::subnet::subnets_overlap;
 use crate::model::{
     Annotations, Cluster, ClusterSpec, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, ManagerStatus,
-    Network, NetworkSpec, NodeDescription, RootCa, check_heartbeat,
+    Network, NetworkSpec, NodeDescription, RootCa, check_heartbeat_period,
 };
 use crate::raft::DiskKey;
-use crate::store::{ApplyError, LEVEL, TRANSACTION_ACTIONS_MAX, View, batch_units, create};
+use crate::store::{ApplyError, LEVEL, TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, create};
 use crate::transport::Caller;
 
 const CONTEXT: &[u8] = b"bootstrap 1";
@@ -31,9 +31,10 @@ pub(super) const DEFAULT_SNAPSHOT_INTERVAL: u64 = 10_000;
 ///
 /// # Errors
 /// The invalid setting.
-pub(super) fn check_settings(request: &InitRequest) -> Result<(), NodeError> {
+pub(super) fn check_swarm_settings(request: &InitRequest) -> Result<(), NodeError> {
     let Some(spec) = &request.spec else { return Ok(()) };
-    check_heartbeat(spec.dispatcher_heartbeat_ns).map_err(|text| NodeError::refused(ErrorKind::BadArgument, text))?;
+    check_heartbeat_period(spec.dispatcher_heartbeat_ns)
+        .map_err(|text| NodeError::refused(ErrorKind::BadArgument, text))?;
     let refused = |reason| NodeError::refused(ErrorKind::BadArgument, reason);
     spec.external_cas.iter().try_for_each(ca::validate_external_ca).map_err(refused)
 }
@@ -42,7 +43,7 @@ pub(super) fn check_settings(request: &InitRequest) -> Result<(), NodeError> {
 ///
 /// # Errors
 /// The invalid part of the request.
-pub(super) fn first_objects(
+pub(super) fn build_bootstrap_transaction(
     node: &Caller,
     authority: RootCa,
     request: InitRequest,
@@ -56,8 +57,8 @@ pub(super) fn first_objects(
             format!("data path port {port} is not between 1024 and 49151"),
         ));
     }
-    check_settings(&request)?;
-    let pools = check_pools(&request.default_address_pool)?;
+    check_swarm_settings(&request)?;
+    let pools = check_address_pools(&request.default_address_pool)?;
     let subnet_size = if request.subnet_size == 0 { DEFAULT_SUBNET_SIZE } else { request.subnet_size };
     if !(8..=29).contains(&subnet_size) {
         return Err(NodeError::refused(
@@ -65,7 +66,7 @@ pub(super) fn first_objects(
             format!("subnet size {subnet_size} is not between 8 and 29"),
         ));
     }
-    let mut spec = with_defaults(request.spec.clone().unwrap_or_default());
+    let mut spec = with_cluster_spec_defaults(request.spec.clone().unwrap_or_default());
     ca::fill_in_ca_certs(&mut spec, &authority);
     let unlock_key = if spec.autolock { ca::UnlockKey::generate().to_string() } else { String::new() };
     let cluster = Cluster {
@@ -99,7 +100,7 @@ pub(super) fn first_objects(
 }
 
 /// The swarm's settings with defaults where nothing was asked for.
-fn with_defaults(mut spec: ClusterSpec) -> ClusterSpec {
+fn with_cluster_spec_defaults(mut spec: ClusterSpec) -> ClusterSpec {
     let annotations = spec.annotations.get_or_insert_default();
     if annotations.name.is_empty() {
         annotations.name = "default".into();
@@ -118,11 +119,11 @@ fn with_defaults(mut spec: ClusterSpec) -> ClusterSpec {
 }
 
 /// How long the node's certificates are valid under these settings.
-pub(super) fn node_validity(spec: Option<&ClusterSpec>) -> Duration {
+pub(super) fn node_certificate_validity(spec: Option<&ClusterSpec>) -> Duration {
     spec.and_then(|spec| duration::positive_duration(spec.node_cert_expiry_ns)).unwrap_or(ca::NODE_VALIDITY)
 }
 
-fn check_pools(pools: &[String]) -> Result<Vec<String>, NodeError> {
+fn check_address_pools(pools: &[String]) -> Result<Vec<String>, NodeError> {
     if pools.is_empty() {
         return Ok(vec![DEFAULT_POOL.into()]);
     }
@@ -134,7 +135,7 @@ fn check_pools(pools: &[String]) -> Result<Vec<String>, NodeError> {
                 format!("invalid default address pool {text:?}: give ADDRESS/LENGTH"),
             )
         })?;
-        if let Some(other) = parsed.iter().find(|other| overlap(other, &pool)) {
+        if let Some(other) = parsed.iter().find(|other| subnets_overlap(other, &pool)) {
             return Err(NodeError::refused(
                 ErrorKind::BadArgument,
                 format!("default address pool {pool} overlaps with {other}"),
@@ -149,18 +150,22 @@ fn check_pools(pools: &[String]) -> Result<Vec<String>, NodeError> {
 ///
 /// # Errors
 /// If the file cannot be written.
-pub(super) fn save(path: &Path, key: &DiskKey, transaction: &StoreTransaction) -> Result<(), NodeError> {
+pub(super) fn save_bootstrap_transaction(
+    path: &Path,
+    key: &DiskKey,
+    transaction: &StoreTransaction,
+) -> Result<(), NodeError> {
     let sealed = key
         .encrypt(CONTEXT, transaction.encode_to_vec())
         .map_err(|error| NodeError::Damaged { path: path.to_owned(), reason: error.to_string() })?;
-    write_private(path, &sealed)
+    write_private_file(path, &sealed)
 }
 
 /// The transaction, if it is still to be committed.
 ///
 /// # Errors
 /// If the file is there, and cannot be read or opened with the key.
-pub(super) fn load(path: &Path, key: &DiskKey) -> Result<Option<StoreTransaction>, NodeError> {
+pub(super) fn load_bootstrap_transaction(path: &Path, key: &DiskKey) -> Result<Option<StoreTransaction>, NodeError> {
     let sealed = match std::fs::read(path) {
         Ok(sealed) => sealed,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -176,7 +181,7 @@ pub(super) fn load(path: &Path, key: &DiskKey) -> Result<Option<StoreTransaction
 ///
 /// # Errors
 /// If the file cannot be removed.
-pub(super) fn remove_file(path: &Path) -> Result<(), NodeError> {
+pub(super) fn remove_bootstrap_file(path: &Path) -> Result<(), NodeError> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(file_error("remove", path)(error)),
         _ => Ok(()),
@@ -187,10 +192,10 @@ pub(super) fn remove_file(path: &Path) -> Result<(), NodeError> {
 ///
 /// # Errors
 /// If they contradict each other: the file is not what was written.
-pub(super) fn to_view(first: &StoreTransaction) -> Result<View, ApplyError> {
+pub(super) fn view_from_transaction(first: &StoreTransaction) -> Result<View, ApplyError> {
     let mut view = View::default();
     view.raise_version_base(first.version_base);
-    view.apply(first, view.version_at(1))?;
+    view.apply_transaction(first, view.version_at_log_index(1))?;
     Ok(view)
 }
 
@@ -200,25 +205,25 @@ pub(super) fn uncommitted_transactions(view: &View, first: StoreTransaction) -> 
     if view.cluster().is_some() {
         return Vec::new();
     }
-    let is_cluster = |action: &StoreAction| matches!(created(action), Some(object::Object::Cluster(_)));
+    let is_cluster = |action: &StoreAction| matches!(created_object(action), Some(object::Object::Cluster(_)));
     let StoreTransaction { actions, version_base, .. } = first;
     let (last, mut all): (Vec<_>, Vec<_>) = actions.into_iter().partition(is_cluster);
     // A part of them was committed before the agent was killed.
-    all.retain(|action| !created(action).is_some_and(|object| exists(view, object)));
+    all.retain(|action| !created_object(action).is_some_and(|object| object_exists_in_view(view, object)));
     all.extend(last);
     let units = all.into_iter().map(|action| vec![action]);
-    let parts = batch_units(units, TRANSACTION_ACTIONS_MAX).into_iter();
+    let parts = batch_into_transactions(units, TRANSACTION_ACTIONS_MAX).into_iter();
     parts.map(|part| StoreTransaction { actions: part.actions, version_base, ..Default::default() }).collect()
 }
 
-fn created(action: &StoreAction) -> Option<&object::Object> {
+fn created_object(action: &StoreAction) -> Option<&object::Object> {
     match &action.action {
         Some(store_action::Action::Create(created)) => created.object.as_ref(),
         _ => None,
     }
 }
 
-fn exists(view: &View, object: &object::Object) -> bool {
+fn object_exists_in_view(view: &View, object: &object::Object) -> bool {
     match object {
         object::Object::Cluster(o) => view.cluster().is_some_and(|cluster| cluster.id == o.id),
         object::Object::Node(o) => view.nodes().contains_key(o.id.as_str()),
@@ -231,8 +236,8 @@ fn exists(view: &View, object: &object::Object) -> bool {
 }
 
 /// All that a surviving manager knows, as the first transaction of a swarm with this manager alone.
-pub(super) fn recovery_transaction(view: &View, node_id: &str, addr: &str, now_ns: i64) -> StoreTransaction {
-    let objects = view.snapshot().objects.into_iter().filter_map(|object| object.object);
+pub(super) fn build_recovery_transaction(view: &View, node_id: &str, addr: &str, now_ns: i64) -> StoreTransaction {
+    let objects = view.to_snapshot().objects.into_iter().filter_map(|object| object.object);
     let actions = objects
         .map(|mut kept| {
             if let object::Object::Node(node) = &mut kept {
@@ -263,9 +268,9 @@ mod tests {
     #[test]
     fn no_history_is_not_the_same_as_no_word_about_it() {
         let spec = |task_history_limit| ClusterSpec { task_history_limit, ..ClusterSpec::default() };
-        assert_eq!(with_defaults(spec(None)).task_history_limit, Some(5));
-        assert_eq!(with_defaults(spec(Some(0))).task_history_limit, Some(0));
-        assert_eq!(with_defaults(spec(Some(-1))).task_history_limit, Some(-1));
+        assert_eq!(with_cluster_spec_defaults(spec(None)).task_history_limit, Some(5));
+        assert_eq!(with_cluster_spec_defaults(spec(Some(0))).task_history_limit, Some(0));
+        assert_eq!(with_cluster_spec_defaults(spec(Some(-1))).task_history_limit, Some(-1));
     }
 
     #[test]
@@ -284,11 +289,11 @@ mod tests {
             let mut view = View::default();
             let parts = |view: &View| uncommitted_transactions(view, first.clone());
             for (index, part) in parts(&view).into_iter().take(cut).enumerate() {
-                view.apply(&part, index as u64 + 1).unwrap();
+                view.apply_transaction(&part, index as u64 + 1).unwrap();
             }
             assert_eq!(view.cluster().is_some(), cut == whole.len());
             for (index, part) in parts(&view).into_iter().enumerate() {
-                view.apply(&part, index as u64 + 10).unwrap();
+                view.apply_transaction(&part, index as u64 + 10).unwrap();
             }
             assert!(view.cluster().is_some() && view.services().len() == 5);
             assert!(parts(&view).is_empty());
@@ -300,8 +305,8 @@ mod tests {
         use crate::model::{Node, NodeRole};
         let own = Node { id: "n".into(), role: NodeRole::Worker, ..Node::default() };
         let actions = vec![create(Cluster { id: "c".into(), ..Cluster::default() }), create(own)];
-        let known = to_view(&StoreTransaction { actions, time_ns: 1, ..Default::default() }).unwrap();
-        let after = to_view(&recovery_transaction(&known, "n", "10.0.0.1:2377", 2)).unwrap();
+        let known = view_from_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }).unwrap();
+        let after = view_from_transaction(&build_recovery_transaction(&known, "n", "10.0.0.1:2377", 2)).unwrap();
         let own = &after.nodes()["n"];
         assert_eq!((own.role, own.spec.desired_role), (NodeRole::Manager, NodeRole::Manager));
     }

@@ -11,10 +11,16 @@ pub struct Vitals(pub(super) watch::Sender<Option<SwarmStatus>>);
 
 impl Vitals {
     /// Waits until the agent answers at its socket, whatever the node is.
-    pub async fn started(&self) {
+    pub async fn wait_until_started(&self) {
         let mut standing = self.0.subscribe();
         // The sender is this one's own.
         standing.wait_for(Option::is_some).await.ok();
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `wait_until_started`")]
+    pub async fn started(&self) {
+        self.wait_until_started().await
     }
 
     /// Why this node is not fully functional in a swarm; `None` if it is.
@@ -36,10 +42,16 @@ impl Vitals {
     }
 
     /// Registers the current metrics: Raft's on a manager, and the whole swarm's on the leader.
-    pub fn register(&self, registry: &mut Registry) {
+    pub fn register_metrics(&self, registry: &mut Registry) {
         let known = self.0.borrow().clone();
         if let Some(SwarmStatus::Member(active)) = known {
             active.register_metrics(registry);
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `register_metrics`")]
+    pub fn register(&self, registry: &mut Registry) {
+        self.register_metrics(registry)
     }
 }

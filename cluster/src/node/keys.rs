@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::NodeError;
-use super::layout::{file_error, write_private};
+use super::layout::{file_error, write_private_file};
 use crate::ca::{CaError, UnlockKey};
 use crate::model::Cluster;
 use crate::raft::DiskKey;
@@ -69,7 +69,7 @@ impl Keys {
     /// If the file cannot be written.
     pub(super) fn create(path: PathBuf) -> Result<Self, NodeError> {
         let bytes = DiskKey::generate();
-        write_private(&path, &bytes)?;
+        write_private_file(&path, &bytes)?;
         Self::new(path, &bytes, Autolock::default())
     }
 
@@ -99,27 +99,27 @@ impl Keys {
     }
 
     fn new(path: PathBuf, bytes: &[u8], lock: Autolock) -> Result<Self, NodeError> {
-        let disk = DiskKey::new(bytes).map_err(|error| damaged(&path, &error))?;
+        let disk = DiskKey::new(bytes).map_err(|error| damaged_file_error(&path, &error))?;
         Ok(Self { path, disk: Arc::new(disk), lock: watch::Sender::new(lock) })
     }
 
     /// The keys that encrypt the other files.
-    pub(super) fn disk(&self) -> Arc<DiskKey> {
+    pub(super) fn disk_encryption_key(&self) -> Arc<DiskKey> {
         self.disk.clone()
     }
 
-    fn lock(&self) -> Autolock {
+    fn autolock_setting(&self) -> Autolock {
         self.lock.borrow().clone()
     }
 
     /// Whether a restart needs the unlock key.
-    pub(super) fn are_locked(&self) -> bool {
-        self.lock().key.is_some()
+    pub(super) fn is_autolock_enabled(&self) -> bool {
+        self.autolock_setting().key.is_some()
     }
 
     /// The version of the autolock setting that the file reflects.
-    pub(super) fn lock_version(&self) -> u64 {
-        self.lock().version
+    pub(super) fn autolock_version(&self) -> u64 {
+        self.autolock_setting().version
     }
 
     /// Waits until the file reflects this version of the autolock setting or a later one.
@@ -135,10 +135,10 @@ impl Keys {
     /// If the file cannot be written. All is as before then.
     pub(super) fn set_autolock(&self, lock: Autolock) -> Result<(), NodeError> {
         let mut bytes = self.disk.bytes();
-        if lock.key.is_some() && !self.are_locked() {
+        if lock.key.is_some() && !self.is_autolock_enabled() {
             bytes = [DiskKey::generate().as_slice(), &bytes].concat();
         }
-        self.save(&bytes, lock)
+        self.write_key_file(&bytes, lock)
     }
 
     /// Drops the older keys, once no file is encrypted with them.
@@ -146,7 +146,7 @@ impl Keys {
     /// # Errors
     /// As [`Keys::set_autolock`].
     pub(super) fn drop_older_keys(&self) -> Result<(), NodeError> {
-        self.save(&self.disk.newest_key_bytes(), self.lock())
+        self.write_key_file(&self.disk.newest_key_bytes(), self.autolock_setting())
     }
 
     /// Resets the autolock version and leaves the encryption as it is: a swarm recreated from an older state counts
@@ -155,35 +155,35 @@ impl Keys {
     /// # Errors
     /// As [`Keys::set_autolock`].
     pub(super) fn reset_lock_version(&self) -> Result<(), NodeError> {
-        self.save(&self.disk.bytes(), Autolock { version: 0, ..self.lock() })
+        self.write_key_file(&self.disk.bytes(), Autolock { version: 0, ..self.autolock_setting() })
     }
 
     /// A fresh key in the clear, for a node that is no manager any more and has nothing that is sealed.
     ///
     /// # Errors
     /// As [`Keys::set_autolock`].
-    pub(super) fn reset(&self) -> Result<(), NodeError> {
-        self.save(&DiskKey::generate(), Autolock::default())
+    pub(super) fn reset_to_unlocked_key(&self) -> Result<(), NodeError> {
+        self.write_key_file(&DiskKey::generate(), Autolock::default())
     }
 
     /// Writes the file before using the keys: data encrypted with an unsaved key would be lost.
-    fn save(&self, bytes: &[u8], lock: Autolock) -> Result<(), NodeError> {
+    fn write_key_file(&self, bytes: &[u8], lock: Autolock) -> Result<(), NodeError> {
         let written = match (&lock.key, lock.version) {
             (None, 0) if bytes.len() == PLAIN_BYTES => bytes.to_vec(),
             (key, version) => {
                 let kept = match key {
                     Some(key) => DiskKey::new(key.bytes())
                         .and_then(|sealing| sealing.encrypt(&associated_data(version), bytes.to_vec()))
-                        .map_err(|error| damaged(&self.path, &error))?,
+                        .map_err(|error| damaged_file_error(&self.path, &error))?,
                     None => bytes.to_vec(),
                 };
                 let sealed = key.is_some();
                 let content = KeyFile { version: VERSION, lock: version, sealed, keys: STANDARD.encode(kept) };
-                serde_json::to_vec(&content).map_err(|error| damaged(&self.path, &error))?
+                serde_json::to_vec(&content).map_err(|error| damaged_file_error(&self.path, &error))?
             }
         };
-        write_private(&self.path, &written)?;
-        self.disk.replace(bytes).map_err(|error| damaged(&self.path, &error))?;
+        write_private_file(&self.path, &written)?;
+        self.disk.replace_keys(bytes).map_err(|error| damaged_file_error(&self.path, &error))?;
         self.lock.send_replace(lock);
         Ok(())
     }
@@ -195,7 +195,7 @@ fn associated_data(version: u64) -> Vec<u8> {
     format!("keys {version}").into_bytes()
 }
 
-fn damaged(path: &Path, error: &dyn std::error::Error) -> NodeError {
+fn damaged_file_error(path: &Path, error: &dyn std::error::Error) -> NodeError {
     NodeError::Damaged { path: path.to_owned(), reason: error.to_string() }
 }
 
@@ -212,7 +212,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("raft.key");
         let keys = Keys::create(path.clone()).unwrap();
-        let first = keys.disk().encrypt(b"p", b"in the clear".to_vec()).unwrap();
+        let first = keys.disk_encryption_key().encrypt(b"p", b"in the clear".to_vec()).unwrap();
         let (one, two) = (UnlockKey::generate(), UnlockKey::generate());
         assert!(opened(&path, Some(&one)).is_ok(), "a key that is not needed does no harm");
 
@@ -220,24 +220,24 @@ mod tests {
         assert!(matches!(opened(&path, None), Err(NodeError::Locked)));
         assert!(matches!(opened(&path, Some(&two)), Err(NodeError::Ca(CaError::UnlockKey))));
         let after = opened(&path, Some(&one)).unwrap();
-        assert_eq!(after.disk().decrypt(b"p", &first).unwrap(), b"in the clear");
-        assert!(after.disk().has_older_keys() && after.are_locked());
+        assert_eq!(after.disk_encryption_key().decrypt(b"p", &first).unwrap(), b"in the clear");
+        assert!(after.disk_encryption_key().has_older_keys() && after.is_autolock_enabled());
 
-        let second = keys.disk().encrypt(b"p", b"fresh".to_vec()).unwrap();
+        let second = keys.disk_encryption_key().encrypt(b"p", b"fresh".to_vec()).unwrap();
         keys.drop_older_keys().unwrap();
         let after = opened(&path, Some(&one)).unwrap();
-        assert!(after.disk().decrypt(b"p", &first).is_err(), "what was in the clear opens nothing");
-        assert_eq!(after.disk().decrypt(b"p", &second).unwrap(), b"fresh");
+        assert!(after.disk_encryption_key().decrypt(b"p", &first).is_err(), "what was in the clear opens nothing");
+        assert_eq!(after.disk_encryption_key().decrypt(b"p", &second).unwrap(), b"fresh");
 
         keys.set_autolock(Autolock { key: Some(two.clone()), version: 2 }).unwrap();
         assert!(matches!(opened(&path, Some(&one)), Err(NodeError::Ca(CaError::UnlockKey))));
         let after = opened(&path, Some(&two)).unwrap();
-        assert_eq!((after.lock_version(), after.disk().has_older_keys()), (2, false));
-        assert_eq!(after.disk().decrypt(b"p", &second).unwrap(), b"fresh");
+        assert_eq!((after.autolock_version(), after.disk_encryption_key().has_older_keys()), (2, false));
+        assert_eq!(after.disk_encryption_key().decrypt(b"p", &second).unwrap(), b"fresh");
 
         keys.set_autolock(Autolock { key: None, version: 3 }).unwrap();
         let after = opened(&path, None).unwrap();
-        assert_eq!((after.lock_version(), after.are_locked()), (3, false));
-        assert_eq!(after.disk().decrypt(b"p", &second).unwrap(), b"fresh");
+        assert_eq!((after.autolock_version(), after.is_autolock_enabled()), (3, false));
+        assert_eq!(after.disk_encryption_key().decrypt(b"p", &second).unwrap(), b"fresh");
     }
 }

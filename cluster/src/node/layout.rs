@@ -35,7 +35,7 @@ impl Layout {
     }
 
     /// The node's state, once it is in a swarm.
-    pub(super) fn swarm(&self) -> PathBuf {
+    pub(super) fn swarm_dir(&self) -> PathBuf {
         self.root.join("swarm")
     }
 
@@ -44,7 +44,7 @@ impl Layout {
         self.root.join("swarm.new")
     }
 
-    pub(super) fn socket(&self) -> PathBuf {
+    pub(super) fn control_socket_path(&self) -> PathBuf {
         socket_path(&self.run_root)
     }
 
@@ -56,12 +56,12 @@ impl Layout {
     ///
     /// # Errors
     /// If another agent has it, or the file cannot be locked.
-    pub(super) fn lock(&self) -> Result<FileLock, NodeError> {
+    pub(super) fn acquire_agent_lock(&self) -> Result<FileLock, NodeError> {
         create_private_dir(&self.root)?;
         create_private_dir(&self.run_root.join("swarm"))?;
         let path = self.root.join("swarm.lock");
         let pid_path = self.run_root.join("swarm/agent.pid");
-        let lock = match FileLock::attempt(&path)? {
+        let lock = match FileLock::try_exclusive(&path)? {
             None => FileLock::existing_within(&path, LOCK_RELEASE_TIMEOUT)?,
             lock => lock,
         };
@@ -69,7 +69,7 @@ impl Layout {
             let pid = std::fs::read_to_string(&pid_path).ok().and_then(|text| text.trim().parse().ok());
             return Err(NodeError::Running { root: self.root.clone(), pid });
         };
-        write_private(&pid_path, std::process::id().to_string().as_bytes())?;
+        write_private_file(&pid_path, std::process::id().to_string().as_bytes())?;
         Ok(lock)
     }
 
@@ -77,11 +77,11 @@ impl Layout {
     ///
     /// # Errors
     /// If something cannot be removed.
-    pub(super) fn recover(&self) -> Result<(), NodeError> {
+    pub(super) fn remove_leftover_dirs(&self) -> Result<(), NodeError> {
         remove_dir(&self.staging_dir())?;
         remove_dir(&self.removal_dir())?;
         if !self.is_joined() {
-            remove_dir(&self.swarm())?;
+            remove_dir(&self.swarm_dir())?;
         }
         Ok(())
     }
@@ -90,8 +90,8 @@ impl Layout {
     ///
     /// # Errors
     /// If the directory cannot be renamed or synced.
-    pub(super) fn commit(&self) -> Result<(), NodeError> {
-        let (from, to) = (self.staging_dir(), self.swarm());
+    pub(super) fn commit_staging_dir(&self) -> Result<(), NodeError> {
+        let (from, to) = (self.staging_dir(), self.swarm_dir());
         files::sync_directory(&from)?;
         std::fs::rename(&from, &to).map_err(file_error("make", &to))?;
         Ok(files::sync_directory(&self.root)?)
@@ -102,7 +102,7 @@ impl Layout {
     /// # Errors
     /// If the directory cannot be renamed, synced or removed.
     pub(super) fn remove_swarm_state(&self) -> Result<(), NodeError> {
-        let (from, to) = (self.swarm(), self.removal_dir());
+        let (from, to) = (self.swarm_dir(), self.removal_dir());
         remove_dir(&to)?;
         match std::fs::rename(&from, &to) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -137,7 +137,7 @@ pub(super) fn create_private_dir(path: &Path) -> Result<(), NodeError> {
 ///
 /// # Errors
 /// If it cannot be written, synced or renamed. The old one is then still there.
-pub(super) fn write_private(path: &Path, content: &[u8]) -> Result<(), NodeError> {
+pub(super) fn write_private_file(path: &Path, content: &[u8]) -> Result<(), NodeError> {
     let write = || files::replace(path, content, 0o600, Durability::Durable);
     // Heartbeats may have no other thread than this one, and a busy disk takes seconds.
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {

@@ -108,7 +108,9 @@ impl Service<Request<Body>> for LeaderProxy {
         let inner = self.inner.clone();
         let span = request_span(&request);
         let answer = async move {
-            Ok(record_error_in_span(inner.handle(request).await.unwrap_or_else(|status| status.into_http())))
+            Ok(record_error_in_span(
+                inner.authorize_and_route_request(request).await.unwrap_or_else(|status| status.into_http()),
+            ))
         };
         Box::pin(answer.instrument(span))
     }
@@ -134,29 +136,32 @@ pub(super) fn request_span(request: &Request<Body>) -> tracing::Span {
 }
 
 impl Inner {
-    async fn handle(&self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
+    async fn authorize_and_route_request(&self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
         let call = IncomingCall::from_request(&mut request)?;
         if let Some(caller) = &call.caller {
             tracing::Span::current().record("node.id", caller.node_id.as_str());
         }
-        call.admit(&self.raft).inspect_err(|status| call.log_rejection(status, &self.complaints))?;
+        call.authorize_by_certificate(&self.raft).inspect_err(|status| call.log_rejection(status, &self.complaints))?;
         if let Some(caller) = &call.caller {
             request.extensions_mut().insert(caller.clone());
-            return self.route(request, &call).await.inspect(|answer| self.log_malformed_request(answer, &call));
+            return self
+                .route_request(request, &call)
+                .await
+                .inspect(|answer| self.log_malformed_request(answer, &call));
         }
         let answer = async {
             let (parts, body) = request.into_parts();
             let body = self.read_body(body, ANONYMOUS_BYTES_MAX).await?;
             let request = Request::from_parts(parts, Body::new(Full::new(body)));
-            self.route(request, &call).await.inspect(|answer| self.log_malformed_request(answer, &call))
+            self.route_request(request, &call).await.inspect(|answer| self.log_malformed_request(answer, &call))
         };
         // The forwarding manager has already counted it against its limit.
-        let Some(addr) = call.anonymous_source() else { return answer.await };
+        let Some(addr) = call.unauthenticated_source_ip() else { return answer.await };
         let place = self.anonymous.acquire(addr);
         // Cancel safe: a client without a certificate retries.
         tokio::select! {
             answer = answer => answer,
-            () = place.evicted() => Err(too_many_anonymous_requests()),
+            () = place.wait_until_evicted() => Err(anonymous_request_limit_error()),
         }
     }
 
@@ -171,18 +176,18 @@ impl Inner {
     }
 
     /// Handles an authorized request locally or forwards it to the leader.
-    async fn route(&self, mut request: Request<Body>, call: &IncomingCall) -> Result<Response<Body>, Status> {
+    async fn route_request(&self, mut request: Request<Body>, call: &IncomingCall) -> Result<Response<Body>, Status> {
         if call.place == HandledBy::Here {
-            return run(self.here.clone(), request).await;
+            return call_local_routes(self.here.clone(), request).await;
         }
-        if !is_streamed(&call.path) {
-            return self.route_unary(request, call).await;
+        if !is_streaming_method(&call.path) {
+            return self.route_unary_request(request, call).await;
         }
         let deadline = self.clock.instant() + self.timing.leader_wait_timeout();
         match self.wait_for_leader(call.passed_on, deadline).await? {
             Leader::Here(routes) => self.handle_as_leader(routes, request, call).await,
             Leader::There(addr, _) => {
-                request.headers_mut().insert(CALLER, call.caller_header()?);
+                request.headers_mut().insert(CALLER, call.encode_caller_header()?);
                 let answer = self.forward_to_leader(request, &addr, deadline).await;
                 answer.map_err(|error| match call.path == OPEN_TUNNEL {
                     true => error.into_status(self.no_leader_error(Some(addr.as_str()))),
@@ -199,13 +204,14 @@ impl Inner {
         request: Request<Body>,
         call: &IncomingCall,
     ) -> Result<Response<Body>, Status> {
-        call.admit_on_leader(&self.raft.view()).inspect_err(|status| call.log_rejection(status, &self.complaints))?;
-        run(routes, request).await
+        call.authorize_by_current_role(&self.raft.view())
+            .inspect_err(|status| call.log_rejection(status, &self.complaints))?;
+        call_local_routes(routes, request).await
     }
 
     /// Routes a unary request. It may be retried until a leader has accepted it, so that clients do not notice an
     /// election.
-    async fn route_unary(&self, request: Request<Body>, call: &IncomingCall) -> Result<Response<Body>, Status> {
+    async fn route_unary_request(&self, request: Request<Body>, call: &IncomingCall) -> Result<Response<Body>, Status> {
         let (mut parts, body) = request.into_parts();
         let message = self.read_body(body, REQUEST_BYTES_MAX).await?;
         let deadline = self.clock.instant() + self.timing.leader_wait_timeout();
@@ -219,13 +225,13 @@ impl Inner {
             let found = self
                 .wait_for_leader(call.passed_on, deadline)
                 .await
-                .map_err(|status| clear_untouched_if(status, touched))?;
+                .map_err(|status| clear_safe_to_resend_marker(status, touched))?;
             let body = Body::new(Full::new(message.clone()));
             let mut tried = None;
             let answer = match found {
                 // It may since have been retried under another leader, and answered there.
                 Leader::Here(_) if self.is_from_other_term(&parts.headers) => {
-                    return Err(no_leader().untouched().into());
+                    return Err(missing_leader_error().mark_safe_to_resend().into());
                 }
                 Leader::Here(_) if uses_unknown_fields(&call.path, &message) => {
                     return Err(Error::conflict(OLD_LEADER_MESSAGE).into());
@@ -235,7 +241,7 @@ impl Inner {
                 }
                 Leader::There(addr, term) => {
                     parts.headers.insert(TERM_METADATA, term.into());
-                    parts.headers.insert(CALLER, call.caller_header()?);
+                    parts.headers.insert(CALLER, call.encode_caller_header()?);
                     let answer =
                         self.forward_to_leader(Request::from_parts(parts.clone(), body), &addr, deadline).await;
                     tried = Some(addr);
@@ -250,17 +256,19 @@ impl Inner {
                 Ok(response) if again && response.headers().contains_key(UNTOUCHED_METADATA) => {}
                 // Treated as a lost response: the next leader finds the outcome by the request ID.
                 Ok(response)
-                    if again && is_no_quorum(response.headers()) && ForwardFailure::Unknown.is_safe_to_retry(call) =>
+                    if again
+                        && is_no_quorum_response(response.headers())
+                        && ForwardFailure::Unknown.is_safe_to_retry(call) =>
                 {
                     touched = true;
                 }
                 Ok(mut response) => {
                     touched |= !response.headers().contains_key(UNTOUCHED_METADATA);
-                    if is_no_quorum(response.headers())
+                    if is_no_quorum_response(response.headers())
                         && let Some(words) = self.raft.unavailable_reason()
                     {
-                        return Err(clear_untouched_if(
-                            Error::new(ErrorKind::NoQuorum, words).untouched().into(),
+                        return Err(clear_safe_to_resend_marker(
+                            Error::new(ErrorKind::NoQuorum, words).mark_safe_to_resend().into(),
                             touched,
                         ));
                     }
@@ -268,8 +276,8 @@ impl Inner {
                     if response.headers().contains_key(UNTOUCHED_METADATA)
                         && let Some(words) = self.raft.blocked_port_message(None)
                     {
-                        return Err(clear_untouched_if(
-                            Error::new(ErrorKind::NoQuorum, words).untouched().into(),
+                        return Err(clear_safe_to_resend_marker(
+                            Error::new(ErrorKind::NoQuorum, words).mark_safe_to_resend().into(),
                             touched,
                         ));
                     }
@@ -282,10 +290,13 @@ impl Inner {
                     touched |= matches!(undelivered, ForwardFailure::Unknown);
                 }
                 Err(error) => {
-                    return Err(clear_untouched_if(error.into_status(self.no_leader_error(tried.as_deref())), touched));
+                    return Err(clear_safe_to_resend_marker(
+                        error.into_status(self.no_leader_error(tried.as_deref())),
+                        touched,
+                    ));
                 }
             }
-            self.clock.sleep(self.timing.scale(100)).await;
+            self.clock.sleep(self.timing.scaled_millis(100)).await;
         }
     }
 
@@ -328,14 +339,14 @@ impl Inner {
         };
         let left = deadline.saturating_duration_since(self.clock.instant());
         let found = self.clock.timeout(left, wait).await;
-        found.ok().flatten().ok_or_else(|| self.no_leader_error(None).untouched().into())
+        found.ok().flatten().ok_or_else(|| self.no_leader_error(None).mark_safe_to_resend().into())
     }
 
     /// The error for a missing leader. It avoids advising swarm recovery when the cause is only a closed port or one
     /// bad disk.
     fn no_leader_error(&self, tried: Option<&str>) -> Error {
         let words = self.raft.unavailable_reason().or_else(|| self.raft.blocked_port_message(tried));
-        words.map_or_else(no_leader, |words| Error::new(ErrorKind::NoQuorum, words))
+        words.map_or_else(missing_leader_error, |words| Error::new(ErrorKind::NoQuorum, words))
     }
 
     /// The same for nodes. They reconnect as soon as a leader dies, while it still counts as reachable.
@@ -362,15 +373,17 @@ impl Inner {
         addr: &str,
         deadline: Instant,
     ) -> Result<Response<Body>, ForwardFailure> {
-        let channel =
-            self.peers.channel_for(addr, lane_for_method(request.uri().path())).map_err(|_| ForwardFailure::Never)?;
+        let channel = self
+            .peers
+            .channel_of_kind(addr, connection_kind_for_method(request.uri().path()))
+            .map_err(|_| ForwardFailure::Never)?;
         let mut leadership = self.leadership.clone();
         let replaced = async {
             let is_another = |now: &Leadership| now.leading || now.leader.as_ref().is_some_and(|l| l.addr != addr);
             // Without a sender there is no raft any more either.
             let _ = leadership.wait_for(is_another).await;
             // If it lives, it says what became of the request.
-            self.clock.sleep(self.timing.follower_timeout()).await;
+            self.clock.sleep(self.timing.follower_response_timeout()).await;
         };
         let silent = self.wait_until_unresponsive(channel.clone(), deadline);
         // Not cancel safe, nor meant to be: when another manager leads, the old one's answer may never come.
@@ -378,7 +391,7 @@ impl Inner {
             result = channel.oneshot(request) => result,
             () = silent => return Err(ForwardFailure::Unknown),
             () = replaced => {
-                self.peers.forget(addr);
+                self.peers.drop_connections_to(addr);
                 return Err(ForwardFailure::Unknown);
             }
         };
@@ -388,15 +401,15 @@ impl Inner {
             }
             Ok(response) => Ok(response.map(Body::new)),
             Err(error) => {
-                tracing::debug!(addr, error = %crate::error::chain(&error), "the leader cannot be reached");
-                Err(if is_unconnected(&error) { ForwardFailure::Never } else { ForwardFailure::Unknown })
+                tracing::debug!(addr, error = %crate::error::format_error_chain(&error), "the leader cannot be reached");
+                Err(if failed_before_sending(&error) { ForwardFailure::Never } else { ForwardFailure::Unknown })
             }
         }
     }
 }
 
 /// Removes the "nothing was changed" marker from an error if an earlier attempt may have been executed.
-fn clear_untouched_if(mut status: Status, touched: bool) -> Status {
+fn clear_safe_to_resend_marker(mut status: Status, touched: bool) -> Status {
     if touched {
         status.metadata_mut().remove(UNTOUCHED_METADATA);
     }
@@ -419,14 +432,14 @@ impl ForwardFailure {
 
     fn into_status(self, why: Error) -> Status {
         match self {
-            Self::Never => why.untouched().into(),
+            Self::Never => why.mark_safe_to_resend().into(),
             Self::Unknown => why.into(),
         }
     }
 }
 
 /// Calls whose requests go on for as long as the caller likes: the nodes' own, which try again by themselves, and tunnels.
-fn is_streamed(path: &str) -> bool {
+fn is_streaming_method(path: &str) -> bool {
     path.starts_with("/skep.v1.Dispatcher/") || path.starts_with("/skep.v1.LogBroker/") || path == OPEN_TUNNEL
 }
 
@@ -462,7 +475,7 @@ fn has_unknown_fields<M: Message + Default>(framed: &Bytes) -> bool {
 }
 
 /// By which connection a call is passed on.
-pub(super) fn lane_for_method(path: &str) -> ConnectionKind {
+pub(super) fn connection_kind_for_method(path: &str) -> ConnectionKind {
     let read_by_somebody = ["/skep.v1.Control/ServiceLogs", "/skep.v1.Control/WatchEvents"].contains(&path);
     if read_by_somebody || matches!(path, OPEN_TUNNEL | "/skep.v1.LogBroker/ServeTunnel") {
         return ConnectionKind::Alone;
@@ -472,7 +485,7 @@ pub(super) fn lane_for_method(path: &str) -> ConnectionKind {
 }
 
 /// Whether nothing of a request can have been sent: there is no connection, or it was closed before.
-fn is_unconnected(error: &tonic::transport::Error) -> bool {
+fn failed_before_sending(error: &tonic::transport::Error) -> bool {
     let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
     let mut causes = causes.map(|cause| (cause.is::<tonic::ConnectError>(), cause.downcast_ref::<hyper::Error>()));
     causes.any(|(not_made, closed)| not_made || closed.is_some_and(hyper::Error::is_canceled))
@@ -485,22 +498,22 @@ fn is_unknown_method(answer: &HeaderMap) -> bool {
 }
 
 /// Whether a manager answers that it has found no majority for a request.
-pub(super) fn is_no_quorum(answer: &HeaderMap) -> bool {
+pub(super) fn is_no_quorum_response(answer: &HeaderMap) -> bool {
     answer.get(KIND_METADATA).is_some_and(|kind| kind.as_bytes() == ErrorKind::NoQuorum.name().as_bytes())
 }
 
-async fn run(routes: Routes, request: Request<Body>) -> Result<Response<Body>, Status> {
+async fn call_local_routes(routes: Routes, request: Request<Body>) -> Result<Response<Body>, Status> {
     match routes.oneshot(request).await {
         Ok(response) => Ok(response),
         Err(never) => match never {},
     }
 }
 
-fn no_leader() -> Error {
+fn missing_leader_error() -> Error {
     Error::new(ErrorKind::NoQuorum, NO_LEADER)
 }
 
-fn too_many_anonymous_requests() -> Status {
+fn anonymous_request_limit_error() -> Status {
     Status::resource_exhausted(
         "too many concurrent requests from nodes without a certificate; try again in a few \
                          seconds",
@@ -523,7 +536,7 @@ mod tests {
             let path = format!("/skep.v1.Control/{call}");
             let looks =
                 ["Get", "List", "Watch", "ServiceLogs", "SaveSnapshot"].iter().any(|verb| call.starts_with(verb));
-            let does_without = looks || call.ends_with("Attachment") || is_streamed(&path);
+            let does_without = looks || call.ends_with("Attachment") || is_streaming_method(&path);
             assert_eq!(uses_unknown_fields(&path, &later), !does_without, "{call}");
         }
     }

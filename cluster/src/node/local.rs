@@ -27,7 +27,7 @@ use super::NodeError;
 use super::active::ActiveNode;
 use super::health::Vitals;
 use super::layout::{create_private_dir, file_error};
-use super::leader_proxy::{is_no_quorum, lane_for_method, record_error_in_span, request_span};
+use super::leader_proxy::{connection_kind_for_method, is_no_quorum_response, record_error_in_span, request_span};
 use crate::api::local_server::{Local, LocalServer};
 use crate::api::{
     InfoRequest, InfoResponse, InitRequest, InitResponse, JoinRequest, JoinResponse, LeaveRequest, LeaveResponse,
@@ -35,7 +35,7 @@ use crate::api::{
 };
 use crate::client::TARGET_NODE;
 use crate::env::Clock;
-use crate::error::{Error, kind_of};
+use crate::error::{Error, error_kind_of_status};
 use crate::model::NodeRole;
 use crate::transport::access::allows_failover;
 use crate::transport::{Caller, ConnectionKind, Peer};
@@ -72,7 +72,7 @@ impl<T> Responder<T> {
         }
     }
 
-    pub(super) fn fail(&self, error: &NodeError) {
+    pub(super) fn send_error(&self, error: &NodeError) {
         let sender = self.waiting.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(sender) = sender {
             let _ = sender.send(Err(to_grpc_status(error)));
@@ -88,10 +88,10 @@ pub(super) enum StartResponder {
 }
 
 impl StartResponder {
-    pub(super) fn fail(&self, error: &NodeError) {
+    pub(super) fn send_error(&self, error: &NodeError) {
         match self {
-            Self::Init(answer) => answer.fail(error),
-            Self::Join(answer) => answer.fail(error),
+            Self::Init(answer) => answer.send_error(error),
+            Self::Join(answer) => answer.send_error(error),
         }
     }
 }
@@ -176,7 +176,7 @@ impl LocalService {
 
 /// Converts an error with its whole chain of causes, which is what the user reads.
 fn to_grpc_status(error: &NodeError) -> Status {
-    Error::new(error.kind(), crate::error::chain(error)).into()
+    Error::new(error.kind(), crate::error::format_error_chain(error)).into()
 }
 
 fn error_status(kind: ErrorKind, words: &str) -> Status {
@@ -196,7 +196,7 @@ impl Local for LocalService {
                 error: NodeError::Locked.to_string(),
                 ..InfoResponse::default()
             },
-            SwarmStatus::Member(active) => active.info(),
+            SwarmStatus::Member(active) => active.swarm_info(),
         }))
     }
 
@@ -221,7 +221,7 @@ impl Local for LocalService {
             SwarmStatus::Outside => Err(error_status(ErrorKind::NotInSwarm, NO_SWARM)),
             SwarmStatus::Locked => Err(to_grpc_status(&NodeError::Locked)),
             SwarmStatus::Damaged(reason) => Err(error_status(ErrorKind::Internal, &reason)),
-            SwarmStatus::Member(active) => match active.quorum().await {
+            SwarmStatus::Member(active) => match active.query_manager_log_positions().await {
                 Some(managers) => Ok(Response::new(QuorumResponse { managers })),
                 None => Err(error_status(ErrorKind::NotAManager, NO_MANAGER)),
             },
@@ -230,9 +230,9 @@ impl Local for LocalService {
 }
 
 /// A manager that is being demoted may hear of it from the leader before it knows itself.
-fn rewrite_not_a_manager(response: HttpResponse<Body>) -> Result<HttpResponse<Body>, Status> {
+fn rewrite_not_manager_error(response: HttpResponse<Body>) -> Result<HttpResponse<Body>, Status> {
     match Status::from_header_map(response.headers()) {
-        Some(status) if kind_of(&status) == ErrorKind::NotAManager => {
+        Some(status) if error_kind_of_status(&status) == ErrorKind::NotAManager => {
             Err(error_status(ErrorKind::NotAManager, NO_MANAGER))
         }
         _ => Ok(response),
@@ -243,7 +243,7 @@ fn rewrite_not_a_manager(response: HttpResponse<Body>) -> Result<HttpResponse<Bo
 ///
 /// # Errors
 /// If the socket cannot be made.
-pub(super) fn serve(
+pub(super) fn serve_control_socket(
     path: PathBuf,
     service: LocalService,
     clock: Arc<dyn Clock>,
@@ -297,12 +297,14 @@ impl Service<HttpRequest<Body>> for SocketRouter {
 
     fn call(&mut self, request: HttpRequest<Body>) -> Self::Future {
         let this = self.clone();
-        Box::pin(async move { Ok(this.handle(request).await.unwrap_or_else(|status| status.into_http())) })
+        Box::pin(
+            async move { Ok(this.route_socket_request(request).await.unwrap_or_else(|status| status.into_http())) },
+        )
     }
 }
 
 impl SocketRouter {
-    async fn handle(self, mut request: HttpRequest<Body>) -> Result<HttpResponse<Body>, Status> {
+    async fn route_socket_request(self, mut request: HttpRequest<Body>) -> Result<HttpResponse<Body>, Status> {
         let path = request.uri().path();
         if path.starts_with("/skep.v1.Local/") {
             let span = request_span(&request);
@@ -329,22 +331,28 @@ impl SocketRouter {
             let node =
                 request.headers().get(TARGET_NODE).and_then(|id| id.to_str().ok()).unwrap_or_default().to_owned();
             let answer = active.channel_to_node(&node).await?.oneshot(request).await;
-            return Ok(answer.map_err(|error| Status::unavailable(crate::error::chain(&error)))?.map(Body::new));
+            return Ok(answer
+                .map_err(|error| Status::unavailable(crate::error::format_error_chain(&error)))?
+                .map(Body::new));
         }
         if allows_failover(path)
             && let Some(words) = active.manager_fallback_reason()
         {
             let hindered = || error_status(ErrorKind::NotAManager, &words);
-            let channel = active.managers().channel(lane_for_method(path)).await.map_err(|_| hindered())?;
-            let answer = channel.oneshot(request).await.ok().filter(|answer| !is_no_quorum(answer.headers()));
-            return rewrite_not_a_manager(answer.ok_or_else(hindered)?.map(Body::new));
+            let channel = active
+                .managers()
+                .current_manager_channel(connection_kind_for_method(path))
+                .await
+                .map_err(|_| hindered())?;
+            let answer = channel.oneshot(request).await.ok().filter(|answer| !is_no_quorum_response(answer.headers()));
+            return rewrite_not_manager_error(answer.ok_or_else(hindered)?.map(Body::new));
         }
-        if let Some(mut gate) = active.gate() {
+        if let Some(mut gate) = active.leader_proxy() {
             // A client that can open this socket is root on a manager.
             let caller = Caller { role: NodeRole::Manager, addr: None, ..active.identity() };
             request.extensions_mut().insert(Peer { caller: Some(caller), ..Peer::default() });
             return match gate.call(request).await {
-                Ok(response) => rewrite_not_a_manager(response),
+                Ok(response) => rewrite_not_manager_error(response),
                 Err(never) => match never {},
             };
         }
@@ -353,11 +361,13 @@ impl SocketRouter {
             return Err(error_status(ErrorKind::NotAManager, hindered.as_deref().unwrap_or(NO_MANAGER)));
         }
         let managers = active.managers();
-        let channel =
-            managers.channel(ConnectionKind::Calls).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let channel = managers
+            .current_manager_channel(ConnectionKind::Calls)
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         let answer = channel.oneshot(request).await.map_err(|error| {
             managers.fail_over();
-            Status::unavailable(crate::error::chain(&error))
+            Status::unavailable(crate::error::format_error_chain(&error))
         })?;
         Ok(answer.map(Body::new))
     }
@@ -371,12 +381,13 @@ mod tests {
 
     #[test]
     fn a_user_on_a_node_that_was_demoted_reads_of_workers() {
-        let refused = crate::error::status(Code::PermissionDenied, ErrorKind::NotAManager, "in whatever words");
-        let told = rewrite_not_a_manager(refused.into_http()).err();
+        let refused =
+            crate::error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, "in whatever words");
+        let told = rewrite_not_manager_error(refused.into_http()).err();
         assert_eq!(told.as_ref().map(Status::message), Some(NO_MANAGER));
-        assert_eq!(told.as_ref().map(kind_of), Some(ErrorKind::NotAManager));
+        assert_eq!(told.as_ref().map(error_kind_of_status), Some(ErrorKind::NotAManager));
         let other = Status::permission_denied("node n was removed from the swarm");
-        assert!(rewrite_not_a_manager(other.into_http()).is_ok());
-        assert!(rewrite_not_a_manager(HttpResponse::new(Body::empty())).is_ok());
+        assert!(rewrite_not_manager_error(other.into_http()).is_ok());
+        assert!(rewrite_not_manager_error(HttpResponse::new(Body::empty())).is_ok());
     }
 }

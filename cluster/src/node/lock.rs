@@ -11,7 +11,7 @@ use super::bootstrap;
 use super::keys::Autolock;
 use super::manager::{ManagerDeps, Membership};
 use super::state::NodeFiles;
-use crate::error::chain;
+use crate::error::format_error_chain;
 use crate::raft::RaftNode;
 use crate::store::{Store, View};
 use crate::timing::STORE_POLL_MIN_INTERVAL;
@@ -36,13 +36,13 @@ pub(super) async fn run_autolock_sync(
         let failed = followed.is_err();
         if let Err(error) = followed {
             tracing::error!(
-                error = chain(&error),
+                error = format_error_chain(&error),
                 "cannot apply the swarm's autolock setting to this manager's keys yet"
             );
         }
         drop(view);
         parts.surroundings.clock.sleep(STORE_POLL_MIN_INTERVAL).await;
-        let pause = parts.surroundings.clock.sleep(parts.timing.scale(5000));
+        let pause = parts.surroundings.clock.sleep(parts.timing.scaled_millis(5000));
         // Cancel safe: all arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,
@@ -61,25 +61,29 @@ async fn sync_autolock(
 ) -> Result<(), NodeError> {
     let Some(cluster) = view.cluster() else { return Ok(()) };
     let keys = parts.files.keys();
-    let is_due = if keys.are_locked() && keys.lock_version() == 0 {
+    let is_due = if keys.is_autolock_enabled() && keys.autolock_version() == 0 {
         // This lock stems from a discarded Raft log. Any setting replaces it, even "unlocked", so ignore views that
         // predate this member.
         let own = view.nodes().get(parts.state.node_id.as_str()).and_then(|node| node.manager_status.as_ref());
         own.is_some_and(|status| status.raft_id == raft.id())
     } else {
-        cluster.unlock_version > keys.lock_version()
+        cluster.unlock_version > keys.autolock_version()
     };
     let wanted = is_due.then(|| Autolock::from_cluster(cluster)).transpose()?;
     *settled = wanted.is_none() && (*settled || parts.files.is_autolock_applied()?);
     if *settled {
         return Ok(());
     }
-    let was_locked = keys.are_locked();
+    let was_locked = keys.is_autolock_enabled();
     let (writer, files) = (raft.clone(), parts.files.clone());
-    let written = tokio::task::spawn_blocking(move || apply(&writer, &files, wanted)).await;
+    let written = tokio::task::spawn_blocking(move || reencrypt_node_files(&writer, &files, wanted)).await;
     written.map_err(|error| NodeError::refused(skep_common::ErrorKind::Internal, error.to_string()))??;
-    tracing::info!(locked = keys.are_locked(), version = keys.lock_version(), "re-encrypted this manager's keys");
-    if keys.are_locked() && !was_locked {
+    tracing::info!(
+        locked = keys.is_autolock_enabled(),
+        version = keys.autolock_version(),
+        "re-encrypted this manager's keys"
+    );
+    if keys.is_autolock_enabled() && !was_locked {
         // The private key was in the clear, too.
         parts.fresh_certificate.notify_one();
     }
@@ -87,16 +91,16 @@ async fn sync_autolock(
 }
 
 /// Each step leaves files that the key file opens.
-fn apply(raft: &RaftNode, files: &NodeFiles, wanted: Option<Autolock>) -> Result<(), NodeError> {
+fn reencrypt_node_files(raft: &RaftNode, files: &NodeFiles, wanted: Option<Autolock>) -> Result<(), NodeError> {
     if let Some(lock) = wanted {
         files.keys().set_autolock(lock)?;
     }
     files.reencrypt_certificate()?;
-    let disk = files.keys().disk();
+    let disk = files.keys().disk_encryption_key();
     if disk.has_older_keys() {
         raft.reencrypt()?;
         // The cluster object is the last bootstrap object: once it is visible, all of them are in the log.
-        bootstrap::remove_file(&files.bootstrap_path())?;
+        bootstrap::remove_bootstrap_file(&files.bootstrap_path())?;
         files.keys().drop_older_keys()?;
     }
     Ok(())

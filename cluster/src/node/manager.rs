@@ -91,7 +91,7 @@ impl Manager {
     /// If the manager's files cannot be used, or raft does not start.
     pub(super) async fn start(parts: ManagerDeps) -> Result<Arc<Self>, NodeError> {
         let key = parts.files.disk_key();
-        let first = bootstrap::load(&parts.files.bootstrap_path(), &key)?;
+        let first = bootstrap::load_bootstrap_transaction(&parts.files.bootstrap_path(), &key)?;
         let raft = RaftNode::start(RaftSettings {
             dir: parts.files.raft_dir(),
             files: parts.disk.clone(),
@@ -106,8 +106,8 @@ impl Manager {
         .await?;
         // Not while a former log is there, whose snapshot may be from before the lock.
         if first.is_none()
-            && raft.is_pristine()
-            && parts.files.keys().lock_version() != 0
+            && raft.started_with_empty_log()
+            && parts.files.keys().autolock_version() != 0
             && let Err(error) = parts.files.keys().reset_lock_version()
         {
             raft.shutdown().await;
@@ -115,18 +115,18 @@ impl Manager {
         }
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let (leading_sender, leading) = watch::channel(None);
-        let ca = CaService::new(raft.clone(), parts.surroundings.clone(), parts.files.root_pem()?);
+        let ca = CaService::new(raft.clone(), parts.surroundings.clone(), parts.files.read_root_ca_pem()?);
         let ca = ca.with_external_ca(parts.outside.clone());
         let here = Routes::new(CaServer::new(ca))
-            .add_service(raft.service().into_server())
+            .add_service(raft.grpc_service().into_server())
             .add_service(RaftMembershipServer::new(MembershipService::new(raft.clone())));
         let gate = LeaderProxy::new(raft.clone(), &parts, here.prepare(), leading);
         let initialized = first.is_some();
         if initialized {
-            raft.initialize().await?;
+            raft.initialize_single_member_cluster().await?;
         }
         let membership = watch::Sender::new(Membership::Joining(String::new()));
-        let known = initialized || !raft.is_pristine();
+        let known = initialized || !raft.started_with_empty_log();
         let (refusal, unannounced) = watch::channel(String::new());
         tasks.spawn(join_raft(raft.clone(), parts.clone(), known, membership.clone(), refusal, stop.clone()));
         tasks.spawn(lock::run_autolock_sync(raft.clone(), parts.clone(), membership.subscribe(), stop.clone()));
@@ -135,12 +135,12 @@ impl Manager {
     }
 
     /// Serves the port.
-    pub(super) fn serve(&self, listener: TcpListener) {
+    pub(super) fn serve_manager_port(&self, listener: TcpListener) {
         let (parts, gate, stop) = (self.parts.clone(), self.gate.clone(), self.stop.clone());
         self.tasks.spawn(async move {
             let clock = parts.surroundings.clock;
-            if let Err(error) = transport::serve(listener, parts.tls, parts.timing, clock, gate, stop).await {
-                tracing::error!(error = %crate::error::chain(&error), "the manager's port is no longer served");
+            if let Err(error) = transport::serve_grpc_over_tls(listener, parts.tls, parts.timing, clock, gate, stop).await {
+                tracing::error!(error = %crate::error::format_error_chain(&error), "the manager's port is no longer served");
             }
         });
     }
@@ -156,7 +156,7 @@ impl Manager {
     }
 
     /// Whether it takes part yet.
-    pub(super) fn membership(&self) -> watch::Receiver<Membership> {
+    pub(super) fn watch_raft_membership(&self) -> watch::Receiver<Membership> {
         self.membership.subscribe()
     }
 
@@ -167,7 +167,7 @@ impl Manager {
 
     /// Asks the leader again where it does not name this member as the node's: what raft itself has on disk here may be
     /// from before the node was demoted and promoted again.
-    pub(super) async fn verify_membership(&self, named: Option<&ManagerStatus>) {
+    pub(super) async fn verify_raft_membership(&self, named: Option<&ManagerStatus>) {
         let doubtful = named.is_none_or(|status| status.raft_id != self.raft.id());
         if !doubtful || *self.membership.borrow() != Membership::Member {
             return;
@@ -175,7 +175,7 @@ impl Manager {
         let asking = request_raft_join(&self.raft, &self.parts);
         let asked = self.parts.surroundings.clock.timeout(self.parts.timing.request_timeout(), asking).await;
         let leads = self.raft.leadership().borrow().leading;
-        if asked.is_ok_and(|answer| answer.is_err_and(|status| must_rejoin(&status, leads))) {
+        if asked.is_ok_and(|answer| answer.is_err_and(|status| must_rejoin_raft(&status, leads))) {
             self.membership.send_replace(Membership::Removed);
         }
     }
@@ -211,7 +211,7 @@ async fn join_raft(
         }
         let patient = clock.instant().saturating_duration_since(begun) < patience;
         if !patient && let Err(status) = request_raft_join(&raft, &parts).await {
-            if is_removed(&status) {
+            if is_member_removed_error(&status) {
                 membership.send_replace(Membership::Removed);
                 return;
             }
@@ -224,7 +224,7 @@ async fn join_raft(
         // Cancel safe: both arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,
-            () = clock.sleep(parts.timing.scale(pause)) => {}
+            () = clock.sleep(parts.timing.scaled_millis(pause)) => {}
         }
     }
 }
@@ -259,7 +259,7 @@ async fn announce_address(
         // Cancel safe: both arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,
-            () = parts.surroundings.clock.sleep(parts.timing.scale(500)) => {}
+            () = parts.surroundings.clock.sleep(parts.timing.scaled_millis(500)) => {}
         }
     }
 }
@@ -280,24 +280,24 @@ async fn report_storage_errors(raft: &RaftNode, parts: &ManagerDeps, stop: &Canc
         // Cancel safe: both arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,
-            () = parts.surroundings.clock.sleep(parts.timing.scale(2000)) => {}
+            () = parts.surroundings.clock.sleep(parts.timing.scaled_millis(2000)) => {}
         }
     }
 }
 
-fn is_removed(status: &tonic::Status) -> bool {
+fn is_member_removed_error(status: &tonic::Status) -> bool {
     status.code() == tonic::Code::Aborted
 }
 
 /// A leader was not removed: it has formed a cluster of its own, and the rejection comes from the managers it left.
-fn must_rejoin(refusal: &tonic::Status, leads: bool) -> bool {
-    !leads && is_removed(refusal)
+fn must_rejoin_raft(refusal: &tonic::Status, leads: bool) -> bool {
+    !leads && is_member_removed_error(refusal)
 }
 
 async fn request_raft_join(raft: &RaftNode, parts: &ManagerDeps) -> Result<(), tonic::Status> {
     let channel = parts
         .managers
-        .channel(ConnectionKind::Calls)
+        .current_manager_channel(ConnectionKind::Calls)
         .await
         .map_err(|error| tonic::Status::unavailable(error.to_string()))?;
     let mut request = tonic::Request::new(JoinRaftRequest {
@@ -306,10 +306,12 @@ async fn request_raft_join(raft: &RaftNode, parts: &ManagerDeps) -> Result<(), t
         trouble: raft.storage_error().unwrap_or_default(),
         level: LEVEL,
     });
-    request.set_timeout(parts.timing.catch_up_timeout());
+    request.set_timeout(parts.timing.manager_catch_up_timeout());
     let answer = RaftMembershipClient::new(channel).join_raft(request).await?.into_inner();
     let members = answer.members.into_iter();
-    parts.managers.set(members.map(|m| crate::api::ManagerPeer { node_id: m.node_id, addr: m.addr }).collect());
+    parts
+        .managers
+        .set_managers(members.map(|m| crate::api::ManagerPeer { node_id: m.node_id, addr: m.addr }).collect());
     Ok(())
 }
 
@@ -338,10 +340,10 @@ async fn run_leadership_loop(
         }
         if let Err(error) = prepare_leadership(&raft, &parts, &mut first).await {
             tracing::warn!(
-                error = crate::error::chain(&error),
+                error = crate::error::format_error_chain(&error),
                 "won the leader election, but cannot act as leader yet"
             );
-            parts.surroundings.clock.sleep(parts.timing.scale(200)).await;
+            parts.surroundings.clock.sleep(parts.timing.scaled_millis(200)).await;
             continue;
         }
         tracing::info!("this manager leads");
@@ -375,9 +377,9 @@ async fn prepare_leadership(
             part.actions.iter_mut().for_each(|action| set_raft_id(action, &parts.state.node_id, raft.id()));
             raft.submit(part).await?;
         }
-        if let Err(error) = bootstrap::remove_file(&parts.files.bootstrap_path()) {
+        if let Err(error) = bootstrap::remove_bootstrap_file(&parts.files.bootstrap_path()) {
             tracing::warn!(
-                error = crate::error::chain(&error),
+                error = crate::error::format_error_chain(&error),
                 "the bootstrap objects are committed, but their file cannot be removed"
             );
         }
@@ -385,7 +387,7 @@ async fn prepare_leadership(
     }
     let prepared = async {
         raft.finish_joint_config().await?;
-        raft.raise_level().await
+        raft.raise_schema_version().await
     };
     prepared.await.map_err(|error| ProposeError::Stopped(error.to_string()))
 }
@@ -403,26 +405,30 @@ fn set_raft_id(action: &mut crate::api::StoreAction, node_id: &str, raft_id: u64
 /// Scheduling hints that nodes report: which have the image, and their load.
 fn placement_hints(images: &Broker, dispatcher: &Dispatcher) -> HintSource {
     let (images, dispatcher) = (images.clone(), dispatcher.clone());
-    Arc::new(move |image| PlacementHints { having: images.nodes_with_image(image), busy: dispatcher.loads() })
+    Arc::new(move |image| PlacementHints { having: images.nodes_with_image(image), busy: dispatcher.node_cpu_loads() })
 }
 
 fn port_reachability_check(port: Arc<ReachabilityMonitor>) -> UnreachabilityCheck {
     Box::new(move || {
         let port = port.clone();
-        async move { port.check().await }.boxed()
+        async move { port.check_leader_reachability().await }.boxed()
     })
 }
 
 /// The node of the leader whom this member has followed last, if it was not heard of within the time that a worker has to come back.
-async fn failed_predecessor(raft: Arc<RaftNode>, parts: ManagerDeps, predecessor: Option<Member>) -> Option<NodeId> {
+async fn find_unreachable_previous_leader(
+    raft: Arc<RaftNode>,
+    parts: ManagerDeps,
+    predecessor: Option<Member>,
+) -> Option<NodeId> {
     let predecessor = predecessor?;
     let waited = parts.timing.node_reconnect_timeout();
     parts.surroundings.clock.sleep(waited).await;
     // One that was demoted is not asked any more.
     let is_member = raft.members().iter().any(|member| member.raft_id == predecessor.raft_id);
     // Responses from before this manager became leader, such as while it was starting, prove nothing.
-    let is_heard =
-        raft.has_answered(predecessor.raft_id, waited) || raft.has_sent_pre_vote(predecessor.raft_id, waited);
+    let is_heard = raft.has_member_responded_within(predecessor.raft_id, waited)
+        || raft.has_sent_pre_vote(predecessor.raft_id, waited);
     (is_member && !is_heard).then(|| predecessor.node_id.into())
 }
 
@@ -453,25 +459,26 @@ fn start_reconcilers(
         given(),
         stop.clone(),
     ));
-    tasks.spawn(roles::run(raft.clone(), parts.timing, given().clock, stop.clone()));
+    tasks.spawn(roles::run_role_reconciler(raft.clone(), parts.timing, given().clock, stop.clone()));
     tasks.spawn({
         let (raft, stop) = (raft.clone(), stop.clone());
-        async move { raft.run_level_upgrade(&stop).await }
+        async move { raft.run_schema_version_upgrade(&stop).await }
     });
     tasks.spawn({
         let (port, stop) = (port.clone(), stop.clone());
-        async move { stop.run_until_cancelled(port.run()).await }
+        async move { stop.run_until_cancelled(port.run_periodic_checks()).await }
     });
-    tasks.spawn(control.clone().run());
+    tasks.spawn(control.clone().resolve_proposals_until_stopped());
     tasks.spawn({
         let logs = logs.clone();
-        async move { logs.run().await }
+        async move { logs.wait_for_shutdown().await }
     });
     tasks.spawn({
-        let (dispatcher, fallen) = (dispatcher.clone(), failed_predecessor(raft.clone(), parts.clone(), predecessor));
+        let (dispatcher, fallen) =
+            (dispatcher.clone(), find_unreachable_previous_leader(raft.clone(), parts.clone(), predecessor));
         async move { dispatcher.run(fallen).await }
     });
-    let ca = CaService::new(store, given(), parts.files.root_pem().unwrap_or_default());
+    let ca = CaService::new(store, given(), parts.files.read_root_ca_pem().unwrap_or_default());
     Routes::new(ControlServer::new(control).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(DispatcherServer::new(dispatcher).max_decoding_message_size(8 << 20))
         .add_service(LogBrokerServer::new(logs).max_decoding_message_size(8 << 20))
@@ -488,8 +495,8 @@ mod tests {
     #[test]
     fn a_leader_keeps_its_log_whoever_says_that_it_was_removed() {
         let removed = tonic::Status::aborted("removed");
-        assert!(!must_rejoin(&removed, true));
-        assert!(must_rejoin(&removed, false));
-        assert!(!must_rejoin(&tonic::Status::unavailable("no leader"), false));
+        assert!(!must_rejoin_raft(&removed, true));
+        assert!(must_rejoin_raft(&removed, false));
+        assert!(!must_rejoin_raft(&tonic::Status::unavailable("no leader"), false));
     }
 }

@@ -204,13 +204,18 @@ pub async fn run_until_signal(config: NodeConfig, stop: CancellationToken) -> Re
 /// As [`run`].
 pub async fn run_until(config: NodeConfig, stop: CancellationToken) -> Result<(), NodeError> {
     let layout = Layout::new(&config.root, &config.run_root);
-    let _lock = layout.lock()?;
-    layout.recover()?;
+    let _lock = layout.acquire_agent_lock()?;
+    layout.remove_leftover_dirs()?;
     let (commands, inbox) = mpsc::channel(8);
     let service = LocalService::new(commands, config.vitals.clone());
     let (serving, clock) = (CancellationToken::new(), config.surroundings.clock.clone());
     #[expect(clippy::disallowed_methods, reason = "awaited below")]
-    let server = tokio::spawn(local::serve(layout.socket(), service.clone(), clock, serving.clone())?);
+    let server = tokio::spawn(local::serve_control_socket(
+        layout.control_socket_path(),
+        service.clone(),
+        clock,
+        serving.clone(),
+    )?);
     let outcome = Node { config, layout, service, inbox }.run_command_loop(stop).await;
     serving.cancel();
     if let Err(error) = server.await {
@@ -258,18 +263,18 @@ impl Node {
             };
             let Some(command) = command else { break };
             let span = command.span();
-            match self.execute(command, &standing).instrument(span).await {
+            match self.execute_command(command, &standing).instrument(span).await {
                 Transition::Stay => {}
                 Transition::Resume => standing = self.resume_membership().await?,
                 Transition::Become(other) => standing = other,
                 Transition::Activate(prepared) => {
                     let answer = prepared.answer.clone();
-                    match self.activate(None, prepared.listener).await {
+                    match self.start_active_node(None, prepared.listener).await {
                         Ok(started) => {
                             answering.spawn(started.clone().respond_when_ready(answer));
                             standing = SwarmStatus::Member(started);
                         }
-                        Err(error) => answer.fail(&error),
+                        Err(error) => answer.send_error(&error),
                     }
                 }
                 Transition::Left if self.config.stays => {
@@ -288,7 +293,7 @@ impl Node {
 
     /// Restores the node's earlier role. A locked manager waits for the unlock key; its containers keep running.
     async fn resume_membership(&self) -> Result<SwarmStatus, NodeError> {
-        match self.activate(None, None).await {
+        match self.start_active_node(None, None).await {
             Ok(active) => Ok(SwarmStatus::Member(active)),
             Err(NodeError::Locked) => {
                 tracing::warn!("this manager's keys are locked: it takes no part in the swarm until it is unlocked");
@@ -297,7 +302,7 @@ impl Node {
             }
             // Keep running: leaving the swarm needs an agent.
             Err(error @ NodeError::Damaged { .. }) => {
-                let reason = crate::error::chain(&error);
+                let reason = crate::error::format_error_chain(&error);
                 tracing::error!(error = reason, "this node takes no part in the swarm");
                 self.service.set_swarm_status(SwarmStatus::Damaged(reason.clone()));
                 Ok(SwarmStatus::Damaged(reason))
@@ -306,19 +311,19 @@ impl Node {
         }
     }
 
-    async fn activate(
+    async fn start_active_node(
         &self,
         unlock: Option<&UnlockKey>,
         listener: Option<TcpListener>,
     ) -> Result<Arc<ActiveNode>, NodeError> {
-        let files = NodeFiles::open(self.layout.swarm(), unlock)?;
+        let files = NodeFiles::open(self.layout.swarm_dir(), unlock)?;
         self.config.executor.enter();
         let active = ActiveNode::start(&self.config, files, listener).await?;
         self.service.set_swarm_status(SwarmStatus::Member(active.clone()));
         Ok(active)
     }
 
-    async fn execute(&self, command: Command, standing: &SwarmStatus) -> Transition {
+    async fn execute_command(&self, command: Command, standing: &SwarmStatus) -> Transition {
         match command {
             Command::Init { request, answer } => match standing {
                 SwarmStatus::Member(active) if request.force_new_cluster => {
@@ -326,45 +331,47 @@ impl Node {
                     Transition::Stay
                 }
                 SwarmStatus::Locked if request.force_new_cluster => {
-                    answer.fail(&NodeError::Locked);
+                    answer.send_error(&NodeError::Locked);
                     Transition::Stay
                 }
                 SwarmStatus::Locked | SwarmStatus::Damaged(_) | SwarmStatus::Member(_) => {
-                    answer.fail(&setup::already_joined());
+                    answer.send_error(&setup::already_in_swarm_error());
                     Transition::Stay
                 }
-                SwarmStatus::Outside => {
-                    self.activate_if_ready(setup::init(&self.config, &self.layout, *request).await, answer.into())
-                }
+                SwarmStatus::Outside => self.transition_after_setup(
+                    setup::create_first_manager_state(&self.config, &self.layout, *request).await,
+                    answer.into(),
+                ),
             },
             Command::Join { request, answer } => match standing {
                 SwarmStatus::Locked | SwarmStatus::Damaged(_) | SwarmStatus::Member(_) => {
-                    answer.fail(&setup::already_joined());
+                    answer.send_error(&setup::already_in_swarm_error());
                     Transition::Stay
                 }
-                SwarmStatus::Outside => {
-                    self.activate_if_ready(setup::join(&self.config, &self.layout, request).await, answer.into())
-                }
+                SwarmStatus::Outside => self.transition_after_setup(
+                    setup::create_joining_node_state(&self.config, &self.layout, request).await,
+                    answer.into(),
+                ),
             },
-            Command::Leave { force, answer } => match self.leave(force, standing).await {
+            Command::Leave { force, answer } => match self.leave_swarm(force, standing).await {
                 Ok(warning) => {
                     self.service.set_swarm_status(SwarmStatus::Outside);
                     answer.send(Ok(LeaveResponse { warning: warning.unwrap_or_default() }));
                     Transition::Left
                 }
                 Err(error) => {
-                    answer.fail(&error);
+                    answer.send_error(&error);
                     let is_stopped = matches!(standing, SwarmStatus::Member(active) if active.is_stopped());
                     if is_stopped { Transition::Resume } else { Transition::Stay }
                 }
             },
-            Command::Unlock { key, answer } => match self.unlock(&key, standing).await {
+            Command::Unlock { key, answer } => match self.unlock_manager(&key, standing).await {
                 Ok(active) => {
                     answer.send(Ok(UnlockResponse {}));
                     Transition::Become(SwarmStatus::Member(active))
                 }
                 Err(error) => {
-                    answer.fail(&error);
+                    answer.send_error(&error);
                     Transition::Stay
                 }
             },
@@ -372,10 +379,10 @@ impl Node {
     }
 
     /// Returns what is left for the user to do.
-    async fn leave(&self, force: bool, standing: &SwarmStatus) -> Result<Option<String>, NodeError> {
+    async fn leave_swarm(&self, force: bool, standing: &SwarmStatus) -> Result<Option<String>, NodeError> {
         match standing {
-            SwarmStatus::Outside => Err(not_joined()),
-            SwarmStatus::Member(active) => active.leave(force, &self.layout).await,
+            SwarmStatus::Outside => Err(not_in_swarm_error()),
+            SwarmStatus::Member(active) => active.leave_swarm(force, &self.layout).await,
             SwarmStatus::Locked if !force => Err(NodeError::Locked),
             SwarmStatus::Damaged(reason) if !force => Err(NodeError::refused(ErrorKind::Internal, reason)),
             SwarmStatus::Locked | SwarmStatus::Damaged(_) => {
@@ -390,20 +397,20 @@ impl Node {
         }
     }
 
-    async fn unlock(&self, key: &str, standing: &SwarmStatus) -> Result<Arc<ActiveNode>, NodeError> {
+    async fn unlock_manager(&self, key: &str, standing: &SwarmStatus) -> Result<Arc<ActiveNode>, NodeError> {
         match standing {
-            SwarmStatus::Outside => Err(not_joined()),
+            SwarmStatus::Outside => Err(not_in_swarm_error()),
             SwarmStatus::Member(_) => Err(NodeError::refused(ErrorKind::Conflict, "swarm is not locked")),
             SwarmStatus::Damaged(reason) => Err(NodeError::refused(ErrorKind::Internal, reason)),
             SwarmStatus::Locked => {
-                let active = self.activate(Some(&UnlockKey::parse(key)?), None).await?;
+                let active = self.start_active_node(Some(&UnlockKey::parse(key)?), None).await?;
                 tracing::info!("this manager was unlocked");
                 Ok(active)
             }
         }
     }
 
-    fn activate_if_ready(
+    fn transition_after_setup(
         &self,
         outcome: Result<setup::SetupOutcome, NodeError>,
         answer: local::StartResponder,
@@ -411,13 +418,13 @@ impl Node {
         match outcome {
             Ok(ready) => Transition::Activate(Box::new(setup::PendingActivation { listener: ready.listener, answer })),
             Err(error) => {
-                answer.fail(&error);
+                answer.send_error(&error);
                 Transition::Stay
             }
         }
     }
 }
 
-fn not_joined() -> NodeError {
+fn not_in_swarm_error() -> NodeError {
     NodeError::refused(ErrorKind::NotInSwarm, "This node is not part of a swarm")
 }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use skep_common::ErrorKind;
 
 use super::layout::{Layout, file_error};
-use super::setup::{SetupOutcome, bind, create_state_dir, parse_addresses};
+use super::setup::{SetupOutcome, bind_manager_port, create_state_dir, parse_addresses};
 use super::state::{NodeFiles, State, StoredManager, parse_availability};
 use super::{NodeConfig, NodeError, bootstrap};
 use crate::api::{InitRequest, RestoreFrom, StoreTransaction};
@@ -20,7 +20,7 @@ use crate::transport::Caller;
 ///
 /// # Errors
 /// If the backup cannot be used or a file cannot be created. No partial state remains.
-pub(super) async fn restore(
+pub(super) async fn restore_swarm_from_backup(
     config: &NodeConfig,
     layout: &Layout,
     request: &InitRequest,
@@ -30,8 +30,8 @@ pub(super) async fn restore(
     let path = std::path::Path::new(&from.path);
     let file = std::fs::read(path).map_err(file_error("read", path))?;
     let refused = |error: crate::Error| NodeError::refused(error.kind(), format!("{}: {error}", from.path));
-    let mut view = crate::backup::open(&file, &from.key).map_err(refused)?;
-    let listener = bind(&addresses.listen).await?;
+    let mut view = crate::backup::decrypt_snapshot(&file, &from.key).map_err(refused)?;
+    let listener = bind_manager_port(&addresses.listen).await?;
     let given = &config.surroundings;
     let description = config.executor.describe(&addresses.data_path).await?;
     let advertised: Option<SocketAddr> = addresses.advertise.parse().ok();
@@ -54,18 +54,18 @@ pub(super) async fn restore(
         None => create(new),
     };
     let joins = StoreTransaction { actions: vec![action], time_ns: now_ns, ..StoreTransaction::default() };
-    let joined = view.apply(&joins, view.version() + 1);
+    let joined = view.apply_transaction(&joins, view.version() + 1);
     joined.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
     let (key, chain_pem) =
         ca::self_issue_certificate(&view, &id, &config.external_ca_client(None), given.clock.now()).await?;
     let root = view.cluster().and_then(|cluster| cluster.root_ca.clone()).unwrap_or_default();
-    let first = bootstrap::recovery_transaction(&view, &id, &addresses.advertise, now_ns);
+    let first = bootstrap::build_recovery_transaction(&view, &id, &addresses.advertise, now_ns);
     let issued = IssuedCertificate { node_id: id.clone(), role: caller.role, chain_pem, cluster_id: caller.cluster_id };
     let this = StoredManager { node_id: id, addr: addresses.advertise.clone() };
     let state = State::new(&issued, addresses, vec![this]);
     create_state_dir(layout, |dir| {
         let files = NodeFiles::create(dir, &root.cert_pem, &key, &issued.chain_pem, &state)?;
-        bootstrap::save(&files.bootstrap_path(), &files.disk_key(), &first)
+        bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &first)
     })?;
     Ok(SetupOutcome { listener: Some(listener) })
 }

@@ -14,13 +14,18 @@ use crate::store::{ProposeError, Store, update};
 use crate::timing::{STORE_POLL_MIN_INTERVAL, Timing};
 
 /// Works until `stop`.
-pub(super) async fn run(raft: Arc<RaftNode>, timing: Timing, clock: Arc<dyn Clock>, stop: CancellationToken) {
+pub(super) async fn run_role_reconciler(
+    raft: Arc<RaftNode>,
+    timing: Timing,
+    clock: Arc<dyn Clock>,
+    stop: CancellationToken,
+) {
     let mut views = raft.watch();
     loop {
         let nodes: Vec<Arc<Node>> = views.borrow_and_update().nodes().values().cloned().collect();
         let mut failed = false;
         for node in nodes.iter().filter(|node| node.role != node.spec.desired_role) {
-            if let Err(reason) = reconcile(&raft, node).await {
+            if let Err(reason) = reconcile_node_role(&raft, node).await {
                 tracing::warn!(node = %node.id, reason, "cannot change the node's role yet");
                 failed = true;
             }
@@ -33,16 +38,16 @@ pub(super) async fn run(raft: Arc<RaftNode>, timing: Timing, clock: Arc<dyn Cloc
         tokio::select! {
             () = stop.cancelled() => return,
             changed = views.changed() => if changed.is_err() { return },
-            () = clock.sleep(timing.scale(2000)), if failed => {}
+            () = clock.sleep(timing.scaled_millis(2000)), if failed => {}
         }
         // A failing change must not be tried again at every heartbeat that is noted in the store.
         if failed {
-            clock.sleep(timing.scale(500)).await;
+            clock.sleep(timing.scaled_millis(500)).await;
         }
     }
 }
 
-async fn reconcile(raft: &RaftNode, node: &Node) -> Result<(), String> {
+async fn reconcile_node_role(raft: &RaftNode, node: &Node) -> Result<(), String> {
     if node.spec.desired_role == NodeRole::Worker {
         let own = raft.members().iter().any(|m| m.raft_id == raft.id() && node.id == m.node_id);
         if own {
@@ -51,10 +56,10 @@ async fn reconcile(raft: &RaftNode, node: &Node) -> Result<(), String> {
         }
         raft.remove_node(&node.id).await.map_err(|error| error.to_string())?;
     }
-    set_role(raft, &node.id).await
+    commit_desired_role(raft, &node.id).await
 }
 
-async fn set_role(raft: &RaftNode, id: &str) -> Result<(), String> {
+async fn commit_desired_role(raft: &RaftNode, id: &str) -> Result<(), String> {
     loop {
         let Some(mut node) = raft.view().nodes().get(id).map(|node| Node::clone(node)) else { return Ok(()) };
         let role = node.spec.desired_role;

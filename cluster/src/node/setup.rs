@@ -15,7 +15,7 @@ use super::{NodeConfig, NodeError};
 use crate::DEFAULT_PORT;
 use crate::api::{InitRequest, JoinRequest};
 use crate::ca::{self, CaError, IssuedCertificate, JoinParams, JoinToken, NodeKey};
-use crate::model::{NodeRole, is_data_path};
+use crate::model::{NodeRole, is_usable_data_path_address};
 use crate::transport;
 use crate::transport::{Caller, WireError};
 
@@ -40,7 +40,7 @@ pub(super) struct PendingActivation {
 }
 
 /// Docker's words for a second init or join.
-pub(super) fn already_joined() -> NodeError {
+pub(super) fn already_in_swarm_error() -> NodeError {
     NodeError::refused(
         ErrorKind::Conflict,
         "This node is already part of a swarm. Use \"skep swarm leave\" to leave this swarm and join another one.",
@@ -51,13 +51,13 @@ pub(super) fn already_joined() -> NodeError {
 ///
 /// # Errors
 /// If the request is invalid or a file cannot be created. No partial state remains.
-pub(super) async fn init(
+pub(super) async fn create_first_manager_state(
     config: &NodeConfig,
     layout: &Layout,
     request: InitRequest,
 ) -> Result<SetupOutcome, NodeError> {
     if let Some(from) = &request.restore {
-        return super::restore::restore(config, layout, &request, from).await;
+        return super::restore::restore_swarm_from_backup(config, layout, &request, from).await;
     }
     let addresses = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
     if addresses.advertise.is_empty() {
@@ -66,10 +66,10 @@ pub(super) async fn init(
             "could not choose an IP address to advertise - specify one with --advertise-addr",
         ));
     }
-    let listener = bind(&addresses.listen).await?;
+    let listener = bind_manager_port(&addresses.listen).await?;
     let description = config.executor.describe(&addresses.data_path).await?;
     let given = &config.surroundings;
-    let authority = ca::new_authority(given.clock.now())?;
+    let authority = ca::generate_root_ca(given.clock.now())?;
     let caller = Caller {
         node_id: given.chance.id().into(),
         role: NodeRole::Manager,
@@ -81,7 +81,7 @@ pub(super) async fn init(
         cert_pem: String::from_utf8_lossy(&authority.cert_pem).into_owned(),
         key_pem: String::from_utf8_lossy(&authority.key_pem).into_owned(),
     };
-    let validity = bootstrap::node_validity(request.spec.as_ref());
+    let validity = bootstrap::node_certificate_validity(request.spec.as_ref());
     let chain = ca::sign_node(&root, &key.request_pem, &caller, validity, given.clock.now())?;
     let issued = IssuedCertificate {
         node_id: caller.node_id.to_string(),
@@ -91,10 +91,10 @@ pub(super) async fn init(
     };
     let this = StoredManager { node_id: issued.node_id.clone(), addr: addresses.advertise.clone() };
     let state = State::new(&issued, addresses, vec![this]);
-    let transaction = bootstrap::first_objects(&caller, authority.clone(), request, description, given)?;
+    let transaction = bootstrap::build_bootstrap_transaction(&caller, authority.clone(), request, description, given)?;
     create_state_dir(layout, |dir| {
         let files = NodeFiles::create(dir, &authority.cert_pem, &key, &issued.chain_pem, &state)?;
-        bootstrap::save(&files.bootstrap_path(), &files.disk_key(), &transaction)
+        bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &transaction)
     })?;
     Ok(SetupOutcome { listener: Some(listener) })
 }
@@ -103,18 +103,22 @@ pub(super) async fn init(
 ///
 /// # Errors
 /// If no manager answers, or one refuses. Nothing is left of it here.
-pub(super) async fn join(
+pub(super) async fn create_joining_node_state(
     config: &NodeConfig,
     layout: &Layout,
     request: JoinRequest,
 ) -> Result<SetupOutcome, NodeError> {
     let token = JoinToken::parse(&request.token)?;
     let given = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
-    let listener = bind(&given.listen).await;
+    let listener = bind_manager_port(&given.listen).await;
     let application = JoinParams {
         token: token.to_string(),
         availability: parse_availability(request.availability),
-        unable_to_manage: listener.as_ref().err().map(|error| crate::error::chain(error)).unwrap_or_default(),
+        unable_to_manage: listener
+            .as_ref()
+            .err()
+            .map(|error| crate::error::format_error_chain(error))
+            .unwrap_or_default(),
     };
     let mut failure = None;
     for remote in &request.remote_addrs {
@@ -155,10 +159,11 @@ async fn request_first_certificate(
     application: JoinParams,
 ) -> Result<(Vec<u8>, IssuedCertificate), CaError> {
     let clock = &config.surroundings.clock;
-    let root = ca::fetch_root(remote, token, config.timing, clock).await?;
-    let channel = transport::channel_with(remote, config.timing, clock, transport::pinned_client(&root, clock)?)?;
+    let root = ca::fetch_root_certificate(remote, token, config.timing, clock).await?;
+    let channel =
+        transport::channel_with_tls_config(remote, config.timing, clock, transport::pinned_client(&root, clock)?)?;
     let issued = ca::request_certificate(channel, remote, key, application, config.timing).await?;
-    ca::check_current(&issued.chain_pem, clock.now())?;
+    ca::check_certificate_valid_now(&issued.chain_pem, clock.now())?;
     Ok((root, issued))
 }
 
@@ -174,7 +179,7 @@ fn fill_default_addresses(mut addresses: Addresses, remote: &str) -> Result<Addr
     }
     if addresses.data_path.parse::<IpAddr>().map_or(true, |ip| ip.is_unspecified()) {
         addresses.data_path = ip_of_socket_addr(&addresses.advertise);
-        check_data_path(&addresses.data_path)?;
+        check_data_path_address(&addresses.data_path)?;
     }
     Ok(addresses)
 }
@@ -198,14 +203,14 @@ pub(super) fn parse_addresses(listen: &str, advertise: &str, data_path: &str) ->
         "" => ip_of_socket_addr(&advertise),
         text => transport::parse_address(text, DEFAULT_PORT)?.ip().to_string(),
     };
-    check_data_path(&data_path)?;
+    check_data_path_address(&data_path)?;
     Ok(Addresses { listen: listen.to_string(), advertise, data_path })
 }
 
 /// VXLAN between the nodes is IPv4; unspecified as long as the node does not know its address.
-fn check_data_path(addr: &str) -> Result<(), NodeError> {
+fn check_data_path_address(addr: &str) -> Result<(), NodeError> {
     match addr.parse::<IpAddr>() {
-        Ok(ip) if !ip.is_unspecified() && !is_data_path(addr) => Err(NodeError::refused(
+        Ok(ip) if !ip.is_unspecified() && !is_usable_data_path_address(addr) => Err(NodeError::refused(
             ErrorKind::BadArgument,
             format!("data path address {addr} is not a node's IPv4 address - specify one with --data-path-addr"),
         )),
@@ -221,9 +226,9 @@ fn ip_of_socket_addr(addr: &str) -> String {
 ///
 /// # Errors
 /// If the address is none, or cannot be listened on.
-pub(super) async fn bind(listen: &str) -> Result<TcpListener, NodeError> {
+pub(super) async fn bind_manager_port(listen: &str) -> Result<TcpListener, NodeError> {
     let addr = transport::parse_address(listen, DEFAULT_PORT)?;
-    transport::listen(addr).await.map_err(|source| NodeError::Wire(WireError::Listen { addr, source }))
+    transport::bind_node_listener(addr).await.map_err(|source| NodeError::Wire(WireError::Listen { addr, source }))
 }
 
 /// Makes the node's directory with what `write` puts there.
@@ -237,7 +242,7 @@ pub(super) fn create_state_dir(
     let dir = layout.staging_dir();
     remove_dir(&dir)?;
     create_private_dir(&dir)?;
-    let written = write(dir.clone()).and_then(|()| layout.commit());
+    let written = write(dir.clone()).and_then(|()| layout.commit_staging_dir());
     if written.is_err() {
         remove_dir(&dir)?;
     }
@@ -250,7 +255,7 @@ mod tests {
 
     #[tokio::test]
     async fn packets_to_and_from_a_manager_fit_through_tunnels() {
-        let listener = bind("127.0.0.1:0").await.unwrap();
+        let listener = bind_manager_port("127.0.0.1:0").await.unwrap();
         let caller = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         for end in [caller, listener.accept().await.unwrap().0] {
             assert!(socket2::SockRef::from(&end).tcp_mss().unwrap() <= 1220);

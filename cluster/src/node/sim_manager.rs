@@ -46,7 +46,7 @@ pub(crate) fn bootstrap_managers(
     surroundings: &AgentEnv,
 ) -> Result<(), NodeError> {
     let now = surroundings.clock.now();
-    let authority = ca::new_authority(now)?;
+    let authority = ca::generate_root_ca(now)?;
     let text = |pem: &[u8]| String::from_utf8_lossy(pem).into_owned();
     let root = RootKey { cert_pem: text(&authority.cert_pem), key_pem: text(&authority.key_pem) };
     let addr = |caller: &Caller| caller.addr.map(|addr| addr.to_string()).unwrap_or_default();
@@ -62,14 +62,15 @@ pub(crate) fn bootstrap_managers(
         if number == 0 {
             let request = InitRequest { spec: Some(spec.clone()), ..InitRequest::default() };
             let description = NodeDescription::default();
-            let mut first = bootstrap::first_objects(caller, authority.clone(), request, description, surroundings)?;
+            let mut first =
+                bootstrap::build_bootstrap_transaction(caller, authority.clone(), request, description, surroundings)?;
             let others = managers.iter().skip(1);
             // With a description, as after their first session: the first manager could not be demoted otherwise.
             let description = Some(NodeDescription::default());
             let node =
                 |caller| Node { description: description.clone(), ..ca::new_node(caller, NodeAvailability::Active) };
             first.actions.extend(others.map(|(_, it)| create(node(it))));
-            bootstrap::save(&files.bootstrap_path(), &files.disk_key(), &first)?;
+            bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &first)?;
         }
     }
     Ok(())
@@ -89,8 +90,14 @@ impl SimManager {
         let (files, clock, timing) = (NodeFiles::open(dir, None)?, surroundings.clock.clone(), Timing::default());
         let state = files.load_state()?;
         let parts = ManagerDeps {
-            tls: Arc::new(Tls::new(files.credentials(&clock)?)),
-            managers: Arc::new(Managers::new(peers.clone(), &state.node_id, state.peers(), timing, clock.clone())),
+            tls: Arc::new(Tls::new(files.load_tls_credentials(&clock)?)),
+            managers: Arc::new(Managers::new(
+                peers.clone(),
+                &state.node_id,
+                state.manager_peers(),
+                timing,
+                clock.clone(),
+            )),
             outside: ExternalCaClient { tls: None, machine: executor, timing, clock },
             files,
             state,
@@ -111,8 +118,8 @@ impl SimManager {
 
     /// Whether it was removed from Raft while it was away, and has to join as a new member. `node` is the leader's record of it.
     pub(crate) async fn was_removed(&self, node: &Node) -> bool {
-        self.0.verify_membership(node.manager_status.as_ref()).await;
-        *self.0.membership().borrow() == Membership::Removed
+        self.0.verify_raft_membership(node.manager_status.as_ref()).await;
+        *self.0.watch_raft_membership().borrow() == Membership::Removed
     }
 
     /// Handles a request as if the client had presented the certificate of `caller`.

@@ -10,13 +10,13 @@ use skep_common::files;
 
 use super::NodeError;
 use super::keys::Keys;
-use super::layout::{create_private_dir, file_error, remove_dir, write_private};
+use super::layout::{create_private_dir, file_error, remove_dir, write_private_file};
 use crate::api::ManagerPeer;
 use crate::ca::{IssuedCertificate, NodeKey, UnlockKey};
 use crate::env::Clock;
 use crate::model::NodeAvailability;
 use crate::raft::DiskKey;
-use crate::transport::{Credentials, identity_of};
+use crate::transport::{Credentials, parse_certificate_identity};
 
 const VERSION: u32 = 1;
 
@@ -101,7 +101,7 @@ impl State {
         self.beside.clear();
     }
 
-    pub(super) fn peers(&self) -> Vec<ManagerPeer> {
+    pub(super) fn manager_peers(&self) -> Vec<ManagerPeer> {
         self.managers.iter().map(|m| ManagerPeer { node_id: m.node_id.clone(), addr: m.addr.clone() }).collect()
     }
 }
@@ -129,7 +129,7 @@ impl NodeFiles {
         let keys = match Keys::open(path.clone(), unlock) {
             // Killed while it became a worker, which has nothing that is sealed.
             Err(NodeError::Locked)
-                if is_worker(&std::fs::read(dir.join("certificates/node.pem")).unwrap_or_default()) =>
+                if is_worker_certificate(&std::fs::read(dir.join("certificates/node.pem")).unwrap_or_default()) =>
             {
                 remove_dir(&dir.join("raft"))?;
                 Keys::create(path)?
@@ -153,7 +153,7 @@ impl NodeFiles {
         create_private_dir(&dir.join("certificates"))?;
         let keys = Keys::create(dir.join("certificates/raft.key"))?;
         let files = Self { dir, keys: Arc::new(keys), replacing: Arc::default() };
-        write_private(&files.certificate_path("root-ca.crt"), root_pem)?;
+        write_private_file(&files.certificate_path("root-ca.crt"), root_pem)?;
         files.save_certificate(key, chain_pem)?;
         files.save_state(state)?;
         Ok(files)
@@ -243,7 +243,7 @@ impl NodeFiles {
         let path = self.dir.join("state.json");
         let text = serde_json::to_vec_pretty(state)
             .map_err(|error| NodeError::Damaged { path: path.clone(), reason: error.to_string() })?;
-        write_private(&path, &text)
+        write_private_file(&path, &text)
     }
 
     /// Saves a renewed certificate. Key and chain share one file, so that a crash cannot leave a mismatched pair.
@@ -263,17 +263,17 @@ impl NodeFiles {
     /// If the file cannot be read or written.
     pub(super) fn reencrypt_certificate(&self) -> Result<(), NodeError> {
         let _one_at_a_time = self.replacing.lock().unwrap_or_else(PoisonError::into_inner);
-        self.write_certificate(self.node_pem()?)
+        self.write_certificate(self.read_node_certificate_pem()?)
     }
 
     fn write_certificate(&self, pem: Vec<u8>) -> Result<(), NodeError> {
         let path = self.certificate_path("node.pem");
-        if !self.keys.are_locked() || is_worker(&pem) {
-            return write_private(&path, &pem);
+        if !self.keys.is_autolock_enabled() || is_worker_certificate(&pem) {
+            return write_private_file(&path, &pem);
         }
-        let sealed = self.keys.disk().encrypt(CERTIFICATE_CONTEXT, pem);
+        let sealed = self.keys.disk_encryption_key().encrypt(CERTIFICATE_CONTEXT, pem);
         let sealed = sealed.map_err(|error| NodeError::Damaged { path: path.clone(), reason: error.to_string() })?;
-        write_private(&path, &[ENCRYPTED_PEM_MAGIC, &sealed].concat())
+        write_private_file(&path, &[ENCRYPTED_PEM_MAGIC, &sealed].concat())
     }
 
     /// Whether nothing is left to be done for a change of the lock.
@@ -283,13 +283,14 @@ impl NodeFiles {
     pub(super) fn is_autolock_applied(&self) -> Result<bool, NodeError> {
         let path = self.certificate_path("node.pem");
         let written = std::fs::read(&path).map_err(file_error("read", &path))?;
-        let is_as_wanted = written.starts_with(ENCRYPTED_PEM_MAGIC) == self.keys.are_locked() || is_worker(&written);
-        Ok(is_as_wanted && !self.keys.disk().has_older_keys())
+        let is_as_wanted = written.starts_with(ENCRYPTED_PEM_MAGIC) == self.keys.is_autolock_enabled()
+            || is_worker_certificate(&written);
+        Ok(is_as_wanted && !self.keys.disk_encryption_key().has_older_keys())
     }
 
     /// # Errors
     /// If the file cannot be read.
-    pub(super) fn root_pem(&self) -> Result<Vec<u8>, NodeError> {
+    pub(super) fn read_root_ca_pem(&self) -> Result<Vec<u8>, NodeError> {
         let path = self.certificate_path("root-ca.crt");
         std::fs::read(&path).map_err(file_error("read", &path))
     }
@@ -298,20 +299,20 @@ impl NodeFiles {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub(super) fn save_root(&self, root_pem: &[u8]) -> Result<(), NodeError> {
-        write_private(&self.certificate_path("root-ca.crt"), root_pem)
+    pub(super) fn save_root_ca_pem(&self, root_pem: &[u8]) -> Result<(), NodeError> {
+        write_private_file(&self.certificate_path("root-ca.crt"), root_pem)
     }
 
     /// The chain with its key, PEM.
     ///
     /// # Errors
     /// If the file cannot be read.
-    pub(super) fn node_pem(&self) -> Result<Vec<u8>, NodeError> {
+    pub(super) fn read_node_certificate_pem(&self) -> Result<Vec<u8>, NodeError> {
         let path = self.certificate_path("node.pem");
         let written = std::fs::read(&path).map_err(file_error("read", &path))?;
         match written.strip_prefix(ENCRYPTED_PEM_MAGIC) {
             Some(sealed) => {
-                let opened = self.keys.disk().decrypt(CERTIFICATE_CONTEXT, sealed);
+                let opened = self.keys.disk_encryption_key().decrypt(CERTIFICATE_CONTEXT, sealed);
                 opened.map_err(|error| NodeError::Damaged { path, reason: error.to_string() })
             }
             None => Ok(written),
@@ -320,24 +321,29 @@ impl NodeFiles {
 
     /// # Errors
     /// If the files cannot be read, or are not what they should be.
-    pub(super) fn credentials(&self, clock: &Arc<dyn Clock>) -> Result<Credentials, NodeError> {
-        let node = self.node_pem()?;
-        Credentials::from_pem(&self.root_pem()?, &node, &node, clock).map_err(|error| NodeError::Damaged {
+    pub(super) fn load_tls_credentials(&self, clock: &Arc<dyn Clock>) -> Result<Credentials, NodeError> {
+        let node = self.read_node_certificate_pem()?;
+        Credentials::from_pem(&self.read_root_ca_pem()?, &node, &node, clock).map_err(|error| NodeError::Damaged {
             path: self.certificate_path("node.pem"),
-            reason: format!("{} (or root-ca.crt in the same directory is damaged)", crate::error::chain(&error)),
+            reason: format!(
+                "{} (or root-ca.crt in the same directory is damaged)",
+                crate::error::format_error_chain(&error)
+            ),
         })
     }
 
     /// What seals the raft files.
     pub(super) fn disk_key(&self) -> Arc<DiskKey> {
-        self.keys.disk()
+        self.keys.disk_encryption_key()
     }
 }
 
 /// Whether the certificate in `pem` is a worker's.
-fn is_worker(pem: &[u8]) -> bool {
+fn is_worker_certificate(pem: &[u8]) -> bool {
     let certificate = CertificateDer::from_pem_slice(pem).ok();
-    certificate.and_then(|certificate| identity_of(&certificate).ok()).is_some_and(|node| !node.is_manager())
+    certificate
+        .and_then(|certificate| parse_certificate_identity(&certificate).ok())
+        .is_some_and(|node| !node.is_manager())
 }
 
 /// What to ask for at the first certificate.
@@ -370,7 +376,7 @@ mod tests {
             files.recover_raft_reset().unwrap();
             let (log, first) = (files.raft_dir().join("log").exists(), files.bootstrap_path().exists());
             assert_eq!((log, first), (steps < 3, steps >= 3), "killed after step {steps}");
-            files.reset_raft_log(|path| write_private(path, b"newer")).unwrap();
+            files.reset_raft_log(|path| write_private_file(path, b"newer")).unwrap();
             assert_eq!(std::fs::read(files.bootstrap_path()).unwrap(), b"newer");
             assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1, "nothing else is left");
         }

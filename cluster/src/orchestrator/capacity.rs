@@ -12,12 +12,16 @@ pub(crate) struct OverCapacity(BTreeMap<NodeId, BTreeMap<TaskId, ServiceId>>);
 
 impl OverCapacity {
     /// Whether the task's node lacks the resources that it reserves.
-    pub(super) fn contains(&self, task: &Task) -> bool {
+    pub(super) fn is_task_over_capacity(&self, task: &Task) -> bool {
         self.0.get(&task.node_id).is_some_and(|tasks| tasks.contains_key(&task.id))
     }
 
     /// Rechecks these nodes (`None`: all), and returns the services whose tasks went over capacity or fit again.
-    pub(super) fn refresh(&mut self, view: &View, nodes: Option<&BTreeSet<NodeId>>) -> BTreeSet<ServiceId> {
+    pub(super) fn recheck_node_capacity(
+        &mut self,
+        view: &View,
+        nodes: Option<&BTreeSet<NodeId>>,
+    ) -> BTreeSet<ServiceId> {
         let Some(nodes) = nodes else {
             let tasks = view.nodes().keys().map(|node| (node.clone(), tasks_over_capacity(view, node)));
             self.0 = tasks.filter(|(_, tasks)| !tasks.is_empty()).collect();
@@ -39,22 +43,22 @@ impl OverCapacity {
 fn tasks_over_capacity(view: &View, node: &NodeId) -> BTreeMap<TaskId, ServiceId> {
     let mut evicted = BTreeMap::new();
     let Some(total) = view.nodes().get(node).and_then(|node| node.resources()) else { return evicted };
-    let tasks = || view.tasks_of_node(node).filter(|t| t.is_wanted() && t.is_on_its_node());
+    let tasks = || view.tasks_of_node(node).filter(|t| t.is_desired_to_run() && t.is_on_its_node());
     let mut free = FreeResources::from_total(total);
     let mut fits = |task: &Arc<Task>| {
         let fits = free.has_room_for(task);
-        free.reserve(task);
+        free.reserve_for_task(task);
         fits
     };
     if tasks().all(&mut fits) {
         return evicted;
     }
     let mut tasks: Vec<_> = tasks().collect();
-    tasks.sort_by(|a, b| a.age().cmp(&b.age()));
+    tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
     let mut free = FreeResources::from_total(total);
     for task in tasks {
         if free.has_room_for(task) {
-            free.reserve(task);
+            free.reserve_for_task(task);
         } else {
             evicted.insert(task.id.clone(), task.service_id.clone());
         }

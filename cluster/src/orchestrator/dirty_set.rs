@@ -20,7 +20,7 @@ pub(super) struct DirtySet {
 
 impl DirtySet {
     /// The services to reconcile now, including those in `changed` (`None`: all services).
-    pub(super) fn take_due(
+    pub(super) fn take_services_to_reconcile(
         &mut self,
         view: &View,
         now_ns: i64,
@@ -67,7 +67,7 @@ pub(super) fn services_affected_by_nodes(view: &View, altered: &BTreeSet<NodeId>
     let drained = view.nodes().values().filter(|node| is_drained(node.spec.availability)).map(|node| &node.id);
     let mut services = services_with_tasks_on(view, altered.iter().chain(drained));
     let is_everywhere = |service: &Service| matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
-    let is_altered = |node: &String| altered.contains(node.as_str()) || view.rejoined_as(node).is_some();
+    let is_altered = |node: &String| altered.contains(node.as_str()) || view.find_rejoined_node(node).is_some();
     let has_volumes = |service: &Service| service.volume_nodes.values().any(is_altered);
     let others = view.services().values().filter(|service| is_everywhere(service) || has_volumes(service));
     services.extend(others.map(|service| service.id.clone()));
@@ -79,7 +79,7 @@ pub(super) fn dependent_services(view: &View, services: &BTreeSet<ServiceId>) ->
     let is_named =
         |name: &str| services.iter().any(|id| view.services().get(id).is_none_or(|service| service.name() == name));
     let comes_after = |service: &&Arc<Service>| service.spec.after.iter().any(|before| is_named(&before.service));
-    view.services_in(&ServiceGroup::Ordered).filter(comes_after).map(|service| service.id.clone()).collect()
+    view.services_in_group(&ServiceGroup::Ordered).filter(comes_after).map(|service| service.id.clone()).collect()
 }
 
 /// The services that have tasks on these nodes.
@@ -100,7 +100,7 @@ mod tests {
 
     fn view(actions: Vec<StoreAction>) -> View {
         let mut view = View::default();
-        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
         view
     }
 
@@ -108,15 +108,22 @@ mod tests {
     fn a_quiet_service_is_looked_at_when_it_changes_or_its_time_has_come() {
         let services = ["a", "b", "c"].map(|id| create(Service { id: id.into(), ..Service::default() }));
         let (view, mut attention) = (view(services.to_vec()), DirtySet::default());
-        assert_eq!(attention.take_due(&view, 1, None), set(&["a", "b", "c"]));
+        assert_eq!(attention.take_services_to_reconcile(&view, 1, None), set(&["a", "b", "c"]));
         attention.record_decision("a".into(), &Decision { wake_at: Some(7), ..Decision::default() });
         attention.record_decision("b".into(), &Decision::default());
         attention.record_decision("c".into(), &Decision { changes: vec![Vec::new()], ..Decision::default() });
         assert_eq!(attention.next_due_ns(), Some(7));
-        assert_eq!(attention.take_due(&view, 2, Some(set(&[]))), set(&["c"]), "it had something to do");
-        assert_eq!(attention.take_due(&view, 6, Some(set(&["b"]))), set(&["b"]));
-        assert_eq!(attention.take_due(&view, 7, Some(set(&[]))), set(&["a"]));
-        assert_eq!((attention.take_due(&view, 8, Some(set(&[]))), attention.next_due_ns()), (set(&[]), None));
+        assert_eq!(
+            attention.take_services_to_reconcile(&view, 2, Some(set(&[]))),
+            set(&["c"]),
+            "it had something to do"
+        );
+        assert_eq!(attention.take_services_to_reconcile(&view, 6, Some(set(&["b"]))), set(&["b"]));
+        assert_eq!(attention.take_services_to_reconcile(&view, 7, Some(set(&[]))), set(&["a"]));
+        assert_eq!(
+            (attention.take_services_to_reconcile(&view, 8, Some(set(&[]))), attention.next_due_ns()),
+            (set(&[]), None)
+        );
     }
 
     #[test]

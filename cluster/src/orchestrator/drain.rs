@@ -4,10 +4,10 @@
 //! happened to the others. A task that finds no capacity elsewhere, or must not run twice, counts as unavailable. A
 //! task that is allowed on no other node is stopped, unless none may be unavailable.
 
-use super::restart::{eviction_reason, new_replacement_task, wants_restart};
+use super::restart::{eviction_reason, new_replacement_task, restart_policy_allows_restart};
 use super::slots::Slot;
-use super::task::create;
-use super::{Context, shut_down};
+use super::task::create_task_action;
+use super::{Context, shutdown_task_action};
 use crate::api::StoreAction;
 use crate::model::{Node, NodeAvailability, Service, Task, TaskState, constraints};
 use crate::reconciler::IdSource;
@@ -24,29 +24,32 @@ const STAYS_REPLACEMENTS_FAILED: &str =
 const STAYS_NO_ADDRESS: &str = "stays on its drained node: the next task has no address, and no more may be missing; free \
                        addresses, or raise --max-unavailable";
 
-fn is_drained(node: &Node) -> bool {
+fn is_node_drained(node: &Node) -> bool {
     node.spec.availability == NodeAvailability::Drain
 }
 
 /// Whether the task runs on a node that is being drained, and is to run on elsewhere.
-pub(super) fn is_draining(context: &Context<'_>, task: &Task) -> bool {
+pub(super) fn is_moving_off_drained_node(context: &Context<'_>, task: &Task) -> bool {
     let nodes = context.view.nodes();
-    let is_there = || nodes.get(&task.node_id).is_some_and(|node| !node.is_down() && is_drained(node));
+    let is_there = || nodes.get(&task.node_id).is_some_and(|node| !node.is_down() && is_node_drained(node));
     let service = || context.view.services().get(&task.service_id);
     let may_be_elsewhere = || {
-        service().is_none_or(|service| service.volume_node(task.slot).is_none())
+        service().is_none_or(|service| service.node_holding_slot_volumes(task.slot).is_none())
             && constraints_allow_other_node(context, task)
     };
     let may_not_be_missing = || service().is_some_and(|service| max_unavailable(service) == 0);
     // Job tasks run only once, so they are not moved.
-    let goes_on = task.job_iteration.is_none() && task.is_up() && is_there() && wants_restart(task);
+    let goes_on = task.job_iteration.is_none()
+        && task.is_running_as_desired()
+        && is_there()
+        && restart_policy_allows_restart(task);
     goes_on && (may_not_be_missing() || may_be_elsewhere())
 }
 
 fn constraints_allow_other_node(context: &Context<'_>, task: &Task) -> bool {
     let rules = constraints::parse(&task.spec.placement.constraints).unwrap_or_default();
     // One that is down now may be back before long.
-    context.view.nodes().values().any(|node| !is_drained(node) && rules.iter().all(|rule| rule.matches(node)))
+    context.view.nodes().values().any(|node| !is_node_drained(node) && rules.iter().all(|rule| rule.matches(node)))
 }
 
 fn max_unavailable(service: &Service) -> u64 {
@@ -54,8 +57,8 @@ fn max_unavailable(service: &Service) -> u64 {
 }
 
 /// Whether a task that has not ended cannot be left where it is until another one runs.
-pub(super) fn must_stop(context: &Context<'_>, task: &Task) -> bool {
-    eviction_reason(context, task).is_some() && !is_draining(context, task)
+pub(super) fn must_evict_task_now(context: &Context<'_>, task: &Task) -> bool {
+    eviction_reason(context, task).is_some() && !is_moving_off_drained_node(context, task)
 }
 
 /// How many more of a service's tasks a drain may disrupt in this pass.
@@ -73,8 +76,9 @@ impl DisruptionBudget {
     /// Of a service with these slots, and `vacant` ones that are yet to be filled.
     pub(super) fn for_service(context: &Context<'_>, service: &Service, slots: &[Slot<'_>], vacant: usize) -> Self {
         let allowed = usize::try_from(max_unavailable(service)).unwrap_or(usize::MAX);
-        let moving = |slot: &&Slot<'_>| slot.active().rev().skip(1).any(|task| is_draining(context, task));
-        let missing = vacant + slots.iter().filter(|slot| !slot.is_running()).count();
+        let moving =
+            |slot: &&Slot<'_>| slot.active_tasks().rev().skip(1).any(|task| is_moving_off_drained_node(context, task));
+        let missing = vacant + slots.iter().filter(|slot| !slot.has_running_task()).count();
         Self {
             moves: allowed.max(1).saturating_sub(slots.iter().filter(moving).count()),
             stops: allowed.saturating_sub(missing),
@@ -83,12 +87,12 @@ impl DisruptionBudget {
     }
 
     /// Whether one more slot may begin to move.
-    pub(super) fn try_take_move(&mut self) -> bool {
+    pub(super) fn try_reserve_task_move(&mut self) -> bool {
         try_decrement(&mut self.moves)
     }
 
     /// Whether one more task may be stopped although no other runs in its place.
-    pub(super) fn try_take_stop(&mut self) -> bool {
+    pub(super) fn try_reserve_task_stop(&mut self) -> bool {
         try_decrement(&mut self.stops)
     }
 }
@@ -102,32 +106,39 @@ pub(super) fn move_off_drained_node(
     budget: &mut DisruptionBudget,
     ids: IdSource<'_>,
 ) -> Vec<StoreAction> {
-    if task.spec.never_overlaps() {
-        if !budget.try_take_stop() {
+    if task.spec.requires_stop_before_replacement() {
+        if !budget.try_reserve_task_stop() {
             return set_stay_reason(task, if budget.allows_stops { "" } else { STAYS_NO_OVERLAP });
         }
-        return vec![shut_down(task, context.now_ns), create(new_replacement_task(context, service, slot, task, ids))];
+        return vec![
+            shutdown_task_action(task, context.now_ns),
+            create_task_action(new_replacement_task(context, service, slot, task, ids)),
+        ];
     }
     // The last attempt to replace it may have failed.
-    let tried =
-        slot.tasks.iter().copied().filter(|other| other.age() > task.age()).max_by(|a, b| a.age().cmp(&b.age()));
-    let is_old = |task: &Task| context.view.is_dirty(service, task);
+    let tried = slot
+        .tasks
+        .iter()
+        .copied()
+        .filter(|other| other.creation_order_key() > task.creation_order_key())
+        .max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
+    let is_old = |task: &Task| context.view.is_task_outdated(service, task);
     let before = tried
         .filter(|tried| matches!(tried.state(), TaskState::Failed | TaskState::Rejected))
         // A failed task of a held-back update is not a replacement for the one on this node.
-        .filter(|tried| !service.is_update_held() || is_old(tried) == is_old(task))
+        .filter(|tried| !service.is_rollout_paused_or_canary() || is_old(tried) == is_old(task))
         .unwrap_or(task);
-    if !wants_restart(before) {
+    if !restart_policy_allows_restart(before) {
         return set_stay_reason(task, STAYS_REPLACEMENTS_FAILED);
     }
-    if !budget.try_take_move() {
+    if !budget.try_reserve_task_move() {
         return Vec::new();
     }
     let mut next = new_replacement_task(context, service, slot, before, ids);
     if next.not_before_ns == 0 && next.waits_for.is_empty() {
         next.desired_state = TaskState::Running;
     }
-    vec![create(next)]
+    vec![create_task_action(next)]
 }
 
 /// Sets the reason on tasks that cannot move because their `successor` waits for addresses: it needs two on a node that
@@ -138,8 +149,9 @@ pub(super) fn report_address_shortage(
     older: &[&Task],
 ) -> Option<Vec<StoreAction>> {
     let waits = successor.state() == TaskState::New && !successor.status.err.is_empty();
-    let concerned =
-        older.iter().filter(|task| (waits || task.waits_out == STAYS_NO_ADDRESS) && is_draining(context, task));
+    let concerned = older
+        .iter()
+        .filter(|task| (waits || task.waits_out == STAYS_NO_ADDRESS) && is_moving_off_drained_node(context, task));
     let unit: Vec<_> =
         concerned.flat_map(|task| set_stay_reason(task, if waits { STAYS_NO_ADDRESS } else { "" })).collect();
     (!unit.is_empty()).then_some(unit)

@@ -3,29 +3,31 @@
 use std::collections::BTreeSet;
 
 use super::slots::Slot;
-use super::{Context, Plan, replicated, restart, shut_down};
+use super::{Context, Plan, replicated, restart, shutdown_task_action};
 use crate::model::{Node, Service, TaskSlot, TaskState, constraints};
 
 /// Keeps a task on each node that may have one, and adds those that should.
-pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
-    let rules = constraints::parse_stored(&service.spec.task.placement.constraints);
+pub(crate) fn plan_global_slots<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
+    let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
     let meets = |node: &Node| rules.iter().all(|rule| rule.matches(node));
     let mut plan = Plan::default();
     let mut filled = BTreeSet::new();
     for slot in slots {
         let TaskSlot::Node(node_id) = &slot.place else {
-            plan.stop.extend(replicated::remove(&slot));
+            plan.stop.extend(replicated::remove_slot_tasks(&slot));
             continue;
         };
         match context.view.nodes().get(node_id) {
-            None => plan.stop.extend(replicated::remove(&slot)),
+            None => plan.stop.extend(replicated::remove_slot_tasks(&slot)),
             Some(node) if node.may_keep_tasks() && meets(node) => {
-                if is_filled(&slot) {
+                if is_slot_filled(&slot) {
                     filled.insert(node_id.clone());
                     plan.kept.push(slot);
                 }
             }
-            Some(_) => plan.stop.extend(slot.active().map(|task| vec![shut_down(task, context.now_ns)])),
+            Some(_) => {
+                plan.stop.extend(slot.active_tasks().map(|task| vec![shutdown_task_action(task, context.now_ns)]))
+            }
         }
     }
     for node in context.view.nodes().values().filter(|node| node.may_take_tasks() && meets(node)) {
@@ -37,17 +39,17 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot
 }
 
 /// Whether the service's constraints allow a task in this slot. A numbered slot names no node and always passes.
-pub(super) fn constraints_allow(context: &Context<'_>, service: &Service, place: &TaskSlot) -> bool {
+pub(super) fn constraints_allow_slot(context: &Context<'_>, service: &Service, place: &TaskSlot) -> bool {
     let TaskSlot::Node(id) = place else { return true };
-    let rules = constraints::parse_stored(&service.spec.task.placement.constraints);
+    let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
     context.view.nodes().get(id).is_some_and(|node| rules.iter().all(|rule| rule.matches(node)))
 }
 
 /// A task is there, or one ended by itself and its policy wants no other.
-pub(super) fn is_filled(slot: &Slot<'_>) -> bool {
-    slot.active().next().is_some()
+pub(super) fn is_slot_filled(slot: &Slot<'_>) -> bool {
+    slot.active_tasks().next().is_some()
         || slot.tasks.last().is_some_and(|last| {
             matches!(last.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
-                && !restart::wants_restart(last)
+                && !restart::restart_policy_allows_restart(last)
         })
 }

@@ -8,13 +8,13 @@
 use std::collections::BTreeSet;
 
 use super::slots::Slot;
-use super::{Context, Plan, global, replicated, schedule, shut_down, slots};
+use super::{Context, Plan, global, replicated, schedule, shutdown_task_action, slots};
 use crate::api::StoreAction;
 use crate::model::{Mode, Node, Service, Task, TaskSlot, TaskState, constraints};
 
 /// Keeps the slots in progress, and starts more up to the concurrency limit.
-pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
-    let rules = constraints::parse_stored(&service.spec.task.placement.constraints);
+pub(crate) fn plan_job_slots<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
+    let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
     let meets = |node: &Node| rules.iter().all(|rule| rule.matches(node));
     let mut plan = Plan::default();
     let Some(iteration) = service.job_iteration() else { return plan };
@@ -26,7 +26,7 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot
             TaskSlot::Node(id) => match context.view.nodes().get(id) {
                 Some(node) => node.may_keep_tasks() && meets(node),
                 None => {
-                    plan.stop.extend(replicated::remove(&slot));
+                    plan.stop.extend(replicated::remove_slot_tasks(&slot));
                     continue;
                 }
             },
@@ -35,13 +35,13 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot
             plan_earlier_iteration(context, service, slot, &mut plan);
         } else if slot.tasks.iter().any(|task| task.has_completed()) {
             // A node that was considered down may have completed it after all, so the retry is unnecessary.
-            plan.stop.extend(shutdown_actions(context, slot.active().filter(|task| !task.has_completed())));
+            plan.stop.extend(shutdown_actions(context, slot.active_tasks().filter(|task| !task.has_completed())));
             begun.insert(slot.place);
         } else if !has_place {
-            plan.stop.extend(shutdown_actions(context, slot.active()));
-        } else if matches!(slot.place, TaskSlot::Slot(_)) || global::is_filled(&slot) {
+            plan.stop.extend(shutdown_actions(context, slot.active_tasks()));
+        } else if matches!(slot.place, TaskSlot::Slot(_)) || global::is_slot_filled(&slot) {
             begun.insert(slot.place.clone());
-            if slot.active().next().is_some() {
+            if slot.active_tasks().next().is_some() {
                 at_work += 1;
                 plan.kept.push(slot);
             }
@@ -73,16 +73,16 @@ fn plan_earlier_iteration<'a>(context: &Context<'_>, service: &Service, slot: Sl
     };
     // So would those that wait for another service.
     let is_over = slot.tasks.iter().any(|task| task.has_completed())
-        || slot.active().any(|task| is_endless(task) || !task.waits_for.is_empty());
-    let goes_on = service.may_overlap() && !is_over;
+        || slot.active_tasks().any(|task| is_endless(task) || !task.waits_for.is_empty());
+    let goes_on = service.allows_overlapping_runs() && !is_over;
     let is_late = |task: &&Task| {
         is_scheduled
             && task.state() < TaskState::Assigned
             && !(goes_on && task.status.err.is_empty())
             && !is_endless(task)
     };
-    let (late, others): (Vec<&Task>, Vec<&Task>) = slot.active().partition(is_late);
-    plan.stop.extend(late.iter().map(|task| vec![schedule::mark_missed(task, context.now_ns)]));
+    let (late, others): (Vec<&Task>, Vec<&Task>) = slot.active_tasks().partition(is_late);
+    plan.stop.extend(late.iter().map(|task| vec![schedule::mark_task_missed(task, context.now_ns)]));
     match goes_on {
         true if late.is_empty() && !others.is_empty() => plan.kept.push(slot),
         true => {}
@@ -92,15 +92,15 @@ fn plan_earlier_iteration<'a>(context: &Context<'_>, service: &Service, slot: Sl
 
 /// The slots in which a task of an earlier iteration may still run: a new task there must wait for it to end.
 pub(super) fn slots_still_running(context: &Context<'_>, service: &Service) -> BTreeSet<TaskSlot> {
-    if !service.spec.mode.is_job() || service.may_overlap() {
+    if !service.spec.mode.is_job() || service.allows_overlapping_runs() {
         return BTreeSet::new();
     }
     let tasks = context.view.tasks_of_service(&service.id);
-    tasks.filter(|task| slots::may_still_run(context.view, task)).map(|task| task.task_slot()).collect()
+    tasks.filter(|task| slots::task_may_still_run(context.view, task)).map(|task| task.task_slot()).collect()
 }
 
 /// The changes that shut down those of `tasks` that are still desired.
 fn shutdown_actions<'a>(context: &Context<'_>, tasks: impl IntoIterator<Item = &'a Task>) -> Vec<Vec<StoreAction>> {
-    let wanted = tasks.into_iter().filter(|task| task.is_wanted());
-    wanted.map(|task| vec![shut_down(task, context.now_ns)]).collect()
+    let wanted = tasks.into_iter().filter(|task| task.is_desired_to_run());
+    wanted.map(|task| vec![shutdown_task_action(task, context.now_ns)]).collect()
 }

@@ -69,8 +69,8 @@ impl Reconciler for Orchestrator {
     fn decide(&mut self, view: &View, now_ns: i64, ids: IdSource<'_>) -> Decision {
         // The clock may have been set back.
         self.leads_since_ns = self.leads_since_ns.min(now_ns);
-        let news = self.reader.read(view, now_ns);
-        let crowded = self.over_capacity.refresh(view, news.as_ref().map(|news| &news.nodes));
+        let news = self.reader.read_changes(view, now_ns);
+        let crowded = self.over_capacity.recheck_node_capacity(view, news.as_ref().map(|news| &news.nodes));
         let changed = news.map(|news| {
             let mut changed = dirty_set::services_affected_by_nodes(view, &news.altered);
             changed.extend(news.services);
@@ -87,14 +87,14 @@ impl Reconciler for Orchestrator {
             over_capacity: &self.over_capacity,
         };
         let mut decision = Decision::default();
-        for id in self.attention.take_due(view, now_ns, changed) {
+        for id in self.attention.take_services_to_reconcile(view, now_ns, changed) {
             let Some(service) = view.services().get(&id).filter(|service| !service.pending_delete) else { continue };
             let mut found = Decision::default();
-            decide_service(&context, service, ids, &mut found);
+            reconcile_service(&context, service, ids, &mut found);
             self.attention.record_decision(id, &found);
-            decision.join(found);
+            decision.merge_decision(found);
         }
-        self.attention.next_due_ns().into_iter().for_each(|time_ns| decision.wake(time_ns));
+        self.attention.next_due_ns().into_iter().for_each(|time_ns| decision.schedule_wakeup(time_ns));
         decision
     }
 }
@@ -121,7 +121,7 @@ impl<'a> Context<'a> {
     }
 }
 
-fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, decision: &mut Decision) {
+fn reconcile_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, decision: &mut Decision) {
     if schedule::start_due_run(context, service, ids, decision) {
         return;
     }
@@ -130,33 +130,33 @@ fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, d
         return;
     }
     if let Some(changed) = volumes::sync_volume_nodes(context, service, &slots) {
-        decision.change(store_update(changed));
+        decision.push_action(store_update(changed));
         return;
     }
-    let active: Vec<&Task> = slots.iter().flat_map(slots::Slot::active).collect();
+    let active: Vec<&Task> = slots.iter().flat_map(slots::Slot::active_tasks).collect();
     let limited = within_new_limit(service, &active, |task| context.view.node_of(task));
     if !limited.is_empty() && !service.spec.mode.is_job() {
-        limited.into_iter().for_each(|task| decision.change(store_update(task)));
+        limited.into_iter().for_each(|task| decision.push_action(store_update(task)));
         return;
     }
     let stopping = slots::stopping_slots(context.view, service);
     let plan = match service.spec.mode {
-        Mode::Global => global::plan(context, service, slots),
-        Mode::Replicated(replicas) => replicated::plan(context, service, replicas, slots),
-        Mode::ReplicatedJob(_) | Mode::GlobalJob => jobs::plan(context, service, slots),
+        Mode::Global => global::plan_global_slots(context, service, slots),
+        Mode::Replicated(replicas) => replicated::plan_replicated_slots(context, service, replicas, slots),
+        Mode::ReplicatedJob(_) | Mode::GlobalJob => jobs::plan_job_slots(context, service, slots),
     };
     if let Some(changed) = volumes::sync_volume_order(service, &plan) {
-        decision.change(store_update(changed));
+        decision.push_action(store_update(changed));
         return;
     }
     let order = order::StartOrder::for_service(context, service);
     let (mut updates, service_change) = match service.spec.mode.is_job() {
         // A job that was changed starts anew.
         true => (BTreeSet::new(), None),
-        false => update::plan(context, service, &plan.kept, decision),
+        false => update::plan_rolling_update(context, service, &plan.kept, decision),
     };
     if let Some(changed) = service_change.or_else(|| order.defer_stop_first_updates(&mut updates, &plan.kept)) {
-        decision.change(store_update(changed));
+        decision.push_action(store_update(changed));
         return;
     }
     for unit in plan.stop {
@@ -165,15 +165,17 @@ fn decide_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, d
     let occupied = single::occupied_slots(context, service);
     let mut budget = drain::DisruptionBudget::for_service(context, service, &plan.kept, plan.create.len());
     // A canary is no larger for a larger service.
-    let before = service.before_update(context.view.has_failed_update(service, context.now_ns));
+    let before = service.with_pre_update_spec(context.view.has_failed_update(service, context.now_ns));
     let taken = if plan.create.is_empty() { BTreeSet::new() } else { jobs::slots_still_running(context, service) };
     for place in plan.create {
         let waits = stopping.contains_key(&place) || taken.contains(&place);
-        if before.as_ref().is_some_and(|before| !global::constraints_allow(context, before, &place)) {
+        if before.as_ref().is_some_and(|before| !global::constraints_allow_slot(context, before, &place)) {
             continue;
         }
         let service = before.as_ref().unwrap_or(service);
-        decision.change(task::create(order.hold_if_waiting(task::new(context, service, &place, waits, ids))));
+        decision.push_action(task::create_task_action(
+            order.hold_task_for_dependencies(task::new_task_for_slot(context, service, &place, waits, ids)),
+        ));
     }
     for slot in &plan.kept {
         if update_tasks_in_place(context, service, slot, decision) {
@@ -199,7 +201,7 @@ fn update_tasks_in_place(
     slot: &slots::Slot<'_>,
     decision: &mut Decision,
 ) -> bool {
-    let renewed = slot.active().filter_map(|task| updated_in_place(service, task, context.view.node_of(task)));
+    let renewed = slot.active_tasks().filter_map(|task| updated_in_place(service, task, context.view.node_of(task)));
     let unit: Vec<_> = renewed.map(store_update).collect();
     let any = !unit.is_empty();
     if any {
@@ -220,7 +222,7 @@ fn clamp_future_timestamps(
     let watched = tasks.filter(|task| is_updated || task.desired_state == TaskState::Ready);
     let ahead: Vec<Task> = watched.filter_map(|task| task.clamp_timestamps(context.now_ns)).collect();
     let any = !ahead.is_empty();
-    ahead.into_iter().for_each(|task| decision.change(store_update(task)));
+    ahead.into_iter().for_each(|task| decision.push_action(store_update(task)));
     any
 }
 
@@ -236,17 +238,17 @@ pub(crate) struct Plan<'a> {
 }
 
 /// The action that ends a task. One that has no node yet is over at once, and gives its addresses back.
-pub(crate) fn shut_down(task: &Task, now_ns: i64) -> StoreAction {
+pub(crate) fn shutdown_task_action(task: &Task, now_ns: i64) -> StoreAction {
     let unassigned = task.state() < TaskState::Assigned;
-    let ended = unassigned.then(|| task.advanced(TaskState::Shutdown, "shutdown", now_ns)).flatten();
-    set_desired(ended.as_ref().unwrap_or(task), TaskState::Shutdown)
+    let ended = unassigned.then(|| task.with_later_state(TaskState::Shutdown, "shutdown", now_ns)).flatten();
+    set_desired_state_action(ended.as_ref().unwrap_or(task), TaskState::Shutdown)
 }
 
 /// The action that sets a task's desired state.
-pub(crate) fn set_desired(task: &Task, desired: TaskState) -> StoreAction {
+pub(crate) fn set_desired_state_action(task: &Task, desired: TaskState) -> StoreAction {
     let mut task = task.clone();
     task.desired_state = desired;
-    if !task.is_wanted() {
+    if !task.is_desired_to_run() {
         task.waits_out.clear();
     }
     store_update(task)

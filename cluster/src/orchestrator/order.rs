@@ -7,7 +7,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
-use super::slots::{Slot, may_still_run};
+use super::slots::{Slot, task_may_still_run};
 use super::{Context, restart};
 use crate::model::{
     Dependency, DependencyCondition, Mode, Node, Phase, RestartCondition, Service, Task, TaskSlot, TaskState,
@@ -32,7 +32,7 @@ impl<'a> StartOrder<'a> {
     }
 
     /// Which service has to come first, in words; `None`: none.
-    pub(super) fn wait_reason(&self) -> Option<&str> {
+    pub(super) fn dependency_wait_reason(&self) -> Option<&str> {
         let after = &self.service.spec.after;
         self.reason
             .get_or_init(|| after.iter().find_map(|before| unmet_dependency_reason(self.context, self.service, before)))
@@ -40,8 +40,8 @@ impl<'a> StartOrder<'a> {
     }
 
     /// A new task, which waits if its service does.
-    pub(super) fn hold_if_waiting(&self, task: Task) -> Task {
-        match self.wait_reason() {
+    pub(super) fn hold_task_for_dependencies(&self, task: Task) -> Task {
+        match self.dependency_wait_reason() {
             Some(reason) => Task { waits_for: reason.to_owned(), desired_state: TaskState::Ready, ..task },
             None => task,
         }
@@ -55,9 +55,10 @@ impl<'a> StartOrder<'a> {
         slots: &[Slot<'_>],
     ) -> Option<Service> {
         let before = chosen.len();
-        if before > 0 && self.wait_reason().is_some() {
-            let is_stopped_first =
-                |slot| Slot::is_running(slot) && !restart::starts_first(self.context, self.service, slot);
+        if before > 0 && self.dependency_wait_reason().is_some() {
+            let is_stopped_first = |slot| {
+                Slot::has_running_task(slot) && !restart::uses_start_first_order(self.context, self.service, slot)
+            };
             for slot in slots {
                 if chosen.contains(&slot.place) && is_stopped_first(slot) {
                     chosen.remove(&slot.place);
@@ -69,7 +70,7 @@ impl<'a> StartOrder<'a> {
             .message
             .split_once(&format!(": {WAIT_REASON_PREFIX}"))
             .map_or(status.message.as_str(), |(said, _)| said);
-        let message = match self.wait_reason() {
+        let message = match self.dependency_wait_reason() {
             Some(reason) if chosen.len() < before => format!("{said}: {reason}"),
             Some(_) => return None,
             None => said.to_owned(),
@@ -90,13 +91,14 @@ fn unmet_dependency_reason(context: &Context<'_>, dependent: &Service, before: &
         DependencyCondition::Healthy => "be healthy",
         DependencyCondition::Completed => "complete",
     };
-    let is_met = meets_condition(context, service, before.condition(), is_updated_with(service, dependent));
+    let is_met =
+        meets_dependency_condition(context, service, before.condition(), is_updated_in_same_deploy(service, dependent));
     (!is_met).then(|| format!("{WAIT_REASON_PREFIX} {name} to {what}"))
 }
 
 /// Whether the update of `dependent` follows one of `service` that was not through when it began, as in one deploy. Then the old tasks
 /// of `service` do not meet the condition.
-fn is_updated_with(service: &Service, dependent: &Service) -> bool {
+fn is_updated_in_same_deploy(service: &Service, dependent: &Service) -> bool {
     let is_unfinished = match service.phase() {
         Phase::Idle => service.update_status.is_none(),
         Phase::Active { .. } => true,
@@ -106,7 +108,12 @@ fn is_updated_with(service: &Service, dependent: &Service) -> bool {
 }
 
 /// Whether every desired slot of the service has a task that meets `condition`.
-fn meets_condition(context: &Context<'_>, service: &Service, condition: DependencyCondition, only_new: bool) -> bool {
+fn meets_dependency_condition(
+    context: &Context<'_>,
+    service: &Service,
+    condition: DependencyCondition,
+    only_new: bool,
+) -> bool {
     let iteration = service.job_iteration();
     if service.spec.mode.is_job() && iteration.is_none() {
         return false;
@@ -119,15 +126,17 @@ fn meets_condition(context: &Context<'_>, service: &Service, condition: Dependen
     let awaits_update = |task: &Task| {
         let is_passed_over =
             context.view.node_of(task).is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
-        task.is_wanted() && context.view.is_dirty(service, task) && !is_passed_over
+        task.is_desired_to_run() && context.view.is_task_outdated(service, task) && !is_passed_over
     };
     let counts = |task: &Task| match condition {
         _ if task.has_completed() => true,
         _ if only_new && awaits_update(task) => false,
         // What runs once would never be seen starting again.
         DependencyCondition::Started if has_run(task) => !followed.contains(&task.task_slot()),
-        DependencyCondition::Started => task.is_up() || task.is_wanted() && task.is_starting_up(),
-        DependencyCondition::Healthy => task.is_up(),
+        DependencyCondition::Started => {
+            task.is_running_as_desired() || task.is_desired_to_run() && task.awaits_first_health_check()
+        }
+        DependencyCondition::Healthy => task.is_running_as_desired(),
         DependencyCondition::Completed => false,
     };
     let tasks = context.view.tasks_of_service(&service.id);
@@ -135,19 +144,19 @@ fn meets_condition(context: &Context<'_>, service: &Service, condition: Dependen
     let places: BTreeSet<TaskSlot> = tasks.map(|task| task.task_slot()).collect();
     let filled = places.len() as u64;
     match service.spec.mode {
-        Mode::Replicated(replicas) => filled >= service.scaled(replicas),
+        Mode::Replicated(replicas) => filled >= service.effective_replicas(replicas),
         Mode::ReplicatedJob(job) => {
             let completions = service.job_status.map_or(0, |status| status.completions);
             filled >= if is_done { completions } else { completions.min(job.max_concurrent) }
         }
         Mode::Global | Mode::GlobalJob => {
-            let rules = constraints::parse_stored(&service.spec.task.placement.constraints);
+            let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
             let is_meant =
                 |node: &&std::sync::Arc<Node>| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
             let meant = context.view.nodes().values().filter(is_meant).map(|node| TaskSlot::Node(node.id.clone()));
             // A node that is paused goes on with what it has begun.
             let begun = context.view.tasks_of_service(&service.id).filter(|task| {
-                task.job_iteration == iteration && task.is_wanted() && may_still_run(context.view, task)
+                task.job_iteration == iteration && task.is_desired_to_run() && task_may_still_run(context.view, task)
             });
             filled > 0 && meant.chain(begun.map(|task| task.task_slot())).all(|place| places.contains(&place))
         }

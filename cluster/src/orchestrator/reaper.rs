@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use skep_common::duration::SECOND_NS;
 
 use super::dirty_set::{DirtySet, services_with_tasks_on};
-use super::single::retained_until_ns;
-use super::slots::{Slot, may_still_run, service_slots};
+use super::single::orphan_retention_deadline_ns;
+use super::slots::{Slot, service_slots, task_may_still_run};
 use crate::api::ObjectKind;
 use crate::model::{Cluster, HISTORY_DEFAULT, Node, Service, ServiceId, Task, TaskState};
 use crate::reconciler::{Decision, IdSource, Reconciler};
@@ -34,41 +34,43 @@ impl Reconciler for Reaper {
 
     fn decide(&mut self, view: &View, now_ns: i64, _: IdSource<'_>) -> Decision {
         // The cluster says how much history there may be.
-        let news = self.reader.read(view, now_ns).filter(|news| !news.cluster);
+        let news = self.reader.read_changes(view, now_ns).filter(|news| !news.cluster);
         let changed = news.map(|mut news| {
             news.services.extend(services_with_tasks_on(view, news.altered.iter()));
             news.services
         });
         let mut decision = Decision::default();
-        for id in self.attention.take_due(view, now_ns, changed) {
+        for id in self.attention.take_services_to_reconcile(view, now_ns, changed) {
             let found = reap_service(view, &id, now_ns);
             self.attention.record_decision(id, &found);
-            decision.join(found);
+            decision.merge_decision(found);
         }
-        self.attention.next_due_ns().into_iter().for_each(|time_ns| decision.wake(time_ns));
-        for node in view.nodes_in(&NodeGroup::Unseen).filter(|node| node.manager_status.is_none()) {
+        self.attention.next_due_ns().into_iter().for_each(|time_ns| decision.schedule_wakeup(time_ns));
+        for node in view.nodes_in_group(&NodeGroup::Unseen).filter(|node| node.manager_status.is_none()) {
             let due = node.meta.created_at_ns.saturating_add(NEVER_CONNECTED_TIMEOUT_NS);
             if now_ns < due {
-                decision.wake(due);
+                decision.schedule_wakeup(due);
             } else {
-                decision.change(remove(ObjectKind::Node, node.id.as_str()));
+                decision.push_action(remove(ObjectKind::Node, node.id.as_str()));
             }
         }
         // Clamp a down-since time in the future: timeouts measured from it would otherwise wait for the clock to catch
         // up.
-        for node in view.nodes_in(&NodeGroup::Unavailable).filter(|it| it.is_down() && it.status.since_ns > now_ns) {
+        for node in
+            view.nodes_in_group(&NodeGroup::Unavailable).filter(|it| it.is_down() && it.status.since_ns > now_ns)
+        {
             let mut node = Node::clone(node);
             node.status.since_ns = now_ns;
-            decision.change(update(node));
+            decision.push_action(update(node));
         }
-        for network in view.networks().values().filter(|n| n.pending_delete && !is_used(view, &n.id)) {
-            decision.change(remove(ObjectKind::Network, network.id.as_str()));
+        for network in view.networks().values().filter(|n| n.pending_delete && !is_network_in_use(view, &n.id)) {
+            decision.push_action(remove(ObjectKind::Network, network.id.as_str()));
         }
         for attachment in view.attachments().values() {
             if view.nodes().get(&attachment.node_id).is_none_or(|node| node.has_left())
                 || !view.networks().contains_key(&attachment.network_id)
             {
-                decision.change(remove(ObjectKind::Attachment, attachment.id.as_str()));
+                decision.push_action(remove(ObjectKind::Attachment, attachment.id.as_str()));
             }
         }
         decision
@@ -82,17 +84,17 @@ fn reap_service(view: &View, id: &ServiceId, now_ns: i64) -> Decision {
     let service = view.services().get(id);
     let is_gone = !id.is_empty() && service.is_none_or(|service| service.pending_delete);
     for task in view.tasks_of_service(id) {
-        let remembered_until_ns = retained_until_ns(view, task).filter(|until_ns| now_ns < *until_ns);
-        remembered_until_ns.into_iter().for_each(|until_ns| decision.wake(until_ns));
-        if is_removable(task) && remembered_until_ns.is_none() {
-            decision.change(remove(ObjectKind::Task, task.id.as_str()));
-        } else if let Some(changed) = as_orphaned(view, task, now_ns, &mut decision) {
-            decision.change(update(changed));
+        let remembered_until_ns = orphan_retention_deadline_ns(view, task).filter(|until_ns| now_ns < *until_ns);
+        remembered_until_ns.into_iter().for_each(|until_ns| decision.schedule_wakeup(until_ns));
+        if is_task_removable(task) && remembered_until_ns.is_none() {
+            decision.push_action(remove(ObjectKind::Task, task.id.as_str()));
+        } else if let Some(changed) = orphan_task_if_node_lost(view, task, now_ns, &mut decision) {
+            decision.push_action(update(changed));
         } else if is_gone && task.desired_state != TaskState::Remove {
-            decision.change(super::set_desired(task, TaskState::Remove));
+            decision.push_action(super::set_desired_state_action(task, TaskState::Remove));
         } else if let Some(changed) = remembered_until_ns.and_then(|_| task.clamp_timestamps(now_ns)) {
             // Its successor counts from then.
-            decision.change(update(changed));
+            decision.push_action(update(changed));
         } else {
             continue;
         }
@@ -100,29 +102,29 @@ fn reap_service(view: &View, id: &ServiceId, now_ns: i64) -> Decision {
     }
     let Some(service) = service else { return decision };
     if service.pending_delete {
-        if view.tasks_of_service(id).all(|task| !may_still_run(view, task)) {
-            decision.change(remove(ObjectKind::Service, id.as_str()));
+        if view.tasks_of_service(id).all(|task| !task_may_still_run(view, task)) {
+            decision.push_action(remove(ObjectKind::Service, id.as_str()));
         }
         return decision;
     }
     let limit = view.cluster().map_or(HISTORY_DEFAULT, |cluster| Cluster::history_limit(cluster));
     let is_limited = limit >= 0 || service.spec.schedule.as_ref().is_some_and(|schedule| schedule.history.is_some());
-    let surplus = if is_limited { excess_history(view, service, limit, now_ns) } else { Vec::new() };
+    let surplus = if is_limited { tasks_beyond_history_limit(view, service, limit, now_ns) } else { Vec::new() };
     for task in surplus {
         if done.insert(task.id.as_str()) {
-            decision.change(remove(ObjectKind::Task, task.id.as_str()));
+            decision.push_action(remove(ObjectKind::Task, task.id.as_str()));
         }
     }
     decision
 }
 
 /// It was asked to be removed and has no container that could run.
-fn is_removable(task: &Task) -> bool {
+fn is_task_removable(task: &Task) -> bool {
     task.desired_state == TaskState::Remove && (task.state() < TaskState::Assigned || task.state() > TaskState::Running)
 }
 
 /// The task marked as orphaned, if its node will never report its end.
-fn as_orphaned(view: &View, task: &Task, now_ns: i64, decision: &mut Decision) -> Option<Task> {
+fn orphan_task_if_node_lost(view: &View, task: &Task, now_ns: i64, decision: &mut Decision) -> Option<Task> {
     if task.node_id.is_empty() || task.state() > TaskState::Running {
         return None;
     }
@@ -132,12 +134,12 @@ fn as_orphaned(view: &View, task: &Task, now_ns: i64, decision: &mut Decision) -
         }
         let due = node.status.since_ns.saturating_add(ORPHAN_AFTER_NS);
         if now_ns < due {
-            decision.wake(due);
+            decision.schedule_wakeup(due);
             return None;
         }
     }
     let message = "task orphaned: its node left or has been down for a day";
-    let mut orphan = task.advanced(TaskState::Orphaned, message, now_ns)?;
+    let mut orphan = task.with_later_state(TaskState::Orphaned, message, now_ns)?;
     // Why it did not run is worth knowing still.
     orphan.status.err.clone_from(&task.status.err);
     if task.slot == 0 && !view.nodes().contains_key(&task.node_id) {
@@ -147,7 +149,7 @@ fn as_orphaned(view: &View, task: &Task, now_ns: i64, decision: &mut Decision) -
 }
 
 /// The oldest tasks beyond the limit of their slot; never one that may run or stands for its slot.
-fn excess_history<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64) -> Vec<&'a Task> {
+fn tasks_beyond_history_limit<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64) -> Vec<&'a Task> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let mut slots = service_slots(view, service);
     let mut surplus = Vec::new();
@@ -161,11 +163,12 @@ fn excess_history<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64
     for slot in slots {
         let head = slot.current_task().map(|t| t.id.as_str());
         // The newest task decides when the next is created, even if an older one still runs.
-        let newest = slot.tasks.iter().max_by(|a, b| a.age().cmp(&b.age())).map(|t| t.id.as_str());
+        let newest =
+            slot.tasks.iter().max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key())).map(|t| t.id.as_str());
         // The allocator sees by it that the slot has a claim to an address.
-        let is_waiting = slot.tasks.iter().any(|t| t.is_wanted() && t.state() == TaskState::New);
+        let is_waiting = slot.tasks.iter().any(|t| t.is_desired_to_run() && t.state() == TaskState::New);
         let addressed = slot.tasks.iter().filter(|t| is_waiting && !t.networks.is_empty());
-        let claim = addressed.max_by(|a, b| a.age().cmp(&b.age())).map(|t| t.id.as_str());
+        let claim = addressed.max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key())).map(|t| t.id.as_str());
         let limit = slot_history_limit(&slot, limit);
         let mut dead: Vec<&Task> = slot
             .tasks
@@ -173,11 +176,11 @@ fn excess_history<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64
             .copied()
             .filter(|t| t.desired_state > TaskState::Running && ![head, newest, claim].contains(&Some(t.id.as_str())))
             .filter(|t| t.state() > TaskState::Running || t.state() < TaskState::Assigned)
-            .filter(|t| retained_until_ns(view, t).is_none_or(|until_ns| until_ns <= now_ns))
+            .filter(|t| orphan_retention_deadline_ns(view, t).is_none_or(|until_ns| until_ns <= now_ns))
             // Keep a job's completed tasks, or it would run them again.
             .filter(|t| !t.has_completed() || t.job_iteration != service.job_iteration())
             .collect();
-        dead.sort_by(|a, b| a.age().cmp(&b.age()));
+        dead.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
         let excess = slot.tasks.len().saturating_sub(limit).min(dead.len());
         surplus.extend(dead.into_iter().take(excess));
     }
@@ -190,7 +193,7 @@ fn expired_run_tasks<'a>(view: &'a View, service: &Service, kept: usize) -> Vec<
     let former = tasks().filter_map(|task: &Task| task.job_iteration);
     let former: BTreeSet<u64> = former.filter(|run| Some(*run) != service.job_iteration()).collect();
     let old: BTreeSet<u64> = former.into_iter().rev().skip(kept).collect();
-    let is_over = |task: &&Task| !task.is_wanted() && !task.is_on_its_node();
+    let is_over = |task: &&Task| !task.is_desired_to_run() && !task.is_on_its_node();
     tasks().filter(|task| task.job_iteration.is_some_and(|run| old.contains(&run))).filter(is_over).collect()
 }
 
@@ -202,9 +205,10 @@ fn slot_history_limit(slot: &Slot<'_>, limit: usize) -> usize {
     }
 }
 
-fn is_used(view: &View, network: &str) -> bool {
-    let by_service = view.services().values().any(|service| !service.pending_delete && service.is_on(network));
+fn is_network_in_use(view: &View, network: &str) -> bool {
+    let by_service =
+        view.services().values().any(|service| !service.pending_delete && service.is_attached_to_network(network));
     by_service
         || view.attachments().values().any(|a| a.network_id == *network && view.nodes().contains_key(&a.node_id))
-        || view.tasks_of_network(network).any(|task| may_still_run(view, task))
+        || view.tasks_of_network(network).any(|task| task_may_still_run(view, task))
 }

@@ -1,16 +1,16 @@
 //! Moves a running task to another node: creates a replacement there, and stops the old task once that runs. The
 //! scheduler chooses the node.
 
-use super::task::{create, new};
-use super::update::deadline_ns;
-use super::{Context, shut_down};
+use super::task::{create_task_action, new_task_for_slot};
+use super::update::task_progress_deadline_ns;
+use super::{Context, shutdown_task_action};
 use crate::api::StoreAction;
 use crate::model::{NodeId, Phase, Service, Task, TaskSlot, TaskState};
 use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 
 /// The changes of a slot whose `newest` task is not lost, if it is moving: `older` are the other active ones.
-pub(super) fn plan_move(
+pub(super) fn plan_task_move(
     context: &Context<'_>,
     service: &Service,
     place: &TaskSlot,
@@ -26,25 +26,29 @@ pub(super) fn plan_move(
         // Nothing runs in its place: any node will do.
         return Some(vec![update(Task { preferred_node: NodeId::default(), ..newest.clone() })]);
     }
-    if older.is_empty() && newest.is_leaving() && newest.is_up() && service.phase() == Phase::Idle {
-        let mut task = new(context, service, place, false, ids);
+    if older.is_empty()
+        && newest.is_moving_to_other_node()
+        && newest.is_running_as_desired()
+        && service.phase() == Phase::Idle
+    {
+        let mut task = new_task_for_slot(context, service, place, false, ids);
         task.preferred_node.clone_from(&newest.preferred_node);
         task.restarts_ns.clone_from(&newest.restarts_ns);
-        return Some(vec![create(task)]);
+        return Some(vec![create_task_action(task)]);
     }
-    let deadline = service.spec.update.and_then(|config| deadline_ns(newest, &config));
-    let deadline = deadline.filter(|_| older.iter().any(|task| task.is_leaving()));
+    let deadline = service.spec.update.and_then(|config| task_progress_deadline_ns(newest, &config));
+    let deadline = deadline.filter(|_| older.iter().any(|task| task.is_moving_to_other_node()));
     let is_late = deadline.is_some_and(|at| at <= context.now_ns);
-    deadline.into_iter().filter(|_| !is_late).for_each(|at| decision.wake(at));
-    (is_refused || is_late).then(|| abort_move(context, newest, older))
+    deadline.into_iter().filter(|_| !is_late).for_each(|at| decision.schedule_wakeup(at));
+    (is_refused || is_late).then(|| abort_task_move(context, newest, older))
 }
 
 /// Ends the newest of a slot's tasks, and keeps the older ones where they are.
-pub(super) fn abort_move(context: &Context<'_>, newest: &Task, older: &[&Task]) -> Vec<StoreAction> {
-    let stays = |task: &&&Task| task.is_leaving();
+pub(super) fn abort_task_move(context: &Context<'_>, newest: &Task, older: &[&Task]) -> Vec<StoreAction> {
+    let stays = |task: &&&Task| task.is_moving_to_other_node();
     let stays = older
         .iter()
         .filter(stays)
         .map(|task| update(Task { preferred_node: task.node_id.clone(), ..Task::clone(task) }));
-    std::iter::once(shut_down(newest, context.now_ns)).chain(stays).collect()
+    std::iter::once(shutdown_task_action(newest, context.now_ns)).chain(stays).collect()
 }

@@ -4,24 +4,30 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::slots::Slot;
-use super::{Context, Plan, set_desired, volumes};
+use super::{Context, Plan, set_desired_state_action, volumes};
 use crate::api::StoreAction;
-use crate::model::constraints::spread_value;
+use crate::model::constraints::node_spread_attribute;
 use crate::model::{Service, Task, TaskSlot, TaskState};
 use crate::store::View;
 
 /// Keeps as many of the slots as a service with `replicas` in its specification has now, or adds what is missing.
-pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, replicas: u64, slots: Vec<Slot<'a>>) -> Plan<'a> {
-    let replicas = usize::try_from(service.scaled(replicas)).unwrap_or(usize::MAX);
+pub(crate) fn plan_replicated_slots<'a>(
+    context: &Context<'_>,
+    service: &Service,
+    replicas: u64,
+    slots: Vec<Slot<'a>>,
+) -> Plan<'a> {
+    let replicas = usize::try_from(service.effective_replicas(replicas)).unwrap_or(usize::MAX);
     // A slot of a service that was global before has no number.
     let (mut kept, foreign): (Vec<_>, Vec<_>) = slots.into_iter().partition(|s| matches!(s.place, TaskSlot::Slot(_)));
     let mut removed = foreign;
     if kept.len() > replicas {
-        let mut order = removal_order(context.view, service, &kept);
-        let is_old = |task: &Task| context.view.is_dirty(service, task);
-        let is_proven = |&index: &usize| kept[index].is_running() && kept[index].current_task().is_some_and(is_old);
+        let mut order = slot_removal_order(context.view, service, &kept);
+        let is_old = |task: &Task| context.view.is_task_outdated(service, task);
+        let is_proven =
+            |&index: &usize| kept[index].has_running_task() && kept[index].current_task().is_some_and(is_old);
         // While an update is held back, keep at least one running task of the old specification.
-        if service.is_update_held()
+        if service.is_rollout_paused_or_canary()
             && let Some(proven) = order.iter().rposition(is_proven)
         {
             order[proven..].rotate_left(1);
@@ -39,23 +45,26 @@ pub(crate) fn plan<'a>(context: &Context<'_>, service: &Service, replicas: u64, 
         .map(TaskSlot::Slot)
         .filter(|place| !used.contains(place));
     let create = free.take(replicas.saturating_sub(kept.len())).collect();
-    Plan { create, stop: removed.iter().flat_map(remove).collect(), kept }
+    Plan { create, stop: removed.iter().flat_map(remove_slot_tasks).collect(), kept }
 }
 
 /// Units that remove all tasks of the slot, its history included.
-pub(crate) fn remove(slot: &Slot<'_>) -> Vec<Vec<StoreAction>> {
-    slot.tasks.iter().map(|task| vec![set_desired(task, TaskState::Remove)]).collect()
+pub(crate) fn remove_slot_tasks(slot: &Slot<'_>) -> Vec<Vec<StoreAction>> {
+    slot.tasks.iter().map(|task| vec![set_desired_state_action(task, TaskState::Remove)]).collect()
 }
 
 /// Indices of the slots, first to go first: what does not run, then what the scheduler would have placed last. That is in the
 /// branches of the spread preferences with most of the service, and on the nodes with most of it, or where tasks are packed on the
 /// emptiest.
-fn removal_order(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec<usize> {
-    let (mut staying, idle): (Vec<usize>, Vec<usize>) = (0..slots.len()).partition(|&index| slots[index].is_running());
+fn slot_removal_order(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec<usize> {
+    let (mut staying, idle): (Vec<usize>, Vec<usize>) =
+        (0..slots.len()).partition(|&index| slots[index].has_running_task());
     let node_id = |index: usize| slots[index].current_task().map_or("", |task| task.node_id.as_str());
-    if view.uses_binpack(&service.spec.task) {
+    if view.uses_binpack_placement(&service.spec.task) {
         let mut tasks: BTreeMap<&str, usize> = staying.iter().map(|&index| (node_id(index), 0)).collect();
-        tasks.iter_mut().for_each(|(node, count)| *count = view.tasks_of_node(node).filter(|t| t.is_wanted()).count());
+        tasks
+            .iter_mut()
+            .for_each(|(node, count)| *count = view.tasks_of_node(node).filter(|t| t.is_desired_to_run()).count());
         staying.sort_by_key(|&index| (Reverse(tasks.get(node_id(index)).copied()), node_id(index)));
     } else {
         interleave_by_group(&mut staying, node_id);
@@ -64,7 +73,7 @@ fn removal_order(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec<usiz
     for depth in (1..=spread.len()).rev() {
         interleave_by_group(&mut staying, |index| -> Vec<Option<&str>> {
             let node = view.nodes().get(node_id(index));
-            spread.iter().take(depth).map(|level| spread_value(node?, level)).collect()
+            spread.iter().take(depth).map(|level| node_spread_attribute(node?, level)).collect()
         });
     }
     staying.into_iter().chain(idle).rev().collect()

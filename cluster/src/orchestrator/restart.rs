@@ -10,10 +10,10 @@ use std::sync::Arc;
 use super::drain::{self, DisruptionBudget};
 use super::order::StartOrder;
 use super::single::Occupant;
-use super::slots::{Slot, may_still_run};
-use super::task::{create, new};
+use super::slots::{Slot, task_may_still_run};
+use super::task::{create_task_action, new_task_for_slot};
 use super::update::is_update_deferred;
-use super::{Context, relocate, shut_down};
+use super::{Context, relocate, shutdown_task_action};
 use crate::api::StoreAction;
 use crate::model::{
     Mode, Node, NodeAvailability, Phase, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints,
@@ -27,12 +27,12 @@ const UPDATE_DEFERRED_REASON: &str = "is updated when its node takes tasks again
 
 /// Restarts of the slot that count against the policy's limit at the time when `task` ended. What back-off has added to the delays is
 /// no part of the window, or a task that always fails would never reach the limit.
-fn counted_restarts(task: &Task) -> Vec<i64> {
+fn restarts_within_window(task: &Task) -> Vec<i64> {
     let policy = task.spec.restart_policy();
     let mut since = if policy.window_ns > 0 { task.applied_at_ns() - policy.window_ns } else { i64::MIN };
     let failures = (0..=task.failures).rev().chain(std::iter::repeat(0));
     let within = task.restarts_ns.iter().rev().zip(failures).filter_map(|(&at, failures)| {
-        since = since.saturating_sub(policy.delay_after(failures) - policy.delay_after(0));
+        since = since.saturating_sub(policy.backoff_after_failures(failures) - policy.backoff_after_failures(0));
         (at >= since).then_some(at)
     });
     let mut counted: Vec<i64> = within.collect();
@@ -46,7 +46,7 @@ fn counts_as_restart_attempt(task: &Task) -> bool {
 }
 
 /// Whether the policy lets a task that ended (or lost its node) be replaced. The answer does not change with time.
-pub(crate) fn wants_restart(task: &Task) -> bool {
+pub(crate) fn restart_policy_allows_restart(task: &Task) -> bool {
     let policy = task.spec.restart_policy();
     match policy.condition {
         RestartCondition::None => return false,
@@ -56,7 +56,7 @@ pub(crate) fn wants_restart(task: &Task) -> bool {
     }
     !counts_as_restart_attempt(task)
         || policy.max_attempts == 0
-        || (counted_restarts(task).len() as u64) < policy.max_attempts
+        || (restarts_within_window(task).len() as u64) < policy.max_attempts
 }
 
 /// Why a task that has not ended cannot stay where it is.
@@ -68,9 +68,9 @@ pub(crate) fn eviction_reason(context: &Context<'_>, task: &Task) -> Option<&'st
     if node.is_down() {
         return Some("its node is down");
     }
-    if node.cannot_write() && task.state() < TaskState::Running && wants_restart(task) {
+    if node.has_disk_error() && task.state() < TaskState::Running && restart_policy_allows_restart(task) {
         let service = context.view.services().get(&task.service_id);
-        if service.is_some_and(|service| service.required_node(&task.task_slot()).is_none()) {
+        if service.is_some_and(|service| service.required_node_for_slot(&task.task_slot()).is_none()) {
             return Some("its node cannot write");
         }
     }
@@ -83,7 +83,7 @@ pub(crate) fn eviction_reason(context: &Context<'_>, task: &Task) -> Option<&'st
     if !rules.is_empty() && constraints::parse(rules).is_ok_and(|rules| !rules.iter().all(|r| r.matches(node))) {
         return Some("its node no longer meets the constraints");
     }
-    context.over_capacity.contains(task).then_some("its node no longer has the reserved resources")
+    context.over_capacity.is_task_over_capacity(task).then_some("its node no longer has the reserved resources")
 }
 
 /// Results of the service-level planning that concern one slot.
@@ -109,17 +109,19 @@ pub(super) fn reconcile_slot(
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) -> Vec<StoreAction> {
-    let active: Vec<&Task> = slot.active().collect();
+    let active: Vec<&Task> = slot.active_tasks().collect();
     if given.replace {
-        return replace_for_update(context, service, slot, given.order, ids);
+        return replace_slot_task_for_update(context, service, slot, given.order, ids);
     }
-    let Some((newest, older)) = active.split_last() else { return revive_ended_slot(context, service, slot, ids) };
-    let lost = |task: &Task| task.state() > TaskState::Running || drain::must_stop(context, task);
-    let stop = |tasks: &[&Task]| tasks.iter().map(|t| shut_down(t, context.now_ns)).collect::<Vec<_>>();
+    let Some((newest, older)) = active.split_last() else {
+        return restart_ended_slot_if_due(context, service, slot, ids);
+    };
+    let lost = |task: &Task| task.state() > TaskState::Running || drain::must_evict_task_now(context, task);
+    let stop = |tasks: &[&Task]| tasks.iter().map(|t| shutdown_task_action(t, context.now_ns)).collect::<Vec<_>>();
     if lost(newest) {
         // Start-first: what still runs is better than what failed.
         if older.iter().any(|t| !lost(t)) {
-            return relocate::abort_move(context, newest, older);
+            return relocate::abort_task_move(context, newest, older);
         }
         return restart_lost_tasks(context, service, slot, newest, older, ids, decision);
     }
@@ -132,16 +134,19 @@ pub(super) fn reconcile_slot(
     let failed: Vec<&Task> = older.iter().copied().filter(|t| lost(t)).collect();
     if !failed.is_empty() {
         let mut unit = stop(&failed);
-        if failed.len() == older.len() && was_up(&failed) && !newest.waits_for.is_empty() {
+        if failed.len() == older.len() && was_any_desired_running(&failed) && !newest.waits_for.is_empty() {
             unit.push(update(Task { waits_for: String::new(), ..Task::clone(newest) }));
         }
         return unit;
     }
-    if drain::is_draining(context, newest) {
+    if drain::is_moving_off_drained_node(context, newest) {
         return drain::move_off_drained_node(context, service, slot, newest, budget, ids);
     }
     let has_no_place = newest.state() < TaskState::Assigned && !newest.status.err.is_empty();
-    if has_no_place && older.iter().any(|t| drain::is_draining(context, t)) && budget.try_take_stop() {
+    if has_no_place
+        && older.iter().any(|t| drain::is_moving_off_drained_node(context, t))
+        && budget.try_reserve_task_stop()
+    {
         return stop(older);
     }
     if let Some(unit) = drain::report_address_shortage(context, newest, older) {
@@ -153,13 +158,13 @@ pub(super) fn reconcile_slot(
     {
         return stop(&[newest]);
     }
-    if let Some(unit) = relocate::plan_move(context, service, &slot.place, newest, older, ids, decision) {
+    if let Some(unit) = relocate::plan_task_move(context, service, &slot.place, newest, older, ids, decision) {
         return unit;
     }
     if newest.state() == TaskState::Ready
         && newest.spec.single
         && !older.is_empty()
-        && given.order.wait_reason().is_none()
+        && given.order.dependency_wait_reason().is_none()
     {
         // Both tasks already existed when the service was made `--single`.
         return stop(older);
@@ -167,7 +172,7 @@ pub(super) fn reconcile_slot(
     if newest.desired_state == TaskState::Ready {
         return release_waiting_task(context, newest, given, decision).into_iter().collect();
     }
-    let is_left_behind = is_update_deferred(context, service, slot) && context.view.is_dirty(service, newest);
+    let is_left_behind = is_update_deferred(context, service, slot) && context.view.is_task_outdated(service, newest);
     drain::set_stay_reason(newest, if is_left_behind { UPDATE_DEFERRED_REASON } else { "" })
 }
 
@@ -183,62 +188,72 @@ fn restart_lost_tasks(
 ) -> Vec<StoreAction> {
     // One that failed while it still waited (its image is not there, say) uses up its own delay first.
     if newest.state() > TaskState::Running && context.now_ns < newest.not_before_ns {
-        decision.wake(newest.not_before_ns);
+        decision.schedule_wakeup(newest.not_before_ns);
         return Vec::new();
     }
-    let mut unit: Vec<_> = slot.active().map(|t| shut_down(t, context.now_ns)).collect();
-    if wants_restart(newest) {
+    let mut unit: Vec<_> = slot.active_tasks().map(|t| shutdown_task_action(t, context.now_ns)).collect();
+    if restart_policy_allows_restart(newest) {
         let mut next = new_replacement_task(context, service, slot, newest, ids);
-        if was_up(older) {
+        if was_any_desired_running(older) {
             next.waits_for.clear();
         }
-        unit.push(create(next));
+        unit.push(create_task_action(next));
     }
     unit
 }
 
 /// A slot that has been up restarts without waiting for its dependencies, even through an already created replacement.
-fn was_up(tasks: &[&Task]) -> bool {
+fn was_any_desired_running(tasks: &[&Task]) -> bool {
     tasks.iter().any(|t| t.desired_state == TaskState::Running)
 }
 
 /// Whether a task has ended or must move, and its `successor` is one that a paused update failed to start. It then
 /// needs a replacement with its own specification.
 fn needs_old_spec_replacement(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
-    let is_old = |task| context.view.is_dirty(service, task);
+    let is_old = |task| context.view.is_task_outdated(service, task);
     let goes = || task.state() > TaskState::Running || eviction_reason(context, task).is_some();
     // A replacement with the old specification can also count as up to date, depending on its node.
     let is_updates = || successor.spec_version != task.spec_version && !is_old(successor);
-    service.phase() == Phase::Paused && is_old(task) && is_updates() && goes() && wants_restart(task)
+    service.phase() == Phase::Paused && is_old(task) && is_updates() && goes() && restart_policy_allows_restart(task)
 }
 
 /// Whether a task that runs needs no `successor` after all: its node is drained no more, say.
 fn can_cancel_replacement(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
-    let is_as_good = !context.view.is_dirty(service, task) || task.spec == successor.spec && service.is_update_held();
-    is_as_good && task.is_up() && !task.is_leaving() && eviction_reason(context, task).is_none()
+    let is_as_good = !context.view.is_task_outdated(service, task)
+        || task.spec == successor.spec && service.is_rollout_paused_or_canary();
+    is_as_good
+        && task.is_running_as_desired()
+        && !task.is_moving_to_other_node()
+        && eviction_reason(context, task).is_none()
 }
 
 /// Applies in-place changes to the last task of a slot that has ended for good. Creates a new task if the restart
 /// policy now asks for one, or if the old one may have failed for lack of resources that it now has.
-fn revive_ended_slot(context: &Context<'_>, service: &Service, slot: &Slot<'_>, ids: IdSource<'_>) -> Vec<StoreAction> {
+fn restart_ended_slot_if_due(
+    context: &Context<'_>,
+    service: &Service,
+    slot: &Slot<'_>,
+    ids: IdSource<'_>,
+) -> Vec<StoreAction> {
     let Some(last) = slot.current_task().filter(|_| !service.spec.mode.is_job()) else { return Vec::new() };
     let now = updated_in_place(service, last, context.view.node_of(last));
-    let Some(now) = now.filter(|_| !context.view.is_dirty(service, last)) else { return Vec::new() };
+    let Some(now) = now.filter(|_| !context.view.is_task_outdated(service, last)) else { return Vec::new() };
     let has_failed = matches!(last.state(), TaskState::Failed | TaskState::Rejected);
-    let is_due = wants_restart(&now) && !wants_restart(last) || has_failed && now.spec.resources != last.spec.resources;
-    let next = is_due.then(|| create(new_replacement_task(context, service, slot, &now, ids)));
+    let is_due = restart_policy_allows_restart(&now) && !restart_policy_allows_restart(last)
+        || has_failed && now.spec.resources != last.spec.resources;
+    let next = is_due.then(|| create_task_action(new_replacement_task(context, service, slot, &now, ids)));
     std::iter::once(update(now)).chain(next).collect()
 }
 
 /// Whether the update in progress starts a slot's new task while the old one runs. If both need the same host port or
 /// the same `max_replicas_per_node` place, the old one must stop first.
-pub(super) fn starts_first(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
+pub(super) fn uses_start_first_order(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let order = service.phase().config().map_or(UpdateOrder::StopFirst, |config| config.order);
     let wanted: Vec<_> = service.spec.endpoint.host_ports().collect();
     let is_in_the_way = |task: &Task| task.host_ports().any(|port| wanted.contains(&port));
-    let may_overlap = !service.spec.task.single && !slot.active().any(is_in_the_way);
+    let may_overlap = !service.spec.task.single && !slot.active_tasks().any(is_in_the_way);
     order == UpdateOrder::StartFirst
-        && slot.is_running()
+        && slot.has_running_task()
         && may_overlap
         && !is_blocked_by_max_replicas(context, service, slot)
 }
@@ -249,30 +264,39 @@ fn is_blocked_by_max_replicas(context: &Context<'_>, service: &Service, slot: &S
     let (Mode::Replicated(replicas), each @ 1..) = (service.spec.mode, placement.max_replicas_per_node) else {
         return false;
     };
-    let (rules, nodes) = (constraints::parse_stored(&placement.constraints), context.view.nodes());
+    let (rules, nodes) = (constraints::parse_stored_constraints(&placement.constraints), context.view.nodes());
     let takes = |node: &&Arc<Node>| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
-    if let Some(home) = slot.current_task().and_then(|task| nodes.get(service.volume_node(task.slot)?)) {
-        let there =
-            context.view.tasks_of_node(&home.id).filter(|task| task.service_id == service.id && task.is_wanted());
+    if let Some(home) = slot.current_task().and_then(|task| nodes.get(service.node_holding_slot_volumes(task.slot)?)) {
+        let there = context
+            .view
+            .tasks_of_node(&home.id)
+            .filter(|task| task.service_id == service.id && task.is_desired_to_run());
         return rules.iter().all(|rule| rule.matches(home)) && there.count() as u64 >= each;
     }
     let places = each.saturating_mul(nodes.values().filter(takes).count() as u64);
-    places <= service.scaled(replicas) && slot.active().filter_map(|task| nodes.get(&task.node_id)).any(|it| takes(&it))
+    places <= service.effective_replicas(replicas)
+        && slot.active_tasks().filter_map(|task| nodes.get(&task.node_id)).any(|it| takes(&it))
 }
 
-fn replace_for_update(
+fn replace_slot_task_for_update(
     context: &Context<'_>,
     service: &Service,
     slot: &Slot<'_>,
     order: &StartOrder<'_>,
     ids: IdSource<'_>,
 ) -> Vec<StoreAction> {
-    let start_first = starts_first(context, service, slot);
+    let start_first = uses_start_first_order(context, service, slot);
     // Start-first keeps what runs, and nothing else.
-    let ended = slot.active().filter(|t| !start_first || t.state() != TaskState::Running);
-    let mut unit: Vec<_> = ended.map(|t| shut_down(t, context.now_ns)).collect();
-    let waits = !start_first && slot.tasks.iter().any(|t| may_still_run(context.view, t));
-    unit.push(create(order.hold_if_waiting(new(context, service, &slot.place, waits, ids))));
+    let ended = slot.active_tasks().filter(|t| !start_first || t.state() != TaskState::Running);
+    let mut unit: Vec<_> = ended.map(|t| shutdown_task_action(t, context.now_ns)).collect();
+    let waits = !start_first && slot.tasks.iter().any(|t| task_may_still_run(context.view, t));
+    unit.push(create_task_action(order.hold_task_for_dependencies(new_task_for_slot(
+        context,
+        service,
+        &slot.place,
+        waits,
+        ids,
+    ))));
     unit
 }
 
@@ -286,9 +310,9 @@ pub(super) fn new_replacement_task(
     ids: IdSource<'_>,
 ) -> Task {
     let moved = old.state() <= TaskState::Running || old.state() == TaskState::Orphaned;
-    let mut task = new(context, service, &slot.place, true, ids);
+    let mut task = new_task_for_slot(context, service, &slot.place, true, ids);
     task.job_iteration = old.job_iteration;
-    if service.is_update_held() && context.view.is_dirty(service, old) {
+    if service.is_rollout_paused_or_canary() && context.view.is_task_outdated(service, old) {
         // An update that waits spreads no further through restarts.
         task.spec.clone_from(&old.spec);
         task.spec_version = old.spec_version;
@@ -296,12 +320,12 @@ pub(super) fn new_replacement_task(
     }
     // By what it is, not by its version: a new number of replicas makes another version, too.
     let is_the_same_again = task.spec == old.spec;
-    task.failures = if is_the_same_again { old.failures_so_far() } else { 0 };
+    task.failures = if is_the_same_again { old.consecutive_failure_count() } else { 0 };
     let policy = task.spec.restart_policy();
-    let delay = if moved { 0 } else { policy.delay_after(task.failures) };
+    let delay = if moved { 0 } else { policy.backoff_after_failures(task.failures) };
     if delay > 0 {
         task.not_before_ns = context.now_ns.saturating_add(delay);
-    } else if !slot.tasks.iter().any(|t| may_still_run(context.view, t)) {
+    } else if !slot.tasks.iter().any(|t| task_may_still_run(context.view, t)) {
         task.desired_state = TaskState::Running;
     }
     // The replacement of a task that was never released waits too.
@@ -311,7 +335,7 @@ pub(super) fn new_replacement_task(
     }
     if policy.max_attempts > 0 && is_the_same_again {
         // They may have been recorded by a leader whose clock is ahead.
-        task.restarts_ns = counted_restarts(old).into_iter().map(|at| at.min(context.now_ns)).collect();
+        task.restarts_ns = restarts_within_window(old).into_iter().map(|at| at.min(context.now_ns)).collect();
         if counts_as_restart_attempt(old) {
             task.restarts_ns.push(context.now_ns);
         }
@@ -327,20 +351,20 @@ fn release_waiting_task(
     SlotInputs { stopping_ns, order, occupant, .. }: SlotInputs<'_>,
     decision: &mut Decision,
 ) -> Option<StoreAction> {
-    if let Some(reason) = order.wait_reason().filter(|_| !task.waits_for.is_empty()) {
+    if let Some(reason) = order.dependency_wait_reason().filter(|_| !task.waits_for.is_empty()) {
         let waits_for = reason.to_owned();
         return (waits_for != task.waits_for).then(|| update(Task { waits_for, ..task.clone() }));
     }
     if let Some(Occupant { until_ns, reason }) = occupant {
         if *until_ns < i64::MAX {
-            decision.wake(*until_ns);
+            decision.schedule_wakeup(*until_ns);
         }
         return (*reason != task.waits_out).then(|| update(Task { waits_out: reason.clone(), ..task.clone() }));
     }
     let stopped_by = stopping_ns.map_or(0, |wait| task.waits_since_ns().saturating_add(wait));
     let due = task.not_before_ns.max(stopped_by);
     if context.now_ns < due {
-        decision.wake(due);
+        decision.schedule_wakeup(due);
         return None;
     }
     let desired_state = TaskState::Running;

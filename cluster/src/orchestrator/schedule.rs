@@ -30,23 +30,23 @@ pub(crate) fn start_due_run(
     // What was planned by a clock that went wrong is wrong, too, whether or not that has started a run.
     let is_wrong = status.last_execution_ns.max(service.meta.updated_at_ns) > now_ns + CLOCK_ERROR_MAX_NS;
     if now_ns < planned_ns && !is_wrong {
-        decision.wake(planned_ns);
+        decision.schedule_wakeup(planned_ns);
         return false;
     }
     let calendar = match Calendar::new(schedule) {
         Ok(calendar) => calendar,
         Err(error) => {
             tracing::error!(service = service.name(), %error, "cannot compute the time of the next run");
-            decision.wake(now_ns + RETRY_NS);
+            decision.schedule_wakeup(now_ns + RETRY_NS);
             return false;
         }
     };
     let due =
-        DueRuns::compute(&calendar, if is_wrong { calendar.next_after(now_ns) } else { Some(planned_ns) }, now_ns);
+        DueRuns::compute(&calendar, if is_wrong { calendar.next_run_after(now_ns) } else { Some(planned_ns) }, now_ns);
     let mut started = service.clone();
     let mut unit = Vec::new();
     let mut miss = |due_ns: i64, until_ns: i64, reason: &str| {
-        let has_more = calendar.next_after(due_ns).is_some_and(|next| next < until_ns);
+        let has_more = calendar.next_run_after(due_ns).is_some_and(|next| next < until_ns);
         let more =
             if has_more { format!(", and each time before {}", calendar.format_time(until_ns)) } else { String::new() };
         let reason = format!("due at {}{more}: {reason}", calendar.format_time(due_ns));
@@ -83,11 +83,11 @@ impl DueRuns {
     /// `first` is the first time that was not looked at yet.
     fn compute(calendar: &Calendar, first: Option<i64>, now_ns: i64) -> Self {
         let in_time = now_ns - START_DEADLINE_NS;
-        let mut next = first.filter(|first| *first > in_time).or_else(|| calendar.next_after(in_time));
+        let mut next = first.filter(|first| *first > in_time).or_else(|| calendar.next_run_after(in_time));
         let mut run = None;
         while let Some(time) = next.filter(|time| *time <= now_ns) {
             run = Some(time);
-            next = calendar.next_after(time);
+            next = calendar.next_run_after(time);
         }
         Self { run, next: next.unwrap_or(i64::MAX) }
     }
@@ -101,19 +101,19 @@ fn create_missed_run_task(
     reason: &str,
     ids: IdSource<'_>,
 ) -> StoreAction {
-    let mut trace = task::new(context, service, &TaskSlot::Slot(1), false, ids);
+    let mut trace = task::new_task_for_slot(context, service, &TaskSlot::Slot(1), false, ids);
     trace.job_iteration = None;
     trace.desired_state = TaskState::Shutdown;
     trace.status.state = TaskState::Missed;
     trace.status.timestamp_ns = due_ns;
     trace.status.message = "missed".into();
     reason.clone_into(&mut trace.status.err);
-    task::create(trace)
+    task::create_task_action(trace)
 }
 
 /// A task that got no node before the next run was due.
-pub(crate) fn mark_missed(task: &Task, now_ns: i64) -> StoreAction {
-    let mut missed = task.advanced(TaskState::Missed, "missed", now_ns).unwrap_or_else(|| task.clone());
+pub(crate) fn mark_task_missed(task: &Task, now_ns: i64) -> StoreAction {
+    let mut missed = task.with_later_state(TaskState::Missed, "missed", now_ns).unwrap_or_else(|| task.clone());
     let reason = if task.status.err.is_empty() { "no suitable node" } else { &task.status.err };
     missed.status.err = format!("not started before the next run was due: {reason}");
     missed.desired_state = TaskState::Shutdown;

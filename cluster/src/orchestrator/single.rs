@@ -32,8 +32,9 @@ pub(super) fn occupied_slots(context: &Context<'_>, service: &Service) -> BTreeM
     if !service.spec.task.single {
         return places;
     }
-    for task in context.view.tasks_of_service(&service.id).chain(tasks_of_removed_namesakes(context.view, service)) {
-        if let Some(mut occupant) = as_occupant(context, task) {
+    for task in context.view.tasks_of_service(&service.id).chain(removed_same_name_service_tasks(context.view, service))
+    {
+        if let Some(mut occupant) = check_task_still_occupies_slot(context, task) {
             if task.service_id != service.id {
                 // The end of another service's task does not trigger reconciliation of this one, so poll.
                 occupant.until_ns = occupant.until_ns.min(context.now_ns.saturating_add(SECOND_NS));
@@ -46,15 +47,15 @@ pub(super) fn occupied_slots(context: &Context<'_>, service: &Service) -> BTreeM
 }
 
 /// The remaining `--single` tasks of removed services with the same name.
-fn tasks_of_removed_namesakes<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a Arc<Task>> {
+fn removed_same_name_service_tasks<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a Arc<Task>> {
     let removed =
         view.service_ids_with_tasks().filter(|id| view.services().get(*id).is_none_or(|it| it.pending_delete));
     let tasks = removed.flat_map(|id| view.tasks_of_service(id));
     tasks.filter(|task| task.spec.single && task.service_annotations.name == service.name())
 }
 
-fn as_occupant(context: &Context<'_>, task: &Task) -> Option<Occupant> {
-    let was_let_go = !(task.is_wanted() && task.desired_state == TaskState::Ready);
+fn check_task_still_occupies_slot(context: &Context<'_>, task: &Task) -> Option<Occupant> {
+    let was_let_go = !(task.is_desired_to_run() && task.desired_state == TaskState::Ready);
     let may_run = task.is_on_its_node() || task.state() == TaskState::Orphaned;
     if !was_let_go || !may_run || task.node_id.is_empty() {
         return None;
@@ -73,7 +74,7 @@ fn as_occupant(context: &Context<'_>, task: &Task) -> Option<Occupant> {
         None if task.state() == TaskState::Orphaned => (task.applied_at_ns(), task.node_id.as_str()),
         None => (context.now_ns, task.node_id.as_str()),
     };
-    let alone_ns = nanoseconds(context.timing.self_fence_deadline()).saturating_add(task.spec.grace_ns());
+    let alone_ns = nanoseconds(context.timing.self_fence_deadline()).saturating_add(task.spec.stop_grace_period_ns());
     let until_ns = since_ns.max(context.leads_since_ns).saturating_add(alone_ns);
     let reason = format!("waits until node {name} has surely stopped the task before it");
     (until_ns > context.now_ns).then_some(Occupant { until_ns, reason })
@@ -81,7 +82,7 @@ fn as_occupant(context: &Context<'_>, task: &Task) -> Option<Occupant> {
 
 /// Until when an ended task must be retained because its node may not know that it ended, in nanoseconds since the
 /// epoch.
-pub(super) fn retained_until_ns(view: &View, task: &Task) -> Option<i64> {
+pub(super) fn orphan_retention_deadline_ns(view: &View, task: &Task) -> Option<i64> {
     let has_service = || view.services().get(&task.service_id).is_some_and(|service| !service.pending_delete);
     // One of the same name may follow a service that was removed.
     let is_remembered = task.spec.single

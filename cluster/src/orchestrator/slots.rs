@@ -25,13 +25,13 @@ pub(crate) struct Slot<'a> {
 
 impl<'a> Slot<'a> {
     /// Tasks that are meant to run (now or soon); the one that is to remain comes last.
-    pub(crate) fn active(&self) -> impl DoubleEndedIterator<Item = &'a Task> + '_ {
-        self.tasks.iter().copied().filter(|t| t.is_wanted())
+    pub(crate) fn active_tasks(&self) -> impl DoubleEndedIterator<Item = &'a Task> + '_ {
+        self.tasks.iter().copied().filter(|t| t.is_desired_to_run())
     }
 
     /// The task that stands for the slot: the last active one, else the newest.
     pub(crate) fn current_task(&self) -> Option<&'a Task> {
-        self.active().next_back().or_else(|| self.tasks.last().copied())
+        self.active_tasks().next_back().or_else(|| self.tasks.last().copied())
     }
 
     /// The tasks of each of a job's iterations, the earliest first; before them those of none.
@@ -51,8 +51,8 @@ impl<'a> Slot<'a> {
     }
 
     /// Whether some task of it runs and is meant to.
-    pub(crate) fn is_running(&self) -> bool {
-        self.active().any(|t| t.state() == TaskState::Running)
+    pub(crate) fn has_running_task(&self) -> bool {
+        self.active_tasks().any(|t| t.state() == TaskState::Running)
     }
 }
 
@@ -62,14 +62,14 @@ pub(crate) fn service_slots<'a>(view: &'a View, service: &Service) -> Vec<Slot<'
     for task in view.tasks_of_service(&service.id).filter(|t| t.desired_state < TaskState::Remove) {
         slots.entry(task.task_slot()).or_default().push(task);
     }
-    let fits = |task: &Task| !view.is_dirty(service, task);
+    let fits = |task: &Task| !view.is_task_outdated(service, task);
     slots
         .into_iter()
         .map(|(place, mut tasks)| {
-            tasks.sort_by(|a, b| a.age().cmp(&b.age()));
-            if tasks.iter().filter(|task| task.is_wanted()).count() > 1 {
+            tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
+            if tasks.iter().filter(|task| task.is_desired_to_run()).count() > 1 {
                 // What ran before an update that is taken back is newer than what the update made.
-                tasks.sort_by_cached_key(|task| task.is_wanted() && fits(task));
+                tasks.sort_by_cached_key(|task| task.is_desired_to_run() && fits(task));
             }
             Slot { place, tasks }
         })
@@ -77,7 +77,7 @@ pub(crate) fn service_slots<'a>(view: &'a View, service: &Service) -> Vec<Slot<'
 }
 
 /// Whether its container may be running, as far as the managers know: it is on a reachable node and has not ended.
-pub(crate) fn may_still_run(view: &View, task: &Task) -> bool {
+pub(crate) fn task_may_still_run(view: &View, task: &Task) -> bool {
     task.is_on_its_node() && view.nodes().get(&task.node_id).is_some_and(|node| !node.is_down())
 }
 
@@ -85,8 +85,8 @@ pub(crate) fn may_still_run(view: &View, task: &Task) -> bool {
 /// that were scaled away, and may be wanted again, are among them.
 pub(crate) fn stopping_slots(view: &View, service: &Service) -> BTreeMap<TaskSlot, i64> {
     let mut places = BTreeMap::new();
-    for task in view.tasks_of_service(&service.id).filter(|t| !t.is_wanted() && may_still_run(view, t)) {
-        let longest = task.spec.drain_ns().saturating_add(task.spec.grace_ns());
+    for task in view.tasks_of_service(&service.id).filter(|t| !t.is_desired_to_run() && task_may_still_run(view, t)) {
+        let longest = task.spec.connection_drain_timeout_ns().saturating_add(task.spec.stop_grace_period_ns());
         let wait = STOP_WAIT_NS.max(longest.saturating_add(STOP_MARGIN_NS));
         let longest = places.entry(task.task_slot()).or_insert(wait);
         *longest = wait.max(*longest);
@@ -116,7 +116,7 @@ mod tests {
             };
             let mut view = View::default();
             let actions = vec![create(Node { id: "n".into(), ..Node::default() }), create(task)];
-            view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+            view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
             let stopping = stopping_slots(&view, &Service { id: "s".into(), ..Service::default() });
             stopping.into_values().map(|wait| wait / SECOND_NS).collect::<Vec<_>>()
         };

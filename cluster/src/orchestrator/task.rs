@@ -10,7 +10,13 @@ use crate::store::create as store_create;
 
 /// A new task with the service's current specification. With `waits`, or if it is `--single`, it stays READY until the
 /// orchestrator releases it.
-pub(crate) fn new(context: &Context<'_>, service: &Service, place: &TaskSlot, waits: bool, ids: IdSource<'_>) -> Task {
+pub(crate) fn new_task_for_slot(
+    context: &Context<'_>,
+    service: &Service,
+    place: &TaskSlot,
+    waits: bool,
+    ids: IdSource<'_>,
+) -> Task {
     let id = TaskId::from(ids());
     let spec = &service.spec;
     let (slot, node_id, place) = match place {
@@ -37,7 +43,7 @@ pub(crate) fn new(context: &Context<'_>, service: &Service, place: &TaskSlot, wa
 }
 
 /// The action that commits a new task.
-pub(crate) fn create(task: Task) -> StoreAction {
+pub(crate) fn create_task_action(task: Task) -> StoreAction {
     store_create(task)
 }
 

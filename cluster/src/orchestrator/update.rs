@@ -21,20 +21,20 @@ use crate::store::View;
 const ROLLED_BACK: &str = "update rolled back ";
 
 /// The slots to replace now, or else the service with its update in another phase.
-pub(crate) fn plan(
+pub(crate) fn plan_rolling_update(
     context: &Context<'_>,
     service: &Service,
     slots: &[Slot<'_>],
     decision: &mut Decision,
 ) -> (BTreeSet<TaskSlot>, Option<Service>) {
     let slots = || slots.iter().filter(|slot| !is_update_deferred(context, service, slot));
-    let dirty = |slot: &Slot<'_>| slot.current_task().is_some_and(|task| context.view.is_dirty(service, task));
+    let dirty = |slot: &Slot<'_>| slot.current_task().is_some_and(|task| context.view.is_task_outdated(service, task));
     match service.phase() {
         Phase::Paused if service.update_state() == UpdateState::Canary => {
             // Slots, including canaries, come and go while it waits. Keep the count current for the user who decides on
             // promotion.
             let updated = slots().filter(|slot| slot.current_task().is_some() && !dirty(slot)).count();
-            (BTreeSet::new(), awaiting_promotion(service, updated, slots().count()))
+            (BTreeSet::new(), with_awaiting_promotion_status(service, updated, slots().count()))
         }
         Phase::Paused => (BTreeSet::new(), None),
         Phase::Idle if slots().any(dirty) => {
@@ -51,27 +51,28 @@ pub(crate) fn plan(
             };
             (BTreeSet::new(), Some(Service { update_status: Some(status), ..service.clone() }))
         }
-        Phase::Idle => (BTreeSet::new(), completed_in_place(context, service)),
+        Phase::Idle => (BTreeSet::new(), mark_in_place_update_completed(context, service)),
         Phase::Active { config, rollback } => {
             let progress: Vec<SlotProgress<'_>> =
                 slots().map(|slot| SlotProgress::evaluate(context, service, slot, &config, dirty(slot))).collect();
             if let Some(changed) = apply_failure_action(context, service, &progress, &config, rollback) {
                 return (BTreeSet::new(), Some(changed));
             }
-            choose_next_slots(context, service, &progress, &config, rollback, decision)
+            choose_slots_to_update(context, service, &progress, &config, rollback, decision)
         }
     }
 }
 
 /// Reports an update that replaces no task as completed: clients poll for that.
-fn completed_in_place(context: &Context<'_>, service: &Service) -> Option<Service> {
+fn mark_in_place_update_completed(context: &Context<'_>, service: &Service) -> Option<Service> {
     let previous = service.previous_spec.as_ref().filter(|_| service.update_status.is_none())?;
     // Clients stop waiting at `completed`, which would be too early for new replicas.
     let is_in_place = previous.mode == service.spec.mode
         && (previous.task != service.spec.task || previous.endpoint != service.spec.endpoint);
-    let mut tasks = context.view.tasks_of_service(&service.id).filter(|task| task.is_wanted());
-    let is_applied =
-        tasks.all(|task| task.is_up() && updated_in_place(service, task, context.view.node_of(task)).is_none());
+    let mut tasks = context.view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
+    let is_applied = tasks.all(|task| {
+        task.is_running_as_desired() && updated_in_place(service, task, context.view.node_of(task)).is_none()
+    });
     let status = UpdateStatus {
         state: UpdateState::Completed,
         started_at_ns: context.now_ns,
@@ -86,14 +87,14 @@ fn completed_in_place(context: &Context<'_>, service: &Service) -> Option<Servic
 /// Whether the slot's next task can run on only one node, which accepts no tasks. The slot is updated when the node
 /// accepts them again.
 pub(super) fn is_update_deferred(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
-    let Some(node) = service.required_node(&slot.place).and_then(|id| context.view.nodes().get(id)) else {
+    let Some(node) = service.required_node_for_slot(&slot.place).and_then(|id| context.view.nodes().get(id)) else {
         return false;
     };
-    if matches!(slot.place, TaskSlot::Node(_)) || slot.is_running() {
+    if matches!(slot.place, TaskSlot::Node(_)) || slot.has_running_task() {
         return service.update_skips_slot(&slot.place, node);
     }
     // Where nothing runs, it is a new task that waits for the node.
-    let waits = |task: &Task| task.state() == TaskState::Pending && !context.view.is_dirty(service, task);
+    let waits = |task: &Task| task.state() == TaskState::Pending && !context.view.is_task_outdated(service, task);
     !node.may_take_tasks() && slot.current_task().is_some_and(waits)
 }
 
@@ -122,7 +123,7 @@ impl<'a> SlotProgress<'a> {
         config: &UpdateConfig,
         dirty: bool,
     ) -> SlotProgress<'a> {
-        let since_version = service.update_since_version();
+        let since_version = service.update_start_spec_version();
         let monitor = config.monitor_ns.unwrap_or(MONITOR_DEFAULT_NS);
         let watch = if config.delay_ns > monitor { config.delay_ns.saturating_add(SECOND_NS) } else { monitor };
         // A resumed update continues with its earlier attempt while that is still starting.
@@ -131,11 +132,11 @@ impl<'a> SlotProgress<'a> {
         let is_attempt = |t: &&Task| t.spec_version >= since_version || pending.is_some_and(|head| head.id == t.id);
         let attempts: Vec<&Task> = slot.tasks.iter().copied().filter(is_attempt).collect();
         let updates = slot.tasks.iter().any(|t| t.spec_version < since_version);
-        let is_late = |t: &Task| updates && deadline_ns(t, config).is_some_and(|at| at <= context.now_ns);
-        let failure = attempts.iter().copied().find(|t| failed_early(t, monitor) || is_late(t));
+        let is_late = |t: &Task| updates && task_progress_deadline_ns(t, config).is_some_and(|at| at <= context.now_ns);
+        let failure = attempts.iter().copied().find(|t| failed_within_monitor_period(t, monitor) || is_late(t));
         let last = attempts.last().copied();
         // A task that was abandoned with its node never reports its end.
-        let ended = |t: &Task| t.state() > TaskState::Running || !t.is_wanted();
+        let ended = |t: &Task| t.state() > TaskState::Running || !t.is_desired_to_run();
         let (busy_until, settled_at) = match (failure, last) {
             (Some(failed), _) => {
                 (Some(failed.applied_at_ns().saturating_add(config.delay_ns)), Some(failed.applied_at_ns()))
@@ -146,14 +147,14 @@ impl<'a> SlotProgress<'a> {
                 let since = task.status.running_at_ns;
                 (Some(since.saturating_add(config.delay_ns)), Some(since.saturating_add(watch)))
             }
-            (None, Some(task)) => (deadline_ns(task, config), None),
+            (None, Some(task)) => (task_progress_deadline_ns(task, config), None),
         };
         let is_busy = updates && busy_until.is_none_or(|until| until > context.now_ns);
         // A resumed update replaces no more tasks while its earlier attempts keep failing.
         let heeds_failures =
             service.update_state() == UpdateState::Updating && config.failure_action != UpdateFailureAction::Continue;
         let head = slot.current_task().filter(|_| heeds_failures && !dirty && failure.is_none());
-        let doubted = head.and_then(|head| suspect_until(slot, head, monitor, context.now_ns));
+        let doubted = head.and_then(|head| failure_monitoring_deadline(slot, head, monitor, context.now_ns));
         let settled_at = if updates { settled_at } else { Some(settled_at.unwrap_or(0)) };
         let is_new = |head: &Task| service.previous_spec.is_some() && head.spec_version > service.previous_spec_version;
         SlotProgress {
@@ -169,32 +170,32 @@ impl<'a> SlotProgress<'a> {
     }
 
     /// A slot whose attempt failed is tried again only after the restart delay.
-    fn retry_at(&self) -> i64 {
+    fn next_retry_time_ns(&self) -> i64 {
         let failed = self.slot.tasks.iter().filter(|_| self.failure.is_some()).map(|t| t.applied_at_ns()).max();
         failed.map_or(0, |at| at.saturating_add(RESTART_DELAY_DEFAULT_NS))
     }
 }
 
 /// Whether the head of a slot has failed, or follows one that has and has not run for `monitor` yet; until when, if that is known.
-fn suspect_until(slot: &Slot<'_>, task: &Task, monitor: i64, now_ns: i64) -> Option<Option<i64>> {
-    let until = task.is_up().then(|| task.status.running_at_ns.saturating_add(monitor));
+fn failure_monitoring_deadline(slot: &Slot<'_>, task: &Task, monitor: i64, now_ns: i64) -> Option<Option<i64>> {
+    let until = task.is_running_as_desired().then(|| task.status.running_at_ns.saturating_add(monitor));
     // Other limits begin the count of failures anew.
     let is_alike =
         |other: &Task| other.spec.container == task.spec.container && other.spec.force_update == task.spec.force_update;
-    let has_failed =
-        task.failures > 0 || slot.tasks.iter().any(|other| failed_early(other, monitor) && is_alike(other));
-    (task.is_wanted() && has_failed && until.is_none_or(|until| until > now_ns)).then_some(until)
+    let has_failed = task.failures > 0
+        || slot.tasks.iter().any(|other| failed_within_monitor_period(other, monitor) && is_alike(other));
+    (task.is_desired_to_run() && has_failed && until.is_none_or(|until| until > now_ns)).then_some(until)
 }
 
 /// It ended by itself, before or within `monitor` after it ran.
-fn failed_early(task: &Task, monitor: i64) -> bool {
+fn failed_within_monitor_period(task: &Task, monitor: i64) -> bool {
     matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
         && !task.was_ended_by_platform()
         && (task.status.running_at_ns == 0 || task.applied_at_ns() - task.status.running_at_ns <= monitor)
 }
 
 /// When it has failed if it gets no further, in nanoseconds since the epoch.
-pub(super) fn deadline_ns(task: &Task, config: &UpdateConfig) -> Option<i64> {
+pub(super) fn task_progress_deadline_ns(task: &Task, config: &UpdateConfig) -> Option<i64> {
     let limited = config.progress_deadline_ns > 0;
     task.last_progress_ns().filter(|_| limited).map(|since| since.saturating_add(config.progress_deadline_ns))
 }
@@ -208,7 +209,8 @@ fn apply_failure_action(
 ) -> Option<Service> {
     let failed: Vec<&Task> = progress.iter().filter_map(|p| p.failure).collect();
     // A canary is judged by itself.
-    let total = progress.iter().filter(|p| p.dirty && service.canary().is_none() || p.attempted).count();
+    let total =
+        progress.iter().filter(|p| p.dirty && service.unpromoted_canary_count().is_none() || p.attempted).count();
     #[allow(clippy::cast_precision_loss)]
     let ratio = failed.len() as f32 / total.max(1) as f32;
     let culprit = failed.first()?;
@@ -304,7 +306,7 @@ fn describe_address_owner(view: &View, own: &str, network: &NetworkId, address: 
     Some(format!("container {}", lent.container_name))
 }
 
-fn choose_next_slots(
+fn choose_slots_to_update(
     context: &Context<'_>,
     service: &Service,
     progress: &[SlotProgress<'_>],
@@ -321,7 +323,7 @@ fn choose_next_slots(
     for until in progress.iter().filter_map(|p| p.busy) {
         places = places.saturating_sub(1);
         if let Some(until) = until {
-            decision.wake(until);
+            decision.schedule_wakeup(until);
         }
     }
     // What does not run anyway goes first; what failed before goes last.
@@ -329,10 +331,10 @@ fn choose_next_slots(
     if waiting.is_empty() {
         return finish_update(context, service, progress, rollback, decision);
     }
-    if let Some(canary) = service.canary().filter(|_| !rollback) {
+    if let Some(canary) = service.unpromoted_canary_count().filter(|_| !rollback) {
         let made = progress.iter().filter(|p| p.is_canary).count();
         if made >= canary {
-            return (BTreeSet::new(), wait_for_promotion(context, service, progress, decision));
+            return (BTreeSet::new(), pause_after_canary_succeeds(context, service, progress, decision));
         }
         places = places.min(canary - made);
     }
@@ -344,14 +346,14 @@ fn choose_next_slots(
         (
             p.failure.is_some(),
             fit_again && p.slot.is_unschedulable(context.view),
-            p.slot.is_running(),
+            p.slot.has_running_task(),
             p.slot.place.clone(),
         )
     });
     let mut chosen = BTreeSet::new();
     for each in waiting.into_iter().take(places) {
-        if each.retry_at() > context.now_ns {
-            decision.wake(each.retry_at());
+        if each.next_retry_time_ns() > context.now_ns {
+            decision.schedule_wakeup(each.next_retry_time_ns());
         } else {
             chosen.insert(each.slot.place.clone());
         }
@@ -369,7 +371,7 @@ fn has_same_requirements(service: &Service, task: &Task) -> bool {
 }
 
 /// The service with its update waiting, once the canary has stood the test.
-fn wait_for_promotion(
+fn pause_after_canary_succeeds(
     context: &Context<'_>,
     service: &Service,
     progress: &[SlotProgress<'_>],
@@ -378,14 +380,14 @@ fn wait_for_promotion(
     let canary = || progress.iter().filter(|p| p.is_canary);
     let settled_at = canary().map(|p| p.settled_at).collect::<Option<Vec<i64>>>()?.into_iter().max()?;
     if settled_at > context.now_ns {
-        decision.wake(settled_at);
+        decision.schedule_wakeup(settled_at);
         return None;
     }
-    awaiting_promotion(service, canary().count(), progress.len())
+    with_awaiting_promotion_status(service, canary().count(), progress.len())
 }
 
 /// The service as it waits for promotion with so many of its slots updated, unless it says so already.
-fn awaiting_promotion(service: &Service, updated: usize, slots: usize) -> Option<Service> {
+fn with_awaiting_promotion_status(service: &Service, updated: usize, slots: usize) -> Option<Service> {
     let message = format!("{updated} of {slots} tasks updated: promote or abort");
     let before = service.update_status.clone().unwrap_or_default();
     let status = Some(UpdateStatus { state: UpdateState::Canary, message, ..before });
@@ -405,7 +407,7 @@ fn finish_update(
     }
     let settled_at = progress.iter().filter_map(|p| p.settled_at).max().unwrap_or(0);
     if settled_at > context.now_ns {
-        decision.wake(settled_at);
+        decision.schedule_wakeup(settled_at);
         return (BTreeSet::new(), None);
     }
     let (state, message) = if rollback {

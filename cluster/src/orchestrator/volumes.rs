@@ -20,11 +20,12 @@ pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots:
     let found = slots.iter().filter(|_| service.has_volume_affinity()).filter_map(|slot| {
         let TaskSlot::Slot(number) = slot.place else { return None };
         let is_known = known.get(&number).is_some_and(|node| is_there(node));
-        let last = volume_writers(slot).filter(|_| !is_known).find(|task| is_there(&task.node_id))?;
+        let last = tasks_that_wrote_volumes(slot).filter(|_| !is_known).find(|task| is_there(&task.node_id))?;
         Some((number, last.node_id.to_string()))
     });
     // A machine that has joined again still has its volumes.
-    let moved = known.iter().filter_map(|(slot, node)| Some((*slot, context.view.rejoined_as(node)?.id.to_string())));
+    let moved =
+        known.iter().filter_map(|(slot, node)| Some((*slot, context.view.find_rejoined_node(node)?.id.to_string())));
     let found: Vec<_> = found.chain(moved).collect();
     if found.is_empty() && known.values().all(|node| is_there(node)) {
         return None;
@@ -55,8 +56,8 @@ pub(super) fn sync_volume_order(service: &Service, plan: &Plan<'_>) -> Option<Se
 }
 
 /// The tasks of a slot that may have written to its volumes, the newest first.
-fn volume_writers<'a>(slot: &Slot<'a>) -> impl Iterator<Item = &'a Task> {
-    slot.tasks.iter().rev().copied().filter(|task| task.has_started() && task.spec.has_volumes())
+fn tasks_that_wrote_volumes<'a>(slot: &Slot<'a>) -> impl Iterator<Item = &'a Task> {
+    slot.tasks.iter().rev().copied().filter(|task| task.has_started() && task.spec.has_writable_local_volumes())
 }
 
 /// The volume nodes to keep in case the change that turned affinity off is rolled back. Once that update is complete,
@@ -67,7 +68,7 @@ fn volume_nodes_for_rollback(service: &Service, slots: &[Slot<'_>]) -> BTreeMap<
     }
     let mut known = service.volume_nodes.clone();
     for slot in slots.iter().filter(|_| service.phase() == Phase::Idle) {
-        if let (TaskSlot::Slot(number), Some(last)) = (&slot.place, volume_writers(slot).next())
+        if let (TaskSlot::Slot(number), Some(last)) = (&slot.place, tasks_that_wrote_volumes(slot).next())
             && known.get(number).is_some_and(|node| last.node_id != node.as_str())
         {
             known.remove(number);

@@ -19,7 +19,7 @@ pub(super) enum Codec {
 
 impl Codec {
     /// What a manager that knows this level of the swarm's state can read.
-    pub(super) fn for_level(level: u32) -> Self {
+    pub(super) fn for_schema_version(level: u32) -> Self {
         if level > 0 { Self::Packed } else { Self::Json }
     }
 
@@ -47,16 +47,16 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, io::Error> 
 
 /// The state schema version that all managers support, as far as this one has applied the log.
 #[derive(Debug, Clone, Default)]
-pub(super) struct AgreedLevel(Arc<AtomicU32>);
+pub(super) struct AgreedSchemaVersion(Arc<AtomicU32>);
 
-impl AgreedLevel {
+impl AgreedSchemaVersion {
     pub(super) fn set(&self, level: u32) {
         self.0.store(level, Ordering::Relaxed);
     }
 
     /// The encoding for the log. It allows a downgrade until all managers are upgraded.
     pub(super) fn codec(&self) -> Codec {
-        Codec::for_level(self.0.load(Ordering::Relaxed))
+        Codec::for_schema_version(self.0.load(Ordering::Relaxed))
     }
 }
 
@@ -80,7 +80,7 @@ mod tests {
             entries: entries.collect(),
             leader_commit: None,
         };
-        let [json, packed] = [0, 1].map(|level| Codec::for_level(level).encode(&request).unwrap());
+        let [json, packed] = [0, 1].map(|level| Codec::for_schema_version(level).encode(&request).unwrap());
         assert!(packed.len() < 100_500 && json.len() > 130_000, "{} {}", packed.len(), json.len());
         for bytes in [json, packed] {
             let read: AppendEntriesRequest<TypeConfig> = decode(&bytes).unwrap();

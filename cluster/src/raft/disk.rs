@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::codec::AgreedLevel;
+use super::codec::AgreedSchemaVersion;
 use super::disk_full::is_disk_full;
 use super::files::{FileSystem, OpenFile, file_error};
 use super::log::InMemoryLog;
@@ -47,13 +47,13 @@ pub(super) enum TailState {
 }
 
 /// Reads a whole file, as far as it can be read.
-pub(super) fn read(content: &[u8], key: &DiskKey) -> LogContents {
+pub(super) fn parse_log_contents(content: &[u8], key: &DiskKey) -> LogContents {
     let mut memory = InMemoryLog::default();
     if !content.starts_with(HEADER) {
         return LogContents { memory, length: 0, number: 0, last: Vec::new(), end: TailState::Damaged };
     }
     let (mut length, mut number, mut last) = (HEADER.len(), 0, 0..0);
-    while let Some((record, size)) = record::read(&content[length..], number, key) {
+    while let Some((record, size)) = record::decode_record(&content[length..], number, key) {
         memory.apply_record(record);
         last = length..length + size;
         length += size;
@@ -62,7 +62,7 @@ pub(super) fn read(content: &[u8], key: &DiskKey) -> LogContents {
     let tail = &content[length..];
     let end = match tail.iter().all(|byte| *byte == 0) {
         true => TailState::Clean,
-        false if record::is_torn(tail, length, number, key) => TailState::Torn,
+        false if record::is_torn_write(tail, length, number, key) => TailState::Torn,
         false => TailState::Damaged,
     };
     LogContents { memory, length, number, last: content[last].to_vec(), end }
@@ -72,7 +72,11 @@ pub(super) fn read(content: &[u8], key: &DiskKey) -> LogContents {
 ///
 /// # Errors
 /// If it cannot be read, is damaged, or is gone or shorter than it has been.
-pub(super) fn load(files: &dyn FileSystem, path: &Path, key: &DiskKey) -> Result<Option<LogContents>, RaftError> {
+pub(super) fn load_log_file(
+    files: &dyn FileSystem,
+    path: &Path,
+    key: &DiskKey,
+) -> Result<Option<LogContents>, RaftError> {
     let least = read_synced_length(files, path);
     let bytes = match files.read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -80,7 +84,7 @@ pub(super) fn load(files: &dyn FileSystem, path: &Path, key: &DiskKey) -> Result
         }
         bytes => bytes.map_err(file_error("read", path))?,
     };
-    let content = read(&bytes, key);
+    let content = parse_log_contents(&bytes, key);
     let ends_in_room = content.end == TailState::Clean && bytes.len() >= content.length + MIN_ZERO_TAIL;
     let is_cut = (bytes.len() as u64) < least && !ends_in_room;
     if is_cut || content.end == TailState::Damaged {
@@ -90,19 +94,19 @@ pub(super) fn load(files: &dyn FileSystem, path: &Path, key: &DiskKey) -> Result
 }
 
 /// The path of the file that stores the minimum length of the file at `path`.
-pub(super) fn length_path(path: &Path) -> PathBuf {
+pub(super) fn synced_length_path(path: &Path) -> PathBuf {
     path.with_extension("length")
 }
 
 /// The stored minimum length in bytes; 0 if there is none.
 fn read_synced_length(files: &dyn FileSystem, path: &Path) -> u64 {
-    let text = files.read(&length_path(path)).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    let text = files.read(&synced_length_path(path)).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Removes the stored length before the file shrinks. This needs no disk space.
 fn remove_synced_length(files: &dyn FileSystem, path: &Path) -> Result<(), io::Error> {
-    match files.remove(&length_path(path)) {
+    match files.remove(&synced_length_path(path)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         // An earlier removal may not have been synced.
         _ => files.sync_directory(path.parent().unwrap_or(Path::new("/"))).map_err(|error| error.source),
@@ -115,7 +119,7 @@ pub(super) struct LogFile {
     files: Arc<dyn FileSystem>,
     path: PathBuf,
     key: Arc<DiskKey>,
-    agreed: AgreedLevel,
+    agreed: AgreedSchemaVersion,
     file: Box<dyn OpenFile>,
     /// Up to here there are records, and behind them zeros.
     length: u64,
@@ -146,14 +150,14 @@ impl LogFile {
         files: Arc<dyn FileSystem>,
         path: &Path,
         key: Arc<DiskKey>,
-        agreed: AgreedLevel,
+        agreed: AgreedSchemaVersion,
     ) -> Result<(Self, InMemoryLog), RaftError> {
-        let LogContents { memory, length, number, last, end } = match load(files.as_ref(), path, &key)? {
+        let LogContents { memory, length, number, last, end } = match load_log_file(files.as_ref(), path, &key)? {
             Some(content) => content,
             None => {
                 // As a whole, so that a shorter file is never ours.
                 files.replace(path, HEADER)?;
-                read(HEADER, &key)
+                parse_log_contents(HEADER, &key)
             }
         };
         let file = files.open(path, false).map_err(file_error("open", path))?;
@@ -172,7 +176,7 @@ impl LogFile {
             _ => {}
         }
         // Of a copy that was being made when the agent was killed.
-        let _ = files.remove(&copy_path(path));
+        let _ = files.remove(&compaction_temp_path(path));
         // A failed sync may have left data on disk that reads do not show, because they return the zeros meant to
         // replace it.
         Ok((
@@ -186,7 +190,7 @@ impl LogFile {
         files: Arc<dyn FileSystem>,
         path: &Path,
         key: Arc<DiskKey>,
-        agreed: AgreedLevel,
+        agreed: AgreedSchemaVersion,
         file: Box<dyn OpenFile>,
     ) -> Self {
         let length = HEADER.len() as u64;
@@ -216,7 +220,7 @@ impl LogFile {
         files: Arc<dyn FileSystem>,
         path: &Path,
         key: Arc<DiskKey>,
-        agreed: AgreedLevel,
+        agreed: AgreedSchemaVersion,
         records: &[Record],
     ) -> Result<Self, RaftError> {
         let file = files.open(path, true).map_err(file_error("create", path))?;
@@ -241,12 +245,12 @@ impl LogFile {
     /// If it is not. The file is then as before, or will be before anything else is written.
     pub(super) fn append(&mut self, record: &Record) -> Result<(), io::Error> {
         self.check_open()?;
-        self.finish_pending_repairs()?;
+        self.finish_pending_file_repairs()?;
         let (length, number) = (self.length, self.number);
         if let Err(error) = self.write_record(record).and_then(|()| self.file.sync()) {
             (self.length, self.number) = (length, number);
             self.soiled = true;
-            let _ = self.finish_pending_repairs();
+            let _ = self.finish_pending_file_repairs();
             return Err(error);
         }
         if let Some(missed) = &mut self.missed {
@@ -255,13 +259,13 @@ impl LogFile {
         if self.noted < self.filled {
             self.noted = self.filled;
             // On failure, the previously stored length is still a valid minimum.
-            let _ = self.files.replace(&length_path(&self.path), self.filled.to_string().as_bytes());
+            let _ = self.files.replace(&synced_length_path(&self.path), self.filled.to_string().as_bytes());
         }
         Ok(())
     }
 
     fn write_record(&mut self, record: &Record) -> Result<(), io::Error> {
-        let bytes = record::encode(record, self.number, &self.key, self.agreed.codec())?;
+        let bytes = record::encode_record(record, self.number, &self.key, self.agreed.codec())?;
         self.file.write(&bytes, self.length)?;
         self.length += bytes.len() as u64;
         self.number += 1;
@@ -274,7 +278,7 @@ impl LogFile {
     ///
     /// # Errors
     /// If it still cannot be.
-    fn finish_pending_repairs(&mut self) -> Result<(), io::Error> {
+    fn finish_pending_file_repairs(&mut self) -> Result<(), io::Error> {
         if self.unnamed {
             self.files.sync_directory(self.path.parent().unwrap_or(Path::new("/"))).map_err(|error| error.source)?;
             self.unnamed = false;
@@ -309,10 +313,10 @@ impl LogFile {
     /// # Errors
     /// If there is no room.
     pub(super) fn reserve_space(&mut self, bytes: u64) -> Result<(), io::Error> {
-        let made = self.preallocate_for(bytes);
+        let made = self.preallocate_for_entry(bytes);
         if made.as_ref().is_err_and(is_disk_full) {
             self.lacking = self.lacking.max(Some(bytes));
-        } else if self.lacking.is_some_and(|lacking| self.preallocate_for(lacking).is_ok()) {
+        } else if self.lacking.is_some_and(|lacking| self.preallocate_for_entry(lacking).is_ok()) {
             self.lacking = None;
         }
         made
@@ -325,16 +329,16 @@ impl LogFile {
 
     /// Whether an entry of so many bytes fits, and nothing waits for room.
     pub(super) fn has_space_for(&self, bytes: u64) -> bool {
-        !self.is_out_of_space() && self.filled >= self.required_length(bytes)
+        !self.is_out_of_space() && self.filled >= self.required_file_length(bytes)
     }
 
     /// How long the file has to be for an entry of so many bytes, which may have to be written as base64.
-    fn required_length(&self, bytes: u64) -> u64 {
+    fn required_file_length(&self, bytes: u64) -> u64 {
         self.length + 2 * bytes + RESERVED_BYTES
     }
 
-    fn preallocate_for(&mut self, bytes: u64) -> Result<(), io::Error> {
-        let needed = self.required_length(bytes);
+    fn preallocate_for_entry(&mut self, bytes: u64) -> Result<(), io::Error> {
+        let needed = self.required_file_length(bytes);
         if self.filled >= needed {
             return Ok(());
         }
@@ -364,7 +368,7 @@ impl LogFile {
     ///
     /// # Errors
     /// If the log is closed.
-    pub(super) fn begin_copy(&mut self) -> Result<(), RaftError> {
+    pub(super) fn begin_compaction(&mut self) -> Result<(), RaftError> {
         self.check_open().map_err(file_error("copy", &self.path))?;
         self.missed = Some(Vec::new());
         Ok(())
@@ -383,7 +387,7 @@ impl LogFile {
     ///
     /// # Errors
     /// If the copy could not be made or completed. The old file is then still there.
-    pub(super) fn end_copy(&mut self, copy: Result<Self, RaftError>) -> Result<(), RaftError> {
+    pub(super) fn finish_compaction(&mut self, copy: Result<Self, RaftError>) -> Result<(), RaftError> {
         let missed = self.missed.take().unwrap_or_default();
         let mut copy = copy?;
         let completed = self.check_open().and_then(|()| missed.iter().try_for_each(|record| copy.write_record(record)));
@@ -397,12 +401,12 @@ impl LogFile {
         copy.path.clone_from(&self.path);
         copy.unnamed = true;
         *self = copy;
-        self.finish_pending_repairs().map_err(file_error("sync", &self.path))
+        self.finish_pending_file_repairs().map_err(file_error("sync", &self.path))
     }
 }
 
 /// Where a copy of the file at `path` is made.
-pub(super) fn copy_path(path: &Path) -> PathBuf {
+pub(super) fn compaction_temp_path(path: &Path) -> PathBuf {
     path.with_extension("new")
 }
 

@@ -60,7 +60,7 @@ impl DiskSpace {
     ///
     /// # Errors
     /// If it fails for another reason, or the member is stopped meanwhile.
-    pub(super) async fn write_with_retry<T, W: Future<Output = Result<T, io::Error>>>(
+    pub(super) async fn retry_write_while_disk_full<T, W: Future<Output = Result<T, io::Error>>>(
         &self,
         path: &Path,
         work: impl FnMut() -> W,
@@ -74,7 +74,7 @@ impl DiskSpace {
     /// The same where raft goes on meanwhile: however long it takes, it is no [`Self::stalled_write_error`].
     ///
     /// # Errors
-    /// As [`Self::write_with_retry`].
+    /// As [`Self::retry_write_while_disk_full`].
     pub(super) async fn write_in_background<T, W: Future<Output = Result<T, io::Error>>>(
         &self,
         path: &Path,
@@ -126,19 +126,19 @@ impl DiskSpace {
     }
 
     /// Completes when waiting for space has been cancelled.
-    pub(super) fn closed(&self) -> impl Future<Output = ()> + use<> {
+    pub(super) fn wait_until_closed(&self) -> impl Future<Output = ()> + use<> {
         self.closing.clone().cancelled_owned()
     }
 
     /// Cancels all waits for space.
-    pub(super) fn close(&self) {
+    pub(super) fn cancel_space_waits(&self) {
         self.closing.cancel();
     }
 
     /// The same, because what they wait for has failed.
-    pub(super) fn fail(&self, reason: String) {
+    pub(super) fn cancel_waits_with_error(&self, reason: String) {
         self.failure.get_or_init(|| reason);
-        self.close();
+        self.cancel_space_waits();
     }
 
     /// Why waiting was cancelled.
@@ -175,7 +175,7 @@ mod tests {
             std::future::ready(Ok(room.stalled_write_error(limit)))
         };
         assert_eq!(room.write_in_background(Path::new("/snapshot"), write).await.unwrap(), None, "nobody waits for it");
-        let told = room.write_with_retry(Path::new("/log"), write).await.unwrap();
+        let told = room.retry_write_while_disk_full(Path::new("/log"), write).await.unwrap();
         assert_eq!(told.as_deref(), Some("the disk of /log does not answer"));
         assert_eq!(room.stalled_write_error(limit), None);
     }
@@ -193,7 +193,7 @@ mod tests {
                     0 | 1 => Err(io::Error::from(io::ErrorKind::StorageFull)),
                     _ => Ok(7),
                 };
-                room.write_with_retry(path, write).await
+                room.retry_write_while_disk_full(path, write).await
             }
         });
         while !writing.is_finished() {
@@ -205,8 +205,9 @@ mod tests {
         }
         assert_eq!(writing.await.unwrap().unwrap(), 7);
         assert_eq!(room.disk_full_error(), None);
-        let other =
-            room.write_with_retry(path, async || Err::<(), _>(io::Error::from(io::ErrorKind::PermissionDenied))).await;
+        let other = room
+            .retry_write_while_disk_full(path, async || Err::<(), _>(io::Error::from(io::ErrorKind::PermissionDenied)))
+            .await;
         assert_eq!(other.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
     }
 }

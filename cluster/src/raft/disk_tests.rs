@@ -26,7 +26,7 @@ const ILLS: [Ill; 4] = [Ill::Nothing, Ill::Failing, Ill::Failing, Ill::Full];
 
 fn open(disk: &SimulatedDisk, power: &CancellationToken) -> Result<(LogFile, InMemoryLog), RaftError> {
     let files = Arc::new(disk.mounted(power.clone(), TaskTracker::new()));
-    let agreed = AgreedLevel::default();
+    let agreed = AgreedSchemaVersion::default();
     agreed.set(1);
     LogFile::open(files, Path::new("/raft/log"), Arc::new(DiskKey::new(&[3; 32]).unwrap()), agreed)
 }
@@ -57,15 +57,15 @@ impl Machine {
     }
 
     fn copy(&mut self) {
-        if self.log.begin_copy().is_ok() {
+        if self.log.begin_compaction().is_ok() {
             let entries = self.kept.iter().map(|(index, term)| Entry {
                 log_id: LogId::new(CommittedLeaderId::new(*term, 7), *index),
                 payload: EntryPayload::Blank,
             });
             let records = [Record::Append(entries.collect())];
             let (files, key, agreed) = (self.log.files.clone(), self.log.key(), self.log.agreed.clone());
-            let copy = LogFile::create(files, &copy_path(&self.log.path), key, agreed, &records);
-            let _ = self.log.end_copy(copy);
+            let copy = LogFile::create(files, &compaction_temp_path(&self.log.path), key, agreed, &records);
+            let _ = self.log.finish_compaction(copy);
         }
     }
 

@@ -51,7 +51,7 @@ impl LeaderContact {
         *self.at.lock().unwrap_or_else(PoisonError::into_inner) = self.clock.instant();
     }
 
-    fn record_signal(&self, sign: PreVoteSignal, member: RaftId) {
+    fn record_pre_vote_signal(&self, sign: PreVoteSignal, member: RaftId) {
         self.signs.lock().unwrap_or_else(PoisonError::into_inner).insert((sign, member), self.clock.instant());
     }
 
@@ -93,7 +93,7 @@ impl Elections {
         if self.leadership.borrow().leading {
             return PreVoteResponse::Leads;
         }
-        let hears_of_none = self.contact.time_since_contact() > self.timing.lease();
+        let hears_of_none = self.contact.time_since_contact() > self.timing.leader_lease_duration();
         if hears_of_none && candidate.last_log_id >= self.log.last_log_id() {
             PreVoteResponse::Yes
         } else {
@@ -105,14 +105,15 @@ impl Elections {
     pub(super) fn record_pre_vote_from(&self, node_id: &str) {
         let known = self.raft.metrics().borrow().membership_config.clone();
         for (id, _) in known.membership().nodes().filter(|(_, node)| node.node_id == node_id) {
-            self.contact.record_signal(PreVoteSignal::Asks, *id);
+            self.contact.record_pre_vote_signal(PreVoteSignal::Asks, *id);
         }
     }
 
     /// Whether exactly this member responds at the address in `node`. The probe has no side effects.
-    pub(super) async fn is_reachable_at(&self, member: RaftId, node: &Node) -> bool {
+    pub(super) async fn is_member_reachable_at(&self, member: RaftId, node: &Node) -> bool {
         let connection = self.network.clone().new_client(member, node).await;
-        let answer = connection.pre_vote(PreVote { last_log_id: None }, self.timing.follower_timeout()).await;
+        let answer =
+            connection.request_pre_vote(PreVote { last_log_id: None }, self.timing.follower_response_timeout()).await;
         !matches!(answer, PreVoteResponse::Gone | PreVoteResponse::Silent)
     }
 
@@ -124,21 +125,21 @@ impl Elections {
             let mut network = self.network.clone();
             asked.push(async move {
                 let connection = network.new_client(*id, node).await;
-                connection.pre_vote(PreVote { last_log_id: None }, self.timing.heartbeat_interval()).await
+                connection.request_pre_vote(PreVote { last_log_id: None }, self.timing.heartbeat_interval()).await
             });
         }
         join_all(asked).await.contains(&PreVoteResponse::Leads)
     }
 
     /// Leads, follows or stands, until openraft stops.
-    pub(super) async fn run(self) {
-        while let Ok(pause) = self.tick().await {
+    pub(super) async fn run_election_timer(self) {
+        while let Ok(pause) = self.heartbeat_or_start_election().await {
             self.surroundings.clock.sleep(pause).await;
         }
     }
 
     /// Does what is due; returns how long nothing will be.
-    async fn tick(&self) -> Result<Duration, Fatal<RaftId>> {
+    async fn heartbeat_or_start_election(&self) -> Result<Duration, Fatal<RaftId>> {
         let now = self.raft.metrics().borrow().clone();
         let membership = now.membership_config.membership();
         let others: BTreeSet<RaftId> = membership.voter_ids().filter(|id| *id != now.id).collect();
@@ -155,7 +156,7 @@ impl Elections {
             self.raft.trigger().elect().await?;
             return Ok(self.timing.heartbeat_interval());
         }
-        let (silence, lease) = (self.contact.time_since_contact(), self.timing.lease());
+        let (silence, lease) = (self.contact.time_since_contact(), self.timing.leader_lease_duration());
         if silence <= lease {
             // Not all at the same moment.
             return Ok(lease.saturating_sub(silence) + self.random_jitter());
@@ -176,18 +177,25 @@ impl Elections {
         let answers = join_all(asked.map(|(id, node)| {
             let mut network = self.network.clone();
             async move {
-                (id, network.new_client(id, &node).await.pre_vote(question, self.timing.heartbeat_interval()).await)
+                (
+                    id,
+                    network
+                        .new_client(id, &node)
+                        .await
+                        .request_pre_vote(question, self.timing.heartbeat_interval())
+                        .await,
+                )
             }
         }));
         let answers = answers.await;
-        if self.contact.time_since_contact() <= self.timing.lease() {
+        if self.contact.time_since_contact() <= self.timing.leader_lease_duration() {
             // Meanwhile another leads, or has this member's vote.
             return false;
         }
         let is =
             |wanted: PreVoteResponse| answers.iter().filter(move |(_, answer)| *answer == wanted).map(|(id, _)| *id);
         if let Some(leader) = is(PreVoteResponse::Leads).next() {
-            self.contact.record_signal(PreVoteSignal::Leads, leader);
+            self.contact.record_pre_vote_signal(PreVoteSignal::Leads, leader);
             // The leader is only slow: this host is busy, or the route to it is broken.
             return false;
         }

@@ -66,30 +66,30 @@ impl DiskKey {
         Ok(Self { ring: RwLock::new(KeyRing::new(bytes)?) })
     }
 
-    fn ring(&self) -> RwLockReadGuard<'_, KeyRing> {
+    fn read_key_ring(&self) -> RwLockReadGuard<'_, KeyRing> {
         self.ring.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// What [`DiskKey::new`] makes the same keys of.
     pub(crate) fn bytes(&self) -> Vec<u8> {
-        self.ring().bytes.clone()
+        self.read_key_ring().bytes.clone()
     }
 
     /// The newest key's part of [`DiskKey::bytes`].
     pub(crate) fn newest_key_bytes(&self) -> Vec<u8> {
-        self.ring().bytes[..KEY_BYTES].to_vec()
+        self.read_key_ring().bytes[..KEY_BYTES].to_vec()
     }
 
     /// Whether there may be files yet that an older key has sealed.
     pub(crate) fn has_older_keys(&self) -> bool {
-        self.ring().keys.len() > 1
+        self.read_key_ring().keys.len() > 1
     }
 
     /// Takes other keys into use wherever this one is held.
     ///
     /// # Errors
     /// As [`DiskKey::new`]; nothing is changed then.
-    pub(crate) fn replace(&self, bytes: &[u8]) -> Result<(), EncryptionError> {
+    pub(crate) fn replace_keys(&self, bytes: &[u8]) -> Result<(), EncryptionError> {
         let ring = KeyRing::new(bytes)?;
         *self.ring.write().unwrap_or_else(PoisonError::into_inner) = ring;
         Ok(())
@@ -102,7 +102,7 @@ impl DiskKey {
     pub(crate) fn encrypt(&self, context: &[u8], mut plain: Vec<u8>) -> Result<Vec<u8>, EncryptionError> {
         let mut nonce = [0; NONCE_LEN];
         rand::rng().fill_bytes(&mut nonce);
-        self.ring().keys[0]
+        self.read_key_ring().keys[0]
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(context), &mut plain)
             .map_err(|_| EncryptionError::Key)?;
         let mut sealed = nonce.to_vec();
@@ -116,7 +116,7 @@ impl DiskKey {
     /// If it was not encrypted with these keys and this `context`, or has been modified.
     pub(crate) fn decrypt(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, EncryptionError> {
         let (nonce, body) = sealed.split_at_checked(NONCE_LEN).ok_or(EncryptionError::Open)?;
-        self.ring()
+        self.read_key_ring()
             .keys
             .iter()
             .find_map(|key| {
@@ -150,15 +150,15 @@ mod tests {
     fn a_new_key_seals_and_the_older_one_opens_until_it_is_dropped() {
         let key = DiskKey::new(&[1; 32]).unwrap();
         let old = key.encrypt(b"1", b"old".to_vec()).unwrap();
-        key.replace(&[[2; 32], [1; 32]].concat()).unwrap();
+        key.replace_keys(&[[2; 32], [1; 32]].concat()).unwrap();
         assert!(key.has_older_keys());
         let new = key.encrypt(b"1", b"new".to_vec()).unwrap();
         assert_eq!(
             (key.decrypt(b"1", &old).unwrap(), key.decrypt(b"1", &new).unwrap()),
             (b"old".to_vec(), b"new".to_vec())
         );
-        assert!(key.replace(&[0; 33]).is_err());
-        key.replace(&key.newest_key_bytes()).unwrap();
+        assert!(key.replace_keys(&[0; 33]).is_err());
+        key.replace_keys(&key.newest_key_bytes()).unwrap();
         assert_eq!(key.decrypt(b"1", &new).unwrap(), b"new");
         assert!(key.decrypt(b"1", &old).is_err() && !key.has_older_keys());
     }

@@ -12,7 +12,7 @@ use skep_common::files::{self, Durability, FileError};
 
 use super::RaftError;
 use super::thread::WorkerThread;
-use crate::env::{Work, dispatch_work};
+use crate::env::{Work, spawn_with_result_channel};
 
 /// File operations. All of them block, except [`FileSystem::begin`].
 pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
@@ -205,18 +205,18 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     files: &dyn FileSystem,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    dispatch_work(work, |work| files.begin(work)).await.map_err(io::Error::other)
+    spawn_with_result_channel(work, |work| files.begin(work)).await.map_err(io::Error::other)
 }
 
 /// The same by [`FileSystem::begin_in_turn`].
 ///
 /// # Errors
 /// If it did not come to its end.
-pub(super) async fn run_serialized<T: Send + 'static>(
+pub(super) async fn run_on_log_thread<T: Send + 'static>(
     files: &dyn FileSystem,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    dispatch_work(work, |work| files.begin_in_turn(work)).await.map_err(io::Error::other)
+    spawn_with_result_channel(work, |work| files.begin_in_turn(work)).await.map_err(io::Error::other)
 }
 
 impl From<FileError> for RaftError {

@@ -1,4 +1,4 @@
-//! Storage of the Raft log and vote: in memory, and on [`disk`] as one append-only file of encrypted records. When most
+//! Storage of the Raft log and vote: in memory, and on [`lock_log_file`] as one append-only file of encrypted records. When most
 //! records are of purged entries, the file is compacted into a copy.
 //!
 //! What one call writes is one [`super::record`]: it counts wholly or not at all. A crash can only have torn the last record:
@@ -21,7 +21,7 @@ use openraft::{AnyError, EntryPayload, LogId, LogState, RaftLogReader, StorageEr
 use prost::Message;
 use tokio::sync::{oneshot, watch};
 
-use super::codec::AgreedLevel;
+use super::codec::AgreedSchemaVersion;
 use super::disk::{self, LogFile};
 use super::disk_full::DiskSpace;
 use super::files;
@@ -29,7 +29,7 @@ use super::record::{LogEntry, Record};
 use super::snapshot::SnapshotFile;
 use super::{DiskKey, RaftError, RaftId, TypeConfig};
 use crate::api::{LogPosition, StoreTransaction};
-use crate::env::dispatch_work;
+use crate::env::spawn_with_result_channel;
 
 /// Entries of so many bytes, before they are encoded, are one record when the log is rewritten.
 const REWRITE_BYTES_MAX: usize = 16 << 20;
@@ -47,7 +47,7 @@ pub(super) struct Log {
     disk: Arc<Mutex<LogFile>>,
     copying: Arc<Mutex<()>>,
     room: DiskSpace,
-    agreed: AgreedLevel,
+    agreed: AgreedSchemaVersion,
     /// Up to which entry the snapshot on the disk reaches, if there is one.
     snapshot: Option<watch::Receiver<Option<LogId<RaftId>>>>,
     tip: watch::Sender<LogProgress>,
@@ -100,7 +100,7 @@ impl Log {
         path: &Path,
         key: Arc<DiskKey>,
         room: DiskSpace,
-        agreed: AgreedLevel,
+        agreed: AgreedSchemaVersion,
     ) -> Result<Self, RaftError> {
         let (disk, memory) = LogFile::open(room.files(), path, key, agreed.clone())?;
         Ok(Self {
@@ -133,7 +133,7 @@ impl Log {
     }
 
     /// Nothing was ever written: this member has not been part of a swarm yet.
-    pub(super) fn is_pristine(&self) -> bool {
+    pub(super) fn was_never_written(&self) -> bool {
         let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
         memory.vote.is_none() && memory.purged.is_none() && memory.entries.is_empty()
     }
@@ -153,10 +153,10 @@ impl Log {
     }
 
     /// The same, and from when the newest change up to it is.
-    pub(super) fn position(&self) -> Option<LogPosition> {
+    pub(super) fn last_entry_position(&self) -> Option<LogPosition> {
         let last = self.last_log_id()?;
         let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
-        let time_ns = memory.entries.values().rev().find_map(proposed_ns).unwrap_or_default();
+        let time_ns = memory.entries.values().rev().find_map(proposal_time_ns).unwrap_or_default();
         Some(LogPosition { term: last.leader_id.term, leader: last.leader_id.node_id, index: last.index, time_ns })
     }
 
@@ -170,7 +170,7 @@ impl Log {
 
     /// Writes the record, then shows it to readers. Blocking work happens outside of the async threads. Where the disk is
     /// full it waits for room.
-    async fn write(&self, record: Record) -> Result<(), std::io::Error> {
+    async fn write_and_publish_record(&self, record: Record) -> Result<(), std::io::Error> {
         self.finish_pending_write().await?;
         let record = Arc::new(record);
         self.complete_write(&record, self.start_write(&record)).await
@@ -213,7 +213,7 @@ impl Log {
     fn start_write(&self, record: &Arc<Record>) -> WriteAttempt {
         let (log, record) = (self.clone(), record.clone());
         let put = move || {
-            let mut disk = log.disk();
+            let mut disk = log.lock_log_file();
             disk.append(&record)?;
             log.publish_record(&record);
             // What follows finds room, or it is known early that there is none.
@@ -221,7 +221,7 @@ impl Log {
             log.room.record_free_space(&log.path, !disk.is_out_of_space());
             Ok(())
         };
-        dispatch_work(put, |work| self.room.files().begin_in_turn(work))
+        spawn_with_result_channel(put, |work| self.room.files().begin_in_turn(work))
     }
 
     /// Waits for the `first` attempt, and makes others while the disk is full.
@@ -231,7 +231,7 @@ impl Log {
             let attempt = first.take().unwrap_or_else(|| self.start_write(record));
             async { attempt.await.map_err(std::io::Error::other)? }
         };
-        self.room.write_with_retry(&self.path, attempt).await
+        self.room.retry_write_while_disk_full(&self.path, attempt).await
     }
 
     /// Makes a record visible to readers. Repeating the call has no further effect.
@@ -251,33 +251,42 @@ impl Log {
     pub(super) async fn reserve_space(&self, bytes: usize) -> Result<(), std::io::Error> {
         let log = self.clone();
         let make = move || {
-            let mut disk = log.disk();
+            let mut disk = log.lock_log_file();
             let made = disk.reserve_space(bytes as u64);
             log.room.record_free_space(&log.path, !disk.is_out_of_space());
             made
         };
-        files::run_serialized(self.room.files().as_ref(), make).await?
+        files::run_on_log_thread(self.room.files().as_ref(), make).await?
     }
 
     /// Copies the file without what is gone, while others write. Blocking.
     fn compact(&self) -> Result<(), RaftError> {
         let _one_at_a_time = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
         let (records, key) = {
-            let mut disk = self.disk();
-            disk.begin_copy()?;
-            (self.memory.read().unwrap_or_else(PoisonError::into_inner).records(REWRITE_BYTES_MAX), disk.key())
+            let mut disk = self.lock_log_file();
+            disk.begin_compaction()?;
+            (
+                self.memory.read().unwrap_or_else(PoisonError::into_inner).to_compacted_records(REWRITE_BYTES_MAX),
+                disk.key(),
+            )
         };
-        let copy = LogFile::create(self.room.files(), &disk::copy_path(&self.path), key, self.agreed.clone(), &records);
-        self.disk().end_copy(copy)
+        let copy = LogFile::create(
+            self.room.files(),
+            &disk::compaction_temp_path(&self.path),
+            key,
+            self.agreed.clone(),
+            &records,
+        );
+        self.lock_log_file().finish_compaction(copy)
     }
 
     /// Bytes of the entries that are kept.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn total_entry_bytes(&self) -> usize {
         self.memory.read().unwrap_or_else(PoisonError::into_inner).bytes
     }
 
     /// Of those that follow the entry at `index`.
-    pub(super) fn bytes_after(&self, index: u64) -> usize {
+    pub(super) fn entry_bytes_after_index(&self, index: u64) -> usize {
         let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
         memory.entries.range(index + 1..).map(|(_, entry)| payload_size(entry)).sum()
     }
@@ -298,15 +307,17 @@ impl Log {
 
     /// Returns when nothing is written any more: another may open the file.
     pub(super) async fn close(&self) {
-        self.room.close();
+        self.room.cancel_space_waits();
         // A write that raft has not waited for holds the lock as long as the disk likes.
         let log = self.clone();
-        if let Err(error) = files::run_serialized(self.room.files().as_ref(), move || log.disk().close()).await {
+        if let Err(error) =
+            files::run_on_log_thread(self.room.files().as_ref(), move || log.lock_log_file().close()).await
+        {
             tracing::error!(%error, "cannot close the raft log");
         }
     }
 
-    fn disk(&self) -> MutexGuard<'_, LogFile> {
+    fn lock_log_file(&self) -> MutexGuard<'_, LogFile> {
         self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -342,7 +353,7 @@ impl InMemoryLog {
     }
 
     /// All that is known, in records whose entries have `limit` bytes together, or are a single one.
-    fn records(&self, limit: usize) -> Vec<Record> {
+    fn to_compacted_records(&self, limit: usize) -> Vec<Record> {
         let purge = self.purged.map(Record::Purge);
         let vote = self.vote.map(Record::Vote);
         let mut parts: Vec<Vec<LogEntry>> = Vec::new();
@@ -372,7 +383,7 @@ fn payload_size(entry: &LogEntry) -> usize {
 }
 
 /// When a leader proposed it, if it is a change of the state.
-fn proposed_ns(entry: &LogEntry) -> Option<i64> {
+fn proposal_time_ns(entry: &LogEntry) -> Option<i64> {
     match &entry.payload {
         EntryPayload::Normal(transaction) => Some(StoreTransaction::decode(transaction.0.clone()).ok()?.time_ns),
         _ => None,
@@ -417,7 +428,9 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote<RaftId>) -> Result<(), Failure> {
-        self.write(Record::Vote(*vote)).await.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)).into())
+        self.write_and_publish_record(Record::Vote(*vote))
+            .await
+            .map_err(|error| StorageIOError::write_vote(AnyError::new(&error)).into())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote<RaftId>>, Failure> {
@@ -432,7 +445,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         let entries: Vec<_> = entries.into_iter().collect();
         let written = match self.can_append_unsynced(&entries) {
             true => self.append_unsynced(entries).await,
-            false => self.write(Record::Append(entries)).await,
+            false => self.write_and_publish_record(Record::Append(entries)).await,
         };
         match written {
             Ok(()) => {
@@ -459,14 +472,16 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn truncate(&mut self, log_id: LogId<RaftId>) -> Result<(), Failure> {
         let record = Record::Truncate(log_id.index);
-        self.write(record).await.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
+        self.write_and_publish_record(record)
+            .await
+            .map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
     }
 
     async fn purge(&mut self, log_id: LogId<RaftId>) -> Result<(), Failure> {
         if let Some(snapshot) = &mut self.snapshot {
             // openraft purges the log while it installs the leader's snapshot, and a crash in between would leave
             // neither. If the snapshot will never be saved, nothing may be purged, nor appended after the gap.
-            let closed = self.room.closed();
+            let closed = self.room.wait_until_closed();
             // Cancel safe: both arms only wait.
             tokio::select! {
                 biased;
@@ -477,14 +492,14 @@ impl RaftLogStorage<TypeConfig> for Log {
                 }
             }
         }
-        let purged = self.write(Record::Purge(log_id)).await;
+        let purged = self.write_and_publish_record(Record::Purge(log_id)).await;
         purged.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
-        if self.disk().needs_compaction(self.bytes() as u64) {
+        if self.lock_log_file().needs_compaction(self.total_entry_bytes() as u64) {
             // Raft goes on meanwhile.
             let log = self.clone();
             self.room.files().begin(Box::new(move || {
                 if let Err(error) = log.compact() {
-                    tracing::warn!(error = crate::error::chain(&error), "cannot compact the raft log");
+                    tracing::warn!(error = crate::error::format_error_chain(&error), "cannot compact the raft log");
                 }
             }));
         }

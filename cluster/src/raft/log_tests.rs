@@ -25,8 +25,8 @@ fn room() -> DiskSpace {
 }
 
 /// All managers are of this release.
-fn agreed() -> AgreedLevel {
-    let agreed = AgreedLevel::default();
+fn agreed() -> AgreedSchemaVersion {
+    let agreed = AgreedSchemaVersion::default();
     agreed.set(1);
     agreed
 }
@@ -37,12 +37,12 @@ fn open(path: &Path) -> Result<Log, RaftError> {
 
 /// Where the records end, and room for others begins.
 fn end(path: &Path) -> usize {
-    disk::read(&std::fs::read(path).unwrap(), &key()).length
+    disk::parse_log_contents(&std::fs::read(path).unwrap(), &key()).length
 }
 
 /// Leaves no room behind the records, as if there had never been any.
 fn trim(path: &Path) {
-    std::fs::remove_file(disk::length_path(path)).unwrap();
+    std::fs::remove_file(disk::synced_length_path(path)).unwrap();
     std::fs::File::options().write(true).open(path).unwrap().set_len(end(path) as u64).unwrap();
 }
 
@@ -56,7 +56,7 @@ async fn written(path: &Path, count: u64) -> usize {
     let mut begin = 0;
     for index in 0..count {
         begin = end(path);
-        log.write(Record::Append(vec![entry(index)])).await.unwrap();
+        log.write_and_publish_record(Record::Append(vec![entry(index)])).await.unwrap();
     }
     trim(path);
     begin
@@ -66,7 +66,7 @@ async fn written(path: &Path, count: u64) -> usize {
 async fn written_long(path: &Path) -> usize {
     written(path, 1).await;
     let begin = end(path);
-    open(path).unwrap().write(Record::Append((1..20).map(entry).collect())).await.unwrap();
+    open(path).unwrap().write_and_publish_record(Record::Append((1..20).map(entry).collect())).await.unwrap();
     trim(path);
     begin
 }
@@ -77,7 +77,7 @@ async fn a_log_that_was_cut_short_or_is_gone_is_refused() {
     let path = directory.path().join("log");
     let log = open(&path).unwrap();
     for index in 0..3 {
-        log.write(Record::Append(vec![entry(index)])).await.unwrap();
+        log.write_and_publish_record(Record::Append(vec![entry(index)])).await.unwrap();
     }
     let (whole, end) = (std::fs::read(&path).unwrap(), end(&path));
     for length in 0..end {
@@ -116,7 +116,7 @@ async fn a_torn_last_record_is_dropped_wherever_it_was_cut() {
         torn.resize(whole.len() + 4096, 0);
         dropped(&torn, &format!("without all behind {from}"));
     }
-    open(&path).unwrap().write(Record::Append(vec![entry(1)])).await.unwrap();
+    open(&path).unwrap().write_and_publish_record(Record::Append(vec![entry(1)])).await.unwrap();
     assert_eq!(indexes(&open(&path).unwrap()), [0, 1]);
 }
 
@@ -236,21 +236,21 @@ async fn truncation_purge_and_vote_survive_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("log");
     let mut log = open(&path).unwrap();
-    assert!(log.is_pristine());
+    assert!(log.was_never_written());
     let vote = Vote::new(3, 7);
-    log.write(Record::Append((0..10).map(entry).collect())).await.unwrap();
-    log.write(Record::Vote(vote)).await.unwrap();
-    log.write(Record::Truncate(8)).await.unwrap();
+    log.write_and_publish_record(Record::Append((0..10).map(entry).collect())).await.unwrap();
+    log.write_and_publish_record(Record::Vote(vote)).await.unwrap();
+    log.write_and_publish_record(Record::Truncate(8)).await.unwrap();
     log.purge(entry(4).log_id).await.unwrap();
     assert_eq!(indexes(&open(&path).unwrap()), [5, 6, 7]);
     log.compact().unwrap();
-    log.write(Record::Append(vec![entry(8)])).await.unwrap();
+    log.write_and_publish_record(Record::Append(vec![entry(8)])).await.unwrap();
     let mut again = open(&path).unwrap();
     assert_eq!(indexes(&again), [5, 6, 7, 8]);
     assert_eq!(again.read_vote().await.unwrap(), Some(vote));
     let state = again.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(entry(4).log_id));
-    assert!(!again.is_pristine());
+    assert!(!again.was_never_written());
     let content = std::fs::read(&path).unwrap();
     assert!(!content.windows(11).any(|window| window == b"transaction"));
 }
@@ -262,7 +262,7 @@ async fn a_rewritten_log_has_records_that_can_be_read_again() {
     written(&path, 7).await;
     let log = open(&path).unwrap();
     let entries = |limit| {
-        let records = log.memory.read().unwrap().records(limit);
+        let records = log.memory.read().unwrap().to_compacted_records(limit);
         let of = |record: &Record| match record {
             Record::Append(entries) => entries.len(),
             _ => 0,
@@ -273,19 +273,21 @@ async fn a_rewritten_log_has_records_that_can_be_read_again() {
     assert_eq!(entries(REWRITE_BYTES_MAX), [7]);
     assert_eq!(entries(one * 3), [3, 3, 1]);
     assert_eq!(entries(one - 1), [1; 7]);
-    let records = log.memory.read().unwrap().records(one * 3);
+    let records = log.memory.read().unwrap().to_compacted_records(one * 3);
     // What comes while the copy is made is in it, too.
-    log.disk().begin_copy().unwrap();
-    let copy = LogFile::create(log.room.files(), &disk::copy_path(&path), key(), agreed(), &records);
-    log.write(Record::Append(vec![entry(7)])).await.unwrap();
-    log.disk().end_copy(copy).unwrap();
-    log.write(Record::Append(vec![entry(8)])).await.unwrap();
+    log.lock_log_file().begin_compaction().unwrap();
+    let copy = LogFile::create(log.room.files(), &disk::compaction_temp_path(&path), key(), agreed(), &records);
+    log.write_and_publish_record(Record::Append(vec![entry(7)])).await.unwrap();
+    log.lock_log_file().finish_compaction(copy).unwrap();
+    log.write_and_publish_record(Record::Append(vec![entry(8)])).await.unwrap();
     assert_eq!(indexes(&open(&path).unwrap()), [0, 1, 2, 3, 4, 5, 6, 7, 8]);
     // The file is another's once it is closed.
-    log.disk().begin_copy().unwrap();
+    log.lock_log_file().begin_compaction().unwrap();
     log.close().await;
-    log.disk().end_copy(LogFile::create(log.room.files(), &disk::copy_path(&path), key(), agreed(), &[])).unwrap_err();
-    assert!(log.write(Record::Append(vec![entry(9)])).await.is_err());
+    log.lock_log_file()
+        .finish_compaction(LogFile::create(log.room.files(), &disk::compaction_temp_path(&path), key(), agreed(), &[]))
+        .unwrap_err();
+    assert!(log.write_and_publish_record(Record::Append(vec![entry(9)])).await.is_err());
     assert_eq!(indexes(&open(&path).unwrap()).len(), 9);
 }
 
@@ -294,20 +296,20 @@ async fn a_log_knows_its_bytes_and_where_to_cut() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(&directory.path().join("log")).unwrap();
     let one = "transaction 0".len();
-    log.write(Record::Append((0..10).map(entry).collect())).await.unwrap();
+    log.write_and_publish_record(Record::Append((0..10).map(entry).collect())).await.unwrap();
     assert_eq!(
         (
-            log.bytes(),
+            log.total_entry_bytes(),
             log.purge_index_for_size(10 * one),
             log.purge_index_for_size(9 * one),
             log.purge_index_for_size(0)
         ),
         (10 * one, None, Some(0), Some(9))
     );
-    log.write(Record::Truncate(8)).await.unwrap();
-    log.write(Record::Append(vec![entry(7)])).await.unwrap();
+    log.write_and_publish_record(Record::Truncate(8)).await.unwrap();
+    log.write_and_publish_record(Record::Append(vec![entry(7)])).await.unwrap();
     log.purge(entry(2).log_id).await.unwrap();
-    assert_eq!(log.bytes(), 5 * one);
+    assert_eq!(log.total_entry_bytes(), 5 * one);
 }
 
 #[test]
@@ -321,7 +323,7 @@ fn a_log_is_written_while_every_thread_for_blocking_work_is_taken() {
         let log = open(&directory.path().join("log")).unwrap();
         let clock = AgentEnv::system().clock;
         let writing = async {
-            log.write(Record::Append(vec![entry(0)])).await?;
+            log.write_and_publish_record(Record::Append(vec![entry(0)])).await?;
             log.reserve_space(2 << 20).await
         };
         clock.timeout(std::time::Duration::from_secs(60), writing).await.unwrap().unwrap();
@@ -337,7 +339,7 @@ async fn only_a_leader_goes_ahead_of_its_disk_and_commits_nothing_meanwhile() {
         let path = directory.path().join("log");
         let mut log = open(&path).unwrap().with_member_id(7);
         log.save_vote(&Vote::new_committed(1, leader)).await.unwrap();
-        log.write(Record::Append(vec![entry(0)])).await.unwrap();
+        log.write_and_publish_record(Record::Append(vec![entry(0)])).await.unwrap();
         let (hanging, released) = std::sync::mpsc::channel::<()>();
         log.room.files().begin_in_turn(Box::new(move || _ = released.recv()));
         assert_eq!(log.blocking_append([entry(1)]).now_or_never().is_some(), goes_ahead);
@@ -373,9 +375,9 @@ async fn who_closes_it_on_a_hanging_disk_holds_up_nobody_else() {
     let log = open(&directory.path().join("log")).unwrap();
     let mut closing = std::pin::pin!(log.close());
     {
-        let _hanging = log.disk();
+        let _hanging = log.lock_log_file();
         assert!(closing.as_mut().now_or_never().is_none());
     }
     closing.await;
-    log.write(Record::Append(vec![entry(0)])).await.unwrap_err();
+    log.write_and_publish_record(Record::Append(vec![entry(0)])).await.unwrap_err();
 }

@@ -12,7 +12,7 @@ use openraft::{
 use prost::Message;
 use tokio::sync::watch;
 
-use super::codec::AgreedLevel;
+use super::codec::AgreedSchemaVersion;
 use super::disk_full::DiskSpace;
 use super::files;
 use super::snapshot::{SnapshotFile, StoredSnapshot};
@@ -31,7 +31,7 @@ pub(super) struct StateMachine {
     membership: StoredMembership<RaftId, Node>,
     file: Arc<SnapshotFile>,
     room: DiskSpace,
-    agreed: AgreedLevel,
+    agreed: AgreedSchemaVersion,
     /// The ID of the member that owns it.
     member: Option<RaftId>,
 }
@@ -45,7 +45,7 @@ impl StateMachine {
         file: SnapshotFile,
         path: &Path,
         room: DiskSpace,
-        agreed: AgreedLevel,
+        agreed: AgreedSchemaVersion,
     ) -> Result<Self, RaftError> {
         let file = Arc::new(file);
         let mut machine = Self {
@@ -58,7 +58,7 @@ impl StateMachine {
             member: None,
         };
         if let Some(stored) = file.current() {
-            machine.restore(&stored.meta, view_from_snapshot(&stored, path)?);
+            machine.restore_from_snapshot(&stored.meta, view_from_snapshot(&stored, path)?);
         }
         Ok(machine)
     }
@@ -69,40 +69,41 @@ impl StateMachine {
     }
 
     /// Signals every new view.
-    pub(super) fn watch(&self) -> watch::Receiver<Arc<View>> {
+    pub(super) fn watch_views(&self) -> watch::Receiver<Arc<View>> {
         self.views.subscribe()
     }
 
     /// Where its snapshots are.
-    pub(super) fn snapshots(&self) -> Arc<SnapshotFile> {
+    pub(super) fn snapshot_file(&self) -> Arc<SnapshotFile> {
         self.file.clone()
     }
 
     /// Reads the leader's snapshot, and only then saves it: it replaces one that this release can read.
     async fn decode_and_save_snapshot(&self, stored: StoredSnapshot) -> Result<View, Failure> {
         let (data, signature) = (stored.data.clone(), stored.meta.signature());
-        let view =
-            files::run_blocking(self.room.files().as_ref(), move || decode_strict(&data).map(View::from_snapshot))
-                .await;
+        let view = files::run_blocking(self.room.files().as_ref(), move || {
+            decode_rejecting_unknown_fields(&data).map(View::from_snapshot)
+        })
+        .await;
         let view = view.and_then(|view| view.map_err(std::io::Error::other));
         let view = view.map_err(|error| StorageIOError::read_snapshot(Some(signature), AnyError::new(&error)))?;
         let older = snapshots_to_keep(&self.views.borrow());
         let write = || save_snapshot(self.file.clone(), &self.room, stored.clone(), older);
         self.room
-            .write_with_retry(self.file.path(), write)
+            .retry_write_while_disk_full(self.file.path(), write)
             .await
             .map_err(|error| snapshot_write_error(&stored, &error))?;
         Ok(view)
     }
 
-    fn restore(&mut self, meta: &SnapshotMeta<RaftId, Node>, view: View) {
+    fn restore_from_snapshot(&mut self, meta: &SnapshotMeta<RaftId, Node>, view: View) {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.update_agreed_level(&view);
+        self.update_agreed_schema_version(&view);
         self.views.send_replace(Arc::new(view));
     }
 
-    fn update_agreed_level(&self, view: &View) {
+    fn update_agreed_schema_version(&self, view: &View) {
         // Without a cluster it is not known yet, however new this release is.
         self.agreed.set(view.cluster().map_or(0, |cluster| cluster.level));
     }
@@ -116,7 +117,7 @@ impl StateMachine {
         let mut outcome = Err(UnknownFieldsError);
         self.views.send_if_modified(|view| {
             outcome = apply_transaction(Arc::make_mut(view), index, transaction);
-            self.update_agreed_level(view);
+            self.update_agreed_schema_version(view);
             outcome.is_ok()
         });
         outcome
@@ -135,7 +136,7 @@ pub(crate) struct UnknownFieldsError;
 ///
 /// # Errors
 /// If it has parts that this release does not know, or is none.
-pub(crate) fn decode_strict<M: Message + Default>(bytes: &[u8]) -> Result<M, UnknownFieldsError> {
+pub(crate) fn decode_rejecting_unknown_fields<M: Message + Default>(bytes: &[u8]) -> Result<M, UnknownFieldsError> {
     let message = M::decode(bytes).map_err(|_| UnknownFieldsError)?;
     // A field that is not known is left out when the message is written again.
     if message.encoded_len() == bytes.len() { Ok(message) } else { Err(UnknownFieldsError) }
@@ -146,7 +147,7 @@ pub(crate) fn decode_strict<M: Message + Default>(bytes: &[u8]) -> Result<M, Unk
 /// # Errors
 /// If a newer release has written it.
 pub(super) fn view_from_snapshot(stored: &StoredSnapshot, path: &Path) -> Result<View, RaftError> {
-    let snapshot = decode_strict(&stored.data);
+    let snapshot = decode_rejecting_unknown_fields(&stored.data);
     snapshot
         .map(View::from_snapshot)
         .map_err(|error| RaftError::Newer { path: path.to_owned(), reason: error.to_string() })
@@ -162,7 +163,7 @@ pub(super) fn apply_entry(view: &mut View, entry: &Entry<TypeConfig>) -> Result<
 
 fn decode_transaction(entry: &Entry<TypeConfig>) -> Result<Option<StoreTransaction>, UnknownFieldsError> {
     match &entry.payload {
-        EntryPayload::Normal(transaction) => decode_strict(&transaction.0).map(Some),
+        EntryPayload::Normal(transaction) => decode_rejecting_unknown_fields(&transaction.0).map(Some),
         EntryPayload::Blank | EntryPayload::Membership(_) => Ok(None),
     }
 }
@@ -175,12 +176,12 @@ fn apply_transaction(
     let mut refused = None;
     if let Some(transaction) = transaction {
         view.raise_version_base(transaction.version_base);
-        refused = view.apply(transaction, view.version_at(index)).err();
+        refused = view.apply_transaction(transaction, view.version_at_log_index(index)).err();
         if refused == Some(ApplyError::Unknown) {
             return Err(UnknownFieldsError);
         }
     }
-    let version = view.version_at(index);
+    let version = view.version_at_log_index(index);
     view.advance_version(version);
     Ok(Outcome { version, refused })
 }
@@ -238,9 +239,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), Failure> {
         let stored = StoredSnapshot { meta: meta.clone(), data: Arc::new(snapshot.into_inner()) };
         // openraft hears of no failure here while the log waits for this snapshot.
-        let view =
-            self.decode_and_save_snapshot(stored).await.inspect_err(|error| self.room.fail(error.to_string()))?;
-        self.restore(meta, view);
+        let view = self
+            .decode_and_save_snapshot(stored)
+            .await
+            .inspect_err(|error| self.room.cancel_waits_with_error(error.to_string()))?;
+        self.restore_from_snapshot(meta, view);
         Ok(())
     }
 
@@ -268,7 +271,7 @@ impl RaftSnapshotBuilder<TypeConfig> for ViewSnapshotBuilder {
             snapshot_id: format!("{at}-{}", SystemRng.id()),
         };
         let view = self.view.clone();
-        let data = files::run_blocking(self.room.files().as_ref(), move || view.snapshot().encode_to_vec()).await;
+        let data = files::run_blocking(self.room.files().as_ref(), move || view.to_snapshot().encode_to_vec()).await;
         let data = data.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)))?;
         let stored = StoredSnapshot { meta, data: Arc::new(data) };
         let older = snapshots_to_keep(&self.view);
@@ -320,10 +323,11 @@ mod tests {
             let key = Arc::new(DiskKey::new(&DiskKey::generate()).unwrap());
             let room = DiskSpace::new(Arc::new(SystemFiles::default()), AgentEnv::system().clock);
             let log =
-                Log::open(&directory.path().join("log"), key.clone(), room.clone(), AgreedLevel::default()).unwrap();
+                Log::open(&directory.path().join("log"), key.clone(), room.clone(), AgreedSchemaVersion::default())
+                    .unwrap();
             let path = directory.path().join("snapshot");
             let snapshot = SnapshotFile::open(room.files(), &path, key).unwrap();
-            let machine = StateMachine::new(snapshot, &path, room, AgreedLevel::default()).unwrap();
+            let machine = StateMachine::new(snapshot, &path, room, AgreedSchemaVersion::default()).unwrap();
             Ok((directory, log, machine))
         }
     }
@@ -353,7 +357,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_log_does_not_wait_for_a_snapshot_that_cannot_be_read_or_saved() {
-        for data in [View::default().snapshot().encode_to_vec(), vec![0xff]] {
+        for data in [View::default().to_snapshot().encode_to_vec(), vec![0xff]] {
             let (directory, log, mut machine) = OnDisk.build().await.unwrap();
             let mut log = log.with_snapshot(&machine.file);
             std::fs::create_dir(directory.path().join("snapshot")).unwrap();

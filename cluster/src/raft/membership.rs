@@ -92,11 +92,16 @@ impl RaftNode {
     /// # Errors
     /// Why it was not added, or not wholly.
     pub(crate) async fn add_member(&self, raft_id: RaftId, node: Node) -> Result<(), MembershipError> {
-        self.admit_member(raft_id, node, LEVEL).await
+        self.add_member_with_schema_version(raft_id, node, LEVEL).await
     }
 
     /// The same for one that knows this level of the swarm's state.
-    pub(super) async fn admit_member(&self, raft_id: RaftId, node: Node, level: u32) -> Result<(), MembershipError> {
+    pub(super) async fn add_member_with_schema_version(
+        &self,
+        raft_id: RaftId,
+        node: Node,
+        level: u32,
+    ) -> Result<(), MembershipError> {
         let _one_at_a_time = self.changing.lock().await;
         if level < self.level() {
             return Err(MembershipError::Outdated);
@@ -106,11 +111,11 @@ impl RaftNode {
             return Err(MembershipError::Removed);
         }
         self.probe_manager(&node.addr).await?;
-        self.reject_foreign_log(raft_id, &node.addr).await?;
+        self.reject_non_member_with_log(raft_id, &node.addr).await?;
         let stale: Vec<Member> =
             self.members().into_iter().filter(|m| m.node_id == node.node_id && m.raft_id != raft_id).collect();
         for member in stale {
-            self.drop_member(member.raft_id).await?;
+            self.remove_raft_member(member.raft_id).await?;
         }
         let known = self.members().into_iter().find(|m| m.raft_id == raft_id);
         if let Some(before) = known.as_ref().filter(|member| member.addr != node.addr) {
@@ -140,7 +145,7 @@ impl RaftNode {
     pub(crate) async fn remove_node(&self, node_id: &str) -> Result<(), MembershipError> {
         let _one_at_a_time = self.changing.lock().await;
         for member in self.members().into_iter().filter(|member| member.node_id == node_id) {
-            self.drop_member(member.raft_id).await?;
+            self.remove_raft_member(member.raft_id).await?;
         }
         self.store_manager_status(node_id, None).await
     }
@@ -162,11 +167,11 @@ impl RaftNode {
     ///
     /// # Errors
     /// If it could not be committed.
-    pub(crate) async fn raise_level(&self) -> Result<(), MembershipError> {
+    pub(crate) async fn raise_schema_version(&self) -> Result<(), MembershipError> {
         let _one_at_a_time = self.changing.lock().await;
         let known = |id| match id == self.id {
             true => LEVEL,
-            false if self.is_reachable(id) => self.heard.level(id).min(LEVEL),
+            false if self.is_member_reachable(id) => self.heard.supported_schema_version(id).min(LEVEL),
             false => 0,
         };
         let level = self.members().iter().map(|member| known(member.raft_id)).min().unwrap_or_default();
@@ -182,15 +187,18 @@ impl RaftNode {
     }
 
     /// Raises the level when the last manager has been upgraded, until `stop`.
-    pub(crate) async fn run_level_upgrade(&self, stop: &CancellationToken) {
+    pub(crate) async fn run_schema_version_upgrade(&self, stop: &CancellationToken) {
         while self.level() < LEVEL {
             // Cancel safe: both arms only wait.
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.settings.surroundings.clock.sleep(self.settings.timing.scale(1000)) => {}
+                () = self.settings.surroundings.clock.sleep(self.settings.timing.scaled_millis(1000)) => {}
             }
-            if let Err(error) = self.raise_level().await {
-                tracing::warn!(error = crate::error::chain(&error), "cannot raise the swarm's schema level");
+            if let Err(error) = self.raise_schema_version().await {
+                tracing::warn!(
+                    error = crate::error::format_error_chain(&error),
+                    "cannot raise the swarm's schema level"
+                );
             }
         }
     }
@@ -207,7 +215,7 @@ impl RaftNode {
         let committed = wait.applied_index_at_least(last, "another voter has the log").await;
         committed.map_err(|_| MembershipError::Timeout("no answer from a majority".into()))?;
         let members = self.members();
-        let others = members.iter().filter(|m| m.voter && m.raft_id != self.id && self.is_reachable(m.raft_id));
+        let others = members.iter().filter(|m| m.voter && m.raft_id != self.id && self.is_member_reachable(m.raft_id));
         self.transfer_leadership_to(self.most_up_to_date_member(others).ok_or(MembershipError::Last)?).await
     }
 
@@ -222,7 +230,7 @@ impl RaftNode {
         let _silence = HandoverGuard::new(self);
         let timing = self.settings.timing;
         let unreachable = |reason: String| MembershipError::Unreachable { addr: successor.addr.clone(), reason };
-        self.settings.surroundings.clock.sleep(timing.scale(100) + timing.lease()).await;
+        self.settings.surroundings.clock.sleep(timing.scaled_millis(100) + timing.leader_lease_duration()).await;
         // Where this member's port refuses, the others have not waited to be asked.
         if !self.elections.other_member_is_leader().await {
             let channel =
@@ -256,7 +264,7 @@ impl RaftNode {
         }
     }
 
-    async fn drop_member(&self, raft_id: RaftId) -> Result<(), MembershipError> {
+    async fn remove_raft_member(&self, raft_id: RaftId) -> Result<(), MembershipError> {
         let members = self.members();
         let Some(member) = members.iter().find(|member| member.raft_id == raft_id) else { return Ok(()) };
         if member.voter {
@@ -268,7 +276,7 @@ impl RaftNode {
         if self.members().iter().any(|member| member.raft_id == raft_id) {
             self.commit_membership_change(ChangeMembers::RemoveNodes(BTreeSet::from([raft_id]))).await?;
         }
-        self.store_removed_id(raft_id).await
+        self.store_removed_raft_id(raft_id).await
     }
 
     async fn commit_membership_change(&self, change: ChangeMembers<RaftId, Node>) -> Result<(), MembershipError> {
@@ -286,7 +294,7 @@ impl RaftNode {
                 }
                 Ok(Err(CoreError::APIError(ClientWriteError::ChangeMembershipError(
                     ChangeMembershipError::InProgress(_),
-                )))) => clock.sleep(self.settings.timing.scale(100)).await,
+                )))) => clock.sleep(self.settings.timing.scaled_millis(100)).await,
                 Ok(Err(error)) => return Err(MembershipError::Core(error.to_string())),
             }
         }
@@ -294,7 +302,7 @@ impl RaftNode {
 
     async fn wait_for_catch_up(&self, raft_id: RaftId) -> Result<(), MembershipError> {
         let target = self.raft.metrics().borrow().last_log_index.unwrap_or(0);
-        let wait = self.raft.wait(Some(self.settings.timing.catch_up_timeout()));
+        let wait = self.raft.wait(Some(self.settings.timing.manager_catch_up_timeout()));
         let waited = wait.metrics(
             |metrics| {
                 let matched = metrics.replication.as_ref().and_then(|r| r.get(&raft_id)).copied().flatten();
@@ -315,7 +323,7 @@ impl RaftNode {
         match CaClient::new(channel).get_root_ca(request).await {
             Ok(_) => Ok(()),
             Err(status) => {
-                self.settings.peers.forget(addr);
+                self.settings.peers.drop_connections_to(addr);
                 Err(unreachable(crate::transport::describe_status(&status)))
             }
         }
@@ -327,16 +335,16 @@ impl RaftNode {
         let before = Node { node_id: member.node_id.clone(), addr: member.addr.clone() };
         let stays = match member.raft_id == self.id {
             true => addr != self.settings.addr,
-            false => self.elections.is_reachable_at(member.raft_id, &before).await,
+            false => self.elections.is_member_reachable_at(member.raft_id, &before).await,
         };
         if stays { Err(MembershipError::Twice(before.addr)) } else { Ok(()) }
     }
 
     /// Rejects a non-member that has log entries. They may predate the swarm's recreation from a state too old to list
     /// its ID as removed, and Raft would take them for its own.
-    async fn reject_foreign_log(&self, raft_id: RaftId, addr: &str) -> Result<(), MembershipError> {
+    async fn reject_non_member_with_log(&self, raft_id: RaftId, addr: &str) -> Result<(), MembershipError> {
         let is_member = || self.members().iter().any(|member| member.raft_id == raft_id);
-        if is_member() || !self.has_entries(addr).await? {
+        if is_member() || !self.peer_has_log_entries(addr).await? {
             return Ok(());
         }
         // It will erase its log: a leader that was deposed must not say so to a voter whom its successor has added.
@@ -345,7 +353,7 @@ impl RaftNode {
     }
 
     /// Whether the manager at `addr` has anything in its log.
-    async fn has_entries(&self, addr: &str) -> Result<bool, MembershipError> {
+    async fn peer_has_log_entries(&self, addr: &str) -> Result<bool, MembershipError> {
         let unreachable = |reason: String| MembershipError::Unreachable { addr: addr.to_owned(), reason };
         let channel = self.settings.peers.channel(addr).map_err(|error| unreachable(error.to_string()))?;
         let mut request = Request::new(PositionRequest {});
@@ -384,7 +392,7 @@ impl RaftNode {
         .await
     }
 
-    async fn store_removed_id(&self, raft_id: RaftId) -> Result<(), MembershipError> {
+    async fn store_removed_raft_id(&self, raft_id: RaftId) -> Result<(), MembershipError> {
         self.propose_with_retry(|view| {
             let mut cluster = model::Cluster::clone(view.cluster()?);
             if cluster.removed_raft_ids.contains(&raft_id) {
@@ -428,21 +436,25 @@ impl MembershipService {
 fn to_grpc_status(error: &MembershipError) -> Status {
     match error {
         MembershipError::NotLeader | MembershipError::Timeout(_) | MembershipError::Store(_) => {
-            crate::error::status(Code::Unavailable, ErrorKind::NoQuorum, crate::error::chain(error))
+            crate::error::status_with_kind(
+                Code::Unavailable,
+                ErrorKind::NoQuorum,
+                crate::error::format_error_chain(error),
+            )
         }
         MembershipError::Removed => Status::aborted(error.to_string()),
         _ => Status::failed_precondition(error.to_string()),
     }
 }
 
-fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
+fn authenticated_caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     request.extensions().get::<Caller>().cloned().ok_or_else(|| Status::unauthenticated("no certificate"))
 }
 
 #[tonic::async_trait]
 impl RaftMembership for MembershipService {
     async fn join_raft(&self, request: Request<JoinRaftRequest>) -> Result<Response<JoinRaftResponse>, Status> {
-        let caller = caller(&request)?;
+        let caller = authenticated_caller(&request)?;
         let request = request.into_inner();
         let view = self.raft.view();
         let node = view.nodes().get(caller.node_id.as_str());
@@ -458,7 +470,7 @@ impl RaftMembership for MembershipService {
         #[expect(clippy::disallowed_methods, reason = "awaited here; goes on when the caller hangs up")]
         let added = tokio::spawn(async move {
             let node_id = node.node_id.clone();
-            raft.admit_member(request.raft_id, node, request.level).await?;
+            raft.add_member_with_schema_version(request.raft_id, node, request.level).await?;
             raft.store_manager_error(&node_id, &request.trouble).await
         })
         .await;
@@ -470,7 +482,7 @@ impl RaftMembership for MembershipService {
     }
 
     async fn leave_raft(&self, request: Request<LeaveRaftRequest>) -> Result<Response<LeaveRaftResponse>, Status> {
-        let caller = caller(&request)?;
+        let caller = authenticated_caller(&request)?;
         let request = request.into_inner();
         if caller.node_id != request.node_id {
             return Err(Status::permission_denied(
@@ -498,6 +510,6 @@ impl RaftMembership for MembershipService {
     }
 
     async fn position(&self, _request: Request<PositionRequest>) -> Result<Response<PositionResponse>, Status> {
-        Ok(Response::new(self.raft.position()))
+        Ok(Response::new(self.raft.log_position()))
     }
 }

@@ -1,5 +1,5 @@
 //! Raft consensus between managers: the adapters that let openraft store its log on disk, apply it to the store's view,
-//! and reach the other managers. The state machine is [`crate::store::View::apply`] and nothing else.
+//! and reach the other managers. The state machine is [`crate::store::View::apply_transaction`] and nothing else.
 //!
 //! On disk, in `ROOT/swarm/raft/`, sealed with a key that only this node has:
 //! `log` (votes and entries, appended), `snapshot` (the whole state, replaced), `id` (this member's number).
@@ -30,7 +30,7 @@ pub(crate) use self::reachability::ReachabilityMonitor;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use files::OpenFile;
 pub(crate) use files::{FileSystem, SystemFiles};
-pub(crate) use machine::decode_strict as read_whole;
+pub(crate) use machine::decode_rejecting_unknown_fields as read_whole;
 pub(crate) use membership::MembershipService;
 pub(crate) use node::{Leadership, Member, RaftNode, RaftSettings};
 pub(crate) use service::RaftService;
@@ -46,7 +46,7 @@ use crate::store::View;
 ///
 /// # Errors
 /// If the files cannot be read or are damaged.
-pub(crate) fn last_known_view(dir: &Path, key: Arc<DiskKey>) -> Result<View, RaftError> {
+pub(crate) fn load_view_from_raft_files(dir: &Path, key: Arc<DiskKey>) -> Result<View, RaftError> {
     let path = dir.join("snapshot");
     let snapshot = snapshot::SnapshotFile::open(Arc::new(SystemFiles::default()), &path, key.clone())?.current();
     let (mut view, applied) = match &snapshot {
@@ -54,7 +54,7 @@ pub(crate) fn last_known_view(dir: &Path, key: Arc<DiskKey>) -> Result<View, Raf
         None => (View::default(), None),
     };
     let path = dir.join("log");
-    let Some(content) = disk::load(&SystemFiles::default(), &path, &key)? else { return Ok(view) };
+    let Some(content) = disk::load_log_file(&SystemFiles::default(), &path, &key)? else { return Ok(view) };
     for entry in content.memory.entries().filter(|entry| Some(entry.log_id.index) > applied.map(|id| id.index)) {
         machine::apply_entry(&mut view, entry)
             .map_err(|error| RaftError::Newer { path: path.clone(), reason: error.to_string() })?;

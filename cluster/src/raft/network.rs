@@ -79,7 +79,7 @@ impl PeerLiveness {
             tracing::info!(addr, "the manager answers again");
         }
         if self.is_new_time_scale_mismatch(member, answer.limits_percent) {
-            let (percent, own) = (answer.limits_percent, self.timing.percent());
+            let (percent, own) = (answer.limits_percent, self.timing.scale_percent());
             tracing::warn!(
                 addr,
                 percent,
@@ -93,7 +93,7 @@ impl PeerLiveness {
     /// Whether a member says for the first time that its time limits are not this one's.
     fn is_new_time_scale_mismatch(&self, member: RaftId, percent: u64) -> bool {
         let before = self.with_peer(member, |member| std::mem::replace(&mut member.limits_percent, percent));
-        percent != before && percent != 0 && percent != self.timing.percent()
+        percent != before && percent != 0 && percent != self.timing.scale_percent()
     }
 
     fn record_no_response(&self, member: RaftId, addr: &str, reason: &str) {
@@ -114,7 +114,7 @@ impl PeerLiveness {
     }
 
     /// The state schema version that `member` supports.
-    pub(super) fn level(&self, member: RaftId) -> u32 {
+    pub(super) fn supported_schema_version(&self, member: RaftId) -> u32 {
         self.with_peer(member, |member| member.level)
     }
 }
@@ -207,17 +207,18 @@ pub(super) enum PreVoteResponse {
 }
 
 impl PeerClient {
-    fn client(&self, lane: ConnectionKind) -> Result<RaftClient<Channel>, Status> {
+    fn grpc_client(&self, lane: ConnectionKind) -> Result<RaftClient<Channel>, Status> {
         let channel =
-            self.peers.channel_for(&self.addr, lane).map_err(|error| Status::unavailable(error.to_string()))?;
+            self.peers.channel_of_kind(&self.addr, lane).map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    async fn exchange(&self, method: Method, payload: Vec<u8>, limit: Duration) -> Result<Vec<u8>, Status> {
+    async fn send_raw_request(&self, method: Method, payload: Vec<u8>, limit: Duration) -> Result<Vec<u8>, Status> {
         let request = RaftMessage { payload, to: self.target, ..RaftMessage::default() };
-        let mut client = self.client(if let Method::Append(lane) = method { lane } else { ConnectionKind::Calls })?;
+        let mut client =
+            self.grpc_client(if let Method::Append(lane) = method { lane } else { ConnectionKind::Calls })?;
         let call = async {
             match method {
                 Method::Append(_) => client.append_entries(request).await,
@@ -237,19 +238,19 @@ impl PeerClient {
         Ok(answer?.into_inner().payload)
     }
 
-    async fn call<A: DeserializeOwned, E: std::error::Error + DeserializeOwned>(
+    async fn send_rpc<A: DeserializeOwned, E: std::error::Error + DeserializeOwned>(
         &self,
         method: Method,
         rpc: &(impl Serialize + Sync),
         limit: Duration,
     ) -> Result<A, RPCError<RaftId, Node, RaftError<RaftId, E>>> {
-        self.decode_response(self.exchange(method, self.encode_request(rpc)?, limit).await)
+        self.decode_response(self.send_raw_request(method, self.encode_request(rpc)?, limit).await)
     }
 
     /// The same message without its entries.
     async fn send_heartbeat(&self, rpc: &AppendEntriesRequest<TypeConfig>, lane: ConnectionKind) -> AppendResult {
         let empty = AppendEntriesRequest::<TypeConfig> { entries: Vec::new(), ..*rpc };
-        self.call(Method::Append(lane), &empty, self.heard.timing.follower_timeout()).await
+        self.send_rpc(Method::Append(lane), &empty, self.heard.timing.follower_response_timeout()).await
     }
 
     /// A heartbeat, after a while: openraft sends none as long as entries are on their way.
@@ -263,7 +264,9 @@ impl PeerClient {
     }
 
     fn encode_request(&self, rpc: &impl Serialize) -> Result<Vec<u8>, NetworkError> {
-        Codec::for_level(self.heard.level(self.target)).encode(rpc).map_err(|error| NetworkError::new(&error))
+        Codec::for_schema_version(self.heard.supported_schema_version(self.target))
+            .encode(rpc)
+            .map_err(|error| NetworkError::new(&error))
     }
 
     #[allow(clippy::result_large_err, reason = "it is openraft's")]
@@ -298,7 +301,8 @@ impl Connection {
                 let limit = line.heard.timing.transfer_timeout(payload.len());
                 let beside =
                     if payload.len() > LARGE_BYTES { ConnectionKind::Heartbeats } else { ConnectionKind::Calls };
-                let answer = async move { line.exchange(Method::Append(ConnectionKind::Calls), payload, limit).await };
+                let answer =
+                    async move { line.send_raw_request(Method::Append(ConnectionKind::Calls), payload, limit).await };
                 InFlightAppend { after: rpc.prev_log_id, last, beside, answer: answer.boxed().shared() }
             }
         };
@@ -329,7 +333,7 @@ impl Connection {
 
     /// Whether a message is better left out. After each entry openraft tells a member that it is committed, and sends no other
     /// until that is answered; but the next entry tells so, too.
-    async fn is_superseded(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
+    async fn can_skip_commit_notification(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
         if !std::mem::take(&mut self.has_delivered) || !rpc.entries.is_empty() {
             return false;
         }
@@ -338,9 +342,9 @@ impl Connection {
     }
 
     /// Asks whether the member would vote for this one.
-    pub(super) async fn pre_vote(&self, question: PreVote, limit: Duration) -> PreVoteResponse {
+    pub(super) async fn request_pre_vote(&self, question: PreVote, limit: Duration) -> PreVoteResponse {
         let Ok(payload) = serde_json::to_vec(&question) else { return PreVoteResponse::Silent };
-        match self.line.exchange(Method::PreVote, payload, limit).await {
+        match self.line.send_raw_request(Method::PreVote, payload, limit).await {
             Ok(answer) => serde_json::from_slice(&answer).unwrap_or(PreVoteResponse::No),
             // A release that does not know the question votes without having been asked.
             Err(status) if status.code() == Code::Unimplemented => PreVoteResponse::Yes,
@@ -361,7 +365,7 @@ fn to_rpc_error<E: std::error::Error>(status: &Status) -> RPCError<RaftId, Node,
 
 impl RaftNetwork<TypeConfig> for Connection {
     async fn append_entries(&mut self, rpc: AppendEntriesRequest<TypeConfig>, option: RPCOption) -> AppendResult {
-        if self.is_superseded(&rpc).await {
+        if self.can_skip_commit_notification(&rpc).await {
             // To raft it is lost, as any message may be.
             return Err(NetworkError::new(&Superseded).into());
         }
@@ -370,7 +374,7 @@ impl RaftNetwork<TypeConfig> for Connection {
         let last = rpc.entries.last().map(|entry| entry.log_id);
         let answer = match last {
             Some(last) => self.send_entries(&rpc, last).await,
-            None => self.line.call(Method::Append(ConnectionKind::Calls), &rpc, option.hard_ttl()).await,
+            None => self.line.send_rpc(Method::Append(ConnectionKind::Calls), &rpc, option.hard_ttl()).await,
         };
         self.has_delivered = last.is_some() && matches!(answer, Ok(AppendEntriesResponse::Success));
         self.is_spare = self.has_delivered && last <= self.tip.borrow().accepted;
@@ -394,7 +398,7 @@ impl RaftNetwork<TypeConfig> for Connection {
         rpc: InstallSnapshotRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<InstallSnapshotResponse<RaftId>, RPCError<RaftId, Node, RaftError<RaftId, InstallSnapshotError>>> {
-        self.line.call(Method::Snapshot, &rpc, option.hard_ttl()).await
+        self.line.send_rpc(Method::Snapshot, &rpc, option.hard_ttl()).await
     }
 
     async fn vote(
@@ -402,7 +406,7 @@ impl RaftNetwork<TypeConfig> for Connection {
         rpc: VoteRequest<RaftId>,
         option: RPCOption,
     ) -> Result<VoteResponse<RaftId>, RPCError<RaftId, Node, RaftError<RaftId>>> {
-        self.line.call(Method::Vote, &rpc, option.hard_ttl()).await
+        self.line.send_rpc(Method::Vote, &rpc, option.hard_ttl()).await
     }
 }
 
@@ -421,7 +425,7 @@ mod tests {
         let heard = PeerLiveness::new(Arc::new(SystemClock), Timing::default());
         let told = [0, 100, 400, 400, 100, 400].map(|percent| heard.is_new_time_scale_mismatch(1, percent));
         assert_eq!(told, [false, false, true, false, false, true]);
-        assert!(heard.is_new_time_scale_mismatch(2, Timing::scaled(4.0).percent()));
+        assert!(heard.is_new_time_scale_mismatch(2, Timing::scaled(4.0).scale_percent()));
     }
 
     #[test]
@@ -485,10 +489,14 @@ mod tests {
     #[tokio::test]
     async fn only_the_news_of_a_commit_waits_for_the_next_entry_and_not_for_long() {
         let ((mut connection, clock, tip), news) = (to_nobody().await, news(5));
-        assert_eq!(connection.is_superseded(&news).now_or_never(), Some(false), "a heartbeat, or a reader's question");
+        assert_eq!(
+            connection.can_skip_commit_notification(&news).now_or_never(),
+            Some(false),
+            "a heartbeat, or a reader's question"
+        );
         for is_followed in [false, true] {
             connection.has_delivered = true;
-            let mut waiting = pin!(connection.is_superseded(&news));
+            let mut waiting = pin!(connection.can_skip_commit_notification(&news));
             assert_eq!(waiting.as_mut().now_or_never(), None);
             match is_followed {
                 true => tip.send_modify(|tip| tip.appended = Some(id(6))),
@@ -496,6 +504,6 @@ mod tests {
             }
             assert_eq!(waiting.now_or_never(), Some(is_followed));
         }
-        assert_eq!(connection.is_superseded(&news).now_or_never(), Some(false), "never twice in a row");
+        assert_eq!(connection.can_skip_commit_notification(&news).now_or_never(), Some(false), "never twice in a row");
     }
 }

@@ -15,7 +15,7 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::codec::AgreedLevel;
+use super::codec::AgreedSchemaVersion;
 use super::disk_full;
 use super::disk_full::DiskSpace;
 use super::election::{Elections, LeaderContact};
@@ -141,15 +141,15 @@ impl RaftNode {
         let id = load_or_create_member_id(files.as_ref(), &dir.join("id"), has_log, &settings.surroundings)?;
         let clock = settings.surroundings.clock.clone();
         let room = DiskSpace::new(files.clone(), clock.clone());
-        let agreed = AgreedLevel::default();
+        let agreed = AgreedSchemaVersion::default();
         let log = Log::open(&log, settings.key.clone(), room.clone(), agreed.clone())?;
-        let pristine = log.is_pristine();
+        let pristine = log.was_never_written();
         let path = dir.join("snapshot");
         let snapshot = SnapshotFile::open(files, &path, settings.key.clone())?;
         let log = log.with_snapshot(&snapshot).with_member_id(id);
         let mut machine = StateMachine::new(snapshot, &path, room.clone(), agreed)?.with_member_id(id);
         force_reelection(id, log.clone(), &mut machine).await?;
-        let (views, kept) = (machine.watch(), machine.snapshots());
+        let (views, kept) = (machine.watch_views(), machine.snapshot_file());
         let heard = PeerLiveness::new(clock.clone(), settings.timing);
         let network = Network::new(settings.peers.clone(), heard.clone(), log.watch_progress());
         let config = Arc::new(openraft_config(&settings)?);
@@ -159,7 +159,7 @@ impl RaftNode {
         #[expect(clippy::disallowed_methods, reason = "the handle is stored in `helpers` and aborted on shutdown")]
         let observer = tokio::spawn(track_leadership(raft.metrics(), sender, settings.timing, clock.clone()));
         #[expect(clippy::disallowed_methods, reason = "the handle is stored in `helpers` and aborted on shutdown")]
-        let snapshots = tokio::spawn(take_snapshots(
+        let snapshots = tokio::spawn(run_snapshot_loop(
             raft.clone(),
             log.clone(),
             views.clone(),
@@ -178,7 +178,7 @@ impl RaftNode {
             surroundings: settings.surroundings.clone(),
         };
         #[expect(clippy::disallowed_methods, reason = "the handle is stored in `helpers` and aborted on shutdown")]
-        let elector = tokio::spawn(elections.clone().run());
+        let elector = tokio::spawn(elections.clone().run_election_timer());
         Ok(Arc::new(Self {
             raft,
             id,
@@ -205,7 +205,7 @@ impl RaftNode {
     }
 
     /// Whether the log was empty at the start: it was never part of a swarm, or has lost its disk.
-    pub(crate) fn is_pristine(&self) -> bool {
+    pub(crate) fn started_with_empty_log(&self) -> bool {
         self.pristine
     }
 
@@ -222,7 +222,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// If openraft has stopped.
-    pub(crate) async fn initialize(&self) -> Result<(), RaftError> {
+    pub(crate) async fn initialize_single_member_cluster(&self) -> Result<(), RaftError> {
         let node = Node { node_id: self.settings.node_id.clone(), addr: self.settings.addr.clone() };
         match self.raft.initialize(BTreeMap::from([(self.id, node)])).await {
             Ok(()) | Err(CoreError::APIError(openraft::error::InitializeError::NotAllowed(_))) => Ok(()),
@@ -231,7 +231,7 @@ impl RaftNode {
     }
 
     /// The service that takes the other members' messages.
-    pub(crate) fn service(&self) -> RaftService {
+    pub(crate) fn grpc_service(&self) -> RaftService {
         RaftService::new(self.raft.clone(), self.id, self.elections.clone())
     }
 
@@ -241,8 +241,8 @@ impl RaftNode {
     }
 
     /// Where this member stands.
-    pub(crate) fn position(&self) -> PositionResponse {
-        PositionResponse { leads: self.leadership.borrow().leading, newest: self.log.position() }
+    pub(crate) fn log_position(&self) -> PositionResponse {
+        PositionResponse { leads: self.leadership.borrow().leading, newest: self.log.last_entry_position() }
     }
 
     /// The members, by number.
@@ -251,12 +251,12 @@ impl RaftNode {
     }
 
     /// Whether this leader has lately heard of a member. Itself always.
-    pub(crate) fn is_reachable(&self, member: RaftId) -> bool {
-        self.has_answered(member, self.settings.timing.quorum_loss_timeout())
+    pub(crate) fn is_member_reachable(&self, member: RaftId) -> bool {
+        self.has_member_responded_within(member, self.settings.timing.quorum_loss_timeout())
     }
 
     /// Whether a member has answered this one within `limit`. Itself always has.
-    pub(crate) fn has_answered(&self, member: RaftId, limit: Duration) -> bool {
+    pub(crate) fn has_member_responded_within(&self, member: RaftId, limit: Duration) -> bool {
         member == self.id || self.heard.responded_within(member, limit)
     }
 
@@ -270,7 +270,8 @@ impl RaftNode {
     /// never expires.
     pub(crate) fn live_leader(&self) -> Option<Member> {
         let now = self.leadership.borrow();
-        let is_live = now.leading || self.elections.contact.time_since_contact() <= self.settings.timing.lease();
+        let is_live =
+            now.leading || self.elections.contact.time_since_contact() <= self.settings.timing.leader_lease_duration();
         now.leader.clone().filter(|_| is_live)
     }
 
@@ -279,7 +280,7 @@ impl RaftNode {
     /// # Errors
     /// If another member leads, or no majority answers.
     pub(crate) async fn read_barrier(&self) -> Result<(), ProposeError> {
-        self.wait_for_handover().await?;
+        self.wait_for_leadership_transfer().await?;
         let asking = async {
             loop {
                 let refused = match self.raft.ensure_linearizable().await {
@@ -294,14 +295,14 @@ impl RaftNode {
                 if let Some(refused) = refused {
                     return Err(refused);
                 }
-                self.settings.surroundings.clock.sleep(self.settings.timing.scale(50)).await;
+                self.settings.surroundings.clock.sleep(self.settings.timing.scaled_millis(50)).await;
             }
         };
         self.with_timeout(self.settings.timing.proposal_timeout(), asking).await.unwrap_or(Err(ProposeError::NoQuorum))
     }
 
     /// Waits while the leadership is being given to another member: then that one leads, or this one does again.
-    async fn wait_for_handover(&self) -> Result<(), ProposeError> {
+    async fn wait_for_leadership_transfer(&self) -> Result<(), ProposeError> {
         let mut handing_over = self.handing_over.subscribe();
         let over = self
             .with_timeout(self.settings.timing.leader_wait_timeout(), handing_over.wait_for(|now| !now))
@@ -313,12 +314,12 @@ impl RaftNode {
     /// Waits until every voter has responded or timed out. A new leader has not heard from any yet.
     pub(crate) async fn wait_for_voters(&self) {
         let met = async {
-            while self.members().iter().any(|member| member.voter && !self.is_reachable(member.raft_id)) {
-                self.settings.surroundings.clock.sleep(self.settings.timing.scale(50)).await;
+            while self.members().iter().any(|member| member.voter && !self.is_member_reachable(member.raft_id)) {
+                self.settings.surroundings.clock.sleep(self.settings.timing.scaled_millis(50)).await;
             }
         };
         // A voter that is silent this long counts as unreachable.
-        let _ = self.with_timeout(self.settings.timing.follower_timeout() * 2, met).await;
+        let _ = self.with_timeout(self.settings.timing.follower_response_timeout() * 2, met).await;
     }
 
     /// What `work` gives within `limit`.
@@ -329,7 +330,7 @@ impl RaftNode {
     /// Stops taking part. The files stay.
     pub(crate) async fn shutdown(&self) {
         // Ends all waits for disk space.
-        self.room.close();
+        self.room.cancel_space_waits();
         if let Err(error) = self.raft.shutdown().await {
             tracing::error!(%error, "raft did not stop cleanly");
         }
@@ -339,7 +340,7 @@ impl RaftNode {
 
     /// Bytes of the entries that its log keeps.
     pub(crate) fn log_bytes(&self) -> usize {
-        self.log.bytes()
+        self.log.total_entry_bytes()
     }
 
     /// What keeps this manager from writing, in words.
@@ -379,7 +380,7 @@ impl RaftNode {
             return Err(ProposeError::NoQuorum);
         };
         let AgentEnv { clock, measures, .. } = &self.settings.surroundings;
-        outcome.inspect(|_| measures.observe_commit(clock.instant().saturating_duration_since(proposal.begun)))
+        outcome.inspect(|_| measures.record_commit_latency(clock.instant().saturating_duration_since(proposal.begun)))
     }
 
     /// Takes the same transaction if it timed out in this term. A duplicate behind it would take even longer and delay
@@ -427,12 +428,12 @@ impl Store for RaftNode {
     }
 
     async fn submit(&self, transaction: StoreTransaction) -> Result<u64, ProposeError> {
-        self.wait_for_handover().await?;
+        self.wait_for_leadership_transfer().await?;
         let is_empty = transaction.actions.is_empty();
         let mut transaction = downgrade_for_managers(&self.view(), transaction)?;
         if transaction.actions.is_empty() && !is_empty {
             // The caller will retry, so slow it down.
-            self.settings.surroundings.clock.sleep(self.settings.timing.scale(500)).await;
+            self.settings.surroundings.clock.sleep(self.settings.timing.scaled_millis(500)).await;
             return Ok(self.view().version());
         }
         let term = self.leadership.borrow().term;
@@ -452,13 +453,13 @@ impl Store for RaftNode {
                 .await
                 .unwrap_or(Ok(()))?;
         }
-        let written = Box::pin(commit(self.raft.clone(), Transaction(encoded.into())));
+        let written = Box::pin(commit_transaction(self.raft.clone(), Transaction(encoded.into())));
         self.await_proposal(Proposal { term, transaction, begun: self.settings.surroundings.clock.instant(), written })
             .await
     }
 }
 
-async fn commit(raft: Raft<TypeConfig>, transaction: Transaction) -> Result<u64, ProposeError> {
+async fn commit_transaction(raft: Raft<TypeConfig>, transaction: Transaction) -> Result<u64, ProposeError> {
     match raft.client_write(transaction).await {
         Ok(written) => match written.data.refused {
             Some(refused) => Err(refused.into()),
@@ -517,9 +518,9 @@ fn openraft_config(settings: &RaftSettings) -> Result<Config, RaftError> {
     let config = Config {
         cluster_name: "skep".into(),
         // What openraft calls by these names are its limits for answers. Heartbeats and elections are ours.
-        heartbeat_interval: ms(timing.follower_timeout()),
-        election_timeout_min: ms(timing.lease()) - 1,
-        election_timeout_max: ms(timing.lease()),
+        heartbeat_interval: ms(timing.follower_response_timeout()),
+        election_timeout_min: ms(timing.leader_lease_duration()) - 1,
+        election_timeout_max: ms(timing.leader_lease_duration()),
         enable_elect: false,
         install_snapshot_timeout: ms(timing.request_timeout()),
         snapshot_policy: SnapshotPolicy::Never,
@@ -594,7 +595,7 @@ async fn track_leadership(
                 Ok(()) => reported = clock.instant(),
                 Err(_) => return,
             },
-            () = clock.sleep(timing.scale(500)) => {}
+            () = clock.sleep(timing.scaled_millis(500)) => {}
         }
     }
 }
@@ -602,7 +603,7 @@ async fn track_leadership(
 /// Has a snapshot written whenever so many entries as the swarm has set were applied since the last: openraft's
 /// own policy is fixed at the start.
 /// A log of large entries has one earlier, and keeps fewer behind it.
-async fn take_snapshots(
+async fn run_snapshot_loop(
     raft: Raft<TypeConfig>,
     log: Log,
     views: watch::Receiver<Arc<View>>,
@@ -618,7 +619,8 @@ async fn take_snapshots(
             (index(now.last_applied), index(now.snapshot))
         };
         let behind = applied.saturating_sub(snapshot);
-        let is_large = log.bytes() > LOG_BYTES_MAX && log.bytes_after(snapshot) > LOG_BYTES_MAX / 2;
+        let is_large =
+            log.total_entry_bytes() > LOG_BYTES_MAX && log.entry_bytes_after_index(snapshot) > LOG_BYTES_MAX / 2;
         let is_due = behind >= snapshot_interval(&views.borrow(), unset) || is_large;
         // Once: each time that raft is asked it has something to report, and a full disk may keep it from an end for long.
         if is_due && asked != Some(snapshot) {

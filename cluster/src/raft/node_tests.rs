@@ -68,7 +68,8 @@ impl Rpc for Choosy {
         drop(self.filled.subscribe().wait_for(|filled| *filled != from).await);
         if self.is_far.load(Ordering::Relaxed) && !message.entries.is_empty() {
             self.filled.send_replace(from);
-            tokio::time::sleep(Timing::default().quorum_loss_timeout() + Timing::default().follower_timeout()).await;
+            tokio::time::sleep(Timing::default().quorum_loss_timeout() + Timing::default().follower_response_timeout())
+                .await;
             self.filled.send_replace(None);
         }
         self.inner.append_entries(request).await
@@ -114,7 +115,7 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
     let is_cut_off = Arc::new(AtomicBool::new(false));
     let is_far = Arc::new(AtomicBool::new(false));
     let service = Choosy {
-        inner: node.service(),
+        inner: node.grpc_service(),
         takes_nothing: takes_nothing.clone(),
         is_cut_off: is_cut_off.clone(),
         is_far: is_far.clone(),
@@ -125,7 +126,7 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
         .add_service(RaftMembershipServer::new(MembershipService::new(node.clone())))
         .prepare();
     let stop = CancellationToken::new();
-    let served = tokio::spawn(crate::transport::serve(
+    let served = tokio::spawn(crate::transport::serve_grpc_over_tls(
         listener,
         tls,
         Timing::default(),
@@ -176,7 +177,7 @@ async fn lonely(files: Arc<dyn FileSystem>) -> Arc<RaftNode> {
         snapshot_interval: 20,
     });
     let node = node.await.unwrap();
-    node.initialize().await.unwrap();
+    node.initialize_single_member_cluster().await.unwrap();
     node.leadership().wait_for(|now| now.leading).await.unwrap();
     node
 }
@@ -217,8 +218,8 @@ async fn a_late_member_catches_up_by_snapshot_and_takes_over() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
-    assert!(first.node.is_pristine());
-    first.node.initialize().await.unwrap();
+    assert!(first.node.started_with_empty_log());
+    first.node.initialize_single_member_cluster().await.unwrap();
     first.leads().await;
     first.write(0..100).await;
     let purged = first.node.raft.wait(Some(LIMIT));
@@ -261,7 +262,7 @@ async fn a_learner_that_asks_again_is_not_added_again() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
-    first.node.initialize().await.unwrap();
+    first.node.initialize_single_member_cluster().await.unwrap();
     first.leads().await;
     first.write(0..1).await;
     let second = member(&directory, &root, "b", listener().await).await;
@@ -297,7 +298,7 @@ async fn three(directory: &TempDir) -> [TestMember; 3] {
 
 async fn three_of(directory: &TempDir, root: &RootKey) -> [TestMember; 3] {
     let first = member(directory, root, "a", listener().await).await;
-    first.node.initialize().await.unwrap();
+    first.node.initialize_single_member_cluster().await.unwrap();
     first.leads().await;
     let second = member(directory, root, "b", listener().await).await;
     let third = member(directory, root, "c", listener().await).await;
@@ -340,7 +341,7 @@ async fn the_leadership_is_handed_to_who_has_the_log_once_he_has_it() {
     let large = Task { id: "far".repeat(10_000).into(), ..Task::default() };
     leader
         .node
-        .with_timeout(Timing::default().follower_timeout(), leader.node.propose(vec![create(large)]))
+        .with_timeout(Timing::default().follower_response_timeout(), leader.node.propose(vec![create(large)]))
         .await
         .unwrap_err();
     leader.node.transfer_leadership().await.unwrap();
@@ -423,7 +424,7 @@ async fn a_member_finds_its_state_in_snapshot_and_log() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
-    first.node.initialize().await.unwrap();
+    first.node.initialize_single_member_cluster().await.unwrap();
     first.leads().await;
     first.write(0..55).await;
     let (id, view) = (first.node.id(), first.node.view());
@@ -431,7 +432,7 @@ async fn a_member_finds_its_state_in_snapshot_and_log() {
 
     let again = member(&directory, &root, "a", listener().await).await;
     assert_eq!(again.node.id(), id);
-    assert!(!again.node.is_pristine());
+    assert!(!again.node.started_with_empty_log());
     again.leads().await;
     again.node.read_barrier().await.unwrap();
     assert_eq!(again.node.view().tasks(), view.tasks());
@@ -444,7 +445,7 @@ async fn a_leader_that_was_restarted_knows_its_state_by_an_entry_of_its_own() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
-    first.node.initialize().await.unwrap();
+    first.node.initialize_single_member_cluster().await.unwrap();
     first.leads().await;
     let second = member(&directory, &root, "b", listener().await).await;
     let addr = second.node.settings.addr.clone();
@@ -479,7 +480,7 @@ async fn the_swarm_sets_how_often_snapshots_are_written() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
-    first.node.initialize().await.unwrap();
+    first.node.initialize_single_member_cluster().await.unwrap();
     first.leads().await;
     let spec = ClusterSpec { snapshot_interval: 5, ..ClusterSpec::default() };
     let cluster = Cluster { id: "c".into(), spec, ..Cluster::default() };
@@ -498,9 +499,9 @@ async fn what_all_members_know_is_written_and_who_does_not_know_it_is_refused() 
     assert_eq!(first.node.level(), 0);
     let old = Node { node_id: "d".into(), addr: first.node.settings.addr.clone() };
     let stop = CancellationToken::new();
-    tokio::time::timeout(LIMIT, first.node.run_level_upgrade(&stop)).await.unwrap();
+    tokio::time::timeout(LIMIT, first.node.run_schema_version_upgrade(&stop)).await.unwrap();
     assert_eq!(first.node.level(), LEVEL);
-    let refused = first.node.admit_member(5, old, LEVEL - 1).await.unwrap_err();
+    let refused = first.node.add_member_with_schema_version(5, old, LEVEL - 1).await.unwrap_err();
     assert!(matches!(refused, MembershipError::Outdated), "{refused}");
     for member in [first, second, third] {
         member.stop().await;
@@ -512,7 +513,7 @@ async fn a_wrong_address_is_refused_before_it_counts() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
-    first.node.initialize().await.unwrap();
+    first.node.initialize_single_member_cluster().await.unwrap();
     first.leads().await;
     let nobody = listener().await.local_addr().unwrap().to_string();
     let node = Node { node_id: "b".into(), addr: nobody.clone() };
@@ -529,7 +530,7 @@ async fn a_new_member_has_no_vote_before_it_has_caught_up() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
-    first.node.initialize().await.unwrap();
+    first.node.initialize_single_member_cluster().await.unwrap();
     first.leads().await;
     // It can be reached, but raft does not run there.
     let listener = listener().await;
@@ -544,7 +545,7 @@ async fn a_new_member_has_no_vote_before_it_has_caught_up() {
     let routes =
         Routes::new(CaServer::new(CaService::new(first.node.clone(), AgentEnv::system(), root_pem.to_vec()))).prepare();
     let stop = CancellationToken::new();
-    tokio::spawn(crate::transport::serve(
+    tokio::spawn(crate::transport::serve_grpc_over_tls(
         listener,
         tls,
         Timing::default(),
@@ -573,7 +574,7 @@ async fn a_member_that_does_not_vote_yet_is_not_shown_as_a_manager() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
-    first.node.initialize().await.unwrap();
+    first.node.initialize_single_member_cluster().await.unwrap();
     first.leads().await;
     let noted = |id: &str, raft_id| {
         let manager_status = Some(crate::model::ManagerStatus { raft_id, ..Default::default() });
@@ -607,7 +608,7 @@ async fn who_comes_with_the_log_of_another_raft_has_to_begin_anew() {
     let new = member(&directory, &root, "a", listener().await).await;
     let old = member(&directory, &root, "b", listener().await).await;
     for alone in [&new, &old] {
-        alone.node.initialize().await.unwrap();
+        alone.node.initialize_single_member_cluster().await.unwrap();
         alone.leads().await;
     }
     old.write(0..10).await;

@@ -16,8 +16,9 @@ impl RaftNode {
     }
 
     /// Whether a member calls this one, and does not answer it.
-    pub(crate) fn is_inbound_only(&self, member: RaftId) -> bool {
-        self.has_sent_pre_vote(member, self.settings.timing.leader_silence_timeout()) && !self.is_reachable(member)
+    pub(crate) fn has_inbound_only_connectivity(&self, member: RaftId) -> bool {
+        self.has_sent_pre_vote(member, self.settings.timing.leader_silence_timeout())
+            && !self.is_member_reachable(member)
     }
 
     /// Why the leader at `tried` was not reached at the first attempt, if one was heard of a moment ago.
@@ -34,7 +35,8 @@ impl RaftNode {
         let (contact, timing, own) = (&self.elections.contact, self.settings.timing, &self.settings.addr);
         if contact.time_since_contact() <= timing.leader_silence_timeout() {
             let addr = self.leadership().borrow().leader.clone()?.addr;
-            let is_heard = tried == Some(addr.as_str()) && contact.time_since_contact() <= timing.lease();
+            let is_heard =
+                tried == Some(addr.as_str()) && contact.time_since_contact() <= timing.leader_lease_duration();
             return is_heard.then(|| {
                 format!(
                     "The swarm has a leader, but the manager at {own} cannot connect to it at {addr}. {FIREWALL_ADVICE}"
@@ -42,14 +44,16 @@ impl RaftNode {
             });
         }
         let members = self.members();
-        let leads = |member: &&Member| contact.has_recent_signal(PreVoteSignal::Leads, member.raft_id, timing.lease());
+        let leads = |member: &&Member| {
+            contact.has_recent_signal(PreVoteSignal::Leads, member.raft_id, timing.leader_lease_duration())
+        };
         if let Some(Member { addr, .. }) = members.iter().find(leads) {
             return Some(format!(
                 "The swarm has a leader ({addr}), but it cannot connect to the manager at {own}. {FIREWALL_ADVICE} Until then, use \
                  another manager."
             ));
         }
-        let addr = &members.iter().find(|member| self.is_inbound_only(member.raft_id))?.addr;
+        let addr = &members.iter().find(|member| self.has_inbound_only_connectivity(member.raft_id))?.addr;
         Some(format!(
             "The swarm does not have a leader. A manager is online, but does not answer at {addr}. {FIREWALL_ADVICE}"
         ))

@@ -51,16 +51,16 @@ impl ReachabilityMonitor {
     }
 
     /// Checks periodically for as long as it is polled.
-    pub(crate) async fn run(&self) {
+    pub(crate) async fn run_periodic_checks(&self) {
         loop {
             self.sleep_scaled(CHECK_INTERVAL_MS).await;
-            self.check().await;
+            self.check_leader_reachability().await;
         }
     }
 
     /// Transfers leadership if necessary. Returns whether silent nodes should get a fresh timeout: they could not
     /// connect to this manager, and now can connect to it or to its successor.
-    pub(crate) async fn check(&self) -> bool {
+    pub(crate) async fn check_leader_reachability(&self) -> bool {
         let mut until = self.until.lock().await;
         if self.raft.is_leader() && until.rest <= Some(self.now()) && self.hand_over_if_unreachable(&mut until).await {
             until.excuse = Some(self.deadline_after(HEARTBEAT_GRACE_MS));
@@ -72,7 +72,7 @@ impl ReachabilityMonitor {
     async fn hand_over_if_unreachable(&self, until: &mut Deadlines) -> bool {
         let (raft, own) = (&self.raft, self.raft.id);
         let voters: Vec<Member> = raft.members().into_iter().filter(|member| member.voter).collect();
-        let Some(witness) = self.find_blocked_voter(&voters).await else { return false };
+        let Some(witness) = self.find_voter_unable_to_connect(&voters).await else { return false };
         self.sleep_scaled(RECHECK_DELAY_MS).await;
         let ids: Vec<RaftId> = voters.iter().map(|voter| voter.raft_id).collect();
         let asked: Vec<_> = voters.iter().map(|voter| self.query_reachability(voter, &ids)).collect();
@@ -83,8 +83,9 @@ impl ReachabilityMonitor {
             return can_reach(&reached, witness, own);
         }
         until.rest = Some(self.deadline_after(HANDOVER_COOLDOWN_MS));
-        let successor = raft
-            .most_up_to_date_member(voters.iter().filter(|voter| can_succeed(voter.raft_id, own, ids.len(), &reached)));
+        let successor = raft.most_up_to_date_member(
+            voters.iter().filter(|voter| is_eligible_successor(voter.raft_id, own, ids.len(), &reached)),
+        );
         tracing::warn!(
             addr = raft.settings.addr.as_str(),
             successor = successor.map_or("none", |successor| successor.addr.as_str()),
@@ -98,7 +99,7 @@ impl ReachabilityMonitor {
     }
 
     /// The first voter that says whether it can call this one, if it cannot.
-    async fn find_blocked_voter(&self, voters: &[Member]) -> Option<RaftId> {
+    async fn find_voter_unable_to_connect(&self, voters: &[Member]) -> Option<RaftId> {
         // The other of two could not lead without calling this one.
         if voters.len() < 3 {
             return None;
@@ -107,7 +108,9 @@ impl ReachabilityMonitor {
         for voter in voters {
             // Rescheduling a dead node's tasks waits for this check, so skip voters that may be dead.
             if voter.raft_id != own
-                && self.raft.has_answered(voter.raft_id, self.raft.settings.timing.follower_timeout())
+                && self
+                    .raft
+                    .has_member_responded_within(voter.raft_id, self.raft.settings.timing.follower_response_timeout())
                 && let Some(reached) = self.query_reachability(voter, &[own]).await
             {
                 return reached.is_empty().then_some(voter.raft_id);
@@ -127,7 +130,7 @@ impl ReachabilityMonitor {
         let asking = client.reach(ReachRequest { raft_ids: ids.to_vec() });
         let answer = self
             .raft
-            .with_timeout(settings.timing.reachability_timeout() + settings.timing.follower_timeout(), asking)
+            .with_timeout(settings.timing.reachability_timeout() + settings.timing.follower_response_timeout(), asking)
             .await;
         Some(answer.ok()?.ok()?.into_inner().raft_ids)
     }
@@ -137,11 +140,11 @@ impl ReachabilityMonitor {
     }
 
     fn deadline_after(&self, ms: u64) -> Instant {
-        self.now() + self.raft.settings.timing.scale(ms)
+        self.now() + self.raft.settings.timing.scaled_millis(ms)
     }
 
     async fn sleep_scaled(&self, ms: u64) {
-        self.raft.settings.surroundings.clock.sleep(self.raft.settings.timing.scale(ms)).await;
+        self.raft.settings.surroundings.clock.sleep(self.raft.settings.timing.scaled_millis(ms)).await;
     }
 }
 
@@ -158,7 +161,7 @@ impl RaftNode {
         if member.raft_id == self.id {
             return Some(self.id);
         }
-        let channel = self.settings.peers.channel_for(&member.addr, ConnectionKind::Alone).ok()?;
+        let channel = self.settings.peers.channel_of_kind(&member.addr, ConnectionKind::Alone).ok()?;
         self.with_timeout(self.settings.timing.reachability_timeout(), manager_responds(channel))
             .await
             .ok()?
@@ -176,7 +179,7 @@ fn is_unreachable_by_majority(leader: RaftId, voters: usize, reached: &Reachabil
 }
 
 /// The leader, too, must have called it: one that is merely too busy to take a connection in time makes none either.
-fn can_succeed(id: RaftId, leader: RaftId, voters: usize, reached: &ReachabilityMap) -> bool {
+fn is_eligible_successor(id: RaftId, leader: RaftId, voters: usize, reached: &ReachabilityMap) -> bool {
     let in_touch = reached.keys().filter(|other| can_reach(reached, id, **other) && can_reach(reached, **other, id));
     can_reach(reached, leader, id) && in_touch.count() * 2 > voters
 }
@@ -189,7 +192,9 @@ mod tests {
     fn successors(said: &[&str]) -> Vec<RaftId> {
         let ids = said.iter().map(|digits| digits.bytes().map(|digit| u64::from(digit - b'0')).collect::<Vec<_>>());
         let reached: ReachabilityMap = (1..).zip(ids).collect();
-        (1..=3).filter(|id| is_unreachable_by_majority(1, 3, &reached) && can_succeed(*id, 1, 3, &reached)).collect()
+        (1..=3)
+            .filter(|id| is_unreachable_by_majority(1, 3, &reached) && is_eligible_successor(*id, 1, 3, &reached))
+            .collect()
     }
 
     #[test]

@@ -40,10 +40,15 @@ pub(super) enum Record {
 ///
 /// # Errors
 /// If it is too long to be read again.
-pub(super) fn encode(record: &Record, number: u64, key: &DiskKey, form: Codec) -> Result<Vec<u8>, std::io::Error> {
+pub(super) fn encode_record(
+    record: &Record,
+    number: u64,
+    key: &DiskKey,
+    form: Codec,
+) -> Result<Vec<u8>, std::io::Error> {
     let plain = form.encode(record)?;
     let sealed = key.encrypt(&number.to_le_bytes(), plain).map_err(std::io::Error::other)?;
-    let length = record_length(sealed.len())?;
+    let length = checked_record_length(sealed.len())?;
     let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + sealed.len());
     bytes.extend_from_slice(RECORD_MAGIC);
     bytes.extend_from_slice(&length.to_le_bytes());
@@ -52,13 +57,13 @@ pub(super) fn encode(record: &Record, number: u64, key: &DiskKey, form: Codec) -
 }
 
 /// A longer record would be refused when it is read.
-fn record_length(bytes: usize) -> Result<u32, std::io::Error> {
+fn checked_record_length(bytes: usize) -> Result<u32, std::io::Error> {
     let length = u32::try_from(bytes).ok().filter(|_| bytes <= RECORD_BYTES_MAX);
     length.ok_or_else(|| std::io::Error::other(format!("a record of {bytes} bytes is too long for the raft log")))
 }
 
 /// The record at the start of `content` with its size; `None` if it is not whole or not genuine.
-pub(super) fn read(content: &[u8], number: u64, key: &DiskKey) -> Option<(Record, usize)> {
+pub(super) fn decode_record(content: &[u8], number: u64, key: &DiskKey) -> Option<(Record, usize)> {
     let (frame, rest) = content.split_at_checked(FRAME_HEADER_BYTES)?;
     let (mark, length) = frame.split_at(RECORD_MAGIC.len());
     let length = usize::try_from(u32::from_le_bytes(length.try_into().ok()?)).ok()?;
@@ -77,7 +82,7 @@ pub(super) fn read(content: &[u8], number: u64, key: &DiskKey) -> Option<(Record
 /// How many records a hole has swallowed is not known, so a record behind it may have any number for which there was
 /// room. Nor need its seal be looked at where another record follows in turn: that four random bytes are a mark, and the
 /// length behind them leads to a mark again, is not to be expected.
-pub(super) fn is_torn(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool {
+pub(super) fn is_torn_write(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool {
     let frames = || (1..tail.len()).filter(|offset| tail[*offset..].starts_with(RECORD_MAGIC));
     let begun_behind_damaged = bytes_after_frame(tail).is_some_and(|next| next.starts_with(RECORD_MAGIC));
     // A seal that does not open at the very start, with more behind it, is another node's file.
@@ -88,7 +93,8 @@ pub(super) fn is_torn(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> boo
         frames().any(|offset| {
             let swallowed_max = (offset / RECORD_BYTES_MIN) as u64;
             bytes_after_frame(&tail[offset..]).is_some()
-                && (number + 1..=number + swallowed_max.max(1)).any(|later| read(&tail[offset..], later, key).is_some())
+                && (number + 1..=number + swallowed_max.max(1))
+                    .any(|later| decode_record(&tail[offset..], later, key).is_some())
         })
     };
     !(begun_behind_damaged || of_another_node || was_fully_written(tail, at, number, key) || chained() || sealed())
@@ -140,15 +146,16 @@ mod tests {
 
     #[test]
     fn a_record_that_could_not_be_read_again_is_not_written() {
-        assert!(record_length(RECORD_BYTES_MAX).is_ok());
-        assert!(record_length(RECORD_BYTES_MAX + 1).is_err());
+        assert!(checked_record_length(RECORD_BYTES_MAX).is_ok());
+        assert!(checked_record_length(RECORD_BYTES_MAX + 1).is_err());
     }
 
     #[test]
     fn whatever_sectors_a_crash_leaves_of_a_record_it_is_torn() {
         let key = DiskKey::new(&[3; 32]).unwrap();
         let payload = openraft::EntryPayload::Normal(crate::raft::types::Transaction(vec![7; 1_200].into()));
-        let record = encode(&Record::Append(vec![Entry { log_id: LogId::default(), payload }]), 5, &key, Codec::Packed);
+        let record =
+            encode_record(&Record::Append(vec![Entry { log_id: LogId::default(), payload }]), 5, &key, Codec::Packed);
         let record = record.unwrap();
         for at in 0..SECTOR {
             let sectors = (at + record.len()).div_ceil(SECTOR);
@@ -157,7 +164,7 @@ mod tests {
                 let mut tail: Vec<_> =
                     (0..).zip(&record).map(|(at, byte)| if is_kept(at) { *byte } else { 0 }).collect();
                 tail.resize(record.len() + SECTOR, 0);
-                assert!(is_torn(&tail, at, 5, &key), "at {at}, sectors {kept:b}");
+                assert!(is_torn_write(&tail, at, 5, &key), "at {at}, sectors {kept:b}");
             }
         }
     }
@@ -165,10 +172,10 @@ mod tests {
     #[test]
     fn no_record_is_shorter_than_the_shortest() {
         let key = DiskKey::new(&[3; 32]).unwrap();
-        assert_eq!(encode(&Record::Append(Vec::new()), 0, &key, Codec::Packed).unwrap().len(), RECORD_BYTES_MIN);
+        assert_eq!(encode_record(&Record::Append(Vec::new()), 0, &key, Codec::Packed).unwrap().len(), RECORD_BYTES_MIN);
         for record in [Record::Append(Vec::new()), Record::Truncate(0), Record::Vote(Vote::default())] {
             for form in [Codec::Json, Codec::Packed] {
-                assert!(encode(&record, 0, &key, form).unwrap().len() >= RECORD_BYTES_MIN);
+                assert!(encode_record(&record, 0, &key, form).unwrap().len() >= RECORD_BYTES_MIN);
             }
         }
     }

@@ -31,7 +31,7 @@ impl RaftService {
         RaftServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    fn decode<T: DeserializeOwned>(&self, request: Request<RaftMessage>) -> Result<T, Status> {
+    fn decode_request<T: DeserializeOwned>(&self, request: Request<RaftMessage>) -> Result<T, Status> {
         let message = request.into_inner();
         if message.to != self.id {
             return Err(Status::not_found(
@@ -43,9 +43,9 @@ impl RaftService {
             .map_err(|error| Status::invalid_argument(format!("not a raft message: {error}")))
     }
 
-    fn encode<T: Serialize>(&self, answer: &T) -> Result<Response<RaftMessage>, Status> {
+    fn encode_response<T: Serialize>(&self, answer: &T) -> Result<Response<RaftMessage>, Status> {
         let payload = serde_json::to_vec(answer).map_err(|error| Status::internal(error.to_string()))?;
-        let limits_percent = self.elections.timing.percent();
+        let limits_percent = self.elections.timing.scale_percent();
         Ok(Response::new(RaftMessage { payload, to: 0, level: LEVEL, limits_percent }))
     }
 }
@@ -53,16 +53,16 @@ impl RaftService {
 #[tonic::async_trait]
 impl Raft for RaftService {
     async fn append_entries(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let rpc = self.decode(request)?;
+        let rpc = self.decode_request(request)?;
         let answer = self.raft.append_entries(rpc).await;
         if answer.as_ref().is_ok_and(|answer| !matches!(answer, AppendEntriesResponse::HigherVote(_))) {
             self.elections.contact.record_contact();
         }
-        self.encode(&answer)
+        self.encode_response(&answer)
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let rpc: VoteRequest<RaftId> = self.decode(request)?;
+        let rpc: VoteRequest<RaftId> = self.decode_request(request)?;
         // Record this before the vote is on disk. Otherwise this member could start its own election meanwhile, and
         // depose the candidate it votes for.
         if self.elections.handle_pre_vote(PreVote { last_log_id: rpc.last_log_id }) == PreVoteResponse::Yes {
@@ -72,23 +72,23 @@ impl Raft for RaftService {
         if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
             self.elections.contact.record_contact();
         }
-        self.encode(&answer)
+        self.encode_response(&answer)
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         if let Some(caller) = request.extensions().get::<Caller>() {
             self.elections.record_pre_vote_from(caller.node_id.as_str());
         }
-        let question = self.decode(request)?;
-        self.encode(&self.elections.handle_pre_vote(question))
+        let question = self.decode_request(request)?;
+        self.encode_response(&self.elections.handle_pre_vote(question))
     }
 
     async fn install_snapshot(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let rpc = self.decode(request)?;
+        let rpc = self.decode_request(request)?;
         let answer = self.raft.install_snapshot(rpc).await;
         if answer.is_ok() {
             self.elections.contact.record_contact();
         }
-        self.encode(&answer)
+        self.encode_response(&answer)
     }
 }

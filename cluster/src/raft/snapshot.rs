@@ -55,7 +55,7 @@ impl SnapshotFile {
             Ok(sealed) => {
                 let failure = || RaftError::Sealed { path: path.to_owned() };
                 let plain = key.decrypt(ENCRYPTION_CONTEXT, &sealed).map_err(|_| failure())?;
-                Some(decode(&plain).ok_or_else(failure)?)
+                Some(decode_stored_snapshot(&plain).ok_or_else(failure)?)
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(error) => return Err(file_error("read", path)(error)),
@@ -104,8 +104,8 @@ impl SnapshotFile {
         let reaches = stored.meta.last_log_id;
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(stored);
         self.reaches.send_replace(reaches);
-        if let Err(error) = self.prune(usize::try_from(older).unwrap_or(usize::MAX)) {
-            tracing::warn!(error = crate::error::chain(&error), "cannot remove old snapshots");
+        if let Err(error) = self.remove_excess_old_snapshots(usize::try_from(older).unwrap_or(usize::MAX)) {
+            tracing::warn!(error = crate::error::format_error_chain(&error), "cannot remove old snapshots");
         }
         Ok(())
     }
@@ -147,14 +147,14 @@ impl SnapshotFile {
         Ok(older)
     }
 
-    fn prune(&self, keep: usize) -> Result<(), std::io::Error> {
+    fn remove_excess_old_snapshots(&self, keep: usize) -> Result<(), std::io::Error> {
         let older = self.list_old_snapshots()?;
         let excess = older.len().saturating_sub(keep);
         older.iter().take(excess).try_for_each(|path| self.files.remove(path))
     }
 }
 
-fn decode(plain: &[u8]) -> Option<StoredSnapshot> {
+fn decode_stored_snapshot(plain: &[u8]) -> Option<StoredSnapshot> {
     let (length, rest) = plain.split_at_checked(4)?;
     let length = usize::try_from(u32::from_le_bytes(length.try_into().ok()?)).ok()?;
     let (meta, data) = rest.split_at_checked(length)?;

@@ -2,9 +2,9 @@
 
 use super::neighbours::{AffinityConstraint, AffinityRules};
 use super::nodes::NodeInfo;
-use crate::model::constraints::{Constraint, architecture, parse_stored};
+use crate::model::constraints::{Constraint, normalize_architecture, parse_stored_constraints};
 use crate::model::{Platform, PortProtocol, Resources, ServiceId, Task};
-use crate::store::unsupported_by_level;
+use crate::store::unsupported_field_per_level;
 
 /// The reasons to refuse a node, in the order in which they are looked at.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +57,7 @@ impl Filter {
     /// The requirements of `task`.
     pub(super) fn new(task: &Task, demands: &AffinityRules<'_>) -> Self {
         let placement = &task.spec.placement;
-        let constraints = parse_stored(&placement.constraints);
+        let constraints = parse_stored_constraints(&placement.constraints);
         let devices = task.spec.container.devices.iter().filter(|device| device.is_named());
         Self {
             service: task.service_id.clone(),
@@ -66,7 +66,7 @@ impl Filter {
             constraints,
             devices: devices.map(|device| device.source.clone()).collect(),
             platforms: placement.platforms.clone(),
-            left_out: unsupported_by_level(&task.spec),
+            left_out: unsupported_field_per_level(&task.spec),
             host_ports: task.host_ports().collect(),
             max_replicas: usize::try_from(placement.max_replicas_per_node).unwrap_or(usize::MAX),
         }
@@ -76,7 +76,7 @@ impl Filter {
     pub(super) fn reject_reason(&self, info: &NodeInfo) -> Option<RejectReason> {
         let refused = |refusal: &RejectReason| match refusal {
             RejectReason::NotReady => !info.is_ready(),
-            RejectReason::Resources => info.available.shortages(&self.reserved).next().is_some(),
+            RejectReason::Resources => info.available.find_resource_shortages(&self.reserved).next().is_some(),
             RejectReason::Constraint => self.unmet_constraints(info).next().is_some(),
             RejectReason::Device => self.missing_devices(info).next().is_some(),
             RejectReason::Platform => !self.matches_platform(info),
@@ -93,7 +93,7 @@ impl Filter {
     pub(super) fn unmet_constraints<'a>(&'a self, info: &'a NodeInfo) -> impl Iterator<Item = &'a str> {
         let of_node = self.constraints.iter().filter(|c| !c.matches(&info.node)).map(Constraint::text);
         let differs = |n: &&AffinityConstraint| match n.wanted {
-            true => !info.has_any_of(&n.services),
+            true => !info.runs_any_service_of(&n.services),
             false => n.services.iter().any(|service| info.tasks_including_leaving(service) > 0),
         };
         of_node.chain(self.neighbours.iter().filter(differs).map(|n| n.text.as_str()))
@@ -102,7 +102,7 @@ impl Filter {
     /// Whether services that the task must share a node with have left it, or services that it must avoid have arrived.
     pub(super) fn violates_affinity(&self, info: &NodeInfo) -> bool {
         let mut of_others = self.neighbours.iter().filter(|n| !n.services.contains(&self.service));
-        of_others.any(|n| info.has_any_of(&n.services) != n.wanted)
+        of_others.any(|n| info.runs_any_service_of(&n.services) != n.wanted)
     }
 
     /// The devices that the node does not have.
@@ -121,7 +121,8 @@ impl Filter {
         let same = |a: &str, b: &str| a.is_empty() || b.is_empty() || a.eq_ignore_ascii_case(b);
         self.platforms.is_empty()
             || self.platforms.iter().any(|p| {
-                same(&p.os, &node.os) && same(&architecture(&p.architecture), &architecture(&node.architecture))
+                same(&p.os, &node.os)
+                    && same(&normalize_architecture(&p.architecture), &normalize_architecture(&node.architecture))
             })
     }
 }

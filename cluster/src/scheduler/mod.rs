@@ -25,7 +25,7 @@ use filters::{Filter, RejectReason};
 use neighbours::{AffinityPreference, AffinityRules};
 use nodes::{NodeInfo, NodeInfoCache};
 use rank::RankingPreferences;
-use reasons::{explain_unschedulable, strip_details};
+use reasons::{explain_unschedulable, strip_reason_details};
 
 pub(crate) use rebalance::Rebalancer;
 
@@ -65,9 +65,9 @@ impl Reconciler for Scheduler {
     }
 
     fn decide(&mut self, view: &View, now_ns: i64, _: IdSource<'_>) -> Decision {
-        self.survey.apply_changes(self.reader.read(view, now_ns));
+        self.survey.mark_changed_nodes_stale(self.reader.read_changes(view, now_ns));
         // Also when nothing is pending, so that the next task does not pay for all the accumulated changes.
-        let nodes = self.survey.refresh(view, now_ns);
+        let nodes = self.survey.refresh_stale_nodes(view, now_ns);
         let groups = pending_task_groups(view);
         if groups.is_empty() {
             return Decision::default();
@@ -76,7 +76,7 @@ impl Reconciler for Scheduler {
         let (hearsay, taken) = (self.hearsay.as_ref(), BTreeSet::new());
         let mut round = SchedulingPass { demands, nodes, hearsay, now_ns, taken, decision: Decision::default() };
         let is_short = groups.values().flatten().any(|task| !task.status.err.is_empty());
-        let mut kept = if is_short { awaiting_successors(view) } else { Vec::new() };
+        let mut kept = if is_short { find_tasks_awaiting_successors(view) } else { Vec::new() };
         for ((claim, ..), tasks) in groups {
             if claim >= SchedulingPriority::Displaced {
                 round.reserve_capacity_of(std::mem::take(&mut kept));
@@ -88,7 +88,7 @@ impl Reconciler for Scheduler {
                 tasks.into_iter().partition(|task| required_node(view, service, task).is_some());
             let moving = OnceCell::new();
             for task in bound {
-                let other = round.fallback_node_with_balancers(service, task, &filter, &moving);
+                let other = round.find_fallback_node(service, task, &filter, &moving);
                 let node = other.as_ref().map(NodeId::as_str).or_else(|| required_node(view, service, task));
                 round.assign_to_bound_node(task, node, &filter);
             }
@@ -97,11 +97,11 @@ impl Reconciler for Scheduler {
             }
             let followers = service
                 .filter(|_| matches!(claim, SchedulingPriority::Succeeds | SchedulingPriority::Displaced))
-                .map(|it| round.demands.followers(it));
+                .map(|it| round.demands.services_with_affinity_to(it));
             round.place_tasks(free, &filter, followers.unwrap_or_default());
         }
         let SchedulingPass { taken, decision, .. } = round;
-        self.survey.invalidate(taken);
+        self.survey.mark_nodes_stale(taken);
         decision
     }
 }
@@ -119,15 +119,20 @@ enum SchedulingPriority {
 /// The tasks that want a node, in groups of equal ones, in their order.
 fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId, u64), Vec<&Task>> {
     let (mut groups, mut left) = (BTreeMap::<_, Vec<&Task>>::new(), BTreeMap::new());
-    for task in view.unassigned().filter(|task| task.state() == TaskState::Pending && task.is_wanted()) {
+    for task in view.unassigned_tasks().filter(|task| task.state() == TaskState::Pending && task.is_desired_to_run()) {
         let left: &BTreeMap<TaskSlot, &Task> = left.entry(&task.service_id).or_insert_with(|| {
-            let former =
-                view.tasks_of_service(&task.service_id).filter(|it| !it.is_wanted() && it.passes_on_reservation());
+            let former = view
+                .tasks_of_service(&task.service_id)
+                .filter(|it| !it.is_desired_to_run() && it.keeps_reservation_for_successor());
             let mut former: Vec<&Task> = former.map(AsRef::as_ref).collect();
-            former.sort_by(|a, b| a.age().cmp(&b.age()));
+            former.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
             former.into_iter().map(|it| (it.task_slot(), it)).collect()
         });
-        let claim = match view.services().get(&task.service_id).and_then(|service| service.volume_node(task.slot)) {
+        let claim = match view
+            .services()
+            .get(&task.service_id)
+            .and_then(|service| service.node_holding_slot_volumes(task.slot))
+        {
             Some(_) => SchedulingPriority::HasVolumes,
             None => match left.get(&task.task_slot()) {
                 Some(last) if view.node_of(last).is_some_and(|node| node.may_take_tasks()) => {
@@ -143,25 +148,26 @@ fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId,
 }
 
 /// The tasks whose successors are made, and are about to get their addresses.
-fn awaiting_successors(view: &View) -> Vec<&Task> {
+fn find_tasks_awaiting_successors(view: &View) -> Vec<&Task> {
     let mut coming: BTreeMap<&ServiceId, BTreeSet<TaskSlot>> = BTreeMap::new();
-    for task in view.unassigned().filter(|it| it.state() == TaskState::New && it.is_wanted()) {
+    for task in view.unassigned_tasks().filter(|it| it.state() == TaskState::New && it.is_desired_to_run()) {
         if task.status.err.is_empty() {
             coming.entry(&task.service_id).or_default().insert(task.task_slot());
         }
     }
     let mut last: BTreeMap<(&ServiceId, TaskSlot), &Task> = BTreeMap::new();
     for (service, places) in coming {
-        for task in
-            view.tasks_of_service(service).filter(|it| it.passes_on_reservation() && places.contains(&it.task_slot()))
+        for task in view
+            .tasks_of_service(service)
+            .filter(|it| it.keeps_reservation_for_successor() && places.contains(&it.task_slot()))
         {
             let place = (service, task.task_slot());
-            if last.get(&place).is_none_or(|other| other.age() < task.age()) {
+            if last.get(&place).is_none_or(|other| other.creation_order_key() < task.creation_order_key()) {
                 last.insert(place, task);
             }
         }
     }
-    last.into_values().filter(|task| !task.is_wanted()).collect()
+    last.into_values().filter(|task| !task.is_desired_to_run()).collect()
 }
 
 /// The inputs and decisions of one scheduling pass.
@@ -197,7 +203,7 @@ impl<'a> SchedulingPass<'a> {
             matches!(filter.reject_reason(info), Some(RejectReason::Resources | RejectReason::HostPort))
         };
         let all = self.demands.view.tasks_of_service(&filter.service).map(|it| &**it);
-        let stopping = all.filter(|it| !it.is_wanted() && it.is_on_its_node() && slots.contains(&it.slot));
+        let stopping = all.filter(|it| !it.is_desired_to_run() && it.is_on_its_node() && slots.contains(&it.slot));
         let filling: Vec<&Task> = stopping.filter(|it| self.nodes.get(&it.node_id).is_some_and(is_full)).collect();
         let filled: BTreeSet<u64> = filling.iter().map(|it| it.slot).collect();
         tasks.retain(|task| !waits(task) || !filled.contains(&task.slot));
@@ -206,7 +212,7 @@ impl<'a> SchedulingPass<'a> {
 
     /// Another node for a task that is pinned because addresses are short, if it does not fit its node or keeps failing
     /// there. A node already on its networks needs no new address either. `moving` caches the service's moving slots.
-    fn fallback_node_with_balancers(
+    fn find_fallback_node(
         &self,
         service: Option<&Service>,
         task: &Task,
@@ -214,13 +220,15 @@ impl<'a> SchedulingPass<'a> {
         moving: &OnceCell<BTreeSet<u64>>,
     ) -> Option<NodeId> {
         let home = self.nodes.get(&task.preferred_node).filter(|_| task.node_id.is_empty())?;
-        let is_faulty = |info: &NodeInfo| info.is_faulty(&task.service_id, task.spec_version);
-        if service?.volume_node(task.slot).is_some() || filter.reject_reason(home).is_none() && !is_faulty(home) {
+        let is_faulty = |info: &NodeInfo| info.has_repeated_service_failures(&task.service_id, task.spec_version);
+        if service?.node_holding_slot_volumes(task.slot).is_some()
+            || filter.reject_reason(home).is_none() && !is_faulty(home)
+        {
             return None;
         }
         let moving = moving.get_or_init(|| {
             let all = self.demands.view.tasks_of_service(&task.service_id);
-            all.filter(|it| it.is_wanted() && it.is_leaving()).map(|it| it.slot).collect()
+            all.filter(|it| it.is_desired_to_run() && it.is_moving_to_other_node()).map(|it| it.slot).collect()
         });
         if moving.contains(&task.slot) {
             // A move is to that node or to none.
@@ -230,7 +238,8 @@ impl<'a> SchedulingPass<'a> {
             .nodes
             .values()
             .filter(|info| task.has_load_balancers_on(&info.node) && filter.reject_reason(info).is_none());
-        let best = fitting.min_by_key(|info| (is_faulty(info), info.tasks_of(&task.service_id), info.tasks))?;
+        let best =
+            fitting.min_by_key(|info| (is_faulty(info), info.service_task_count(&task.service_id), info.tasks))?;
         Some(best.node.id.clone())
     }
 
@@ -251,9 +260,9 @@ impl<'a> SchedulingPass<'a> {
             }
             set_pending_reason(task, &reason, self.now_ns, &mut self.decision);
         } else if let Some(assigned) = assign_task(task, info, self.now_ns) {
-            info.add(&assigned);
+            info.account_for_task(&assigned);
             self.taken.insert(info.node.id.clone());
-            self.decision.change(update(assigned));
+            self.decision.push_action(update(assigned));
         }
     }
 
@@ -261,22 +270,22 @@ impl<'a> SchedulingPass<'a> {
     fn place_tasks(&mut self, mut tasks: Vec<&Task>, filter: &Filter, followers: Vec<ServiceId>) {
         let Some(first) = tasks.first() else { return };
         let merits = self.hearsay.map(|heard| heard(&first.spec.container.image)).unwrap_or_default();
-        let mut taste = ranking_preferences(&self.demands, first, merits);
+        let mut taste = build_ranking_preferences(&self.demands, first, merits);
         taste.pulls.extend((!followers.is_empty()).then_some(AffinityPreference { services: followers, weight: 1 }));
         let mut queue = rank::NodeQueue::new(first, self.nodes, filter, taste, tasks.len());
         tasks.sort_by(|a, b| (a.slot, &a.id).cmp(&(b.slot, &b.id)));
         let mut reason = None;
         for task in tasks {
-            let Some(info) = queue.next(self.nodes, filter) else {
+            let Some(info) = queue.pop_eligible_node(self.nodes, filter) else {
                 let reason = reason.get_or_insert_with(|| explain_unschedulable(filter, self.nodes.values()));
                 set_pending_reason(task, reason, self.now_ns, &mut self.decision);
                 continue;
             };
             let Some(assigned) = assign_task(task, info, self.now_ns) else { continue };
-            info.add(&assigned);
+            info.account_for_task(&assigned);
             self.taken.insert(info.node.id.clone());
             queue.record_placement(info);
-            self.decision.change(update(assigned));
+            self.decision.push_action(update(assigned));
         }
     }
 }
@@ -284,18 +293,18 @@ impl<'a> SchedulingPass<'a> {
 /// The node on which it has to be. A node that was removed has taken its volumes along.
 fn required_node<'a>(view: &View, service: Option<&'a Service>, task: &'a Task) -> Option<&'a str> {
     let chosen = [&task.node_id, &task.preferred_node].into_iter().map(NodeId::as_str).find(|node| !node.is_empty());
-    let of_volumes = || service?.volume_node(task.slot).filter(|node| view.nodes().contains_key(*node));
+    let of_volumes = || service?.node_holding_slot_volumes(task.slot).filter(|node| view.nodes().contains_key(*node));
     chosen.or_else(of_volumes)
 }
 
-fn ranking_preferences(demands: &AffinityRules<'_>, task: &Task, merits: PlacementHints) -> RankingPreferences {
-    let packed_by = demands.view.uses_binpack(&task.spec).then(|| task.spec.resources.reservations.clone());
+fn build_ranking_preferences(demands: &AffinityRules<'_>, task: &Task, merits: PlacementHints) -> RankingPreferences {
+    let packed_by = demands.view.uses_binpack_placement(&task.spec).then(|| task.spec.resources.reservations.clone());
     RankingPreferences { pulls: demands.preferences_for(task), packed_by, merits }
 }
 
 fn assign_task(task: &Task, info: &NodeInfo, now_ns: i64) -> Option<Task> {
-    let task = task.advanced(TaskState::Assigned, "scheduler assigned task to node", now_ns)?;
-    let assigned_resources = info.available.claim(&task.spec.resources.reservations);
+    let task = task.with_later_state(TaskState::Assigned, "scheduler assigned task to node", now_ns)?;
+    let assigned_resources = info.available.select_generic_resources(&task.spec.resources.reservations);
     Some(Task { node_id: info.node.id.clone(), preferred_node: NodeId::default(), assigned_resources, ..task })
 }
 
@@ -304,13 +313,13 @@ fn set_pending_reason(task: &Task, reason: &str, now_ns: i64, decision: &mut Dec
         return;
     }
     let due = task.meta.updated_at_ns.saturating_add(REASON_REFRESH_INTERVAL_NS);
-    if now_ns < due && strip_details(&task.status.err) == strip_details(reason) {
-        decision.wake(due);
+    if now_ns < due && strip_reason_details(&task.status.err) == strip_reason_details(reason) {
+        decision.schedule_wakeup(due);
         return;
     }
     let mut task = task.clone();
     reason.clone_into(&mut task.status.err);
-    decision.change(update(task));
+    decision.push_action(update(task));
 }
 
 #[cfg(test)]
@@ -331,14 +340,14 @@ mod tests {
         };
         let tasks = [task("old", TaskState::Running, "a"), task("new", TaskState::Pending, "")];
         let (mut view, actions) = (View::default(), nodes.into_iter().chain(tasks).collect());
-        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
         let merits = PlacementHints {
             having: having.iter().map(|id| (*id).into()).collect(),
             busy: Arc::new(busy.iter().map(|(id, quarters)| ((*id).into(), *quarters)).collect()),
         };
         let mut scheduler = Scheduler::with_hints(Arc::new(move |_| merits.clone()));
         for unit in scheduler.decide(&view.clone(), 1, &mut String::new).changes {
-            view.apply(&StoreTransaction { actions: unit, ..StoreTransaction::default() }, 2).unwrap();
+            view.apply_transaction(&StoreTransaction { actions: unit, ..StoreTransaction::default() }, 2).unwrap();
         }
         view.tasks()["new"].node_id.to_string()
     }
@@ -369,7 +378,7 @@ mod tests {
                 })
             }));
             let mut view = View::default();
-            view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+            view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
             View::count_task_scans(|| {
                 assert!(!Scheduler::default().decide(&view, 1, &mut String::new).changes.is_empty())
             })

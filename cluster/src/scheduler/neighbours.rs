@@ -35,10 +35,10 @@ impl<'a> AffinityRules<'a> {
     /// What all services demand.
     pub(super) fn new(view: &'a View) -> Self {
         let of_service = |service: &'a Service| {
-            let rules = constraints::parse_stored(&service.spec.task.placement.constraints);
+            let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
             rules.into_iter().filter(Constraint::is_service_constraint).map(move |rule| (service, rule))
         };
-        let demanding = view.services_in(&ServiceGroup::WithAffinity).filter(|s| !s.pending_delete);
+        let demanding = view.services_in_group(&ServiceGroup::WithAffinity).filter(|s| !s.pending_delete);
         let all = demanding.flat_map(|s| of_service(s)).collect();
         Self { view, all }
     }
@@ -49,7 +49,7 @@ impl<'a> AffinityRules<'a> {
         for rule in own.iter().filter(|rule| rule.is_service_constraint()) {
             let mut wanted = false;
             let mut services = Vec::new();
-            for service in self.services() {
+            for service in self.live_services() {
                 if let Some((is_meant, must_be_there)) = rule.service_affinity(service) {
                     wanted = must_be_there;
                     services.extend(is_meant.then(|| service.id.clone()));
@@ -68,26 +68,26 @@ impl<'a> AffinityRules<'a> {
     }
 
     /// The other services that have to be beside this one, or wish to.
-    pub(super) fn followers(&self, service: &Service) -> Vec<ServiceId> {
+    pub(super) fn services_with_affinity_to(&self, service: &Service) -> Vec<ServiceId> {
         let demanding = self.all.iter().filter(|(_, rule)| rule.service_affinity(service) == Some((true, true)));
         let wishes = |other: &&Service| {
             let mut affinities = other.spec.task.placement.affinities.iter();
             affinities.any(|affinity| affinity.weight > 0 && constraints::matches_service(service, &affinity.service))
         };
-        let all = demanding.map(|(other, _)| *other).chain(self.services().filter(wishes));
+        let all = demanding.map(|(other, _)| *other).chain(self.live_services().filter(wishes));
         all.filter(|other| other.id != service.id).map(|other| other.id.clone()).collect()
     }
 
     /// A task's weighted affinity preferences.
     pub(super) fn preferences_for(&self, task: &Task) -> Vec<AffinityPreference> {
         let pull = |affinity: &crate::model::Affinity| {
-            let meant = self.services().filter(|service| constraints::matches_service(service, &affinity.service));
+            let meant = self.live_services().filter(|service| constraints::matches_service(service, &affinity.service));
             AffinityPreference { services: meant.map(|service| service.id.clone()).collect(), weight: affinity.weight }
         };
         task.spec.placement.affinities.iter().map(pull).collect()
     }
 
-    fn services(&self) -> impl Iterator<Item = &'a Service> {
+    fn live_services(&self) -> impl Iterator<Item = &'a Service> {
         self.view.services().values().map(AsRef::as_ref).filter(|service| !service.pending_delete)
     }
 }

@@ -41,27 +41,27 @@ impl NodeInfo {
     }
 
     /// Whether this version of the service keeps failing there.
-    pub(crate) fn is_faulty(&self, service: &ServiceId, version: u64) -> bool {
+    pub(crate) fn has_repeated_service_failures(&self, service: &ServiceId, version: u64) -> bool {
         self.failures.get(&(service.clone(), version)).is_some_and(|count| *count >= FAILURES_MAX)
     }
 
     /// Whether tasks of one of the services are meant to run there.
-    pub(crate) fn has_any_of(&self, services: &[ServiceId]) -> bool {
-        services.iter().any(|service| self.tasks_of(service) > 0)
+    pub(crate) fn runs_any_service_of(&self, services: &[ServiceId]) -> bool {
+        services.iter().any(|service| self.service_task_count(service) > 0)
     }
 
     /// Tasks of the service that are meant to run there.
-    pub(crate) fn tasks_of(&self, service: &str) -> usize {
+    pub(crate) fn service_task_count(&self, service: &str) -> usize {
         self.by_service.get(service).copied().unwrap_or(0)
     }
 
     /// The same, with those that are to move away.
     pub(crate) fn tasks_including_leaving(&self, service: &str) -> usize {
-        self.tasks_of(service) + self.leaving.get(service).copied().unwrap_or(0)
+        self.service_task_count(service) + self.leaving.get(service).copied().unwrap_or(0)
     }
 
     /// No longer counts a task that will go, whose resources are still in use.
-    pub(crate) fn mark_leaving(&mut self, task: &Task) {
+    pub(crate) fn mark_task_leaving(&mut self, task: &Task) {
         self.tasks = self.tasks.saturating_sub(1);
         if let Some(count) = self.by_service.get_mut(&task.service_id) {
             *count = count.saturating_sub(1);
@@ -72,23 +72,23 @@ impl NodeInfo {
     /// Keeps the room of a task that has ended or is being stopped, for the next in its place.
     pub(super) fn reserve_for_successor(&mut self, task: &Task) {
         if task.state() > TaskState::Running {
-            self.available.reserve(task);
+            self.available.reserve_for_task(task);
             self.host_ports.extend(task.host_ports());
         }
         *self.leaving.entry(task.service_id.clone()).or_default() += 1;
     }
 
     /// Counts a task that is, or is now, on the node.
-    pub(crate) fn add(&mut self, task: &Task) {
+    pub(crate) fn account_for_task(&mut self, task: &Task) {
         if task.state() > TaskState::Running {
             return;
         }
-        self.available.reserve(task);
+        self.available.reserve_for_task(task);
         self.host_ports.extend(task.host_ports());
-        if task.is_wanted() && !task.is_leaving() {
+        if task.is_desired_to_run() && !task.is_moving_to_other_node() {
             self.tasks += 1;
             *self.by_service.entry(task.service_id.clone()).or_default() += 1;
-        } else if task.is_wanted() {
+        } else if task.is_desired_to_run() {
             *self.leaving.entry(task.service_id.clone()).or_default() += 1;
         }
     }
@@ -104,7 +104,7 @@ pub(crate) struct NodeInfoCache {
 
 impl NodeInfoCache {
     /// Marks the nodes that changed since the last call as stale.
-    pub(super) fn apply_changes(&mut self, news: Option<ViewChanges>) {
+    pub(super) fn mark_changed_nodes_stale(&mut self, news: Option<ViewChanges>) {
         self.stale = self.stale.take().zip(news).map(|(mut stale, news)| {
             stale.extend(news.nodes);
             stale
@@ -112,14 +112,14 @@ impl NodeInfoCache {
     }
 
     /// Marks these nodes as stale, because what was counted on them may not get committed.
-    pub(super) fn invalidate(&mut self, nodes: BTreeSet<NodeId>) {
+    pub(super) fn mark_nodes_stale(&mut self, nodes: BTreeSet<NodeId>) {
         if let Some(stale) = &mut self.stale {
             stale.extend(nodes);
         }
     }
 
     /// Recomputes the stale nodes from `view`. Changes to the result last until a node is marked stale again.
-    pub(super) fn refresh(&mut self, view: &View, now_ns: i64) -> &mut BTreeMap<NodeId, NodeInfo> {
+    pub(super) fn refresh_stale_nodes(&mut self, view: &View, now_ns: i64) -> &mut BTreeMap<NodeId, NodeInfo> {
         match self.stale.replace(BTreeSet::new()) {
             None => self.nodes = collect_node_infos(view, now_ns),
             Some(mut stale) => {
@@ -157,10 +157,10 @@ fn compute_node_info(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
     for task in view.tasks_of_node(&node.id) {
         // A global task names its node before it is placed.
         if task.state() >= TaskState::Assigned {
-            info.add(task);
+            info.account_for_task(task);
         }
         // The orchestrator has yet to say whether another follows it.
-        if task.state() > TaskState::Running && task.is_wanted() && task.passes_on_reservation() {
+        if task.state() > TaskState::Running && task.is_desired_to_run() && task.keeps_reservation_for_successor() {
             info.reserve_for_successor(task);
         }
         let failed = matches!(task.state(), TaskState::Failed | TaskState::Rejected);

@@ -10,7 +10,7 @@ use super::PlacementHints;
 use super::filters::Filter;
 use super::neighbours::AffinityPreference;
 use super::nodes::NodeInfo;
-use crate::model::constraints::spread_value;
+use crate::model::constraints::node_spread_attribute;
 use crate::model::{FreeResources, NodeId, Resources, ServiceId, Task};
 
 /// How good a node is, the best lowest: failing, tasks beyond what it is worth, fullness, tasks of the service, tasks.
@@ -55,14 +55,14 @@ struct SpreadBranch {
 
 impl SpreadBranch {
     /// Whether a node with this score may be among the `most` best at the end of `path`.
-    fn may_keep(&self, path: &[String], score: &Score, most: usize) -> bool {
+    fn may_rank_among_best(&self, path: &[String], score: &Score, most: usize) -> bool {
         let end = path.iter().try_fold(self, |branch, value| branch.below.get(value));
         let worst = end.filter(|end| end.nodes.len() >= most).and_then(|end| end.nodes.last());
         worst.is_none_or(|(worst, ..)| score <= worst)
     }
 
     /// Counts a node's tasks, and queues it if it is among the `most` best at the end of `path`.
-    fn add(&mut self, path: &[String], tasks: usize, node: Option<Candidate>, most: usize) {
+    fn add_node(&mut self, path: &[String], tasks: usize, node: Option<Candidate>, most: usize) {
         self.tasks += tasks;
         let Some((value, rest)) = path.split_first() else {
             self.nodes.extend(node);
@@ -73,7 +73,7 @@ impl SpreadBranch {
         };
         let below = self.below.entry(value.clone()).or_default();
         self.order.remove(&(below.tasks, value.clone()));
-        below.add(rest, tasks, node, most);
+        below.add_node(rest, tasks, node, most);
         if !below.is_empty() {
             self.order.insert((below.tasks, value.clone()));
         }
@@ -84,18 +84,18 @@ impl SpreadBranch {
     }
 
     /// The best node of the branch with the fewest tasks.
-    fn best(&self) -> Option<&Candidate> {
-        self.nodes.first().or_else(|| self.below.get(&self.order.first()?.1)?.best())
+    fn best_node(&self) -> Option<&Candidate> {
+        self.nodes.first().or_else(|| self.below.get(&self.order.first()?.1)?.best_node())
     }
 
-    /// Takes [`SpreadBranch::best`] out.
-    fn pop_best(&mut self) -> Option<Candidate> {
+    /// Takes [`SpreadBranch::best_node`] out.
+    fn pop_best_node(&mut self) -> Option<Candidate> {
         if let Some(node) = self.nodes.pop_first() {
             return Some(node);
         }
         let (tasks, value) = self.order.pop_first()?;
         let below = self.below.get_mut(&value)?;
-        let best = below.pop_best();
+        let best = below.pop_best_node();
         if !below.is_empty() {
             self.order.insert((tasks, value));
         }
@@ -110,13 +110,13 @@ impl SpreadBranch {
         };
         let below = self.below.get(value)?;
         match self.order.iter().find(|(_, other)| other != value) {
-            Some((tasks, other)) if tasks + 1 < below.tasks => self.below.get(other)?.best(),
+            Some((tasks, other)) if tasks + 1 < below.tasks => self.below.get(other)?.best_node(),
             _ => below.find_better_node(rest, own),
         }
     }
 
     /// Tasks of the service in each branch on the way.
-    fn task_counts_along(&self, path: &[String]) -> Vec<usize> {
+    fn task_counts_along_path(&self, path: &[String]) -> Vec<usize> {
         let mut branch = Some(self);
         let mut step = |value: &String| {
             branch = branch?.below.get(value);
@@ -138,32 +138,33 @@ impl<'a> NodeQueue<'a> {
     ) -> Self {
         let mut queue = Self { task, taste, root: SpreadBranch::default() };
         for info in nodes.values() {
-            let (path, own) = (queue.spread_path(info), info.tasks_of(&task.service_id));
-            let score = queue.score(info, own, 0);
-            let is_fit = queue.root.may_keep(&path, &score, tasks) && filter.reject_reason(info).is_none();
-            let candidate = is_fit.then(|| queue.with_score(info, score));
-            queue.root.add(&path, own, candidate, tasks);
+            let (path, own) = (queue.spread_preference_values(info), info.service_task_count(&task.service_id));
+            let score = queue.score_node(info, own, 0);
+            let is_fit = queue.root.may_rank_among_best(&path, &score, tasks) && filter.reject_reason(info).is_none();
+            let candidate = is_fit.then(|| queue.candidate_with_score(info, score));
+            queue.root.add_node(&path, own, candidate, tasks);
         }
         queue
     }
 
     /// The node's value of each preference.
-    fn spread_path(&self, info: &NodeInfo) -> Vec<String> {
+    fn spread_preference_values(&self, info: &NodeInfo) -> Vec<String> {
         let levels = self.task.spec.placement.spread.iter();
-        levels.filter_map(|level| spread_value(&info.node, level).map(str::to_owned)).collect()
+        levels.filter_map(|level| node_spread_attribute(&info.node, level).map(str::to_owned)).collect()
     }
 
     /// The node as it would be without so many of its tasks of the group.
-    fn candidate(&self, info: &NodeInfo, fewer: usize) -> Candidate {
-        let tasks = info.tasks_of(&self.task.service_id).saturating_sub(fewer);
-        self.with_score(info, self.score(info, tasks, fewer))
+    fn build_candidate(&self, info: &NodeInfo, fewer: usize) -> Candidate {
+        let tasks = info.service_task_count(&self.task.service_id).saturating_sub(fewer);
+        self.candidate_with_score(info, self.score_node(info, tasks, fewer))
     }
 
     /// Of the node with so many `tasks` of the group, which are so many `fewer` than it has.
-    fn score(&self, info: &NodeInfo, tasks: usize, fewer: usize) -> Score {
+    fn score_node(&self, info: &NodeInfo, tasks: usize, fewer: usize) -> Score {
         let own = &self.task.service_id;
-        let faulty = info.is_faulty(own, self.task.spec_version);
-        let is_there = |service: &ServiceId| if service == own { tasks > 0 } else { info.tasks_of(service) > 0 };
+        let faulty = info.has_repeated_service_failures(own, self.task.spec_version);
+        let is_there =
+            |service: &ServiceId| if service == own { tasks > 0 } else { info.service_task_count(service) > 0 };
         let pulls = self.taste.pulls.iter().filter(|pull| pull.services.iter().any(is_there));
         let pull: i64 = pulls.map(|pull| pull.weight).sum();
         match &self.taste.packed_by {
@@ -184,20 +185,20 @@ impl<'a> NodeQueue<'a> {
         }
     }
 
-    fn with_score(&self, info: &NodeInfo, score: Score) -> Candidate {
+    fn candidate_with_score(&self, info: &NodeInfo, score: Score) -> Candidate {
         let (id, merits) = (&info.node.id, &self.taste.merits);
         let ease = (!merits.having.contains(id), merits.busy.get(id).copied().unwrap_or(0));
         (score, ease, id.clone())
     }
 
     /// The best node left; it is out of the queue until [`NodeQueue::record_placement`].
-    pub(super) fn next<'n>(
+    pub(super) fn pop_eligible_node<'n>(
         &mut self,
         nodes: &'n mut BTreeMap<NodeId, NodeInfo>,
         filter: &Filter,
     ) -> Option<&'n mut NodeInfo> {
         loop {
-            let (.., id) = self.root.pop_best()?;
+            let (.., id) = self.root.pop_best_node()?;
             if nodes.get(&id).is_some_and(|info| filter.reject_reason(info).is_none()) {
                 return nodes.get_mut(&id);
             }
@@ -206,21 +207,21 @@ impl<'a> NodeQueue<'a> {
 
     /// Counts a task just placed on `info` and queues the node again.
     pub(super) fn record_placement(&mut self, info: &NodeInfo) {
-        let candidate = self.candidate(info, 0);
+        let candidate = self.build_candidate(info, 0);
         // It evicts no other candidate, since it may turn out to be full.
-        self.root.add(&self.spread_path(info), 1, Some(candidate), usize::MAX);
+        self.root.add_node(&self.spread_preference_values(info), 1, Some(candidate), usize::MAX);
     }
 
     /// Where a new task would go.
-    pub(super) fn best(&self) -> Option<NodeId> {
-        self.root.best().map(|(.., id)| id.clone())
+    pub(super) fn best_node(&self) -> Option<NodeId> {
+        self.root.best_node().map(|(.., id)| id.clone())
     }
 
     /// Where one of the node's tasks would be better off, and how badly it stands now.
     pub(super) fn find_better_node(&self, info: &NodeInfo) -> Option<(Imbalance, NodeId)> {
-        let path = self.spread_path(info);
-        let own = self.candidate(info, 1);
+        let path = self.spread_preference_values(info);
+        let own = self.build_candidate(info, 1);
         let (.., to) = self.root.find_better_node(&path, &own)?;
-        Some(((self.root.task_counts_along(&path), own.0), to.clone()))
+        Some(((self.root.task_counts_along_path(&path), own.0), to.clone()))
     }
 }

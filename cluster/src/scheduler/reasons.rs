@@ -33,7 +33,7 @@ pub(super) fn explain_unschedulable<'n>(filter: &Filter, nodes: impl IntoIterato
 }
 
 /// A reason without what changes with every task that comes or goes: the brackets within its brackets.
-pub(super) fn strip_details(reason: &str) -> String {
+pub(super) fn strip_reason_details(reason: &str) -> String {
     let mut depth = 0_i32;
     let is_outside = |c: &char| {
         let before = depth;
@@ -96,7 +96,7 @@ fn unavailability_label(node: &Node) -> &'static str {
         _ if node.is_down() => "down",
         NodeAvailability::Drain => "drained",
         NodeAvailability::Pause => "paused",
-        NodeAvailability::Active if node.cannot_write() => "unable to write",
+        NodeAvailability::Active if node.has_disk_error() => "unable to write",
         NodeAvailability::Active => "not heard of",
     }
 }
@@ -105,8 +105,8 @@ fn unavailability_label(node: &Node) -> &'static str {
 fn describe_shortages(filter: &Filter, nodes: &[&NodeInfo]) -> String {
     let mut most: BTreeMap<ResourceKind, (i64, i64, &NodeInfo)> = BTreeMap::new();
     for info in nodes {
-        for (kind, needed) in info.available.shortages(&filter.reserved) {
-            let free = info.available.amount(&kind);
+        for (kind, needed) in info.available.find_resource_shortages(&filter.reserved) {
+            let free = info.available.free_amount(&kind);
             let best = most.entry(kind).or_insert((needed, free, info));
             if free > best.1 {
                 *best = (needed, free, info);
@@ -145,6 +145,6 @@ mod tests {
     #[test]
     fn an_outline_has_no_details() {
         let reason = "no suitable node (constraints on 2 nodes (zone in (a, b) on 2); 1 node down)";
-        assert_eq!(strip_details(reason), "no suitable node (constraints on 2 nodes ; 1 node down)");
+        assert_eq!(strip_reason_details(reason), "no suitable node (constraints on 2 nodes ; 1 node down)");
     }
 }

@@ -14,7 +14,7 @@ use super::filters::Filter;
 use super::neighbours::AffinityRules;
 use super::nodes::{NodeInfo, collect_node_infos};
 use super::rank::NodeQueue;
-use super::{PlacementHints, ranking_preferences};
+use super::{PlacementHints, build_ranking_preferences};
 use crate::model::{MONITOR_DEFAULT_NS, Mode, NodeId, Phase, Rebalance, Service, Task, TaskSlot};
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{ServiceGroup, TRANSACTION_ACTIONS_MAX, View, update};
@@ -34,9 +34,9 @@ impl Reconciler for Rebalancer {
     fn decide(&mut self, view: &View, now_ns: i64, _: IdSource<'_>) -> Decision {
         let mut decision = Decision::default();
         let mut nodes = None;
-        for service in view.services_in(&ServiceGroup::Rebalanced).filter(|service| !service.pending_delete) {
-            if let Some(last) = service.rebalance.and_then(|last| clamp_to_now(last, now_ns)) {
-                decision.change(update(Service { rebalance: Some(last), ..Service::clone(service) }));
+        for service in view.services_in_group(&ServiceGroup::Rebalanced).filter(|service| !service.pending_delete) {
+            if let Some(last) = service.rebalance.and_then(|last| clamp_request_timestamps(last, now_ns)) {
+                decision.push_action(update(Service { rebalance: Some(last), ..Service::clone(service) }));
                 continue;
             }
             let Some(request) = current_request(service, now_ns, &mut decision) else { continue };
@@ -48,7 +48,7 @@ impl Reconciler for Rebalancer {
                 // End the request, or its client would wait until a user resolves the paused update.
                 Phase::Paused if service.rebalance == Some(request) => {
                     let over = Rebalance { completed_at_ns: now_ns, ..request };
-                    decision.change(update(Service { rebalance: Some(over), ..Service::clone(service) }));
+                    decision.push_action(update(Service { rebalance: Some(over), ..Service::clone(service) }));
                 }
                 // An update places its tasks anew anyway.
                 Phase::Paused | Phase::Active { .. } => {}
@@ -60,7 +60,7 @@ impl Reconciler for Rebalancer {
 
 /// The request with future timestamps clamped to `now_ns`; `None` if it has none. Tasks moved for a request dated in
 /// the future would look older than it, and would not be monitored.
-fn clamp_to_now(last: Rebalance, now_ns: i64) -> Option<Rebalance> {
+fn clamp_request_timestamps(last: Rebalance, now_ns: i64) -> Option<Rebalance> {
     let (requested_at_ns, completed_at_ns) = (last.requested_at_ns.min(now_ns), last.completed_at_ns.min(now_ns));
     let now = Rebalance { requested_at_ns, completed_at_ns, ..last };
     (now != last).then_some(now)
@@ -72,27 +72,27 @@ fn current_request(service: &Service, now_ns: i64, decision: &mut Decision) -> O
     if last.requested_at_ns > last.completed_at_ns {
         return Some(last);
     }
-    if !service.spec.rebalance || !may_move(service) {
+    if !service.spec.rebalance || !may_move_tasks(service) {
         return None;
     }
     let due = last.completed_at_ns.saturating_add(REBALANCE_INTERVAL_NS);
     if now_ns < due {
-        decision.wake(due);
+        decision.schedule_wakeup(due);
         return None;
     }
     let parallelism = service.spec.rebalance_parallelism.max(1);
     Some(Rebalance { requested_at_ns: now_ns, parallelism, ..Rebalance::default() })
 }
 
-fn may_move(service: &Service) -> bool {
-    matches!(service.spec.mode, Mode::Replicated(_)) && !service.spec.task.never_overlaps()
+fn may_move_tasks(service: &Service) -> bool {
+    matches!(service.spec.mode, Mode::Replicated(_)) && !service.spec.task.requires_stop_before_replacement()
 }
 
 /// Until when those tasks are watched that have just come, or come back after a failure; nanoseconds since the epoch.
-fn monitor_deadlines(view: &View, service: &Service, request: &Rebalance, now_ns: i64) -> Vec<i64> {
+fn task_monitor_deadlines(view: &View, service: &Service, request: &Rebalance, now_ns: i64) -> Vec<i64> {
     let monitor = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
     let is_new = |task: &Task| task.meta.created_at_ns >= request.requested_at_ns || task.failures > 0;
-    let tasks = view.tasks_of_service(&service.id).filter(|task| task.is_up() && is_new(task));
+    let tasks = view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired() && is_new(task));
     let times = tasks.map(|task| task.status.running_at_ns).filter(|since| *since <= now_ns);
     times.map(|since| since.saturating_add(monitor)).filter(|until| *until > now_ns).collect()
 }
@@ -106,31 +106,33 @@ fn advance_rebalance(
     now_ns: i64,
     decision: &mut Decision,
 ) {
-    let (mut staying, moving) = partition_tasks(view, service, &request);
+    let (mut staying, moving) = partition_staying_and_moving(view, service, &request);
     for task in moving.iter().filter(|(_, has_arrived)| !has_arrived) {
-        count_at_destination(nodes, task.0);
+        count_task_at_destination(nodes, task.0);
     }
-    let mut watched = monitor_deadlines(view, service, &request, now_ns);
+    let mut watched = task_monitor_deadlines(view, service, &request, now_ns);
     let tasks = view.tasks_of_service(&service.id).map(AsRef::as_ref);
-    if !may_move(service) || Task::should_stop_rebalance(tasks, request.requested_at_ns) {
+    if !may_move_tasks(service) || Task::should_stop_rebalance(tasks, request.requested_at_ns) {
         staying.clear();
         watched.clear();
     }
-    watched.iter().for_each(|until| decision.wake(*until));
+    watched.iter().for_each(|until| decision.schedule_wakeup(*until));
     let mut marked = Vec::new();
     let limit = usize::try_from(request.parallelism).unwrap_or(usize::MAX).clamp(1, TRANSACTION_ACTIONS_MAX - 1);
     while moving.len() + watched.len() + marked.len() < limit {
-        let Some((task, to)) = take_worst_placed(view, service, &mut staying, nodes) else { break };
+        let Some((task, to)) = take_worst_placed_task(view, service, &mut staying, nodes) else { break };
         let marked_task = Task { preferred_node: to, ..task.clone() };
         if let Some(info) = nodes.get_mut(&task.node_id) {
-            info.mark_leaving(task);
+            info.mark_task_leaving(task);
         }
-        count_at_destination(nodes, &marked_task);
+        count_task_at_destination(nodes, &marked_task);
         marked.push(marked_task);
     }
     let is_over = moving.is_empty() && watched.is_empty() && marked.is_empty();
     let has_stayed = |task: &&Arc<Task>| {
-        task.is_up() && task.preferred_node == task.node_id && task.meta.updated_at_ns >= request.requested_at_ns
+        task.is_running_as_desired()
+            && task.preferred_node == task.node_id
+            && task.meta.updated_at_ns >= request.requested_at_ns
     };
     let stayed = if is_over { view.tasks_of_service(&service.id).filter(has_stayed).count() } else { 0 };
     let begun = Rebalance {
@@ -151,18 +153,23 @@ fn advance_rebalance(
 type ByNode<'a> = BTreeMap<&'a NodeId, Vec<&'a Task>>;
 
 /// The tasks that may still move, and those that do, each with whether the one that takes its place has its node.
-fn partition_tasks<'a>(view: &'a View, service: &Service, request: &Rebalance) -> (ByNode<'a>, Vec<(&'a Task, bool)>) {
+fn partition_staying_and_moving<'a>(
+    view: &'a View,
+    service: &Service,
+    request: &Rebalance,
+) -> (ByNode<'a>, Vec<(&'a Task, bool)>) {
     let mut places: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
-    for task in view.tasks_of_service(&service.id).filter(|task| task.is_wanted()) {
+    for task in view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()) {
         places.entry(task.task_slot()).or_default().push(task);
     }
     let mut staying = ByNode::new();
     let mut moving = Vec::new();
     for tasks in places.into_values() {
-        if let Some(task) = tasks.iter().find(|task| task.is_leaving()) {
-            moving.push((*task, tasks.iter().any(|other| !other.is_leaving() && !other.node_id.is_empty())));
+        if let Some(task) = tasks.iter().find(|task| task.is_moving_to_other_node()) {
+            moving
+                .push((*task, tasks.iter().any(|other| !other.is_moving_to_other_node() && !other.node_id.is_empty())));
         } else if let [task] = tasks[..]
-            && task.is_up()
+            && task.is_running_as_desired()
             && task.meta.created_at_ns < request.requested_at_ns
             // One that was marked since has tried to move.
             && (task.preferred_node.is_empty() || task.meta.updated_at_ns < request.requested_at_ns)
@@ -174,14 +181,14 @@ fn partition_tasks<'a>(view: &'a View, service: &Service, request: &Rebalance) -
 }
 
 /// Counts a task where it will be.
-fn count_at_destination(nodes: &mut BTreeMap<NodeId, NodeInfo>, task: &Task) {
+fn count_task_at_destination(nodes: &mut BTreeMap<NodeId, NodeInfo>, task: &Task) {
     if let Some(info) = nodes.get_mut(&task.preferred_node) {
-        info.add(&Task { node_id: task.preferred_node.clone(), ..task.clone() });
+        info.account_for_task(&Task { node_id: task.preferred_node.clone(), ..task.clone() });
     }
 }
 
 /// The task that stands worst, taken out of those that stay, and the node where it would be better off.
-fn take_worst_placed<'a>(
+fn take_worst_placed_task<'a>(
     view: &View,
     service: &Service,
     staying: &mut ByNode<'a>,
@@ -196,19 +203,20 @@ fn take_worst_placed<'a>(
         &model,
         nodes,
         &filter,
-        ranking_preferences(&demands, &model, PlacementHints::default()),
+        build_ranking_preferences(&demands, &model, PlacementHints::default()),
         nodes.len(),
     );
-    let followers = demands.followers(service);
+    let followers = demands.services_with_affinity_to(service);
     let unhappy = staying.keys().filter_map(|from| {
         let info = nodes.get(*from)?;
         // Moving it would strand the services with affinity to it, and it would move away again once they had followed.
-        let is_held = info.tasks_of(&service.id) == 1 && info.has_any_of(&followers);
+        let is_held = info.service_task_count(&service.id) == 1 && info.runs_any_service_of(&followers);
         let (plight, to) = queue.find_better_node(info).filter(|_| !is_held)?;
         Some((plight, *from, to))
     });
     let estranged = staying.keys().find(|from| nodes.get(**from).is_some_and(|info| filter.violates_affinity(info)));
-    let (from, to) = estranged.copied().zip(queue.best()).or_else(|| unhappy.max().map(|(_, from, to)| (from, to)))?;
+    let (from, to) =
+        estranged.copied().zip(queue.best_node()).or_else(|| unhappy.max().map(|(_, from, to)| (from, to)))?;
     let tasks = staying.get_mut(from)?;
     let task = tasks.pop()?;
     if tasks.is_empty() {

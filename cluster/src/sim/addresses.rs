@@ -27,7 +27,7 @@ fn tasks_leave_a_place_for_their_nodes_balancers() {
     // Gateway, virtual address, balancer, and three tasks.
     assert_eq!(world.up("s").len(), 3);
     assert!(world.view.nodes()["node0"].attachments.iter().any(|a| a.network_id == *"tiny"));
-    let waiting: Vec<_> = world.view.tasks_of_service("s").filter(|task| !task.is_up()).collect();
+    let waiting: Vec<_> = world.view.tasks_of_service("s").filter(|task| !task.is_running_as_desired()).collect();
     assert_eq!(waiting.len(), 1);
     assert!(waiting[0].status.err.starts_with("no free address in 10.9.0.0/29"), "{}", waiting[0].status.err);
 }
@@ -122,7 +122,7 @@ fn who_waits_for_a_full_subnet_takes_no_address_from_a_task_that_is_replaced() {
     }
     world.update_service("db", |spec| spec.task.force_update += 1).unwrap();
     world.ticks(20);
-    let failed = world.up("db")[0].advanced(TaskState::Failed, "failed", world.now_ns()).unwrap();
+    let failed = world.up("db")[0].with_later_state(TaskState::Failed, "failed", world.now_ns()).unwrap();
     world.commit(vec![update(failed)]);
     let early = Allocator::default().decide(&world.view, world.now_ns(), &mut String::new);
     assert!(early.changes.is_empty(), "before the orchestrator has made the next task: {:?}", early.changes);
@@ -163,7 +163,8 @@ fn a_node_that_is_not_on_a_full_subnet_holds_up_no_restart() {
     for count in 1..=3 {
         let mut world = full_with_a_new_node(1);
         let failing = world.up("s").into_iter().take(count);
-        let failed = failing.map(|task| update(task.advanced(TaskState::Failed, "failed", world.now_ns()).unwrap()));
+        let failed =
+            failing.map(|task| update(task.with_later_state(TaskState::Failed, "failed", world.now_ns()).unwrap()));
         let failed = failed.collect();
         world.commit(failed);
         // The scheduler may well be the slowest. With its last task, the node's balancer goes.
@@ -214,7 +215,7 @@ fn on_a_full_subnet_a_task_leaves_the_node_where_it_keeps_failing() {
     let mut world = full_on_two_nodes_of_three();
     world.machines["node0"].set_fate("x", Fate::FailsToStart);
     let task = world.up("s").into_iter().find(|task| task.node_id == *"node0").unwrap();
-    let failed = task.advanced(TaskState::Failed, "failed", world.now_ns()).unwrap();
+    let failed = task.with_later_state(TaskState::Failed, "failed", world.now_ns()).unwrap();
     world.commit(vec![update(failed)]);
     world.ticks(200);
     assert_eq!(world.up("s").iter().filter(|task| task.node_id == *"node1").count(), 6);

@@ -144,7 +144,7 @@ fn back_off_does_not_keep_a_task_from_using_up_its_attempts() {
         Some(crate::model::RestartPolicy { max_attempts: 5, window_ns: 60 * SECOND, ..Default::default() });
     world.add_service("s", spec).unwrap();
     world.ticks(400);
-    assert!(world.view.tasks_of_service("s").all(|task| !task.is_wanted()));
+    assert!(world.view.tasks_of_service("s").all(|task| !task.is_desired_to_run()));
 }
 
 #[test]

@@ -167,7 +167,7 @@ fn runs_that_keep_failing_do_not_pile_up() {
     until_second(&mut world, 30);
     world.add_service("c", spec).unwrap();
     world.ticks(5 * 60);
-    let wanted: Vec<_> = world.view.tasks_of_service("c").filter(|task| task.is_wanted()).collect();
+    let wanted: Vec<_> = world.view.tasks_of_service("c").filter(|task| task.is_desired_to_run()).collect();
     assert!(wanted.iter().all(|task| task.job_iteration == iteration(&world)), "{wanted:#?}");
     assert!(!states(&world).contains(&TaskState::Missed));
 }
@@ -191,7 +191,7 @@ fn a_run_that_is_lost_with_its_node_has_failed() {
     world.ticks(10);
     world.cut("node0");
     world.ticks(10);
-    let runs = crate::control::runs(&world.view, &world.view.services()["c"]);
+    let runs = crate::control::list_job_runs(&world.view, &world.view.services()["c"]);
     assert_eq!((runs[0].state(), runs[0].err.as_str()), (TaskState::Failed, "its node was lost"));
 }
 
@@ -205,8 +205,8 @@ fn runs_that_wait_for_another_service_are_missed_and_do_not_pile_up() {
         .add_service("c", order::after(every_minute("x", Overlap::Allow), "db", DependencyCondition::Healthy))
         .unwrap();
     world.ticks(3 * 60);
-    assert_eq!(world.view.tasks_of_service("c").filter(|task| task.is_wanted()).count(), 1);
-    let runs = crate::control::runs(&world.view, &world.view.services()["c"]);
+    assert_eq!(world.view.tasks_of_service("c").filter(|task| task.is_desired_to_run()).count(), 1);
+    let runs = crate::control::list_job_runs(&world.view, &world.view.services()["c"]);
     assert!(runs[1].state() == TaskState::Missed && runs[1].err.contains("db"), "{runs:?}");
 }
 

@@ -134,7 +134,7 @@ fn a_drain_that_is_taken_back_leaves_no_task_waiting() {
     world.ticks(6);
     world.set_availability("node0", NodeAvailability::Active).unwrap();
     world.ticks(6);
-    assert_eq!(world.view.tasks_of_service("s").filter(|task| task.is_wanted()).count(), 2);
+    assert_eq!(world.view.tasks_of_service("s").filter(|task| task.is_desired_to_run()).count(), 2);
     assert_eq!(world.running(), before);
 }
 

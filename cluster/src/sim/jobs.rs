@@ -102,7 +102,7 @@ fn a_lost_task_is_made_elsewhere_and_a_completed_one_stays_done() {
     // The lost node has ended its task well meanwhile, and tells it: the other one is for nothing.
     world.machines["node0"].with(&lost.id, |container| container.running = false);
     let now = world.now_ns();
-    let told = world.view.tasks()[&lost.id].advanced(TaskState::Complete, "finished", now).unwrap();
+    let told = world.view.tasks()[&lost.id].with_later_state(TaskState::Complete, "finished", now).unwrap();
     world.commit(vec![update(told)]);
     world.heal("node0");
     world.ticks(6);

@@ -13,17 +13,17 @@ use super::{Machine, SECOND, World, on_network, replicated};
 use crate::api::control_server::Control;
 use crate::api::{CreateNetworkRequest, SplicedAssignments};
 use crate::dispatcher::assignments::SentAssignments;
-use crate::dispatcher::status::Reports;
+use crate::dispatcher::status::TaskStatusQueue;
 use crate::dispatcher::tables::{AffectedNodes, Directory};
 use crate::env::Chance;
 use crate::model::{Annotations, NetworkSpec, NodeId, TaskId, TaskState, TaskStatus};
-use crate::store::{ChangedObjects, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View, batch_units};
+use crate::store::{ChangedObjects, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View, batch_into_transactions};
 
 /// The world.
 pub struct Large {
     /// What it is made of.
     pub world: World,
-    reports: Reports,
+    reports: TaskStatusQueue,
     directory: Directory,
     /// By node that is in touch: what it has been sent.
     sent: BTreeMap<NodeId, SentAssignments>,
@@ -52,7 +52,7 @@ impl Large {
         let world = World::new(nodes, 1);
         let mut large = Self {
             world,
-            reports: Reports::default(),
+            reports: TaskStatusQueue::default(),
             directory: Directory::default(),
             sent: BTreeMap::new(),
             traffic: Traffic::default(),
@@ -100,7 +100,7 @@ impl Large {
             world.view = world.store.view();
             let chance = world.chance.clone();
             let decision = brain.decide(&world.view, world.now_ns(), &mut || chance.id());
-            for TransactionBatch { actions, .. } in batch_units(decision.changes, TRANSACTION_ACTIONS_MAX) {
+            for TransactionBatch { actions, .. } in batch_into_transactions(decision.changes, TRANSACTION_ACTIONS_MAX) {
                 world.commit(actions);
             }
         }
@@ -111,7 +111,7 @@ impl Large {
     fn nodes_act(&mut self) {
         let view = self.world.store.view();
         let before = std::mem::replace(&mut self.acted_on, view.clone());
-        let changed = view.changed_since(before.version()).unwrap_or_else(|| ChangedObjects::all(&view));
+        let changed = view.objects_changed_since(before.version()).unwrap_or_else(|| ChangedObjects::all(&view));
         let node = |id: &TaskId| view.tasks().get(id).or(before.tasks().get(id)).map(|task| task.node_id.clone());
         let touched = changed.tasks.into_iter().filter_map(|id| Some((node(&id)?, id)));
         let now_ns = self.world.now_ns();
@@ -130,8 +130,8 @@ impl Large {
 
     /// The leader commits what is new of what nodes say of their tasks.
     fn report(&self, reports: impl IntoIterator<Item = (TaskId, TaskStatus)>) {
-        let committed = self.reports.add(reports);
-        let flushed = self.reports.flush(self.world.store.as_ref(), &self.world.clock).now_or_never();
+        let committed = self.reports.enqueue_reports(reports);
+        let flushed = self.reports.commit_pending_reports(self.world.store.as_ref(), &self.world.clock).now_or_never();
         assert!(flushed.is_some(), "the store waits");
         assert!(matches!(committed.now_or_never(), Some(Ok(Ok(())))), "the reports are not committed");
     }
@@ -156,7 +156,7 @@ impl Large {
     /// The leader sends every reachable node what is new for it.
     fn tell(&mut self) {
         let view = self.world.store.view();
-        let nodes: Vec<NodeId> = match self.directory.advance(view.clone()) {
+        let nodes: Vec<NodeId> = match self.directory.advance_to_view(view.clone()) {
             AffectedNodes::All => view.nodes().keys().cloned().collect(),
             AffectedNodes::Nodes(nodes) => nodes.into_iter().collect(),
         };
@@ -165,7 +165,7 @@ impl Large {
             |node: &NodeId| view.nodes().contains_key(node) && !self.world.cut_off.contains(node.as_str());
         for node in nodes.into_iter().filter(is_in_touch) {
             let sent = self.sent.entry(node.clone()).or_default();
-            while let Some(parcel) = sent.advance(&tables, &node) {
+            while let Some(parcel) = sent.compute_next_update(&tables, &node) {
                 // Written out, as it is for the node's connection.
                 self.traffic.bytes += std::hint::black_box(SplicedAssignments::from(parcel).encode_to_vec()).len();
                 self.traffic.messages += 1;

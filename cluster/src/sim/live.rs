@@ -453,9 +453,9 @@ async fn a_manager_that_a_node_would_rather_use_has_to_reach_the_leader_first() 
                 ["127.0.0.1:1".to_owned(), good.clone()].map(|addr| ManagerPeer { addr, ..ManagerPeer::default() });
             let known = vec![used.clone()];
             let managers = Managers::new(peers.clone(), &name, known, Timing::default(), clock.clone());
-            managers.set(vec![used, good]);
-            if managers.try_return_to_preferred(session).await {
-                return !managers.try_return_to_preferred(session).await;
+            managers.set_managers(vec![used, good]);
+            if managers.try_use_preferred_manager(session).await {
+                return !managers.try_use_preferred_manager(session).await;
             }
         }
         false
@@ -618,10 +618,10 @@ async fn an_abandoned_follower_leaves_nothing_on_the_manager_and_on_the_worker()
         lines(&mut stream, 4).await;
         // From now on they are silent.
         swarm.until_machines("both are followed", |machines| machines["node0"].readers() == 2).await;
-        assert_eq!(logs.subscriptions(), 1);
+        assert_eq!(logs.subscription_count(), 1);
         drop(stream);
         swarm.until_machines("nobody reads", |machines| machines["node0"].readers() == 0).await;
-        assert_eq!(logs.subscriptions(), 0);
+        assert_eq!(logs.subscription_count(), 0);
     }
 }
 
@@ -648,7 +648,7 @@ async fn a_node_that_takes_no_orders_begins_anew_without_those_that_nobody_reads
 
 async fn until_subscribed(logs: &LogBroker, enough: impl Fn(usize) -> bool) {
     let reached = async {
-        while !enough(logs.subscriptions()) {
+        while !enough(logs.subscription_count()) {
             tokio::task::yield_now().await;
         }
     };
@@ -695,7 +695,8 @@ async fn nodes_tell_what_tasks_use_as_long_as_somebody_looks() {
     swarm.add_service("s", replicated(3, "x")).await;
     swarm.until("they run", |view| up(view, "s") == 3).await;
     let look = swarm.leader.as_ref().unwrap().looks.subscribe();
-    let measured = || look.latest().values().flat_map(BTreeMap::values).filter(|usage| usage.memory_bytes > 0).count();
+    let measured =
+        || look.latest_reports().values().flat_map(BTreeMap::values).filter(|usage| usage.memory_bytes > 0).count();
     swarm.until_machines("all are measured", |_| measured() == 3).await;
 }
 

@@ -350,7 +350,7 @@ impl Controller for MachineController {
         self.machine.with(&self.task.id, |found| {
             let changed = blobs.iter().zip(&found.blobs).map(|(new, old)| new.data != old.data);
             let changed = references.iter().zip(blobs).zip(changed).filter(|(_, changed)| *changed);
-            let signals = changed.filter_map(|((reference, new), _)| reference.signal(new));
+            let signals = changed.filter_map(|((reference, new), _)| reference.reload_signal(new));
             found.signals.extend(signals.map(str::to_owned));
             found.blobs = blobs.to_vec();
         });

@@ -13,7 +13,8 @@ pub(super) fn after(mut spec: ServiceSpec, service: &str, condition: DependencyC
 
 /// What the tasks of a service wait for.
 fn reasons(world: &World, service: &str) -> Vec<String> {
-    let tasks = world.view.tasks_of_service(service).filter(|task| task.is_wanted() && !task.is_up());
+    let tasks =
+        world.view.tasks_of_service(service).filter(|task| task.is_desired_to_run() && !task.is_running_as_desired());
     tasks.map(|task| format!("{:?}: {}", task.state(), task.waits_for)).collect()
 }
 

@@ -340,7 +340,11 @@ fn as_few_tasks_move_as_have_to_and_none_is_missed_meanwhile() {
     for _ in 0..20 {
         world.tick();
         least = least.min(world.up("s").len());
-        let moving = world.view.tasks_of_service("s").filter(|task| task.is_leaving() && task.is_up()).count();
+        let moving = world
+            .view
+            .tasks_of_service("s")
+            .filter(|task| task.is_moving_to_other_node() && task.is_running_as_desired())
+            .count();
         assert!(moving <= 2, "{moving} at once");
     }
     assert_eq!(least, 9);
@@ -395,7 +399,7 @@ fn a_move_that_fails_leaves_the_task_onlyit_is() {
     world.rebalance("s", 1).unwrap();
     // It is decided that one moves; then the other node has no room.
     world.brains();
-    assert_eq!(world.view.tasks_of_service("s").filter(|task| task.is_leaving()).count(), 1);
+    assert_eq!(world.view.tasks_of_service("s").filter(|task| task.is_moving_to_other_node()).count(), 1);
     world.change_node("node1", |node| {
         node.description.get_or_insert_default().resources.get_or_insert_default().memory_bytes = 1;
     });
@@ -434,8 +438,13 @@ fn a_service_that_wants_it_is_kept_even() {
     let mut most = [0, 0];
     for _ in 0..310 {
         world.tick();
-        let moving =
-            |name: &str| world.view.tasks_of_service(name).filter(|task| task.is_leaving() && task.is_up()).count();
+        let moving = |name: &str| {
+            world
+                .view
+                .tasks_of_service(name)
+                .filter(|task| task.is_moving_to_other_node() && task.is_running_as_desired())
+                .count()
+        };
         most = [most[0].max(moving("s")), most[1].max(moving("faster"))];
     }
     assert!(on(&world, "s").into_values().eq([2, 2]) && on(&world, "faster").into_values().eq([2, 2]));
@@ -476,7 +485,7 @@ fn no_more_tasks_move_once_one_has_died_where_it_went() {
     }
     world.ticks(3);
     let mut moved = world.up("s").into_iter().find(|task| task.node_id == "node1").unwrap().clone();
-    moved = moved.advanced(TaskState::Failed, "exit 1", world.now_ns()).unwrap();
+    moved = moved.with_later_state(TaskState::Failed, "exit 1", world.now_ns()).unwrap();
     world.commit(vec![update(moved)]);
     world.ticks(30);
     assert_eq!((is_rebalanced(&world, "s"), on(&world, "s")["node0"]), (Some(1), 5));
@@ -590,7 +599,7 @@ fn who_waits_takes_no_room_from_a_task_that_has_crashed() {
             world.add_service(name, spec).unwrap();
             world.ticks(6);
         }
-        let failed = world.up("db")[0].advanced(TaskState::Failed, "failed", world.now_ns()).unwrap();
+        let failed = world.up("db")[0].with_later_state(TaskState::Failed, "failed", world.now_ns()).unwrap();
         world.commit(vec![update(failed)]);
         // The scheduler may well be quicker than the orchestrator, and than the allocator.
         let brains: [&mut dyn Reconciler; 3] =

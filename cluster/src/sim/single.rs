@@ -55,7 +55,7 @@ fn another_one_is_started_once_the_lost_node_has_surely_stopped_its_own() {
     let home = world.up("s")[0].node_id.to_string();
     world.cut(&home);
     (0..10).for_each(|_| slots.tick(&mut world));
-    let waiting = world.view.tasks_of_service("s").find(|task| task.is_wanted()).unwrap();
+    let waiting = world.view.tasks_of_service("s").find(|task| task.is_desired_to_run()).unwrap();
     assert_eq!(waiting.waits_out, format!("waits until node {home} has surely stopped the task before it"));
     // The next leader cannot know how long it has been.
     world.change_leader(600 * SECOND);
@@ -102,7 +102,7 @@ fn a_node_that_has_not_heard_of_it_is_waited_for() {
     world.update_service("s", |spec| spec.task.single = true).unwrap();
     (0..120).for_each(|_| slots.tick(&mut world));
     assert_eq!(world.running().into_values().collect::<Vec<_>>(), std::slice::from_ref(&home));
-    let waiting = world.view.tasks_of_service("s").find(|task| task.is_wanted()).unwrap();
+    let waiting = world.view.tasks_of_service("s").find(|task| task.is_desired_to_run()).unwrap();
     let reason = format!("waits until node {home} answers or is removed: it may run the task before it still");
     assert_eq!(waiting.waits_out, reason);
     world.heal(&home);

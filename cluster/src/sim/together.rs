@@ -138,7 +138,7 @@ fn is_as_wanted(world: &World) -> bool {
     let service = service(world);
     let nodes = || world.view.nodes().values();
     let is_paused = |id: &str| world.view.nodes()[id].spec.availability == NodeAvailability::Pause;
-    let mut wanted: Vec<_> = world.view.tasks_of_service("s").filter(|task| task.is_wanted()).collect();
+    let mut wanted: Vec<_> = world.view.tasks_of_service("s").filter(|task| task.is_desired_to_run()).collect();
     let count = match service.spec.mode {
         Mode::Replicated(replicas) => usize::try_from(replicas).unwrap(),
         _ => {
@@ -148,9 +148,12 @@ fn is_as_wanted(world: &World) -> bool {
     };
     let is_right = |task: &&Arc<Task>| {
         let may_stay = || world.view.nodes()[task.node_id.as_str()].may_keep_tasks() || !task.waits_out.is_empty();
-        let is_reached =
-            task.is_on(&service.spec.task.networks[0].target) && task.endpoint.ports == service.allocated_ports();
-        task.is_up() && task.spec.container.image == service.spec.task.container.image && is_reached && may_stay()
+        let is_reached = task.is_attached_to_network(&service.spec.task.networks[0].target)
+            && task.endpoint.ports == service.allocated_ports();
+        task.is_running_as_desired()
+            && task.spec.container.image == service.spec.task.container.image
+            && is_reached
+            && may_stay()
     };
     service.phase() == Phase::Idle && wanted.len() == count && wanted.iter().all(is_right)
 }

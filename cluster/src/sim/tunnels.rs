@@ -63,7 +63,7 @@ async fn bytes_and_signals_reach_a_container_and_its_bytes_come_back() {
         reader.read_to_end(&mut heard).await.unwrap();
         assert!(heard == sent, "{} of {} bytes", heard.len(), sent.len());
     };
-    let (carried, (), ()) = tokio::join!(tunnel.carry(near), writing, reading);
+    let (carried, (), ()) = tokio::join!(tunnel.relay_bytes(near), writing, reading);
     assert_eq!(carried, Ok(()));
     let task = only_task(&swarm);
     assert_eq!(swarm.machines["node0"].containers()[&task.id].signals, ["15"]);
@@ -81,7 +81,7 @@ async fn what_cannot_be_opened_is_said_by_the_node() {
 async fn a_tunnel_ends_aloud_with_its_node_and_with_the_leader() {
     let mut swarm = with_a_task().await;
     let (tunnel, (_client, near)) = (enter(&swarm).await, duplex(16));
-    let (end, ()) = tokio::join!(tunnel.carry(near), swarm.stop_agent("node0"));
+    let (end, ()) = tokio::join!(tunnel.relay_bytes(near), swarm.stop_agent("node0"));
     end.unwrap_err();
     let (_sender, refused) = ask(&swarm, TunnelEnd::Port(80)).await;
     assert!(refused.err().unwrap().message().contains("cannot be reached now"));
@@ -89,7 +89,7 @@ async fn a_tunnel_ends_aloud_with_its_node_and_with_the_leader() {
     let mut swarm = with_a_task().await;
     let (tunnel, (_client, near)) = (enter(&swarm).await, duplex(16));
     let leader = swarm.leader.take().unwrap();
-    let (end, ()) = tokio::join!(tunnel.carry(near), leader.stop());
+    let (end, ()) = tokio::join!(tunnel.relay_bytes(near), leader.stop());
     let end = end.unwrap_err();
     assert!(end.message().contains("another leader"), "{end:?}");
 }

@@ -48,7 +48,11 @@ fn updates_scaling_and_lost_nodes_move_no_task_away_from_its_volume() {
     world.cut(&home[&1]);
     world.ticks(20);
     assert_eq!(world.up("s").iter().filter(|task| task.node_id != *home[&1]).count(), 2);
-    let waiting = world.view.tasks_of_service("s").find(|task| task.is_wanted() && !task.is_up()).unwrap();
+    let waiting = world
+        .view
+        .tasks_of_service("s")
+        .find(|task| task.is_desired_to_run() && !task.is_running_as_desired())
+        .unwrap();
     let reason =
         format!("its volumes are on {}: no suitable node (1 node not available for new tasks (1 down))", home[&1]);
     assert_eq!(waiting.status.err, reason);

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
 use super::machine::{Fate, Machine, description};
-use crate::agent::step::{Action, advance, starting_status, step};
+use crate::agent::step::{Action, advanced_task_status, decide_next_action, status_with_started_container};
 use crate::allocator::Allocator;
 use crate::api::control_server::Control;
 use crate::api::{
@@ -177,7 +177,7 @@ impl World {
 
     /// Another manager leads, whose clock is ahead by so many nanoseconds.
     pub(crate) fn change_leader(&mut self, ahead_ns: i64) {
-        self.clock.set(self.clock.now() + Duration::from_nanos(ahead_ns.unsigned_abs()));
+        self.clock.set_wall_clock(self.clock.now() + Duration::from_nanos(ahead_ns.unsigned_abs()));
         self.heard_ns.values_mut().for_each(|heard| *heard += ahead_ns);
         self.leads_since_ns = self.now_ns();
         self.brains = Brains::since(self.leads_since_ns);
@@ -186,7 +186,7 @@ impl World {
     /// Somebody sets the leader's clock forward; no time passes.
     #[cfg(test)]
     pub(crate) fn set_clock_forward(&mut self, nanoseconds: i64) {
-        self.clock.set(self.clock.now() + Duration::from_nanos(nanoseconds.unsigned_abs()));
+        self.clock.set_wall_clock(self.clock.now() + Duration::from_nanos(nanoseconds.unsigned_abs()));
         self.heard_ns.values_mut().for_each(|heard| *heard += nanoseconds);
         self.leads_since_ns = self.now_ns();
         self.brains.orchestrator.clock_was_set(self.now_ns());
@@ -195,7 +195,7 @@ impl World {
     /// Somebody sets the leader's clock back, or one with another clock leads; no time passes.
     #[cfg(test)]
     pub(crate) fn set_clock_back(&mut self, nanoseconds: i64) {
-        self.clock.set(self.clock.now() - Duration::from_nanos(nanoseconds.unsigned_abs()));
+        self.clock.set_wall_clock(self.clock.now() - Duration::from_nanos(nanoseconds.unsigned_abs()));
         self.heard_ns.values_mut().for_each(|heard| *heard -= nanoseconds);
         self.leads_since_ns = self.leads_since_ns.min(self.now_ns());
     }
@@ -503,7 +503,7 @@ impl World {
 
     /// How many tasks are wanted and do not run yet.
     pub fn waiting(&self) -> usize {
-        self.view.tasks().values().filter(|task| task.is_wanted() && !task.is_up()).count()
+        self.view.tasks().values().filter(|task| task.is_desired_to_run() && !task.is_running_as_desired()).count()
     }
 
     /// How many transactions there have been.
@@ -527,9 +527,9 @@ pub(super) fn act(machine: &Machine, mut task: Task, now_ns: i64) -> Option<Task
     for _ in 0..STEPS_MAX {
         let observed = machine.observe(&task.id);
         let reach = |task: &Task, state, message: &str, err: String| {
-            advance(task, &machine.observe(&task.id), state, message, err, now_ns)
+            advanced_task_status(task, &machine.observe(&task.id), state, message, err, now_ns)
         };
-        let reached = match step(&task, &observed, true, now_ns) {
+        let reached = match decide_next_action(&task, &observed, true, now_ns) {
             Action::Advance(status) => Some(status),
             Action::Prepare => match machine.prepare(&task.id, &task.spec.container.image) {
                 Ok(()) => reach(&task, TaskState::Ready, "prepared", String::new()),
@@ -547,7 +547,7 @@ pub(super) fn act(machine: &Machine, mut task: Task, now_ns: i64) -> Option<Task
                 machine.stop(&task.id);
                 reach(&task, TaskState::Failed, "unhealthy", "task: unhealthy container".into())
             }
-            Action::Wait => starting_status(&task, &observed),
+            Action::Wait => status_with_started_container(&task, &observed),
             Action::PostStart | Action::WaitNetwork | Action::Done => None,
         };
         let Some(status) = reached else { break };

@@ -19,7 +19,10 @@ pub(crate) struct TransactionBatch {
 
 /// Joins units to transactions of at most `limit` actions and [`TRANSACTION_BYTES_MAX`] bytes (a single unit may be
 /// more than either).
-pub(crate) fn batch_units(units: impl IntoIterator<Item = Vec<StoreAction>>, limit: usize) -> Vec<TransactionBatch> {
+pub(crate) fn batch_into_transactions(
+    units: impl IntoIterator<Item = Vec<StoreAction>>,
+    limit: usize,
+) -> Vec<TransactionBatch> {
     let mut transactions: Vec<TransactionBatch> = Vec::new();
     let mut filled = 0;
     for unit in units.into_iter().filter(|unit| !unit.is_empty()) {
@@ -48,8 +51,9 @@ mod tests {
     #[test]
     fn units_are_packed_but_never_split() {
         let unit = |n: usize| vec![remove(ObjectKind::Task, "t"); n];
-        let sizes =
-            |units: Vec<_>, limit| batch_units(units, limit).iter().map(|p| p.actions.len()).collect::<Vec<_>>();
+        let sizes = |units: Vec<_>, limit| {
+            batch_into_transactions(units, limit).iter().map(|p| p.actions.len()).collect::<Vec<_>>()
+        };
         assert_eq!(sizes(vec![unit(2), unit(2), unit(2)], 4), [4, 2]);
         assert_eq!(sizes(vec![unit(3), unit(0), unit(1)], 1), [3, 1]);
         let large = || vec![remove(ObjectKind::Task, "t".repeat(TRANSACTION_BYTES_MAX / 2 - 100))];

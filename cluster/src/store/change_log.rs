@@ -27,7 +27,7 @@ impl<K> ChangeLog<K> {
     }
 
     /// Notes what changed in `version`, greater than all before, and forgets the oldest of more than `most` keys.
-    pub(crate) fn record(&mut self, version: u64, keys: Vec<K>, most: usize) {
+    pub(crate) fn record_changed_keys(&mut self, version: u64, keys: Vec<K>, most: usize) {
         if keys.is_empty() {
             return;
         }
@@ -43,7 +43,7 @@ impl<K> ChangeLog<K> {
     }
 
     /// What changed after `version`, some of it several times; `None` if that is not known any more.
-    pub(crate) fn since(&self, version: u64) -> Option<impl Iterator<Item = &K>> {
+    pub(crate) fn keys_changed_since(&self, version: u64) -> Option<impl Iterator<Item = &K>> {
         let steps = || self.steps.range(version.saturating_add(1)..);
         (version >= self.forgotten).then(|| steps().flat_map(|(_, keys)| keys.iter()))
     }
@@ -124,7 +124,7 @@ impl ChangedObjects {
         }
     }
 
-    pub(super) fn collect<'a>(changes: impl Iterator<Item = &'a ObjectId>) -> Self {
+    pub(super) fn from_object_ids<'a>(changes: impl Iterator<Item = &'a ObjectId>) -> Self {
         let mut all = Self::default();
         for id in changes {
             match id {
@@ -149,17 +149,17 @@ mod tests {
     fn only_the_newest_changes_are_known() {
         let mut recent = ChangeLog::starting_after(3);
         let since = |recent: &ChangeLog<&'static str>, version| {
-            recent.since(version).map(|keys| keys.copied().collect::<Vec<_>>())
+            recent.keys_changed_since(version).map(|keys| keys.copied().collect::<Vec<_>>())
         };
         assert_eq!((since(&recent, 2), since(&recent, 3)), (None, Some(vec![])));
-        recent.record(5, vec!["a", "b"], 3);
-        recent.record(6, vec![], 3);
-        recent.record(7, vec!["b"], 3);
+        recent.record_changed_keys(5, vec!["a", "b"], 3);
+        recent.record_changed_keys(6, vec![], 3);
+        recent.record_changed_keys(7, vec!["b"], 3);
         assert_eq!(since(&recent, 3), Some(vec!["a", "b", "b"]));
         assert_eq!(since(&recent, 5), Some(vec!["b"]));
-        recent.record(9, vec!["c"], 3);
+        recent.record_changed_keys(9, vec!["c"], 3);
         assert_eq!((since(&recent, 4), since(&recent, 5)), (None, Some(vec!["b", "c"])));
-        recent.record(10, vec!["d"; 4], 3);
+        recent.record_changed_keys(10, vec!["d"; 4], 3);
         assert_eq!((since(&recent, 9), since(&recent, 10)), (None, Some(vec![])));
     }
 }

@@ -19,7 +19,7 @@ struct UrgencyLimiter {
 
 impl UrgencyLimiter {
     /// Whether something urgent has happened since the last call.
-    fn poll_urgent(&mut self, view: &View, now: Instant) -> bool {
+    fn poll_urgent_change(&mut self, view: &View, now: Instant) -> bool {
         let is_new = std::mem::replace(&mut self.seen, view.services_version()) != self.seen;
         let from = self.spent_until.map_or(now, |until| until.max(now));
         let is_urgent = is_new && from < now + URGENT_INTERVAL * URGENT_BURST;
@@ -45,8 +45,8 @@ impl DebounceBypass {
     }
 
     /// Whether a new urgent change has occurred. If so, the bypass count is reset.
-    pub(crate) fn poll_urgent(&mut self, view: &View, now: Instant) -> bool {
-        let arises = self.urgency.poll_urgent(view, now);
+    pub(crate) fn poll_urgent_change(&mut self, view: &View, now: Instant) -> bool {
+        let arises = self.urgency.poll_urgent_change(view, now);
         if arises {
             self.left = self.turns;
         }
@@ -54,15 +54,15 @@ impl DebounceBypass {
     }
 
     /// Whether the next pass may skip debouncing. If so, one bypass is consumed.
-    pub(crate) fn try_take(&mut self, view: &View, now: Instant, has_paused: bool) -> bool {
-        if self.poll_urgent(view, now) || has_paused {
+    pub(crate) fn try_skip_debounce(&mut self, view: &View, now: Instant, has_paused: bool) -> bool {
+        if self.poll_urgent_change(view, now) || has_paused {
             self.left = self.turns;
         }
         self.left.checked_sub(1).map(|left| self.left = left).is_some()
     }
 
     /// None is left.
-    pub(crate) fn exhaust(&mut self) {
+    pub(crate) fn discard_remaining_bypasses(&mut self) {
         self.left = 0;
     }
 }
@@ -79,8 +79,8 @@ mod tests {
         let (mut view, mut urgency, begun) = (View::default(), UrgencyLimiter::default(), Instant::now());
         let mut after = |action: StoreAction, now| {
             let transaction = StoreTransaction { actions: vec![action], ..StoreTransaction::default() };
-            view.apply(&transaction, view.version() + 1).unwrap();
-            urgency.poll_urgent(&view, now)
+            view.apply_transaction(&transaction, view.version() + 1).unwrap();
+            urgency.poll_urgent_change(&view, now)
         };
         let service = |number: u32| create(Service { id: number.to_string().into(), ..Service::default() });
         assert!(after(service(0), begun));

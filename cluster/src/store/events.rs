@@ -23,7 +23,7 @@ pub(super) enum EventSubject {
 
 impl EventSubject {
     /// The object, if it is there for its users.
-    pub(super) fn find(view: &View, id: &ObjectId) -> Option<Self> {
+    pub(super) fn find_in_view(view: &View, id: &ObjectId) -> Option<Self> {
         match id {
             ObjectId::Service(id) => {
                 view.services().get(id).filter(|it| !it.pending_delete).cloned().map(Self::Service)
@@ -41,8 +41,12 @@ impl EventSubject {
     /// Whether the change from `before` is worth an event.
     fn is_significant_change(&self, before: &Self) -> bool {
         match (before, self) {
-            (Self::Service(before), Self::Service(now)) => before.spec != now.spec || facts(before) != facts(now),
-            (Self::Node(before), Self::Node(now)) => before.spec != now.spec || node_facts(before) != node_facts(now),
+            (Self::Service(before), Self::Service(now)) => {
+                before.spec != now.spec || event_attributes(before) != event_attributes(now)
+            }
+            (Self::Node(before), Self::Node(now)) => {
+                before.spec != now.spec || node_event_attributes(before) != node_event_attributes(now)
+            }
             (Self::Network(before), Self::Network(now)) => before.spec != now.spec,
             (Self::Blob(before), Self::Blob(now)) => before.version != now.version,
             (Self::Task(before), Self::Task(now)) => {
@@ -52,20 +56,20 @@ impl EventSubject {
         }
     }
 
-    fn facts(&self) -> ObjectFacts {
+    fn event_attributes(&self) -> ObjectFacts {
         let (name, object) = match self {
-            Self::Service(service) => (service.name(), Object::Service(facts(service))),
-            Self::Node(node) => (node_name(node), Object::Node(node_facts(node))),
+            Self::Service(service) => (service.name(), Object::Service(event_attributes(service))),
+            Self::Node(node) => (node_name(node), Object::Node(node_event_attributes(node))),
             Self::Network(network) => (network.name(), Object::Network(NetworkFacts {})),
             Self::Blob(blob) => (blob.name(), Object::Blob(blob.kind.into())),
-            Self::Task(task) => (task.name(), Object::Task(task_facts(task))),
+            Self::Task(task) => (task.name(), Object::Task(task_event_attributes(task))),
         };
         ObjectFacts { name: name.to_owned(), object: Some(object) }
     }
 }
 
 /// The event, if any, for an object that changed from `before` to `now`.
-pub(super) fn change_event(
+pub(super) fn event_for_change(
     id: &ObjectId,
     before: Option<&EventSubject>,
     now: Option<&EventSubject>,
@@ -86,7 +90,7 @@ pub(super) fn change_event(
         ObjectId::Cluster | ObjectId::Attachment(_) => return None,
     };
     is_news.then(|| {
-        let (before, now) = (before.map(EventSubject::facts), now.map(EventSubject::facts));
+        let (before, now) = (before.map(EventSubject::event_attributes), now.map(EventSubject::event_attributes));
         SwarmEvent { id, time_ns, before, now, converged_after_ns: None }
     })
 }
@@ -98,7 +102,7 @@ pub(super) fn is_task_event(event: &SwarmEvent) -> bool {
 
 /// Reconstructs a task's history when its events are gone: that it ran, and its current state.
 pub(crate) fn reconstruct_task_events(task: &Arc<Task>) -> Vec<SwarmEvent> {
-    let now = EventSubject::Task(task.clone()).facts();
+    let now = EventSubject::Task(task.clone()).event_attributes();
     let in_state = |state: TaskState| {
         let mut facts = now.clone();
         if let Some(Object::Task(task)) = &mut facts.object {
@@ -118,7 +122,7 @@ pub(crate) fn reconstruct_task_events(task: &Arc<Task>) -> Vec<SwarmEvent> {
 
 /// The event for a service that has converged: all its tasks run as specified, `after_ns` after the change began.
 pub(crate) fn converged_event(service: &Arc<Service>, time_ns: i64, after_ns: i64) -> SwarmEvent {
-    let now = Some(EventSubject::Service(service.clone()).facts());
+    let now = Some(EventSubject::Service(service.clone()).event_attributes());
     SwarmEvent { id: service.id.to_string(), time_ns, before: now.clone(), now, converged_after_ns: Some(after_ns) }
 }
 
@@ -126,11 +130,11 @@ fn container_id(task: &Task) -> Option<&str> {
     task.status.container.as_ref().map(|container| container.container_id.as_str())
 }
 
-fn facts(service: &Service) -> ServiceFacts {
+fn event_attributes(service: &Service) -> ServiceFacts {
     ServiceFacts {
         image: service.spec.task.container.image.clone(),
         replicas: match service.spec.mode {
-            Mode::Replicated(replicas) => Some(service.scaled(replicas)),
+            Mode::Replicated(replicas) => Some(service.effective_replicas(replicas)),
             Mode::Global | Mode::ReplicatedJob(_) | Mode::GlobalJob => None,
         },
         update_state: service.update_status.as_ref().map(|status| status.state).unwrap_or_default().into(),
@@ -145,11 +149,11 @@ fn node_name(node: &Node) -> &str {
     }
 }
 
-fn node_facts(node: &Node) -> NodeFacts {
+fn node_event_attributes(node: &Node) -> NodeFacts {
     NodeFacts { availability: node.spec.availability.into(), role: node.role.into(), state: node.status.state.into() }
 }
 
-fn task_facts(task: &Task) -> TaskFacts {
+fn task_event_attributes(task: &Task) -> TaskFacts {
     TaskFacts {
         service_id: task.service_id.to_string(),
         service_name: task.service_annotations.name.clone(),
@@ -179,9 +183,9 @@ mod tests {
         fn commit(&mut self, actions: Vec<StoreAction>) -> Vec<(Option<String>, Option<String>)> {
             let version = self.0.version();
             let transaction = StoreTransaction { actions, time_ns: 7, ..StoreTransaction::default() };
-            self.0.apply(&transaction, version + 1).unwrap();
+            self.0.apply_transaction(&transaction, version + 1).unwrap();
             let tables = [self.0.events(), self.0.task_events()];
-            let told = tables.into_iter().flat_map(|table| table.since(version).unwrap());
+            let told = tables.into_iter().flat_map(|table| table.keys_changed_since(version).unwrap());
             let name = |facts: &Option<ObjectFacts>| facts.as_ref().map(|facts| facts.name.clone());
             told.map(|event| (name(&event.before), name(&event.now))).collect()
         }
@@ -225,11 +229,13 @@ mod tests {
         let waits = Task { waits_for: "db".into(), ..read(&swarm) };
         assert!(swarm.commit(vec![update(waits)]).is_empty());
         for (state, time_ns) in [(TaskState::Running, 8), (TaskState::Failed, 9)] {
-            let status: TaskStatus = read(&swarm).status.advance(state, "", time_ns).unwrap();
+            let status: TaskStatus = read(&swarm).status.with_later_state(state, "", time_ns).unwrap();
             assert_eq!(swarm.commit(vec![update(Task { status, ..read(&swarm) })]), said("web.1.t", "web.1.t"));
         }
-        let restored = View::from_snapshot(swarm.0.snapshot());
-        assert!(restored.task_events().since(1).is_none() && restored.task_events().all().next().is_none());
+        let restored = View::from_snapshot(swarm.0.to_snapshot());
+        assert!(
+            restored.task_events().keys_changed_since(1).is_none() && restored.task_events().all().next().is_none()
+        );
         let state = |facts: &Option<ObjectFacts>| match facts.as_ref()?.object.as_ref()? {
             Object::Task(task) => Some(task.state()),
             _ => None,

@@ -25,7 +25,7 @@ impl ServiceGroup {
     /// All that a service is in.
     pub(super) fn groups_of(service: &Arc<Service>) -> Vec<Self> {
         let spec = &service.spec;
-        let rules = constraints::parse_stored(&spec.task.placement.constraints);
+        let rules = constraints::parse_stored_constraints(&spec.task.placement.constraints);
         let groups = [
             (!spec.after.is_empty()).then_some(Self::Ordered),
             (spec.rebalance || service.rebalance.is_some()).then_some(Self::Rebalanced),
@@ -69,11 +69,15 @@ mod tests {
 
     /// How many services are rebalanced and how many nodes unavailable after that, also for who begins with a snapshot.
     fn after(view: &mut View, actions: Vec<StoreAction>) -> [usize; 2] {
-        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, view.version() + 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, view.version() + 1)
+            .unwrap();
         let count = |view: &View| {
-            [view.services_in(&ServiceGroup::Rebalanced).count(), view.nodes_in(&NodeGroup::Unavailable).count()]
+            [
+                view.services_in_group(&ServiceGroup::Rebalanced).count(),
+                view.nodes_in_group(&NodeGroup::Unavailable).count(),
+            ]
         };
-        assert_eq!(count(&View::from_snapshot(view.snapshot())), count(view));
+        assert_eq!(count(&View::from_snapshot(view.to_snapshot())), count(view));
         count(view)
     }
 

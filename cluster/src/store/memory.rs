@@ -57,12 +57,12 @@ impl MemoryStore {
         self.heeds_level.store(true, Ordering::SeqCst);
     }
 
-    fn commit(&self, transaction: &StoreTransaction) -> Result<u64, ProposeError> {
+    fn commit_transaction(&self, transaction: &StoreTransaction) -> Result<u64, ProposeError> {
         let mut outcome = Ok(0);
         self.views.send_if_modified(|current| {
             let mut next = View::clone(current);
             let version = next.version() + 1;
-            match next.apply(transaction, version) {
+            match next.apply_transaction(transaction, version) {
                 Ok(()) => {
                     *current = Arc::new(next);
                     outcome = Ok(version);
@@ -114,8 +114,8 @@ impl Store for MemoryStore {
         }
         if let Some(earlier) = on_its_way.take() {
             // Its caller has already timed out, so the result is ignored.
-            let _ = self.commit(&earlier);
+            let _ = self.commit_transaction(&earlier);
         }
-        self.commit(&transaction)
+        self.commit_transaction(&transaction)
     }
 }

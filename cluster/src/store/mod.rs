@@ -14,13 +14,13 @@ mod view;
 
 #[cfg(test)]
 pub(crate) use self::batch::TRANSACTION_BYTES_MAX;
-pub(crate) use self::batch::{TRANSACTION_ACTIONS_MAX, TransactionBatch, batch_units};
+pub(crate) use self::batch::{TRANSACTION_ACTIONS_MAX, TransactionBatch, batch_into_transactions};
 pub(crate) use self::change_log::{ChangeLog, ChangedObjects, ObjectId};
 pub(crate) use self::debounce_bypass::DebounceBypass;
 pub(crate) use self::events::{converged_event, reconstruct_task_events};
 pub(crate) use self::schema_version::{
-    LEVEL, UnsupportedByManagers, check_level, check_min_level, downgrade_for_managers, schema_level,
-    unsupported_by_level,
+    LEVEL, UnsupportedByManagers, check_actions_fit_level, downgrade_for_managers, require_min_schema_level,
+    schema_level, unsupported_field_per_level,
 };
 pub(crate) use groups::{NodeGroup, ServiceGroup};
 pub(crate) use memory::MemoryStore;

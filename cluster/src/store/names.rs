@@ -47,7 +47,7 @@ impl<K: Ord, V> Default for NamedTable<K, V> {
 
 impl<K: Ord + Clone + Default + Borrow<str>, V: Named> NamedTable<K, V> {
     /// By id.
-    pub(super) fn all(&self) -> &Table<K, V> {
+    pub(super) fn objects_by_id(&self) -> &Table<K, V> {
         &self.objects
     }
 
@@ -100,7 +100,7 @@ mod tests {
         assert_eq!((called(&table, "web"), called(&table, "we")), (vec!["a".to_owned(), "b".into()], vec![]));
         assert_eq!((called(&table, "db"), called(&table, "db2")), (vec![], vec!["d".to_owned()]));
         assert!(table.remove("a") && !table.remove("a"));
-        assert_eq!((called(&table, "web"), table.all().len()), (vec!["b".to_owned()], 3));
+        assert_eq!((called(&table, "web"), table.objects_by_id().len()), (vec!["b".to_owned()], 3));
     }
 
     proptest::proptest! {
@@ -114,7 +114,7 @@ mod tests {
                 }
             }
             for name in (0..60).map(|name| name.to_string()) {
-                let all = table.all().values().filter(|service| service.name() == name);
+                let all = table.objects_by_id().values().filter(|service| service.name() == name);
                 assert!(table.called(&name).map(|service| &service.id).eq(all.map(|service| &service.id)));
             }
         }

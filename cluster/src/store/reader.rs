@@ -30,13 +30,13 @@ pub(crate) struct ViewChanges {
 impl ChangeReader {
     /// What is new since the view before; `None`: everything may be. So it is with the first view, and with a clock that
     /// was set back: what was over may lie ahead again.
-    pub(crate) fn read(&mut self, view: &View, now_ns: i64) -> Option<ViewChanges> {
+    pub(crate) fn read_changes(&mut self, view: &View, now_ns: i64) -> Option<ViewChanges> {
         let (last, last_ns) = self.last.replace((view.clone(), now_ns))?;
         if now_ns < last_ns || view.version() < last.version() {
             return None;
         }
         let ChangedObjects { cluster, nodes, services, tasks, networks, attachments, .. } =
-            view.changed_since(last.version())?;
+            view.objects_changed_since(last.version())?;
         let is_altered = |id: &&NodeId| !is_same_for_tasks(last.nodes().get(*id), view.nodes().get(*id));
         let altered = nodes.iter().filter(is_altered).cloned().collect();
         let mut news = ViewChanges { cluster, services, nodes, altered, networks };
@@ -53,7 +53,7 @@ impl ChangeReader {
 
 impl ViewChanges {
     fn add_task_change(&mut self, before: Option<&Arc<Task>>, now: Option<&Arc<Task>>) {
-        let is_as_heavy = before.zip(now).is_some_and(|(before, now)| has_same_footprint(before, now));
+        let is_as_heavy = before.zip(now).is_some_and(|(before, now)| uses_same_node_resources(before, now));
         for task in before.into_iter().chain(now) {
             if !self.services.contains(&task.service_id) {
                 self.services.insert(task.service_id.clone());
@@ -66,9 +66,9 @@ impl ViewChanges {
 }
 
 /// Whether a task takes the same of its node as before. Most changes of a task are steps on its way there.
-fn has_same_footprint(before: &Task, now: &Task) -> bool {
+fn uses_same_node_resources(before: &Task, now: &Task) -> bool {
     let is_there = |task: &Task| task.is_on_its_node();
-    let taken = |task: &Task| (task.node_id.clone(), task.preferred_node.clone(), task.is_wanted());
+    let taken = |task: &Task| (task.node_id.clone(), task.preferred_node.clone(), task.is_desired_to_run());
     is_there(before)
         && is_there(now)
         && taken(before) == taken(now)
@@ -82,7 +82,7 @@ fn has_same_footprint(before: &Task, now: &Task) -> bool {
 fn is_same_for_tasks(before: Option<&Arc<Node>>, now: Option<&Arc<Node>>) -> bool {
     match (before, now) {
         (Some(before), Some(now)) => {
-            let of = |node: &'_ Node| (node.role, node.status.state, node.status.since_ns, node.cannot_write());
+            let of = |node: &'_ Node| (node.role, node.status.state, node.status.since_ns, node.has_disk_error());
             of(before) == of(now)
                 && before.spec == now.spec
                 && before.description == now.description
@@ -101,7 +101,7 @@ mod tests {
 
     fn commit(view: &mut View, actions: Vec<StoreAction>) {
         let transaction = StoreTransaction { actions, ..StoreTransaction::default() };
-        view.apply(&transaction, view.version() + 1).unwrap();
+        view.apply_transaction(&transaction, view.version() + 1).unwrap();
     }
 
     fn task(id: String) -> Task {
@@ -113,36 +113,36 @@ mod tests {
         let (mut view, mut reader) = (View::default(), ChangeReader::default());
         let tasks = (0..100).map(|index| create(task(format!("t{index}"))));
         commit(&mut view, tasks.chain([create(Node { id: "a".into(), ..Node::default() })]).collect());
-        assert_eq!(reader.read(&view, 5), None, "the first view is new altogether");
-        assert_eq!(reader.read(&view, 5), Some(ViewChanges::default()));
+        assert_eq!(reader.read_changes(&view, 5), None, "the first view is new altogether");
+        assert_eq!(reader.read_changes(&view, 5), Some(ViewChanges::default()));
         commit(&mut view, vec![remove(ObjectKind::Task, "t7")]);
         let (services, nodes) = (BTreeSet::from(["s".into()]), BTreeSet::from(["a".into()]));
         let expected = ViewChanges { services, nodes: nodes.clone(), ..ViewChanges::default() };
-        assert_eq!(reader.read(&view, 6), Some(expected), "also where it is gone");
+        assert_eq!(reader.read_changes(&view, 6), Some(expected), "also where it is gone");
         let mut got_on = Task::clone(&view.tasks()["t8"]);
         got_on.status.state = TaskState::Assigned;
         commit(&mut view, vec![update(got_on)]);
-        assert_eq!(reader.read(&view, 6).map(|news| news.nodes), Some(nodes.clone()), "it has a node");
+        assert_eq!(reader.read_changes(&view, 6).map(|news| news.nodes), Some(nodes.clone()), "it has a node");
         let mut got_on = Task::clone(&view.tasks()["t8"]);
         got_on.status.state = TaskState::Running;
         commit(&mut view, vec![update(got_on)]);
         let services = BTreeSet::from(["s".into()]);
         assert_eq!(
-            reader.read(&view, 6),
+            reader.read_changes(&view, 6),
             Some(ViewChanges { services, ..ViewChanges::default() }),
             "its node is as it was"
         );
         let mut node = Node::clone(&view.nodes()["a"]);
         node.attachments.push(NodeAttachment::default());
         commit(&mut view, vec![update(node)]);
-        assert_eq!(reader.read(&view, 6), Some(ViewChanges { nodes: nodes.clone(), ..ViewChanges::default() }));
+        assert_eq!(reader.read_changes(&view, 6), Some(ViewChanges { nodes: nodes.clone(), ..ViewChanges::default() }));
         let mut node = Node::clone(&view.nodes()["a"]);
         node.status.state = NodeState::Down;
         commit(&mut view, vec![update(node)]);
         assert_eq!(
-            reader.read(&view, 6),
+            reader.read_changes(&view, 6),
             Some(ViewChanges { altered: nodes.clone(), nodes, ..ViewChanges::default() })
         );
-        assert_eq!(reader.read(&view, 5), None, "the clock was set back");
+        assert_eq!(reader.read_changes(&view, 5), None, "the clock was set back");
     }
 }

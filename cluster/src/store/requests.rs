@@ -30,11 +30,11 @@ impl CompletedRequests {
     }
 
     /// The transaction has been carried out as `version`. What is old is forgotten.
-    pub(super) fn record(&mut self, transaction: &StoreTransaction, version: u64) {
+    pub(super) fn record_transaction(&mut self, transaction: &StoreTransaction, version: u64) {
         let StoreTransaction { request_id, answer, also, time_ns, .. } = transaction;
         let also = also.iter().map(|done| (&done.id, &done.answer));
         for (id, answer) in std::iter::once((request_id, answer)).chain(also).filter(|(id, _)| !id.is_empty()) {
-            self.insert(id, answer, version, *time_ns);
+            self.insert_response(id, answer, version, *time_ns);
         }
         while let Some((oldest, done_ns)) = self.by_version.get_min().map(|(done, done_ns)| (done.clone(), *done_ns))
             && (self.by_version.len() > RETAINED_MAX
@@ -45,7 +45,7 @@ impl CompletedRequests {
         }
     }
 
-    fn insert(&mut self, id: &str, answer: &str, version: u64, time_ns: i64) {
+    fn insert_response(&mut self, id: &str, answer: &str, version: u64, time_ns: i64) {
         let id: Arc<str> = id.into();
         self.answers.insert(id.clone(), answer.into());
         self.by_version.insert((version, id), time_ns);
@@ -65,7 +65,7 @@ impl CompletedRequests {
     /// As they were written.
     pub(super) fn from_snapshot(written: &[RequestDone]) -> Self {
         let mut requests = Self::default();
-        written.iter().for_each(|done| requests.insert(&done.id, &done.answer, done.version, done.time_ns));
+        written.iter().for_each(|done| requests.insert_response(&done.id, &done.answer, done.version, done.time_ns));
         requests
     }
 }
@@ -83,7 +83,7 @@ mod tests {
     fn so_many_are_remembered_for_so_long_and_survive_being_written() {
         let mut requests = CompletedRequests::default();
         for number in 0..4005 {
-            requests.record(&request(number, 5), number * 2);
+            requests.record_transaction(&request(number, 5), number * 2);
         }
         for known in [&requests, &CompletedRequests::from_snapshot(&requests.to_snapshot())] {
             assert_eq!((known.cached_response("r4"), known.cached_response("r5")), (None, Some("a5")));
@@ -91,7 +91,7 @@ mod tests {
             assert_eq!(known.to_snapshot().len(), RETAINED_MAX);
         }
         let later = StoreTransaction { time_ns: 6 + RETENTION_NS, ..StoreTransaction::default() };
-        requests.record(&later, 9000);
+        requests.record_transaction(&later, 9000);
         assert_eq!((requests.to_snapshot().len(), requests.answers.len()), (RETAINED_MIN, RETAINED_MIN));
         assert_eq!(
             requests.cached_response("r4004"),

@@ -85,7 +85,7 @@ pub(crate) fn schema_level(view: &View) -> u32 {
 ///
 /// # Errors
 /// The first field that some manager may not know.
-pub(crate) fn check_level(level: u32, actions: &[StoreAction]) -> Result<(), UnsupportedByManagers> {
+pub(crate) fn check_actions_fit_level(level: u32, actions: &[StoreAction]) -> Result<(), UnsupportedByManagers> {
     if level == LEVEL {
         return Ok(());
     }
@@ -95,13 +95,13 @@ pub(crate) fn check_level(level: u32, actions: &[StoreAction]) -> Result<(), Uns
 
 /// Of each earlier level, the first part of a task that an agent of it would leave out. Of the placement and the restart policy
 /// it needs to know nothing.
-pub(crate) fn unsupported_by_level(spec: &TaskSpec) -> Vec<Option<String>> {
+pub(crate) fn unsupported_field_per_level(spec: &TaskSpec) -> Vec<Option<String>> {
     let spec = TaskSpec { restart: None, placement: Placement::default(), ..spec.clone() };
     // Agents knew the field before they had a use for it.
     let has_options = spec.networks.iter().any(|network| !network.driver_opts.is_empty());
     let options = has_options.then(|| "NetworkAttachmentSpec.driver_opts".to_owned());
     let actions = [create(Task { spec, ..Task::default() })];
-    let newer = |level| check_level(level, &actions).err().map(|newer| newer.part);
+    let newer = |level| check_actions_fit_level(level, &actions).err().map(|newer| newer.part);
     (0..LEVEL).map(|level| newer(level).or_else(|| options.clone().filter(|_| level == 0))).collect()
 }
 
@@ -109,7 +109,7 @@ pub(crate) fn unsupported_by_level(spec: &TaskSpec) -> Vec<Option<String>> {
 ///
 /// # Errors
 /// If some manager may not know it.
-pub(crate) fn check_min_level(view: &View, since: u32, part: &str) -> Result<(), UnsupportedByManagers> {
+pub(crate) fn require_min_schema_level(view: &View, since: u32, part: &str) -> Result<(), UnsupportedByManagers> {
     if schema_level(view) >= since { Ok(()) } else { Err(UnsupportedByManagers { part: part.to_owned() }) }
 }
 
@@ -123,7 +123,7 @@ pub(crate) fn downgrade_for_managers(
     transaction: StoreTransaction,
 ) -> Result<StoreTransaction, UnsupportedByManagers> {
     // A transaction that raises the level has already checked every manager.
-    let raised = transaction.actions.iter().filter_map(|action| match object_of(action)? {
+    let raised = transaction.actions.iter().filter_map(|action| match written_object(action)? {
         object::Object::Cluster(cluster) => Some(cluster.level),
         _ => None,
     });
@@ -134,14 +134,14 @@ pub(crate) fn downgrade_for_managers(
     let mut known = downgrade_to_level(&transaction, level)?;
     known.actions.retain(|action| match &action.action {
         Some(store_action::Action::Update(Object { object: Some(new) })) => {
-            ObjectId::from_action(action).and_then(|id| view.object(&id)).is_none_or(|stored| stored != *new)
+            ObjectId::from_action(action).and_then(|id| view.object_as_proto(&id)).is_none_or(|stored| stored != *new)
         }
         _ => true,
     });
     Ok(known)
 }
 
-fn object_of(action: &StoreAction) -> Option<&object::Object> {
+fn written_object(action: &StoreAction) -> Option<&object::Object> {
     match action.action.as_ref()? {
         store_action::Action::Create(object) | store_action::Action::Update(object) => object.object.as_ref(),
         store_action::Action::Remove(_) => None,
@@ -170,7 +170,7 @@ fn copy_known_fields(
             return Ok(());
         }
         let Some(field) = message.fields.iter().find(|field| field.number == number) else { continue };
-        if !field.is_known(value, wire_type, level) {
+        if !field.is_supported_at_level(value, wire_type, level) {
             let part = message.qualified_name(field);
             if OMITTABLE_FIELDS.contains(&part.as_str()) {
                 continue;
@@ -194,7 +194,7 @@ fn copy_known_fields(
 }
 
 impl Field {
-    fn is_known(&self, mut value: &[u8], wire_type: WireType, level: u32) -> bool {
+    fn is_supported_at_level(&self, mut value: &[u8], wire_type: WireType, level: u32) -> bool {
         let values = match self.kind {
             Kind::Enum(values) if wire_type == WireType::Varint => values,
             _ => return self.since <= level,
@@ -216,7 +216,7 @@ mod tests {
         let cluster = Cluster { id: "c".into(), level, ..Cluster::default() };
         let node = Node { id: "n".into(), ..Node::default() };
         let actions = vec![create(cluster), create(node)];
-        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
         view
     }
 
@@ -248,28 +248,31 @@ mod tests {
         assert_eq!(downgrade_for_managers(&view(0), new), Ok(expected));
 
         let mut service = Service { id: "s".into(), ..Service::default() };
-        assert_eq!(check_level(0, &[create(service.clone())]), Ok(()));
+        assert_eq!(check_actions_fit_level(0, &[create(service.clone())]), Ok(()));
         service.spec.after = vec![Dependency { service: "db".into(), ..Dependency::default() }];
         for (action, part) in [
             (create(service), "ServiceSpec.after"),
             (create(Blob { id: "b".into(), ..Blob::default() }), "Object.blob"),
             (remove(crate::api::ObjectKind::Blob, "b"), "ObjectRef.kind"),
         ] {
-            assert_eq!(check_level(LEVEL, std::slice::from_ref(&action)), Ok(()));
-            assert_eq!(check_level(0, std::slice::from_ref(&action)), Err(UnsupportedByManagers { part: part.into() }));
+            assert_eq!(check_actions_fit_level(LEVEL, std::slice::from_ref(&action)), Ok(()));
+            assert_eq!(
+                check_actions_fit_level(0, std::slice::from_ref(&action)),
+                Err(UnsupportedByManagers { part: part.into() })
+            );
             assert!(downgrade_for_managers(&view(0), transaction(action)).is_err());
         }
     }
 
     #[test]
     fn what_has_no_field_of_its_own_waits_too() {
-        assert_eq!(check_min_level(&view(1), 1, "this"), Ok(()));
-        assert_eq!(check_min_level(&view(0), 1, "this"), Err(UnsupportedByManagers { part: "this".into() }));
+        assert_eq!(require_min_schema_level(&view(1), 1, "this"), Ok(()));
+        assert_eq!(require_min_schema_level(&view(0), 1, "this"), Err(UnsupportedByManagers { part: "this".into() }));
     }
 
     #[test]
     fn what_an_older_agent_would_leave_out_of_a_task_is_known() {
-        let by_the_first = |spec: &TaskSpec| unsupported_by_level(spec).swap_remove(0);
+        let by_the_first = |spec: &TaskSpec| unsupported_field_per_level(spec).swap_remove(0);
         let mut spec = TaskSpec::default();
         spec.placement.affinities.push(Affinity::default());
         assert_eq!(by_the_first(&spec), None, "that is the managers' business");

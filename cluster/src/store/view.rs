@@ -109,7 +109,7 @@ impl View {
     }
 
     /// The version that the log's entry at `index` makes.
-    pub(crate) fn version_at(&self, index: u64) -> u64 {
+    pub(crate) fn version_at_log_index(&self, index: u64) -> u64 {
         self.base + index
     }
 
@@ -130,7 +130,7 @@ impl View {
 
     /// All services, by id.
     pub(crate) fn services(&self) -> &Table<ServiceId, Service> {
-        self.services.all()
+        self.services.objects_by_id()
     }
 
     /// The version in which one of them was last made, changed or removed; 0 if that is not known.
@@ -143,13 +143,13 @@ impl View {
         self.nodes().get(&task.node_id).map(AsRef::as_ref)
     }
 
-    /// [`is_dirty`], on the task's node as it is now.
-    pub(crate) fn is_dirty(&self, service: &Service, task: &Task) -> bool {
+    /// [`is_task_outdated`], on the task's node as it is now.
+    pub(crate) fn is_task_outdated(&self, service: &Service, task: &Task) -> bool {
         is_dirty(service, task, self.node_of(task))
     }
 
     /// Whether such tasks fill one node after the other. What reserves nothing has no size by which it could be packed: it is spread.
-    pub(crate) fn uses_binpack(&self, spec: &TaskSpec) -> bool {
+    pub(crate) fn uses_binpack_placement(&self, spec: &TaskSpec) -> bool {
         self.cluster().is_some_and(|cluster| cluster.placement_strategy() == PlacementStrategy::Binpack)
             && spec.resources.reservations != Resources::default()
     }
@@ -157,7 +157,7 @@ impl View {
     /// Whether a run of a job goes on. One that finds no node does not keep the next from being tried.
     pub(crate) fn has_job_run_in_progress(&self, service: &Service) -> bool {
         let is_lost = |task: &Task| task.state() < TaskState::Assigned && !task.status.err.is_empty();
-        let wanted = |task: &Task| task.job_iteration.is_some() && task.is_wanted() && !task.has_completed();
+        let wanted = |task: &Task| task.job_iteration.is_some() && task.is_desired_to_run() && !task.has_completed();
         self.tasks_of_service(&service.id).any(|task| wanted(task) && !is_lost(task))
     }
 
@@ -167,16 +167,18 @@ impl View {
         // What fails again and again is up for a moment each time.
         let has_lasted = |task: &Task| now_ns.saturating_sub(task.status.running_at_ns) > monitor;
         let is_through = || {
-            let mut wanted = self.tasks_of_service(&service.id).filter(|task| task.is_wanted()).peekable();
+            let mut wanted = self.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()).peekable();
             wanted.peek().is_some()
-                && wanted.all(|task| task.is_up() && has_lasted(task) && !self.is_dirty(service, task))
+                && wanted.all(|task| {
+                    task.is_running_as_desired() && has_lasted(task) && !self.is_task_outdated(service, task)
+                })
         };
         service.update_state() == UpdateState::Paused && !is_through()
     }
 
     /// The secrets and configs with which a service's tasks are started again: an update may not have reached them all.
-    pub(crate) fn blobs_of_tasks<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a BlobReference> {
-        let tasks = self.tasks_of_service(&service.id).filter(|task| task.is_wanted() && !task.has_completed());
+    pub(crate) fn secrets_used_by_tasks<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a BlobReference> {
+        let tasks = self.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run() && !task.has_completed());
         tasks.flat_map(|task| blob_references(&task.spec.container)).map(|(_, reference)| reference)
     }
 
@@ -230,7 +232,7 @@ impl View {
     }
 
     /// The node that the machine of node `id` has joined again as.
-    pub(crate) fn rejoined_as(&self, id: &str) -> Option<&Node> {
+    pub(crate) fn find_rejoined_node(&self, id: &str) -> Option<&Node> {
         let former = self.nodes().get(id).filter(|node| node.status.state != NodeState::Ready)?;
         let namesakes =
             self.nodes().values().map(AsRef::as_ref).filter(|node: &&Node| node.hostname() == former.hostname());
@@ -248,7 +250,7 @@ impl View {
 
     /// All networks, by id.
     pub(crate) fn networks(&self) -> &Table<NetworkId, Network> {
-        self.networks.all()
+        self.networks.objects_by_id()
     }
 
     /// The networks of that name, those that are being removed included.
@@ -266,7 +268,7 @@ impl View {
 
     /// All secrets and configs, by id.
     pub(crate) fn blobs(&self) -> &Table<BlobId, Blob> {
-        self.blobs.all()
+        self.blobs.objects_by_id()
     }
 
     /// The secrets and configs of that name.
@@ -275,12 +277,15 @@ impl View {
     }
 
     /// The services of a group, in the order of their ids.
-    pub(crate) fn services_in<'a>(&'a self, group: &ServiceGroup) -> impl Iterator<Item = &'a Arc<Service>> + use<'a> {
+    pub(crate) fn services_in_group<'a>(
+        &'a self,
+        group: &ServiceGroup,
+    ) -> impl Iterator<Item = &'a Arc<Service>> + use<'a> {
         self.services_by_group.get(group).into_iter().flat_map(|services| services.values())
     }
 
     /// The nodes of a group, in the order of their ids.
-    pub(crate) fn nodes_in<'a>(&'a self, group: &NodeGroup) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
+    pub(crate) fn nodes_in_group<'a>(&'a self, group: &NodeGroup) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
         self.nodes_by_group.get(group).into_iter().flat_map(|nodes| nodes.values())
     }
 
@@ -315,7 +320,7 @@ impl View {
     }
 
     /// The tasks below ASSIGNED, in the order of their ids.
-    pub(crate) fn unassigned(&self) -> impl Iterator<Item = &Task> {
+    pub(crate) fn unassigned_tasks(&self) -> impl Iterator<Item = &Task> {
         self.unassigned.iter().filter_map(|id| self.tasks.get(id)).map(AsRef::as_ref)
     }
 
@@ -331,8 +336,8 @@ impl View {
 
     /// What has changed since the view at `version`, an older one of this manager; `None` if that is too long ago to be
     /// known: then anything may have.
-    pub(crate) fn changed_since(&self, version: u64) -> Option<ChangedObjects> {
-        self.recent.since(version).map(ChangedObjects::collect)
+    pub(crate) fn objects_changed_since(&self, version: u64) -> Option<ChangedObjects> {
+        self.recent.keys_changed_since(version).map(ChangedObjects::from_object_ids)
     }
 
     /// What has happened to anything but tasks.
@@ -350,7 +355,7 @@ impl View {
     ///
     /// # Errors
     /// If it does not fit on this state; nothing of it was applied then.
-    pub(crate) fn apply(&mut self, transaction: &StoreTransaction, version: u64) -> Result<(), ApplyError> {
+    pub(crate) fn apply_transaction(&mut self, transaction: &StoreTransaction, version: u64) -> Result<(), ApplyError> {
         if self.requests.cached_response(&transaction.request_id).is_some() {
             self.version = version;
             return Ok(());
@@ -360,24 +365,29 @@ impl View {
             return Err(ApplyError::Exists { kind: "request", id: done.id.clone() });
         }
         for action in &transaction.actions {
-            self.check_action(action)?;
+            self.check_action_conflicts(action)?;
         }
         let changed: Vec<ObjectId> = transaction.actions.iter().filter_map(ObjectId::from_action).collect();
         // An object that several actions change gets one event.
         let before: BTreeMap<&ObjectId, Option<EventSubject>> =
-            changed.iter().map(|id| (id, EventSubject::find(self, id))).collect();
+            changed.iter().map(|id| (id, EventSubject::find_in_view(self, id))).collect();
         self.apply_actions(&transaction.actions, version, transaction.time_ns);
         let told = before.into_iter().filter_map(|(id, before)| {
-            events::change_event(id, before.as_ref(), EventSubject::find(self, id).as_ref(), transaction.time_ns)
+            events::event_for_change(
+                id,
+                before.as_ref(),
+                EventSubject::find_in_view(self, id).as_ref(),
+                transaction.time_ns,
+            )
         });
         let (of_tasks, others) = told.partition(events::is_task_event);
-        self.events.record(version, others, EVENTS_MAX);
-        self.task_events.record(version, of_tasks, EVENTS_MAX);
+        self.events.record_changed_keys(version, others, EVENTS_MAX);
+        self.task_events.record_changed_keys(version, of_tasks, EVENTS_MAX);
         if changed.iter().any(|id| matches!(id, ObjectId::Service(_))) {
             self.services_version = version;
         }
-        self.recent.record(version, changed, RECENT_MAX);
-        self.requests.record(transaction, version);
+        self.recent.record_changed_keys(version, changed, RECENT_MAX);
+        self.requests.record_transaction(transaction, version);
         self.version = version;
         Ok(())
     }
@@ -385,7 +395,7 @@ impl View {
     /// Applies these actions speculatively, for deciding on further changes in the same commit. Version and events are
     /// unchanged. Actions that conflict are skipped: the store will reject them.
     pub(crate) fn apply_speculatively(&mut self, actions: &[StoreAction], time_ns: i64) {
-        if actions.iter().all(|action| self.check_action(action).is_ok()) {
+        if actions.iter().all(|action| self.check_action_conflicts(action).is_ok()) {
             self.apply_actions(actions, self.version, time_ns);
         }
     }
@@ -394,9 +404,9 @@ impl View {
         for action in actions {
             match &action.action {
                 Some(store_action::Action::Create(object)) | Some(store_action::Action::Update(object)) => {
-                    self.put(object, version, time_ns);
+                    self.put_object(object, version, time_ns);
                 }
-                Some(store_action::Action::Remove(reference)) => self.delete(reference.kind(), &reference.id),
+                Some(store_action::Action::Remove(reference)) => self.delete_object(reference.kind(), &reference.id),
                 None => {}
             }
         }
@@ -408,17 +418,17 @@ impl View {
     }
 
     /// Everything, in the form in which it is written to disk and sent to a follower.
-    pub(crate) fn snapshot(&self) -> StoreSnapshot {
+    pub(crate) fn to_snapshot(&self) -> StoreSnapshot {
         fn all<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>) -> impl Iterator<Item = Object> {
             table.values().map(|found| Object { object: Some(V::clone(found).into()) })
         }
         let objects = all(&self.clusters)
             .chain(all(&self.nodes))
-            .chain(all(self.services.all()))
+            .chain(all(self.services.objects_by_id()))
             .chain(all(&self.tasks))
-            .chain(all(self.networks.all()))
+            .chain(all(self.networks.objects_by_id()))
             .chain(all(&self.attachments))
-            .chain(all(self.blobs.all()));
+            .chain(all(self.blobs.objects_by_id()));
         StoreSnapshot {
             objects: objects.collect(),
             version: self.version,
@@ -427,7 +437,7 @@ impl View {
         }
     }
 
-    /// The view that [`View::snapshot`] was taken of.
+    /// The view that [`View::to_snapshot`] was taken of.
     pub(crate) fn from_snapshot(snapshot: StoreSnapshot) -> Self {
         let mut view = Self {
             version: snapshot.version,
@@ -439,24 +449,24 @@ impl View {
             ..Self::default()
         };
         for object in snapshot.objects.into_iter().filter_map(|o| o.object) {
-            view.insert(object);
+            view.insert_object(object);
         }
         view
     }
 
     /// The object in the form in which it is written.
-    pub(super) fn object(&self, id: &ObjectId) -> Option<object::Object> {
+    pub(super) fn object_as_proto(&self, id: &ObjectId) -> Option<object::Object> {
         fn to_proto<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>, id: &K) -> Option<object::Object> {
             table.get(id).map(|found| V::clone(found).into())
         }
         match id {
             ObjectId::Cluster => self.cluster().map(|cluster| Cluster::clone(cluster).into()),
             ObjectId::Node(id) => to_proto(&self.nodes, id),
-            ObjectId::Service(id) => to_proto(self.services.all(), id),
+            ObjectId::Service(id) => to_proto(self.services.objects_by_id(), id),
             ObjectId::Task(id) => to_proto(&self.tasks, id),
-            ObjectId::Network(id) => to_proto(self.networks.all(), id),
+            ObjectId::Network(id) => to_proto(self.networks.objects_by_id(), id),
             ObjectId::Attachment(id) => to_proto(&self.attachments, id),
-            ObjectId::Blob(id) => to_proto(self.blobs.all(), id),
+            ObjectId::Blob(id) => to_proto(self.blobs.objects_by_id(), id),
         }
     }
 
@@ -465,16 +475,16 @@ impl View {
         match kind {
             ObjectKind::Cluster => self.clusters.get(id).map(|found| found.meta.version),
             ObjectKind::Node => self.nodes.get(id).map(|found| found.meta.version),
-            ObjectKind::Service => self.services.all().get(id).map(|found| found.meta.version),
+            ObjectKind::Service => self.services.objects_by_id().get(id).map(|found| found.meta.version),
             ObjectKind::Task => self.tasks.get(id).map(|found| found.meta.version),
-            ObjectKind::Network => self.networks.all().get(id).map(|found| found.meta.version),
+            ObjectKind::Network => self.networks.objects_by_id().get(id).map(|found| found.meta.version),
             ObjectKind::Attachment => self.attachments.get(id).map(|found| found.meta.version),
-            ObjectKind::Blob => self.blobs.all().get(id).map(|found| found.meta.version),
+            ObjectKind::Blob => self.blobs.objects_by_id().get(id).map(|found| found.meta.version),
             ObjectKind::Unspecified => None,
         }
     }
 
-    fn check_action(&self, action: &StoreAction) -> Result<(), ApplyError> {
+    fn check_action_conflicts(&self, action: &StoreAction) -> Result<(), ApplyError> {
         match &action.action {
             Some(store_action::Action::Create(Object { object: Some(object) })) => {
                 let (kind, id, _) = object_identity(object);
@@ -499,7 +509,7 @@ impl View {
         }
     }
 
-    fn put(&mut self, object: &Object, version: u64, time_ns: i64) {
+    fn put_object(&mut self, object: &Object, version: u64, time_ns: i64) {
         let Some(mut object) = object.object.clone() else { return };
         let meta = match &mut object {
             object::Object::Cluster(o) => &mut o.meta,
@@ -516,19 +526,19 @@ impl View {
             created_at_ns: if created_at_ns == 0 { time_ns } else { created_at_ns },
             updated_at_ns: time_ns,
         });
-        self.insert(object);
+        self.insert_object(object);
     }
 
-    fn insert(&mut self, object: object::Object) {
+    fn insert_object(&mut self, object: object::Object) {
         match object {
-            object::Object::Cluster(o) => put(&mut self.clusters, Cluster::from(o), |o| &o.id),
+            object::Object::Cluster(o) => put_object(&mut self.clusters, Cluster::from(o), |o| &o.id),
             object::Object::Node(o) => self.insert_node(Node::from(o)),
             object::Object::Service(o) => self.insert_service(Service::from(*o)),
             object::Object::Network(o) => {
                 let object = Network::from(o);
                 self.networks.upsert(object.id.clone(), object);
             }
-            object::Object::Attachment(o) => put(&mut self.attachments, Attachment::from(o), |o| &o.id),
+            object::Object::Attachment(o) => put_object(&mut self.attachments, Attachment::from(o), |o| &o.id),
             object::Object::Blob(o) => {
                 let object = Blob::from(o);
                 self.blobs.upsert(object.id.clone(), object);
@@ -539,9 +549,9 @@ impl View {
 
     fn insert_service(&mut self, service: Service) {
         let id = service.id.clone();
-        let before = self.services.all().get(&id).cloned();
+        let before = self.services.objects_by_id().get(&id).cloned();
         self.services.upsert(id.clone(), service);
-        let now = self.services.all().get(&id);
+        let now = self.services.objects_by_id().get(&id);
         update_index(&mut self.services_by_group, before.as_ref(), now, |service| &service.id, ServiceGroup::groups_of);
     }
 
@@ -557,7 +567,7 @@ impl View {
         self.reindex_task(before.as_ref(), Some(&now));
     }
 
-    fn delete(&mut self, kind: ObjectKind, id: &str) {
+    fn delete_object(&mut self, kind: ObjectKind, id: &str) {
         match kind {
             ObjectKind::Cluster => _ = self.clusters.remove(id),
             ObjectKind::Node => {
@@ -565,7 +575,7 @@ impl View {
                 self.reindex_node(before.as_ref(), None);
             }
             ObjectKind::Service => {
-                let before = self.services.all().get(id);
+                let before = self.services.objects_by_id().get(id);
                 update_index(&mut self.services_by_group, before, None, |service| &service.id, ServiceGroup::groups_of);
                 self.services.remove(id);
             }
@@ -582,7 +592,7 @@ impl View {
 
     /// Updates the indexes for a node that changed from `before` to `now`.
     fn reindex_node(&mut self, before: Option<&Arc<Node>>, now: Option<&Arc<Node>>) {
-        update_index(&mut self.nodes_by_network, before, now, |node| &node.id, networks_of);
+        update_index(&mut self.nodes_by_network, before, now, |node| &node.id, node_network_ids);
         update_index(&mut self.nodes_by_group, before, now, |node| &node.id, NodeGroup::groups_of);
     }
 
@@ -603,12 +613,12 @@ impl View {
     }
 }
 
-fn put<K: Ord + Clone, V>(table: &mut Table<K, V>, object: V, id: impl Fn(&V) -> &K) {
+fn put_object<K: Ord + Clone, V>(table: &mut Table<K, V>, object: V, id: impl Fn(&V) -> &K) {
     table.insert(id(&object).clone(), Arc::new(object));
 }
 
 /// The networks on which a node has an address.
-fn networks_of(node: &Arc<Node>) -> Vec<NetworkId> {
+fn node_network_ids(node: &Arc<Node>) -> Vec<NetworkId> {
     node.attachments.iter().map(|attachment| attachment.network_id.clone()).collect()
 }
 
@@ -683,15 +693,15 @@ mod tests {
     #[test]
     fn an_update_of_an_old_version_changes_nothing() {
         let mut view = View::default();
-        view.apply(&transaction(vec![create(task("t", ""))]), 1).unwrap();
+        view.apply_transaction(&transaction(vec![create(task("t", ""))]), 1).unwrap();
         let read = (*view.tasks()["t"]).clone();
         let mut first = read.clone();
         first.node_id = "a".into();
-        view.apply(&transaction(vec![update(first)]), 2).unwrap();
+        view.apply_transaction(&transaction(vec![update(first)]), 2).unwrap();
         let mut second = read;
         second.node_id = "b".into();
         let other = create(task("u", "b"));
-        let error = view.apply(&transaction(vec![other, update(second)]), 3).unwrap_err();
+        let error = view.apply_transaction(&transaction(vec![other, update(second)]), 3).unwrap_err();
         assert_eq!(error, ApplyError::Version { kind: "task", id: "t".into(), stored: 2, expected: 1 });
         assert_eq!(view.tasks().len(), 1);
         assert_eq!(view.tasks()["t"].node_id, "a");
@@ -705,33 +715,34 @@ mod tests {
         };
         let mut view = View::default();
         assert_eq!(view.cached_response("r"), None);
-        view.apply(&request("t"), 1).unwrap();
-        let mut view = View::from_snapshot(view.snapshot());
-        view.apply(&request("t"), 2).unwrap();
-        view.apply(&request("u"), 3).unwrap();
+        view.apply_transaction(&request("t"), 1).unwrap();
+        let mut view = View::from_snapshot(view.to_snapshot());
+        view.apply_transaction(&request("t"), 2).unwrap();
+        view.apply_transaction(&request("u"), 3).unwrap();
         assert_eq!((view.tasks().len(), view.version(), view.cached_response("r")), (1, 3, Some("made")));
         let also = vec![crate::api::RequestDone { id: "r".into(), ..Default::default() }];
-        let refused =
-            view.apply(&StoreTransaction { also, ..transaction(vec![create(task("v", ""))]) }, 4).unwrap_err();
+        let refused = view
+            .apply_transaction(&StoreTransaction { also, ..transaction(vec![create(task("v", ""))]) }, 4)
+            .unwrap_err();
         assert_eq!(refused, ApplyError::Exists { kind: "request", id: "r".into() });
     }
 
     #[test]
     fn indexes_follow_the_tasks() {
         let mut view = View::default();
-        view.apply(&transaction(vec![create(task("t", "a"))]), 1).unwrap();
+        view.apply_transaction(&transaction(vec![create(task("t", "a"))]), 1).unwrap();
         let mut moved = (*view.tasks()["t"]).clone();
         moved.node_id = "b".into();
-        view.apply(&transaction(vec![update(moved)]), 2).unwrap();
+        view.apply_transaction(&transaction(vec![update(moved)]), 2).unwrap();
         assert_eq!(view.tasks_of_node("a").count(), 0);
         assert_eq!(view.tasks_of_node("b").count(), 1);
-        assert_eq!((view.unassigned().count(), view.tasks_of_network("n").count()), (1, 0));
+        assert_eq!((view.unassigned_tasks().count(), view.tasks_of_network("n").count()), (1, 0));
         let mut assigned = (*view.tasks()["t"]).clone();
         assigned.status.state = TaskState::Assigned;
         assigned.networks = vec![NetworkAttachment { network_id: "n".into(), ..NetworkAttachment::default() }];
-        view.apply(&transaction(vec![update(assigned)]), 3).unwrap();
-        assert_eq!((view.unassigned().count(), view.tasks_of_network("n").count()), (0, 1));
-        view.apply(&transaction(vec![remove(ObjectKind::Task, "t")]), 4).unwrap();
+        view.apply_transaction(&transaction(vec![update(assigned)]), 3).unwrap();
+        assert_eq!((view.unassigned_tasks().count(), view.tasks_of_network("n").count()), (0, 1));
+        view.apply_transaction(&transaction(vec![remove(ObjectKind::Task, "t")]), 4).unwrap();
         assert_eq!((view.tasks_of_service("s").count(), view.service_ids_with_tasks().count()), (0, 0));
         assert!(view.tasks_by_node.is_empty() && view.tasks_by_network.is_empty());
     }
@@ -743,12 +754,12 @@ mod tests {
             Node { id: "a".into(), attachments: networks.iter().map(on).collect(), ..Node::default() }
         };
         let mut view = View::default();
-        view.apply(&transaction(vec![create(node(&["m", "n"]))]), 1).unwrap();
+        view.apply_transaction(&transaction(vec![create(node(&["m", "n"]))]), 1).unwrap();
         let mut left = node(&["n"]);
         left.meta = view.nodes()["a"].meta;
-        view.apply(&transaction(vec![update(left)]), 2).unwrap();
+        view.apply_transaction(&transaction(vec![update(left)]), 2).unwrap();
         assert_eq!((view.nodes_of_network("m").count(), view.nodes_of_network("n").count()), (0, 1));
-        view.apply(&transaction(vec![remove(ObjectKind::Node, "a")]), 3).unwrap();
+        view.apply_transaction(&transaction(vec![remove(ObjectKind::Node, "a")]), 3).unwrap();
         assert!(view.nodes_by_network.is_empty());
     }
 
@@ -756,9 +767,9 @@ mod tests {
     fn two_versions_share_what_did_not_change() {
         let mut view = View::default();
         let tasks = (0..100).map(|index| create(task(&format!("t{index}"), "a")));
-        view.apply(&transaction(tasks.collect()), 1).unwrap();
+        view.apply_transaction(&transaction(tasks.collect()), 1).unwrap();
         let before = view.clone();
-        view.apply(&transaction(vec![remove(ObjectKind::Task, "t7")]), 2).unwrap();
+        view.apply_transaction(&transaction(vec![remove(ObjectKind::Task, "t7")]), 2).unwrap();
         assert_eq!((before.tasks().len(), view.tasks().len()), (100, 99));
         assert_eq!((before.tasks_of_node("a").count(), view.tasks_of_node("a").count()), (100, 99));
         assert!(Arc::ptr_eq(&before.tasks()["t8"], &view.tasks()["t8"]));
@@ -768,27 +779,31 @@ mod tests {
     #[test]
     fn a_view_knows_what_changed_since_an_older_one() {
         let mut view = View::default();
-        view.apply(&transaction(vec![create(task("t", "a")), create(task("u", "a"))]), 1).unwrap();
+        view.apply_transaction(&transaction(vec![create(task("t", "a")), create(task("u", "a"))]), 1).unwrap();
         let before = view.clone();
-        view.apply(&transaction(vec![create(task("t", "a"))]), 2).unwrap_err();
-        view.apply(&transaction(vec![remove(ObjectKind::Task, "u"), remove(ObjectKind::Node, "a")]), 3).unwrap();
-        let changed = view.changed_since(before.version()).unwrap();
+        view.apply_transaction(&transaction(vec![create(task("t", "a"))]), 2).unwrap_err();
+        view.apply_transaction(&transaction(vec![remove(ObjectKind::Task, "u"), remove(ObjectKind::Node, "a")]), 3)
+            .unwrap();
+        let changed = view.objects_changed_since(before.version()).unwrap();
         assert_eq!(
             changed,
             ChangedObjects { tasks: ["u".into()].into(), nodes: ["a".into()].into(), ..ChangedObjects::default() }
         );
-        assert_eq!(view.changed_since(3), Some(ChangedObjects::default()));
-        let restored = View::from_snapshot(view.snapshot());
-        assert_eq!((restored.changed_since(1), restored.changed_since(3)), (None, Some(ChangedObjects::default())));
+        assert_eq!(view.objects_changed_since(3), Some(ChangedObjects::default()));
+        let restored = View::from_snapshot(view.to_snapshot());
+        assert_eq!(
+            (restored.objects_changed_since(1), restored.objects_changed_since(3)),
+            (None, Some(ChangedObjects::default()))
+        );
     }
 
     #[test]
     fn a_snapshot_restores_the_view() {
         let mut view = View::default();
         view.raise_version_base(3);
-        view.apply(&transaction(vec![create(task("t", "a"))]), view.version_at(1)).unwrap();
-        let restored = View::from_snapshot(view.snapshot());
-        assert_eq!((restored.version(), restored.version_at(2)), (4, 5));
+        view.apply_transaction(&transaction(vec![create(task("t", "a"))]), view.version_at_log_index(1)).unwrap();
+        let restored = View::from_snapshot(view.to_snapshot());
+        assert_eq!((restored.version(), restored.version_at_log_index(2)), (4, 5));
         assert_eq!(restored.tasks()["t"], view.tasks()["t"]);
         assert_eq!(restored.tasks_of_node("a").count(), 1);
     }

@@ -33,7 +33,7 @@ pub(crate) enum Failover {
 }
 
 /// All three for the method at `path` (`/skep.v1.Service/Method`); `None` for what does not exist.
-pub(crate) fn method_rule(path: &str) -> Option<(Access, HandledBy, Failover)> {
+pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, Failover)> {
     let (service, method) = path.strip_prefix("/skep.v1.")?.split_once('/')?;
     Some(match (service, method) {
         ("Ca", "GetRootCa") => (Access::Anyone, HandledBy::Here, Failover::Nobody),
@@ -73,11 +73,11 @@ pub(crate) fn method_rule(path: &str) -> Option<(Access, HandledBy, Failover)> {
 
 /// Whether another manager may be asked for the method at `path`, in the place of one that does not work.
 pub(crate) fn allows_failover(path: &str) -> bool {
-    matches!(method_rule(path), Some((_, _, Failover::AnyManager)))
+    matches!(access_rule_for_method(path), Some((_, _, Failover::AnyManager)))
 }
 
 /// Whether a node of `role` (`None`: no certificate) passes.
-pub(crate) fn allows(access: Access, role: Option<NodeRole>) -> bool {
+pub(crate) fn role_has_access(access: Access, role: Option<NodeRole>) -> bool {
     match access {
         Access::Anyone => true,
         Access::Node => role.is_some(),
@@ -97,13 +97,13 @@ mod tests {
             for method in &service.method {
                 let path = format!("/skep.v1.{}/{}", service.name(), method.name());
                 // The node's own affairs are served on its unix socket alone.
-                assert_eq!(method_rule(&path).is_some(), service.name() != "Local", "{path}");
+                assert_eq!(access_rule_for_method(&path).is_some(), service.name() != "Local", "{path}");
                 methods += 1;
             }
         }
         assert!(methods > 30);
-        assert_eq!(method_rule("/skep.v1.Raft/Other"), None);
-        assert_eq!(method_rule("/grpc.health.v1.Health/Check"), None);
+        assert_eq!(access_rule_for_method("/skep.v1.Raft/Other"), None);
+        assert_eq!(access_rule_for_method("/grpc.health.v1.Health/Check"), None);
     }
 
     #[test]
@@ -114,11 +114,11 @@ mod tests {
 
     #[test]
     fn a_certificate_is_needed_for_all_but_the_first_certificate() {
-        let open = |path| allows(method_rule(path).unwrap().0, None);
+        let open = |path| role_has_access(access_rule_for_method(path).unwrap().0, None);
         assert!(open("/skep.v1.Ca/GetRootCa") && open("/skep.v1.Ca/IssueCertificate"));
         assert!(!open("/skep.v1.Dispatcher/Session") && !open("/skep.v1.Control/ListNodes"));
         assert!(!open("/skep.v1.Raft/Vote") && !open("/skep.v1.RaftMembership/JoinRaft"));
-        let worker = |path| allows(method_rule(path).unwrap().0, Some(NodeRole::Worker));
+        let worker = |path| role_has_access(access_rule_for_method(path).unwrap().0, Some(NodeRole::Worker));
         assert!(worker("/skep.v1.Dispatcher/Session") && worker("/skep.v1.LogBroker/PublishLogs"));
         assert!(worker("/skep.v1.LogBroker/ServeTunnel") && !worker("/skep.v1.Control/OpenTunnel"));
         assert!(!worker("/skep.v1.Raft/Vote") && !worker("/skep.v1.Control/GetCluster"));

@@ -13,7 +13,7 @@ const HOSTS: &str = "/etc/hosts";
 /// If it is neither an address nor a name in the hosts file.
 pub(crate) fn parse(text: &str, default_port: u16) -> Result<SocketAddr, WireError> {
     let hosts = std::fs::read_to_string(HOSTS).unwrap_or_default();
-    parse_with(text, default_port, &hosts)
+    parse_with_hosts_file(text, default_port, &hosts)
 }
 
 /// Joins a host and a port, with brackets around IPv6.
@@ -32,7 +32,7 @@ pub fn address_towards(target: SocketAddr) -> std::io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-fn parse_with(text: &str, default_port: u16, hosts: &str) -> Result<SocketAddr, WireError> {
+fn parse_with_hosts_file(text: &str, default_port: u16, hosts: &str) -> Result<SocketAddr, WireError> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(address);
     }
@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn addresses_and_hosts_are_understood_and_other_names_refused() {
         let hosts = "127.0.0.1 localhost\n10.0.0.7 manager1 m1 # first\n";
-        let check = |text: &str| parse_with(text, 2377, hosts).map(|a| a.to_string()).ok();
+        let check = |text: &str| parse_with_hosts_file(text, 2377, hosts).map(|a| a.to_string()).ok();
         assert_eq!(check("10.1.2.3").as_deref(), Some("10.1.2.3:2377"));
         assert_eq!(check("10.1.2.3:99").as_deref(), Some("10.1.2.3:99"));
         assert_eq!(check("[fd00::1]:99").as_deref(), Some("[fd00::1]:99"));

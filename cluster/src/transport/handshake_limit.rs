@@ -45,7 +45,7 @@ impl EvictingLimiter {
 
     /// Takes a permit, evicting another holder if none is free.
     pub(crate) fn acquire(&self, from: IpAddr) -> EvictablePermit {
-        let mut taken = lock(&self.taken);
+        let mut taken = lock_state(&self.taken);
         if taken.guests.len() >= self.max
             && let Some(number) = taken.eviction_candidate()
             && let Some(guest) = taken.guests.remove(&number)
@@ -55,21 +55,21 @@ impl EvictingLimiter {
         let number = taken.next;
         taken.next += 1;
         let out = CancellationToken::new();
-        taken.guests.insert(number, PermitHolder { from: source_prefix(from), out: out.clone() });
+        taken.guests.insert(number, PermitHolder { from: client_address_prefix(from), out: out.clone() });
         EvictablePermit { number, taken: self.taken.clone(), out }
     }
 }
 
 impl EvictablePermit {
     /// Completes when this permit has been evicted.
-    pub(crate) fn evicted(&self) -> WaitForCancellationFutureOwned {
+    pub(crate) fn wait_until_evicted(&self) -> WaitForCancellationFutureOwned {
         self.out.clone().cancelled_owned()
     }
 }
 
 impl Drop for EvictablePermit {
     fn drop(&mut self) {
-        lock(&self.taken).guests.remove(&self.number);
+        lock_state(&self.taken).guests.remove(&self.number);
     }
 }
 
@@ -82,12 +82,12 @@ impl LimiterState {
     }
 }
 
-fn lock(taken: &Mutex<LimiterState>) -> MutexGuard<'_, LimiterState> {
+fn lock_state(taken: &Mutex<LimiterState>) -> MutexGuard<'_, LimiterState> {
     taken.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// One machine has a whole /64 of IPv6 addresses.
-fn source_prefix(from: IpAddr) -> IpAddr {
+fn client_address_prefix(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(from) => IpAddr::V6(Ipv6Addr::from_bits(from.to_bits() >> 64 << 64)),
         from => from,
@@ -115,7 +115,7 @@ mod tests {
         assert_eq!(flooding.iter().filter(|place| !lost(place)).count(), 2);
         flooding.clear();
         drop(first);
-        assert_eq!(lock(&places.taken).guests.len(), 1);
+        assert_eq!(lock_state(&places.taken).guests.len(), 1);
         // One machine, however many addresses it has.
         let six = |host: u16| IpAddr::from([0x2001, 0xdb8, 0, 1, 0, 0, 0, host]);
         let many: Vec<EvictablePermit> = (0..9).map(|host| places.acquire(six(host))).collect();

@@ -27,7 +27,7 @@ pub(crate) fn host_of(uri: &Uri) -> &str {
 ///
 /// # Errors
 /// If there is no connection, the server is not the one that `uri` names, or it does not answer as one.
-pub(crate) async fn post(
+pub(crate) async fn post_json(
     addr: SocketAddr,
     uri: &Uri,
     tls: Arc<ClientConfig>,

@@ -47,13 +47,14 @@ pub enum IdentityError {
 ///
 /// # Errors
 /// If it does not name a node.
-pub(crate) fn identity_of(certificate: &CertificateDer<'_>) -> Result<Caller, IdentityError> {
+pub(crate) fn parse_certificate_identity(certificate: &CertificateDer<'_>) -> Result<Caller, IdentityError> {
     let (_, certificate) =
         X509Certificate::from_der(certificate).map_err(|error| IdentityError::Malformed(error.to_string()))?;
     let subject = certificate.subject();
-    let node_id = single_value(subject.iter_common_name()).ok_or(IdentityError::Subject("node id (CN)"))?;
-    let unit = single_value(subject.iter_organizational_unit()).ok_or(IdentityError::Subject("role (OU)"))?;
-    let cluster_id = single_value(subject.iter_organization()).ok_or(IdentityError::Subject("cluster id (O)"))?;
+    let node_id = single_attribute_value(subject.iter_common_name()).ok_or(IdentityError::Subject("node id (CN)"))?;
+    let unit = single_attribute_value(subject.iter_organizational_unit()).ok_or(IdentityError::Subject("role (OU)"))?;
+    let cluster_id =
+        single_attribute_value(subject.iter_organization()).ok_or(IdentityError::Subject("cluster id (O)"))?;
     let role = match unit {
         MANAGER_UNIT => NodeRole::Manager,
         WORKER_UNIT => NodeRole::Worker,
@@ -70,7 +71,7 @@ pub(crate) fn organizational_unit(role: NodeRole) -> &'static str {
     }
 }
 
-fn single_value<'a>(
+fn single_attribute_value<'a>(
     mut values: impl Iterator<Item = &'a x509_parser::prelude::AttributeTypeAndValue<'a>>,
 ) -> Option<&'a str> {
     let value = values.next()?.as_str().ok()?;

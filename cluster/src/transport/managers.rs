@@ -44,16 +44,16 @@ impl Managers {
     /// Sets the addresses through which a worker joined, used when no manager answers at its own address. A load
     /// balancer or forwarded port may be the only route.
     pub(crate) fn with_fallback_addrs(self, detours: Vec<String>) -> Self {
-        self.lock().set_fallback_addrs(detours);
+        self.lock_list().set_fallback_addrs(detours);
         self
     }
 
     /// Those of [`Self::with_fallback_addrs`] that are still of use.
     pub(crate) fn fallback_addrs(&self) -> Vec<String> {
-        self.lock().detours.clone()
+        self.lock_list().detours.clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, ManagerList> {
+    fn lock_list(&self) -> MutexGuard<'_, ManagerList> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -61,30 +61,30 @@ impl Managers {
     ///
     /// # Errors
     /// If no manager is known, or its address is none.
-    pub(crate) async fn channel(&self, lane: ConnectionKind) -> Result<Channel, WireError> {
-        let addr = self.lock().current_addr().ok_or(WireError::NoManagers)?;
-        self.peers.channel_for(&addr, lane)
+    pub(crate) async fn current_manager_channel(&self, lane: ConnectionKind) -> Result<Channel, WireError> {
+        let addr = self.lock_list().current_addr().ok_or(WireError::NoManagers)?;
+        self.peers.channel_of_kind(&addr, lane)
     }
 
     /// The address of the manager in use.
     pub(crate) fn current_addr(&self) -> Option<String> {
-        self.lock().current_addr()
+        self.lock_list().current_addr()
     }
 
     /// The manager in use did not answer, or could not reach the leader: the next call takes another.
     pub(crate) fn fail_over(&self) {
-        if let Some(addr) = self.lock().advance() {
-            self.peers.forget(&addr);
+        if let Some(addr) = self.lock_list().advance_to_next_manager() {
+            self.peers.drop_connections_to(&addr);
         }
     }
 
     /// Selects the next manager that responds, starting with the current one. Attempts are staggered, so dead managers
     /// cause little delay.
-    pub(crate) async fn select_responsive(&self) {
-        let next = self.lock().addrs_to_try();
+    pub(crate) async fn select_responsive_manager(&self) {
+        let next = self.lock_list().addrs_to_try();
         let asked = next.into_iter().zip(0..).map(|(addr, turn)| {
             Box::pin(async move {
-                self.clock.sleep(self.timing.scale(HEAD_START_MS) * turn).await;
+                self.clock.sleep(self.timing.scaled_millis(HEAD_START_MS) * turn).await;
                 let mut client = CaClient::new(self.peers.channel(&addr).map_err(drop)?);
                 client.get_root_ca(GetRootCaRequest {}).await.map_err(drop)?;
                 Ok::<_, ()>(addr)
@@ -95,38 +95,38 @@ impl Managers {
         if asked.len() > 1
             && let Ok(Ok((addr, _))) = self.clock.timeout(self.timing.connect_timeout(), select_ok(asked)).await
         {
-            self.lock().select(&addr);
+            self.lock_list().select_manager(&addr);
         }
     }
 
     /// Switches back to this node's preferred manager, if another is in use and the preferred one can forward requests
     /// of `session` to the leader. Returns whether it did.
-    pub(crate) async fn try_return_to_preferred(&self, session: &str) -> bool {
-        let Some(first) = self.lock().preferred_if_unused() else { return false };
+    pub(crate) async fn try_use_preferred_manager(&self, session: &str) -> bool {
+        let Some(first) = self.lock_list().unused_preferred_addr() else { return false };
         let Ok(channel) = self.peers.channel(&first) else { return false };
         let nothing = UpdateTaskStatusRequest { session_id: session.to_owned(), updates: Vec::new() };
         let mut client = DispatcherClient::new(channel);
         let told = self.clock.timeout(self.timing.connect_timeout(), client.update_task_status(nothing)).await;
         let reached = matches!(told, Ok(Ok(_)));
         if reached {
-            let left = self.lock().current_addr();
-            self.lock().select(&first);
+            let left = self.lock_list().current_addr();
+            self.lock_list().select_manager(&first);
             // Or it would be kept open for nothing.
-            left.iter().for_each(|addr| self.peers.forget(addr));
+            left.iter().for_each(|addr| self.peers.drop_connections_to(addr));
         }
         reached
     }
 
     /// Replaces the list; the manager in use stays in use if it is still in it.
-    pub(crate) fn set(&self, managers: Vec<ManagerPeer>) {
+    pub(crate) fn set_managers(&self, managers: Vec<ManagerPeer>) {
         if !managers.is_empty() {
-            self.lock().set(managers);
+            self.lock_list().set_managers(managers);
         }
     }
 
     /// The list.
-    pub(crate) fn known(&self) -> Vec<ManagerPeer> {
-        self.lock().managers.clone()
+    pub(crate) fn known_managers(&self) -> Vec<ManagerPeer> {
+        self.lock_list().managers.clone()
     }
 }
 
@@ -148,11 +148,11 @@ struct ManagerList {
 impl ManagerList {
     fn new(node: &str, managers: Vec<ManagerPeer>) -> Self {
         let mut known = Self { node: node.to_owned(), ..Self::default() };
-        known.set(managers);
+        known.set_managers(managers);
         known
     }
 
-    fn set(&mut self, managers: Vec<ManagerPeer>) {
+    fn set_managers(&mut self, managers: Vec<ManagerPeer>) {
         if self.managers == managers {
             return;
         }
@@ -167,7 +167,7 @@ impl ManagerList {
         self.managers = managers;
         self.set_fallback_addrs(self.detours.clone());
         self.used = 0;
-        used.iter().for_each(|addr| self.select(addr));
+        used.iter().for_each(|addr| self.select_manager(addr));
     }
 
     /// A manager's own address is forgotten with that manager. A node that manages has none: when it goes on alone, one would
@@ -183,14 +183,14 @@ impl ManagerList {
         self.detour.as_ref().or(self.order.get(self.used)).cloned()
     }
 
-    fn select(&mut self, addr: &str) {
+    fn select_manager(&mut self, addr: &str) {
         let place = self.order.iter().position(|known| known == addr);
         self.used = place.unwrap_or(self.used);
         self.detour = self.detours.iter().find(|known| place.is_none() && known.as_str() == addr).cloned();
     }
 
     /// Moves to the next manager and returns the previous one.
-    fn advance(&mut self) -> Option<String> {
+    fn advance_to_next_manager(&mut self) -> Option<String> {
         let failed = self.current_addr();
         self.used = (self.used + 1) % self.order.len().max(1);
         failed
@@ -203,7 +203,7 @@ impl ManagerList {
     }
 
     /// The first, if another is in use.
-    fn preferred_if_unused(&self) -> Option<String> {
+    fn unused_preferred_addr(&self) -> Option<String> {
         self.order.first().filter(|_| self.used > 0 || self.detour.is_some()).cloned()
     }
 }
@@ -245,16 +245,16 @@ mod tests {
         };
         about(shares(&nodes), 3);
         let is_first = |node: &&mut ManagerList| node.current_addr().as_deref() == Some("10.0.0.1:2377");
-        nodes.iter_mut().filter(is_first).for_each(|node| drop(node.advance()));
+        nodes.iter_mut().filter(is_first).for_each(|node| drop(node.advance_to_next_manager()));
         about(shares(&nodes), 2);
 
         // They have joined by the only manager that there was.
         let known = |number| ManagerList::new(&format!("node{number}"), three[..1].to_vec());
         let mut nodes: Vec<ManagerList> = (0..1000).map(known).collect();
-        nodes.iter_mut().for_each(|node| node.set(three.clone()));
+        nodes.iter_mut().for_each(|node| node.set_managers(three.clone()));
         assert_eq!(shares(&nodes).len(), 1, "who is in use stays in use");
         for node in &mut nodes {
-            node.preferred_if_unused().iter().for_each(|first| node.select(first));
+            node.unused_preferred_addr().iter().for_each(|first| node.select_manager(first));
         }
         about(shares(&nodes), 3);
     }
@@ -263,13 +263,13 @@ mod tests {
     fn every_manager_is_asked_before_one_is_asked_again() {
         let mut known = ManagerList::new("node", managers(&["a:1", "b:1", "c:1"]));
         let next = known.addrs_to_try();
-        let asked: Vec<String> = (0..3).filter_map(|_| known.advance()).collect();
+        let asked: Vec<String> = (0..3).filter_map(|_| known.advance_to_next_manager()).collect();
         assert_eq!((asked, known.current_addr()), (next.clone(), next.first().cloned()));
-        known.advance();
+        known.advance_to_next_manager();
         // The others are where they were.
-        known.set(managers(&["c:1", "b:1", "a:1", "d:1"]));
+        known.set_managers(managers(&["c:1", "b:1", "a:1", "d:1"]));
         assert_eq!(known.current_addr().as_ref(), next.get(1));
-        known.set(managers(&["e:1"]));
+        known.set_managers(managers(&["e:1"]));
         assert_eq!(known.current_addr().as_deref(), Some("e:1"));
     }
 
@@ -289,11 +289,11 @@ mod tests {
         // This process, too, may have to wait for its turn.
         let timing = Timing::scaled(4.0);
         let managers = Managers::new(Arc::new(peers), "node", known, timing, AgentEnv::system().clock);
-        while managers.lock().current_addr().as_ref() == Some(&answers) {
+        while managers.lock_list().current_addr().as_ref() == Some(&answers) {
             managers.fail_over();
         }
-        managers.select_responsive().await;
-        assert_eq!(managers.lock().current_addr(), Some(answers));
+        managers.select_responsive_manager().await;
+        assert_eq!(managers.lock_list().current_addr(), Some(answers));
         serving.abort();
     }
 
@@ -302,15 +302,15 @@ mod tests {
         let named = |id: &str| vec![ManagerPeer { node_id: id.into(), addr: format!("{id}:1") }];
         let mut known = ManagerList::new("node", managers(&["balancer:1", "a:1"]));
         known.set_fallback_addrs(known.addrs_to_try());
-        known.select("balancer:1");
-        known.set(named("a"));
-        known.advance();
+        known.select_manager("balancer:1");
+        known.set_managers(named("a"));
+        known.advance_to_next_manager();
         assert_eq!(known.current_addr().as_deref(), Some("balancer:1"));
-        assert_eq!(known.preferred_if_unused().as_deref(), Some("a:1"));
-        known.set(named("b"));
+        assert_eq!(known.unused_preferred_addr().as_deref(), Some("a:1"));
+        known.set_managers(named("b"));
         assert_eq!(known.addrs_to_try(), ["b:1", "balancer:1"]);
         // It is promoted.
-        known.set(named("node"));
+        known.set_managers(named("node"));
         assert_eq!(known.addrs_to_try(), ["node:1"]);
         assert_eq!(known.current_addr().as_deref(), Some("node:1"));
     }
@@ -326,7 +326,7 @@ mod tests {
             // Not joined: two that wait for each other would keep the test for ever.
             std::thread::spawn(move || {
                 for _ in 0..10_000 {
-                    shared.set(list.clone());
+                    shared.set_managers(list.clone());
                     shared.fail_over();
                     assert!(shared.current_addr().is_some());
                 }

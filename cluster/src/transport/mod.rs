@@ -21,13 +21,15 @@ pub use address::address_towards;
 pub(crate) use address::{join_host_port, parse as parse_address};
 pub(crate) use codec::Protobuf;
 pub use identity::Caller;
-pub(crate) use identity::{IdentityError, identity_of, organizational_unit};
+pub(crate) use identity::{IdentityError, organizational_unit, parse_certificate_identity};
 pub(crate) use managers::Managers;
+#[allow(deprecated)]
+pub use peers::channel_with;
 pub(crate) use peers::{ConnectionKind, channel_to_node, manager_responds};
-pub use peers::{Peers, channel_with};
-pub(crate) use server::{ConnectionLiveness, Peer, listen, serve};
+pub use peers::{Peers, channel_with_tls_config};
+pub(crate) use server::{ConnectionLiveness, Peer, bind_node_listener, serve_grpc_over_tls};
 pub use tls::{Credentials, Tls, pinned_client};
-pub(crate) use tls::{bootstrap_client, external_client, is_signed_by, verify};
+pub(crate) use tls::{bootstrap_client_config, external_client_config, is_signed_by, verify_pem_chain};
 
 use std::net::SocketAddr;
 

@@ -71,7 +71,7 @@ impl Peers {
             lazy_channel(addr, timing, clock.clone(), move |target| {
                 let shortcut = *known.borrow();
                 let target = shortcut.filter(|(far, _)| *far == target).map_or(target, |(_, near)| near);
-                (target, tls.current().client.clone())
+                (target, tls.current_credentials().client.clone())
             })
         });
         Self { shortcut, ..peers }
@@ -92,14 +92,14 @@ impl Peers {
     /// # Errors
     /// If the address is invalid.
     pub fn channel(&self, addr: &str) -> Result<Channel, WireError> {
-        self.channel_for(addr, ConnectionKind::Calls)
+        self.channel_of_kind(addr, ConnectionKind::Calls)
     }
 
     /// As [`Peers::channel`], for one purpose; a new one each time for [`ConnectionKind::Alone`].
     ///
     /// # Errors
     /// If the address is invalid.
-    pub(crate) fn channel_for(&self, addr: &str, lane: ConnectionKind) -> Result<Channel, WireError> {
+    pub(crate) fn channel_of_kind(&self, addr: &str, lane: ConnectionKind) -> Result<Channel, WireError> {
         if lane == ConnectionKind::Alone {
             return (self.connect)(addr);
         }
@@ -114,12 +114,12 @@ impl Peers {
     }
 
     /// Forgets the connections to `addr`; new ones are made by the next requests.
-    pub(crate) fn forget(&self, addr: &str) {
+    pub(crate) fn drop_connections_to(&self, addr: &str) {
         self.channels.lock().unwrap_or_else(PoisonError::into_inner).retain(|(known, _), _| known != addr);
     }
 
     /// Forgets all connections, so that new ones show the new certificate.
-    pub(crate) fn forget_all(&self) {
+    pub(crate) fn drop_all_connections(&self) {
         self.channels.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 }
@@ -133,13 +133,24 @@ pub(crate) async fn manager_responds(channel: Channel) -> bool {
 ///
 /// # Errors
 /// If the address is invalid.
-pub fn channel_with(
+pub fn channel_with_tls_config(
     addr: &str,
     timing: Timing,
     clock: &Arc<dyn Clock>,
     config: Arc<ClientConfig>,
 ) -> Result<Channel, WireError> {
     lazy_channel(addr, timing, clock.clone(), move |target| (target, config.clone()))
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `channel_with_tls_config`")]
+pub fn channel_with(
+    addr: &str,
+    timing: Timing,
+    clock: &Arc<dyn Clock>,
+    config: Arc<ClientConfig>,
+) -> Result<Channel, WireError> {
+    channel_with_tls_config(addr, timing, clock, config)
 }
 
 /// A channel that connects on first use. `way` chooses the target address and TLS configuration for each connection
@@ -151,11 +162,11 @@ fn lazy_channel(
     way: impl Fn(SocketAddr) -> (SocketAddr, Arc<ClientConfig>) + Send + 'static,
 ) -> Result<Channel, WireError> {
     let target = super::parse_address(addr, crate::DEFAULT_PORT)?;
-    let (endpoint, limit) = (endpoint(target, timing)?, timing.connect_timeout());
+    let (endpoint, limit) = (build_grpc_endpoint(target, timing)?, timing.connect_timeout());
     let connector = tower::service_fn(move |_: Uri| {
         let ((target, config), clock) = (way(target), clock.clone());
         async move {
-            match clock.timeout(limit, connect(target, config, MANAGER_NAME, 1)).await {
+            match clock.timeout(limit, connect_tls(target, config, MANAGER_NAME, 1)).await {
                 Ok(result) => result.map(TokioIo::new),
                 Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("{target} did not answer in time"))),
             }
@@ -174,17 +185,17 @@ pub(crate) async fn channel_to_node(
     tls: &Tls,
     timing: Timing,
 ) -> io::Result<Channel> {
-    let (config, node) = (tls.current().client.clone(), node.clone());
+    let (config, node) = (tls.current_credentials().client.clone(), node.clone());
     let connector = tower::service_fn(move |_: Uri| {
         let (config, node) = (config.clone(), node.clone());
-        async move { connect(target, config, &node, BULK_BYTES as usize).await.map(TokioIo::new) }
+        async move { connect_tls(target, config, &node, BULK_BYTES as usize).await.map(TokioIo::new) }
     });
-    let endpoint = endpoint(target, timing.with_large_frames()).map_err(io::Error::other)?;
+    let endpoint = build_grpc_endpoint(target, timing.with_large_frames()).map_err(io::Error::other)?;
     let endpoint = endpoint.max_frame_size(BULK_BYTES).initial_stream_window_size(BULK_WINDOW);
     endpoint.connect_with_connector(connector).await.map_err(io::Error::other)
 }
 
-fn endpoint(target: SocketAddr, timing: Timing) -> Result<Endpoint, WireError> {
+fn build_grpc_endpoint(target: SocketAddr, timing: Timing) -> Result<Endpoint, WireError> {
     // The scheme is http because TLS is the connector's business.
     let uri = Uri::builder()
         .scheme("http")
@@ -201,7 +212,7 @@ fn endpoint(target: SocketAddr, timing: Timing) -> Result<Endpoint, WireError> {
 }
 
 /// Connects with TLS, accepting only a certificate for `name`. `at_once` is the minimum read size in bytes.
-async fn connect(
+async fn connect_tls(
     target: SocketAddr,
     config: Arc<ClientConfig>,
     name: &str,

@@ -30,7 +30,7 @@ use tonic::transport::{Error, Server};
 use tower::Service;
 
 use super::handshake_limit::{EvictablePermit, EvictingLimiter};
-use super::{CALL_WINDOW, CONNECTION_WINDOW, Caller, LogThrottle, Tls, identity_of};
+use super::{CALL_WINDOW, CONNECTION_WINDOW, Caller, LogThrottle, Tls, parse_certificate_identity};
 use crate::env::Clock;
 use crate::timing::Timing;
 
@@ -60,7 +60,7 @@ struct LivenessState {
 }
 
 impl ConnectionLiveness {
-    fn record_read(&self, read: &Poll<io::Result<()>>, nothing: bool, now: Instant) {
+    fn record_read_result(&self, read: &Poll<io::Result<()>>, nothing: bool, now: Instant) {
         match read {
             Poll::Ready(Ok(())) if !nothing => self.record_activity(now),
             Poll::Ready(Ok(())) => self.mark_closed(),
@@ -132,7 +132,7 @@ impl AsyncRead for Connection {
         let (filled, has_room) = (buf.filled().len(), buf.remaining() > 0);
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         if has_room && read.is_ready() {
-            self.peer.line.record_read(&read, buf.filled().len() == filled, self.clock.instant());
+            self.peer.line.record_read_result(&read, buf.filled().len() == filled, self.clock.instant());
         }
         read
     }
@@ -169,7 +169,7 @@ impl AsyncWrite for Connection {
 ///
 /// # Errors
 /// If the address cannot be listened on.
-pub(crate) async fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
+pub(crate) async fn bind_node_listener(addr: SocketAddr) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(addr).await?;
     // The MSS is announced to connecting clients, so it applies in both directions. Most networks work without it.
     let _ = SockRef::from(&listener).set_tcp_mss(TCP_MSS);
@@ -180,7 +180,7 @@ pub(crate) async fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
 ///
 /// # Errors
 /// If the server fails other than with single connections.
-pub(crate) async fn serve<S>(
+pub(crate) async fn serve_grpc_over_tls<S>(
     listener: TcpListener,
     tls: Arc<Tls>,
     timing: Timing,
@@ -255,7 +255,7 @@ async fn accept_loop(
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
-                entrance.clock.sleep(entrance.timing.scale(100)).await;
+                entrance.clock.sleep(entrance.timing.scaled_millis(100)).await;
                 continue;
             }
         };
@@ -266,14 +266,14 @@ async fn accept_loop(
             // Cancel safe: a connection whose handshake is given up is closed.
             let admitted = tokio::select! {
                 admitted = tls_handshake(stream, addr, &entrance) => admitted,
-                () = place.evicted() => Err("too many concurrent TLS handshakes, most of them from this client's \
+                () = place.wait_until_evicted() => Err("too many concurrent TLS handshakes, most of them from this client's \
                          address".into()),
             };
             drop(place);
             match admitted {
                 // The server has stopped.
                 Ok((stream, peer)) => {
-                    let connection = into_connection(stream, peer, permit, &anonymous, cut, &entrance);
+                    let connection = build_connection(stream, peer, permit, &anonymous, cut, &entrance);
                     drop(sender.send(Ok(connection)).await);
                 }
                 Err(reason) => {
@@ -291,8 +291,13 @@ async fn accept_loop(
 /// Nodes keep their connections when their certificates are renewed, so an expired worker certificate does not end one:
 /// all would be cut at once. An expired manager certificate does, since Raft remembers a removed manager only until
 /// then.
-async fn wait_until_untrusted(tls: &Tls, chain: &[CertificateDer<'static>], is_manager: bool, clock: &dyn Clock) {
-    let (mut credentials, began) = (tls.watch(), clock.now());
+async fn wait_until_certificate_untrusted(
+    tls: &Tls,
+    chain: &[CertificateDer<'static>],
+    is_manager: bool,
+    clock: &dyn Clock,
+) {
+    let (mut credentials, began) = (tls.watch_credentials(), clock.now());
     while credentials.borrow_and_update().trusts_chain(chain, if is_manager { clock.now() } else { began }) {
         if credentials.changed().await.is_err() {
             return;
@@ -301,7 +306,7 @@ async fn wait_until_untrusted(tls: &Tls, chain: &[CertificateDer<'static>], is_m
 }
 
 /// A connection without a certificate is for one or two requests: there are few of them, and none stays.
-fn into_connection(
+fn build_connection(
     stream: TlsStream<TcpStream>,
     peer: Peer,
     permit: OwnedSemaphorePermit,
@@ -316,7 +321,7 @@ fn into_connection(
             // Cancel safe: both arms only wait.
             tokio::select! {
                 () = cut.cancelled_owned() => {}
-                () = wait_until_untrusted(&tls, &chain, is_manager, clock.as_ref()) => {}
+                () = wait_until_certificate_untrusted(&tls, &chain, is_manager, clock.as_ref()) => {}
             }
         });
         let clock = entrance.clock.clone();
@@ -324,7 +329,7 @@ fn into_connection(
     }
     let place = anonymous.acquire(peer.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip()));
     let (limit, clock, lost) =
-        (entrance.timing.anonymous_connection_timeout(), entrance.clock.clone(), place.evicted());
+        (entrance.timing.anonymous_connection_timeout(), entrance.clock.clone(), place.wait_until_evicted());
     let cut = Box::pin(async move {
         // Cancel safe: both arms only wait.
         tokio::select! {
@@ -341,7 +346,7 @@ async fn tls_handshake(
     entrance: &AcceptorConfig,
 ) -> Result<(TlsStream<TcpStream>, Peer), String> {
     super::set_low_latency(&stream);
-    let credentials = entrance.tls.current();
+    let credentials = entrance.tls.current_credentials();
     let handshake = TlsAcceptor::from(credentials.server.clone()).accept(stream);
     let stream = match entrance.clock.timeout(entrance.timing.connect_timeout(), handshake).await {
         Ok(Ok(stream)) => stream,
@@ -351,7 +356,7 @@ async fn tls_handshake(
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let caller = match certificate {
         Some(certificate) => {
-            let mut caller = identity_of(certificate).map_err(|error| error.to_string())?;
+            let mut caller = parse_certificate_identity(certificate).map_err(|error| error.to_string())?;
             if caller.cluster_id != credentials.identity.cluster_id {
                 return Err(format!("the certificate is of another swarm ({})", caller.cluster_id));
             }
@@ -427,23 +432,24 @@ mod tests {
         let ca = CaService::new(Arc::new(MemoryStore::new()), AgentEnv::system(), b"root".to_vec());
         let routes = Routes::new(CaServer::new(ca)).prepare();
         let (stop, clock) = (CancellationToken::new(), AgentEnv::system().clock);
-        let serving = tokio::spawn(serve(listener, server.clone(), timing(), clock, routes, stop.clone()));
+        let serving =
+            tokio::spawn(serve_grpc_over_tls(listener, server.clone(), timing(), clock, routes, stop.clone()));
 
         let client = Arc::new(Tls::new(credentials(&root, "c", NODE_VALIDITY, now)));
         ask(&client, addr).await.unwrap();
         let by_id = async |node: &str| channel_to_node(addr, &node.into(), &client, timing()).await;
         by_id("n").await.unwrap();
         by_id("m").await.unwrap_err();
-        client.replace(credentials(&root, "other", NODE_VALIDITY, now));
+        client.replace_credentials(credentials(&root, "other", NODE_VALIDITY, now));
         ask(&client, addr).await.unwrap_err();
-        client.replace(credentials(&root, "c", HOUR, now - HOUR * 2));
+        client.replace_credentials(credentials(&root, "c", HOUR, now - HOUR * 2));
         ask(&client, addr).await.unwrap_err();
         // Renewed while the server runs: the next connection shows it.
-        client.replace(credentials(&root, "c", HOUR, now));
+        client.replace_credentials(credentials(&root, "c", HOUR, now));
         ask(&client, addr).await.unwrap();
-        server.replace(credentials(&root, "c", HOUR, now - HOUR * 2));
+        server.replace_credentials(credentials(&root, "c", HOUR, now - HOUR * 2));
         ask(&client, addr).await.unwrap_err();
-        server.replace(credentials(&root, "c", HOUR, now));
+        server.replace_credentials(credentials(&root, "c", HOUR, now));
         ask(&client, addr).await.unwrap();
         stop.cancel();
         serving.await.unwrap().unwrap();
@@ -544,7 +550,7 @@ mod tests {
                 Ok::<_, Infallible>(Response::new(Body::empty()))
             }
         });
-        let serving = tokio::spawn(serve(listener, tls, timing(), clock.clone(), service, stop.clone()));
+        let serving = tokio::spawn(serve_grpc_over_tls(listener, tls, timing(), clock.clone(), service, stop.clone()));
         let mut answers = Vec::new();
         for path in ["/unread"; 40].into_iter().chain(["/read"]) {
             let body = Body::new(Full::new(bytes::Bytes::from(vec![0_u8; CALL_WINDOW as usize])));

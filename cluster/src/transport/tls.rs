@@ -14,7 +14,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use skep_common::tls::AnyServer;
 use tokio::sync::watch;
 
-use super::{Caller, WireError, identity_of};
+use super::{Caller, WireError, parse_certificate_identity};
 use crate::env::Clock;
 
 /// Every manager's certificate carries this name, whatever its address.
@@ -44,12 +44,12 @@ impl Credentials {
         let roots = Arc::new(parse_root_store(root)?);
         let chain = parse_certificates("the node's certificate", chain)?;
         let first = chain.first().ok_or(WireError::Credentials(Error::NoCertificatesPresented))?;
-        let identity = identity_of(first)?;
+        let identity = parse_certificate_identity(first)?;
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|source| WireError::Pem { what: "the node's private key", source })?;
 
         let nodes = client_verifier(roots.clone())?;
-        let mut server = ServerConfig::builder_with_details(provider(), time_provider(clock))
+        let mut server = ServerConfig::builder_with_details(crypto_provider(), time_provider(clock))
             .with_safe_default_protocol_versions()
             .map_err(WireError::Credentials)?
             .with_client_cert_verifier(nodes.clone())
@@ -73,7 +73,7 @@ impl Credentials {
     }
 }
 
-/// The node's present credentials. Connections made or accepted after `Tls::replace` use the new ones.
+/// The node's present credentials. Connections made or accepted after `Tls::replace_credentials` use the new ones.
 #[derive(Debug)]
 pub struct Tls {
     current: watch::Sender<Arc<Credentials>>,
@@ -86,17 +86,17 @@ impl Tls {
     }
 
     /// The present ones.
-    pub(crate) fn current(&self) -> Arc<Credentials> {
+    pub(crate) fn current_credentials(&self) -> Arc<Credentials> {
         self.current.borrow().clone()
     }
 
     /// Takes a renewed certificate into use.
-    pub(crate) fn replace(&self, credentials: Credentials) {
+    pub(crate) fn replace_credentials(&self, credentials: Credentials) {
         self.current.send_replace(Arc::new(credentials));
     }
 
     /// Signals every replacement.
-    pub(crate) fn watch(&self) -> watch::Receiver<Arc<Credentials>> {
+    pub(crate) fn watch_credentials(&self) -> watch::Receiver<Arc<Credentials>> {
         self.current.subscribe()
     }
 }
@@ -115,8 +115,8 @@ pub fn pinned_client(root: &[u8], clock: &Arc<dyn Clock>) -> Result<Arc<ClientCo
 ///
 /// # Errors
 /// If the library refuses its own defaults.
-pub(crate) fn bootstrap_client(clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
-    let verifier = Arc::new(AnyServer::new(provider()));
+pub(crate) fn bootstrap_client_config(clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
+    let verifier = Arc::new(AnyServer::new(crypto_provider()));
     Ok(finish_client_config(
         client_builder(clock)?.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth(),
     ))
@@ -126,14 +126,16 @@ pub(crate) fn bootstrap_client(clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfi
 ///
 /// # Errors
 /// If the root is not what it should be.
-pub(crate) fn external_client(
+pub(crate) fn external_client_config(
     own: Option<&Tls>,
     root: &[u8],
     clock: &Arc<dyn Clock>,
 ) -> Result<Arc<ClientConfig>, WireError> {
     let trusting = client_builder(clock)?.with_webpki_verifier(server_verifier(Arc::new(parse_root_store(root)?))?);
     let mut client = match own {
-        Some(own) => trusting.with_client_cert_resolver(own.current().client.client_auth_cert_resolver.clone()),
+        Some(own) => {
+            trusting.with_client_cert_resolver(own.current_credentials().client.client_auth_cert_resolver.clone())
+        }
         None => trusting.with_no_client_auth(),
     };
     client.resumption = Resumption::disabled();
@@ -141,7 +143,7 @@ pub(crate) fn external_client(
 }
 
 fn client_builder(clock: &Arc<dyn Clock>) -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, WireError> {
-    ClientConfig::builder_with_details(provider(), time_provider(clock))
+    ClientConfig::builder_with_details(crypto_provider(), time_provider(clock))
         .with_safe_default_protocol_versions()
         .map_err(WireError::Credentials)
 }
@@ -156,7 +158,7 @@ fn finish_client_config(mut client: ClientConfig) -> Arc<ClientConfig> {
 ///
 /// # Errors
 /// If so, or one of them cannot be read.
-pub(crate) fn verify(root_pem: &[u8], chain_pem: &[u8], now: SystemTime) -> Result<(), WireError> {
+pub(crate) fn verify_pem_chain(root_pem: &[u8], chain_pem: &[u8], now: SystemTime) -> Result<(), WireError> {
     let chain = parse_certificates("the node's certificate", chain_pem)?;
     verify_chain(client_verifier(Arc::new(parse_root_store(root_pem)?))?.as_ref(), &chain, now)
         .map_err(WireError::Untrusted)
@@ -181,13 +183,13 @@ fn verify_chain(nodes: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>], no
 
 /// Accepts clients with a certificate that chains to `roots`, and clients without a certificate.
 fn client_verifier(roots: Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, WireError> {
-    let nodes = WebPkiClientVerifier::builder_with_provider(roots, provider()).allow_unauthenticated();
+    let nodes = WebPkiClientVerifier::builder_with_provider(roots, crypto_provider()).allow_unauthenticated();
     nodes.build().map_err(verifier_error)
 }
 
 /// Accepts servers with a certificate that chains to `roots`.
 fn server_verifier(roots: Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, WireError> {
-    WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(verifier_error)
+    WebPkiServerVerifier::builder_with_provider(roots, crypto_provider()).build().map_err(verifier_error)
 }
 
 fn verifier_error(error: VerifierBuilderError) -> WireError {
@@ -208,7 +210,7 @@ fn time_provider(clock: &Arc<dyn Clock>) -> Arc<dyn TimeProvider> {
     Arc::new(TlsTime(clock.clone()))
 }
 
-fn provider() -> Arc<CryptoProvider> {
+fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 

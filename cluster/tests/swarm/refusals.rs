@@ -89,9 +89,13 @@ async fn every_kind_of_call_is_checked_against_the_certificate() {
 
     let trusted = std::fs::read(manager.root().join("swarm/certificates/root-ca.crt")).unwrap();
     let nobody = skep_cluster::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
-    let nobody =
-        skep_cluster::transport::channel_with(&manager.addr, Timing::default(), &AgentEnv::system().clock, nobody)
-            .unwrap();
+    let nobody = skep_cluster::transport::channel_with_tls_config(
+        &manager.addr,
+        Timing::default(),
+        &AgentEnv::system().clock,
+        nobody,
+    )
+    .unwrap();
     let (out, not) = (Code::Unauthenticated, Code::PermissionDenied);
     assert_eq!(codes(nobody.clone()).await, [Code::Ok, out, out, out, out, out]);
 
@@ -172,9 +176,13 @@ async fn without_a_certificate_a_request_is_short_and_sent_at_once() {
     manager.init().await;
     let trusted = std::fs::read(manager.root().join("swarm/certificates/root-ca.crt")).unwrap();
     let nobody = skep_cluster::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
-    let nobody =
-        skep_cluster::transport::channel_with(&manager.addr, Timing::default(), &AgentEnv::system().clock, nobody)
-            .unwrap();
+    let nobody = skep_cluster::transport::channel_with_tls_config(
+        &manager.addr,
+        Timing::default(),
+        &AgentEnv::system().clock,
+        nobody,
+    )
+    .unwrap();
     let issue = IssueCertificateRequest { csr_pem: vec![b'x'; 100 << 10], ..IssueCertificateRequest::default() };
     let refused = CaClient::new(nobody.clone()).issue_certificate(issue).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused:?}");

@@ -69,9 +69,9 @@ async fn one_task_can_be_followed_by_its_id_through_every_part() {
     client.remove_service(RemoveServiceRequest { r#ref: service.id }).await.unwrap();
     let task = format!("task.id={followed}");
     for words in [
-        ["brain.name=\"orchestrator\"", "skep_cluster::brain: decided"],
-        ["brain.name=\"allocator\"", "skep_cluster::brain: decided"],
-        ["brain.name=\"scheduler\"", "skep_cluster::brain: decided"],
+        ["brain.name=\"orchestrator\"", "skep_cluster::reconciler: decided"],
+        ["brain.name=\"allocator\"", "skep_cluster::reconciler: decided"],
+        ["brain.name=\"scheduler\"", "skep_cluster::reconciler: decided"],
         ["skep_cluster::dispatcher::feeds: sent to its node", "remove=false"],
         ["skep_cluster::agent::task: task", "state=Preparing"],
         ["skep_cluster::dispatcher: its node reports", "state=Some(Running)"],
@@ -98,7 +98,7 @@ async fn a_request_says_what_was_asked_and_by_whom() {
     log.until_said(&[
         "request{method=\"/skep.v1.Control/CreateService\"",
         &own,
-        "skep_cluster::control::writing: committed",
+        "skep_cluster::control::group_commit: committed",
     ])
     .await;
     // From another node, over TLS.

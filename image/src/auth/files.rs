@@ -82,16 +82,18 @@ impl CredentialFiles {
     pub fn find(&self, registry: &str, repository: &str) -> Result<StoredCredentials, AuthError> {
         let mut trouble = None;
         for path in &self.paths {
-            let Some(file) = read(path)? else { continue };
-            let helper = file.helper(registry, &self.program_directories);
-            let kept = helper.map_or(Ok(None), |helper| helper.get(&server_key(registry))).unwrap_or_else(|error| {
-                trouble.get_or_insert_with(|| chain_of(&error));
-                None
-            });
+            let Some(file) = read_auth_file(path)? else { continue };
+            let helper = file.credential_helper_for(registry, &self.program_directories);
+            let kept = helper
+                .map_or(Ok(None), |helper| helper.get_credentials(&docker_server_key(registry)))
+                .unwrap_or_else(|error| {
+                    trouble.get_or_insert_with(|| chain_of(&error));
+                    None
+                });
             // The file may still have credentials from before it named a helper.
             let credentials = match kept {
                 Some(credentials) => Some(credentials),
-                None => file.credentials(registry, repository)?,
+                None => file.decode_credentials(registry, repository)?,
             };
             if credentials.is_some() {
                 return Ok(StoredCredentials { credentials, trouble: None });
@@ -108,16 +110,19 @@ impl CredentialFiles {
     /// As [`CredentialFiles::find`].
     pub fn to_auth_json(&self, registries: &BTreeSet<String>) -> Result<Option<String>, AuthError> {
         let files: Vec<AuthFile> =
-            self.paths.iter().filter_map(|path| read(path).transpose()).collect::<Result<_, _>>()?;
-        let is_elsewhere = |registry: &&String| files.iter().any(|file| file.helper(registry, &[]).is_some());
+            self.paths.iter().filter_map(|path| read_auth_file(path).transpose()).collect::<Result<_, _>>()?;
+        let is_elsewhere =
+            |registry: &&String| files.iter().any(|file| file.credential_helper_for(registry, &[]).is_some());
         let elsewhere: Vec<&String> = registries.iter().filter(is_elsewhere).collect();
         if elsewhere.is_empty() {
             return Ok(None);
         }
         let mut known = BTreeMap::new();
         // The first file counts.
-        for (key, entry) in files.iter().rev().flat_map(AuthFile::entries) {
-            known.extend(entry.credentials(key).ok().map(|credentials| (normalize_key(key), credentials)));
+        for (key, entry) in files.iter().rev().flat_map(AuthFile::non_empty_entries) {
+            known.extend(
+                entry.decode_credentials(key).ok().map(|credentials| (normalize_registry_key(key), credentials)),
+            );
         }
         for registry in &elsewhere {
             let found = self.find(registry, "")?;
@@ -127,11 +132,13 @@ impl CredentialFiles {
             known.extend(found.credentials.map(|credentials| (registry.as_str(), credentials)));
         }
         let entry = |credentials: &Credentials| match &credentials.identity_token {
-            Some(token) => json!({ "auth": credentials.to_basic(), "identitytoken": token }),
-            None => json!({ "auth": credentials.to_basic() }),
+            Some(token) => json!({ "auth": credentials.to_basic_auth(), "identitytoken": token }),
+            None => json!({ "auth": credentials.to_basic_auth() }),
         };
         let entries: BTreeMap<&str, _> = known.iter().map(|(key, credentials)| (*key, entry(credentials))).collect();
-        Ok(Some(json!({ "auths": entries, "credHelpers": other_helpers(&files, &elsewhere) }).to_string()))
+        Ok(Some(
+            json!({ "auths": entries, "credHelpers": unqueried_credential_helpers(&files, &elsewhere) }).to_string(),
+        ))
     }
 
     #[doc(hidden)]
@@ -142,21 +149,23 @@ impl CredentialFiles {
 }
 
 /// The per-registry credential helpers that the files name, except those for the registries in `asked`.
-fn other_helpers<'a>(files: &'a [AuthFile], asked: &[&String]) -> BTreeMap<&'a str, &'a str> {
+fn unqueried_credential_helpers<'a>(files: &'a [AuthFile], asked: &[&String]) -> BTreeMap<&'a str, &'a str> {
     let mut others: BTreeMap<&str, &str> = BTreeMap::new();
     // The first file counts.
     for file in files.iter().rev() {
-        for (known, _) in file.entries() {
-            others.retain(|key, _| normalize_key(key) != normalize_key(known));
+        for (known, _) in file.non_empty_entries() {
+            others.retain(|key, _| normalize_registry_key(key) != normalize_registry_key(known));
         }
         others.extend(file.helpers.iter().flatten().map(|(key, name)| (key.as_str(), name.as_str())));
     }
-    others.retain(|key, name| !name.is_empty() && asked.iter().all(|registry| registry.as_str() != normalize_key(key)));
+    others.retain(|key, name| {
+        !name.is_empty() && asked.iter().all(|registry| registry.as_str() != normalize_registry_key(key))
+    });
     others
 }
 
 /// What is in a file, if it is there.
-pub(super) fn read(path: &Path) -> Result<Option<AuthFile>, AuthError> {
+pub(super) fn read_auth_file(path: &Path) -> Result<Option<AuthFile>, AuthError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
@@ -172,7 +181,7 @@ pub(super) fn read(path: &Path) -> Result<Option<AuthFile>, AuthError> {
 }
 
 /// An entry's name without scheme and API version: `https://host/v1/` is `host`.
-pub(super) fn normalize_key(key: &str) -> &str {
+pub(super) fn normalize_registry_key(key: &str) -> &str {
     let key = key.split_once("://").map_or(key, |(_, rest)| rest);
     let key = key.trim_end_matches('/');
     let key = key.strip_suffix("/v1").or_else(|| key.strip_suffix("/v2")).unwrap_or(key);
@@ -180,31 +189,40 @@ pub(super) fn normalize_key(key: &str) -> &str {
 }
 
 /// How docker names a registry, in its file and to the programs that keep credentials.
-pub(super) fn server_key(registry: &str) -> String {
+pub(super) fn docker_server_key(registry: &str) -> String {
     if registry == DEFAULT_DOMAIN { DOCKER_HUB_KEY.into() } else { registry.into() }
 }
 
 impl AuthFile {
     /// The credential helper for a registry, if the file names one. An empty name means no helper.
-    pub(super) fn helper<'a>(&'a self, registry: &str, directories: &'a [PathBuf]) -> Option<CredentialHelper<'a>> {
-        let own = self.helpers.iter().flatten().find(|(key, _)| normalize_key(key) == registry).map(|(_, name)| name);
+    pub(super) fn credential_helper_for<'a>(
+        &'a self,
+        registry: &str,
+        directories: &'a [PathBuf],
+    ) -> Option<CredentialHelper<'a>> {
+        let own = self
+            .helpers
+            .iter()
+            .flatten()
+            .find(|(key, _)| normalize_registry_key(key) == registry)
+            .map(|(_, name)| name);
         let name = own.or(self.store.as_ref()).filter(|name| !name.is_empty())?;
         Some(CredentialHelper { name, directories })
     }
 
-    fn entries(&self) -> impl Iterator<Item = (&String, &AuthEntry)> {
+    fn non_empty_entries(&self) -> impl Iterator<Item = (&String, &AuthEntry)> {
         self.auths.iter().flatten().filter(|(_, entry)| !entry.is_empty())
     }
 
-    fn credentials(&self, registry: &str, repository: &str) -> Result<Option<Credentials>, AuthError> {
+    fn decode_credentials(&self, registry: &str, repository: &str) -> Result<Option<Credentials>, AuthError> {
         let name = if repository.is_empty() { registry.to_owned() } else { format!("{registry}/{repository}") };
         let covers = |key: &str| {
-            let key = normalize_key(key);
+            let key = normalize_registry_key(key);
             name.strip_prefix(key).filter(|rest| rest.is_empty() || rest.starts_with('/')).map(|_| key.len())
         };
-        let covering = self.entries().filter_map(|(key, entry)| Some((covers(key)?, entry)));
+        let covering = self.non_empty_entries().filter_map(|(key, entry)| Some((covers(key)?, entry)));
         let best = covering.max_by_key(|(covered, _)| *covered);
-        best.map(|(_, entry)| entry.credentials(registry)).transpose()
+        best.map(|(_, entry)| entry.decode_credentials(registry)).transpose()
     }
 }
 
@@ -215,11 +233,10 @@ impl AuthEntry {
         fields.iter().all(|field| field.as_ref().is_none_or(String::is_empty))
     }
 
-    fn credentials(&self, registry: &str) -> Result<Credentials, AuthError> {
+    fn decode_credentials(&self, registry: &str) -> Result<Credentials, AuthError> {
         let mut credentials = match self.auth.as_deref().filter(|auth| !auth.is_empty()) {
-            Some(auth) => {
-                Credentials::from_basic(auth).ok_or_else(|| AuthError::MalformedEntry { registry: registry.into() })?
-            }
+            Some(auth) => Credentials::from_basic_auth(auth)
+                .ok_or_else(|| AuthError::MalformedEntry { registry: registry.into() })?,
             None => Credentials::basic(
                 self.username.as_deref().unwrap_or_default(),
                 self.password.as_deref().unwrap_or_default(),
@@ -271,7 +288,7 @@ mod tests {
         let text =
             r#"{"credsStore":"secretservice","credHelpers":{"gcr.io":"gcloud","plain.io":""},"auths":{"gcr.io":{}}}"#;
         let file: AuthFile = serde_json::from_str(text).unwrap();
-        let name = |registry: &str| file.helper(registry, &[]).map(|helper| helper.name);
+        let name = |registry: &str| file.credential_helper_for(registry, &[]).map(|helper| helper.name);
         assert_eq!([name("gcr.io"), name("a.io"), name("plain.io")], [Some("gcloud"), Some("secretservice"), None]);
     }
 

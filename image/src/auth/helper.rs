@@ -44,8 +44,8 @@ struct Account {
 
 impl CredentialHelper<'_> {
     /// The helper's credentials for a server.
-    pub(super) fn get(&self, server: &str) -> Result<Option<Credentials>, AuthError> {
-        let Some(answer) = self.invoke("get", server.as_bytes())? else { return Ok(None) };
+    pub(super) fn get_credentials(&self, server: &str) -> Result<Option<Credentials>, AuthError> {
+        let Some(answer) = self.run_action("get", server.as_bytes())? else { return Ok(None) };
         // The parse error is dropped, since it may contain the secret.
         let malformed = |_| self.helper_error("get", io::Error::other("its output is not valid credentials JSON"));
         let Account { username, secret, .. } = serde_json::from_str(&answer).map_err(malformed)?;
@@ -56,22 +56,22 @@ impl CredentialHelper<'_> {
     }
 
     /// Stores a user name and password for a server.
-    pub(super) fn store(&self, server: &str, username: &str, password: &str) -> Result<(), AuthError> {
+    pub(super) fn store_credentials(&self, server: &str, username: &str, password: &str) -> Result<(), AuthError> {
         let account = Account { server: server.into(), username: username.into(), secret: password.into() };
         let account = serde_json::to_vec(&account).map_err(|error| self.helper_error("store", error.into()))?;
-        match self.invoke("store", &account)? {
+        match self.run_action("store", &account)? {
             Some(_) => Ok(()),
             None => Err(self.helper_error("store", io::Error::other(NOT_FOUND_MESSAGE))),
         }
     }
 
     /// Erases the helper's credentials for a server. Returns false if it had none.
-    pub(super) fn erase(&self, server: &str) -> Result<bool, AuthError> {
-        Ok(self.invoke("erase", server.as_bytes())?.is_some())
+    pub(super) fn erase_credentials(&self, server: &str) -> Result<bool, AuthError> {
+        Ok(self.run_action("erase", server.as_bytes())?.is_some())
     }
 
     /// Its answer; `None` if it keeps nothing.
-    fn invoke(&self, verb: &'static str, question: &[u8]) -> Result<Option<String>, AuthError> {
+    fn run_action(&self, verb: &'static str, question: &[u8]) -> Result<Option<String>, AuthError> {
         let answered = self.find_executable().and_then(|program| run_helper(&program, verb, question));
         let (status, answer) = answered.map_err(|error| self.helper_error(verb, error))?;
         if status.success() {
@@ -158,14 +158,14 @@ exit 1
         }
         let helper = |name| CredentialHelper { name, directories: &directories };
         let keeper = helper("kept");
-        assert_eq!(keeper.get("r.example").unwrap(), None);
-        keeper.store("r.example", "me", "a \"secret\"").unwrap();
-        assert_eq!(keeper.get("r.example").unwrap(), Some(Credentials::basic("me", "a \"secret\"")));
-        assert_eq!(keeper.get("other.example").unwrap(), None);
-        keeper.store("r.example", TOKEN_USER, "t").unwrap();
-        assert_eq!(keeper.get("r.example").unwrap().unwrap().identity_token.as_deref(), Some("t"));
-        assert!(keeper.erase("r.example").unwrap());
-        assert_eq!(keeper.get("r.example").unwrap(), None);
+        assert_eq!(keeper.get_credentials("r.example").unwrap(), None);
+        keeper.store_credentials("r.example", "me", "a \"secret\"").unwrap();
+        assert_eq!(keeper.get_credentials("r.example").unwrap(), Some(Credentials::basic("me", "a \"secret\"")));
+        assert_eq!(keeper.get_credentials("other.example").unwrap(), None);
+        keeper.store_credentials("r.example", TOKEN_USER, "t").unwrap();
+        assert_eq!(keeper.get_credentials("r.example").unwrap().unwrap().identity_token.as_deref(), Some("t"));
+        assert!(keeper.erase_credentials("r.example").unwrap());
+        assert_eq!(keeper.get_credentials("r.example").unwrap(), None);
 
         for (name, words) in [
             ("broken", "docker-credential-broken cannot get credentials: exit status: 3: no keyring"),
@@ -173,7 +173,7 @@ exit 1
             ("missing", "docker-credential-missing cannot get credentials: it is not in PATH"),
             ("../kept", "docker-credential-../kept cannot get credentials: this is not the name of a program"),
         ] {
-            let said = chain_of(&helper(name).get("r.example").unwrap_err());
+            let said = chain_of(&helper(name).get_credentials("r.example").unwrap_err());
             assert!(said.starts_with(words), "{said}");
         }
     }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 use skep_common::files::{Durability, replace};
 
-use super::files::{self, normalize_key, server_key};
+use super::files::{self, docker_server_key, normalize_registry_key};
 use super::{AuthError, CredentialFiles};
 use crate::blocking::run_blocking;
 use crate::environment::Environment;
@@ -75,13 +75,13 @@ pub async fn check_login(
     password: &str,
     options: &LoginOptions,
 ) -> Result<String, AuthError> {
-    let registry = registry_name(server)?;
+    let registry = parse_registry_name(server)?;
     let credentials = Credentials::basic(username, password);
     let endpoints = options.registries.login_endpoints(&registry).into_iter();
     let transports = endpoints.map(|endpoint| Transport::new(endpoint, Some(credentials.clone()), &options.settings));
     let refused = |source| AuthError::Refused { server: registry.clone(), source: Box::new(source) };
     registry::check_login(transports).await.map_err(refused)?;
-    Ok(server_key(&registry))
+    Ok(docker_server_key(&registry))
 }
 
 /// The user and the password that files have for a registry (docker.io if none is named), if they have both.
@@ -89,7 +89,7 @@ pub async fn check_login(
 /// # Errors
 /// If the name is none of a registry, or a file cannot be read or understood.
 pub fn stored_login(server: Option<&str>, files: &CredentialFiles) -> Result<Option<Credentials>, AuthError> {
-    let kept = files.find(&registry_name(server)?, "")?.credentials;
+    let kept = files.find(&parse_registry_name(server)?, "")?.credentials;
     Ok(kept.filter(|kept| !kept.username.is_empty() && !kept.password.is_empty()))
 }
 
@@ -124,16 +124,16 @@ fn store_credentials(
     server: &str,
     credentials: &Credentials,
 ) -> Result<Option<PathBuf>, AuthError> {
-    let config = files::read(&path)?.unwrap_or_default();
-    let helper = config.helper(normalize_key(server), directories);
+    let config = files::read_auth_file(&path)?.unwrap_or_default();
+    let helper = config.credential_helper_for(normalize_registry_key(server), directories);
     // Docker leaves an empty entry where a program has them.
     let mut entry = Map::new();
     match &helper {
-        Some(helper) => helper.store(server, &credentials.username, &credentials.password)?,
-        None => _ = entry.insert("auth".to_owned(), Value::String(credentials.to_basic())),
+        Some(helper) => helper.store_credentials(server, &credentials.username, &credentials.password)?,
+        None => _ = entry.insert("auth".to_owned(), Value::String(credentials.to_basic_auth())),
     }
     edit_config_file(&path, |config| {
-        change_auths(config, |auths| auths.insert(server.to_owned(), Value::Object(entry)));
+        edit_auths_section(config, |auths| auths.insert(server.to_owned(), Value::Object(entry)));
         true
     })?;
     Ok(helper.is_none().then_some(path))
@@ -145,32 +145,32 @@ fn store_credentials(
 /// # Errors
 /// If the file cannot be read or written, or the program fails.
 pub fn logout(server: Option<&str>, path: &Path, directories: &[PathBuf]) -> Result<LogoutOutcome, AuthError> {
-    let registry = registry_name(server)?;
-    let server = server_key(&registry);
+    let registry = parse_registry_name(server)?;
+    let server = docker_server_key(&registry);
     let mut removed = false;
-    if let Some(config) = files::read(path)? {
+    if let Some(config) = files::read_auth_file(path)? {
         edit_config_file(path, |config| {
-            let has_entry = change_auths(config, |auths| {
+            let has_entry = edit_auths_section(config, |auths| {
                 let before = auths.len();
-                auths.retain(|key, _| normalize_key(key) != registry);
+                auths.retain(|key, _| normalize_registry_key(key) != registry);
                 auths.len() < before
             });
             removed = has_entry;
             has_entry
         })?;
         // Last: where it fails, what the file had is forgotten all the same.
-        if let Some(helper) = config.helper(&registry, directories) {
-            removed |= helper.erase(&server)?;
+        if let Some(helper) = config.credential_helper_for(&registry, directories) {
+            removed |= helper.erase_credentials(&server)?;
         }
     }
     Ok(LogoutOutcome { server, removed })
 }
 
-fn registry_name(server: Option<&str>) -> Result<String, AuthError> {
+fn parse_registry_name(server: Option<&str>) -> Result<String, AuthError> {
     let Some(server) = server.filter(|server| !server.is_empty()) else {
         return Ok(DEFAULT_DOMAIN.into());
     };
-    let name = normalize_key(server);
+    let name = normalize_registry_key(server);
     match format!("{name}/skep").parse::<Reference>() {
         Ok(reference) if reference.domain() == name => Ok(name.into()),
         // A name without dot or port is a registry all the same when it is given as one.
@@ -179,7 +179,7 @@ fn registry_name(server: Option<&str>) -> Result<String, AuthError> {
 }
 
 /// Changes the entries of the registries; what else is in the file stays.
-fn change_auths<T>(config: &mut Map<String, Value>, change: impl FnOnce(&mut Map<String, Value>) -> T) -> T {
+fn edit_auths_section<T>(config: &mut Map<String, Value>, change: impl FnOnce(&mut Map<String, Value>) -> T) -> T {
     let entry = config.entry("auths").or_insert(Value::Null);
     let mut auths = match entry.take() {
         Value::Object(auths) => auths,
@@ -227,12 +227,12 @@ mod tests {
 
     #[test]
     fn servers_are_named_as_docker_names_them() {
-        assert_eq!(registry_name(None).unwrap(), "docker.io");
-        assert_eq!(registry_name(Some("https://index.docker.io/v1/")).unwrap(), "docker.io");
-        assert_eq!(registry_name(Some("http://host:5000/")).unwrap(), "host:5000");
-        assert_eq!(server_key("docker.io"), DOCKER_HUB_KEY);
+        assert_eq!(parse_registry_name(None).unwrap(), "docker.io");
+        assert_eq!(parse_registry_name(Some("https://index.docker.io/v1/")).unwrap(), "docker.io");
+        assert_eq!(parse_registry_name(Some("http://host:5000/")).unwrap(), "host:5000");
+        assert_eq!(docker_server_key("docker.io"), DOCKER_HUB_KEY);
         for bad in ["a b", "host/path", "../x", "-x.y"] {
-            assert!(registry_name(Some(bad)).is_err(), "{bad}");
+            assert!(parse_registry_name(Some(bad)).is_err(), "{bad}");
         }
     }
 
@@ -259,7 +259,7 @@ mod tests {
         fs::write(&real, r#"{"proxies":{"a":1},"auths":{"old":{"auth":"eDp5"}}}"#).unwrap();
         std::os::unix::fs::symlink(&real, &link).unwrap();
         edit_config_file(&link, |config| {
-            change_auths(config, |auths| auths.insert("new".into(), Value::Null));
+            edit_auths_section(config, |auths| auths.insert("new".into(), Value::Null));
             true
         })
         .unwrap();

@@ -182,7 +182,7 @@ impl Credentials {
     }
 
     /// Reads the value of `auth` in files.
-    fn from_basic(encoded: &str) -> Option<Credentials> {
+    fn from_basic_auth(encoded: &str) -> Option<Credentials> {
         let bytes = base64_any_padding(&base64::alphabet::STANDARD).decode(encoded.trim()).ok()?;
         let text = String::from_utf8(bytes).ok()?;
         let (username, password) = text.split_once(':')?;
@@ -217,8 +217,8 @@ mod tests {
     #[test]
     fn passwords_may_contain_colons() {
         let credentials = Credentials::basic("me", "a:b:c");
-        assert_eq!(Credentials::from_basic(&credentials.to_basic()), Some(credentials));
-        assert_eq!(Credentials::from_basic("bm9jb2xvbg=="), None);
+        assert_eq!(Credentials::from_basic_auth(&credentials.to_basic_auth()), Some(credentials));
+        assert_eq!(Credentials::from_basic_auth("bm9jb2xvbg=="), None);
     }
 
     #[test]

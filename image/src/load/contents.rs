@@ -80,11 +80,11 @@ pub(super) struct ArchiveReader<'a> {
 }
 
 impl ArchiveReader<'_> {
-    pub(super) fn read(&mut self, archive: impl BufRead) -> Result<ArchiveContents, LoadError> {
+    pub(super) fn read_archive(&mut self, archive: impl BufRead) -> Result<ArchiveContents, LoadError> {
         let mut files = ArchiveFiles::new(archive);
         let mut contents = ArchiveContents::default();
-        while let Some(file) = files.next().map_err(LoadError::Archive)? {
-            contents.charge_memory(file.name.len() + file.target.as_ref().map_or(0, String::len))?;
+        while let Some(file) = files.next_file().map_err(LoadError::Archive)? {
+            contents.account_for_memory(file.name.len() + file.target.as_ref().map_or(0, String::len))?;
             let content = self.read_entry(&mut files, &file, &mut contents)?;
             contents.files.insert(file.name, content);
         }
@@ -102,17 +102,17 @@ impl ArchiveReader<'_> {
         }
         let claimed = digest_from_name(&file.name);
         if let Some(blob) = claimed
-            && let Some(layer) = self.known_layer(blob)?
+            && let Some(layer) = self.find_stored_layer(blob)?
         {
             return Ok(ArchiveEntry::Layer(layer));
         }
         let mut start = Vec::new();
         data.by_ref().take(HEADER_BYTES).read_to_end(&mut start).map_err(LoadError::Read)?;
         if file.size > 0 && (is_archive(&start) || file.size > CONFIG_BYTES_MAX) {
-            return self.layer(start.chain(data), file, claimed);
+            return self.load_layer(start.chain(data), file, claimed);
         }
         data.read_to_end(&mut start).map_err(LoadError::Read)?;
-        contents.charge_memory(start.len())?;
+        contents.account_for_memory(start.len())?;
         Ok(match verify_named_digest(&file.name, |claimed| claimed.digest_with_same_algorithm(&start)) {
             Ok(()) => ArchiveEntry::Document(start),
             Err(error) => ArchiveEntry::Refused(error),
@@ -120,7 +120,7 @@ impl ArchiveReader<'_> {
     }
 
     /// A layer that the store has, by the digest of its blob; a plain one's is its diff id.
-    fn known_layer(&mut self, blob: Digest) -> Result<Option<Layer>, LoadError> {
+    fn find_stored_layer(&mut self, blob: Digest) -> Result<Option<Layer>, LoadError> {
         let diff_id = self.known.get(&blob).copied().unwrap_or(blob);
         // Held first, so that it is still there afterwards if it is now.
         if !self.held.layers.contains(&diff_id) && self.store.has_layer(&diff_id)? {
@@ -128,12 +128,12 @@ impl ArchiveReader<'_> {
             self.store.protect_from_gc(self.work, &self.held)?;
         }
         // One whose own archive is lost is made whole by this one.
-        let is_whole = self.store.has_layer(&diff_id)? && self.store.has_archive(&diff_id);
+        let is_whole = self.store.has_layer(&diff_id)? && self.store.has_layer_archive(&diff_id);
         let is_here = is_whole && self.held.layers.contains(&diff_id);
         Ok(is_here.then_some(Layer { diff_id, blob, staged: None }))
     }
 
-    fn layer(
+    fn load_layer(
         &mut self,
         data: impl Read,
         file: &ListedFile,
@@ -142,7 +142,7 @@ impl ArchiveReader<'_> {
         self.staged += 1;
         let number = self.staged;
         let [copy, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
-        let shown = claimed.unwrap_or_else(|| progress_id(&file.name));
+        let shown = claimed.unwrap_or_else(|| layer_id_for_progress(&file.name));
         let tell = |current| self.progress.layer(&shown, LayerEvent::Loading { current, total: file.size });
         let data = ProgressReader { data, read: 0, told: 0, tell };
         let mut incoming =
@@ -162,18 +162,18 @@ impl ArchiveReader<'_> {
 }
 
 /// Old archives name a layer's directory by 64 digits, which serve to show it as well as any.
-fn progress_id(name: &str) -> Digest {
+fn layer_id_for_progress(name: &str) -> Digest {
     let directory = name.split('/').next().unwrap_or_default();
     Digest::from_hex(directory).unwrap_or_else(|| Digest::of(name.as_bytes()))
 }
 
 impl ArchiveContents {
-    pub(super) fn has(&self, name: &str) -> bool {
+    pub(super) fn has_file(&self, name: &str) -> bool {
         self.files.contains_key(name)
     }
 
     /// Counts what is kept in memory.
-    fn charge_memory(&mut self, bytes: usize) -> Result<(), LoadError> {
+    fn account_for_memory(&mut self, bytes: usize) -> Result<(), LoadError> {
         self.documents_bytes += bytes;
         if self.documents_bytes <= DOCUMENTS_BYTES_MAX {
             return Ok(());
@@ -182,30 +182,30 @@ impl ArchiveContents {
         Err(LoadError::Archive(UnpackError::Limit { reason }))
     }
 
-    pub(super) fn document(&mut self, name: &str) -> Result<Vec<u8>, LoadError> {
-        let found = self.resolve(name);
+    pub(super) fn load_document(&mut self, name: &str) -> Result<Vec<u8>, LoadError> {
+        let found = self.resolve_links(name);
         let bytes = match self.files.get(&found) {
             Some(ArchiveEntry::Document(bytes)) => bytes.clone(),
-            _ => return Err(self.take_error(found)),
+            _ => return Err(self.take_file_error(found)),
         };
         // A short archive can name a long document for each of thousands of images.
-        self.charge_memory(bytes.len())?;
+        self.account_for_memory(bytes.len())?;
         verify_named_digest(name, |claimed| claimed.digest_with_same_algorithm(&bytes))?;
         Ok(bytes)
     }
 
-    pub(super) fn layer(&mut self, name: &str) -> Result<Layer, LoadError> {
-        let found = self.resolve(name);
+    pub(super) fn load_layer(&mut self, name: &str) -> Result<Layer, LoadError> {
+        let found = self.resolve_links(name);
         let layer = match self.files.get(&found) {
             Some(ArchiveEntry::Layer(layer)) => layer.clone(),
-            _ => return Err(self.take_error(found)),
+            _ => return Err(self.take_file_error(found)),
         };
         verify_named_digest(name, |_| layer.blob)?;
         Ok(layer)
     }
 
     /// Follows links: `docker save` wrote one for a layer that it had written already.
-    fn resolve(&self, name: &str) -> String {
+    fn resolve_links(&self, name: &str) -> String {
         let mut name = name.trim_start_matches("./");
         for _ in 0..LINKS_MAX {
             match self.files.get(name) {
@@ -216,7 +216,7 @@ impl ArchiveContents {
         name.to_owned()
     }
 
-    fn take_error(&mut self, name: String) -> LoadError {
+    fn take_file_error(&mut self, name: String) -> LoadError {
         match self.files.remove(&name) {
             Some(ArchiveEntry::Refused(error)) => error,
             _ => LoadError::Missing { name },
@@ -252,7 +252,7 @@ mod tests {
     fn a_document_counts_as_often_as_it_is_asked_for() {
         let mut contents = ArchiveContents::default();
         contents.files.insert("config".to_owned(), ArchiveEntry::Document(vec![0; 1 << 20]));
-        let had = (0..1000).take_while(|_| contents.document("config").is_ok()).count();
+        let had = (0..1000).take_while(|_| contents.load_document("config").is_ok()).count();
         assert_eq!(had << 20, DOCUMENTS_BYTES_MAX);
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use tar::EntryType;
 
 use super::{BLOBS, INDEX};
-use crate::save::{header, padding};
+use crate::save::{tar_header, tar_padding};
 
 /// The files of a layout, one after the other.
 pub struct LayoutDirectory {
@@ -49,8 +49,8 @@ impl Read for LayoutDirectory {
             let Some((name, path)) = self.files.next() else { return Ok(0) };
             let file = File::open(path)?;
             let size = file.metadata()?.len();
-            let header = header(&name, EntryType::Regular, 0o644, size)?;
-            let rest = io::repeat(0).take(padding(size));
+            let header = tar_header(&name, EntryType::Regular, 0o644, size)?;
+            let rest = io::repeat(0).take(tar_padding(size));
             self.current = Box::new(Cursor::new(header).chain(file.take(size)).chain(rest));
         }
     }

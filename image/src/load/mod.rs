@@ -95,9 +95,9 @@ pub fn load(
     let known = store.layers_by_blob()?;
     let mut reader = ArchiveReader { store, work: &work, progress, held: GcRoots::default(), known, staged: 0 };
     let (archive, _) = decompress(archive).map_err(LoadError::Archive)?;
-    let contents = reader.read(BufReader::with_capacity(BUFFER_BYTES, archive))?;
+    let contents = reader.read_archive(BufReader::with_capacity(BUFFER_BYTES, archive))?;
     let held = reader.held;
-    let mut candidates = ImageFinder { contents, platform }.images()?;
+    let mut candidates = ImageFinder { contents, platform }.find_images()?;
     if let Some(wanted) = names {
         candidates.iter_mut().for_each(|image| image.names.retain(|name| wanted.contains(name)));
     }
@@ -138,12 +138,12 @@ struct ImageFinder<'a> {
 }
 
 impl ImageFinder<'_> {
-    fn images(mut self) -> Result<Vec<ArchiveImage>, LoadError> {
-        let found = if self.contents.has(INDEX) {
+    fn find_images(mut self) -> Result<Vec<ArchiveImage>, LoadError> {
+        let found = if self.contents.has_file(INDEX) {
             self.read_oci_layout()?
-        } else if self.contents.has(DOCKER_MANIFEST) {
+        } else if self.contents.has_file(DOCKER_MANIFEST) {
             self.read_docker_manifest()?
-        } else if self.contents.has("repositories") {
+        } else if self.contents.has_file("repositories") {
             let reason = "it is in the format of docker before 1.10: save the image again with a current one";
             return Err(LoadError::NoImage { reason });
         } else {
@@ -154,15 +154,15 @@ impl ImageFinder<'_> {
         let Some(wanted) = self.platform else { return Ok(found) };
         let offered: BTreeSet<String> = found.iter().map(|image| image.document.platform().to_string()).collect();
         let found: Vec<ArchiveImage> =
-            found.into_iter().filter(|image| wanted.runs(&image.document.platform())).collect();
+            found.into_iter().filter(|image| wanted.can_run_image_for(&image.document.platform())).collect();
         match found.is_empty() {
             false => Ok(found),
-            true => Err(no_platform(wanted, offered)),
+            true => Err(no_platform_error(wanted, offered)),
         }
     }
 
     fn read_oci_layout(&mut self) -> Result<Vec<ArchiveImage>, LoadError> {
-        let bytes = self.contents.document(INDEX)?;
+        let bytes = self.contents.load_document(INDEX)?;
         let index = Manifest::parse(&Digest::of(&bytes), &bytes).map_err(LoadError::Manifest)?;
         let Manifest::Index(entries) = index else {
             return Err(LoadError::NoImage { reason: "its index.json is not an image index" });
@@ -171,7 +171,7 @@ impl ImageFinder<'_> {
         if wanted.is_empty() {
             return Err(match entries.is_empty() {
                 true => LoadError::NoImage { reason: "its index.json lists no manifests" },
-                false => self.no_platform(entries.iter()),
+                false => self.no_platform_error(entries.iter()),
             });
         }
         wanted.into_iter().map(|(digest, names)| self.resolve_manifest(digest, names)).collect()
@@ -181,16 +181,16 @@ impl ImageFinder<'_> {
     fn select_manifests(&self, entries: &[Descriptor]) -> BTreeMap<Digest, Vec<Reference>> {
         let mut by_name: BTreeMap<Option<Reference>, Vec<&Descriptor>> = BTreeMap::new();
         for entry in entries {
-            by_name.entry(annotated_name(entry)).or_default().push(entry);
+            by_name.entry(image_name_from_annotations(entry)).or_default().push(entry);
         }
         let mut wanted: BTreeMap<Digest, Vec<Reference>> = BTreeMap::new();
         for (name, rivals) in by_name {
             match name {
                 Some(name) => {
-                    let chosen = self.choose_entry(&rivals).map(|position| rivals[position].digest);
+                    let chosen = self.choose_index_entry(&rivals).map(|position| rivals[position].digest);
                     chosen.into_iter().for_each(|digest| wanted.entry(digest).or_default().push(name.clone()));
                 }
-                None => rivals.iter().filter(|entry| is_image(entry)).for_each(|entry| {
+                None => rivals.iter().filter(|entry| is_image_entry(entry)).for_each(|entry| {
                     wanted.entry(entry.digest).or_default();
                 }),
             }
@@ -199,22 +199,22 @@ impl ImageFinder<'_> {
     }
 
     /// The best of the entries that are in the archive. Where none is for this machine, any is better than nothing.
-    fn choose_entry(&self, entries: &[&Descriptor]) -> Option<usize> {
-        let here = |entry: &&Descriptor| self.contents.has(&blob_name(&entry.digest));
+    fn choose_index_entry(&self, entries: &[&Descriptor]) -> Option<usize> {
+        let here = |entry: &&Descriptor| self.contents.has_file(&blob_name(&entry.digest));
         let present: Vec<usize> = (0..entries.len()).filter(|position| here(&entries[*position])).collect();
         let offered = || present.iter().map(|position| entries[*position].platform.as_ref());
         let best = match self.platform {
-            Some(platform) => platform.choose(offered()),
+            Some(platform) => platform.choose_best_match(offered()),
             None => Platform::host()
-                .choose(offered())
-                .or_else(|| present.iter().position(|position| is_image(entries[*position]))),
+                .choose_best_match(offered())
+                .or_else(|| present.iter().position(|position| is_image_entry(entries[*position]))),
         };
         best.map(|position| present[position])
     }
 
-    fn no_platform<'a>(&self, entries: impl Iterator<Item = &'a Descriptor>) -> LoadError {
+    fn no_platform_error<'a>(&self, entries: impl Iterator<Item = &'a Descriptor>) -> LoadError {
         let offered = entries.filter_map(|entry| entry.platform.as_ref()).map(Platform::to_string).collect();
-        no_platform(&self.platform.cloned().unwrap_or_else(Platform::host), offered)
+        no_platform_error(&self.platform.cloned().unwrap_or_else(Platform::host), offered)
     }
 
     /// Walks from a digest to an image.
@@ -222,14 +222,14 @@ impl ImageFinder<'_> {
         let mut next = digest;
         let mut manifests = Vec::new();
         for _ in 0..INDEX_DEPTH_MAX {
-            let bytes = self.contents.document(&blob_name(&next))?;
+            let bytes = self.contents.load_document(&blob_name(&next))?;
             let parsed = Manifest::parse(&next, &bytes).map_err(LoadError::Manifest)?;
             manifests.push((next, bytes));
             match parsed {
                 Manifest::Index(entries) => {
                     let entries: Vec<&Descriptor> = entries.iter().collect();
-                    let Some(position) = self.choose_entry(&entries) else {
-                        return Err(self.no_platform(entries.into_iter()));
+                    let Some(position) = self.choose_index_entry(&entries) else {
+                        return Err(self.no_platform_error(entries.into_iter()));
                     };
                     next = entries[position].digest;
                 }
@@ -244,7 +244,7 @@ impl ImageFinder<'_> {
     }
 
     fn read_docker_manifest(&mut self) -> Result<Vec<ArchiveImage>, LoadError> {
-        let bytes = self.contents.document(DOCKER_MANIFEST)?;
+        let bytes = self.contents.load_document(DOCKER_MANIFEST)?;
         let malformed = |source| LoadError::Malformed { name: DOCKER_MANIFEST.into(), source };
         let entries: Vec<DockerEntry> = serde_json::from_slice(&bytes).map_err(malformed)?;
         let mut found = Vec::new();
@@ -266,7 +266,7 @@ impl ImageFinder<'_> {
         config: &str,
         layers: Vec<String>,
     ) -> Result<ArchiveImage, LoadError> {
-        let bytes = self.contents.document(config)?;
+        let bytes = self.contents.load_document(config)?;
         // As the manifest calls it, so that an image has the id that it had where it was saved.
         let id = ImageId(digest_from_name(config).unwrap_or_else(|| Digest::of(&bytes)));
         let document = ConfigDocument::parse(&id.0, &bytes).map_err(LoadError::Config)?;
@@ -275,7 +275,7 @@ impl ImageFinder<'_> {
         }
         let mut found = Vec::with_capacity(layers.len());
         for (name, expected) in layers.iter().zip(&document.diff_ids) {
-            let layer = self.contents.layer(name)?;
+            let layer = self.contents.load_layer(name)?;
             if layer.diff_id != *expected {
                 let (name, expected, actual) = (name.clone(), *expected, layer.diff_id);
                 return Err(LoadError::WrongDiffId { name, expected, actual });
@@ -287,18 +287,18 @@ impl ImageFinder<'_> {
 }
 
 /// The name that an index gives an entry. A mere tag names nothing: of which repository, it does not say.
-fn annotated_name(entry: &Descriptor) -> Option<Reference> {
+fn image_name_from_annotations(entry: &Descriptor) -> Option<Reference> {
     let full = entry.annotations.get(NAME_ANNOTATION);
     let name = full.or_else(|| entry.annotations.get(TAG_ANNOTATION).filter(|name| name.contains([':', '/'])))?;
     name.parse().ok().filter(|name: &Reference| name.digest().is_none())
 }
 
 /// Whether the entry is an image. Build attestations are listed next to images, with the OS `unknown`.
-fn is_image(entry: &Descriptor) -> bool {
+fn is_image_entry(entry: &Descriptor) -> bool {
     entry.platform.as_ref().is_none_or(|platform| platform.os != "unknown")
 }
 
-fn no_platform(wanted: &Platform, offered: BTreeSet<String>) -> LoadError {
+fn no_platform_error(wanted: &Platform, offered: BTreeSet<String>) -> LoadError {
     let offered = offered.into_iter().collect::<Vec<_>>().join(", ");
     LoadError::NoPlatform { platform: wanted.to_string(), offered }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::{PolicyError, scopes};
+use super::{PolicyError, policy_scopes_for_image};
 use crate::registry::files_with_extension;
 
 /// What each directory says of each scope.
@@ -40,7 +40,7 @@ impl AttachmentConfig {
 
     /// Whether signatures are looked for beside an image, by the place that it comes from and its tag or digest.
     pub(crate) fn uses_sigstore_attachments(&self, place: &str, suffix: &str) -> bool {
-        let scopes = scopes(place, suffix);
+        let scopes = policy_scopes_for_image(place, suffix);
         let said = self.directories.iter().find_map(|said| scopes.iter().find_map(|scope| said.get(scope)));
         said.copied().unwrap_or(false)
     }

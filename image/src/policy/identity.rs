@@ -17,23 +17,23 @@ pub(super) enum SignedIdentity {
     MatchRepository {},
     /// This one.
     ExactReference {
-        #[serde(deserialize_with = "whole_reference")]
+        #[serde(deserialize_with = "deserialize_full_reference")]
         docker_reference: Reference,
     },
     /// Any of this repository.
     ExactRepository { docker_repository: Reference },
     /// As `MatchRepoDigestOrExact`, after replacing a prefix of the name.
     RemapIdentity {
-        #[serde(deserialize_with = "beginning")]
+        #[serde(deserialize_with = "deserialize_name_prefix")]
         prefix: String,
-        #[serde(deserialize_with = "beginning")]
+        #[serde(deserialize_with = "deserialize_name_prefix")]
         signed_prefix: String,
     },
 }
 
 impl SignedIdentity {
     /// Whether an image may be signed as `signed`.
-    pub(super) fn accepts(&self, image: &Reference, signed: &str) -> bool {
+    pub(super) fn accepts_signed_name(&self, image: &Reference, signed: &str) -> bool {
         let Ok(reference) = signed.parse::<Reference>() else { return false };
         // A signature of only a repository covers no tag, not even `latest`.
         let is_whole = Reference::repository(signed).is_none();
@@ -59,11 +59,11 @@ fn remap_prefix(image: &Reference, prefix: &str, signed_prefix: &str) -> Option<
     let Some(rest) = name.strip_prefix(prefix).filter(|rest| rest.is_empty() || rest.starts_with('/')) else {
         return Some(image.clone());
     };
-    let text = format!("{signed_prefix}{rest}{}", image.suffix());
+    let text = format!("{signed_prefix}{rest}{}", image.tag_and_digest_suffix());
     text.parse().ok().filter(|reference: &Reference| reference.canonical() == text)
 }
 
-fn whole_reference<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Reference, D::Error> {
+fn deserialize_full_reference<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Reference, D::Error> {
     let text = String::deserialize(deserializer)?;
     if Reference::repository(&text).is_some() {
         return Err(D::Error::custom(format!("{text:?} has neither a tag nor a digest")));
@@ -72,7 +72,7 @@ fn whole_reference<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Referen
 }
 
 /// A registry, a repository, or a directory between them, written in full.
-fn beginning<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+fn deserialize_name_prefix<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let text = String::deserialize(deserializer)?;
     let below = format!("{text}/a/b");
     match below.parse::<Reference>() {
@@ -95,7 +95,11 @@ mod tests {
         let image: Reference = image.parse().unwrap();
         for (signed, accepts) in accepted.iter().map(|signed| (signed, true)).chain(refused.iter().map(|s| (s, false)))
         {
-            assert_eq!(identity.accepts(&image, signed), accepts, "{image} signed as {signed} by {identity:?}");
+            assert_eq!(
+                identity.accepts_signed_name(&image, signed),
+                accepts,
+                "{image} signed as {signed} by {identity:?}"
+            );
         }
     }
 

@@ -40,7 +40,7 @@ impl PublicKey {
     }
 
     /// Whether its owner has signed a message.
-    pub(super) fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
+    pub(super) fn verifies_signature(&self, message: &[u8], signature: &[u8]) -> bool {
         self.0.iter().any(|way| way.verify(message, signature).is_ok())
     }
 }
@@ -81,8 +81,8 @@ mod tests {
     #[track_caller]
     fn check(pem: &str, signature: &[u8]) {
         let key = PublicKey::from_pem(pem.as_bytes()).unwrap();
-        assert!(key.verifies(b"signed", signature));
-        assert!(!key.verifies(b"another", signature) && !key.verifies(b"signed", &signature[1..]));
+        assert!(key.verifies_signature(b"signed", signature));
+        assert!(!key.verifies_signature(b"another", signature) && !key.verifies_signature(b"signed", &signature[1..]));
     }
 
     #[test]

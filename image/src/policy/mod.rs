@@ -47,7 +47,7 @@ impl PolicyFiles {
     #[must_use]
     pub fn for_environment(environment: &Environment) -> PolicyFiles {
         let system = SYSTEM_DIRECTORIES.map(PathBuf::from);
-        let directories = environment.containers_directory().into_iter().chain(system).collect();
+        let directories = environment.containers_config_directory().into_iter().chain(system).collect();
         PolicyFiles { policy: environment.policy_file.clone(), directories }
     }
 
@@ -55,7 +55,7 @@ impl PolicyFiles {
     pub(crate) fn required_signatures(&self, reference: &Reference) -> Result<Option<Demands>, PolicyError> {
         let Some((path, text)) = self.read_policy()? else { return Ok(None) };
         match serde_json::from_slice::<Policy>(&text) {
-            Ok(policy) => policy.required_signatures(&path, policy_reference(reference)),
+            Ok(policy) => policy.required_signatures(&path, reference_for_policy_lookup(reference)),
             Err(source) => Err(PolicyError::Malformed { path, source }),
         }
     }
@@ -77,13 +77,13 @@ impl PolicyFiles {
 }
 
 /// What an image is judged by. One that is asked for by its digest has no tag: nothing proves that it ever had it.
-fn policy_reference(reference: &Reference) -> Reference {
-    reference.digest().map_or_else(|| reference.clone(), |digest| reference.only_digest(*digest))
+fn reference_for_policy_lookup(reference: &Reference) -> Reference {
+    reference.digest().map_or_else(|| reference.clone(), |digest| reference.with_digest_only(*digest))
 }
 
 /// The scopes that an image is in, the narrowest first: itself (its name and its `suffix`, the tag or digest), its repository,
 /// the directories above, its registry, and the domains that this is in. The last is the empty one, for everything.
-fn scopes(name: &str, suffix: &str) -> Vec<String> {
+fn policy_scopes_for_image(name: &str, suffix: &str) -> Vec<String> {
     let mut scopes = vec![format!("{name}{suffix}"), name.to_owned()];
     let mut place = name;
     while let Some((above, _)) = place.rsplit_once('/') {

@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer};
 use super::identity::SignedIdentity;
 use super::key::PublicKey;
 use super::signature::{Demands, Signer};
-use super::{PolicyError, scopes};
+use super::{PolicyError, policy_scopes_for_image};
 use crate::reference::Reference;
 
 /// The whole file.
@@ -72,33 +72,38 @@ struct WireSigned {
 impl Policy {
     /// What signatures an image has to have, if any.
     pub(super) fn required_signatures(&self, path: &Path, image: Reference) -> Result<Option<Demands>, PolicyError> {
-        let (place, requirements) = self.requirements(&image);
+        let (place, requirements) = self.requirements_for_image(&image);
         let mut signers = Vec::new();
         for requirement in requirements {
             let demand = match requirement {
                 Requirement::InsecureAcceptAnything {} => continue,
                 Requirement::Reject {} => {
-                    return Err(PolicyError::Rejected { reference: image.familiar(), path: path.into(), place });
+                    return Err(PolicyError::Rejected {
+                        reference: image.familiar_reference(),
+                        path: path.into(),
+                        place,
+                    });
                 }
                 Requirement::SignedBy(_) => "signedBy, a signature by GPG".to_owned(),
                 Requirement::SigstoreSigned(signed) => match &signed.unsupported {
                     Some(unsupported) => unsupported.clone(),
                     None => {
-                        signers.push(Signer { keys: signed.keys(path)?, identity: signed.identity.clone() });
+                        signers
+                            .push(Signer { keys: signed.load_public_keys(path)?, identity: signed.identity.clone() });
                         continue;
                     }
                 },
             };
-            let (reference, path) = (image.familiar(), path.into());
+            let (reference, path) = (image.familiar_reference(), path.into());
             return Err(PolicyError::NotSupported { reference, path, place, demand });
         }
         Ok((!signers.is_empty()).then(|| Demands { image, path: path.into(), place, signers }))
     }
 
     /// What counts for an image, and where in the file that is.
-    fn requirements(&self, image: &Reference) -> (String, &[Requirement]) {
+    fn requirements_for_image(&self, image: &Reference) -> (String, &[Requirement]) {
         let docker = self.transports.as_ref().and_then(|transports| transports.0.get("docker"));
-        for scope in scopes(&image.name(), &image.suffix()) {
+        for scope in policy_scopes_for_image(&image.name(), &image.tag_and_digest_suffix()) {
             if let Some(requirements) = docker.and_then(|docker| docker.0.get(&scope)) {
                 return (format!("transports.docker.{scope:?}"), &requirements.0);
             }
@@ -119,7 +124,7 @@ impl TryFrom<Vec<Requirement>> for Requirements {
 }
 
 impl SigstoreRequirement {
-    fn keys(&self, policy: &Path) -> Result<Vec<PublicKey>, PolicyError> {
+    fn load_public_keys(&self, policy: &Path) -> Result<Vec<PublicKey>, PolicyError> {
         let key = |path: &Path, pem: &[u8]| {
             PublicKey::from_pem(pem).map_err(|reason| PolicyError::Key { path: path.into(), reason: reason.to_owned() })
         };

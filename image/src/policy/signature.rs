@@ -86,11 +86,11 @@ impl Demands {
 
     /// Whether the signatures are those that the image has to have. It is what any of the digests names: its manifest, or an
     /// index that lists this.
-    pub(crate) fn check(&self, digests: &[Digest], signatures: &[Signature]) -> Result<(), PolicyError> {
+    pub(crate) fn check_image_signed(&self, digests: &[Digest], signatures: &[Signature]) -> Result<(), PolicyError> {
         for signer in &self.signers {
             let mut reasons = BTreeSet::new();
             let is_signed = signatures.iter().any(|signature| {
-                let refusal = signer.check(&self.image, digests, signature).err();
+                let refusal = signer.check_image_signed(&self.image, digests, signature).err();
                 let is_accepted = refusal.is_none();
                 reasons.extend(refusal);
                 is_accepted
@@ -98,7 +98,7 @@ impl Demands {
             if !is_signed {
                 let reasons: Vec<String> = reasons.into_iter().collect();
                 let reason = if reasons.is_empty() { "it has no signature".to_owned() } else { reasons.join(", ") };
-                let (reference, path, place) = (self.image.familiar(), self.path.clone(), self.place.clone());
+                let (reference, path, place) = (self.image.familiar_reference(), self.path.clone(), self.place.clone());
                 return Err(PolicyError::Unsigned { reference, path, place, reason });
             }
         }
@@ -108,10 +108,10 @@ impl Demands {
 
 impl Signer {
     /// Whether it has signed the image; the error says what it is instead.
-    fn check(&self, image: &Reference, digests: &[Digest], signature: &Signature) -> Result<(), String> {
+    fn check_image_signed(&self, image: &Reference, digests: &[Digest], signature: &Signature) -> Result<(), String> {
         let bytes = STANDARD.decode(&signature.signature).unwrap_or_default();
         // Verify first: until then the payload is untrusted.
-        if !self.keys.iter().any(|key| key.verifies(&signature.payload, &bytes)) {
+        if !self.keys.iter().any(|key| key.verifies_signature(&signature.payload, &bytes)) {
             return Err("it is signed with another key".to_owned());
         }
         let signed = SignedClaims::parse(&signature.payload, digests)?;
@@ -124,7 +124,7 @@ impl Signer {
             (Some(_), None) => Err("its signature names no image, as signedIdentity demands: sign with cosign's \
                                     --new-bundle-format=false, or leave signedIdentity out"
                 .to_owned()),
-            (identity, Some(name)) if identity.as_ref().unwrap_or(&usual).accepts(image, &name) => Ok(()),
+            (identity, Some(name)) if identity.as_ref().unwrap_or(&usual).accepts_signed_name(image, &name) => Ok(()),
             (_, Some(name)) => Err(format!("it is signed as {name}, which signedIdentity does not accept")),
         }
     }

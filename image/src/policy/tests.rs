@@ -50,11 +50,14 @@ fn sign(key: &KeyPair, payload: &Value) -> Signature {
 fn an_image_is_in_all_scopes_from_itself_to_its_domains() {
     let image: Reference = "a.b.io:5000/team/app:1".parse().unwrap();
     assert_eq!(
-        scopes(&image.name(), &image.suffix()),
+        policy_scopes_for_image(&image.name(), &image.tag_and_digest_suffix()),
         ["a.b.io:5000/team/app:1", "a.b.io:5000/team/app", "a.b.io:5000/team", "a.b.io:5000", "*.b.io", "*.io", ""]
     );
     let hub: Reference = "nginx".parse().unwrap();
-    assert_eq!(scopes(&hub.name(), &hub.suffix())[..2], ["docker.io/library/nginx:latest", "docker.io/library/nginx"]);
+    assert_eq!(
+        policy_scopes_for_image(&hub.name(), &hub.tag_and_digest_suffix())[..2],
+        ["docker.io/library/nginx:latest", "docker.io/library/nginx"]
+    );
 }
 
 #[test]
@@ -158,8 +161,9 @@ fn only_a_signature_by_the_right_key_for_this_image_counts() {
     let [key, second, other] = [(); 3].map(|()| KeyPair::generate().unwrap());
     let (digest, index) = (Digest::of(b"manifest"), Digest::of(b"index"));
     let demands = demands_of(signed_by(&[&second, &key]), "a.io/app:1").unwrap().unwrap();
-    let check =
-        |signatures: &[Signature]| demands.check(&[index, digest], signatures).map_err(|error| error.to_string());
+    let check = |signatures: &[Signature]| {
+        demands.check_image_signed(&[index, digest], signatures).map_err(|error| error.to_string())
+    };
     let good = payload(&digest, "a.io/app:1");
     check(&[sign(&key, &good)]).unwrap();
     check(&[sign(&other, &good), sign(&second, &payload(&index, "a.io/app:1"))]).unwrap();
@@ -215,7 +219,7 @@ fn a_bundle_counts_where_no_name_is_demanded() {
     let check = |requirement: Value, bundle: &Value| {
         let signature = Signature::from_bundle(bundle.to_string().as_bytes(), &Arc::from(manifest.as_slice()));
         let demands = demands_of(requirement, "a.io/app:1").unwrap().unwrap();
-        demands.check(&[digest], &Vec::from_iter(signature)).map_err(|error| error.to_string())
+        demands.check_image_signed(&[digest], &Vec::from_iter(signature)).map_err(|error| error.to_string())
     };
     let good = enveloped(&key, &digest, SIGN);
     check(signed_by(&[&key]), &good).unwrap();
@@ -254,8 +258,8 @@ fn all_that_is_demanded_has_to_be_there() {
     let policy = json!({"default": [signed_by(&[&one]), signed_by(&[&two])]}).to_string();
     let (demands, digest) = (demands(&policy, "a.io/app").unwrap().unwrap(), Digest::of(b""));
     let by = |key: &KeyPair| sign(key, &payload(&digest, "a.io/app:latest"));
-    demands.check(&[digest], &[by(&one), by(&two)]).unwrap();
-    assert!(demands.check(&[digest], &[by(&two), by(&two)]).is_err());
+    demands.check_image_signed(&[digest], &[by(&one), by(&two)]).unwrap();
+    assert!(demands.check_image_signed(&[digest], &[by(&two), by(&two)]).is_err());
 }
 
 #[test]
@@ -269,7 +273,11 @@ fn keys_are_read_from_files_and_those_that_are_none_are_named() {
     let key = KeyPair::generate().unwrap();
     fs::write(&path, key.public_key_pem()).unwrap();
     let digest = Digest::of(b"");
-    demand().unwrap().unwrap().check(&[digest], &[sign(&key, &payload(&digest, "a.io/app:latest"))]).unwrap();
+    demand()
+        .unwrap()
+        .unwrap()
+        .check_image_signed(&[digest], &[sign(&key, &payload(&digest, "a.io/app:latest"))])
+        .unwrap();
 }
 
 #[test]

@@ -130,8 +130,14 @@ impl PullError {
 
     /// Whether something else than an image is there, such as a signature.
     #[must_use]
-    pub fn is_no_image(&self) -> bool {
+    pub fn is_non_image_artifact(&self) -> bool {
         matches!(self, PullError::Manifest(ManifestError::Unsupported { .. }))
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `is_non_image_artifact`")]
+    pub fn is_no_image(&self) -> bool {
+        self.is_non_image_artifact()
     }
 
     /// Whether the registry says that there is no such image.

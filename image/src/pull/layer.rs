@@ -38,41 +38,41 @@ pub(super) struct LayerTask<'a> {
 }
 
 impl LayerTask<'_> {
-    pub(super) async fn run(self, slots: &Semaphore) -> Result<(), PullError> {
+    pub(super) async fn pull_layer(self, slots: &Semaphore) -> Result<(), PullError> {
         // Take the lock before the slot: a task that waits for another process's lock holds no slot, and one that holds
         // a slot waits for no lock, so two pulls cannot deadlock.
-        let Some(lock) = self.lock().await? else {
-            self.report(LayerEvent::AlreadyExists);
+        let Some(lock) = self.wait_for_layer_lock().await? else {
+            self.report_progress(LayerEvent::AlreadyExists);
             return Ok(());
         };
         let _slot = match slots.try_acquire() {
             Ok(slot) => slot,
             Err(_) => {
-                self.report(LayerEvent::Waiting);
+                self.report_progress(LayerEvent::Waiting);
                 let closed = |_| PullError::Interrupted { digest: self.blob.digest };
                 slots.acquire().await.map_err(closed)?
             }
         };
         if self.store.has_blob(&self.blob.digest, self.blob.size) {
             if self.unpack_from_disk().await? {
-                self.report(LayerEvent::PullComplete);
+                self.report_progress(LayerEvent::PullComplete);
                 return Ok(());
             }
             tracing::warn!(blob = %self.blob.digest, "blob is damaged, fetching it again");
-            self.store.discard_blob(&self.blob.digest)?;
+            self.store.remove_damaged_blob(&self.blob.digest)?;
         }
         self.fetch_and_unpack().await?;
         drop(lock);
-        self.report(LayerEvent::PullComplete);
+        self.report_progress(LayerEvent::PullComplete);
         Ok(())
     }
 
-    fn report(&self, event: LayerEvent) {
+    fn report_progress(&self, event: LayerEvent) {
         self.progress.layer(&self.blob.digest, event);
     }
 
     /// Waits for the layer's lock; `None` if another pull has completed the layer.
-    async fn lock(&self) -> Result<Option<FileLock>, PullError> {
+    async fn wait_for_layer_lock(&self) -> Result<Option<FileLock>, PullError> {
         let mut told = false;
         loop {
             let lock = self.store.try_lock_layer(&self.diff_id)?;
@@ -83,7 +83,7 @@ impl LayerTask<'_> {
                 return Ok(lock);
             }
             if !std::mem::replace(&mut told, true) {
-                self.report(LayerEvent::Waiting);
+                self.report_progress(LayerEvent::Waiting);
             }
             sleep(LOCK_POLL).await;
         }
@@ -92,7 +92,7 @@ impl LayerTask<'_> {
     /// Unpacks a blob that is here; false if it is not what its name says.
     async fn unpack_from_disk(&self) -> Result<bool, PullError> {
         let Some(file) = self.store.open_blob(&self.blob.digest)? else { return Ok(false) };
-        match self.unpack(file, None, std::future::ready(Ok(String::new()))).await {
+        match self.unpack_and_install(file, None, std::future::ready(Ok(String::new()))).await {
             Ok(_) => Ok(true),
             Err(PullError::Registry(RegistryError::WrongDigest { .. } | RegistryError::WrongSize { .. })) => Ok(false),
             Err(error) => Err(error),
@@ -115,14 +115,19 @@ impl LayerTask<'_> {
     async fn fetch_from_peer(&self, neighbour: &PeerSource) -> Result<(), PullError> {
         let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let total = self.blob.size;
-        self.report(LayerEvent::Downloading { current: 0, total });
+        self.report_progress(LayerEvent::Downloading { current: 0, total });
         let download = async {
-            let shown = |current| self.report(LayerEvent::Downloading { current, total });
-            let host = neighbour.stream(self.blob, sender, shown).await.map_err(PullError::Registry)?;
-            self.report(LayerEvent::DownloadComplete);
+            let shown = |current| self.report_progress(LayerEvent::Downloading { current, total });
+            let host = neighbour.stream_blob(self.blob, sender, shown).await.map_err(PullError::Registry)?;
+            self.report_progress(LayerEvent::DownloadComplete);
             Ok(host)
         };
-        self.unpack(DownloadReader { receiver, piece: Bytes::new() }, Some(self.staging_blob_path()), download).await
+        self.unpack_and_install(
+            DownloadReader { receiver, piece: Bytes::new() },
+            Some(self.staging_blob_path()),
+            download,
+        )
+        .await
     }
 
     /// Where the blob is stored until its digest is verified.
@@ -134,23 +139,28 @@ impl LayerTask<'_> {
         self.sources.registry_was_needed.store(true, Ordering::Relaxed);
         let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let total = self.blob.size;
-        self.report(LayerEvent::Downloading { current: 0, total });
+        self.report_progress(LayerEvent::Downloading { current: 0, total });
         let download = async {
             let shown = |event| match event {
-                BlobEvent::Received(current) => self.report(LayerEvent::Downloading { current, total }),
-                BlobEvent::Retrying(wait) => self.report(LayerEvent::Retrying { seconds: wait.as_secs() }),
+                BlobEvent::Received(current) => self.report_progress(LayerEvent::Downloading { current, total }),
+                BlobEvent::Retrying(wait) => self.report_progress(LayerEvent::Retrying { seconds: wait.as_secs() }),
             };
             let sent = self.sources.repository.stream_blob(self.blob, sender, shown).await;
             let host = sent.map_err(PullError::Registry)?;
-            self.report(LayerEvent::Verifying);
-            self.report(LayerEvent::DownloadComplete);
+            self.report_progress(LayerEvent::Verifying);
+            self.report_progress(LayerEvent::DownloadComplete);
             Ok(host)
         };
-        self.unpack(DownloadReader { receiver, piece: Bytes::new() }, Some(self.staging_blob_path()), download).await
+        self.unpack_and_install(
+            DownloadReader { receiver, piece: Bytes::new() },
+            Some(self.staging_blob_path()),
+            download,
+        )
+        .await
     }
 
     /// Feeds the threads from `download` until both are done, and gives the results their final names.
-    async fn unpack(
+    async fn unpack_and_install(
         &self,
         source: impl Read + Send + 'static,
         copy: Option<PathBuf>,
@@ -166,13 +176,15 @@ impl LayerTask<'_> {
             let staged = stage(&mut incoming, &directory);
             let result = staged.and_then(|staged| match staged.diff_id {
                 actual if actual != expected => Err(StageError::WrongDiffId { expected, actual }),
-                _ => Ok(staged.install(&store)?),
+                _ => Ok(staged.install_in_store(&store)?),
             });
             drop(work);
             result
         });
         let total = self.blob.size;
-        let watch = with_progress(threads, &consumed, |current| self.report(LayerEvent::Extracting { current, total }));
+        let watch = with_progress(threads, &consumed, |current| {
+            self.report_progress(LayerEvent::Extracting { current, total })
+        });
         let (downloaded, written) = futures::future::join(download, watch).await;
         let host = downloaded?;
         let written = written.map_err(|_| PullError::Interrupted { digest: self.blob.digest })?;

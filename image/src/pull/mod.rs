@@ -38,9 +38,9 @@ use self::peers::PeerSources;
 use crate::blocking::run_blocking;
 use crate::config::{CONFIG_BYTES_MAX, ConfigDocument};
 use crate::digest::{Digest, ImageId};
-use crate::export::media_type_of;
+use crate::export::detect_manifest_media_type;
 use crate::manifest::{
-    Descriptor, INDEX_DEPTH_MAX, ImageManifest, MANIFEST_BYTES_MAX, Manifest, ManifestError, platforms_of,
+    Descriptor, INDEX_DEPTH_MAX, ImageManifest, MANIFEST_BYTES_MAX, Manifest, ManifestError, index_entry_platforms,
 };
 use crate::platform::Platform;
 use crate::reference::Reference;
@@ -119,19 +119,19 @@ pub async fn pull(
     progress: &dyn Progress,
 ) -> Result<Pulled, PullError> {
     let demands = options.policy.required_signatures(reference).map_err(PullError::Policy)?;
-    let repository = options.repository(reference).await?;
+    let repository = options.repository_client(reference).await?;
     let sources = Sources::new(PeerSources::from_options(options), repository);
     let on_disk = store.clone();
     run_blocking(move || on_disk.remove_stale_work_dirs()).await?;
-    let mut outline = fetch_metadata(store, &sources, reference, options).await?;
-    sources.repository.take_notes().iter().for_each(|note| progress.message(note));
+    let mut outline = fetch_image_metadata(store, &sources, reference, options).await?;
+    sources.repository.take_user_notices().iter().for_each(|note| progress.message(note));
     if let Some(demands) = &demands {
         verify::verify_signatures(demands, &outline.manifests, reference, options).await?;
     }
     let digest = outline.manifests.first().map_or(outline.image.config.digest, |(digest, _)| *digest);
     let id = ImageId(outline.image.config.digest);
     let (names, on_disk) = (names_to_assign(reference, digest), store.clone());
-    if outline.is_stored_in(store) && is_complete(store, &names, &id, &outline)? {
+    if outline.is_stored_in(store) && is_image_fully_stored(store, &names, &id, &outline)? {
         // Nothing is written, so nothing has to be held.
         outline.layers().for_each(|(_, blob, _)| progress.layer(&blob.digest, LayerEvent::AlreadyExists));
         if !sources.served_by_peers() {
@@ -139,21 +139,21 @@ pub async fn pull(
         }
         return Ok(Pulled { id, digest, up_to_date: true });
     }
-    let (held, record) = (outline.holds(), outline.to_image_record());
+    let (held, record) = (outline.gc_roots(), outline.to_image_record());
     let work = run_blocking(move || {
         on_disk.create_work_dir().and_then(|work| on_disk.protect_from_gc(&work, &held).map(|()| work))
     })
     .await?;
     let work = Arc::new(work);
-    let was_complete = is_complete(store, &names, &id, &outline)?;
-    store_metadata(store, &work, &mut outline).await?;
+    let was_complete = is_image_fully_stored(store, &names, &id, &outline)?;
+    store_manifests_and_config(store, &work, &mut outline).await?;
     layers(store, &work, &sources, &outline, options, progress).await?;
     let (store, are_near) = (store.clone(), sources.served_by_peers());
     run_blocking(move || {
         let committed = match (was_complete, are_near) {
             (true, true) => Ok(()),
             (true, false) => store.make_image_durable(&id),
-            (false, true) => store.commit_unsynced(&id, record, &names),
+            (false, true) => store.commit_image_without_sync(&id, record, &names),
             (false, false) => store.commit_image(&id, record, &names),
         };
         // Until the commit, it keeps the unreferenced blobs and layers from being removed.
@@ -165,7 +165,7 @@ pub async fn pull(
 }
 
 /// Puts manifests and configuration into the store, and out of memory.
-async fn store_metadata(
+async fn store_manifests_and_config(
     store: &ImageStore,
     work: &Arc<WorkDir>,
     outline: &mut ImageMetadata,
@@ -187,7 +187,7 @@ async fn store_metadata(
 /// # Errors
 /// As [`pull`].
 pub async fn remote_tags(repository: &Reference, options: &PullOptions) -> Result<Vec<String>, PullError> {
-    options.repository(repository).await?.tags().await.map_err(PullError::Registry)
+    options.repository_client(repository).await?.list_tags().await.map_err(PullError::Registry)
 }
 
 /// Queries the registry for the digest and platforms of a reference, without pulling it.
@@ -195,16 +195,17 @@ pub async fn remote_tags(repository: &Reference, options: &PullOptions) -> Resul
 /// # Errors
 /// As [`pull`].
 pub async fn resolve_digest(reference: &Reference, options: &PullOptions) -> Result<Resolved, PullError> {
-    let sources = Sources::new(PeerSources::default(), options.repository(reference).await?);
-    let (digest, bytes) = sources.repository.manifest(manifest_target(reference)).await.map_err(PullError::Registry)?;
+    let sources = Sources::new(PeerSources::default(), options.repository_client(reference).await?);
+    let (digest, bytes) =
+        sources.repository.fetch_verified_manifest(manifest_target(reference)).await.map_err(PullError::Registry)?;
     let (media_type, platforms) = match Manifest::parse(&digest, &bytes).map_err(PullError::Manifest)? {
-        Manifest::Index(entries) => (media_type_of(&bytes, None), platforms_of(entries)),
+        Manifest::Index(entries) => (detect_manifest_media_type(&bytes, None), index_entry_platforms(entries)),
         Manifest::Image(image) => {
             let (_, document) = fetch_config(None, &sources, &image.config).await?;
             let stated = !document.os.is_empty() && !document.architecture.is_empty();
             let ConfigDocument { os, architecture, variant, .. } = document;
             let platforms = if stated { vec![Platform { os, architecture, variant }] } else { Vec::new() };
-            (media_type_of(&bytes, Some(&image.config)), platforms)
+            (detect_manifest_media_type(&bytes, Some(&image.config)), platforms)
         }
     };
     Ok(Resolved { digest, media_type, size: bytes.len() as u64, platforms })
@@ -219,7 +220,7 @@ fn manifest_target(reference: &Reference) -> Target<'_> {
 
 /// The names that the image gets: the tag, unless the reference was pinned, and the digest.
 fn names_to_assign(reference: &Reference, digest: Digest) -> Vec<Reference> {
-    let mut names = vec![reference.only_digest(digest)];
+    let mut names = vec![reference.with_digest_only(digest)];
     if reference.digest().is_none() {
         names.push(reference.clone());
     }
@@ -232,7 +233,7 @@ fn read_local_blob(store: &ImageStore, digest: &Digest, bytes_max: u64) -> Resul
         Ok(bytes) => Ok(bytes),
         Err(error @ StoreError::DamagedBlob { .. }) => {
             tracing::warn!(%error, "a stored blob is damaged: fetching it again");
-            store.discard_blob(digest)?;
+            store.remove_damaged_blob(digest)?;
             Ok(None)
         }
         Err(error) => Err(error.into()),
@@ -252,7 +253,7 @@ async fn fetch_manifest(
             return Ok((*digest, bytes));
         }
     }
-    sources.repository.manifest(target).await.map_err(PullError::Registry)
+    sources.repository.fetch_verified_manifest(target).await.map_err(PullError::Registry)
 }
 
 async fn fetch_config(
@@ -280,7 +281,7 @@ async fn fetch_config(
 }
 
 /// Walks from the reference to the configuration.
-async fn fetch_metadata(
+async fn fetch_image_metadata(
     store: &ImageStore,
     sources: &Sources,
     reference: &Reference,
@@ -289,7 +290,8 @@ async fn fetch_metadata(
     let mut next = None;
     // What was pulled before is asked for by HEAD: most of the time it has not changed.
     if reference.digest().is_none() && store.lookup_image_id(reference)?.is_some() {
-        next = sources.repository.head(manifest_target(reference)).await.map_err(PullError::Registry)?;
+        next =
+            sources.repository.head_manifest_digest(manifest_target(reference)).await.map_err(PullError::Registry)?;
     }
     let mut manifests: Vec<(Digest, Vec<u8>)> = Vec::new();
     let mut listed_for = None;
@@ -311,14 +313,14 @@ async fn fetch_metadata(
                 let (config, document) = fetch_config(Some(store), sources, &image.config).await?;
                 let (layers, diff_ids) = (image.layers.len(), document.diff_ids.len());
                 if layers != diff_ids {
-                    return Err(PullError::LayerCount { reference: reference.familiar(), layers, diff_ids });
+                    return Err(PullError::LayerCount { reference: reference.familiar_reference(), layers, diff_ids });
                 }
-                let listed_for = listed_for.filter(|listed| !listed.runs(&document.platform()));
+                let listed_for = listed_for.filter(|listed| !listed.can_run_image_for(&document.platform()));
                 return Ok(ImageMetadata { manifests, image, config, document, listed_for });
             }
         }
     }
-    Err(PullError::NestedTooDeep { reference: reference.familiar() })
+    Err(PullError::NestedTooDeep { reference: reference.familiar_reference() })
 }
 
 fn not_an_image_error(digest: &Digest, reason: String) -> PullError {
@@ -331,7 +333,7 @@ fn choose_platform_entry<'a>(
     entries: &'a [Descriptor],
     platform: &Platform,
 ) -> Result<&'a Descriptor, PullError> {
-    let chosen = platform.choose(entries.iter().map(|entry| entry.platform.as_ref()));
+    let chosen = platform.choose_best_match(entries.iter().map(|entry| entry.platform.as_ref()));
     if let Some(entry) = chosen.and_then(|position| entries.get(position)) {
         return Ok(entry);
     }
@@ -344,10 +346,10 @@ fn choose_platform_entry<'a>(
         entries.iter().filter_map(|entry| entry.platform.as_ref()).map(Platform::to_string).take(SHOWN_MAX).collect();
     let offered: Vec<String> = offered.into_iter().filter(|name| !name.starts_with("unknown")).collect();
     let offered = if offered.is_empty() { "none".to_owned() } else { offered.join(", ") };
-    Err(PullError::NoPlatform { reference: reference.familiar(), platform: platform.to_string(), offered })
+    Err(PullError::NoPlatform { reference: reference.familiar_reference(), platform: platform.to_string(), offered })
 }
 
-fn is_complete(
+fn is_image_fully_stored(
     store: &ImageStore,
     names: &[Reference],
     id: &ImageId,
@@ -387,7 +389,7 @@ async fn layers(
         progress.layer(&blob.digest, LayerEvent::Pulling);
         let (work, slots) = (Arc::clone(work), &slots);
         let task = LayerTask { store, work, sources, progress, blob, diff_id: *diff_id, number };
-        tasks.push(task.run(slots));
+        tasks.push(task.pull_layer(slots));
     }
     while let Some(result) = tasks.next().await {
         if result.is_err() {
@@ -427,21 +429,21 @@ impl ImageMetadata {
         documents.all(|(digest, bytes)| store.has_blob(digest, bytes.len() as u64))
     }
 
-    fn blobs(&self) -> BTreeSet<Digest> {
+    fn blob_digests(&self) -> BTreeSet<Digest> {
         let manifests = self.manifests.iter().map(|(digest, _)| *digest);
         let layers = self.image.layers.iter().map(|layer| layer.digest);
         manifests.chain(layers).chain([self.image.config.digest]).collect()
     }
 
-    fn holds(&self) -> GcRoots {
+    fn gc_roots(&self) -> GcRoots {
         let images = [ImageId(self.image.config.digest)].into();
-        GcRoots { images, blobs: self.blobs(), layers: self.document.diff_ids.iter().copied().collect() }
+        GcRoots { images, blobs: self.blob_digests(), layers: self.document.diff_ids.iter().copied().collect() }
     }
 
     fn to_image_record(&self) -> ImageRecord {
         let manifest = self.manifests.last().map(|(digest, _)| *digest);
         let listed_for = self.listed_for.iter().cloned().collect();
         let layers = self.document.diff_ids.clone();
-        ImageRecord { manifest, blobs: self.blobs(), layers, listed_for, ..ImageRecord::default() }
+        ImageRecord { manifest, blobs: self.blob_digests(), layers, listed_for, ..ImageRecord::default() }
     }
 }

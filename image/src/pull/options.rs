@@ -69,12 +69,12 @@ impl PullOptions {
     }
 
     /// The endpoints for a reference, with the credentials for each.
-    pub(crate) async fn repository(&self, reference: &Reference) -> Result<Repository, PullError> {
-        self.repository_at(reference, self.registries.endpoints(reference).map_err(PullError::Registries)?).await
+    pub(crate) async fn repository_client(&self, reference: &Reference) -> Result<Repository, PullError> {
+        self.repository_client_at(reference, self.registries.endpoints(reference).map_err(PullError::Registries)?).await
     }
 
-    /// As [`PullOptions::repository`], but with these endpoints.
-    pub(crate) async fn repository_at(
+    /// As [`PullOptions::repository_client`], but with these endpoints.
+    pub(crate) async fn repository_client_at(
         &self,
         reference: &Reference,
         endpoints: Vec<Endpoint>,
@@ -94,7 +94,7 @@ impl PullOptions {
             let credentials = match given.filter(|_| !endpoint.is_mirror) {
                 Some(given) => Some(given.clone()),
                 None => {
-                    let stored = self.stored_for_endpoint(endpoint).await?;
+                    let stored = self.stored_credentials_for_endpoint(endpoint).await?;
                     hint = stored.trouble.filter(|_| !endpoint.is_mirror);
                     stored.credentials
                 }
@@ -115,7 +115,7 @@ impl PullOptions {
     pub async fn stored_credentials(&self, reference: &Reference) -> Result<Option<Credentials>, PullError> {
         let endpoints = self.registries.endpoints(reference).map_err(PullError::Registries)?;
         let Some(endpoint) = endpoints.iter().find(|endpoint| !endpoint.is_mirror) else { return Ok(None) };
-        match self.stored_for_endpoint(endpoint).await? {
+        match self.stored_credentials_for_endpoint(endpoint).await? {
             StoredCredentials { credentials: None, trouble: Some(reason) } => {
                 let registry = endpoint.registry.clone();
                 Err(PullError::Credentials(AuthError::Withheld { registry, reason }))
@@ -125,7 +125,7 @@ impl PullOptions {
     }
 
     /// The stored credentials of an endpoint. Those of a name that was rewritten to it are not used.
-    async fn stored_for_endpoint(&self, endpoint: &Endpoint) -> Result<StoredCredentials, PullError> {
+    async fn stored_credentials_for_endpoint(&self, endpoint: &Endpoint) -> Result<StoredCredentials, PullError> {
         let (files, registry, repository) =
             (self.credential_files.clone(), endpoint.registry.clone(), endpoint.repository.clone());
         // A credential helper may have to prompt the user.

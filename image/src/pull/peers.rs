@@ -64,7 +64,7 @@ impl PeerSources {
             if asked.has_failed() {
                 continue;
             }
-            match with_transfer_timeout(bytes_max, asked.read_verified(digest, bytes_max)).await {
+            match with_transfer_timeout(bytes_max, asked.read_verified_document(digest, bytes_max)).await {
                 Ok(bytes) => return Some(bytes),
                 Err(error) => asked.mark_failed(&error),
             }
@@ -85,7 +85,7 @@ impl PeerSource {
         self.given_up.store(true, Ordering::Relaxed);
     }
 
-    async fn read_verified(&self, digest: &Digest, bytes_max: u64) -> Result<Vec<u8>, RegistryError> {
+    async fn read_verified_document(&self, digest: &Digest, bytes_max: u64) -> Result<Vec<u8>, RegistryError> {
         let what = "document";
         let (mut pieces, mut bytes) = (self.neighbour.blob(digest), Vec::new());
         while let Some(piece) = pieces.next().await {
@@ -103,16 +103,16 @@ impl PeerSource {
     /// Streams a blob into a channel; the receiver verifies the digest. Returns the source's name for errors.
     ///
     /// If the receiver goes away, this stops without an error: the receiver has one.
-    pub(super) async fn stream(
+    pub(super) async fn stream_blob(
         &self,
         blob: &Descriptor,
         sender: mpsc::Sender<Bytes>,
         progress: impl Fn(u64),
     ) -> Result<String, RegistryError> {
-        with_transfer_timeout(blob.size, self.receive(blob, sender, progress)).await
+        with_transfer_timeout(blob.size, self.receive_blob_chunks(blob, sender, progress)).await
     }
 
-    async fn receive(
+    async fn receive_blob_chunks(
         &self,
         blob: &Descriptor,
         sender: mpsc::Sender<Bytes>,
@@ -174,7 +174,7 @@ mod tests {
         let (sender, _receiver) = mpsc::channel(1);
         let blob = Descriptor::for_local_blob("", digest, 4);
         let asked = neighbours.all().first().unwrap();
-        assert!(matches!(asked.stream(&blob, sender, |_| ()).await, Err(RegistryError::Broken { .. })));
+        assert!(matches!(asked.stream_blob(&blob, sender, |_| ()).await, Err(RegistryError::Broken { .. })));
         assert_eq!(neighbours.fetch_document(&digest, 4).await, None);
         assert!(asked.has_failed());
     }

@@ -82,7 +82,7 @@ pub enum LayerEvent {
 impl LayerEvent {
     /// How many bytes of how many, if it only says how far something has come: a later one says more.
     #[must_use]
-    pub fn count(&self) -> Option<(u64, u64)> {
+    pub fn bytes_done_and_total(&self) -> Option<(u64, u64)> {
         match self {
             LayerEvent::Downloading { current, total }
             | LayerEvent::Extracting { current, total }
@@ -90,6 +90,12 @@ impl LayerEvent {
             | LayerEvent::Pushing { current, total } => Some((*current, *total)),
             _ => None,
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `bytes_done_and_total`")]
+    pub fn count(&self) -> Option<(u64, u64)> {
+        self.bytes_done_and_total()
     }
 }
 

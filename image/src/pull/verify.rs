@@ -50,31 +50,31 @@ pub(super) async fn verify_signatures(
     let place = |endpoint: &Endpoint| format!("{}/{}", endpoint.registry, endpoint.repository);
     // The real one, after its mirrors.
     let last = endpoints.last().map(place).unwrap_or_default();
-    let suffix = demands.image().suffix();
+    let suffix = demands.image().tag_and_digest_suffix();
     endpoints.retain(|endpoint| attachments.uses_sigstore_attachments(&place(endpoint), &suffix));
     if endpoints.is_empty() {
-        let reference = demands.image().familiar();
+        let reference = demands.image().familiar_reference();
         return Err(PullError::Policy(PolicyError::NotLookedFor { reference, place: last }));
     }
-    let repository = options.repository_at(reference, endpoints).await?;
+    let repository = options.repository_client_at(reference, endpoints).await?;
     let mut signatures = Vec::new();
     for (digest, _) in manifests {
         signatures.extend(fetch_tag_signatures(&repository, digest).await?);
     }
     let digests: Vec<Digest> = manifests.iter().map(|(digest, _)| *digest).collect();
-    if demands.check(&digests, &signatures).is_ok() {
+    if demands.check_image_signed(&digests, &signatures).is_ok() {
         return Ok(());
     }
     for (digest, manifest) in manifests {
         signatures.extend(fetch_bundle_signatures(&repository, digest, manifest).await?);
     }
-    demands.check(&digests, &signatures).map_err(PullError::Policy)
+    demands.check_image_signed(&digests, &signatures).map_err(PullError::Policy)
 }
 
 /// The signatures under the tag that a manifest's digest makes.
 async fn fetch_tag_signatures(repository: &Repository, digest: &Digest) -> Result<Vec<Signature>, PullError> {
     let tag = format!("{}-{}.sig", digest.algorithm(), digest.hex());
-    let (list, bytes) = match repository.manifest(Target::Tag(&tag)).await {
+    let (list, bytes) = match repository.fetch_verified_manifest(Target::Tag(&tag)).await {
         Ok(found) => found,
         Err(RegistryError::ManifestUnknown { .. } | RegistryError::NameUnknown { .. }) => return Ok(Vec::new()),
         Err(error) => return Err(PullError::Registry(error)),
@@ -100,17 +100,17 @@ async fn fetch_bundle_signatures(
 ) -> Result<Vec<Signature>, PullError> {
     let is_bundle =
         |entry: &Entry| entry.artifact_type.as_deref().is_some_and(|kind| BUNDLE_ARTIFACT_TYPES.contains(&kind));
-    let mut referring = fetch_listing(repository, Target::Referrers(digest)).await?.manifests;
+    let mut referring = fetch_artifact_listing(repository, Target::Referrers(digest)).await?.manifests;
     if !referring.iter().any(is_bundle) {
         // Without the registry's referrers API, the signer maintains the list under a tag.
         let tag = format!("{}-{}", digest.algorithm(), digest.hex());
-        referring = fetch_listing(repository, Target::Tag(&tag)).await?.manifests;
+        referring = fetch_artifact_listing(repository, Target::Tag(&tag)).await?.manifests;
     }
     let mut signatures = Vec::new();
     // It may be large, and signed by many.
     let manifest: Arc<[u8]> = manifest.into();
     for entry in referring.into_iter().filter(is_bundle).take(BUNDLES_MAX) {
-        let bundle = fetch_listing(repository, Target::Digest(&entry.digest)).await?.layers.into_iter().next();
+        let bundle = fetch_artifact_listing(repository, Target::Digest(&entry.digest)).await?.layers.into_iter().next();
         // A larger bundle is an attestation rather than a plain signature, and other media types are not bundles.
         let is_meant = |layer: &Entry| layer.media_type == BUNDLE_MEDIA_TYPE && layer.size <= PAYLOAD_BYTES_MAX;
         let Some(bundle) = bundle.filter(is_meant) else { continue };
@@ -123,8 +123,8 @@ async fn fetch_bundle_signatures(
 }
 
 /// What a document lists: nothing if there is none, or if the registry does not know what is asked for.
-async fn fetch_listing(repository: &Repository, target: Target<'_>) -> Result<ArtifactListing, PullError> {
-    match repository.manifest(target).await {
+async fn fetch_artifact_listing(repository: &Repository, target: Target<'_>) -> Result<ArtifactListing, PullError> {
+    match repository.fetch_verified_manifest(target).await {
         Ok((_, bytes)) => Ok(serde_json::from_slice(&bytes).unwrap_or_default()),
         Err(
             RegistryError::ManifestUnknown { .. }

@@ -26,13 +26,13 @@ pub(super) fn compress_for_push(store: &ImageStore, id: &ImageId) -> Result<Expo
         let blob = store.layer_blob_digest(&layer.diff_id);
         // A plain archive goes by the name of its layer.
         if blob == Some(layer.diff_id) {
-            compress(store, &work, &layer.diff_id)?;
+            compress_layer(store, &work, &layer.diff_id)?;
         }
     }
     Ok(ExportManifest::from_stored_layers(store, &image)?)
 }
 
-fn compress(store: &ImageStore, work: &WorkDir, diff_id: &Digest) -> Result<(), PushError> {
+fn compress_layer(store: &ImageStore, work: &WorkDir, diff_id: &Digest) -> Result<(), PushError> {
     let (source, target) = (store.blob_path(diff_id), work.path().join(diff_id.hex()));
     let mut plain = File::open(&source).during("open", &source)?;
     let file = File::create(&target).during("create", &target)?;
@@ -54,7 +54,7 @@ fn compress(store: &ImageStore, work: &WorkDir, diff_id: &Digest) -> Result<(), 
     }
     let output = encoder.finish().map_err(PushError::Compress)?;
     let output = output.into_inner().map_err(|error| PushError::Compress(error.into_error()))?;
-    Ok(store.repack_layer(diff_id, output.hasher.finish(), &target)?)
+    Ok(store.replace_layer_archive(diff_id, output.hasher.finish(), &target)?)
 }
 
 struct HashingWriter {

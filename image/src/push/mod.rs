@@ -74,14 +74,15 @@ pub async fn push(
     };
     let mut parcels = plan_uploads(store, reference, options, &id, &image)?;
     let sources: Vec<String> = parcels.iter().flat_map(|parcel| parcel.sources.clone()).collect();
-    let repository = options.repository(reference).await.map_err(PushError::Options)?.for_push(&sources);
+    let repository =
+        options.repository_client(reference).await.map_err(PushError::Options)?.configure_for_push(&sources);
     parcels.iter().filter_map(|parcel| parcel.shown).for_each(|shown| progress.layer(&shown, LayerEvent::Preparing));
     let alone;
     let receiver = match repository.connect_for_push().await {
         // An account that may push here may lack read access to the mount sources, and some registries then deny both.
         Err(RegistryError::PushDenied { .. }) if !sources.is_empty() => {
             parcels.iter_mut().for_each(|parcel| parcel.sources.clear());
-            alone = options.repository(reference).await.map_err(PushError::Options)?.for_push(&[]);
+            alone = options.repository_client(reference).await.map_err(PushError::Options)?.configure_for_push(&[]);
             alone.connect_for_push().await?
         }
         found => found?,
@@ -93,7 +94,7 @@ pub async fn push(
     let tag = reference.tag().unwrap_or("latest");
     push.receiver.put_manifest(tag, &image.media_type, &image.digest, &image.bytes).await?;
     let pushed = Pushed { id, digest: image.digest, size: image.bytes.len() as u64 };
-    let (store, name) = (store.clone(), reference.only_digest(image.digest));
+    let (store, name) = (store.clone(), reference.with_digest_only(image.digest));
     run_blocking(move || record_repo_digest(&store, &work, id, image, name)).await?;
     Ok(pushed)
 }
@@ -104,7 +105,7 @@ fn find_and_hold_image(store: &ImageStore, reference: &Reference) -> Result<(Ima
     let Some(id) = store.lookup_image_id(reference)? else {
         return Err(match store.repository_tags(reference)?.is_empty() {
             true => PushError::NoImage { name: reference.familiar_name() },
-            false => PushError::NoTag { name: reference.familiar() },
+            false => PushError::NoTag { name: reference.familiar_reference() },
         });
     };
     let mut held = GcRoots { images: [id].into(), ..GcRoots::default() };
@@ -181,10 +182,10 @@ impl Push<'_> {
                 None => self.receiver.start_upload(None).await?,
             };
             let Upload::At(at) = at else { return Ok(()) };
-            match self.send(parcel, at, &tell).await {
+            match self.upload_with_progress(parcel, at, &tell).await {
                 Ok(()) => break,
                 Err(error) if error.is_retryable() && attempt < timeouts.attempts => {
-                    let wait = timeouts.back_off(attempt);
+                    let wait = timeouts.backoff_delay(attempt);
                     tracing::debug!(%error, blob = %parcel.blob.digest, ?wait, "retrying the blob upload");
                     tell(LayerEvent::Retrying { seconds: wait.as_secs() });
                     sleep(wait).await;
@@ -196,7 +197,12 @@ impl Push<'_> {
         Ok(())
     }
 
-    async fn send(&self, parcel: &BlobUpload, at: ScopedUrl, tell: &impl Fn(LayerEvent)) -> Result<(), RegistryError> {
+    async fn upload_with_progress(
+        &self,
+        parcel: &BlobUpload,
+        at: ScopedUrl,
+        tell: &impl Fn(LayerEvent),
+    ) -> Result<(), RegistryError> {
         let (sent, total) = (Arc::new(AtomicU64::new(0)), parcel.blob.size);
         let file = self.store.blob_path(&parcel.blob.digest);
         let sending = self.receiver.upload_blob(at, &parcel.blob, &file, &sent);

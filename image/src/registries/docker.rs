@@ -30,7 +30,7 @@ struct DaemonJsonRegistries {
 }
 
 impl DockerSettings {
-    pub(super) fn read() -> Result<Self, RegistriesError> {
+    pub(super) fn read_daemon_json() -> Result<Self, RegistriesError> {
         let settings = daemon_json::read().map_err(|error| error.reason).and_then(Self::parse);
         settings.map_err(|reason| RegistriesError::BadEntry { path: daemon_json::PATH.into(), reason })
     }
@@ -75,20 +75,20 @@ impl DockerSettings {
         }
     }
 
-    pub(super) fn mirrors_of(&self, reference: &Reference) -> Vec<Endpoint> {
+    pub(super) fn mirror_endpoints_for(&self, reference: &Reference) -> Vec<Endpoint> {
         let name = reference.name();
         let Some((DEFAULT_DOMAIN, repository)) = name.split_once('/') else { return Vec::new() };
         let endpoint = |url: &Url| Endpoint {
             host: format!("{}{}", url.authority(), url.path().trim_end_matches('/')),
             registry: url.authority().to_owned(),
             repository: repository.to_owned(),
-            scheme: self.scheme_of(url),
+            scheme: self.scheme_for_mirror(url),
             is_mirror: true,
         };
         self.mirrors.iter().map(endpoint).collect()
     }
 
-    fn scheme_of(&self, mirror: &Url) -> Scheme {
+    fn scheme_for_mirror(&self, mirror: &Url) -> Scheme {
         match mirror.scheme() {
             "http" => Scheme::Http,
             _ if self.is_insecure(mirror.authority()) => Scheme::HttpsUnverified,
@@ -97,13 +97,13 @@ impl DockerSettings {
     }
 
     /// Entries for the prefixes that are not `taken`. The format has no subnets, and no base paths of mirrors.
-    pub(super) fn as_conf(&self, taken: impl Fn(&str) -> bool) -> String {
+    pub(super) fn to_registries_conf(&self, taken: impl Fn(&str) -> bool) -> String {
         let mut lines = Vec::new();
         let location = |host: &str| format!("location = {}", Value::from(host));
         if !self.mirrors.is_empty() && !taken(DEFAULT_DOMAIN) {
             lines.push(format!("[[registry]]\n{}\n", location(DEFAULT_DOMAIN)));
             for url in self.mirrors.iter().filter(|url| url.path() == "/") {
-                let insecure = self.scheme_of(url) != Scheme::Https;
+                let insecure = self.scheme_for_mirror(url) != Scheme::Https;
                 lines.push(format!("[[registry.mirror]]\n{}\ninsecure = {insecure}\n", location(url.authority())));
             }
         }
@@ -147,11 +147,11 @@ mod tests {
         assert_eq!(endpoints(&registries, "11.1.2.3/a"), ["Https 11.1.2.3 a"]);
 
         let mut converted = Registries::default();
-        converted.add("a".as_ref(), &registries.docker_settings_as_conf()).unwrap();
+        converted.add_entries_from_text("a".as_ref(), &registries.docker_settings_as_conf()).unwrap();
         assert_eq!(endpoints(&converted, "nginx")[0], "Https m.io library/nginx");
         assert_eq!(endpoints(&converted, "r.io:5000/a").len(), 2);
 
-        registries.add("a".as_ref(), "[[registry]]\nprefix='docker.io'\nlocation='own.io'").unwrap();
+        registries.add_entries_from_text("a".as_ref(), "[[registry]]\nprefix='docker.io'\nlocation='own.io'").unwrap();
         assert_eq!(endpoints(&registries, "nginx"), ["Https own.io library/nginx"]);
     }
 

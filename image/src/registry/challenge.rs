@@ -12,7 +12,7 @@ pub(super) enum Challenge {
 }
 
 /// Parses all headers and returns the challenges with a supported scheme.
-pub(super) fn parse<'a>(headers: impl Iterator<Item = &'a str>) -> Vec<Challenge> {
+pub(super) fn parse_challenge_headers<'a>(headers: impl Iterator<Item = &'a str>) -> Vec<Challenge> {
     headers.flat_map(parse_header).collect()
 }
 
@@ -25,7 +25,7 @@ fn parse_header(text: &str) -> Vec<Challenge> {
             break;
         }
         if let Some(value) = after.trim_start().strip_prefix('=') {
-            let (value, after) = split_value(value.trim_start());
+            let (value, after) = split_parameter_value(value.trim_start());
             if let Some((_, parameters)) = challenges.last_mut() {
                 parameters.entry(token.to_ascii_lowercase()).or_insert(value);
             }
@@ -56,7 +56,7 @@ fn split_token(text: &str) -> (&str, &str) {
     text.split_at(text.find(|c| !is_token(c)).unwrap_or(text.len()))
 }
 
-fn split_value(text: &str) -> (String, &str) {
+fn split_parameter_value(text: &str) -> (String, &str) {
     let Some(quoted) = text.strip_prefix('"') else {
         let end = text.find([',', ' ', '\t']).unwrap_or(text.len());
         return (text[..end].to_owned(), &text[end..]);
@@ -86,17 +86,17 @@ mod tests {
             service: Some("registry.docker.io".into()),
             scope: Some("repository:a/b:pull,push".into()),
         };
-        assert_eq!(parse([hub].into_iter()), [expected]);
-        assert_eq!(parse(["basic realm=\"x\""].into_iter()), [Challenge::Basic]);
-        assert_eq!(parse(["Negotiate, Basic realm=x, Bearer realm=\"a\\\"b\""].into_iter()).len(), 2);
-        assert_eq!(parse(["Negotiate", "Basic"].into_iter()), [Challenge::Basic]);
-        assert!(parse(["Bearer service=\"x\"", "", "=,=", "Bearer realm=\""].into_iter()).len() <= 1);
+        assert_eq!(parse_challenge_headers([hub].into_iter()), [expected]);
+        assert_eq!(parse_challenge_headers(["basic realm=\"x\""].into_iter()), [Challenge::Basic]);
+        assert_eq!(parse_challenge_headers(["Negotiate, Basic realm=x, Bearer realm=\"a\\\"b\""].into_iter()).len(), 2);
+        assert_eq!(parse_challenge_headers(["Negotiate", "Basic"].into_iter()), [Challenge::Basic]);
+        assert!(parse_challenge_headers(["Bearer service=\"x\"", "", "=,=", "Bearer realm=\""].into_iter()).len() <= 1);
     }
 
     proptest::proptest! {
         #[test]
         fn no_header_panics_or_loops(text in "[a-zA-Z=\", \\\\é]{0,60}") {
-            parse([text.as_str()].into_iter());
+            parse_challenge_headers([text.as_str()].into_iter());
         }
     }
 }

@@ -261,7 +261,7 @@ impl RegistryError {
     }
 
     /// Ranks how informative the error is, to choose among the errors of several endpoints.
-    pub(super) fn specificity(&self) -> u8 {
+    pub(super) fn informativeness_rank(&self) -> u8 {
         match self {
             RegistryError::NotTls { .. } => 0,
             RegistryError::Refused { .. } | RegistryError::Unreachable { .. } => 1,
@@ -311,7 +311,7 @@ impl RegistryError {
     }
 
     /// From an error of the HTTP client.
-    pub(super) fn from_client(host: &str, error: &reqwest::Error) -> RegistryError {
+    pub(super) fn from_http_client_error(host: &str, error: &reqwest::Error) -> RegistryError {
         let host = host.to_owned();
         let mut reason = String::new();
         let mut cause: Option<&(dyn StdError + 'static)> = Some(error);
@@ -322,7 +322,7 @@ impl RegistryError {
                 return RegistryError::Refused { host };
             }
             if let Some(tls) = find_tls_error(current) {
-                return RegistryError::from_tls(host, tls);
+                return RegistryError::from_tls_error(host, tls);
             }
             reason = current.to_string();
             cause = current.source();
@@ -334,7 +334,7 @@ impl RegistryError {
         }
     }
 
-    fn from_tls(host: String, error: &rustls::Error) -> RegistryError {
+    fn from_tls_error(host: String, error: &rustls::Error) -> RegistryError {
         match error {
             rustls::Error::InvalidMessage(_) => RegistryError::NotTls { host },
             other => RegistryError::Certificate { host, reason: other.to_string() },

@@ -28,19 +28,19 @@ pub(super) struct Failover<'a> {
 impl<'a> Failover<'a> {
     pub(super) fn new(repository: &'a Repository) -> Self {
         let mut failover = Self { repository, remaining: Vec::new(), current: 0, errors: BTreeMap::new() };
-        let health = failover.health().clone();
+        let health = failover.endpoint_health().clone();
         failover.remaining.extend(0..repository.transports.len());
         failover.remaining.sort_by_key(|index| std::cmp::Reverse((health[*index], *index)));
         failover
     }
 
-    fn health(&self) -> MutexGuard<'a, Vec<Health>> {
+    fn endpoint_health(&self) -> MutexGuard<'a, Vec<Health>> {
         self.repository.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The next endpoint to try. An insecure registry is not tried by a second scheme once it has responded by one.
     pub(super) fn next_endpoint(&mut self) -> Option<&'a Transport> {
-        let (transports, health) = (&self.repository.transports, self.health());
+        let (transports, health) = (&self.repository.transports, self.endpoint_health());
         while let Some(index) = self.remaining.pop() {
             let endpoint = &transports[index].endpoint;
             let responds_by_other_scheme = transports.iter().zip(health.iter()).any(|(other, health)| {
@@ -57,9 +57,9 @@ impl<'a> Failover<'a> {
     }
 
     /// Records the result at the current endpoint. `None` means: try the next.
-    pub(super) fn record<T>(&mut self, result: Result<T, RegistryError>) -> Option<T> {
-        let has_responded = matches!(self.health()[self.current], Health::Working | Health::Refusing);
-        self.health()[self.current] = match &result {
+    pub(super) fn record_endpoint_result<T>(&mut self, result: Result<T, RegistryError>) -> Option<T> {
+        let has_responded = matches!(self.endpoint_health()[self.current], Health::Working | Health::Refusing);
+        self.endpoint_health()[self.current] = match &result {
             Ok(_) => Health::Working,
             // A broken connection must not downgrade a registry that speaks TLS to plain HTTP.
             Err(error) if error.is_registry_response() || has_responded => Health::Refusing,
@@ -67,10 +67,10 @@ impl<'a> Failover<'a> {
         };
         match result {
             Ok(value) => {
-                let failures = self.failures();
-                for (_, note) in failures.iter().filter(|(index, _)| self.is_other_mirror(*index)) {
+                let failures = self.failures_by_host();
+                for (_, note) in failures.iter().filter(|(index, _)| self.is_mirror_on_other_host(*index)) {
                     tracing::info!("{note}");
-                    self.repository.add_note(note.clone());
+                    self.repository.add_user_notice(note.clone());
                 }
                 Some(value)
             }
@@ -81,17 +81,19 @@ impl<'a> Failover<'a> {
         }
     }
 
-    fn is_other_mirror(&self, index: usize) -> bool {
+    fn is_mirror_on_other_host(&self, index: usize) -> bool {
         let [endpoint, current] = [index, self.current].map(|index| &self.repository.transports[index].endpoint);
         endpoint.is_mirror && endpoint.host != current.host
     }
 
     /// For each host, the index and description of its most informative error.
-    fn failures(&self) -> Vec<(usize, String)> {
+    fn failures_by_host(&self) -> Vec<(usize, String)> {
         let endpoint = |index: usize| &self.repository.transports[index].endpoint;
         let is_best = |(index, error): &(&usize, &RegistryError)| {
             let siblings = self.errors.iter().filter(|(other, _)| endpoint(**other).host == endpoint(**index).host);
-            siblings.into_iter().all(|(other, sibling)| (sibling.specificity(), other) <= (error.specificity(), *index))
+            siblings.into_iter().all(|(other, sibling)| {
+                (sibling.informativeness_rank(), other) <= (error.informativeness_rank(), *index)
+            })
         };
         let describe = |(index, error): (&usize, &RegistryError)| {
             let kind = if endpoint(*index).is_mirror { "mirror" } else { "registry" };
@@ -102,8 +104,8 @@ impl<'a> Failover<'a> {
 
     /// The most informative error. If several hosts were tried, it lists each with its reason.
     pub(super) fn into_error(self) -> RegistryError {
-        let failures: Vec<String> = self.failures().into_iter().map(|(_, text)| text).collect();
-        match self.errors.into_values().max_by_key(RegistryError::specificity) {
+        let failures: Vec<String> = self.failures_by_host().into_iter().map(|(_, text)| text).collect();
+        match self.errors.into_values().max_by_key(RegistryError::informativeness_rank) {
             Some(error) if failures.len() > 1 => error.with_suffix(&format!(" (tried {})", failures.join("; "))),
             Some(error) => error,
             None => self.repository.no_endpoint_error(),

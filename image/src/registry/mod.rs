@@ -18,8 +18,10 @@ mod upload;
 
 pub use error::RegistryError;
 #[allow(deprecated)]
+pub use resolver::addresses_of;
+#[allow(deprecated)]
 pub use resolver::addresses_of_now;
-pub use resolver::{Resolver, addresses_of, resolve_blocking};
+pub use resolver::{Resolver, resolve_blocking, resolve_host_name};
 #[allow(deprecated)]
 pub use search::Found;
 pub use search::SearchResult;
@@ -96,20 +98,22 @@ impl Repository {
 
     /// Resolves a tag to its digest without fetching the manifest; `None` if the registry does not report it, as some
     /// lack HEAD support.
-    pub(crate) async fn head(&self, target: Target<'_>) -> Result<Option<Digest>, RegistryError> {
+    pub(crate) async fn head_manifest_digest(&self, target: Target<'_>) -> Result<Option<Digest>, RegistryError> {
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
             let path = manifest_path(transport, target);
-            let result = match self.request(transport, Method::HEAD, &path, &accept_headers(), Some(target)).await {
-                // A GET confirms that it is missing and returns the error message of the registry.
-                Err(
-                    RegistryError::Status { status: 405 | 501, .. }
-                    | RegistryError::ManifestUnknown { .. }
-                    | RegistryError::NameUnknown { .. },
-                ) => return Ok(None),
-                result => result,
-            };
-            if let Some(response) = failover.record(result) {
+            let result =
+                match self.request_from_endpoint(transport, Method::HEAD, &path, &accept_headers(), Some(target)).await
+                {
+                    // A GET confirms that it is missing and returns the error message of the registry.
+                    Err(
+                        RegistryError::Status { status: 405 | 501, .. }
+                        | RegistryError::ManifestUnknown { .. }
+                        | RegistryError::NameUnknown { .. },
+                    ) => return Ok(None),
+                    result => result,
+                };
+            if let Some(response) = failover.record_endpoint_result(result) {
                 return Ok(response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()));
             }
         }
@@ -117,10 +121,10 @@ impl Repository {
     }
 
     /// A manifest's bytes and digest, verified.
-    pub(crate) async fn manifest(&self, target: Target<'_>) -> Result<(Digest, Vec<u8>), RegistryError> {
+    pub(crate) async fn fetch_verified_manifest(&self, target: Target<'_>) -> Result<(Digest, Vec<u8>), RegistryError> {
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
-            if let Some(manifest) = failover.record(self.fetch_manifest_from(transport, target).await) {
+            if let Some(manifest) = failover.record_endpoint_result(self.fetch_manifest_from(transport, target).await) {
                 return Ok(manifest);
             }
         }
@@ -133,7 +137,8 @@ impl Repository {
         target: Target<'_>,
     ) -> Result<(Digest, Vec<u8>), RegistryError> {
         let path = manifest_path(transport, target);
-        let response = self.request(transport, Method::GET, &path, &accept_headers(), Some(target)).await?;
+        let response =
+            self.request_from_endpoint(transport, Method::GET, &path, &accept_headers(), Some(target)).await?;
         let stated = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
         let bytes = transport.read_body(response, "manifest", MANIFEST_BYTES_MAX as usize).await?;
         let lacks_version =
@@ -165,7 +170,9 @@ impl Repository {
     ) -> Result<Vec<u8>, RegistryError> {
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
-            if let Some(bytes) = failover.record(self.fetch_small_blob_from(transport, blob, what, bytes_max).await) {
+            if let Some(bytes) =
+                failover.record_endpoint_result(self.fetch_small_blob_from(transport, blob, what, bytes_max).await)
+            {
                 return Ok(bytes);
             }
         }
@@ -180,7 +187,7 @@ impl Repository {
         bytes_max: u64,
     ) -> Result<Vec<u8>, RegistryError> {
         let path = blob_path(transport, &blob.digest);
-        let response = self.request(transport, Method::GET, &path, &HeaderMap::new(), None).await?;
+        let response = self.request_from_endpoint(transport, Method::GET, &path, &HeaderMap::new(), None).await?;
         let host = transport.host();
         if blob.size > bytes_max {
             return Err(RegistryError::TooLarge { host, what, bytes_max });
@@ -212,7 +219,7 @@ impl Repository {
         let mut sink = BlobSink { sender: &sender, received: &mut received, progress: &mut progress };
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
-            if failover.record(self.stream_blob_from(transport, blob, &mut sink).await).is_some() {
+            if failover.record_endpoint_result(self.stream_blob_from(transport, blob, &mut sink).await).is_some() {
                 return Ok(transport.host());
             }
         }
@@ -237,7 +244,7 @@ impl Repository {
             attempt += 1;
             without_progress = if has_progressed { 1 } else { without_progress + 1 };
             // The transport has retried these already.
-            let is_unreachable = !has_progressed && transport.is_unreachable(&error);
+            let is_unreachable = !has_progressed && transport.should_skip_endpoint(&error);
             let hopeless = is_unreachable || !error.is_retryable();
             tracing::debug!(%error, blob = %blob.digest, received = *sink.received, "blob download failed");
             let error = more_specific_error(last.take(), error);
@@ -245,7 +252,7 @@ impl Repository {
                 return Err(error);
             }
             last = Some(error);
-            let wait = transport.timeouts.back_off(without_progress);
+            let wait = transport.timeouts.backoff_delay(without_progress);
             (sink.progress)(BlobEvent::Retrying(wait));
             sleep(wait).await;
         }
@@ -266,11 +273,11 @@ impl Repository {
             headers.insert(RANGE, range);
         }
         let path = blob_path(transport, &blob.digest);
-        let mut response = match transport.request(Method::GET, &path, &headers).await? {
+        let mut response = match transport.request_api_path(Method::GET, &path, &headers).await? {
             RequestOutcome::Good(response) => response,
             RequestOutcome::Refused(refusal) => return Err(self.map_error_response(transport, refusal, None)),
         };
-        let start = range_start(&response);
+        let start = content_range_start(&response);
         let wrong = |received| RegistryError::WrongSize {
             host: transport.host(),
             digest: blob.digest,
@@ -289,7 +296,7 @@ impl Repository {
         // A server without range support restarts at offset 0: skip the bytes already received.
         let mut skip = offset - start;
         let mut pace = Throughput::default();
-        while let Some(mut piece) = transport.next_chunk(&mut response, &mut pace).await? {
+        while let Some(mut piece) = transport.next_body_chunk(&mut response, &mut pace).await? {
             let skipped = skip.min(piece.len() as u64);
             skip -= skipped;
             let piece = piece.split_off(usize::try_from(skipped).unwrap_or(usize::MAX));
@@ -323,8 +330,8 @@ impl Repository {
     ) -> Result<(&Transport, Response), RegistryError> {
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
-            let result = self.request(transport, method.clone(), &path(transport), headers, target).await;
-            if let Some(response) = failover.record(result) {
+            let result = self.request_from_endpoint(transport, method.clone(), &path(transport), headers, target).await;
+            if let Some(response) = failover.record_endpoint_result(result) {
                 return Ok((transport, response));
             }
         }
@@ -332,7 +339,7 @@ impl Repository {
     }
 
     /// Sends one request to one endpoint and maps error responses to Docker's messages.
-    async fn request(
+    async fn request_from_endpoint(
         &self,
         transport: &Transport,
         method: Method,
@@ -340,7 +347,7 @@ impl Repository {
         headers: &HeaderMap,
         target: Option<Target<'_>>,
     ) -> Result<Response, RegistryError> {
-        match transport.request(method, path, headers).await {
+        match transport.request_api_path(method, path, headers).await {
             Ok(RequestOutcome::Good(response)) => Ok(response),
             Ok(RequestOutcome::Refused(refusal)) => Err(self.map_error_response(transport, refusal, target)),
             Err(RegistryError::Unauthorized { detail, .. }) => Err(self.access_denied_error(detail)),
@@ -348,7 +355,7 @@ impl Repository {
         }
     }
 
-    fn add_note(&self, note: String) {
+    fn add_user_notice(&self, note: String) {
         let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
         if !notes.contains(&note) {
             notes.push(note);
@@ -356,7 +363,7 @@ impl Repository {
     }
 
     /// Returns and clears the notes recorded since the last call.
-    pub(crate) fn take_notes(&self) -> Vec<String> {
+    pub(crate) fn take_user_notices(&self) -> Vec<String> {
         std::mem::take(&mut self.notes.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -390,9 +397,9 @@ impl Repository {
             }
             (404, Some(target)) => {
                 let reference = match target {
-                    Target::Tag(_) => self.reference.familiar(),
+                    Target::Tag(_) => self.reference.familiar_reference(),
                     Target::Digest(digest) | Target::Referrers(digest) => {
-                        self.reference.only_digest(*digest).familiar()
+                        self.reference.with_digest_only(*digest).familiar_reference()
                     }
                 };
                 RegistryError::ManifestUnknown { reference, detail: detail("manifest unknown: manifest unknown") }
@@ -416,7 +423,7 @@ pub(crate) async fn check_login(
     for transport in transports {
         let mut transport = transport?;
         transport.use_login_scopes();
-        let error = match transport.request(Method::GET, "", &HeaderMap::new()).await {
+        let error = match transport.request_api_path(Method::GET, "", &HeaderMap::new()).await {
             Ok(RequestOutcome::Good(_)) => return Ok(()),
             Ok(RequestOutcome::Refused(refusal)) if matches!(refusal.status, 401 | 403) => {
                 let host = transport.host();
@@ -438,7 +445,7 @@ pub(crate) async fn check_login(
 /// Returns the more informative error; on a tie the later one, as mirrors are tried before the upstream registry.
 fn more_specific_error(previous: Option<RegistryError>, error: RegistryError) -> RegistryError {
     match previous {
-        Some(previous) if previous.specificity() > error.specificity() => previous,
+        Some(previous) if previous.informativeness_rank() > error.informativeness_rank() => previous,
         _ => error,
     }
 }
@@ -463,7 +470,7 @@ fn blob_path(transport: &Transport, digest: &Digest) -> String {
 }
 
 /// The start offset of a partial response: `Content-Range: bytes 100-199/200`.
-fn range_start(response: &Response) -> u64 {
+fn content_range_start(response: &Response) -> u64 {
     if response.status() != reqwest::StatusCode::PARTIAL_CONTENT {
         return 0;
     }

@@ -42,7 +42,7 @@ impl RequestBody {
         self.sent.load(Ordering::Relaxed)
     }
 
-    pub(super) fn attach(&self, request: RequestBuilder) -> RequestBuilder {
+    pub(super) fn attach_to_request(&self, request: RequestBuilder) -> RequestBuilder {
         match &self.content {
             Content::Memory(bytes) => request.body(bytes.clone()),
             Content::File { path, start, length } => {
@@ -54,7 +54,7 @@ impl RequestBody {
                     left: *length,
                     sent: Arc::clone(&self.sent),
                 };
-                let pieces = stream::try_unfold(reading, FileRangeReader::next);
+                let pieces = stream::try_unfold(reading, FileRangeReader::read_next_chunk);
                 request.header(CONTENT_LENGTH, *length).body(Body::wrap_stream(pieces))
             }
         }
@@ -70,7 +70,7 @@ struct FileRangeReader {
 }
 
 impl FileRangeReader {
-    async fn next(mut self) -> std::io::Result<Option<(Bytes, FileRangeReader)>> {
+    async fn read_next_chunk(mut self) -> std::io::Result<Option<(Bytes, FileRangeReader)>> {
         if self.left == 0 {
             return Ok(None);
         }

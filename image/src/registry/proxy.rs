@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use reqwest::Url;
 
-use super::redirect::ip_literal;
+use super::redirect::host_as_ip_address;
 
 /// The proxy settings of this process.
 #[derive(Debug, Clone)]
@@ -42,8 +42,9 @@ impl Proxies {
     }
 
     /// The proxy for a request; `None` for a direct connection.
-    pub(super) fn choose(&self, url: &Url) -> Option<Url> {
-        let is_loopback = url.host_str() == Some("localhost") || ip_literal(url).is_some_and(|it| it.is_loopback());
+    pub(super) fn proxy_for_url(&self, url: &Url) -> Option<Url> {
+        let is_loopback =
+            url.host_str() == Some("localhost") || host_as_ip_address(url).is_some_and(|it| it.is_loopback());
         if is_loopback || self.exceptions.iter().any(|exception| no_proxy_matches(exception, url)) {
             return None;
         }
@@ -57,7 +58,7 @@ fn no_proxy_matches(exception: &str, url: &Url) -> bool {
         return true;
     }
     if let Ok(subnet) = exception.parse::<IpNet>() {
-        return ip_literal(url).is_some_and(|address| subnet.contains(&address));
+        return host_as_ip_address(url).is_some_and(|address| subnet.contains(&address));
     }
     let (host, port) = match exception.rsplit_once(':') {
         Some((host, port)) if exception.parse::<IpAddr>().is_err() && !port.ends_with(']') => (host, Some(port)),
@@ -67,7 +68,7 @@ fn no_proxy_matches(exception: &str, url: &Url) -> bool {
         return false;
     }
     if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
-        return ip_literal(url) == Some(address);
+        return host_as_ip_address(url) == Some(address);
     }
     // `a.io` covers itself and its subdomains, `.a.io` and `*.a.io` only the subdomains.
     let domain = host.strip_prefix('*').filter(|rest| rest.starts_with('.')).unwrap_or(host);
@@ -82,7 +83,7 @@ mod tests {
 
     fn chosen(variables: &[(&str, &str)], url: &str) -> Result<Option<String>, String> {
         let variable = |name: &str| variables.iter().find(|it| it.0 == name).map(|it| it.1.to_owned());
-        Ok(Proxies::parse(variable)?.choose(&url.parse().unwrap()).map(String::from))
+        Ok(Proxies::parse(variable)?.proxy_for_url(&url.parse().unwrap()).map(String::from))
     }
 
     #[test]

@@ -25,25 +25,25 @@ pub(super) fn check_target_url(from: &Url, to: &Url) -> Result<(), &'static str>
     if to.host_str() == from.host_str() {
         return Ok(());
     }
-    if ip_literal(to).is_some_and(resolver::is_cloud_metadata) {
+    if host_as_ip_address(to).is_some_and(resolver::is_cloud_metadata) {
         return Err("it is an address of this machine's cloud");
     }
-    if is_internal(to) && !is_internal(from) {
+    if has_internal_host(to) && !has_internal_host(from) {
         return Err("it is an address of this machine");
     }
     Ok(())
 }
 
 /// The URL's host, if it is an IP literal.
-pub(super) fn ip_literal(url: &Url) -> Option<IpAddr> {
+pub(super) fn host_as_ip_address(url: &Url) -> Option<IpAddr> {
     url.host_str()?.trim_start_matches('[').trim_end_matches(']').parse().ok()
 }
 
 /// Whether the URL's host is literally an internal address. The resolver checks what DNS names resolve to.
-fn is_internal(url: &Url) -> bool {
+fn has_internal_host(url: &Url) -> bool {
     let Some(host) = url.host_str() else { return true };
-    match ip_literal(url) {
-        Some(address) => resolver::is_internal(address),
+    match host_as_ip_address(url) {
+        Some(address) => resolver::is_internal_address(address),
         None => host == "localhost" || host.ends_with(".localhost"),
     }
 }

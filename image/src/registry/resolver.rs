@@ -53,16 +53,16 @@ impl AddressScope {
         match address.map(|address| address.ip()) {
             // The user chose this address, and the server may refer to itself.
             Some(address) if is_cloud_metadata(address) => AddressScope::Anywhere,
-            Some(address) if is_internal(address) => AddressScope::Machine,
+            Some(address) if is_internal_address(address) => AddressScope::Machine,
             _ => AddressScope::Outside,
         }
     }
 
-    fn includes(self, address: IpAddr) -> bool {
+    fn allows_address(self, address: IpAddr) -> bool {
         match self {
             AddressScope::Anywhere => true,
             AddressScope::Machine => !is_cloud_metadata(address),
-            AddressScope::Outside => !is_internal(address),
+            AddressScope::Outside => !is_internal_address(address),
         }
     }
 }
@@ -78,8 +78,8 @@ impl Resolve for Resolver {
         let resolver = self.clone();
         let name = name.as_str().to_owned();
         Box::pin(async move {
-            let mut addresses = resolver.lookup(&name).await?;
-            addresses.retain(|address| resolver.reach.includes(*address));
+            let mut addresses = resolver.lookup_host(&name).await?;
+            addresses.retain(|address| resolver.reach.allows_address(*address));
             if addresses.is_empty() {
                 return Err(format!("{name} is an address of this machine or of its cloud").into());
             }
@@ -93,18 +93,24 @@ impl Resolve for Resolver {
 ///
 /// # Errors
 /// Returns the reason if no address is found.
-pub async fn addresses_of(name: &str) -> Result<Vec<IpAddr>, String> {
-    Resolver::default().lookup(name).await.map_err(|error| error.to_string())
+pub async fn resolve_host_name(name: &str) -> Result<Vec<IpAddr>, String> {
+    Resolver::default().lookup_host(name).await.map_err(|error| error.to_string())
 }
 
-/// Blocking version of [`addresses_of`]. It runs on a separate thread, so the caller may be inside any async runtime.
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `resolve_host_name`")]
+pub async fn addresses_of(name: &str) -> Result<Vec<IpAddr>, String> {
+    resolve_host_name(name).await
+}
+
+/// Blocking version of [`resolve_host_name`]. It runs on a separate thread, so the caller may be inside any async runtime.
 ///
 /// # Errors
-/// As [`addresses_of`].
+/// As [`resolve_host_name`].
 pub fn resolve_blocking(name: &str) -> Result<Vec<IpAddr>, String> {
     let look_up = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.map_err(|error| error.to_string())?.block_on(addresses_of(name))
+        runtime.map_err(|error| error.to_string())?.block_on(resolve_host_name(name))
     };
     let done = std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, look_up).ok()?.join().ok());
     done.unwrap_or_else(|| Err(format!("cannot resolve {name}")))
@@ -119,7 +125,7 @@ pub fn addresses_of_now(name: &str) -> Result<Vec<IpAddr>, String> {
 type LookupError = Box<dyn StdError + Send + Sync>;
 
 /// Whether an address is loopback, unspecified, link-local or a cloud metadata address.
-pub(super) fn is_internal(address: IpAddr) -> bool {
+pub(super) fn is_internal_address(address: IpAddr) -> bool {
     let address = address.to_canonical();
     address.is_loopback() || address.is_unspecified() || is_cloud_metadata(address)
 }
@@ -144,7 +150,7 @@ impl Resolver {
         Resolver { hosts: "/etc/hosts".into(), configuration: "/etc/resolv.conf".into(), reach }
     }
 
-    async fn lookup(&self, name: &str) -> Result<Vec<IpAddr>, LookupError> {
+    async fn lookup_host(&self, name: &str) -> Result<Vec<IpAddr>, LookupError> {
         if let Ok(address) = name.parse() {
             return Ok(vec![address]);
         }
@@ -186,7 +192,10 @@ fn addresses_in_hosts(hosts: &str, name: &str) -> Vec<IpAddr> {
 
 /// Queries all addresses of a name, IPv4 first. An empty result is not an error.
 async fn query_a_and_aaaa(servers: &[SocketAddr], name: &str) -> io::Result<Vec<IpAddr>> {
-    let (four, six) = (pin!(query(servers, name, RecordType::A)), pin!(query(servers, name, RecordType::AAAA)));
+    let (four, six) = (
+        pin!(query_name_servers(servers, name, RecordType::A)),
+        pin!(query_name_servers(servers, name, RecordType::AAAA)),
+    );
     let (four, six) = match select(four, six).await {
         Either::Left((four, six)) => {
             let six = await_aaaa_response(&four, six).await;
@@ -211,7 +220,7 @@ async fn await_aaaa_response(
     }
 }
 
-async fn query(servers: &[SocketAddr], name: &str, kind: RecordType) -> io::Result<Vec<IpAddr>> {
+async fn query_name_servers(servers: &[SocketAddr], name: &str, kind: RecordType) -> io::Result<Vec<IpAddr>> {
     let mut last = io::Error::other("no name server");
     for _ in 0..ATTEMPTS {
         for server in servers {
@@ -232,7 +241,7 @@ async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> io::R
     let request = message.to_vec().map_err(io::Error::other)?;
     let answer = exchange_udp(server, &request, message.metadata.id, &query).await?;
     let answer = if answer.metadata.truncation {
-        let answer = with_deadline(exchange_tcp(server, &request)).await?;
+        let answer = with_answer_timeout(exchange_tcp(server, &request)).await?;
         check_matches_query(&answer, message.metadata.id, &query)?;
         answer
     } else {
@@ -255,7 +264,7 @@ async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> io::R
     Ok(addresses.into_iter().collect())
 }
 
-async fn with_deadline<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_answer_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(ANSWER_TIMEOUT, work).await.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no answer")))
 }
 
@@ -268,7 +277,7 @@ async fn exchange_udp(server: SocketAddr, request: &[u8], id: u16, query: &Query
     // Connected, so that only the server's answers arrive.
     socket.connect(server).await?;
     socket.send(request).await?;
-    with_deadline(async {
+    with_answer_timeout(async {
         let mut buffer = [0; DATAGRAM_BYTES_MAX];
         loop {
             let length = socket.recv(&mut buffer).await?;
@@ -326,8 +335,8 @@ mod tests {
     async fn localhost_needs_no_files() {
         let nowhere = || PathBuf::from("/nonexistent");
         let resolver = Resolver { hosts: nowhere(), configuration: nowhere(), reach: AddressScope::Anywhere };
-        assert_eq!(resolver.lookup("localhost").await.unwrap().len(), 2);
-        assert_eq!(resolver.lookup("10.0.0.1").await.unwrap(), ["10.0.0.1".parse::<IpAddr>().unwrap()]);
+        assert_eq!(resolver.lookup_host("localhost").await.unwrap().len(), 2);
+        assert_eq!(resolver.lookup_host("10.0.0.1").await.unwrap(), ["10.0.0.1".parse::<IpAddr>().unwrap()]);
     }
 
     #[tokio::test]

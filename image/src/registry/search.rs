@@ -39,7 +39,7 @@ impl Repository {
     pub(crate) async fn search(&self, words: &str, limit: u32) -> Result<Vec<SearchResult>, RegistryError> {
         let path = |transport: &Transport| {
             // URLs are relative to `/v2/`; search is under `/v1/`.
-            let mut url = transport.url("../v1/search").ok();
+            let mut url = transport.api_url("../v1/search").ok();
             url.iter_mut().for_each(|url| {
                 url.query_pairs_mut().append_pair("q", words).append_pair("n", &limit.to_string());
             });

@@ -66,7 +66,7 @@ impl Default for Timeouts {
 
 impl Timeouts {
     /// The exponential backoff delay after this many attempts.
-    pub(crate) fn back_off(&self, attempts: u32) -> Duration {
+    pub(crate) fn backoff_delay(&self, attempts: u32) -> Duration {
         self.retry_first.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(BACK_OFF_MAX)
     }
 }
@@ -98,7 +98,7 @@ impl Credentials {
     }
 
     /// The value of an `Authorization: Basic` header, and of `auth` in files.
-    pub(crate) fn to_basic(&self) -> String {
+    pub(crate) fn to_basic_auth(&self) -> String {
         base64::engine::general_purpose::STANDARD.encode(format!("{}:{}", self.username, self.password))
     }
 }
@@ -110,8 +110,8 @@ mod tests {
     #[test]
     fn waits_double_up_to_a_limit() {
         let timeouts = Timeouts::default();
-        let waits: Vec<u64> = (0..7).map(|attempts| timeouts.back_off(attempts).as_secs()).collect();
+        let waits: Vec<u64> = (0..7).map(|attempts| timeouts.backoff_delay(attempts).as_secs()).collect();
         assert_eq!(waits, [1, 1, 2, 4, 8, 8, 8]);
-        assert_eq!(timeouts.back_off(u32::MAX), BACK_OFF_MAX);
+        assert_eq!(timeouts.backoff_delay(u32::MAX), BACK_OFF_MAX);
     }
 }

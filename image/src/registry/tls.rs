@@ -53,7 +53,7 @@ pub(super) struct HostTls {
 }
 
 /// The TLS configuration for one host. The error names the file at fault.
-pub(super) fn for_host(host: &str, settings: &RegistrySettings, verify: bool) -> Result<HostTls, String> {
+pub(super) fn tls_config_for_host(host: &str, settings: &RegistrySettings, verify: bool) -> Result<HostTls, String> {
     let own: Vec<PathBuf> = settings.certificate_directories.iter().map(|directory| directory.join(host)).collect();
     let authorities: Vec<PathBuf> = own.iter().flat_map(|directory| files_with_extension(directory, "crt")).collect();
     let certificate = own.iter().flat_map(|directory| files_with_extension(directory, "cert")).next();
@@ -107,7 +107,7 @@ impl TrustStore {
         Ok(Self { certificates, verifier: builder.build().map_err(|error| error.to_string())? })
     }
 
-    fn verify(
+    fn verify_server_certificate(
         &self,
         server: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -145,7 +145,7 @@ struct SystemVerifier {
 }
 
 impl SystemVerifier {
-    fn read_bundle(&self) -> Result<TrustStore, String> {
+    fn read_ca_bundle(&self) -> Result<TrustStore, String> {
         let bundle = self.bundle.clone().or_else(|| BUNDLES.iter().map(PathBuf::from).find(|path| path.exists()));
         let bundled = bundle.map(|path| read_certificates(&path)).transpose()?.unwrap_or_default();
         let with_built_in = bundled.is_empty();
@@ -153,7 +153,7 @@ impl SystemVerifier {
     }
 
     #[allow(clippy::disallowed_methods, reason = "TLS libraries take this variable from the process")]
-    fn read_directories(&self) -> Option<TrustStore> {
+    fn read_ca_directories(&self) -> Option<TrustStore> {
         let named = std::env::var_os("SSL_CERT_DIR").filter(|value| !value.is_empty());
         let directories = named.or_else(|| self.bundle.is_none().then(|| DIRECTORIES.into()))?;
         let entries =
@@ -172,11 +172,11 @@ impl ServerCertVerifier for SystemVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let bundled = self.bundled.get_or_init(|| self.read_bundle());
+        let bundled = self.bundled.get_or_init(|| self.read_ca_bundle());
         let bundled = bundled.as_ref().map_err(|reason| rustls::Error::General(reason.clone()))?;
-        bundled.verify(own, intermediates, name, now).or_else(|error| {
-            let scattered = self.scattered.get_or_init(|| self.read_directories()).as_ref();
-            scattered.and_then(|trust| trust.verify(own, intermediates, name, now).ok()).ok_or(error)
+        bundled.verify_server_certificate(own, intermediates, name, now).or_else(|error| {
+            let scattered = self.scattered.get_or_init(|| self.read_ca_directories()).as_ref();
+            scattered.and_then(|trust| trust.verify_server_certificate(own, intermediates, name, now).ok()).ok_or(error)
         })
     }
 
@@ -248,8 +248,8 @@ mod tests {
 
     #[test]
     fn a_configuration_is_made_with_and_without_files() {
-        assert!(for_host("a.io", &settings(vec!["/nonexistent".into()]), true).is_ok());
-        assert!(for_host("a.io", &settings(Vec::new()), false).is_ok());
+        assert!(tls_config_for_host("a.io", &settings(vec!["/nonexistent".into()]), true).is_ok());
+        assert!(tls_config_for_host("a.io", &settings(Vec::new()), false).is_ok());
     }
 
     #[test]
@@ -279,9 +279,9 @@ mod tests {
         let path = directory.path().join("a.io:5000/ca.crt");
         fs::write(&path, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").unwrap();
         let directories = [directory.path().to_owned()];
-        let error = for_host("a.io:5000", &settings(directories.to_vec()), true).unwrap_err();
+        let error = tls_config_for_host("a.io:5000", &settings(directories.to_vec()), true).unwrap_err();
         assert!(error.starts_with(path.to_str().unwrap()), "{error}");
-        assert!(for_host("b.io", &settings(directories.to_vec()), true).is_ok());
+        assert!(tls_config_for_host("b.io", &settings(directories.to_vec()), true).is_ok());
     }
 
     #[test]

@@ -117,7 +117,7 @@ impl Transport {
         let failed = |reason: String| RegistryError::Client { host: endpoint.host.clone(), reason };
         let authority = endpoint.host.split('/').next().unwrap_or_default();
         let verify = endpoint.scheme != Scheme::HttpsUnverified;
-        let tls = tls::for_host(authority, settings, verify).map_err(failed)?;
+        let tls = tls::tls_config_for_host(authority, settings, verify).map_err(failed)?;
         let proxies = Proxies::from_env().map_err(failed)?;
         let clients = |tls| Clients::new(tls, &proxies, settings).map_err(|error| failed(error.to_string()));
         let own = clients(tls.own)?;
@@ -151,7 +151,7 @@ impl Transport {
         self.endpoint.scheme != Scheme::Https
     }
 
-    pub(super) fn url(&self, path: &str) -> Result<Url, RegistryError> {
+    pub(super) fn api_url(&self, path: &str) -> Result<Url, RegistryError> {
         let scheme = if self.endpoint.scheme == Scheme::Http { "http" } else { "https" };
         let text = format!("{scheme}://{}/v2/{path}", self.endpoint.host);
         let invalid = |error| RegistryError::Client {
@@ -162,25 +162,25 @@ impl Transport {
     }
 
     /// Sends a request until it is answered with success or a refusal, or the attempts are used up.
-    pub(super) async fn request(
+    pub(super) async fn request_api_path(
         &self,
         method: Method,
         path: &str,
         headers: &HeaderMap,
     ) -> Result<RequestOutcome, RegistryError> {
-        self.request_with(method, &self.url(path)?, headers, None).await
+        self.request_with_retries(method, &self.api_url(path)?, headers, None).await
     }
 
     /// GETs a URL of this endpoint that is outside the registry API.
-    pub(crate) async fn get(&self, url: &Url) -> Result<Response, RegistryError> {
-        match self.request_with(Method::GET, url, &HeaderMap::new(), None).await? {
+    pub(crate) async fn get_url(&self, url: &Url) -> Result<Response, RegistryError> {
+        match self.request_with_retries(Method::GET, url, &HeaderMap::new(), None).await? {
             RequestOutcome::Good(response) => Ok(response),
             RequestOutcome::Refused(refusal) => Err(self.status_error(refusal)),
         }
     }
 
-    /// As [`Transport::request`], with a body and a full URL of this endpoint.
-    pub(super) async fn request_with(
+    /// As [`Transport::request_api_path`], with a body and a full URL of this endpoint.
+    pub(super) async fn request_with_retries(
         &self,
         method: Method,
         url: &Url,
@@ -203,8 +203,8 @@ impl Transport {
                 Err(AttemptError::Error(error)) => return Err(error),
                 Ok(answer) => return Ok(answer),
             };
-            let attempts = self.attempts_for(&error);
-            let wait = wait.unwrap_or_else(|| self.timeouts.back_off(attempt));
+            let attempts = self.max_attempts_for_error(&error);
+            let wait = wait.unwrap_or_else(|| self.timeouts.backoff_delay(attempt));
             if wait > self.timeouts.retry_after_max {
                 return Err(self.rate_limit_error(error, wait));
             }
@@ -216,9 +216,9 @@ impl Transport {
         }
     }
 
-    /// As [`Transport::request_with`], but to a URL given by the registry and without retries, for requests that must
+    /// As [`Transport::request_with_retries`], but to a URL given by the registry and without retries, for requests that must
     /// not be sent twice to the same URL.
-    pub(super) async fn request_once(
+    pub(super) async fn request_without_retries(
         &self,
         method: Method,
         place: &ScopedUrl,
@@ -233,14 +233,14 @@ impl Transport {
     }
 
     /// The response's `Location`. It may be on another host, subject to the redirect rules.
-    pub(super) fn location(&self, response: &Response) -> Result<ScopedUrl, RegistryError> {
+    pub(super) fn location_header_url(&self, response: &Response) -> Result<ScopedUrl, RegistryError> {
         self.redirect_target(response, false)
     }
 
     fn redirect_target(&self, response: &Response, is_verified: bool) -> Result<ScopedUrl, RegistryError> {
         let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let refused =
-            |reason| RegistryError::Redirect { host: self.host(), location: sanitize_detail(location), reason };
+            |reason| RegistryError::Redirect { host: self.host(), location: sanitize_error_detail(location), reason };
         if location.is_empty() {
             return Err(refused("the Location header is missing"));
         }
@@ -249,8 +249,8 @@ impl Transport {
         Ok(ScopedUrl { url: next, reach: AddressScope::for_response_from(response.remote_addr()) })
     }
 
-    fn client(&self, place: &ScopedUrl) -> &reqwest::Client {
-        let home = self.url("").ok();
+    fn http_client_for(&self, place: &ScopedUrl) -> &reqwest::Client {
+        let home = self.api_url("").ok();
         let is_own = home.as_ref().and_then(Url::host_str) == place.url.host_str();
         let clients = if is_own { &self.own } else { &self.others };
         match place.reach {
@@ -260,7 +260,7 @@ impl Transport {
         }
     }
 
-    fn attempts_for(&self, error: &RegistryError) -> u32 {
+    fn max_attempts_for_error(&self, error: &RegistryError) -> u32 {
         match error {
             // Nothing listens, and that will not change within seconds.
             RegistryError::Refused { .. } | RegistryError::Timeout { waiting: CONTENT, .. } => 1,
@@ -273,7 +273,7 @@ impl Transport {
     }
 
     /// Whether a download should move on to the next endpoint at once.
-    pub(super) fn is_unreachable(&self, error: &RegistryError) -> bool {
+    pub(super) fn should_skip_endpoint(&self, error: &RegistryError) -> bool {
         match error {
             RegistryError::Refused { .. } | RegistryError::Timeout { waiting: CONTENT, .. } => true,
             RegistryError::Unreachable { .. } | RegistryError::Timeout { waiting: CONNECTING, .. } => {
@@ -306,7 +306,7 @@ impl Transport {
         headers: &HeaderMap,
         body: Option<&RequestBody>,
     ) -> Result<RequestOutcome, AttemptError> {
-        let home = self.url("")?;
+        let home = self.api_url("")?;
         for round in 0.. {
             let (header, generation) = {
                 let session = self.session.lock().await;
@@ -360,15 +360,15 @@ impl Transport {
         let is_verified = is_content && name.parse::<Digest>().is_ok();
         let waiting = if is_content { CONTENT } else { "the answer" };
         for _ in 0..=REDIRECTS_MAX {
-            let request = self.client(&place).request(method.clone(), place.url.clone());
+            let request = self.http_client_for(&place).request(method.clone(), place.url.clone());
             let mut request = request.headers(headers.clone());
             if let Some(value) = &authorization {
                 request = request.header(AUTHORIZATION, value.clone());
             }
             if let Some(body) = body {
-                request = body.attach(request);
+                request = body.attach_to_request(request);
             }
-            let response = self.send(request, waiting, body).await?;
+            let response = self.send_with_timeout(request, waiting, body).await?;
             if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
                 return Ok(response);
             }
@@ -381,11 +381,11 @@ impl Transport {
             }
             place = next;
         }
-        let location = sanitize_detail(place.url.as_str());
+        let location = sanitize_error_detail(place.url.as_str());
         Err(RegistryError::Redirect { host: self.host(), location, reason: "there are too many redirects" })
     }
 
-    async fn send(
+    async fn send_with_timeout(
         &self,
         request: reqwest::RequestBuilder,
         waiting: &'static str,
@@ -398,7 +398,7 @@ impl Transport {
         }
         let mut answer = std::pin::pin!(request.send());
         let long = limit.max(self.timeouts.stall.saturating_mul(CONTENT_TIMEOUT_FACTOR));
-        let mut hang = std::pin::pin!(self.detect_hang(limit));
+        let mut hang = std::pin::pin!(self.detect_hung_endpoint(limit));
         if waiting == CONTENT {
             limit = long;
         }
@@ -410,32 +410,32 @@ impl Transport {
             };
             return match result {
                 Ok(Ok(response)) => Ok(response),
-                Ok(Err(error)) if error.is_timeout() => Err(self.timed_out(CONNECTING, self.timeouts.connect)),
-                Ok(Err(error)) => Err(RegistryError::from_client(&self.endpoint.host, &error)),
+                Ok(Err(error)) if error.is_timeout() => Err(self.timeout_error(CONNECTING, self.timeouts.connect)),
+                Ok(Err(error)) => Err(RegistryError::from_http_client_error(&self.endpoint.host, &error)),
                 // The upload is still making progress.
                 Err(_) if sent != body.map(RequestBody::bytes_sent) => continue,
-                Err(_) => Err(self.timed_out(waiting, limit)),
+                Err(_) => Err(self.timeout_error(waiting, limit)),
             };
         }
     }
 
     /// Tells a hung endpoint from a cache that is still fetching: after `limit`, pings `/v2/`. Returns only if the ping times out too.
-    async fn detect_hang(&self, limit: Duration) -> RegistryError {
+    async fn detect_hung_endpoint(&self, limit: Duration) -> RegistryError {
         sleep(limit).await;
-        if let Ok(url) = self.url("")
+        if let Ok(url) = self.api_url("")
             && timeout(limit, self.own.anywhere.get(url).send()).await.is_err()
         {
-            return self.timed_out(CONTENT, limit.saturating_mul(2));
+            return self.timeout_error(CONTENT, limit.saturating_mul(2));
         }
         std::future::pending().await
     }
 
-    fn timed_out(&self, waiting: &'static str, limit: Duration) -> RegistryError {
+    fn timeout_error(&self, waiting: &'static str, limit: Duration) -> RegistryError {
         RegistryError::Timeout { host: self.host(), waiting, seconds: limit.as_secs_f64() }
     }
 
     /// The next chunk of a body; `None` at its end. A body below the minimum rate times out like a stalled one.
-    pub(crate) async fn next_chunk(
+    pub(crate) async fn next_body_chunk(
         &self,
         response: &mut Response,
         pace: &mut Throughput,
@@ -443,13 +443,13 @@ impl Transport {
         let (stall, began) = (self.timeouts.stall, Instant::now());
         let piece = match timeout(stall, response.chunk()).await {
             Ok(Ok(piece)) => piece,
-            Ok(Err(error)) => return Err(RegistryError::from_client(&self.endpoint.host, &error)),
-            Err(_) => return Err(self.timed_out("the next bytes", stall)),
+            Ok(Err(error)) => return Err(RegistryError::from_http_client_error(&self.endpoint.host, &error)),
+            Err(_) => return Err(self.timeout_error("the next bytes", stall)),
         };
         pace.waited += began.elapsed();
         pace.bytes += piece.as_ref().map_or(0, |piece| piece.len() as u64);
         if piece.is_some() && pace.waited > stall && pace.bytes < pace.waited.as_secs() * BYTES_PER_SECOND_MIN {
-            return Err(self.timed_out("more than a trickle", stall));
+            return Err(self.timeout_error("more than a trickle", stall));
         }
         Ok(piece)
     }
@@ -466,7 +466,7 @@ impl Transport {
             return Err(too_large());
         }
         let (mut body, mut pace) = (Vec::new(), Throughput::default());
-        while let Some(piece) = self.next_chunk(&mut response, &mut pace).await? {
+        while let Some(piece) = self.next_body_chunk(&mut response, &mut pace).await? {
             if body.len() + piece.len() > bytes_max {
                 return Err(too_large());
             }
@@ -484,11 +484,11 @@ impl Transport {
             Some(entry) => {
                 let code = entry.code.to_lowercase().replace('_', " ");
                 let message = entry.message.filter(|message| !message.is_empty()).unwrap_or_else(|| code.clone());
-                (entry.code, sanitize_detail(&format!("{code}: {message}")))
+                (entry.code, sanitize_error_detail(&format!("{code}: {message}")))
             }
             None => (
                 String::new(),
-                sanitize_detail(String::from_utf8_lossy(&body).lines().next().unwrap_or_default().trim()),
+                sanitize_error_detail(String::from_utf8_lossy(&body).lines().next().unwrap_or_default().trim()),
             ),
         };
         ErrorResponse { status: status.as_u16(), code, detail, request }
@@ -500,7 +500,7 @@ impl Clients {
         let client = |reach| {
             let proxies = proxies.clone();
             reqwest::Client::builder()
-                .proxy(reqwest::Proxy::custom(move |url| proxies.choose(url)))
+                .proxy(reqwest::Proxy::custom(move |url| proxies.proxy_for_url(url)))
                 .tls_backend_preconfigured(tls.clone())
                 .dns_resolver(Resolver::with_scope(reach))
                 .connect_timeout(settings.timeouts.connect)
@@ -527,7 +527,7 @@ impl From<RegistryError> for AttemptError {
     }
 }
 
-fn sanitize_detail(text: &str) -> String {
+fn sanitize_error_detail(text: &str) -> String {
     let printable = text.chars().filter(|character| !character.is_control());
     printable.take(DETAIL_CHARACTERS_MAX).collect()
 }

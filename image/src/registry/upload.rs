@@ -45,7 +45,7 @@ struct Tags {
 
 impl Repository {
     /// Configures the repository for pushing, without mirrors. Blobs may be mounted from the `readable` repositories.
-    pub(crate) fn for_push(mut self, readable: &[String]) -> Repository {
+    pub(crate) fn configure_for_push(mut self, readable: &[String]) -> Repository {
         self.transports.retain(|transport| !transport.endpoint.is_mirror);
         self.transports.iter_mut().for_each(|transport| transport.use_push_scopes(readable));
         self
@@ -61,7 +61,7 @@ impl Repository {
     }
 
     /// All tags, in the registry's order.
-    pub(crate) async fn tags(&self) -> Result<Vec<String>, RegistryError> {
+    pub(crate) async fn list_tags(&self) -> Result<Vec<String>, RegistryError> {
         let (mut found, mut received) = (Vec::new(), 0);
         let mut path = None;
         for _ in 0..TAG_PAGES_MAX {
@@ -70,7 +70,7 @@ impl Repository {
             };
             let (transport, response) =
                 self.request_with_failover(Method::GET, of, &HeaderMap::new(), Some(Target::Tag("latest"))).await?;
-            let next = response.headers().get(LINK).and_then(|value| next_page(value.to_str().ok()?));
+            let next = response.headers().get(LINK).and_then(|value| parse_next_page_link(value.to_str().ok()?));
             let what = "list of tags";
             let body = transport.read_body(response, what, TAGS_BYTES_MAX).await?;
             received += body.len();
@@ -90,7 +90,7 @@ impl Repository {
 }
 
 /// Extracts the path after `/v2/` from `</v2/app/tags/list?last=b&n=100>; rel="next"`.
-fn next_page(link: &str) -> Option<String> {
+fn parse_next_page_link(link: &str) -> Option<String> {
     let (address, relation) = link.trim().strip_prefix('<')?.split_once('>')?;
     let (_, path) = address.split_once("/v2/")?;
     relation.contains("next").then(|| path.to_owned())
@@ -99,7 +99,7 @@ fn next_page(link: &str) -> Option<String> {
 impl PushTarget<'_> {
     pub(crate) async fn has_blob(&self, digest: &Digest) -> Result<bool, RegistryError> {
         let path = blob_path(self.transport, digest);
-        match self.transport.request(Method::HEAD, &path, &HeaderMap::new()).await? {
+        match self.transport.request_api_path(Method::HEAD, &path, &HeaderMap::new()).await? {
             RequestOutcome::Good(_) => Ok(true),
             RequestOutcome::Refused(refusal) if refusal.status == 404 => Ok(false),
             RequestOutcome::Refused(refusal) => Err(self.map_push_error(refusal)),
@@ -108,14 +108,14 @@ impl PushTarget<'_> {
 
     /// Starts an upload. The registry may ignore the request for a cross-repository mount.
     pub(crate) async fn start_upload(&self, mount: Option<(&Digest, &str)>) -> Result<Upload, RegistryError> {
-        let mut url = self.transport.url(&format!("{}/blobs/uploads/", self.transport.endpoint.repository))?;
+        let mut url = self.transport.api_url(&format!("{}/blobs/uploads/", self.transport.endpoint.repository))?;
         if let Some((digest, from)) = mount {
             url.query_pairs_mut().append_pair("mount", &digest.to_string()).append_pair("from", from);
         }
         let headers = HeaderMap::from_iter([(CONTENT_LENGTH, HeaderValue::from_static("0"))]);
-        match self.transport.request_with(Method::POST, &url, &headers, None).await? {
+        match self.transport.request_with_retries(Method::POST, &url, &headers, None).await? {
             RequestOutcome::Good(response) if mount.is_some() && response.status() == 201 => Ok(Upload::Mounted),
-            RequestOutcome::Good(response) => Ok(Upload::At(self.transport.location(&response)?)),
+            RequestOutcome::Good(response) => Ok(Upload::At(self.transport.location_header_url(&response)?)),
             RequestOutcome::Refused(refusal) => Err(self.map_push_error(refusal)),
         }
     }
@@ -132,7 +132,7 @@ impl PushTarget<'_> {
         let headers = HeaderMap::from_iter([octet_stream_header()]);
         match self
             .transport
-            .request_once(Method::PUT, &completion_url(&at, &blob.digest), &headers, Some(&body))
+            .request_without_retries(Method::PUT, &completion_url(&at, &blob.digest), &headers, Some(&body))
             .await?
         {
             RequestOutcome::Good(_) => Ok(()),
@@ -153,14 +153,18 @@ impl PushTarget<'_> {
             if let Ok(range) = HeaderValue::from_str(&format!("{start}-{}", start + length - 1)) {
                 headers.insert(CONTENT_RANGE, range);
             }
-            match self.transport.request_once(Method::PATCH, &at, &headers, Some(&body)).await? {
-                RequestOutcome::Good(response) => at = self.transport.location(&response)?,
+            match self.transport.request_without_retries(Method::PATCH, &at, &headers, Some(&body)).await? {
+                RequestOutcome::Good(response) => at = self.transport.location_header_url(&response)?,
                 RequestOutcome::Refused(refusal) => return Err(self.map_push_error(refusal)),
             }
             start += length;
         }
         let headers = HeaderMap::from_iter([(CONTENT_LENGTH, HeaderValue::from_static("0"))]);
-        match self.transport.request_once(Method::PUT, &completion_url(&at, &blob.digest), &headers, None).await? {
+        match self
+            .transport
+            .request_without_retries(Method::PUT, &completion_url(&at, &blob.digest), &headers, None)
+            .await?
+        {
             RequestOutcome::Good(_) => Ok(()),
             RequestOutcome::Refused(refusal) => Err(self.map_push_error(refusal)),
         }
@@ -174,11 +178,11 @@ impl PushTarget<'_> {
         digest: &Digest,
         bytes: &[u8],
     ) -> Result<(), RegistryError> {
-        let url = self.transport.url(&format!("{}/manifests/{tag}", self.transport.endpoint.repository))?;
+        let url = self.transport.api_url(&format!("{}/manifests/{tag}", self.transport.endpoint.repository))?;
         let media_type = HeaderValue::from_str(media_type).ok().map(|value| (CONTENT_TYPE, value));
         let body = RequestBody::bytes(bytes.to_vec());
         let headers = HeaderMap::from_iter(media_type);
-        let response = match self.transport.request_with(Method::PUT, &url, &headers, Some(&body)).await? {
+        let response = match self.transport.request_with_retries(Method::PUT, &url, &headers, Some(&body)).await? {
             RequestOutcome::Good(response) => response,
             RequestOutcome::Refused(refusal) => return Err(self.map_push_error(refusal)),
         };

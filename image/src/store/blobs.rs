@@ -54,12 +54,12 @@ impl ImageStore {
         verify_digest(digest, bytes)?;
         let temporary = work.path().join(format!("small-{}", digest.hex()));
         fs::write(&temporary, bytes).during("write", &temporary)?;
-        self.adopt_blob(digest, &temporary, durable)
+        self.move_file_into_blobs(digest, &temporary, durable)
     }
 
     /// Renames a verified file into the blob store. Without `durable` it can be lost on power failure; it is verified
     /// on each use and fetched again if damaged.
-    pub(crate) fn adopt_blob(&self, digest: &Digest, file: &Path, durable: bool) -> Result<(), StoreError> {
+    pub(crate) fn move_file_into_blobs(&self, digest: &Digest, file: &Path, durable: bool) -> Result<(), StoreError> {
         let path = self.blob_path(digest);
         if durable {
             File::open(file).and_then(|file| file.sync_all()).during("sync", file)?;
@@ -68,7 +68,7 @@ impl ImageStore {
     }
 
     /// Removes a blob that does not match its digest.
-    pub(crate) fn discard_blob(&self, digest: &Digest) -> Result<(), StoreError> {
+    pub(crate) fn remove_damaged_blob(&self, digest: &Digest) -> Result<(), StoreError> {
         let path = self.blob_path(digest);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).during("remove", &path),

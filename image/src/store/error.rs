@@ -15,7 +15,7 @@ use crate::reference::ReferenceError;
 #[derive(Debug, Error)]
 pub enum StoreError {
     /// A system call failed.
-    #[error("cannot {operation} {path}{}", hint(source))]
+    #[error("cannot {operation} {path}{}", io_error_hint(source))]
     Io {
         /// What was being done, as a verb.
         operation: &'static str,
@@ -131,7 +131,7 @@ pub enum StoreError {
     },
 }
 
-fn hint(source: &io::Error) -> &'static str {
+fn io_error_hint(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::PermissionDenied => " (are you root?)",
         io::ErrorKind::ReadOnlyFilesystem => " (the file system is mounted read-only)",

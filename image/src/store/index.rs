@@ -78,7 +78,7 @@ impl Index {
     }
 
     /// Looks up a name, an id or an id prefix, in Docker's order: full id, name, prefix.
-    pub(crate) fn find(&self, text: &str) -> Lookup {
+    pub(crate) fn find_by_name_or_id(&self, text: &str) -> Lookup {
         if let Some(digest) = text.parse().ok().or_else(|| Digest::from_hex(text)) {
             let id = ImageId(digest);
             return if self.images.contains_key(&id) { Lookup::ById(id) } else { Lookup::Nothing };
@@ -106,7 +106,7 @@ impl Index {
     /// The stored name that a reference means; its digest, if it has one, decides.
     pub(crate) fn find_reference(&self, reference: &Reference) -> Option<(Reference, ImageId)> {
         let stored = match reference.digest() {
-            Some(digest) => reference.only_digest(*digest),
+            Some(digest) => reference.with_digest_only(*digest),
             None => reference.clone(),
         };
         let id = *self.references.get(&stored)?;
@@ -121,7 +121,7 @@ impl Index {
     }
 
     /// The names of an image: tags first, then digests.
-    pub(crate) fn names(&self, id: &ImageId) -> Vec<Reference> {
+    pub(crate) fn references_of_image(&self, id: &ImageId) -> Vec<Reference> {
         let of_image = || self.references.iter().filter(|(_, named)| *named == id).map(|(reference, _)| reference);
         let tags = of_image().filter(|reference| reference.digest().is_none());
         let digests = of_image().filter(|reference| reference.digest().is_some());
@@ -160,16 +160,18 @@ mod tests {
     #[test]
     fn names_ids_and_beginnings_are_found() {
         let index = index();
-        assert!(matches!(index.find("nginx"), Lookup::ByReference(found, _) if found == id("a")));
-        assert!(matches!(index.find("docker.io/library/nginx:1"), Lookup::ByReference(found, _) if found == id("a")));
+        assert!(matches!(index.find_by_name_or_id("nginx"), Lookup::ByReference(found, _) if found == id("a")));
+        assert!(
+            matches!(index.find_by_name_or_id("docker.io/library/nginx:1"), Lookup::ByReference(found, _) if found == id("a"))
+        );
         let digest = Digest::of(b"manifest");
-        assert!(matches!(index.find(&format!("nginx:any@{digest}")), Lookup::ByReference(..)));
-        assert_eq!(index.find(&id("b").to_string()), Lookup::ById(id("b")));
-        assert_eq!(index.find(&id("b").short()), Lookup::ById(id("b")));
-        assert_eq!(index.find(&format!("sha256:{}", id("b").short())), Lookup::ById(id("b")));
-        assert_eq!(index.find(&id("c").to_string()), Lookup::Nothing);
-        assert_eq!(index.find("nginx:nope"), Lookup::Nothing);
-        assert_eq!(index.find(""), Lookup::Nothing);
+        assert!(matches!(index.find_by_name_or_id(&format!("nginx:any@{digest}")), Lookup::ByReference(..)));
+        assert_eq!(index.find_by_name_or_id(&id("b").to_string()), Lookup::ById(id("b")));
+        assert_eq!(index.find_by_name_or_id(&id("b").short()), Lookup::ById(id("b")));
+        assert_eq!(index.find_by_name_or_id(&format!("sha256:{}", id("b").short())), Lookup::ById(id("b")));
+        assert_eq!(index.find_by_name_or_id(&id("c").to_string()), Lookup::Nothing);
+        assert_eq!(index.find_by_name_or_id("nginx:nope"), Lookup::Nothing);
+        assert_eq!(index.find_by_name_or_id(""), Lookup::Nothing);
     }
 
     #[test]
@@ -178,9 +180,9 @@ mod tests {
         let mut index = index();
         index.images.insert(long, ImageRecord::default());
         for text in [long.to_string(), long.0.hex(), long.short(), format!("sha512:{}", long.short())] {
-            assert_eq!(index.find(&text), Lookup::ById(long), "{text}");
+            assert_eq!(index.find_by_name_or_id(&text), Lookup::ById(long), "{text}");
         }
-        assert_eq!(index.find(&format!("sha256:{}", long.short())), Lookup::Nothing);
+        assert_eq!(index.find_by_name_or_id(&format!("sha256:{}", long.short())), Lookup::Nothing);
     }
 
     #[test]
@@ -192,7 +194,7 @@ mod tests {
         let first = id("0").0.hex()[..1].to_owned();
         let expected = index.images.keys().filter(|id| id.0.hex().starts_with(&first)).count();
         assert!(expected > 1);
-        assert_eq!(index.find(&first), Lookup::Ambiguous(expected));
+        assert_eq!(index.find_by_name_or_id(&first), Lookup::Ambiguous(expected));
     }
 
     #[test]
@@ -200,7 +202,7 @@ mod tests {
         let mut index = index();
         let short = id("b").short();
         index.references.insert(short.parse().unwrap(), id("a"));
-        assert!(matches!(index.find(&short), Lookup::ByReference(found, _) if found == id("a")));
+        assert!(matches!(index.find_by_name_or_id(&short), Lookup::ByReference(found, _) if found == id("a")));
     }
 
     #[test]
@@ -215,7 +217,7 @@ mod tests {
     #[test]
     fn tags_come_before_digests_and_repositories_are_counted() {
         let mut index = index();
-        let names = index.names(&id("a"));
+        let names = index.references_of_image(&id("a"));
         assert_eq!(names.len(), 3);
         assert!(names[2].digest().is_some());
         assert!(!is_single_repository(&names));
@@ -225,6 +227,6 @@ mod tests {
             "another@sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855".parse().unwrap(),
             id("b"),
         );
-        assert!(!is_single_repository(&index.names(&id("b"))));
+        assert!(!is_single_repository(&index.references_of_image(&id("b"))));
     }
 }

@@ -16,7 +16,7 @@ use skep_common::procfs::boot_id;
 use super::ImageStore;
 use super::error::{IoContext, StoreError};
 use super::image::{Image, Layer};
-use super::remove::digest_entries;
+use super::remove::list_digest_named_entries;
 use crate::digest::Digest;
 
 const RECORD: &str = "layer.json";
@@ -41,9 +41,9 @@ pub(crate) struct LayerRecord {
 
 impl ImageStore {
     /// An installed layer; `None` if it is not there.
-    pub(crate) fn layer(&self, diff_id: &Digest) -> Result<Option<Layer>, StoreError> {
-        let Some(record) = self.layer_record(diff_id)? else { return Ok(None) };
-        self.ensure_link(diff_id, &record.link)?;
+    pub(crate) fn find_installed_layer(&self, diff_id: &Digest) -> Result<Option<Layer>, StoreError> {
+        let Some(record) = self.read_layer_record(diff_id)? else { return Ok(None) };
+        self.ensure_short_link(diff_id, &record.link)?;
         let path = self.layers_directory().join(diff_id.hex()).join("diff");
         Ok(Some(Layer { diff_id: *diff_id, size: record.size, path, link: record.link }))
     }
@@ -51,7 +51,7 @@ impl ImageStore {
     /// The blob that a layer was unpacked from. An image that found the layer here may list another one of the same content,
     /// which was never fetched.
     pub(crate) fn layer_blob_digest(&self, diff_id: &Digest) -> Option<Digest> {
-        self.layer_record(diff_id).ok().flatten().map(|record| record.blob)
+        self.read_layer_record(diff_id).ok().flatten().map(|record| record.blob)
     }
 
     /// The blobs that hold an image's layers. A push may repack a layer at any time, and a removal then deletes the old
@@ -61,20 +61,20 @@ impl ImageStore {
     }
 
     /// Whether the blob that a layer was unpacked from still exists, so that it can be exported.
-    pub(crate) fn has_archive(&self, diff_id: &Digest) -> bool {
+    pub(crate) fn has_layer_archive(&self, diff_id: &Digest) -> bool {
         self.layer_blob_digest(diff_id).is_some_and(|blob| self.blob_path(&blob).exists())
     }
 
     /// The layers that were unpacked from blobs, by blob.
     pub(crate) fn layers_by_blob(&self) -> Result<BTreeMap<Digest, Digest>, StoreError> {
-        let layers = digest_entries(&self.layers_directory())?;
+        let layers = list_digest_named_entries(&self.layers_directory())?;
         let with_blob = |(_, diff_id): &(PathBuf, Digest)| Some((self.layer_blob_digest(diff_id)?, *diff_id));
         Ok(layers.iter().filter_map(with_blob).collect())
     }
 
     /// Whether a layer exists and cannot have lost files in a power failure.
     pub(crate) fn has_layer(&self, diff_id: &Digest) -> Result<bool, StoreError> {
-        let Some(record) = self.layer_record(diff_id)? else { return Ok(false) };
+        let Some(record) = self.read_layer_record(diff_id)? else { return Ok(false) };
         if !record.boot.is_empty() && record.boot == boot_id() {
             return Ok(true);
         }
@@ -83,7 +83,7 @@ impl ImageStore {
     }
 
     /// Reads a layer's metadata; a missing or malformed record counts as no layer.
-    fn layer_record(&self, diff_id: &Digest) -> Result<Option<LayerRecord>, StoreError> {
+    fn read_layer_record(&self, diff_id: &Digest) -> Result<Option<LayerRecord>, StoreError> {
         let path = self.layers_directory().join(diff_id.hex()).join(RECORD);
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
@@ -101,7 +101,7 @@ impl ImageStore {
 
     /// Takes the lock for fetching and unpacking a layer, if it is free.
     pub(crate) fn try_lock_layer(&self, diff_id: &Digest) -> Result<Option<FileLock>, StoreError> {
-        Ok(FileLock::attempt(&self.locks_directory().join(diff_id.hex()))?)
+        Ok(FileLock::try_exclusive(&self.locks_directory().join(diff_id.hex()))?)
     }
 
     /// As [`ImageStore::try_lock_layer`], but waits for the lock.
@@ -127,10 +127,10 @@ impl ImageStore {
 
     /// Replaces a layer's archive with a repacked one. The next removal deletes the old blob, unless an image's
     /// manifest lists it: such an image is exported unchanged.
-    pub(crate) fn repack_layer(&self, diff_id: &Digest, blob: Digest, file: &Path) -> Result<(), StoreError> {
+    pub(crate) fn replace_layer_archive(&self, diff_id: &Digest, blob: Digest, file: &Path) -> Result<(), StoreError> {
         let _lock = self.lock_for_index_write()?;
-        let Some(mut record) = self.layer_record(diff_id)? else { return Ok(()) };
-        self.adopt_blob(&blob, file, true)?;
+        let Some(mut record) = self.read_layer_record(diff_id)? else { return Ok(()) };
+        self.move_file_into_blobs(&blob, file, true)?;
         let old = std::mem::replace(&mut record.blob, blob);
         let path = self.layers_directory().join(diff_id.hex()).join(RECORD);
         store(&path, &record, Durability::Whole)?;
@@ -153,7 +153,7 @@ impl ImageStore {
                 Ok(target) if target == link_target(diff_id) => return Ok(name.into()),
                 Ok(_) => continue,
                 Err(_) => {
-                    self.ensure_link(diff_id, name)?;
+                    self.ensure_short_link(diff_id, name)?;
                     return Ok(name.into());
                 }
             }
@@ -162,7 +162,7 @@ impl ImageStore {
     }
 
     /// Makes the link of a layer if it is not there, as after a kill between two removals.
-    fn ensure_link(&self, diff_id: &Digest, name: &str) -> Result<(), StoreError> {
+    fn ensure_short_link(&self, diff_id: &Digest, name: &str) -> Result<(), StoreError> {
         let link = self.links_directory().join(name);
         if fs::read_link(&link).is_ok_and(|target| target == link_target(diff_id)) {
             return Ok(());
@@ -180,7 +180,7 @@ fn link_target(diff_id: &Digest) -> PathBuf {
 }
 
 /// The layer that a link belongs to, from where it points.
-pub(super) fn linked_layer(target: &Path) -> Option<Digest> {
+pub(super) fn diff_id_from_link_target(target: &Path) -> Option<Digest> {
     let hex = target.parent()?.file_name()?.to_str()?;
     Digest::from_hex(hex)
 }

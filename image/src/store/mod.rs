@@ -86,7 +86,7 @@ impl ImageStore {
     /// [`StoreError::NotFound`], [`StoreError::AmbiguousId`], or that the image is damaged.
     pub fn resolve(&self, name_or_id: &str) -> Result<Image, StoreError> {
         let _lock = self.lock_shared()?;
-        self.resolve_locked(name_or_id)
+        self.resolve_image_under_lock(name_or_id)
     }
 
     /// Finds an image as [`ImageStore::resolve`] does, and keeps it from being removed while the lease lives.
@@ -97,7 +97,7 @@ impl ImageStore {
     /// As [`ImageStore::resolve`].
     pub fn resolve_pinned(&self, name_or_id: &str) -> Result<(Image, Lease), StoreError> {
         let _lock = self.lock_shared()?;
-        let image = self.resolve_locked(name_or_id)?;
+        let image = self.resolve_image_under_lock(name_or_id)?;
         let lock = FileLock::shared(&self.lease_path(&image.id))?;
         Ok((image, Lease { _lock: lock }))
     }
@@ -108,7 +108,7 @@ impl ImageStore {
     /// [`StoreError::NotFound`], or that the image is damaged.
     pub fn image(&self, id: &ImageId) -> Result<Image, StoreError> {
         let _lock = self.lock_shared()?;
-        self.load(&self.read_index()?, id)
+        self.load_indexed_image(&self.read_index()?, id)
     }
 
     /// The complete config document of an image, including fields that skep does not know.
@@ -134,7 +134,7 @@ impl ImageStore {
         let index = self.read_index()?;
         let mut images = Vec::with_capacity(index.images.len());
         for id in index.images.keys() {
-            match self.load(&index, id) {
+            match self.load_indexed_image(&index, id) {
                 Ok(image) => images.push(image),
                 Err(error) => tracing::warn!(image.id = %id, %error, "cannot load image; omitting it from the list"),
             }
@@ -150,24 +150,24 @@ impl ImageStore {
     pub fn tag(&self, name_or_id: &str, new: &Reference) -> Result<(), StoreError> {
         let _lock = self.lock_for_index_write()?;
         let mut index = self.read_index()?;
-        let id = self.find(&index, name_or_id)?.0;
+        let id = self.find_image_id(&index, name_or_id)?.0;
         index.references.insert(new.without_digest(), id);
         self.write_index(&index)
     }
 
-    fn resolve_locked(&self, name_or_id: &str) -> Result<Image, StoreError> {
+    fn resolve_image_under_lock(&self, name_or_id: &str) -> Result<Image, StoreError> {
         let index = self.read_index()?;
-        let (id, _) = self.find(&index, name_or_id)?;
-        self.load(&index, &id)
+        let (id, _) = self.find_image_id(&index, name_or_id)?;
+        self.load_indexed_image(&index, &id)
     }
 
-    fn find(&self, index: &Index, name_or_id: &str) -> Result<(ImageId, Option<Reference>), StoreError> {
-        match index.find(name_or_id) {
+    fn find_image_id(&self, index: &Index, name_or_id: &str) -> Result<(ImageId, Option<Reference>), StoreError> {
+        match index.find_by_name_or_id(name_or_id) {
             Lookup::ById(id) => Ok((id, None)),
             Lookup::ByReference(id, reference) => Ok((id, Some(reference))),
             Lookup::Ambiguous(count) => Err(StoreError::AmbiguousId { prefix: name_or_id.into(), count }),
             Lookup::Nothing => match name_or_id.parse::<Reference>() {
-                Ok(reference) => Err(StoreError::NotFound { name: reference.familiar() }),
+                Ok(reference) => Err(StoreError::NotFound { name: reference.familiar_reference() }),
                 Err(_) if name_or_id.starts_with("sha256:") || Digest::from_hex(name_or_id).is_some() => {
                     Err(StoreError::NotFound { name: name_or_id.into() })
                 }
@@ -176,17 +176,18 @@ impl ImageStore {
         }
     }
 
-    fn load(&self, index: &Index, id: &ImageId) -> Result<Image, StoreError> {
+    fn load_indexed_image(&self, index: &Index, id: &ImageId) -> Result<Image, StoreError> {
         let record = index.images.get(id).ok_or_else(|| StoreError::NotFound { name: id.to_string() })?;
         let bytes = self.config_bytes(id)?;
         let document = ConfigDocument::parse(&id.0, &bytes).map_err(|source| StoreError::Config { id: *id, source })?;
         let mut layers = Vec::with_capacity(document.diff_ids.len());
         for diff_id in &document.diff_ids {
-            let layer = self.layer(diff_id)?;
+            let layer = self.find_installed_layer(diff_id)?;
             let reason = || format!("layer {diff_id} is missing");
             layers.push(layer.ok_or_else(|| StoreError::Damaged { id: *id, reason: reason() })?);
         }
-        let (references, repo_digests) = index.names(id).into_iter().partition(|name| name.digest().is_none());
+        let (references, repo_digests) =
+            index.references_of_image(id).into_iter().partition(|name| name.digest().is_none());
         Ok(Image {
             id: *id,
             references,
@@ -220,7 +221,7 @@ impl ImageStore {
         names: &[Reference],
     ) -> Result<(), StoreError> {
         // Sync first: the index must not refer to data that a power failure could lose.
-        self.sync()?;
+        self.sync_file_system()?;
         let _lock = self.lock_exclusive()?;
         let mut index = self.read_index()?;
         index.insert_image(id, record, names);
@@ -247,9 +248,15 @@ impl ImageStore {
     ///
     /// # Errors
     /// If the list of images cannot be read.
-    pub fn digests(&self) -> Result<BTreeMap<Digest, ImageId>, StoreError> {
+    pub fn images_by_repo_digest(&self) -> Result<BTreeMap<Digest, ImageId>, StoreError> {
         let _lock = self.lock_shared()?;
         Ok(self.read_index()?.references.iter().filter_map(|(name, id)| Some((*name.digest()?, *id))).collect())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `images_by_repo_digest`")]
+    pub fn digests(&self) -> Result<BTreeMap<Digest, ImageId>, StoreError> {
+        self.images_by_repo_digest()
     }
 
     /// When a registry was last queried for this image by tag, or else when the image was stored. `None` if unknown.
@@ -303,7 +310,7 @@ impl ImageStore {
         let index = self.read_index()?;
         let tags = index.references.iter().filter(|(name, _)| name.digest().is_none());
         let own = tags.filter(|(tag, id)| !index.is_from_registry(tag, id));
-        Ok(own.filter_map(|(tag, id)| Some((tag.clone(), self.load(&index, id).ok()?))).collect())
+        Ok(own.filter_map(|(tag, id)| Some((tag.clone(), self.load_indexed_image(&index, id).ok()?))).collect())
     }
 
     /// The repositories that have had a blob of an image that is here, as far as is known.
@@ -369,7 +376,7 @@ impl ImageStore {
         let (path, fresh) = (self.index_path(), self.unsynced_index_path());
         let has_fresh = fresh.exists();
         if has_fresh {
-            self.sync()?;
+            self.sync_file_system()?;
         }
         let json = serde_json::to_vec_pretty(index).map_err(io::Error::from).during("write", &path)?;
         replace_with_reserve(&path, &json, 0o600, Durability::Whole)?;
@@ -383,7 +390,7 @@ impl ImageStore {
     /// lock.
     fn lock_for_index_write(&self) -> Result<FileLock, StoreError> {
         if self.unsynced_index_path().exists() {
-            self.sync()?;
+            self.sync_file_system()?;
         }
         self.lock_exclusive()
     }

@@ -11,7 +11,7 @@ use skep_common::files::FileLock;
 
 use super::error::{IoContext, StoreError};
 use super::index::{Index, is_single_repository};
-use super::layers::linked_layer;
+use super::layers::diff_id_from_link_target;
 use super::{GcRoots, ImageStore, ImageUser, Removed, lease};
 use crate::digest::{Digest, ImageId};
 use crate::reference::Reference;
@@ -49,11 +49,11 @@ impl ImageStore {
         force: bool,
         in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
     ) -> Result<Vec<Removed>, StoreError> {
-        self.run_removal(force, in_use, |store, removal| {
-            let (id, reference) = store.find(&removal.index, name_or_id)?;
+        self.remove_and_collect_garbage(force, in_use, |store, removal| {
+            let (id, reference) = store.find_image_id(&removal.index, name_or_id)?;
             match reference {
                 Some(reference) => removal.remove_reference(&id, &reference),
-                None => removal.remove_id(&id),
+                None => removal.remove_image_by_id(&id),
             }
         })
     }
@@ -63,23 +63,23 @@ impl ImageStore {
     /// # Errors
     /// If the store cannot be read or written. Images in use are left alone, which is no error.
     pub fn prune(&self, all: bool, in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>) -> Result<Vec<Removed>, StoreError> {
-        self.prune_among(all, &|_| true, in_use)
+        self.prune_matching_images(all, &|_| true, in_use)
     }
 
     /// As [`ImageStore::prune`], for those images only for which `is_meant` holds.
     ///
     /// # Errors
     /// As [`ImageStore::prune`].
-    pub fn prune_among(
+    pub fn prune_matching_images(
         &self,
         all: bool,
         is_meant: &dyn Fn(&ImageId) -> bool,
         in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
     ) -> Result<Vec<Removed>, StoreError> {
-        self.run_removal(true, in_use, |_, removal| {
+        self.remove_and_collect_garbage(true, in_use, |_, removal| {
             let ids: Vec<ImageId> = removal.index.images.keys().copied().collect();
             for id in ids {
-                let names = removal.index.names(&id);
+                let names = removal.index.references_of_image(&id);
                 let tagged = names.iter().any(|name| name.digest().is_none());
                 if (tagged && !all) || !is_meant(&id) {
                     continue;
@@ -103,7 +103,18 @@ impl ImageStore {
         })
     }
 
-    fn run_removal(
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `prune_matching_images`")]
+    pub fn prune_among(
+        &self,
+        all: bool,
+        is_meant: &dyn Fn(&ImageId) -> bool,
+        in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
+    ) -> Result<Vec<Removed>, StoreError> {
+        self.prune_matching_images(all, is_meant, in_use)
+    }
+
+    fn remove_and_collect_garbage(
         &self,
         force: bool,
         in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
@@ -146,14 +157,15 @@ impl ImageStore {
             .copied()
             .chain(layers.iter().filter_map(|layer| self.layer_blob_digest(layer)))
             .collect();
-        let kept = ["blobs/sha256", "blobs/sha512"].map(|directory| digest_entries(&self.root.join(directory)));
+        let kept =
+            ["blobs/sha256", "blobs/sha512"].map(|directory| list_digest_named_entries(&self.root.join(directory)));
         for (path, digest) in kept.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten() {
             if !blobs.contains(&digest) {
                 fs::remove_file(&path).during("remove", &path)?;
             }
         }
-        self.collect_layers(&layers, &mut rubbish)?;
-        for (path, _) in digest_entries(&self.locks_directory())? {
+        self.collect_unused_layers(&layers, &mut rubbish)?;
+        for (path, _) in list_digest_named_entries(&self.locks_directory())? {
             if let Ok(Some(_lock)) = FileLock::attempt_existing(&path) {
                 fs::remove_file(&path).during("remove", &path)?;
             }
@@ -161,16 +173,16 @@ impl ImageStore {
         Ok(rubbish)
     }
 
-    fn collect_layers(&self, needed: &BTreeSet<Digest>, rubbish: &mut Garbage) -> Result<(), StoreError> {
+    fn collect_unused_layers(&self, needed: &BTreeSet<Digest>, rubbish: &mut Garbage) -> Result<(), StoreError> {
         let links = self.links_directory();
         for entry in fs::read_dir(&links).during("list", &links)? {
             let path = entry.during("list", &links)?.path();
-            let layer = fs::read_link(&path).ok().and_then(|target| linked_layer(&target));
+            let layer = fs::read_link(&path).ok().and_then(|target| diff_id_from_link_target(&target));
             if !layer.is_some_and(|layer| needed.contains(&layer)) {
                 fs::remove_file(&path).during("remove", &path)?;
             }
         }
-        for (path, digest) in digest_entries(&self.layers_directory())? {
+        for (path, digest) in list_digest_named_entries(&self.layers_directory())? {
             if needed.contains(&digest) {
                 continue;
             }
@@ -190,30 +202,30 @@ impl ImageStore {
 
 impl Removal<'_> {
     fn remove_reference(&mut self, id: &ImageId, reference: &Reference) -> Result<(), StoreError> {
-        let names = self.index.names(id);
+        let names = self.index.references_of_image(id);
         if !self.force
             && is_single_repository(&names)
             && let Some(user) = (self.in_use)(id).first()
         {
-            let (reference, container) = (reference.familiar(), short_container_id(&user.container));
+            let (reference, container) = (reference.familiar_reference(), short_container_id(&user.container));
             return Err(StoreError::ReferenceInUse { reference, container, image: id.short() });
         }
         self.untag(reference);
         let same_repository = |name: &&Reference| name.name() == reference.name();
-        let remaining = self.index.names(id);
+        let remaining = self.index.references_of_image(id);
         let tag_remains = remaining.iter().filter(same_repository).any(|name| name.digest().is_none());
         if reference.digest().is_none() && !tag_remains {
             remaining.iter().filter(same_repository).for_each(|name| self.untag(name));
         }
         // A conflict now leaves the image without a name, as docker does.
-        if self.index.names(id).is_empty() && self.deletion_conflict(id).is_none() {
+        if self.index.references_of_image(id).is_empty() && self.deletion_conflict(id).is_none() {
             self.delete(id);
         }
         Ok(())
     }
 
-    fn remove_id(&mut self, id: &ImageId) -> Result<(), StoreError> {
-        let names = self.index.names(id);
+    fn remove_image_by_id(&mut self, id: &ImageId) -> Result<(), StoreError> {
+        let names = self.index.references_of_image(id);
         if !self.force && !is_single_repository(&names) {
             return Err(StoreError::ManyReferences { image: id.short() });
         }
@@ -246,7 +258,7 @@ impl Removal<'_> {
 
     fn untag(&mut self, reference: &Reference) {
         self.index.references.remove(reference);
-        self.done.push(Removed::Untagged(reference.familiar()));
+        self.done.push(Removed::Untagged(reference.familiar_reference()));
     }
 
     fn delete(&mut self, id: &ImageId) {
@@ -270,7 +282,7 @@ fn short_container_id(container: &str) -> String {
 }
 
 /// The entries of a directory whose names are digests.
-pub(super) fn digest_entries(directory: &Path) -> Result<Vec<(PathBuf, Digest)>, StoreError> {
+pub(super) fn list_digest_named_entries(directory: &Path) -> Result<Vec<(PathBuf, Digest)>, StoreError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).during("list", directory)? {
         let entry = entry.during("list", directory)?;

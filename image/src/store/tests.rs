@@ -79,8 +79,8 @@ fn an_image_is_here_before_the_disk_has_it() {
     let (store, fresh) = (&fixture.store, fixture.store.unsynced_index_path());
     let old = fixture.image(&["a"], &["x", "y"]);
     let before = store.index_version();
-    let new = fixture.image_by(&["b"], &["x"], ImageStore::commit_unsynced);
-    fixture.image_by(&["c"], &["z"], ImageStore::commit_unsynced);
+    let new = fixture.image_by(&["b"], &["x"], ImageStore::commit_image_without_sync);
+    fixture.image_by(&["c"], &["z"], ImageStore::commit_image_without_sync);
     assert_ne!(store.index_version(), before);
     let id_of = |name: &str| store.resolve(name).map(|image| image.id).ok();
     assert_eq!((id_of("x"), id_of("y"), store.list().unwrap().len()), (Some(new), Some(old), 3));
@@ -111,7 +111,7 @@ fn who_counts_on_an_image_waits_for_the_disk() {
     let fixture = fixture();
     let (store, fresh) = (&fixture.store, fixture.store.unsynced_index_path());
     let old = fixture.image(&["a"], &["x"]);
-    let new = fixture.image_by(&["b"], &["y"], ImageStore::commit_unsynced);
+    let new = fixture.image_by(&["b"], &["y"], ImageStore::commit_image_without_sync);
     store.make_image_durable(&old).unwrap();
     assert!(fresh.exists());
     store.make_image_durable(&new).unwrap();
@@ -123,7 +123,7 @@ fn there_is_room_for_what_the_disk_need_not_have_yet() {
     let fixture = fixture();
     for number in 0..20 {
         let text = format!("image{number}");
-        fixture.image_by(&[&text], &[&text], ImageStore::commit_unsynced);
+        fixture.image_by(&[&text], &[&text], ImageStore::commit_image_without_sync);
     }
     let room = 512
         * std::os::unix::fs::MetadataExt::blocks(&fs::metadata(fixture.store.root.join(".index.json.tmp")).unwrap());
@@ -134,10 +134,10 @@ fn there_is_room_for_what_the_disk_need_not_have_yet() {
 #[test]
 fn what_is_removed_before_the_disk_has_it_is_gone() {
     let fixture = fixture();
-    fixture.image_by(&["a"], &["x"], ImageStore::commit_unsynced);
+    fixture.image_by(&["a"], &["x"], ImageStore::commit_image_without_sync);
     fixture.image(&["b"], &["y"]);
     assert!(!fixture.store.unsynced_index_path().exists(), "whoever writes the list takes all over");
-    fixture.image_by(&["c"], &["z"], ImageStore::commit_unsynced);
+    fixture.image_by(&["c"], &["z"], ImageStore::commit_image_without_sync);
     for name in ["x", "z"] {
         fixture.remove(name, false).unwrap();
     }
@@ -168,7 +168,7 @@ fn a_layer_is_believed_while_it_cannot_have_been_lost() {
     assert!(!fixture.store.has_layer(&layer).unwrap());
     fs::write(&record, "").unwrap();
     assert!(!fixture.store.has_layer(&layer).unwrap());
-    assert!(fixture.store.layer(&layer).unwrap().is_none());
+    assert!(fixture.store.find_installed_layer(&layer).unwrap().is_none());
     let id = fixture.image(&["a"], &["nginx"]);
     fs::write(&record, value.to_string()).unwrap();
     assert!(fixture.store.has_layer(&layer).unwrap());
@@ -315,7 +315,7 @@ fn what_a_dead_process_left_is_removed_and_what_a_living_one_holds_is_not() {
     fixture.store.remove_stale_work_dirs().unwrap();
     assert_eq!(fixture.files("work"), 1);
     fixture.remove("x", false).unwrap();
-    assert!(fixture.store.layer(&orphan).unwrap().is_some());
+    assert!(fixture.store.find_installed_layer(&orphan).unwrap().is_some());
     drop(work);
     let removed = fixture.store.prune(true, &|_| Vec::new()).unwrap();
     assert_eq!(removed, [Removed::Deleted(orphan.to_string())]);
@@ -396,7 +396,7 @@ fn concurrent_writers_lose_nothing() {
         }
     });
     let images = fixture.store.list().unwrap();
-    let kept = images.iter().filter(|image| image.references[0].familiar().starts_with("keep"));
+    let kept = images.iter().filter(|image| image.references[0].familiar_reference().starts_with("keep"));
     assert_eq!(kept.count(), 32);
 }
 

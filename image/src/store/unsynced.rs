@@ -105,7 +105,7 @@ impl ImageStore {
     }
 
     /// Records an image as [`ImageStore::commit_image`] does, but leaves syncing to [`ImageStore::make_durable`].
-    pub(crate) fn commit_unsynced(
+    pub(crate) fn commit_image_without_sync(
         &self,
         id: &ImageId,
         record: ImageRecord,
@@ -152,7 +152,7 @@ impl ImageStore {
     }
 
     /// Syncs the store's file system.
-    pub(super) fn sync(&self) -> Result<(), StoreError> {
+    pub(super) fn sync_file_system(&self) -> Result<(), StoreError> {
         let root = fs::File::open(&self.root).during("open", &self.root)?;
         rustix::fs::syncfs(&root).map_err(std::io::Error::from).during("sync", &self.root)
     }

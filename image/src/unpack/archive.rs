@@ -77,7 +77,7 @@ struct Pax {
     sparse: Option<Sparse>,
 }
 
-pub(super) fn malformed(reason: impl Into<String>) -> UnpackError {
+pub(super) fn malformed_archive_error(reason: impl Into<String>) -> UnpackError {
     UnpackError::Malformed { reason: reason.into() }
 }
 
@@ -87,27 +87,31 @@ impl<R: BufRead> Archive<R> {
     }
 
     /// The next entry; `None` at the end of the archive.
-    pub(super) fn next(&mut self) -> Result<Option<Entry>, UnpackError> {
+    pub(super) fn next_entry(&mut self) -> Result<Option<Entry>, UnpackError> {
         let mut extensions = Extensions::default();
         let mut described = false;
         loop {
             self.skip_entry()?;
             let Some(header) = self.read_header()? else {
                 let complete = !described;
-                return if complete { Ok(None) } else { Err(malformed("it ends after an extension header")) };
+                return if complete {
+                    Ok(None)
+                } else {
+                    Err(malformed_archive_error("it ends after an extension header"))
+                };
             };
             let kind = header.entry_type();
-            let size = numeric_field(&header.as_old().size, header.entry_size())?;
+            let size = numeric_field_or_zero(&header.as_old().size, header.entry_size())?;
             described = true;
             match kind {
-                EntryType::GNULongName => set_once(&mut extensions.path, self.read_extension_text(size)?)?,
-                EntryType::GNULongLink => set_once(&mut extensions.link, self.read_extension_text(size)?)?,
+                EntryType::GNULongName => set_extension_once(&mut extensions.path, self.read_extension_text(size)?)?,
+                EntryType::GNULongLink => set_extension_once(&mut extensions.link, self.read_extension_text(size)?)?,
                 EntryType::XHeader => {
-                    let pax = parse_pax(&self.read_extension(size)?)?;
-                    set_once(&mut extensions.pax, pax)?;
+                    let pax = parse_pax(&self.read_extension_header(size)?)?;
+                    set_extension_once(&mut extensions.pax, pax)?;
                 }
                 EntryType::XGlobalHeader => {
-                    self.expect_data(size)?;
+                    self.set_entry_data_size(size)?;
                     described = false;
                 }
                 _ => return self.build_entry(&header, size, extensions).map(Some),
@@ -116,7 +120,7 @@ impl<R: BufRead> Archive<R> {
     }
 
     /// Passes at most `length` bytes of the current entry's data to `sink`, in chunks.
-    pub(super) fn read_data(
+    pub(super) fn read_entry_data(
         &mut self,
         length: u64,
         mut sink: impl FnMut(&[u8]) -> Result<(), UnpackError>,
@@ -125,7 +129,7 @@ impl<R: BufRead> Archive<R> {
         while wanted > 0 {
             let available = self.reader.fill_buf().map_err(UnpackError::Decompress)?;
             if available.is_empty() {
-                return Err(malformed("it ends in the middle of an entry"));
+                return Err(malformed_archive_error("it ends in the middle of an entry"));
             }
             let piece = available.len().min(usize::try_from(wanted).unwrap_or(usize::MAX));
             sink(&available[..piece])?;
@@ -137,7 +141,7 @@ impl<R: BufRead> Archive<R> {
     }
 
     /// Reads the padding after the end of the archive, because the digest covers it.
-    pub(super) fn finish(mut self, bytes_max: u64) -> Result<(), UnpackError> {
+    pub(super) fn read_trailing_padding(mut self, bytes_max: u64) -> Result<(), UnpackError> {
         let mut read = 0;
         loop {
             let available = self.reader.fill_buf().map_err(UnpackError::Decompress)?.len();
@@ -147,21 +151,21 @@ impl<R: BufRead> Archive<R> {
             self.reader.consume(available);
             read += available as u64;
             if read > bytes_max {
-                return Err(malformed("data follows its end"));
+                return Err(malformed_archive_error("data follows its end"));
             }
         }
     }
 
     fn skip_entry(&mut self) -> Result<(), UnpackError> {
-        self.read_data(u64::MAX, |_| Ok(()))?;
+        self.read_entry_data(u64::MAX, |_| Ok(()))?;
         let padding = std::mem::take(&mut self.padding);
         self.data_left = padding;
-        self.read_data(u64::MAX, |_| Ok(()))
+        self.read_entry_data(u64::MAX, |_| Ok(()))
     }
 
-    fn expect_data(&mut self, size: u64) -> Result<(), UnpackError> {
+    fn set_entry_data_size(&mut self, size: u64) -> Result<(), UnpackError> {
         if size > u64::MAX / 2 {
-            return Err(malformed("a size is out of range"));
+            return Err(malformed_archive_error("a size is out of range"));
         }
         self.data_left = size;
         self.padding = size.next_multiple_of(BLOCK as u64) - size;
@@ -169,13 +173,13 @@ impl<R: BufRead> Archive<R> {
     }
 
     /// Reads a block; `None` at the end of the input.
-    fn read_block(&mut self) -> Result<Option<[u8; BLOCK]>, UnpackError> {
+    fn read_tar_block(&mut self) -> Result<Option<[u8; BLOCK]>, UnpackError> {
         let mut block = [0; BLOCK];
         let mut filled = 0;
         while filled < BLOCK {
             match self.reader.read(&mut block[filled..]) {
                 Ok(0) if filled == 0 => return Ok(None),
-                Ok(0) => return Err(malformed("it ends in the middle of a header")),
+                Ok(0) => return Err(malformed_archive_error("it ends in the middle of a header")),
                 Ok(count) => filled += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(UnpackError::Decompress(error)),
@@ -185,11 +189,11 @@ impl<R: BufRead> Archive<R> {
     }
 
     pub(super) fn read_header(&mut self) -> Result<Option<Header>, UnpackError> {
-        let Some(block) = self.read_block()? else { return Ok(None) };
+        let Some(block) = self.read_tar_block()? else { return Ok(None) };
         if block.iter().all(|byte| *byte == 0) {
-            return match self.read_block()? {
+            return match self.read_tar_block()? {
                 Some(next) if next.iter().any(|byte| *byte != 0) => {
-                    Err(malformed("an empty header is followed by more"))
+                    Err(malformed_archive_error("an empty header is followed by more"))
                 }
                 _ => Ok(None),
             };
@@ -199,23 +203,23 @@ impl<R: BufRead> Archive<R> {
             let value = |byte: &u8| if signed { i64::from(byte.cast_signed()) } else { i64::from(*byte) };
             block[..148].iter().chain(&block[156..]).map(value).sum::<i64>() + 8 * 32
         };
-        let stated = header.cksum().map(i64::from).map_err(|_| malformed("a header has no checksum"))?;
+        let stated = header.cksum().map(i64::from).map_err(|_| malformed_archive_error("a header has no checksum"))?;
         // Some old writers summed signed bytes.
         if stated == sum(false) || stated == sum(true) {
             Ok(Some(header))
         } else {
-            Err(malformed("a header's checksum is wrong"))
+            Err(malformed_archive_error("a header's checksum is wrong"))
         }
     }
 
-    fn read_extension(&mut self, size: u64) -> Result<Vec<u8>, UnpackError> {
+    fn read_extension_header(&mut self, size: u64) -> Result<Vec<u8>, UnpackError> {
         if size > EXTENSION_BYTES_MAX {
             let reason = format!("an extension header has {size} bytes, at most {EXTENSION_BYTES_MAX} are read");
             return Err(UnpackError::Limit { reason });
         }
-        self.expect_data(size)?;
+        self.set_entry_data_size(size)?;
         let mut bytes = Vec::new();
-        self.read_data(u64::MAX, |piece| {
+        self.read_entry_data(u64::MAX, |piece| {
             bytes.extend_from_slice(piece);
             Ok(())
         })?;
@@ -223,7 +227,7 @@ impl<R: BufRead> Archive<R> {
     }
 
     fn read_extension_text(&mut self, size: u64) -> Result<Vec<u8>, UnpackError> {
-        let mut text = self.read_extension(size)?;
+        let mut text = self.read_extension_header(size)?;
         if let Some(end) = text.iter().position(|byte| *byte == 0) {
             text.truncate(end);
         }
@@ -241,22 +245,26 @@ impl<R: BufRead> Archive<R> {
         let fields = header.as_old();
         let size = pax.size.unwrap_or(size);
         let (size, sparse) = match (&pax.sparse, header.entry_type()) {
-            (None, EntryType::GNUSparse) => self.sparse_runs(header, size).map(|(size, runs)| (size, Some(runs)))?,
+            (None, EntryType::GNUSparse) => {
+                self.read_gnu_sparse_runs(header, size).map(|(size, runs)| (size, Some(runs)))?
+            }
             (None, _) => {
                 // The size field of links and devices is ignored, and no data follows.
-                self.expect_data(if kind == Kind::File { size } else { 0 })?;
+                self.set_entry_data_size(if kind == Kind::File { size } else { 0 })?;
                 (size, None)
             }
             (Some(sparse), EntryType::Regular | EntryType::Continuous) if kind == Kind::File => {
-                (sparse.size(size), Some(self.pax_sparse_runs(sparse, size)?))
+                (sparse.size_with_holes(size), Some(self.read_pax_sparse_runs(sparse, size)?))
             }
-            (Some(_), _) => return Err(malformed("sparse file records describe an entry that is not a regular file")),
+            (Some(_), _) => {
+                return Err(malformed_archive_error("sparse file records describe an entry that is not a regular file"));
+            }
         };
         if size > FILE_BYTES_MAX {
             return Err(UnpackError::Limit { reason: format!("entry {:?} has {size} bytes", display_name(&path)) });
         }
         let owner = |pax: Option<u64>, field: &[u8], value: io::Result<u64>| -> Result<u32, UnpackError> {
-            let id = pax.map_or_else(|| numeric_field(field, value), Ok)?;
+            let id = pax.map_or_else(|| numeric_field_or_zero(field, value), Ok)?;
             // `u32::MAX` means "no change" to chown(2).
             u32::try_from(id).ok().filter(|id| *id != u32::MAX).ok_or_else(|| UnpackError::Refused {
                 entry: display_name(&path),
@@ -264,8 +272,8 @@ impl<R: BufRead> Archive<R> {
             })
         };
         let device = |value: io::Result<Option<u32>>| value.ok().flatten().unwrap_or(0);
-        let seconds = numeric_field(&fields.mtime, header.mtime())?.cast_signed();
-        let mode = numeric_field(&fields.mode, header.mode().map(u64::from))?;
+        let seconds = numeric_field_or_zero(&fields.mtime, header.mtime())?.cast_signed();
+        let mode = numeric_field_or_zero(&fields.mode, header.mode().map(u64::from))?;
         Ok(Entry {
             kind,
             mode: u32::try_from(mode & 0o7777).unwrap_or_default(),
@@ -282,47 +290,48 @@ impl<R: BufRead> Archive<R> {
     }
 
     /// The map of a GNU sparse file, and its size with holes.
-    fn sparse_runs(&mut self, header: &Header, stored: u64) -> Result<(u64, Vec<(u64, u64)>), UnpackError> {
-        let gnu = header.as_gnu().ok_or_else(|| malformed("a sparse file has no GNU header"))?;
-        let size = gnu.real_size().map_err(|_| malformed("a sparse file has no size"))?;
+    fn read_gnu_sparse_runs(&mut self, header: &Header, stored: u64) -> Result<(u64, Vec<(u64, u64)>), UnpackError> {
+        let gnu = header.as_gnu().ok_or_else(|| malformed_archive_error("a sparse file has no GNU header"))?;
+        let size = gnu.real_size().map_err(|_| malformed_archive_error("a sparse file has no size"))?;
         let mut runs = Vec::new();
-        add_runs(&mut runs, &gnu.sparse)?;
+        add_gnu_sparse_runs(&mut runs, &gnu.sparse)?;
         let mut extended = gnu.is_extended();
         while extended {
-            let block = self.read_block()?.ok_or_else(|| malformed("it ends in the middle of a header"))?;
+            let block =
+                self.read_tar_block()?.ok_or_else(|| malformed_archive_error("it ends in the middle of a header"))?;
             let mut extension = GnuExtSparseHeader::new();
             extension.as_mut_bytes().copy_from_slice(&block);
-            add_runs(&mut runs, extension.sparse())?;
+            add_gnu_sparse_runs(&mut runs, extension.sparse())?;
             extended = extension.is_extended();
             if runs.len() > sparse::RUNS_MAX {
                 return Err(sparse::too_many_runs_error());
             }
         }
         sparse::validate_runs(&runs, size, stored)?;
-        self.expect_data(stored)?;
+        self.set_entry_data_size(stored)?;
         Ok((size, runs))
     }
 
     /// Reads the map of a PAX sparse file; the entry's remaining data is the content of its runs.
-    fn pax_sparse_runs(&mut self, sparse: &Sparse, stored: u64) -> Result<Runs, UnpackError> {
-        self.expect_data(stored)?;
-        let runs = if sparse.has_map_in_data()? { self.sparse_map()? } else { sparse.runs()? };
-        sparse::validate_runs(&runs, sparse.size(stored), self.data_left)?;
+    fn read_pax_sparse_runs(&mut self, sparse: &Sparse, stored: u64) -> Result<Runs, UnpackError> {
+        self.set_entry_data_size(stored)?;
+        let runs = if sparse.has_map_in_data()? { self.read_sparse_map()? } else { sparse.runs_from_pax_records()? };
+        sparse::validate_runs(&runs, sparse.size_with_holes(stored), self.data_left)?;
         Ok(runs)
     }
 
-    fn sparse_map(&mut self) -> Result<Runs, UnpackError> {
+    fn read_sparse_map(&mut self) -> Result<Runs, UnpackError> {
         let mut reader = MapReader::default();
         loop {
             let mut block = Vec::with_capacity(BLOCK);
-            self.read_data(BLOCK as u64, |piece| {
+            self.read_entry_data(BLOCK as u64, |piece| {
                 block.extend_from_slice(piece);
                 Ok(())
             })?;
             if block.len() < BLOCK {
-                return Err(malformed("a sparse file ends in its map"));
+                return Err(malformed_archive_error("a sparse file ends in its map"));
             }
-            if let Some(runs) = reader.feed_block(&block)? {
+            if let Some(runs) = reader.parse_map_block(&block)? {
                 return Ok(runs);
             }
         }
@@ -330,24 +339,24 @@ impl<R: BufRead> Archive<R> {
 }
 
 /// A field's value; one that was left empty is zero.
-fn numeric_field(field: &[u8], value: io::Result<u64>) -> Result<u64, UnpackError> {
+fn numeric_field_or_zero(field: &[u8], value: io::Result<u64>) -> Result<u64, UnpackError> {
     if field.iter().all(|byte| matches!(byte, 0 | b' ')) {
         return Ok(0);
     }
-    value.map_err(|_| malformed("a field is not a number"))
+    value.map_err(|_| malformed_archive_error("a field is not a number"))
 }
 
-fn set_once<T>(slot: &mut Option<T>, value: T) -> Result<(), UnpackError> {
+fn set_extension_once<T>(slot: &mut Option<T>, value: T) -> Result<(), UnpackError> {
     match slot.replace(value) {
         None => Ok(()),
-        Some(_) => Err(malformed("two extension headers of one kind describe one entry")),
+        Some(_) => Err(malformed_archive_error("two extension headers of one kind describe one entry")),
     }
 }
 
 /// A name given by GNU or by PAX headers; given by both, readers disagree on which counts.
 fn merge_long_names(gnu: Option<Vec<u8>>, pax: Option<Vec<u8>>) -> Result<Option<Vec<u8>>, UnpackError> {
     match (gnu, pax) {
-        (Some(gnu), Some(pax)) if gnu != pax => Err(malformed("an entry is given two names")),
+        (Some(gnu), Some(pax)) if gnu != pax => Err(malformed_archive_error("an entry is given two names")),
         (gnu, pax) => Ok(gnu.or(pax)),
     }
 }
@@ -370,9 +379,10 @@ fn entry_kind(kind: EntryType, path: &[u8]) -> Result<Kind, UnpackError> {
     })
 }
 
-fn add_runs(runs: &mut Vec<(u64, u64)>, headers: &[GnuSparseHeader]) -> Result<(), UnpackError> {
+fn add_gnu_sparse_runs(runs: &mut Vec<(u64, u64)>, headers: &[GnuSparseHeader]) -> Result<(), UnpackError> {
     for header in headers.iter().filter(|header| !header.is_empty()) {
-        let number = |value: io::Result<u64>| value.map_err(|_| malformed("a sparse file's map is not numeric"));
+        let number =
+            |value: io::Result<u64>| value.map_err(|_| malformed_archive_error("a sparse file's map is not numeric"));
         runs.push((number(header.offset())?, number(header.length())?));
     }
     Ok(())
@@ -382,21 +392,21 @@ fn add_runs(runs: &mut Vec<(u64, u64)>, headers: &[GnuSparseHeader]) -> Result<(
 fn parse_pax(mut bytes: &[u8]) -> Result<Pax, UnpackError> {
     let mut pax = Pax::default();
     while !bytes.is_empty() {
-        let bad = || malformed("a PAX record is malformed");
+        let bad = || malformed_archive_error("a PAX record is malformed");
         let space = bytes.iter().position(|byte| *byte == b' ').filter(|space| *space > 0 && *space < 10);
         let space = space.ok_or_else(bad)?;
-        let length: usize = ascii_number(&bytes[..space]).and_then(|n| n.try_into().ok()).ok_or_else(bad)?;
+        let length: usize = parse_ascii_number(&bytes[..space]).and_then(|n| n.try_into().ok()).ok_or_else(bad)?;
         let record = bytes.get(space + 1..length).ok_or_else(bad)?;
         let record = record.strip_suffix(b"\n").ok_or_else(bad)?;
         let equals = record.iter().position(|byte| *byte == b'=').filter(|equals| *equals > 0).ok_or_else(bad)?;
-        apply_pax(&mut pax, &record[..equals], &record[equals + 1..])?;
+        apply_pax_record(&mut pax, &record[..equals], &record[equals + 1..])?;
         bytes = &bytes[length..];
     }
     Ok(pax)
 }
 
-fn apply_pax(pax: &mut Pax, key: &[u8], value: &[u8]) -> Result<(), UnpackError> {
-    let number = || ascii_number(value).ok_or_else(|| malformed("a PAX number is malformed"));
+fn apply_pax_record(pax: &mut Pax, key: &[u8], value: &[u8]) -> Result<(), UnpackError> {
+    let number = || parse_ascii_number(value).ok_or_else(|| malformed_archive_error("a PAX number is malformed"));
     if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
         pax.xattrs.push((name.to_vec(), value.to_vec()));
         return Ok(());
@@ -413,26 +423,28 @@ fn apply_pax(pax: &mut Pax, key: &[u8], value: &[u8]) -> Result<(), UnpackError>
         b"size" => pax.size = Some(number()?),
         b"uid" => pax.uid = Some(number()?),
         b"gid" => pax.gid = Some(number()?),
-        b"mtime" => pax.mtime = Some(parse_time(value).ok_or_else(|| malformed("a PAX time is malformed"))?),
+        b"mtime" => {
+            pax.mtime = Some(parse_pax_time(value).ok_or_else(|| malformed_archive_error("a PAX time is malformed"))?)
+        }
         _ => {}
     }
     Ok(())
 }
 
-pub(super) fn ascii_number(digits: &[u8]) -> Option<u64> {
+pub(super) fn parse_ascii_number(digits: &[u8]) -> Option<u64> {
     let plain = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
     plain.then(|| std::str::from_utf8(digits).ok()?.parse().ok()).flatten()
 }
 
 /// Parses `[-]SECONDS[.FRACTION]`, rounding towards the past.
-fn parse_time(text: &[u8]) -> Option<(i64, u32)> {
+fn parse_pax_time(text: &[u8]) -> Option<(i64, u32)> {
     let text = std::str::from_utf8(text).ok()?;
     let (negative, text) = text.strip_prefix('-').map_or((false, text), |rest| (true, rest));
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     if !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
-    let seconds = clamp_seconds(i64::try_from(ascii_number(seconds.as_bytes())?).ok()?);
+    let seconds = clamp_seconds(i64::try_from(parse_ascii_number(seconds.as_bytes())?).ok()?);
     let digits: String = fraction.chars().chain("000000000".chars()).take(9).collect();
     let nanoseconds: u32 = digits.parse().ok()?;
     Some(match (negative, nanoseconds) {
@@ -455,13 +467,13 @@ mod tests {
 
     #[test]
     fn times_are_read_with_their_fractions() {
-        assert_eq!(parse_time(b"12.5"), Some((12, 500_000_000)));
-        assert_eq!(parse_time(b"12"), Some((12, 0)));
-        assert_eq!(parse_time(b"-1.25"), Some((-2, 750_000_000)));
-        assert_eq!(parse_time(b"1.1234567899"), Some((1, 123_456_789)));
-        assert_eq!(parse_time(b"99999999999999999"), Some((1 << 40, 0)));
+        assert_eq!(parse_pax_time(b"12.5"), Some((12, 500_000_000)));
+        assert_eq!(parse_pax_time(b"12"), Some((12, 0)));
+        assert_eq!(parse_pax_time(b"-1.25"), Some((-2, 750_000_000)));
+        assert_eq!(parse_pax_time(b"1.1234567899"), Some((1, 123_456_789)));
+        assert_eq!(parse_pax_time(b"99999999999999999"), Some((1 << 40, 0)));
         for text in ["", "x", "1.x", "--1", "1.2.3", "\u{e9}"] {
-            assert_eq!(parse_time(text.as_bytes()), None, "{text}");
+            assert_eq!(parse_pax_time(text.as_bytes()), None, "{text}");
         }
     }
 

@@ -70,7 +70,11 @@ pub(crate) fn decompress<'a>(source: impl Read + 'a) -> Result<(Box<dyn Read + '
 }
 
 /// Decompresses a stream into the channel. An uncompressed stream is hashed only if `always` is set.
-pub(crate) fn decode(source: impl Read, sender: &ChunkSender, always: bool) -> Result<Decoded, UnpackError> {
+pub(crate) fn decompress_into_channel(
+    source: impl Read,
+    sender: &ChunkSender,
+    always: bool,
+) -> Result<Decoded, UnpackError> {
     let (mut decoder, is_plain) = decompress(source)?;
     let mut hasher = (always || !is_plain).then(Hasher::new);
     loop {

@@ -33,8 +33,8 @@ impl<R: BufRead> ArchiveFiles<R> {
     }
 
     /// The next file, past whatever was not read of the last one.
-    pub(crate) fn next(&mut self) -> Result<Option<ListedFile>, UnpackError> {
-        while let Some(entry) = self.archive.next()? {
+    pub(crate) fn next_file(&mut self) -> Result<Option<ListedFile>, UnpackError> {
+        while let Some(entry) = self.archive.next_entry()? {
             self.listed += 1;
             if self.listed > FILES_MAX {
                 return Err(UnpackError::Limit { reason: format!("it has more than {FILES_MAX} files") });
@@ -65,7 +65,7 @@ impl<R: BufRead> ArchiveFiles<R> {
 impl<R: BufRead> Read for ArchiveFiles<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut filled = 0;
-        let read = self.archive.read_data(buffer.len() as u64, |piece| {
+        let read = self.archive.read_entry_data(buffer.len() as u64, |piece| {
             buffer[filled..filled + piece.len()].copy_from_slice(piece);
             filled += piece.len();
             Ok(())

@@ -24,7 +24,7 @@ mod write;
 
 pub use error::UnpackError;
 
-pub(crate) use decompress::{ChunkReader, Decoded, chunk_channel, decode, decompress};
+pub(crate) use decompress::{ChunkReader, Decoded, chunk_channel, decompress, decompress_into_channel};
 pub(crate) use files::{ArchiveFiles, ListedFile, is_archive};
 pub(crate) use write::unpack;
 

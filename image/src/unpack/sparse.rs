@@ -3,7 +3,7 @@
 //! They are interpreted as by Go's `archive/tar`, except that an unknown version, which Go treats as an ordinary file,
 //! is rejected.
 
-use super::archive::{ascii_number, malformed};
+use super::archive::{malformed_archive_error, parse_ascii_number};
 use super::error::UnpackError;
 
 /// The maximum number of data runs in one file; they are held in memory while it is written.
@@ -28,7 +28,9 @@ pub(super) struct Sparse {
 impl Sparse {
     /// Takes one record; `key` comes after `GNU.sparse.`.
     pub(super) fn apply_record(&mut self, key: &[u8], value: &[u8]) -> Result<(), UnpackError> {
-        let number = |value: &[u8]| ascii_number(value).ok_or_else(|| malformed("a sparse file's map is not numeric"));
+        let number = |value: &[u8]| {
+            parse_ascii_number(value).ok_or_else(|| malformed_archive_error("a sparse file's map is not numeric"))
+        };
         match key {
             b"major" => self.version[0] = Some(number(value)?),
             b"minor" => self.version[1] = Some(number(value)?),
@@ -36,7 +38,7 @@ impl Sparse {
             b"size" | b"realsize" => {
                 let size = number(value)?;
                 if self.size.replace(size).is_some_and(|before| before != size) {
-                    return Err(malformed("a sparse file is given two sizes"));
+                    return Err(malformed_archive_error("a sparse file is given two sizes"));
                 }
             }
             b"numblocks" => self.parts = Some(number(value)?),
@@ -45,7 +47,7 @@ impl Sparse {
             }
             b"offset" if self.map.len().is_multiple_of(2) => self.map.push(number(value)?),
             b"numbytes" if !self.map.len().is_multiple_of(2) => self.map.push(number(value)?),
-            _ => return Err(malformed("the records of a sparse file are out of order")),
+            _ => return Err(malformed_archive_error("the records of a sparse file are out of order")),
         }
         Ok(())
     }
@@ -55,21 +57,21 @@ impl Sparse {
         match self.version {
             [None, None] | [Some(0), Some(0 | 1)] => Ok(false),
             [Some(1), Some(0)] => Ok(true),
-            _ => Err(malformed("the version of a sparse file is unknown")),
+            _ => Err(malformed_archive_error("the version of a sparse file is unknown")),
         }
     }
 
     /// The size with holes; `stored` where none is given.
-    pub(super) fn size(&self, stored: u64) -> u64 {
+    pub(super) fn size_with_holes(&self, stored: u64) -> u64 {
         self.size.unwrap_or(stored)
     }
 
     /// The map that is among the records.
-    pub(super) fn runs(&self) -> Result<Runs, UnpackError> {
+    pub(super) fn runs_from_pax_records(&self) -> Result<Runs, UnpackError> {
         let runs = runs_from_numbers(&self.map)?;
         match self.parts {
             Some(parts) if parts != runs.len() as u64 => {
-                Err(malformed("a sparse file's map does not have its declared length"))
+                Err(malformed_archive_error("a sparse file's map does not have its declared length"))
             }
             _ => Ok(runs),
         }
@@ -85,14 +87,14 @@ pub(super) struct MapReader {
 
 impl MapReader {
     /// Consumes one block. Returns the map once it is complete; the rest of its last block is padding.
-    pub(super) fn feed_block(&mut self, block: &[u8]) -> Result<Option<Runs>, UnpackError> {
+    pub(super) fn parse_map_block(&mut self, block: &[u8]) -> Result<Option<Runs>, UnpackError> {
         for byte in block {
             if *byte != b'\n' {
                 self.digits.push(*byte);
                 continue;
             }
-            let number = ascii_number(&std::mem::take(&mut self.digits));
-            self.numbers.push(number.ok_or_else(|| malformed("a sparse file's map is not numeric"))?);
+            let number = parse_ascii_number(&std::mem::take(&mut self.digits));
+            self.numbers.push(number.ok_or_else(|| malformed_archive_error("a sparse file's map is not numeric"))?);
             let parts = usize::try_from(self.numbers[0])
                 .ok()
                 .filter(|parts| *parts <= RUNS_MAX)
@@ -104,7 +106,7 @@ impl MapReader {
         // No number is as long as a block.
         match self.digits.len() < block.len() {
             true => Ok(None),
-            false => Err(malformed("a sparse file's map is not numeric")),
+            false => Err(malformed_archive_error("a sparse file's map is not numeric")),
         }
     }
 }
@@ -116,7 +118,7 @@ pub(super) fn too_many_runs_error() -> UnpackError {
 fn runs_from_numbers(numbers: &[u64]) -> Result<Runs, UnpackError> {
     let (pairs, rest) = numbers.as_chunks::<2>();
     if !rest.is_empty() {
-        return Err(malformed("the records of a sparse file are out of order"));
+        return Err(malformed_archive_error("the records of a sparse file are out of order"));
     }
     if pairs.len() > RUNS_MAX {
         return Err(too_many_runs_error());
@@ -130,8 +132,8 @@ pub(super) fn validate_runs(runs: &Runs, size: u64, stored: u64) -> Result<(), U
     let mut total = 0_u64;
     for (offset, length) in runs {
         let next = offset.checked_add(*length).filter(|next| *offset >= end && *next <= size);
-        end = next.ok_or_else(|| malformed("the parts of a sparse file are out of order"))?;
+        end = next.ok_or_else(|| malformed_archive_error("the parts of a sparse file are out of order"))?;
         total += length;
     }
-    if total == stored { Ok(()) } else { Err(malformed("the parts of a sparse file do not add up")) }
+    if total == stored { Ok(()) } else { Err(malformed_archive_error("the parts of a sparse file do not add up")) }
 }

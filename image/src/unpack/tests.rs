@@ -515,7 +515,7 @@ fn decode_all(compressed: &[u8]) -> (Result<Decoded, UnpackError>, Vec<u8>) {
     let (sender, mut reader) = chunk_channel();
     std::thread::scope(|scope| {
         let decoding = scope.spawn(move || {
-            let result = decode(compressed, &sender, false);
+            let result = decompress_into_channel(compressed, &sender, false);
             drop(sender);
             result
         });
@@ -557,7 +557,7 @@ fn a_reader_that_gives_up_stops_the_decompression() {
     let bomb = gzip(&vec![0; 64 << 20]);
     let (sender, reader) = chunk_channel();
     drop(reader);
-    assert_eq!(decode(bomb.as_slice(), &sender, false).unwrap(), Decoded::Abandoned);
+    assert_eq!(decompress_into_channel(bomb.as_slice(), &sender, false).unwrap(), Decoded::Abandoned);
 }
 
 /// One step of a random archive.

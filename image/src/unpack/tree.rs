@@ -64,7 +64,7 @@ impl Tree {
     }
 
     /// Walks to a directory, making missing ones if asked to.
-    pub(super) fn walk(&mut self, path: &[&[u8]], create: bool) -> Result<BorrowedFd<'_>, WalkError> {
+    pub(super) fn walk_to_directory(&mut self, path: &[&[u8]], create: bool) -> Result<BorrowedFd<'_>, WalkError> {
         let common = path.iter().zip(&self.stack).take_while(|(wanted, (name, _))| **wanted == name.as_slice()).count();
         self.stack.truncate(common);
         let mut links = 0;
@@ -77,10 +77,10 @@ impl Tree {
                 }
                 continue;
             }
-            let opened = match self.open_child(&name) {
+            let opened = match self.open_child_directory(&name) {
                 Err(Errno::NOENT) if create => {
                     fs::mkdirat(self.current_directory(), name.as_slice(), Mode::from_raw_mode(0o755))?;
-                    let made = self.open_child(&name)?;
+                    let made = self.open_child_directory(&name)?;
                     // Ignore the process's umask.
                     fs::fchmod(&made, Mode::from_raw_mode(0o755))?;
                     Ok(made)
@@ -105,7 +105,7 @@ impl Tree {
         self.stack.last().map_or(self.root.as_fd(), |(_, directory)| directory.as_fd())
     }
 
-    fn open_child(&self, name: &[u8]) -> Result<OwnedFd, Errno> {
+    fn open_child_directory(&self, name: &[u8]) -> Result<OwnedFd, Errno> {
         fs::openat(self.current_directory(), name, directory_flags(), Mode::empty())
     }
 
@@ -135,7 +135,7 @@ fn directory_flags() -> OFlags {
 }
 
 /// Removes an entry, recursively if it is a directory. A missing entry is not an error.
-pub(super) fn remove(directory: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno> {
+pub(super) fn remove_entry_recursively(directory: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno> {
     match fs::unlinkat(directory, name, AtFlags::empty()) {
         Err(Errno::NOENT) => Ok(()),
         Err(Errno::ISDIR | Errno::PERM) => {
@@ -147,7 +147,7 @@ pub(super) fn remove(directory: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno
                     names.push(entry.file_name().to_bytes().to_vec());
                 }
             }
-            names.iter().try_for_each(|name| remove(child.as_fd(), name))?;
+            names.iter().try_for_each(|name| remove_entry_recursively(child.as_fd(), name))?;
             fs::unlinkat(directory, name, AtFlags::REMOVEDIR)
         }
         other => other,

@@ -40,7 +40,7 @@ pub(crate) fn unpack(reader: impl BufRead, root: &Path) -> Result<u64, UnpackErr
     let tree = Tree::open(root).map_err(opening)?;
     let mut writer = Writer {
         tree,
-        owners: Owners::detect(),
+        owners: Owners::detect_from_id_map(),
         opaque: overlay::opaque_attribute(),
         directories: Vec::new(),
         names_bytes: 0,
@@ -49,15 +49,15 @@ pub(crate) fn unpack(reader: impl BufRead, root: &Path) -> Result<u64, UnpackErr
     };
     let mut archive = Archive::new(reader);
     let mut entries = 0;
-    while let Some(entry) = archive.next()? {
+    while let Some(entry) = archive.next_entry()? {
         entries += 1;
         if entries > ENTRIES_MAX {
             return Err(UnpackError::Limit { reason: format!("it has more than {ENTRIES_MAX} entries") });
         }
         writer.write_entry(&mut archive, &entry)?;
     }
-    archive.finish(PADDING_BYTES_MAX)?;
-    writer.finish()
+    archive.read_trailing_padding(PADDING_BYTES_MAX)?;
+    writer.finalize_directories()
 }
 
 /// Which owner unpacked files get.
@@ -70,7 +70,7 @@ enum Owners {
 }
 
 impl Owners {
-    fn detect() -> Self {
+    fn detect_from_id_map() -> Self {
         if IdMap::of_users().is_single() { Self::Caller } else { Self::Named }
     }
 
@@ -137,7 +137,7 @@ impl Writer {
     fn write_entry(&mut self, archive: &mut Archive<impl BufRead>, entry: &Entry) -> Result<(), UnpackError> {
         let path = path_components(&entry.path).map_err(|reason| escape_error(&entry.path, reason))?;
         let Some((name, parents)) = path.split_last() else {
-            return self.write_root(entry);
+            return self.write_root_attributes(entry);
         };
         if name.starts_with(WHITEOUT_PREFIX) {
             return self.write_whiteout(entry, parents, name);
@@ -156,7 +156,7 @@ impl Writer {
     }
 
     /// The entry `./`: attributes of the root itself.
-    fn write_root(&mut self, entry: &Entry) -> Result<(), UnpackError> {
+    fn write_root_attributes(&mut self, entry: &Entry) -> Result<(), UnpackError> {
         if entry.kind != Kind::Directory {
             return Err(escape_error(&entry.path, "it would replace the root"));
         }
@@ -164,15 +164,15 @@ impl Writer {
         self.defer_directory_mtime(Vec::new(), entry)
     }
 
-    fn walk(&mut self, entry: &Entry, parents: &[&[u8]]) -> Result<BorrowedFd<'_>, UnpackError> {
-        self.tree.walk(parents, true).map_err(|error| walk_error(&entry.path, error))
+    fn walk_to_parent_directory(&mut self, entry: &Entry, parents: &[&[u8]]) -> Result<BorrowedFd<'_>, UnpackError> {
+        self.tree.walk_to_directory(parents, true).map_err(|error| walk_error(&entry.path, error))
     }
 
     fn write_whiteout(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
         let opaque = self.opaque;
         if name == OPAQUE_MARKER {
-            let parent = self.walk(entry, parents)?;
-            return set_opaque(parent, entry, opaque);
+            let parent = self.walk_to_parent_directory(entry, parents)?;
+            return mark_directory_opaque(parent, entry, opaque);
         }
         let hidden = &name[WHITEOUT_PREFIX.len()..];
         if hidden.starts_with(WHITEOUT_PREFIX) {
@@ -182,12 +182,12 @@ impl Writer {
         if hidden.is_empty() || hidden == b"." || hidden == b".." {
             return Err(escape_error(&entry.path, "it would remove what is not an entry of its directory"));
         }
-        let parent = self.walk(entry, parents)?;
+        let parent = self.walk_to_parent_directory(entry, parents)?;
         match fs::mknodat(parent, hidden, FileType::CharacterDevice, Mode::empty(), 0) {
             Ok(()) => Ok(()),
             // The layer has a new one in its place, which hides the old anyway, unless both are directories.
             Err(Errno::EXIST) => match open_directory(parent, hidden) {
-                Ok(directory) => set_opaque(directory.as_fd(), entry, opaque),
+                Ok(directory) => mark_directory_opaque(directory.as_fd(), entry, opaque),
                 Err(_) => Ok(()),
             },
             Err(errno) => Err(self.write_or_disk_full_error("create the whiteout of", entry, errno)),
@@ -195,11 +195,11 @@ impl Writer {
     }
 
     fn write_directory(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
-        let parent = self.walk(entry, parents)?;
-        let directory = match make_directory(parent, name) {
+        let parent = self.walk_to_parent_directory(entry, parents)?;
+        let directory = match create_or_open_directory(parent, name) {
             Ok((directory, opaque)) => {
                 if opaque {
-                    set_opaque(directory.as_fd(), entry, self.opaque)?;
+                    mark_directory_opaque(directory.as_fd(), entry, self.opaque)?;
                 }
                 directory
             }
@@ -227,7 +227,7 @@ impl Writer {
         parents: &[&[u8]],
         name: &[u8],
     ) -> Result<(), UnpackError> {
-        let parent = self.walk(entry, parents)?;
+        let parent = self.walk_to_parent_directory(entry, parents)?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let create = || fs::openat(parent, name, flags, Mode::from_raw_mode(0o600));
         let file = match create_or_replace(parent, name, create) {
@@ -235,12 +235,12 @@ impl Writer {
             Err(errno) => return Err(self.write_or_disk_full_error("create", entry, errno)),
         };
         match &entry.sparse {
-            None => self.copy_data(archive, entry, &file, entry.size)?,
+            None => self.copy_file_data(archive, entry, &file, entry.size)?,
             Some(runs) => {
                 for (offset, length) in runs {
                     let sought = fs::seek(&file, fs::SeekFrom::Start(*offset));
                     sought.map_err(|errno| self.write_or_disk_full_error("write", entry, errno))?;
-                    self.copy_data(archive, entry, &file, *length)?;
+                    self.copy_file_data(archive, entry, &file, *length)?;
                 }
                 fs::ftruncate(&file, entry.size)
                     .map_err(|errno| self.write_or_disk_full_error("write", entry, errno))?;
@@ -250,17 +250,17 @@ impl Writer {
         fs::futimens(&file, &to_timestamps(entry.mtime)).map_err(|errno| write_error("set the times of", entry, errno))
     }
 
-    fn copy_data(
+    fn copy_file_data(
         &mut self,
         archive: &mut Archive<impl BufRead>,
         entry: &Entry,
         file: &OwnedFd,
         length: u64,
     ) -> Result<(), UnpackError> {
-        archive.read_data(length, |mut piece| {
+        archive.read_entry_data(length, |mut piece| {
             if self.written >= self.next_check {
                 self.next_check = self.written + SPACE_CHECK_BYTES;
-                self.check_space(entry)?;
+                self.check_free_disk_space(entry)?;
             }
             self.written += piece.len() as u64;
             while !piece.is_empty() {
@@ -274,7 +274,7 @@ impl Writer {
         })
     }
 
-    fn check_space(&self, entry: &Entry) -> Result<(), UnpackError> {
+    fn check_free_disk_space(&self, entry: &Entry) -> Result<(), UnpackError> {
         let Some((available, total)) = self.disk_space() else { return Ok(()) };
         if available < (total / RESERVE_PART).min(RESERVE_BYTES_MAX) {
             return Err(UnpackError::DiskFull { entry: display_name(&entry.path), available });
@@ -305,7 +305,7 @@ impl Writer {
             return Err(rejected_entry_error(&entry.path, target() + " is the root"));
         };
         let missing = || escape_error(&entry.path, target() + " is not in the layer");
-        let target_parent = match self.tree.walk(target_parents, false) {
+        let target_parent = match self.tree.walk_to_directory(target_parents, false) {
             Ok(parent) => parent.try_clone_to_owned(),
             Err(WalkError::Missing | WalkError::NotDirectory(_)) => return Err(missing()),
             Err(WalkError::Escape(reason)) => return Err(escape_error(&entry.path, format!("{}: {reason}", target()))),
@@ -313,7 +313,7 @@ impl Writer {
         };
         let failed = |source| UnpackError::Write { operation: "link", entry: display_name(&entry.path), source };
         let target_parent = target_parent.map_err(failed)?;
-        let parent = self.walk(entry, parents)?;
+        let parent = self.walk_to_parent_directory(entry, parents)?;
         let identity = |directory: BorrowedFd<'_>, name: &[u8]| {
             let status = fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
             Some((status.st_dev, status.st_ino, status.st_mode))
@@ -334,16 +334,16 @@ impl Writer {
         if entry.link.contains(&0) || entry.link.is_empty() || entry.link.len() > PATH_BYTES_MAX {
             return Err(rejected_entry_error(&entry.path, "its target is empty, too long, or contains a zero byte"));
         }
-        let parent = self.walk(entry, parents)?;
+        let parent = self.walk_to_parent_directory(entry, parents)?;
         let made = create_or_replace(parent, name, || fs::symlinkat(entry.link.as_slice(), parent, name))
-            .and_then(|()| chown(parent, name, entry, owners))
+            .and_then(|()| chown_entry(parent, name, entry, owners))
             .and_then(|()| fs::utimensat(parent, name, &to_timestamps(entry.mtime), AtFlags::SYMLINK_NOFOLLOW));
         made.map_err(|errno| self.write_or_disk_full_error("create", entry, errno))
     }
 
     fn write_special_file(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
         let owners = self.owners;
-        let parent = self.walk(entry, parents)?;
+        let parent = self.walk_to_parent_directory(entry, parents)?;
         let kind = match entry.kind {
             Kind::CharacterDevice => FileType::CharacterDevice,
             Kind::BlockDevice => FileType::BlockDevice,
@@ -357,22 +357,22 @@ impl Writer {
             tracing::debug!(entry = %display_name(&entry.path), "skipping device node: not permitted");
             return Ok(());
         }
-        made.and_then(|()| chown(parent, name, entry, owners))
+        made.and_then(|()| chown_entry(parent, name, entry, owners))
             .and_then(|()| fs::chmodat(parent, name, mode, AtFlags::empty()))
             .and_then(|()| fs::utimensat(parent, name, &to_timestamps(entry.mtime), AtFlags::SYMLINK_NOFOLLOW))
             .map_err(|errno| self.write_or_disk_full_error("create", entry, errno))
     }
 
     /// Removes what was only there to be linked to, and sets the times of directories.
-    fn finish(mut self) -> Result<u64, UnpackError> {
-        tree::remove(self.tree.root(), AUFS_LINKS).map_err(|errno| UnpackError::Write {
+    fn finalize_directories(mut self) -> Result<u64, UnpackError> {
+        tree::remove_entry_recursively(self.tree.root(), AUFS_LINKS).map_err(|errno| UnpackError::Write {
             operation: "remove",
             entry: display_name(AUFS_LINKS),
             source: errno.into(),
         })?;
         for (path, mtime) in std::mem::take(&mut self.directories) {
             let steps: Vec<&[u8]> = path.split(|byte| *byte == b'/').filter(|step| !step.is_empty()).collect();
-            match self.tree.walk(&steps, false) {
+            match self.tree.walk_to_directory(&steps, false) {
                 Ok(directory) => {
                     fs::futimens(directory, &to_timestamps(mtime)).map_err(|errno| UnpackError::Write {
                         operation: "set the times of",
@@ -409,7 +409,7 @@ fn explain_unmapped_owner(entry: &Entry, errno: Errno) -> io::Error {
 fn create_or_replace<T>(parent: BorrowedFd<'_>, name: &[u8], make: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
     match make() {
         Err(Errno::EXIST) => {
-            tree::remove(parent, name)?;
+            tree::remove_entry_recursively(parent, name)?;
             make()
         }
         made => made,
@@ -423,7 +423,7 @@ fn open_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Errno>
 
 /// Makes or opens a directory, and tells whether it takes the place of a whiteout: then nothing of the
 /// layers below may show through.
-fn make_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<(OwnedFd, bool), Errno> {
+fn create_or_open_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<(OwnedFd, bool), Errno> {
     let make = || fs::mkdirat(parent, name, Mode::from_raw_mode(0o700));
     let mut opaque = false;
     match make() {
@@ -432,7 +432,7 @@ fn make_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<(OwnedFd, bool)
             Ok(directory) => return Ok((directory, false)),
             Err(_) => {
                 opaque = tree::is_whiteout(parent, name);
-                tree::remove(parent, name)?;
+                tree::remove_entry_recursively(parent, name)?;
                 make()?;
             }
         },
@@ -441,12 +441,12 @@ fn make_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<(OwnedFd, bool)
     Ok((open_directory(parent, name)?, opaque))
 }
 
-fn set_opaque(directory: BorrowedFd<'_>, entry: &Entry, attribute: &str) -> Result<(), UnpackError> {
+fn mark_directory_opaque(directory: BorrowedFd<'_>, entry: &Entry, attribute: &str) -> Result<(), UnpackError> {
     fs::fsetxattr(directory, attribute, b"y", XattrFlags::empty())
         .map_err(|errno| write_error("mark as opaque the directory of", entry, errno))
 }
 
-fn chown(parent: BorrowedFd<'_>, name: &[u8], entry: &Entry, owners: Owners) -> Result<(), Errno> {
+fn chown_entry(parent: BorrowedFd<'_>, name: &[u8], entry: &Entry, owners: Owners) -> Result<(), Errno> {
     let (uid, gid) = owners.ids_for(entry);
     fs::chownat(parent, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)
 }

@@ -78,7 +78,7 @@ fn dockers_old_archive_is_loaded_compressed_or_not() {
     for bytes in [archive.clone(), gzip(&archive), zstd::stream::encode_all(archive.as_slice(), 1).unwrap()] {
         let store = store();
         let loaded = read(&store, &bytes).unwrap();
-        let names: Vec<String> = loaded[0].names.iter().map(Reference::familiar).collect();
+        let names: Vec<String> = loaded[0].names.iter().map(Reference::familiar_reference).collect();
         assert_eq!(names, ["team/app:1", "other:2"]);
         let image = store.store.resolve("other:2").unwrap();
         assert_eq!((image.id, image.layers.len(), image.size), (loaded[0].id, 3, 6));
@@ -160,12 +160,12 @@ async fn a_pulled_image_keeps_its_manifest_and_what_is_here_is_not_unpacked_agai
     let (one, other) = (store(), store());
     let reference = registry.reference("app");
     pull(&one.store, &reference, &options(), &NoProgress).await.unwrap();
-    let archive = saved(&one.store, &[&reference.familiar()]);
+    let archive = saved(&one.store, &[&reference.familiar_reference()]);
     assert_eq!(document(&archive, "index.json")["manifests"][0]["digest"], json!(digest));
     let recorder = Recorder::default();
     load(&other.store, archive.as_slice(), None, None, &recorder).unwrap();
     assert!(recorder.events().iter().any(|event| matches!(event, LayerEvent::Loading { current: 1.., .. })));
-    assert_eq!(other.store.resolve(&reference.familiar()).unwrap().manifest, Some(digest));
+    assert_eq!(other.store.resolve(&reference.familiar_reference()).unwrap().manifest, Some(digest));
     let again = Recorder::default();
     load(&other.store, archive.as_slice(), None, None, &again).unwrap();
     assert_eq!(again.events(), []);
@@ -182,8 +182,8 @@ async fn a_layer_that_came_with_another_image_is_saved_as_that_had_it() {
     for tag in ["first", "second"] {
         pull(&store.store, &registry.reference(&format!("app:{tag}")), &options(), &NoProgress).await.unwrap();
     }
-    store.store.remove(&registry.reference("app:first").familiar(), false, &|_| Vec::new()).unwrap();
-    let archive = saved(&store.store, &[&registry.reference("app:second").familiar()]);
+    store.store.remove(&registry.reference("app:first").familiar_reference(), false, &|_| Vec::new()).unwrap();
+    let archive = saved(&store.store, &[&registry.reference("app:second").familiar_reference()]);
     assert_ne!(document(&archive, "index.json")["manifests"][0]["digest"], json!(digest));
     let first = format!("blobs/sha256/{}", Digest::of(&compressed).hex());
     assert_eq!(document(&archive, "manifest.json")[0]["Layers"][0], json!(first));

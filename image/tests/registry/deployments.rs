@@ -36,7 +36,7 @@ fn behind(addresses: &[SocketAddr]) -> PullOptions {
         conf += &format!("[[registry.mirror]]\nlocation='{mirror}'\ninsecure=true\n");
     }
     let mut registries = Registries::default();
-    registries.add("test.conf".as_ref(), &conf).unwrap();
+    registries.add_entries_from_text("test.conf".as_ref(), &conf).unwrap();
     PullOptions { registries, ..options() }
 }
 

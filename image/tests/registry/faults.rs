@@ -23,7 +23,7 @@ async fn refused_with(registry: &Registry, options: &PullOptions) -> String {
 #[tokio::test]
 async fn an_unknown_tag_and_repository_are_named() {
     let registry = Registry::start().await;
-    let name = registry.reference("app").familiar();
+    let name = registry.reference("app").familiar_reference();
     assert_eq!(refused(&registry).await, format!("manifest for {name} not found: manifest unknown: manifest unknown"));
     registry.fault(|_, _| Some(registry_error(StatusCode::NOT_FOUND, "NAME_UNKNOWN", "repository name not known")));
     let name = registry.reference("app").familiar_name();
@@ -156,7 +156,7 @@ async fn a_layer_that_breaks_off_is_taken_up_where_it_broke() {
         let recorder = Recorder::default();
         let options = if silent { hasty() } else { options() };
         pull(&store.store, &registry.reference("app"), &options, &recorder).await.unwrap();
-        let image = store.store.resolve(&registry.reference("app").familiar()).unwrap();
+        let image = store.store.resolve(&registry.reference("app").familiar_reference()).unwrap();
         assert!(std::fs::read(image.layers[0].path.join("file")).unwrap() == content);
         assert!(recorder.events().iter().any(|event| matches!(event, LayerEvent::Retrying { .. })));
         let asked: Vec<Seen> = registry
@@ -310,7 +310,7 @@ async fn manifests_and_configurations_have_limits() {
 #[tokio::test]
 async fn contradictory_manifests_are_refused() {
     let registry = Registry::start().await;
-    let name = registry.reference("app").familiar();
+    let name = registry.reference("app").familiar_reference();
     let on = |digest: &Digest, os: &str, architecture: &str| {
         let platform = json!({"os": os, "architecture": architecture});
         json!({"mediaType": OCI_MANIFEST, "digest": digest, "size": 1, "platform": platform})

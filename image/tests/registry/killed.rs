@@ -54,5 +54,5 @@ async fn a_killed_pull_is_cleaned_up_and_resumed() {
     pull(&store.store, &reference, &options(), &NoProgress).await.unwrap();
     assert_eq!(registry.gets(&Digest::of(&small.1).hex()), 0, "what was complete is not fetched again");
     assert_eq!((store.count("work"), store.count("layers")), (0, 2));
-    assert_eq!(store.store.resolve(&reference.familiar()).unwrap().size, 500_001);
+    assert_eq!(store.store.resolve(&reference.familiar_reference()).unwrap().size, 500_001);
 }

@@ -6,7 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
-use skep_image::{Digest, ImageStore, Neighbour, NoProgress, PullOptions, load, own_images, pin, pull, shared_blob};
+use skep_image::{
+    Digest, ImageStore, Neighbour, NoProgress, PullOptions, list_local_only_images, load, open_blob_for_peer,
+    pin_tag_to_digest, pull,
+};
 
 use crate::support::*;
 
@@ -29,7 +32,7 @@ fn honest(bytes: Vec<u8>) -> Vec<io::Result<Bytes>> {
 
 impl Neighbour for Somebody {
     fn blob(&self, digest: &Digest) -> BoxStream<'static, io::Result<Bytes>> {
-        let Some(mut file) = shared_blob(&self.store, &self.image, digest).unwrap() else {
+        let Some(mut file) = open_blob_for_peer(&self.store, &self.image, digest).unwrap() else {
             return stream::iter([Err(io::ErrorKind::NotFound.into())]).boxed();
         };
         let mut bytes = Vec::new();
@@ -58,13 +61,13 @@ async fn what_a_neighbour_has_no_registry_is_asked_for() {
     let reference = registry.reference("app");
     let image = pull(&first.store, &reference, &options(), &NoProgress).await.unwrap().digest;
     assert!(first.store.is_from_registry(&reference).unwrap());
-    assert!(own_images(&first.store).unwrap().is_empty(), "others ask the registry");
+    assert!(list_local_only_images(&first.store).unwrap().is_empty(), "others ask the registry");
     registry.forget_seen();
     let pinned = reference.with_digest(image);
     let near = somebody(&first, image, Digest::of(&content[1].1), honest);
     let pulled = pull(&second.store, &pinned, &asking(&[near]), &NoProgress).await.unwrap();
     assert_eq!((pulled.digest, registry.seen().len()), (image, 0));
-    assert_eq!(second.store.resolve(&pinned.familiar()).unwrap().size, 300_001);
+    assert_eq!(second.store.resolve(&pinned.familiar_reference()).unwrap().size, 300_001);
 }
 
 #[tokio::test]
@@ -96,30 +99,30 @@ async fn who_lies_stops_or_does_not_stop_costs_one_attempt() {
 async fn an_image_that_no_registry_has_is_had_by_its_digest() {
     let registry = Registry::start().await;
     let reference = registry.reference("app");
-    let archive = docker_archive(&reference.familiar());
+    let archive = docker_archive(&reference.familiar_reference());
     let (first, second) = (store(), store());
-    assert_eq!(pin(&first.store, &reference).unwrap(), None);
+    assert_eq!(pin_tag_to_digest(&first.store, &reference).unwrap(), None);
     load(&first.store, archive.as_slice(), None, None, &NoProgress).unwrap();
     let loaded = first.store.index_version();
-    let own = own_images(&first.store).unwrap();
+    let own = list_local_only_images(&first.store).unwrap();
     assert_eq!(first.store.index_version(), loaded, "only who pins it changes something");
-    let pinned = pin(&first.store, &reference).unwrap().unwrap();
+    let pinned = pin_tag_to_digest(&first.store, &reference).unwrap().unwrap();
     assert_ne!(first.store.index_version(), loaded, "it has another name");
     assert_eq!((own.len(), own[0].tag.with_digest(own[0].digest)), (1, pinned.clone()));
     assert_eq!(own[0].platforms[0].architecture, "amd64");
-    assert_eq!(own_images(&first.store).unwrap(), own, "it is known by the same digest");
+    assert_eq!(list_local_only_images(&first.store).unwrap(), own, "it is known by the same digest");
     assert!(!first.store.is_from_registry(&reference).unwrap(), "it was given that here");
-    assert_eq!(pin(&first.store, &pinned).unwrap(), Some(pinned.clone()), "it stays what it is");
+    assert_eq!(pin_tag_to_digest(&first.store, &pinned).unwrap(), Some(pinned.clone()), "it stays what it is");
     let image = *pinned.digest().unwrap();
-    assert!(shared_blob(&first.store, &image, &Digest::of(b"else")).unwrap().is_none());
+    assert!(open_blob_for_peer(&first.store, &image, &Digest::of(b"else")).unwrap().is_none());
     let near = somebody(&first, image, image, honest);
     pull(&second.store, &pinned, &asking(&[near]), &NoProgress).await.unwrap();
-    assert_eq!(second.store.resolve(&pinned.familiar()).unwrap().id, first.store.list().unwrap()[0].id);
+    assert_eq!(second.store.resolve(&pinned.familiar_reference()).unwrap().id, first.store.list().unwrap()[0].id);
 
     // Loaded there, too, it is the same image by the same digest.
     let third = store();
     load(&third.store, archive.as_slice(), None, None, &NoProgress).unwrap();
-    assert_eq!(pin(&third.store, &pinned).unwrap(), Some(pinned));
+    assert_eq!(pin_tag_to_digest(&third.store, &pinned).unwrap(), Some(pinned));
 }
 
 /// As `docker save` wrote them before version 25: without a manifest.

@@ -73,7 +73,7 @@ async fn only_what_is_signed_is_pulled_also_if_it_is_here() {
     pull(&store.store, &latest, &strict, &NoProgress).await.unwrap();
     assert!(pull(&store.store, &latest, &strict, &NoProgress).await.unwrap().up_to_date);
     assert!(pull(&store.store, &single, &strict, &NoProgress).await.is_err());
-    assert!(store.store.resolve(&single.familiar()).is_err(), "it must not get a name that nobody signed");
+    assert!(store.store.resolve(&single.familiar_reference()).is_err(), "it must not get a name that nobody signed");
     sign(&registry, &image, &single, &key);
     pull(&store.store, &single, &strict, &NoProgress).await.unwrap();
 

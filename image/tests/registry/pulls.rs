@@ -13,8 +13,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use serde_json::json;
 use skep_image::{
-    Credentials, Digest, LayerEvent, LayoutDirectory, LoginOptions, NoProgress, Registries, SavedImage, load, login,
-    logout, manifest_of, pull, resolve_digest, save,
+    Credentials, Digest, LayerEvent, LayoutDirectory, LoginOptions, NoProgress, Registries, SavedImage,
+    export_manifest_summary, load, login, logout, pull, resolve_digest, save,
 };
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -48,9 +48,9 @@ async fn an_image_of_all_compressions_is_pulled_from_an_index() {
     let reference = registry.reference("team/app");
     let pulled = pull(&store.store, &reference, &options(), &recorder).await.unwrap();
     assert_eq!((pulled.digest, pulled.up_to_date), (index, false));
-    let image = store.store.resolve(&reference.familiar()).unwrap();
+    let image = store.store.resolve(&reference.familiar_reference()).unwrap();
     assert_eq!(image.id, pulled.id);
-    assert_eq!(image.repo_digests, [reference.only_digest(index)]);
+    assert_eq!(image.repo_digests, [reference.with_digest_only(index)]);
     assert_eq!(image.config.env, ["A=b"]);
     assert_eq!(fs::read_to_string(image.layers[0].path.join("etc/passwd")).unwrap(), "root");
     assert!(fs::symlink_metadata(image.layers[1].path.join("etc/gone")).unwrap().file_type().is_char_device());
@@ -71,7 +71,7 @@ async fn an_image_of_all_compressions_is_pulled_from_an_index() {
     let platforms: Vec<String> = resolved.platforms.iter().map(ToString::to_string).collect();
     assert_eq!(platforms, ["linux/arm64", "linux/amd64"]);
 
-    store.store.remove(&reference.familiar(), false, &|_| Vec::new()).unwrap();
+    store.store.remove(&reference.familiar_reference(), false, &|_| Vec::new()).unwrap();
     store.assert_untouched();
     assert_eq!(store.count("blobs/sha256"), 0);
 }
@@ -81,12 +81,12 @@ async fn an_image_without_layers_and_one_by_digest_are_pulled() {
     let registry = Registry::start().await;
     let digest = registry.image(&[], &["empty"]);
     let store = store();
-    let reference = registry.reference("app:empty").only_digest(digest);
+    let reference = registry.reference("app:empty").with_digest_only(digest);
     let pulled = pull(&store.store, &reference, &options(), &NoProgress).await.unwrap();
     let image = store.store.image(&pulled.id).unwrap();
     assert!(image.layers.is_empty() && image.references.is_empty());
     assert_eq!(image.repo_digests, std::slice::from_ref(&reference));
-    let manifest = manifest_of(&store.store, &pulled.id).unwrap();
+    let manifest = export_manifest_summary(&store.store, &pulled.id).unwrap();
     assert_eq!((manifest.digest, manifest.media_type.as_str()), (digest, OCI_MANIFEST));
     assert!(manifest.content > manifest.size, "the configuration counts, too");
     assert!(pull(&store.store, &reference, &options(), &NoProgress).await.unwrap().up_to_date);
@@ -127,7 +127,7 @@ async fn an_image_of_sha512_digests_is_pulled_saved_and_loaded() {
         assert_eq!(other.store.image(&pulled.id).unwrap().manifest, Some(pulled.digest));
     }
 
-    store.store.remove(&reference.familiar(), false, &|_| Vec::new()).unwrap();
+    store.store.remove(&reference.familiar_reference(), false, &|_| Vec::new()).unwrap();
     assert_eq!(store.count("blobs/sha512"), 0);
     let wrong = format!("{}/app@sha512:{}", registry.address, "0".repeat(128)).parse().unwrap();
     assert!(pull(&store.store, &wrong, &options(), &NoProgress).await.unwrap_err().is_not_found());
@@ -146,7 +146,7 @@ async fn a_moved_tag_is_followed_and_the_old_image_loses_its_name() {
     let second = pull(&store.store, &reference, &options(), &recorder).await.unwrap();
     assert!(first.id != second.id && !second.up_to_date);
     assert!(recorder.events().contains(&LayerEvent::AlreadyExists));
-    assert_eq!(store.store.resolve(&reference.familiar()).unwrap().id, second.id);
+    assert_eq!(store.store.resolve(&reference.familiar_reference()).unwrap().id, second.id);
     assert!(store.store.image(&first.id).unwrap().references.is_empty());
     assert_eq!(store.store.list().unwrap().len(), 2);
 }
@@ -231,7 +231,7 @@ async fn credentials_for_a_registry_do_not_follow_its_name_elsewhere() {
     registry.fault(|seen, _| seen.authorization.is_none().then(|| challenge("Basic realm=x")));
     let conf = format!("[[registry]]\nprefix='hub.example'\nlocation='{}'\ninsecure=true\n", registry.address);
     let mut registries = Registries::default();
-    registries.add("test.conf".as_ref(), &conf).unwrap();
+    registries.add_entries_from_text("test.conf".as_ref(), &conf).unwrap();
     let user = Credentials::basic("user", "pw");
     let options = skep_image::PullOptions { registries, registry_credentials: Some(user), ..options() };
     let error = pull(&store().store, &"hub.example/app".parse().unwrap(), &options, &NoProgress).await.unwrap_err();
@@ -329,7 +329,7 @@ async fn mirrors_are_asked_first_and_the_place_itself_last() {
         registry.address, empty.address
     );
     let mut registries = Registries::default();
-    registries.add("test.conf".as_ref(), &conf).unwrap();
+    registries.add_entries_from_text("test.conf".as_ref(), &conf).unwrap();
     let user = Credentials::basic("user", "pw");
     let options = skep_image::PullOptions { registries, credentials: Some(user), ..options() };
     empty.fault(|seen, _| seen.authorization.is_none().then(|| challenge("Basic realm=x")));
@@ -347,7 +347,7 @@ async fn mirrors_are_asked_first_and_the_place_itself_last() {
             ),
         ]
     );
-    assert_eq!(store.store.resolve("nginx").unwrap().references[0].familiar(), "nginx:latest");
+    assert_eq!(store.store.resolve("nginx").unwrap().references[0].familiar_reference(), "nginx:latest");
     assert!(empty.seen().iter().all(|seen| seen.authorization.is_none()), "credentials are for the place itself");
     assert_eq!(empty.seen()[0].path, "/v2/library/nginx/manifests/latest");
     assert!(registry.seen().iter().all(|seen| seen.path.starts_with("/v2/hub/library/nginx/")));
@@ -397,7 +397,7 @@ async fn certificates_are_checked_against_the_registrys_own_authority() {
     let with = |insecure: bool| {
         let mut registries = Registries::default();
         let conf = format!("[[registry]]\nlocation='{address}'\ninsecure={insecure}\n");
-        registries.add("test.conf".as_ref(), &conf).unwrap();
+        registries.add_entries_from_text("test.conf".as_ref(), &conf).unwrap();
         skep_image::PullOptions { registries, ..options() }
     };
 
@@ -416,7 +416,9 @@ async fn certificates_are_checked_against_the_registrys_own_authority() {
     // The other way round: TLS to a registry that has none.
     let plain = Registry::start().await;
     let mut registries = Registries::default();
-    registries.add("test.conf".as_ref(), &format!("[[registry]]\nlocation='{}'\n", plain.address)).unwrap();
+    registries
+        .add_entries_from_text("test.conf".as_ref(), &format!("[[registry]]\nlocation='{}'\n", plain.address))
+        .unwrap();
     let options = skep_image::PullOptions { registries, ..options() };
     let error = pull(&store().store, &plain.reference("app"), &options, &NoProgress).await.unwrap_err().to_string();
     assert_eq!(
@@ -456,7 +458,7 @@ async fn our_certificate_is_shown_to_the_registry_and_to_no_other_host() {
         fs::write(directory.join(name), pem).unwrap();
     }
     let mut registries = Registries::default();
-    registries.add("test.conf".as_ref(), &format!("[[registry]]\nlocation='{address}'\n")).unwrap();
+    registries.add_entries_from_text("test.conf".as_ref(), &format!("[[registry]]\nlocation='{address}'\n")).unwrap();
     let mut options = skep_image::PullOptions { registries, ..options() };
     options.settings.certificate_directories = vec![certificates.path().to_owned()];
     pull(&store().store, &registry.reference("team/app"), &options, &NoProgress).await.unwrap();
@@ -523,7 +525,7 @@ async fn a_cancelled_pull_keeps_what_was_complete_and_the_next_fetches_the_rest(
     pull(&store.store, &reference, &options(), &recorder).await.unwrap();
     assert!(recorder.events().contains(&LayerEvent::AlreadyExists));
     assert_eq!(registry.gets(&skep_image::Digest::of(&small.1).hex()), 0);
-    let image = store.store.resolve(&reference.familiar()).unwrap();
+    let image = store.store.resolve(&reference.familiar_reference()).unwrap();
     assert_eq!(fs::read(image.layers[1].path.join("large")).unwrap(), noise(500_000, 3));
     // The threads of the cancelled pull end by themselves, and take their files along.
     while store.count("work") > 0 {
@@ -539,7 +541,7 @@ async fn a_layer_lost_from_disk_is_made_again_from_its_blob() {
     let store = store();
     let reference = registry.reference("app");
     pull(&store.store, &reference, &options(), &NoProgress).await.unwrap();
-    let path = store.store.resolve(&reference.familiar()).unwrap().layers[0].path.clone();
+    let path = store.store.resolve(&reference.familiar_reference()).unwrap().layers[0].path.clone();
     fs::remove_dir_all(path.parent().unwrap()).unwrap();
     registry.forget_seen();
     pull(&store.store, &reference, &options(), &NoProgress).await.unwrap();

@@ -36,14 +36,14 @@ async fn what_was_pulled_is_pushed_as_it_came_and_nothing_twice() {
     let store = store();
     pull(&store.store, &from.reference("app"), &options(), &NoProgress).await.unwrap();
     let target = to.reference("team/app:2");
-    store.store.tag(&from.reference("app").familiar(), &target).unwrap();
+    store.store.tag(&from.reference("app").familiar_reference(), &target).unwrap();
     let recorder = Recorder::default();
     let pushed = push(&store.store, &target, &options(), &recorder).await.unwrap();
     let (media_type, bytes) = to.stored("2").unwrap();
     assert_eq!((pushed.digest, media_type.as_str(), pushed.size), (digest, OCI_MANIFEST, bytes.len() as u64));
     assert_eq!(Some((media_type, bytes)), from.stored("latest"));
     assert_eq!(recorder.events().iter().filter(|event| **event == LayerEvent::Pushed).count(), 2);
-    assert_eq!(store.store.resolve(&target.familiar()).unwrap().repo_digests.len(), 2);
+    assert_eq!(store.store.resolve(&target.familiar_reference()).unwrap().repo_digests.len(), 2);
     assert_eq!(store.count("work"), 0);
 
     to.forget_seen();
@@ -56,7 +56,7 @@ async fn what_was_pulled_is_pushed_as_it_came_and_nothing_twice() {
     to.forget_seen();
     to.fault(|seen, _| missing_in_other(seen));
     let other = to.reference("other");
-    store.store.tag(&target.familiar(), &other).unwrap();
+    store.store.tag(&target.familiar_reference(), &other).unwrap();
     let mounted = Recorder::default();
     push(&store.store, &other, &options(), &mounted).await.unwrap();
     let from_there = LayerEvent::Mounted { from: "team/app".into() };
@@ -71,7 +71,7 @@ async fn what_may_not_be_taken_from_another_repository_is_sent() {
     let (first, other) = (registry.reference("team/app"), registry.reference("other"));
     made_here(&store, &first, b"x");
     push(&store.store, &first, &options(), &NoProgress).await.unwrap();
-    store.store.tag(&first.familiar(), &other).unwrap();
+    store.store.tag(&first.familiar_reference(), &other).unwrap();
     let mounts = || registry.seen().iter().filter(|seen| parameter(seen, "mount").is_some()).count();
     registry.fault(|seen, _| {
         let refused = || registry_error(StatusCode::FORBIDDEN, "DENIED", "requested access is denied");
@@ -156,7 +156,7 @@ async fn what_is_too_much_at_once_is_sent_in_parts() {
     pull(&store.store, &registry.reference("app"), &options(), &NoProgress).await.unwrap();
     let target = Registry::start().await;
     target.fault(|seen, _| (seen.body.len() > MOST).then(|| text(StatusCode::PAYLOAD_TOO_LARGE, "")));
-    store.store.tag(&registry.reference("app").familiar(), &target.reference("app")).unwrap();
+    store.store.tag(&registry.reference("app").familiar_reference(), &target.reference("app")).unwrap();
     let pushed = push(&store.store, &target.reference("app"), &options(), &NoProgress).await.unwrap();
     assert_eq!(pushed.digest, digest);
     assert_eq!(target.seen().iter().filter(|seen| seen.method == "PATCH").count(), 3);

@@ -77,26 +77,28 @@ pub(super) fn handle_query(request: &[u8], zones: &Zones, turn: usize, transport
     }
     // The only version there is (RFC 6891, section 6.1.3).
     if message.edns.as_ref().is_some_and(|edns| edns.version() != 0) {
-        return reply(&message, ResponseCode::BADVERS, Vec::new(), transport);
+        return build_reply(&message, ResponseCode::BADVERS, Vec::new(), transport);
     }
     if message.metadata.op_code != OpCode::Query {
-        return reply(&message, ResponseCode::NotImp, Vec::new(), transport);
+        return build_reply(&message, ResponseCode::NotImp, Vec::new(), transport);
     }
     let [query] = message.queries.as_slice() else {
-        return reply(&message, ResponseCode::FormErr, Vec::new(), transport);
+        return build_reply(&message, ResponseCode::FormErr, Vec::new(), transport);
     };
     if query.query_class() != DNSClass::IN || matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR) {
-        return reply(&message, ResponseCode::Refused, Vec::new(), transport);
+        return build_reply(&message, ResponseCode::Refused, Vec::new(), transport);
     }
     match local_records(query, zones, turn) {
         Some(records) if records.is_empty() && may_have_public_records(query, zones) => {
-            match reply(&message, ResponseCode::NoError, records, transport) {
+            match build_reply(&message, ResponseCode::NoError, records, transport) {
                 Outcome::Reply(own) => Outcome::Forward(message, Some(own)),
                 other => other,
             }
         }
-        Some(records) => reply(&message, ResponseCode::NoError, records, transport),
-        None if is_local_only(query, zones) => reply(&message, ResponseCode::NXDomain, Vec::new(), transport),
+        Some(records) => build_reply(&message, ResponseCode::NoError, records, transport),
+        None if is_local_only_query(query, zones) => {
+            build_reply(&message, ResponseCode::NXDomain, Vec::new(), transport)
+        }
         None => Outcome::Forward(message, None),
     }
 }
@@ -113,10 +115,10 @@ fn may_have_public_records(query: &Query, zones: &Zones) -> bool {
 }
 
 /// Whether only the container networks can have an answer, so that the query is not forwarded.
-fn is_local_only(query: &Query, zones: &Zones) -> bool {
+fn is_local_only_query(query: &Query, zones: &Zones) -> bool {
     let name = query.name().to_ascii();
     let name = name.strip_suffix('.').unwrap_or(&name);
-    if let Some(address) = reverse_address(name) {
+    if let Some(address) = parse_reverse_lookup_name(name) {
         return zones.contains_address(address);
     }
     // Underscored labels hold attributes of the host name after them (RFC 8552).
@@ -124,12 +126,12 @@ fn is_local_only(query: &Query, zones: &Zones) -> bool {
     while let Some((_, rest)) = host.split_once('.').filter(|_| host.starts_with('_')) {
         host = rest;
     }
-    zones.is_local_name(host) || zones.lookup(host).is_some() && !zones.shadows_public_domain(host)
+    zones.is_local_name(host) || zones.lookup_name(host).is_some() && !zones.shadows_public_domain(host)
 }
 
 /// An error response, for when no upstream server could be queried.
 pub(super) fn error_response(request: &Message, code: ResponseCode, transport: Transport) -> Vec<u8> {
-    match reply(request, code, Vec::new(), transport) {
+    match build_reply(request, code, Vec::new(), transport) {
         Outcome::Reply(bytes) => bytes,
         _ => Vec::new(),
     }
@@ -139,25 +141,25 @@ pub(super) fn error_response(request: &Message, code: ResponseCode, transport: T
 fn local_records(query: &Query, zones: &Zones, turn: usize) -> Option<Vec<Record>> {
     let name = query.name().to_ascii();
     let name = name.strip_suffix('.').unwrap_or(&name);
-    if let Some(address) = reverse_address(name) {
-        let target = zones.reverse(address)?;
+    if let Some(address) = parse_reverse_lookup_name(name) {
+        let target = zones.reverse_lookup(address)?;
         let target = Name::from_ascii(&target).ok()?;
         let is_asked = matches!(query.query_type(), RecordType::PTR | RecordType::ANY);
-        return Some(if is_asked { vec![record(query, RData::PTR(PTR(target)))] } else { Vec::new() });
+        return Some(if is_asked { vec![build_record(query, RData::PTR(PTR(target)))] } else { Vec::new() });
     }
-    if let Some((port, host)) = service_port(name)
-        && let Some(answer) = zones.lookup(host)
+    if let Some((port, host)) = parse_srv_name(name)
+        && let Some(answer) = zones.lookup_name(host)
     {
-        let target = |address: &IpAddr| zones.reverse(*address).unwrap_or_else(|| host.to_owned());
+        let target = |address: &IpAddr| zones.reverse_lookup(*address).unwrap_or_else(|| host.to_owned());
         let is_asked = matches!(query.query_type(), RecordType::SRV | RecordType::ANY);
         let mut targets: Vec<String> = answer.addresses.iter().filter(|_| is_asked).map(target).collect();
         // A host with addresses of both families is there once.
         targets.sort();
         targets.dedup();
         let targets = targets.into_iter().filter_map(|target| Name::from_ascii(target).ok());
-        return Some(targets.map(|target| record(query, RData::SRV(SRV::new(0, 1, port, target)))).collect());
+        return Some(targets.map(|target| build_record(query, RData::SRV(SRV::new(0, 1, port, target)))).collect());
     }
-    let answer = zones.lookup(name)?;
+    let answer = zones.lookup_name(name)?;
     let is_asked = |address: &&IpAddr| match query.query_type() {
         RecordType::A => address.is_ipv4(),
         RecordType::AAAA => address.is_ipv6(),
@@ -172,15 +174,15 @@ fn local_records(query: &Query, zones: &Zones, turn: usize) -> Option<Vec<Record
         IpAddr::V4(address) => RData::A(A(address)),
         IpAddr::V6(address) => RData::AAAA(AAAA(address)),
     };
-    Some(addresses.into_iter().map(|address| record(query, data(address))).collect())
+    Some(addresses.into_iter().map(|address| build_record(query, data(address))).collect())
 }
 
-fn record(query: &Query, data: RData) -> Record {
+fn build_record(query: &Query, data: RData) -> Record {
     Record::from_rdata(query.name().clone(), TTL_S, data)
 }
 
 /// Port and name of "_80._tcp.web" (RFC 2782).
-fn service_port(name: &str) -> Option<(u16, &str)> {
+fn parse_srv_name(name: &str) -> Option<(u16, &str)> {
     let (port, rest) = name.strip_prefix('_')?.split_once('.')?;
     let (protocol, host) = rest.split_once('.')?;
     let is_known = ["_tcp", "_udp", "_sctp"].iter().any(|known| protocol.eq_ignore_ascii_case(known));
@@ -191,11 +193,11 @@ fn service_port(name: &str) -> Option<(u16, &str)> {
 fn soa_record(query: &Query) -> Option<Record> {
     let server = Name::from_ascii("skep.").ok()?;
     let period = TTL_S.cast_signed();
-    Some(record(query, RData::SOA(SOA::new(server.clone(), server, 1, period, period, period, TTL_S))))
+    Some(build_record(query, RData::SOA(SOA::new(server.clone(), server, 1, period, period, period, TTL_S))))
 }
 
 /// The address of "4.3.2.1.in-addr.arpa", or of 32 hexadecimal digits and "ip6.arpa" (RFC 3596, section 2.5).
-fn reverse_address(name: &str) -> Option<IpAddr> {
+fn parse_reverse_lookup_name(name: &str) -> Option<IpAddr> {
     let name = name.to_ascii_lowercase();
     if let Some(digits) = name.strip_suffix(".ip6.arpa") {
         let digits: Vec<&str> = digits.rsplit('.').collect();
@@ -210,7 +212,7 @@ fn reverse_address(name: &str) -> Option<IpAddr> {
     Some(Ipv4Addr::new(d, c, b, a).into())
 }
 
-fn reply(request: &Message, code: ResponseCode, records: Vec<Record>, transport: Transport) -> Outcome {
+fn build_reply(request: &Message, code: ResponseCode, records: Vec<Record>, transport: Transport) -> Outcome {
     let mut response = Message::response(request.metadata.id, request.metadata.op_code);
     response.metadata.recursion_desired = request.metadata.recursion_desired;
     response.metadata.recursion_available = true;
@@ -228,19 +230,19 @@ fn reply(request: &Message, code: ResponseCode, records: Vec<Record>, transport:
         response.set_edns(edns);
     }
     let limit = match transport {
-        Transport::Udp => usize::from(payload_limit(request)),
+        Transport::Udp => usize::from(udp_payload_limit(request)),
         Transport::Tcp => usize::from(u16::MAX),
     };
     match response.to_vec() {
         Ok(bytes) if bytes.len() <= limit => Outcome::Reply(bytes),
-        Ok(_) => truncated(response, limit).map_or(Outcome::Drop, Outcome::Reply),
+        Ok(_) => truncate_response(response, limit).map_or(Outcome::Drop, Outcome::Reply),
         Err(_) => Outcome::Drop,
     }
 }
 
 /// Truncates a response to the records that fit. The client retries over TCP (RFC 1035, section 4.2.1; RFC 7766,
 /// section 5), or uses them as they are: some C libraries lack TCP support.
-fn truncated(mut response: Message, limit: usize) -> Option<Vec<u8>> {
+fn truncate_response(mut response: Message, limit: usize) -> Option<Vec<u8>> {
     response.metadata.truncation = true;
     let answers = std::mem::take(&mut response.answers);
     let mut best = response.to_vec().ok()?;
@@ -257,7 +259,7 @@ fn truncated(mut response: Message, limit: usize) -> Option<Vec<u8>> {
 }
 
 /// How long a UDP answer to this client may be.
-pub(super) fn payload_limit(request: &Message) -> u16 {
+pub(super) fn udp_payload_limit(request: &Message) -> u16 {
     request.edns.as_ref().map_or(UDP_PAYLOAD_MIN, |edns| edns.max_payload().clamp(UDP_PAYLOAD_MIN, UDP_PAYLOAD_MAX))
 }
 
@@ -285,16 +287,16 @@ mod tests {
         let mut file = RecordFile::new("app");
         file.subnets = vec!["10.0.0.0/16".parse().unwrap(), "fd00::/64".parse().unwrap()];
         file.has_services = true;
-        file.add("web", Ipv4Addr::new(10, 0, 1, 2));
-        file.add("six", Ipv4Addr::new(10, 0, 1, 3));
-        file.add("six", "fd00::3".parse::<Ipv6Addr>().unwrap());
+        file.add_address("web", Ipv4Addr::new(10, 0, 1, 2));
+        file.add_address("six", Ipv4Addr::new(10, 0, 1, 3));
+        file.add_address("six", "fd00::3".parse::<Ipv6Addr>().unwrap());
         for last in 0..addresses {
-            file.add("tasks.web", Ipv4Addr::new(10, 0, 2, last));
+            file.add_address("tasks.web", Ipv4Addr::new(10, 0, 2, last));
         }
-        file.add_empty("gone");
+        file.add_name_without_address("gone");
         records::store(&path, &file).unwrap();
         let mut zones = Zones::new(vec![path], Default::default());
-        zones.refresh();
+        zones.reload_if_changed();
         (directory, zones)
     }
 
@@ -348,7 +350,7 @@ mod tests {
         let other = directory.path().join("other.json");
         records::store(&other, &RecordFile::new("shop_default")).unwrap();
         let mut zones = Zones::new(vec![directory.path().join("n.json"), other], Default::default());
-        zones.refresh();
+        zones.reload_if_changed();
         let ours = [
             ("tasks.lost.", RecordType::AAAA),
             ("Lost.Shop_Default.", RecordType::A),
@@ -389,11 +391,11 @@ mod tests {
         let mut file = RecordFile::new("app");
         file.has_services = true;
         for name in ["web", "tasks.web", "web.1.k3x", "example.org"] {
-            file.add(name, Ipv4Addr::new(10, 0, 1, 2));
+            file.add_address(name, Ipv4Addr::new(10, 0, 1, 2));
         }
         records::store(&path, &file).unwrap();
         let mut zones = Zones::new(vec![path], [("example.com".to_owned(), "web".to_owned())].into());
-        zones.refresh();
+        zones.reload_if_changed();
         for (name, kind) in
             [("Example.org.", RecordType::MX), ("example.org.", RecordType::TXT), ("example.com.", RecordType::TXT)]
         {

@@ -65,7 +65,7 @@ impl RecordFile {
     }
 
     /// Adds an address to a name, in lower case. More than one address makes the answer shuffled.
-    pub fn add(&mut self, name: &str, address: impl Into<IpAddr>) {
+    pub fn add_address(&mut self, name: &str, address: impl Into<IpAddr>) {
         let address = address.into();
         let answer = self.records.entry(name.to_ascii_lowercase()).or_default();
         if !answer.addresses.contains(&address) {
@@ -75,11 +75,21 @@ impl RecordFile {
         answer.shuffled = answer.addresses.len() > 1;
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `add_address`")]
+    pub fn add(&mut self, name: &str, address: impl Into<IpAddr>) {
+        self.add_address(name, address)
+    }
+
     /// Adds an address to each name. The first is the primary name, the rest are aliases.
-    pub(crate) fn add_names(&mut self, names: impl IntoIterator<Item = impl AsRef<str>>, address: impl Into<IpAddr>) {
+    pub(crate) fn add_name_and_aliases(
+        &mut self,
+        names: impl IntoIterator<Item = impl AsRef<str>>,
+        address: impl Into<IpAddr>,
+    ) {
         let (address, mut own) = (address.into(), None);
         for name in names.into_iter().map(|name| name.as_ref().to_ascii_lowercase()) {
-            self.add(&name, address);
+            self.add_address(&name, address);
             if *own.get_or_insert_with(|| name.clone()) != name {
                 self.records.entry(name).or_default().alias_of.insert(address);
             }
@@ -87,7 +97,7 @@ impl RecordFile {
     }
 
     /// Makes a name known that has no address at the moment.
-    pub(crate) fn add_empty(&mut self, name: &str) {
+    pub(crate) fn add_name_without_address(&mut self, name: &str) {
         self.records.entry(name.to_ascii_lowercase()).or_default();
     }
 
@@ -178,10 +188,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("dns/n.json");
         let mut file = RecordFile::new("app");
-        file.add("Web", Ipv4Addr::new(10, 0, 0, 3));
-        file.add("web", Ipv4Addr::new(10, 0, 0, 2));
-        file.add("one", Ipv4Addr::new(10, 0, 0, 9));
-        file.add_empty("tasks.none");
+        file.add_address("Web", Ipv4Addr::new(10, 0, 0, 3));
+        file.add_address("web", Ipv4Addr::new(10, 0, 0, 2));
+        file.add_address("one", Ipv4Addr::new(10, 0, 0, 9));
+        file.add_name_without_address("tasks.none");
         store(&path, &file).unwrap();
         let read = load(&path).unwrap().unwrap();
         assert_eq!(read, file);

@@ -14,7 +14,12 @@ pub(super) struct RoundRobin(HashMap<(Vec<u8>, Transport), usize>);
 
 impl RoundRobin {
     /// Increments and returns the counter of this question and transport, which starts at `first`.
-    pub(super) fn next(&mut self, request: &[u8], transport: Transport, first: impl FnOnce() -> usize) -> usize {
+    pub(super) fn next_rotation(
+        &mut self,
+        request: &[u8],
+        transport: Transport,
+        first: impl FnOnce() -> usize,
+    ) -> usize {
         if self.0.len() > COUNTERS_MAX {
             self.0.clear();
         }

@@ -28,7 +28,7 @@ impl Stream {
     }
 
     /// Queues a message. One longer than its length field can say is left out.
-    pub(super) fn queue(&mut self, message: &[u8]) {
+    pub(super) fn queue_message(&mut self, message: &[u8]) {
         if let Ok(length) = u16::try_from(message.len()) {
             self.outgoing.extend_from_slice(&length.to_be_bytes());
             self.outgoing.extend_from_slice(message);
@@ -36,7 +36,7 @@ impl Stream {
     }
 
     /// Whether something waits to be sent.
-    pub(super) fn wants_write(&self) -> bool {
+    pub(super) fn has_pending_output(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
@@ -75,7 +75,7 @@ impl Stream {
     }
 
     /// Reads what has come, up to one message: a client that never stops must not fill the memory.
-    pub(super) fn read(&mut self) -> std::io::Result<()> {
+    pub(super) fn read_into_buffer(&mut self) -> std::io::Result<()> {
         let mut buffer = [0; 4096];
         while !self.is_closed && self.incoming.len() < MESSAGE_MAX {
             match self.socket.read(&mut buffer) {
@@ -90,7 +90,7 @@ impl Stream {
     }
 
     /// Whether a whole message has been read and not been taken.
-    pub(super) fn holds_message(&self) -> bool {
+    pub(super) fn has_complete_message(&self) -> bool {
         self.message_length().is_some()
     }
 
@@ -108,8 +108,8 @@ impl Stream {
     }
 
     /// The whole messages that have come; an error when the other side has gone.
-    pub(super) fn receive(&mut self) -> std::io::Result<Vec<Vec<u8>>> {
-        self.read()?;
+    pub(super) fn receive_messages(&mut self) -> std::io::Result<Vec<Vec<u8>>> {
+        self.read_into_buffer()?;
         let messages: Vec<Vec<u8>> = std::iter::from_fn(|| self.take_message()).collect();
         if self.is_closed && messages.is_empty() { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(messages) }
     }

@@ -64,7 +64,12 @@ impl UpstreamHealth {
 
     /// Orders the servers, unresponsive ones last. Otherwise a busy client would wait for a dead server each time and
     /// exhaust the limit of queries in flight.
-    pub(super) fn order_servers(&mut self, servers: Vec<SocketAddr>, request: &[u8], now: Instant) -> Vec<SocketAddr> {
+    pub(super) fn order_servers_by_health(
+        &mut self,
+        servers: Vec<SocketAddr>,
+        request: &[u8],
+        now: Instant,
+    ) -> Vec<SocketAddr> {
         let has_turn = |server: &SocketAddr| match self.0.get_mut(&(*server, answer::question_key(request))) {
             Some((misses, _)) if *misses < MISSES_MAX => true,
             Some((_, trial)) if now < *trial => false,
@@ -108,8 +113,9 @@ mod tests {
         let [own, other] = ["10.0.0.1:53", "10.0.0.2:53"].map(|server| server.parse().unwrap());
         let [lame, known] = [b'a', b'b'].map(|name| [&[0; 12][..], &[1, name, 0, 0, 1, 0, 1]].concat());
         let (mut silence, now) = (UpstreamHealth::default(), Instant::now());
-        let first =
-            |silence: &mut UpstreamHealth, request: &[u8], at| silence.order_servers(vec![own, other], request, at)[0];
+        let first = |silence: &mut UpstreamHealth, request: &[u8], at| {
+            silence.order_servers_by_health(vec![own, other], request, at)[0]
+        };
         for _ in 0..MISSES_MAX {
             assert_eq!(first(&mut silence, &lame, now), own);
             silence.record_timeout(own, &lame, now);

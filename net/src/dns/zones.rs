@@ -28,7 +28,7 @@ struct CachedFile {
 
 impl CachedFile {
     /// Reads what has changed: of a large one, mostly its amendments alone.
-    fn refresh(&mut self) -> Result<()> {
+    fn reload_if_changed(&mut self) -> Result<()> {
         let amended = FileStamp::from_path(&delta_file::delta_path(&self.path));
         let stamp = FileStamp::from_path(&self.path);
         if stamp != self.stamp {
@@ -48,16 +48,16 @@ impl Zones {
     }
 
     /// Reads again the files that have changed. A file that cannot be read keeps its last good content.
-    pub(super) fn refresh(&mut self) {
+    pub(super) fn reload_if_changed(&mut self) {
         for file in &mut self.files {
-            if let Err(error) = file.refresh() {
+            if let Err(error) = file.reload_if_changed() {
                 tracing::warn!(path = %file.path.display(), %error, "cannot read DNS records");
             }
         }
     }
 
     /// Looks up a name without final dot: first as a link alias, then as itself.
-    pub(super) fn lookup(&self, name: &str) -> Option<&Answer> {
+    pub(super) fn lookup_name(&self, name: &str) -> Option<&Answer> {
         let linked = self.links.get(&name.to_ascii_lowercase());
         linked.and_then(|name| self.find_record(name)).or_else(|| self.find_record(name))
     }
@@ -103,7 +103,7 @@ impl Zones {
     }
 
     /// NAME.NETWORK of an address that is the only one of its family that a name has.
-    pub(super) fn reverse(&self, address: IpAddr) -> Option<String> {
+    pub(super) fn reverse_lookup(&self, address: IpAddr) -> Option<String> {
         let is_alone = |answer: &Answer| {
             let mut family = answer.addresses.iter().filter(|other| other.is_ipv4() == address.is_ipv4());
             family.next() == Some(&address) && family.next().is_none()
@@ -141,7 +141,7 @@ mod tests {
             records::store(path, &RecordFile::new(*name)).unwrap();
         }
         let mut zones = Zones::new(paths.to_vec(), BTreeMap::new());
-        zones.refresh();
+        zones.reload_if_changed();
         assert!(zones.is_local_name("db.app_1") && zones.is_local_name("db.app.v2"));
         assert!(!zones.is_local_name("db.com") && !zones.is_local_name("www.example.com"));
     }
@@ -151,48 +151,52 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("n.json");
         let mut zones = Zones::new(vec![path.clone()], BTreeMap::from([("db".to_owned(), "web".to_owned())]));
-        zones.refresh();
-        assert!(zones.lookup("web").is_none());
+        zones.reload_if_changed();
+        assert!(zones.lookup_name("web").is_none());
 
         let mut file = RecordFile::new("app");
-        file.add_names(["web", "a-long-alias", "web"], Ipv4Addr::new(10, 0, 1, 2));
+        file.add_name_and_aliases(["web", "a-long-alias", "web"], Ipv4Addr::new(10, 0, 1, 2));
         records::store(&path, &file).unwrap();
-        zones.refresh();
-        assert_eq!(zones.lookup("WEB").unwrap().addresses, [Ipv4Addr::new(10, 0, 1, 2)]);
-        assert_eq!(zones.lookup("DB"), zones.lookup("web"));
-        assert!(zones.lookup("web.App").is_some());
-        assert!(zones.lookup("web.other").is_none() && zones.lookup("app").is_none() && zones.lookup(".app").is_none());
-        assert_eq!(zones.reverse(Ipv4Addr::new(10, 0, 1, 2).into()).unwrap(), "web.app");
+        zones.reload_if_changed();
+        assert_eq!(zones.lookup_name("WEB").unwrap().addresses, [Ipv4Addr::new(10, 0, 1, 2)]);
+        assert_eq!(zones.lookup_name("DB"), zones.lookup_name("web"));
+        assert!(zones.lookup_name("web.App").is_some());
+        assert!(
+            zones.lookup_name("web.other").is_none()
+                && zones.lookup_name("app").is_none()
+                && zones.lookup_name(".app").is_none()
+        );
+        assert_eq!(zones.reverse_lookup(Ipv4Addr::new(10, 0, 1, 2).into()).unwrap(), "web.app");
 
         std::fs::write(&path, "{ torn").unwrap();
-        zones.refresh();
-        assert!(zones.lookup("web").is_some(), "a broken file must not take the names away");
+        zones.reload_if_changed();
+        assert!(zones.lookup_name("web").is_some(), "a broken file must not take the names away");
         std::fs::remove_file(&path).unwrap();
-        zones.refresh();
-        assert!(zones.lookup("web").is_none());
+        zones.reload_if_changed();
+        assert!(zones.lookup_name("web").is_none());
     }
 
     #[test]
     fn of_many_names_only_those_that_change_are_written_and_read() {
         let directory = tempfile::tempdir().unwrap();
         let (path, mut all) = (directory.path().join("n.json"), RecordFile::new("app"));
-        (0..1000).for_each(|number| all.add(&format!("task{number}"), Ipv4Addr::from(0x0a00_0000 + number)));
-        let mut file = delta_file::DeltaWriter::store(&path, &all).unwrap();
+        (0..1000).for_each(|number| all.add_address(&format!("task{number}"), Ipv4Addr::from(0x0a00_0000 + number)));
+        let mut file = delta_file::DeltaWriter::write_full_file(&path, &all).unwrap();
         let (written, mut zones) = (FileStamp::from_path(&path), Zones::new(vec![path.clone()], BTreeMap::new()));
         let (none, mut one) = (RecordFile::new("app"), RecordFile::new("app"));
-        one.add("new", Ipv4Addr::new(10, 1, 0, 1));
+        one.add_address("new", Ipv4Addr::new(10, 1, 0, 1));
         for (before, after) in [(&none, &one), (&one, &none), (&none, &one)] {
-            zones.refresh();
+            zones.reload_if_changed();
             let changes = all.replace_records(before, after, |_| false);
             file.write_changes(&path, &all, all.records.len(), changes).unwrap();
-            zones.refresh();
-            assert_eq!((zones.lookup("new"), FileStamp::from_path(&path)), (after.get("new"), written));
+            zones.reload_if_changed();
+            assert_eq!((zones.lookup_name("new"), FileStamp::from_path(&path)), (after.get("new"), written));
             assert_eq!(records::load(&path).unwrap().as_ref(), Some(&all));
         }
         // What it says by itself is so again.
         all.replace_records(&one, &none, |_| false);
-        delta_file::DeltaWriter::<String, Answer>::store(&path, &all).unwrap();
-        zones.refresh();
-        assert!(zones.lookup("new").is_none() && zones.lookup("task7").is_some());
+        delta_file::DeltaWriter::<String, Answer>::write_full_file(&path, &all).unwrap();
+        zones.reload_if_changed();
+        assert!(zones.lookup_name("new").is_none() && zones.lookup_name("task7").is_some());
     }
 }

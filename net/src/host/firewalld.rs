@@ -31,7 +31,7 @@ pub(crate) fn trust_bridges(bridges: &[String]) {
         return;
     }
     let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return };
-    let unknown = foreign::unmentioned_links(&socket, TABLE, bridges).unwrap_or_default();
+    let unknown = foreign::links_absent_from_table(&socket, TABLE, bridges).unwrap_or_default();
     if !unknown.is_empty()
         && let Err(failure) = add_to_trusted_zone(&unknown)
     {
@@ -43,7 +43,7 @@ fn add_to_trusted_zone(bridges: &[&str]) -> Result<(), Failure> {
     let mut bus = Bus::connect(DBUS_TIMEOUT)?;
     for bridge in bridges {
         match call_zone_method(&mut bus, "addInterface", bridge) {
-            Err(Failure::Refused { message, .. }) if is_in_a_zone(&message) => {}
+            Err(Failure::Refused { message, .. }) if is_already_in_zone_error(&message) => {}
             outcome => outcome?,
         }
     }
@@ -52,8 +52,9 @@ fn add_to_trusted_zone(bridges: &[&str]) -> Result<(), Failure> {
 
 /// Removes a deleted bridge from the zone, or its rules would pile up until firewalld restarts. Must not be called with
 /// the network lock held.
-pub(crate) fn remove_bridge(bridge: &str) {
-    let tables = NetlinkSocket::open(Protocol::Netfilter).ok().and_then(|socket| foreign::tables(&socket).ok());
+pub(crate) fn remove_bridge_from_zone(bridge: &str) {
+    let tables =
+        NetlinkSocket::open(Protocol::Netfilter).ok().and_then(|socket| foreign::list_table_names(&socket).ok());
     if tables.is_some_and(|tables| tables.iter().any(|table| table == TABLE))
         && let Err(failure) =
             Bus::connect(DBUS_TIMEOUT).and_then(|mut bus| call_zone_method(&mut bus, "removeInterface", bridge))
@@ -71,6 +72,6 @@ fn call_zone_method(bus: &mut Bus, method: &str, bridge: &str) -> Result<(), Fai
 }
 
 /// firewalld's error messages start with an error code.
-fn is_in_a_zone(refusal: &str) -> bool {
+fn is_already_in_zone_error(refusal: &str) -> bool {
     ["ALREADY_ENABLED", "ZONE_ALREADY_SET", "ZONE_CONFLICT"].iter().any(|kind| refusal.starts_with(kind))
 }

@@ -31,15 +31,16 @@ pub(crate) fn forwarding_sysctl(family: Family) -> &'static str {
 
 /// Whether the machine forwards because of us, or would if it began now.
 pub(crate) fn is_enabled_by_skep(paths: &NetPaths, family: Family) -> bool {
-    paths.forwarding(family).exists() || sysctl::read(forwarding_sysctl(family)).is_ok_and(|value| value.trim() == "0")
+    paths.ip_forwarding_marker(family).exists()
+        || sysctl::read(forwarding_sysctl(family)).is_ok_and(|value| value.trim() == "0")
 }
 
 /// Saves the current settings in the marker file. Call before enabling forwarding.
 pub(crate) fn save_settings(paths: &NetPaths, family: Family) -> Result<()> {
-    let marker = paths.forwarding(family);
-    let mut lines = forwarding_links(family);
+    let marker = paths.ip_forwarding_marker(family);
+    let mut lines = enabled_link_forwarding_sysctls(family);
     if lines.contains(&link_forwarding_sysctl(family, "default")) {
-        lines.extend(existing_links_line());
+        lines.extend(format_existing_link_indices());
     }
     fs::write(&marker, lines.join("\n")).map_err(FileError::context("write", marker))?;
     if family == Family::Ipv6 {
@@ -50,10 +51,10 @@ pub(crate) fn save_settings(paths: &NetPaths, family: Family) -> Result<()> {
 
 /// Switches forwarding off, if it is on because of us.
 pub(crate) fn restore_settings(paths: &NetPaths, family: Family) {
-    let marker = paths.forwarding(family);
+    let marker = paths.ip_forwarding_marker(family);
     let Ok(of_owner) = fs::read_to_string(&marker) else { return };
     let present = of_owner.lines().find_map(|line| line.strip_prefix(PRESENT));
-    let of_new = present.map(|present| new_forwarding_links(family, present)).unwrap_or_default();
+    let of_new = present.map(|present| new_links_forwarding_sysctls(family, present)).unwrap_or_default();
     let settings = of_owner.lines().filter(|line| !line.starts_with(PRESENT));
     let ended = switch_forwarding_off(family);
     // A link may have gone since.
@@ -64,25 +65,25 @@ pub(crate) fn restore_settings(paths: &NetPaths, family: Family) {
 }
 
 /// The settings by which single links forward, and those that are yet to come. That of the machine overwrites them.
-fn forwarding_links(family: Family) -> Vec<String> {
+fn enabled_link_forwarding_sysctls(family: Family) -> Vec<String> {
     let links = host_link_names().unwrap_or_default();
     let links = links.iter().map(String::as_str).chain(["default"]);
-    links.map(|link| link_forwarding_sysctl(family, link)).filter(|setting| is_on(setting)).collect()
+    links.map(|link| link_forwarding_sysctl(family, link)).filter(|setting| is_sysctl_enabled(setting)).collect()
 }
 
 /// The line by which later links are known, for a machine on which those would forward without us.
-fn existing_links_line() -> Option<String> {
+fn format_existing_link_indices() -> Option<String> {
     let links = host_link_names().ok()?;
-    let indices = links.iter().filter_map(|link| sys::index_of(link).ok()).map(|index| index.to_string());
+    let indices = links.iter().filter_map(|link| sys::link_index(link).ok()).map(|index| index.to_string());
     Some(format!("{PRESENT}{}", indices.collect::<Vec<_>>().join(" ")))
 }
 
 /// The forwarding sysctls of links created since, except those whose forwarding the administrator has disabled.
-fn new_forwarding_links(family: Family, present: &str) -> Vec<String> {
+fn new_links_forwarding_sysctls(family: Family, present: &str) -> Vec<String> {
     let present: Vec<u32> = present.split(' ').filter_map(|index| index.parse().ok()).collect();
     let links = host_link_names().unwrap_or_default();
-    let new = links.iter().filter(|link| sys::index_of(link).is_ok_and(|index| !present.contains(&index)));
-    new.map(|link| link_forwarding_sysctl(family, link)).filter(|setting| is_on(setting)).collect()
+    let new = links.iter().filter(|link| sys::link_index(link).is_ok_and(|index| !present.contains(&index)));
+    new.map(|link| link_forwarding_sysctl(family, link)).filter(|setting| is_sysctl_enabled(setting)).collect()
 }
 
 fn link_forwarding_sysctl(family: Family, link: &str) -> String {
@@ -90,7 +91,7 @@ fn link_forwarding_sysctl(family: Family, link: &str) -> String {
     format!("net/{part}/conf/{link}/forwarding")
 }
 
-fn is_on(setting: &str) -> bool {
+fn is_sysctl_enabled(setting: &str) -> bool {
     sysctl::read(setting).is_ok_and(|value| value.trim() == "1")
 }
 

@@ -23,14 +23,20 @@ const BRIDGE_NAME_PREFIX: &[u8] = b"skep";
 
 impl Net {
     /// A warning about blocked container traffic that only the administrator can fix. Returned once per boot.
-    pub fn warning(&self) -> Option<String> {
+    pub fn take_legacy_firewall_warning(&self) -> Option<String> {
         let is_said = || {
-            let made = File::create_new(self.paths.warned_marker());
+            let made = File::create_new(self.paths.firewall_warning_marker());
             made.is_err_and(|failure| failure.kind() == io::ErrorKind::AlreadyExists)
         };
         // Rootless containers are in the user's own network namespace.
         let is_news = self.uplink.is_none() && blocks_forwarding() && !is_said();
         is_news.then(|| format!("{PROBLEM}. `{REMEDY}` lets them through"))
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `take_legacy_firewall_warning`")]
+    pub fn warning(&self) -> Option<String> {
+        self.take_legacy_firewall_warning()
     }
 }
 
@@ -39,7 +45,7 @@ pub(crate) fn blocks_forwarding() -> bool {
     // Querying a table that does not exist creates it.
     let tables = fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
     tables.lines().any(|table| table == "filter")
-        && sys::legacy_filter().is_ok_and(|(policies, rules)| has_drop_policy(&rules, policies[FORWARD]))
+        && sys::read_legacy_filter_table().is_ok_and(|(policies, rules)| has_drop_policy(&rules, policies[FORWARD]))
 }
 
 /// Whether the policy at this offset is DROP and no rule mentions skep's bridges.

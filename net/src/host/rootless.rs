@@ -88,10 +88,16 @@ impl HelperProcess {
 }
 
 /// Whether the network that this process is in is not its to change, as the machine's is not an ordinary user's.
-pub fn is_network_closed() -> bool {
+pub fn lacks_network_admin_rights() -> bool {
     // The kernel looks for this name among those of all namespaces, which takes the longer the more containers there are.
     let is_refused = || access("/proc/sys/net/ipv4/ip_forward", AccessFlags::W_OK) == Err(Errno::EACCES);
     (!getuid().is_root() || in_user_namespace()) && is_refused()
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `lacks_network_admin_rights`")]
+pub fn is_network_closed() -> bool {
+    lacks_network_admin_rights()
 }
 
 /// The user's network.
@@ -115,7 +121,7 @@ impl Uplink {
     }
 
     /// Whether anything was made in it.
-    pub(crate) fn exists(&self) -> bool {
+    pub(crate) fn namespace_exists(&self) -> bool {
         netns::exists(&self.namespace)
     }
 
@@ -126,8 +132,8 @@ impl Uplink {
     }
 
     /// Runs something inside.
-    pub(crate) fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
-        if !self.exists() {
+    pub(crate) fn run_in_namespace<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
+        if !self.namespace_exists() {
             let _lock = FileLock::exclusive(&self.lock)?;
             netns::create(&self.namespace)?;
         }
@@ -135,7 +141,7 @@ impl Uplink {
     }
 
     /// Has this process, which has one thread, be in it from here on.
-    pub(crate) fn enter(&self) -> Result<()> {
+    pub(crate) fn enter_namespace(&self) -> Result<()> {
         let failed = |source| Error::Namespace { operation: "enter", path: self.namespace.clone(), source };
         let namespace = File::open(&self.namespace).map_err(failed)?;
         nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))
@@ -145,15 +151,15 @@ impl Uplink {
     ///
     /// # Errors
     /// [`Error::NoUplink`], [`Error::Uplink`].
-    pub(crate) fn ensure_up(&self) -> Result<()> {
+    pub(crate) fn ensure_outbound_connectivity(&self) -> Result<()> {
         let _lock = FileLock::exclusive(&self.lock)?;
-        if self.exists() && self.has_default_route()? {
+        if self.namespace_exists() && self.has_default_route()? {
             return Ok(());
         }
         netns::create(&self.namespace)?;
         let mut failure = Error::NoUplink;
         for program in &HELPERS {
-            match self.start(program) {
+            match self.start_helper(program) {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(error) => failure = error,
@@ -173,7 +179,7 @@ impl Uplink {
     }
 
     /// Starts an uplink helper, if it is installed.
-    fn start(&self, program: &UplinkHelper) -> Result<bool> {
+    fn start_helper(&self, program: &UplinkHelper) -> Result<bool> {
         let log = File::create(&self.log).map_err(FileError::context("create", &self.log))?;
         let mut command = Command::new(program.name);
         command.args(program.before).arg(&self.namespace).args(program.after);
@@ -209,7 +215,9 @@ impl Uplink {
 
     /// The route is the last thing that each program makes.
     fn has_default_route(&self) -> Result<bool> {
-        let routes = netns::outside_async_runtime(|| self.inside(crate::kernel::host_links::host_destinations))??;
+        let routes = netns::outside_async_runtime(|| {
+            self.run_in_namespace(crate::kernel::host_links::host_route_destinations)
+        })??;
         Ok(routes.iter().any(|route| route.prefix_len() == 0))
     }
 }
@@ -228,7 +236,7 @@ mod tests {
 
     #[test]
     fn root_has_the_machines_network_and_a_failed_program_has_the_last_word() {
-        assert!(!is_network_closed());
+        assert!(!lacks_network_admin_rights());
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
         assert_eq!(last_log_line(&log), None);

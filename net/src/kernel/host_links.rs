@@ -27,16 +27,18 @@ pub(crate) fn read_host_routes() -> Result<Vec<HostRoute>> {
     let failed = |source| Error::Observe { what: "routes", place: NetnsId::Host.to_string(), source };
     let socket = RouteSocket::open().map_err(failed)?;
     let links: BTreeMap<u32, KernelLink> =
-        route::links(&socket).map_err(failed)?.into_iter().map(|link| (link.index, link)).collect();
+        route::list_links(&socket).map_err(failed)?.into_iter().map(|link| (link.index, link)).collect();
     let has_neighbours = |link| links.get(&link).is_some_and(|link| link.mac.is_some());
-    let routes = route::routes(&socket, Family::Ipv4).map_err(failed)?.into_iter();
-    let addresses = route::addresses(&socket, Family::Ipv4).map_err(failed)?.into_iter();
+    let routes = route::list_main_table_routes(&socket, Family::Ipv4).map_err(failed)?.into_iter();
+    let addresses = route::list_link_addresses(&socket, Family::Ipv4).map_err(failed)?.into_iter();
     let own = addresses.map(|(link, address)| (link, IpNet::from(address.addr()), true));
     let device = |index| links.get(&index).map(|link| link.name.clone()).unwrap_or_default();
     Ok(routes
         .map(|found| (found.link, found.destination, found.gateway.is_none() && has_neighbours(found.link)))
         .chain(own)
-        .filter_map(|(link, net, is_near)| Some(HostRoute { destination: ipv4(net)?, device: device(link), is_near }))
+        .filter_map(|(link, net, is_near)| {
+            Some(HostRoute { destination: as_ipv4_net(net)?, device: device(link), is_near })
+        })
         .collect())
 }
 
@@ -48,21 +50,21 @@ pub(crate) fn host_link_names() -> io::Result<BTreeSet<String>> {
 }
 
 /// The link of that name in this thread's namespace.
-pub(crate) fn host_link(name: &str) -> Result<Option<KernelLink>> {
+pub(crate) fn find_host_link(name: &str) -> Result<Option<KernelLink>> {
     outside_async_runtime(|| {
         let failed = |source| Error::Observe { what: "links", place: NetnsId::Host.to_string(), source };
         let socket = RouteSocket::open().map_err(failed)?;
-        route::link(&socket, name).map_err(failed)
+        route::get_link_by_name(&socket, name).map_err(failed)
     })
 }
 
-pub(crate) fn ipv4(net: IpNet) -> Option<Ipv4Net> {
+pub(crate) fn as_ipv4_net(net: IpNet) -> Option<Ipv4Net> {
     if let IpNet::V4(net) = net { Some(net) } else { None }
 }
 
 /// Where the IPv4 routes of this thread's namespace lead.
-pub(crate) fn host_destinations() -> Result<Vec<Ipv4Net>> {
+pub(crate) fn host_route_destinations() -> Result<Vec<Ipv4Net>> {
     let failed = |source| Error::Observe { what: "routes", place: NetnsId::Host.to_string(), source };
-    let routes = route::routes(&RouteSocket::open().map_err(failed)?, Family::Ipv4).map_err(failed)?;
-    Ok(routes.into_iter().filter_map(|route| ipv4(route.destination)).map(|route| route.trunc()).collect())
+    let routes = route::list_main_table_routes(&RouteSocket::open().map_err(failed)?, Family::Ipv4).map_err(failed)?;
+    Ok(routes.into_iter().filter_map(|route| as_ipv4_net(route.destination)).map(|route| route.trunc()).collect())
 }

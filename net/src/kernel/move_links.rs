@@ -51,13 +51,13 @@ fn move_link(
     namespace: BorrowedFd<'_>,
 ) -> io::Result<()> {
     let missing = || io::Error::from_raw_os_error(nix::libc::ENODEV);
-    let link = route::link(here, name)?.ok_or_else(missing)?;
+    let link = route::get_link_by_name(here, name)?.ok_or_else(missing)?;
     // The kernel drops the addresses when the link moves.
     let addresses = route::permanent_addresses(here, link.index)?;
-    let taken: Vec<String> = route::links(there)?.into_iter().map(|link| link.name).collect();
+    let taken: Vec<String> = route::list_links(there)?.into_iter().map(|link| link.name).collect();
     let new_name = expand_name_template(new_name, &taken);
     route::move_link(here, link.index, &new_name, namespace)?;
-    let index = route::link(there, &new_name)?.ok_or_else(missing)?.index;
+    let index = route::get_link_by_name(there, &new_name)?.ok_or_else(missing)?.index;
     addresses.into_iter().try_for_each(|address| route::add_address(there, index, address))?;
     route::set_link(there, index, LinkChange { up: Some(true), ..LinkChange::default() })
 }

@@ -43,7 +43,7 @@ pub(crate) fn in_namespace_of_socket<T: Send>(
     socket: impl AsFd,
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
-    let namespace = crate::kernel::sys::namespace_of(socket)?;
+    let namespace = crate::kernel::sys::netns_of_socket(socket)?;
     let enter = move || {
         nix::sched::setns(&namespace, CloneFlags::CLONE_NEWNET)?;
         work()
@@ -71,7 +71,7 @@ pub(crate) fn create(path: &Path) -> Result<bool> {
         return Ok(false);
     }
     // A file without a mount is what a kill between these two lines leaves; it is mounted over.
-    create_file(path).map_err(failed)?;
+    create_namespace_file(path).map_err(failed)?;
     run_and_restore_netns(path, move || {
         nix::sched::unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
         mount(Some(CURRENT_NETNS_PATH), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
@@ -81,8 +81,8 @@ pub(crate) fn create(path: &Path) -> Result<bool> {
 }
 
 /// Bind-mounts an existing namespace at `path`.
-pub(crate) fn bind_mount(path: &Path, namespace: &OwnedFd) -> io::Result<()> {
-    create_file(path)?;
+pub(crate) fn bind_mount_namespace(path: &Path, namespace: &OwnedFd) -> io::Result<()> {
+    create_namespace_file(path)?;
     let opened = format!("/proc/self/fd/{}", namespace.as_raw_fd());
     Ok(mount(Some(opened.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
@@ -93,7 +93,7 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
     while exists(path) {
         umount2(path, MntFlags::MNT_DETACH).map_err(|errno| failed(errno.into()))?;
     }
-    match remove_file(path) {
+    match remove_namespace_file(path) {
         Err(failure) if failure.kind() != io::ErrorKind::NotFound => Err(failed(failure)),
         _ => Ok(()),
     }
@@ -101,11 +101,11 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
 
 /// Creates a namespace's file. Its directory is bind-mounted on itself as long as it has files, so that a process with
 /// a copy of the host's mounts can release all namespaces with one unmount.
-fn create_file(path: &Path) -> io::Result<()> {
+fn create_namespace_file(path: &Path) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(directory)?;
-    let _lock = lock(directory)?;
-    if unmount_empty(directory)? {
+    let _lock = lock_directory(directory)?;
+    if unmount_directory_if_empty(directory)? {
         mount(Some(directory), directory, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
         // First private, or a shared parent mount would get the namespace mounts too; then shared, so that an unmount
         // here propagates to every copy.
@@ -116,22 +116,22 @@ fn create_file(path: &Path) -> io::Result<()> {
     File::options().create(true).truncate(false).write(true).open(path).map(drop)
 }
 
-fn remove_file(path: &Path) -> io::Result<()> {
+fn remove_namespace_file(path: &Path) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("/"));
-    let _lock = lock(directory)?;
+    let _lock = lock_directory(directory)?;
     fs::remove_file(path)?;
-    unmount_empty(directory).map(drop)
+    unmount_directory_if_empty(directory).map(drop)
 }
 
 /// Ends the directory's own mount, also one that a killed command has left, if there is no file; returns whether there is none.
-fn unmount_empty(directory: &Path) -> io::Result<bool> {
+fn unmount_directory_if_empty(directory: &Path) -> io::Result<bool> {
     let is_empty = fs::read_dir(directory)?.next().is_none();
     while is_empty && umount2(directory, MntFlags::MNT_DETACH).is_ok() {}
     Ok(is_empty)
 }
 
 /// Held until the file is dropped.
-fn lock(directory: &Path) -> io::Result<File> {
+fn lock_directory(directory: &Path) -> io::Result<File> {
     let file = File::open(directory)?;
     file.lock()?;
     Ok(file)

@@ -33,7 +33,7 @@ pub(crate) struct ProbeReplies {
 ///
 /// # Errors
 /// No socket can be had.
-pub(crate) fn probe(targets: &[Ipv4Addr], mtu: u32) -> io::Result<BTreeMap<Ipv4Addr, ProbeReplies>> {
+pub(crate) fn ping_targets(targets: &[Ipv4Addr], mtu: u32) -> io::Result<BTreeMap<Ipv4Addr, ProbeReplies>> {
     // The standard library's socket sends and receives on any that speaks in datagrams.
     let socket = UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?);
     set_dont_fragment(&socket)?;
@@ -64,7 +64,7 @@ const DISCARD: u16 = 9;
 /// # Errors
 /// No socket can be had.
 pub(crate) fn is_udp_corrupted(targets: &[Ipv4Addr]) -> io::Result<Option<bool>> {
-    let there = probe(targets, 0)?;
+    let there = ping_targets(targets, 0)?;
     let mut asked = Vec::new();
     for target in there.keys() {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
@@ -116,7 +116,7 @@ fn echo_request(identity: u16, sequence: u16, length: usize) -> Vec<u8> {
     octets[0] = ECHO;
     octets[4..6].copy_from_slice(&identity.to_be_bytes());
     octets[6..8].copy_from_slice(&sequence.to_be_bytes());
-    let sum = checksum(&octets);
+    let sum = internet_checksum(&octets);
     octets[2..4].copy_from_slice(&sum.to_be_bytes());
     octets
 }
@@ -130,7 +130,7 @@ fn parse_echo_reply(packet: &[u8], identity: u16) -> Option<u16> {
 }
 
 /// The Internet's checksum (RFC 1071).
-fn checksum(octets: &[u8]) -> u16 {
+fn internet_checksum(octets: &[u8]) -> u16 {
     let words = octets.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0)));
     let sum: u32 = words.sum();
     let folded = (sum & 0xffff) + (sum >> 16);
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn a_question_is_whole_and_its_answer_is_known() {
         let mut asked = echo_request(0x1234, LARGE, 5);
-        assert_eq!(checksum(&asked), 0, "with its checksum, everything adds up to nothing");
+        assert_eq!(internet_checksum(&asked), 0, "with its checksum, everything adds up to nothing");
         asked[0] = ECHO_REPLY;
         let packet = [&[0x45][..], &[0; 19], &asked].concat();
         assert_eq!(parse_echo_reply(&packet, 0x1234), Some(LARGE));
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn who_is_there_answers() {
         let (here, nowhere) = (Ipv4Addr::LOCALHOST, Ipv4Addr::BROADCAST);
-        let heard = probe(&[here, nowhere], 1500).unwrap();
+        let heard = ping_targets(&[here, nowhere], 1500).unwrap();
         assert_eq!(heard.get(&here), Some(&ProbeReplies { small: true, large: true }));
         assert_eq!(heard.get(&nowhere), None);
         assert_eq!((is_udp_corrupted(&[here]).unwrap(), is_udp_corrupted(&[]).unwrap()), (Some(false), None));

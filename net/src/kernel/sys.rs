@@ -24,21 +24,21 @@ pub(crate) fn detach_session(command: &mut Command) {
 
 /// Enables error messages for rejected netlink requests (NETLINK_EXT_ACK).
 pub(crate) fn enable_extended_acknowledgements(socket: &OwnedFd) -> io::Result<()> {
-    set_option(socket, nix::libc::SOL_NETLINK, nix::libc::NETLINK_EXT_ACK, 1)
+    set_socket_option(socket, nix::libc::SOL_NETLINK, nix::libc::NETLINK_EXT_ACK, 1)
 }
 
 /// Subscribes a netlink socket to its groups in all namespaces that have an NSID in its own, and has that NSID
 /// reported.
 pub(crate) fn listen_all_namespaces(socket: &OwnedFd) -> io::Result<()> {
-    set_option(socket, nix::libc::SOL_NETLINK, nix::libc::NETLINK_LISTEN_ALL_NSID, 1)
+    set_socket_option(socket, nix::libc::SOL_NETLINK, nix::libc::NETLINK_LISTEN_ALL_NSID, 1)
 }
 
 /// Sets Don't Fragment on a socket's IPv4 packets: those that exceed the path MTU do not arrive.
 pub(crate) fn set_dont_fragment(socket: impl AsFd) -> io::Result<()> {
-    set_option(socket, nix::libc::IPPROTO_IP, nix::libc::IP_MTU_DISCOVER, nix::libc::IP_PMTUDISC_DO)
+    set_socket_option(socket, nix::libc::IPPROTO_IP, nix::libc::IP_MTU_DISCOVER, nix::libc::IP_PMTUDISC_DO)
 }
 
-fn set_option(
+fn set_socket_option(
     socket: impl AsFd,
     level: nix::libc::c_int,
     option: nix::libc::c_int,
@@ -62,7 +62,7 @@ fn set_option(
 const SIOCGSKNS: nix::libc::Ioctl = 0x894c;
 
 /// The network namespace that a socket is in (from Linux 4.10 on).
-pub(crate) fn namespace_of(socket: impl AsFd) -> io::Result<OwnedFd> {
+pub(crate) fn netns_of_socket(socket: impl AsFd) -> io::Result<OwnedFd> {
     // SAFETY: the descriptor is open for the length of the call, which takes no argument.
     let namespace = unsafe { nix::libc::ioctl(socket.as_fd().as_raw_fd(), SIOCGSKNS) };
     if namespace < 0 {
@@ -80,7 +80,7 @@ const INFO_LENGTH: usize = 84;
 const ENTRIES_LENGTH: usize = 40;
 
 /// The filter table of iptables-legacy in this thread's namespace: at which of its octets the policy of each hook is, and itself.
-pub(crate) fn legacy_filter() -> io::Result<([u32; 5], Vec<u8>)> {
+pub(crate) fn read_legacy_filter_table() -> io::Result<([u32; 5], Vec<u8>)> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     let ask = |option, answer: &mut [u8]| {
         answer[..6].copy_from_slice(b"filter");
@@ -109,18 +109,18 @@ const SIOCGIFMTU: nix::libc::Ioctl = 0x8921;
 const SIOCGIFINDEX: nix::libc::Ioctl = 0x8933;
 
 /// MTU of a link of this thread's namespace, in octets.
-pub(crate) fn mtu_of(link: &str) -> io::Result<u32> {
+pub(crate) fn link_mtu(link: &str) -> io::Result<u32> {
     interface_ioctl(&UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, link, SIOCGIFMTU).map(u32::from_ne_bytes)
 }
 
 /// Index of a link of this thread's namespace.
-pub(crate) fn index_of(link: &str) -> io::Result<u32> {
+pub(crate) fn link_index(link: &str) -> io::Result<u32> {
     interface_ioctl(&UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, link, SIOCGIFINDEX).map(u32::from_ne_bytes)
 }
 
 /// Whether a link of a socket's namespace exists and is up. Unlike netlink, this does not block while links are being
 /// changed.
-pub(crate) fn is_up(socket: &UdpSocket, link: &str) -> bool {
+pub(crate) fn is_link_up(socket: &UdpSocket, link: &str) -> bool {
     let flags =
         interface_ioctl(socket, link, SIOCGIFFLAGS).map(|[first, second, ..]| u16::from_ne_bytes([first, second]));
     flags.is_ok_and(|flags| i32::from(flags) & nix::libc::IFF_UP != 0)

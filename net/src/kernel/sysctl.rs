@@ -4,8 +4,8 @@
 //! walked to below /proc/sys/net without following anything. Which namespace's settings they are is decided by the
 //! thread that asks.
 
-use crate::model::sysctl_name::components;
-use crate::model::sysctl_name::path;
+use crate::model::sysctl_name::sysctl_name_to_path;
+use crate::model::sysctl_name::validated_path_components;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -21,8 +21,8 @@ use nix::sys::stat::Mode;
 const LINK: &str = "IFNAME";
 
 /// The same for a setting of a link, in whose name there may be what is in no setting's.
-pub(crate) fn path_of_link(name: &str, link: &str) -> Option<String> {
-    Some(path(name)?.replace(LINK, link))
+pub(crate) fn link_sysctl_path(name: &str, link: &str) -> Option<String> {
+    Some(sysctl_name_to_path(name)?.replace(LINK, link))
 }
 
 /// Whether this kernel has IPv6.
@@ -51,19 +51,19 @@ impl Settings {
     /// What a setting is.
     pub(crate) fn read(&self, path: &str) -> io::Result<String> {
         let mut text = String::new();
-        File::from(self.open(path, OFlag::O_RDONLY)?).read_to_string(&mut text)?;
+        File::from(self.open_sysctl_file(path, OFlag::O_RDONLY)?).read_to_string(&mut text)?;
         Ok(text)
     }
 
     /// Changes a setting.
     pub(crate) fn write(&self, path: &str, value: &str) -> io::Result<()> {
-        File::from(self.open(path, OFlag::O_WRONLY)?).write_all(value.as_bytes())
+        File::from(self.open_sysctl_file(path, OFlag::O_WRONLY)?).write_all(value.as_bytes())
     }
 
     /// Not by openat2(2) and RESOLVE_BENEATH, which are not there before Linux 5.6.
-    fn open(&self, path: &str, access: OFlag) -> io::Result<OwnedFd> {
+    fn open_sysctl_file(&self, path: &str, access: OFlag) -> io::Result<OwnedFd> {
         let directory = SAFE_OPEN_FLAGS | OFlag::O_DIRECTORY | OFlag::O_PATH;
-        let components = components(path)?;
+        let components = validated_path_components(path)?;
         let [part, directories @ .., file] = &components[..] else { return Err(io::ErrorKind::InvalidInput.into()) };
         let mut parts = self.parts.borrow_mut();
         let found = match parts.entry((*part).to_owned()) {
@@ -97,13 +97,13 @@ mod tests {
             ("net.ipv4.conf.a/..b.forwarding", "net/ipv4/conf/a.//b/forwarding"),
         ] {
             let fits = !expected.contains("//");
-            assert_eq!(path(name).as_deref(), fits.then_some(expected), "{name}");
+            assert_eq!(sysctl_name_to_path(name).as_deref(), fits.then_some(expected), "{name}");
         }
     }
 
     #[test]
     fn links_have_settings_whatever_they_are_called() {
-        let path = path_of_link("net.ipv4.conf.IFNAME.forwarding", "lan+1.7");
+        let path = link_sysctl_path("net.ipv4.conf.IFNAME.forwarding", "lan+1.7");
         assert_eq!(path.as_deref(), Some("net/ipv4/conf/lan+1.7/forwarding"));
     }
 
@@ -125,7 +125,7 @@ mod tests {
             "net.ipv4.ip forward",
             "net.ipv4.a\0",
         ] {
-            assert_eq!(path(name), None, "{name:?}");
+            assert_eq!(sysctl_name_to_path(name), None, "{name:?}");
         }
     }
 

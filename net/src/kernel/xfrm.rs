@@ -58,99 +58,107 @@ const AT_TEMPLATE_REQUEST_ID: usize = 44;
 struct StructWriter(Vec<u8>);
 
 impl StructWriter {
-    fn put(&mut self, octets: &[u8]) -> &mut Self {
+    fn put_bytes(&mut self, octets: &[u8]) -> &mut Self {
         self.0.extend_from_slice(octets);
         self
     }
 
-    fn zeros(&mut self, count: usize) -> &mut Self {
+    fn put_zeros(&mut self, count: usize) -> &mut Self {
         self.0.resize(self.0.len() + count, 0);
         self
     }
 
     /// `xfrm_address_t`.
-    fn address(&mut self, address: Ipv4Addr) -> &mut Self {
-        self.put(&address.octets()).zeros(12)
+    fn put_address(&mut self, address: Ipv4Addr) -> &mut Self {
+        self.put_bytes(&address.octets()).put_zeros(12)
     }
 
     /// `struct xfrm_selector`: from one address to another, over UDP to a port. Unspecified addresses stand for any.
-    fn selector(&mut self, course: IpsecSelector) -> &mut Self {
+    fn put_selector(&mut self, course: IpsecSelector) -> &mut Self {
         let length = |address: Ipv4Addr| if address.is_unspecified() { 0 } else { 32 };
         let IpsecSelector { from, to, port } = course;
         let port_mask: u16 = if port == 0 { 0 } else { u16::MAX };
-        self.address(to).address(from);
-        self.put(&port.to_be_bytes()).put(&port_mask.to_be_bytes()).zeros(4);
-        self.put(&IPV4.to_ne_bytes()).put(&[length(to), length(from), if port == 0 { 0 } else { UDP }]).zeros(3 + 8)
+        self.put_address(to).put_address(from);
+        self.put_bytes(&port.to_be_bytes()).put_bytes(&port_mask.to_be_bytes()).put_zeros(4);
+        self.put_bytes(&IPV4.to_ne_bytes())
+            .put_bytes(&[length(to), length(from), if port == 0 { 0 } else { UDP }])
+            .put_zeros(3 + 8)
     }
 
     /// `struct xfrm_id`.
-    fn id(&mut self, way: SaId) -> &mut Self {
-        self.address(way.to).put(&way.spi.to_be_bytes()).put(&[ESP]).zeros(3)
+    fn put_association_id(&mut self, way: SaId) -> &mut Self {
+        self.put_address(way.to).put_bytes(&way.spi.to_be_bytes()).put_bytes(&[ESP]).put_zeros(3)
     }
 
     /// `struct xfrm_lifetime_cfg` without an end, and `struct xfrm_lifetime_cur`.
-    fn lifetimes(&mut self) -> &mut Self {
-        self.put(&[0xff; 32]).zeros(32 + 32)
+    fn put_unlimited_lifetimes(&mut self) -> &mut Self {
+        self.put_bytes(&[0xff; 32]).put_zeros(32 + 32)
     }
 }
 
 fn add_mark_attribute(request: &mut Message) {
-    request.bytes(XFRMA_MARK, &[MARK.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat());
+    request.put_bytes(XFRMA_MARK, &[MARK.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat());
 }
 
 /// Adds a security association that encrypts or decrypts packets in one direction.
 pub(crate) fn add_association(socket: &NetlinkSocket, way: SaId, seal: &Seal) -> io::Result<()> {
     let mut info = StructWriter::default();
-    info.selector(IpsecSelector { from: way.from, to: way.to, port: 0 }).id(way).address(way.from).lifetimes();
+    info.put_selector(IpsecSelector { from: way.from, to: way.to, port: 0 })
+        .put_association_id(way)
+        .put_address(way.from)
+        .put_unlimited_lifetimes();
     // Statistics and sequence number; then who asks, the family, and transport mode without a window or flags.
-    info.zeros(16).put(&REQUEST_ID.to_ne_bytes()).put(&IPV4.to_ne_bytes()).zeros(ASSOCIATION - 214);
+    info.put_zeros(16).put_bytes(&REQUEST_ID.to_ne_bytes()).put_bytes(&IPV4.to_ne_bytes()).put_zeros(ASSOCIATION - 214);
     let mut request = Message::new(XFRM_MSG_NEWSA, NLM_F_CREATE, &info.0);
     let mut algorithm = ALGORITHM.as_bytes().to_vec();
     algorithm.resize(NAME_LENGTH, 0);
     let bits = u32::try_from(seal.0.len() * 8).unwrap_or(0);
     algorithm.extend([bits.to_ne_bytes(), TAG_BITS.to_ne_bytes()].concat());
     algorithm.extend(seal.0);
-    request.bytes(XFRMA_ALG_AEAD, &algorithm);
-    socket.request(request)
+    request.put_bytes(XFRMA_ALG_AEAD, &algorithm);
+    socket.request_with_ack(request)
 }
 
 /// Removes one.
 pub(crate) fn remove_association(socket: &NetlinkSocket, way: SaId) -> io::Result<()> {
     // `struct xfrm_usersa_id`.
     let mut id = StructWriter::default();
-    id.address(way.to).put(&way.spi.to_be_bytes()).put(&IPV4.to_ne_bytes()).put(&[ESP, 0]);
-    socket.request(Message::new(XFRM_MSG_DELSA, 0, &id.0))
+    id.put_address(way.to).put_bytes(&way.spi.to_be_bytes()).put_bytes(&IPV4.to_ne_bytes()).put_bytes(&[ESP, 0]);
+    socket.request_with_ack(Message::new(XFRM_MSG_DELSA, 0, &id.0))
 }
 
 /// Sets the policy that encrypts marked packets of the course with an association; without one, they are blocked.
 pub(crate) fn set_policy(socket: &NetlinkSocket, course: IpsecSelector, spi: Option<u32>) -> io::Result<()> {
     let (action, priority): (u8, u32) = if spi.is_some() { (0, 1) } else { (XFRM_POLICY_BLOCK, 2) };
     let mut info = StructWriter::default();
-    info.selector(course).lifetimes().put(&priority.to_ne_bytes()).zeros(4);
-    info.put(&[XFRM_POLICY_OUT, action]).zeros(POLICY - 162);
+    info.put_selector(course).put_unlimited_lifetimes().put_bytes(&priority.to_ne_bytes()).put_zeros(4);
+    info.put_bytes(&[XFRM_POLICY_OUT, action]).put_zeros(POLICY - 162);
     let mut request = Message::new(XFRM_MSG_UPDPOLICY, NLM_F_CREATE, &info.0);
     if let Some(spi) = spi {
         let mut template = StructWriter::default();
-        template.id(SaId { from: course.from, to: course.to, spi }).put(&IPV4.to_ne_bytes()).zeros(2);
-        template.address(course.from).put(&REQUEST_ID.to_ne_bytes()).zeros(4).put(&[0xff; 12]);
-        request.bytes(XFRMA_TMPL, &template.0);
+        template
+            .put_association_id(SaId { from: course.from, to: course.to, spi })
+            .put_bytes(&IPV4.to_ne_bytes())
+            .put_zeros(2);
+        template.put_address(course.from).put_bytes(&REQUEST_ID.to_ne_bytes()).put_zeros(4).put_bytes(&[0xff; 12]);
+        request.put_bytes(XFRMA_TMPL, &template.0);
     }
     add_mark_attribute(&mut request);
-    socket.request(request)
+    socket.request_with_ack(request)
 }
 
 /// Removes the rule for a course.
 pub(crate) fn remove_policy(socket: &NetlinkSocket, course: IpsecSelector) -> io::Result<()> {
     let mut id = StructWriter::default();
-    id.selector(course).zeros(4).put(&[XFRM_POLICY_OUT]).zeros(3);
+    id.put_selector(course).put_zeros(4).put_bytes(&[XFRM_POLICY_OUT]).put_zeros(3);
     let mut request = Message::new(XFRM_MSG_DELPOLICY, 0, &id.0);
     add_mark_attribute(&mut request);
-    socket.request(request)
+    socket.request_with_ack(request)
 }
 
 /// All that is ours in the socket's namespace.
-pub(crate) fn list(socket: &NetlinkSocket) -> io::Result<IpsecState> {
-    let dump = |kind| socket.dump(Message::new(kind, 0, &[]));
+pub(crate) fn read_ipsec_state(socket: &NetlinkSocket) -> io::Result<IpsecState> {
+    let dump = |kind| socket.dump_all(Message::new(kind, 0, &[]));
     let associations = dump(XFRM_MSG_GETSA)?.iter().filter_map(|answer| parse_association(answer)).collect();
     let policies = dump(XFRM_MSG_GETPOLICY)?.iter().filter_map(|answer| parse_policy(answer)).collect();
     Ok(IpsecState { complete: true, associations, policies })
@@ -167,15 +175,15 @@ fn parse_association(answer: &[u8]) -> Option<(SaId, Seal)> {
         to: four_bytes_at(answer, 56)?.into(),
         spi: u32::from_be_bytes(four_bytes_at(answer, AT_SPI)?),
     };
-    let algorithm = Attributes::after(answer, ASSOCIATION).get(XFRMA_ALG_AEAD)?.payload;
+    let algorithm = Attributes::after_header(answer, ASSOCIATION).get(XFRMA_ALG_AEAD)?.payload;
     let key = algorithm.get(AEAD_HEADER..)?.try_into().ok();
     // A caller without permission to read the key gets zeros.
     is_ours.then_some((way, Seal(key.unwrap_or_default())))
 }
 
 fn parse_policy(answer: &[u8]) -> Option<(IpsecSelector, Option<u32>)> {
-    let attributes = Attributes::after(answer, POLICY);
-    let marked = attributes.get(XFRMA_MARK).and_then(|mark| mark.u32()) == Some(MARK);
+    let attributes = Attributes::after_header(answer, POLICY);
+    let marked = attributes.get(XFRMA_MARK).and_then(|mark| mark.u32_attribute()) == Some(MARK);
     let out = answer.get(AT_DIRECTION) == Some(&XFRM_POLICY_OUT);
     let course = IpsecSelector {
         from: four_bytes_at(answer, 16)?.into(),
@@ -208,7 +216,11 @@ pub(crate) fn probe_support(socket: &NetlinkSocket) -> io::Result<()> {
 
 /// Reconciles the kernel's associations and policies with `wanted`. New keys are installed before packets are encrypted
 /// with them.
-pub(crate) fn reconcile(socket: &NetlinkSocket, before: &IpsecState, wanted: &IpsecState) -> io::Result<()> {
+pub(crate) fn reconcile_ipsec_state(
+    socket: &NetlinkSocket,
+    before: &IpsecState,
+    wanted: &IpsecState,
+) -> io::Result<()> {
     let (replaced, unused) = outdated_associations(before, wanted);
     for way in replaced {
         remove_association(socket, way)?;
@@ -243,17 +255,22 @@ fn outdated_associations(before: &IpsecState, wanted: &IpsecState) -> (Vec<SaId>
 
 /// The desired IPsec state for a node's keys: its associations with peers, and its policies. Peers know the node as
 /// `own`; locally its packets have the address `local`.
-pub(crate) fn desired_state(own: Ipv4Addr, local: Ipv4Addr, port: u16, peers: Option<&[EncryptedPeer]>) -> IpsecState {
+pub(crate) fn desired_ipsec_state(
+    own: Ipv4Addr,
+    local: Ipv4Addr,
+    port: u16,
+    peers: Option<&[EncryptedPeer]>,
+) -> IpsecState {
     // What has to be sealed and cannot be stays here.
     let any = IpsecSelector { from: Ipv4Addr::UNSPECIFIED, to: Ipv4Addr::UNSPECIFIED, port };
     let mut sealing =
         IpsecState { complete: peers.is_some(), associations: BTreeMap::new(), policies: [(any, None)].into() };
     for peer in peers.unwrap_or_default() {
-        let out = SaId { from: local, to: peer.node, spi: spi(own, peer.outgoing.number) };
+        let out = SaId { from: local, to: peer.node, spi: security_parameter_index(own, peer.outgoing.number) };
         sealing.associations.insert(out, peer.outgoing.seal);
         sealing.policies.insert(IpsecSelector { from: local, to: peer.node, port }, Some(out.spi));
         for key in &peer.incoming {
-            let way = SaId { from: peer.node, to: local, spi: spi(peer.node, key.number) };
+            let way = SaId { from: peer.node, to: local, spi: security_parameter_index(peer.node, key.number) };
             sealing.associations.insert(way, key.seal);
         }
     }
@@ -261,7 +278,7 @@ pub(crate) fn desired_state(own: Ipv4Addr, local: Ipv4Addr, port: u16, peers: Op
 }
 
 /// Security parameter index (RFC 4303, section 2.1): identifies the sender and which of the last eight keys it uses.
-fn spi(from: Ipv4Addr, number: u32) -> u32 {
+fn security_parameter_index(from: Ipv4Addr, number: u32) -> u32 {
     0x8000_0000 | (number & 7) << 28 | u32::from(from) & 0x0fff_ffff
 }
 
@@ -276,17 +293,17 @@ mod tests {
         let [own, inner, node] = [1, 2, 3].map(|host| Ipv4Addr::new(192, 0, 2, host));
         let key = NumberedEspKey { number: 1, seal: Seal::default() };
         let peers = [EncryptedPeer { node, outgoing: key, incoming: vec![key] }];
-        let [before, wanted] = [own, inner].map(|local| desired_state(own, local, 4789, Some(peers.as_slice())));
+        let [before, wanted] = [own, inner].map(|local| desired_ipsec_state(own, local, 4789, Some(peers.as_slice())));
         let (replaced, unused) = outdated_associations(&before, &wanted);
-        assert_eq!(replaced, [SaId { from: own, to: node, spi: spi(own, 1) }]);
-        assert_eq!(unused, [SaId { from: node, to: own, spi: spi(node, 1) }]);
+        assert_eq!(replaced, [SaId { from: own, to: node, spi: security_parameter_index(own, 1) }]);
+        assert_eq!(unused, [SaId { from: node, to: own, spi: security_parameter_index(node, 1) }]);
     }
 
     #[test]
     fn hostile_keys_and_rules_are_read_or_passed_over() {
         let (mut answer, mut attributes) = (vec![0; ASSOCIATION], Message::new(0, 0, &[]));
         answer[AT_REQUEST_ID..AT_REQUEST_ID + 4].copy_from_slice(&REQUEST_ID.to_ne_bytes());
-        attributes.bytes(XFRMA_ALG_AEAD, &[7; AEAD_HEADER + 20]);
+        attributes.put_bytes(XFRMA_ALG_AEAD, &[7; AEAD_HEADER + 20]);
         answer.extend(attributes.finish(1).split_off(HEADER_LENGTH));
         assert!(parse_association(&answer).is_some_and(|(_, seal)| seal == Seal([7; 20])));
         skep_test_support::fuzz_bytes::each(&[answer, vec![0; POLICY + 64]], |answer| {

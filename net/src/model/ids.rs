@@ -25,7 +25,7 @@ macro_rules! id_type {
             /// [`Error::InvalidName`] unless it matches `[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}`.
             pub fn new(id: impl Into<String>) -> Result<Self> {
                 let id = id.into();
-                if is_name(&id) { Ok(Self(id.into())) } else { Err(Error::InvalidName { kind: $kind, value: id }) }
+                if is_valid_name(&id) { Ok(Self(id.into())) } else { Err(Error::InvalidName { kind: $kind, value: id }) }
             }
 
             /// The id as text.
@@ -82,7 +82,7 @@ id_type!(
 const NAME_LENGTH_MAX: usize = 128;
 
 /// Whether `text` may be used as a name or id.
-pub(crate) fn is_name(text: &str) -> bool {
+pub(crate) fn is_valid_name(text: &str) -> bool {
     text.len() <= NAME_LENGTH_MAX && names::is_restricted(text)
 }
 

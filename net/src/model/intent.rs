@@ -165,8 +165,11 @@ impl SandboxIntent {
             return invalid(format!("invalid interface name {name:?}"));
         }
         let of_links = self.endpoints.iter().flat_map(|endpoint| endpoint.sysctls.keys());
-        if let Some(name) =
-            self.sysctls.keys().chain(of_links).find(|name| crate::model::sysctl_name::path(name).is_none())
+        if let Some(name) = self
+            .sysctls
+            .keys()
+            .chain(of_links)
+            .find(|name| crate::model::sysctl_name::sysctl_name_to_path(name).is_none())
         {
             return invalid(format!("sysctl {name:?} is not one of a network namespace (net.…)"));
         }
@@ -260,8 +263,8 @@ impl OverlayEndpoint {
 
     /// Checks that it fits on its network.
     pub(crate) fn validate(&self, network: Option<&OverlayIntent>) -> Result<()> {
-        let refuse = |reason| invalid(&format!("endpoint {}", self.address), reason);
-        match network.map(|network| network.subnet_of(self.address)) {
+        let refuse = |reason| invalid_intent_error(&format!("endpoint {}", self.address), reason);
+        match network.map(|network| network.subnet_containing(self.address)) {
             None => refuse("its network is not listed"),
             Some(None) => refuse("it is outside of its network's subnet"),
             Some(Some(_)) => Ok(()),
@@ -290,7 +293,7 @@ pub struct PublishedPort {
 pub(crate) type PortNumber = (PortProtocol, u16);
 
 impl PublishedPort {
-    pub(crate) fn number(&self) -> PortNumber {
+    pub(crate) fn protocol_and_port(&self) -> PortNumber {
         (self.protocol, self.published)
     }
 }
@@ -438,7 +441,7 @@ impl NodeIntent {
     }
 
     /// Drops the endpoints and services of networks that are not listed. `known` is assumed to have none.
-    pub(crate) fn without_orphans(&self, known: Option<&Self>) -> Self {
+    pub(crate) fn without_orphaned_members(&self, known: Option<&Self>) -> Self {
         let listed: BTreeSet<&NetworkId> = self.networks.iter().map(|network| &network.id).collect();
         let (known, mut kept) = (self.validated_baseline(known), self.clone());
         for stray in self.endpoints.new_since(&known.endpoints).filter(|it| !listed.contains(&it.network)) {
@@ -452,11 +455,13 @@ impl NodeIntent {
 
     /// The baseline that needs no validation: `known` if it has the same networks, otherwise an intent without members.
     fn validated_baseline(&self, known: Option<&Self>) -> Self {
-        known.filter(|known| known.networks == self.networks).map_or_else(|| self.without_members(), Self::clone)
+        known
+            .filter(|known| known.networks == self.networks)
+            .map_or_else(|| self.without_endpoints_and_services(), Self::clone)
     }
 
     /// A copy without endpoints and services.
-    pub(crate) fn without_members(&self) -> Self {
+    pub(crate) fn without_endpoints_and_services(&self) -> Self {
         Self {
             node_id: self.node_id.clone(),
             networks: self.networks.clone(),
@@ -478,8 +483,11 @@ impl NodeIntent {
     }
 
     /// The endpoints that may have connections and are gone in `after`, or no longer take new ones.
-    pub(crate) fn lost_endpoints<'a>(&'a self, after: &'a Self) -> impl Iterator<Item = &'a OverlayEndpoint> {
-        after.endpoints.since(&self.endpoints).filter_map(|(then, now)| {
+    pub(crate) fn endpoints_that_stop_serving<'a>(
+        &'a self,
+        after: &'a Self,
+    ) -> impl Iterator<Item = &'a OverlayEndpoint> {
+        after.endpoints.diff_against(&self.endpoints).filter_map(|(then, now)| {
             let then = then.filter(|then| then.is_reachable())?;
             now.is_none_or(|now| !now.is_reachable() || then.serving && !now.serving).then_some(then.as_ref())
         })
@@ -490,29 +498,29 @@ impl NodeIntent {
     /// # Errors
     /// [`Error::InvalidIntent`].
     pub fn validate(&self) -> Result<()> {
-        self.validate_since(None)
+        self.validate_changes_since(None)
     }
 
     /// The same, skipping members of an intent that is `known` to be valid.
-    pub(crate) fn validate_since(&self, known: Option<&Self>) -> Result<()> {
+    pub(crate) fn validate_changes_since(&self, known: Option<&Self>) -> Result<()> {
         let (mut networks, mut identifiers) = (BTreeMap::new(), BTreeSet::new());
         for network in &self.networks {
             network.validate()?;
             if networks.insert(&network.id, network).is_some() {
-                return invalid(&network.name, "the network is listed twice");
+                return invalid_intent_error(&network.name, "the network is listed twice");
             }
             if !identifiers.insert(network.vni) {
-                return invalid(&network.name, "its VXLAN identifier is another network's");
+                return invalid_intent_error(&network.name, "its VXLAN identifier is another network's");
             }
         }
         if self.data_path_port == 0 {
-            return invalid("node", "0 is not a valid VXLAN port");
+            return invalid_intent_error("node", "0 is not a valid VXLAN port");
         }
         if self.networks.iter().filter(|network| network.ingress).count() > 1 {
-            return invalid("node", "there are two ingress networks");
+            return invalid_intent_error("node", "there are two ingress networks");
         }
         if self.services.len() > SERVICES_MAX {
-            return invalid("node", &format!("its networks have more than {SERVICES_MAX} services"));
+            return invalid_intent_error("node", &format!("its networks have more than {SERVICES_MAX} services"));
         }
         let known = self.validated_baseline(known);
         for endpoint in self.endpoints.new_since(&known.endpoints) {
@@ -537,10 +545,10 @@ impl ServiceIntent {
         if !self.ports.is_empty() && !network.ingress {
             return self.validation_error("ports are published on a network that is not the ingress network");
         }
-        if self.vip.is_some_and(|vip| network.subnet_of(vip).is_none()) {
+        if self.vip.is_some_and(|vip| network.subnet_containing(vip).is_none()) {
             return self.validation_error("its virtual address is outside of its network's subnet");
         }
-        match self.ports.iter().find(|port| is_taken(port.number())) {
+        match self.ports.iter().find(|port| is_taken(port.protocol_and_port())) {
             Some(port) => {
                 self.validation_error(&format!("port {}/{} is published twice", port.published, port.protocol))
             }
@@ -549,7 +557,7 @@ impl ServiceIntent {
     }
 
     fn validation_error(&self, reason: &str) -> Result<()> {
-        invalid(&format!("service {}", self.name), reason)
+        invalid_intent_error(&format!("service {}", self.name), reason)
     }
 }
 
@@ -561,7 +569,7 @@ impl OverlayIntent {
     }
 
     /// The subnet in which an address is, with its gateway.
-    pub(crate) fn subnet_of(&self, address: Ipv4Addr) -> Option<(Ipv4Net, Ipv4Addr)> {
+    pub(crate) fn subnet_containing(&self, address: Ipv4Addr) -> Option<(Ipv4Net, Ipv4Addr)> {
         self.subnets().find(|(subnet, _)| subnet.contains(&address))
     }
 
@@ -576,34 +584,35 @@ impl OverlayIntent {
     fn validate(&self) -> Result<()> {
         let subject = format!("network {}", self.name);
         if self.vni == 0 || self.vni >= 1 << 24 {
-            return invalid(&subject, "its VXLAN identifier is not between 1 and 16777215");
+            return invalid_intent_error(&subject, "its VXLAN identifier is not between 1 and 16777215");
         }
         if self.ipv6_subnet.is_some_and(|subnet| subnet.prefix_len() > 96) {
-            return invalid(
+            return invalid_intent_error(
                 &subject,
                 "its IPv6 subnet has no room for the IPv4 addresses: it may have 96 bits at most",
             );
         }
         if !self.subnet.contains(&self.gateway) {
-            return invalid(&subject, "its gateway is outside of its subnet");
+            return invalid_intent_error(&subject, "its gateway is outside of its subnet");
         }
-        if self.lb_address.is_some_and(|address| self.subnet_of(address).is_none()) {
-            return invalid(&subject, "the load balancer's address is outside of its subnet");
+        if self.lb_address.is_some_and(|address| self.subnet_containing(address).is_none()) {
+            return invalid_intent_error(&subject, "the load balancer's address is outside of its subnet");
         }
         if self.ingress && !self.more_subnets.is_empty() {
             // On that network, the low bits of an address identify the balancer through which a client arrived.
-            return invalid(&subject, "the routing mesh's network has more than one subnet");
+            return invalid_intent_error(&subject, "the routing mesh's network has more than one subnet");
         }
         let subnets: Vec<Ipv4Net> = self.subnets().map(|(subnet, _)| subnet).collect();
-        let overlaps = |(index, subnet): (usize, &Ipv4Net)| subnets[..index].iter().any(|it| ipam::overlap(it, subnet));
+        let overlaps =
+            |(index, subnet): (usize, &Ipv4Net)| subnets[..index].iter().any(|it| ipam::subnets_overlap(it, subnet));
         if subnets.iter().enumerate().any(overlaps) {
-            return invalid(&subject, "two of its subnets overlap");
+            return invalid_intent_error(&subject, "two of its subnets overlap");
         }
         Ok(())
     }
 }
 
-fn invalid<T>(subject: &str, reason: &str) -> Result<T> {
+fn invalid_intent_error<T>(subject: &str, reason: &str) -> Result<T> {
     Err(Error::InvalidIntent { subject: subject.to_owned(), reason: reason.to_owned() })
 }
 

@@ -24,12 +24,12 @@ impl Pool {
     }
 
     /// Whether its blocks are smaller than `net`.
-    pub(crate) fn is_finer_than(&self, net: &Ipv4Net) -> bool {
+    pub(crate) fn has_smaller_blocks_than(&self, net: &Ipv4Net) -> bool {
         self.block_prefix > net.prefix_len()
     }
 
     /// The lowest block that overlaps none of `taken`.
-    pub(crate) fn first_free(&self, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
+    pub(crate) fn first_free_subnet(&self, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
         let mut candidate = Ipv4Net::new(self.base.network(), self.block_prefix).ok()?;
         loop {
             if !self.base.contains(&candidate) {
@@ -37,7 +37,7 @@ impl Pool {
             }
             // Jumping behind the overlapping network, not to the next block, keeps this quick
             // when a whole /8 is routed elsewhere.
-            let end = match taken.iter().find(|other| overlap(&candidate, other)) {
+            let end = match taken.iter().find(|other| subnets_overlap(&candidate, other)) {
                 None => return Some(candidate),
                 Some(other) => u32::from(candidate.broadcast()).max(u32::from(other.broadcast())),
             };
@@ -57,7 +57,7 @@ pub(crate) fn default_pools() -> Vec<Pool> {
 }
 
 /// Whether two networks have an address in common.
-pub(crate) fn overlap(a: &Ipv4Net, b: &Ipv4Net) -> bool {
+pub(crate) fn subnets_overlap(a: &Ipv4Net, b: &Ipv4Net) -> bool {
     a.contains(&b.network()) || b.contains(&a.network())
 }
 
@@ -72,17 +72,21 @@ pub(crate) fn default_gateway(subnet: &Ipv4Net) -> Option<Ipv4Addr> {
 }
 
 /// The lowest free address of `range` (a part of `subnet`, or all of it) that is not in `used`.
-pub(crate) fn lowest_free(subnet: &Ipv4Net, range: Option<&Ipv4Net>, used: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
+pub(crate) fn lowest_free_address(
+    subnet: &Ipv4Net,
+    range: Option<&Ipv4Net>,
+    used: &BTreeSet<Ipv4Addr>,
+) -> Option<Ipv4Addr> {
     let range = range.unwrap_or(subnet);
     let number = |address: Ipv4Addr| u128::from(address.to_bits());
     let address = |number| u32::try_from(number).ok().map(Ipv4Addr::from_bits);
     let used = used.range(range.network()..).map(|address| number(*address));
     let fits = |candidate| address(candidate).is_some_and(|address| is_host_address(subnet, address));
-    lowest_unused(number(range.network())..=number(range.broadcast()), used, fits).and_then(address)
+    lowest_unused_number(number(range.network())..=number(range.broadcast()), used, fits).and_then(address)
 }
 
 /// The lowest number of `range` that is not in `used`, which are in order, and that fits.
-pub(crate) fn lowest_unused(
+pub(crate) fn lowest_unused_number(
     range: RangeInclusive<u128>,
     used: impl Iterator<Item = u128>,
     fits: impl Fn(u128) -> bool,
@@ -109,7 +113,7 @@ mod tests {
 
     #[test]
     fn default_pools_start_with_docker0s_subnet() {
-        let free = |taken: &[Ipv4Net]| default_pools().iter().find_map(|pool| pool.first_free(taken));
+        let free = |taken: &[Ipv4Net]| default_pools().iter().find_map(|pool| pool.first_free_subnet(taken));
         assert_eq!(free(&[]), Some(net("172.17.0.0/16")));
         assert_eq!(free(&[net("172.17.3.0/24")]), Some(net("172.18.0.0/16")));
         assert_eq!(free(&[net("172.16.0.0/12")]), Some(net("192.168.0.0/20")));
@@ -122,13 +126,13 @@ mod tests {
         let subnet = net("10.0.0.0/29");
         let mut used = BTreeSet::from([Ipv4Addr::new(10, 0, 0, 1)]);
         let mut given = Vec::new();
-        while let Some(address) = lowest_free(&subnet, None, &used) {
+        while let Some(address) = lowest_free_address(&subnet, None, &used) {
             used.insert(address);
             given.push(address.octets()[3]);
         }
         assert_eq!(given, [2, 3, 4, 5, 6]);
         let range = net("10.0.0.4/30");
-        assert_eq!(lowest_free(&subnet, Some(&range), &BTreeSet::new()), Some(Ipv4Addr::new(10, 0, 0, 4)));
+        assert_eq!(lowest_free_address(&subnet, Some(&range), &BTreeSet::new()), Some(Ipv4Addr::new(10, 0, 0, 4)));
     }
 
     proptest! {
@@ -147,9 +151,9 @@ mod tests {
                     Ipv4Net::new(Ipv4Addr::new(10, a, b, 0), *prefix).unwrap()
                 })
                 .collect();
-            if let Some(found) = Pool::new(base, block).unwrap().first_free(&taken) {
+            if let Some(found) = Pool::new(base, block).unwrap().first_free_subnet(&taken) {
                 prop_assert!(base.contains(&found));
-                prop_assert!(taken.iter().all(|other| !overlap(&found, other)));
+                prop_assert!(taken.iter().all(|other| !subnets_overlap(&found, other)));
             }
         }
 
@@ -161,7 +165,7 @@ mod tests {
             let subnet = Ipv4Net::new(Ipv4Addr::new(192, 168, 7, 0), prefix).unwrap();
             let used: BTreeSet<Ipv4Addr> = used.iter().map(|last| Ipv4Addr::new(192, 168, 7, *last)).collect();
             let expected = subnet.hosts().find(|address| !used.contains(address));
-            prop_assert_eq!(lowest_free(&subnet, None, &used), expected);
+            prop_assert_eq!(lowest_free_address(&subnet, None, &used), expected);
         }
     }
 }

@@ -48,7 +48,8 @@ impl Ipv6Pool {
     pub(crate) fn with_defaults(&self, site: &str, taken: &[Ipv6Net]) -> Result<Self, String> {
         let subnet = match self.subnet {
             Some(subnet) => subnet.trunc(),
-            None => first_free(site_prefix(site), taken).ok_or("no IPv6 subnet of this machine is free")?,
+            None => first_free_subnet(unique_local_site_prefix(site), taken)
+                .ok_or("no IPv6 subnet of this machine is free")?,
         };
         if subnet.prefix_len() > 126 {
             return Err(format!("{subnet} has no room for hosts"));
@@ -71,12 +72,12 @@ impl Ipv6Pool {
     }
 
     /// The lowest free address.
-    pub(crate) fn lowest_free(&self, used: &BTreeSet<Ipv6Addr>) -> Option<Ipv6Addr> {
+    pub(crate) fn lowest_free_address(&self, used: &BTreeSet<Ipv6Addr>) -> Option<Ipv6Addr> {
         let subnet = self.subnet?;
         let range = self.ip_range.unwrap_or(subnet);
         let used = used.range(range.network()..).map(|address| address.to_bits());
         let fits = |candidate| is_host_address(&subnet, Ipv6Addr::from_bits(candidate));
-        ipam::lowest_unused(range.network().to_bits()..=range.broadcast().to_bits(), used, fits)
+        ipam::lowest_unused_number(range.network().to_bits()..=range.broadcast().to_bits(), used, fits)
             .map(Ipv6Addr::from_bits)
     }
 }
@@ -87,7 +88,7 @@ pub(crate) fn is_host_address(subnet: &Ipv6Net, address: Ipv6Addr) -> bool {
 }
 
 /// The address that a link gives itself (RFC 4291, appendix A).
-pub(crate) fn link_local(mac: MacAddress) -> Ipv6Addr {
+pub(crate) fn link_local_from_mac(mac: MacAddress) -> Ipv6Addr {
     let [a, b, c, d, e, f] = mac.0;
     Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f])
 }
@@ -104,12 +105,12 @@ pub(crate) fn extract_ipv4(subnet: Ipv6Net, address: Ipv6Addr) -> Option<Ipv4Add
 }
 
 /// Whether two networks have an address in common.
-pub(crate) fn overlap(a: &Ipv6Net, b: &Ipv6Net) -> bool {
+pub(crate) fn subnets_overlap(a: &Ipv6Net, b: &Ipv6Net) -> bool {
     a.contains(&b.network()) || b.contains(&a.network())
 }
 
 /// A unique local prefix that follows from 40 random bits, written in hexadecimal digits (RFC 4193).
-fn site_prefix(site: &str) -> Ipv6Net {
+fn unique_local_site_prefix(site: &str) -> Ipv6Net {
     let random = site.get(..10).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
     Ipv6Net::new_assert(Ipv6Addr::from_bits(0xfd << 120 | random << 80), SITE_PREFIX_LEN)
 }
@@ -119,12 +120,12 @@ fn site_prefix(site: &str) -> Ipv6Net {
 pub fn unique_local_subnet() -> Ipv6Net {
     let random = random_id();
     let subnet = random.get(10..14).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
-    let site = site_prefix(&random).network().to_bits();
+    let site = unique_local_site_prefix(&random).network().to_bits();
     Ipv6Net::new_assert(Ipv6Addr::from_bits(site | subnet << 64), SUBNET_PREFIX_LEN)
 }
 
-fn first_free(site: Ipv6Net, taken: &[Ipv6Net]) -> Option<Ipv6Net> {
-    site.subnets(SUBNET_PREFIX_LEN).ok()?.find(|subnet| !taken.iter().any(|other| overlap(subnet, other)))
+fn first_free_subnet(site: Ipv6Net, taken: &[Ipv6Net]) -> Option<Ipv6Net> {
+    site.subnets(SUBNET_PREFIX_LEN).ok()?.find(|subnet| !taken.iter().any(|other| subnets_overlap(subnet, other)))
 }
 
 #[cfg(test)]
@@ -142,9 +143,9 @@ mod tests {
         assert_eq!(second.subnet.unwrap().to_string(), "fd01:2345:6789:1::/64");
         let gateway = first.gateway.unwrap();
         let used = BTreeSet::from([gateway, "fd01:2345:6789::2".parse().unwrap()]);
-        assert_eq!(first.lowest_free(&used).unwrap().to_string(), "fd01:2345:6789::3");
+        assert_eq!(first.lowest_free_address(&used).unwrap().to_string(), "fd01:2345:6789::3");
         let ranged = Ipv6Pool { ip_range: Some("fd01:2345:6789::ff00/120".parse().unwrap()), ..first };
-        assert_eq!(ranged.lowest_free(&used).unwrap().to_string(), "fd01:2345:6789::ff00");
+        assert_eq!(ranged.lowest_free_address(&used).unwrap().to_string(), "fd01:2345:6789::ff00");
     }
 
     #[test]

@@ -47,7 +47,7 @@ impl Sharing {
     }
 
     /// Whether the default route points at the link itself, without a gateway.
-    pub(crate) fn is_routed(self) -> bool {
+    pub(crate) fn is_layer3_mode(self) -> bool {
         matches!(self, Self::IpvlanL3 | Self::IpvlanL3s)
     }
 }
@@ -155,7 +155,7 @@ mod tests {
         for (driver, options, words) in [
             (macvlan, &[][..], "add --opt parent=LINK"),
             (macvlan, &l3, "option ipvlan_mode is not supported for macvlan"),
-            (ipvlan, &[("parent", "eth0"), ("ipvlan_mode", "l4")], "none of l2, l3, l3s"),
+            (ipvlan, &[("parent", "eth0"), ("ipvlan_mode", "l4")], "must be one of l2, l3, l3s"),
         ] {
             let error = read(driver, options).unwrap_err();
             assert!(error.contains(words), "{error}");

@@ -37,28 +37,28 @@ pub(crate) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 pub(crate) const TABLE: &str = "skep";
 
 /// File name, below RUN_ROOT/netns, of a container's namespace.
-pub(crate) fn sandbox_namespace(id: &SandboxId) -> String {
-    prefix(id.as_str(), 12)
+pub(crate) fn sandbox_netns_name(id: &SandboxId) -> String {
+    truncate_id(id.as_str(), 12)
 }
 
 /// File name of an overlay's namespace.
-pub(crate) fn overlay_namespace(id: &NetworkId) -> String {
-    format!("{OVERLAY_PREFIX}{}", prefix(id.as_str(), 10))
+pub(crate) fn overlay_netns_name(id: &NetworkId) -> String {
+    format!("{OVERLAY_PREFIX}{}", truncate_id(id.as_str(), 10))
 }
 
 /// File name of an overlay's load-balancer namespace.
-pub(crate) fn balancer_namespace(id: &NetworkId) -> String {
-    format!("{BALANCER_PREFIX}{}", prefix(id.as_str(), 9))
+pub(crate) fn balancer_netns_name(id: &NetworkId) -> String {
+    format!("{BALANCER_PREFIX}{}", truncate_id(id.as_str(), 9))
 }
 
 /// The Linux bridge of a user-defined bridge network.
-pub(crate) fn bridge(id: &NetworkId) -> String {
-    format!("br-{}", prefix(id.as_str(), 12))
+pub(crate) fn bridge_link_name(id: &NetworkId) -> String {
+    format!("br-{}", truncate_id(id.as_str(), 12))
 }
 
 /// The end outside of the container of the veth pair that joins a sandbox to a network.
-pub(crate) fn veth(sandbox: &str, network: &str) -> String {
-    format!("{VETH_PREFIX}{:012x}", digest(&[sandbox, network]) & 0xffff_ffff_ffff)
+pub(crate) fn outer_veth_name(sandbox: &str, network: &str) -> String {
+    format!("{VETH_PREFIX}{:012x}", digest_parts(&[sandbox, network]) & 0xffff_ffff_ffff)
 }
 
 /// The MAC address every endpoint has: 02:42 and the address's four octets.
@@ -69,7 +69,7 @@ pub fn mac_of(address: Ipv4Addr) -> MacAddress {
 
 /// The MAC address of an IPv6-only endpoint: 02:42 and a hash of the address.
 pub(crate) fn mac_of_ipv6(address: Ipv6Addr) -> MacAddress {
-    let [.., a, b, c, d] = digest(&[&address.to_string()]).to_be_bytes();
+    let [.., a, b, c, d] = digest_parts(&[&address.to_string()]).to_be_bytes();
     MacAddress([0x02, 0x42, a, b, c, d])
 }
 
@@ -107,7 +107,7 @@ impl Hasher for Digest {
 }
 
 /// The digest of length-delimited parts.
-pub(crate) fn digest(parts: &[&str]) -> u64 {
+pub(crate) fn digest_parts(parts: &[&str]) -> u64 {
     let mut digest = Digest::default();
     for part in parts {
         digest.write(part.as_bytes());
@@ -116,7 +116,7 @@ pub(crate) fn digest(parts: &[&str]) -> u64 {
     digest.finish()
 }
 
-fn prefix(id: &str, length: usize) -> String {
+fn truncate_id(id: &str, length: usize) -> String {
     id.chars().take(length).collect()
 }
 
@@ -138,16 +138,16 @@ mod tests {
     #[test]
     fn link_names_fit_the_kernel() {
         let id = NetworkId::new("f".repeat(64)).unwrap();
-        assert!(veth("sandbox", "network").len() <= 15);
-        assert_eq!(bridge(&id).len(), 15);
-        assert_eq!(overlay_namespace(&id), "1-ffffffffff");
-        assert_eq!(balancer_namespace(&id), "lb_fffffffff");
+        assert!(outer_veth_name("sandbox", "network").len() <= 15);
+        assert_eq!(bridge_link_name(&id).len(), 15);
+        assert_eq!(overlay_netns_name(&id), "1-ffffffffff");
+        assert_eq!(balancer_netns_name(&id), "lb_fffffffff");
     }
 
     #[test]
     fn digest_separates_parts() {
-        assert_ne!(digest(&["ab", "c"]), digest(&["a", "bc"]));
-        assert_ne!(veth("a", "b"), veth("a", "c"));
+        assert_ne!(digest_parts(&["ab", "c"]), digest_parts(&["a", "bc"]));
+        assert_ne!(outer_veth_name("a", "b"), outer_veth_name("a", "c"));
     }
 
     #[test]

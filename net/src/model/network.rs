@@ -41,8 +41,14 @@ impl NetworkDriver {
 
     /// Whether containers join it with addresses of their own.
     #[must_use]
-    pub fn is_joined(self) -> bool {
+    pub fn assigns_container_addresses(self) -> bool {
         matches!(self, Self::Bridge | Self::Macvlan | Self::Ipvlan)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `assigns_container_addresses`")]
+    pub fn is_joined(self) -> bool {
+        self.assigns_container_addresses()
     }
 }
 
@@ -141,8 +147,14 @@ impl NetworkDefinition {
     }
 
     /// Whether containers find each other by name on it: on all bridges but the default one.
+    pub fn resolves_container_names(&self) -> bool {
+        self.driver.assigns_container_addresses() && !self.is_predefined() && self.name != names::GATEWAY_BRIDGE
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `resolves_container_names`")]
     pub fn has_names(&self) -> bool {
-        self.driver.is_joined() && !self.is_predefined() && self.name != names::GATEWAY_BRIDGE
+        self.resolves_container_names()
     }
 
     /// Whether its containers are behind this machine, on a bridge.

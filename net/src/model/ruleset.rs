@@ -159,7 +159,7 @@ pub(crate) enum Expression {
     InMap { map: String },
     /// Takes the map's verdict, if there is one.
     VerdictMap { map: String },
-    /// Destination NAT to the address in word 0 on, and the port in [`port_word`] if `port`.
+    /// Destination NAT to the address in word 0 on, and the port in [`dnat_port_register`] if `port`.
     Dnat { family: Family, port: bool },
     /// Source NAT to the address in word 0 on.
     Snat { family: Family },
@@ -222,12 +222,12 @@ impl Expression {
 
 impl Chain {
     /// A chain on a hook.
-    pub(crate) fn base(name: &str, kind: &'static str, hook: Hook, priority: i32, rules: Vec<Rule>) -> Self {
+    pub(crate) fn base_chain(name: &str, kind: &'static str, hook: Hook, priority: i32, rules: Vec<Rule>) -> Self {
         Self { name: name.to_owned(), base: Some(Base { kind, hook, priority }), rules }
     }
 
     /// A chain that others jump to.
-    pub(crate) fn plain(name: String, rules: Vec<Rule>) -> Self {
+    pub(crate) fn regular_chain(name: String, rules: Vec<Rule>) -> Self {
         Self { name, base: None, rules }
     }
 }
@@ -243,7 +243,7 @@ impl Map {
     }
 
     /// Splits the ports off its values into a new map, leaving the addresses.
-    fn take_ports(&mut self) -> Self {
+    fn split_off_port_map(&mut self) -> Self {
         let mut ports = Self::new(format!("{}-to", self.name), &self.key, Data::Port);
         self.data = Data::Ipv6Address;
         for (key, value) in &mut self.elements {
@@ -267,18 +267,18 @@ impl Ruleset {
     }
 
     /// The table's new digest when this replaces `before` in a table with the digest `whole`.
-    pub(crate) fn digest_within(&self, whole: u64, before: &Self) -> u64 {
+    pub(crate) fn digest_after_replacing(&self, whole: u64, before: &Self) -> u64 {
         whole.wrapping_sub(before.digest()).wrapping_add(self.digest())
     }
 
     /// Whether the two differ only in elements and in the chains that those jump to.
     pub(crate) fn has_same_structure(&self, other: &Self) -> bool {
-        fn frame(of: &Ruleset) -> impl PartialEq {
+        fn table_structure(of: &Ruleset) -> impl PartialEq {
             let hooked: Vec<&Chain> = of.chains.iter().filter(|chain| chain.base.is_some()).collect();
             let named = of.maps.iter().filter(|map| !map.is_anonymous());
             (hooked, named.map(|map| (&map.name, &map.key, map.data)).collect::<Vec<_>>(), of.idle_timeouts())
         }
-        frame(self) == frame(other)
+        table_structure(self) == table_structure(other)
     }
 
     /// A digest of what its named maps hold, whatever the order.
@@ -307,7 +307,7 @@ impl Ruleset {
     /// (`nft_add_set_elem` in net/netfilter/nf_tables_api.c).
     pub(crate) fn with_split_port_maps(mut self) -> Self {
         let long = self.maps.iter_mut().filter(|map| map.data == Data::Ipv6AddressAndPort);
-        let ports: BTreeMap<String, Map> = long.map(|map| (map.name.clone(), map.take_ports())).collect();
+        let ports: BTreeMap<String, Map> = long.map(|map| (map.name.clone(), map.split_off_port_map())).collect();
         let look_up_both = |expression: Expression| {
             let ports = expression.lookup_set_name().and_then(|name| ports.get(name));
             ports.map(|ports| Expression::PortInMap { map: ports.name.clone() }).into_iter().chain([expression])
@@ -342,7 +342,7 @@ impl Value {
             Self::None => Vec::new(),
             Self::Octets(octets) => octets.clone(),
             Self::Verdict(verdict) => {
-                let (code, chain) = verdict.parts();
+                let (code, chain) = verdict.code_and_chain();
                 [&code.to_be_bytes(), chain.as_bytes()].concat()
             }
         }
@@ -351,7 +351,7 @@ impl Value {
 
 impl Verdict {
     /// The kernel's number for it (`NF_DROP` and its kin), and the chain that it leads to.
-    pub(crate) fn parts(&self) -> (i32, &str) {
+    pub(crate) fn code_and_chain(&self) -> (i32, &str) {
         match self {
             Self::Drop => (0, ""),
             Self::Accept => (1, ""),
@@ -374,7 +374,7 @@ pub(crate) fn port_key(protocol: PortProtocol, port: u16) -> Vec<u8> {
 }
 
 /// How many words an address has.
-pub(crate) fn words(family: Family) -> u32 {
+pub(crate) fn address_word_count(family: Family) -> u32 {
     match family {
         Family::Ipv4 => 1,
         Family::Ipv6 => 4,
@@ -394,7 +394,7 @@ pub(crate) fn address_and_port(address: impl Into<IpAddr>, port: u16) -> Value {
     Value::Octets([octets(address.into()), pad_to_word(&port.to_be_bytes())].concat())
 }
 
-fn link_name(name: &str) -> Vec<u8> {
+fn padded_link_name(name: &str) -> Vec<u8> {
     let mut octets = name.as_bytes().to_vec();
     octets.resize(16, 0);
     octets
@@ -402,7 +402,7 @@ fn link_name(name: &str) -> Vec<u8> {
 
 /// The key of a set of link names.
 pub(crate) fn link_key(name: &str) -> Vec<u8> {
-    link_name(name)
+    padded_link_name(name)
 }
 
 /// `fib daddr type local`, or `fib daddr type != local`.
@@ -414,12 +414,12 @@ pub(crate) fn destination_is_local(equal: bool) -> Rule {
 }
 
 /// `iifname NAME`, or `iifname != NAME`.
-pub(crate) fn incoming_link(name: &str, equal: bool) -> Rule {
-    vec![Expression::Meta { key: META_IIFNAME, word: 0 }, Expression::Compare { equal, value: link_name(name) }]
+pub(crate) fn match_incoming_link(name: &str, equal: bool) -> Rule {
+    vec![Expression::Meta { key: META_IIFNAME, word: 0 }, Expression::Compare { equal, value: padded_link_name(name) }]
 }
 
 /// `iifname BEGIN*`, or `iifname != BEGIN*`.
-pub(crate) fn incoming_link_prefix(begin: &str, equal: bool) -> Rule {
+pub(crate) fn match_incoming_link_prefix(begin: &str, equal: bool) -> Rule {
     vec![load_incoming_link(), Expression::Compare { equal, value: begin.as_bytes().to_vec() }]
 }
 
@@ -434,22 +434,22 @@ pub(crate) fn load_incoming_link() -> Expression {
 }
 
 /// `oifname NAME`, or `oifname != NAME`.
-pub(crate) fn outgoing_link(name: &str, equal: bool) -> Rule {
-    vec![Expression::Meta { key: META_OIFNAME, word: 0 }, Expression::Compare { equal, value: link_name(name) }]
+pub(crate) fn match_outgoing_link(name: &str, equal: bool) -> Rule {
+    vec![Expression::Meta { key: META_OIFNAME, word: 0 }, Expression::Compare { equal, value: padded_link_name(name) }]
 }
 
 /// `iifname @SET`.
-pub(crate) fn incoming_link_in(set: &str) -> Rule {
+pub(crate) fn match_incoming_link_in_set(set: &str) -> Rule {
     vec![Expression::Meta { key: META_IIFNAME, word: 0 }, Expression::InSet { set: set.to_owned() }]
 }
 
 /// `oifname @SET`.
-pub(crate) fn outgoing_link_in(set: &str) -> Rule {
+pub(crate) fn match_outgoing_link_in_set(set: &str) -> Rule {
     vec![Expression::Meta { key: META_OIFNAME, word: 0 }, Expression::InSet { set: set.to_owned() }]
 }
 
 /// Whether an address, which is loaded into word 0 on, is of a network.
-pub(crate) fn address_in(address: Expression, net: IpNet) -> Rule {
+pub(crate) fn match_address_in_subnet(address: Expression, net: IpNet) -> Rule {
     let mut rule = vec![address];
     if net.prefix_len() < net.max_prefix_len() {
         rule.push(Expression::Mask { mask: octets(net.netmask()) });
@@ -459,18 +459,18 @@ pub(crate) fn address_in(address: Expression, net: IpNet) -> Rule {
 }
 
 /// Whether a MAC address, which is loaded into word 0 on, is made of an address of a network ([`names::mac_of`]).
-pub(crate) fn mac_in(mac: Expression, net: Ipv4Net) -> Rule {
+pub(crate) fn match_mac_in_subnet(mac: Expression, net: Ipv4Net) -> Rule {
     let mask = [&[0xff, 0xff][..], &net.netmask().octets()].concat();
     let value = names::mac_of(net.network()).0.to_vec();
     vec![mac, Expression::Mask { mask }, Expression::Compare { equal: true, value }]
 }
 
 /// Whether an address, which is loaded into word 0 on, is the one that such a MAC address gives a link
-/// ([`crate::model::ipv6::link_local`]).
-pub(crate) fn link_local_in(address: Expression, net: Ipv4Net) -> Rule {
+/// ([`crate::model::ipv6::link_local_from_mac`]).
+pub(crate) fn match_link_local_in_subnet(address: Expression, net: Ipv4Net) -> Rule {
     let [a, b, c, d] = net.netmask().octets();
     let mask = [&[0xff; 10][..], &[a, 0xff, 0xff, b, c, d]].concat();
-    let value = ipv6::link_local(names::mac_of(net.network())).octets().to_vec();
+    let value = ipv6::link_local_from_mac(names::mac_of(net.network())).octets().to_vec();
     vec![address, Expression::Mask { mask }, Expression::Compare { equal: true, value }]
 }
 
@@ -485,15 +485,15 @@ pub(crate) fn load_source_mac_suffix(word: u32) -> Expression {
 }
 
 /// `ip saddr NET`, or `ip6 saddr NET`.
-pub(crate) fn source(net: impl Into<IpNet>) -> Rule {
+pub(crate) fn match_source_subnet(net: impl Into<IpNet>) -> Rule {
     let net = net.into();
-    address_in(load_source(Family::from_address(net.network())), net)
+    match_address_in_subnet(load_source(Family::from_address(net.network())), net)
 }
 
 /// `ip daddr NET`, or `ip6 daddr NET`.
-pub(crate) fn destination(net: impl Into<IpNet>) -> Rule {
+pub(crate) fn match_destination_subnet(net: impl Into<IpNet>) -> Rule {
     let net = net.into();
-    address_in(load_destination(Family::from_address(net.network())), net)
+    match_address_in_subnet(load_destination(Family::from_address(net.network())), net)
 }
 
 /// Loads the source address into word 0 on.
@@ -508,7 +508,7 @@ pub(crate) fn load_destination(family: Family) -> Expression {
 
 fn load_address(family: Family, ipv4: u32, ipv6: u32) -> Expression {
     let offset = if family == Family::Ipv4 { ipv4 } else { ipv6 };
-    Expression::Payload { base: NETWORK_HEADER, offset, length: 4 * words(family), word: 0 }
+    Expression::Payload { base: NETWORK_HEADER, offset, length: 4 * address_word_count(family), word: 0 }
 }
 
 /// Loads the transport protocol.
@@ -522,18 +522,18 @@ pub(crate) fn load_destination_port(word: u32) -> Expression {
 }
 
 /// `meta l4proto PROTOCOL`.
-pub(crate) fn protocol(protocol: PortProtocol) -> Rule {
+pub(crate) fn match_protocol(protocol: PortProtocol) -> Rule {
     vec![load_protocol(0), Expression::Compare { equal: true, value: vec![protocol.number()] }]
 }
 
 /// `meta l4proto icmp`, or `meta l4proto ipv6-icmp`.
-pub(crate) fn icmp(family: Family) -> Rule {
+pub(crate) fn match_icmp(family: Family) -> Rule {
     let number = if family == Family::Ipv4 { ICMP } else { ICMPV6 };
     vec![load_protocol(0), Expression::Compare { equal: true, value: vec![number] }]
 }
 
 /// `ct mark != 0 meta mark set ct mark`.
-pub(crate) fn restore_mark() -> Rule {
+pub(crate) fn restore_mark_from_conntrack() -> Rule {
     vec![
         Expression::Conntrack { key: CT_MARK, word: 0 },
         Expression::Compare { equal: false, value: vec![0; 4] },
@@ -542,7 +542,7 @@ pub(crate) fn restore_mark() -> Rule {
 }
 
 /// `th dport PORT`.
-pub(crate) fn destination_port(port: u16) -> Rule {
+pub(crate) fn match_destination_port(port: u16) -> Rule {
     vec![load_destination_port(0), Expression::Compare { equal: true, value: port.to_be_bytes().to_vec() }]
 }
 
@@ -561,9 +561,9 @@ pub(crate) fn replace_port(offset: u32, from: u16, to: u16) -> Rule {
 }
 
 /// `udp dport PORT @th,96,32 VNI`: a frame of an overlay on its way between nodes (RFC 7348, section 5).
-pub(crate) fn vxlan_packet(port: u16, vni: u32) -> Rule {
+pub(crate) fn match_vxlan_packet(port: u16, vni: u32) -> Rule {
     let identified = vec![load_vni(), Expression::Compare { equal: true, value: vni_bytes(vni).to_vec() }];
-    rule([protocol(PortProtocol::Udp), destination_port(port), identified])
+    concat_rule([match_protocol(PortProtocol::Udp), match_destination_port(port), identified])
 }
 
 /// Loads the VNI of a VXLAN packet.
@@ -591,7 +591,7 @@ pub(crate) fn set_mark(mark: u32) -> Rule {
     vec![Expression::Immediate { word: 0, value: mark.to_ne_bytes().to_vec() }, Expression::SetMark { word: 0 }]
 }
 
-fn conntrack_has(key: u32, bits: u32) -> Rule {
+fn match_conntrack_bits(key: u32, bits: u32) -> Rule {
     vec![
         Expression::Conntrack { key, word: 0 },
         Expression::Mask { mask: bits.to_ne_bytes().to_vec() },
@@ -600,25 +600,25 @@ fn conntrack_has(key: u32, bits: u32) -> Rule {
 }
 
 /// `ct state established,related`.
-pub(crate) fn established() -> Rule {
-    conntrack_has(CT_STATE, STATE_ESTABLISHED | STATE_RELATED)
+pub(crate) fn match_established() -> Rule {
+    match_conntrack_bits(CT_STATE, STATE_ESTABLISHED | STATE_RELATED)
 }
 
 /// `ct state invalid tcp flags & (fin | syn | rst) == 0`: a segment from the middle of a connection that fits into no window.
-pub(crate) fn stray_segment() -> Rule {
+pub(crate) fn match_invalid_tcp_segment() -> Rule {
     let flags = Expression::Payload { base: TRANSPORT_HEADER, offset: 13, length: 1, word: 0 };
     let has_none =
         vec![flags, Expression::Mask { mask: vec![0b111] }, Expression::Compare { equal: true, value: vec![0] }];
-    rule([conntrack_has(CT_STATE, STATE_INVALID), protocol(PortProtocol::Tcp), has_none])
+    concat_rule([match_conntrack_bits(CT_STATE, STATE_INVALID), match_protocol(PortProtocol::Tcp), has_none])
 }
 
 /// `ct status dnat`.
 pub(crate) fn is_dnat() -> Rule {
-    conntrack_has(CT_STATUS, STATUS_DNAT)
+    match_conntrack_bits(CT_STATUS, STATUS_DNAT)
 }
 
 /// `meta mark != 0`.
-pub(crate) fn marked() -> Rule {
+pub(crate) fn match_marked_packet() -> Rule {
     vec![Expression::Meta { key: META_MARK, word: 0 }, Expression::Compare { equal: false, value: vec![0; 4] }]
 }
 
@@ -629,10 +629,10 @@ pub(crate) fn snat(address: IpAddr) -> Rule {
 }
 
 /// Where destination NAT finds its port: behind an address of IPv4, and behind any key by which one of IPv6 is looked up.
-pub(crate) fn port_word(family: Family) -> u32 {
+pub(crate) fn dnat_port_register(family: Family) -> u32 {
     match family {
-        Family::Ipv4 => words(family),
-        Family::Ipv6 => 2 * words(family),
+        Family::Ipv4 => address_word_count(family),
+        Family::Ipv6 => 2 * address_word_count(family),
     }
 }
 
@@ -641,23 +641,23 @@ pub(crate) fn dnat(address: IpAddr, port: u16) -> Rule {
     let family = Family::from_address(address);
     vec![
         Expression::Immediate { word: 0, value: octets(address) },
-        Expression::Immediate { word: port_word(family), value: port.to_be_bytes().to_vec() },
+        Expression::Immediate { word: dnat_port_register(family), value: port.to_be_bytes().to_vec() },
         Expression::Dnat { family, port: true },
     ]
 }
 
 /// The `accept` verdict.
-pub(crate) fn accept() -> Rule {
+pub(crate) fn accept_packet() -> Rule {
     vec![Expression::Verdict(Verdict::Accept)]
 }
 
 /// The `drop` verdict.
-pub(crate) fn discard() -> Rule {
+pub(crate) fn drop_packet() -> Rule {
     vec![Expression::Verdict(Verdict::Drop)]
 }
 
 /// The parts one after the other.
-pub(crate) fn rule<const N: usize>(parts: [Rule; N]) -> Rule {
+pub(crate) fn concat_rule<const N: usize>(parts: [Rule; N]) -> Rule {
     parts.concat()
 }
 

@@ -27,23 +27,23 @@ impl Services {
     /// Adds one, and returns what it was on that network before.
     pub fn insert(&mut self, service: impl Into<Arc<ServiceIntent>>) -> Option<Arc<ServiceIntent>> {
         let service: Arc<ServiceIntent> = service.into();
-        self.update_counts(&service, 1);
-        self.all.insert(service).inspect(|old| self.update_counts(old, -1))
+        self.update_port_and_name_counts(&service, 1);
+        self.all.insert(service).inspect(|old| self.update_port_and_name_counts(old, -1))
     }
 
     /// Takes one off a network.
     pub fn remove(&mut self, key: &ServiceKey) -> Option<Arc<ServiceIntent>> {
-        self.all.remove(key).inspect(|old| self.update_counts(old, -1))
+        self.all.remove(key).inspect(|old| self.update_port_and_name_counts(old, -1))
     }
 
     /// Takes out all that do not stay.
     pub fn retain(&mut self, stays: impl FnMut(&ServiceIntent) -> bool) {
-        self.edit(|all| all.retain(stays));
+        self.edit_and_recount(|all| all.retain(stays));
     }
 
     /// Applies `change` to the services that match `is_meant`.
     pub fn change(&mut self, is_meant: impl Fn(&ServiceIntent) -> bool, change: impl FnMut(&mut ServiceIntent)) {
-        self.edit(|all| all.change(is_meant, change));
+        self.edit_and_recount(|all| all.change(is_meant, change));
     }
 
     /// How often a port is published.
@@ -52,7 +52,7 @@ impl Services {
     }
 
     /// The ports that are published over a protocol.
-    pub(crate) fn published(&self, protocol: PortProtocol) -> Vec<u16> {
+    pub(crate) fn published_ports(&self, protocol: PortProtocol) -> Vec<u16> {
         self.ports.range((protocol, u16::MIN)..=(protocol, u16::MAX)).map(|(number, _)| number.1).collect()
     }
 
@@ -61,19 +61,19 @@ impl Services {
         self.names.contains_key(&(network.clone(), name.to_ascii_lowercase()))
     }
 
-    fn edit(&mut self, edit: impl FnOnce(&mut KeyedSet<ServiceIntent>)) {
+    fn edit_and_recount(&mut self, edit: impl FnOnce(&mut KeyedSet<ServiceIntent>)) {
         let (before, mut after) = (self.all.clone(), self.all.clone());
         edit(&mut after);
-        for (old, new) in after.since(&before) {
-            old.into_iter().for_each(|old| self.update_counts(old, -1));
-            new.into_iter().for_each(|new| self.update_counts(new, 1));
+        for (old, new) in after.diff_against(&before) {
+            old.into_iter().for_each(|old| self.update_port_and_name_counts(old, -1));
+            new.into_iter().for_each(|new| self.update_port_and_name_counts(new, 1));
         }
         self.all = after;
     }
 
-    fn update_counts(&mut self, service: &ServiceIntent, by: isize) {
+    fn update_port_and_name_counts(&mut self, service: &ServiceIntent, by: isize) {
         for port in &service.ports {
-            adjust_count(&mut self.ports, port.number(), by);
+            adjust_count(&mut self.ports, port.protocol_and_port(), by);
         }
         for name in std::iter::once(&service.name).chain(&service.aliases) {
             adjust_count(&mut self.names, (service.network.clone(), name.to_ascii_lowercase()), by);
@@ -99,7 +99,7 @@ impl Deref for Services {
 impl From<KeyedSet<ServiceIntent>> for Services {
     fn from(all: KeyedSet<ServiceIntent>) -> Self {
         let mut counted = Self::default();
-        all.iter().for_each(|service| counted.update_counts(service, 1));
+        all.iter().for_each(|service| counted.update_port_and_name_counts(service, 1));
         Self { all, ..counted }
     }
 }

@@ -38,14 +38,14 @@ impl Net {
     /// # Errors
     /// [`Error::NetworkNotFound`].
     pub fn inspect_network(&self, name: &str) -> Result<NetworkView> {
-        let state = self.state()?;
+        let state = self.load_state()?;
         let overlay = state.node.as_ref().and_then(|node| Some((node, find_overlay(node, name)?)));
         match (self.networks.get(name), overlay) {
             (Ok(definition), Some((node, network))) if network.id.as_str() == name && definition.id != network.id => {
-                Ok(overlay_view(&state, node, network))
+                Ok(overlay_network_view(&state, node, network))
             }
-            (Ok(definition), _) => Ok(local_view(&state, definition)),
-            (Err(_), Some((node, network))) => Ok(overlay_view(&state, node, network)),
+            (Ok(definition), _) => Ok(local_network_view(&state, definition)),
+            (Err(_), Some((node, network))) => Ok(overlay_network_view(&state, node, network)),
             (Err(failure), None) => Err(failure),
         }
     }
@@ -56,7 +56,7 @@ impl Net {
     /// # Errors
     /// When the node's record cannot be read.
     pub fn is_address_leased(&self, network: &NetworkId, address: Ipv4Addr, name: &str) -> Result<bool> {
-        let Some(node) = self.node()? else { return Ok(false) };
+        let Some(node) = self.load_node_record()? else { return Ok(false) };
         let found = node.intent.endpoint(network, address);
         let found = found.filter(|it| it.names.is_empty() || it.names.iter().any(|own| own == name));
         Ok(found.is_some_and(|it| it.service.is_none() && it.node_address == node.intent.data_path_address))
@@ -92,7 +92,7 @@ impl Net {
     pub fn diagnose(&self) -> Result<Vec<Finding>> {
         match &self.uplink {
             // Before the first container there is nothing in its way.
-            Some(uplink) if !uplink.exists() => Ok(Vec::new()),
+            Some(uplink) if !uplink.namespace_exists() => Ok(Vec::new()),
             _ => self.in_host_netns(|| self.diagnose_current_netns()),
         }
     }
@@ -101,13 +101,16 @@ impl Net {
         let failed = |source| Error::Observe { what: "firewall", place: NetnsId::Host.to_string(), source };
         let mut findings = Vec::new();
         let socket = NetlinkSocket::open(Protocol::Netfilter).map_err(failed)?;
-        match foreign::tables(&socket) {
+        match foreign::list_table_names(&socket) {
             Ok(tables) => {
                 findings.extend(
-                    foreign_chains::blocking_chains(&socket).map_err(failed)?.iter().filter_map(barrier_finding),
+                    foreign_chains::find_blocking_chains(&socket)
+                        .map_err(failed)?
+                        .iter()
+                        .filter_map(describe_blocking_chain),
                 );
                 if tables.iter().any(|table| table == firewalld::TABLE) {
-                    findings.extend(self.firewalld_findings(&socket)?);
+                    findings.extend(self.diagnose_firewalld(&socket)?);
                 }
             }
             Err(failure) => findings.push(Finding::new(
@@ -134,7 +137,7 @@ impl Net {
         }
         if sysctl::read("net/ipv4/ip_forward").is_ok_and(|value| value.trim() == "0") {
             // Forwarding is enabled with the first container and disabled with the last.
-            if self.state()?.bridged().any(|network| network.subnet.is_some()) {
+            if self.load_state()?.bridge_networks_in_use().any(|network| network.subnet.is_some()) {
                 findings.push(Finding::new(
                     "net.ipv4.ip_forward is 0: containers reach nothing but each other",
                     "sysctl -w net.ipv4.ip_forward=1",
@@ -152,10 +155,10 @@ impl Net {
     }
 
     /// Reports what firewalld may block.
-    fn firewalld_findings(&self, socket: &NetlinkSocket) -> Result<Vec<Finding>> {
-        let state = self.state()?;
+    fn diagnose_firewalld(&self, socket: &NetlinkSocket) -> Result<Vec<Finding>> {
+        let state = self.load_state()?;
         let bridges = plan::bridges_in_use(&state);
-        let unknown = foreign::unmentioned_links(socket, firewalld::TABLE, &bridges);
+        let unknown = foreign::links_absent_from_table(socket, firewalld::TABLE, &bridges);
         let failed = |source| Error::Observe { what: "firewall", place: NetnsId::Host.to_string(), source };
         let mut findings: Vec<Finding> = unknown
             .map_err(failed)?
@@ -197,7 +200,7 @@ impl Net {
     fn read_underlay_info(&self, data_path: Ipv4Addr) -> Result<Surroundings> {
         let (mtu, is_here) = underlay_link_mtu(&mut Linux::new(&self.paths), data_path)?;
         let own: Vec<Ipv4Net> = self.networks.list()?.iter().filter_map(|network| network.subnet).collect();
-        let mut routes = crate::kernel::host_links::host_destinations()?;
+        let mut routes = crate::kernel::host_links::host_route_destinations()?;
         // Routes to single hosts come and go with whatever else runs here.
         routes.retain(|route| (1..=REPORTED_PREFIX_LEN_MAX).contains(&route.prefix_len()) && !own.contains(route));
         routes.sort();
@@ -217,7 +220,7 @@ impl Net {
     }
 }
 
-fn barrier_finding(barrier: &BlockingChain) -> Option<Finding> {
+fn describe_blocking_chain(barrier: &BlockingChain) -> Option<Finding> {
     if barrier.table == firewalld::TABLE {
         return None;
     }
@@ -245,7 +248,7 @@ fn find_overlay<'a>(node: &'a NodeRecord, name: &str) -> Option<&'a OverlayInten
 
 fn container_endpoints(state: &State, id: &NetworkId) -> Vec<EndpointView> {
     let mut views = Vec::new();
-    for record in state.records() {
+    for record in state.sandbox_records() {
         for leg in record.sandbox.endpoints.iter().filter(|leg| leg.network == *id) {
             views.push(EndpointView {
                 sandbox: record.intent.id.to_string(),
@@ -259,28 +262,33 @@ fn container_endpoints(state: &State, id: &NetworkId) -> Vec<EndpointView> {
     views
 }
 
-fn local_view(state: &State, definition: NetworkDefinition) -> NetworkView {
+fn local_network_view(state: &State, definition: NetworkDefinition) -> NetworkView {
     let mut endpoints = container_endpoints(state, &definition.id);
     let mesh = state.node.as_ref().and_then(|node| node.ingress_gateway_address);
     if let (names::GATEWAY_BRIDGE, Some(address), Some(subnet)) = (definition.name.as_str(), mesh, definition.subnet) {
-        endpoints.extend(balancer_view("ingress-sbox", "gateway_ingress-sbox", address, subnet));
+        endpoints.extend(balancer_endpoint_view("ingress-sbox", "gateway_ingress-sbox", address, subnet));
     }
     let (id, name) = (definition.id.clone(), definition.name.clone());
     NetworkView { id, name, definition: Some(definition), ingress: false, endpoints }
 }
 
-fn overlay_view(state: &State, node: &NodeRecord, network: &OverlayIntent) -> NetworkView {
+fn overlay_network_view(state: &State, node: &NodeRecord, network: &OverlayIntent) -> NetworkView {
     let mut endpoints = container_endpoints(state, &network.id);
     let sandbox = if network.ingress { "ingress-sbox".to_owned() } else { format!("lb-{}", network.name) };
     let name = format!("{}-endpoint", network.name);
-    let own = node.overlay(&network.id).and_then(|network| network.lb_address);
-    let own = own.and_then(|address| Some((address, network.subnet_of(address)?)));
-    endpoints.extend(own.and_then(|(address, (subnet, _))| balancer_view(&sandbox, &name, address, subnet)));
+    let own = node.overlay_network(&network.id).and_then(|network| network.lb_address);
+    let own = own.and_then(|address| Some((address, network.subnet_containing(address)?)));
+    endpoints.extend(own.and_then(|(address, (subnet, _))| balancer_endpoint_view(&sandbox, &name, address, subnet)));
     let (id, name) = (network.id.clone(), network.name.clone());
     NetworkView { id, name, definition: None, ingress: network.ingress, endpoints }
 }
 
-fn balancer_view(sandbox: &str, name: &str, address: std::net::Ipv4Addr, subnet: Ipv4Net) -> Option<EndpointView> {
+fn balancer_endpoint_view(
+    sandbox: &str,
+    name: &str,
+    address: std::net::Ipv4Addr,
+    subnet: Ipv4Net,
+) -> Option<EndpointView> {
     Some(EndpointView {
         sandbox: sandbox.to_owned(),
         name: name.to_owned(),

@@ -21,8 +21,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use redirects::{flush_after_network_change, flush_container_conntrack, udp_host_ports};
-pub(crate) use redirects::{flush_after_rules_lost, flush_untranslated_udp};
+use redirects::{flush_conntrack_after_network_change, flush_container_conntrack, udp_host_ports};
+pub(crate) use redirects::{flush_udp_after_firewall_reset, flush_untranslated_udp};
 use skep_common::files::{Cache, FileError, load, remove_replaced};
 
 use crate::dns::records;
@@ -43,7 +43,7 @@ use crate::model::network::NetworkDefinition;
 use crate::model::op::Op;
 use crate::model::results::{Backend, Sandbox};
 use crate::model::{Family, LinkKind, NetnsId, NetnsScope, NetnsState, Plan, Scope};
-use crate::node::{Applied, ConntrackFlusher};
+use crate::node::{AppliedNodeState, ConntrackFlusher};
 use crate::plan::ContainerRules;
 use crate::plan::resolve;
 use crate::reconcile::change_tracker::ChangeTracker;
@@ -77,7 +77,7 @@ pub struct Net {
     /// The rootless network namespace that stands in for the host's, if this process may not change that.
     pub(crate) uplink: Option<Uplink>,
     /// What the swarm's agent has applied last. Other processes change containers only.
-    pub(crate) applied: Arc<Mutex<Option<Applied>>>,
+    pub(crate) applied: Arc<Mutex<Option<AppliedNodeState>>>,
     pub(crate) cutter: Arc<ConntrackFlusher>,
     pub(crate) vigil: Arc<Mutex<ChangeTracker>>,
     records: Arc<Cache<SandboxRecord>>,
@@ -95,14 +95,14 @@ impl Net {
     /// # Errors
     /// [`Error::File`] when a directory cannot be made.
     pub fn open(paths: NetPaths) -> Result<Self> {
-        for directory in [paths.networks(), paths.sandboxes(), paths.namespaces()] {
+        for directory in [paths.networks_directory(), paths.sandboxes_directory(), paths.namespaces_directory()] {
             // On a frozen file system mkdir(2) waits, also for what is there.
             if !directory.is_dir() {
                 fs::create_dir_all(&directory).map_err(FileError::context("create directory", directory))?;
             }
         }
-        let networks = NetworkStore::new(paths.networks());
-        let uplink = rootless::is_network_closed().then(|| Uplink::new(&paths));
+        let networks = NetworkStore::new(paths.networks_directory());
+        let uplink = rootless::lacks_network_admin_rights().then(|| Uplink::new(&paths));
         Ok(Self {
             paths,
             networks,
@@ -140,17 +140,17 @@ impl Net {
     }
 
     /// Everything that is known on disk.
-    pub(crate) fn state(&self) -> Result<State> {
-        Ok(State { node: self.node()?, ..self.state_without_node()? })
+    pub(crate) fn load_state(&self) -> Result<State> {
+        Ok(State { node: self.load_node_record()?, ..self.load_state_without_node()? })
     }
 
     /// The same without the node's record, for callers that already have it.
-    pub(crate) fn state_without_node(&self) -> Result<State> {
-        self.state_with_records(&self.sandbox_records()?)
+    pub(crate) fn load_state_without_node(&self) -> Result<State> {
+        self.load_state_with_records(&self.sandbox_records()?)
     }
 
     /// The same as if there were no other containers than these.
-    fn state_with_records(&self, records: &[Arc<SandboxRecord>]) -> Result<State> {
+    fn load_state_with_records(&self, records: &[Arc<SandboxRecord>]) -> Result<State> {
         let state = State::new(&self.paths, self.networks.list()?, records);
         Ok(State { ports_elsewhere: self.uplink.is_some(), ..state })
     }
@@ -158,27 +158,39 @@ impl Net {
     /// Runs `work` in the host's network namespace, or in the rootless one that stands in for it.
     pub(crate) fn in_host_netns<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         match &self.uplink {
-            Some(uplink) => outside_async_runtime(|| uplink.inside(work))?,
+            Some(uplink) => outside_async_runtime(|| uplink.run_in_namespace(work))?,
             None => outside_async_runtime(work),
         }
     }
 
     /// Moves this process, which must be single-threaded, into the rootless network namespace, if there is one.
-    pub(crate) fn enter_uplink(&self) -> Result<()> {
-        self.uplink.as_ref().map_or(Ok(()), Uplink::enter)
+    pub(crate) fn enter_rootless_netns(&self) -> Result<()> {
+        self.uplink.as_ref().map_or(Ok(()), Uplink::enter_namespace)
     }
 
     /// The pid of the rootless networking helper, if one is running.
-    pub fn uplink_program(&self) -> Option<i32> {
+    pub fn rootless_helper_pid(&self) -> Option<i32> {
         self.uplink.as_ref().and_then(Uplink::helper_pid)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `rootless_helper_pid`")]
+    pub fn uplink_program(&self) -> Option<i32> {
+        self.rootless_helper_pid()
     }
 
     /// Tears down the rootless network namespace, once no container uses it.
     ///
     /// # Errors
     /// Something of it could not be removed.
-    pub fn lower_uplink(&self) -> Result<()> {
+    pub fn tear_down_rootless_netns(&self) -> Result<()> {
         self.uplink.as_ref().map_or(Ok(()), Uplink::tear_down)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `tear_down_rootless_netns`")]
+    pub fn lower_uplink(&self) -> Result<()> {
+        self.tear_down_rootless_netns()
     }
 
     /// The networks defined on this machine.
@@ -194,8 +206,8 @@ impl Net {
         let Some(uplink) = &self.uplink else { return outside_async_runtime(|| self.connect_in_current_netns(intent)) };
         let mut intent = intent.clone();
         if !intent.endpoints.is_empty() {
-            ports::choose_rootless_ports(&self.state_without_node()?, &mut intent)?;
-            uplink.ensure_up()?;
+            ports::choose_rootless_ports(&self.load_state_without_node()?, &mut intent)?;
+            uplink.ensure_outbound_connectivity()?;
         }
         self.in_host_netns(|| self.connect_in_current_netns(&intent))
     }
@@ -206,20 +218,20 @@ impl Net {
     /// # Errors
     /// `make` fails, or it cannot be kept.
     pub fn provide_namespace(&self, id: &SandboxId, make: impl FnOnce() -> io::Result<OwnedFd>) -> Result<()> {
-        let path = self.paths.namespace(&names::sandbox_namespace(id));
+        let path = self.paths.namespace_file(&names::sandbox_netns_name(id));
         if netns::exists(&path) {
             return Ok(());
         }
-        let placed = make().and_then(|namespace| netns::bind_mount(&path, &namespace));
+        let placed = make().and_then(|namespace| netns::bind_mount_namespace(&path, &namespace));
         placed.map_err(|source| Error::Namespace { operation: "create", path, source })
     }
 
     fn connect_in_current_netns(&self, intent: &SandboxIntent) -> Result<Sandbox> {
         intent.validate()?;
         if intent.endpoints.iter().any(|endpoint| matches!(endpoint.network, NetworkRef::Overlay(_))) {
-            self.networks.gateway_bridge(false)?;
+            self.networks.ensure_gateway_bridge(false)?;
         }
-        let namespace = self.paths.namespace(&names::sandbox_namespace(&intent.id));
+        let namespace = self.paths.namespace_file(&names::sandbox_netns_name(&intent.id));
         // Under the lock, containers that start at once would wait for each other's: the kernel takes milliseconds.
         let is_new = netns::create(&namespace)?;
         let connected = self.connect_locked(intent);
@@ -238,30 +250,30 @@ impl Net {
     fn connect_locked(&self, intent: &SandboxIntent) -> Result<Sandbox> {
         let locks = self.paths.acquire_lock_queued(Queue::Joining)?;
         self.check_namespace_is_free(intent)?;
-        let previous: Option<SandboxRecord> = load(&self.paths.sandbox(&intent.id))?;
+        let previous: Option<SandboxRecord> = load(&self.paths.sandbox_file(&intent.id))?;
         let was_alone = previous.as_ref().is_none_or(|record| record.alone);
         let alone = was_alone && intent.endpoints.is_empty() && intent.ports.is_empty();
         let mut state = match alone {
             true => State { alone, ..State::default() },
-            false => State { way_out_mtu: observe::default_route_mtu(), ..self.state()? },
+            false => State { way_out_mtu: observe::default_route_mtu(), ..self.load_state()? },
         };
         state.sandboxes.remove(&intent.id);
         let mut intent = intent.clone();
         intent.dns = intent.dns.or(previous.as_ref().and_then(|record| record.intent.dns));
-        let sandbox = resolve::resolve(&state, &self.paths, &intent, previous.as_ref())?;
+        let sandbox = resolve::resolve_sandbox(&state, &self.paths, &intent, previous.as_ref())?;
         let (sandbox, first) = (Arc::new(sandbox), previous.is_none());
         let dns_redirect = previous.as_ref().map(|record| record.dns_redirect).unwrap_or_default();
         let record =
             SandboxRecord { version: state::VERSION, intent, sandbox, closed: false, alone, first, dns_redirect };
         let (id, record) = (record.intent.id.clone(), Arc::new(record));
-        files::store_volatile(&self.paths.sandbox(&id), &record)?;
+        files::store_volatile(&self.paths.sandbox_file(&id), &record)?;
         let mut linux = Linux::new(&self.paths);
         // Without an agent that reconciles everything, the next caller has to find external damage.
-        let is_trusted = !alone && self.is_agent();
+        let is_trusted = !alone && self.is_agent_process();
         let share = is_trusted
             .then(|| ContainerRules::for_container(&state, &record, state.sandboxes.values().cloned()))
             .flatten();
-        let shared = match share.filter(|share| try_patch_shared_rules(&mut linux, &share.add())) {
+        let shared = match share.filter(|share| try_patch_shared_rules(&mut linux, &share.ops_to_add_container())) {
             Some(_) => SharedRules::Amended,
             None => self.expected_shared_rules(&state, previous.as_ref(), &record),
         };
@@ -299,7 +311,7 @@ impl Net {
         // namespace.
         let previous = SandboxRecord { alone: record.alone, first: false, ..previous };
         let id = previous.intent.id.clone();
-        files::store_volatile(&self.paths.sandbox(&id), &previous)?;
+        files::store_volatile(&self.paths.sandbox_file(&id), &previous)?;
         state.sandboxes.insert(id, Arc::new(previous.clone()));
         self.apply_sandbox(&state, &previous, Some(record), &unknown, &mut linux)
     }
@@ -309,7 +321,8 @@ impl Net {
     /// # Errors
     /// When something could not be removed; the rest is removed all the same.
     pub fn disconnect(&self, id: &SandboxId) -> Result<()> {
-        let (record, namespace) = (self.paths.sandbox(id), self.paths.namespace(&names::sandbox_namespace(id)));
+        let (record, namespace) =
+            (self.paths.sandbox_file(id), self.paths.namespace_file(&names::sandbox_netns_name(id)));
         if !record.exists() && !namespace.exists() {
             // It left its networks when it exited. Do not wait for the lock just to confirm that.
             return Ok(remove_replaced(&record)?);
@@ -320,7 +333,7 @@ impl Net {
     /// When a container last started to disconnect, if this one is still connected. While the time advances, an exited
     /// container may just be waiting in the queue.
     pub fn last_disconnect_started_at(&self, id: &SandboxId) -> Option<SystemTime> {
-        self.paths.queue_last_acquired_at(Queue::Leaving).filter(|_| self.paths.sandbox(id).exists())
+        self.paths.queue_last_acquired_at(Queue::Leaving).filter(|_| self.paths.sandbox_file(id).exists())
     }
 
     #[doc(hidden)]
@@ -340,19 +353,19 @@ impl Net {
         };
         let frame = self.node_summary_if_not_serving(&own);
         let is_brief = frame.is_some();
-        let node = if is_brief { frame } else { self.node()? };
-        let (bare, mut linux) = (State { node, ..self.state_with_records(&[])? }, Linux::new(&self.paths));
-        let names = self.record_names()?;
-        let others = names.iter().filter_map(|name| load(&self.paths.sandboxes().join(name)).ok()?);
+        let node = if is_brief { frame } else { self.load_node_record()? };
+        let (bare, mut linux) = (State { node, ..self.load_state_with_records(&[])? }, Linux::new(&self.paths));
+        let names = self.sandbox_record_file_names()?;
+        let others = names.iter().filter_map(|name| load(&self.paths.sandboxes_directory().join(name)).ok()?);
         let all_others = || -> Result<State> {
-            let node = if is_brief { self.node()? } else { bare.node.clone() };
-            let mut state = State { node, ..self.state_without_node()? };
+            let node = if is_brief { self.load_node_record()? } else { bare.node.clone() };
+            let mut state = State { node, ..self.load_state_without_node()? };
             state.sandboxes.remove(id);
             Ok(state)
         };
         // Outside of a swarm there is no agent that reconciles everything.
         let share = bare.node.as_ref().and_then(|_| ContainerRules::for_container(&bare, &own, others));
-        if share.is_some_and(|share| try_patch_shared_rules(&mut linux, &share.remove())) {
+        if share.is_some_and(|share| try_patch_shared_rules(&mut linux, &share.ops_to_remove_container())) {
             self.tear_down_sandbox(&bare, &own, &SharedRules::Amended, &mut linux)?;
             if !self.may_have_dns_records(&bare, &own) {
                 return Ok(());
@@ -369,7 +382,7 @@ impl Net {
     /// # Errors
     /// When its record cannot be read.
     pub fn sandbox(&self, id: &SandboxId) -> Result<Option<Sandbox>> {
-        let record: Option<SandboxRecord> = load(&self.paths.sandbox(id))?;
+        let record: Option<SandboxRecord> = load(&self.paths.sandbox_file(id))?;
         Ok(record.map(|record| Arc::unwrap_or_clone(record.sandbox)))
     }
 
@@ -381,11 +394,11 @@ impl Net {
         let read = || -> Result<Vec<Arc<Sandbox>>> {
             Ok(self.sandbox_records()?.iter().map(|record| Arc::clone(&record.sandbox)).collect())
         };
-        let left = self.paths.sandbox_cache();
-        let is_first = self.listed.take_over(&left);
-        let listed = self.listed.get(&self.paths.sandboxes(), |_| read())?;
+        let left = self.paths.sandbox_cache_file();
+        let is_first = self.listed.load_from_file(&left);
+        let listed = self.listed.get(&self.paths.sandboxes_directory(), |_| read())?;
         if is_first {
-            self.listed.leave(&left);
+            self.listed.save_to_file(&left);
         }
         Ok(listed.to_vec())
     }
@@ -394,21 +407,28 @@ impl Net {
     ///
     /// # Errors
     /// When the records cannot be listed.
-    pub fn without_namespace(&self) -> Result<Vec<SandboxId>> {
-        let mut ids = self.connected_ids()?;
-        ids.retain(|id| !netns::exists(&self.paths.namespace(&names::sandbox_namespace(id))));
+    pub fn list_sandboxes_missing_netns(&self) -> Result<Vec<SandboxId>> {
+        let mut ids = self.connected_sandbox_ids()?;
+        ids.retain(|id| !netns::exists(&self.paths.namespace_file(&names::sandbox_netns_name(id))));
         Ok(ids)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `list_sandboxes_missing_netns`")]
+    pub fn without_namespace(&self) -> Result<Vec<SandboxId>> {
+        self.list_sandboxes_missing_netns()
     }
 
     /// Of the records that this process has read before, only those are read again that were replaced.
     fn sandbox_records(&self) -> Result<Arc<Vec<Arc<SandboxRecord>>>> {
-        self.all_records.get(&self.paths.sandboxes(), |_| self.read_sandbox_records())
+        self.all_records.get(&self.paths.sandboxes_directory(), |_| self.read_sandbox_records())
     }
 
     fn read_sandbox_records(&self) -> Result<Vec<Arc<SandboxRecord>>> {
         let read = |path: &Path| load(path).map_err(|error| Some(Error::from(error)))?.ok_or(None);
         let mut records = Vec::new();
-        for record in self.records.get_each(&self.paths.sandboxes(), &self.record_names()?, read) {
+        for record in self.records.get_each(&self.paths.sandboxes_directory(), &self.sandbox_record_file_names()?, read)
+        {
             match record {
                 Ok(record) => records.push(record),
                 Err(Some(error)) => return Err(error),
@@ -420,8 +440,8 @@ impl Net {
     }
 
     /// The names of the records' files, in order.
-    pub(crate) fn record_names(&self) -> Result<Arc<Vec<String>>> {
-        self.record_names.get(&self.paths.sandboxes(), |directory| {
+    pub(crate) fn sandbox_record_file_names(&self) -> Result<Arc<Vec<String>>> {
+        self.record_names.get(&self.paths.sandboxes_directory(), |directory| {
             let mut names = files::list_directory(directory)?;
             names.retain(|name| !name.starts_with('.') && name.ends_with(".json"));
             Ok(names)
@@ -429,24 +449,34 @@ impl Net {
     }
 
     /// The ids of all sandbox records, without reading them.
-    fn connected_ids(&self) -> Result<Vec<SandboxId>> {
-        Ok(self.record_names()?.iter().filter_map(|name| SandboxId::new(name.strip_suffix(".json")?).ok()).collect())
+    fn connected_sandbox_ids(&self) -> Result<Vec<SandboxId>> {
+        Ok(self
+            .sandbox_record_file_names()?
+            .iter()
+            .filter_map(|name| SandboxId::new(name.strip_suffix(".json")?).ok())
+            .collect())
     }
 
     /// Takes away the network of every container that is not `live`. Returns whose it took.
     ///
     /// # Errors
     /// When something could not be removed; the rest is removed all the same.
-    pub fn gc(&self, live: impl Fn(&SandboxId) -> bool) -> Result<Vec<SandboxId>> {
+    pub fn disconnect_dead_sandboxes(&self, live: impl Fn(&SandboxId) -> bool) -> Result<Vec<SandboxId>> {
         let mut gone = Vec::new();
         let mut failure = None;
-        for id in self.connected_ids()?.iter().filter(|id| !live(id)) {
+        for id in self.connected_sandbox_ids()?.iter().filter(|id| !live(id)) {
             match self.disconnect(id) {
                 Ok(()) => gone.push(id.clone()),
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
         failure.map_or(Ok(gone), Err)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `disconnect_dead_sandboxes`")]
+    pub fn gc(&self, live: impl Fn(&SandboxId) -> bool) -> Result<Vec<SandboxId>> {
+        self.disconnect_dead_sandboxes(live)
     }
 
     /// Two ids may begin with the same twelve characters; their namespaces would be one.
@@ -462,8 +492,11 @@ impl Net {
 
     /// Finds another container whose namespace has the same name, using the records' file names.
     fn find_namespace_collision(&self, id: &SandboxId) -> Result<Option<SandboxId>> {
-        let name = names::sandbox_namespace(id);
-        Ok(self.connected_ids()?.into_iter().find(|other| other != id && names::sandbox_namespace(other) == name))
+        let name = names::sandbox_netns_name(id);
+        Ok(self
+            .connected_sandbox_ids()?
+            .into_iter()
+            .find(|other| other != id && names::sandbox_netns_name(other) == name))
     }
 
     /// The expected content of the shared namespaces, with the container as it was `before`. The container is not in
@@ -479,12 +512,12 @@ impl Net {
         for leg in before.into_iter().chain([record]).flat_map(|record| &record.sandbox.endpoints) {
             known.namespace_mut(&state.overlay_namespace(&leg.network));
         }
-        self.plan_host(&state, &mut known, &mut Scope::new());
+        self.plan_shared_firewall_rules(&state, &mut known, &mut Scope::new());
         SharedRules::Known(known)
     }
 
     /// Observes the scope, extended by the shared rules unless they are already updated.
-    fn observe(
+    fn observe_with_shared_rules(
         &self,
         state: &State,
         shared: &SharedRules,
@@ -492,12 +525,12 @@ impl Net {
         mut scope: Scope,
         linux: &mut Linux,
     ) -> Result<Plan> {
-        keep_shared(&scope, desired);
+        keep_shared_namespaces(&scope, desired);
         let SharedRules::Known(known) = shared else {
-            return observe::observe(linux, &scope, desired, Plan::default());
+            return observe::observe_kernel_state(linux, &scope, desired, Plan::default());
         };
-        self.plan_host(state, desired, &mut scope);
-        let mut observed = observe::observe(linux, &scope, desired, Plan::default())?;
+        self.plan_shared_firewall_rules(state, desired, &mut scope);
+        let mut observed = observe::observe_kernel_state(linux, &scope, desired, Plan::default())?;
         observed.adopt_known_rulesets(known);
         Ok(observed)
     }
@@ -517,12 +550,12 @@ impl Net {
         }
         plan::plan_sandbox(state, record, &mut desired, &mut scope)?;
         if previous.is_none() {
-            plan::inherit_forwarding(record, &mut desired);
+            plan::inherit_host_ip_forwarding(record, &mut desired);
             // There is nothing in a namespace before there is a record.
-            scope.remove(&NetnsId::Named(names::sandbox_namespace(&record.intent.id)));
+            scope.remove(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)));
         }
-        let joined: Vec<NetnsId> = desired.places.keys().filter(|place| is_overlay(place)).cloned().collect();
-        let mut observed = self.observe(state, shared, &mut desired, scope, linux)?;
+        let joined: Vec<NetnsId> = desired.places.keys().filter(|place| is_overlay_namespace(place)).cloned().collect();
+        let mut observed = self.observe_with_shared_rules(state, shared, &mut desired, scope, linux)?;
         // A repeated request may follow one that was killed before it added the routes.
         if let Some(previous) = previous.filter(|previous| previous.intent != record.intent) {
             preserve_default_routes(previous, &mut observed, &desired);
@@ -530,11 +563,11 @@ impl Net {
         if let Some(place) = joined.iter().find(|place| !observed.places.contains_key(place)) {
             return Err(Error::OverlayNotHere { network: place.to_string() });
         }
-        desired.places.retain(|place, _| !is_overlay(place) || observed.places.contains_key(place));
+        desired.places.retain(|place, _| !is_overlay_namespace(place) || observed.places.contains_key(place));
         apply::execute_until_error(linux, &diff::diff(&observed, &desired))?;
-        neighbours::announce(state, record, previous, linux);
+        neighbours::announce_new_addresses(state, record, previous, linux);
         if let Some(previous) = previous {
-            flush_after_network_change(previous, record, linux);
+            flush_conntrack_after_network_change(previous, record, linux);
         }
         if state.alone || matches!(shared, SharedRules::Amended) {
             return Ok(());
@@ -543,8 +576,8 @@ impl Net {
         self.repair_after_connect(state, record, &observed, linux);
         self.save_fingerprint(state, linux);
         flush_untranslated_udp(&udp_host_ports([record]), linux);
-        if state.sandboxes.len() > 1 && has_no_rules(&observed) {
-            flush_after_rules_lost(state, linux);
+        if state.sandboxes.len() > 1 && is_host_firewall_missing(&observed) {
+            flush_udp_after_firewall_reset(state, linux);
         }
         Ok(())
     }
@@ -565,9 +598,9 @@ impl Net {
         }
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
         plan::add_sandbox_to_scope(state, record, &mut scope);
-        let mut observed = self.observe(state, shared, &mut desired, scope, linux)?;
+        let mut observed = self.observe_with_shared_rules(state, shared, &mut desired, scope, linux)?;
         desired.places.retain(|place, _| observed.places.contains_key(place));
-        let own = NetnsId::Named(names::sandbox_namespace(&record.intent.id));
+        let own = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
         let mut ops = Vec::new();
         // Its routes and rules go with the namespace. Its addresses may soon be reassigned, and only the new owner must
         // answer.
@@ -591,23 +624,23 @@ impl Net {
         if matches!(shared, SharedRules::Known(_)) {
             self.allow_bridge_forwarding(state, linux);
             self.save_fingerprint(state, linux);
-            if has_no_rules(&observed) {
-                flush_after_rules_lost(state, linux);
+            if is_host_firewall_missing(&observed) {
+                flush_udp_after_firewall_reset(state, linux);
             }
         }
         flush_container_conntrack(record, linux);
-        Ok(remove_replaced(&self.paths.sandbox(&record.intent.id))?)
+        Ok(remove_replaced(&self.paths.sandbox_file(&record.intent.id))?)
     }
 
     /// The same for a sandbox of which there is nothing outside of its namespace.
     fn tear_down_isolated_sandbox(&self, id: &SandboxId) -> Result<()> {
-        netns::remove(&self.paths.namespace(&names::sandbox_namespace(id)))?;
-        Ok(remove_replaced(&self.paths.sandbox(id))?)
+        netns::remove(&self.paths.namespace_file(&names::sandbox_netns_name(id)))?;
+        Ok(remove_replaced(&self.paths.sandbox_file(id))?)
     }
 
     /// Plans the rules that containers share in full: the host's and the bridges'. Skipped for a container without
     /// networks.
-    pub(crate) fn plan_host(&self, state: &State, desired: &mut Plan, scope: &mut Scope) {
+    pub(crate) fn plan_shared_firewall_rules(&self, state: &State, desired: &mut Plan, scope: &mut Scope) {
         if state.alone {
             return;
         }
@@ -621,8 +654,8 @@ impl Net {
     /// Accepts the bridges' traffic in a FORWARD chain with policy DROP. A failure does not fail the container:
     /// `diagnose` reports it.
     pub(crate) fn allow_bridge_forwarding(&self, state: &State, linux: &mut Linux) {
-        let networks: Vec<&NetworkDefinition> = state.bridged().collect();
-        let Ok(socket) = linux.socket(&NetnsId::Host, Protocol::Netfilter) else { return };
+        let networks: Vec<&NetworkDefinition> = state.bridge_networks_in_use().collect();
+        let Ok(socket) = linux.netlink_socket(&NetnsId::Host, Protocol::Netfilter) else { return };
         // While it is in use, a network is still defined: so nothing is left over where none with IPv6 is.
         let has_ipv6 = state.networks.values().any(|network| network.ipv6.is_some());
         for family in Family::ALL.into_iter().filter(|family| *family == Family::Ipv4 || has_ipv6) {
@@ -638,8 +671,8 @@ impl Net {
     /// Whether a container may be among the names that this machine has on one of its networks.
     fn may_have_dns_records(&self, state: &State, record: &SandboxRecord) -> bool {
         record.sandbox.endpoints.iter().any(|leg| match leg.overlay {
-            true => self.paths.dns_records_here(&leg.network).exists(),
-            false => state.networks.get(&leg.network).is_some_and(NetworkDefinition::has_names),
+            true => self.paths.local_dns_records_file(&leg.network).exists(),
+            false => state.networks.get(&leg.network).is_some_and(NetworkDefinition::resolves_container_names),
         })
     }
 
@@ -653,12 +686,12 @@ impl Net {
         let touched: BTreeSet<(&NetworkId, bool)> = legs.map(|leg| (&leg.network, leg.overlay)).collect();
         for (id, is_overlay) in touched {
             if is_overlay {
-                let path = self.paths.dns_records_here(id);
-                match plan::dns_records::standalone_records(state, id) {
+                let path = self.paths.local_dns_records_file(id);
+                match plan::dns_records::standalone_container_records(state, id) {
                     Some(names) => records::store(&path, &names)?,
                     None => remove_replaced(&path)?,
                 }
-            } else if let Some(network) = state.networks.get(id).filter(|network| network.has_names()) {
+            } else if let Some(network) = state.networks.get(id).filter(|network| network.resolves_container_names()) {
                 records::store(&self.paths.dns_records(id), &plan::dns_records::bridge_records(state, network))?;
             }
         }
@@ -674,25 +707,25 @@ fn try_patch_shared_rules(linux: &mut Linux, ops: &[Op]) -> bool {
 }
 
 /// Whether the host was seen without our table.
-fn has_no_rules(observed: &Plan) -> bool {
+fn is_host_firewall_missing(observed: &Plan) -> bool {
     observed.places.get(&NetnsId::Host).is_some_and(|host| host.firewall.is_none())
 }
 
 /// Keeps the shared namespaces in the plan, so that they are observed but not removed.
-fn keep_shared(scope: &Scope, desired: &mut Plan) {
+fn keep_shared_namespaces(scope: &Scope, desired: &mut Plan) {
     for (place, _) in scope.iter().filter(|(_, reach)| matches!(reach, NetnsScope::Links { .. })) {
         desired.namespace_mut(place);
     }
 }
 
-fn is_overlay(place: &NetnsId) -> bool {
+fn is_overlay_namespace(place: &NetnsId) -> bool {
     matches!(place, NetnsId::Named(name) if name == names::INGRESS_SANDBOX || name.starts_with(names::OVERLAY_PREFIX))
 }
 
 /// A container may have rerouted its traffic, through a VPN for example, so a default route that it once had is not
 /// restored unless its link is.
 fn preserve_default_routes(previous: &SandboxRecord, observed: &mut Plan, desired: &Plan) {
-    let own = NetnsId::Named(names::sandbox_namespace(&previous.intent.id));
+    let own = NetnsId::Named(names::sandbox_netns_name(&previous.intent.id));
     let Some((seen, wanted)) = observed.places.get_mut(&own).zip(desired.places.get(&own)) else { return };
     for route in wanted.routes.iter().filter(|route| route.destination.prefix_len() == 0) {
         let leg = previous.sandbox.endpoints.iter().find(|leg| leg.interface == route.link);

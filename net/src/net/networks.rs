@@ -27,9 +27,9 @@ impl Net {
         }
         self.in_host_netns(|| {
             let _lock = self.paths.acquire_lock()?;
-            let state = self.state()?;
-            self.networks.replace_default(spec, |before| {
-                require_unused(&state, before)?;
+            let state = self.load_state()?;
+            self.networks.replace_default_bridge(spec, |before| {
+                require_network_unused(&state, before)?;
                 self.remove_host_link(&state, &plan::bridge_name(before))
             })
         })
@@ -45,7 +45,7 @@ impl Net {
 
     fn remove_network_in_current_netns(&self, name: &str) -> Result<NetworkDefinition> {
         let lock = self.paths.acquire_lock()?;
-        let mut state = self.state()?;
+        let mut state = self.load_state()?;
         let definition = self.networks.get(name)?;
         if definition.is_predefined() {
             return Err(Error::NetworkPredefined { name: definition.name, verb: "removed" });
@@ -54,17 +54,19 @@ impl Net {
             let users = format!("network {}", user.name);
             return Err(Error::NetworkInUse { name: definition.name, users });
         }
-        require_unused(&state, &definition)?;
+        require_network_unused(&state, &definition)?;
         state.networks.remove(&definition.id);
         if let Some(link) = host_link_to_remove(&state, &definition) {
             self.remove_host_link(&state, &link)?;
         }
-        self.networks.forget(&definition.id)?;
+        self.networks.delete_definition(&definition.id)?;
         remove_replaced(&self.paths.dns_records(&definition.id))?;
         drop(lock);
         // A user-chosen bridge name may be reused, and the user may have chosen its zone too.
-        if let Some(bridge) = definition.bridge.as_ref().filter(|name| **name == names::bridge(&definition.id)) {
-            firewalld::remove_bridge(bridge);
+        if let Some(bridge) =
+            definition.bridge.as_ref().filter(|name| **name == names::bridge_link_name(&definition.id))
+        {
+            firewalld::remove_bridge_from_zone(bridge);
         }
         Ok(definition)
     }
@@ -76,15 +78,17 @@ impl Net {
     /// [`Error::NetworkInUse`], or the kernel refuses.
     pub fn remove_host_links(&self) -> Result<()> {
         let lock = self.paths.acquire_lock()?;
-        let mut state = self.state()?;
-        state.networks.values().try_for_each(|network| require_unused(&state, network))?;
+        let mut state = self.load_state()?;
+        state.networks.values().try_for_each(|network| require_network_unused(&state, network))?;
         let networks: Vec<NetworkDefinition> = std::mem::take(&mut state.networks).into_values().collect();
         for link in networks.iter().filter_map(|network| host_link_to_remove(&state, network)) {
             self.remove_host_link(&state, &link)?;
         }
         drop(lock);
         let bridges = networks.iter().filter(|network| network.is_bridged()).map(plan::bridge_name);
-        bridges.chain([names::GATEWAY_BRIDGE.to_owned()]).for_each(|bridge| firewalld::remove_bridge(&bridge));
+        bridges
+            .chain([names::GATEWAY_BRIDGE.to_owned()])
+            .for_each(|bridge| firewalld::remove_bridge_from_zone(&bridge));
         Ok(())
     }
 
@@ -92,20 +96,20 @@ impl Net {
     pub(crate) fn remove_host_link(&self, state: &State, link: &str) -> Result<()> {
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
         plan::add_link_to_scope(&mut scope, &NetnsId::Host, link);
-        self.plan_host(state, &mut desired, &mut scope);
+        self.plan_shared_firewall_rules(state, &mut desired, &mut scope);
         let mut linux = Linux::new(&self.paths);
-        let observed = observe::observe(&mut linux, &scope, &desired, Plan::default())?;
+        let observed = observe::observe_kernel_state(&mut linux, &scope, &desired, Plan::default())?;
         apply::execute_best_effort(&mut linux, &diff::diff(&observed, &desired))?;
         self.allow_bridge_forwarding(state, &mut linux);
         Ok(())
     }
 }
 
-fn require_unused(state: &State, network: &NetworkDefinition) -> Result<()> {
-    if network.config_only || !state.in_use(network) {
+fn require_network_unused(state: &State, network: &NetworkDefinition) -> Result<()> {
+    if network.config_only || !state.is_network_in_use(network) {
         return Ok(());
     }
-    let records = state.records();
+    let records = state.sandbox_records();
     let on_it = records.filter(|record| record.sandbox.endpoints.iter().any(|leg| leg.network == network.id));
     let mut users: Vec<&str> = on_it.map(|record| record.intent.name.as_str()).collect();
     if users.is_empty() {

@@ -26,14 +26,14 @@ impl Net {
 
     fn close_ports_in_current_netns(&self, id: &SandboxId) -> Result<()> {
         let _lock = self.paths.acquire_lock()?;
-        let mut state = self.state()?;
+        let mut state = self.load_state()?;
         let Some(record) = state.sandboxes.get_mut(id).map(Arc::make_mut) else { return Ok(()) };
         record.closed = true;
-        files::store_volatile(&self.paths.sandbox(id), record)?;
+        files::store_volatile(&self.paths.sandbox_file(id), record)?;
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
-        self.plan_host(&state, &mut desired, &mut scope);
+        self.plan_shared_firewall_rules(&state, &mut desired, &mut scope);
         let mut linux = Linux::new(&self.paths);
-        let observed = observe::observe(&mut linux, &scope, &desired, Plan::default())?;
+        let observed = observe::observe_kernel_state(&mut linux, &scope, &desired, Plan::default())?;
         apply::execute_until_error(&mut linux, &diff::diff(&observed, &desired))
     }
 }

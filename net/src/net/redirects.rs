@@ -39,12 +39,12 @@ impl Net {
         record.intent.dns = Some(ports);
         Arc::make_mut(&mut record.sandbox).dns = Some(ports);
         // A rejection takes the kernel some ten milliseconds, and rootless mode is always in a user namespace.
-        if self.uplink.is_some() || needs_nat(id, self.set_sandbox_rules(&before, &record, &mut linux))? {
+        if self.uplink.is_some() || dns_redirect_needs_nat(id, self.set_sandbox_rules(&before, &record, &mut linux))? {
             record.dns_redirect = DnsRedirect::Translated;
             self.set_sandbox_rules(&before, &record, &mut linux)?;
         }
         // Store only now: a record that the kernel rejects could not be used for repairs.
-        files::store_volatile(&self.paths.sandbox(id), &record)
+        files::store_volatile(&self.paths.sandbox_file(id), &record)
     }
 
     /// Changes the routing mesh ports that are forwarded to a container's endpoint on `network`. Connections continue;
@@ -52,7 +52,7 @@ impl Net {
     ///
     /// # Errors
     /// [`Error::SandboxNotFound`], or the kernel refuses.
-    pub fn publish(&self, id: &SandboxId, network: &NetworkId, ports: &[PublishedPort]) -> Result<()> {
+    pub fn update_mesh_ports(&self, id: &SandboxId, network: &NetworkId, ports: &[PublishedPort]) -> Result<()> {
         self.in_host_netns(|| {
             let (lock, mut linux) = (self.paths.acquire_lock()?, Linux::new(&self.paths));
             let before = self.load_sandbox_record(id)?;
@@ -60,12 +60,12 @@ impl Net {
             for leg in record.intent.endpoints.iter_mut().filter(|leg| leg.network.id() == network) {
                 leg.published = ports.to_vec();
             }
-            files::store_volatile(&self.paths.sandbox(id), &record)?;
+            files::store_volatile(&self.paths.sandbox_file(id), &record)?;
             self.set_sandbox_rules(&before, &record, &mut linux)?;
             // The host forwards to its local tasks without the balancer.
-            let (state, mut desired) = (self.state()?, Plan::default());
+            let (state, mut desired) = (self.load_state()?, Plan::default());
             let known = self.expected_shared_rules(&state, Some(&before), &record);
-            let observed = self.observe(&state, &known, &mut desired, Scope::new(), &mut linux)?;
+            let observed = self.observe_with_shared_rules(&state, &known, &mut desired, Scope::new(), &mut linux)?;
             desired.places.retain(|place, _| observed.places.contains_key(place));
             apply::execute_until_error(&mut linux, &diff::diff(&observed, &desired))?;
             self.sync_balancers_with_containers(state, &mut linux);
@@ -75,16 +75,22 @@ impl Net {
         })
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `update_mesh_ports`")]
+    pub fn publish(&self, id: &SandboxId, network: &NetworkId, ports: &[PublishedPort]) -> Result<()> {
+        self.update_mesh_ports(id, network, ports)
+    }
+
     /// A container's record: what was requested and what it got.
     pub(crate) fn load_sandbox_record(&self, id: &SandboxId) -> Result<SandboxRecord> {
-        load(&self.paths.sandbox(id))?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })
+        load(&self.paths.sandbox_file(id))?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })
     }
 
     /// Sets the rules in a container's namespace by its `record`; only what differs, if they are as it was `before`.
     fn set_sandbox_rules(&self, before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) -> Result<()> {
         // Other containers have no part in them.
-        let state = State { node: self.node()?, ..State::default() };
-        let place = NetnsId::Named(names::sandbox_namespace(&record.intent.id));
+        let state = State { node: self.load_node_record()?, ..State::default() };
+        let place = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
         let set = |of: fn(&State, &SandboxRecord) -> Option<Firewall>| {
             let ruleset = of(&state, record)?.ruleset?;
             let before = of(&state, before).and_then(|firewall| firewall.ruleset).filter(|before| *before != ruleset);
@@ -96,7 +102,7 @@ impl Net {
 }
 
 /// Whether the kernel has refused to rewrite ports: in a user namespace (EPERM), or at all. Any other failure stays one.
-fn needs_nat(id: &SandboxId, tried: Result<()>) -> Result<bool> {
+fn dns_redirect_needs_nat(id: &SandboxId, tried: Result<()>) -> Result<bool> {
     match tried {
         Err(Error::Firewall { source, .. }) if matches!(errno(&source), Some(EPERM | EOPNOTSUPP | EINVAL)) => {
             tracing::info!(container.id = %id, %source, "the kernel does not allow stateless port rewriting here: \
@@ -124,7 +130,7 @@ fn flush_unpublished_udp(before: &SandboxRecord, record: &SandboxRecord, linux: 
             && own.contains(&connection.answered_by)
             && closed.contains(&(connection.destination_port, connection.answered_at_port))
     };
-    linux.flush_conntrack(&NetnsId::Named(names::sandbox_namespace(&record.intent.id)), is_misled);
+    linux.flush_conntrack(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)), is_misled);
     linux.flush_conntrack(&NetnsId::Host, is_misled);
 }
 
@@ -137,7 +143,8 @@ pub(crate) fn flush_untranslated_udp(ports: &[u16], linux: &mut Linux) {
     // Exclude outgoing traffic to a remote server with the same port, such as DNS.
     let mut own = BTreeSet::new();
     for family in Family::ALL {
-        let found = linux.route_socket(&NetnsId::Host).ok().and_then(|socket| route::addresses(socket, family).ok());
+        let found =
+            linux.route_socket(&NetnsId::Host).ok().and_then(|socket| route::list_link_addresses(socket, family).ok());
         own.extend(found.into_iter().flatten().map(|(_, address)| address.addr()));
     }
     linux.flush_conntrack(&NetnsId::Host, |connection| {
@@ -153,7 +160,7 @@ pub(super) fn flush_container_conntrack(record: &SandboxRecord, linux: &mut Linu
     if record.sandbox.ports.is_empty() && record.intent.endpoints.iter().all(|leg| leg.published.is_empty()) {
         return;
     }
-    let ipv4 = ports::published_address(&record.sandbox);
+    let ipv4 = ports::published_ipv4_address(&record.sandbox);
     let ipv6 = ports::published_ipv6_address(&record.sandbox.endpoints);
     let own = [ipv4.map(IpAddr::from), ipv6.map(IpAddr::from)];
     linux.flush_conntrack_by_reply_source(&NetnsId::Host, ipv4.filter(|_| ipv6.is_none()), |connection| {
@@ -163,16 +170,16 @@ pub(super) fn flush_container_conntrack(record: &SandboxRecord, linux: &mut Linu
 
 /// The same for a container that has left the network through which its ports were published. If it is still on that
 /// network but its ports now use another, only UDP flows are reset: connections reply from the address they reached.
-pub(super) fn flush_after_network_change(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
+pub(super) fn flush_conntrack_after_network_change(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
     let stays = |old: &Endpoint| record.sandbox.endpoints.iter().any(|leg| leg.addresses().eq(old.addresses()));
-    let ipv4 = ports::published_address(&before.sandbox).map(IpAddr::from);
+    let ipv4 = ports::published_ipv4_address(&before.sandbox).map(IpAddr::from);
     let ipv6 = ports::published_ipv6_address(&before.sandbox.endpoints).map(IpAddr::from);
     let mut left = before.sandbox.endpoints.iter().filter(|leg| !stays(leg)).flat_map(|leg| leg.addresses());
     if left.any(|address| [ipv4, ipv6].contains(&Some(address))) {
         return flush_container_conntrack(before, linux);
     }
     let now = [
-        ports::published_address(&record.sandbox).map(IpAddr::from),
+        ports::published_ipv4_address(&record.sandbox).map(IpAddr::from),
         ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from),
     ];
     let given_up: Vec<IpAddr> = [ipv4, ipv6].into_iter().filter(|old| !now.contains(old)).flatten().collect();
@@ -185,13 +192,13 @@ pub(super) fn flush_after_network_change(before: &SandboxRecord, record: &Sandbo
 
 /// Deletes UDP conntrack entries created while the host lacked skep's rules, as after a firewall reload. They would
 /// stay untranslated as long as traffic flows, both to containers' ports and from containers outwards.
-pub(crate) fn flush_after_rules_lost(state: &State, linux: &mut Linux) {
-    let legs = state.records().flat_map(|record| &record.sandbox.endpoints).filter(|leg| leg.is_bridged());
+pub(crate) fn flush_udp_after_firewall_reset(state: &State, linux: &mut Linux) {
+    let legs = state.sandbox_records().flat_map(|record| &record.sandbox.endpoints).filter(|leg| leg.is_bridged());
     let own: BTreeSet<IpAddr> = legs.flat_map(|leg| leg.addresses()).collect();
     if own.is_empty() {
         return;
     }
-    flush_untranslated_udp(&udp_host_ports(state.records()), linux);
+    flush_untranslated_udp(&udp_host_ports(state.sandbox_records()), linux);
     linux.flush_conntrack(&NetnsId::Host, |connection| {
         connection.is_udp()
             && !connection.is_answered
@@ -219,9 +226,10 @@ mod tests {
         let id = SandboxId::new("web").unwrap();
         let after = |number| {
             let source = std::io::Error::from_raw_os_error(number);
-            needs_nat(&id, Err(Error::Firewall { place: String::new(), detail: String::new(), source })).ok()
+            dns_redirect_needs_nat(&id, Err(Error::Firewall { place: String::new(), detail: String::new(), source }))
+                .ok()
         };
-        assert!(!needs_nat(&id, Ok(())).unwrap());
+        assert!(!dns_redirect_needs_nat(&id, Ok(())).unwrap());
         assert_eq!([EPERM, EOPNOTSUPP, EINVAL].map(after), [Some(true); 3]);
         assert_eq!([EAGAIN, ENOMEM].map(after), [None; 2]);
     }

@@ -17,18 +17,18 @@ const NETWORK_COST: usize = 25;
 type BatchItem<'a> = (&'a NetworkId, Option<&'a ServiceId>);
 
 /// The networks and services that are missing from `known`.
-fn new_items<'a>(intent: &'a NodeIntent, known: &'a NodeIntent) -> impl Iterator<Item = BatchItem<'a>> {
+fn new_networks_and_services<'a>(intent: &'a NodeIntent, known: &'a NodeIntent) -> impl Iterator<Item = BatchItem<'a>> {
     let had: HashSet<&NetworkId> = known.networks.iter().map(|network| &network.id).collect();
     let networks = intent.networks.iter().map(|network| &network.id).filter(move |id| !had.contains(id));
-    let services = intent.services.since(&known.services).filter_map(|(old, new)| new.filter(|_| old.is_none()));
+    let services = intent.services.diff_against(&known.services).filter_map(|(old, new)| new.filter(|_| old.is_none()));
     networks.map(|id| (id, None)).chain(services.map(|service| (&service.network, Some(&service.id))))
 }
 
 /// The first batch of `wanted`, if much of it is missing from `known`. `None` if it can all be applied at once.
 pub(crate) fn first_batch(wanted: &NodeIntent, known: Option<&NodeIntent>) -> Option<NodeIntent> {
-    let nothing = NodeIntent { networks: Vec::new(), ..wanted.without_members() };
+    let nothing = NodeIntent { networks: Vec::new(), ..wanted.without_endpoints_and_services() };
     let known = known.unwrap_or(&nothing);
-    let mut new: Vec<BatchItem<'_>> = new_items(wanted, known).collect();
+    let mut new: Vec<BatchItem<'_>> = new_networks_and_services(wanted, known).collect();
     // Each network comes before its services.
     new.sort_unstable();
     let mut cost = 0;
@@ -113,8 +113,8 @@ mod tests {
         steps.push(wanted);
         for (number, (then, now)) in steps.iter().zip(&steps[1..]).enumerate() {
             now.validate().unwrap();
-            assert!(then.lost_endpoints(now).next().is_none(), "step {number}");
-            let new = new_items(now, then).count();
+            assert!(then.endpoints_that_stop_serving(now).next().is_none(), "step {number}");
+            let new = new_networks_and_services(now, then).count();
             assert!((1..=BATCH_SIZE).contains(&new), "{new} in step {number}");
             assert_eq!(now.endpoints.len(), now.services.len(), "tasks come with their services");
         }

@@ -27,7 +27,7 @@ use crate::{plan, ports};
 const FIRST_REPLY_GRACE: Duration = Duration::from_millis(250);
 
 /// Whether the operations change the rules for routed packets in a namespace.
-pub(super) fn has_new_rules(ops: &[Op], place: &NetnsId) -> bool {
+pub(super) fn ops_change_packet_rules(ops: &[Op], place: &NetnsId) -> bool {
     ops.iter().any(|op| match op {
         Op::SetFirewall { place: changed, ruleset, .. } | Op::AmendFirewall { place: changed, ruleset, .. } => {
             changed == place && ruleset.layer != Layer::Frames
@@ -86,15 +86,15 @@ impl StaleConnections {
     pub(super) fn flush(self, linux: &mut Linux) {
         let Some(node) = &self.state.node else { return };
         let at_host = node.ingress_gateway_address.is_some() && self.changed.contains(&NetnsId::Host);
-        let udp = if at_host { node.intent.services.published(PortProtocol::Udp) } else { Vec::new() };
+        let udp = if at_host { node.intent.services.published_ports(PortProtocol::Udp) } else { Vec::new() };
         let pass = |is_last, linux: &mut Linux| {
             let moving = DrainPass { is_last, has_spared: Cell::new(false) };
-            flush_lost_backends(node, linux, self.lost.as_deref(), &self.changed, &moving);
+            flush_lost_backend_connections(node, linux, self.lost.as_deref(), &self.changed, &moving);
             flush_local_udp_flows(&self.state, node, &udp, &moving, linux);
             moving.has_spared.get()
         };
         let has_spared = pass(false, linux);
-        udp_conntrack::flush_misrouted(&self.state, node, &self.misleading, linux);
+        udp_conntrack::flush_misrouted_udp_flows(&self.state, node, &self.misleading, linux);
         // Senders to ports that the mesh publishes over UDP are seen as new.
         flush_untranslated_udp(&udp, linux);
         if has_spared {
@@ -113,7 +113,7 @@ struct DrainPass {
 
 impl DrainPass {
     /// Whether this connection should move to another backend now.
-    fn should_move(&self, connection: &Connection) -> bool {
+    fn should_move_connection(&self, connection: &Connection) -> bool {
         let waits = connection.is_udp() && !connection.is_answered && !self.is_last;
         self.has_spared.set(self.has_spared.get() || waits);
         connection.is_udp() && !waits
@@ -143,7 +143,7 @@ impl ConntrackFlusher {
     pub(super) fn flush(&self, mut stale: StaleConnections, paths: &NetPaths, linux: &mut Linux) {
         let gone = stale.take_background_work();
         stale.flush(linux);
-        if gone.is_some_and(|gone| self.0.lock().add(gone)) {
+        if gone.is_some_and(|gone| self.0.lock().enqueue_flush(gone)) {
             let (cuts, paths) = (Arc::clone(&self.0), paths.clone());
             let cut = move || cuts.run_until_empty(|gone| gone.flush(&mut Linux::new(&paths)));
             if thread::Builder::new().name("skep-cut".to_owned()).spawn(cut).is_err() {
@@ -170,7 +170,7 @@ impl FlushQueue {
     /// Processes the queue until it is empty.
     fn run_until_empty(&self, mut cut: impl FnMut(StaleConnections)) {
         loop {
-            let next = self.lock().take();
+            let next = self.lock().take_next_flush();
             self.done.notify_all();
             let Some(gone) = next else { return };
             cut(gone);
@@ -180,7 +180,7 @@ impl FlushQueue {
 
 impl FlushState {
     /// Queues work, and returns whether a thread has to be started.
-    fn add(&mut self, mut gone: StaleConnections) -> bool {
+    fn enqueue_flush(&mut self, mut gone: StaleConnections) -> bool {
         if let Some(earlier) = self.next.take() {
             gone.lost.get_or_insert_default().extend(earlier.lost.into_iter().flatten());
             gone.changed.extend(earlier.changed);
@@ -193,7 +193,7 @@ impl FlushState {
     }
 
     /// Takes the next flush, after the current one has ended.
-    fn take(&mut self) -> Option<StaleConnections> {
+    fn take_next_flush(&mut self) -> Option<StaleConnections> {
         let next = self.next.take();
         self.present = next.as_ref().map(|next| next.lost.clone().unwrap_or_default());
         next
@@ -222,7 +222,7 @@ fn is_endpoint_reachable(intent: &NodeIntent, endpoint: &OverlayEndpoint) -> boo
 
 /// Whether a backend that is lost may have connections that must not go on. Of one that is still there, those are the ones over UDP,
 /// and the mesh takes that at published ports only.
-fn may_have_stale(intent: &NodeIntent, network: &OverlayIntent, lost: &OverlayEndpoint) -> bool {
+fn may_have_stale_connections(intent: &NodeIntent, network: &OverlayIntent, lost: &OverlayEndpoint) -> bool {
     let service = lost.service.as_ref().and_then(|id| intent.service(&network.id, id));
     let has_udp = service.is_none_or(|service| service.ports.iter().any(|port| port.protocol == PortProtocol::Udp));
     lost.network == network.id && (!network.ingress || has_udp || !is_endpoint_reachable(intent, lost))
@@ -231,13 +231,13 @@ fn may_have_stale(intent: &NodeIntent, network: &OverlayIntent, lost: &OverlayEn
 /// Deletes the UDP flows that the host forwards directly, on these ports, to a draining local task, so that they move
 /// to another backend like those through the balancer.
 fn flush_local_udp_flows(state: &State, node: &NodeRecord, published: &[u16], moving: &DrainPass, linux: &mut Linux) {
-    let Some(ingress) = node.ingress().filter(|_| !published.is_empty()) else { return };
-    let is_passed_over = |leg: &Endpoint| leg.network == ingress.id && !node.serves(leg);
-    let sandboxes = state.records().map(|record| &record.sandbox);
+    let Some(ingress) = node.ingress_network().filter(|_| !published.is_empty()) else { return };
+    let is_passed_over = |leg: &Endpoint| leg.network == ingress.id && !node.is_endpoint_serving(leg);
+    let sandboxes = state.sandbox_records().map(|record| &record.sandbox);
     let passed_over = sandboxes.filter(|sandbox| sandbox.endpoints.iter().any(is_passed_over));
     let doors = passed_over.flat_map(|sandbox| {
         let ipv6 = ports::published_ipv6_address(&sandbox.endpoints).map(IpAddr::from);
-        ports::published_address(sandbox).map(IpAddr::from).into_iter().chain(ipv6)
+        ports::published_ipv4_address(sandbox).map(IpAddr::from).into_iter().chain(ipv6)
     });
     let doors: BTreeSet<IpAddr> = doors.collect();
     if !doors.is_empty() {
@@ -245,14 +245,14 @@ fn flush_local_udp_flows(state: &State, node: &NodeRecord, published: &[u16], mo
             connection.is_dnat()
                 && published.contains(&connection.destination_port)
                 && doors.contains(&connection.answered_by)
-                && moving.should_move(connection)
+                && moving.should_move_connection(connection)
         });
     }
 }
 
 /// Deletes the connections to removed backends, so that they are refused instead of hanging, and the UDP flows of
 /// draining backends, which have no close and must be moved.
-fn flush_lost_backends(
+fn flush_lost_backend_connections(
     node: &NodeRecord,
     linux: &mut Linux,
     lost: Option<&[OverlayEndpoint]>,
@@ -266,7 +266,10 @@ fn flush_lost_backends(
         |network: &&OverlayIntent| network.lb_address.is_some() && changed.contains(&plan::balancer_namespace(network));
     for network in node.intent.networks.iter().filter(balanced) {
         let here = |lost: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
-            lost.iter().filter(|lost| may_have_stale(&node.intent, network, lost)).map(|lost| lost.address).collect()
+            lost.iter()
+                .filter(|lost| may_have_stale_connections(&node.intent, network, lost))
+                .map(|lost| lost.address)
+                .collect()
         };
         let lost = lost.map(here);
         let only = match &lost {
@@ -281,9 +284,9 @@ fn flush_lost_backends(
         linux.flush_conntrack_by_reply_source(&plan::balancer_namespace(network), only, |connection| {
             let Some(backend) = network.canonical_ipv4(connection.answered_by) else { return false };
             connection.is_dnat()
-                && network.subnet_of(backend).is_some()
+                && network.subnet_containing(backend).is_some()
                 && lost.as_ref().is_none_or(|lost| lost.contains(&backend))
-                && serves(backend).is_none_or(|serves| !serves && moving.should_move(connection))
+                && serves(backend).is_none_or(|serves| !serves && moving.should_move_connection(connection))
         });
     }
 }
@@ -311,16 +314,16 @@ mod tests {
     #[test]
     fn backends_that_go_during_a_cut_share_the_next() {
         let cuts = FlushQueue::default();
-        assert!(cuts.lock().add(gone(1)));
+        assert!(cuts.lock().enqueue_flush(gone(1)));
         let mut seen = Vec::new();
         cuts.run_until_empty(|cut| {
             if seen.is_empty() {
-                assert!(![2, 3].into_iter().any(|last| cuts.lock().add(gone(last))), "one thread is enough");
+                assert!(![2, 3].into_iter().any(|last| cuts.lock().enqueue_flush(gone(last))), "one thread is enough");
             }
             seen.push((cut.lost.unwrap().len(), cut.changed.len(), cuts.lock().removed_backends().count()));
         });
         assert_eq!(seen, [(1, 1, 3), (2, 2, 2)]);
         assert_eq!(cuts.lock().removed_backends().count(), 0);
-        assert!(cuts.lock().add(gone(4)));
+        assert!(cuts.lock().enqueue_flush(gone(4)));
     }
 }

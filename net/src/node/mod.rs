@@ -16,8 +16,8 @@ mod record;
 mod summary;
 mod udp_conntrack;
 
+use crate::reconcile::failure_domains::is_container_namespace;
 use crate::reconcile::failure_domains::is_node_namespace;
-use crate::reconcile::failure_domains::is_sandbox;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 pub(crate) use self::partial_plan::PartialPlan;
 use crate::reconcile::change_tracker::ChangeTracker;
 pub(crate) use connections::ConntrackFlusher;
-use connections::{StaleConnections, has_new_rules};
+use connections::{StaleConnections, ops_change_packet_rules};
 use names::OverlayDnsFiles;
 use record::RecordFile;
 pub(crate) use record::underlay_link_mtu;
@@ -36,14 +36,14 @@ use crate::kernel::netns::outside_async_runtime;
 use crate::kernel::{netns, sysctl};
 use crate::model::ids::{NetworkId, SandboxId};
 use crate::model::intent::{NodeIntent, OverlayEndpoint, OverlayIntent};
-use crate::model::names::{sandbox_namespace, veth};
+use crate::model::names::{outer_veth_name, sandbox_netns_name};
 use crate::model::op::Op;
 use crate::model::results::{NodeFailure, NodeReport};
 use crate::model::{Layer, NetnsId, NetnsScope, NetnsState, Plan, Scope};
-use crate::net::{Net, flush_after_rules_lost};
+use crate::net::{Net, flush_udp_after_firewall_reset};
 use crate::reconcile::diff;
 use crate::reconcile::failure_domains;
-use crate::reconcile::failure_domains::{Part, Parts};
+use crate::reconcile::failure_domains::{FailureDomain, FailureDomains};
 use crate::reconcile::linux::Linux;
 use crate::reconcile::{apply, implicit_state, neighbours, observe};
 use crate::state::delta_file;
@@ -56,7 +56,7 @@ const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What was applied last, and when the last full scan ran.
 #[derive(Debug)]
-pub(crate) struct Applied {
+pub(crate) struct AppliedNodeState {
     /// What it was planned from.
     state: State,
     record: Arc<NodeRecord>,
@@ -68,7 +68,7 @@ pub(crate) struct Applied {
     looked: Instant,
 }
 
-impl Applied {
+impl AppliedNodeState {
     fn requested_intent(&self) -> &NodeIntent {
         self.asked.as_ref().unwrap_or(&self.record.intent)
     }
@@ -103,7 +103,7 @@ impl KernelCache {
                 && let Some(known) = self.digests.get_mut(&(place.clone(), ruleset.layer))
             {
                 *digest = Some(*known);
-                *known = ruleset.digest_within(*known, before);
+                *known = ruleset.digest_after_replacing(*known, before);
             }
         }
     }
@@ -134,42 +134,45 @@ impl Net {
 
     fn apply_node_in_batches(&self, intent: &NodeIntent) -> Result<NodeReport> {
         let known = self.last_requested_intent()?;
-        let wanted = intent.without_orphans(known.as_ref());
+        let wanted = intent.without_orphaned_members(known.as_ref());
         let (mut operations, mut messages) = (0, 0);
         let mut next = batching::first_batch(&wanted, known.as_ref());
         while let Some(part) = next {
-            let made = self.apply_batch(part.clone())?;
+            let made = self.apply_intent_batch(part.clone())?;
             (operations, messages) = (operations + made.operations, messages + made.messages);
             self.paths.yield_to_waiters();
             next = batching::first_batch(&wanted, Some(&part));
         }
-        let report = self.apply_batch(wanted)?;
+        let report = self.apply_intent_batch(wanted)?;
         Ok(NodeReport { operations: operations + report.operations, messages: messages + report.messages, ..report })
     }
 
     /// The last requested intent, without members of unlisted networks.
     fn last_requested_intent(&self) -> Result<Option<NodeIntent>> {
-        if let Some(applied) = self.applied().as_ref() {
+        if let Some(applied) = self.lock_applied_state().as_ref() {
             return Ok(Some(applied.requested_intent().clone()));
         }
-        Ok(self.node()?.map(|record| record.intent.clone()))
+        Ok(self.load_node_record()?.map(|record| record.intent.clone()))
     }
 
     /// Applies an intent in one pass. It must have no members of unlisted networks.
-    fn apply_batch(&self, wanted: NodeIntent) -> Result<NodeReport> {
+    fn apply_intent_batch(&self, wanted: NodeIntent) -> Result<NodeReport> {
         if wanted.networks.iter().any(|network| network.ingress || !network.internal) {
             let needs_ipv6 = |network: &OverlayIntent| network.ingress && network.ipv6_subnet.is_some();
-            self.networks.gateway_bridge(sysctl::has_ipv6() && wanted.networks.iter().any(needs_ipv6))?;
+            self.networks.ensure_gateway_bridge(sysctl::has_ipv6() && wanted.networks.iter().any(needs_ipv6))?;
         }
         self.cutter.wait_for_conflicting_flush(&wanted);
-        let whole = self.verify_unchanged(&wanted);
+        let whole = self.verify_kernel_matches_intent(&wanted);
         let lock = self.paths.acquire_lock()?;
-        let before = self.node()?;
-        let applied = self.applied().take().filter(|applied| applied.file.matches_file(&self.paths.node()));
+        let before = self.load_node_record()?;
+        let applied = self
+            .lock_applied_state()
+            .take()
+            .filter(|applied| applied.file.is_file_unchanged(&self.paths.node_intent_file()));
         let is_first = applied.is_none();
-        let (mut turn, asked) = self.start_pass(wanted, before.as_deref())?;
+        let (mut turn, asked) = self.start_reconcile_pass(wanted, before.as_deref())?;
         let is_fresh =
-            |applied: &Applied| applied.record != turn.record && applied.looked.elapsed() < FULL_SCAN_INTERVAL;
+            |applied: &AppliedNodeState| applied.record != turn.record && applied.looked.elapsed() < FULL_SCAN_INTERVAL;
         let trusted = applied.filter(|applied| whole.is_some() || is_fresh(applied));
         let applied = match trusted.map(|applied| self.reconcile_incrementally(applied, whole, &mut turn)).transpose() {
             Ok(Some(applied)) => applied,
@@ -188,9 +191,9 @@ impl Net {
             .map(|before| neighbours::stale_vip_neighbours(&state, before, &record))
             .unwrap_or_default();
         self.write_node_summary(&record, &state);
-        *self.applied() = Some(Applied { state, record, asked, ..applied });
+        *self.lock_applied_state() = Some(AppliedNodeState { state, record, asked, ..applied });
         drop(lock);
-        neighbours::flush_stale(&self.paths, &outdated);
+        neighbours::flush_stale_neighbours(&self.paths, &outdated);
         if let Some(stale) = stale {
             self.cutter.flush(stale, &self.paths, &mut linux);
         }
@@ -199,16 +202,16 @@ impl Net {
     }
 
     /// Starts a pass with the valid, supported part of `wanted`. Also returns `wanted` if anything was left out.
-    fn start_pass(
+    fn start_reconcile_pass(
         &self,
         wanted: NodeIntent,
         before: Option<&NodeRecord>,
     ) -> Result<(ReconcilePass, Option<NodeIntent>)> {
-        let (state, mut linux) = (self.state_without_node()?, Linux::new(&self.paths));
+        let (state, mut linux) = (self.load_state_without_node()?, Linux::new(&self.paths));
         let known = before.map(|record| &record.intent);
         let (sealable, unsealable) = without_unsupported_encryption(&wanted, known, &mut linux);
         let possible = sealable.as_ref().unwrap_or(&wanted);
-        let (sound, mut failures, left_out) = match possible.validate_since(known) {
+        let (sound, mut failures, left_out) = match possible.validate_changes_since(known) {
             Ok(()) => (sealable, Vec::new(), Vec::new()),
             Err(_) => {
                 let (mut sound, failures) = failure_domains::without_conflicting_networks(possible, known);
@@ -233,12 +236,12 @@ impl Net {
     /// started. An error means that the kernel differs from the cached state.
     fn reconcile_incrementally(
         &self,
-        mut applied: Applied,
+        mut applied: AppliedNodeState,
         whole: Option<Instant>,
         turn: &mut ReconcilePass,
-    ) -> Result<Applied> {
-        let (path, record) = (self.paths.node(), Arc::clone(&turn.record));
-        let excerpt = PartialPlan::between(&applied.state, &turn.state);
+    ) -> Result<AppliedNodeState> {
+        let (path, record) = (self.paths.node_intent_file(), Arc::clone(&turn.record));
+        let excerpt = PartialPlan::from_state_change(&applied.state, &turn.state);
         // When idle, files are rewritten in full: shims of an earlier release cannot read delta files.
         match &excerpt {
             Some(excerpt) if whole.is_none() && (excerpt.changes.others.is_empty() || turn.state.has_no_old_shim()) => {
@@ -246,7 +249,7 @@ impl Net {
                 applied.file.write_changes(&path, &record, length, excerpt.changes.clone())?;
             }
             _ if applied.file.has_no_delta() && applied.record == record => {}
-            _ => applied.file = RecordFile::store(&path, &record)?,
+            _ => applied.file = RecordFile::write_full_file(&path, &record)?,
         }
         let excerpt = excerpt.filter(|_| applied.known.unsettled.is_empty());
         let excerpt = excerpt.and_then(|excerpt| Some((excerpt.operations()?, excerpt)));
@@ -264,41 +267,52 @@ impl Net {
             (Some(looked), _) => {
                 neighbours::raise_table_limits();
                 self.allow_bridge_forwarding(&turn.state, &mut turn.linux);
-                applied.names.write(&self.paths, &turn.state, None)?;
+                applied.names.write_record_files(&self.paths, &turn.state, None)?;
                 applied.looked = looked;
             }
-            (None, Some(excerpt)) => applied.names.write_partial(&self.paths, &record, &excerpt)?,
-            (None, None) => applied.names.write(&self.paths, &turn.state, Some(&applied.record))?,
+            (None, Some(excerpt)) => applied.names.write_changed_records(&self.paths, &record, &excerpt)?,
+            (None, None) => applied.names.write_record_files(&self.paths, &turn.state, Some(&applied.record))?,
         }
         Ok(applied)
     }
 
     /// Reconciles with a full scan, ignoring the cached state.
-    fn reconcile_from_scratch(&self, is_unknown: bool, turn: &mut ReconcilePass) -> Result<Applied> {
-        let file = RecordFile::store(&self.paths.node(), &turn.record)?;
-        let known =
-            self.repair(&turn.state, is_unknown, self.change_tracker().listen(), &mut turn.linux, &mut turn.report)?;
+    fn reconcile_from_scratch(&self, is_unknown: bool, turn: &mut ReconcilePass) -> Result<AppliedNodeState> {
+        let file = RecordFile::write_full_file(&self.paths.node_intent_file(), &turn.record)?;
+        let known = self.repair_kernel_state(
+            &turn.state,
+            is_unknown,
+            self.change_tracker().subscribe_to_netlink(),
+            &mut turn.linux,
+            &mut turn.report,
+        )?;
         let mut names = OverlayDnsFiles::default();
-        names.write(&self.paths, &turn.state, None)?;
+        names.write_record_files(&self.paths, &turn.state, None)?;
         let (state, record) = (turn.state.clone(), Arc::clone(&turn.record));
-        Ok(Applied { state, record, asked: None, file, names, known, looked: Instant::now() })
+        Ok(AppliedNodeState { state, record, asked: None, file, names, known, looked: Instant::now() })
     }
 
     /// If the intent is unchanged, scans the kernel, and returns the scan's start time if everything that was applied
     /// is intact. Runs without the lock, so that containers starting or stopping do not wait; if one changes something
     /// meanwhile, the scan is repeated.
-    fn verify_unchanged(&self, wanted: &NodeIntent) -> Option<Instant> {
-        let is_wanted = |applied: &&Applied| applied.requested_intent() == wanted;
-        let of_applied = |applied: &Applied| (applied.record.clone(), applied.known.unsettled.clone());
-        let (record, unsettled) = self.applied().as_ref().filter(is_wanted).map(of_applied)?;
+    fn verify_kernel_matches_intent(&self, wanted: &NodeIntent) -> Option<Instant> {
+        let is_wanted = |applied: &&AppliedNodeState| applied.requested_intent() == wanted;
+        let of_applied = |applied: &AppliedNodeState| (applied.record.clone(), applied.known.unsettled.clone());
+        let (record, unsettled) = self.lock_applied_state().as_ref().filter(is_wanted).map(of_applied)?;
         let began = Instant::now();
-        let state = State { node: Some(record), ..self.state_without_node().ok()? };
-        let (_, ops) = self.scan_and_diff(&state, self.change_tracker().listen(), &mut Linux::new(&self.paths)).ok()?;
+        let state = State { node: Some(record), ..self.load_state_without_node().ok()? };
+        let (_, ops) = self
+            .diff_kernel_against_plan(
+                &state,
+                self.change_tracker().subscribe_to_netlink(),
+                &mut Linux::new(&self.paths),
+            )
+            .ok()?;
         ops.iter().all(|op| unsettled.contains(&op.namespace())).then_some(began)
     }
 
     /// Returns the plan and the operations needed to reach it. Changes nothing, except that `vigil` assigns NSIDs.
-    pub(crate) fn scan_and_diff(
+    pub(crate) fn diff_kernel_against_plan(
         &self,
         state: &State,
         vigil: &mut ChangeTracker,
@@ -306,14 +320,14 @@ impl Net {
     ) -> Result<(Plan, Vec<Op>)> {
         let (desired, mut scope) = self.desired_plan(state, linux)?;
         let round = vigil.start_scan(&self.paths, &desired);
-        let rest = round.remaining_plan(&desired, &mut scope);
-        let mut observed = observe::observe(linux, &scope, &rest, Plan::default())?;
+        let rest = round.plan_left_to_observe(&desired, &mut scope);
+        let mut observed = observe::observe_kernel_state(linux, &scope, &rest, Plan::default())?;
         round.fill_in_veth_peers(&mut observed, &rest);
         preserve_container_routes(&mut observed, &rest);
         // First: other routes may lead over those to subnets.
         let mut ops = Vec::new();
-        for (place, space) in observed.places.iter().filter(|(place, _)| !is_sandbox(place)) {
-            ops.extend(implicit_state::restore(linux, place, space, &desired)?);
+        for (place, space) in observed.places.iter().filter(|(place, _)| !is_container_namespace(place)) {
+            ops.extend(implicit_state::plan_implicit_state_repairs(linux, place, space, &desired)?);
         }
         ops.extend(diff::diff(&observed, &rest));
         vigil.finish_scan(round, &desired, &ops);
@@ -322,7 +336,7 @@ impl Net {
 
     /// Runs a full scan and applies what is missing. `is_unknown` is set after a start or a change of intent, when it
     /// is unknown which conntrack entries were already deleted.
-    pub(crate) fn repair(
+    pub(crate) fn repair_kernel_state(
         &self,
         state: &State,
         is_unknown: bool,
@@ -332,19 +346,19 @@ impl Net {
     ) -> Result<KernelCache> {
         neighbours::raise_table_limits();
         self.remove_dead_namespaces(linux)?;
-        let (plan, ops) = self.scan_and_diff(state, vigil, linux)?;
-        let parts = Parts::new(state.node.as_ref().map(|node| &node.intent), &plan);
-        let failed = apply::execute_by_failure_domain(linux, &ops, |op| parts.part_of_op(op));
-        let unsettled = failed.keys().flat_map(|part| parts.namespaces_of_part(part, &ops)).collect();
-        report.failures.extend(failed.into_iter().map(|(part, error)| node_failure(part, error)));
+        let (plan, ops) = self.diff_kernel_against_plan(state, vigil, linux)?;
+        let parts = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &plan);
+        let failed = apply::execute_by_failure_domain(linux, &ops, |op| parts.failure_domain_of_op(op));
+        let unsettled = failed.keys().flat_map(|part| parts.namespaces_in_domain(part, &ops)).collect();
+        report.failures.extend(failed.into_iter().map(|(part, error)| to_node_failure(part, error)));
         report.operations = ops.len();
         // Delete synchronously: other processes than the agent repair too, and would otherwise cut connections to
         // backends that it has added meanwhile.
-        StaleConnections::new(state, None, |place| is_unknown || has_new_rules(&ops, place))
+        StaleConnections::new(state, None, |place| is_unknown || ops_change_packet_rules(&ops, place))
             .with_all_udp_flows()
             .flush(linux);
-        if has_new_rules(&ops, &NetnsId::Host) {
-            flush_after_rules_lost(state, linux);
+        if ops_change_packet_rules(&ops, &NetnsId::Host) {
+            flush_udp_after_firewall_reset(state, linux);
         }
         self.allow_bridge_forwarding(state, linux);
         Ok(KernelCache::new(plan, unsettled))
@@ -352,13 +366,14 @@ impl Net {
 
     /// Applies the difference from the cached state. An error means that the kernel differs from it. Failures in
     /// namespaces that were just observed would only recur, and go into the report.
-    fn apply_plan_diff(&self, applied: &mut Applied, turn: &mut ReconcilePass) -> Result<KernelCache> {
+    fn apply_plan_diff(&self, applied: &mut AppliedNodeState, turn: &mut ReconcilePass) -> Result<KernelCache> {
         let ReconcilePass { state, record, linux, report, stale } = turn;
         let KernelCache { plan, unsettled, .. } = std::mem::take(&mut applied.known);
         let plan = plan.map_or_else(|| self.desired_plan(&applied.state, linux).map(|(plan, _)| plan), Ok)?;
-        let lost = applied.record.intent.lost_endpoints(&record.intent).filter(|lost| lost.service.is_some());
+        let lost =
+            applied.record.intent.endpoints_that_stop_serving(&record.intent).filter(|lost| lost.service.is_some());
         let losing: BTreeSet<NetnsId> =
-            lost.filter_map(|lost| record.overlay(&lost.network)).map(plan::balancer_namespace).collect();
+            lost.filter_map(|lost| record.overlay_network(&lost.network)).map(plan::balancer_namespace).collect();
         let is_unsettled = |(place, _): &(NetnsId, NetnsState)| unsettled.contains(place);
         let (planned, known): (BTreeMap<_, _>, BTreeMap<_, _>) = plan.places.into_iter().partition(is_unsettled);
         let known = Plan { places: known };
@@ -367,27 +382,28 @@ impl Net {
         let is_touched = |(place, _): &(NetnsId, NetnsState)| scope.contains_key(place);
         let (touched, mut places): (BTreeMap<_, _>, BTreeMap<_, _>) = desired.places.into_iter().partition(is_touched);
         let touched = Plan { places: touched };
-        let mut observed = observe::observe(linux, &scope, &touched, known)?;
+        let mut observed = observe::observe_kernel_state(linux, &scope, &touched, known)?;
         observed.places.iter_mut().for_each(|(place, space)| observe::keep_known_veth_peers(planned.get(place), space));
         preserve_container_routes(&mut observed, &touched);
         let ops = diff::diff(&observed, &touched);
-        let parts = Parts::new(state.node.as_ref().map(|node| &node.intent), &touched);
-        let mut failed = apply::execute_by_failure_domain(linux, &ops, |op| parts.part_of_op(op));
+        let parts = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &touched);
+        let mut failed = apply::execute_by_failure_domain(linux, &ops, |op| parts.failure_domain_of_op(op));
         // A backend that has drained goes without a change of rules. Where those come late, what was lost is not known any more.
         let loses = |place: &NetnsId| {
             losing.contains(place)
-                || has_new_rules(&ops, place) && (*place == NetnsId::Host || unsettled.contains(place))
+                || ops_change_packet_rules(&ops, place) && (*place == NetnsId::Host || unsettled.contains(place))
         };
         let mut misleading = udp_conntrack::misrouted_namespaces(&applied.record.intent, &record.intent);
-        misleading.extend(unsettled.iter().filter(|place| has_new_rules(&ops, place)).cloned());
+        misleading.extend(unsettled.iter().filter(|place| ops_change_packet_rules(&ops, place)).cloned());
         *stale = Some(StaleConnections::new(state, None, loses).with_udp_flows(misleading));
-        let failing: Vec<BTreeSet<NetnsId>> = failed.keys().map(|part| parts.namespaces_of_part(part, &ops)).collect();
+        let failing: Vec<BTreeSet<NetnsId>> =
+            failed.keys().map(|part| parts.namespaces_in_domain(part, &ops)).collect();
         if failing.iter().any(|places| places.is_disjoint(&unsettled))
             && let Some((_, error)) = failed.pop_first()
         {
             return Err(error);
         }
-        report.failures.extend(failed.into_iter().map(|(part, error)| node_failure(part, error)));
+        report.failures.extend(failed.into_iter().map(|(part, error)| to_node_failure(part, error)));
         report.operations = ops.len();
         if scope.contains_key(&NetnsId::Host) {
             self.allow_bridge_forwarding(state, linux);
@@ -399,11 +415,13 @@ impl Net {
     /// Updates the balancers for a `state` in which a container's ports changed: they skip the tasks that the host
     /// forwards to directly. The caller holds the lock. Failures are left to the next scan.
     pub(crate) fn sync_balancers_with_containers(&self, state: State, linux: &mut Linux) {
-        let mut applied = self.applied();
-        let is_it =
-            |applied: &&mut Applied| applied.known.unsettled.is_empty() && state.node.as_ref() == Some(&applied.record);
+        let mut applied = self.lock_applied_state();
+        let is_it = |applied: &&mut AppliedNodeState| {
+            applied.known.unsettled.is_empty() && state.node.as_ref() == Some(&applied.record)
+        };
         let Some(applied) = applied.as_mut().filter(is_it) else { return };
-        let Some(mut ops) = PartialPlan::between(&applied.state, &state).and_then(|excerpt| excerpt.operations())
+        let Some(mut ops) =
+            PartialPlan::from_state_change(&applied.state, &state).and_then(|excerpt| excerpt.operations())
         else {
             return;
         };
@@ -417,7 +435,7 @@ impl Net {
     /// Publishes the status of the swarm's networks to other processes, by id: why one could not be created, or `None`
     /// if it can be joined.
     pub fn store_network_outcomes(&self, outcomes: &BTreeMap<String, Option<String>>) {
-        let path = self.paths.outcomes();
+        let path = self.paths.network_outcomes_file();
         // No file is better than an outdated one.
         if outcomes.is_empty() || files::store_if_changed(&path, outcomes).is_err() {
             std::fs::remove_file(path).ok();
@@ -431,16 +449,22 @@ impl Net {
     }
 
     /// The last value given to [`Net::store_network_outcomes`]. An agent of an earlier release writes none.
+    pub fn load_network_outcomes(&self) -> Option<BTreeMap<String, Option<String>>> {
+        skep_common::files::load(&self.paths.network_outcomes_file()).ok().flatten()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `load_network_outcomes`")]
     pub fn outcomes(&self) -> Option<BTreeMap<String, Option<String>>> {
-        skep_common::files::load(&self.paths.outcomes()).ok().flatten()
+        self.load_network_outcomes()
     }
 
     /// Whether this process is an agent, which runs a full scan every few seconds.
-    pub(crate) fn is_agent(&self) -> bool {
-        self.applied().is_some()
+    pub(crate) fn is_agent_process(&self) -> bool {
+        self.lock_applied_state().is_some()
     }
 
-    fn applied(&self) -> MutexGuard<'_, Option<Applied>> {
+    fn lock_applied_state(&self) -> MutexGuard<'_, Option<AppliedNodeState>> {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -484,22 +508,25 @@ impl Net {
     fn teardown_node_blocking(&self) -> Result<()> {
         let _lock = self.paths.acquire_lock()?;
         *self.change_tracker() = ChangeTracker::default();
-        let mut state = self.state_without_node()?;
+        let mut state = self.load_state_without_node()?;
         let mut linux = Linux::new(&self.paths);
-        *self.applied() = None;
+        *self.lock_applied_state() = None;
         self.remove_dead_namespaces(&linux)?;
-        let (_, ops) = self.scan_and_diff(&state, &mut ChangeTracker::default(), &mut linux)?;
+        let (_, ops) = self.diff_kernel_against_plan(&state, &mut ChangeTracker::default(), &mut linux)?;
         apply::execute_best_effort(&mut linux, &ops)?;
         // A record that cannot be read keeps no node from leaving.
-        connections::flush_mesh_connections(&State { node: self.node().ok().flatten(), ..state.clone() }, &mut linux);
-        skep_common::files::remove_replaced(&self.paths.node_summary())?;
-        delta_file::remove(&self.paths.node())?;
+        connections::flush_mesh_connections(
+            &State { node: self.load_node_record().ok().flatten(), ..state.clone() },
+            &mut linux,
+        );
+        skep_common::files::remove_replaced(&self.paths.node_summary_file())?;
+        delta_file::remove_file_and_delta(&self.paths.node_intent_file())?;
         self.store_network_outcomes(&BTreeMap::new());
-        OverlayDnsFiles::default().write(&self.paths, &state, None)?;
-        if let Some(bridge) = state.gateway_bridge().filter(|bridge| !state.in_use(bridge)).cloned() {
+        OverlayDnsFiles::default().write_record_files(&self.paths, &state, None)?;
+        if let Some(bridge) = state.gateway_bridge().filter(|bridge| !state.is_network_in_use(bridge)).cloned() {
             state.networks.remove(&bridge.id);
             self.remove_host_link(&state, &plan::bridge_name(&bridge))?;
-            self.networks.forget(&bridge.id)?;
+            self.networks.delete_definition(&bridge.id)?;
         }
         self.allow_bridge_forwarding(&state, &mut linux);
         Ok(())
@@ -508,30 +535,30 @@ impl Net {
     /// Everything that belongs to the node as it should be, and where to look for it.
     fn desired_plan(&self, state: &State, linux: &mut Linux) -> Result<(Plan, Scope)> {
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
-        scope.extend(self.node_namespaces()?.into_iter().map(|name| (NetnsId::Named(name), NetnsScope::Whole)));
+        scope.extend(self.list_node_namespaces()?.into_iter().map(|name| (NetnsId::Named(name), NetnsScope::Whole)));
         if let Some(bridge) = state.gateway_bridge() {
-            plan::add_link_to_scope(&mut scope, &NetnsId::Host, &veth("ingress", bridge.id.as_str()));
+            plan::add_link_to_scope(&mut scope, &NetnsId::Host, &outer_veth_name("ingress", bridge.id.as_str()));
         }
-        let on_disk = |id: &&SandboxId| linux.exists(&NetnsId::Named(sandbox_namespace(id)));
+        let on_disk = |id: &&SandboxId| linux.namespace_exists(&NetnsId::Named(sandbox_netns_name(id)));
         let present: BTreeSet<SandboxId> = state.sandboxes.keys().filter(on_disk).cloned().collect();
         plan::plan_node(state, &present, &mut desired, &mut scope)?;
-        self.plan_host(state, &mut desired, &mut scope);
+        self.plan_shared_firewall_rules(state, &mut desired, &mut scope);
         Ok((desired, scope))
     }
 
     /// Removes what a reboot leaves of a run root that is on a disk.
     fn remove_dead_namespaces(&self, linux: &Linux) -> Result<()> {
-        for name in self.node_namespaces()? {
-            if !linux.exists(&NetnsId::Named(name.clone())) {
-                netns::remove(&self.paths.namespace(&name))?;
+        for name in self.list_node_namespaces()? {
+            if !linux.namespace_exists(&NetnsId::Named(name.clone())) {
+                netns::remove(&self.paths.namespace_file(&name))?;
             }
         }
         Ok(())
     }
 
     /// Namespace files that only a node's data plane has.
-    fn node_namespaces(&self) -> Result<Vec<String>> {
-        Ok(files::list_directory(&self.paths.namespaces())?
+    fn list_node_namespaces(&self) -> Result<Vec<String>> {
+        Ok(files::list_directory(&self.paths.namespaces_directory())?
             .into_iter()
             .filter(|name| is_node_namespace(name))
             .collect())
@@ -547,7 +574,9 @@ fn apply_partial_ops(
 ) -> Result<()> {
     known.apply_partial_ops(&mut ops);
     apply::execute_until_error(&mut turn.linux, &ops)?;
-    let is_changed = |place: &NetnsId| *place != NetnsId::Host || excerpt.publishes_udp() && has_new_rules(&ops, place);
+    let is_changed = |place: &NetnsId| {
+        *place != NetnsId::Host || excerpt.publishes_udp_port() && ops_change_packet_rules(&ops, place)
+    };
     turn.stale = Some(
         StaleConnections::new(&turn.state, Some(excerpt.lost_endpoints()), is_changed)
             .with_udp_flows(excerpt.misrouted_udp_namespaces()),
@@ -574,24 +603,24 @@ fn without_unsupported_encryption(
         NodeFailure { network: Some(network.id), error: Error::EncryptionUnsupported { name: network.name, source } }
     });
     let failures = failures.collect();
-    (Some(wanted.without_orphans(None)), failures)
+    (Some(wanted.without_orphaned_members(None)), failures)
 }
 
 /// A container may have rerouted its traffic, through a VPN for example: its default route is restored only if the link
 /// is recreated.
 fn preserve_container_routes(observed: &mut Plan, desired: &Plan) {
     for (place, wanted) in &desired.places {
-        let Some(space) = observed.places.get_mut(place).filter(|_| is_sandbox(place)) else { continue };
+        let Some(space) = observed.places.get_mut(place).filter(|_| is_container_namespace(place)) else { continue };
         if wanted.routes.iter().all(|route| space.links.get(&route.link).is_some_and(|link| link.up)) {
             space.routes.clone_from(&wanted.routes);
         }
     }
 }
 
-fn node_failure(part: Part, error: Error) -> NodeFailure {
+fn to_node_failure(part: FailureDomain, error: Error) -> NodeFailure {
     let network = match part {
-        Part::Network(network) => Some(network),
-        Part::Leg(..) | Part::Other(_) | Part::Host => None,
+        FailureDomain::Network(network) => Some(network),
+        FailureDomain::Leg(..) | FailureDomain::Other(_) | FailureDomain::Host => None,
     };
     NodeFailure { network, error }
 }

@@ -22,7 +22,12 @@ impl OverlayDnsFiles {
     ///
     /// # Errors
     /// A file cannot be written, or one of a network that is gone not be removed.
-    pub(super) fn write(&mut self, paths: &NetPaths, state: &State, before: Option<&NodeRecord>) -> Result<()> {
+    pub(super) fn write_record_files(
+        &mut self,
+        paths: &NetPaths,
+        state: &State,
+        before: Option<&NodeRecord>,
+    ) -> Result<()> {
         let mut earlier = std::mem::take(&mut self.0);
         if let Some(node) = &state.node {
             let (now, then) =
@@ -33,7 +38,7 @@ impl OverlayDnsFiles {
                     Some(written) => written,
                     None => {
                         let names = overlay_records(state, &now, network);
-                        let file = DeltaWriter::store(&paths.dns_records(&network.id), &names)?;
+                        let file = DeltaWriter::write_full_file(&paths.dns_records(&network.id), &names)?;
                         (names, file)
                     }
                 };
@@ -45,7 +50,7 @@ impl OverlayDnsFiles {
         for name in files::list_directory(&directory)? {
             let network = name.strip_suffix(".json").filter(|network| !network.starts_with('.'));
             if network.is_some_and(|network| !known.contains(network)) {
-                delta_file::remove(&directory.join(&name))?;
+                delta_file::remove_file_and_delta(&directory.join(&name))?;
             }
         }
         Ok(())
@@ -55,12 +60,17 @@ impl OverlayDnsFiles {
     ///
     /// # Errors
     /// A file cannot be written: all have to be the next time.
-    pub(super) fn write_partial(&mut self, paths: &NetPaths, whole: &NodeRecord, excerpt: &PartialPlan) -> Result<()> {
+    pub(super) fn write_changed_records(
+        &mut self,
+        paths: &NetPaths,
+        whole: &NodeRecord,
+        excerpt: &PartialPlan,
+    ) -> Result<()> {
         let Some((before, after)) = excerpt.before.node.as_ref().zip(excerpt.after.node.as_ref()) else {
             return Ok(());
         };
         let (then, now) = (EndpointIndex::new(&before.intent), EndpointIndex::new(&after.intent));
-        for network in excerpt.networks.iter().filter_map(|id| whole.overlay(id)) {
+        for network in excerpt.networks.iter().filter_map(|id| whole.overlay_network(id)) {
             let Some((names, file)) = self.0.get_mut(&network.id) else { continue };
             let stays = |name: &str| dns_records::is_service_name(&whole.intent.services, &network.id, name);
             let changes = names.replace_records(
@@ -75,7 +85,7 @@ impl OverlayDnsFiles {
 }
 
 fn overlay_records(state: &State, residents: &EndpointIndex<'_>, network: &OverlayIntent) -> RecordFile {
-    let mut names = dns_records::overlay_records(residents, network, state.ipv6_subnet(network));
+    let mut names = dns_records::overlay_records(residents, network, state.usable_ipv6_subnet(network));
     // Containers on an overlay reach the outside through this bridge.
     names.subnets.extend(state.gateway_bridge().map(dns_records::authoritative_subnets).unwrap_or_default());
     names

@@ -37,7 +37,7 @@ pub(crate) struct PartialPlan {
 impl PartialPlan {
     /// The intents must have no members of unlisted networks. `None` unless only containers, endpoints and services
     /// differ.
-    pub(crate) fn between(before: &State, after: &State) -> Option<Self> {
+    pub(crate) fn from_state_change(before: &State, after: &State) -> Option<Self> {
         let (old, new) = before.node.as_deref().zip(after.node.as_deref())?;
         if before.kernel != after.kernel
             || before.gateway_bridge() != after.gateway_bridge()
@@ -45,9 +45,9 @@ impl PartialPlan {
         {
             return None;
         }
-        let changed: Vec<_> = new.intent.endpoints.since(&old.intent.endpoints).collect();
+        let changed: Vec<_> = new.intent.endpoints.diff_against(&old.intent.endpoints).collect();
         let either = || changed.iter().flat_map(|(old, new)| old.iter().chain(new)).map(|endpoint| &***endpoint);
-        let listed: Vec<_> = new.intent.services.since(&old.intent.services).collect();
+        let listed: Vec<_> = new.intent.services.diff_against(&old.intent.services).collect();
         let services: BTreeSet<ServiceKey> = either()
             .chain(changed_container_endpoints(before, after, &new.intent))
             .filter_map(|endpoint| Some((endpoint.network.clone(), endpoint.service.clone()?)))
@@ -57,13 +57,13 @@ impl PartialPlan {
         let side = |state: &State, record: &NodeRecord, own: Vec<&Arc<OverlayEndpoint>>| {
             let mut endpoints = unchanged.clone();
             endpoints.extend(own.into_iter().cloned());
-            State { node: Some(Arc::new(restricted_record(record, &services, endpoints))), ..state.clone() }
+            State { node: Some(Arc::new(restrict_record_to_services(record, &services, endpoints))), ..state.clone() }
         };
         let networks = either().map(|endpoint| &endpoint.network).chain(services.iter().map(|(network, _)| network));
         let amendment =
             |(old, new): &Difference<'_, OverlayEndpoint>| old.or(*new).map(|endpoint| (endpoint.key(), new.cloned()));
         let marked = |(before, now): &Difference<'_, ServiceIntent>| {
-            let marked = now.and_then(|service| Some((Arc::clone(service), new.mark(service)?)));
+            let marked = now.and_then(|service| Some((Arc::clone(service), new.service_firewall_mark(service)?)));
             before.or(*now).map(|service| (service.key(), marked))
         };
         Some(Self {
@@ -82,11 +82,14 @@ impl PartialPlan {
     pub(crate) fn operations(&self) -> Option<Vec<Op>> {
         // Containers bring the host's rules up to date as they come and go, and leave the balancers as they are.
         let at_host = State { node: self.before.node.clone(), ..self.after.clone() };
-        let ops = diff::diff(&self.plan(&self.before, &at_host), &self.plan(&self.after, &self.after));
+        let ops = diff::diff(
+            &self.plan_affected_namespaces(&self.before, &at_host),
+            &self.plan_affected_namespaces(&self.after, &self.after),
+        );
         ops.into_iter().map(to_partial_op).collect()
     }
 
-    fn plan(&self, of_overlays: &State, of_host: &State) -> Plan {
+    fn plan_affected_namespaces(&self, of_overlays: &State, of_host: &State) -> Plan {
         let mut plan = plan::plan_overlays(of_overlays, &self.networks);
         let host = plan.namespace_mut(&NetnsId::Host);
         (host.firewall, host.firewall_ipv6) = (plan::host_firewall(of_host), plan::host_firewall_ipv6(of_host));
@@ -96,14 +99,14 @@ impl PartialPlan {
     /// The backends that may have connections and are gone, or get nothing new.
     pub(crate) fn lost_endpoints(&self) -> Vec<OverlayEndpoint> {
         let both = self.before.node.iter().zip(&self.after.node);
-        let lost = both.flat_map(|(before, after)| before.intent.lost_endpoints(&after.intent));
+        let lost = both.flat_map(|(before, after)| before.intent.endpoints_that_stop_serving(&after.intent));
         lost.filter(|endpoint| endpoint.service.is_some()).cloned().collect()
     }
 
     /// Whether one of these services publishes a UDP port on the mesh. Only those flows are pinned by the host's
     /// conntrack.
-    pub(super) fn publishes_udp(&self) -> bool {
-        self.after.node.iter().any(|node| !node.intent.services.published(PortProtocol::Udp).is_empty())
+    pub(super) fn publishes_udp_port(&self) -> bool {
+        self.after.node.iter().any(|node| !node.intent.services.published_ports(PortProtocol::Udp).is_empty())
     }
 
     /// The namespaces in which UDP flows may be misrouted afterwards.
@@ -160,10 +163,18 @@ fn unchanged_context_endpoints<'a>(
 }
 
 /// The record with these services and endpoints alone.
-fn restricted_record(record: &NodeRecord, services: &BTreeSet<ServiceKey>, endpoints: Endpoints) -> NodeRecord {
+fn restrict_record_to_services(
+    record: &NodeRecord,
+    services: &BTreeSet<ServiceKey>,
+    endpoints: Endpoints,
+) -> NodeRecord {
     let services = services.iter().filter_map(|key| record.intent.services.get(key));
-    let intent = NodeIntent { services: services.cloned().collect(), endpoints, ..record.intent.without_members() };
-    let marks = intent.services.iter().filter_map(|service| record.mark_entry(service)).collect();
+    let intent = NodeIntent {
+        services: services.cloned().collect(),
+        endpoints,
+        ..record.intent.without_endpoints_and_services()
+    };
+    let marks = intent.services.iter().filter_map(|service| record.service_mark_entry(service)).collect();
     NodeRecord { intent, marks, mesh_entries: record.mesh_entries.clone(), ..*record }
 }
 

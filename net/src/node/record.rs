@@ -37,14 +37,16 @@ impl Net {
     ///
     /// # Errors
     /// It cannot be read.
-    pub(crate) fn node(&self) -> Result<Option<Arc<NodeRecord>>> {
-        let path = self.paths.node();
-        if let Some(applied) = self.applied().as_ref().filter(|applied| applied.file.matches_file(&path)) {
+    pub(crate) fn load_node_record(&self) -> Result<Option<Arc<NodeRecord>>> {
+        let path = self.paths.node_intent_file();
+        if let Some(applied) =
+            self.lock_applied_state().as_ref().filter(|applied| applied.file.is_file_unchanged(&path))
+        {
             return Ok(Some(Arc::clone(&applied.record)));
         }
         let Some(stamp) = FileStamp::from_path(&path) else { return Ok(None) };
         let Some(mut record) = load::<NodeRecord>(&path)? else { return Ok(None) };
-        apply_delta(&mut record, delta_file::read_delta(&path, Some(stamp))?);
+        apply_record_delta(&mut record, delta_file::read_delta(&path, Some(stamp))?);
         Ok(Some(Arc::new(record)))
     }
 
@@ -75,13 +77,13 @@ impl Net {
             (tunnel_address, underlay_mtu) = (known.tunnel_address, known.underlay_mtu);
         }
         // Nor is a missing route a reason to encrypt with another source address.
-        let inner = || inner_address(&intent).or_else(|| before?.inner_address);
+        let inner = || find_ipsec_source_address(&intent).or_else(|| before?.inner_address);
         let inner_address = if tunnel_address.is_unspecified() { inner() } else { None };
         let ingress = intent.networks.iter().find(|network| network.ingress && network.lb_address.is_some());
         let held = before.and_then(|record| record.ingress_gateway_address);
         Ok(NodeRecord {
             version: state::VERSION,
-            marks: state::assign_marks(before, &intent.services),
+            marks: state::assign_service_marks(before, &intent.services),
             tunnel_address,
             inner_address,
             underlay_mtu,
@@ -90,14 +92,14 @@ impl Net {
                 None => None,
             },
             backend: self.select_balancer(before.map(|record| record.backend)),
-            mesh_entries: mesh_entries(&intent),
+            mesh_entries: ingress_balancer_addresses(&intent),
             intent,
         })
     }
 }
 
 /// From which address the machine sends to the nodes on encrypted overlays. Connecting a datagram socket sends nothing.
-fn inner_address(intent: &NodeIntent) -> Option<Ipv4Addr> {
+fn find_ipsec_source_address(intent: &NodeIntent) -> Option<Ipv4Addr> {
     let peer = intent.sealed.as_ref()?.first()?;
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect((peer.node, intent.data_path_port)).ok()?;
@@ -108,7 +110,7 @@ fn inner_address(intent: &NodeIntent) -> Option<Ipv4Addr> {
 }
 
 /// Takes in what has changed since the record was written.
-fn apply_delta(record: &mut NodeRecord, changes: RecordChanges) {
+fn apply_record_delta(record: &mut NodeRecord, changes: RecordChanges) {
     let NodeRecord { intent, marks, .. } = record;
     for (key, endpoint) in changes.entries {
         intent.endpoints.remove(&key);
@@ -126,7 +128,7 @@ fn apply_delta(record: &mut NodeRecord, changes: RecordChanges) {
 }
 
 /// The addresses of all nodes' balancers through which mesh clients arrive.
-fn mesh_entries(intent: &NodeIntent) -> Vec<Ipv4Addr> {
+fn ingress_balancer_addresses(intent: &NodeIntent) -> Vec<Ipv4Addr> {
     let Some(ingress) = intent.networks.iter().find(|network| network.ingress) else { return Vec::new() };
     let others = intent.endpoints.for_service(&ingress.id, None).filter(|endpoint| endpoint.names.is_empty());
     let all: BTreeSet<Ipv4Addr> = ingress.lb_address.into_iter().chain(others.map(|other| other.address)).collect();
@@ -138,7 +140,7 @@ fn allocate_mesh_address(state: &State) -> Result<Ipv4Addr> {
     let missing = || Error::NetworkNotFound { name: names::GATEWAY_BRIDGE.to_owned() };
     let bridge = state.gateway_bridge().ok_or_else(missing)?;
     let subnet = bridge.subnet.ok_or_else(missing)?;
-    let free = ipam::lowest_free(&subnet, bridge.ip_range.as_ref(), &state.used_addresses(bridge));
+    let free = ipam::lowest_free_address(&subnet, bridge.ip_range.as_ref(), &state.used_addresses(bridge));
     free.ok_or_else(|| Error::SubnetExhausted { network: bridge.name.clone(), subnet: subnet.into() })
 }
 
@@ -148,12 +150,12 @@ pub(crate) fn underlay_link_mtu(linux: &mut Linux, address: Ipv4Addr) -> Result<
     let failed = |source| Error::Observe { what: "links", place: NetnsId::Host.to_string(), source };
     let socket = linux.route_socket(&NetnsId::Host)?;
     let mtu_of = |index| route::link_by_index(socket, index).ok().flatten().map(|link| link.mtu).filter(|mtu| *mtu > 0);
-    let addresses = route::addresses(socket, Family::Ipv4).map_err(failed)?;
+    let addresses = route::list_link_addresses(socket, Family::Ipv4).map_err(failed)?;
     let holder = addresses.iter().find(|(_, held)| held.addr() == address).map(|(index, _)| *index);
     if let Some(mtu) = holder.and_then(mtu_of).filter(|mtu| *mtu <= MTU_MAX) {
         return Ok((mtu, true));
     }
-    let routes = route::routes(socket, Family::Ipv4).map_err(failed)?;
+    let routes = route::list_main_table_routes(socket, Family::Ipv4).map_err(failed)?;
     let defaults = routes.iter().filter(|route| route.destination.prefix_len() == 0);
     Ok((
         defaults.filter_map(|route| mtu_of(route.link)).min().unwrap_or(DEFAULT_UNDERLAY_MTU).min(MTU_MAX),

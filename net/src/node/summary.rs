@@ -29,17 +29,17 @@ struct NodeSummary {
 impl Net {
     /// Writes the summary of the record that was just stored. The caller holds the lock.
     pub(super) fn write_node_summary(&self, node: &NodeRecord, state: &State) {
-        let legs = state.records().filter_map(|record| node.ingress_endpoint(record));
-        let passed_over = legs.filter(|leg| !node.serves(leg)).map(|leg| leg.address.addr()).collect();
+        let legs = state.sandbox_records().filter_map(|record| node.ingress_endpoint(record));
+        let passed_over = legs.filter(|leg| !node.is_endpoint_serving(leg)).map(|leg| leg.address.addr()).collect();
         let brief = NodeSummary { of: self.node_file_stamps(), frame: Arc::new(node.without_members()), passed_over };
-        if let Err(failure) = files::store_if_changed(&self.paths.node_summary(), &brief) {
+        if let Err(failure) = files::store_if_changed(&self.paths.node_summary_file(), &brief) {
             tracing::debug!(%failure, "cannot write the node summary; other processes will read the full record");
         }
     }
 
-    /// As [`Self::node`], perhaps without endpoints and services.
+    /// As [`Self::load_node_record`], perhaps without endpoints and services.
     pub(crate) fn node_without_members(&self) -> Result<Option<Arc<NodeRecord>>> {
-        self.read_node_summary().map_or_else(|| self.node(), |brief| Ok(Some(brief.frame)))
+        self.read_node_summary().map_or_else(|| self.load_node_record(), |brief| Ok(Some(brief.frame)))
     }
 
     /// The record without them, if this container is known to serve none of the mesh's clients.
@@ -52,14 +52,14 @@ impl Net {
 
     /// `None` in the agent too, which has the full record.
     fn read_node_summary(&self) -> Option<NodeSummary> {
-        if self.is_agent() {
+        if self.is_agent_process() {
             return None;
         }
-        load::<NodeSummary>(&self.paths.node_summary()).ok()?.filter(|brief| brief.of == self.node_file_stamps())
+        load::<NodeSummary>(&self.paths.node_summary_file()).ok()?.filter(|brief| brief.of == self.node_file_stamps())
     }
 
     fn node_file_stamps(&self) -> [Option<FileStamp>; 2] {
-        let path = self.paths.node();
+        let path = self.paths.node_intent_file();
         [FileStamp::from_path(&path), FileStamp::from_path(&delta_path(&path))]
     }
 }

@@ -19,13 +19,13 @@ use crate::state::{NodeRecord, State};
 type UdpPort = (u16, Option<IpAddr>, bool);
 
 /// The ports that a service publishes over UDP.
-fn udp_ports(service: &ServiceIntent) -> impl Iterator<Item = UdpPort> {
+fn published_udp_ports(service: &ServiceIntent) -> impl Iterator<Item = UdpPort> {
     let over_udp = service.ports.iter().filter(|port| port.protocol == PortProtocol::Udp);
     over_udp.map(|port| (port.published, port.host_ip, port.masquerade))
 }
 
 /// Whether an intent has a task for a service's senders.
-fn is_served(intent: &NodeIntent, service: &ServiceIntent) -> bool {
+fn has_serving_task(intent: &NodeIntent, service: &ServiceIntent) -> bool {
     intent.service(&service.network, &service.id).is_some()
         && intent.endpoints.for_service(&service.network, Some(&service.id)).any(|task| task.serving)
 }
@@ -34,7 +34,11 @@ fn is_served(intent: &NodeIntent, service: &ServiceIntent) -> bool {
 /// services.
 pub(super) fn misrouted_namespaces(before: &NodeIntent, after: &NodeIntent) -> BTreeSet<NetnsId> {
     let published = |intent: &NodeIntent, service: &ServiceIntent| -> BTreeSet<UdpPort> {
-        intent.service(&service.network, &service.id).into_iter().flat_map(|service| udp_ports(service)).collect()
+        intent
+            .service(&service.network, &service.id)
+            .into_iter()
+            .flat_map(|service| published_udp_ports(service))
+            .collect()
     };
     let mut places = BTreeSet::new();
     for service in before.services.iter().chain(after.services.iter()) {
@@ -42,7 +46,7 @@ pub(super) fn misrouted_namespaces(before: &NodeIntent, after: &NodeIntent) -> B
         let (had, has) = (published(before, service), published(after, service));
         let takes_any = !network.ingress || !has.is_empty();
         let moves = after.service(&service.network, &service.id).is_some_and(|now| now.vip != service.vip);
-        if had != has || moves || takes_any && is_served(after, service) && !is_served(before, service) {
+        if had != has || moves || takes_any && has_serving_task(after, service) && !has_serving_task(before, service) {
             places.insert(plan::balancer_namespace(network));
         }
         if !had.is_subset(&has) {
@@ -53,7 +57,12 @@ pub(super) fn misrouted_namespaces(before: &NodeIntent, after: &NodeIntent) -> B
 }
 
 /// Deletes the misrouted flows in these namespaces.
-pub(super) fn flush_misrouted(state: &State, node: &NodeRecord, places: &BTreeSet<NetnsId>, linux: &mut Linux) {
+pub(super) fn flush_misrouted_udp_flows(
+    state: &State,
+    node: &NodeRecord,
+    places: &BTreeSet<NetnsId>,
+    linux: &mut Linux,
+) {
     let mesh = [node.ingress_gateway_address.map(IpAddr::from), state.mesh_ipv6_address().map(IpAddr::from)];
     for network in node.intent.networks.iter().filter(|network| network.lb_address.is_some()) {
         let place = plan::balancer_namespace(network);
@@ -63,7 +72,7 @@ pub(super) fn flush_misrouted(state: &State, node: &NodeRecord, places: &BTreeSe
                 let is_by_port = mesh.contains(&Some(connection.destination));
                 let is_masked = masked.as_ref().is_none_or(|all| all.iter().any(|it| it.contains(&connection.source)));
                 let has_way = |service: &ServiceIntent| match is_by_port {
-                    true => udp_ports(service).any(|(port, _, masks)| {
+                    true => published_udp_ports(service).any(|(port, _, masks)| {
                         let appears_so = (masks || is_masked) == (connection.source != connection.answered_to);
                         port == connection.destination_port && appears_so
                     }),
@@ -71,14 +80,15 @@ pub(super) fn flush_misrouted(state: &State, node: &NodeRecord, places: &BTreeSe
                 };
                 connection.is_udp()
                     && match connection.is_dnat() {
-                        true => !backend_service(&node.intent, network, connection).is_some_and(has_way),
+                        true => !find_service_of_connection(&node.intent, network, connection).is_some_and(has_way),
                         false => !connection.is_answered,
                     }
             });
         }
     }
     if places.contains(&NetnsId::Host) && node.ingress_gateway_address.is_some() {
-        let published: BTreeSet<UdpPort> = node.intent.services.iter().flat_map(|service| udp_ports(service)).collect();
+        let published: BTreeSet<UdpPort> =
+            node.intent.services.iter().flat_map(|service| published_udp_ports(service)).collect();
         linux.flush_conntrack(&NetnsId::Host, |connection| {
             let any: IpAddr = if connection.destination.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
             let is_open = |masked| {
@@ -91,25 +101,25 @@ pub(super) fn flush_misrouted(state: &State, node: &NodeRecord, places: &BTreeSe
                 && if mesh.contains(&Some(connection.answered_by)) {
                     !is_open(true)
                 } else {
-                    is_local_ingress(state, connection)
+                    is_forwarded_to_local_task(state, connection)
                 }
         });
     }
 }
 
 /// Whether the host forwarded a mesh port's connection directly to a local task.
-fn is_local_ingress(state: &State, connection: &Connection) -> bool {
+fn is_forwarded_to_local_task(state: &State, connection: &Connection) -> bool {
     let is_asked =
         |port: &PublishedPort| port.protocol == PortProtocol::Udp && port.published == connection.destination_port;
     let answers = |leg: &Endpoint| leg.addresses().any(|address| address == connection.answered_by);
-    state.records().any(|record| {
+    state.sandbox_records().any(|record| {
         record.intent.endpoints.iter().flat_map(|leg| &leg.published).any(is_asked)
             && record.sandbox.endpoints.iter().any(answers)
     })
 }
 
 /// The service that owns the backend of a connection.
-fn backend_service<'a>(
+fn find_service_of_connection<'a>(
     intent: &'a NodeIntent,
     network: &OverlayIntent,
     connection: &Connection,

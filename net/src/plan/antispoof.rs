@@ -20,26 +20,26 @@ use crate::model::network::NetworkDefinition;
 use crate::model::results::Endpoint;
 use crate::model::ruleset;
 use crate::model::ruleset::Ruleset;
-use crate::model::ruleset::{Value, Verdict, rule};
+use crate::model::ruleset::{Value, Verdict, concat_rule};
 use crate::model::{Family, Firewall, Layer, NetnsId, Plan};
 use crate::model::{ipv6, names};
 use crate::state::{SandboxRecord, State};
 
 /// Sets of allowed sources, one per family: port, MAC address and IP address.
-const OWN: &str = "own";
-const OWN_IPV6: &str = "own-ipv6";
+const ALLOWED_IPV4_SOURCES_SET: &str = "own";
+const ALLOWED_IPV6_SOURCES_SET: &str = "own-ipv6";
 /// Port and MAC address alone.
 const SENDERS: &str = "senders";
 /// The chain of each port's network.
 const NETWORKS: &str = "networks";
 /// The ports on networks with IPv6 whose containers are kept apart by rules.
-const APART: &str = "apart";
+const ISOLATED_PORTS_SET: &str = "apart";
 /// Sets of the addresses assigned on any of the networks.
 const MACS: &str = "macs";
 const ADDRESSES: &str = "addresses";
 const ADDRESSES_IPV6: &str = "addresses-ipv6";
 /// An overlay's chain.
-const OTHERS: &str = "others";
+const UNMATCHED_SOURCES_CHAIN: &str = "others";
 /// Runs before NAT and before the bridge's MAC learning.
 const ANTISPOOF_PRIORITY: i32 = -300;
 
@@ -71,12 +71,12 @@ impl BridgeMember {
     fn new(port: Option<String>, mac: MacAddress, addresses: impl Iterator<Item = IpAddr>) -> Self {
         let mut addresses: Vec<IpAddr> = addresses.collect();
         if addresses.iter().any(IpAddr::is_ipv6) {
-            addresses.push(ipv6::link_local(mac).into());
+            addresses.push(ipv6::link_local_from_mac(mac).into());
         }
         Self { port, mac, addresses }
     }
 
-    fn addresses(&self, family: Family) -> impl Iterator<Item = Vec<u8>> {
+    fn address_keys(&self, family: Family) -> impl Iterator<Item = Vec<u8>> {
         self.addresses
             .iter()
             .filter(move |address| Family::from_address(**address) == family)
@@ -84,19 +84,19 @@ impl BridgeMember {
     }
 
     /// The key `port . MAC address`.
-    fn sender_key(&self) -> Option<Vec<u8>> {
+    fn port_and_mac_key(&self) -> Option<Vec<u8>> {
         Some([ruleset::link_key(self.port.as_ref()?), ruleset::pad_to_word(&self.mac.0)].concat())
     }
 }
 
 /// The containers on a network.
-fn container_members(state: &State, network: &NetworkId) -> Vec<BridgeMember> {
+fn container_bridge_members(state: &State, network: &NetworkId) -> Vec<BridgeMember> {
     let of = |record: &SandboxRecord| {
         let legs = record.sandbox.endpoints.iter().filter(|leg| leg.network == *network && leg.parent.is_none());
-        let port = |leg: &Endpoint| names::veth(record.intent.id.as_str(), leg.network.as_str());
+        let port = |leg: &Endpoint| names::outer_veth_name(record.intent.id.as_str(), leg.network.as_str());
         legs.map(|leg| BridgeMember::new(Some(port(leg)), leg.mac, leg.addresses())).collect::<Vec<_>>()
     };
-    state.records().flat_map(of).collect()
+    state.sandbox_records().flat_map(of).collect()
 }
 
 /// The host's rules; none while its bridges have no members.
@@ -104,20 +104,20 @@ fn host_antispoof_table(state: &State) -> Option<Firewall> {
     let mut residents = Vec::new();
     let mut networks = Map::new(NETWORKS, &[Key::Link], Data::Verdict);
     let (mut chains, mut apart) = (Vec::new(), Vec::new());
-    for network in state.bridged() {
+    for network in state.bridge_networks_in_use() {
         let chain = format!("on-{}", bridge_name(network));
         let unseen = drop_icc_bypass(state, network);
-        let here = container_members(state, &network.id)
+        let here = container_bridge_members(state, &network.id)
             .into_iter()
-            .chain(mesh_member(state, network))
-            .chain(gateway_member(network));
+            .chain(mesh_bridge_member(state, network))
+            .chain(gateway_bridge_member(network));
         for resident in here {
             let port = resident.port.as_deref().map(ruleset::link_key);
             apart.extend(port.clone().filter(|_| unseen.is_some() && network.ipv6.is_some()));
             networks.elements.extend(port.map(|port| (port, Value::Verdict(Verdict::Goto(chain.clone())))));
             residents.push(resident);
         }
-        chains.push(Chain::plain(chain, unseen.into_iter().chain(drop_spoofed_on_bridge(network)).collect()));
+        chains.push(Chain::regular_chain(chain, unseen.into_iter().chain(drop_spoofed_on_bridge(network)).collect()));
     }
     if residents.is_empty() {
         return None;
@@ -125,21 +125,25 @@ fn host_antispoof_table(state: &State) -> Option<Firewall> {
     let mut maps = allowed_source_sets(&residents);
     maps.extend([
         networks,
-        set(MACS, &[Key::Mac], residents.iter().map(|resident| resident.mac.0.to_vec())),
-        set(ADDRESSES, &[Key::Address], residents.iter().flat_map(|resident| resident.addresses(Family::Ipv4))),
-        set(
+        build_deduplicated_set(MACS, &[Key::Mac], residents.iter().map(|resident| resident.mac.0.to_vec())),
+        build_deduplicated_set(
+            ADDRESSES,
+            &[Key::Address],
+            residents.iter().flat_map(|resident| resident.address_keys(Family::Ipv4)),
+        ),
+        build_deduplicated_set(
             ADDRESSES_IPV6,
             &[Key::Ipv6Address],
-            residents.iter().flat_map(|resident| resident.addresses(Family::Ipv6)),
+            residents.iter().flat_map(|resident| resident.address_keys(Family::Ipv6)),
         ),
     ]);
     let by_port = vec![ruleset::load_incoming_link(), E::VerdictMap { map: NETWORKS.to_owned() }];
     // What is from its sender's own IPv6 address does not get to its network's chain.
     let tagged = (!apart.is_empty()).then(|| {
-        maps.push(set(APART, &[Key::Link], apart.into_iter()));
-        rule([
-            source_match::other_ethertypes(true),
-            vec![ruleset::load_incoming_link(), E::InSet { set: APART.to_owned() }],
+        maps.push(build_deduplicated_set(ISOLATED_PORTS_SET, &[Key::Link], apart.into_iter()));
+        concat_rule([
+            source_match::match_other_ethertypes(true),
+            vec![ruleset::load_incoming_link(), E::InSet { set: ISOLATED_PORTS_SET.to_owned() }],
         ])
     });
     chains.push(antispoof_chain(None, tagged, &by_port));
@@ -147,31 +151,38 @@ fn host_antispoof_table(state: &State) -> Option<Firewall> {
 }
 
 /// The bridge itself, which is the network's gateway.
-fn gateway_member(network: &NetworkDefinition) -> Option<BridgeMember> {
+fn gateway_bridge_member(network: &NetworkDefinition) -> Option<BridgeMember> {
     let ipv6 = network.ipv6.as_ref().and_then(|pool| pool.gateway).map(IpAddr::from);
     Some(BridgeMember::new(None, network.bridge_mac()?, network.gateway.map(IpAddr::from).into_iter().chain(ipv6)))
 }
 
 /// The routing mesh's endpoint on the gateway bridge.
-fn mesh_member(state: &State, network: &NetworkDefinition) -> Option<BridgeMember> {
+fn mesh_bridge_member(state: &State, network: &NetworkDefinition) -> Option<BridgeMember> {
     let address = state.node.as_ref()?.ingress_gateway_address.filter(|_| network.name == names::GATEWAY_BRIDGE)?;
     let addresses = std::iter::once(address.into()).chain(state.mesh_ipv6_address().map(IpAddr::from));
-    Some(BridgeMember::new(Some(names::veth("ingress", network.id.as_str())), names::mac_of(address), addresses))
+    Some(BridgeMember::new(
+        Some(names::outer_veth_name("ingress", network.id.as_str())),
+        names::mac_of(address),
+        addresses,
+    ))
 }
 
 /// Where the rules for routed packets keep containers apart, and not the bridge, this drops what those would not see. A bridge on
 /// which the host has no address may lead to its owner's network.
 fn drop_icc_bypass(state: &State, network: &NetworkDefinition) -> Option<Rule> {
     let is_needed = !network.icc && state.kernel.ipv4.filters_bridged && network.host_has_gateway_address(Family::Ipv4);
-    is_needed.then(|| rule([source_match::other_ethertypes(network.ipv6.is_some()), ruleset::discard()]))
+    is_needed
+        .then(|| concat_rule([source_match::match_other_ethertypes(network.ipv6.is_some()), ruleset::drop_packet()]))
 }
 
 /// Drops what is from an address of the network that another has. Those of other networks may be routed.
 fn drop_spoofed_on_bridge(network: &NetworkDefinition) -> Vec<Rule> {
     let ipv6 = network.ipv6.as_ref().and_then(|pool| pool.subnet).map(IpNet::from);
-    drop_spoofed(|claim| {
-        let in_set = |set: &str| vec![claim.load(0), E::InSet { set: set.to_owned() }];
-        let within = |subnet: IpNet, set| rule([ruleset::address_in(claim.load(0), subnet), in_set(set)]);
+    drop_spoofed_frames(|claim| {
+        let in_set = |set: &str| vec![claim.load_address_expression(0), E::InSet { set: set.to_owned() }];
+        let within = |subnet: IpNet, set| {
+            concat_rule([ruleset::match_address_in_subnet(claim.load_address_expression(0), subnet), in_set(set)])
+        };
         match claim.family() {
             Some(Family::Ipv4) => network.subnet.map(|subnet| within(subnet.into(), ADDRESSES)).into_iter().collect(),
             Some(Family::Ipv6) => {
@@ -186,27 +197,36 @@ fn drop_spoofed_on_bridge(network: &NetworkDefinition) -> Vec<Rule> {
 
 /// An overlay's rules, which are there with the network.
 fn overlay_antispoof_table(state: &State, network: &OverlayIntent) -> Firewall {
-    let ipv6_subnet = state.ipv6_subnet(network);
-    let others = drop_spoofed(|claim| {
+    let ipv6_subnet = state.usable_ipv6_subnet(network);
+    let others = drop_spoofed_frames(|claim| {
         let subnets = network.subnets().map(|(subnet, _)| subnet);
         match claim.family() {
-            Some(Family::Ipv4) => subnets.map(|subnet| ruleset::address_in(claim.load(0), subnet.into())).collect(),
+            Some(Family::Ipv4) => subnets
+                .map(|subnet| ruleset::match_address_in_subnet(claim.load_address_expression(0), subnet.into()))
+                .collect(),
             Some(Family::Ipv6) => {
-                let ipv6_subnet = ipv6_subnet.map(|subnet| ruleset::address_in(claim.load(0), subnet.into()));
-                let link_local = subnets.map(|subnet| ruleset::link_local_in(claim.load(0), subnet));
+                let ipv6_subnet = ipv6_subnet
+                    .map(|subnet| ruleset::match_address_in_subnet(claim.load_address_expression(0), subnet.into()));
+                let link_local =
+                    subnets.map(|subnet| ruleset::match_link_local_in_subnet(claim.load_address_expression(0), subnet));
                 ipv6_subnet.into_iter().chain(link_local).collect()
             }
-            None => subnets.map(|subnet| ruleset::mac_in(claim.load(0), subnet)).collect(),
+            None => {
+                subnets.map(|subnet| ruleset::match_mac_in_subnet(claim.load_address_expression(0), subnet)).collect()
+            }
         }
     });
     let has_port = network.lb_address.is_some() && !network.ingress;
-    let balancer = has_port.then(|| names::veth("balancer", network.id.as_str()));
-    let to_others = vec![E::Verdict(Verdict::Goto(OTHERS.to_owned()))];
-    let mut chains = vec![Chain::plain(OTHERS.to_owned(), others), antispoof_chain(balancer, None, &to_others)];
+    let balancer = has_port.then(|| names::outer_veth_name("balancer", network.id.as_str()));
+    let to_others = vec![E::Verdict(Verdict::Goto(UNMATCHED_SOURCES_CHAIN.to_owned()))];
+    let mut chains = vec![
+        Chain::regular_chain(UNMATCHED_SOURCES_CHAIN.to_owned(), others),
+        antispoof_chain(balancer, None, &to_others),
+    ];
     chains.extend(network.encrypted.then(ipsec_mark_chain));
     Firewall::new(Ruleset {
         layer: Layer::Frames,
-        maps: allowed_source_sets(&container_members(state, &network.id)),
+        maps: allowed_source_sets(&container_bridge_members(state, &network.id)),
         chains,
     })
 }
@@ -214,65 +234,84 @@ fn overlay_antispoof_table(state: &State, network: &OverlayIntent) -> Firewall {
 /// The VXLAN device looks up its route and IPsec policy by the frame's mark. Marking here keeps traffic encrypted even
 /// if the host's rules are flushed.
 fn ipsec_mark_chain() -> Chain {
-    let mark = rule([ruleset::outgoing_link(names::OVERLAY_VXLAN, true), ruleset::set_mark(xfrm::MARK)]);
-    Chain::base("seal", "filter", Hook::Postrouting, 0, vec![mark])
+    let mark = concat_rule([ruleset::match_outgoing_link(names::OVERLAY_VXLAN, true), ruleset::set_mark(xfrm::MARK)]);
+    Chain::base_chain("seal", "filter", Hook::Postrouting, 0, vec![mark])
 }
 
 /// Builds the sets of allowed sources.
 fn allowed_source_sets(residents: &[BridgeMember]) -> Vec<Map> {
     let with_addresses = |name, key, family| {
-        let keys = residents.iter().filter_map(|resident| Some((resident, resident.sender_key()?)));
+        let keys = residents.iter().filter_map(|resident| Some((resident, resident.port_and_mac_key()?)));
         let keys = keys.flat_map(|(resident, sender)| {
-            resident.addresses(family).map(|address| [&sender[..], &address].concat()).collect::<Vec<_>>()
+            resident.address_keys(family).map(|address| [&sender[..], &address].concat()).collect::<Vec<_>>()
         });
-        set(name, &[Key::Link, Key::Mac, key], keys)
+        build_deduplicated_set(name, &[Key::Link, Key::Mac, key], keys)
     };
     vec![
-        set(SENDERS, &[Key::Link, Key::Mac], residents.iter().filter_map(BridgeMember::sender_key)),
-        with_addresses(OWN, Key::Address, Family::Ipv4),
-        with_addresses(OWN_IPV6, Key::Ipv6Address, Family::Ipv6),
+        build_deduplicated_set(
+            SENDERS,
+            &[Key::Link, Key::Mac],
+            residents.iter().filter_map(BridgeMember::port_and_mac_key),
+        ),
+        with_addresses(ALLOWED_IPV4_SOURCES_SET, Key::Address, Family::Ipv4),
+        with_addresses(ALLOWED_IPV6_SOURCES_SET, Key::Ipv6Address, Family::Ipv6),
     ]
 }
 
 /// A set without anything twice: two containers may have been given one MAC address.
-pub(super) fn set(name: &str, key: &[Key], elements: impl Iterator<Item = Vec<u8>>) -> Map {
+pub(super) fn build_deduplicated_set(name: &str, key: &[Key], elements: impl Iterator<Item = Vec<u8>>) -> Map {
     let elements: BTreeSet<Vec<u8>> = elements.collect();
     Map { elements: elements.into_iter().map(|key| (key, Value::None)).collect(), ..Map::new(name, key, Data::None) }
 }
 
-fn load_sender() -> Rule {
-    vec![ruleset::load_incoming_link(), SourceField::Mac.load(4)]
+fn load_port_and_source_mac() -> Rule {
+    vec![ruleset::load_incoming_link(), SourceField::Mac.load_address_expression(4)]
 }
 
 /// Accepts frames with a legitimate source, unless they match `forbidden`, and passes the rest to `look`. A network's
 /// load balancer may send from any source address.
 fn antispoof_chain(balancer: Option<String>, forbidden: Option<Rule>, look: &Rule) -> Chain {
     let accept_own = |is_made: Rule, claim: SourceField| {
-        let own = if claim.family() == Some(Family::Ipv6) { OWN_IPV6 } else { OWN };
-        rule([is_made, load_sender(), vec![claim.load(6), E::InSet { set: own.to_owned() }], ruleset::accept()])
+        let own =
+            if claim.family() == Some(Family::Ipv6) { ALLOWED_IPV6_SOURCES_SET } else { ALLOWED_IPV4_SOURCES_SET };
+        concat_rule([
+            is_made,
+            load_port_and_source_mac(),
+            vec![claim.load_address_expression(6), E::InSet { set: own.to_owned() }],
+            ruleset::accept_packet(),
+        ])
     };
     let is_own = |claim: SourceField| accept_own(claim.match_frames(), claim);
-    let mut rules = vec![rule([ruleset::incoming_link_prefix(names::VETH_PREFIX, false), ruleset::accept()])];
-    rules.extend(balancer.map(|port| rule([ruleset::incoming_link(&port, true), ruleset::accept()])));
-    rules.push(accept_own(source_match::plain_ipv4(), SourceField::Ipv4));
-    rules.extend(source_match::double_tagged().chain(forbidden).map(|frame| rule([frame, ruleset::discard()])));
+    let mut rules =
+        vec![concat_rule([ruleset::match_incoming_link_prefix(names::VETH_PREFIX, false), ruleset::accept_packet()])];
+    rules.extend(
+        balancer.map(|port| concat_rule([ruleset::match_incoming_link(&port, true), ruleset::accept_packet()])),
+    );
+    rules.push(accept_own(source_match::match_untagged_ipv4(), SourceField::Ipv4));
+    rules.extend(
+        source_match::match_double_vlan_tagged()
+            .chain(forbidden)
+            .map(|frame| concat_rule([frame, ruleset::drop_packet()])),
+    );
     rules.extend([SourceField::Arp, SourceField::Advertisement].map(is_own));
     // Checked whatever its source, since it advertises another address.
-    rules.push(rule([SourceField::Advertisement.match_frames(), look.clone()]));
+    rules.push(concat_rule([SourceField::Advertisement.match_frames(), look.clone()]));
     rules.extend([is_own(SourceField::Ipv6), look.clone()]);
-    Chain::base("guard", "filter", Hook::Prerouting, ANTISPOOF_PRIORITY, rules)
+    Chain::base_chain("guard", "filter", Hook::Prerouting, ANTISPOOF_PRIORITY, rules)
 }
 
 /// Drops frames that claim an address for which `is_taken` matches.
-fn drop_spoofed(is_taken: impl Fn(SourceField) -> Vec<Rule>) -> Vec<Rule> {
+fn drop_spoofed_frames(is_taken: impl Fn(SourceField) -> Vec<Rule>) -> Vec<Rule> {
     let claims = [SourceField::Ipv4, SourceField::Arp, SourceField::Ipv6, SourceField::Advertisement, SourceField::Mac];
     let drop = |claim: SourceField| {
         let is_strange = match claim {
-            SourceField::Mac => rule([load_sender(), vec![E::NotInSet { set: SENDERS.to_owned() }]]),
+            SourceField::Mac => {
+                concat_rule([load_port_and_source_mac(), vec![E::NotInSet { set: SENDERS.to_owned() }]])
+            }
             _ => claim.match_frames(),
         };
         let taken = is_taken(claim).into_iter();
-        taken.map(|taken| rule([is_strange.clone(), taken, ruleset::discard()])).collect::<Vec<Rule>>()
+        taken.map(|taken| concat_rule([is_strange.clone(), taken, ruleset::drop_packet()])).collect::<Vec<Rule>>()
     };
     claims.into_iter().flat_map(drop).collect()
 }

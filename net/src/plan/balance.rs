@@ -19,9 +19,9 @@ use crate::model::names::Digest;
 use crate::model::results::Backend;
 use crate::model::ruleset;
 use crate::model::ruleset::Ruleset;
-use crate::model::ruleset::{Value, Verdict, rule};
+use crate::model::ruleset::{Value, Verdict, concat_rule};
 use crate::model::{Family, Firewall, NetnsState};
-use crate::plan::{TRANSPORTS, transports_set};
+use crate::plan::{TRANSPORTS, transport_protocols_set};
 
 /// The address family in which a table expresses the balanced addresses, which are stored as IPv4.
 #[derive(Debug, Clone, Copy)]
@@ -46,14 +46,14 @@ impl AddressMapping {
         }
     }
 
-    fn key(self) -> Key {
+    fn nft_key_type(self) -> Key {
         match self {
             Self::Ipv4 => Key::Address,
             Self::Ipv6(_) => Key::Ipv6Address,
         }
     }
 
-    fn data(self) -> Data {
+    fn nft_data_type(self) -> Data {
         match self {
             Self::Ipv4 => Data::Address,
             Self::Ipv6(_) => Data::Ipv6Address,
@@ -99,16 +99,16 @@ pub(crate) trait LoadBalancer {
 }
 
 /// The load balancer for a back end.
-pub(crate) fn load_balancer(backend: Backend) -> &'static dyn LoadBalancer {
+pub(crate) fn load_balancer_for_backend(backend: Backend) -> &'static dyn LoadBalancer {
     match backend {
         Backend::Ipvs => &IpvsBalancer,
         Backend::Nftables => &NftablesBalancer,
     }
 }
 
-const MASKED: &str = "masked";
+const MASQUERADED_PORTS_SET: &str = "masked";
 const BACKENDS: &str = "backends";
-const CHOOSE: &str = "choose";
+const CHOOSE_BACKEND_CHAIN: &str = "choose";
 
 /// The names of the nftables maps that look up a service.
 #[derive(Clone, Copy)]
@@ -139,12 +139,19 @@ impl LoadBalancer for IpvsBalancer {
             Balance::LeastConnections => true,
         };
         // Only a connection's first packet meets the rules of NAT, and it still has its mark then.
-        let mut ruleset = nat_ruleset(balancing, AddressMapping::Ipv4, Some(ruleset::marked));
-        ruleset.maps.extend(service_maps(balancing, TO_MARKS, AddressMapping::Ipv4, Data::Mark, mark, is_marked));
+        let mut ruleset = nat_ruleset(balancing, AddressMapping::Ipv4, Some(ruleset::match_marked_packet));
+        ruleset.maps.extend(build_service_lookup_maps(
+            balancing,
+            TO_MARKS,
+            AddressMapping::Ipv4,
+            Data::Mark,
+            mark,
+            is_marked,
+        ));
         let set = |map: &str| vec![E::InMap { map: map.to_owned() }, E::SetMark { word: 0 }];
-        let mut rules = vec![rule([ruleset::protocol(PortProtocol::Udp), ruleset::accept()])];
+        let mut rules = vec![concat_rule([ruleset::match_protocol(PortProtocol::Udp), ruleset::accept_packet()])];
         rules.extend(service_lookup_rules(balancing, TO_MARKS, Family::Ipv4, set));
-        ruleset.chains.push(Chain::base("mark", "filter", Hook::Prerouting, -150, rules));
+        ruleset.chains.push(Chain::base_chain("mark", "filter", Hook::Prerouting, -150, rules));
         space.firewall = Some(Firewall::new(ruleset));
         space.services = balancing.services.iter().map(|service| (service.mark, service.backends.clone())).collect();
         let balance = |service: &VirtualService| if is_marked(service) { service.balance } else { Balance::RoundRobin };
@@ -172,12 +179,12 @@ pub(crate) fn add_ipv6_balancing(balancing: &BalancerConfig, subnet: Ipv6Net, sp
 
 /// The rules that choose a backend for each connection not matched by `by_ipvs`, with DNAT and SNAT.
 fn nat_ruleset(balancing: &BalancerConfig, notation: AddressMapping, by_ipvs: Option<fn() -> Rule>) -> Ruleset {
-    let mut maps = vec![transports_set()];
+    let mut maps = vec![transport_protocols_set()];
     let mut chains = dnat_chains(balancing, notation, by_ipvs, &mut maps);
     let mut balanced = Vec::from_iter(by_ipvs);
     balanced.push(ruleset::is_dnat);
     let leave = snat_rules(balancing, notation, &balanced, &mut maps);
-    chains.push(Chain::base("leave", "nat", Hook::Postrouting, 100, leave));
+    chains.push(Chain::base_chain("leave", "nat", Hook::Postrouting, 100, leave));
     Ruleset { layer: notation.family().into(), maps, chains }
 }
 
@@ -193,10 +200,10 @@ fn dnat_chains(
     maps: &mut Vec<Map>,
 ) -> Vec<Chain> {
     let family = notation.family();
-    let jump = |service: &VirtualService| Value::Verdict(Verdict::Goto(chain_name(service)));
+    let jump = |service: &VirtualService| Value::Verdict(Verdict::Goto(service_chain_name(service)));
     let is_served = |service: &VirtualService| !serving_backends(service).is_empty();
-    maps.extend(service_maps(balancing, TO_CHAINS, notation, Data::Verdict, jump, is_served));
-    let (mut chains, mut slots) = (Vec::new(), Map::new(BACKENDS, &[Key::Mark], notation.data()));
+    maps.extend(build_service_lookup_maps(balancing, TO_CHAINS, notation, Data::Verdict, jump, is_served));
+    let (mut chains, mut slots) = (Vec::new(), Map::new(BACKENDS, &[Key::Mark], notation.nft_data_type()));
     for service in balancing.services.iter().filter(|service| is_served(service)) {
         let by_source = service.balance == Balance::Source;
         let backends =
@@ -207,24 +214,30 @@ fn dnat_chains(
             slots.elements.push(((offset + slot).to_ne_bytes().to_vec(), backend));
         }
         let choose = match by_source {
-            true => vec![ruleset::load_source(family), E::Hash { words: ruleset::words(family), modulus, offset }],
+            true => vec![
+                ruleset::load_source(family),
+                E::Hash { words: ruleset::address_word_count(family), modulus, offset },
+            ],
             false => vec![E::NumberGenerator { modulus, offset }],
         };
         let mut rules = idle_timeout_rules(service);
-        rules.push(rule([choose, vec![E::SetConnectionMark { word: 0 }]]));
-        chains.push(Chain::plain(chain_name(service), rules));
+        rules.push(concat_rule([choose, vec![E::SetConnectionMark { word: 0 }]]));
+        chains.push(Chain::regular_chain(service_chain_name(service), rules));
     }
     maps.push(slots);
     let vmap = |map: &str| vec![E::VerdictMap { map: map.to_owned() }];
-    chains.push(Chain::plain(CHOOSE.to_owned(), service_lookup_rules(balancing, TO_CHAINS, family, vmap)));
+    chains.push(Chain::regular_chain(
+        CHOOSE_BACKEND_CHAIN.to_owned(),
+        service_lookup_rules(balancing, TO_CHAINS, family, vmap),
+    ));
     let slot = || vec![ruleset::load_connection_mark()];
     let lead = || vec![E::InMap { map: BACKENDS.to_owned() }, E::Dnat { family, port: false }];
     // A packet may meet the rules from before a change and the map from after it: where its slot is gone, it takes the first.
     let first = vec![E::Mask { mask: (!(SLOTS - 1)).to_ne_bytes().to_vec() }];
-    let mut enter = Vec::from_iter(by_ipvs.map(|by_ipvs| rule([by_ipvs(), ruleset::accept()])));
-    enter.push(vec![E::Verdict(Verdict::Jump(CHOOSE.to_owned()))]);
-    enter.extend([rule([slot(), lead()]), rule([slot(), first, lead()])]);
-    chains.push(Chain::base("enter", "nat", Hook::Prerouting, -100, enter));
+    let mut enter = Vec::from_iter(by_ipvs.map(|by_ipvs| concat_rule([by_ipvs(), ruleset::accept_packet()])));
+    enter.push(vec![E::Verdict(Verdict::Jump(CHOOSE_BACKEND_CHAIN.to_owned()))]);
+    enter.extend([concat_rule([slot(), lead()]), concat_rule([slot(), first, lead()])]);
+    chains.push(Chain::base_chain("enter", "nat", Hook::Prerouting, -100, enter));
     chains
 }
 
@@ -249,20 +262,25 @@ fn snat_rules(
     let own = notation.map_address(balancing.own);
     let masked = |who: Rule| {
         let each = subnets.iter().flat_map(|subnet| balanced.iter().map(move |balanced| (*subnet, balanced())));
-        each.map(|(subnet, balanced)| rule([ruleset::destination(subnet), who.clone(), balanced, ruleset::snat(own)]))
-            .collect::<Vec<Rule>>()
+        each.map(|(subnet, balanced)| {
+            concat_rule([ruleset::match_destination_subnet(subnet), who.clone(), balanced, ruleset::snat(own)])
+        })
+        .collect::<Vec<Rule>>()
     };
     let Some(networks) = &balancing.masked else { return masked(Vec::new()) };
     let networks = networks.iter().filter(|network| Family::from_address(network.network()) == notation.family());
-    let mut rules: Vec<Rule> = networks.flat_map(|network| masked(ruleset::source(*network))).collect();
-    let mut ports = Map::new(MASKED, &[Key::Protocol, Key::Port], Data::None);
+    let mut rules: Vec<Rule> = networks.flat_map(|network| masked(ruleset::match_source_subnet(*network))).collect();
+    let mut ports = Map::new(MASQUERADED_PORTS_SET, &[Key::Protocol, Key::Port], Data::None);
     for (protocol, port) in balancing.services.iter().flat_map(|service| &service.masked) {
         ports.elements.push((ruleset::port_key(*protocol, *port), Value::None));
     }
     if !ports.elements.is_empty() {
         maps.push(ports);
-        let by_port =
-            vec![ruleset::load_protocol(0), ruleset::load_destination_port(1), E::InSet { set: MASKED.to_owned() }];
+        let by_port = vec![
+            ruleset::load_protocol(0),
+            ruleset::load_destination_port(1),
+            E::InSet { set: MASQUERADED_PORTS_SET.to_owned() },
+        ];
         rules.extend(masked(by_port));
     }
     rules
@@ -283,12 +301,12 @@ fn rendezvous_buckets(backends: &[Ipv4Addr]) -> Vec<Ipv4Addr> {
         .collect()
 }
 
-fn chain_name(service: &VirtualService) -> String {
+fn service_chain_name(service: &VirtualService) -> String {
     format!("service-{:x}", service.mark)
 }
 
 /// The maps from virtual addresses and from published ports to some of the services.
-fn service_maps(
+fn build_service_lookup_maps(
     balancing: &BalancerConfig,
     names: ServiceMapNames,
     notation: AddressMapping,
@@ -296,7 +314,7 @@ fn service_maps(
     value: impl Fn(&VirtualService) -> Value,
     included: impl Fn(&VirtualService) -> bool,
 ) -> Vec<Map> {
-    let mut addresses = Map::new(names.addresses, &[notation.key()], data);
+    let mut addresses = Map::new(names.addresses, &[notation.nft_key_type()], data);
     let mut ports = Map::new(names.ports, &[Key::Protocol, Key::Port], data);
     for service in balancing.services.iter().filter(|service| included(service)) {
         addresses.elements.extend(service.vip.map(|vip| (ruleset::octets(notation.map_address(vip)), value(service))));
@@ -319,10 +337,11 @@ fn service_lookup_rules(
     family: Family,
     with: impl Fn(&str) -> Rule,
 ) -> Vec<Rule> {
-    let mut rules = vec![rule([match_transports(), vec![ruleset::load_destination(family)], with(names.addresses)])];
+    let mut rules =
+        vec![concat_rule([match_transports(), vec![ruleset::load_destination(family)], with(names.addresses)])];
     if let Some(entry) = &balancing.entry {
         let port = vec![ruleset::load_protocol(0), ruleset::load_destination_port(1)];
-        rules.push(rule([ruleset::incoming_link(entry, true), port, with(names.ports)]));
+        rules.push(concat_rule([ruleset::match_incoming_link(entry, true), port, with(names.ports)]));
     }
     rules
 }

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use super::add_antispoof_rules;
-use super::sandbox::outer_namespace;
+use super::sandbox::outer_veth_namespace;
 use crate::model::op::Op;
 use crate::model::{NetnsId, Plan};
 use crate::state::{SandboxRecord, State};
@@ -28,7 +28,7 @@ impl ContainerRules {
         others: impl Iterator<Item = Arc<SandboxRecord>>,
     ) -> Option<Self> {
         let has_own_mac = record.intent.endpoints.iter().any(|leg| leg.mac.is_some());
-        if !record.first || !record.intent.ports.is_empty() || has_own_mac || serves_mesh(state, record) {
+        if !record.first || !record.intent.ports.is_empty() || has_own_mac || serves_mesh_clients(state, record) {
             return None;
         }
         let mut few = state.without_containers();
@@ -36,7 +36,7 @@ impl ContainerRules {
         for leg in record.sandbox.endpoints.iter().filter(|leg| !leg.overlay) {
             // A bridge's rules are created with its first container.
             let network = state.networks.get(&leg.network).filter(|network| network.is_bridged())?;
-            while !few.in_use(network) {
+            while !few.is_network_in_use(network) {
                 let other = others.next()?;
                 if other.sandbox.endpoints.iter().any(|theirs| theirs.network == leg.network) {
                     few.sandboxes.insert(other.intent.id.clone(), other);
@@ -49,26 +49,29 @@ impl ContainerRules {
     }
 
     /// The operations that add the container's rules.
-    pub(crate) fn add(&self) -> Vec<Op> {
+    pub(crate) fn ops_to_add_container(&self) -> Vec<Op> {
         firewall_delta_ops(&self.without, &self.with)
     }
 
     /// The operations that remove the container's rules.
-    pub(crate) fn remove(&self) -> Vec<Op> {
+    pub(crate) fn ops_to_remove_container(&self) -> Vec<Op> {
         firewall_delta_ops(&self.with, &self.without)
     }
 }
 
 /// Whether the host may forward mesh clients to it directly.
-fn serves_mesh(state: &State, record: &SandboxRecord) -> bool {
-    state.node.as_ref().is_some_and(|node| node.ingress_endpoint(record).is_some_and(|leg| node.serves(leg)))
+fn serves_mesh_clients(state: &State, record: &SandboxRecord) -> bool {
+    state
+        .node
+        .as_ref()
+        .is_some_and(|node| node.ingress_endpoint(record).is_some_and(|leg| node.is_endpoint_serving(leg)))
 }
 
 /// Those of the bridges that a container is on.
 fn antispoof_plan(state: &State, record: &SandboxRecord) -> Plan {
     let mut plan = Plan::default();
     for leg in &record.sandbox.endpoints {
-        plan.namespace_mut(&outer_namespace(state, leg));
+        plan.namespace_mut(&outer_veth_namespace(state, leg));
     }
     add_antispoof_rules(state, &mut plan);
     plan

@@ -17,31 +17,31 @@ use crate::state::State;
 /// Containers of a user-defined bridge network by their names and aliases.
 pub(crate) fn bridge_records(state: &State, network: &NetworkDefinition) -> RecordFile {
     let mut file = RecordFile::new(&network.name);
-    if !network.has_names() {
+    if !network.resolves_container_names() {
         return file;
     }
     file.subnets = authoritative_subnets(network);
-    add_containers(&mut file, state, |leg| leg.network == network.id);
+    add_container_records(&mut file, state, |leg| leg.network == network.id);
     file
 }
 
 /// Records of this host's standalone containers on an overlay, if any. Only the managers decide whether a task is
 /// resolvable.
-pub(crate) fn standalone_records(state: &State, network: &NetworkId) -> Option<RecordFile> {
+pub(crate) fn standalone_container_records(state: &State, network: &NetworkId) -> Option<RecordFile> {
     let node = state.node.as_ref()?;
-    let mut file = RecordFile::new(&node.overlay(network)?.name);
+    let mut file = RecordFile::new(&node.overlay_network(network)?.name);
     // A standalone container may be missing from the intent; a task is in it before it starts.
     let is_single =
         |leg: &Endpoint| node.intent.endpoint(network, leg.address.addr()).is_none_or(|it| it.service.is_none());
-    add_containers(&mut file, state, |leg| leg.network == *network && is_single(leg));
+    add_container_records(&mut file, state, |leg| leg.network == *network && is_single(leg));
     (!file.records.is_empty()).then_some(file)
 }
 
-fn add_containers(file: &mut RecordFile, state: &State, is_meant: impl Fn(&Endpoint) -> bool) {
-    for record in state.records() {
+fn add_container_records(file: &mut RecordFile, state: &State, is_meant: impl Fn(&Endpoint) -> bool) {
+    for record in state.sandbox_records() {
         for leg in record.sandbox.endpoints.iter().filter(|leg| is_meant(leg)) {
             let names = || std::iter::once(&record.intent.name).chain(&leg.aliases);
-            leg.addresses().for_each(|address| file.add_names(names(), address));
+            leg.addresses().for_each(|address| file.add_name_and_aliases(names(), address));
         }
     }
 }
@@ -68,9 +68,9 @@ pub(crate) fn overlay_records(
         return file;
     }
     let add = |file: &mut RecordFile, names: &[String], address: Ipv4Addr| {
-        file.add_names(names, address);
+        file.add_name_and_aliases(names, address);
         if let Some(subnet) = ipv6_subnet {
-            file.add_names(names, ipv6::embed_ipv4(subnet, address));
+            file.add_name_and_aliases(names, ipv6::embed_ipv4(subnet, address));
         }
     };
     for endpoint in residents.endpoints(&network.id).iter().filter(|endpoint| endpoint.serving) {
@@ -79,7 +79,7 @@ pub(crate) fn overlay_records(
     for service in residents.services(&network.id) {
         let names: Vec<String> = std::iter::once(&service.name).chain(&service.aliases).cloned().collect();
         let of_tasks: Vec<String> = names.iter().map(|name| format!("tasks.{name}")).collect();
-        names.iter().chain(&of_tasks).for_each(|name| file.add_empty(name));
+        names.iter().chain(&of_tasks).for_each(|name| file.add_name_without_address(name));
         for task in residents.tasks(service).iter().filter(|task| task.serving) {
             of_tasks.chunks(1).for_each(|name| add(&mut file, name, task.address));
             if service.vip.is_none() {

@@ -21,7 +21,7 @@ impl<'a> EndpointIndex<'a> {
     }
 
     /// Of the services on a network, those that have a task on this node.
-    pub(crate) fn with_tasks_here(intent: &'a NodeIntent, network: &NetworkId) -> Self {
+    pub(crate) fn for_services_with_local_tasks(intent: &'a NodeIntent, network: &NetworkId) -> Self {
         let here =
             intent.endpoints.on_network(network).filter(|endpoint| endpoint.node_address == intent.data_path_address);
         let here: BTreeSet<&ServiceId> = here.filter_map(|endpoint| endpoint.service.as_ref()).collect();

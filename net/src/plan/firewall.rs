@@ -17,7 +17,7 @@ use crate::model::network::NetworkDefinition;
 use crate::model::results::{BoundPort, DisplacedPort, Endpoint};
 use crate::model::ruleset;
 use crate::model::ruleset::Ruleset;
-use crate::model::ruleset::{Value, rule};
+use crate::model::ruleset::{Value, concat_rule};
 use crate::model::{Family, Firewall};
 use crate::ports;
 use crate::state::options::GatewayMode;
@@ -35,13 +35,13 @@ const ADDRESS_PORTS: &str = "address-ports";
 const PUBLISHED: &str = "published";
 const ADDRESS_PUBLISHED: &str = "address-published";
 /// Published, and reached at the containers' own addresses.
-const OPEN: &str = "open";
+const DIRECT_ACCESS_PORTS_SET: &str = "open";
 /// The address of systemd-resolved's stub resolver (systemd-resolved.service(8)).
 const STUB_RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
 
 /// The host's table; none when nothing is on any local network, and there is no overlay here.
 pub(crate) fn host_firewall(state: &State) -> Option<Firewall> {
-    let networks: Vec<&NetworkDefinition> = state.bridged().collect();
+    let networks: Vec<&NetworkDefinition> = state.bridge_networks_in_use().collect();
     let mut ruleset =
         if networks.is_empty() { Ruleset::default() } else { bridge_ruleset(state, &networks, Family::Ipv4) };
     if let Some(node) = &state.node {
@@ -60,26 +60,27 @@ fn encryption_chains(state: &State, intent: &NodeIntent) -> Vec<Chain> {
     let each = |end: &dyn Fn() -> Rule| -> Vec<Rule> {
         encrypted
             .iter()
-            .map(|network| rule([ruleset::vxlan_packet(intent.data_path_port, network.vni), end()]))
+            .map(|network| concat_rule([ruleset::match_vxlan_packet(intent.data_path_port, network.vni), end()]))
             .collect()
     };
-    let drop_unsealed = || rule([ruleset::arrived_unencrypted(), ruleset::discard()]);
+    let drop_unsealed = || concat_rule([ruleset::arrived_unencrypted(), ruleset::drop_packet()]);
     let mut chains = vec![
         // A `route` chain makes the kernel repeat the route lookup, and with it the IPsec policy lookup.
-        Chain::base("seal", "route", Hook::Output, -150, each(&|| ruleset::set_mark(xfrm::MARK))),
-        Chain::base("unsealed", "filter", Hook::Input, 0, each(&drop_unsealed)),
+        Chain::base_chain("seal", "route", Hook::Output, -150, each(&|| ruleset::set_mark(xfrm::MARK))),
+        Chain::base_chain("unsealed", "filter", Hook::Input, 0, each(&drop_unsealed)),
     ];
     if state.kernel.foresees_sealing {
         // Another program may have flushed the policies, or its rules, which run before these, may change the mark.
-        let keep_in = || rule([ruleset::leaves_unencrypted(), ruleset::discard()]);
-        chains.push(Chain::base("keep-in", "filter", Hook::Output, 1000, each(&keep_in)));
+        let keep_in = || concat_rule([ruleset::leaves_unencrypted(), ruleset::drop_packet()]);
+        chains.push(Chain::base_chain("keep-in", "filter", Hook::Output, 1000, each(&keep_in)));
     }
     chains
 }
 
 /// The host's table for IPv6; none when nothing is on any local network that has it.
 pub(crate) fn host_firewall_ipv6(state: &State) -> Option<Firewall> {
-    let networks: Vec<&NetworkDefinition> = state.bridged().filter(|network| network.ipv6.is_some()).collect();
+    let networks: Vec<&NetworkDefinition> =
+        state.bridge_networks_in_use().filter(|network| network.ipv6.is_some()).collect();
     (!networks.is_empty()).then(|| Firewall::new(bridge_ruleset(state, &networks, Family::Ipv6).with_split_port_maps()))
 }
 
@@ -90,24 +91,29 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
         maps[0].elements.push((ruleset::link_key(&bridge_name(network)), Value::None));
     }
     let mesh = mesh_entry_address(state, family);
-    let has_near = mesh.is_some() && state.records().any(|record| mesh::ingress_endpoint(state, record).is_some());
+    let has_near =
+        mesh.is_some() && state.sandbox_records().any(|record| mesh::ingress_endpoint(state, record).is_some());
     let node = state.node.as_ref().filter(|_| has_near);
-    let residents = node.and_then(|node| Some(EndpointIndex::with_tasks_here(&node.intent, &node.ingress()?.id)));
-    let near = residents.map(|residents| local_ingress::local_services(state, &residents, family)).unwrap_or_default();
-    let [mut any, mut one] = port_maps(state, family);
+    let residents = node
+        .and_then(|node| Some(EndpointIndex::for_services_with_local_tasks(&node.intent, &node.ingress_network()?.id)));
+    let near = residents
+        .map(|residents| local_ingress::services_with_local_tasks(state, &residents, family))
+        .unwrap_or_default();
+    let [mut any, mut one] = published_port_maps(state, family);
     let mut chains = Vec::new();
     // Added even while there is no local task, so that the first one changes only its own entries.
     if let Some(mesh) = mesh {
-        let (leading, choosing) = local_ingress::chains(&near, family, mesh, &any);
+        let (leading, choosing) = local_ingress::build_local_dnat_chains(&near, family, mesh, &any);
         maps.extend(leading);
         chains = choosing;
         add_mesh_ports(state, mesh, &mut any, &mut one);
     }
-    maps.extend([key_set(&any, PUBLISHED), key_set(&one, ADDRESS_PUBLISHED)]);
+    maps.extend([set_of_map_keys(&any, PUBLISHED), set_of_map_keys(&one, ADDRESS_PUBLISHED)]);
     maps.extend([any, one].into_iter().chain(direct_access_ports(state, networks, family)));
     let publish = dnat_rules(family, mesh.is_some(), None);
     // A service has its port before it has a task, and the node has to find the registry for that one's image.
-    let to_stub = || rule([ruleset::destination(STUB_RESOLVER), ruleset::destination_port(53)]);
+    let to_stub =
+        || concat_rule([ruleset::match_destination_subnet(STUB_RESOLVER), ruleset::match_destination_port(53)]);
     let mut publish_local = dnat_rules(family, mesh.is_some(), mesh.is_some_and(|it| it.is_ipv4()).then(to_stub));
     let treatment = match family {
         Family::Ipv4 => state.kernel.ipv4,
@@ -115,24 +121,33 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
     };
     if family == Family::Ipv6 && treatment.filters_bridged {
         // No answer would get back: better refused at once, as clients then try 127.0.0.1.
-        publish_local.insert(0, rule([ruleset::destination(loopback(family)), ruleset::accept()]));
+        publish_local.insert(
+            0,
+            concat_rule([ruleset::match_destination_subnet(loopback_subnet(family)), ruleset::accept_packet()]),
+        );
     }
     let leaving = networks.iter().flat_map(|network| snat_rules(network, family)).collect();
     chains.extend([
-        Chain::base("publish", "nat", Hook::Prerouting, -100, publish),
-        Chain::base("publish-local", "nat", Hook::Output, -100, publish_local),
-        Chain::base("masquerade", "nat", Hook::Postrouting, 100, leaving),
-        Chain::base("forward", "filter", Hook::Forward, 0, forward_rules(networks, family, treatment.forwards_for_us)),
-        Chain::base("strays", "filter", Hook::Input, 0, drop_invalid_segments(family)),
+        Chain::base_chain("publish", "nat", Hook::Prerouting, -100, publish),
+        Chain::base_chain("publish-local", "nat", Hook::Output, -100, publish_local),
+        Chain::base_chain("masquerade", "nat", Hook::Postrouting, 100, leaving),
+        Chain::base_chain(
+            "forward",
+            "filter",
+            Hook::Forward,
+            0,
+            forward_rules(networks, family, treatment.forwards_for_us),
+        ),
+        Chain::base_chain("strays", "filter", Hook::Input, 0, drop_invalid_segments(family)),
     ]);
     if family == Family::Ipv4 {
-        chains.insert(0, Chain::base(GUARD, "filter", Hook::Prerouting, -300, host_protection_rules(networks)));
+        chains.insert(0, Chain::base_chain(GUARD, "filter", Hook::Prerouting, -300, host_protection_rules(networks)));
     }
     Ruleset { layer: family.into(), maps, chains }
 }
 
-fn key_set(map: &Map, name: &str) -> Map {
-    antispoof::set(name, &map.key, map.elements.iter().map(|(key, _)| key.clone()))
+fn set_of_map_keys(map: &Map, name: &str) -> Map {
+    antispoof::build_deduplicated_set(name, &map.key, map.elements.iter().map(|(key, _)| key.clone()))
 }
 
 /// Drops out-of-window TCP segments addressed to the host. They are not translated, so the host would reset the
@@ -141,15 +156,17 @@ fn key_set(map: &Map, name: &str) -> Map {
 fn drop_invalid_segments(family: Family) -> Vec<Rule> {
     let among = |set: &str| vec![E::InSet { set: set.to_owned() }];
     let ours = [
-        rule([load_port_key(0), among(PUBLISHED)]),
-        rule([
+        concat_rule([load_port_key(0), among(PUBLISHED)]),
+        concat_rule([
             vec![ruleset::load_destination(family)],
-            load_port_key(ruleset::words(family)),
+            load_port_key(ruleset::address_word_count(family)),
             among(ADDRESS_PUBLISHED),
         ]),
-        ruleset::incoming_link_in(BRIDGES),
+        ruleset::match_incoming_link_in_set(BRIDGES),
     ];
-    ours.into_iter().map(|is_ours| rule([ruleset::stray_segment(), is_ours, ruleset::discard()])).collect()
+    ours.into_iter()
+        .map(|is_ours| concat_rule([ruleset::match_invalid_tcp_segment(), is_ours, ruleset::drop_packet()]))
+        .collect()
 }
 
 /// Loads the key `protocol . port`.
@@ -174,15 +191,14 @@ fn dnat_rules(family: Family, has_mesh: bool, spared: Option<Rule>) -> Vec<Rule>
     let into = |map: &str| vec![E::InMap { map: map.to_owned() }, E::Dnat { family, port: true }];
     let address = vec![ruleset::load_destination(family)];
     let mut rules = vec![
-        rule([ruleset::destination_is_local(false), ruleset::accept()]),
-        rule([address, load_port_key(ruleset::words(family)), into(ADDRESS_PORTS)]),
+        concat_rule([ruleset::destination_is_local(false), ruleset::accept_packet()]),
+        concat_rule([address, load_port_key(ruleset::address_word_count(family)), into(ADDRESS_PORTS)]),
     ];
-    rules.extend(spared.map(|spared| rule([spared, ruleset::accept()])));
-    rules.extend(
-        has_mesh
-            .then(|| rule([load_port_key(0), vec![E::VerdictMap { map: local_ingress::LOCAL_PORTS_MAP.to_owned() }]])),
-    );
-    rules.push(rule([load_port_key(0), into(PORTS)]));
+    rules.extend(spared.map(|spared| concat_rule([spared, ruleset::accept_packet()])));
+    rules.extend(has_mesh.then(|| {
+        concat_rule([load_port_key(0), vec![E::VerdictMap { map: local_ingress::LOCAL_PORTS_MAP.to_owned() }]])
+    }));
+    rules.push(concat_rule([load_port_key(0), into(PORTS)]));
     rules
 }
 
@@ -190,23 +206,24 @@ fn dnat_rules(family: Family, has_mesh: bool, spared: Option<Rule>) -> Vec<Rule>
 /// would reject the packet. (For ::1 the kernel rejects first.) Also drops packets from that range, which the kernel
 /// accepts from our bridges (`route_localnet`). Containers on an isolated network reach none of the host's addresses.
 fn host_protection_rules(networks: &[&NetworkDefinition]) -> Vec<Rule> {
-    let own = loopback(Family::Ipv4);
-    let from_outside = |is_own| rule([is_own, ruleset::incoming_link("lo", false), ruleset::discard()]);
+    let own = loopback_subnet(Family::Ipv4);
+    let from_outside =
+        |is_own| concat_rule([is_own, ruleset::match_incoming_link("lo", false), ruleset::drop_packet()]);
     let isolated = networks.iter().filter(|network| network.gateway_mode(Family::Ipv4) == GatewayMode::Isolated);
     let isolated = isolated.map(|network| {
-        rule([
-            ruleset::incoming_link(&bridge_name(network), true),
+        concat_rule([
+            ruleset::match_incoming_link(&bridge_name(network), true),
             ruleset::destination_is_local(true),
-            ruleset::discard(),
+            ruleset::drop_packet(),
         ])
     });
     // Frames to the addresses that no bridge passes on (IEEE 802.1D, table 7-10) are taken up at its port, past all rules for frames.
-    let by_port = rule([ruleset::incoming_link_prefix(names::VETH_PREFIX, true), ruleset::discard()]);
-    let of_loopback = [ruleset::destination(own), ruleset::source(own)].map(from_outside);
+    let by_port = concat_rule([ruleset::match_incoming_link_prefix(names::VETH_PREFIX, true), ruleset::drop_packet()]);
+    let of_loopback = [ruleset::match_destination_subnet(own), ruleset::match_source_subnet(own)].map(from_outside);
     of_loopback.into_iter().chain([by_port]).chain(isolated).collect()
 }
 
-fn loopback(family: Family) -> IpNet {
+fn loopback_subnet(family: Family) -> IpNet {
     match family {
         Family::Ipv4 => Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8).into(),
         Family::Ipv6 => Ipv6Net::from(Ipv6Addr::LOCALHOST).into(),
@@ -214,16 +231,16 @@ fn loopback(family: Family) -> IpNet {
 }
 
 /// The containers' own ports: on every address, and on one.
-fn port_maps(state: &State, family: Family) -> [Map; 2] {
+fn published_port_maps(state: &State, family: Family) -> [Map; 2] {
     let (address, data) = match family {
         Family::Ipv4 => (Key::Address, Data::AddressAndPort),
         Family::Ipv6 => (Key::Ipv6Address, Data::Ipv6AddressAndPort),
     };
     let mut any = Map::new(PORTS, &[Key::Protocol, Key::Port], data);
     let mut one = Map::new(ADDRESS_PORTS, &[address, Key::Protocol, Key::Port], data);
-    for record in state.records().filter(|record| !record.closed) {
+    for record in state.sandbox_records().filter(|record| !record.closed) {
         let address = match family {
-            Family::Ipv4 => ports::published_address(&record.sandbox).map(IpAddr::from),
+            Family::Ipv4 => ports::published_ipv4_address(&record.sandbox).map(IpAddr::from),
             Family::Ipv6 => ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from),
         };
         let Some(address) = address else { continue };
@@ -262,8 +279,9 @@ fn direct_access_ports(state: &State, networks: &[&NetworkDefinition], family: F
         });
         keys.collect::<Vec<_>>()
     };
-    let keys = state.records().filter(|record| !record.closed).flat_map(of_record);
-    (!open.is_empty()).then(|| antispoof::set(OPEN, &[address, Key::Protocol, Key::Port], keys))
+    let keys = state.sandbox_records().filter(|record| !record.closed).flat_map(of_record);
+    (!open.is_empty())
+        .then(|| antispoof::build_deduplicated_set(DIRECT_ACCESS_PORTS_SET, &[address, Key::Protocol, Key::Port], keys))
 }
 
 /// Ports of the routing mesh, which is entered at `mesh`, where no container has them.
@@ -288,7 +306,8 @@ fn add_mesh_ports(state: &State, mesh: IpAddr, any: &mut Map, one: &mut Map) {
 pub(crate) fn displaced_mesh_ports(state: &State) -> Vec<DisplacedPort> {
     let Some(services) = state.node.as_ref().map(|node| &node.intent.services) else { return Vec::new() };
     let is_of_mesh = |bound: &BoundPort| services.times_published((bound.protocol, bound.host_port)) > 0;
-    let holders: Vec<&SandboxRecord> = state.records().filter(|it| it.sandbox.ports.iter().any(is_of_mesh)).collect();
+    let holders: Vec<&SandboxRecord> =
+        state.sandbox_records().filter(|it| it.sandbox.ports.iter().any(is_of_mesh)).collect();
     let mut displaced = Vec::new();
     if holders.is_empty() {
         return displaced;
@@ -324,37 +343,56 @@ fn snat_rules(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
     let mut rules = vec![
         // To a container from the container or a neighbour, by way of a published port: the answer
         // has to come back here to be translated, not go to the neighbour directly.
-        rule([ruleset::source(subnet), ruleset::outgoing_link(&name, true), ruleset::is_dnat(), masquerade()]),
+        concat_rule([
+            ruleset::match_source_subnet(subnet),
+            ruleset::match_outgoing_link(&name, true),
+            ruleset::is_dnat(),
+            masquerade(),
+        ]),
         // From 127.0.0.1 on this machine: that address means the container itself over there.
-        rule([ruleset::source(loopback(family)), ruleset::outgoing_link(&name, true), masquerade()]),
+        concat_rule([
+            ruleset::match_source_subnet(loopback_subnet(family)),
+            ruleset::match_outgoing_link(&name, true),
+            masquerade(),
+        ]),
     ];
     if is_translated {
-        let own = network.source_address(family).map_or_else(masquerade, ruleset::snat);
-        rules.push(rule([ruleset::source(subnet), ruleset::outgoing_link(&name, false), own]));
+        let own = network.snat_source_address(family).map_or_else(masquerade, ruleset::snat);
+        rules.push(concat_rule([
+            ruleset::match_source_subnet(subnet),
+            ruleset::match_outgoing_link(&name, false),
+            own,
+        ]));
     }
     rules
 }
 
 /// Rules that allow direct access to container addresses from outside the network.
 fn direct_access_rules(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
-    let to_network = || ruleset::outgoing_link(&bridge_name(network), true);
+    let to_network = || ruleset::match_outgoing_link(&bridge_name(network), true);
     let to_open_port = || {
         let address = vec![ruleset::load_destination(family)];
-        rule([to_network(), address, load_port_key(ruleset::words(family)), vec![E::InSet { set: OPEN.to_owned() }]])
+        concat_rule([
+            to_network(),
+            address,
+            load_port_key(ruleset::address_word_count(family)),
+            vec![E::InSet { set: DIRECT_ACCESS_PORTS_SET.to_owned() }],
+        ])
     };
     let trusted = network.trusted_links();
-    let mut rules: Vec<Rule> =
-        trusted.map(|link| rule([ruleset::incoming_link(link, true), to_open_port(), ruleset::accept()])).collect();
+    let mut rules: Vec<Rule> = trusted
+        .map(|link| concat_rule([ruleset::match_incoming_link(link, true), to_open_port(), ruleset::accept_packet()]))
+        .collect();
     match network.gateway_mode(family) {
         GatewayMode::Nat | GatewayMode::Isolated => {}
         // Other networks of this machine are kept apart all the same.
         GatewayMode::Unprotected => {
             let from_elsewhere = vec![ruleset::load_incoming_link(), E::NotInSet { set: BRIDGES.to_owned() }];
-            rules.push(rule([from_elsewhere, to_network(), ruleset::accept()]));
+            rules.push(concat_rule([from_elsewhere, to_network(), ruleset::accept_packet()]));
         }
         GatewayMode::Routed => {
-            rules.push(rule([to_open_port(), ruleset::accept()]));
-            rules.push(rule([to_network(), ruleset::icmp(family), ruleset::accept()]));
+            rules.push(concat_rule([to_open_port(), ruleset::accept_packet()]));
+            rules.push(concat_rule([to_network(), ruleset::match_icmp(family), ruleset::accept_packet()]));
         }
     }
     rules
@@ -362,33 +400,37 @@ fn direct_access_rules(network: &NetworkDefinition, family: Family) -> Vec<Rule>
 
 /// Rules of the forward chain. With `only_for_us`, a host that was not a router before forwards only skep's traffic.
 fn forward_rules(networks: &[&NetworkDefinition], family: Family, only_for_us: bool) -> Vec<Rule> {
-    let to_bridges = || ruleset::outgoing_link_in(BRIDGES);
+    let to_bridges = || ruleset::match_outgoing_link_in_set(BRIDGES);
     let mut rules = Vec::new();
     for network in networks.iter().filter(|network| network.internal) {
         let name = bridge_name(network);
-        rules.push(rule([
-            ruleset::incoming_link(&name, true),
-            ruleset::outgoing_link(&name, false),
-            ruleset::discard(),
+        rules.push(concat_rule([
+            ruleset::match_incoming_link(&name, true),
+            ruleset::match_outgoing_link(&name, false),
+            ruleset::drop_packet(),
         ]));
-        rules.push(rule([
-            ruleset::outgoing_link(&name, true),
-            ruleset::incoming_link(&name, false),
-            ruleset::discard(),
+        rules.push(concat_rule([
+            ruleset::match_outgoing_link(&name, true),
+            ruleset::match_incoming_link(&name, false),
+            ruleset::drop_packet(),
         ]));
     }
     // Most packets are of connections whose first packet was let through below: they cost no look at their links.
-    rules.push(rule([ruleset::established(), ruleset::accept()]));
-    rules.push(rule([to_bridges(), ruleset::is_dnat(), ruleset::accept()]));
+    rules.push(concat_rule([ruleset::match_established(), ruleset::accept_packet()]));
+    rules.push(concat_rule([to_bridges(), ruleset::is_dnat(), ruleset::accept_packet()]));
     for network in networks.iter().filter(|network| network.icc) {
         let name = bridge_name(network);
-        rules.push(rule([ruleset::incoming_link(&name, true), ruleset::outgoing_link(&name, true), ruleset::accept()]));
+        rules.push(concat_rule([
+            ruleset::match_incoming_link(&name, true),
+            ruleset::match_outgoing_link(&name, true),
+            ruleset::accept_packet(),
+        ]));
     }
     rules.extend(networks.iter().flat_map(|network| direct_access_rules(network, family)));
-    rules.push(rule([to_bridges(), ruleset::discard()]));
+    rules.push(concat_rule([to_bridges(), ruleset::drop_packet()]));
     if only_for_us {
-        rules.push(rule([ruleset::incoming_link_in(BRIDGES), ruleset::accept()]));
-        rules.push(ruleset::discard());
+        rules.push(concat_rule([ruleset::match_incoming_link_in_set(BRIDGES), ruleset::accept_packet()]));
+        rules.push(ruleset::drop_packet());
     }
     rules
 }

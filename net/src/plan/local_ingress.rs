@@ -33,26 +33,26 @@ pub(super) struct LocalService<'a> {
 }
 
 /// The services whose clients need no balancer here, with addresses of this family.
-pub(super) fn local_services<'a>(
+pub(super) fn services_with_local_tasks<'a>(
     state: &'a State,
     residents: &EndpointIndex<'a>,
     family: Family,
 ) -> Vec<LocalService<'a>> {
-    let Some((node, ingress)) = state.node.as_ref().and_then(|node| Some((node, node.ingress()?))) else {
+    let Some((node, ingress)) = state.node.as_ref().and_then(|node| Some((node, node.ingress_network()?))) else {
         return Vec::new();
     };
     let on_mesh = |record: &'a SandboxRecord| Some((mesh::ingress_endpoint(state, record)?.address.addr(), record));
-    let here: BTreeMap<Ipv4Addr, &SandboxRecord> = state.records().filter_map(on_mesh).collect();
+    let here: BTreeMap<Ipv4Addr, &SandboxRecord> = state.sandbox_records().filter_map(on_mesh).collect();
     if here.is_empty() || !ingress.keeps_source {
         return Vec::new();
     }
     let services = residents.services(&ingress.id).iter().filter(|service| can_bypass_balancer(service, family));
-    services.filter_map(|service| local_service(node, residents, service, &here, family)).collect()
+    services.filter_map(|service| collect_local_service_tasks(node, residents, service, &here, family)).collect()
 }
 
 /// The tasks that the balancer leaves to the host, by their addresses on the mesh's network.
 pub(super) fn tasks_served_by_host(state: &State, residents: &EndpointIndex<'_>, family: Family) -> BTreeSet<Ipv4Addr> {
-    let near = local_services(state, residents, family).into_iter();
+    let near = services_with_local_tasks(state, residents, family).into_iter();
     // With no remote tasks, the balancer only gets clients sent to it by rules from before a change.
     near.filter(|near| near.elsewhere > 0).flat_map(|near| near.tasks.into_keys()).collect()
 }
@@ -66,7 +66,7 @@ fn can_bypass_balancer(service: &ServiceIntent, family: Family) -> bool {
     goes_round && !service.ports.is_empty() && service.ports.iter().all(is_plain)
 }
 
-fn local_service<'a>(
+fn collect_local_service_tasks<'a>(
     node: &'a NodeRecord,
     residents: &EndpointIndex<'a>,
     service: &'a ServiceIntent,
@@ -95,7 +95,7 @@ fn dnat_target(record: &SandboxRecord, port: &PublishedPort, family: Family) -> 
     let is_it = |own: &&PublishedPort| (own.protocol, own.published) == (port.protocol, port.published);
     let target = record.intent.endpoints.iter().flat_map(|leg| &leg.published).find(is_it)?.target;
     let address = match family {
-        Family::Ipv4 => ports::published_address(&record.sandbox)?.into(),
+        Family::Ipv4 => ports::published_ipv4_address(&record.sandbox)?.into(),
         Family::Ipv6 => ports::published_ipv6_address(&record.sandbox.endpoints)?.into(),
     };
     Some((address, target))
@@ -107,7 +107,7 @@ fn task_overlay_subnets(near: &LocalService<'_>, family: Family) -> BTreeSet<IpN
     let legs = near.tasks.iter().flat_map(|(on_mesh, record)| {
         record.sandbox.endpoints.iter().filter(move |leg| leg.overlay && leg.address.addr() != *on_mesh)
     });
-    legs.flat_map(mesh::subnets)
+    legs.flat_map(mesh::endpoint_subnets)
         .filter(|subnet| Family::from_address(subnet.addr()) == family)
         .map(|subnet| subnet.trunc())
         .collect()
@@ -115,7 +115,7 @@ fn task_overlay_subnets(near: &LocalService<'_>, family: Family) -> BTreeSet<IpN
 
 /// The host's chains for the ports of these services, and the maps that lead to them and on; `mesh` is the balancer. Ports that
 /// are `of_containers` stay theirs.
-pub(super) fn chains(
+pub(super) fn build_local_dnat_chains(
     near: &[LocalService<'_>],
     family: Family,
     mesh: IpAddr,
@@ -142,8 +142,9 @@ pub(super) fn chains(
         let choose = vec![E::NumberGenerator { modulus, offset: 0 }, E::InMap { map }, E::Dnat { family, port: true }];
         maps[0].elements.push((key, Value::Verdict(Verdict::Jump(name.clone()))));
         maps.push(numbered);
-        let around = |subnet| ruleset::rule([ruleset::source(subnet), ruleset::dnat(mesh, port.published)]);
-        chains.push(Chain::plain(
+        let around =
+            |subnet| ruleset::concat_rule([ruleset::match_source_subnet(subnet), ruleset::dnat(mesh, port.published)]);
+        chains.push(Chain::regular_chain(
             name,
             task_overlay_subnets(near, family).into_iter().map(around).chain([choose]).collect(),
         ));

@@ -16,14 +16,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::IpNet;
 use skep_common::PortProtocol;
 
-use super::sandbox::{TRANSPORTS, transports_set};
+use super::sandbox::{TRANSPORTS, transport_protocols_set};
 use crate::kernel::nft::{Chain, E, Hook, Rule};
 use crate::model::intent::PublishedPort;
 use crate::model::ipv6;
 use crate::model::results::Endpoint;
 use crate::model::ruleset;
 use crate::model::ruleset::Ruleset;
-use crate::model::ruleset::rule;
+use crate::model::ruleset::concat_rule;
 use crate::model::{Family, Layer, NetnsState, ReturnRoute};
 use crate::state::{SandboxRecord, State};
 
@@ -46,7 +46,8 @@ pub(super) fn ingress_endpoint<'a>(state: &State, record: &'a SandboxRecord) -> 
 /// Plans a return route through every node's load balancer, and the sysctls that make replies use them.
 pub(super) fn plan_return_routes(state: &State, record: &SandboxRecord, space: &mut NetnsState) {
     let (Some(leg), Some(node)) = (ingress_endpoint(state, record), &state.node) else { return };
-    let subnet = node.ingress().and_then(|ingress| state.ipv6_subnet(ingress)).filter(|_| leg.ipv6.is_some());
+    let subnet =
+        node.ingress_network().and_then(|ingress| state.usable_ipv6_subnet(ingress)).filter(|_| leg.ipv6.is_some());
     let beside = |entry: &Ipv4Addr| subnet.map(|subnet| IpAddr::from(ipv6::embed_ipv4(subnet, *entry)));
     let entries = node.mesh_entries.iter().flat_map(|entry| std::iter::once((*entry).into()).chain(beside(entry)));
     space.ways_back = entries.map(|entry| ReturnRoute { link: leg.interface.clone(), entry }).collect();
@@ -56,26 +57,27 @@ pub(super) fn plan_return_routes(state: &State, record: &SandboxRecord, space: &
 }
 
 /// Whether a setting of a sandbox is one that the mesh needs.
-pub(super) fn needs_sysctl(sysctl: &str) -> bool {
+pub(super) fn is_sysctl_required_by_mesh(sysctl: &str) -> bool {
     MESH_SYSCTLS.iter().any(|(name, _)| *name == sysctl) || sysctl.ends_with("/rp_filter")
 }
 
 /// An endpoint's addresses, with their prefix lengths.
-pub(super) fn subnets(leg: &Endpoint) -> impl Iterator<Item = IpNet> {
+pub(super) fn endpoint_subnets(leg: &Endpoint) -> impl Iterator<Item = IpNet> {
     leg.ipv4().map(IpNet::from).into_iter().chain(leg.ipv6.as_ref().map(|ipv6| ipv6.address.into()))
 }
 
 /// On the ingress network a task is reachable only at published ports and cannot open connections.
-pub(super) fn add_task_rules(record: &SandboxRecord, leg: &Endpoint, ruleset: &mut Ruleset) {
+pub(super) fn add_task_ingress_rules(record: &SandboxRecord, leg: &Endpoint, ruleset: &mut Ruleset) {
     let of =
         |leg: &Endpoint| leg.addresses().find(|address| Layer::from(Family::from_address(*address)) == ruleset.layer);
-    let Some(subnet) = subnets(leg).find(|subnet| Layer::from(Family::from_address(subnet.addr())) == ruleset.layer)
+    let Some(subnet) =
+        endpoint_subnets(leg).find(|subnet| Layer::from(Family::from_address(subnet.addr())) == ruleset.layer)
     else {
         return;
     };
     let own = subnet.addr();
-    let incoming = || ruleset::incoming_link(&leg.interface, true);
-    let outgoing = || ruleset::outgoing_link(&leg.interface, true);
+    let incoming = || ruleset::match_incoming_link(&leg.interface, true);
+    let outgoing = || ruleset::match_outgoing_link(&leg.interface, true);
     let transports = || vec![ruleset::load_protocol(0), E::InSet { set: TRANSPORTS.to_owned() }];
     // A server that answers over UDP without saying from where does so from the address that its own routes have.
     let door = record.sandbox.endpoints.iter().find(|leg| leg.default_route).and_then(of).unwrap_or(own);
@@ -83,42 +85,50 @@ pub(super) fn add_task_rules(record: &SandboxRecord, leg: &Endpoint, ruleset: &m
     let published = || asked.iter().flat_map(|endpoint| &endpoint.published);
     let over_udp = || published().filter(|port| port.protocol == PortProtocol::Udp);
     let to = |port: &PublishedPort| {
-        let number = ruleset::destination_port(port.published);
-        rule([incoming(), ruleset::destination(own), ruleset::protocol(port.protocol), number])
+        let number = ruleset::match_destination_port(port.published);
+        concat_rule([
+            incoming(),
+            ruleset::match_destination_subnet(own),
+            ruleset::match_protocol(port.protocol),
+            number,
+        ])
     };
     // To a balancer, as which some clients appear, they have the leg's.
-    let masked =
-        over_udp().map(|port| rule([ruleset::source(subnet.trunc()), to(port), ruleset::dnat(own, port.target)]));
-    let redirects = masked.chain(published().map(|port| rule([to(port), ruleset::dnat(door, port.target)]))).collect();
+    let masked = over_udp().map(|port| {
+        concat_rule([ruleset::match_source_subnet(subnet.trunc()), to(port), ruleset::dnat(own, port.target)])
+    });
+    let redirects =
+        masked.chain(published().map(|port| concat_rule([to(port), ruleset::dnat(door, port.target)]))).collect();
     // What is led to where it was addressed does not count as translated.
     let unchanged = over_udp().filter(|port| port.published == port.target).map(to);
-    let zone = rule([incoming(), vec![ruleset::load_source_mac_suffix(0), E::SetZone { word: 0 }]]);
-    let mark = rule([
+    let zone = concat_rule([incoming(), vec![ruleset::load_source_mac_suffix(0), E::SetZone { word: 0 }]]);
+    let mark = concat_rule([
         incoming(),
         vec![ruleset::load_ipv4_from_source_mac(0), E::SetMark { word: 0 }, E::SetConnectionMark { word: 0 }],
     ]);
     // The socket's mark is not enough: a socket in TIME_WAIT replies to the next client with the same port, which may
     // have come through another node and is stuck until it gets that reply.
     let restore = vec![
-        ruleset::restore_mark(),
-        rule([outgoing(), vec![ruleset::load_connection_mark(), E::SetMark { word: 0 }]]),
+        ruleset::restore_mark_from_conntrack(),
+        concat_rule([outgoing(), vec![ruleset::load_connection_mark(), E::SetMark { word: 0 }]]),
     ];
     let only = |accepted: Vec<Rule>| -> Vec<Rule> {
-        let accepted = accepted.into_iter().map(|it| rule([it, ruleset::accept()]));
-        accepted.chain([rule([transports(), ruleset::discard()])]).collect()
+        let accepted = accepted.into_iter().map(|it| concat_rule([it, ruleset::accept_packet()]));
+        accepted.chain([concat_rule([transports(), ruleset::drop_packet()])]).collect()
     };
-    let let_in = [ruleset::incoming_link(&leg.interface, false), ruleset::is_dnat()];
+    let let_in = [ruleset::match_incoming_link(&leg.interface, false), ruleset::is_dnat()];
     let let_in = only(let_in.into_iter().chain(unchanged).collect());
-    let let_out = only(vec![ruleset::outgoing_link(&leg.interface, false), ruleset::established()]);
-    let no_way_through = vec![rule([incoming(), ruleset::discard()]), rule([outgoing(), ruleset::discard()])];
-    ruleset.maps.push(transports_set());
+    let let_out = only(vec![ruleset::match_outgoing_link(&leg.interface, false), ruleset::match_established()]);
+    let no_way_through =
+        vec![concat_rule([incoming(), ruleset::drop_packet()]), concat_rule([outgoing(), ruleset::drop_packet()])];
+    ruleset.maps.push(transport_protocols_set());
     ruleset.chains.extend([
-        Chain::base("mesh-zone", "filter", Hook::Prerouting, -300, vec![zone]),
-        Chain::base("mesh-mark", "filter", Hook::Prerouting, -150, vec![mark]),
-        Chain::base("mesh", "nat", Hook::Prerouting, -100, redirects),
-        Chain::base("mesh-in", "filter", Hook::Input, 0, let_in),
-        Chain::base("mesh-through", "filter", Hook::Forward, 0, no_way_through),
-        Chain::base("mesh-back", "route", Hook::Output, -150, restore),
-        Chain::base("mesh-out", "filter", Hook::Output, 0, let_out),
+        Chain::base_chain("mesh-zone", "filter", Hook::Prerouting, -300, vec![zone]),
+        Chain::base_chain("mesh-mark", "filter", Hook::Prerouting, -150, vec![mark]),
+        Chain::base_chain("mesh", "nat", Hook::Prerouting, -100, redirects),
+        Chain::base_chain("mesh-in", "filter", Hook::Input, 0, let_in),
+        Chain::base_chain("mesh-through", "filter", Hook::Forward, 0, no_way_through),
+        Chain::base_chain("mesh-back", "route", Hook::Output, -150, restore),
+        Chain::base_chain("mesh-out", "filter", Hook::Output, 0, let_out),
     ]);
 }

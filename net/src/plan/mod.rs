@@ -24,7 +24,8 @@ pub(crate) use firewall::{GUARD, displaced_mesh_ports, host_firewall, host_firew
 pub(crate) use node::{balancer_namespace, masqueraded_sources, plan_node, plan_overlays};
 pub(crate) use sandbox::{
     TRANSPORTS, add_sandbox_to_scope, bridge_name, bridges_in_use, disable_ipv6_sysctl, endpoint_mtu,
-    inherit_forwarding, is_announced, plan_sandbox, sandbox_firewall, sandbox_firewall_ipv6, transports_set,
+    inherit_host_ip_forwarding, plan_sandbox, sandbox_firewall, sandbox_firewall_ipv6, should_announce_addresses,
+    transport_protocols_set,
 };
 
 use std::collections::BTreeSet;

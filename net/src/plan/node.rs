@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use super::sandbox::{bridge_mtu, bridge_name, plan_bridge, plan_sandbox, port_mode};
+use super::sandbox::{bridge_mtu, bridge_name, bridge_port_mode, plan_bridge, plan_sandbox};
 use super::{
     EndpointIndex, VethEnd, add_link_to_scope, local_ingress, mesh, plan_namespace_defaults, plan_veth_pair,
     routes_to_other_subnets,
@@ -16,7 +16,7 @@ use crate::model::ids::{NetworkId, SandboxId};
 use crate::model::intent::OverlayIntent;
 use crate::model::{Family, IpsecState, Link, LinkKind, NetnsId, NetnsScope, Plan, PortMode, Route, Scope};
 use crate::model::{ipv6, names};
-use crate::plan::balance::{BalancerConfig, VirtualService, add_ipv6_balancing, load_balancer};
+use crate::plan::balance::{BalancerConfig, VirtualService, add_ipv6_balancing, load_balancer_for_backend};
 use crate::state::{NodeRecord, State};
 
 /// Adds all overlays of the node and the sandboxes in `present`, so that anything other programs removed from them is
@@ -27,14 +27,14 @@ pub(crate) fn plan_node(
     plan: &mut Plan,
     scope: &mut Scope,
 ) -> Result<()> {
-    plan.namespace_mut(&NetnsId::Host).sealing = Some(desired_ipsec(state.node.as_deref()));
-    add_overlays(state, |_| true, plan, scope);
-    for record in state.records().filter(|record| present.contains(&record.intent.id)) {
-        if record.sandbox.endpoints.iter().all(|leg| !leg.overlay || state.overlay(&leg.network).is_ok()) {
+    plan.namespace_mut(&NetnsId::Host).sealing = Some(desired_ipsec_state(state.node.as_deref()));
+    add_overlays_to_plan(state, |_| true, plan, scope);
+    for record in state.sandbox_records().filter(|record| present.contains(&record.intent.id)) {
+        if record.sandbox.endpoints.iter().all(|leg| !leg.overlay || state.overlay_network(&leg.network).is_ok()) {
             plan_sandbox(state, record, plan, scope)?;
             // Others are made once, at connect: the container may have changed its own since.
-            let space = plan.namespace_mut(&NetnsId::Named(names::sandbox_namespace(&record.intent.id)));
-            space.sysctls.retain(|name, _| mesh::needs_sysctl(name) || name.ends_with("/disable_ipv6"));
+            let space = plan.namespace_mut(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)));
+            space.sysctls.retain(|name, _| mesh::is_sysctl_required_by_mesh(name) || name.ends_with("/disable_ipv6"));
         }
     }
     Ok(())
@@ -43,12 +43,12 @@ pub(crate) fn plan_node(
 /// The namespaces of some overlays and of their balancers, without the containers on them.
 pub(crate) fn plan_overlays(state: &State, networks: &BTreeSet<NetworkId>) -> Plan {
     let mut plan = Plan::default();
-    add_overlays(state, |id| networks.contains(id), &mut plan, &mut Scope::new());
+    add_overlays_to_plan(state, |id| networks.contains(id), &mut plan, &mut Scope::new());
     plan.places.remove(&NetnsId::Host);
     plan
 }
 
-fn add_overlays(state: &State, is_meant: impl Fn(&NetworkId) -> bool, plan: &mut Plan, scope: &mut Scope) {
+fn add_overlays_to_plan(state: &State, is_meant: impl Fn(&NetworkId) -> bool, plan: &mut Plan, scope: &mut Scope) {
     let Some(node) = &state.node else { return };
     let residents = EndpointIndex::new(&node.intent);
     for network in node.intent.networks.iter().filter(|network| is_meant(&network.id)) {
@@ -60,12 +60,17 @@ fn add_overlays(state: &State, is_meant: impl Fn(&NetworkId) -> bool, plan: &mut
 }
 
 /// The IPsec state for the node's peers; empty without an encrypted overlay.
-fn desired_ipsec(node: Option<&NodeRecord>) -> IpsecState {
+fn desired_ipsec_state(node: Option<&NodeRecord>) -> IpsecState {
     let encrypts = |node: &&NodeRecord| node.intent.networks.iter().any(|network| network.encrypted);
     match node.filter(encrypts) {
         Some(NodeRecord { intent, inner_address, .. }) => {
             let own = intent.data_path_address;
-            xfrm::desired_state(own, inner_address.unwrap_or(own), intent.data_path_port, intent.sealed.as_deref())
+            xfrm::desired_ipsec_state(
+                own,
+                inner_address.unwrap_or(own),
+                intent.data_path_port,
+                intent.sealed.as_deref(),
+            )
         }
         None => IpsecState { complete: true, ..IpsecState::default() },
     }
@@ -83,7 +88,7 @@ fn plan_overlay(
     let place = state.overlay_namespace(&network.id);
     scope.insert(place.clone(), NetnsScope::Whole);
     plan_namespace_defaults(plan, &place);
-    let mtu = node.mtu(network);
+    let mtu = node.overlay_mtu(network);
     let space = plan.namespace_mut(&place);
     // By the sender's MAC address, the mesh's tasks know over which balancer a client came in.
     let own = network.lb_address.filter(|_| network.ingress).unwrap_or(network.gateway);
@@ -104,7 +109,7 @@ fn plan_overlay(
     for family in ["ip", "ip6", "arp"] {
         space.sysctls.insert(format!("net/bridge/bridge-nf-call-{family}tables"), "0".to_owned());
     }
-    let ipv6_subnet = state.ipv6_subnet(network);
+    let ipv6_subnet = state.usable_ipv6_subnet(network);
     if ipv6_subnet.is_some() {
         // The VXLAN link proxies neighbour discovery and has no address itself, not even a link-local one (1: none).
         for (setting, value) in [("disable_ipv6", "0"), ("addr_gen_mode", "1")] {
@@ -126,7 +131,8 @@ fn plan_overlay(
 
 /// Where an overlay is balanced.
 pub(crate) fn balancer_namespace(network: &OverlayIntent) -> NetnsId {
-    let name = if network.ingress { names::INGRESS_SANDBOX.to_owned() } else { names::balancer_namespace(&network.id) };
+    let name =
+        if network.ingress { names::INGRESS_SANDBOX.to_owned() } else { names::balancer_netns_name(&network.id) };
     NetnsId::Named(name)
 }
 
@@ -144,7 +150,7 @@ fn plan_balancer(
     plan_namespace_defaults(plan, &place);
     let link = if network.ingress { names::OVERLAY_BRIDGE } else { "eth0" };
     if !network.ingress {
-        let port = names::veth("balancer", network.id.as_str());
+        let port = names::outer_veth_name("balancer", network.id.as_str());
         let outer = VethEnd { place: state.overlay_namespace(&network.id), name: &port };
         let inner = VethEnd { place: place.clone(), name: link };
         plan_veth_pair(
@@ -153,10 +159,10 @@ fn plan_balancer(
             names::OVERLAY_BRIDGE,
             &inner,
             names::mac_of(own),
-            node.mtu(network),
+            node.overlay_mtu(network),
             PortMode::default(),
         );
-        let length = network.subnet_of(own).map_or(network.subnet, |(subnet, _)| subnet).prefix_len();
+        let length = network.subnet_containing(own).map_or(network.subnet, |(subnet, _)| subnet).prefix_len();
         let address = Ipv4Net::new(own, length).map(|address| (link.to_owned(), address.into()));
         let space = plan.namespace_mut(&place);
         space.addresses.extend(address);
@@ -185,8 +191,9 @@ fn plan_balancer(
     ] {
         space.sysctls.insert(name.to_owned(), value.to_owned());
     }
-    load_balancer(node.backend).arrange(&balancing, space);
-    if let Some(subnet) = state.ipv6_subnet(network).filter(|_| !network.ingress || state.mesh_ipv6_address().is_some())
+    load_balancer_for_backend(node.backend).arrange(&balancing, space);
+    if let Some(subnet) =
+        state.usable_ipv6_subnet(network).filter(|_| !network.ingress || state.mesh_ipv6_address().is_some())
     {
         for address in balancing.services.iter().filter_map(|service| service.vip).chain([own]) {
             let length = if address == own { subnet.prefix_len() } else { 128 };
@@ -200,15 +207,15 @@ fn plan_balancer(
         add_ipv6_balancing(&balance(Family::Ipv6), subnet, space);
     }
     if network.ingress {
-        plan_mesh_entry(state, node, &place, plan, scope);
+        plan_mesh_gateway_endpoint(state, node, &place, plan, scope);
     }
 }
 
 /// Plans the mesh's endpoint on the gateway bridge, to which the host sends traffic for published ports.
-fn plan_mesh_entry(state: &State, node: &NodeRecord, place: &NetnsId, plan: &mut Plan, scope: &mut Scope) {
+fn plan_mesh_gateway_endpoint(state: &State, node: &NodeRecord, place: &NetnsId, plan: &mut Plan, scope: &mut Scope) {
     let Some((gateway_bridge, address)) = state.gateway_bridge().zip(node.ingress_gateway_address) else { return };
     plan_bridge(state, gateway_bridge, plan, scope);
-    let port = names::veth("ingress", gateway_bridge.id.as_str());
+    let port = names::outer_veth_name("ingress", gateway_bridge.id.as_str());
     add_link_to_scope(scope, &NetnsId::Host, &port);
     let outer = VethEnd { place: NetnsId::Host, name: &port };
     let inner = VethEnd { place: place.clone(), name: MESH_ENTRY };
@@ -220,7 +227,7 @@ fn plan_mesh_entry(state: &State, node: &NodeRecord, place: &NetnsId, plan: &mut
         &inner,
         names::mac_of(address),
         mtu,
-        port_mode(state, gateway_bridge),
+        bridge_port_mode(state, gateway_bridge),
     );
     let space = plan.namespace_mut(place);
     if let Some(subnet) = gateway_bridge.subnet
@@ -256,7 +263,7 @@ fn balancer_config(
         if network.ingress { local_ingress::tasks_served_by_host(state, residents, family) } else { BTreeSet::new() };
     let mut services = Vec::new();
     for service in residents.services(&network.id) {
-        let Some(mark) = node.mark(service) else { continue };
+        let Some(mark) = node.service_firewall_mark(service) else { continue };
         if service.vip.is_none() && service.ports.is_empty() {
             continue;
         }
@@ -297,7 +304,7 @@ pub(crate) fn masqueraded_sources(state: &State, network: &OverlayIntent) -> Opt
         let bridge = state.gateway_bridge();
         let ipv4 = std::iter::once(network.subnet).chain(bridge.and_then(|bridge| bridge.subnet));
         let of_bridge = bridge.and_then(|bridge| bridge.ipv6.as_ref()?.subnet);
-        let ipv6 = state.ipv6_subnet(network).into_iter().chain(of_bridge);
+        let ipv6 = state.usable_ipv6_subnet(network).into_iter().chain(of_bridge);
         ipv4.map(IpNet::from).chain(ipv6.map(IpNet::from)).collect()
     })
 }

@@ -127,7 +127,7 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
     let ingress = intent.networks.iter().any(|network| network.ingress && network.lb_address.is_some());
     state.node = Some(Arc::new(NodeRecord {
         version: state::VERSION,
-        marks: state::assign_marks(before.and_then(|state| state.node.as_deref()), &intent.services),
+        marks: state::assign_service_marks(before.and_then(|state| state.node.as_deref()), &intent.services),
         intent,
         inner_address: None,
         tunnel_address: if choices.mostly(4) { HERE } else { Ipv4Addr::UNSPECIFIED },
@@ -139,9 +139,10 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
     for number in 0..3_u8 {
         let mut sandbox = SandboxIntent::new(SandboxId::new(format!("{number:012}")).unwrap(), format!("c{number}"));
         for (third, name) in (0..).zip(OVERLAYS) {
-            if choices.mostly(2) && state.overlay(&network_id(name)).is_ok() {
+            if choices.mostly(2) && state.overlay_network(&network_id(name)).is_ok() {
                 let mut leg = EndpointIntent::new(NetworkRef::Overlay(network_id(name)));
-                let has_more = state.overlay(&network_id(name)).is_ok_and(|network| !network.more_subnets.is_empty());
+                let has_more =
+                    state.overlay_network(&network_id(name)).is_ok_and(|network| !network.more_subnets.is_empty());
                 leg.address = Some(Ipv4Addr::new(10, u8::from(has_more && number == 2), third, 4 + number));
                 let (target, protocol) = (80, PortProtocol::Tcp);
                 let port = |published| PublishedPort { host_ip: None, published, target, protocol, masquerade: false };
@@ -157,7 +158,8 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
         }
         sandbox.validate().unwrap();
         let previous = before.and_then(|state| state.sandboxes.get(&sandbox.id)).map(AsRef::as_ref);
-        let resolved = resolve::resolve(&state, &NetPaths::new("/nowhere", "/nowhere"), &sandbox, previous).unwrap();
+        let resolved =
+            resolve::resolve_sandbox(&state, &NetPaths::new("/nowhere", "/nowhere"), &sandbox, previous).unwrap();
         let record = SandboxRecord {
             version: state::VERSION,
             intent: sandbox,
@@ -246,10 +248,10 @@ fn neighbouring(octets: &[u8], other: &[u8], kept: &[u8]) -> (State, State) {
     let is_new = |service: &&Arc<ServiceIntent>| intent.service(&service.network, &service.id).is_none();
     let new: Vec<_> = other.services.iter().filter(is_new).cloned().collect();
     intent.services.extend(new);
-    let intent = intent.without_orphans(Some(&record.intent));
-    assert_eq!(intent, intent.without_orphans(None));
-    assert_eq!(intent.validate_since(Some(&record.intent)).is_ok(), intent.validate().is_ok());
-    let marks = state::assign_marks(Some(&record), &intent.services);
+    let intent = intent.without_orphaned_members(Some(&record.intent));
+    assert_eq!(intent, intent.without_orphaned_members(None));
+    assert_eq!(intent.validate_changes_since(Some(&record.intent)).is_ok(), intent.validate().is_ok());
+    let marks = state::assign_service_marks(Some(&record), &intent.services);
     let node = Some(Arc::new(NodeRecord { intent, marks, ..NodeRecord::clone(&record) }));
     let mut states = (whole.clone(), State { node, ..whole });
     // Networks that come with their first container are no matter of backends.
@@ -262,11 +264,11 @@ fn neighbouring(octets: &[u8], other: &[u8], kept: &[u8]) -> (State, State) {
 
 /// Whether there were operations of an excerpt. They have to reach the whole plan, and its names the whole file.
 fn follows_its_excerpt(before: &State, after: &State) -> bool {
-    let excerpt = PartialPlan::between(before, after).unwrap();
+    let excerpt = PartialPlan::from_state_change(before, after).unwrap();
     for network in &after.node.as_ref().unwrap().intent.networks {
         let names = |state: &State| {
             let residents = EndpointIndex::new(&state.node.as_ref().unwrap().intent);
-            dns_records::overlay_records(&residents, network, state.ipv6_subnet(network))
+            dns_records::overlay_records(&residents, network, state.usable_ipv6_subnet(network))
         };
         let services = &after.node.as_ref().unwrap().intent.services;
         let stays = |name: &str| dns_records::is_service_name(services, &network.id, name);
@@ -315,11 +317,11 @@ fn comes_and_goes_by_its_share(with: &State, record: &Arc<SandboxRecord>) -> boo
     let mut without = with.clone();
     without.sandboxes.remove(&record.intent.id);
     let mut model = Model(shared(&without));
-    for (ops, reached) in [(share.add(), with), (share.remove(), &without)] {
+    for (ops, reached) in [(share.ops_to_add_container(), with), (share.ops_to_remove_container(), &without)] {
         apply::execute_until_error(&mut model, &ops).unwrap();
         assert_eq!(diff(&model.0, &shared(reached)), vec![]);
     }
-    !share.add().is_empty()
+    !share.ops_to_add_container().is_empty()
 }
 
 #[test]

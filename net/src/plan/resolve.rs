@@ -27,8 +27,8 @@ pub(crate) fn needs_gateway_bridge(state: &State, intent: &SandboxIntent) -> Res
     let mut needed = false;
     for endpoint in &intent.endpoints {
         match &endpoint.network {
-            NetworkRef::Overlay(id) => needed |= !state.overlay(id)?.internal,
-            NetworkRef::Local(id) if !state.local(id)?.internal => return Ok(false),
+            NetworkRef::Overlay(id) => needed |= !state.overlay_network(id)?.internal,
+            NetworkRef::Local(id) if !state.local_network(id)?.internal => return Ok(false),
             NetworkRef::Local(_) => {}
         }
     }
@@ -36,7 +36,7 @@ pub(crate) fn needs_gateway_bridge(state: &State, intent: &SandboxIntent) -> Res
 }
 
 /// What the sandbox gets. The state is without the sandbox's own previous record.
-pub(crate) fn resolve(
+pub(crate) fn resolve_sandbox(
     state: &State,
     paths: &NetPaths,
     intent: &SandboxIntent,
@@ -48,9 +48,9 @@ pub(crate) fn resolve(
         let id = gateway_bridge.map(|network| network.id.clone());
         wanted.extend(id.map(|id| EndpointIntent::new(NetworkRef::Local(id))));
     }
-    wanted.retain(|endpoint| !is_null(state, endpoint));
+    wanted.retain(|endpoint| !uses_null_driver(state, endpoint));
     // As docker's tasks have them: their own networks, then the mesh, then the way out.
-    wanted.sort_by_key(|endpoint| endpoint_order(state, endpoint));
+    wanted.sort_by_key(|endpoint| endpoint_sort_key(state, endpoint));
     let mut endpoints: Vec<Endpoint> = Vec::new();
     for endpoint in &wanted {
         let before = previous
@@ -60,12 +60,13 @@ pub(crate) fn resolve(
     reject_overlapping_subnets(state, &endpoints)?;
     reject_duplicate_interfaces(intent, &endpoints)?;
     choose_ipv6_gateway(state, &wanted, &mut endpoints);
-    name_interfaces(state, &mut endpoints, previous);
-    choose_gateway(state, &wanted, &mut endpoints);
+    assign_interface_names(state, &mut endpoints, previous);
+    choose_ipv4_gateway(state, &wanted, &mut endpoints);
     let way_out =
         endpoints.iter().find(|leg| leg.default_route).or_else(|| endpoints.iter().find(|leg| leg.has_default_route()));
     let way_out = way_out.and_then(|leg| state.networks.get(&leg.network));
-    let binding = way_out.and_then(NetworkDefinition::default_host_binding).or_else(|| ipv4_only_binding(&endpoints));
+    let binding =
+        way_out.and_then(NetworkDefinition::default_host_binding).or_else(|| host_binding_if_ipv4_only(&endpoints));
     // There, clients ask the container itself.
     let is_routed = |host: IpAddr| {
         way_out.is_some_and(|network| network.gateway_mode(Family::from_address(host)) == GatewayMode::Routed)
@@ -74,13 +75,13 @@ pub(crate) fn resolve(
     Ok(Sandbox {
         id: intent.id.clone(),
         name: intent.name.clone(),
-        namespace: paths.namespace(&names::sandbox_namespace(&intent.id)),
+        namespace: paths.namespace_file(&names::sandbox_netns_name(&intent.id)),
         // On a link of the host, all of a container's ports are reached at its own address.
         ports: match endpoints.iter().any(|leg| leg.parent.is_some()) && !endpoints.iter().any(Endpoint::is_bridged) {
             true => Vec::new(),
             false => {
-                let families = published_families(&endpoints);
-                ports::allocate(
+                let families = published_port_families(&endpoints);
+                ports::allocate_host_ports(
                     state,
                     intent,
                     &with_default_binding(&intent.ports, binding),
@@ -96,7 +97,7 @@ pub(crate) fn resolve(
 }
 
 /// The families of the addresses at which published ports are reached; IPv4, where there are none yet.
-fn published_families(endpoints: &[Endpoint]) -> Vec<Family> {
+fn published_port_families(endpoints: &[Endpoint]) -> Vec<Family> {
     let has_ipv6 = ports::published_ipv6_address(endpoints).is_some();
     let has_ipv4 = !has_ipv6 || endpoints.iter().any(|leg| leg.is_bridged() && leg.ipv4().is_some());
     Family::ALL.into_iter().filter(|family| if *family == Family::Ipv4 { has_ipv4 } else { has_ipv6 }).collect()
@@ -104,7 +105,7 @@ fn published_families(endpoints: &[Endpoint]) -> Vec<Family> {
 
 /// Returns 0.0.0.0 if only IPv4 has a default route. An internal network admits no clients that are DNATed to it over
 /// IPv6; without such rules they are proxied instead ([`crate::Doors`]).
-fn ipv4_only_binding(endpoints: &[Endpoint]) -> Option<IpAddr> {
+fn host_binding_if_ipv4_only(endpoints: &[Endpoint]) -> Option<IpAddr> {
     let over_ipv4 = endpoints.iter().any(|leg| leg.is_bridged() && leg.default_route);
     let over_ipv6 = endpoints.iter().filter_map(|leg| leg.ipv6.as_ref()).any(|leg| leg.default_route);
     (over_ipv4 && !over_ipv6).then_some(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
@@ -119,13 +120,13 @@ fn with_default_binding(ports: &[PortMapping], binding: Option<IpAddr>) -> Vec<P
 fn reject_overlapping_subnets(state: &State, endpoints: &[Endpoint]) -> Result<()> {
     let mut reached: Vec<(&Endpoint, Ipv4Net)> = Vec::new();
     for leg in endpoints {
-        let subnets: Vec<Ipv4Net> = match state.overlay(&leg.network) {
+        let subnets: Vec<Ipv4Net> = match state.overlay_network(&leg.network) {
             Ok(network) if leg.overlay => network.subnets().map(|(subnet, _)| subnet).collect(),
             _ => leg.ipv4().map(|address| address.trunc()).into_iter().collect(),
         };
         for subnet in subnets {
             let own = (leg, subnet);
-            if let Some(other) = reached.iter().find(|(_, other)| ipam::overlap(&subnet, other)).copied() {
+            if let Some(other) = reached.iter().find(|(_, other)| ipam::subnets_overlap(&subnet, other)).copied() {
                 // The swarm's are named as what to change: they are one command, this machine's may be in use.
                 let swarms_first = other.0.overlay && !leg.overlay;
                 let ((_, subnet), (other, taken)) = if swarms_first { (other, own) } else { (own, other) };
@@ -151,7 +152,7 @@ fn reject_duplicate_interfaces(intent: &SandboxIntent, endpoints: &[Endpoint]) -
     }
 }
 
-fn is_null(state: &State, endpoint: &EndpointIntent) -> bool {
+fn uses_null_driver(state: &State, endpoint: &EndpointIntent) -> bool {
     let network = match &endpoint.network {
         NetworkRef::Local(id) => state.networks.get(id),
         NetworkRef::Overlay(_) => None,
@@ -159,13 +160,13 @@ fn is_null(state: &State, endpoint: &EndpointIntent) -> bool {
     network.is_some_and(|network| network.driver == NetworkDriver::Null)
 }
 
-fn endpoint_order(state: &State, endpoint: &EndpointIntent) -> u8 {
+fn endpoint_sort_key(state: &State, endpoint: &EndpointIntent) -> u8 {
     match &endpoint.network {
         NetworkRef::Local(id) => match state.networks.get(id) {
             Some(network) if network.name == names::GATEWAY_BRIDGE => 2,
             _ => 0,
         },
-        NetworkRef::Overlay(id) => match state.overlay(id) {
+        NetworkRef::Overlay(id) => match state.overlay_network(id) {
             Ok(network) if network.ingress => 1,
             _ => 0,
         },
@@ -177,9 +178,9 @@ fn resolve_endpoint(state: &State, intent: &EndpointIntent, before: Option<&Endp
     let ipv6;
     let (network_name, overlay, subnet, address, gateway, mtu) = match &intent.network {
         NetworkRef::Overlay(id) => {
-            let network = state.overlay(id)?;
-            let mtu = state.node.as_ref().map_or(0, |node| node.mtu(network));
-            let (subnet, gateway, address) = overlay_address(network, intent)?;
+            let network = state.overlay_network(id)?;
+            let mtu = state.node.as_ref().map_or(0, |node| node.overlay_mtu(network));
+            let (subnet, gateway, address) = validate_overlay_address(network, intent)?;
             if intent.mac.is_some_and(|mac| mac != names::mac_of(address)) {
                 return Err(Error::InvalidIntent {
                     subject: format!("network {}", network.name),
@@ -192,7 +193,7 @@ fn resolve_endpoint(state: &State, intent: &EndpointIntent, before: Option<&Endp
                 let (address, network) = (address.into(), network.name.clone());
                 return Err(Error::AddressUnavailable { address, network, reason });
             }
-            ipv6 = state.ipv6_subnet(network).map(|subnet| Ipv6Leg {
+            ipv6 = state.usable_ipv6_subnet(network).map(|subnet| Ipv6Leg {
                 address: Ipv6Net::new(ipv6::embed_ipv4(subnet, address), subnet.prefix_len()).unwrap_or_default(),
                 gateway: None,
                 default_route: false,
@@ -200,8 +201,8 @@ fn resolve_endpoint(state: &State, intent: &EndpointIntent, before: Option<&Endp
             (network.name.clone(), true, subnet, address, Some(gateway), mtu)
         }
         NetworkRef::Local(id) => {
-            let network = state.local(id)?;
-            let (subnet, address) = local_address(state, network, intent, before)?;
+            let network = state.local_network(id)?;
+            let (subnet, address) = allocate_local_address(state, network, intent, before)?;
             parent.clone_from(&network.parent);
             ipv6 = resolve_endpoint_ipv6(state, network, intent, before)?;
             let mtu =
@@ -240,15 +241,16 @@ fn resolve_endpoint(state: &State, intent: &EndpointIntent, before: Option<&Endp
 
 /// Rejects a MAC address that is in use: a bridge would forward to whichever container sent a frame last.
 fn reject_duplicate_mac(state: &State, network: &NetworkId, mac: MacAddress) -> Result<()> {
-    let mut legs = state.records().flat_map(|record| record.sandbox.endpoints.iter().map(move |leg| (record, leg)));
+    let mut legs =
+        state.sandbox_records().flat_map(|record| record.sandbox.endpoints.iter().map(move |leg| (record, leg)));
     let Some((other, leg)) = legs.find(|(_, leg)| leg.network == *network && leg.mac == mac) else { return Ok(()) };
     Err(Error::MacTaken { mac, network: leg.network_name.clone(), container: other.intent.name.clone() })
 }
 
 /// The subnet of the address that was given out, its gateway, and the address.
-fn overlay_address(network: &OverlayIntent, intent: &EndpointIntent) -> Result<(Ipv4Net, Ipv4Addr, Ipv4Addr)> {
+fn validate_overlay_address(network: &OverlayIntent, intent: &EndpointIntent) -> Result<(Ipv4Net, Ipv4Addr, Ipv4Addr)> {
     let address = intent.address.unwrap_or(Ipv4Addr::UNSPECIFIED);
-    if let Some((subnet, gateway)) = network.subnet_of(address)
+    if let Some((subnet, gateway)) = network.subnet_containing(address)
         && ipam::is_host_address(&subnet, address)
     {
         return Ok((subnet, gateway, address));
@@ -258,7 +260,7 @@ fn overlay_address(network: &OverlayIntent, intent: &EndpointIntent) -> Result<(
     Err(Error::AddressUnavailable { address: address.into(), network: network.name.clone(), reason })
 }
 
-fn local_address(
+fn allocate_local_address(
     state: &State,
     network: &NetworkDefinition,
     intent: &EndpointIntent,
@@ -285,7 +287,7 @@ fn local_address(
         }
         Some(address) if used.contains(&address) => unavailable(address, "it is in use already"),
         Some(address) => Ok((subnet, address)),
-        None => match ipam::lowest_free(&subnet, network.ip_range.as_ref(), &used) {
+        None => match ipam::lowest_free_address(&subnet, network.ip_range.as_ref(), &used) {
             Some(address) => Ok((subnet, address)),
             None => Err(Error::SubnetExhausted { network: network.name.clone(), subnet: subnet.into() }),
         },
@@ -318,7 +320,7 @@ fn resolve_endpoint_ipv6(
         Some(address) => address,
         None => {
             let exhausted = || Error::SubnetExhausted { network: network.name.clone(), subnet: subnet.into() };
-            pool.lowest_free(&used).ok_or_else(exhausted)?
+            pool.lowest_free_address(&used).ok_or_else(exhausted)?
         }
     };
     let address = Ipv6Net::new(address, subnet.prefix_len()).unwrap_or_default();
@@ -326,7 +328,7 @@ fn resolve_endpoint_ipv6(
 }
 
 /// Assigns eth0, eth1, … in order, or the network's own prefix; an existing endpoint keeps its name.
-fn name_interfaces(state: &State, endpoints: &mut [Endpoint], previous: Option<&SandboxRecord>) {
+fn assign_interface_names(state: &State, endpoints: &mut [Endpoint], previous: Option<&SandboxRecord>) {
     let mut taken: BTreeSet<String> = endpoints.iter().map(|leg| leg.interface.clone()).collect();
     // A name that went with its leg in this very change is not given away: the old link goes first,
     // but a program in the container may still hold on to the name.
@@ -339,7 +341,7 @@ fn name_interfaces(state: &State, endpoints: &mut [Endpoint], previous: Option<&
     }
 }
 
-fn choose_gateway(state: &State, wanted: &[EndpointIntent], endpoints: &mut [Endpoint]) {
+fn choose_ipv4_gateway(state: &State, wanted: &[EndpointIntent], endpoints: &mut [Endpoint]) {
     if let Some(leg) = default_route_endpoint(state, wanted, endpoints, |leg| leg.ipv4().is_some()) {
         leg.default_route = true;
     }

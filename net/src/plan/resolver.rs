@@ -7,7 +7,7 @@ use crate::kernel::nft::{Chain, Hook, Rule};
 use crate::model::intent::DnsPorts;
 use crate::model::names::RESOLVER;
 use crate::model::ruleset;
-use crate::model::ruleset::{DESTINATION_PORT, SOURCE_PORT, replace_port, rule};
+use crate::model::ruleset::{DESTINATION_PORT, SOURCE_PORT, concat_rule, replace_port};
 use crate::state::DnsRedirect;
 
 const PORT: u16 = 53;
@@ -16,23 +16,30 @@ const AFTER_NAT: i32 = -99;
 const BEFORE_TRACKING: i32 = -300;
 
 /// The chains that do so.
-pub(super) fn chains(ports: DnsPorts, way: DnsRedirect) -> Vec<Chain> {
+pub(super) fn dns_redirect_chains(ports: DnsPorts, way: DnsRedirect) -> Vec<Chain> {
     let resolver = RESOLVER.into();
     let each = |is_resolver: Rule, lead: &dyn Fn(u16) -> Rule| {
-        let of = |(protocol, port)| rule([is_resolver.clone(), ruleset::protocol(protocol), lead(port)]);
+        let of = |(protocol, port)| concat_rule([is_resolver.clone(), ruleset::match_protocol(protocol), lead(port)]);
         [(PortProtocol::Udp, ports.udp), (PortProtocol::Tcp, ports.tcp)].map(of).to_vec()
     };
     match way {
         DnsRedirect::Translated => {
-            let lead = |port| rule([ruleset::destination_port(PORT), ruleset::dnat(resolver, port)]);
-            vec![Chain::base("dns", "nat", Hook::Output, -100, each(ruleset::destination(resolver), &lead))]
+            let lead = |port| concat_rule([ruleset::match_destination_port(PORT), ruleset::dnat(resolver, port)]);
+            vec![Chain::base_chain(
+                "dns",
+                "nat",
+                Hook::Output,
+                -100,
+                each(ruleset::match_destination_subnet(resolver), &lead),
+            )]
         }
         DnsRedirect::Stateless => {
-            let questions = each(ruleset::destination(resolver), &|port| replace_port(DESTINATION_PORT, PORT, port));
-            let answers = each(ruleset::source(resolver), &|port| replace_port(SOURCE_PORT, port, PORT));
+            let questions =
+                each(ruleset::match_destination_subnet(resolver), &|port| replace_port(DESTINATION_PORT, PORT, port));
+            let answers = each(ruleset::match_source_subnet(resolver), &|port| replace_port(SOURCE_PORT, port, PORT));
             vec![
-                Chain::base("dns-questions", "filter", Hook::Output, AFTER_NAT, questions),
-                Chain::base("dns-answers", "filter", Hook::Output, BEFORE_TRACKING, answers),
+                Chain::base_chain("dns-questions", "filter", Hook::Output, AFTER_NAT, questions),
+                Chain::base_chain("dns-answers", "filter", Hook::Output, BEFORE_TRACKING, answers),
             ]
         }
     }

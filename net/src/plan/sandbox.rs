@@ -29,7 +29,7 @@ const DEFAULT_MTU: u32 = 1500;
 
 /// Adds a sandbox: namespace, endpoints, bridges, rules.
 pub(crate) fn plan_sandbox(state: &State, record: &SandboxRecord, plan: &mut Plan, scope: &mut Scope) -> Result<()> {
-    let place = NetnsId::Named(names::sandbox_namespace(&record.intent.id));
+    let place = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
     add_sandbox_to_scope(state, record, scope);
     plan_namespace_defaults(plan, &place);
     let space = plan.namespace_mut(&place);
@@ -40,7 +40,7 @@ pub(crate) fn plan_sandbox(state: &State, record: &SandboxRecord, plan: &mut Pla
         .intent
         .sysctls
         .iter()
-        .filter_map(|(name, value)| Some((crate::model::sysctl_name::path(name)?, value.clone())));
+        .filter_map(|(name, value)| Some((crate::model::sysctl_name::sysctl_name_to_path(name)?, value.clone())));
     space.sysctls.extend(given);
     for endpoint in &record.sandbox.endpoints {
         plan_endpoint(state, &record.intent.id, endpoint, &place, plan, scope)?;
@@ -55,9 +55,9 @@ pub(crate) fn plan_sandbox(state: &State, record: &SandboxRecord, plan: &mut Pla
 
 /// Enables forwarding in a new sandbox if the host is to forward, unless its sysctls say otherwise. Under Docker it
 /// inherits that; here the first sandboxes are created before the host forwards.
-pub(crate) fn inherit_forwarding(record: &SandboxRecord, plan: &mut Plan) {
+pub(crate) fn inherit_host_ip_forwarding(record: &SandboxRecord, plan: &mut Plan) {
     let host_forwards = plan.places.get(&NetnsId::Host).is_some_and(|host| host.sysctls.contains_key(FORWARDING));
-    let own = &mut plan.namespace_mut(&NetnsId::Named(names::sandbox_namespace(&record.intent.id))).sysctls;
+    let own = &mut plan.namespace_mut(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id))).sysctls;
     let settings = [FORWARDING, "net/ipv4/conf/all/forwarding", "net/ipv4/conf/default/forwarding"];
     if host_forwards && !settings.into_iter().any(|name| own.contains_key(name)) {
         own.insert(FORWARDING.to_owned(), "1".to_owned());
@@ -72,7 +72,7 @@ fn endpoints_with_intents(record: &SandboxRecord) -> impl Iterator<Item = (&Endp
 }
 
 /// The link-local addresses of a leg, with the lengths of their families' prefixes (RFC 3927, RFC 4291).
-fn link_local(asked: &EndpointIntent, leg: &Endpoint) -> Vec<(String, IpNet)> {
+fn link_local_addresses(asked: &EndpointIntent, leg: &Endpoint) -> Vec<(String, IpNet)> {
     let with_length = |address: &IpAddr| IpNet::new(*address, if address.is_ipv4() { 16 } else { 64 }).ok();
     asked.link_local.iter().filter_map(with_length).map(|address| (leg.interface.clone(), address)).collect()
 }
@@ -83,15 +83,15 @@ fn plan_endpoint_options(record: &SandboxRecord, space: &mut NetnsState) {
         if asked.link_local.iter().any(IpAddr::is_ipv6) {
             enable_ipv6(&leg.interface, space);
         }
-        space.addresses.extend(link_local(asked, leg));
-        let path = |name: &String| sysctl::path_of_link(name, &leg.interface);
+        space.addresses.extend(link_local_addresses(asked, leg));
+        let path = |name: &String| sysctl::link_sysctl_path(name, &leg.interface);
         space.sysctls.extend(asked.sysctls.iter().filter_map(|(name, value)| Some((path(name)?, value.clone()))));
     }
 }
 
 /// Adds a record's namespace and the outer ends of its veths to the scope.
 pub(crate) fn add_sandbox_to_scope(state: &State, record: &SandboxRecord, scope: &mut Scope) {
-    let place = NetnsId::Named(names::sandbox_namespace(&record.intent.id));
+    let place = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
     let fresh = || NetnsScope::Sandbox { names: BTreeSet::from(["lo".to_owned()]), addresses: BTreeSet::new() };
     if let NetnsScope::Sandbox { names, addresses } = scope.entry(place).or_insert_with(fresh) {
         for leg in &record.sandbox.endpoints {
@@ -99,19 +99,19 @@ pub(crate) fn add_sandbox_to_scope(state: &State, record: &SandboxRecord, scope:
             addresses.extend(leg.ipv4().map(|address| (leg.interface.clone(), address.into())));
             addresses.extend(leg.ipv6.iter().map(|ipv6| (leg.interface.clone(), ipv6.address.into())));
         }
-        addresses.extend(endpoints_with_intents(record).flat_map(|(asked, leg)| link_local(asked, leg)));
+        addresses.extend(endpoints_with_intents(record).flat_map(|(asked, leg)| link_local_addresses(asked, leg)));
     }
     for leg in record.sandbox.endpoints.iter().filter(|leg| leg.parent.is_none()) {
         add_link_to_scope(
             scope,
-            &outer_namespace(state, leg),
-            &names::veth(record.intent.id.as_str(), leg.network.as_str()),
+            &outer_veth_namespace(state, leg),
+            &names::outer_veth_name(record.intent.id.as_str(), leg.network.as_str()),
         );
     }
 }
 
 /// The namespace that holds the outer end of an endpoint's veth pair.
-pub(super) fn outer_namespace(state: &State, leg: &Endpoint) -> NetnsId {
+pub(super) fn outer_veth_namespace(state: &State, leg: &Endpoint) -> NetnsId {
     if leg.overlay { state.overlay_namespace(&leg.network) } else { NetnsId::Host }
 }
 
@@ -125,7 +125,7 @@ fn plan_endpoint(
 ) -> Result<()> {
     let space = plan.namespace_mut(inside);
     space.addresses.extend(endpoint.ipv4().map(|address| (endpoint.interface.clone(), address.into())));
-    if endpoint.default_route && endpoint.parent.as_ref().is_some_and(|parent| parent.sharing.is_routed()) {
+    if endpoint.default_route && endpoint.parent.as_ref().is_some_and(|parent| parent.sharing.is_layer3_mode()) {
         let link = endpoint.interface.clone();
         space.routes.insert(Route { destination: Ipv4Net::default().into(), gateway: None, link });
     } else if let Some(gateway) = endpoint.gateway.filter(|_| endpoint.default_route) {
@@ -134,7 +134,7 @@ fn plan_endpoint(
     if let Some(ipv6) = &endpoint.ipv6 {
         plan_endpoint_ipv6(endpoint, ipv6, space);
     }
-    if is_announced(state, endpoint) {
+    if should_announce_addresses(state, endpoint) {
         let (link, has_ipv6) = (&endpoint.interface, endpoint.ipv6.is_some());
         let ipv6 = has_ipv6.then(|| format!("net/ipv6/conf/{link}/ndisc_notify"));
         for setting in ipv6.into_iter().chain([format!("net/ipv4/conf/{link}/arp_notify")]) {
@@ -154,9 +154,9 @@ fn plan_endpoint(
         return Ok(());
     }
     let (bridge_name, mode, mtu) = if endpoint.overlay {
-        let network = state.overlay(&endpoint.network)?;
+        let network = state.overlay_network(&endpoint.network)?;
         // The underlay's may have changed since the container joined.
-        let mtu = state.node.as_ref().map_or(endpoint.mtu, |node| node.mtu(network));
+        let mtu = state.node.as_ref().map_or(endpoint.mtu, |node| node.overlay_mtu(network));
         plan.namespace_mut(inside).routes.extend(routes_to_other_subnets(
             network,
             endpoint.address.addr(),
@@ -164,12 +164,12 @@ fn plan_endpoint(
         ));
         (names::OVERLAY_BRIDGE.to_owned(), PortMode::default(), mtu)
     } else {
-        let network = state.local(&endpoint.network)?;
+        let network = state.local_network(&endpoint.network)?;
         plan_bridge(state, network, plan, scope);
-        (bridge_name(network), port_mode(state, network), endpoint.mtu)
+        (bridge_name(network), bridge_port_mode(state, network), endpoint.mtu)
     };
-    let port = names::veth(id.as_str(), endpoint.network.as_str());
-    let outer = VethEnd { place: outer_namespace(state, endpoint), name: &port };
+    let port = names::outer_veth_name(id.as_str(), endpoint.network.as_str());
+    let outer = VethEnd { place: outer_veth_namespace(state, endpoint), name: &port };
     let inner = VethEnd { place: inside.clone(), name: &endpoint.interface };
     plan_veth_pair(plan, &outer, &bridge_name, &inner, endpoint.mac, mtu, mode);
     if !endpoint.overlay {
@@ -182,7 +182,7 @@ fn plan_endpoint(
 /// Whether an endpoint announces its addresses (gratuitous ARP, unsolicited NA). A previous holder may have had another
 /// MAC address, which neighbours would keep using for half a minute. On overlays the managers distribute the mapping,
 /// and on the gateway bridge the MAC address follows from the IPv4 address.
-pub(crate) fn is_announced(state: &State, leg: &Endpoint) -> bool {
+pub(crate) fn should_announce_addresses(state: &State, leg: &Endpoint) -> bool {
     let is_on_gateway_bridge = || state.gateway_bridge().is_some_and(|bridge| bridge.id == leg.network);
     !leg.overlay && (leg.ipv6.is_some() || !is_on_gateway_bridge())
 }
@@ -197,7 +197,7 @@ fn plan_endpoint_ipv6(endpoint: &Endpoint, ipv6: &Ipv6Leg, space: &mut NetnsStat
     let link = &endpoint.interface;
     space.addresses.insert((link.clone(), ipv6.address.into()));
     enable_ipv6(link, space);
-    let is_routed = endpoint.parent.as_ref().is_some_and(|parent| parent.sharing.is_routed());
+    let is_routed = endpoint.parent.as_ref().is_some_and(|parent| parent.sharing.is_layer3_mode());
     if ipv6.default_route && is_routed {
         space.routes.insert(Route { destination: Ipv6Net::default().into(), gateway: None, link: link.clone() });
     } else if let Some(gateway) = ipv6.gateway.filter(|_| ipv6.default_route) {
@@ -214,12 +214,12 @@ fn enable_ipv6(link: &str, space: &mut NetnsState) {
 }
 
 pub(crate) fn bridge_name(network: &NetworkDefinition) -> String {
-    network.bridge.clone().unwrap_or_else(|| names::bridge(&network.id))
+    network.bridge.clone().unwrap_or_else(|| names::bridge_link_name(&network.id))
 }
 
 /// The bridges of this machine on which anything is.
 pub(crate) fn bridges_in_use(state: &State) -> Vec<String> {
-    state.bridged().map(bridge_name).collect()
+    state.bridge_networks_in_use().map(bridge_name).collect()
 }
 
 /// MTU of a new leg on a local network: what leaves over a narrower link, as those of tunnels and clouds are, should come through.
@@ -231,7 +231,7 @@ pub(crate) fn endpoint_mtu(state: &State, network: &NetworkDefinition) -> u32 {
 
 /// MTU of a local network's bridge, from which this machine sends: each container there has to take it.
 pub(crate) fn bridge_mtu(state: &State, network: &NetworkDefinition) -> u32 {
-    let legs = state.records().flat_map(|record| &record.sandbox.endpoints);
+    let legs = state.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
     let least = || legs.filter(|leg| leg.network == network.id).map(|leg| leg.mtu).min();
     network.mtu.or_else(least).unwrap_or(DEFAULT_MTU)
 }
@@ -241,7 +241,7 @@ pub(crate) fn bridge_mtu(state: &State, network: &NetworkDefinition) -> u32 {
 /// Where bridged frames go through the rules for routed ones (br_netfilter), those keep containers
 /// apart, and a frame translated back to its sender has to leave by its own port. Elsewhere the
 /// bridge keeps the ports apart, and translated packets are routed.
-pub(crate) fn port_mode(state: &State, network: &NetworkDefinition) -> PortMode {
+pub(crate) fn bridge_port_mode(state: &State, network: &NetworkDefinition) -> PortMode {
     let filters = state.kernel.ipv4.filters_bridged;
     PortMode { isolated: !network.icc && !filters, hairpin: filters }
 }
@@ -300,9 +300,9 @@ pub(crate) fn sandbox_firewall(state: &State, record: &SandboxRecord) -> Option<
     let on_mesh = mesh::ingress_endpoint(state, record);
     // The mesh has all connections tracked anyway, and then NAT is the cheaper: it sees only their first packets.
     let way = if on_mesh.is_some() { DnsRedirect::Translated } else { record.dns_redirect };
-    ruleset.chains.extend(record.intent.dns.into_iter().flat_map(|ports| resolver::chains(ports, way)));
+    ruleset.chains.extend(record.intent.dns.into_iter().flat_map(|ports| resolver::dns_redirect_chains(ports, way)));
     if let Some(leg) = on_mesh {
-        mesh::add_task_rules(record, leg, &mut ruleset);
+        mesh::add_task_ingress_rules(record, leg, &mut ruleset);
     }
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))
 }
@@ -310,7 +310,7 @@ pub(crate) fn sandbox_firewall(state: &State, record: &SandboxRecord) -> Option<
 /// The same for IPv6, without DNS rules: DNS queries use IPv4.
 pub(crate) fn sandbox_firewall_ipv6(state: &State, record: &SandboxRecord) -> Option<Firewall> {
     let mut ruleset = Ruleset { layer: Family::Ipv6.into(), ..Ruleset::default() };
-    mesh::add_task_rules(record, mesh::ingress_endpoint(state, record)?, &mut ruleset);
+    mesh::add_task_ingress_rules(record, mesh::ingress_endpoint(state, record)?, &mut ruleset);
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))
 }
 
@@ -318,7 +318,7 @@ pub(crate) fn sandbox_firewall_ipv6(state: &State, record: &SandboxRecord) -> Op
 pub(crate) const TRANSPORTS: &str = "transports";
 
 /// The set of transport protocols that can be published.
-pub(crate) fn transports_set() -> Map {
+pub(crate) fn transport_protocols_set() -> Map {
     let mut set = Map::new(TRANSPORTS, &[Key::Protocol], Data::None);
     for protocol in PortProtocol::ALL {
         set.elements.push((vec![protocol.number()], ruleset::Value::None));

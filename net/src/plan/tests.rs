@@ -126,7 +126,7 @@ fn state_with(backend: Backend) -> State {
     intent.validate().unwrap();
     let node = NodeRecord {
         version: state::VERSION,
-        marks: state::assign_marks(None, &intent.services),
+        marks: state::assign_service_marks(None, &intent.services),
         intent,
         inner_address: None,
         tunnel_address: HERE,
@@ -176,7 +176,7 @@ fn sandbox_on(legs: &[NetworkRef]) -> SandboxIntent {
 
 fn resolved(state: &State, intent: &SandboxIntent) -> SandboxRecord {
     let paths = NetPaths::new("/nowhere", "/nowhere");
-    let sandbox = resolve::resolve(state, &paths, intent, None).unwrap();
+    let sandbox = resolve::resolve_sandbox(state, &paths, intent, None).unwrap();
     SandboxRecord {
         version: state::VERSION,
         intent: intent.clone(),
@@ -231,7 +231,7 @@ fn the_mesh_stands_on_both_networks() {
     let plan = planned(&state_with(Backend::Nftables));
     let mesh = &plan.places[&NetnsId::Named("ingress_sbox".to_owned())];
     assert!(mesh.routes.contains(&Route::default(Ipv4Addr::new(172, 18, 0, 1), "eth1")));
-    let port = names::veth("ingress", network_id(names::GATEWAY_BRIDGE).as_str());
+    let port = names::outer_veth_name("ingress", network_id(names::GATEWAY_BRIDGE).as_str());
     assert!(plan.places[&NetnsId::Host].links[&port].port.isolated);
     // Tasks know by its MAC address who it is.
     assert_eq!(mesh.links["br0"].mac, Some(names::mac_of(Ipv4Addr::new(10, 0, 0, 2))));
@@ -331,14 +331,14 @@ fn legs_with_addresses_in_common_are_refused() {
     let mut intent = sandbox_on(&[NetworkRef::Overlay(network_id("app"))]);
     intent.endpoints[0].address = Some(Ipv4Addr::new(172, 18, 7, 4));
     let paths = NetPaths::new("/nowhere", "/nowhere");
-    let refused = resolve::resolve(&state, &paths, &intent, None).unwrap_err();
+    let refused = resolve::resolve_sandbox(&state, &paths, &intent, None).unwrap_err();
     assert_eq!(
         refused.to_string(),
         "subnet 172.18.7.0/24 overlaps with network skep_gwbridge (172.18.0.0/16): choose another with --subnet"
     );
     let node = record_of(&mut state);
     node.intent.networks[1].internal = true;
-    resolve::resolve(&state, &paths, &intent, None).unwrap();
+    resolve::resolve_sandbox(&state, &paths, &intent, None).unwrap();
 }
 
 #[test]
@@ -426,7 +426,7 @@ fn a_mac_address_that_other_nodes_would_not_know_is_refused() {
     let (state, paths) = (state_with(Backend::Nftables), NetPaths::new("/nowhere", "/nowhere"));
     let mut intent = sandbox_on(&[NetworkRef::Overlay(network_id("app"))]);
     intent.endpoints[0].mac = Some(names::mac_of(THERE));
-    let refused = resolve::resolve(&state, &paths, &intent, None).unwrap_err();
+    let refused = resolve::resolve_sandbox(&state, &paths, &intent, None).unwrap_err();
     assert!(refused.to_string().contains("leave out --mac-address"), "{refused}");
 }
 
@@ -440,11 +440,11 @@ fn an_address_is_given_once() {
     assert_eq!(resolved(&state, &intent).sandbox.endpoints[0].address.to_string(), "172.17.0.3/16");
     intent.endpoints[0].address = Some(first.sandbox.endpoints[0].address.addr());
     let paths = NetPaths::new("/nowhere", "/nowhere");
-    let refused = resolve::resolve(&state, &paths, &intent, None).unwrap_err();
+    let refused = resolve::resolve_sandbox(&state, &paths, &intent, None).unwrap_err();
     assert!(matches!(refused, Error::AddressUnavailable { .. }), "{refused}");
     intent.endpoints[0].address = Some(Ipv4Addr::new(10, 9, 8, 7));
-    let refused = resolve::resolve(&state, &paths, &intent, None).unwrap_err();
-    assert!(refused.to_string().contains("not one of 172.17.0.0/16"), "{refused}");
+    let refused = resolve::resolve_sandbox(&state, &paths, &intent, None).unwrap_err();
+    assert!(refused.to_string().contains("not a host address in 172.17.0.0/16"), "{refused}");
 }
 
 #[test]
@@ -455,11 +455,11 @@ fn ports_and_names_are_known_as_long_as_any_service_has_them() {
         ServiceIntent { id: ServiceId::new("other").unwrap(), name: "Other".to_owned(), ..ServiceIntent::clone(&web) };
     services.extend([other.clone(), other]);
     assert_eq!(services.times_published((PortProtocol::Tcp, 8080)), 2);
-    assert!(services.published(PortProtocol::Udp).is_empty());
+    assert!(services.published_ports(PortProtocol::Udp).is_empty());
     services.change(|it| it.name == "Other", |it| it.ports[0].protocol = PortProtocol::Udp);
     services.remove(&(ingress.clone(), web.id.clone()));
-    assert!(services.published(PortProtocol::Tcp).is_empty());
-    assert_eq!(services.published(PortProtocol::Udp), [8080]);
+    assert!(services.published_ports(PortProtocol::Tcp).is_empty());
+    assert_eq!(services.published_ports(PortProtocol::Udp), [8080]);
     assert_eq!(["web", "www", "other"].map(|name| services.has_name(&ingress, name)), [false, true, true]);
     services.retain(|it| it.name != "Other");
     services.insert(web);
@@ -474,10 +474,10 @@ fn marks_stay_with_their_services() {
     assert_eq!(record.marks.values().copied().collect::<BTreeSet<u32>>(), BTreeSet::from([0x100, 0x101]));
     let mut services = record.intent.services.clone();
     services.retain(|service| service.network == network_id("ingress"));
-    let second = state::assign_marks(Some(record), &services);
+    let second = state::assign_service_marks(Some(record), &services);
     assert_eq!(second.len(), 1);
     (record.intent.services, record.marks) = (services, second.clone());
-    let third = state::assign_marks(Some(record), &node_intent().services);
+    let third = state::assign_service_marks(Some(record), &node_intent().services);
     for (key, mark) in &second {
         assert_eq!(third[key], *mark);
     }
@@ -540,12 +540,12 @@ fn strays_are_left_out() {
     let count = intent.endpoints.len();
     intent.endpoints.insert(task("elsewhere", [10, 0, 9, 4], THERE, true));
     intent.services.change(|it| it.network == network_id("app"), |it| it.network = network_id("elsewhere"));
-    let kept = intent.without_orphans(Some(&node_intent()));
+    let kept = intent.without_orphaned_members(Some(&node_intent()));
     kept.validate().unwrap();
     assert_eq!((kept.endpoints.len(), kept.services.len()), (count, 1));
     // Who was known on a network that is gone is one, too.
     intent.networks.truncate(1);
-    assert_eq!(intent.without_orphans(Some(&kept)).endpoints.len(), 1);
+    assert_eq!(intent.without_orphaned_members(Some(&kept)).endpoints.len(), 1);
 }
 
 #[test]
@@ -564,7 +564,7 @@ fn contradictions_are_refused() {
         let mut intent = node_intent();
         change(&mut intent);
         let refusal = intent.validate().unwrap_err().to_string();
-        assert_eq!(intent.validate_since(Some(&node_intent())).unwrap_err().to_string(), refusal);
+        assert_eq!(intent.validate_changes_since(Some(&node_intent())).unwrap_err().to_string(), refusal);
         refusal
     };
     assert!(refused(&|intent| intent.networks[0].vni = 4097).contains("another network's"));
@@ -581,7 +581,7 @@ fn contradictions_are_refused() {
     assert!(refused(&published("app")).contains("ingress"));
     assert!(refused(&published("ingress")).contains("published twice"));
     let more = |subnet: &str| vec![subnet.parse().unwrap()];
-    assert!(refused(&|intent| intent.networks[1].more_subnets = more("10.0.1.129/25")).contains("in common"));
+    assert!(refused(&|intent| intent.networks[1].more_subnets = more("10.0.1.129/25")).contains("overlap"));
     assert!(refused(&|intent| intent.networks[0].more_subnets = more("10.9.0.1/24")).contains("more than one subnet"));
     let mut sandbox = sandbox_on(&[NetworkRef::Overlay(network_id("app"))]);
     sandbox.sysctls.insert("kernel.hostname".to_owned(), "x".to_owned());

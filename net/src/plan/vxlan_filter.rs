@@ -12,7 +12,7 @@ use crate::kernel::nft::{Chain, Data, E, Hook, Key, Map};
 use crate::model::Family;
 use crate::model::ruleset;
 use crate::model::ruleset::Ruleset;
-use crate::model::ruleset::{Value, rule};
+use crate::model::ruleset::{Value, concat_rule};
 use crate::state::NodeRecord;
 
 /// Identifiers of the overlays that are here.
@@ -34,27 +34,34 @@ pub(super) fn add_vxlan_filter(node: &NodeRecord, ruleset: &mut Ruleset) {
         ..Map::new(name, &[key], Data::None)
     };
     ruleset.maps.push(set(NODES, Key::Address, nodes.into_iter().map(|node| node.octets().to_vec()).collect()));
-    let is_frame = || rule([ruleset::protocol(PortProtocol::Udp), ruleset::destination_port(intent.data_path_port)]);
+    let is_frame = || {
+        concat_rule([
+            ruleset::match_protocol(PortProtocol::Udp),
+            ruleset::match_destination_port(intent.data_path_port),
+        ])
+    };
     let mut rules = Vec::new();
     if let Some(guard) = ruleset.chains.iter_mut().find(|chain| chain.name == GUARD) {
-        let of_container = || rule([is_frame(), ruleset::incoming_link_in(BRIDGES)]);
+        let of_container = || concat_rule([is_frame(), ruleset::match_incoming_link_in_set(BRIDGES)]);
         // It would leave with its node's address.
         let to_nodes = vec![ruleset::load_destination(Family::Ipv4), E::InSet { set: NODES.to_owned() }];
-        guard.rules.push(rule([of_container(), to_nodes, ruleset::discard()]));
+        guard.rules.push(concat_rule([of_container(), to_nodes, ruleset::drop_packet()]));
         // It may have any source and destination address.
-        rules.push(rule([of_container(), ruleset::discard()]));
+        rules.push(concat_rule([of_container(), ruleset::drop_packet()]));
     }
     // Where addresses are translated between the nodes, they may arrive from others than they are known by.
     if intent.untranslated {
         let identifiers = overlays.into_iter().map(|vni| ruleset::vni_bytes(vni).to_vec());
         ruleset.maps.push(set(OVERLAYS, Key::Number, identifiers.collect()));
-        let is_ours = || rule([is_frame(), vec![ruleset::load_vni(), E::InSet { set: OVERLAYS.to_owned() }]]);
+        let is_ours = || concat_rule([is_frame(), vec![ruleset::load_vni(), E::InSet { set: OVERLAYS.to_owned() }]]);
         let from_others = vec![ruleset::load_source(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
         // Other nodes do not know this one's other addresses, and let their containers send there.
         let to_others = vec![ruleset::load_destination(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
-        rules.extend([from_others, to_others].map(|is_strange| rule([is_ours(), is_strange, ruleset::discard()])));
+        rules.extend(
+            [from_others, to_others].map(|is_strange| concat_rule([is_ours(), is_strange, ruleset::drop_packet()])),
+        );
     }
     if !rules.is_empty() {
-        ruleset.chains.push(Chain::base("strangers", "filter", Hook::Input, 0, rules));
+        ruleset.chains.push(Chain::base_chain("strangers", "filter", Hook::Input, 0, rules));
     }
 }

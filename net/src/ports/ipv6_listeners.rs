@@ -42,12 +42,12 @@ impl Ipv6Listeners {
             .into_iter()
             .take(LISTENERS_MAX)
             .filter_map(|(port, protocol)| {
-                listen(port, protocol)
+                listen_on_ipv6_port(port, protocol)
                     .inspect_err(|error| tracing::debug!(port, %protocol, %error, "cannot listen on IPv6"))
                     .ok()?
             })
             .collect();
-        let epoll = if sockets.is_empty() { None } else { watch(&sockets).ok() };
+        let epoll = if sockets.is_empty() { None } else { create_epoll_for_sockets(&sockets).ok() };
         epoll.map(|epoll| Self { sockets, epoll })
     }
 
@@ -73,12 +73,12 @@ impl Drop for Ipv6Listeners {
 }
 
 /// A socket on all IPv6 addresses of the machine; `None` for a protocol that is not passed on.
-pub(crate) fn listen(port: u16, protocol: PortProtocol) -> io::Result<Option<Socket>> {
+pub(crate) fn listen_on_ipv6_port(port: u16, protocol: PortProtocol) -> io::Result<Option<Socket>> {
     if protocol == PortProtocol::Sctp {
         return Ok(None);
     }
     let is_stream = protocol == PortProtocol::Tcp;
-    let bound = reservation::bind((IpAddr::V6(Ipv6Addr::UNSPECIFIED), port, protocol), is_stream)?;
+    let bound = reservation::bind_host_port((IpAddr::V6(Ipv6Addr::UNSPECIFIED), port, protocol), is_stream)?;
     let Some(socket) = bound else { return Ok(None) };
     socket.set_nonblocking(true)?;
     if is_stream {
@@ -87,7 +87,7 @@ pub(crate) fn listen(port: u16, protocol: PortProtocol) -> io::Result<Option<Soc
     Ok(Some(socket))
 }
 
-fn watch(sockets: &[Socket]) -> nix::Result<Epoll> {
+fn create_epoll_for_sockets(sockets: &[Socket]) -> nix::Result<Epoll> {
     let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
     sockets.iter().try_for_each(|socket| epoll.add(socket, EpollEvent::new(EpollFlags::EPOLLIN, 0)))?;
     Ok(epoll)
@@ -120,7 +120,7 @@ mod tests {
         let client = TcpStream::connect((Ipv6Addr::LOCALHOST, port)).unwrap();
         assert!(has_client(&doors, PollTimeout::NONE));
         drop((client, doors));
-        assert!(listen(port, PortProtocol::Tcp).unwrap().is_some());
+        assert!(listen_on_ipv6_port(port, PortProtocol::Tcp).unwrap().is_some());
         drop(copy);
         // On one address only, it is not for everybody.
         assert!(Ipv6Listeners::open(&[(Ipv4Addr::LOCALHOST.into(), port, PortProtocol::Tcp)]).is_none());

@@ -21,18 +21,18 @@ use crate::model::results::{BoundPort, Endpoint, Sandbox};
 use crate::state::State;
 
 /// Ports that are given out when none is asked for: the kernel's own ephemeral range.
-const EPHEMERAL: std::ops::RangeInclusive<u16> = 32768..=60999;
+const EPHEMERAL_PORTS: std::ops::RangeInclusive<u16> = 32768..=60999;
 
 /// The ephemeral ports, from an offset that depends on the container: it gets the same port at its next start, and does
 /// not get one that another container has just released.
 fn ephemeral_ports_for(id: &SandboxId) -> impl Iterator<Item = u16> + use<> {
-    let count = EPHEMERAL.len();
-    let first = usize::try_from(names::digest(&[id.as_str()])).unwrap_or_default() % count;
-    EPHEMERAL.cycle().skip(first).take(count)
+    let count = EPHEMERAL_PORTS.len();
+    let first = usize::try_from(names::digest_parts(&[id.as_str()])).unwrap_or_default() % count;
+    EPHEMERAL_PORTS.cycle().skip(first).take(count)
 }
 
 /// The result of `take` for the first free port.
-fn first_free<T>(
+fn take_first_free_port<T>(
     mut ports: impl Iterator<Item = u16>,
     protocol: PortProtocol,
     take: impl Fn(u16) -> Result<T>,
@@ -42,7 +42,7 @@ fn first_free<T>(
 }
 
 /// The address of a sandbox at which its published ports are reached from the host.
-pub(crate) fn published_address(sandbox: &Sandbox) -> Option<Ipv4Addr> {
+pub(crate) fn published_ipv4_address(sandbox: &Sandbox) -> Option<Ipv4Addr> {
     let mut local = sandbox.endpoints.iter().filter(|leg| leg.is_bridged() && leg.ipv4().is_some());
     let first = local.clone().next();
     local.find(|leg| leg.default_route).or(first).map(|leg| leg.address.addr())
@@ -56,7 +56,7 @@ pub(crate) fn published_ipv6_address(endpoints: &[Endpoint]) -> Option<Ipv6Addr>
 }
 
 /// Host ports for the mappings of a sandbox, but on addresses of a family that `is_routed`; what it had before it keeps.
-pub(crate) fn allocate(
+pub(crate) fn allocate_host_ports(
     state: &State,
     intent: &SandboxIntent,
     mappings: &[PortMapping],
@@ -66,7 +66,7 @@ pub(crate) fn allocate(
 ) -> Result<Vec<BoundPort>> {
     let mut bound: Vec<BoundPort> = Vec::new();
     for mapping in mappings {
-        let mut hosts = host_addresses(intent, mapping, families)?;
+        let mut hosts = host_addresses_for_mapping(intent, mapping, families)?;
         hosts.retain(|host| !is_routed(*host));
         let held = previous.iter().filter(|old| {
             hosts.contains(&old.host_ip)
@@ -79,13 +79,15 @@ pub(crate) fn allocate(
         let others = bound.clone();
         let on = |host: IpAddr, port: u16| match held.iter().find(|old| old.host_ip == host && old.host_port == port) {
             Some(held) => Ok(BoundPort::clone(held)),
-            None => check_port_available(state, &intent.id, bind_to(mapping, host, port), &others, previous),
+            None => check_port_available(state, &intent.id, to_bound_port(mapping, host, port), &others, previous),
         };
         let on_all = |port: u16| hosts.iter().map(|host| on(*host, port)).collect::<Result<Vec<BoundPort>>>();
         let own = held.first().map(|held| held.host_port);
         bound.extend(match mapping.host_port {
             Some(port) => on_all(port)?,
-            None => first_free(own.into_iter().chain(ephemeral_ports_for(&intent.id)), mapping.protocol, on_all)?,
+            None => {
+                take_first_free_port(own.into_iter().chain(ephemeral_ports_for(&intent.id)), mapping.protocol, on_all)?
+            }
         });
     }
     Ok(bound)
@@ -93,7 +95,11 @@ pub(crate) fn allocate(
 
 /// The addresses of the host on which a port is published: where none is asked for, all of each family that the container
 /// has.
-fn host_addresses(intent: &SandboxIntent, mapping: &PortMapping, families: &[Family]) -> Result<Vec<IpAddr>> {
+fn host_addresses_for_mapping(
+    intent: &SandboxIntent,
+    mapping: &PortMapping,
+    families: &[Family],
+) -> Result<Vec<IpAddr>> {
     match mapping.host_ip {
         Some(address) if !families.contains(&Family::from_address(address)) => Err(Error::InvalidIntent {
             subject: format!("container {}", intent.name),
@@ -115,7 +121,7 @@ fn host_addresses(intent: &SandboxIntent, mapping: &PortMapping, families: &[Fam
     }
 }
 
-fn bind_to(mapping: &PortMapping, host_ip: IpAddr, host_port: u16) -> BoundPort {
+fn to_bound_port(mapping: &PortMapping, host_ip: IpAddr, host_port: u16) -> BoundPort {
     BoundPort { host_ip, host_port, container_port: mapping.container_port, protocol: mapping.protocol }
 }
 
@@ -127,22 +133,22 @@ fn check_port_available(
     had: &[BoundPort],
 ) -> Result<BoundPort> {
     let (host_ip, port) = (wanted.host_ip, wanted.host_port);
-    if bound.iter().any(|other| collides(other, &wanted)) {
+    if bound.iter().any(|other| ports_conflict(other, &wanted)) {
         return Err(Error::PortAllocated { host_ip, port, owner: "this container".to_owned() });
     }
-    if let Some(owner) = owner(state, id, &wanted) {
+    if let Some(owner) = find_port_owner(state, id, &wanted) {
         return Err(Error::PortAllocated { host_ip, port, owner });
     }
     // Its own shim holds what it had, and listens there over IPv6, too.
     let is_own = had.iter().any(|old| (old.host_port, old.protocol) == (port, wanted.protocol));
     if !state.ports_elsewhere && !is_own {
-        probe(&wanted).map_err(|source| bind_error(&wanted, source))?;
+        check_port_bindable(&wanted).map_err(|source| to_port_bind_error(&wanted, source))?;
     }
     Ok(wanted)
 }
 
 /// Converts a failure to bind a port into an error.
-pub(crate) fn bind_error(wanted: &BoundPort, source: io::Error) -> Error {
+pub(crate) fn to_port_bind_error(wanted: &BoundPort, source: io::Error) -> Error {
     let BoundPort { host_ip, host_port: port, protocol, .. } = *wanted;
     match source.kind() {
         io::ErrorKind::AddrNotAvailable => Error::HostAddressMissing { host_ip, source },
@@ -173,14 +179,16 @@ pub(crate) fn choose_rootless_ports(state: &State, intent: &mut SandboxIntent) -
                 let host_ip = host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
                 let is_chosen = |port| chosen.iter().any(|(_, number, other)| (*number, *other) == (port, protocol));
                 let take = |port| -> Result<u16> {
-                    check_rootless_port(state, &intent.id, &bind_to(mapping, host_ip, port))?;
+                    check_rootless_port(state, &intent.id, &to_bound_port(mapping, host_ip, port))?;
                     Ok(port)
                 };
                 match mapping.host_port {
                     Some(port) => take(port)?,
-                    None => {
-                        first_free(ephemeral_ports_for(&intent.id).filter(|port| !is_chosen(*port)), protocol, take)?
-                    }
+                    None => take_first_free_port(
+                        ephemeral_ports_for(&intent.id).filter(|port| !is_chosen(*port)),
+                        protocol,
+                        take,
+                    )?,
                 }
             }
         };
@@ -192,23 +200,23 @@ pub(crate) fn choose_rootless_ports(state: &State, intent: &mut SandboxIntent) -
 
 /// Checks that a port is free on the real host.
 fn check_rootless_port(state: &State, id: &SandboxId, wanted: &BoundPort) -> Result<()> {
-    if let Some(owner) = owner(state, id, wanted) {
+    if let Some(owner) = find_port_owner(state, id, wanted) {
         return Err(Error::PortAllocated { host_ip: wanted.host_ip, port: wanted.host_port, owner });
     }
-    probe(wanted).map_err(|source| bind_error(wanted, source))
+    check_port_bindable(wanted).map_err(|source| to_port_bind_error(wanted, source))
 }
 
-fn collides(a: &BoundPort, b: &BoundPort) -> bool {
+fn ports_conflict(a: &BoundPort, b: &BoundPort) -> bool {
     let is_any = a.host_ip.is_unspecified() || b.host_ip.is_unspecified();
     let same_address = a.host_ip == b.host_ip || (is_any && a.host_ip.is_ipv4() == b.host_ip.is_ipv4());
     same_address && a.host_port == b.host_port && a.protocol == b.protocol
 }
 
 /// The container or routing mesh service that holds the port.
-fn owner(state: &State, id: &SandboxId, wanted: &BoundPort) -> Option<String> {
-    let others = state.records().filter(|record| record.intent.id != *id);
+fn find_port_owner(state: &State, id: &SandboxId, wanted: &BoundPort) -> Option<String> {
+    let others = state.sandbox_records().filter(|record| record.intent.id != *id);
     for record in others {
-        if record.sandbox.ports.iter().any(|port| collides(port, wanted)) {
+        if record.sandbox.ports.iter().any(|port| ports_conflict(port, wanted)) {
             return Some(format!("container {}", record.intent.name));
         }
     }
@@ -218,7 +226,7 @@ fn owner(state: &State, id: &SandboxId, wanted: &BoundPort) -> Option<String> {
             service.ports.iter().any(|port| {
                 let host_ip = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
                 let (host_port, container_port) = (port.published, port.target);
-                collides(&BoundPort { host_ip, host_port, container_port, protocol: port.protocol }, wanted)
+                ports_conflict(&BoundPort { host_ip, host_port, container_port, protocol: port.protocol }, wanted)
             })
         })
         .map(|service| format!("service {}", service.name))
@@ -226,9 +234,9 @@ fn owner(state: &State, id: &SandboxId, wanted: &BoundPort) -> Option<String> {
 }
 
 /// Whether a program could listen there now.
-fn probe(wanted: &BoundPort) -> io::Result<()> {
+fn check_port_bindable(wanted: &BoundPort) -> io::Result<()> {
     let port = (wanted.host_ip, wanted.host_port, wanted.protocol);
-    reservation::bind(port, wanted.protocol == PortProtocol::Tcp).map(drop)
+    reservation::bind_host_port(port, wanted.protocol == PortProtocol::Tcp).map(drop)
 }
 
 #[cfg(test)]
@@ -261,7 +269,8 @@ mod tests {
         let (first, second) = (web.ports[0].host_port.unwrap(), web.ports[1].host_port.unwrap());
         assert_ne!(first, second);
 
-        let bound = web.ports.iter().map(|port| bind_to(port, Ipv4Addr::LOCALHOST.into(), port.host_port.unwrap()));
+        let bound =
+            web.ports.iter().map(|port| to_bound_port(port, Ipv4Addr::LOCALHOST.into(), port.host_port.unwrap()));
         let (id, name, ports) = (web.id.clone(), web.name.clone(), bound.collect());
         let sandbox = Sandbox { id, name, namespace: PathBuf::new(), endpoints: Vec::new(), ports, dns: None };
         state.sandboxes.insert(

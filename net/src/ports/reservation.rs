@@ -41,18 +41,30 @@ impl HeldPorts {
 
     /// Whether it has a port, at whatever address.
     #[must_use]
-    pub fn has(&self, port: u16, protocol: PortProtocol) -> bool {
+    pub fn holds_port(&self, port: u16, protocol: PortProtocol) -> bool {
         self.held.keys().any(|(_, held, of)| (*held, *of) == (port, protocol))
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `holds_port`")]
+    pub fn has(&self, port: u16, protocol: PortProtocol) -> bool {
+        self.holds_port(port, protocol)
     }
 
     /// Reserves the `wanted` ports that are free and not yet reserved. Returns those that another program has. Half of
     /// the process's descriptor limit is left for other uses.
-    pub fn take(&mut self, wanted: &[HostPort]) -> Vec<HostPort> {
+    pub fn reserve_ports(&mut self, wanted: &[HostPort]) -> Vec<HostPort> {
         let is_few = self.held.len() + wanted.len() <= PORTS_WITHIN_DEFAULT_LIMIT;
-        self.reserve_up_to(if is_few { PORTS_WITHIN_DEFAULT_LIMIT } else { raise_open_file_limit() / 2 }, wanted)
+        self.reserve_ports_up_to(if is_few { PORTS_WITHIN_DEFAULT_LIMIT } else { raise_open_file_limit() / 2 }, wanted)
     }
 
-    fn reserve_up_to(&mut self, most: usize, wanted: &[HostPort]) -> Vec<HostPort> {
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `reserve_ports`")]
+    pub fn take(&mut self, wanted: &[HostPort]) -> Vec<HostPort> {
+        self.reserve_ports(wanted)
+    }
+
+    fn reserve_ports_up_to(&mut self, most: usize, wanted: &[HostPort]) -> Vec<HostPort> {
         let mut taken = Vec::new();
         for port in wanted {
             let is_full = self.held.len() >= most;
@@ -60,7 +72,7 @@ impl HeldPorts {
                 continue;
             }
             // Without SO_REUSEADDR: with it, others that have it could still listen.
-            match bind(*port, false) {
+            match bind_host_port(*port, false) {
                 Ok(_) if is_full => _ = self.seen.insert(*port),
                 Ok(socket) => self.held.extend(socket.map(|socket| (*port, socket))),
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => taken.push(*port),
@@ -73,7 +85,10 @@ impl HeldPorts {
 
 /// Binds a socket without listening; `None` where no program could listen. `past_connections` allows binding despite
 /// connections in TIME_WAIT (`SO_REUSEADDR`, socket(7)).
-pub(crate) fn bind((address, port, protocol): HostPort, past_connections: bool) -> io::Result<Option<Socket>> {
+pub(crate) fn bind_host_port(
+    (address, port, protocol): HostPort,
+    past_connections: bool,
+) -> io::Result<Option<Socket>> {
     let kind = match protocol {
         PortProtocol::Tcp => Type::STREAM,
         PortProtocol::Udp => Type::DGRAM,
@@ -117,12 +132,12 @@ pub(crate) mod tests {
         let (here, free) = (IpAddr::from([127, 0, 3, 1]), ours.local_addr().unwrap().port());
         let ports = [(here, free, PortProtocol::Tcp), (here, free, PortProtocol::Udp)];
         let mut held = HeldPorts::default();
-        assert!(held.take(&ports).is_empty() && held.take(&ports).is_empty());
+        assert!(held.reserve_ports(&ports).is_empty() && held.reserve_ports(&ports).is_empty());
         assert!(TcpListener::bind((here, free)).is_err() && UdpSocket::bind((here, free)).is_err());
         held.retain(&ports[1..]);
         let other = TcpListener::bind((here, free)).unwrap();
         assert!(UdpSocket::bind((here, free)).is_err());
-        assert_eq!(held.take(&ports), ports[..1]);
+        assert_eq!(held.reserve_ports(&ports), ports[..1]);
         drop(other);
     }
 
@@ -134,10 +149,10 @@ pub(crate) mod tests {
         let mut ports: Vec<HostPort> = (0..=255).map(|last| at(1, last)).collect();
         ports.extend([at(0, 1), at(2, 1)]);
         let mut held = HeldPorts::default();
-        assert_eq!([(); 2].map(|()| held.reserve_up_to(PORTS_WITHIN_DEFAULT_LIMIT, &ports)), [[at(0, 1)]; 2]);
+        assert_eq!([(); 2].map(|()| held.reserve_ports_up_to(PORTS_WITHIN_DEFAULT_LIMIT, &ports)), [[at(0, 1)]; 2]);
         assert!(TcpListener::bind((at(2, 1).0, port)).is_ok());
         // With as many descriptors as there can be, the last is held, too.
-        held.take(&ports);
+        held.reserve_ports(&ports);
         assert!(TcpListener::bind((at(2, 1).0, port)).is_err());
     }
 }

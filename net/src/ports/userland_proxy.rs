@@ -49,12 +49,12 @@ struct Target {
 
 impl Target {
     /// Looked up for each client: a container may leave networks and join others.
-    fn address(&self) -> io::Result<SocketAddr> {
-        let record: Option<SandboxRecord> = load(&self.net.paths.sandbox(&self.id)).map_err(io::Error::other)?;
+    fn look_up_container_address(&self) -> io::Result<SocketAddr> {
+        let record: Option<SandboxRecord> = load(&self.net.paths.sandbox_file(&self.id)).map_err(io::Error::other)?;
         let open = record.filter(|record| !record.closed);
         let address = open.and_then(|record| {
             let ipv6 = || ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from);
-            ports::published_address(&record.sandbox).map(IpAddr::from).or_else(ipv6)
+            ports::published_ipv4_address(&record.sandbox).map(IpAddr::from).or_else(ipv6)
         });
         Ok((address.ok_or(ErrorKind::NotConnected)?, self.port.container_port).into())
     }
@@ -68,7 +68,7 @@ impl Target {
 /// The user's network cannot be entered.
 pub fn run_userland_proxy(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut starter: UnixStream) -> Result<()> {
     raise_open_file_limit();
-    let opened = if given.is_empty() { open_listeners(&net, &id) } else { adopt_listeners(&net, &id, given) };
+    let opened = if given.is_empty() { open_listeners(&net, &id) } else { adopt_inherited_listeners(&net, &id, given) };
     let doors = match opened {
         Ok(doors) => doors,
         Err(error) => {
@@ -77,7 +77,7 @@ pub fn run_userland_proxy(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut star
             return Ok(());
         }
     };
-    net.enter_uplink()?;
+    net.enter_rootless_netns()?;
     let net = Arc::new(net);
     let target = |port| Target { net: Arc::clone(&net), id: id.clone(), port };
     let failed = |source| Error::Observe { what: "published ports", place: "the machine".to_owned(), source };
@@ -89,7 +89,7 @@ pub fn run_userland_proxy(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut star
                 PortListener::Stream(listener) => attended.spawn(proxy_tcp_listener(listener, target(port))),
                 PortListener::Datagram(socket) => {
                     let target = target(port);
-                    attended.spawn(proxy_udp(socket, move || target.address()))
+                    attended.spawn(proxy_udp(socket, move || target.look_up_container_address()))
                 }
             };
         }
@@ -123,9 +123,11 @@ fn published_ports(net: &Net, id: &SandboxId) -> Result<Vec<BoundPort>> {
 fn open_listeners(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, PortListener)>> {
     let (published, mut opened) = (published_ports(net, id)?, Vec::new());
     for port in &published {
-        let failed = |source| ports::bind_error(port, source);
-        let bound =
-            reservation::bind((port.host_ip, port.host_port, port.protocol), port.protocol == PortProtocol::Tcp);
+        let failed = |source| ports::to_port_bind_error(port, source);
+        let bound = reservation::bind_host_port(
+            (port.host_ip, port.host_port, port.protocol),
+            port.protocol == PortProtocol::Tcp,
+        );
         let Some(socket) = bound.map_err(failed)? else { continue };
         socket.set_nonblocking(true).map_err(failed)?;
         if port.protocol == PortProtocol::Tcp {
@@ -136,14 +138,14 @@ fn open_listeners(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, PortListe
     // Also listen on IPv6, if the host has it and the port is free.
     let asked = net.load_sandbox_record(id)?.intent.ports;
     for port in published.iter().filter(|port| port.host_ip == Ipv4Addr::UNSPECIFIED && !port.is_ipv4_only(&asked)) {
-        let socket = ipv6_listeners::listen(port.host_port, port.protocol).ok().flatten();
+        let socket = ipv6_listeners::listen_on_ipv6_port(port.host_port, port.protocol).ok().flatten();
         opened.extend(socket.map(|socket| (port.clone(), PortListener::new(socket, port.protocol))));
     }
     Ok(opened)
 }
 
 /// Matches inherited listening sockets to the container's published ports.
-fn adopt_listeners(net: &Net, id: &SandboxId, given: Vec<OwnedFd>) -> Result<Vec<(BoundPort, PortListener)>> {
+fn adopt_inherited_listeners(net: &Net, id: &SandboxId, given: Vec<OwnedFd>) -> Result<Vec<(BoundPort, PortListener)>> {
     let (published, mut taken) = (published_ports(net, id)?, Vec::new());
     for socket in given.into_iter().map(Socket::from) {
         let address = socket.local_addr().ok().and_then(|address| address.as_socket());
@@ -172,7 +174,7 @@ async fn proxy_tcp_listener(listener: TcpListener, target: Target) -> io::Result
 }
 
 async fn proxy_tcp_connection(mut client: TcpStream, target: Target) -> io::Result<()> {
-    let mut server = TcpStream::connect(target.address()?).await?;
+    let mut server = TcpStream::connect(target.look_up_container_address()?).await?;
     tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
 }
 

@@ -18,8 +18,8 @@ use crate::kernel::netlink::{NetlinkSocket, Protocol};
 use crate::model::op::Op;
 use crate::model::{LinkKind, NetnsId, NetnsScope, Plan, Scope};
 use crate::plan;
-use crate::reconcile::failure_domains::is_sandbox;
-use crate::reconcile::failure_domains::{Part, Parts};
+use crate::reconcile::failure_domains::is_container_namespace;
+use crate::reconcile::failure_domains::{FailureDomain, FailureDomains};
 
 /// All namespaces are still scanned at this interval: some settings, such as `fwmark_reflect`, change without
 /// notification.
@@ -50,7 +50,7 @@ pub(crate) struct Scan {
 
 impl ChangeTracker {
     /// Listens in the namespace of the calling thread, if that can be done.
-    pub(crate) fn listen(&mut self) -> &mut Self {
+    pub(crate) fn subscribe_to_netlink(&mut self) -> &mut Self {
         if self.notices.as_ref().is_none_or(|(_, since)| since.elapsed() > RESCAN_ALL_INTERVAL) {
             let opened = NetlinkMonitor::open()
                 .inspect_err(|failure| tracing::debug!(%failure, "cannot subscribe to netlink notifications"));
@@ -64,10 +64,10 @@ impl ChangeTracker {
         let whole = std::mem::take(&mut self.whole);
         let Some((notices, _)) = &self.notices else { return Scan::default() };
         let shares = tracked_namespaces(paths, desired).unwrap_or_default();
-        let Ok(stirred) = notices.drain() else {
+        let Ok(stirred) = notices.drain_changed_namespaces() else {
             // This scan must still count: under this much churn, another follows under the lock.
             self.notices = None;
-            self.listen();
+            self.subscribe_to_netlink();
             return Scan { shares, ..Scan::default() };
         };
         let is_calm = |number| !stirred.routing.contains(&Some(number)) && !stirred.rules.contains(&Some(number));
@@ -81,12 +81,14 @@ impl ChangeTracker {
     /// Records the result of a scan, which found `ops` to be necessary.
     pub(crate) fn finish_scan(&mut self, round: Scan, desired: &Plan, ops: &[Op]) {
         (self.whole, self.is_host_whole) = (round.shares, true);
-        let parts = Parts::new(None, desired);
+        let parts = FailureDomains::new(None, desired);
         for op in ops {
-            match parts.part_of_op(op) {
-                Part::Leg(name, _) | Part::Other(name) => _ = self.whole.remove(&NetnsId::Named(name)),
-                Part::Host => self.is_host_whole = false,
-                Part::Network(_) => {}
+            match parts.failure_domain_of_op(op) {
+                FailureDomain::Leg(name, _) | FailureDomain::Other(name) => {
+                    _ = self.whole.remove(&NetnsId::Named(name))
+                }
+                FailureDomain::Host => self.is_host_whole = false,
+                FailureDomain::Network(_) => {}
             }
         }
     }
@@ -94,7 +96,7 @@ impl ChangeTracker {
 
 impl Scan {
     /// The part of the plan that still has to be observed; `scope` is narrowed to it.
-    pub(crate) fn remaining_plan(&self, desired: &Plan, scope: &mut Scope) -> Plan {
+    pub(crate) fn plan_left_to_observe(&self, desired: &Plan, scope: &mut Scope) -> Plan {
         scope.retain(|place, _| !self.spared.contains(place));
         let rest = desired.places.iter().filter(|(place, _)| !self.spared.contains(place));
         let mut rest = Plan { places: rest.map(|(place, space)| (place.clone(), space.clone())).collect() };
@@ -132,10 +134,10 @@ impl Scan {
 /// The plans of the namespaces that have an NSID. The others are assigned one and included next time.
 fn tracked_namespaces(paths: &NetPaths, desired: &Plan) -> io::Result<TrackedNamespaces> {
     let (socket, mut shares) = (NetlinkSocket::open(Protocol::Route)?, TrackedNamespaces::new());
-    for (place, space) in desired.places.iter().filter(|(place, _)| is_sandbox(place)) {
+    for (place, space) in desired.places.iter().filter(|(place, _)| is_container_namespace(place)) {
         let NetnsId::Named(name) = place else { continue };
         // It may be being removed.
-        let Ok(namespace) = File::open(paths.namespace(name)) else { continue };
+        let Ok(namespace) = File::open(paths.namespace_file(name)) else { continue };
         let Ok(Some(number)) = monitor::get_nsid(&socket, namespace.as_fd()) else {
             monitor::assign_nsid(&socket, namespace.as_fd()).ok();
             continue;

@@ -13,7 +13,7 @@ use skep_common::files::{FileError, remove_replaced};
 use crate::error::{Error, Result};
 use crate::host::firewalld;
 use crate::kernel::descriptors::raise_open_file_limit;
-use crate::kernel::ping::{ProbeReplies, is_udp_corrupted, probe};
+use crate::kernel::ping::{ProbeReplies, is_udp_corrupted, ping_targets};
 use crate::kernel::sysctl;
 use crate::model::NetnsId;
 use crate::model::intent::OverlayIntent;
@@ -23,7 +23,7 @@ use crate::net::Net;
 use crate::plan;
 use crate::reconcile::change_tracker::ChangeTracker;
 use crate::reconcile::linux::Linux;
-use crate::reconcile::neighbours::low_table_limits;
+use crate::reconcile::neighbours::find_low_table_limits;
 use crate::state::NodeRecord;
 
 /// The conntrack table usage, in percent, from which it is reported.
@@ -36,13 +36,13 @@ impl Net {
     ///
     /// # Errors
     /// The state or the kernel cannot be read.
-    pub fn examine(&self, repair: bool) -> Result<Vec<Finding>> {
+    pub fn diagnose_and_repair(&self, repair: bool) -> Result<Vec<Finding>> {
         self.in_host_netns(|| {
             let mut findings = self.check_kernel_drift(repair)?;
             if repair {
-                firewalld::trust_bridges(&plan::bridges_in_use(&self.state()?));
+                firewalld::trust_bridges(&plan::bridges_in_use(&self.load_state()?));
             }
-            if let Some(record) = self.node()? {
+            if let Some(record) = self.load_node_record()? {
                 findings.extend(check_duplicate_node_addresses(&record));
                 findings.extend(check_subnet_overlaps(
                     &record,
@@ -58,16 +58,28 @@ impl Net {
         })
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `diagnose_and_repair`")]
+    pub fn examine(&self, repair: bool) -> Result<Vec<Finding>> {
+        self.diagnose_and_repair(repair)
+    }
+
     /// What is wrong with the machine itself, whatever runs on it: its firewall, and limits that are too low.
     ///
     /// # Errors
     /// The kernel cannot be read.
-    pub fn examine_machine(&self) -> Result<Vec<Finding>> {
+    pub fn diagnose_host_settings(&self) -> Result<Vec<Finding>> {
         let mut findings = self.diagnose()?;
         findings.extend(check_conntrack_usage());
-        findings.extend(neighbour_table_finding(&low_table_limits(|path| sysctl::read(path).ok())));
-        findings.extend(open_file_limit_finding(raise_open_file_limit()));
+        findings.extend(warn_if_neighbour_table_small(&find_low_table_limits(|path| sysctl::read(path).ok())));
+        findings.extend(warn_if_file_limit_low(raise_open_file_limit()));
         Ok(findings)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `diagnose_host_settings`")]
+    pub fn examine_machine(&self) -> Result<Vec<Finding>> {
+        self.diagnose_host_settings()
     }
 
     /// Where the kernel is not as planned.
@@ -78,12 +90,12 @@ impl Net {
             remove_replaced(&self.paths.no_bridge_rules_marker())?;
             remove_replaced(&self.paths.no_service_timeouts_marker())?;
         }
-        let state = self.state()?;
+        let state = self.load_state()?;
         let mut linux = Linux::new(&self.paths);
-        let (_, ops) = self.scan_and_diff(&state, &mut ChangeTracker::default(), &mut linux)?;
+        let (_, ops) = self.diff_kernel_against_plan(&state, &mut ChangeTracker::default(), &mut linux)?;
         let mut report = NodeReport::default();
         if repair && !ops.is_empty() {
-            self.repair(&state, false, &mut ChangeTracker::default(), &mut linux, &mut report)?;
+            self.repair_kernel_state(&state, false, &mut ChangeTracker::default(), &mut linux, &mut report)?;
         }
         let is_repaired = repair && report.failures.is_empty();
         let remedy = match (repair, state.node.is_some()) {
@@ -111,7 +123,7 @@ impl Net {
         if record.intent.services.iter().all(|service| service.ports.is_empty()) {
             return Ok(None);
         }
-        let state = self.state()?;
+        let state = self.load_state()?;
         let is_refused = state.mesh_ipv6_address().is_some() && state.kernel.ipv6.filters_bridged;
         Ok(is_refused.then(|| {
             Finding::new(
@@ -130,11 +142,11 @@ impl Net {
         let mut networks: Vec<&OverlayIntent> = record.intent.networks.iter().collect();
         networks.sort_by_key(|network| !network.ingress);
         for network in networks.into_iter().filter(|network| network.lb_address.is_some()) {
-            for (node, balancer) in remote_balancers(record, network) {
+            for (node, balancer) in remote_balancer_addresses(record, network) {
                 if !known.contains(&node) {
                     known.push(node);
                     let way = ways.entry(plan::balancer_namespace(network));
-                    way.or_insert_with(|| (record.mtu(network), BTreeMap::new())).1.insert(balancer, node);
+                    way.or_insert_with(|| (record.overlay_mtu(network), BTreeMap::new())).1.insert(balancer, node);
                 }
             }
         }
@@ -142,13 +154,19 @@ impl Net {
         let (mut findings, mut reached) = (Vec::new(), Vec::new());
         for (place, (mtu, balancers)) in &ways {
             let targets: Vec<Ipv4Addr> = balancers.keys().copied().collect();
-            let heard = linux.run_in_namespace(place, || probe(&targets, *mtu)).map_err(|error| chain_of(&error));
+            let heard =
+                linux.run_in_namespace(place, || ping_targets(&targets, *mtu)).map_err(|error| chain_of(&error));
             let heard = heard.and_then(|heard| heard.map_err(|error| error.to_string()));
             match heard {
                 Ok(heard) => {
                     for (balancer, node) in balancers {
                         let heard = heard.get(balancer).copied().unwrap_or_default();
-                        findings.extend(probe_finding(heard, *node, record.intent.data_path_port, *mtu));
+                        findings.extend(describe_tunnel_probe_failure(
+                            heard,
+                            *node,
+                            record.intent.data_path_port,
+                            *mtu,
+                        ));
                         reached.extend(heard.large.then_some(*node));
                     }
                 }
@@ -158,7 +176,7 @@ impl Net {
                 )),
             }
         }
-        findings.extend(check_fragmentation(record, &reached));
+        findings.extend(check_tunnel_fragmentation(record, &reached));
         findings
     }
 
@@ -194,7 +212,7 @@ impl Net {
 
     /// Disables checksum offload for current and future tunnels.
     fn disable_checksum_offload(&self, record: &NodeRecord) -> Result<()> {
-        let (state, linux) = (self.state()?, Linux::new(&self.paths));
+        let (state, linux) = (self.load_state()?, Linux::new(&self.paths));
         let marker = self.paths.bad_checksums_marker();
         std::fs::write(&marker, []).map_err(FileError::context("write", marker))?;
         for network in &record.intent.networks {
@@ -212,7 +230,7 @@ impl Net {
     /// # Errors
     /// It cannot be tried.
     pub fn probe_and_fix_checksums(&self) -> Result<bool> {
-        let Some(record) = self.node()? else { return Ok(false) };
+        let Some(record) = self.load_node_record()? else { return Ok(false) };
         let are_spoilt = self.probe_checksum_corruption(&record)?;
         if are_spoilt == Some(true) {
             tracing::warn!("this machine's network card corrupts checksums in tunnels: disabling checksum offload");
@@ -236,14 +254,14 @@ const PROBED_NODES_MAX: usize = 3;
 fn checksum_probe_targets(record: &NodeRecord) -> Option<(NetnsId, Vec<Ipv4Addr>)> {
     let balanced = record.intent.networks.iter().filter(|network| network.lb_address.is_some());
     let network = balanced.max_by_key(|network| network.ingress)?;
-    let mut others = remote_balancers(record, network);
+    let mut others = remote_balancer_addresses(record, network);
     others.sort_by_key(|(node, _)| (*node < record.intent.data_path_address, *node));
     let nearest = others.into_iter().map(|(_, balancer)| balancer).take(PROBED_NODES_MAX);
     Some((plan::balancer_namespace(network), nearest.collect()))
 }
 
 /// The other nodes' balancers on a network, by node.
-fn remote_balancers(record: &NodeRecord, network: &OverlayIntent) -> Vec<(Ipv4Addr, Ipv4Addr)> {
+fn remote_balancer_addresses(record: &NodeRecord, network: &OverlayIntent) -> Vec<(Ipv4Addr, Ipv4Addr)> {
     let own = record.intent.data_path_address;
     let balancers = record.intent.endpoints.for_service(&network.id, None).filter(|endpoint| endpoint.names.is_empty());
     balancers.map(|it| (it.node_address, it.address)).filter(|(node, _)| *node != own).collect()
@@ -254,7 +272,7 @@ fn check_duplicate_node_addresses(record: &NodeRecord) -> Vec<Finding> {
     let mut findings = Vec::new();
     for network in record.intent.networks.iter().filter(|network| network.ingress) {
         let mut count: BTreeMap<Ipv4Addr, usize> = BTreeMap::new();
-        for (node, _) in remote_balancers(record, network) {
+        for (node, _) in remote_balancer_addresses(record, network) {
             *count.entry(node).or_default() += 1;
         }
         for (node, count) in count.into_iter().filter(|(_, count)| *count > 1) {
@@ -289,7 +307,7 @@ fn check_subnet_overlaps(record: &NodeRecord, routes: &[Ipv4Net]) -> Vec<Finding
     findings
 }
 
-fn probe_finding(heard: ProbeReplies, node: Ipv4Addr, port: u16, mtu: u32) -> Option<Finding> {
+fn describe_tunnel_probe_failure(heard: ProbeReplies, node: Ipv4Addr, port: u16, mtu: u32) -> Option<Finding> {
     match heard {
         ProbeReplies { small: false, large: false } => Some(Finding {
             problem: format!("node {node} does not answer through the tunnel"),
@@ -311,10 +329,10 @@ const MTU_REMEDY: &str = "give the links between the nodes one MTU, or networks 
 
 /// Reports reachable nodes to which tunnel packets are fragmented, which is slow and often blocked by firewalls. The
 /// kernel allows fragmentation for tunnels, so the nodes are probed outside them; nodes that ignore pings are skipped.
-fn check_fragmentation(record: &NodeRecord, nodes: &[Ipv4Addr]) -> Vec<Finding> {
-    let longest = record.intent.networks.iter().map(|network| record.outer_length(network)).max();
+fn check_tunnel_fragmentation(record: &NodeRecord, nodes: &[Ipv4Addr]) -> Vec<Finding> {
+    let longest = record.intent.networks.iter().map(|network| record.encapsulated_packet_size(network)).max();
     let Some(length) = longest.filter(|_| !nodes.is_empty()) else { return Vec::new() };
-    let heard = probe(nodes, length).unwrap_or_default().into_iter();
+    let heard = ping_targets(nodes, length).unwrap_or_default().into_iter();
     let in_pieces = heard.filter(|(_, heard)| heard.small && !heard.large);
     let finding = |(node, _): (Ipv4Addr, ProbeReplies)| {
         Finding::new(
@@ -328,11 +346,11 @@ fn check_fragmentation(record: &NodeRecord, nodes: &[Ipv4Addr]) -> Vec<Finding> 
 /// Reports a nearly full conntrack table.
 fn check_conntrack_usage() -> Option<Finding> {
     let read = |name: &str| sysctl::read(&format!("net/netfilter/{name}")).ok()?.trim().parse::<u64>().ok();
-    conntrack_finding(read("nf_conntrack_count")?, read("nf_conntrack_max")?)
+    warn_if_conntrack_nearly_full(read("nf_conntrack_count")?, read("nf_conntrack_max")?)
 }
 
 /// A `limit` of 0 is none.
-fn conntrack_finding(count: u64, limit: u64) -> Option<Finding> {
+fn warn_if_conntrack_nearly_full(count: u64, limit: u64) -> Option<Finding> {
     (limit > 0 && count.saturating_mul(100) >= limit.saturating_mul(CONNTRACK_WARN_PERCENT)).then(|| {
         Finding::new(
             format!(
@@ -344,7 +362,7 @@ fn conntrack_finding(count: u64, limit: u64) -> Option<Finding> {
 }
 
 /// Reports the neighbour table sysctls that are too `small`, each with its recommended value.
-fn neighbour_table_finding(small: &[(String, u32)]) -> Option<Finding> {
+fn warn_if_neighbour_table_small(small: &[(String, u32)]) -> Option<Finding> {
     let settings: Vec<String> = small.iter().map(|(path, least)| format!("{path}={least}")).collect();
     (!settings.is_empty()).then(|| {
         Finding::new(
@@ -358,7 +376,7 @@ fn neighbour_table_finding(small: &[(String, u32)]) -> Option<Finding> {
     })
 }
 
-fn open_file_limit_finding(most: usize) -> Option<Finding> {
+fn warn_if_file_limit_low(most: usize) -> Option<Finding> {
     (most < DESCRIPTORS_MIN).then(|| {
         Finding::new(
             format!("processes started from here may open {most} files: too few for many networks and published ports"),
@@ -375,7 +393,8 @@ mod tests {
     fn who_does_not_answer_is_told_of() {
         let node = Ipv4Addr::new(192, 168, 0, 7);
         let problem = |small, large| {
-            probe_finding(ProbeReplies { small, large }, node, 4789, 1450).map(|finding| finding.problem)
+            describe_tunnel_probe_failure(ProbeReplies { small, large }, node, 4789, 1450)
+                .map(|finding| finding.problem)
         };
         assert_eq!(problem(true, true), None);
         assert!(problem(false, false).is_some_and(|problem| problem.contains("192.168.0.7 does not answer")));
@@ -384,16 +403,17 @@ mod tests {
 
     #[test]
     fn a_table_of_connections_that_is_nearly_full_is_told_of() {
-        assert!(conntrack_finding(799, 1000).is_none() && conntrack_finding(5, 0).is_none());
-        assert!(conntrack_finding(800, 1000).is_some_and(|it| it.problem.starts_with("800 of 1000") && it.remedy.ends_with("nf_conntrack_max=4000")));
+        assert!(warn_if_conntrack_nearly_full(799, 1000).is_none() && warn_if_conntrack_nearly_full(5, 0).is_none());
+        assert!(warn_if_conntrack_nearly_full(800, 1000).is_some_and(|it| it.problem.starts_with("800 of 1000") && it.remedy.ends_with("nf_conntrack_max=4000")));
     }
 
     #[test]
     fn low_limits_are_told_of() {
-        assert!(open_file_limit_finding(4096).is_some() && open_file_limit_finding(DESCRIPTORS_MIN).is_none());
-        assert!(neighbour_table_finding(&[]).is_none());
+        assert!(warn_if_file_limit_low(4096).is_some() && warn_if_file_limit_low(DESCRIPTORS_MIN).is_none());
+        assert!(warn_if_neighbour_table_small(&[]).is_none());
         assert!(
-            neighbour_table_finding(&[("a/b".to_owned(), 7)]).is_some_and(|it| it.remedy.ends_with("sysctl -w a/b=7"))
+            warn_if_neighbour_table_small(&[("a/b".to_owned(), 7)])
+                .is_some_and(|it| it.remedy.ends_with("sysctl -w a/b=7"))
         );
     }
 }

@@ -20,7 +20,7 @@ use crate::plan;
 
 /// A part of the data plane.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Part {
+pub(crate) enum FailureDomain {
     /// An overlay, with its load balancer.
     Network(NetworkId),
     /// A link in any other namespace, and what is on it: for example, a container's endpoint. Holds the namespace's and
@@ -34,18 +34,18 @@ pub(crate) enum Part {
 
 /// Which namespace, and which link, belongs to which part.
 #[derive(Debug)]
-pub(crate) struct Parts {
+pub(crate) struct FailureDomains {
     places: BTreeMap<NetnsId, NetworkId>,
     /// Outer ends of pairs, and the inner ones.
     ends: BTreeMap<(NetnsId, String), (NetnsId, String)>,
 }
 
-impl Parts {
+impl FailureDomains {
     /// Those of a plan for a node.
     pub(crate) fn new(intent: Option<&NodeIntent>, plan: &Plan) -> Self {
         let networks = intent.into_iter().flat_map(|intent| &intent.networks);
         let places = networks.flat_map(|network| {
-            let own = NetnsId::Named(names::overlay_namespace(&network.id));
+            let own = NetnsId::Named(names::overlay_netns_name(&network.id));
             [own, plan::balancer_namespace(network)].map(|place| (place, network.id.clone()))
         });
         let mut ends = BTreeMap::new();
@@ -60,26 +60,26 @@ impl Parts {
     }
 
     /// The part that an operation belongs to.
-    pub(crate) fn part_of_op(&self, op: &Op) -> Part {
-        let Some(link) = op.link() else { return self.part_of_namespace(op.namespace(), None) };
+    pub(crate) fn failure_domain_of_op(&self, op: &Op) -> FailureDomain {
+        let Some(link) = op.link() else { return self.failure_domain_of_namespace(op.namespace(), None) };
         let own = (op.namespace(), link.to_owned());
         let (place, link) = self.ends.get(&own).cloned().unwrap_or(own);
-        self.part_of_namespace(place, Some(link))
+        self.failure_domain_of_namespace(place, Some(link))
     }
 
     /// Where a part's operations are.
-    pub(crate) fn namespaces_of_part(&self, part: &Part, ops: &[Op]) -> BTreeSet<NetnsId> {
-        let own = ops.iter().filter(|op| self.part_of_op(op) == *part);
+    pub(crate) fn namespaces_in_domain(&self, part: &FailureDomain, ops: &[Op]) -> BTreeSet<NetnsId> {
+        let own = ops.iter().filter(|op| self.failure_domain_of_op(op) == *part);
         let inner = |op: &Op| self.ends.get(&(op.namespace(), op.link()?.to_owned())).map(|(place, _)| place.clone());
         own.flat_map(|op| std::iter::once(op.namespace()).chain(inner(op))).collect()
     }
 
-    fn part_of_namespace(&self, place: NetnsId, link: Option<String>) -> Part {
+    fn failure_domain_of_namespace(&self, place: NetnsId, link: Option<String>) -> FailureDomain {
         match (self.places.get(&place), place, link) {
-            (Some(network), ..) => Part::Network(network.clone()),
-            (None, NetnsId::Named(name), Some(link)) => Part::Leg(name, link),
-            (None, NetnsId::Named(name), None) => Part::Other(name),
-            (None, NetnsId::Host, _) => Part::Host,
+            (Some(network), ..) => FailureDomain::Network(network.clone()),
+            (None, NetnsId::Named(name), Some(link)) => FailureDomain::Leg(name, link),
+            (None, NetnsId::Named(name), None) => FailureDomain::Other(name),
+            (None, NetnsId::Host, _) => FailureDomain::Host,
         }
     }
 }
@@ -95,7 +95,7 @@ pub(crate) fn without_conflicting_networks(
     let is_new = |id: &NetworkId| !before.is_some_and(|before| before.networks.iter().any(|known| known.id == *id));
     ids.sort_by_key(|id| (is_new(id), id.clone()));
     ids.dedup();
-    let mut sound = NodeIntent { networks: Vec::new(), ..wanted.without_members() };
+    let mut sound = NodeIntent { networks: Vec::new(), ..wanted.without_endpoints_and_services() };
     let mut failures = Vec::new();
     for id in ids {
         let mut candidates = std::iter::once(wanted).chain(before).map(|source| {
@@ -114,7 +114,7 @@ pub(crate) fn without_conflicting_networks(
             }
         }
     }
-    (NodeIntent { networks: sound.networks, ..wanted.clone() }.without_orphans(None), failures)
+    (NodeIntent { networks: sound.networks, ..wanted.clone() }.without_orphaned_members(None), failures)
 }
 
 /// Removes the endpoints and services that are invalid on their networks and returns the reasons. Such a service keeps
@@ -128,8 +128,9 @@ pub(crate) fn remove_invalid_members(intent: &mut NodeIntent, before: Option<&No
     });
     let wanted = intent.services.clone();
     let earlier = |service: &ServiceIntent| before?.service(&service.network, &service.id);
-    let numbers =
-        |service: &ServiceIntent| -> BTreeSet<_> { service.ports.iter().map(PublishedPort::number).collect() };
+    let numbers = |service: &ServiceIntent| -> BTreeSet<_> {
+        service.ports.iter().map(PublishedPort::protocol_and_port).collect()
+    };
     let mut holders = BTreeMap::new();
     for (now, then) in wanted.iter().filter_map(|service| Some((service, earlier(service)?))) {
         holders.extend(numbers(now).intersection(&numbers(then)).map(|number| (*number, now.key())));
@@ -152,7 +153,7 @@ pub(crate) fn remove_invalid_members(intent: &mut NodeIntent, before: Option<&No
 }
 
 /// Whether a namespace is a container's.
-pub(crate) fn is_sandbox(place: &NetnsId) -> bool {
+pub(crate) fn is_container_namespace(place: &NetnsId) -> bool {
     matches!(place, NetnsId::Named(name) if !is_node_namespace(name))
 }
 
@@ -281,10 +282,11 @@ mod tests {
             within.links.insert(inner.to_owned(), end(&outside, outer, false));
             within.addresses.insert((inner.to_owned(), address.parse().unwrap()));
         }
-        let parts = Parts::new(None, &plan);
+        let parts = FailureDomains::new(None, &plan);
         let mut kernel = Without("veth0", Vec::new());
-        let failed = execute_by_failure_domain(&mut kernel, &diff(&Plan::default(), &plan), |op| parts.part_of_op(op));
-        assert_eq!(failed.into_keys().collect::<Vec<_>>(), [Part::Leg("container".into(), "eth0".into())]);
+        let failed =
+            execute_by_failure_domain(&mut kernel, &diff(&Plan::default(), &plan), |op| parts.failure_domain_of_op(op));
+        assert_eq!(failed.into_keys().collect::<Vec<_>>(), [FailureDomain::Leg("container".into(), "eth0".into())]);
         let addressed =
             |wanted: &str| kernel.1.iter().any(|op| matches!(op, Op::AddAddress { link, .. } if link == wanted));
         assert!(addressed("eth1") && !addressed("eth0"), "{:?}", kernel.1);

@@ -34,30 +34,30 @@ pub(crate) struct HostFingerprint {
 impl HostFingerprint {
     /// The fingerprint of a state, with the current ruleset generation.
     pub(crate) fn capture(state: &State, linux: &mut Linux) -> Self {
-        let socket = linux.socket(&NetnsId::Host, Protocol::Netfilter).ok();
-        let routed = state.bridged().filter(|network| network.host_has_gateway_address(Family::Ipv4));
+        let socket = linux.netlink_socket(&NetnsId::Host, Protocol::Netfilter).ok();
+        let routed = state.bridge_networks_in_use().filter(|network| network.host_has_gateway_address(Family::Ipv4));
         Self {
-            generation: socket.and_then(table::generation),
+            generation: socket.and_then(table::read_ruleset_generation),
             links: [plan::bridges_in_use(state), bridge_port_names(state)].concat(),
             addresses: routed.filter_map(|network| network.gateway).collect(),
         }
     }
 
     /// Whether links and addresses are there.
-    pub(crate) fn is_intact(&self) -> bool {
-        are_up(&self.links) && self.addresses.iter().all(is_local_address)
+    pub(crate) fn links_and_addresses_exist(&self) -> bool {
+        are_links_up(&self.links) && self.addresses.iter().all(is_local_address)
     }
 
     /// Drops the links and addresses that are missing, so that unrepairable damage does not slow down every command.
-    pub(crate) fn without_missing(mut self) -> Self {
-        self.links.retain(|link| are_up(std::slice::from_ref(link)));
+    pub(crate) fn retain_existing_entries(mut self) -> Self {
+        self.links.retain(|link| are_links_up(std::slice::from_ref(link)));
         self.addresses.retain(is_local_address);
         self
     }
 
     /// Saves the fingerprint for the next command. The caller holds the lock.
     pub(crate) fn save(&self, paths: &NetPaths) {
-        let path = paths.fingerprint();
+        let path = paths.fingerprint_file();
         if self.links.is_empty() || files::store_volatile(&path, self).is_err() {
             remove_replaced(&path).ok();
         }
@@ -67,18 +67,18 @@ impl HostFingerprint {
 /// The host ends of containers' veth pairs on the host's bridges.
 pub(crate) fn bridge_port_names(state: &State) -> Vec<String> {
     let mut ports = Vec::new();
-    for record in state.records() {
+    for record in state.sandbox_records() {
         let legs = record.sandbox.endpoints.iter().filter(|leg| leg.is_bridged());
-        ports.extend(legs.map(|leg| names::veth(record.intent.id.as_str(), leg.network.as_str())));
+        ports.extend(legs.map(|leg| names::outer_veth_name(record.intent.id.as_str(), leg.network.as_str())));
     }
     ports
 }
 
 /// Whether none of these links in this thread's namespace is known to be missing or down. Dumping all links would be
 /// slower.
-pub(crate) fn are_up(links: &[String]) -> bool {
+pub(crate) fn are_links_up(links: &[String]) -> bool {
     let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)) else { return true };
-    links.iter().all(|link| sys::is_up(&socket, link))
+    links.iter().all(|link| sys::is_link_up(&socket, link))
 }
 
 fn is_local_address(address: &Ipv4Addr) -> bool {

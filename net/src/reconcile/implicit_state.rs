@@ -14,7 +14,12 @@ use crate::reconcile::linux::Linux;
 use crate::reconcile::observe;
 
 /// The operations that restore this state in one namespace, given the observed `seen` and the `desired` plan.
-pub(crate) fn restore(linux: &mut Linux, place: &NetnsId, seen: &NetnsState, desired: &Plan) -> Result<Vec<Op>> {
+pub(crate) fn plan_implicit_state_repairs(
+    linux: &mut Linux,
+    place: &NetnsId,
+    seen: &NetnsState,
+    desired: &Plan,
+) -> Result<Vec<Op>> {
     let Some(wanted) = desired.places.get(place) else { return Ok(Vec::new()) };
     let mut ops = Vec::new();
     for (link, address) in observe::addresses_without_route(linux, place, seen)? {

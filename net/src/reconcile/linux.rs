@@ -72,15 +72,15 @@ impl Linux {
         }
     }
 
-    pub(crate) fn exists(&self, place: &NetnsId) -> bool {
+    pub(crate) fn namespace_exists(&self, place: &NetnsId) -> bool {
         match place {
             NetnsId::Host => true,
-            NetnsId::Named(name) => netns::exists(&self.paths.namespace(name)),
+            NetnsId::Named(name) => netns::exists(&self.paths.namespace_file(name)),
         }
     }
 
     /// The socket in a namespace, opened on first use.
-    pub(crate) fn socket(&mut self, place: &NetnsId, protocol: Protocol) -> Result<&NetlinkSocket> {
+    pub(crate) fn netlink_socket(&mut self, place: &NetnsId, protocol: Protocol) -> Result<&NetlinkSocket> {
         let key = (place.clone(), protocol);
         if !self.sockets.contains_key(&key) {
             let opened = self.run_in_namespace(place, || NetlinkSocket::open(protocol))?;
@@ -116,7 +116,7 @@ impl Linux {
     pub(crate) fn run_in_namespace<T: Send>(&self, place: &NetnsId, work: impl FnOnce() -> T + Send) -> Result<T> {
         match place {
             NetnsId::Host => Ok(work()),
-            NetnsId::Named(name) => netns::in_namespace(&self.paths.namespace(name), work),
+            NetnsId::Named(name) => netns::in_namespace(&self.paths.namespace_file(name), work),
         }
     }
 
@@ -125,7 +125,7 @@ impl Linux {
         if let Some(known) = self.ipvs_family {
             return Ok(known);
         }
-        let socket = self.socket(&NetnsId::Host, Protocol::Generic)?;
+        let socket = self.netlink_socket(&NetnsId::Host, Protocol::Generic)?;
         let family = ipvs::resolve_family_id(socket).map_err(|source| Error::Observe {
             what: "generic netlink families",
             place: NetnsId::Host.to_string(),
@@ -140,7 +140,7 @@ impl Linux {
     /// # Errors
     /// Why they cannot.
     pub(crate) fn probe_ipsec(&mut self) -> io::Result<()> {
-        match self.socket(&NetnsId::Host, Protocol::Xfrm) {
+        match self.netlink_socket(&NetnsId::Host, Protocol::Xfrm) {
             Ok(socket) => xfrm::probe_support(socket),
             Err(Error::Socket { source, .. }) => Err(source),
             Err(other) => Err(io::Error::other(other)),
@@ -159,8 +159,8 @@ impl Linux {
         answered_by: Option<Ipv4Addr>,
         is_stale: impl Fn(&Connection) -> bool,
     ) {
-        let Ok(socket) = self.socket(place, Protocol::Netfilter) else { return };
-        match conntrack::delete_stale(socket, answered_by, is_stale) {
+        let Ok(socket) = self.netlink_socket(place, Protocol::Netfilter) else { return };
+        match conntrack::delete_stale_connections(socket, answered_by, is_stale) {
             Ok(count) => tracing::debug!(%place, count, "forgot connections"),
             Err(failure) => tracing::debug!(%place, %failure, "cannot delete conntrack entries"),
         }
@@ -169,7 +169,7 @@ impl Linux {
     fn namespace_file(&self, place: &NetnsId) -> PathBuf {
         match place {
             NetnsId::Host => PathBuf::from("/proc/thread-self/ns/net"),
-            NetnsId::Named(name) => self.paths.namespace(name),
+            NetnsId::Named(name) => self.paths.namespace_file(name),
         }
     }
 
@@ -178,7 +178,7 @@ impl Linux {
         if let Some(index) = self.indices.get(&key) {
             return Ok(Some(*index));
         }
-        let link = route::link(self.route_socket(place)?, name);
+        let link = route::get_link_by_name(self.route_socket(place)?, name);
         let link = link.map_err(|source| Error::Observe { what: "links", place: place.to_string(), source })?;
         Ok(link.map(|link| link.index).inspect(|index| _ = self.indices.insert(key, *index)))
     }
@@ -189,7 +189,7 @@ impl Linux {
     }
 
     /// Does something to a link that has to be there.
-    pub(crate) fn on_link(
+    pub(crate) fn run_link_operation(
         &mut self,
         place: &NetnsId,
         name: &str,
@@ -225,7 +225,9 @@ impl Linux {
             LinkKind::Vlan(vlan) => {
                 let new = NewLink::Vlan { parent: self.parent_link_index(&vlan.link).map_err(failed)?, id: vlan.id };
                 match route::add_link(self.route_socket(place)?, name, mac, link.mtu, &new) {
-                    Err(source) if is_unsupported(&source) => Err(Error::NoSuchLinks { kind: "8021q", source }),
+                    Err(source) if is_link_kind_unsupported(&source) => {
+                        Err(Error::NoSuchLinks { kind: "8021q", source })
+                    }
                     result => result.map_err(failed),
                 }
             }
@@ -233,7 +235,7 @@ impl Linux {
                 let index = self.parent_link_index(&parent.link).map_err(failed)?;
                 let namespace = File::open(self.namespace_file(place)).map_err(failed)?;
                 let new = NewLink::Shared { parent: index, sharing: parent.sharing, namespace: namespace.as_fd() };
-                self.add_from_host(place, name, link, parent.sharing.driver().name(), &new)
+                self.create_link_via_host(place, name, link, parent.sharing.driver().name(), &new)
             }
             LinkKind::Vxlan { vni, port, local, sealed } => {
                 let namespace = File::open(self.namespace_file(place)).map_err(failed)?;
@@ -245,7 +247,7 @@ impl Linux {
                     namespace: namespace.as_fd(),
                 };
                 // Its packets leave through the host's namespace.
-                match self.add_from_host(place, name, link, "vxlan", &new) {
+                match self.create_link_via_host(place, name, link, "vxlan", &new) {
                     Err(Error::Kernel { source, .. }) if errno(&source) == Some(nix::libc::EEXIST) => {
                         let owner = self.describe_host_link(|link| link.vni == Some(*vni));
                         let owner = owner.unwrap_or_else(|| "a tunnel in another namespace".to_owned());
@@ -261,7 +263,7 @@ impl Linux {
 
     /// Creates a link in another namespace under a unique temporary name, then renames it: kernels before 6.14 reject a
     /// name that exists on the host.
-    fn add_from_host(
+    fn create_link_via_host(
         &mut self,
         place: &NetnsId,
         name: &str,
@@ -269,16 +271,16 @@ impl Linux {
         kind: &'static str,
         new: &NewLink<'_>,
     ) -> Result<()> {
-        let own = names::veth(&place.to_string(), name);
+        let own = names::outer_veth_name(&place.to_string(), name);
         let mac = link.mac.map(|mac| mac.0);
         if let Err(source) = route::add_link(self.route_socket(&NetnsId::Host)?, &own, mac, link.mtu, new) {
-            return Err(match is_unsupported(&source) {
+            return Err(match is_link_kind_unsupported(&source) {
                 true => Error::NoSuchLinks { kind, source },
                 false => Error::Kernel { operation: format!("add link {name}"), place: place.to_string(), source },
             });
         }
         let operation = || format!("rename link to {name}");
-        self.on_link(place, &own, operation, |socket, index| route::rename_link(socket, index, name))
+        self.run_link_operation(place, &own, operation, |socket, index| route::rename_link(socket, index, name))
     }
 
     /// Disables checksum offload on a tunnel.
@@ -293,7 +295,7 @@ impl Linux {
 
     /// Describes the host's first matching link, for error messages.
     fn describe_host_link(&mut self, is_it: impl Fn(&KernelLink) -> bool) -> Option<String> {
-        let links = self.route_socket(&NetnsId::Host).ok().and_then(|socket| route::links(socket).ok())?;
+        let links = self.route_socket(&NetnsId::Host).ok().and_then(|socket| route::list_links(socket).ok())?;
         links.into_iter().find(is_it).map(|link| format!("link {}", link.name))
     }
 
@@ -304,13 +306,13 @@ impl Linux {
         };
         let change = LinkChange { up: None, mac: link.mac.map(|mac| mac.0), mtu: link.mtu, master };
         let port = link.master.is_some().then_some(link.port);
-        self.on_link(
+        self.run_link_operation(
             place,
             name,
             || format!("change link {name}"),
             |socket, index| {
                 route::set_link(socket, index, change)?;
-                port.map_or(Ok(()), |port| route::set_port(socket, index, port.isolated, port.hairpin))
+                port.map_or(Ok(()), |port| route::set_bridge_port_flags(socket, index, port.isolated, port.hairpin))
             },
         )
     }
@@ -318,13 +320,14 @@ impl Linux {
     fn set_link_state(&mut self, place: &NetnsId, name: &str, up: bool) -> Result<()> {
         let change = LinkChange { up: Some(up), ..LinkChange::default() };
         let operation = || format!("set link {name} {}", if up { "up" } else { "down" });
-        let outcome = self.on_link(place, name, operation, |socket, index| route::set_link(socket, index, change));
+        let outcome =
+            self.run_link_operation(place, name, operation, |socket, index| route::set_link(socket, index, change));
         if !up {
             return ignore_missing(outcome);
         }
         match outcome {
             Err(Error::Kernel { operation, place: at, source }) if errno(&source) == Some(nix::libc::EADDRINUSE) => {
-                let link = route::link(self.route_socket(place)?, name).ok().flatten();
+                let link = route::get_link_by_name(self.route_socket(place)?, name).ok().flatten();
                 Err(match link.and_then(|link| link.port) {
                     Some(port) => {
                         let owner = self.describe_host_link(|other| other.up && other.port == Some(port));
@@ -342,12 +345,13 @@ impl Linux {
     fn change_route(&mut self, place: &NetnsId, wanted: &crate::model::Route, add: bool) -> Result<()> {
         let verb = if add { "add" } else { "remove" };
         let operation = || format!("{verb} route to {} over {}", wanted.destination, wanted.link);
-        let work =
-            |socket: &RouteSocket, index| route::change_route(socket, add, wanted.destination, wanted.gateway, index);
+        let work = |socket: &RouteSocket, index| {
+            route::add_or_remove_route(socket, add, wanted.destination, wanted.gateway, index)
+        };
         if add {
-            self.on_link(place, &wanted.link, operation, work)
+            self.run_link_operation(place, &wanted.link, operation, work)
         } else {
-            ignore_missing(self.on_link(place, &wanted.link, operation, work))
+            ignore_missing(self.run_link_operation(place, &wanted.link, operation, work))
         }
     }
 
@@ -371,20 +375,20 @@ impl Linux {
     }
 
     /// Disables the IP forwarding that skep enabled, so that it does not outlast the rules that filter it.
-    fn end_forwarding(&self, place: &NetnsId, layer: Layer) {
+    fn restore_ip_forwarding_settings(&self, place: &NetnsId, layer: Layer) {
         if let (NetnsId::Host, Layer::Packets(family)) = (place, layer) {
             ip_forward::restore_settings(&self.paths, family);
         }
     }
 
-    fn with_ipvs(
+    fn run_ipvs_operation(
         &mut self,
         place: &NetnsId,
         operation: impl FnOnce() -> String,
         work: impl FnOnce(&NetlinkSocket, u16) -> io::Result<()>,
     ) -> Result<()> {
         let family = self.ipvs_family()?;
-        let socket = self.socket(place, Protocol::Generic)?;
+        let socket = self.netlink_socket(place, Protocol::Generic)?;
         let missing = || io::Error::from_raw_os_error(nix::libc::EPROTONOSUPPORT);
         let result = family.ok_or_else(missing).and_then(|family| work(socket, family));
         result.map_err(|source| Error::Kernel { operation: operation(), place: place.to_string(), source })
@@ -398,24 +402,24 @@ pub(crate) fn is_optional_sysctl(name: &str) -> bool {
 }
 
 /// Whether the kernel has no such kind of link.
-fn is_unsupported(failure: &io::Error) -> bool {
+fn is_link_kind_unsupported(failure: &io::Error) -> bool {
     errno(failure) == Some(nix::libc::EOPNOTSUPP)
 }
 
 /// Whether the kernel has no rules for such a layer, or of such a kind.
-fn has_no_such_rules(failure: &io::Error) -> bool {
+fn is_nftables_feature_missing(failure: &io::Error) -> bool {
     matches!(errno(failure), Some(nix::libc::ENOENT | nix::libc::EOPNOTSUPP | nix::libc::EAFNOSUPPORT))
 }
 
 /// Treats the removal of a missing object as success.
 fn ignore_missing(removal: Result<()>) -> Result<()> {
     match removal {
-        Err(Error::Kernel { source, .. }) if is_gone(&source) => Ok(()),
+        Err(Error::Kernel { source, .. }) if is_missing_object_error(&source) => Ok(()),
         outcome => outcome,
     }
 }
 
-fn is_gone(failure: &io::Error) -> bool {
+fn is_missing_object_error(failure: &io::Error) -> bool {
     matches!(errno(failure), Some(nix::libc::ENODEV | nix::libc::ENOENT | nix::libc::ESRCH | nix::libc::EADDRNOTAVAIL))
 }
 
@@ -437,61 +441,70 @@ impl Kernel for Linux {
 impl Linux {
     fn execute_op(&mut self, op: &Op) -> Result<()> {
         match op {
-            Op::AddNamespace { name } => netns::create(&self.paths.namespace(name)).map(drop),
+            Op::AddNamespace { name } => netns::create(&self.paths.namespace_file(name)).map(drop),
             Op::RemoveNamespace { name } => {
                 let gone = NetnsId::Named(name.clone());
                 self.sockets.retain(|(place, _), _| *place != gone);
                 self.routing.remove(&gone);
-                netns::remove(&self.paths.namespace(name))
+                netns::remove(&self.paths.namespace_file(name))
             }
             Op::AddLink { place, name, link, inner_mac } => self.add_link(place, name, link, *inner_mac),
             Op::ChangeLink { place, name, link } => self.change_link(place, name, link),
             Op::RaiseLink { place, link, up } => self.set_link_state(place, link, *up),
-            Op::RemoveLink { place, link } => {
-                ignore_missing(self.on_link(place, link, || format!("remove link {link}"), route::remove_link))
-            }
+            Op::RemoveLink { place, link } => ignore_missing(self.run_link_operation(
+                place,
+                link,
+                || format!("remove link {link}"),
+                route::remove_link,
+            )),
             Op::AddAddress { place, link, address } => {
                 let operation = || format!("add address {address} to {link}");
-                match self.on_link(place, link, operation, |socket, index| route::add_address(socket, index, *address))
-                {
+                match self.run_link_operation(place, link, operation, |socket, index| {
+                    route::add_address(socket, index, *address)
+                }) {
                     // A dump of addresses that change meanwhile may leave out one that is there.
                     Err(Error::Kernel { source, .. }) if errno(&source) == Some(nix::libc::EEXIST) => Ok(()),
                     result => result,
                 }
             }
-            Op::RemoveAddress { place, link, address } => ignore_missing(self.on_link(
+            Op::RemoveAddress { place, link, address } => ignore_missing(self.run_link_operation(
                 place,
                 link,
                 || format!("remove address {address} from {link}"),
                 |socket, index| route::remove_address(socket, index, *address),
             )),
             Op::AddRoute { place, route } => self.change_route(place, route, true),
-            Op::RestoreSubnet { place, link, address } => self.on_link(
+            Op::RestoreSubnet { place, link, address } => self.run_link_operation(
                 place,
                 link,
                 || format!("add route to {} over {link}", address.trunc()),
                 |socket, index| route::add_subnet_route(socket, index, *address),
             ),
-            Op::OpenPort { place, link } => {
-                self.on_link(place, link, || format!("unblock bridge port {link}"), route::unblock_bridge_port)
-            }
+            Op::OpenPort { place, link } => self.run_link_operation(
+                place,
+                link,
+                || format!("unblock bridge port {link}"),
+                route::unblock_bridge_port,
+            ),
             Op::Unpin { place, link, is_bridge, mac } => {
                 let forget = if *is_bridge { route::delete_bridge_fdb_entry } else { route::delete_port_fdb_entry };
                 let operation = || format!("remove the forwarding entry for {mac}");
-                ignore_missing(self.on_link(place, link, operation, |socket, index| forget(socket, index, mac.0)))
+                ignore_missing(
+                    self.run_link_operation(place, link, operation, |socket, index| forget(socket, index, mac.0)),
+                )
             }
             Op::RemoveRoute { place, route } => self.change_route(place, route, false),
-            Op::AddWayBack { place, way } => self.on_link(
+            Op::AddWayBack { place, way } => self.run_link_operation(
                 place,
                 &way.link,
                 || format!("add the return route via {}", way.entry),
-                |socket, index| policy_routing::add(socket, index, way.entry),
+                |socket, index| policy_routing::add_return_route(socket, index, way.entry),
             ),
-            Op::RemoveWayBack { place, way } => ignore_missing(self.on_link(
+            Op::RemoveWayBack { place, way } => ignore_missing(self.run_link_operation(
                 place,
                 &way.link,
                 || format!("remove the return route via {}", way.entry),
-                |socket, index| policy_routing::remove(socket, index, way.entry),
+                |socket, index| policy_routing::remove_return_route(socket, index, way.entry),
             )),
             Op::SetNeighbour { place, link, address, mac } => self.change_neighbour(place, link, *address, *mac, true),
             Op::RemoveNeighbour { place, link, address, mac } => {
@@ -505,36 +518,38 @@ impl Linux {
                 self.patch_firewall(place, before, ruleset, *digest)
             }
             Op::RemoveFirewall { place, layer } => {
-                self.end_forwarding(place, *layer);
-                let socket = self.socket(place, Protocol::Netfilter)?;
+                self.restore_ip_forwarding_settings(place, *layer);
+                let socket = self.netlink_socket(place, Protocol::Netfilter)?;
                 table::remove(socket, *layer).map_err(|failure| table_error(place, failure))
             }
             Op::SetSealing { place, sealing, before } => {
-                xfrm::reconcile(self.socket(place, Protocol::Xfrm)?, before, sealing).map_err(|source| Error::Kernel {
-                    operation: "set the keys of encrypted networks".to_owned(),
-                    place: place.to_string(),
-                    source,
-                })
+                xfrm::reconcile_ipsec_state(self.netlink_socket(place, Protocol::Xfrm)?, before, sealing).map_err(
+                    |source| Error::Kernel {
+                        operation: "set the keys of encrypted networks".to_owned(),
+                        place: place.to_string(),
+                        source,
+                    },
+                )
             }
             Op::AddService { .. }
             | Op::SetBalance { .. }
             | Op::RemoveService { .. }
             | Op::SetBackend { .. }
-            | Op::RemoveBackend { .. } => self.execute_ipvs(op),
+            | Op::RemoveBackend { .. } => self.execute_ipvs_op(op),
         }
     }
 
     fn set_firewall(&mut self, place: &NetnsId, ruleset: &Ruleset, before: Option<&Ruleset>) -> Result<()> {
         if !ruleset.chains.iter().filter_map(|chain| chain.base).any(|base| base.hook == Hook::Forward) {
-            self.end_forwarding(place, ruleset.layer);
+            self.restore_ip_forwarding_settings(place, ruleset.layer);
         }
-        let socket = self.socket(place, Protocol::Netfilter)?;
-        if before.is_some_and(|before| change::apply_incremental(socket, before.digest(), before, ruleset)) {
+        let socket = self.netlink_socket(place, Protocol::Netfilter)?;
+        if before.is_some_and(|before| change::apply_ruleset_delta(socket, before.digest(), before, ruleset)) {
             return Ok(());
         }
         let Err(refused) = table::replace(socket, ruleset) else { return Ok(()) };
         // The marker makes later plans omit the feature that this kernel lacks.
-        let is_unknown = has_no_such_rules(&refused.source);
+        let is_unknown = is_nftables_feature_missing(&refused.source);
         let has_others =
             || !ruleset.idle_timeouts().is_empty() && table::replace(socket, &ruleset.without_idle_timeouts()).is_ok();
         let (missing, marker) = match ruleset.layer {
@@ -555,13 +570,13 @@ impl Linux {
         ruleset: &Ruleset,
         digest: Option<u64>,
     ) -> Result<()> {
-        let socket = self.socket(place, Protocol::Netfilter)?;
+        let socket = self.netlink_socket(place, Protocol::Netfilter)?;
         let failed = |source| Error::Firewall { place: place.to_string(), detail: "some rules".to_owned(), source };
         // The digest is unchanged if only elements differ. Querying it would list all chains.
         let digest = digest.or_else(|| Some(before.digest()).filter(|digest| *digest == ruleset.digest()));
-        let digest = digest.map_or_else(|| table::digest(socket, ruleset.layer), |known| Ok(Some(known)));
+        let digest = digest.map_or_else(|| table::read_recorded_digest(socket, ruleset.layer), |known| Ok(Some(known)));
         match digest.map_err(failed)? {
-            Some(digest) if change::apply_incremental(socket, digest, before, ruleset) => Ok(()),
+            Some(digest) if change::apply_ruleset_delta(socket, digest, before, ruleset) => Ok(()),
             _ => Err(failed(std::io::Error::other("the table was changed externally"))),
         }
     }
@@ -574,11 +589,11 @@ impl Linux {
         mac: MacAddress,
         set: bool,
     ) -> Result<()> {
-        let work = |socket: &RouteSocket, index| route::change_neighbour(socket, set, index, address, mac.0);
+        let work = |socket: &RouteSocket, index| route::set_or_remove_neighbour(socket, set, index, address, mac.0);
         if set {
-            self.on_link(place, link, || format!("set neighbour {address}"), work)
+            self.run_link_operation(place, link, || format!("set neighbour {address}"), work)
         } else {
-            ignore_missing(self.on_link(place, link, || format!("remove neighbour {address}"), work))
+            ignore_missing(self.run_link_operation(place, link, || format!("remove neighbour {address}"), work))
         }
     }
 
@@ -590,14 +605,14 @@ impl Linux {
         node: Ipv4Addr,
         set: bool,
     ) -> Result<()> {
-        let work = |socket: &RouteSocket, index| route::change_forwarding(socket, set, index, mac.0, node);
+        let work = |socket: &RouteSocket, index| route::set_or_remove_fdb_entry(socket, set, index, mac.0, node);
         if set {
-            self.on_link(place, link, || format!("forward {mac} to {node}"), work)
+            self.run_link_operation(place, link, || format!("forward {mac} to {node}"), work)
         } else {
-            ignore_missing(self.on_link(place, link, || format!("stop forwarding {mac} to {node}"), work))?;
+            ignore_missing(self.run_link_operation(place, link, || format!("stop forwarding {mac} to {node}"), work))?;
             // The bridge has learned it as well; should the address come back elsewhere, frames
             // would go on into the tunnel.
-            ignore_missing(self.on_link(
+            ignore_missing(self.run_link_operation(
                 place,
                 link,
                 || format!("unlearn {mac}"),
@@ -606,9 +621,9 @@ impl Linux {
         }
     }
 
-    fn execute_ipvs(&mut self, op: &Op) -> Result<()> {
+    fn execute_ipvs_op(&mut self, op: &Op) -> Result<()> {
         match op {
-            Op::AddService { place, mark } => self.with_ipvs(
+            Op::AddService { place, mark } => self.run_ipvs_operation(
                 place,
                 || format!("add virtual service {mark:#x}"),
                 |socket, family| {
@@ -616,22 +631,22 @@ impl Linux {
                     ipvs::extend_tcp_idle_timeout(socket, family)
                 },
             ),
-            Op::SetBalance { place, mark, balance } => self.with_ipvs(
+            Op::SetBalance { place, mark, balance } => self.run_ipvs_operation(
                 place,
                 || format!("set the scheduler of virtual service {mark:#x}"),
-                |socket, family| ipvs::set_balance(socket, family, *mark, *balance),
+                |socket, family| ipvs::set_balancing_method(socket, family, *mark, *balance),
             ),
-            Op::RemoveService { place, mark } => self.with_ipvs(
+            Op::RemoveService { place, mark } => self.run_ipvs_operation(
                 place,
                 || format!("remove virtual service {mark:#x}"),
                 |socket, family| ipvs::remove_service(socket, family, *mark),
             ),
-            Op::SetBackend { place, mark, backend, weight } => self.with_ipvs(
+            Op::SetBackend { place, mark, backend, weight } => self.run_ipvs_operation(
                 place,
                 || format!("set backend {backend} of {mark:#x}"),
-                |socket, family| ipvs::set_backend(socket, family, *mark, *backend, *weight),
+                |socket, family| ipvs::set_backend_weight(socket, family, *mark, *backend, *weight),
             ),
-            Op::RemoveBackend { place, mark, backend } => self.with_ipvs(
+            Op::RemoveBackend { place, mark, backend } => self.run_ipvs_operation(
                 place,
                 || format!("remove backend {backend} of {mark:#x}"),
                 |socket, family| ipvs::remove_backend(socket, family, *mark, *backend),

@@ -24,12 +24,12 @@ const CARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How many neighbours all namespaces of a machine may have together (arp(7)), for each family: a container has one for each that
 /// it talks to.
-const LIMITS: [(&str, u32); 3] = [("gc_thresh3", 65_536), ("gc_thresh2", 49_152), ("gc_thresh1", 8192)];
+const NEIGHBOUR_TABLE_LIMITS: [(&str, u32); 3] = [("gc_thresh3", 65_536), ("gc_thresh2", 49_152), ("gc_thresh1", 8192)];
 
 /// Raises the neighbour table limits: with lower ones, new connections fail once there are many containers. Only the
 /// initial namespace has these sysctls.
 pub(crate) fn raise_table_limits() {
-    for (path, least) in low_table_limits(|path| sysctl::read(path).ok()) {
+    for (path, least) in find_low_table_limits(|path| sysctl::read(path).ok()) {
         if let Err(error) = sysctl::write(&path, &least.to_string()) {
             tracing::warn!(%error, path, "cannot enlarge the neighbour table");
         }
@@ -39,12 +39,19 @@ pub(crate) fn raise_table_limits() {
 /// Announces the addresses of bridge endpoints that the container did not have `before`: their announcement at link-up
 /// was lost, as the ports did not forward yet. Overlay endpoints do not announce, so the learned bridge entry for the
 /// address is removed instead.
-pub(crate) fn announce(state: &State, record: &SandboxRecord, before: Option<&SandboxRecord>, linux: &mut Linux) {
+pub(crate) fn announce_new_addresses(
+    state: &State,
+    record: &SandboxRecord,
+    before: Option<&SandboxRecord>,
+    linux: &mut Linux,
+) {
     let is_new = |leg: &Endpoint| before.is_none_or(|before| !before.sandbox.endpoints.contains(leg));
     for leg in record.sandbox.endpoints.iter().filter(|leg| is_new(leg)) {
         let told = match leg.overlay {
-            true => unlearn(state, leg, linux),
-            false if leg.is_bridged() && plan::is_announced(state, leg) => announce_endpoint(record, leg, linux),
+            true => delete_learned_fdb_entry(state, leg, linux),
+            false if leg.is_bridged() && plan::should_announce_addresses(state, leg) => {
+                announce_endpoint(record, leg, linux)
+            }
             false => Ok(()),
         };
         if let Err(failure) = told {
@@ -55,9 +62,9 @@ pub(crate) fn announce(state: &State, record: &SandboxRecord, before: Option<&Sa
 
 /// A late frame of the address' last holder may have taught the bridge that it is behind the tunnel: a server that only listens would
 /// get nothing for five minutes.
-fn unlearn(state: &State, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
+fn delete_learned_fdb_entry(state: &State, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
     let (place, operation) = (state.overlay_namespace(&leg.network), || format!("unlearn {}", leg.mac));
-    linux.on_link(&place, names::OVERLAY_VXLAN, operation, |socket, tunnel| {
+    linux.run_link_operation(&place, names::OVERLAY_VXLAN, operation, |socket, tunnel| {
         route::delete_port_fdb_entry(socket, tunnel, leg.mac.0)
     })
 }
@@ -66,16 +73,21 @@ fn unlearn(state: &State, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
 /// in the kernel's ip-sysctl).
 fn announce_endpoint(record: &SandboxRecord, leg: &Endpoint, linux: &mut Linux) -> Result<()> {
     let (id, operation) = (&record.intent.id, || format!("announce {}", leg.interface));
-    linux.on_link(&NetnsId::Host, &names::veth(id.as_str(), leg.network.as_str()), operation, |socket, port| {
-        let end = Instant::now() + CARRIER_TIMEOUT;
-        while route::link_by_index(socket, port)?.is_some_and(|port| !port.running) && Instant::now() < end {
-            thread::sleep(Duration::from_micros(100));
-        }
-        Ok(())
-    })?;
-    let inside = NetnsId::Named(names::sandbox_namespace(id));
+    linux.run_link_operation(
+        &NetnsId::Host,
+        &names::outer_veth_name(id.as_str(), leg.network.as_str()),
+        operation,
+        |socket, port| {
+            let end = Instant::now() + CARRIER_TIMEOUT;
+            while route::link_by_index(socket, port)?.is_some_and(|port| !port.running) && Instant::now() < end {
+                thread::sleep(Duration::from_micros(100));
+            }
+            Ok(())
+        },
+    )?;
+    let inside = NetnsId::Named(names::sandbox_netns_name(id));
     let same = LinkChange { mac: Some(leg.mac.0), ..LinkChange::default() };
-    linux.on_link(&inside, &leg.interface, operation, |socket, link| route::set_link(socket, link, same))
+    linux.run_link_operation(&inside, &leg.interface, operation, |socket, link| route::set_link(socket, link, same))
 }
 
 /// For each container, the operations that flush its neighbour entries for addresses that became service VIPs since
@@ -83,13 +95,13 @@ fn announce_endpoint(record: &SandboxRecord, leg: &Endpoint, linux: &mut Linux) 
 /// old entry would lose packets for most of a minute. In the opposite case the balancer forwards what it gets.
 pub(crate) fn stale_vip_neighbours(state: &State, before: &NodeRecord, after: &NodeRecord) -> Vec<Vec<Op>> {
     let mut taken = Vec::new();
-    for (old, new) in after.intent.services.since(&before.intent.services) {
+    for (old, new) in after.intent.services.diff_against(&before.intent.services) {
         if let Some(new) = new
             && let Some(vip) = new.vip
             && old.is_none_or(|old| old.vip != new.vip)
-            && let Some(network) = after.overlay(&new.network).filter(|network| !network.ingress)
+            && let Some(network) = after.overlay_network(&new.network).filter(|network| !network.ingress)
         {
-            let beside = state.ipv6_subnet(network).map(|subnet| IpAddr::from(ipv6::embed_ipv4(subnet, vip)));
+            let beside = state.usable_ipv6_subnet(network).map(|subnet| IpAddr::from(ipv6::embed_ipv4(subnet, vip)));
             for address in std::iter::once(IpAddr::from(vip)).chain(beside) {
                 taken.push((&network.id, address, names::mac_of(vip)));
             }
@@ -99,17 +111,17 @@ pub(crate) fn stale_vip_neighbours(state: &State, before: &NodeRecord, after: &N
         let mut ops = Vec::new();
         for &(network, address, mac) in &taken {
             if let Some(leg) = record.sandbox.endpoints.iter().find(|leg| leg.network == *network) {
-                let place = NetnsId::Named(names::sandbox_namespace(&record.intent.id));
+                let place = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
                 ops.push(Op::RemoveNeighbour { place, link: leg.interface.clone(), address, mac });
             }
         }
         ops
     };
-    state.records().map(of_container).filter(|ops| !ops.is_empty()).collect()
+    state.sandbox_records().map(of_container).filter(|ops| !ops.is_empty()).collect()
 }
 
 /// Removes what is [`stale_vip_neighbours`], with the socket of one container at a time.
-pub(crate) fn flush_stale(paths: &NetPaths, outdated: &[Vec<Op>]) {
+pub(crate) fn flush_stale_neighbours(paths: &NetPaths, outdated: &[Vec<Op>]) {
     for ops in outdated {
         if let Err(failure) = apply::execute_best_effort(&mut Linux::new(paths), ops) {
             tracing::debug!(%failure, "cannot flush a container's neighbour entry for a service address; it will \
@@ -119,8 +131,10 @@ pub(crate) fn flush_stale(paths: &NetPaths, outdated: &[Vec<Op>]) {
 }
 
 /// The neighbour table sysctls that are too low, with their minimum values.
-pub(crate) fn low_table_limits(read: impl Fn(&str) -> Option<String>) -> Vec<(String, u32)> {
-    let all = ["ipv4", "ipv6"].into_iter().flat_map(|family| LIMITS.map(|(name, least)| (family, name, least)));
+pub(crate) fn find_low_table_limits(read: impl Fn(&str) -> Option<String>) -> Vec<(String, u32)> {
+    let all = ["ipv4", "ipv6"]
+        .into_iter()
+        .flat_map(|family| NEIGHBOUR_TABLE_LIMITS.map(|(name, least)| (family, name, least)));
     let paths = all.map(|(family, name, least)| (format!("net/{family}/neigh/default/{name}"), least));
     let is_less = |(path, least): &(String, u32)| {
         read(path).and_then(|text| text.trim().parse::<u32>().ok()).is_some_and(|known| known < *least)
@@ -136,7 +150,7 @@ mod tests {
     fn both_families_have_room() {
         let usual = |path: &str| Some(if path.ends_with('3') { "1024\n" } else { "90000\n" }.to_owned());
         let small = ["net/ipv4/neigh/default/gc_thresh3", "net/ipv6/neigh/default/gc_thresh3"];
-        assert_eq!(low_table_limits(usual), small.map(|path| (path.to_owned(), 65_536)));
-        assert!(low_table_limits(|_| None).is_empty());
+        assert_eq!(find_low_table_limits(usual), small.map(|path| (path.to_owned(), 65_536)));
+        assert!(find_low_table_limits(|_| None).is_empty());
     }
 }

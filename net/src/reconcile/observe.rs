@@ -4,8 +4,8 @@
 //! Runs before every change. Reads only what the scope covers, and only the sysctls that the plan sets. Invariant:
 //! observing changes nothing.
 
-use crate::kernel::host_links::host_link;
-use crate::kernel::host_links::ipv4;
+use crate::kernel::host_links::as_ipv4_net;
+use crate::kernel::host_links::find_host_link;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -36,7 +36,7 @@ pub(crate) fn default_route_link() -> Option<String> {
 
 /// Its MTU, in octets.
 pub(crate) fn default_route_mtu() -> Option<u32> {
-    sys::mtu_of(&default_route_link()?).ok()
+    sys::link_mtu(&default_route_link()?).ok()
 }
 
 /// The link of the first default route in the table that the kernel shows: destination, metric and mask are the second, seventh
@@ -53,17 +53,23 @@ fn parse_default_route_link(routes: &str) -> Option<&str> {
 }
 
 /// Whether a link of this thread's namespace is known to be a device: no tunnel, bridge or other that a program has made.
+pub fn is_physical_link(link: &str) -> bool {
+    find_host_link(link).ok().flatten().is_some_and(|link| link.kind.is_empty() && link.name != "lo")
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `is_physical_link`")]
 pub fn is_device(link: &str) -> bool {
-    host_link(link).ok().flatten().is_some_and(|link| link.kind.is_empty() && link.name != "lo")
+    is_physical_link(link)
 }
 
 /// Observes the state within the scope. For namespaces that only the node uses, `known` is trusted, since they may have
 /// thousands of entries. Their links are still read, because containers come and go.
-pub(crate) fn observe(linux: &mut Linux, scope: &Scope, desired: &Plan, mut known: Plan) -> Result<Plan> {
+pub(crate) fn observe_kernel_state(linux: &mut Linux, scope: &Scope, desired: &Plan, mut known: Plan) -> Result<Plan> {
     let mut observed = Plan::default();
     let mut indices = BTreeMap::new();
     for (place, reach) in scope {
-        if !linux.exists(place) {
+        if !linux.namespace_exists(place) {
             continue;
         }
         let wanted = desired.places.get(place);
@@ -125,9 +131,9 @@ pub(crate) fn keep_known_veth_peers(known: Option<&NetnsState>, space: &mut Netn
 }
 
 /// Index and peer's index of every observed link.
-type Indices = BTreeMap<(NetnsId, String), (u32, Option<u32>)>;
+type LinkIndices = BTreeMap<(NetnsId, String), (u32, Option<u32>)>;
 
-fn failed<'a>(what: &'static str, place: &'a NetnsId) -> impl FnOnce(std::io::Error) -> Error + 'a {
+fn observe_error<'a>(what: &'static str, place: &'a NetnsId) -> impl FnOnce(std::io::Error) -> Error + 'a {
     move |source| Error::Observe { what, place: place.to_string(), source }
 }
 
@@ -137,20 +143,20 @@ fn observe_links(
     reach: &NetnsScope,
     wanted: Option<&NetnsState>,
     space: &mut NetnsState,
-    indices: &mut Indices,
+    indices: &mut LinkIndices,
 ) -> Result<()> {
     let socket = linux.route_socket(place)?;
     let found = match reach {
-        NetnsScope::Whole => route::links(socket).map_err(failed("links", place))?,
+        NetnsScope::Whole => route::list_links(socket).map_err(observe_error("links", place))?,
         NetnsScope::Links { names, .. } | NetnsScope::Sandbox { names, .. } => {
             let mut found = Vec::new();
             for name in names {
-                found.extend(route::link(socket, name).map_err(failed("links", place))?);
+                found.extend(route::get_link_by_name(socket, name).map_err(observe_error("links", place))?);
             }
             found
         }
     };
-    let parents = parent_link_names(linux, &found).map_err(failed("links", place))?;
+    let parents = parent_link_names(linux, &found).map_err(observe_error("links", place))?;
     let socket = linux.route_socket(place)?;
     let mut by_index: BTreeMap<u32, String> = found.iter().map(|link| (link.index, link.name.clone())).collect();
     for link in &found {
@@ -164,8 +170,10 @@ fn observe_links(
         space.links.insert(link.name.clone(), observed_link(link, kind, &by_index));
     }
     let mut addresses = Vec::new();
-    for family in families(wanted.into_iter().flat_map(|wanted| &wanted.addresses).map(|(_, address)| address.addr())) {
-        addresses.extend(route::addresses(socket, family).map_err(failed("addresses", place))?);
+    for family in address_families_to_observe(
+        wanted.into_iter().flat_map(|wanted| &wanted.addresses).map(|(_, address)| address.addr()),
+    ) {
+        addresses.extend(route::list_link_addresses(socket, family).map_err(observe_error("addresses", place))?);
     }
     for (index, address) in addresses {
         let Some(link) = by_index.get(&index).filter(|link| *link != "lo") else { continue };
@@ -190,7 +198,7 @@ fn observe_links(
 
 /// The address families to observe for these desired addresses. If none is IPv6, IPv6 is disabled on the links and is
 /// skipped.
-fn families(mut wanted: impl Iterator<Item = IpAddr>) -> impl Iterator<Item = Family> {
+fn address_families_to_observe(mut wanted: impl Iterator<Item = IpAddr>) -> impl Iterator<Item = Family> {
     let ipv6 = wanted.any(|address| address.is_ipv6()).then_some(Family::Ipv6);
     std::iter::once(Family::Ipv4).chain(ipv6)
 }
@@ -269,8 +277,9 @@ fn observe_namespace_state(
     if should_observe_ipvs(place, reach)
         && let Some(family) = linux.ipvs_family()?
     {
-        let socket = linux.socket(place, Protocol::Generic)?;
-        (space.services, space.balances) = ipvs::services(socket, family).map_err(failed("virtual services", place))?;
+        let socket = linux.netlink_socket(place, Protocol::Generic)?;
+        (space.services, space.balances) =
+            ipvs::list_virtual_services(socket, family).map_err(observe_error("virtual services", place))?;
     }
     if let Some(wanted) = wanted.filter(|wanted| !wanted.sysctls.is_empty()) {
         space.sysctls = observe_sysctls(linux, place, &wanted.sysctls)?;
@@ -295,14 +304,14 @@ fn observe_routes(
     let socket = linux.route_socket(place)?;
     let planned = || wanted.into_iter().flat_map(|wanted| &wanted.routes);
     let mut found = Vec::new();
-    for family in families(planned().map(|route| route.destination.addr())) {
-        found.extend(route::routes(socket, family).map_err(failed("routes", place))?);
+    for family in address_families_to_observe(planned().map(|route| route.destination.addr())) {
+        found.extend(route::list_main_table_routes(socket, family).map_err(observe_error("routes", place))?);
     }
     found.retain(|found| !found.by_kernel && found.link != 0);
     // There may be a port for each container, and routes lead over none of those.
     let mut links = Vec::new();
     for index in found.iter().map(|found| found.link).collect::<BTreeSet<u32>>() {
-        links.extend(route::link_by_index(socket, index).map_err(failed("links", place))?);
+        links.extend(route::link_by_index(socket, index).map_err(observe_error("links", place))?);
     }
     for found in found {
         let Some(link) = links.iter().find(|link| link.index == found.link) else { continue };
@@ -327,9 +336,11 @@ pub(crate) fn addresses_without_route(
 ) -> Result<Vec<(String, Ipv4Net)>> {
     let is_up = |link: &String| space.links.get(link).is_some_and(|link| link.up);
     let addresses = space.addresses.iter().filter(|(link, address)| is_up(link) && address.prefix_len() < 32);
-    let mut addresses: Vec<_> = addresses.filter_map(|(link, address)| Some((link.clone(), ipv4(*address)?))).collect();
+    let mut addresses: Vec<_> =
+        addresses.filter_map(|(link, address)| Some((link.clone(), as_ipv4_net(*address)?))).collect();
     if !addresses.is_empty() {
-        let routes = route::routes(linux.route_socket(place)?, Family::Ipv4).map_err(failed("routes", place))?;
+        let routes = route::list_main_table_routes(linux.route_socket(place)?, Family::Ipv4)
+            .map_err(observe_error("routes", place))?;
         let reached: BTreeSet<IpNet> = routes.into_iter().map(|route| route.destination).collect();
         addresses.retain(|(_, address)| !reached.contains(&address.trunc().into()));
     }
@@ -346,10 +357,12 @@ fn observe_return_routes(
     let socket = linux.route_socket(place)?;
     let links: BTreeSet<&String> = wanted.ways_back.iter().map(|way| &way.link).collect();
     for name in links {
-        let Some(link) = route::link(socket, name).map_err(failed("links", place))? else { continue };
-        for family in families(wanted.ways_back.iter().map(|way| way.entry)) {
-            let entries = netlink::policy_routing::list(socket, family, link.index);
-            let entries = entries.map_err(failed("policy routing rules", place))?.into_iter();
+        let Some(link) = route::get_link_by_name(socket, name).map_err(observe_error("links", place))? else {
+            continue;
+        };
+        for family in address_families_to_observe(wanted.ways_back.iter().map(|way| way.entry)) {
+            let entries = netlink::policy_routing::list_return_routes(socket, family, link.index);
+            let entries = entries.map_err(observe_error("policy routing rules", place))?.into_iter();
             space.ways_back.extend(entries.map(|entry| ReturnRoute { link: name.clone(), entry }));
         }
     }
@@ -364,14 +377,21 @@ fn observe_vxlan_entries(
 ) -> Result<()> {
     let name = names::OVERLAY_VXLAN;
     let socket = linux.route_socket(place)?;
-    let Some(link) = route::link(socket, name).map_err(failed("links", place))? else { return Ok(()) };
-    for family in families(wanted.into_iter().flat_map(|wanted| wanted.neighbours.keys()).map(|(_, address)| *address))
-    {
-        for (address, mac) in route::neighbours(socket, family, link.index).map_err(failed("neighbours", place))? {
+    let Some(link) = route::get_link_by_name(socket, name).map_err(observe_error("links", place))? else {
+        return Ok(());
+    };
+    for family in address_families_to_observe(
+        wanted.into_iter().flat_map(|wanted| wanted.neighbours.keys()).map(|(_, address)| *address),
+    ) {
+        for (address, mac) in
+            route::list_permanent_neighbours(socket, family, link.index).map_err(observe_error("neighbours", place))?
+        {
             space.neighbours.insert((name.to_owned(), address), MacAddress(mac));
         }
     }
-    for (mac, node) in route::vxlan_fdb_entries(socket, link.index).map_err(failed("forwarding entries", place))? {
+    for (mac, node) in
+        route::vxlan_fdb_entries(socket, link.index).map_err(observe_error("forwarding entries", place))?
+    {
         space.forwarding.insert((name.to_owned(), MacAddress(mac)), node);
     }
     Ok(())
@@ -385,14 +405,14 @@ fn observe_firewall(
 ) -> Result<Option<Firewall>> {
     let wanted = wanted.and_then(|wanted| wanted.table(layer));
     let needed = wanted.is_some();
-    let socket = match linux.socket(place, Protocol::Netfilter) {
+    let socket = match linux.netlink_socket(place, Protocol::Netfilter) {
         Ok(socket) => socket,
         // A kernel without netfilter has no rules of ours; only wanting some makes that an error.
         Err(failure) if needed => return Err(failure),
         Err(_) => return Ok(None),
     };
     let ruleset = wanted.and_then(|firewall| firewall.ruleset.as_deref());
-    match table::fingerprint(socket, layer, ruleset) {
+    match table::read_table_fingerprint(socket, layer, ruleset) {
         Ok(found) => Ok(found.map(|fingerprint| Firewall { fingerprint, ruleset: None })),
         Err(source) if needed => {
             Err(Error::Firewall { place: place.to_string(), detail: "reading the rules".to_owned(), source })
@@ -403,8 +423,10 @@ fn observe_firewall(
 
 /// A kernel without IPsec has nothing of ours.
 fn observe_ipsec(linux: &mut Linux, place: &NetnsId) -> Result<Option<IpsecState>> {
-    match linux.socket(place, Protocol::Xfrm) {
-        Ok(socket) => xfrm::list(socket).map(Some).map_err(failed("keys of encrypted networks", place)),
+    match linux.netlink_socket(place, Protocol::Xfrm) {
+        Ok(socket) => {
+            xfrm::read_ipsec_state(socket).map(Some).map_err(observe_error("keys of encrypted networks", place))
+        }
         Err(Error::Socket { .. }) => Ok(None),
         Err(failure) => Err(failure),
     }
@@ -435,7 +457,7 @@ fn observe_sysctls(
 }
 
 /// Records the peer of each veth that is paired as planned: both ends name each other's index.
-fn match_veth_peers(observed: &mut Plan, desired: &Plan, indices: &Indices) {
+fn match_veth_peers(observed: &mut Plan, desired: &Plan, indices: &LinkIndices) {
     let mut paired = BTreeSet::new();
     for (place, space) in &desired.places {
         for (name, link) in &space.links {

@@ -31,8 +31,8 @@ impl Net {
     pub fn restore_rules(&self) {
         // Rootless containers are in the user's own network namespace.
         if self.uplink.is_none()
-            && self.record_names().is_ok_and(|names| !names.is_empty())
-            && self.may_be_damaged()
+            && self.sandbox_record_file_names().is_ok_and(|names| !names.is_empty())
+            && self.host_network_may_be_damaged()
             && let Err(failure) = outside_async_runtime(|| self.restore_rules_in_current_netns())
         {
             tracing::warn!(error = chain_of(&failure), "the networks of containers may be damaged");
@@ -45,22 +45,30 @@ impl Net {
     /// # Errors
     /// The state or the kernel cannot be read.
     pub fn repair_if_damaged(&self) -> Result<()> {
-        if self.uplink.is_some() || self.record_names()?.is_empty() {
+        if self.uplink.is_some() || self.sandbox_record_file_names()?.is_empty() {
             return Ok(());
         }
         let is_damaged = |state: &State| -> Result<bool> {
-            let (_, ops) = self.scan_and_diff(state, self.change_tracker().listen(), &mut Linux::new(&self.paths))?;
+            let (_, ops) = self.diff_kernel_against_plan(
+                state,
+                self.change_tracker().subscribe_to_netlink(),
+                &mut Linux::new(&self.paths),
+            )?;
             Ok(is_host_damaged(&ops))
         };
         outside_async_runtime(|| {
             // Check without the lock first, so that no container waits. A concurrent change then looks like damage.
-            if !is_damaged(&self.state()?).unwrap_or(true) {
+            if !is_damaged(&self.load_state()?).unwrap_or(true) {
                 return Ok(());
             }
             let Some(_lock) = self.paths.try_acquire_lock()? else { return Ok(()) };
-            let state = self.state()?;
+            let state = self.load_state()?;
             if state.node.is_none() && is_damaged(&state)? {
-                self.repair_best_effort(&state, self.change_tracker().listen(), &mut Linux::new(&self.paths));
+                self.repair_best_effort(
+                    &state,
+                    self.change_tracker().subscribe_to_netlink(),
+                    &mut Linux::new(&self.paths),
+                );
             }
             Ok(())
         })
@@ -73,30 +81,32 @@ impl Net {
     }
 
     /// Whether the rules are missing (some containers need none), or the host differs from the saved fingerprint.
-    fn may_be_damaged(&self) -> bool {
+    fn host_network_may_be_damaged(&self) -> bool {
         let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return false };
-        let has_changed = |noted: HostFingerprint| noted.generation != table::generation(&socket) || !noted.is_intact();
+        let has_changed = |noted: HostFingerprint| {
+            noted.generation != table::read_ruleset_generation(&socket) || !noted.links_and_addresses_exist()
+        };
         // A table that is flushed stays. This chain is short, and never empty where a bridge is in use.
-        table::has_rules(&socket, Layer::default(), plan::GUARD).is_ok_and(|has_rules| !has_rules)
-            || !self.paths.node().exists()
-                && load::<HostFingerprint>(&self.paths.fingerprint()).ok().flatten().is_some_and(has_changed)
+        table::chain_has_rules(&socket, Layer::default(), plan::GUARD).is_ok_and(|has_rules| !has_rules)
+            || !self.paths.node_intent_file().exists()
+                && load::<HostFingerprint>(&self.paths.fingerprint_file()).ok().flatten().is_some_and(has_changed)
     }
 
     fn restore_rules_in_current_netns(&self) -> Result<()> {
         // The lock's holder may be about to create or remove them.
         let Some(lock) = self.paths.try_acquire_lock()? else { return Ok(()) };
-        let state = self.state()?;
+        let state = self.load_state()?;
         let bridges = plan::bridges_in_use(&state);
         if bridges.is_empty() || !is_in_bridge_namespace(&state, &bridges) {
             return Ok(());
         }
         let mut linux = Linux::new(&self.paths);
         let mut seen = HostFingerprint::capture(&state, &mut linux);
-        if seen.is_intact() && self.has_planned_rules(&state, &mut linux)? {
+        if seen.links_and_addresses_exist() && self.host_rules_match_plan(&state, &mut linux)? {
             self.allow_bridge_forwarding(&state, &mut linux);
         } else {
             self.repair_best_effort(&state, &mut ChangeTracker::default(), &mut linux);
-            seen = HostFingerprint::capture(&state, &mut linux).without_missing();
+            seen = HostFingerprint::capture(&state, &mut linux).retain_existing_entries();
         }
         if state.node.is_none() {
             seen.save(&self.paths);
@@ -108,10 +118,10 @@ impl Net {
 
     /// Whether the host's rules match the plan. Usually other programs changed only their own rules, and no container
     /// needs checking.
-    fn has_planned_rules(&self, state: &State, linux: &mut Linux) -> Result<bool> {
+    fn host_rules_match_plan(&self, state: &State, linux: &mut Linux) -> Result<bool> {
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
-        self.plan_host(state, &mut desired, &mut scope);
-        let observed = observe::observe(linux, &scope, &desired, Plan::default())?;
+        self.plan_shared_firewall_rules(state, &mut desired, &mut scope);
+        let observed = observe::observe_kernel_state(linux, &scope, &desired, Plan::default())?;
         Ok(diff::diff(&observed, &desired).is_empty())
     }
 
@@ -131,14 +141,16 @@ impl Net {
         before: &Plan,
         linux: &mut Linux,
     ) {
-        if !fingerprint::are_up(&fingerprint::bridge_port_names(state)) || had_lost_bridge(state, newcomer, before) {
+        if !fingerprint::are_links_up(&fingerprint::bridge_port_names(state))
+            || was_bridge_recreated(state, newcomer, before)
+        {
             self.repair_best_effort(state, &mut ChangeTracker::default(), linux);
         }
     }
 
     fn repair_best_effort(&self, state: &State, vigil: &mut ChangeTracker, linux: &mut Linux) {
         let mut report = NodeReport::default();
-        let repaired = self.repair(state, false, vigil, linux, &mut report);
+        let repaired = self.repair_kernel_state(state, false, vigil, linux, &mut report);
         let failures = report.failures.into_iter().map(|failure| failure.error).chain(repaired.err());
         failures.for_each(|failure| tracing::warn!(%failure, "a container's network is damaged"));
     }
@@ -166,12 +178,12 @@ fn is_in_bridge_namespace(state: &State, bridges: &[String]) -> bool {
 
 /// Whether a bridge was created for `newcomer` although its network has other containers: their links then exist but
 /// are attached to no bridge.
-fn had_lost_bridge(state: &State, newcomer: &SandboxRecord, before: &Plan) -> bool {
+fn was_bridge_recreated(state: &State, newcomer: &SandboxRecord, before: &Plan) -> bool {
     let Some(host) = before.places.get(&NetnsId::Host) else { return false };
     let legs = newcomer.sandbox.endpoints.iter().filter(|leg| leg.is_bridged());
     let networks = legs.filter_map(|leg| state.networks.get(&leg.network));
     networks.filter(|network| !host.links.contains_key(&plan::bridge_name(network))).any(|network| {
-        let others = state.records().filter(|record| record.intent.id != newcomer.intent.id);
+        let others = state.sandbox_records().filter(|record| record.intent.id != newcomer.intent.id);
         others.flat_map(|record| &record.sandbox.endpoints).any(|leg| leg.network == network.id)
     })
 }

@@ -83,7 +83,7 @@ impl<K: Ord + Serialize, V: Serialize> SerializedEntries<K, V> {
         Self(BTreeMap::new(), PhantomData)
     }
 
-    fn add(&mut self, amendments: Vec<DeltaEntry<K, V>>) -> io::Result<()> {
+    fn serialize_and_insert(&mut self, amendments: Vec<DeltaEntry<K, V>>) -> io::Result<()> {
         for amendment in amendments {
             let text = to_raw_value(&amendment)?;
             self.0.insert(amendment.0, text);
@@ -101,7 +101,7 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> DeltaWr
     ///
     /// # Errors
     /// The file cannot be written. Its previous content is then unchanged.
-    pub(crate) fn store<T: Serialize>(path: &Path, whole: &T) -> Result<Self> {
+    pub(crate) fn write_full_file<T: Serialize>(path: &Path, whole: &T) -> Result<Self> {
         let amendments = delta_path(path);
         if amendments.exists() {
             // Rewrite even if the content is the same: readers of the delta must notice that it no longer applies.
@@ -132,18 +132,21 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> DeltaWr
         if entries.is_empty() && others.is_empty() {
             return Ok(());
         }
-        self.entries.add(entries).and(self.others.add(others)).map_err(FileError::context("write", path))?;
+        self.entries
+            .serialize_and_insert(entries)
+            .and(self.others.serialize_and_insert(others))
+            .map_err(FileError::context("write", path))?;
         let pays = length >= DELTA_ENTRIES_MIN
             && self.entries.0.len() + self.others.0.len() <= length / DELTA_FRACTION_DIVISOR;
-        let Some(amends) = self.stamp.filter(|_| pays && self.matches_file(path)) else {
-            return Self::store(path, whole).map(|stored| *self = stored);
+        let Some(amends) = self.stamp.filter(|_| pays && self.is_file_unchanged(path)) else {
+            return Self::write_full_file(path, whole).map(|stored| *self = stored);
         };
         let written = DeltaFile { amends, entries: self.entries.raw_values(), others: self.others.raw_values() };
         files::store_volatile(&delta_path(path), &written)
     }
 
     /// Whether the file at `path` is still the one that was written.
-    pub(crate) fn matches_file(&self, path: &Path) -> bool {
+    pub(crate) fn is_file_unchanged(&self, path: &Path) -> bool {
         self.stamp.is_some() && self.stamp == FileStamp::from_path(path)
     }
 
@@ -188,7 +191,7 @@ where
 ///
 /// # Errors
 /// One of them cannot be removed.
-pub(crate) fn remove(path: &Path) -> Result<()> {
+pub(crate) fn remove_file_and_delta(path: &Path) -> Result<()> {
     remove_replaced(&delta_path(path))?;
     Ok(remove_replaced(path)?)
 }
@@ -206,7 +209,7 @@ mod tests {
     fn little_is_amended_and_much_is_written_anew() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("large.json");
-        let mut file = DeltaWriter::store(&path, &"first").unwrap();
+        let mut file = DeltaWriter::write_full_file(&path, &"first").unwrap();
         file.write_changes(&path, &"second", DELTA_ENTRIES_MIN, vec![(1, Some(true)), (2, Some(true))]).unwrap();
         file.write_changes(&path, &"third", DELTA_ENTRIES_MIN, vec![(1, None)]).unwrap();
         assert_eq!((load(&path).unwrap(), read(&path)), (Some("first".to_owned()), vec![(1, None), (2, Some(true))]));
@@ -226,13 +229,13 @@ mod tests {
     fn amendments_that_a_kill_has_left_amend_no_other_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("large.json");
-        let mut file = DeltaWriter::store(&path, &"same").unwrap();
+        let mut file = DeltaWriter::write_full_file(&path, &"same").unwrap();
         file.write_changes(&path, &"other", DELTA_ENTRIES_MIN, vec![(1, Some(true))]).unwrap();
         let left = std::fs::read(delta_path(&path)).unwrap();
-        DeltaWriter::<usize, bool>::store(&path, &"same").unwrap();
+        DeltaWriter::<usize, bool>::write_full_file(&path, &"same").unwrap();
         std::fs::write(delta_path(&path), left).unwrap();
-        assert_eq!((read(&path), file.matches_file(&path)), (vec![], false));
-        remove(&path).unwrap();
+        assert_eq!((read(&path), file.is_file_unchanged(&path)), (vec![], false));
+        remove_file_and_delta(&path).unwrap();
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
     }
 }

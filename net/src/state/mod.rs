@@ -89,13 +89,13 @@ pub(crate) struct NodeRecord {
 
 impl NodeRecord {
     /// The mark of a service on a network.
-    pub(crate) fn mark(&self, service: &ServiceIntent) -> Option<u32> {
+    pub(crate) fn service_firewall_mark(&self, service: &ServiceIntent) -> Option<u32> {
         self.marks.get(&mark_key(service)).copied()
     }
 
     /// The same with what it is kept under.
-    pub(crate) fn mark_entry(&self, service: &ServiceIntent) -> Option<(String, u32)> {
-        Some((mark_key(service), self.mark(service)?))
+    pub(crate) fn service_mark_entry(&self, service: &ServiceIntent) -> Option<(String, u32)> {
+        Some((mark_key(service), self.service_firewall_mark(service)?))
     }
 
     /// Whether both are equal apart from their endpoints and services.
@@ -106,7 +106,7 @@ impl NodeRecord {
     /// A copy without endpoints and services.
     pub(crate) fn without_members(&self) -> Self {
         Self {
-            intent: self.intent.without_members(),
+            intent: self.intent.without_endpoints_and_services(),
             marks: Marks::new(),
             mesh_entries: self.mesh_entries.clone(),
             ..*self
@@ -115,37 +115,37 @@ impl NodeRecord {
 
     /// A container's endpoint on the ingress network.
     pub(crate) fn ingress_endpoint<'a>(&self, record: &'a SandboxRecord) -> Option<&'a Endpoint> {
-        let ingress = self.ingress()?;
+        let ingress = self.ingress_network()?;
         record.sandbox.endpoints.iter().find(|leg| leg.overlay && leg.network == ingress.id)
     }
 
     /// Whether new clients are forwarded to an overlay endpoint.
-    pub(crate) fn serves(&self, leg: &Endpoint) -> bool {
+    pub(crate) fn is_endpoint_serving(&self, leg: &Endpoint) -> bool {
         self.intent.endpoint(&leg.network, leg.address.addr()).is_some_and(|endpoint| endpoint.serving)
     }
 
-    pub(crate) fn overlay(&self, id: &NetworkId) -> Option<&OverlayIntent> {
+    pub(crate) fn overlay_network(&self, id: &NetworkId) -> Option<&OverlayIntent> {
         self.intent.networks.iter().find(|network| network.id == *id)
     }
 
-    pub(crate) fn ingress(&self) -> Option<&OverlayIntent> {
+    pub(crate) fn ingress_network(&self) -> Option<&OverlayIntent> {
         self.intent.networks.iter().find(|network| network.ingress)
     }
 
     /// The link MTU of an overlay, in octets.
-    pub(crate) fn mtu(&self, network: &OverlayIntent) -> u32 {
+    pub(crate) fn overlay_mtu(&self, network: &OverlayIntent) -> u32 {
         let underlay = self.intent.underlay_mtu.map_or(self.underlay_mtu, |least| least.min(self.underlay_mtu));
-        network.mtu.unwrap_or_else(|| underlay.saturating_sub(overhead(network)))
+        network.mtu.unwrap_or_else(|| underlay.saturating_sub(encapsulation_overhead(network)))
     }
 
     /// How long the packets are that carry an overlay's longest between nodes, in octets.
-    pub(crate) fn outer_length(&self, network: &OverlayIntent) -> u32 {
-        self.mtu(network).saturating_add(overhead(network))
+    pub(crate) fn encapsulated_packet_size(&self, network: &OverlayIntent) -> u32 {
+        self.overlay_mtu(network).saturating_add(encapsulation_overhead(network))
     }
 }
 
 /// What comes to each packet of an overlay between nodes, in octets.
-fn overhead(network: &OverlayIntent) -> u32 {
+fn encapsulation_overhead(network: &OverlayIntent) -> u32 {
     VXLAN_OVERHEAD + if network.encrypted { ESP_OVERHEAD } else { 0 }
 }
 
@@ -160,10 +160,10 @@ pub(crate) fn mark_key(service: &ServiceIntent) -> String {
 }
 
 /// Marks for an intent's services: those that were there `before` keep theirs, new ones get the lowest free.
-pub(crate) fn assign_marks(before: Option<&NodeRecord>, services: &KeyedSet<ServiceIntent>) -> Marks {
+pub(crate) fn assign_service_marks(before: Option<&NodeRecord>, services: &KeyedSet<ServiceIntent>) -> Marks {
     let (mut marks, known) = before.map(|it| (it.marks.clone(), it.intent.services.clone())).unwrap_or_default();
     let mut new = BTreeSet::new();
-    for difference in services.since(&known) {
+    for difference in services.diff_against(&known) {
         match difference {
             (Some(gone), None) => _ = marks.remove(&mark_key(gone)),
             (None, Some(come)) => _ = new.insert(mark_key(come)),
@@ -225,22 +225,22 @@ impl Kernel {
                 false => FamilySettings::default(),
             },
             has_ipv6: sysctl::has_ipv6(),
-            delays_reuse: release.as_deref().is_ok_and(delays_reuse),
+            delays_reuse: release.as_deref().is_ok_and(ipvs_delays_port_reuse),
             guards_bridges: !paths.no_bridge_rules_marker().exists(),
             times_services: !paths.no_service_timeouts_marker().exists(),
-            foresees_sealing: release.is_ok_and(|release| !is_before(&release, &[4, 20])),
+            foresees_sealing: release.is_ok_and(|release| !is_kernel_older_than(&release, &[4, 20])),
         }
     }
 }
 
 /// That ended with Linux 5.9 ("ipvs: allow connection reuse for unconfirmed conntrack"), and with RHEL 8.5.
-fn delays_reuse(release: &str) -> bool {
+fn ipvs_delays_port_reuse(release: &str) -> bool {
     let mended: &[u32] =
         if release.starts_with("4.18.0-") && release.contains(".el8") { &[4, 18, 0, 348] } else { &[5, 9] };
-    is_before(release, mended)
+    is_kernel_older_than(release, mended)
 }
 
-fn is_before(release: &str, version: &[u32]) -> bool {
+fn is_kernel_older_than(release: &str, version: &[u32]) -> bool {
     let numbers: Vec<u32> = release.split(['.', '-']).map_while(|number| number.parse().ok()).collect();
     numbers.as_slice() < version
 }
@@ -280,54 +280,55 @@ impl State {
     }
 
     /// Of all sandboxes, by id.
-    pub(crate) fn records(&self) -> impl Iterator<Item = &SandboxRecord> + Clone {
+    pub(crate) fn sandbox_records(&self) -> impl Iterator<Item = &SandboxRecord> + Clone {
         self.sandboxes.values().map(Arc::as_ref)
     }
 
     /// Whether no container is of a release that reads a service only from the node's whole record: its shim would close the ports
     /// of those that it misses. No such release says that a container was connected once.
     pub(crate) fn has_no_old_shim(&self) -> bool {
-        self.records().all(|record| record.first || record.alone)
+        self.sandbox_records().all(|record| record.first || record.alone)
     }
 
     pub(crate) fn gateway_bridge(&self) -> Option<&NetworkDefinition> {
         self.networks.values().find(|network| network.name == names::GATEWAY_BRIDGE)
     }
 
-    pub(crate) fn local(&self, id: &NetworkId) -> Result<&NetworkDefinition> {
+    pub(crate) fn local_network(&self, id: &NetworkId) -> Result<&NetworkDefinition> {
         self.networks.get(id).ok_or_else(|| Error::NetworkNotFound { name: id.to_string() })
     }
 
-    pub(crate) fn overlay(&self, id: &NetworkId) -> Result<&OverlayIntent> {
-        let found = self.node.as_ref().and_then(|node| node.overlay(id));
+    pub(crate) fn overlay_network(&self, id: &NetworkId) -> Result<&OverlayIntent> {
+        let found = self.node.as_ref().and_then(|node| node.overlay_network(id));
         found.ok_or_else(|| Error::OverlayNotHere { network: id.to_string() })
     }
 
     /// The namespace in which an overlay's bridge is. The mesh's is where it is balanced: a namespace more on the way takes a
     /// tenth of its speed.
     pub(crate) fn overlay_namespace(&self, id: &NetworkId) -> NetnsId {
-        let is_mesh = self.node.as_deref().and_then(NodeRecord::ingress).is_some_and(|ingress| ingress.id == *id);
-        NetnsId::Named(if is_mesh { names::INGRESS_SANDBOX.to_owned() } else { names::overlay_namespace(id) })
+        let is_mesh =
+            self.node.as_deref().and_then(NodeRecord::ingress_network).is_some_and(|ingress| ingress.id == *id);
+        NetnsId::Named(if is_mesh { names::INGRESS_SANDBOX.to_owned() } else { names::overlay_netns_name(id) })
     }
 
     /// The IPv6 subnet of an overlay, where this machine can carry one: the smallest packet that each link has to take is larger
     /// than with IPv4 (RFC 8200, section 5).
-    pub(crate) fn ipv6_subnet(&self, network: &OverlayIntent) -> Option<Ipv6Net> {
-        let mtu = self.node.as_ref().map_or(0, |node| node.mtu(network));
+    pub(crate) fn usable_ipv6_subnet(&self, network: &OverlayIntent) -> Option<Ipv6Net> {
+        let mtu = self.node.as_ref().map_or(0, |node| node.overlay_mtu(network));
         network.ipv6_subnet.filter(|_| self.kernel.has_ipv6 && mtu >= ipv6::MIN_MTU)
     }
 
     /// The address on the gateway bridge at which the routing mesh is entered over IPv6, where it has that.
     pub(crate) fn mesh_ipv6_address(&self) -> Option<Ipv6Addr> {
         let node = self.node.as_ref()?;
-        self.ipv6_subnet(node.ingress()?)?;
+        self.usable_ipv6_subnet(node.ingress_network()?)?;
         let subnet = self.gateway_bridge()?.ipv6.as_ref()?.subnet.filter(|subnet| subnet.prefix_len() <= 96)?;
         Some(ipv6::embed_ipv4(subnet, node.ingress_gateway_address?))
     }
 
     /// Addresses of a local network that are in use, the gateway's among them.
     pub(crate) fn used_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv4Addr> {
-        let legs = self.records().flat_map(|record| &record.sandbox.endpoints);
+        let legs = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
         let legs = legs.filter(|leg| leg.network == network.id).map(|leg| leg.address.addr());
         let ingress = self.node.as_ref().and_then(|node| node.ingress_gateway_address);
         let ingress = ingress.filter(|_| network.name == names::GATEWAY_BRIDGE);
@@ -336,7 +337,7 @@ impl State {
 
     /// IPv6 addresses of a local network that are in use, the gateway's among them.
     pub(crate) fn used_ipv6_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv6Addr> {
-        let legs = self.records().flat_map(|record| &record.sandbox.endpoints);
+        let legs = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
         let legs = legs.filter(|leg| leg.network == network.id).filter_map(|leg| leg.ipv6.as_ref());
         let mesh = self.mesh_ipv6_address().filter(|_| network.name == names::GATEWAY_BRIDGE);
         let gateway = network.ipv6.as_ref().and_then(|pool| pool.gateway);
@@ -344,14 +345,14 @@ impl State {
     }
 
     /// The networks behind this machine's bridges on which anything is.
-    pub(crate) fn bridged(&self) -> impl Iterator<Item = &NetworkDefinition> {
-        self.networks.values().filter(|network| network.is_bridged() && self.in_use(network))
+    pub(crate) fn bridge_networks_in_use(&self) -> impl Iterator<Item = &NetworkDefinition> {
+        self.networks.values().filter(|network| network.is_bridged() && self.is_network_in_use(network))
     }
 
     /// Whether anything is on a local network.
-    pub(crate) fn in_use(&self, network: &NetworkDefinition) -> bool {
+    pub(crate) fn is_network_in_use(&self, network: &NetworkDefinition) -> bool {
         let has_mesh = self.node.as_ref().is_some_and(|node| node.ingress_gateway_address.is_some());
-        let mut legs = self.records().flat_map(|record| &record.sandbox.endpoints);
+        let mut legs = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
         has_mesh && network.name == names::GATEWAY_BRIDGE || legs.any(|leg| leg.network == network.id)
     }
 }
@@ -371,8 +372,8 @@ mod tests {
     #[test]
     fn kernels_that_delay_a_port_that_is_taken_again_are_known_by_their_release() {
         let old = ["4.18.0-305.25.1.el8_4.x86_64", "4.19.0-5-amd64", "5.4.17-2011.el8uek.x86_64", ""];
-        assert_eq!(old.map(super::delays_reuse), [true; 4]);
+        assert_eq!(old.map(super::ipvs_delays_port_reuse), [true; 4]);
         let new = ["4.18.0-348.el8.x86_64", "4.18.0-553.66.1.el8_10.x86_64", "5.10.0-30-cloud-amd64", "6.1.0+"];
-        assert_eq!(new.map(super::delays_reuse), [false; 4]);
+        assert_eq!(new.map(super::ipvs_delays_port_reuse), [false; 4]);
     }
 }

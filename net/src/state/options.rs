@@ -9,7 +9,7 @@ use crate::model::names::is_link_name;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::error::{Error, Result};
-use crate::host::rootless::is_network_closed;
+use crate::host::rootless::lacks_network_admin_rights;
 use crate::model::Family;
 use crate::model::network::NetworkDefinition;
 use crate::state::store::NetworkSpec;
@@ -65,25 +65,25 @@ impl GatewayMode {
 }
 
 impl NetworkDefinition {
-    fn option<T>(&self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Option<T> {
+    fn parse_driver_option<T>(&self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Option<T> {
         self.options.get(name).and_then(|value| read(value))
     }
 
     pub(crate) fn gateway_mode(&self, family: Family) -> GatewayMode {
         let option = if family == Family::Ipv4 { MODE_IPV4 } else { MODE_IPV6 };
-        self.option(option, GatewayMode::parse).unwrap_or_default()
+        self.parse_driver_option(option, GatewayMode::parse).unwrap_or_default()
     }
 
     /// Whether the host has the gateway's address.
     pub(crate) fn host_has_gateway_address(&self, family: Family) -> bool {
-        let is_inhibited = family == Family::Ipv4 && self.option(INHIBIT, parse_bool) == Some(true);
+        let is_inhibited = family == Family::Ipv4 && self.parse_driver_option(INHIBIT, parse_bool) == Some(true);
         !is_inhibited && self.gateway_mode(family) != GatewayMode::Isolated
     }
 
     /// The address of the host as which containers appear outside; `None` for that of the link by which they leave.
-    pub(crate) fn source_address(&self, family: Family) -> Option<IpAddr> {
+    pub(crate) fn snat_source_address(&self, family: Family) -> Option<IpAddr> {
         let option = if family == Family::Ipv4 { SOURCE_IPV4 } else { SOURCE_IPV6 };
-        self.option(option, |value| value.parse().ok())
+        self.parse_driver_option(option, |value| value.parse().ok())
     }
 
     /// The links from which published ports are reached at the containers' own addresses.
@@ -93,7 +93,7 @@ impl NetworkDefinition {
 
     /// The host address on which ports are published that name none.
     pub(crate) fn default_host_binding(&self) -> Option<IpAddr> {
-        self.option(BINDING, |value| value.parse().ok())
+        self.parse_driver_option(BINDING, |value| value.parse().ok())
     }
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn interface_prefix(network: Option<&NetworkDefinition>) -> &str {
 pub(crate) fn validate_options(spec: &NetworkSpec) -> Result<()> {
     let dockers = spec.options.iter().filter(|(option, _)| option.starts_with(DOCKER_OPTION_PREFIX));
     for (option, value) in dockers {
-        if let Some(reason) = rejection_reason(spec, option, value) {
+        if let Some(reason) = option_rejection_reason(spec, option, value) {
             return Err(invalid_option(spec, format!("option {option}={value} {reason}")));
         }
     }
@@ -118,7 +118,7 @@ fn invalid_option(spec: &NetworkSpec, reason: String) -> Error {
 }
 
 /// What is wrong with an option of docker's, if anything is.
-fn rejection_reason(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'static str> {
+fn option_rejection_reason(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'static str> {
     let (holds, otherwise) = match option {
         // These are looked at where they are used.
         MTU | BRIDGE_NAME => return None,
@@ -157,9 +157,8 @@ fn rejection_reason(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'s
     };
     match holds {
         false => Some(otherwise),
-        true => {
-            (needs_machine && is_network_closed()).then_some("needs access to the host's interfaces: run skep as root")
-        }
+        true => (needs_machine && lacks_network_admin_rights())
+            .then_some("needs access to the host's interfaces: run skep as root"),
     }
 }
 
@@ -168,7 +167,7 @@ fn rejection_reason(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'s
 pub(crate) fn validate_bridge_name(name: &str, network: &str) -> Result<String> {
     let reason = match is_link_name(name, LINK_NAME_MAX) {
         false => "is not a valid interface name: at most 15 characters, without spaces and any of / : %",
-        true if crate::kernel::host_links::host_link(name)?.is_some() => "already exists",
+        true if crate::kernel::host_links::find_host_link(name)?.is_some() => "already exists",
         true => return Ok(name.to_owned()),
     };
     Err(Error::InvalidOption { network: network.to_owned(), reason: format!("bridge {name} {reason}") })
@@ -183,12 +182,12 @@ fn parse_bool(value: &str) -> Option<bool> {
 }
 
 /// The value of a boolean option that defaults to true.
-pub(crate) fn is_enabled(spec: &NetworkSpec, option: &str) -> bool {
+pub(crate) fn is_option_enabled(spec: &NetworkSpec, option: &str) -> bool {
     spec.options.get(option).and_then(|value| parse_bool(value)).unwrap_or(true)
 }
 
 /// The requested MTU, in octets.
-pub(crate) fn mtu(spec: &NetworkSpec) -> Result<Option<u32>> {
+pub(crate) fn parse_mtu_option(spec: &NetworkSpec) -> Result<Option<u32>> {
     let Some(text) = spec.options.get(MTU) else { return Ok(None) };
     match text.parse() {
         Ok(mtu) if spec.ipv6.is_some() && mtu < crate::model::ipv6::MIN_MTU => Err(invalid_option(

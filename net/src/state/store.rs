@@ -20,7 +20,7 @@ use skep_common::names::random_id;
 
 use crate::error::{Error, Result};
 use crate::files;
-use crate::host::rootless::is_network_closed;
+use crate::host::rootless::lacks_network_admin_rights;
 use crate::kernel::host_links::HostRoute;
 use crate::kernel::sysctl;
 use crate::model::ids;
@@ -97,11 +97,11 @@ impl NetworkStore {
     /// When the directory cannot be read or written, or the host's routes cannot be read.
     pub fn list(&self) -> Result<Vec<NetworkDefinition>> {
         let all = load_all(&self.directory)?;
-        if has_predefined(&all) {
-            return Ok(sorted(all));
+        if has_all_predefined_networks(&all) {
+            return Ok(sort_networks(all));
         }
         let _lock = self.lock()?;
-        self.with_predefined().map(sorted)
+        self.load_and_create_predefined().map(sort_networks)
     }
 
     /// The network with this name, id, or unique prefix of an id, in that order.
@@ -109,7 +109,7 @@ impl NetworkStore {
     /// # Errors
     /// [`Error::NetworkNotFound`], [`Error::NetworkAmbiguous`].
     pub fn get(&self, name: &str) -> Result<NetworkDefinition> {
-        find(self.list()?, names::canonical_network_name(name))
+        find_network(self.list()?, names::canonical_network_name(name))
     }
 
     /// Makes a network.
@@ -122,11 +122,11 @@ impl NetworkStore {
             return Err(Error::NetworkPredefined { name: spec.name.clone(), verb: "created" });
         }
         let _lock = self.lock()?;
-        let existing = self.with_predefined()?;
+        let existing = self.load_and_create_predefined()?;
         let definition = match names::canonical_network_name(&spec.name) {
             // Users make it to choose its subnet.
             names::GATEWAY_BRIDGE => {
-                build_definition(&gateway_spec(spec), Some(names::GATEWAY_BRIDGE), &existing, &self.pools)?
+                build_definition(&gateway_bridge_spec(spec), Some(names::GATEWAY_BRIDGE), &existing, &self.pools)?
             }
             _ => build_definition(spec, None, &existing, &self.pools)?,
         };
@@ -134,32 +134,32 @@ impl NetworkStore {
             let reason = "overlay networks use it for outbound IPv4 traffic: leave out --ipv4=false".to_owned();
             return Err(Error::InvalidOption { network: definition.name, reason });
         }
-        self.write(&definition)?;
+        self.write_definition(&definition)?;
         Ok(definition)
     }
 
     /// Gives the default bridge the settings of `spec` in the place of those it has; its id stays. `clear` is called once they are
     /// known to be good, and before they count.
-    pub(crate) fn replace_default(
+    pub(crate) fn replace_default_bridge(
         &self,
         spec: &NetworkSpec,
         clear: impl FnOnce(&NetworkDefinition) -> Result<()>,
     ) -> Result<NetworkDefinition> {
         let _lock = self.lock()?;
-        let mut others = self.with_predefined()?;
-        let before = find(others.clone(), &spec.name)?;
+        let mut others = self.load_and_create_predefined()?;
+        let before = find_network(others.clone(), &spec.name)?;
         others.retain(|network| network.id != before.id);
         let defined = build_definition(spec, Some(names::DEFAULT_BRIDGE), &others, &self.pools)?;
         clear(&before)?;
         let definition = NetworkDefinition { id: before.id, ..defined };
-        self.write(&definition)?;
+        self.write_definition(&definition)?;
         Ok(definition)
     }
 
     /// The gateway bridge network of overlays, made when there is none, and given IPv6 when the mesh has come to need it.
-    pub(crate) fn gateway_bridge(&self, needs_ipv6: bool) -> Result<NetworkDefinition> {
+    pub(crate) fn ensure_gateway_bridge(&self, needs_ipv6: bool) -> Result<NetworkDefinition> {
         let _lock = self.lock()?;
-        let existing = self.with_predefined()?;
+        let existing = self.load_and_create_predefined()?;
         let found = existing.iter().find(|network| network.name == names::GATEWAY_BRIDGE).cloned();
         if let Some(found) = found.clone().filter(|found| found.ipv6.is_some() || !needs_ipv6) {
             return Ok(found);
@@ -167,7 +167,7 @@ impl NetworkStore {
         let mut definition = match found {
             Some(found) => found,
             None => build_definition(
-                &gateway_spec(&NetworkSpec::default()),
+                &gateway_bridge_spec(&NetworkSpec::default()),
                 Some(names::GATEWAY_BRIDGE),
                 &existing,
                 &self.pools,
@@ -175,42 +175,42 @@ impl NetworkStore {
         };
         if needs_ipv6 {
             let others: Vec<&NetworkDefinition> = existing.iter().collect();
-            definition.ipv6 = Some(resolve_ipv6(&Ipv6Pool::default(), names::GATEWAY_BRIDGE, &others)?);
+            definition.ipv6 = Some(resolve_ipv6_pool(&Ipv6Pool::default(), names::GATEWAY_BRIDGE, &others)?);
         }
-        self.write(&definition)?;
+        self.write_definition(&definition)?;
         Ok(definition)
     }
 
     /// Forgets a network. Whether it is in use is for [`crate::Net::remove_network`] to check.
-    pub(crate) fn forget(&self, id: &NetworkId) -> Result<()> {
+    pub(crate) fn delete_definition(&self, id: &NetworkId) -> Result<()> {
         let _lock = self.lock()?;
-        Ok(remove_replaced(&self.file(id))?)
+        Ok(remove_replaced(&self.definition_path(id))?)
     }
 
-    fn with_predefined(&self) -> Result<Vec<NetworkDefinition>> {
+    fn load_and_create_predefined(&self) -> Result<Vec<NetworkDefinition>> {
         let mut all: Vec<NetworkDefinition> = load_all(&self.directory)?;
         for (name, driver) in PREDEFINED {
             if all.iter().any(|network| network.name == name) {
                 continue;
             }
-            let definition = match driver.is_joined() {
+            let definition = match driver.assigns_container_addresses() {
                 true => {
                     let spec = NetworkSpec { name: name.to_owned(), driver, ..NetworkSpec::default() };
                     build_definition(&spec, Some(names::DEFAULT_BRIDGE), &all, &self.pools)?
                 }
                 false => empty_definition(name, driver)?,
             };
-            self.write(&definition)?;
+            self.write_definition(&definition)?;
             all.push(definition);
         }
         Ok(all)
     }
 
-    fn write(&self, definition: &NetworkDefinition) -> Result<()> {
-        files::store(&self.file(&definition.id), definition)
+    fn write_definition(&self, definition: &NetworkDefinition) -> Result<()> {
+        files::store_json_durably(&self.definition_path(&definition.id), definition)
     }
 
-    fn file(&self, id: &NetworkId) -> PathBuf {
+    fn definition_path(&self, id: &NetworkId) -> PathBuf {
         self.directory.join(format!("{id}.json"))
     }
 
@@ -221,30 +221,30 @@ impl NetworkStore {
 
 /// The gateway bridge as a user asked for it: containers of different overlays are kept apart on it unless they are
 /// not meant to be.
-fn gateway_spec(asked: &NetworkSpec) -> NetworkSpec {
+fn gateway_bridge_spec(asked: &NetworkSpec) -> NetworkSpec {
     let mut spec = NetworkSpec { name: names::GATEWAY_BRIDGE.to_owned(), ..asked.clone() };
     spec.options.entry(options::ICC.to_owned()).or_insert_with(|| "false".to_owned());
     spec
 }
 
-fn has_predefined(all: &[NetworkDefinition]) -> bool {
+fn has_all_predefined_networks(all: &[NetworkDefinition]) -> bool {
     PREDEFINED.iter().all(|(name, _)| all.iter().any(|network| network.name == *name))
 }
 
-fn sorted(mut all: Vec<NetworkDefinition>) -> Vec<NetworkDefinition> {
+fn sort_networks(mut all: Vec<NetworkDefinition>) -> Vec<NetworkDefinition> {
     all.sort_by(|a, b| (!a.is_predefined(), &a.name).cmp(&(!b.is_predefined(), &b.name)));
     all
 }
 
 /// A full id wins over a name: a network can be named like the id of another.
-fn by_id_or_name<'a>(all: &'a [NetworkDefinition], name: &str) -> Option<&'a NetworkDefinition> {
+fn find_by_id_or_name<'a>(all: &'a [NetworkDefinition], name: &str) -> Option<&'a NetworkDefinition> {
     all.iter()
         .find(|network| network.id.as_str() == name)
         .or_else(|| all.iter().find(|network| network.matches_name_or_id(name)))
 }
 
-fn find(all: Vec<NetworkDefinition>, name: &str) -> Result<NetworkDefinition> {
-    if let Some(found) = by_id_or_name(&all, name) {
+fn find_network(all: Vec<NetworkDefinition>, name: &str) -> Result<NetworkDefinition> {
+    if let Some(found) = find_by_id_or_name(&all, name) {
         return Ok(found.clone());
     }
     let mut matching = all.into_iter().filter(|network| network.id.as_str().starts_with(name));
@@ -258,10 +258,10 @@ fn find(all: Vec<NetworkDefinition>, name: &str) -> Result<NetworkDefinition> {
 }
 
 /// The link of the machine that a network's containers are on, if they are on one.
-fn resolve_parent(spec: &NetworkSpec) -> Result<Option<Parent>> {
+fn resolve_parent_link(spec: &NetworkSpec) -> Result<Option<Parent>> {
     let refused = |reason| Error::InvalidOption { network: spec.name.clone(), reason };
     let parent = Parent::from_options(spec.driver, &spec.options).map_err(refused)?;
-    if parent.is_some() && is_network_closed() {
+    if parent.is_some() && lacks_network_admin_rights() {
         let reason = "a rootless user cannot use the host's interfaces: choose the driver bridge, or run skep as root";
         return Err(refused(reason.to_owned()));
     }
@@ -276,7 +276,7 @@ fn build_definition(
     pools: &[Pool],
 ) -> Result<NetworkDefinition> {
     // Docker allows spaces inside a name.
-    if spec.name.ends_with(' ') || !ids::is_name(&spec.name.replace(' ', "_")) {
+    if spec.name.ends_with(' ') || !ids::is_valid_name(&spec.name.replace(' ', "_")) {
         return Err(Error::InvalidName { kind: "network name", value: spec.name.clone() });
     }
     if existing.iter().any(|network| network.name == spec.name) {
@@ -288,7 +288,7 @@ fn build_definition(
     let spec = &apply_config_from(spec, existing)?;
     let existing: Vec<&NetworkDefinition> = existing.iter().filter(|network| !network.config_only).collect();
     options::validate_options(spec)?;
-    let parent = resolve_parent(spec)?;
+    let parent = resolve_parent_link(spec)?;
     let (vlan, parent_mtu) = match &parent {
         Some(parent) => parent_vlan_and_mtu(&parent.link, &spec.name, &existing)?,
         None => (None, None),
@@ -298,9 +298,9 @@ fn build_definition(
         _ if parent.is_some() => None,
         (Some(fixed), _) => Some(fixed.to_owned()),
         (None, Some(name)) => Some(options::validate_bridge_name(name, &spec.name)?),
-        (None, None) => Some(names::bridge(&id)),
+        (None, None) => Some(names::bridge_link_name(&id)),
     };
-    let ipv4 = (!spec.ipv6_only).then(|| resolve_ipv4(spec, bridge.as_deref(), &existing, pools)).transpose()?;
+    let ipv4 = (!spec.ipv6_only).then(|| resolve_ipv4_subnet(spec, bridge.as_deref(), &existing, pools)).transpose()?;
     Ok(NetworkDefinition {
         version: 1,
         id,
@@ -311,7 +311,7 @@ fn build_definition(
         gateway: ipv4.map(|(_, gateway)| gateway),
         ip_range: spec.ip_range,
         reserved: spec.reserved.clone(),
-        ipv6: spec.ipv6.as_ref().map(|pool| resolve_ipv6(pool, &spec.name, &existing)).transpose()?,
+        ipv6: spec.ipv6.as_ref().map(|pool| resolve_ipv6_pool(pool, &spec.name, &existing)).transpose()?,
         ipv6_only: spec.ipv6_only,
         bridge,
         parent,
@@ -321,16 +321,16 @@ fn build_definition(
         is_swarms: spec.swarm_id.is_some(),
         internal: spec.internal,
         attachable: spec.attachable,
-        icc: options::is_enabled(spec, options::ICC),
-        masquerade: options::is_enabled(spec, options::MASQUERADE),
-        mtu: options::mtu(spec)?.or(parent_mtu),
+        icc: options::is_option_enabled(spec, options::ICC),
+        masquerade: options::is_option_enabled(spec, options::MASQUERADE),
+        mtu: options::parse_mtu_option(spec)?.or(parent_mtu),
         labels: spec.labels.clone(),
         options: spec.options.clone(),
     })
 }
 
 /// The IPv4 side of a network, chosen or checked against the others: its subnet and its gateway.
-fn resolve_ipv4(
+fn resolve_ipv4_subnet(
     spec: &NetworkSpec,
     bridge: Option<&str>,
     existing: &[&NetworkDefinition],
@@ -339,13 +339,13 @@ fn resolve_ipv4(
     let unfit = |reason: String| Error::InvalidSubnet { network: spec.name.clone(), reason };
     let subnet = match spec.subnet {
         Some(subnet) => subnet.trunc(),
-        None => free_subnet(existing, bridge, pools)?,
+        None => find_free_subnet(existing, bridge, pools)?,
     };
     if subnet.network().is_loopback() || subnet.network().is_multicast() {
         return Err(unfit(format!("{subnet} is for loopback or multicast: take another subnet")));
     }
     let overlapping =
-        existing.iter().find(|network| network.subnet.is_some_and(|other| ipam::overlap(&subnet, &other)));
+        existing.iter().find(|network| network.subnet.is_some_and(|other| ipam::subnets_overlap(&subnet, &other)));
     if let Some(NetworkDefinition { name, subnet: Some(other), .. }) = overlapping {
         return Err(Error::SubnetOverlaps { subnet: subnet.into(), other: format!("network {name} ({other})") });
     }
@@ -374,7 +374,7 @@ fn resolve_ipv4(
 }
 
 /// The IPv6 side of a network, chosen or checked against the others.
-fn resolve_ipv6(asked: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]) -> Result<Ipv6Pool> {
+fn resolve_ipv6_pool(asked: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]) -> Result<Ipv6Pool> {
     let unfit = |reason: String| Error::InvalidSubnet { network: network.to_owned(), reason };
     if !sysctl::has_ipv6() {
         return Err(unfit("IPv6 is disabled in this host's kernel".to_owned()));
@@ -386,7 +386,7 @@ fn resolve_ipv6(asked: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]
     let pool = asked.with_defaults(site, &taken).map_err(unfit)?;
     let subnet = pool.subnet.unwrap_or_default();
     let other = existing.iter().find_map(|network| {
-        let other = subnet_of(network).filter(|other| ipv6::overlap(&subnet, other))?;
+        let other = subnet_of(network).filter(|other| ipv6::subnets_overlap(&subnet, other))?;
         Some(format!("network {} ({other})", network.name))
     });
     other.map_or(Ok(pool), |other| Err(Error::SubnetOverlaps { subnet: subnet.into(), other }))
@@ -420,7 +420,7 @@ fn apply_config_from(spec: &NetworkSpec, existing: &[NetworkDefinition]) -> Resu
     if spec.subnet.is_some() || spec.ipv6.is_some() || !spec.options.is_empty() || spec.internal {
         return unfit(format!("it takes its settings from {source}: leave out its own subnet and options"));
     }
-    let Some(found) = by_id_or_name(existing, source) else {
+    let Some(found) = find_by_id_or_name(existing, source) else {
         return unfit(format!(
             "there is no network {source} here to take the settings from: create one with --config-only"
         ));
@@ -454,11 +454,11 @@ fn parent_vlan_and_mtu(
 ) -> Result<(Option<Vlan>, Option<u32>)> {
     let is_parent = |network: &&&NetworkDefinition| network.parent.as_ref().is_some_and(|other| other.link == parent);
     let known = existing.iter().find(is_parent).and_then(|network| network.vlan.clone());
-    if let Some(link) = crate::kernel::host_links::host_link(parent)? {
+    if let Some(link) = crate::kernel::host_links::find_host_link(parent)? {
         return Ok((known, Some(link.mtu)));
     }
     if let Some(vlan) = known.or_else(|| Vlan::parse_name(parent))
-        && let Some(link) = crate::kernel::host_links::host_link(&vlan.link)?
+        && let Some(link) = crate::kernel::host_links::find_host_link(&vlan.link)?
     {
         return Ok((Some(vlan), Some(link.mtu)));
     }
@@ -466,12 +466,13 @@ fn parent_vlan_and_mtu(
     Err(Error::InvalidOption { network: network.to_owned(), reason })
 }
 
-fn free_subnet(existing: &[&NetworkDefinition], bridge: Option<&str>, pools: &[Pool]) -> Result<Ipv4Net> {
+fn find_free_subnet(existing: &[&NetworkDefinition], bridge: Option<&str>, pools: &[Pool]) -> Result<Ipv4Net> {
     let routes = other_host_routes(bridge)?;
     let free = |pool: &Pool, heeds_all: bool| {
         let ours = existing.iter().filter_map(|network| network.subnet);
-        let heeded = routes.iter().filter(|it| heeds_all || it.is_near || !pool.is_finer_than(&it.destination));
-        pool.first_free(&ours.chain(heeded.map(|route| route.destination)).collect::<Vec<_>>())
+        let heeded =
+            routes.iter().filter(|it| heeds_all || it.is_near || !pool.has_smaller_blocks_than(&it.destination));
+        pool.first_free_subnet(&ours.chain(heeded.map(|route| route.destination)).collect::<Vec<_>>())
     };
     // Where a company's router or a VPN is the way to all private addresses, a part of those has to do.
     let found = [true, false].into_iter().find_map(|heeds_all| pools.iter().find_map(|pool| free(pool, heeds_all)));
@@ -490,7 +491,7 @@ fn other_host_routes(bridge: Option<&str>) -> Result<Vec<HostRoute>> {
 /// routes a whole private range.
 fn check_route_conflicts(subnet: &Ipv4Net, bridge: &str) -> Result<()> {
     let is_lost = |route: &HostRoute| {
-        subnet.contains(&route.destination) || route.is_near && ipam::overlap(subnet, &route.destination)
+        subnet.contains(&route.destination) || route.is_near && ipam::subnets_overlap(subnet, &route.destination)
     };
     match other_host_routes(Some(bridge))?.into_iter().find(is_lost) {
         None => Ok(()),

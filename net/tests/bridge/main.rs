@@ -352,7 +352,7 @@ fn a_killed_connect_is_healed_and_gc_takes_the_dead() {
         let machine = Machine::new();
         let intent = container(&machine, 1, "bridge");
         // A file where the namespace was to be mounted is what a kill leaves.
-        std::fs::write(machine.net.paths().namespace("000000000001"), b"").unwrap();
+        std::fs::write(machine.net.paths().namespace_file("000000000001"), b"").unwrap();
         let sandbox = machine.net.connect(&intent).unwrap();
         inside(&sandbox.namespace, "ip", &["link", "del", "eth0"]);
         machine.net.connect(&intent).unwrap();
@@ -364,7 +364,7 @@ fn a_killed_connect_is_healed_and_gc_takes_the_dead() {
         assert!(inside(&sandbox.namespace, "ip", &["route"]).contains("default via 172.17.0.1"));
         assert!(run("nft", &["list", "ruleset"]).contains("masquerade"));
         machine.net.connect(&container(&machine, 2, "bridge")).unwrap();
-        let gone = machine.net.gc(|id| *id == common::id(2)).unwrap();
+        let gone = machine.net.disconnect_dead_sandboxes(|id| *id == common::id(2)).unwrap();
         assert_eq!(gone, [id(1)]);
         assert_eq!(machine.namespaces(), ["000000000002"]);
         let third = machine.net.connect(&container(&machine, 3, "bridge")).unwrap();
@@ -686,7 +686,7 @@ fn a_machine_forwards_for_its_containers_only() {
         assert!(ask_in(&outside.path, far, 80).is_err());
         // Unless its owner wants it to.
         std::fs::remove_file(machine.directory.path().join("run/net/forwarding")).unwrap();
-        machine.net.examine(true).unwrap();
+        machine.net.diagnose_and_repair(true).unwrap();
         assert_eq!(ask_patiently(Some(&outside.path), far, 80), "other 192.0.2.9");
     });
 }

@@ -75,7 +75,7 @@ impl Machine {
     }
 
     pub(crate) fn namespaces(&self) -> Vec<String> {
-        let mut names: Vec<String> = std::fs::read_dir(self.net.paths().namespaces())
+        let mut names: Vec<String> = std::fs::read_dir(self.net.paths().namespaces_directory())
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();

@@ -145,7 +145,7 @@ fn a_task_comes_and_goes_without_a_look_at_what_others_have() {
         let repair = || node.run(|net| net.apply_node(&intent(&nodes, node, &tasks))).unwrap().operations;
         let nft = |words: &str| inside(&node.path, "nft", &[words]);
         let come = || drop(connect_task(&nodes, new));
-        let [mesh, overlay] = ["ingress_sbox", "1-app0000000"].map(|name| node.net.paths().namespace(name));
+        let [mesh, overlay] = ["ingress_sbox", "1-app0000000"].map(|name| node.net.paths().namespace_file(name));
         let links = || [&node.path, &mesh, &overlay].map(|place| inside(place, "ip", &["-o", "link"]).lines().count());
         let without = links();
         let go = || {
@@ -199,7 +199,7 @@ fn others_know_of_a_backend_that_was_written_down_alone() {
         assert!(files() == written && tasks() == 2);
         // As an agent that has started anew, and whoever else reads the record.
         let other = Net::open(paths.clone()).unwrap();
-        let differences = node.run(|_| other.examine(false)).unwrap();
+        let differences = node.run(|_| other.diagnose_and_repair(false)).unwrap();
         assert!(!format!("{differences:?}").contains("missing"), "{differences:?}");
         assert_eq!(node.run(|net| net.apply_node(&wanted)).unwrap().operations, 0);
         assert!(files() != written && tasks() == 2, "at rest the files say all by themselves");
@@ -230,7 +230,7 @@ fn others_know_of_services_that_were_written_down_alone() {
         apply(&wanted);
         assert!(record() == written);
         let other = Net::open(node.net.paths().clone()).unwrap();
-        let findings = || format!("{:?}", node.run(|_| other.examine(false)).unwrap());
+        let findings = || format!("{:?}", node.run(|_| other.diagnose_and_repair(false)).unwrap());
         let amended = findings();
         assert_eq!(node.run(|net| net.apply_node(&wanted)).unwrap().operations, 0);
         assert!(record() != written, "at rest it says all by itself");
@@ -246,7 +246,7 @@ fn a_backend_that_meets_other_rules_than_were_made_brings_back_all() {
         let (node, mut wanted) = (&nodes[0], with_services(&nodes, &nodes[0], 10));
         wanted.services.change(|_| true, |service| service.balance = Balance::Source);
         assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
-        inside(&node.net.paths().namespace("ingress_sbox"), "nft", &["flush", "ruleset"]);
+        inside(&node.net.paths().namespace_file("ingress_sbox"), "nft", &["flush", "ruleset"]);
         wanted.endpoints.retain(|endpoint| endpoint.address != Ipv4Addr::new(10, 0, 8, 3));
         assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
         assert_eq!(node.run(|net| net.apply_node(&wanted)).unwrap().operations, 0);
@@ -258,7 +258,7 @@ fn a_backend_that_meets_other_rules_than_were_made_brings_back_all() {
 fn told(node: &Node) -> BTreeSet<String> {
     const QUESTIONS: [&str; 5] =
         ["ip -4 -o addr", "ip -4 route", "ip neigh show nud permanent", "bridge fdb", "nft list ruleset"];
-    let others = fs::read_dir(node.net.paths().namespaces()).unwrap().map(|entry| entry.unwrap().path());
+    let others = fs::read_dir(node.net.paths().namespaces_directory()).unwrap().map(|entry| entry.unwrap().path());
     let mut told = BTreeSet::new();
     for place in others.chain([node.path.clone()]) {
         for question in QUESTIONS {
@@ -389,7 +389,7 @@ fn what_cannot_be_made_is_tried_again_alone() {
         let mut wanted = intent(&nodes, node, &TASKS);
         let began = Instant::now();
         assert_eq!(failed(&wanted), [Some(network(APP))]);
-        let mesh = node.net.paths().namespace("ingress_sbox");
+        let mesh = node.net.paths().namespace_file("ingress_sbox");
         let has_rules = || inside(&mesh, "nft", &["list", "tables"]).contains("table ip skep");
         inside(&mesh, "nft", &["delete", "table", "ip", "skep"]);
         let mut further = wanted.networks[1].clone();

@@ -18,7 +18,7 @@ fn where_only_pings_come_through_the_kernel_makes_the_checksums() {
         assert!(one.run(Net::probe_and_fix_checksums).unwrap() && !marker.exists());
         let deaf = "add table ip deaf; add chain ip deaf guard { type filter hook input priority 0; }; \
                     add rule ip deaf guard ip protocol udp drop";
-        inside(&two.net.paths().namespace("ingress_sbox"), "nft", &[deaf]);
+        inside(&two.net.paths().namespace_file("ingress_sbox"), "nft", &[deaf]);
         assert!(one.run(Net::probe_and_fix_checksums).unwrap() && marker.exists());
         leave_quietly(&nodes);
     });

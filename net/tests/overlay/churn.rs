@@ -85,7 +85,7 @@ fn nobody_falls_between_the_rules_from_before_a_change_and_those_after_it() {
                 apply(&nodes, &TASKS.map(|task| Task { serving: serves[task.node], ..task }));
             }
             for ports in [&ports[..], &ports[..1]] {
-                nodes[0].run(|net| net.publish(&tasks[0].id, &network(INGRESS), ports)).unwrap();
+                nodes[0].run(|net| net.update_mesh_ports(&tasks[0].id, &network(INGRESS), ports)).unwrap();
             }
         };
         std::thread::scope(|scope| {

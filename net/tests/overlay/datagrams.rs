@@ -21,7 +21,7 @@ pub(super) fn publish(nodes: &[Node; 2], task: Task, sandbox: &Sandbox, ports: &
         wanted.services.change(|it| it.network == network(INGRESS), |it| it.ports = ports.to_vec());
         assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
     }
-    nodes[task.node].run(|net| net.publish(&sandbox.id, &network(INGRESS), ports)).unwrap();
+    nodes[task.node].run(|net| net.update_mesh_ports(&sandbox.id, &network(INGRESS), ports)).unwrap();
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn senders_follow_a_port_to_another_service() {
                 std::sync::Arc::make_mut(&mut moved).service = Some(other.clone());
                 wanted.endpoints.insert(moved);
                 assert!(node.run(|net| net.apply_node(&wanted)).unwrap().failures.is_empty());
-                node.run(|net| net.publish(&task.id, &network(INGRESS), std::slice::from_ref(port))).unwrap();
+                node.run(|net| net.update_mesh_ports(&task.id, &network(INGRESS), std::slice::from_ref(port))).unwrap();
             }
             assert_eq!(senders.each_ref().map(|sender| soon_echoes(sender, server)), [true; 2]);
             ports.reverse();
@@ -182,7 +182,7 @@ fn apply_with(nodes: &[Node; 2], tasks: &[Task], ports: &[PublishedPort], change
 /// Has each task take these ports.
 fn open(nodes: &[Node; 2], tasks: &[Sandbox; 2], ports: &[PublishedPort]) {
     for (node, task) in nodes.iter().zip(tasks) {
-        node.run(|net| net.publish(&task.id, &network(INGRESS), ports)).unwrap();
+        node.run(|net| net.update_mesh_ports(&task.id, &network(INGRESS), ports)).unwrap();
     }
 }
 

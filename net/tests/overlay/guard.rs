@@ -88,7 +88,7 @@ fn a_container_makes_no_frames_of_overlays() {
 fn the_meshs_network_leads_to_no_other_address_of_a_task() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
-        let mesh = nodes[0].net.paths().namespace("ingress_sbox");
+        let mesh = nodes[0].net.paths().namespace_file("ingress_sbox");
         inside(&mesh, "ip", &["route", "add", "10.10.0.4", "via", "10.0.0.7"]);
         inside(&mesh, "busybox", &["ping", "-c", "1", "-W", "20", "10.0.0.7"]);
         let listener = Listener::start(&tasks[0].namespace);

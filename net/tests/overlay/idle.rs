@@ -17,7 +17,7 @@ fn idle_connections_of_a_service_have_its_time_out() {
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
         let _servers = serve(&tasks);
         let rules = || {
-            let sandboxes = ["ingress_sbox", "lb_app000000"].map(|name| nodes[0].net.paths().namespace(name));
+            let sandboxes = ["ingress_sbox", "lb_app000000"].map(|name| nodes[0].net.paths().namespace_file(name));
             sandboxes.map(|sandbox| inside(&sandbox, "nft", &["list", "table", "ip", "skep"]))
         };
         for seconds in [600, 90] {
@@ -51,7 +51,7 @@ fn a_balancer_keeps_a_port_for_as_long_as_its_task_does() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let client = connect(&nodes[1], 3, &[(APP, app(10))]);
-        let (_servers, balancer) = (serve(&tasks), nodes[1].net.paths().namespace("lb_app000000"));
+        let (_servers, balancer) = (serve(&tasks), nodes[1].net.paths().namespace_file("lb_app000000"));
         let is_kept = |_| {
             ask_patiently(Some(&client.namespace), app(2), 80);
             let ended = inside(&balancer, "conntrack", &["-L", "-p", "tcp", "--state", "TIME_WAIT"]);

@@ -83,7 +83,7 @@ fn a_node_says_where_the_mesh_is_not_entered_over_ipv6() {
             let findings = node.run(|net| {
                 filter_bridged(filters_bridged);
                 assert!(net.apply_node(wanted).unwrap().failures.is_empty());
-                net.examine(false).unwrap()
+                net.diagnose_and_repair(false).unwrap()
             });
             let of_ports = |problem: &String| problem.starts_with("published ports of services");
             findings.into_iter().map(|finding| finding.problem).filter(of_ports).collect::<String>()

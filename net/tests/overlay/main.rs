@@ -286,7 +286,7 @@ fn services_are_reached_by_virtual_address_and_through_the_mesh() {
         assert_eq!(from_container, half_each(4));
         // On the mesh's network nothing but the published port is there.
         let closed = Server::start(&tasks[0].namespace, 81, "closed");
-        let mesh = nodes[1].net.paths().namespace("ingress_sbox");
+        let mesh = nodes[1].net.paths().namespace_file("ingress_sbox");
         assert!(ask_in(&mesh, ingress(7), 81).is_err());
         // Out into the world, as the node.
         let _far = Server::start_here(Ipv4Addr::new(192, 0, 2, 1), 9000, "far");
@@ -367,7 +367,7 @@ fn names_are_written(node: &Node) {
 
 /// What the tutorial looks at with the ordinary tools.
 fn users_see_the_balancer(node: &Node) {
-    let mesh = node.net.paths().namespace("ingress_sbox");
+    let mesh = node.net.paths().namespace_file("ingress_sbox");
     let rules = inside(&mesh, "nft", &["list", "table", "ip", "skep"]);
     let masking: Vec<&str> = rules.lines().filter(|rule| rule.contains("snat to")).collect();
     assert!(!masking.is_empty() && masking.iter().all(|rule| rule.contains("fully-random")), "{rules}");
@@ -393,7 +393,7 @@ fn users_see_the_balancer(node: &Node) {
 }
 
 fn tunnel(node: &Node) -> String {
-    inside(&node.net.paths().namespace("1-app0000000"), "ip", &["-d", "link", "show", "vxlan0"])
+    inside(&node.net.paths().namespace_file("1-app0000000"), "ip", &["-d", "link", "show", "vxlan0"])
 }
 
 fn count_tunnelled(node: &Node) {
@@ -438,14 +438,14 @@ fn leave(nodes: &[Node; 2]) {
         in_namespace(&node.path, until_links_are_gone).unwrap();
         let links = inside(&node.path, "ip", &["-br", "link"]);
         assert_eq!(links.lines().count(), 2, "{links}");
-        assert_eq!(std::fs::read_dir(node.net.paths().namespaces()).unwrap().count(), 0);
+        assert_eq!(std::fs::read_dir(node.net.paths().namespaces_directory()).unwrap().count(), 0);
         assert_eq!(std::fs::read_dir(node.net.paths().run_root.join("dns")).unwrap().count(), 0);
     }
 }
 
 fn leave_quietly(nodes: &[Node; 2]) {
     for node in nodes {
-        node.run(|net| net.gc(|_| false)).unwrap();
+        node.run(|net| net.disconnect_dead_sandboxes(|_| false)).unwrap();
         node.run(Net::teardown_node).unwrap();
     }
 }
@@ -490,7 +490,7 @@ fn a_draining_task_keeps_its_connections_and_gets_no_new_ones() {
         // Gone altogether: not even its neighbour entries stay on the other node.
         nodes[0].run(|net| net.disconnect(&id(1))).unwrap();
         apply(&nodes, &TASKS[1..]);
-        let overlay = nodes[1].net.paths().namespace("1-app0000000");
+        let overlay = nodes[1].net.paths().namespace_file("1-app0000000");
         assert!(!inside(&overlay, "ip", &["neigh"]).contains("10.10.0.4 "));
         assert!(!inside(&overlay, "bridge", &["fdb"]).contains("02:42:0a:0a:00:04"));
         assert_eq!(spread(4, || ask(nodes[0].address, 8080).unwrap()), BTreeMap::from([("web2".to_owned(), 4)]));

@@ -26,8 +26,8 @@ fn applying_again_does_nothing_and_damage_is_repaired() {
         ask_patiently(None, node.address, 8080);
         inside(&node.path, "nft", &["flush ruleset"]);
         inside(&node.path, "ip", &["link", "del", "skep_gwbridge"]);
-        inside(&node.net.paths().namespace("ingress_sbox"), "nft", &["flush table ip skep"]);
-        let overlay = node.net.paths().namespace("1-app0000000");
+        inside(&node.net.paths().namespace_file("ingress_sbox"), "nft", &["flush table ip skep"]);
+        let overlay = node.net.paths().namespace_file("1-app0000000");
         inside(&overlay, "ip", &["link", "del", "vxlan0"]);
         inside(&tasks[0].namespace, "ip", &["link", "del", "eth0"]);
         // That is the container's own affair.
@@ -93,7 +93,7 @@ fn a_container_is_looked_at_when_something_has_changed_there() {
         inside(own, "timeout", &["60", "sh", "-c", settled]);
         // Of this it announces nothing.
         assert!((0..20).any(|_| damage(own, "sysctl -w net.ipv4.fwmark_reflect=0") == 0), "it is never spared");
-        let findings = node.run(|net| net.examine(false)).unwrap();
+        let findings = node.run(|net| net.diagnose_and_repair(false)).unwrap();
         assert!(findings.iter().any(|finding| finding.problem.contains("fwmark_reflect")), "{findings:?}");
         overrun_announcements(&node.path);
         assert_eq!(repair(), 1);
@@ -113,7 +113,7 @@ fn a_bridge_that_is_told_to_lose_frames_is_put_right() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let _servers = serve(&tasks);
-        let (node, overlay) = (&nodes[0], nodes[0].net.paths().namespace("1-app0000000"));
+        let (node, overlay) = (&nodes[0], nodes[0].net.paths().namespace_file("1-app0000000"));
         let repair = || node.run(|net| net.apply_node(&intent(&nodes, node, &TASKS))).unwrap().operations;
         let [own, remote] = [4, 5].map(|last| skep_net::mac_of(app(last)));
         let outward = tasks[0].endpoints.last().unwrap().mac;
@@ -140,7 +140,7 @@ fn ways_to_other_nodes_are_put_back() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let _servers = serve(&tasks);
-        let (node, overlay) = (&nodes[0], nodes[0].net.paths().namespace("1-app0000000"));
+        let (node, overlay) = (&nodes[0], nodes[0].net.paths().namespace_file("1-app0000000"));
         let repair = || node.run(|net| net.apply_node(&intent(&nodes, node, &TASKS))).unwrap().operations;
         let way = format!("{} dev vxlan0 self", skep_net::mac_of(app(5)));
         for damage in [format!("fdb del {way}"), format!("fdb replace {way} dst 192.0.2.99")] {
@@ -159,7 +159,7 @@ fn a_task_is_reached_whose_address_was_last_heard_from_another_node() {
         apply(&nodes, &TASKS);
         // Sticky, as these tasks have IPv6 and so do not keep silent.
         let learnt = format!("fdb add {} dev vxlan0 master dynamic sticky", skep_net::mac_of(app(5)));
-        inside(&nodes[1].net.paths().namespace("1-app0000000"), "bridge", &learnt.split(' ').collect::<Vec<_>>());
+        inside(&nodes[1].net.paths().namespace_file("1-app0000000"), "bridge", &learnt.split(' ').collect::<Vec<_>>());
         let tasks = TASKS.map(|task| connect_task(&nodes, task));
         let _servers = serve(&tasks);
         ask_patiently(Some(&tasks[0].namespace), app(5), 80);
@@ -171,7 +171,7 @@ fn a_task_is_reached_whose_address_was_last_heard_from_another_node() {
 fn a_tunnel_stays_while_its_address_is_gone_for_a_moment() {
     on_a_host(|| {
         let (_machine, nodes, _tasks) = running();
-        let (node, overlay) = (&nodes[0], nodes[0].net.paths().namespace("1-app0000000"));
+        let (node, overlay) = (&nodes[0], nodes[0].net.paths().namespace_file("1-app0000000"));
         let tunnel = || inside(&overlay, "ip", &["-o", "link", "show", "vxlan0"]);
         let before = tunnel();
         for verb in ["del", "add"] {
@@ -190,7 +190,7 @@ fn deleted_namespaces_of_overlays_and_balancers_are_made_again() {
         let (node, _servers) = (&nodes[0], serve(&tasks));
         let wanted = intent(&nodes, node, &TASKS);
         for name in ["1-app0000000", "lb_app000000", "ingress_sbox"] {
-            let path = node.net.paths().namespace(name);
+            let path = node.net.paths().namespace_file(name);
             umount2(&path, MntFlags::MNT_DETACH).unwrap();
             std::fs::remove_file(&path).unwrap();
             // The old one has its links and its VXLAN identifier until the kernel has got round to it.
@@ -231,7 +231,7 @@ fn connections_go_with_a_backend_that_has_drained_whatever_else_happens() {
             let mut stream = in_namespace(&client.namespace, || TcpStream::connect((app(2), 80)).unwrap()).unwrap();
             apply(&nodes, &draining[1..]);
             if fails_at_first {
-                inside(&node.net.paths().namespace("1-app0000000"), "ip", &["link", "del", "vxlan0"]);
+                inside(&node.net.paths().namespace_file("1-app0000000"), "ip", &["link", "del", "vxlan0"]);
             }
             // Or else more changes than backends.
             let wanted = NodeIntent { untranslated: fails_at_first, ..intent(&nodes, node, &draining[..1]) };
@@ -256,7 +256,7 @@ fn a_node_that_halts_gives_a_stuck_lock_up_before_others_do() {
         let stuck = FileLock::exclusive(&locks.join(".lock")).unwrap();
         std::thread::scope(|scope| {
             let earlier = scope.spawn(|| node.run(|net| net.redirect_dns(&id(99), DnsPorts { udp: 1, tcp: 1 })));
-            while FileLock::attempt(&locks.join(".waiting")).unwrap().is_some() && !earlier.is_finished() {
+            while FileLock::try_exclusive(&locks.join(".waiting")).unwrap().is_some() && !earlier.is_finished() {
                 std::thread::yield_now();
             }
             node.run(Net::drain_local_tasks);

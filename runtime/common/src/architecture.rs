@@ -1,7 +1,7 @@
 //! Normalises CPU architecture names. Kernels, compilers and images use different ones; Docker uses Go's.
 
 /// Go's name for an architecture; an unknown name is returned unchanged.
-pub fn architecture(name: &str) -> &str {
+pub fn to_go_architecture(name: &str) -> &str {
     match name {
         "x86_64" | "x86-64" => "amd64",
         "aarch64" => "arm64",
@@ -10,9 +10,15 @@ pub fn architecture(name: &str) -> &str {
     }
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `to_go_architecture`")]
+pub fn architecture(name: &str) -> &str {
+    to_go_architecture(name)
+}
+
 /// The architecture that this program was made for, which is the machine's.
 pub fn host_architecture() -> &'static str {
-    architecture(std::env::consts::ARCH)
+    to_go_architecture(std::env::consts::ARCH)
 }
 
 #[cfg(test)]
@@ -21,9 +27,9 @@ mod tests {
 
     #[test]
     fn each_has_one_name() {
-        assert_eq!(architecture("x86_64"), architecture("amd64"));
-        assert_eq!(architecture("aarch64"), "arm64");
-        assert_eq!(architecture("riscv64"), "riscv64");
-        assert_eq!(host_architecture(), architecture(host_architecture()));
+        assert_eq!(to_go_architecture("x86_64"), to_go_architecture("amd64"));
+        assert_eq!(to_go_architecture("aarch64"), "arm64");
+        assert_eq!(to_go_architecture("riscv64"), "riscv64");
+        assert_eq!(host_architecture(), to_go_architecture(host_architecture()));
     }
 }

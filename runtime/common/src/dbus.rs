@@ -85,89 +85,107 @@ pub type Property = (&'static str, Value);
 pub struct Text(Vec<u8>);
 
 impl Text {
-    fn align(&mut self, to: usize) {
+    fn pad_to_alignment(&mut self, to: usize) {
         self.0.resize(self.0.len().next_multiple_of(to), 0);
     }
 
-    fn number(&mut self, number: u32) {
-        self.align(4);
+    fn write_u32(&mut self, number: u32) {
+        self.pad_to_alignment(4);
         self.0.extend(number.to_le_bytes());
     }
 
-    fn long(&mut self, number: u64) {
-        self.align(8);
+    fn write_u64(&mut self, number: u64) {
+        self.pad_to_alignment(8);
         self.0.extend(number.to_le_bytes());
     }
 
     /// `b`
+    pub fn write_bool(&mut self, flag: bool) {
+        self.write_u32(flag.into());
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `write_bool`")]
     pub fn flag(&mut self, flag: bool) {
-        self.number(flag.into());
+        self.write_bool(flag)
     }
 
     /// `s`
     pub fn string(&mut self, text: &str) {
-        self.number(length(text.len()));
+        self.write_u32(saturating_u32_length(text.len()));
         self.0.extend(text.as_bytes());
         self.0.push(0);
     }
 
     /// Signatures have less than 256 letters.
-    fn signature(&mut self, text: &str) {
+    fn write_signature(&mut self, text: &str) {
         self.0.push(u8::try_from(text.len()).unwrap_or(u8::MAX));
         self.0.extend(text.as_bytes());
         self.0.push(0);
     }
 
     /// An array of what is aligned so; `fill` puts the elements.
-    fn array(&mut self, alignment: usize, fill: impl FnOnce(&mut Self)) {
-        self.number(0);
+    fn write_array(&mut self, alignment: usize, fill: impl FnOnce(&mut Self)) {
+        self.write_u32(0);
         let end_of_length = self.0.len();
-        self.align(alignment);
+        self.pad_to_alignment(alignment);
         let begin = self.0.len();
         fill(self);
-        let length = length(self.0.len() - begin);
+        let length = saturating_u32_length(self.0.len() - begin);
         self.0[end_of_length - 4..end_of_length].copy_from_slice(&length.to_le_bytes());
     }
 
     /// `a(sv)`
-    pub fn properties(&mut self, properties: &[Property]) {
-        self.array(8, |text| {
+    pub fn write_properties(&mut self, properties: &[Property]) {
+        self.write_array(8, |text| {
             for (name, value) in properties {
-                text.align(8);
+                text.pad_to_alignment(8);
                 text.string(name);
-                text.value(value);
+                text.write_variant(value);
             }
         });
     }
 
-    /// Writes an empty array of structures.
-    pub fn nothing(&mut self) {
-        self.array(8, |_| {});
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `write_properties`")]
+    pub fn properties(&mut self, properties: &[Property]) {
+        self.write_properties(properties)
     }
 
-    fn value(&mut self, value: &Value) {
+    /// Writes an empty array of structures.
+    pub fn write_empty_struct_array(&mut self) {
+        self.write_array(8, |_| {});
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `write_empty_struct_array`")]
+    pub fn nothing(&mut self) {
+        self.write_empty_struct_array()
+    }
+
+    fn write_variant(&mut self, value: &Value) {
         match value {
             Value::Flag(flag) => {
-                self.signature("b");
-                self.flag(*flag);
+                self.write_signature("b");
+                self.write_bool(*flag);
             }
             Value::Number(number) => {
-                self.signature("t");
-                self.long(*number);
+                self.write_signature("t");
+                self.write_u64(*number);
             }
             Value::Text(text) => {
-                self.signature("s");
+                self.write_signature("s");
                 self.string(text);
             }
             Value::Processes(pids) => {
-                self.signature("au");
-                self.array(4, |text| pids.iter().for_each(|pid| text.number(*pid)));
+                self.write_signature("au");
+                self.write_array(4, |text| pids.iter().for_each(|pid| text.write_u32(*pid)));
             }
             Value::Devices(devices) => {
-                self.signature("a(ss)");
-                self.array(8, |text| {
+                self.write_signature("a(ss)");
+                self.write_array(8, |text| {
                     for (device, access) in devices {
-                        text.align(8);
+                        text.pad_to_alignment(8);
                         text.string(device);
                         text.string(access);
                     }
@@ -177,7 +195,7 @@ impl Text {
     }
 }
 
-fn length(length: usize) -> u32 {
+fn saturating_u32_length(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
@@ -263,25 +281,25 @@ fn parse_error_reply(head: &[u8], body: &[u8]) -> Failure {
 fn encode_call(serial: u32, object: &Object, method: &str, signature: &str, body: Text) -> Vec<u8> {
     const VERSION: u8 = 1;
     let mut message = Text(vec![b'l', CALL, 0, VERSION]);
-    message.number(length(body.0.len()));
-    message.number(serial);
-    message.array(8, |fields| {
+    message.write_u32(saturating_u32_length(body.0.len()));
+    message.write_u32(serial);
+    message.write_array(8, |fields| {
         for (code, kind, text) in
             [(1, "o", object.path), (3, "s", method), (2, "s", object.interface), (6, "s", object.name)]
         {
-            fields.align(8);
+            fields.pad_to_alignment(8);
             fields.0.push(code);
-            fields.signature(kind);
+            fields.write_signature(kind);
             fields.string(text);
         }
         if !signature.is_empty() {
-            fields.align(8);
+            fields.pad_to_alignment(8);
             fields.0.push(8);
-            fields.signature("g");
-            fields.signature(signature);
+            fields.write_signature("g");
+            fields.write_signature(signature);
         }
     });
-    message.align(8);
+    message.pad_to_alignment(8);
     message.0.extend(body.0);
     message.0
 }
@@ -296,7 +314,7 @@ mod tests {
         let mut body = Text::default();
         body.string("a-b.scope");
         body.string("replace");
-        body.properties(&[
+        body.write_properties(&[
             ("Slice", Value::Text("x.slice".to_owned())),
             ("PIDs", Value::Processes(vec![258])),
             ("Delegate", Value::Flag(true)),
@@ -304,7 +322,7 @@ mod tests {
             ("DeviceAllow", Value::Devices(vec![("/dev/char/1:3".to_owned(), "rwm".to_owned())])),
             ("MemoryMax", Value::Number(u64::MAX)),
         ]);
-        body.nothing();
+        body.write_empty_struct_array();
         let expected: &[u8] =
             b"\x09\0\0\0a-b.scope\0\0\0\x07\0\0\0replace\0\xc8\0\0\0\x05\0\0\0Slice\0\x01s\0\0\0\0\x07\0\0\0x.slic\
             e\0\0\0\0\0\x04\0\0\0PIDs\0\x02au\0\0\0\0\x04\0\0\0\x02\x01\0\0\x08\0\0\0Delegate\0\x01b\0\x01\0\0\0\

@@ -30,25 +30,25 @@ pub fn duration(seconds: i64) -> String {
 
 /// `187MB`, with so many significant digits: decimal units.
 pub fn size(bytes: f64, digits: usize) -> String {
-    scaled(bytes, 1000.0, digits, &DECIMAL_UNITS)
+    format_with_unit(bytes, 1000.0, digits, &DECIMAL_UNITS)
 }
 
 /// `7.715GiB`: binary units.
 pub fn binary_size(bytes: f64) -> String {
-    scaled(bytes, 1024.0, DIGITS, &BINARY_UNITS)
+    format_with_unit(bytes, 1024.0, DIGITS, &BINARY_UNITS)
 }
 
-fn scaled(mut bytes: f64, base: f64, digits: usize, units: &[&str]) -> String {
+fn format_with_unit(mut bytes: f64, base: f64, digits: usize, units: &[&str]) -> String {
     let mut unit = 0;
     while bytes >= base && unit + 1 < units.len() {
         bytes /= base;
         unit += 1;
     }
-    format!("{}{}", significant(bytes, digits), units.get(unit).copied().unwrap_or("B"))
+    format!("{}{}", format_significant_digits(bytes, digits), units.get(unit).copied().unwrap_or("B"))
 }
 
 /// C's `%.Ng` without exponents: at most so many significant digits, no trailing zeros.
-fn significant(value: f64, digits: usize) -> String {
+fn format_significant_digits(value: f64, digits: usize) -> String {
     let whole = (value.abs().max(1.0).log10().floor() as usize) + 1;
     let text = format!("{value:.*}", digits.saturating_sub(whole));
     if !text.contains('.') {

@@ -51,18 +51,18 @@ impl IdMap {
         Self(text.lines().filter_map(range).collect())
     }
 
-    fn count(&self) -> u64 {
+    fn mapped_id_count(&self) -> u64 {
         self.0.iter().map(|range| u64::from(range.count)).sum()
     }
 
     /// Whether there are others: then this process is in a user namespace. Where the kernel does not tell, there are none.
     pub fn is_partial(&self) -> bool {
-        !self.0.is_empty() && self.count() < u64::from(u32::MAX)
+        !self.0.is_empty() && self.mapped_id_count() < u64::from(u32::MAX)
     }
 
     /// Whether it is one id alone.
     pub fn is_single(&self) -> bool {
-        self.count() == 1
+        self.mapped_id_count() == 1
     }
 
     /// Whether an id is among them.

@@ -54,7 +54,7 @@ impl<T: Keyed> KeyedSet<T> {
     }
 
     /// The items that differ from those in `before`.
-    pub fn since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = Difference<'a, T>> {
+    pub fn diff_against<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = Difference<'a, T>> {
         before.0.diff(&self.0).map(|difference| match difference {
             DiffItem::Add(_, new) => (None, Some(new)),
             DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
@@ -62,9 +62,15 @@ impl<T: Keyed> KeyedSet<T> {
         })
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `diff_against`")]
+    pub fn since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = Difference<'a, T>> {
+        self.diff_against(before)
+    }
+
     /// Those that `before` has not, or not as they are here.
     pub fn new_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a Arc<T>> {
-        self.since(before).filter_map(|(_, new)| new)
+        self.diff_against(before).filter_map(|(_, new)| new)
     }
 
     /// Adds one, and returns the one that had its key.
@@ -229,7 +235,7 @@ mod tests {
             after.iter().for_each(|item| expected.entry(item.0).or_default().1 = Some(item));
             let expected: Vec<_> = expected.into_values().filter(|(old, new)| old != new).collect();
             prop_assert_eq!(after == before, expected.is_empty());
-            prop_assert_eq!(after.since(&before).collect::<Vec<_>>(), expected);
+            prop_assert_eq!(after.diff_against(&before).collect::<Vec<_>>(), expected);
         }
     }
 
@@ -239,7 +245,7 @@ mod tests {
         let mut after = before.clone();
         after.insert(Item(77_777, 1));
         COMPARED.set(0);
-        assert_eq!(after.since(&before).count(), 1);
+        assert_eq!(after.diff_against(&before).count(), 1);
         assert!(COMPARED.get() < 500, "{}", COMPARED.get());
     }
 

@@ -32,7 +32,9 @@ pub mod suggest;
 pub mod template;
 pub mod tls;
 
-pub use architecture::{architecture, host_architecture};
+#[allow(deprecated)]
+pub use architecture::architecture;
+pub use architecture::{host_architecture, to_go_architecture};
 pub use error::ErrorKind;
 pub use health::HealthCheck;
 pub use port::PortProtocol;

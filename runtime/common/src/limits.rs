@@ -153,7 +153,7 @@ pub fn check_cpus(nano_cpus: Option<i64>, available: usize) -> Result<(), LimitE
 /// # Errors
 /// [`LimitError::InvalidSet`], [`LimitError::SetUnavailable`].
 pub fn check_cpuset_cpus(wanted: Option<&str>, available: &str) -> Result<(), LimitError> {
-    check_set(wanted, available, "CPUs", "cpuset cpus")
+    check_cpuset_list(wanted, available, "CPUs", "cpuset cpus")
 }
 
 /// Refuses memory nodes that are not among those `available`, a list as [`online`] gives it; an empty one is not known.
@@ -161,10 +161,15 @@ pub fn check_cpuset_cpus(wanted: Option<&str>, available: &str) -> Result<(), Li
 /// # Errors
 /// [`LimitError::InvalidSet`], [`LimitError::SetUnavailable`].
 pub fn check_cpuset_mems(wanted: Option<&str>, available: &str) -> Result<(), LimitError> {
-    check_set(wanted, available, "memory nodes", "cpuset mems")
+    check_cpuset_list(wanted, available, "memory nodes", "cpuset mems")
 }
 
-fn check_set(wanted: Option<&str>, available: &str, what: &'static str, flag: &'static str) -> Result<(), LimitError> {
+fn check_cpuset_list(
+    wanted: Option<&str>,
+    available: &str,
+    what: &'static str,
+    flag: &'static str,
+) -> Result<(), LimitError> {
     let Some(wanted) = wanted.filter(|wanted| !wanted.is_empty()) else { return Ok(()) };
     let invalid = || LimitError::InvalidSet { value: wanted.to_owned(), flag };
     let ranges = parse_set(wanted).ok_or_else(invalid)?;

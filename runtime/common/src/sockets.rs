@@ -41,7 +41,7 @@ impl Socket {
     }
 }
 
-fn parse_line(line: &str) -> Option<Socket> {
+fn parse_socket_line(line: &str) -> Option<Socket> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (address, port) = fields.next()?.split_once(':')?;
     let state = u8::from_str_radix(fields.nth(1)?, 16).ok()?;
@@ -57,13 +57,13 @@ fn parse_line(line: &str) -> Option<Socket> {
     Some(Socket { port: u16::from_str_radix(port, 16).ok()?, on_loopback, state, unsent })
 }
 
-fn parse(text: &str) -> impl Iterator<Item = Socket> {
-    text.lines().skip(1).filter_map(parse_line)
+fn parse_socket_table(text: &str) -> impl Iterator<Item = Socket> {
+    text.lines().skip(1).filter_map(parse_socket_line)
 }
 
 /// Parses a table of /proc/net/sctp (net/sctp/proc.c): `eps` lists listeners and `assocs` associations. A terminated
 /// association stays listed until its server accepts it, in the state `SCTP_STATE_CLOSED`.
-fn parse_sctp(text: &str, state: u8) -> Vec<Socket> {
+fn parse_sctp_table(text: &str, state: u8) -> Vec<Socket> {
     let column = |name| text.lines().next()?.split_ascii_whitespace().position(|title| title == name);
     let socket = |line: &str| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
@@ -83,25 +83,35 @@ pub fn has_sctp() -> bool {
 }
 
 /// How many connections of both families others have ever made, from /proc/net/snmp (`tcpPassiveOpens` of RFC 4022).
-fn passive_opens(counters: &str) -> Option<u64> {
+fn parse_tcp_passive_opens(counters: &str) -> Option<u64> {
     let mut lines = counters.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_ascii_whitespace);
     let (_, count) = lines.next()?.zip(lines.next()?).find(|(name, _)| *name == "PassiveOpens")?;
     count.parse().ok()
 }
 
 /// Connections that others have made to servers where this process is; those over its loopback are its own.
-pub fn served_connections(pid: i32) -> usize {
+pub fn inbound_connection_count(pid: i32) -> usize {
     let read = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
-    let sctp = [("sctp/eps", LISTENING), ("sctp/assocs", ESTABLISHED)].map(|(name, of)| parse_sctp(&read(name), of));
-    let associations = count_served(&sctp.concat());
+    let sctp =
+        [("sctp/eps", LISTENING), ("sctp/assocs", ESTABLISHED)].map(|(name, of)| parse_sctp_table(&read(name), of));
+    let associations = count_inbound_connections(&sctp.concat());
     // For its list the kernel goes through one table for all namespaces, ten milliseconds where that is empty.
-    if passive_opens(&read("snmp")) == Some(0) {
+    if parse_tcp_passive_opens(&read("snmp")) == Some(0) {
         return associations;
     }
-    associations + count_served(&["tcp", "tcp6"].map(|name| parse(&read(name)).collect::<Vec<_>>()).concat())
+    associations
+        + count_inbound_connections(
+            &["tcp", "tcp6"].map(|name| parse_socket_table(&read(name)).collect::<Vec<_>>()).concat(),
+        )
 }
 
-fn count_served(all: &[Socket]) -> usize {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `inbound_connection_count`")]
+pub fn served_connections(pid: i32) -> usize {
+    inbound_connection_count(pid)
+}
+
+fn count_inbound_connections(all: &[Socket]) -> usize {
     let listening: BTreeSet<u16> =
         all.iter().filter(|socket| socket.state == LISTENING).map(|socket| socket.port).collect();
     let is_served = |socket: &&Socket| socket.is_active() && !socket.on_loopback && listening.contains(&socket.port);
@@ -110,22 +120,25 @@ fn count_served(all: &[Socket]) -> usize {
 
 /// The ports at which programs on this machine take what comes from outside; none of a protocol that the kernel does not list.
 pub fn listened_ports(protocol: PortProtocol) -> BTreeSet<u16> {
-    listeners(protocol).iter().filter(|socket| !socket.on_loopback).map(|socket| socket.port).collect()
+    read_listening_sockets(protocol).iter().filter(|socket| !socket.on_loopback).map(|socket| socket.port).collect()
 }
 
-fn listeners(protocol: PortProtocol) -> Vec<Socket> {
+fn read_listening_sockets(protocol: PortProtocol) -> Vec<Socket> {
     let (files, taking) = match protocol {
         PortProtocol::Tcp => (["tcp", "tcp6"], LISTENING),
         PortProtocol::Udp => (["udp", "udp6"], CLOSED),
         PortProtocol::Sctp => {
-            return parse_sctp(&fs::read_to_string("/proc/thread-self/net/sctp/eps").unwrap_or_default(), LISTENING);
+            return parse_sctp_table(
+                &fs::read_to_string("/proc/thread-self/net/sctp/eps").unwrap_or_default(),
+                LISTENING,
+            );
         }
     };
     let mut found = Vec::new();
     for file in files.iter().filter_map(|name| File::open(format!("/proc/thread-self/net/{name}")).ok()) {
         let lines = BufReader::new(file).lines().map_while(Result::ok).skip(1);
         // For TCP, listeners come first, so a busy host's connections are not read.
-        let sockets = lines.filter_map(|line| parse_line(&line));
+        let sockets = lines.filter_map(|line| parse_socket_line(&line));
         let sockets = sockets.take_while(|socket| protocol != PortProtocol::Tcp || socket.state == LISTENING);
         found.extend(sockets.filter(|socket| socket.state == taking));
     }
@@ -134,7 +147,7 @@ fn listeners(protocol: PortProtocol) -> Vec<Socket> {
 
 /// Whether a socket listens on the port; with `on_loopback`, loopback-only listeners count too.
 pub fn is_listened_on(port: u16, protocol: PortProtocol, on_loopback: bool) -> bool {
-    listeners(protocol).iter().any(|socket| socket.port == port && (on_loopback || !socket.on_loopback))
+    read_listening_sockets(protocol).iter().any(|socket| socket.port == port && (on_loopback || !socket.on_loopback))
 }
 
 #[cfg(test)]
@@ -162,15 +175,15 @@ mod tests {
         assert!(is_listened_on(datagrams.local_addr().unwrap().port(), PortProtocol::Udp, false));
         let _client = TcpStream::connect(("127.0.0.1", port)).unwrap();
         let _accepted = listener.accept().unwrap();
-        assert!(passive_opens(&fs::read_to_string("/proc/self/net/snmp").unwrap()).unwrap() >= 1);
-        assert_eq!(served_connections(std::process::id().cast_signed()), 0);
+        assert!(parse_tcp_passive_opens(&fs::read_to_string("/proc/self/net/snmp").unwrap()).unwrap() >= 1);
+        assert_eq!(inbound_connection_count(std::process::id().cast_signed()), 0);
     }
 
     #[test]
     fn lines_are_read() {
         let text = "  sl  local_address rem_address   st tx_queue\n   0: 0100007F:1F90 00000000:0000 0A 00000000:0\n\
                     1: 020012AC:0050 010200C0:D431 01 0:0\nodd\n";
-        let read: Vec<Socket> = parse(text).collect();
+        let read: Vec<Socket> = parse_socket_table(text).collect();
         let socket = |port, on_loopback, state| Socket { port, on_loopback, state, unsent: 0 };
         let expected = [socket(8080, true, LISTENING), socket(80, false, ESTABLISHED)];
         assert_eq!(read, expected);
@@ -183,7 +196,11 @@ mod tests {
             [("01", 0, 1), ("08", 0, 1), ("04", 0x5000, 1), ("04", 1, 0), ("05", 0, 0), ("06", 0, 0)]
         {
             let text = format!("sl\n{listener}\n1: 020012AC:0050 010200C0:D431 {state} {unsent:08X}:00000000\n");
-            assert_eq!(count_served(&parse(&text).collect::<Vec<_>>()), count, "{state}, {unsent}");
+            assert_eq!(
+                count_inbound_connections(&parse_socket_table(&text).collect::<Vec<_>>()),
+                count,
+                "{state}, {unsent}"
+            );
         }
     }
 }

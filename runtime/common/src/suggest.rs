@@ -1,7 +1,7 @@
 //! "Did you mean" suggestions for mistyped words.
 
 /// The candidate that `typed` most likely is a misspelling or the beginning of.
-pub fn closest<'a>(typed: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub fn closest_match<'a>(typed: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let typed = typed.to_lowercase().replace('-', "_");
     let limit = (typed.chars().count() / 3).clamp(1, 3);
     let rank = |candidate: &'a str| {
@@ -11,6 +11,12 @@ pub fn closest<'a>(typed: &str, candidates: impl IntoIterator<Item = &'a str>) -
     };
     // A word from a file may have any length.
     candidates.into_iter().filter(|_| typed.len() <= 64).filter_map(rank).min().map(|(_, candidate)| candidate)
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `closest_match`")]
+pub fn closest<'a>(typed: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    closest_match(typed, candidates)
 }
 
 #[cfg(test)]
@@ -27,7 +33,7 @@ mod tests {
             ("sp", Some("ps")),
             ("volume", None),
         ] {
-            assert_eq!(closest(typed, words), expected, "{typed}");
+            assert_eq!(closest_match(typed, words), expected, "{typed}");
         }
     }
 }

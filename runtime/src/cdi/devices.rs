@@ -34,7 +34,7 @@ impl Devices {
     pub(crate) fn load(directories: &[PathBuf]) -> Self {
         let mut devices = Self::default();
         for directory in directories.iter().rev() {
-            devices.add_directory(directory);
+            devices.load_spec_directory(directory);
         }
         devices
     }
@@ -55,7 +55,7 @@ impl Devices {
         Some((&found.spec, found.spec.devices.get(found.index)?))
     }
 
-    fn add_directory(&mut self, directory: &Path) {
+    fn load_spec_directory(&mut self, directory: &Path) {
         let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
@@ -66,16 +66,16 @@ impl Devices {
         paths.sort();
         for path in paths {
             match read_spec(&path) {
-                Ok(spec) => self.add(directory, &path, spec),
+                Ok(spec) => self.register_spec_devices(directory, &path, spec),
                 Err(problem) => self.problems.push(format!("{}: {problem}", path.display())),
             }
         }
     }
 
-    fn add(&mut self, directory: &Path, path: &Path, spec: Spec) {
+    fn register_spec_devices(&mut self, directory: &Path, path: &Path, spec: Spec) {
         let spec = Arc::new(spec);
         for (index, device) in spec.devices.iter().enumerate() {
-            let name = spec.full_name(device);
+            let name = spec.qualified_device_name(device);
             match self.found.get_mut(&name) {
                 Some(other) if other.path.parent() == Some(directory) => {
                     other.is_disputed = true;
@@ -108,7 +108,7 @@ fn read_spec(path: &Path) -> Result<Spec, String> {
         true => serde_json::from_str(&text).map_err(|error| error.to_string())?,
         false => yaml_serde::from_str(&text).map_err(|error| error.to_string())?,
     };
-    spec.check()?;
+    spec.validate()?;
     Ok(spec)
 }
 
@@ -154,7 +154,7 @@ mod tests {
         assert!(devices.get("x.com/gpu=a").is_none());
         let [problem] = devices.problems() else { panic!("{:?}", devices.problems()) };
         assert!(
-            problem.contains("/1/0.yaml and ") && problem.ends_with("/1/1.yaml both name x.com/gpu=a"),
+            problem.contains("/1/0.yaml and ") && problem.ends_with("/1/1.yaml both define x.com/gpu=a"),
             "{problem}"
         );
     }

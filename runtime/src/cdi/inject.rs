@@ -8,7 +8,9 @@ use super::spec::{self, Edits, Spec};
 use super::{DeviceRequest, Devices};
 use crate::error::{Error, Result};
 use crate::error_chain::DisplayChain;
-use crate::kernel::{Device, DeviceNode, Hook, HookStage, KernelConfig, Mount, MountKind, Propagation, device_node};
+use crate::kernel::{
+    Device, DeviceNode, Hook, HookStage, KernelConfig, Mount, MountKind, Propagation, stat_device_node,
+};
 
 /// How many unusable spec files are reported when a device is not found.
 const MAX_REPORTED_PROBLEMS: usize = 3;
@@ -17,11 +19,15 @@ const MAX_REPORTED_PROBLEMS: usize = 3;
 ///
 /// # Errors
 /// [`Error::InvalidConfig`]: there is no such device, the host lacks what it needs, or it needs what skep does not do.
-pub(crate) fn inject(container: &mut KernelConfig, requests: &[DeviceRequest], devices: &Devices) -> Result<()> {
+pub(crate) fn inject_cdi_devices(
+    container: &mut KernelConfig,
+    requests: &[DeviceRequest],
+    devices: &Devices,
+) -> Result<()> {
     let failed = |problem: String| Error::InvalidConfig(format!("CDI device injection failed: {problem}"));
     let mut names = Vec::new();
     for request in requests {
-        names.extend(request.names(devices)?);
+        names.extend(request.resolve_device_names(devices)?);
     }
     let missing: Vec<&str> = names.iter().filter(|name| devices.get(name).is_none()).map(String::as_str).collect();
     if !missing.is_empty() {
@@ -83,7 +89,7 @@ fn to_device_node(wanted: &spec::DeviceNode) -> Result<DeviceNode, String> {
         other => return Err(format!("device nodes of type {other:?}, as {} is, are not supported", wanted.path)),
     };
     let device = Device { source, target: wanted.path.clone(), permissions: String::new() };
-    let found = device_node(&device);
+    let found = stat_device_node(&device);
     let given = kind.filter(|_| wanted.major != 0).map(|kind| (kind, wanted.major, wanted.minor));
     let (kind, major, minor) = match (given, &found) {
         (Some(given), _) => given,

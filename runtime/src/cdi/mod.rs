@@ -13,5 +13,5 @@ mod request;
 mod spec;
 
 pub use devices::Devices;
-pub(crate) use inject::inject;
+pub(crate) use inject::inject_cdi_devices;
 pub use request::{DeviceRequest, GPU_CAPABILITIES};

@@ -40,7 +40,7 @@ impl DeviceRequest {
     ///
     /// # Errors
     /// [`Error::InvalidConfig`].
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn validate(&self) -> Result<()> {
         let invalid = |message: &str| Err(Error::InvalidConfig(message.to_owned()));
         if self.driver == "cdi" {
             if self.count != 0 {
@@ -64,9 +64,9 @@ impl DeviceRequest {
     /// The names of the devices that are meant.
     ///
     /// # Errors
-    /// As [`Self::check`], and where there are no graphics cards.
-    pub(super) fn names(&self, devices: &Devices) -> Result<Vec<String>> {
-        self.check()?;
+    /// As [`Self::validate`], and where there are no graphics cards.
+    pub(super) fn resolve_device_names(&self, devices: &Devices) -> Result<Vec<String>> {
+        self.validate()?;
         if self.driver == "cdi" {
             return Ok(self.ids.clone());
         }
@@ -119,7 +119,7 @@ mod tests {
         std::fs::write(file, "{cdiVersion: 0.5.0, kind: amd.com/gpu, devices: [{name: '0'}, {name: all}]}").unwrap();
         let devices = Devices::load(&[directory.path().to_owned()]);
         assert_eq!(devices.problems(), [""; 0]);
-        let names = |request: &DeviceRequest| request.names(&devices).map_err(|error| error.to_string());
+        let names = |request: &DeviceRequest| request.resolve_device_names(&devices).map_err(|error| error.to_string());
         assert_eq!(names(&gpus(-1, &[])).unwrap(), ["amd.com/gpu=all"]);
         assert_eq!(names(&gpus(2, &[])).unwrap(), ["amd.com/gpu=0", "amd.com/gpu=1"]);
         assert_eq!(names(&gpus(0, &["1", "x.com/gpu=2"])).unwrap(), ["amd.com/gpu=1", "x.com/gpu=2"]);
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn what_nobody_could_give_is_refused_at_once() {
-        let refused = |request: DeviceRequest| request.check().unwrap_err().to_string();
+        let refused = |request: DeviceRequest| request.validate().unwrap_err().to_string();
         assert!(refused(gpus(1, &["0"])).contains("both Count and DeviceIDs"));
         assert!(refused(DeviceRequest { driver: "tpu".to_owned(), ..gpus(1, &[]) }).contains("device driver \"tpu\""));
         assert!(refused(DeviceRequest::default()).contains("capabilities: []"));

@@ -119,7 +119,7 @@ fn null_as_default<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Edits, 
 
 impl Spec {
     /// The name by which one of its devices is asked for.
-    pub(super) fn full_name(&self, device: &Device) -> String {
+    pub(super) fn qualified_device_name(&self, device: &Device) -> String {
         format!("{}={}", self.kind, device.name)
     }
 
@@ -127,9 +127,9 @@ impl Spec {
     ///
     /// # Errors
     /// What is wrong, in words.
-    pub(super) fn check(&self) -> Result<(), String> {
-        let version = self.version()?;
-        let (needed, by) = self.needed_version();
+    pub(super) fn validate(&self) -> Result<(), String> {
+        let version = self.parse_cdi_version()?;
+        let (needed, by) = self.minimum_required_version();
         if version < needed {
             return Err(format!(
                 "{by} needs at least version {}.{}.0, and not {}",
@@ -141,7 +141,7 @@ impl Spec {
         }
         let mut seen = BTreeSet::new();
         for device in &self.devices {
-            let name = self.full_name(device);
+            let name = self.qualified_device_name(device);
             if !names::is_cdi_device(&name) {
                 return Err(format!("{name:?} is not the name of a device, as vendor.com/class=name"));
             }
@@ -149,22 +149,22 @@ impl Spec {
                 return Err(format!("{name} is defined more than once"));
             }
         }
-        self.edits().try_for_each(Edits::check)
+        self.all_container_edits().try_for_each(Edits::validate)
     }
 
-    fn edits(&self) -> impl Iterator<Item = &Edits> {
+    fn all_container_edits(&self) -> impl Iterator<Item = &Edits> {
         self.devices.iter().map(|device| &device.container_edits).chain([&self.container_edits])
     }
 
-    fn version(&self) -> Result<Version, String> {
+    fn parse_cdi_version(&self) -> Result<Version, String> {
         let text = self.cdi_version.strip_prefix('v').unwrap_or(&self.cdi_version);
         let known = VERSIONS.into_iter().find(|(major, minor)| text == format!("{major}.{minor}.0"));
         known.ok_or_else(|| format!("its version {:?} is not supported (up to 1.1.0)", self.cdi_version))
     }
 
     /// The first version that has all that is used, and what of it is the newest.
-    fn needed_version(&self) -> (Version, &'static str) {
-        let any = |test: fn(&Edits) -> bool| self.edits().any(test);
+    fn minimum_required_version(&self) -> (Version, &'static str) {
+        let any = |test: fn(&Edits) -> bool| self.all_container_edits().any(test);
         let annotated = |device: &Device| !device.annotations.is_empty();
         let starts_with_digit = |device: &Device| device.name.starts_with(|c: char| c.is_ascii_digit());
         let class = self.kind.split_once('/').map_or("", |(_, class)| class);
@@ -187,7 +187,7 @@ impl Spec {
 }
 
 impl Edits {
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         let is_variable = |text: &String| text.find('=').is_some_and(|at| at > 0) && !text.contains('\0');
         let variables = self.env.iter().chain(self.hooks.iter().flat_map(|hook| &hook.env));
         if let Some(bad) = variables.into_iter().find(|text| !is_variable(text)) {

@@ -16,9 +16,9 @@ use nix::sys::stat::{FileStat, SFlag, fstatat};
 use skep_common::overlay;
 use xattr::FileExt;
 
-use super::pack::{CAPABILITY, names_in, open_directory, open_file};
-use super::{LEVELS_MAX, too_deep};
-use crate::kernel::walk::kind_of;
+use super::pack::{CAPABILITY, open_directory, open_file, sorted_directory_names};
+use super::{LEVELS_MAX, nesting_too_deep_error};
+use crate::kernel::walk::file_type_of;
 
 /// Bytes of a file that are compared at a time.
 const CHUNK: usize = 64 * 1024;
@@ -48,7 +48,7 @@ pub struct Change<'a> {
 }
 
 /// Reports every change in name order, each directory before its contents.
-pub(super) fn compare(
+pub(super) fn diff_upper_against_image(
     upper: &Path,
     image: &Path,
     tell: &mut dyn FnMut(&Change<'_>) -> io::Result<()>,
@@ -83,10 +83,11 @@ impl Comparison<'_> {
         path: &Path,
         hidden: bool,
     ) -> io::Result<()> {
-        let mut names = names_in(upper.as_fd())?;
+        let mut names = sorted_directory_names(upper.as_fd())?;
         let hidden = hidden || upper.get_xattr(self.opaque).is_ok_and(|value| value.as_deref() == Some(b"y"));
         if let Some(image) = image.filter(|_| hidden) {
-            let gone = names_in(image.as_fd())?.into_iter().filter(|name| names.binary_search(name).is_err());
+            let gone =
+                sorted_directory_names(image.as_fd())?.into_iter().filter(|name| names.binary_search(name).is_err());
             let gone: Vec<CString> = gone.collect();
             names.extend(gone);
             names.sort();
@@ -111,7 +112,7 @@ impl Comparison<'_> {
     ) -> io::Result<()> {
         // Every level costs descriptors and a part of the stack.
         if path.components().count() > LEVELS_MAX {
-            return Err(too_deep());
+            return Err(nesting_too_deep_error());
         }
         let before = image.and_then(|image| lstat_at(image.as_fd(), own).ok()).filter(|status| !is_whiteout(status));
         let now = match lstat_at(upper.as_fd(), own) {
@@ -141,11 +142,11 @@ impl Comparison<'_> {
                 true
             }
         };
-        if kind_of(&now) != SFlag::S_IFDIR {
+        if file_type_of(&now) != SFlag::S_IFDIR {
             return Ok(());
         }
         let below = Rc::new(open_directory(upper.as_fd(), own)?);
-        let was_directory = before.is_some_and(|before| kind_of(&before) == SFlag::S_IFDIR);
+        let was_directory = before.is_some_and(|before| file_type_of(&before) == SFlag::S_IFDIR);
         let image = image.filter(|_| was_directory).map(|image| open_directory(image.as_fd(), own)).transpose()?;
         let waiting = self.silent.len();
         if !said {
@@ -163,7 +164,7 @@ fn lstat_at(directory: BorrowedFd<'_>, own: &CStr) -> io::Result<FileStat> {
 
 /// How overlayfs has it that a name is gone.
 fn is_whiteout(status: &FileStat) -> bool {
-    kind_of(status) == SFlag::S_IFCHR && status.st_rdev == 0
+    file_type_of(status) == SFlag::S_IFCHR && status.st_rdev == 0
 }
 
 /// Whether nothing about two files differs that costs little to look at.
@@ -172,13 +173,14 @@ fn has_same_metadata(before: &FileStat, now: &FileStat) -> bool {
     // Archives may have no parts of seconds.
     let is_same_time = before.st_mtime == now.st_mtime
         && (before.st_mtime_nsec == now.st_mtime_nsec || before.st_mtime_nsec == 0 || now.st_mtime_nsec == 0);
-    common(before) == common(now) && (kind_of(now) == SFlag::S_IFDIR || (is_same_time && before.st_size == now.st_size))
+    common(before) == common(now)
+        && (file_type_of(now) == SFlag::S_IFDIR || (is_same_time && before.st_size == now.st_size))
 }
 
 /// Whether two files of the same type have equal content. Timestamps cannot tell: layers have whole seconds, and a
 /// writer can set them.
 fn has_same_content(image: &File, upper: &File, own: &CStr, status: &FileStat) -> io::Result<bool> {
-    match kind_of(status) {
+    match file_type_of(status) {
         SFlag::S_IFLNK => Ok(readlinkat(image, own)? == readlinkat(upper, own)?),
         SFlag::S_IFREG => {
             let (before, now) = (open_file(image.as_fd(), own)?, open_file(upper.as_fd(), own)?);
@@ -208,12 +210,12 @@ fn has_same_bytes(before: File, now: File) -> io::Result<bool> {
 /// Whether a file is there only because something of every container is mounted onto it: docker has these below what a
 /// container writes.
 fn is_mount_placeholder(parent: BorrowedFd<'_>, own: &CStr, path: &Path, status: &FileStat) -> io::Result<bool> {
-    let names = || names_in(open_directory(parent, own)?.as_fd());
-    let is_directory = kind_of(status) == SFlag::S_IFDIR;
+    let names = || sorted_directory_names(open_directory(parent, own)?.as_fd());
+    let is_directory = file_type_of(status) == SFlag::S_IFDIR;
     Ok(match path.to_str() {
         Some("dev" | "proc" | "sys") => is_directory && names()?.is_empty(),
         Some("etc/hostname" | "etc/hosts" | "etc/resolv.conf") => {
-            kind_of(status) == SFlag::S_IFREG && status.st_size == 0
+            file_type_of(status) == SFlag::S_IFREG && status.st_size == 0
         }
         Some("etc") if is_directory => {
             let directory = open_directory(parent, own)?;

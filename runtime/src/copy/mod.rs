@@ -2,7 +2,7 @@
 //! changes.
 //!
 //! Called by `cli` for the containers of this machine and by the swarm's executor for those of its tasks; the other side
-//! of a copy is this machine's own files ([`pack_here`], [`unpack_here`]) or an archive on a standard stream.
+//! of a copy is this machine's own files ([`pack_host_path`], [`unpack_to_host_path`]) or an archive on a standard stream.
 //!
 //! **What a container holds decides nothing outside of it.** Its files are reached by descriptors below its root, its links
 //! lead inside it, and an archive that came from it is unpacked below one directory, which none of its links leaves.
@@ -23,8 +23,8 @@ use nix::sys::stat::{SFlag, fstat};
 use crate::error::{Error, Result};
 use crate::kernel::filesystem::unshare_mounts;
 use crate::kernel::user::resolve_in_root;
-use crate::kernel::walk::{Links, Missing, Root, kind_of};
-use crate::kernel::{KernelError, Rootfs, User, mount_files, root_without_mounts};
+use crate::kernel::walk::{Links, Missing, Root, file_type_of};
+use crate::kernel::{KernelError, Rootfs, User, mount_stopped_container_files, open_rootfs_without_submounts};
 use crate::records::config::ContainerRecord;
 use crate::records::state::Status;
 use crate::runtime::Runtime;
@@ -82,9 +82,10 @@ impl Runtime {
     /// # Errors
     /// [`Error::NoSuchPath`]; a file cannot be read, or the archive cannot be written.
     pub fn copy_out(&self, name_or_id: &str, path: &str, follow: bool, archive: &mut (dyn Write + Send)) -> Result<()> {
-        let record =
-            self.with_container_root(name_or_id, path, FileScope::All, |root| pack::pack(root, path, follow, archive))?;
-        self.journal().container(&record, "archive-path", &[]);
+        let record = self.with_container_root(name_or_id, path, FileScope::All, |root| {
+            pack::pack_path(root, path, follow, archive)
+        })?;
+        self.journal().record_container_event(&record, "archive-path", &[]);
         Ok(())
     }
 
@@ -110,7 +111,7 @@ impl Runtime {
             unpack::unpack_to_container(root, path, placement, user.map(|user| (user.uid, user.gid)), archive)
         };
         let record = self.with_container_root(name_or_id, path, FileScope::All, copy)?;
-        self.journal().container(&record, "extract-to-dir", &[]);
+        self.journal().record_container_event(&record, "extract-to-dir", &[]);
         Ok(())
     }
 
@@ -132,9 +133,10 @@ impl Runtime {
     /// # Errors
     /// [`Error::NoSuchContainer`]; a file cannot be read, or the archive cannot be written.
     pub fn export(&self, name_or_id: &str, archive: &mut (dyn Write + Send)) -> Result<()> {
-        let record =
-            self.with_container_root(name_or_id, "/", FileScope::Own, |root| pack::pack_below(root, archive))?;
-        self.journal().container(&record, "export", &[]);
+        let record = self.with_container_root(name_or_id, "/", FileScope::Own, |root| {
+            pack::pack_directory_contents(root, archive)
+        })?;
+        self.journal().record_container_event(&record, "export", &[]);
         Ok(())
     }
 
@@ -149,7 +151,11 @@ impl Runtime {
         tell: &mut (dyn FnMut(&Change<'_>) -> io::Result<()> + Send),
     ) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
-        let mut compare = || self.with_upper_and_image(&record, |upper, image| changes::compare(upper, image, tell));
+        let mut compare = || {
+            self.with_upper_and_image_dirs(&record, |upper, image| {
+                changes::diff_upper_against_image(upper, image, tell)
+            })
+        };
         if state.status.is_active() { compare() } else { self.with_stopped_container(&record.id, compare) }
     }
 
@@ -160,13 +166,14 @@ impl Runtime {
     /// [`Error::NoSuchContainer`]; a file cannot be read, or the archive cannot be written.
     pub fn pack_changes(&self, name_or_id: &str, pause: bool, archive: &mut (dyn Write + Send)) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
-        let mut pack = || self.with_upper_and_image(&record, |upper, image| pack::pack_changes(upper, image, archive));
+        let mut pack =
+            || self.with_upper_and_image_dirs(&record, |upper, image| pack::pack_changes(upper, image, archive));
         if !state.status.is_active() {
             return self.with_stopped_container(&record.id, pack);
         }
         // An already paused container may be unpaused by another caller before this finishes.
         let can_stand = matches!(state.status, Status::Running | Status::Paused);
-        let held = (pause && can_stand).then(|| self.freeze_while_held(&record.id)).transpose();
+        let held = (pause && can_stand).then(|| self.freeze_until_stream_closes(&record.id)).transpose();
         // As docker: what cannot stand still is packed as it goes.
         let _held = held.inspect_err(|error| tracing::warn!(container.id = %record.id, %error, "not paused"));
         pack()?;
@@ -175,14 +182,14 @@ impl Runtime {
 
     /// Works on the files of a stopped container, while it cannot be started or removed.
     fn with_stopped_container(&self, id: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        self.change_healed(id, || {
+        self.modify_repaired_container(id, || {
             // A shim that is about to go would find what it has yet to give back removed.
             if self.wait_for_stable_state(id)?.is_some_and(|state| state.status.is_active()) {
                 return Err(Error::Busy(id.to_owned()));
             }
             let done = work();
             // Where its files were shown: one that has something there while it does not run was killed.
-            done.and(self.paths(id).remove_run_directory())
+            done.and(self.container_paths(id).remove_run_directory())
         })
     }
 
@@ -193,14 +200,16 @@ impl Runtime {
     }
 
     /// Works on what a container has written (the first path) beside what its image has.
-    fn with_upper_and_image(
+    fn with_upper_and_image_dirs(
         &self,
         record: &ContainerRecord,
         work: impl FnOnce(&Path, &Path) -> io::Result<()> + Send,
     ) -> Result<()> {
-        let (paths, layers) = (self.paths(&record.id), self.layers_of(&record.image_id)?);
+        let (paths, layers) = (self.container_paths(&record.id), self.image_layers_by_id(&record.image_id)?);
         in_private_mount_namespace(&record.id, || {
-            let done = layers.mount_read_only(&paths.image()).and_then(|image| work(&paths.upper(), image.path()));
+            let done = layers
+                .mount_read_only(&paths.image_mount_point())
+                .and_then(|image| work(&paths.overlay_upper_dir(), image.path()));
             done.map_err(|source| Error::Copy { path: "/".to_owned(), source })
         })
     }
@@ -229,7 +238,7 @@ impl Runtime {
                     let root = of_it("root/.").and_then(|path| Root::open(Path::new(&path)).ok());
                     let root = root.filter(|_| init.is_alive()).ok_or_else(gone)?;
                     let worked = match ids {
-                        Some(own) => own.as_root(|| work(&root.with_id_map(ids))).unwrap_or_else(Err),
+                        Some(own) => own.run_as_container_root(|| work(&root.with_id_map(ids))).unwrap_or_else(Err),
                         None => work(&root),
                     };
                     worked.map_err(failed)?;
@@ -237,7 +246,7 @@ impl Runtime {
                 FileScope::Own => {
                     let mounts = of_it("ns/mnt").and_then(|path| File::open(path).ok());
                     let mounts = mounts.filter(|_| init.is_alive()).ok_or_else(gone)?;
-                    let work = || root_without_mounts(&mounts, ids).and_then(|root| work(&root));
+                    let work = || open_rootfs_without_submounts(&mounts, ids).and_then(|root| work(&root));
                     in_private_mount_namespace(&record.id, || work().map_err(failed))?;
                 }
             }
@@ -246,16 +255,16 @@ impl Runtime {
         }
         let id = record.id.clone();
         self.with_stopped_container(&id, || {
-            let rootfs = Rootfs { volatile: false, ..self.rootfs(&record)? };
+            let rootfs = Rootfs { volatile: false, ..self.build_rootfs_config(&record)? };
             let mounts = match part {
-                FileScope::All => self.mounts(&record)?,
+                FileScope::All => self.build_kernel_mounts(&record)?,
                 FileScope::Own => Vec::new(),
             };
             in_private_mount_namespace(&id, || {
                 if part == FileScope::All {
                     self.mount_volumes_for_thread(&record)?;
                 }
-                let root = mount_files(&rootfs, &mounts)?;
+                let root = mount_stopped_container_files(&rootfs, &mounts)?;
                 work(&root).map_err(failed)
             })
         })?;
@@ -293,8 +302,14 @@ fn syscall_error(call: &'static str) -> impl FnOnce(nix::Error) -> Error {
 ///
 /// # Errors
 /// A file cannot be read, or the archive cannot be written.
+pub fn pack_host_path(path: &str, follow: bool, archive: &mut dyn Write) -> io::Result<()> {
+    pack::pack_path(&Root::open(Path::new("/"))?, &to_absolute_path(path)?, follow, archive)
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `pack_host_path`")]
 pub fn pack_here(path: &str, follow: bool, archive: &mut dyn Write) -> io::Result<()> {
-    pack::pack(&Root::open(Path::new("/"))?, &absolute(path)?, follow, archive)
+    pack_host_path(path, follow, archive)
 }
 
 /// Unpacks an archive from a container to `path` on this host. With `keep_owners`, everything is created as it was
@@ -303,12 +318,18 @@ pub fn pack_here(path: &str, follow: bool, archive: &mut dyn Write) -> io::Resul
 ///
 /// # Errors
 /// A file cannot be written, or the archive is none.
+pub fn unpack_to_host_path(path: &str, keep_owners: bool, archive: &mut dyn Read) -> io::Result<usize> {
+    unpack::unpack_to_host(&Root::open(Path::new("/"))?, &to_absolute_path(path)?, keep_owners, archive)
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `unpack_to_host_path`")]
 pub fn unpack_here(path: &str, keep_owners: bool, archive: &mut dyn Read) -> io::Result<usize> {
-    unpack::unpack_to_host(&Root::open(Path::new("/"))?, &absolute(path)?, keep_owners, archive)
+    unpack_to_host_path(path, keep_owners, archive)
 }
 
 /// From the root on, with the end as it was given: `x/` and `x/.` say more than `x`.
-fn absolute(path: &str) -> io::Result<String> {
+fn to_absolute_path(path: &str) -> io::Result<String> {
     if path.starts_with('/') {
         return Ok(path.to_owned());
     }
@@ -318,21 +339,21 @@ fn absolute(path: &str) -> io::Result<String> {
 }
 
 /// Whether a path says that only what is in the directory is meant.
-fn refers_to_contents(path: &str) -> bool {
+fn means_directory_contents(path: &str) -> bool {
     let path = path.trim_end_matches('/');
     path.ends_with("/.") || path == "."
 }
 
 /// Opens `named`, following links. A path that ends in `/` or `/.` must be a directory.
-fn open_resolved(root: &Root, named: &SplitPath) -> io::Result<OwnedFd> {
-    let found = root.walk(&named.path(), Links::Follow, Missing::Fail)?;
-    if named.as_directory && kind_of(&fstat(&found)?) != SFlag::S_IFDIR {
-        return Err(not_a_directory());
+fn open_following_links(root: &Root, named: &SplitPath) -> io::Result<OwnedFd> {
+    let found = root.resolve_path(&named.path(), Links::Follow, Missing::Fail)?;
+    if named.as_directory && file_type_of(&fstat(&found)?) != SFlag::S_IFDIR {
+        return Err(not_a_directory_error());
     }
     Ok(found)
 }
 
-fn not_a_directory() -> io::Error {
+fn not_a_directory_error() -> io::Error {
     io::Error::new(io::ErrorKind::NotADirectory, "not a directory")
 }
 
@@ -350,7 +371,7 @@ struct SplitPath {
 impl SplitPath {
     /// `..` is taken by name, and not above the root.
     fn parse(path: &str) -> Self {
-        let content = refers_to_contents(path);
+        let content = means_directory_contents(path);
         let mut steps: Vec<&str> = Vec::new();
         for step in path.split('/') {
             match step {
@@ -380,7 +401,7 @@ impl SplitPath {
     fn base_name(&self, path: &str) -> &str {
         match &self.name {
             Some(name) => name,
-            None if refers_to_contents(path) => ".",
+            None if means_directory_contents(path) => ".",
             None => "/",
         }
     }
@@ -394,7 +415,7 @@ impl SplitPath {
     }
 }
 
-fn too_deep() -> io::Error {
+fn nesting_too_deep_error() -> io::Error {
     io::Error::other(format!(
         "directories are nested more than {LEVELS_MAX} levels deep: copy a part of them at a \
                          time"

@@ -17,43 +17,43 @@ use nix::sys::statfs::{CGROUP_SUPER_MAGIC, CGROUP2_SUPER_MAGIC, PROC_SUPER_MAGIC
 use tar::{Builder, EntryType, Header};
 use xattr::FileExt;
 
-use super::changes::{Change, ChangeKind, compare};
-use super::{CHUNK_BYTES, LEVELS_MAX, SplitPath, too_deep, with_path_context};
+use super::changes::{Change, ChangeKind, diff_upper_against_image};
+use super::{CHUNK_BYTES, LEVELS_MAX, SplitPath, nesting_too_deep_error, with_path_context};
 use crate::kernel::OwnIds;
-use crate::kernel::walk::{Links, Missing, Root, descriptor_path, kind_of};
+use crate::kernel::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 
 /// The extended attribute that holds file capabilities.
 pub(super) const CAPABILITY: &str = "security.capability";
 
 /// Packs what is at `path` below `root`. All names begin with its own; where only its content is meant with `./`, and at the
 /// root with `/`: by that, docker's client calls them as its user wants them.
-pub(super) fn pack(root: &Root, path: &str, follow: bool, archive: &mut dyn Write) -> io::Result<()> {
+pub(super) fn pack_path(root: &Root, path: &str, follow: bool, archive: &mut dyn Write) -> io::Result<()> {
     let named = SplitPath::parse(path);
     let mut packer = Packer::new(archive, root.ids);
     let found = match &named.name {
         None => None,
         Some(name) => {
-            let parent = root.walk(&named.parent, Links::Follow, Missing::Fail)?;
+            let parent = root.resolve_path(&named.parent, Links::Follow, Missing::Fail)?;
             let own = CString::new(name.as_bytes())?;
             let status = fstatat(&parent, own.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
-            let stands_for_another = kind_of(&status) == SFlag::S_IFLNK && (follow || named.as_directory);
+            let stands_for_another = file_type_of(&status) == SFlag::S_IFLNK && (follow || named.as_directory);
             (!stands_for_another && !named.as_directory).then_some((parent, own, PathBuf::from(name)))
         }
     };
     match found {
         Some((parent, own, name)) => packer.append_tree(parent.as_fd(), &own, &name)?,
         None => {
-            let found = super::open_resolved(root, &named)?;
-            packer.append_resolved(&found, Path::new(named.base_name(path)))?;
+            let found = super::open_following_links(root, &named)?;
+            packer.append_link_target(&found, Path::new(named.base_name(path)))?;
         }
     }
     packer.finish()
 }
 
 /// Packs everything that is in `directory`, which has no entry itself.
-pub(super) fn pack_below(directory: &Root, archive: &mut dyn Write) -> io::Result<()> {
+pub(super) fn pack_directory_contents(directory: &Root, archive: &mut dyn Write) -> io::Result<()> {
     let mut packer = Packer::new(archive, directory.ids);
-    let top = directory.walk("/", Links::Refuse, Missing::Fail)?;
+    let top = directory.resolve_path("/", Links::Refuse, Missing::Fail)?;
     packer.append_children(&open_directory(top.as_fd(), c".")?, Path::new(""))?;
     packer.finish()
 }
@@ -61,7 +61,7 @@ pub(super) fn pack_below(directory: &Root, archive: &mut dyn Write) -> io::Resul
 /// Packs what a container has written, as a layer above those of its image.
 pub(super) fn pack_changes(upper: &Path, image: &Path, archive: &mut dyn Write) -> io::Result<()> {
     let mut packer = Packer::new(archive, None);
-    compare(upper, image, &mut |change| packer.append_change(change))?;
+    diff_upper_against_image(upper, image, &mut |change| packer.append_change(change))?;
     packer.finish()
 }
 
@@ -102,9 +102,9 @@ impl<'a> Packer<'a> {
     }
 
     /// What was found behind a link.
-    fn append_resolved(&mut self, found: &OwnedFd, name: &Path) -> io::Result<()> {
+    fn append_link_target(&mut self, found: &OwnedFd, name: &Path) -> io::Result<()> {
         let status = fstat(found)?;
-        match kind_of(&status) {
+        match file_type_of(&status) {
             SFlag::S_IFDIR => {
                 let directory = open_directory(found.as_fd(), c".")?;
                 self.append_directory(&directory, name)?;
@@ -114,14 +114,14 @@ impl<'a> Packer<'a> {
                 let file = File::open(descriptor_path(found))?;
                 self.append_file(&file, name)
             }
-            _ => self.append_special(&status, name),
+            _ => self.append_device_or_fifo(&status, name),
         }
     }
 
     fn append_tree(&mut self, parent: BorrowedFd<'_>, own: &CStr, name: &Path) -> io::Result<()> {
         // Every level costs a descriptor and a part of the stack.
         if name.components().count() > LEVELS_MAX {
-            return Err(too_deep());
+            return Err(nesting_too_deep_error());
         }
         match self.append_entry(parent, own, name)? {
             Some(directory) if !is_pseudo_filesystem(&directory) => self.append_children(&directory, name),
@@ -133,7 +133,7 @@ impl<'a> Packer<'a> {
     fn append_entry(&mut self, parent: BorrowedFd<'_>, own: &CStr, name: &Path) -> io::Result<Option<File>> {
         let status = fstatat(parent, own, AtFlags::AT_SYMLINK_NOFOLLOW)?;
         let named = with_path_context(&name.display().to_string());
-        match kind_of(&status) {
+        match file_type_of(&status) {
             SFlag::S_IFDIR => {
                 let directory = open_directory(parent, own)?;
                 self.append_directory(&directory, name).map_err(named)?;
@@ -142,20 +142,20 @@ impl<'a> Packer<'a> {
             SFlag::S_IFLNK => {
                 let target = readlinkat(parent, own)?;
                 append_pax_header(&mut self.archive, name, None)?;
-                let mut header = header(&status, EntryType::Symlink, self.ids);
+                let mut header = tar_header_from_stat(&status, EntryType::Symlink, self.ids);
                 self.archive.append_link(&mut header, name, Path::new(&target)).map_err(named)
             }
             SFlag::S_IFREG => {
                 let file = open_file(parent, own).map_err(io::Error::from).map_err(&named)?;
                 self.append_file(&file, name).map_err(named)
             }
-            _ => self.append_special(&status, name).map_err(named),
+            _ => self.append_device_or_fifo(&status, name).map_err(named),
         }?;
         Ok(None)
     }
 
     fn append_directory(&mut self, directory: &File, name: &Path) -> io::Result<()> {
-        let mut entry = header(&fstat(directory)?, EntryType::Directory, self.ids);
+        let mut entry = tar_header_from_stat(&fstat(directory)?, EntryType::Directory, self.ids);
         let name = name.join("");
         append_pax_header(&mut self.archive, &name, None)?;
         self.archive.append_data(&mut entry, name, io::empty())
@@ -163,7 +163,7 @@ impl<'a> Packer<'a> {
 
     fn append_children(&mut self, directory: &File, name: &Path) -> io::Result<()> {
         // All names first: an open listing would cost one more descriptor on every level.
-        for own in names_in(directory.as_fd())? {
+        for own in sorted_directory_names(directory.as_fd())? {
             match self.append_tree(directory.as_fd(), &own, &name.join(OsStr::from_bytes(own.to_bytes()))) {
                 // It went while the others were read.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -175,7 +175,7 @@ impl<'a> Packer<'a> {
 
     fn append_file(&mut self, file: &File, name: &Path) -> io::Result<()> {
         let status = fstat(file)?;
-        if kind_of(&status) != SFlag::S_IFREG {
+        if file_type_of(&status) != SFlag::S_IFREG {
             return Ok(());
         }
         if status.st_nlink > 1 {
@@ -184,7 +184,7 @@ impl<'a> Packer<'a> {
                     let (first_name, left) = first.get_mut();
                     *left -= 1;
                     append_pax_header(&mut self.archive, name, None)?;
-                    let mut header = header(&status, EntryType::Link, self.ids);
+                    let mut header = tar_header_from_stat(&status, EntryType::Link, self.ids);
                     let packed = self.archive.append_link(&mut header, name, first_name);
                     if *left == 0 {
                         first.remove();
@@ -196,21 +196,21 @@ impl<'a> Packer<'a> {
         }
         append_pax_header(&mut self.archive, name, file.get_xattr(CAPABILITY).unwrap_or_default().as_deref())?;
         let size = u64::try_from(status.st_size).unwrap_or(0);
-        let mut header = header(&status, EntryType::Regular, self.ids);
+        let mut header = tar_header_from_stat(&status, EntryType::Regular, self.ids);
         header.set_size(size);
         // One that is being written holds more or less by now, and the archive what was said.
         self.archive.append_data(&mut header, name, file.take(size).chain(io::repeat(0)).take(size))
     }
 
-    fn append_special(&mut self, status: &FileStat, name: &Path) -> io::Result<()> {
-        let kind = match kind_of(status) {
+    fn append_device_or_fifo(&mut self, status: &FileStat, name: &Path) -> io::Result<()> {
+        let kind = match file_type_of(status) {
             SFlag::S_IFCHR => EntryType::Char,
             SFlag::S_IFBLK => EntryType::Block,
             SFlag::S_IFIFO => EntryType::Fifo,
             // A socket without its program is nothing.
             _ => return Ok(()),
         };
-        let mut header = header(status, kind, self.ids);
+        let mut header = tar_header_from_stat(status, kind, self.ids);
         let part = |number: u64| u32::try_from(number).map_err(|_| io::Error::other("its device number is too large"));
         if kind != EntryType::Fifo {
             header.set_device_major(part(major(status.st_rdev))?)?;
@@ -230,7 +230,7 @@ fn append_pax_header(archive: &mut Builder<impl Write>, name: &Path, capability:
     archive.append_pax_extensions(path.into_iter().chain(capability))
 }
 
-fn header(status: &FileStat, kind: EntryType, ids: Option<OwnIds>) -> Header {
+fn tar_header_from_stat(status: &FileStat, kind: EntryType, ids: Option<OwnIds>) -> Header {
     let owner = (status.st_uid, status.st_gid);
     let (user, group) = ids.map_or(owner, |ids| ids.container_ids_of(owner));
     let mut header = Header::new_gnu();
@@ -251,7 +251,7 @@ fn is_pseudo_filesystem(directory: &File) -> bool {
 }
 
 /// What is in a directory, by name.
-pub(super) fn names_in(directory: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
+pub(super) fn sorted_directory_names(directory: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
     let mut names: Vec<CString> = Vec::new();
     for found in Dir::from_fd(open_directory(directory, c".")?.into())?.iter() {
         let found = found?.file_name().to_owned();

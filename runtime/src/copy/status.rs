@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use nix::fcntl::{AtFlags, readlinkat};
 use nix::sys::stat::{SFlag, fstat, fstatat};
 
-use super::{SplitPath, open_resolved};
-use crate::kernel::walk::{Links, Missing, Root, kind_of};
+use super::{SplitPath, open_following_links};
+use crate::kernel::walk::{Links, Missing, Root, file_type_of};
 
 /// A file of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,14 +30,14 @@ pub(super) fn stat_path(root: &Root, path: &str) -> io::Result<PathStatus> {
     let named = SplitPath::parse(path);
     let (status, leads_to) = match &named.name {
         Some(name) if !named.as_directory => {
-            let parent = root.walk(&named.parent, Links::Follow, Missing::Fail)?;
+            let parent = root.resolve_path(&named.parent, Links::Follow, Missing::Fail)?;
             let own = CString::new(name.as_bytes())?;
             let status = fstatat(&parent, own.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
-            let is_link = kind_of(&status) == SFlag::S_IFLNK;
+            let is_link = file_type_of(&status) == SFlag::S_IFLNK;
             let link = is_link.then(|| readlinkat(&parent, own.as_c_str())).transpose()?;
             (status, link.map(|link| resolve_link_target(root, &named, &link.to_string_lossy())))
         }
-        _ => (fstat(open_resolved(root, &named)?)?, None),
+        _ => (fstat(open_following_links(root, &named)?)?, None),
     };
     let nanosecond = i32::try_from(status.st_mtime_nsec).unwrap_or_default();
     Ok(PathStatus {
@@ -51,7 +51,8 @@ pub(super) fn stat_path(root: &Root, path: &str) -> io::Result<PathStatus> {
 
 /// Where a link leads to; of one that leads nowhere, what it says.
 fn resolve_link_target(root: &Root, named: &SplitPath, link: &str) -> String {
-    let found = root.walk(&named.path(), Links::Follow, Missing::Fail).and_then(|found| root.path_of(&found));
+    let found =
+        root.resolve_path(&named.path(), Links::Follow, Missing::Fail).and_then(|found| root.real_path_in_root(&found));
     let said = || SplitPath::parse(&SplitPath::from_link_target(&named.parent, link).path()).path();
     found.map_or_else(|_| said(), |path| path.display().to_string())
 }

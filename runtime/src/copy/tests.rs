@@ -48,7 +48,7 @@ fn source() -> Place {
 
 fn packed(place: &Place, path: &str, follow: bool) -> Vec<u8> {
     let mut archive = Vec::new();
-    pack::pack(&place.root(), path, follow, &mut archive).unwrap();
+    pack::pack_path(&place.root(), path, follow, &mut archive).unwrap();
     archive
 }
 
@@ -223,12 +223,12 @@ fn nothing_from_a_container_leaves_the_directory_it_is_put_into() {
         let into = place.path(&format!("into{number}"));
         fs::create_dir(&into).unwrap();
         // Refused, or put somewhere inside.
-        let _ = unpack_here(&into.display().to_string(), false, &mut &*hostile(&entries));
+        let _ = unpack_to_host_path(&into.display().to_string(), false, &mut &*hostile(&entries));
         assert_eq!(place.names("outside"), ["secret"], "{entries:?}");
         assert_eq!(fs::metadata(place.path("outside/secret")).unwrap().nlink(), 1, "{entries:?}");
     }
     let into = place.path("plain").display().to_string();
-    unpack_here(&into, false, &mut &*hostile(&[("x", Regular, "#!")])).unwrap();
+    unpack_to_host_path(&into, false, &mut &*hostile(&[("x", Regular, "#!")])).unwrap();
     assert_eq!(fs::metadata(into).unwrap().mode() & 0o7777, 0o755, "it does not run as its new owner");
 }
 
@@ -253,7 +253,7 @@ fn a_container_puts_no_devices_onto_the_machine() {
     let place = Place::new();
     let into = place.path("").display().to_string();
     let entries = [("d", Directory, ""), ("d/sda", Block, ""), ("d/mem", Char, ""), ("d/file", Regular, "x")];
-    assert_eq!(unpack_here(&into, false, &mut &*hostile(&entries)).unwrap(), 2);
+    assert_eq!(unpack_to_host_path(&into, false, &mut &*hostile(&entries)).unwrap(), 2);
     assert_eq!(place.names("d"), ["file"]);
 }
 
@@ -290,10 +290,10 @@ fn a_tree_without_an_end_is_refused() {
     fs::create_dir_all(from.path(&"d/".repeat(LEVELS_MAX + 1))).unwrap();
     let archive = packed(&from, "/d/d", false);
     put(&Place::new(), "/", &archive).unwrap();
-    let refused = pack::pack(&from.root(), "/d", false, &mut io::sink()).unwrap_err();
-    assert!(refused.to_string().contains("more than 256 directories"), "{refused}");
+    let refused = pack::pack_path(&from.root(), "/d", false, &mut io::sink()).unwrap_err();
+    assert!(refused.to_string().contains("more than 256 levels"), "{refused}");
     let refused = unpack::unpack_to_container(&from.root(), "/", Placement::Within, None, &mut &*deep()).unwrap_err();
-    assert!(refused.to_string().contains("more than 256 directories"), "{refused}");
+    assert!(refused.to_string().contains("more than 256 levels"), "{refused}");
 }
 
 /// An archive of one file in more directories than are copied.
@@ -308,7 +308,7 @@ fn deep() -> Vec<u8> {
 #[test]
 fn what_the_kernel_shows_is_copied_empty() {
     let mut archive = Vec::new();
-    pack::pack(&Root::open(Path::new("/")).unwrap(), "/proc/sys", false, &mut archive).unwrap();
+    pack::pack_path(&Root::open(Path::new("/")).unwrap(), "/proc/sys", false, &mut archive).unwrap();
     assert_eq!(tar::Archive::new(&*archive).entries().unwrap().count(), 1);
 }
 
@@ -372,7 +372,7 @@ fn written() -> Place {
 fn changes_are_those_that_docker_tells() {
     let place = written();
     let mut told = Vec::new();
-    changes::compare(&place.path("upper"), &place.path("image"), &mut |change| {
+    changes::diff_upper_against_image(&place.path("upper"), &place.path("image"), &mut |change| {
         told.push(format!("{:?} {}", change.kind, change.path.display()));
         Ok(())
     })

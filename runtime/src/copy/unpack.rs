@@ -16,9 +16,9 @@ use nix::unistd::{Gid, Uid, UnlinkatFlags, fchownat, linkat, symlinkat, unlinkat
 use tar::{Archive, Entry, EntryType};
 use xattr::FileExt;
 
-use super::pack::{names_in, open_directory};
-use super::{LEVELS_MAX, SplitPath, too_deep, with_path_context};
-use crate::kernel::walk::{Links, Missing, Root, descriptor_path, kind_of};
+use super::pack::{open_directory, sorted_directory_names};
+use super::{LEVELS_MAX, SplitPath, nesting_too_deep_error, with_path_context};
+use crate::kernel::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 
 /// Symbolic links followed to where a file is to be put.
 const LINKS_MAX: usize = 40;
@@ -56,15 +56,16 @@ pub(super) fn unpack_to_container(
     archive: &mut dyn Read,
 ) -> io::Result<()> {
     let owners = owner.map_or(Owners::OfArchive, |(user, group)| Owners::Given(user, group));
-    unpack(root, path, placement, archive, owners, |target| Ok((root.try_clone()?, target.directory.clone()))).map(drop)
+    unpack_archive(root, path, placement, archive, owners, |target| Ok((root.try_clone()?, target.directory.clone())))
+        .map(drop)
 }
 
 /// Unpacks onto this machine what may be hostile: below the directory where it belongs, which none of its links leaves.
 /// Returns how many devices were left out.
 pub(super) fn unpack_to_host(root: &Root, path: &str, keep_owners: bool, archive: &mut dyn Read) -> io::Result<usize> {
     let owners = if keep_owners { Owners::OfArchive } else { Owners::Caller };
-    unpack(root, path, Placement::Onto, archive, owners, |target| {
-        let directory = root.walk(&target.directory, Links::Follow, Missing::Fail)?;
+    unpack_archive(root, path, Placement::Onto, archive, owners, |target| {
+        let directory = root.resolve_path(&target.directory, Links::Follow, Missing::Fail)?;
         Ok((Root::from_fd(directory), "/".to_owned()))
     })
 }
@@ -78,7 +79,7 @@ struct Target {
     name: Option<String>,
 }
 
-fn unpack(
+fn unpack_archive(
     root: &Root,
     path: &str,
     placement: Placement,
@@ -91,7 +92,7 @@ fn unpack(
     // Where nothing is put, the place is still looked at.
     let mut first = entries.next().transpose()?;
     let is_directory = first.as_ref().is_none_or(|entry| entry.header().entry_type() == EntryType::Directory);
-    let target = resolve_target(root, path, is_directory, placement)?;
+    let target = resolve_copy_destination(root, path, is_directory, placement)?;
     let (root, directory) = place(&target)?;
     let replaces = placement == Placement::InPlaceOf;
     let mut unpacker =
@@ -102,24 +103,24 @@ fn unpack(
     while let Some(mut entry) = first.take().map(Ok).or_else(|| entries.next()).transpose()? {
         unpacker.unpack_entry(&mut entry)?;
     }
-    Ok(unpacker.finish())
+    Ok(unpacker.restore_directory_times())
 }
 
 /// Works out, as `docker cp` does, what a copy is called at its destination.
-fn resolve_target(root: &Root, path: &str, of_directory: bool, placement: Placement) -> io::Result<Target> {
+fn resolve_copy_destination(root: &Root, path: &str, of_directory: bool, placement: Placement) -> io::Result<Target> {
     let (mut path, mut named) = (path.to_owned(), SplitPath::parse(path));
     for _ in 0..LINKS_MAX {
-        let status = match root.walk(&path, Links::Follow, Missing::Fail) {
+        let status = match root.resolve_path(&path, Links::Follow, Missing::Fail) {
             Ok(found) => Some(fstat(&found)?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        let is_directory = status.as_ref().map(|status| kind_of(status) == SFlag::S_IFDIR);
+        let is_directory = status.as_ref().map(|status| file_type_of(status) == SFlag::S_IFDIR);
         if is_directory == Some(true) {
             return Ok(Target { directory: named.path(), name: None });
         }
         if placement != Placement::Onto {
-            return Err(if status.is_none() { Errno::ENOENT.into() } else { super::not_a_directory() });
+            return Err(if status.is_none() { Errno::ENOENT.into() } else { super::not_a_directory_error() });
         }
         if is_directory.is_none() && named.as_directory && !of_directory {
             return Err(io::Error::new(
@@ -131,7 +132,7 @@ fn resolve_target(root: &Root, path: &str, of_directory: bool, placement: Placem
             return Err(io::Error::new(io::ErrorKind::NotADirectory, "cannot copy a directory onto a file"));
         }
         let Some(name) = named.name.clone() else { return Err(Errno::ENOENT.into()) };
-        let parent = root.walk(&named.parent, Links::Follow, Missing::Fail)?;
+        let parent = root.resolve_path(&named.parent, Links::Follow, Missing::Fail)?;
         let own = CString::new(name.as_bytes())?;
         match nix::fcntl::readlinkat(&parent, own.as_c_str()) {
             // What it leads to is what is replaced or made.
@@ -171,7 +172,7 @@ fn path_components(name: &[u8]) -> io::Result<Vec<String>> {
     })?;
     let steps: Vec<String> = name.split('/').filter(|step| !matches!(*step, "" | ".")).map(str::to_owned).collect();
     if steps.len() > LEVELS_MAX {
-        return Err(too_deep());
+        return Err(nesting_too_deep_error());
     }
     match steps.iter().any(|step| step == "..") {
         true => Err(io::Error::new(io::ErrorKind::InvalidData, format!("{name:?} in the archive leads out of it"))),
@@ -181,7 +182,7 @@ fn path_components(name: &[u8]) -> io::Result<Vec<String>> {
 
 impl Unpacker {
     /// Where an entry goes, below the root.
-    fn rebase_components(&self, mut steps: Vec<String>) -> Vec<String> {
+    fn rebase_entry_path(&self, mut steps: Vec<String>) -> Vec<String> {
         if let Some((base, name)) = &self.base
             && steps.starts_with(base)
         {
@@ -191,7 +192,7 @@ impl Unpacker {
     }
 
     fn unpack_entry(&mut self, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
-        let mut steps = self.rebase_components(path_components(&entry.path_bytes())?);
+        let mut steps = self.rebase_entry_path(path_components(&entry.path_bytes())?);
         // The directory that is there already.
         let Some(name) = steps.pop() else { return Ok(()) };
         let parent = format!("{}/{}", self.directory.trim_end_matches('/'), steps.join("/"));
@@ -212,13 +213,14 @@ impl Unpacker {
             return Ok(());
         }
         if self.parent.as_ref().is_none_or(|(known, _)| *known != parent) {
-            let found = self.root.walk(&parent, Links::Follow, Missing::MakeDirectory)?;
+            let found = self.root.resolve_path(&parent, Links::Follow, Missing::MakeDirectory)?;
             self.parent = Some((parent, found));
         }
         let Some((_, parent)) = &self.parent else { return Ok(()) };
         let own = CString::new(name)?;
         let present = fstatat(parent, own.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
-        let merges = remove_existing(parent, &own, present.as_ref(), kind == EntryType::Directory, self.replaces)?;
+        let merges =
+            remove_conflicting_entry(parent, &own, present.as_ref(), kind == EntryType::Directory, self.replaces)?;
         match kind {
             EntryType::Directory if merges => {}
             EntryType::Directory => mkdirat(parent, own.as_c_str(), Mode::S_IRWXU)?,
@@ -301,10 +303,10 @@ impl Unpacker {
     /// Makes one more name for a file that was unpacked before.
     fn create_hard_link(&self, first: &[u8], parent: &OwnedFd, own: &CString) -> io::Result<()> {
         let missing = || io::Error::new(io::ErrorKind::InvalidData, "it is a hard link to a file that does not exist");
-        let mut first = self.rebase_components(path_components(first)?);
+        let mut first = self.rebase_entry_path(path_components(first)?);
         let name = CString::new(first.pop().ok_or_else(missing)?)?;
         let path = format!("{}/{}", self.directory.trim_end_matches('/'), first.join("/"));
-        let directory = self.root.walk(&path, Links::Follow, Missing::Fail).map_err(|_| missing())?;
+        let directory = self.root.resolve_path(&path, Links::Follow, Missing::Fail).map_err(|_| missing())?;
         // Should it be a symbolic link, then that gets the name, and not what it leads to.
         match linkat(&directory, name.as_c_str(), parent, own.as_c_str(), AtFlags::empty()) {
             Err(Errno::ENOENT) => Err(missing()),
@@ -313,9 +315,9 @@ impl Unpacker {
     }
 
     /// Sets the times of directories, where these are still what was unpacked. Returns how many devices were left out.
-    fn finish(self) -> usize {
+    fn restore_directory_times(self) -> usize {
         for (path, time) in self.times.iter().rev() {
-            if let Ok(found) = self.root.walk(path, Links::Follow, Missing::Fail) {
+            if let Ok(found) = self.root.resolve_path(path, Links::Follow, Missing::Fail) {
                 let path = descriptor_path(&found);
                 utimensat(AT_FDCWD, path.as_str(), time, time, UtimensatFlags::FollowSymlink).ok();
             }
@@ -328,7 +330,7 @@ impl Unpacker {
 fn change_mode(parent: &OwnedFd, own: &CString, mode: Mode) -> io::Result<()> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let found = openat(parent, own.as_c_str(), flags, Mode::empty())?;
-    if kind_of(&fstat(&found)?) == SFlag::S_IFLNK {
+    if file_type_of(&fstat(&found)?) == SFlag::S_IFLNK {
         return Err(Errno::ELOOP.into());
     }
     Ok(fchmodat(AT_FDCWD, descriptor_path(&found).as_str(), mode, FchmodatFlags::FollowSymlink)?)
@@ -340,7 +342,7 @@ fn entry_mtime(entry: &Entry<'_, impl Read>) -> TimeSpec {
 
 /// Removes what is in the way; true where a directory goes into one that is there. With `replaces`, either gives way to the
 /// other.
-fn remove_existing(
+fn remove_conflicting_entry(
     parent: &OwnedFd,
     own: &CString,
     present: Option<&FileStat>,
@@ -349,14 +351,14 @@ fn remove_existing(
 ) -> io::Result<bool> {
     let refused = |words: &str| Err(io::Error::new(io::ErrorKind::AlreadyExists, words));
     let Some(present) = present else { return Ok(false) };
-    let is_directory = kind_of(present) == SFlag::S_IFDIR;
+    let is_directory = file_type_of(present) == SFlag::S_IFDIR;
     match (is_directory, by_directory) {
         (true, true) => return Ok(true),
         (true, false) if !replaces => return refused("cannot overwrite a directory with a non-directory"),
         (false, true) if !replaces => return refused("cannot overwrite a non-directory with a directory"),
         _ => {}
     }
-    match remove(parent, own, is_directory, LEVELS_MAX) {
+    match remove_tree_unless_mounted(parent, own, is_directory, LEVELS_MAX) {
         Ok(()) => Ok(false),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
@@ -369,25 +371,25 @@ fn remove_existing(
 
 /// Removes a file, or a directory with all that is in it, but nothing that is mounted there: a volume is not the container's
 /// alone.
-fn remove(parent: &OwnedFd, own: &CString, is_directory: bool, levels: usize) -> io::Result<()> {
-    if is_mount(parent, own)? {
+fn remove_tree_unless_mounted(parent: &OwnedFd, own: &CString, is_directory: bool, levels: usize) -> io::Result<()> {
+    if is_mount_point(parent, own)? {
         return Err(Errno::EBUSY.into());
     }
     if !is_directory {
         return Ok(unlinkat(parent, own.as_c_str(), UnlinkatFlags::NoRemoveDir)?);
     }
-    let levels = levels.checked_sub(1).ok_or_else(too_deep)?;
+    let levels = levels.checked_sub(1).ok_or_else(nesting_too_deep_error)?;
     let directory = OwnedFd::from(open_directory(parent.as_fd(), own)?);
-    for name in names_in(directory.as_fd())? {
+    for name in sorted_directory_names(directory.as_fd())? {
         let status = fstatat(&directory, name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
-        remove(&directory, &name, kind_of(&status) == SFlag::S_IFDIR, levels)?;
+        remove_tree_unless_mounted(&directory, &name, file_type_of(&status) == SFlag::S_IFDIR, levels)?;
     }
     Ok(unlinkat(parent, own.as_c_str(), UnlinkatFlags::RemoveDir)?)
 }
 
 /// Whether something is mounted onto a file. The kernel keeps such a one from being removed only for those who share its
 /// mounts: for a container that runs, it would take the mount away with the file.
-fn is_mount(parent: &OwnedFd, own: &CString) -> io::Result<bool> {
+fn is_mount_point(parent: &OwnedFd, own: &CString) -> io::Result<bool> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     match openat(parent, own.as_c_str(), flags, Mode::empty()) {
         Ok(found) => Ok(mount_id(&found)? != mount_id(parent)?),

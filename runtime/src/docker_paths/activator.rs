@@ -29,11 +29,12 @@ const CHECK_INTERVAL_MS: u16 = 250;
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Creates the container's socket and starts its activator. The socket has the group and mode of the host's, `source`, if that exists.
-pub(crate) fn start(roots: &Roots, id: &str, source: &Path) -> Result<()> {
-    let paths = roots.container(id);
+pub(crate) fn start_socket_activator(roots: &Roots, id: &str, source: &Path) -> Result<()> {
+    let paths = roots.container_paths(id);
     let path = paths.api_socket();
     let like = fs::metadata(source).ok().filter(|found| !found.is_dir());
-    let (group, mode) = like.map_or_else(|| (docker_group(), 0o660), |found| (Some(found.gid()), found.mode() & 0o777));
+    let (group, mode) =
+        like.map_or_else(|| (docker_group_id(), 0o660), |found| (Some(found.gid()), found.mode() & 0o777));
     files::remove_file(&path)?;
     let listen = || {
         let listener = files::open_socket(&paths.run, API_SOCKET, UnixListener::bind)?;
@@ -42,19 +43,19 @@ pub(crate) fn start(roots: &Roots, id: &str, source: &Path) -> Result<()> {
         Helper::new("skep-socket")
             .args(["__socket"])
             .args(roots.helper_arguments(id))
-            .start(Some(listener.as_fd()), None)
+            .spawn_detached(Some(listener.as_fd()), None)
     };
-    listen().map_err(Error::file("serve the Engine API at", &path))
+    listen().map_err(Error::file_error("serve the Engine API at", &path))
 }
 
-fn docker_group() -> Option<u32> {
+fn docker_group_id() -> Option<u32> {
     let groups = fs::read_to_string("/etc/group").ok()?;
     groups.lines().find_map(|line| line.strip_prefix("docker:")?.split(':').nth(1)?.parse().ok())
 }
 
 /// The activator's process, whose standard input is the listening socket. Returns its exit code.
 pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
-    match run(roots, id) {
+    match run_activator_loop(roots, id) {
         Ok(()) => 0,
         Err(error) => {
             tracing::error!(container.id = %id, %error, "the container's API socket is not served; restart the container");
@@ -63,14 +64,14 @@ pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
     }
 }
 
-fn run(roots: &Roots, id: &str) -> io::Result<()> {
+fn run_activator_loop(roots: &Roots, id: &str) -> io::Result<()> {
     let listener = io::stdin().as_fd().try_clone_to_owned()?;
     inherited::detach_from_caller(c"skep-socket", listener.as_fd()).map_err(io::Error::other)?;
     shim_log::init(&roots.root);
     cgroup::move_to_shim_cgroup(&roots.cgroup_parent, &[]);
     // After an upgrade, the kernel appends this to the path of the old binary.
     let program = std::env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned();
-    let path = roots.container(id).api_socket();
+    let path = roots.container_paths(id).api_socket();
     let inode = || fs::metadata(&path).map(|found| found.ino()).ok();
     let own = inode();
     let (mut api, mut next_start) = (None::<Child>, Instant::now());

@@ -27,12 +27,12 @@ pub(crate) enum Source {
 }
 
 impl Roots {
-    pub(crate) fn bind_source(&self, source: &Path, read_only: bool) -> Source {
+    pub(crate) fn resolve_bind_source(&self, source: &Path, read_only: bool) -> Source {
         if self.is_api_socket(source) {
             return Source::ApiSocket;
         }
         let is_unused = || !source.exists() || fs::read_dir(source).is_ok_and(|mut entries| entries.next().is_none());
-        match self.data_path(source, read_only) {
+        match self.translate_docker_data_path(source, read_only) {
             Some(path) if is_unused() && path.exists() => Source::Data(path),
             _ => Source::Host,
         }
@@ -41,10 +41,10 @@ impl Roots {
     /// A warning if `source` is one of Docker's paths and Docker still uses it, so that a container would not see skep there.
     #[must_use]
     pub fn docker_path_warning(&self, source: &Path, read_only: bool) -> Option<String> {
-        if self.bind_source(source, read_only) != Source::Host || in_user_namespace() {
+        if self.resolve_bind_source(source, read_only) != Source::Host || in_user_namespace() {
             return None;
         }
-        let (problem, own) = match self.data_path(source, read_only) {
+        let (problem, own) = match self.translate_docker_data_path(source, read_only) {
             Some(own) if own.exists() && own != source => ("holds Docker's data, not skep's", own),
             None if is_docker_socket(source) => ("belongs to another daemon on this host", self.api_socket()),
             _ => return None,
@@ -75,7 +75,7 @@ impl Roots {
 
     /// The equivalent of a path in Docker's data directory. The whole directory has one only if it is mounted read-only: a nested
     /// dockerd must not take over skep's.
-    fn data_path(&self, source: &Path, read_only: bool) -> Option<PathBuf> {
+    fn translate_docker_data_path(&self, source: &Path, read_only: bool) -> Option<PathBuf> {
         let rest = source.strip_prefix(DOCKER_ROOT).ok().filter(|rest| rest.iter().all(|part| part != ".."))?;
         let has_same_layout = rest.starts_with("volumes") || rest.starts_with("containers");
         (has_same_layout || (read_only && rest == Path::new(""))).then(|| self.root.join(rest))
@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn only_paths_with_the_same_layout_are_translated() {
         let roots = Roots { root: "/skep".into(), ..Roots::default() };
-        let translated = |source: &str, read_only| roots.data_path(Path::new(source), read_only);
+        let translated = |source: &str, read_only| roots.translate_docker_data_path(Path::new(source), read_only);
         assert_eq!(translated("/var/lib/docker/volumes/a/_data", false), Some("/skep/volumes/a/_data".into()));
         assert_eq!(translated("/var/lib/docker/containers/", false), Some("/skep/containers".into()));
         assert_eq!(translated("/var/lib/docker", true), Some("/skep".into()));

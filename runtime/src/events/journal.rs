@@ -36,18 +36,18 @@ impl Journal {
     }
 
     /// Where it is; made if need be.
-    pub(super) fn directory(&self) -> crate::error::Result<&Path> {
+    pub(super) fn ensure_directory(&self) -> crate::error::Result<&Path> {
         files::make_directory(&self.directory)?;
         Ok(&self.directory)
     }
 
     /// The file that is written.
-    pub(super) fn current(&self) -> PathBuf {
+    pub(super) fn current_file_path(&self) -> PathBuf {
         self.directory.join("journal")
     }
 
     /// The file before it.
-    pub(super) fn rotated(&self) -> PathBuf {
+    pub(super) fn rotated_file_path(&self) -> PathBuf {
         self.directory.join("journal.1")
     }
 
@@ -60,7 +60,7 @@ impl Journal {
     }
 
     pub(super) fn append(&self, event: Event) -> io::Result<()> {
-        let line = encode_truncated(event)?;
+        let line = encode_event_within_limit(event)?;
         let mut file = self.open()?;
         if file.metadata()?.len() >= SIZE_MAX {
             self.rotate();
@@ -76,10 +76,10 @@ impl Journal {
     }
 
     fn open(&self) -> io::Result<File> {
-        let open = || File::options().create(true).append(true).mode(0o600).open(self.current());
+        let open = || File::options().create(true).append(true).mode(0o600).open(self.current_file_path());
         match open() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                self.directory().map_err(io::Error::other)?;
+                self.ensure_directory().map_err(io::Error::other)?;
                 open()
             }
             opened => opened,
@@ -89,15 +89,15 @@ impl Journal {
     /// Starts a new file, unless another process is already rotating; writers then use the old file for a moment
     /// longer.
     fn rotate(&self) {
-        let Ok(Some(_lock)) = FileLock::attempt(&self.directory.join("lock")) else { return };
+        let Ok(Some(_lock)) = FileLock::try_exclusive(&self.directory.join("lock")) else { return };
         // It may have been done just before the lock was had.
-        if fs::metadata(self.current()).is_ok_and(|status| status.len() >= SIZE_MAX) {
-            fs::rename(self.current(), self.rotated()).ok();
+        if fs::metadata(self.current_file_path()).is_ok_and(|status| status.len() >= SIZE_MAX) {
+            fs::rename(self.current_file_path(), self.rotated_file_path()).ok();
         }
     }
 }
 
-fn encode_truncated(mut event: Event) -> io::Result<Vec<u8>> {
+fn encode_event_within_limit(mut event: Event) -> io::Result<Vec<u8>> {
     let mut line = encode_line(&event)?;
     if line.len() > LINE_MAX {
         event.attributes.retain(|_, text| text.len() <= TEXT_MAX);

@@ -78,43 +78,55 @@ impl Runtime {
     }
 }
 
-fn attributes<const N: usize>(pairs: [(&str, &str); N]) -> BTreeMap<String, String> {
+fn to_attribute_map<const N: usize>(pairs: [(&str, &str); N]) -> BTreeMap<String, String> {
     pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
 impl Journal {
     /// Records a container event; `more` adds attributes to its labels, image and name.
-    pub fn container(&self, record: &ContainerRecord, action: &str, more: &[(&str, &str)]) {
+    pub fn record_container_event(&self, record: &ContainerRecord, action: &str, more: &[(&str, &str)]) {
         let mut said = record.resolved.labels.clone();
         said.extend(more.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
-        said.extend(attributes([("image", &record.config.image), ("name", &record.name)]));
+        said.extend(to_attribute_map([("image", &record.config.image), ("name", &record.name)]));
         self.record(Subject::Container, action, &record.id, said);
     }
 
-    /// As [`Self::container`], for callers that do not have the container's record in memory.
-    pub(crate) fn container_from_disk(&self, paths: &ContainerPaths, action: &str, more: &[(&str, &str)]) {
-        match files::load::<ContainerRecord>(&paths.record()) {
-            Ok(Some(record)) => self.container(&record, action, more),
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `record_container_event`")]
+    pub fn container(&self, record: &ContainerRecord, action: &str, more: &[(&str, &str)]) {
+        self.record_container_event(record, action, more)
+    }
+
+    /// As [`Self::record_container_event`], for callers that do not have the container's record in memory.
+    pub(crate) fn record_container_event_from_disk(&self, paths: &ContainerPaths, action: &str, more: &[(&str, &str)]) {
+        match files::load_json::<ContainerRecord>(&paths.config_file()) {
+            Ok(Some(record)) => self.record_container_event(&record, action, more),
             Ok(None) => {}
             Err(error) => tracing::debug!(%error, action, "cannot write the event to the journal"),
         }
     }
 
     /// Something happened to an image: it is named by its id, or where it was pulled by its name.
-    pub fn image(&self, action: &str, id: &str, name: &str, labels: &BTreeMap<String, String>) {
+    pub fn record_image_event(&self, action: &str, id: &str, name: &str, labels: &BTreeMap<String, String>) {
         let mut said = labels.clone();
-        said.extend(attributes([("name", name)]));
+        said.extend(to_attribute_map([("name", name)]));
         self.record(Subject::Image, action, id, said);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `record_image_event`")]
+    pub fn image(&self, action: &str, id: &str, name: &str, labels: &BTreeMap<String, String>) {
+        self.record_image_event(action, id, name, labels)
     }
 
     /// Records a prune and the number of bytes it reclaimed.
     pub fn pruned(&self, subject: Subject, reclaimed: u64) {
-        self.record(subject, "prune", "", attributes([("reclaimed", reclaimed.to_string().as_str())]));
+        self.record(subject, "prune", "", to_attribute_map([("reclaimed", reclaimed.to_string().as_str())]));
     }
 
     /// A network of this machine was made or removed.
     pub fn network(&self, action: &str, network: &NetworkDefinition) {
-        let said = attributes([("name", network.name.as_str()), ("type", network.driver.name())]);
+        let said = to_attribute_map([("name", network.name.as_str()), ("type", network.driver.name())]);
         self.record(Subject::Network, action, network.id.as_str(), said);
     }
 
@@ -122,19 +134,20 @@ impl Journal {
     pub(crate) fn record_endpoint_events(&self, action: &str, sandbox: &Sandbox) {
         for leg in sandbox.endpoints.iter().filter(|leg| leg.network_name != GATEWAY_BRIDGE) {
             let driver = if leg.overlay { "overlay" } else { leg.driver().name() };
-            let said = attributes([("container", sandbox.id.as_str()), ("name", &leg.network_name), ("type", driver)]);
+            let said =
+                to_attribute_map([("container", sandbox.id.as_str()), ("name", &leg.network_name), ("type", driver)]);
             self.record(Subject::Network, action, leg.network.as_str(), said);
         }
     }
 
     /// A volume was made or removed.
-    pub(crate) fn volume(&self, action: &str, name: &str) {
-        self.record(Subject::Volume, action, name, attributes([("driver", "local")]));
+    pub(crate) fn record_volume_event(&self, action: &str, name: &str) {
+        self.record(Subject::Volume, action, name, to_attribute_map([("driver", "local")]));
     }
 
     /// A container's volumes are mounted in it.
-    pub(crate) fn mounted(&self, record: &ContainerRecord) {
-        for (name, point) in volumes(record) {
+    pub(crate) fn record_volume_mount_events(&self, record: &ContainerRecord) {
+        for (name, point) in volume_mounts(record) {
             let writable = if point.read_only { "false" } else { "true" };
             let said = [
                 ("container", record.id.as_str()),
@@ -143,20 +156,20 @@ impl Journal {
                 ("propagation", ""),
                 ("read/write", writable),
             ];
-            self.record(Subject::Volume, "mount", name, attributes(said));
+            self.record(Subject::Volume, "mount", name, to_attribute_map(said));
         }
     }
 
     /// Records that a container's volumes were unmounted.
-    pub(crate) fn unmounted(&self, record: &ContainerRecord) {
-        for (name, _) in volumes(record) {
-            let said = attributes([("container", &record.id), ("driver", "local")]);
+    pub(crate) fn record_volume_unmount_events(&self, record: &ContainerRecord) {
+        for (name, _) in volume_mounts(record) {
+            let said = to_attribute_map([("container", &record.id), ("driver", "local")]);
             self.record(Subject::Volume, "unmount", name, said);
         }
     }
 }
 
-fn volumes(record: &ContainerRecord) -> impl Iterator<Item = (&str, &MountPoint)> {
+fn volume_mounts(record: &ContainerRecord) -> impl Iterator<Item = (&str, &MountPoint)> {
     record.mounts.iter().filter_map(|point| match &point.kind {
         MountType::Volume { name, .. } => Some((name.as_str(), point)),
         MountType::Bind { .. } | MountType::Image { .. } | MountType::Tmpfs { .. } => None,

@@ -69,7 +69,7 @@ impl Journal {
     /// # Errors
     /// The journal cannot be read.
     pub fn read(&self, since: Option<Timestamp>, until: Option<Timestamp>) -> Result<EventReader> {
-        let directory = self.directory()?;
+        let directory = self.ensure_directory()?;
         let watch = Watch::for_follower(directory);
         let journal = self.clone();
         let mut reader =
@@ -77,7 +77,7 @@ impl Journal {
         if since.is_none() && until.is_none() {
             reader.parts = reader.open_new_files()?;
             for part in &mut reader.parts {
-                part.file.seek(SeekFrom::End(0)).map_err(Error::file("read", directory))?;
+                part.file.seek(SeekFrom::End(0)).map_err(Error::file_error("read", directory))?;
             }
         }
         Ok(reader)
@@ -103,12 +103,12 @@ impl EventReader {
     /// Opens the files that are new, the youngest first: one that is rotated meanwhile is met again, not missed.
     fn open_new_files(&self) -> Result<Vec<JournalFile>> {
         let mut appeared: Vec<JournalFile> = Vec::new();
-        for path in [self.journal.current(), self.journal.rotated()] {
+        for path in [self.journal.current_file_path(), self.journal.rotated_file_path()] {
             let file = match File::open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                opened => opened.map_err(Error::file("open", &path))?,
+                opened => opened.map_err(Error::file_error("open", &path))?,
             };
-            let inode = file.metadata().map_err(Error::file("read", &path))?.ino();
+            let inode = file.metadata().map_err(Error::file_error("read", &path))?.ino();
             if self.parts.iter().chain(&appeared).all(|part| part.inode != inode) {
                 appeared.insert(0, JournalFile { file, inode, line: Vec::new() });
             }
@@ -122,7 +122,7 @@ impl EventReader {
         let appeared = self.open_new_files()?;
         self.parts.extend(appeared);
         for part in &mut self.parts {
-            part.read(&mut found).map_err(Error::file("read", self.journal.current()))?;
+            part.read(&mut found).map_err(Error::file_error("read", self.journal.current_file_path()))?;
         }
         if self.parts.len() > known {
             self.parts.drain(..self.parts.len().saturating_sub(ACTIVE_FILES));
@@ -144,7 +144,7 @@ impl Follow for EventReader {
         if self.ready.is_empty() && !self.ended {
             // Before the look, so that a change after it shows.
             if let Some(watch) = &mut self.watch {
-                watch.clear();
+                watch.discard_pending_events();
             }
             self.ended = self.until.is_some_and(|until| process::now() > until);
             self.read_new_events()?;

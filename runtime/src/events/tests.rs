@@ -80,7 +80,7 @@ fn a_reader_that_waits_sees_what_comes_and_ends_at_its_moment() {
 fn a_torn_line_costs_itself_only() {
     let (_directory, journal) = journal();
     say(&journal, "one");
-    let mut file = File::options().append(true).open(journal.current()).unwrap();
+    let mut file = File::options().append(true).open(journal.current_file_path()).unwrap();
     let mut following = past(&journal);
     assert_eq!(ids(&mut following), ["one"]);
     file.write_all(b"\n{\"time\":\"2026-01-01T0").unwrap();
@@ -119,10 +119,11 @@ fn rotation_bounds_the_journal_and_a_follower_loses_nothing() {
         (0..writers).flat_map(|writer| (0..each).map(move |number| format!("{writer}.{number}"))).collect();
     written.sort();
     read.sort();
-    assert!(journal.rotated().exists());
+    assert!(journal.rotated_file_path().exists());
     assert!(read == written, "{} of {}", read.len(), written.len());
     (0..written.len()).for_each(|number| journal.record(Subject::Volume, "create", &number.to_string(), text.clone()));
-    let sizes = [journal.current(), journal.rotated()].map(|path| fs::metadata(path).unwrap().len());
+    let sizes =
+        [journal.current_file_path(), journal.rotated_file_path()].map(|path| fs::metadata(path).unwrap().len());
     assert!(sizes.iter().sum::<u64>() < SIZE_MAX * 5 / 2, "{sizes:?}");
     assert_eq!(ids(&mut past(&journal)).last().unwrap(), &(written.len() - 1).to_string());
 }

@@ -38,7 +38,7 @@ pub(crate) enum Grant {
 
 impl Grant {
     /// What the program of this user gets.
-    pub(crate) fn for_user(&self, uid: u32) -> Sets {
+    pub(crate) fn capability_sets_for_user(&self, uid: u32) -> Sets {
         match *self {
             Self::ToRoot(set) => {
                 let held = if uid == 0 { set } else { 0 };
@@ -50,12 +50,12 @@ impl Grant {
 }
 
 /// Whether this process may have the capability at all.
-pub(crate) fn has(capability: u32) -> bool {
-    sys::in_bounding(capability).unwrap_or(false)
+pub(crate) fn is_in_bounding_set(capability: u32) -> bool {
+    sys::has_bounding_capability(capability).unwrap_or(false)
 }
 
 /// Number of a capability, with or without `CAP_`, in any case.
-pub(crate) fn number(name: &str) -> Result<u32> {
+pub(crate) fn parse_capability_name(name: &str) -> Result<u32> {
     let upper = name.to_ascii_uppercase();
     let full = if upper.starts_with("CAP_") { upper } else { format!("CAP_{upper}") };
     caps::Capability::from_str(&full)
@@ -65,16 +65,20 @@ pub(crate) fn number(name: &str) -> Result<u32> {
 
 /// The set asked for, or all there are, as far as this process has them itself. Bit N stands for
 /// capability N.
-pub(crate) fn available(names: &[String], privileged: bool, warnings: &mut Vec<String>) -> Result<u64> {
+pub(crate) fn resolve_available_capabilities(
+    names: &[String],
+    privileged: bool,
+    warnings: &mut Vec<String>,
+) -> Result<u64> {
     let wanted: Vec<u32> = if privileged || names.iter().any(|name| name.eq_ignore_ascii_case("ALL")) {
-        (0..64).take_while(|number| sys::in_bounding(*number).is_ok()).collect()
+        (0..64).take_while(|number| sys::has_bounding_capability(*number).is_ok()).collect()
     } else {
-        names.iter().map(|name| number(name)).collect::<Result<_>>()?
+        names.iter().map(|name| parse_capability_name(name)).collect::<Result<_>>()?
     };
     let mut set = 0;
     let mut missing = Vec::new();
     for capability in wanted {
-        match sys::in_bounding(capability) {
+        match sys::has_bounding_capability(capability) {
             Ok(true) => set |= 1u64 << capability,
             Ok(false) => missing.push(capability_name(capability)),
             // A capability newer than this kernel protects nothing on it.
@@ -89,21 +93,21 @@ pub(crate) fn available(names: &[String], privileged: bool, warnings: &mut Vec<S
 
 /// Permanently drops every capability that neither the program nor the pre-exec setup needs. `more` is an extra one
 /// that the setup needs.
-pub(crate) fn drop_unneeded(program: &Sets, more: Option<u32>) -> io::Result<()> {
-    let of_the_way = PRE_EXEC_CAPABILITIES.into_iter().chain(more).filter(|number| has(*number));
+pub(crate) fn drop_unneeded_capabilities(program: &Sets, more: Option<u32>) -> io::Result<()> {
+    let of_the_way = PRE_EXEC_CAPABILITIES.into_iter().chain(more).filter(|number| is_in_bounding_set(*number));
     let held = of_the_way.fold(program.permitted | program.inheritable, |held, number| held | 1 << number);
     // Root would have the whole set back from the next program that it executes.
-    limit_bounding(program.bounding)?;
+    limit_bounding_set(program.bounding)?;
     sys::set_capabilities(held, held, 0)
 }
 
 /// Sets what this process holds, which has to be in its bounding set.
-pub(crate) fn apply_sets(sets: &Sets) -> io::Result<()> {
-    sys::clear_ambient()?;
+pub(crate) fn apply_capability_sets(sets: &Sets) -> io::Result<()> {
+    sys::clear_ambient_capabilities()?;
     sys::set_capabilities(sets.effective, sets.permitted, sets.inheritable)?;
     // The kernel has no others there.
     let ambient = sets.ambient & sets.permitted & sets.inheritable;
-    (0..64).filter(|number| ambient & (1 << number) != 0).try_for_each(sys::raise_ambient)
+    (0..64).filter(|number| ambient & (1 << number) != 0).try_for_each(sys::raise_ambient_capability)
 }
 
 fn capability_name(capability: u32) -> String {
@@ -114,10 +118,10 @@ fn capability_name(capability: u32) -> String {
 }
 
 /// Removes everything else from the bounding set, for good.
-pub(crate) fn limit_bounding(keep: u64) -> io::Result<()> {
+pub(crate) fn limit_bounding_set(keep: u64) -> io::Result<()> {
     for capability in 0..64 {
-        match sys::in_bounding(capability) {
-            Ok(true) if keep & (1 << capability) == 0 => sys::drop_bounding(capability)?,
+        match sys::has_bounding_capability(capability) {
+            Ok(true) if keep & (1 << capability) == 0 => sys::drop_bounding_capability(capability)?,
             Ok(_) => {}
             // Past the last one the kernel knows.
             Err(_) => break,
@@ -134,22 +138,27 @@ mod tests {
 
     #[test]
     fn dockers_set_is_the_known_bit_mask() {
-        let set =
-            default_capabilities().iter().map(|name| number(name).unwrap()).fold(0u64, |set, number| set | 1 << number);
+        let set = default_capabilities()
+            .iter()
+            .map(|name| parse_capability_name(name).unwrap())
+            .fold(0u64, |set, number| set | 1 << number);
         assert_eq!(set, 0xa804_25fb);
     }
 
     #[test]
     fn only_root_gets_what_is_granted_to_root() {
         let grant = Grant::ToRoot(6);
-        assert_eq!(grant.for_user(0), Sets { bounding: 6, effective: 6, permitted: 6, ..Sets::default() });
-        assert_eq!(grant.for_user(7), Sets { bounding: 6, ..Sets::default() });
+        assert_eq!(
+            grant.capability_sets_for_user(0),
+            Sets { bounding: 6, effective: 6, permitted: 6, ..Sets::default() }
+        );
+        assert_eq!(grant.capability_sets_for_user(7), Sets { bounding: 6, ..Sets::default() });
     }
 
     #[test]
     fn names_come_in_every_form() {
-        assert_eq!(number("net_admin").unwrap(), 12);
-        assert_eq!(number("CAP_NET_ADMIN").unwrap(), 12);
-        assert!(number("CAP_FLY").is_err());
+        assert_eq!(parse_capability_name("net_admin").unwrap(), 12);
+        assert_eq!(parse_capability_name("CAP_NET_ADMIN").unwrap(), 12);
+        assert!(parse_capability_name("CAP_FLY").is_err());
     }
 }

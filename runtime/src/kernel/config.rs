@@ -553,11 +553,11 @@ pub fn default_masked_paths() -> Vec<String> {
         "/sys/devices/virtual/powercap",
         "/sys/firmware",
     ];
-    fixed.map(str::to_owned).into_iter().chain(thermal_throttles(Path::new("/sys/devices/system/cpu"))).collect()
+    fixed.map(str::to_owned).into_iter().chain(thermal_throttle_paths(Path::new("/sys/devices/system/cpu"))).collect()
 }
 
 /// /// The thermal throttle directory of each CPU, which would reveal its load. Not every host has them.
-fn thermal_throttles(processors: &Path) -> Vec<String> {
+fn thermal_throttle_paths(processors: &Path) -> Vec<String> {
     let throttle = |processor: &str| processors.join(processor).join("thermal_throttle");
     if !throttle("cpu0").exists() {
         return Vec::new();

@@ -99,10 +99,10 @@ impl std::fmt::Debug for Created {
 /// [`KernelError::Process`], with Docker's message, for errors that the user can fix (user, working directory,
 /// program).
 pub fn create(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
-    if !harden::is_prepared() {
+    if !harden::is_process_hardened() {
         return Err(KernelError::Config("the process has no mount namespace of its own".to_owned()));
     }
-    spec::check(config)?;
+    spec::validate_kernel_config(config)?;
     // Directories made for mounts are for everyone in the container, whatever the caller's mask.
     umask(Mode::from_bits_truncate(0o022));
     let made = create_container(config, bundle, stdio);
@@ -117,13 +117,13 @@ pub fn create(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Crea
 fn create_container(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
     let mut warnings = Vec::new();
     let peers = match config.namespaces.user {
-        None => propagation::find(&config.mounts, &mut warnings)?,
+        None => propagation::find_host_peers(&config.mounts, &mut warnings)?,
         Some(_) => Vec::new(),
     };
-    let (plan, cgroups) = prepare(config, &mut warnings)?;
+    let (plan, cgroups) = prepare_plan_and_cgroups(config, &mut warnings)?;
     if let Some(ids) = config.namespaces.user {
         let CreatedContainer { waiting, launched, memory_files } =
-            userns::create(config, ids, plan, bundle, stdio, &mut warnings)?;
+            userns::create_userns_container(config, ids, plan, bundle, stdio, &mut warnings)?;
         return Ok(Created {
             init_pid: launched.pid,
             init_start_time: launched.start_time,
@@ -134,13 +134,13 @@ fn create_container(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Resul
             channel: launched.channel,
         });
     }
-    let cgroup_handles = cgroups.join_handles()?;
-    let PreparedMounts { late, memory_files } = mounts::prepare(config)?;
+    let cgroup_handles = cgroups.open_join_handles()?;
+    let PreparedMounts { late, memory_files } = mounts::prepare_mount_tree(config)?;
     let inside = PostPivotConfig {
         own_mqueue: late.iter().any(|late| late.target.trim_matches('/') == "dev")
             || config.mounts.iter().any(|mount| mount.target.trim_end_matches('/') == "/dev/mqueue"),
         late,
-        cgroups: cgroups.layout(),
+        cgroups: cgroups.container_mount_layout(),
         masked_paths: config.masked_paths.clone(),
         read_only_paths: config.read_only_paths.clone(),
         sysctls: config.sysctls.clone(),
@@ -153,7 +153,7 @@ fn create_container(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Resul
         peers,
     };
 
-    let (channel, far_end) = status::pair().map_err(syscall_error("socketpair"))?;
+    let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
     let executor = InitExecutor {
         channel: far_end.as_raw_fd(),
         cgroup_handles: cgroup_handles.iter().map(AsRawFd::as_raw_fd).collect(),
@@ -165,7 +165,7 @@ fn create_container(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Resul
         terminal: Rc::default(),
     };
     let cover = CgroupMask::new(bundle)?;
-    spec::write(config, bundle, cover.dummy_cgroup_path())?;
+    spec::write_config_json(config, bundle, cover.dummy_cgroup_path())?;
     let built = build_with_libcontainer(config, bundle, stdio, executor);
     drop((far_end, cgroup_handles, cover));
 
@@ -196,7 +196,7 @@ fn create_container(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Resul
 
 /// Preparation common to both ways of creating a container: the pre-exec plan, the cgroups, and cleanup after a
 /// predecessor.
-fn prepare(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<(Plan, Paths)> {
+fn prepare_plan_and_cgroups(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<(Plan, Paths)> {
     let filter = seccomp::container_filter(config, &config.process, config.privileged)?;
     let confinement = Confinement::for_container(config, warnings)?;
     let plan = Plan::new(&config.process, config.privileged, filter, confinement, warnings)?;
@@ -227,7 +227,7 @@ fn build_with_libcontainer(
     };
     let state = config.state_dir.join(&config.id);
     if state.exists() {
-        remove_state(config)?;
+        remove_libcontainer_state(config)?;
     }
     let mut builder = ContainerBuilder::new(config.id.clone(), SyscallType::default())
         .with_root_path(&config.state_dir)
@@ -278,7 +278,7 @@ pub fn start(created: &mut Created) -> Result<()> {
         }
         Creator::Us(waiting) => {
             status::resume_child(&created.channel).map_err(syscall_error("sendmsg"))?;
-            waiting.start(created.init_pid)?;
+            waiting.release_and_run_hooks(created.init_pid)?;
         }
     }
     let mut report = Report::default();
@@ -298,13 +298,13 @@ pub fn start(created: &mut Created) -> Result<()> {
 /// # Errors
 /// The first failure; the rest is still removed.
 pub fn delete(config: &KernelConfig) -> Result<()> {
-    let cgroups = Paths::find(&config.cgroup).and_then(|cgroups| cgroups.remove());
+    let cgroups = Paths::find(&config.cgroup).and_then(|cgroups| cgroups.kill_and_remove_cgroups());
     let mounts = mounts::unmount_rootfs(&config.rootfs);
-    let state = remove_state(config);
+    let state = remove_libcontainer_state(config);
     cgroups.and(mounts).and(state)
 }
 
-fn remove_state(config: &KernelConfig) -> Result<()> {
+fn remove_libcontainer_state(config: &KernelConfig) -> Result<()> {
     let path = config.state_dir.join(&config.id);
     match fs::remove_dir_all(&path) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
@@ -320,7 +320,7 @@ fn remove_state(config: &KernelConfig) -> Result<()> {
 /// An unknown signal, or the cgroup cannot be read.
 pub fn kill_all(config: &KernelConfig, signal: i32) -> Result<()> {
     let signal = Signal::try_from(signal).map_err(|_| KernelError::Config(format!("invalid signal: {signal}")))?;
-    Paths::find(&config.cgroup)?.signal(signal)
+    Paths::find(&config.cgroup)?.signal_all_processes(signal)
 }
 
 /// Which cgroup namespace the first process enters once it is in its cgroups.
@@ -372,11 +372,11 @@ struct InitExecutor {
 }
 
 impl InitExecutor {
-    fn set_up_inside(&self) -> Result<(), ProcessError> {
+    fn set_up_after_pivot(&self) -> Result<(), ProcessError> {
         let handles: Vec<_> = self.cgroup_handles.iter().map(|fd| sys::borrow_fd(*fd)).collect();
-        cgroup::join(&handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
+        cgroup::join_cgroups(&handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
         self.cgroup_namespace.enter().map_err(|error| setup_error("cannot enter a cgroup namespace", error))?;
-        post_pivot::mount_all(&self.inside)?;
+        post_pivot::mount_kernel_file_systems(&self.inside)?;
         inherited::set_oom_score(self.plan.oom_score_adj)?;
         if self.plan.forgets_starter {
             inherited::reset_coredump_filter();
@@ -391,31 +391,31 @@ impl InitExecutor {
             let slave = open().map_err(|error| setup_error("cannot make a terminal", error))?;
             let _first = self.terminal.set(slave);
         }
-        let identity = user::resolve(&self.plan.user)?;
+        let identity = user::resolve_user(&self.plan.user)?;
         post_pivot::chown_devices(&self.inside, &identity)?;
-        post_pivot::finish(&self.inside)?;
-        for warning in propagation::join(&self.inside.peers) {
+        post_pivot::finish_deferred_mounts(&self.inside)?;
+        for warning in propagation::join_peer_groups(&self.inside.peers) {
             send_message(sys::borrow_fd(self.channel), &Message::Warning(warning), None);
         }
         let _first = self.found.set(identity);
         Ok(())
     }
 
-    fn execute(&self) -> ProcessError {
+    fn exec_container_program(&self) -> ProcessError {
         let terminal = match self.terminal.get().map(OwnedFd::try_clone).transpose() {
             Ok(terminal) => terminal,
             Err(error) => return setup_error("cannot use the terminal", error),
         };
         match self.found.get() {
             Some(identity) if self.init => {
-                pre_exec::run_init(&self.plan, identity, terminal, sys::borrow_fd(self.channel))
+                pre_exec::set_up_and_exec_init(&self.plan, identity, terminal, sys::borrow_fd(self.channel))
             }
-            Some(identity) => pre_exec::run(&self.plan, identity, terminal, sys::borrow_fd(self.channel)),
+            Some(identity) => pre_exec::set_up_and_exec(&self.plan, identity, terminal, sys::borrow_fd(self.channel)),
             None => setup_error("cannot run the program", "the container was not set up"),
         }
     }
 
-    fn report(&self, error: ProcessError) -> String {
+    fn send_failure_to_parent(&self, error: ProcessError) -> String {
         let text = error.message.clone();
         send_message(sys::borrow_fd(self.channel), &Message::Failed(error), None);
         text
@@ -424,7 +424,8 @@ impl InitExecutor {
 
 impl Executor for InitExecutor {
     fn validate(&self, _spec: &Spec) -> Result<(), ExecutorValidationError> {
-        self.set_up_inside().map_err(|error| ExecutorValidationError::ArgValidationError(self.report(error)))
+        self.set_up_after_pivot()
+            .map_err(|error| ExecutorValidationError::ArgValidationError(self.send_failure_to_parent(error)))
     }
 
     fn setup_envs(&self, _environment: std::collections::HashMap<String, String>) -> Result<(), ExecutorSetEnvsError> {
@@ -433,7 +434,7 @@ impl Executor for InitExecutor {
     }
 
     fn exec(&self, _spec: &Spec) -> Result<(), ExecutorError> {
-        self.report(self.execute());
+        self.send_failure_to_parent(self.exec_container_program());
         // Exit directly, since libcontainer's descriptors are closed. The parent has already received the error.
         sys::exit_now(1)
     }

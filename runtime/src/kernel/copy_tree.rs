@@ -26,13 +26,13 @@ use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid, Whence, fchown, fchownat, linkat, lseek, symlinkat};
 use xattr::FileExt;
 
-use super::walk::{Links, Missing, Root, descriptor_path, kind_of};
+use super::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 
 /// Copies what is in the directory `source` into the directory `target`, and then its owner, mode and times onto it.
 ///
 /// # Errors
 /// What failed, after the path below `source` at which it did.
-pub(crate) fn copy(source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn copy_directory_tree(source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
     let (source, target) = (open_directory(source, c".")?, open_directory(target, c".")?);
     let mut tree =
         TreeCopier { root: Root::from_fd(target.try_clone()?.into()), made: HashMap::new(), path: PathBuf::new() };
@@ -68,7 +68,7 @@ impl TreeCopier {
 
     fn copy_entry(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
         let status = fstatat(source, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
-        match kind_of(&status) {
+        match file_type_of(&status) {
             SFlag::S_IFDIR => self.copy_directory(source, target, name),
             SFlag::S_IFREG => self.copy_file(source, target, name),
             SFlag::S_IFLNK => copy_symlink(source, target, name, &status),
@@ -114,16 +114,16 @@ impl TreeCopier {
         copy_sparse_data(&from, &to, u64::try_from(status.st_size).unwrap_or(0))?;
         copy_attributes(&from, &to)?;
         if let (true, Some(path)) = (status.st_nlink > 1, self.path.to_str()) {
-            self.made.insert(identity(&status), (path.to_owned(), identity(&fstat(&to)?)));
+            self.made.insert(device_and_inode(&status), (path.to_owned(), device_and_inode(&fstat(&to)?)));
         }
         Ok(())
     }
 
     /// Makes a second name for a file that was copied under another one; false if it was not, or is not there any more.
     fn link_to_existing_copy(&self, status: &FileStat, target: BorrowedFd<'_>, name: &CStr) -> io::Result<bool> {
-        let Some((first, copied)) = self.made.get(&identity(status)) else { return Ok(false) };
-        let Ok(found) = self.root.walk(first, Links::Refuse, Missing::Fail) else { return Ok(false) };
-        if identity(&fstat(&found)?) != *copied {
+        let Some((first, copied)) = self.made.get(&device_and_inode(status)) else { return Ok(false) };
+        let Ok(found) = self.root.resolve_path(first, Links::Refuse, Missing::Fail) else { return Ok(false) };
+        if device_and_inode(&fstat(&found)?) != *copied {
             return Ok(false);
         }
         match linkat(AT_FDCWD, descriptor_path(&found).as_str(), target, name, AtFlags::AT_SYMLINK_FOLLOW) {
@@ -135,7 +135,7 @@ impl TreeCopier {
     }
 }
 
-pub(super) fn identity(status: &FileStat) -> (u64, u64) {
+pub(super) fn device_and_inode(status: &FileStat) -> (u64, u64) {
     (status.st_dev, status.st_ino)
 }
 
@@ -156,11 +156,11 @@ fn copy_symlink(source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr, sta
         Err(error) => return Err(error.into()),
     };
     // Whatever takes the link's place from now on is not given away.
-    if kind_of(&fstat(&made)?) == SFlag::S_IFLNK {
+    if file_type_of(&fstat(&made)?) == SFlag::S_IFLNK {
         let (owner, group) = (Uid::from_raw(status.st_uid), Gid::from_raw(status.st_gid));
         fchownat(&made, c"", Some(owner), Some(group), AtFlags::AT_EMPTY_PATH)?;
         // By its name, as kernels before 5.8 have no other way: at worst another file of the container's gets a time.
-        let [read, written] = times(status);
+        let [read, written] = atime_and_mtime(status);
         match utimensat(target, name, &read, &written, UtimensatFlags::NoFollowSymlink) {
             Ok(()) | Err(Errno::ENOENT) => {}
             Err(error) => return Err(error.into()),
@@ -205,12 +205,12 @@ fn copy_attributes(from: &File, to: &File) -> io::Result<()> {
     fchown(to, Some(Uid::from_raw(status.st_uid)), Some(Gid::from_raw(status.st_gid)))?;
     fchmod(to, Mode::from_bits_truncate(status.st_mode & 0o7777))?;
     copy_xattrs(from, to)?;
-    let [read, written] = times(&status);
+    let [read, written] = atime_and_mtime(&status);
     Ok(futimens(to, &read, &written)?)
 }
 
 /// When a file was last read, and last written.
-fn times(status: &FileStat) -> [TimeSpec; 2] {
+fn atime_and_mtime(status: &FileStat) -> [TimeSpec; 2] {
     [TimeSpec::new(status.st_atime, status.st_atime_nsec), TimeSpec::new(status.st_mtime, status.st_mtime_nsec)]
 }
 
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     fn copied(source: &Path, target: &Path) -> io::Result<()> {
-        copy(File::open(source)?.as_fd(), File::open(target)?.as_fd())
+        copy_directory_tree(File::open(source)?.as_fd(), File::open(target)?.as_fd())
     }
 
     /// An image's directory, an empty volume, and what neither has to do with.

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 
 /// Sends one message: its length, itself, and descriptors with it.
-pub(crate) fn send(stream: &UnixStream, text: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+pub(crate) fn send_with_fds(stream: &UnixStream, text: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
     let raw: Vec<RawFd> = fds.iter().map(AsRawFd::as_raw_fd).collect();
     let length = (text.len() as u32).to_be_bytes();
     let rights = [ControlMessage::ScmRights(&raw)];
@@ -19,8 +19,8 @@ pub(crate) fn send(stream: &UnixStream, text: &[u8], fds: &[BorrowedFd<'_>]) -> 
     Ok(())
 }
 
-/// Receives what [`send`] sent. The descriptors are close-on-exec.
-pub(crate) fn receive(stream: &UnixStream) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
+/// Receives what [`send_with_fds`] sent. The descriptors are close-on-exec.
+pub(crate) fn receive_with_fds(stream: &UnixStream) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let mut length = [0; 4];
     let mut space = nix::cmsg_space!([RawFd; 8]);
     let mut fds = Vec::new();
@@ -33,7 +33,7 @@ pub(crate) fn receive(stream: &UnixStream) -> io::Result<(Vec<u8>, Vec<OwnedFd>)
         }
         for control in message.cmsgs()? {
             if let ControlMessageOwned::ScmRights(received) = control {
-                fds.extend(received.into_iter().map(crate::kernel::sys::own_fd));
+                fds.extend(received.into_iter().map(crate::kernel::sys::take_fd_ownership));
             }
         }
     }
@@ -67,9 +67,9 @@ mod tests {
     fn a_message_brings_its_descriptors() {
         let (a, b) = UnixStream::pair().unwrap();
         let (mut near, far) = UnixStream::pair().unwrap();
-        send(&a, b"hello", &[far.as_fd()]).unwrap();
+        send_with_fds(&a, b"hello", &[far.as_fd()]).unwrap();
         drop(far);
-        let (text, mut fds) = receive(&b).unwrap();
+        let (text, mut fds) = receive_with_fds(&b).unwrap();
         assert_eq!(text, b"hello");
         let mut far = UnixStream::from(fds.remove(0));
         near.write_all(b"x").unwrap();
@@ -77,6 +77,6 @@ mod tests {
         far.read_exact(&mut byte).unwrap();
         assert_eq!(byte, *b"x");
         drop(a);
-        assert!(receive(&b).is_err());
+        assert!(receive_with_fds(&b).is_err());
     }
 }

@@ -79,21 +79,21 @@ pub struct ExecChild {
 /// cannot be executed.
 pub fn spawn(config: &ExecConfig<'_>, stdio: Stdio) -> Result<ExecChild> {
     let mut warnings = Vec::new();
-    let plan = build_plan(config, &mut warnings)?;
-    config.give_streams(&stdio);
-    let mut child = enter(config.running(), &plan, stdio)?;
+    let plan = build_pre_exec_plan(config, &mut warnings)?;
+    config.chown_stdio_for_userns(&stdio);
+    let mut child = exec_in_container(config.to_running_container(), &plan, stdio)?;
     child.warnings.splice(0..0, warnings);
     Ok(child)
 }
 
 /// As [`spawn`], but returns before the program is executed: its files may be on a server that does not answer.
 pub(crate) fn spawn_pending(config: &ExecConfig<'_>, stdio: Stdio) -> Result<PendingExec> {
-    config.give_streams(&stdio);
-    fork_into_container(config.running(), &build_plan(config, &mut Vec::new())?, stdio)
+    config.chown_stdio_for_userns(&stdio);
+    fork_into_container(config.to_running_container(), &build_pre_exec_plan(config, &mut Vec::new())?, stdio)
 }
 
 impl ExecConfig<'_> {
-    fn running(&self) -> RunningContainer<'_> {
+    fn to_running_container(&self) -> RunningContainer<'_> {
         RunningContainer {
             id: &self.container.id,
             cgroup: &self.container.cgroup,
@@ -104,15 +104,15 @@ impl ExecConfig<'_> {
         }
     }
 
-    fn give_streams(&self, stdio: &Stdio) {
+    fn chown_stdio_for_userns(&self, stdio: &Stdio) {
         if let Some(ids) = self.container.namespaces.user {
             ids.chown_stdio(stdio);
         }
     }
 }
 
-fn build_plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> Result<Plan> {
-    if !harden::is_prepared() {
+fn build_pre_exec_plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> Result<Plan> {
+    if !harden::is_process_hardened() {
         return Err(KernelError::Config("the process has no mount namespace of its own".to_owned()));
     }
     let container = config.container;
@@ -144,7 +144,7 @@ pub(crate) struct PendingExec {
 
 impl PendingExec {
     /// Why the program was not executed, if it was not; waits until that is known. It is once the process has ended.
-    pub(crate) fn failure(mut self) -> Option<ProcessError> {
+    pub(crate) fn wait_for_exec_error(mut self) -> Option<ProcessError> {
         read_messages(&self.channel, &mut self.report, |_| false).ok()?;
         self.report.failure
     }
@@ -152,7 +152,7 @@ impl PendingExec {
 
 /// Runs the pre-exec setup and the program in a running container. The requirements of [`spawn`] apply; a frozen
 /// container blocks the caller.
-pub(crate) fn enter(running: RunningContainer<'_>, plan: &Plan, stdio: Stdio) -> Result<ExecChild> {
+pub(crate) fn exec_in_container(running: RunningContainer<'_>, plan: &Plan, stdio: Stdio) -> Result<ExecChild> {
     let PendingExec { pid, channel, mut report } = fork_into_container(running, plan, stdio)?;
     if let Some(agent) = &plan.agent
         && let Err(error) = agent.send_notify_fd(&channel, &mut report)
@@ -180,19 +180,19 @@ fn entry_error(running: RunningContainer<'_>, failure: Option<ProcessError>) -> 
 
 /// Forks the process into the container. Nothing up to this point blocks on files.
 fn fork_into_container(running: RunningContainer<'_>, plan: &Plan, stdio: Stdio) -> Result<PendingExec> {
-    let target = Target::open(running)?;
+    let target = ContainerHandles::open(running)?;
     let streams = match stdio {
         Stdio::Fds { stdin, stdout, stderr } => {
             Some([stdio_descriptor(stdin)?, stdio_descriptor(stdout)?, stdio_descriptor(stderr)?])
         }
         Stdio::Terminal => None,
     };
-    let (channel, far_end) = status::pair().map_err(syscall_error("socketpair"))?;
+    let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
     // Nothing in the container may look into, or trace, the process on its way in (CVE-2016-9962).
     nix::sys::prctl::set_dumpable(false).map_err(|error| syscall_error("prctl (dumpable)")(error.into()))?;
     let joiner = match sys::fork().map_err(syscall_error("fork"))? {
         Fork::Child => {
-            if let Err(error) = join_and_run(plan, target, streams, &far_end) {
+            if let Err(error) = join_namespaces_and_fork(plan, target, streams, &far_end) {
                 send_message(far_end.as_fd(), &Message::Failed(error), None);
             }
             sys::exit_now(1)
@@ -229,14 +229,14 @@ const NAMESPACES: [(&str, CloneFlags); 8] = [
 ];
 
 /// A running container, opened: from here on it does not matter if its process id is recycled.
-struct Target {
+struct ContainerHandles {
     namespaces: Vec<(&'static str, CloneFlags, OwnedFd)>,
     /// Its root, where that of its mount namespace is another one.
     root: Option<OwnedFd>,
     cgroups: Vec<OwnedFd>,
 }
 
-impl Target {
+impl ContainerHandles {
     fn open(running: RunningContainer<'_>) -> Result<Self> {
         let gone = || KernelError::NotRunning(running.id.to_owned());
         let directory = format!("/proc/{}/ns", running.init_pid);
@@ -276,34 +276,34 @@ impl Target {
 fn open_cgroups(running: RunningContainer<'_>) -> Result<Vec<OwnedFd>> {
     let paths = Paths::find_for_running(running.cgroup)?;
     if paths.version() == 1 || !running.below.is_empty() {
-        return paths.join_handles_below(running.below);
+        return paths.open_sub_cgroup_join_handles(running.below);
     }
     let inner = fs::read_to_string(format!("/proc/{}/cgroup", running.init_pid))
         .ok()
         .and_then(|text| text.lines().find_map(|line| line.strip_prefix("0::/").map(PathBuf::from)));
-    match inner.and_then(|inner| paths.join_handle_at(&inner)) {
+    match inner.and_then(|inner| paths.open_join_handle_at(&inner)) {
         Some(handle) => Ok(vec![handle]),
-        None => paths.join_handles(),
+        None => paths.open_join_handles(),
     }
 }
 
 /// The first child: enters, forks once more, and ends.
-fn join_and_run(
+fn join_namespaces_and_fork(
     plan: &Plan,
-    target: Target,
+    target: ContainerHandles,
     streams: Option<[OwnedFd; 3]>,
     channel: &OwnedFd,
 ) -> Result<(), ProcessError> {
     let [before, after] = &plan.treatment.processors;
     set_cpu_affinity(before)?;
-    cgroup::join(&target.cgroups).map_err(|error| setup_error("cannot join the cgroups", error))?;
+    cgroup::join_cgroups(&target.cgroups).map_err(|error| setup_error("cannot join the cgroups", error))?;
     set_cpu_affinity(after)?;
     // Here /proc is the host's still.
     inherited::set_oom_score(plan.oom_score_adj)?;
     if plan.forgets_starter {
         inherited::reset_coredump_filter();
     }
-    pre_exec::raise_limits(plan)?;
+    pre_exec::raise_hard_rlimits(plan)?;
     // Moving into another mount namespace is refused to a process that shares this with others.
     unshare(CloneFlags::CLONE_FS).map_err(|error| setup_error("unshare", error))?;
     for (name, kind, fd) in &target.namespaces {
@@ -324,7 +324,7 @@ fn join_and_run(
         }
         Fork::Child => {
             drop(target);
-            send_message(channel.as_fd(), &Message::Failed(run(plan, streams, channel)), None);
+            send_message(channel.as_fd(), &Message::Failed(set_up_and_exec(plan, streams, channel)), None);
             sys::exit_now(1)
         }
     }
@@ -338,13 +338,13 @@ fn set_cpu_affinity(processors: &[u64]) -> Result<(), ProcessError> {
 }
 
 /// The second child: runs the pre-exec setup inside the container. Returns only on failure.
-fn run(plan: &Plan, streams: Option<[OwnedFd; 3]>, channel: &OwnedFd) -> ProcessError {
+fn set_up_and_exec(plan: &Plan, streams: Option<[OwnedFd; 3]>, channel: &OwnedFd) -> ProcessError {
     let prepare = || -> Result<_, ProcessError> {
         setsid().map_err(|error| setup_error("setsid", error))?;
         pre_exec::set_standard_streams(streams)?;
         // Whatever the caller had open stays out, of the user's look-up as well.
-        let mut kept: Vec<BorrowedFd<'_>> = plan.confinement().into_iter().chain([channel.as_fd()]).collect();
-        plan.own_files().for_each(|file| kept.push(file));
+        let mut kept: Vec<BorrowedFd<'_>> = plan.lsm_proc_fd().into_iter().chain([channel.as_fd()]).collect();
+        plan.preserved_fds().for_each(|file| kept.push(file));
         sys::close_all_but(&kept).map_err(|error| setup_error("cannot close the caller's files", error))?;
         let terminal = match plan.terminal {
             true => {
@@ -355,10 +355,10 @@ fn run(plan: &Plan, streams: Option<[OwnedFd; 3]>, channel: &OwnedFd) -> Process
             }
             false => None,
         };
-        Ok((terminal, user::resolve(&plan.user)?))
+        Ok((terminal, user::resolve_user(&plan.user)?))
     };
     match prepare() {
-        Ok((terminal, identity)) => pre_exec::run(plan, &identity, terminal, channel.as_fd()),
+        Ok((terminal, identity)) => pre_exec::set_up_and_exec(plan, &identity, terminal, channel.as_fd()),
         Err(error) => error,
     }
 }

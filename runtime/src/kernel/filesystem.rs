@@ -10,7 +10,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
 use super::error::{KernelError, Result};
-use super::mounts::{mount_error, mount_points, mounts_below, remount};
+use super::mounts::{mount_error, mount_points, mounts_below, remount_with_flags};
 use super::sys;
 
 /// Gives the calling thread a private mount namespace and working directory, which end with it.
@@ -20,10 +20,10 @@ pub(crate) fn unshare_mounts() -> nix::Result<()> {
 }
 
 /// Mounts a file system, or with `bind` or `rbind` among the options a directory. They may hold a password: no error names them.
-pub(crate) fn mount_from(device: &str, kind: &str, options: &str, target: &Path) -> Result<()> {
+pub(crate) fn mount_device(device: &str, kind: &str, options: &str, target: &Path) -> Result<()> {
     let is_bind = |option: &&str| matches!(*option, "bind" | "rbind");
     let (binds, others): (Vec<&str>, Vec<&str>) = options.split(',').partition(is_bind);
-    let (flags, data) = mount_options(MsFlags::empty(), &others.join(","));
+    let (flags, data) = parse_mount_options(MsFlags::empty(), &others.join(","));
     let path = target.display().to_string();
     let failed = mount_error(device, &path);
     if binds.is_empty() {
@@ -33,7 +33,7 @@ pub(crate) fn mount_from(device: &str, kind: &str, options: &str, target: &Path)
     let mut bind = MsFlags::MS_BIND;
     bind.set(MsFlags::MS_REC, recursive);
     mount(Some(device), target, None::<&str>, bind, None::<&str>).map_err(failed)?;
-    if flags.is_empty() { Ok(()) } else { remount(&path, flags, recursive) }
+    if flags.is_empty() { Ok(()) } else { remount_with_flags(&path, flags, recursive) }
 }
 
 /// Takes away everything that is mounted there, also where files are open; nothing mounted is no error.
@@ -51,7 +51,7 @@ pub(crate) fn unmount(path: &Path) -> Result<()> {
 
 /// Has ext4 spread the directories that are made in this one over the disk. Side by side, all their files take inodes from one group,
 /// in which each new one is looked for past all that were freed lately. Other file systems refuse it, and need it not.
-pub(crate) fn spread_directories(directory: &Path) {
+pub(crate) fn enable_ext4_directory_spreading(directory: &Path) {
     fs::File::open(directory).and_then(|directory| sys::set_topdir_flag(directory.as_fd())).ok();
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn is_mount_point(path: &Path) -> bool {
 
 /// Splits options as of mount(8) into the flags that are the kernel's for all file systems, beside those there are, and
 /// the rest.
-pub(super) fn mount_options(mut flags: MsFlags, options: &str) -> (MsFlags, String) {
+pub(super) fn parse_mount_options(mut flags: MsFlags, options: &str) -> (MsFlags, String) {
     let mut data = Vec::new();
     for option in options.split(',').filter(|option| !matches!(*option, "" | "defaults")) {
         let (flag, set) = match option {

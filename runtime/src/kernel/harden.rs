@@ -1,5 +1,5 @@
 //! Hardens a process before it touches a container, by re-executing it from a read-only mount (CVE-2019-5736):
-//! [`prepare_process`] in the process itself, or [`Helper::sealed`](super::helper::Helper::sealed) in its parent.
+//! [`prepare_process`] in the process itself, or [`Helper::new_hardened`](super::helper::Helper::sealed) in its parent.
 
 use std::ffi::{CString, OsString};
 use std::os::fd::OwnedFd;
@@ -26,21 +26,21 @@ fn syscall_error(call: &'static str) -> impl Fn(std::io::Error) -> KernelError {
     move |source| KernelError::System { call, source }
 }
 
-fn mount_namespace() -> Result<String> {
+fn current_mount_namespace() -> Result<String> {
     std::fs::read_link("/proc/self/ns/mnt")
         .map(|link| link.display().to_string())
         .map_err(syscall_error("readlink (of the mount namespace)"))
 }
 
 /// Whether this process's executable is on a read-only mount, so that it cannot be written through /proc.
-fn runs_read_only() -> bool {
+fn is_executable_read_only() -> bool {
     statvfs("/proc/self/exe").is_ok_and(|found| found.flags().contains(FsFlags::ST_RDONLY))
 }
 
 /// Whether this process has been re-executed: in a new mount namespace and from a read-only mount.
-pub(crate) fn is_prepared() -> bool {
-    let left = original_mount_namespace().is_some_and(|mark| mount_namespace().is_ok_and(|own| own != mark));
-    left && runs_read_only()
+pub(crate) fn is_process_hardened() -> bool {
+    let left = original_mount_namespace().is_some_and(|mark| current_mount_namespace().is_ok_and(|own| own != mark));
+    left && is_executable_read_only()
 }
 
 /// The mount namespace of the first execution, as links below /proc/PID/ns name it.
@@ -54,12 +54,12 @@ pub(super) fn original_mount_namespace() -> Option<String> {
 ///
 /// # Errors
 /// Not root, or /proc cannot be read.
-pub(super) fn sealed_exec_params() -> Result<Option<(PathBuf, String)>> {
+pub(super) fn hardened_exec_params() -> Result<Option<(PathBuf, String)>> {
     if !nix::unistd::geteuid().is_root() {
         return Err(KernelError::NotRoot);
     }
     let path = std::env::current_exe().map_err(syscall_error("readlink (/proc/self/exe)"))?;
-    let mark = format!("{ORIGINAL_NAMESPACE_VAR}={}", mount_namespace()?);
+    let mark = format!("{ORIGINAL_NAMESPACE_VAR}={}", current_mount_namespace()?);
     Ok(is_running_program(&path).then_some((path, mark)))
 }
 
@@ -74,18 +74,18 @@ pub(super) fn sealed_exec_params() -> Result<Option<(PathBuf, String)>> {
 /// # Errors
 /// Not root, or a system call failed.
 pub fn prepare_process() -> Result<()> {
-    if is_prepared() {
+    if is_process_hardened() {
         return Ok(());
     }
     if !nix::unistd::geteuid().is_root() {
         return Err(KernelError::NotRoot);
     }
-    let left = mount_namespace()?;
-    let program = seal_in_new_namespace()?;
+    let left = current_mount_namespace()?;
+    let program = protect_executable_in_namespace()?;
     let mut environment = own_environment();
     environment.retain(|entry| !entry.as_bytes().starts_with(format!("{ORIGINAL_NAMESPACE_VAR}=").as_bytes()));
     environment.push(to_cstring(format!("{ORIGINAL_NAMESPACE_VAR}={left}").into_bytes())?);
-    Err(execute_again(&program, &environment))
+    Err(reexec_self(&program, &environment))
 }
 
 /// As [`prepare_process`], but the second execution is in the mount namespace of the first: for a container whose mounts are
@@ -93,8 +93,8 @@ pub fn prepare_process() -> Result<()> {
 ///
 /// # Errors
 /// Not root, or a system call failed.
-pub(crate) fn prepare_in_place() -> Result<()> {
-    if runs_read_only() {
+pub(crate) fn reexec_in_same_namespace() -> Result<()> {
+    if is_executable_read_only() {
         return Ok(());
     }
     if !nix::unistd::geteuid().is_root() {
@@ -107,7 +107,7 @@ pub(crate) fn prepare_in_place() -> Result<()> {
         })
     };
     let (namespace, root, directory) = (keep("/proc/self/ns/mnt")?, keep("/")?, keep(".")?);
-    let program = seal_in_new_namespace()?;
+    let program = protect_executable_in_namespace()?;
     let back = || -> nix::Result<OwnedFd> {
         // The mount goes on without its namespace, as long as the program runs.
         let program = open(&program, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
@@ -118,16 +118,16 @@ pub(crate) fn prepare_in_place() -> Result<()> {
         Ok(program)
     };
     let program = back().map_err(|error| syscall_error("setns (back to the caller's mounts)")(error.into()))?;
-    Err(execute_again(Path::new(&descriptor_path(&program)), &own_environment()))
+    Err(reexec_self(Path::new(&descriptor_path(&program)), &own_environment()))
 }
 
 /// Mounts this executable read-only in a new mount namespace.
-fn seal_in_new_namespace() -> Result<PathBuf> {
+fn protect_executable_in_namespace() -> Result<PathBuf> {
     unshare(CloneFlags::CLONE_NEWNS).map_err(|error| syscall_error("unshare (mount namespace)")(error.into()))?;
     let flags = MsFlags::MS_REC | MsFlags::MS_SLAVE;
     mount(None::<&str>, "/", None::<&str>, flags, None::<&str>)
         .map_err(|error| syscall_error("mount (making / a slave)")(error.into()))?;
-    seal_program()
+    bind_executable_read_only()
 }
 
 fn to_cstring(bytes: Vec<u8>) -> Result<CString> {
@@ -136,7 +136,7 @@ fn to_cstring(bytes: Vec<u8>) -> Result<CString> {
 
 /// Executes the program with the arguments of this process. Returns only the reason why it did not work.
 #[expect(clippy::disallowed_methods, reason = "the process executes itself again with all that it was given")]
-fn execute_again(program: &Path, environment: &[CString]) -> KernelError {
+fn reexec_self(program: &Path, environment: &[CString]) -> KernelError {
     let arguments = std::env::args_os().map(|argument| to_cstring(argument.into_vec())).collect::<Result<Vec<_>>>();
     match (arguments, to_cstring(program.as_os_str().as_bytes().to_vec())) {
         (Ok(arguments), Ok(program)) => {
@@ -155,12 +155,12 @@ pub(super) fn own_environment() -> Vec<CString> {
 
 /// Binds the program read-only over itself. Where its file was replaced or removed meanwhile (an
 /// upgrade), the running one is copied to memory, for this process and its container only.
-fn seal_program() -> Result<PathBuf> {
+fn bind_executable_read_only() -> Result<PathBuf> {
     let path = std::env::current_exe().map_err(syscall_error("readlink (/proc/self/exe)"))?;
     // The running program's own mount stayed behind in the host's namespace, so it is by its
     // path that it is found in this one.
     if !is_running_program(&path) {
-        return copy_program();
+        return copy_executable_to_tmpfs();
     }
     let bind = |flags: MsFlags| mount(Some(&path), &path, None::<&str>, flags, None::<&str>);
     bind(MsFlags::MS_BIND).map_err(|error| syscall_error("mount (binding the skep executable)")(error.into()))?;
@@ -181,7 +181,7 @@ fn is_running_program(path: &Path) -> bool {
 }
 
 /// Copies the program into a read-only tmpfs that only this mount namespace has.
-fn copy_program() -> Result<PathBuf> {
+fn copy_executable_to_tmpfs() -> Result<PathBuf> {
     let base = ["/mnt", "/media", "/tmp"].into_iter().find(|path| Path::new(path).is_dir()).unwrap_or("/tmp");
     let place = |flags: MsFlags| {
         mount(Some("tmpfs"), base, Some("tmpfs"), flags, Some("mode=700"))

@@ -44,8 +44,8 @@ impl Helper {
     ///
     /// # Errors
     /// Not root, or /proc cannot be read.
-    pub(crate) fn sealed(name: &str) -> super::error::Result<Self> {
-        let (path, mark) = harden::sealed_exec_params()?.unzip();
+    pub(crate) fn new_hardened(name: &str) -> super::error::Result<Self> {
+        let (path, mark) = harden::hardened_exec_params()?.unzip();
         Ok(Self {
             is_sealed: path.is_some(),
             path: path.unwrap_or_else(|| SELF_EXE.into()),
@@ -64,7 +64,11 @@ impl Helper {
     ///
     /// # Errors
     /// It cannot be executed.
-    pub(crate) fn start(self, input: Option<BorrowedFd<'_>>, output: Option<BorrowedFd<'_>>) -> io::Result<()> {
+    pub(crate) fn spawn_detached(
+        self,
+        input: Option<BorrowedFd<'_>>,
+        output: Option<BorrowedFd<'_>>,
+    ) -> io::Result<()> {
         let text = |text: OsString| CString::new(text.into_vec());
         let program = Program {
             // In a user namespace, the existing mount flags are locked and must be kept.
@@ -74,6 +78,6 @@ impl Helper {
             environment: self.environment.into_iter().map(text).collect::<Result<_, _>>()?,
         };
         let null = File::options().read(true).write(true).open("/dev/null")?;
-        detach::spawn(program, [input, output, None].map(|stream| stream.unwrap_or(null.as_fd())))
+        detach::spawn_detached(program, [input, output, None].map(|stream| stream.unwrap_or(null.as_fd())))
     }
 }

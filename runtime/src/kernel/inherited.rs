@@ -17,7 +17,7 @@ use super::sys;
 use crate::kernel::sys::schedule::{self, Scheduling};
 
 /// Soft and hard limits where nothing else is asked for.
-const LIMITS: [(Resource, u64, u64); 15] = [
+const DEFAULT_RLIMITS: [(Resource, u64, u64); 15] = [
     (Resource::RLIMIT_AS, RLIM_INFINITY, RLIM_INFINITY),
     (Resource::RLIMIT_CORE, RLIM_INFINITY, RLIM_INFINITY),
     (Resource::RLIMIT_CPU, RLIM_INFINITY, RLIM_INFINITY),
@@ -69,7 +69,7 @@ pub(crate) fn detach_from_caller(name: &CStr, kept: BorrowedFd<'_>) -> Result<()
 /// # Errors
 /// The caller's keys cannot be let go: a container must not have them.
 pub(super) fn reset_inherited_state() -> Result<(), ProcessError> {
-    for (resource, soft, hard) in LIMITS {
+    for (resource, soft, hard) in DEFAULT_RLIMITS {
         set_limit_best_effort(resource, soft, hard);
     }
     if let Ok(machine) = sysinfo() {

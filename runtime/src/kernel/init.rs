@@ -1,7 +1,7 @@
 //! The container init for `--init`: PID 1, which starts the program, forwards every signal to it, reaps orphans, and
 //! exits with the program's status.
 //!
-//! It is this program, executed once more: [`execute`] is the end of the first process' last mile, [`main`] what comes after
+//! It is this program, executed once more: [`exec_as_init`] is the end of the first process' last mile, [`main`] what comes after
 //! it. So it is confined as the program is, and nothing of the shim is left in its memory when the program starts.
 //!
 //! Invariants:
@@ -29,7 +29,7 @@ pub(crate) const NAME: &str = "/sbin/docker-init";
 const CHANNEL: RawFd = 3;
 
 /// Makes this process the init of a program. Returns only the reason why it did not work.
-pub(super) fn execute(program: &[CString], environment: &[CString], channel: BorrowedFd<'_>) -> ProcessError {
+pub(super) fn exec_as_init(program: &[CString], environment: &[CString], channel: BorrowedFd<'_>) -> ProcessError {
     if let Err(error) = sys::dup_onto(channel, CHANNEL) {
         return setup_error("cannot start the init", error);
     }
@@ -45,7 +45,7 @@ pub(super) fn execute(program: &[CString], environment: &[CString], channel: Bor
     }
 }
 
-/// /// The init's entry point; returns its exit code. `words` are the arguments that [`execute`] put after its name.
+/// /// The init's entry point; returns its exit code. `words` are the arguments that [`exec_as_init`] put after its name.
 pub(crate) fn main(words: impl Iterator<Item = OsString>) -> i32 {
     // It was executed by way of a link, whose name it has.
     nix::sys::prctl::set_name(c"docker-init").ok();
@@ -54,7 +54,7 @@ pub(crate) fn main(words: impl Iterator<Item = OsString>) -> i32 {
     let error = match forked {
         Ok(Fork::Parent(program)) => {
             // The parent reads until every copy of the channel is closed.
-            return if sys::close_all_but(&[]).is_ok() { supervise(program) } else { 1 };
+            return if sys::close_all_but(&[]).is_ok() { forward_signals_and_reap(program) } else { 1 };
         }
         Ok(Fork::Child) => exec_program(words),
         Err(error) => setup_error("cannot start the program: fork", error),
@@ -72,11 +72,11 @@ fn exec_program(words: impl Iterator<Item = OsString>) -> ProcessError {
     tcsetpgrp(sys::borrow_fd(0), getpid()).ok();
     sys::reset_signals();
     let arguments: Vec<CString> = words.skip(1).filter_map(|word| CString::new(word.into_vec()).ok()).collect();
-    pre_exec::execute(&arguments, &harden::own_environment())
+    pre_exec::exec_from_path(&arguments, &harden::own_environment())
 }
 
 /// Hands signals on and reaps until the program has ended; the result is the program's exit code.
-fn supervise(program: i32) -> i32 {
+fn forward_signals_and_reap(program: i32) -> i32 {
     loop {
         match signals::wait_for_signal() {
             Ok(libc::SIGCHLD) => {}
@@ -85,7 +85,7 @@ fn supervise(program: i32) -> i32 {
             // Forbidden by a filter of the user's own.
             Err(_) => return 1,
         }
-        while let Ok(Some((child, code))) = process::reap(None) {
+        while let Ok(Some((child, code))) = process::try_reap_child(None) {
             if child == program {
                 return code;
             }

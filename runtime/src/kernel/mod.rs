@@ -52,7 +52,7 @@ pub(crate) mod walk;
 
 pub use self::harden::prepare_process;
 pub use self::subids::OwnIds;
-pub(crate) use cgroup::device_node;
+pub(crate) use cgroup::stat_device_node;
 pub use config::*;
 pub use container::{Created, Stdio, create, delete, kill_all, start};
 #[allow(deprecated)]
@@ -63,7 +63,7 @@ pub use filesystem::remove_with_mounts;
 pub use host::check_host;
 pub use layers::Layers;
 pub use lsm::{apparmor, selinux};
-pub(crate) use mounts::{mount_files, root_without_mounts};
+pub(crate) use mounts::{mount_stopped_container_files, open_rootfs_without_submounts};
 pub use skep_common::procfs::start_ticks as start_time;
 pub(crate) use spec::expand_devices;
 #[expect(deprecated, reason = "kept for programs written against 0.1.0")]

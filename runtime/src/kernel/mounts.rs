@@ -1,6 +1,6 @@
 //! The mount tree of a container, in two stages.
 //!
-//! [`prepare`] runs in the shim's own mount namespace, before any namespace of the container
+//! [`prepare_mount_tree`] runs in the shim's own mount namespace, before any namespace of the container
 //! exists: the overlay, `/dev`, everything that comes from the host. The container's mount
 //! namespace starts as a copy of it. [`super::post_pivot`] then runs inside, after the pivot: what
 //! depends on the container's other namespaces (`/proc`, `/sys`, cgroups, message queues).
@@ -26,11 +26,11 @@ use skep_common::overlay;
 
 use super::config::{Device, FileBind, KernelConfig, MemoryFile, Mount, MountKind, Propagation, Rootfs, Shm};
 use super::error::{KernelError, Result};
-use super::filesystem::{mount_options, unshare_mounts};
+use super::filesystem::{parse_mount_options, unshare_mounts};
 use super::layers::{Layers, MountedLayers};
 use super::secret_files::MemoryFiles;
 use super::subids::OwnIds;
-use super::walk::{Links, Missing, Root, descriptor_path, kind_of};
+use super::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 use crate::kernel::sys;
 
 /// Hidden staging directory for mounts, below the container's `/dev`. Removed at the end.
@@ -52,7 +52,7 @@ pub(crate) struct DeferredMount {
     pub(crate) target: String,
 }
 
-/// The result of [`prepare`].
+/// The result of [`prepare_mount_tree`].
 #[derive(Debug)]
 pub(crate) struct PreparedMounts {
     /// For the second stage.
@@ -62,7 +62,7 @@ pub(crate) struct PreparedMounts {
 }
 
 /// Mounts everything that does not depend on the container's namespaces.
-pub(crate) fn prepare(config: &KernelConfig) -> Result<PreparedMounts> {
+pub(crate) fn prepare_mount_tree(config: &KernelConfig) -> Result<PreparedMounts> {
     mount_overlay(&config.rootfs)?;
     let merged = &config.rootfs.merged;
     let open = || Root::open(merged).map_err(|source| file_error("open", merged, source));
@@ -75,17 +75,17 @@ pub(crate) fn prepare(config: &KernelConfig) -> Result<PreparedMounts> {
         // In a user namespace, the kernel mounts a new one only if the host's is visible, with all its submounts.
         for name in ["/proc", "/sys"] {
             let target = merged.join(name.trim_start_matches('/')).display().to_string();
-            bind(Path::new(name), &target, MsFlags::MS_BIND | MsFlags::MS_REC)?;
+            bind_mount_path(Path::new(name), &target, MsFlags::MS_BIND | MsFlags::MS_REC)?;
         }
     } else if !sys::has_close_range() {
         // libcontainer looks into /proc there before the container's own can exist.
-        bind(Path::new("/proc"), &merged.join("proc").display().to_string(), MsFlags::MS_BIND)?;
+        bind_mount_path(Path::new("/proc"), &merged.join("proc").display().to_string(), MsFlags::MS_BIND)?;
     }
 
-    let stage = Stage::create(merged, &config.rootfs.label)?;
+    let stage = MountStagingDir::create(merged, &config.rootfs.label)?;
     let mut late = Vec::new();
     let mut mounts: Vec<&Mount> = config.mounts.iter().collect();
-    mounts.sort_by_key(|mount| depth(&mount.target));
+    mounts.sort_by_key(|mount| path_depth(&mount.target));
     for (index, wanted) in mounts.into_iter().enumerate() {
         late.extend(match &wanted.kind {
             MountKind::Image { layers, subpath } => {
@@ -108,7 +108,7 @@ pub(crate) fn prepare(config: &KernelConfig) -> Result<PreparedMounts> {
         false => Some(stage.bind_memory_files(&root, config)?),
     };
     if late.is_empty() {
-        stage.remove();
+        stage.remove_staging_dir();
     }
     make_working_directory(&root, &config.process.cwd)?;
     Ok(PreparedMounts { late, memory_files })
@@ -116,51 +116,51 @@ pub(crate) fn prepare(config: &KernelConfig) -> Result<PreparedMounts> {
 
 /// Mounts the files of a container that does not run, with the directories and files that it is given, for a thread with a
 /// mount namespace and a working directory of its own. All of it ends with the thread.
-pub(crate) fn mount_files(rootfs: &Rootfs, mounts: &[Mount]) -> Result<Root> {
+pub(crate) fn mount_stopped_container_files(rootfs: &Rootfs, mounts: &[Mount]) -> Result<Root> {
     mount_overlay(rootfs)?;
     let root = Root::open(&rootfs.merged).map_err(|source| file_error("open", &rootfs.merged, source))?;
     let mut mounts: Vec<&Mount> = mounts.iter().collect();
-    mounts.sort_by_key(|mount| depth(&mount.target));
+    mounts.sort_by_key(|mount| path_depth(&mount.target));
     for wanted in mounts {
         match &wanted.kind {
-            MountKind::Bind { .. } => mount_source(&root, wanted)?,
+            MountKind::Bind { .. } => bind_mount_into_root(&root, wanted)?,
             MountKind::Image { layers, subpath } => {
                 let shown = mount_image(rootfs, layers)?;
-                mount_source(&root, &image_bind_mount(wanted, &shown, subpath))?;
+                bind_mount_into_root(&root, &image_bind_mount(wanted, &shown, subpath))?;
             }
             MountKind::Tmpfs { .. } => {}
         }
     }
     if rootfs.read_only {
-        remount(&rootfs.merged.display().to_string(), MsFlags::MS_RDONLY, false)?;
+        remount_with_flags(&rootfs.merged.display().to_string(), MsFlags::MS_RDONLY, false)?;
     }
     Ok(root)
 }
 
-fn mount_source(root: &Root, wanted: &Mount) -> Result<()> {
+fn bind_mount_into_root(root: &Root, wanted: &Mount) -> Result<()> {
     let MountKind::Bind { source, subpath, recursive, writable_below, .. } = &wanted.kind else { return Ok(()) };
-    check_target(&wanted.target)?;
-    let (source, kind) = open_source(source, subpath)?;
+    validate_mount_target(&wanted.target)?;
+    let (source, kind) = open_bind_source(source, subpath)?;
     let missing = if kind == SFlag::S_IFDIR { Missing::MakeDirectory } else { Missing::MakeFile };
-    let target = walk_target(root, &wanted.target, missing)?;
+    let target = open_mount_target(root, &wanted.target, missing)?;
     let mut flags = MsFlags::MS_BIND;
     flags.set(MsFlags::MS_REC, *recursive);
-    bind(Path::new(&descriptor_path(&source)), &descriptor_path(&target), flags)?;
+    bind_mount_path(Path::new(&descriptor_path(&source)), &descriptor_path(&target), flags)?;
     if wanted.read_only {
-        let mounted = walk_target(root, &wanted.target, Missing::Fail)?;
-        remount(&descriptor_path(&mounted), MsFlags::MS_RDONLY, *recursive && !writable_below)?;
+        let mounted = open_mount_target(root, &wanted.target, Missing::Fail)?;
+        remount_with_flags(&descriptor_path(&mounted), MsFlags::MS_RDONLY, *recursive && !writable_below)?;
     }
     Ok(())
 }
 
 /// A temporary mount point, used while a container is created.
-pub(super) fn run_blocking(rootfs: &Rootfs) -> PathBuf {
+pub(super) fn temporary_mount_point(rootfs: &Rootfs) -> PathBuf {
     rootfs.merged.with_file_name("image")
 }
 
 /// Mounts an image's files temporarily, so that they can be bind-mounted.
 pub(super) fn mount_image(rootfs: &Rootfs, layers: &Layers) -> Result<MountedLayers> {
-    let place = run_blocking(rootfs);
+    let place = temporary_mount_point(rootfs);
     layers.mount_read_only(&place).map_err(|source| KernelError::Overlay { path: place.clone(), source })
 }
 
@@ -182,7 +182,7 @@ fn image_bind_mount(wanted: &Mount, shown: &MountedLayers, subpath: &str) -> Mou
 
 /// Opens the rootfs of a running container without its submounts. The calling thread needs its own working directory,
 /// and stays in the container's mount `namespace` or a copy of it afterwards. `ids` is the mapping for file owners.
-pub(crate) fn root_without_mounts(namespace: &File, ids: Option<OwnIds>) -> io::Result<Root> {
+pub(crate) fn open_rootfs_without_submounts(namespace: &File, ids: Option<OwnIds>) -> io::Result<Root> {
     setns(namespace, CloneFlags::CLONE_NEWNS)?;
     if ids.is_some() {
         // A copy of the namespace would belong to another user namespace, where submounts are locked and cannot be left
@@ -195,7 +195,7 @@ pub(crate) fn root_without_mounts(namespace: &File, ids: Option<OwnIds>) -> io::
     Root::open(Path::new("/proc"))
 }
 
-/// Takes the tree of [`prepare`] down in this mount namespace. Nothing mounted is no error.
+/// Takes the tree of [`prepare_mount_tree`] down in this mount namespace. Nothing mounted is no error.
 pub(crate) fn unmount_rootfs(rootfs: &Rootfs) -> Result<()> {
     // Once for each time it was mounted; the number is a bound against endless repetition.
     for _ in 0..64 {
@@ -217,12 +217,12 @@ pub(super) fn mount_error(what: &str, target: &str) -> impl FnOnce(nix::Error) -
     move |error| KernelError::Mount { what, target, source: error.into() }
 }
 
-pub(super) fn depth(path: &str) -> usize {
+pub(super) fn path_depth(path: &str) -> usize {
     path.split('/').filter(|part| !part.is_empty() && *part != ".").count()
 }
 
 /// Makes the directories that an overlay needs, as far as they are missing.
-pub(super) fn make_directories(rootfs: &Rootfs) -> Result<()> {
+pub(super) fn create_overlay_directories(rootfs: &Rootfs) -> Result<()> {
     for directory in [&rootfs.upper, &rootfs.work, &rootfs.merged] {
         let mode = if directory == &rootfs.upper { 0o755 } else { 0o700 };
         DirBuilder::new()
@@ -235,13 +235,13 @@ pub(super) fn make_directories(rootfs: &Rootfs) -> Result<()> {
 }
 
 pub(super) fn mount_overlay(rootfs: &Rootfs) -> Result<()> {
-    make_directories(rootfs)?;
-    let lower: Vec<String> = rootfs.lower.iter().map(|name| escape(name, true)).collect();
+    create_overlay_directories(rootfs)?;
+    let lower: Vec<String> = rootfs.lower.iter().map(|name| escape_overlay_path(name, true)).collect();
     let mut options = format!(
         "lowerdir={},upperdir={},workdir={}",
         lower.join(":"),
-        escape(&rootfs.upper.display().to_string(), false),
-        escape(&rootfs.work.display().to_string(), false),
+        escape_overlay_path(&rootfs.upper.display().to_string(), false),
+        escape_overlay_path(&rootfs.work.display().to_string(), false),
     );
     // With the index on, an upper directory is refused while an earlier mount of it lives on
     // somewhere. With the others, it does not hold all that the container has changed.
@@ -306,7 +306,7 @@ fn mount_overlay_with_options(rootfs: &Rootfs, options: &str) -> nix::Result<()>
 }
 
 /// Overlayfs splits its options at commas and the list of layers at colons.
-fn escape(path: &str, layer: bool) -> String {
+fn escape_overlay_path(path: &str, layer: bool) -> String {
     let mut escaped = String::with_capacity(path.len());
     for letter in path.chars() {
         if letter == '\\' || letter == ',' || (layer && letter == ':') {
@@ -321,9 +321,9 @@ fn escape(path: &str, layer: bool) -> String {
 /// container's own would be mounted elsewhere, and masks with them (CVE-2019-19921).
 fn require_directory(root: &Root, name: &str) -> Result<()> {
     let problem = |problem: String| KernelError::UnsafePath { path: name.to_owned(), problem };
-    match root.walk(name, Links::Refuse, Missing::MakeDirectory) {
+    match root.resolve_path(name, Links::Refuse, Missing::MakeDirectory) {
         Ok(fd) => match fstat(&fd) {
-            Ok(status) if kind_of(&status) == SFlag::S_IFDIR => Ok(()),
+            Ok(status) if file_type_of(&status) == SFlag::S_IFDIR => Ok(()),
             _ => Err(problem("is not a directory".to_owned())),
         },
         Err(error) if error.raw_os_error() == Some(libc::ELOOP) => {
@@ -358,27 +358,27 @@ fn mount_dev(config: &KernelConfig) -> Result<()> {
         Shm::Private(size) => {
             file_system("tmpfs", &target("shm"), quiet | MsFlags::MS_NODEV, &format!("mode=1777,size={size}"))
         }
-        Shm::Path(path) => bind(path, &target("shm"), MsFlags::MS_BIND),
+        Shm::Path(path) => bind_mount_path(path, &target("shm"), MsFlags::MS_BIND),
         Shm::Missing => Ok(()),
     }
 }
 
-fn bind(source: &Path, target: &str, flags: MsFlags) -> Result<()> {
+fn bind_mount_path(source: &Path, target: &str, flags: MsFlags) -> Result<()> {
     mount(Some(source), target, None::<&str>, flags, None::<&str>)
         .map_err(mount_error(&source.display().to_string(), target))
 }
 
 /// Opens a bind source and returns whether it is a directory or a file. Symbolic links that containers wrote to a
 /// volume are resolved inside the volume and cannot escape it.
-pub(super) fn open_source(source: &Path, subpath: &str) -> Result<(OwnedFd, SFlag)> {
+pub(super) fn open_bind_source(source: &Path, subpath: &str) -> Result<(OwnedFd, SFlag)> {
     let opened = match subpath {
         "" => open(source, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty()).map_err(io::Error::from),
         below => Root::open(source)
-            .and_then(|root| root.walk(below, Links::Beneath, Missing::Fail))
+            .and_then(|root| root.resolve_path(below, Links::Beneath, Missing::Fail))
             .map_err(|error| io::Error::new(error.kind(), format!("cannot access path {below}: {error}"))),
     };
     let found = opened.and_then(|fd| {
-        let kind = kind_of(&fstat(&fd)?);
+        let kind = file_type_of(&fstat(&fd)?);
         Ok((fd, if kind == SFlag::S_IFDIR { kind } else { SFlag::S_IFREG }))
     });
     let path = || if subpath.is_empty() { source.to_owned() } else { source.join(subpath) };
@@ -386,20 +386,20 @@ pub(super) fn open_source(source: &Path, subpath: &str) -> Result<(OwnedFd, SFla
 }
 
 /// The staging directory, as seen from outside the container.
-struct Stage {
+struct MountStagingDir {
     path: PathBuf,
     /// The SELinux label of the container's files.
     label: String,
 }
 
-impl Stage {
+impl MountStagingDir {
     fn create(merged: &Path, label: &str) -> Result<Self> {
         let path = merged.join(STAGE.trim_start_matches('/'));
         DirBuilder::new().mode(0o700).create(&path).map_err(|source| file_error("create", &path, source))?;
         Ok(Self { path, label: label.to_owned() })
     }
 
-    fn remove(&self) {
+    fn remove_staging_dir(&self) {
         if let Err(error) = std::fs::remove_dir(&self.path) {
             tracing::warn!(%error, "cannot remove the mount stage");
         }
@@ -407,19 +407,19 @@ impl Stage {
 
     fn add_mount(&self, root: &Root, wanted: &Mount, index: usize) -> Result<Option<DeferredMount>> {
         let target = wanted.target.as_str();
-        check_target(target)?;
+        validate_mount_target(target)?;
         match &wanted.kind {
             MountKind::Tmpfs { options } => {
                 let (mut flags, data) = tmpfs_options(options);
                 let data = with_selinux_label(&data, &self.label);
                 flags.set(MsFlags::MS_RDONLY, wanted.read_only || flags.contains(MsFlags::MS_RDONLY));
                 if is_deferred_target(target) {
-                    let stage = self.create_entry(index, SFlag::S_IFDIR)?;
+                    let stage = self.create_mount_point(index, SFlag::S_IFDIR)?;
                     mount(Some("tmpfs"), &stage, Some("tmpfs"), flags, Some(data.as_str()))
                         .map_err(mount_error("tmpfs", target))?;
                     return Ok(Some(deferred_mount(index, target)));
                 }
-                let fd = walk_target(root, target, Missing::MakeDirectory)?;
+                let fd = open_mount_target(root, target, Missing::MakeDirectory)?;
                 let path = descriptor_path(&fd);
                 mount(Some("tmpfs"), path.as_str(), Some("tmpfs"), flags, Some(data.as_str()))
                     .map_err(mount_error("tmpfs", target))?;
@@ -429,7 +429,7 @@ impl Stage {
                 Err(KernelError::Config(format!("the image for {} is not mounted yet", wanted.target)))
             }
             MountKind::Bind { source, .. } => {
-                let (stage, kind) = self.stage_bind(wanted, source, index)?;
+                let (stage, kind) = self.bind_into_staging_dir(wanted, source, index)?;
                 if is_deferred_target(target) {
                     return Ok(Some(deferred_mount(index, target)));
                 }
@@ -437,11 +437,11 @@ impl Stage {
                     SFlag::S_IFDIR => Missing::MakeDirectory,
                     _ => Missing::MakeFile,
                 };
-                let fd = walk_target(root, target, missing)?;
+                let fd = open_mount_target(root, target, missing)?;
                 let path = descriptor_path(&fd);
                 mount(Some(&stage), path.as_str(), None::<&str>, MsFlags::MS_MOVE, None::<&str>)
                     .map_err(mount_error(&source.display().to_string(), target))?;
-                self.remove_entry(&stage, kind);
+                self.remove_mount_point(&stage, kind);
                 Ok(None)
             }
         }
@@ -457,37 +457,37 @@ impl Stage {
             bind_file(root, &FileBind { source, target: file.target.clone(), read_only: true })?;
         }
         umount2(&directory, MntFlags::MNT_DETACH).map_err(|error| file_error("unmount", &directory, error.into()))?;
-        self.remove_entry(&directory, SFlag::S_IFDIR);
+        self.remove_mount_point(&directory, SFlag::S_IFDIR);
         Ok(files)
     }
 
     /// /// Binds the source in the staging directory and sets its flags.
-    fn stage_bind(&self, wanted: &Mount, source: &Path, index: usize) -> Result<(PathBuf, SFlag)> {
+    fn bind_into_staging_dir(&self, wanted: &Mount, source: &Path, index: usize) -> Result<(PathBuf, SFlag)> {
         let MountKind::Bind { subpath, propagation, recursive, writable_below, nosuid, nodev, noexec, .. } =
             &wanted.kind
         else {
             return Err(KernelError::Config(format!("{} is not a bind mount", wanted.target)));
         };
-        let (fd, kind) = open_source(source, subpath)?;
-        let stage = self.create_entry(index, kind)?;
+        let (fd, kind) = open_bind_source(source, subpath)?;
+        let stage = self.create_mount_point(index, kind)?;
         let stage_path = stage.display().to_string();
         let mut flags = MsFlags::MS_BIND;
         flags.set(MsFlags::MS_REC, *recursive);
-        bind(Path::new(&descriptor_path(&fd)), &stage_path, flags)?;
+        bind_mount_path(Path::new(&descriptor_path(&fd)), &stage_path, flags)?;
         if wanted.read_only || *nosuid || *nodev || *noexec {
             let mut add = MsFlags::empty();
             add.set(MsFlags::MS_RDONLY, wanted.read_only);
             add.set(MsFlags::MS_NOSUID, *nosuid);
             add.set(MsFlags::MS_NODEV, *nodev);
             add.set(MsFlags::MS_NOEXEC, *noexec);
-            remount(&stage_path, add, *recursive && !writable_below)?;
+            remount_with_flags(&stage_path, add, *recursive && !writable_below)?;
         }
         mount(None::<&str>, &stage, None::<&str>, propagation_flags(*propagation), None::<&str>)
             .map_err(mount_error("propagation", &wanted.target))?;
         Ok((stage, kind))
     }
 
-    fn create_entry(&self, index: usize, kind: SFlag) -> Result<PathBuf> {
+    fn create_mount_point(&self, index: usize, kind: SFlag) -> Result<PathBuf> {
         let path = self.path.join(index.to_string());
         let made = match kind {
             SFlag::S_IFDIR => std::fs::create_dir(&path),
@@ -497,7 +497,7 @@ impl Stage {
         Ok(path)
     }
 
-    fn remove_entry(&self, path: &Path, kind: SFlag) {
+    fn remove_mount_point(&self, path: &Path, kind: SFlag) {
         let removed = match kind {
             SFlag::S_IFDIR => std::fs::remove_dir(path),
             _ => std::fs::remove_file(path),
@@ -518,7 +518,7 @@ pub(super) fn mount_memory_files(directory: &Path, files: &[MemoryFile], config:
     mount(Some("tmpfs"), directory, Some("tmpfs"), flags, Some(options.as_str()))
         .map_err(mount_error("tmpfs", &directory.display().to_string()))?;
     let made = MemoryFiles::open(directory).map_err(failed("open"))?;
-    made.fill(files, &config.contents).map_err(failed("write to"))?;
+    made.create_files(files, &config.contents).map_err(failed("write to"))?;
     Ok(made)
 }
 
@@ -533,7 +533,7 @@ fn is_deferred_target(target: &str) -> bool {
     matches!(clean.as_slice(), ["sys", ..] | ["dev"])
 }
 
-pub(super) fn check_target(target: &str) -> Result<()> {
+pub(super) fn validate_mount_target(target: &str) -> Result<()> {
     let refuse = |problem: &str| Err(KernelError::UnsafePath { path: target.to_owned(), problem: problem.to_owned() });
     if !target.starts_with('/') {
         return refuse("is not an absolute path");
@@ -541,7 +541,7 @@ pub(super) fn check_target(target: &str) -> Result<()> {
     if target.split('/').any(|part| part == "..") {
         return refuse("contains \"..\"");
     }
-    if depth(target) == 0 {
+    if path_depth(target) == 0 {
         return refuse("cannot be a mount target");
     }
     let first = target.split('/').find(|part| !part.is_empty() && *part != ".");
@@ -553,13 +553,13 @@ pub(super) fn check_target(target: &str) -> Result<()> {
 
 /// Resolves a mount target. Symbolic links in the image or in a volume cannot redirect a mount onto paths that
 /// container setup depends on.
-pub(super) fn find_target(root: &Root, target: &str, links: Links, missing: Missing) -> io::Result<OwnedFd> {
-    let found = root.walk(target, links, missing)?;
-    let place = root.path_of(&found)?;
+pub(super) fn resolve_mount_target(root: &Root, target: &str, links: Links, missing: Missing) -> io::Result<OwnedFd> {
+    let found = root.resolve_path(target, links, missing)?;
+    let place = root.real_path_in_root(&found)?;
     if !is_safe_target(&place, target) {
         return Err(io::Error::other(format!("it resolves to {}, where nothing can be mounted", place.display())));
     }
-    let is_directory = kind_of(&fstat(&found)?) == SFlag::S_IFDIR;
+    let is_directory = file_type_of(&fstat(&found)?) == SFlag::S_IFDIR;
     match missing {
         // The kernel only says that something is invalid.
         Missing::MakeDirectory if !is_directory => Err(io::Error::other(TYPE_MISMATCH_HINT)),
@@ -575,31 +575,31 @@ fn is_safe_target(place: &Path, target: &str) -> bool {
     !is_dev_by_chance && place != Path::new("/") && !place.starts_with("/proc") && !place.starts_with(STAGE)
 }
 
-fn walk_target(root: &Root, target: &str, missing: Missing) -> Result<OwnedFd> {
-    find_target(root, target, Links::Follow, missing).map_err(|error| KernelError::UnsafePath {
+fn open_mount_target(root: &Root, target: &str, missing: Missing) -> Result<OwnedFd> {
+    resolve_mount_target(root, target, Links::Follow, missing).map_err(|error| KernelError::UnsafePath {
         path: target.to_owned(),
         problem: format!("cannot be a mount target: {error}"),
     })
 }
 
 fn bind_file(root: &Root, file: &FileBind) -> Result<()> {
-    check_target(&file.target)?;
+    validate_mount_target(&file.target)?;
     let source_error = |source: io::Error| KernelError::MountSource { path: file.source.clone(), source };
     let source = open(&file.source, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())
         .map_err(|error| source_error(error.into()))?;
-    let target = walk_target(root, &file.target, Missing::MakeFile)?;
+    let target = open_mount_target(root, &file.target, Missing::MakeFile)?;
     let path = descriptor_path(&target);
-    bind(Path::new(&descriptor_path(&source)), &path, MsFlags::MS_BIND)?;
+    bind_mount_path(Path::new(&descriptor_path(&source)), &path, MsFlags::MS_BIND)?;
     if file.read_only {
         // Found again by walking: read-only is all that can go wrong, and it is our own file.
-        let mounted = walk_target(root, &file.target, Missing::Fail)?;
-        remount(&descriptor_path(&mounted), MsFlags::MS_RDONLY, false)?;
+        let mounted = open_mount_target(root, &file.target, Missing::Fail)?;
+        remount_with_flags(&descriptor_path(&mounted), MsFlags::MS_RDONLY, false)?;
     }
     Ok(())
 }
 
 /// Adds flags to a bind mount, keeping those it has; with `recursive`, to all mounts below, too.
-pub(super) fn remount(path: &str, add: MsFlags, recursive: bool) -> Result<()> {
+pub(super) fn remount_with_flags(path: &str, add: MsFlags, recursive: bool) -> Result<()> {
     if recursive && add == MsFlags::MS_RDONLY && make_all_read_only(path).is_ok() {
         return Ok(());
     }
@@ -660,7 +660,7 @@ pub(super) fn mounts_below(path: &str) -> Vec<String> {
 /// Where something is mounted in the calling thread's mount namespace.
 pub(super) fn mount_points() -> Vec<String> {
     let table = std::fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
-    table.lines().filter_map(|line| line.split(' ').nth(4)).map(super::cgroup::unescape).collect()
+    table.lines().filter_map(|line| line.split(' ').nth(4)).map(super::cgroup::unescape_mount_path).collect()
 }
 
 pub(super) fn propagation_flags(propagation: Propagation) -> MsFlags {
@@ -677,7 +677,7 @@ pub(super) fn propagation_flags(propagation: Propagation) -> MsFlags {
 /// Splits mount(8) options into flags and what the file system itself reads. As docker: no
 /// programs, no set-user-id, no devices, unless asked for.
 fn tmpfs_options(options: &str) -> (MsFlags, String) {
-    mount_options(MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC, options)
+    parse_mount_options(MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC, options)
 }
 
 /// Docker makes a working directory that is missing.
@@ -687,10 +687,10 @@ pub(super) fn make_working_directory(root: &Root, cwd: &str) -> Result<()> {
     }
     let problem = |problem: String| KernelError::UnsafePath { path: cwd.to_owned(), problem };
     let fd = root
-        .walk(cwd, Links::Follow, Missing::MakeDirectory)
+        .resolve_path(cwd, Links::Follow, Missing::MakeDirectory)
         .map_err(|error| problem(format!("cannot be made the working directory: {error}")))?;
     match fstat(&fd) {
-        Ok(status) if kind_of(&status) == SFlag::S_IFDIR => Ok(()),
+        Ok(status) if file_type_of(&status) == SFlag::S_IFDIR => Ok(()),
         _ => Err(problem("cannot be the working directory: not a directory".to_owned())),
     }
 }
@@ -702,8 +702,8 @@ mod tests {
 
     #[test]
     fn layer_names_are_escaped() {
-        assert_eq!(escape("a:b,c\\d", true), "a\\:b\\,c\\\\d");
-        assert_eq!(escape("a:b", false), "a:b");
+        assert_eq!(escape_overlay_path("a:b,c\\d", true), "a\\:b\\,c\\\\d");
+        assert_eq!(escape_overlay_path("a:b", false), "a:b");
     }
 
     #[test]
@@ -717,10 +717,10 @@ mod tests {
     #[test]
     fn targets_that_would_undo_the_container_are_refused() {
         for bad in ["/", "//.", "relative", "/a/../b", "/proc", "/proc/sys", "//./proc/1"] {
-            assert!(check_target(bad).is_err(), "{bad}");
+            assert!(validate_mount_target(bad).is_err(), "{bad}");
         }
         for good in ["/a", "/dev", "/sys/fs/cgroup", "/process", "/data/proc"] {
-            check_target(good).unwrap();
+            validate_mount_target(good).unwrap();
         }
         assert!(
             is_deferred_target("/sys/fs/cgroup")
@@ -755,7 +755,7 @@ mod tests {
             }
             // The second goes mount by mount, as everything does on older kernels.
             for (add, seen) in [(MsFlags::MS_RDONLY, FsFlags::ST_RDONLY), (MsFlags::MS_NOSUID, FsFlags::ST_NOSUID)] {
-                remount(&top.display().to_string(), add, true).unwrap();
+                remount_with_flags(&top.display().to_string(), add, true).unwrap();
                 assert!(statvfs(&top.join("a")).unwrap().flags().contains(seen));
             }
         });
@@ -784,10 +784,10 @@ mod tests {
                 own_ids: false,
             };
             let root = Root::open(&top.join("root")).unwrap();
-            mount_source(&root, &Mount { target: "/host".to_owned(), read_only: true, kind }).unwrap();
+            bind_mount_into_root(&root, &Mount { target: "/host".to_owned(), read_only: true, kind }).unwrap();
             // This goes mount by mount.
-            let mounted = walk_target(&root, "/host", Missing::Fail).unwrap();
-            remount(&descriptor_path(&mounted), MsFlags::MS_NOSUID, true).unwrap();
+            let mounted = open_mount_target(&root, "/host", Missing::Fail).unwrap();
+            remount_with_flags(&descriptor_path(&mounted), MsFlags::MS_NOSUID, true).unwrap();
             let flags = statvfs(&top.join("root/host/a")).unwrap().flags();
             assert!(flags.contains(FsFlags::ST_RDONLY | FsFlags::ST_NOSUID));
         });

@@ -18,11 +18,13 @@ use nix::sys::stat::{Mode, SFlag, fstat, lstat, makedev, stat};
 use super::cgroup::Layout;
 use super::config::DeviceNode;
 use super::error::ProcessError;
-use super::mounts::{DeferredMount, STAGE, current_mount_flags, find_target, remount, with_selinux_label};
+use super::mounts::{
+    DeferredMount, STAGE, current_mount_flags, remount_with_flags, resolve_mount_target, with_selinux_label,
+};
 use super::pre_exec::setup_error;
 use super::propagation::Peer;
 use super::user::Identity;
-use super::walk::{Links, Missing, Root, descriptor_path, kind_of};
+use super::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 use crate::error_chain::DisplayChain;
 
 /// Where a container has its cgroups.
@@ -51,11 +53,11 @@ pub(crate) struct PostPivotConfig {
     pub(crate) device_nodes: Vec<DeviceNode>,
     /// What SELinux calls the container's files.
     pub(crate) label: String,
-    /// /// Peer groups to join once everything is mounted: see [`super::propagation::join`].
+    /// /// Peer groups to join once everything is mounted: see [`super::propagation::join_peer_groups`].
     pub(crate) peers: Vec<Peer>,
 }
 
-pub(super) fn hardened_flags() -> MsFlags {
+pub(super) fn hardened_mount_flags() -> MsFlags {
     MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC | MsFlags::MS_NODEV
 }
 
@@ -68,27 +70,27 @@ fn mount_file_system(kind: &str, path: &str, flags: MsFlags, data: &str) -> Resu
     mount(Some(kind), path, Some(kind), flags, Some(data)).map_err(mount_failure(&format!("{kind} on {path}")))
 }
 
-/// Mounts everything. `/dev` itself, if the user replaces it, comes with [`finish`].
-pub(crate) fn mount_all(inside: &PostPivotConfig) -> Result<(), ProcessError> {
-    let mut sys_flags = hardened_flags();
+/// Mounts everything. `/dev` itself, if the user replaces it, comes with [`finish_deferred_mounts`].
+pub(crate) fn mount_kernel_file_systems(inside: &PostPivotConfig) -> Result<(), ProcessError> {
+    let mut sys_flags = hardened_mount_flags();
     sys_flags.set(MsFlags::MS_RDONLY, !inside.writable_kernel);
     if inside.of_user {
-        replace_host_mount("proc", "/proc", hardened_flags())?;
+        replace_host_mount("proc", "/proc", hardened_mount_flags())?;
         replace_host_mount("sysfs", "/sys", sys_flags)?;
     } else {
         if inside.borrowed_proc {
             umount2("/proc", MntFlags::MNT_DETACH).map_err(mount_failure("/proc (unmounting the host's)"))?;
         }
-        mount_file_system("proc", "/proc", hardened_flags(), "")?;
+        mount_file_system("proc", "/proc", hardened_mount_flags(), "")?;
         mount_file_system("sysfs", "/sys", sys_flags, "")?;
     }
     // Of a namespace that is the host's, a user gets neither message queues nor cgroups.
     let unless_hosts = |mounted: Result<(), ProcessError>| if inside.of_user { Ok(()) } else { mounted };
     if !inside.own_mqueue {
         let labelled =
-            mount_file_system("mqueue", "/dev/mqueue", hardened_flags(), &with_selinux_label("", &inside.label));
+            mount_file_system("mqueue", "/dev/mqueue", hardened_mount_flags(), &with_selinux_label("", &inside.label));
         // Not every kernel labels this one.
-        unless_hosts(labelled.or_else(|_| mount_file_system("mqueue", "/dev/mqueue", hardened_flags(), "")))?;
+        unless_hosts(labelled.or_else(|_| mount_file_system("mqueue", "/dev/mqueue", hardened_mount_flags(), "")))?;
     }
     let replaced = inside
         .late
@@ -97,8 +99,8 @@ pub(crate) fn mount_all(inside: &PostPivotConfig) -> Result<(), ProcessError> {
     if !replaced && Path::new(CGROUPS).exists() {
         unless_hosts(mount_cgroups(CGROUPS, &inside.cgroups, inside.writable_cgroups))?;
     }
-    for late in inside.late.iter().filter(|late| !is_dev(late)) {
-        move_late(late)?;
+    for late in inside.late.iter().filter(|late| !is_dev_mount(late)) {
+        move_deferred_mount(late)?;
     }
     for (name, value) in &inside.sysctls {
         set_sysctl(name, value)?;
@@ -106,7 +108,7 @@ pub(crate) fn mount_all(inside: &PostPivotConfig) -> Result<(), ProcessError> {
     for path in &inside.read_only_paths {
         make_read_only(path)?;
     }
-    mask(&inside.masked_paths)
+    mask_paths(&inside.masked_paths)
 }
 
 /// Replaces the host's bind-mounted proc or sysfs with a fresh one; the kernel allows that only while the host's is
@@ -122,7 +124,7 @@ fn replace_host_mount(kind: &str, path: &str, flags: MsFlags) -> Result<(), Proc
                 .map_err(mount_failure(path))?;
         }
         Err(Errno::EPERM) => {
-            let protected = remount(path, flags, false);
+            let protected = remount_with_flags(path, flags, false);
             protected
                 .map_err(|error| setup_error(&format!("cannot protect the host's {path}"), DisplayChain(&error)))?;
         }
@@ -132,7 +134,7 @@ fn replace_host_mount(kind: &str, path: &str, flags: MsFlags) -> Result<(), Proc
         .map_err(|error| setup_error(&format!("cannot remove {REPLACEMENT_STAGE}"), error))
 }
 
-/// Gives the device nodes without a specified owner to the container's user. Call before [`finish`]: after it, `/dev`
+/// Gives the device nodes without a specified owner to the container's user. Call before [`finish_deferred_mounts`]: after it, `/dev`
 /// may be the host's.
 pub(crate) fn chown_devices(inside: &PostPivotConfig, identity: &Identity) -> Result<(), ProcessError> {
     let Ok(own) = stat("/dev") else { return Ok(()) };
@@ -149,19 +151,19 @@ pub(crate) fn chown_devices(inside: &PostPivotConfig, identity: &Identity) -> Re
 }
 
 /// The last mount: after it, nothing of ours is left in `/dev` but what the user wanted there.
-pub(crate) fn finish(inside: &PostPivotConfig) -> Result<(), ProcessError> {
+pub(crate) fn finish_deferred_mounts(inside: &PostPivotConfig) -> Result<(), ProcessError> {
     if inside.late.is_empty() {
         return Ok(());
     }
-    let dev = inside.late.iter().find(|late| is_dev(late));
-    for late in inside.late.iter().filter(|late| !is_dev(late)) {
+    let dev = inside.late.iter().find(|late| is_dev_mount(late));
+    for late in inside.late.iter().filter(|late| !is_dev_mount(late)) {
         // A directory or a file; whichever it is not, fails.
         if std::fs::remove_dir(&late.stage).is_err() && std::fs::remove_file(&late.stage).is_err() {
             tracing::debug!(path = late.stage, "cannot remove a staging mount point");
         }
     }
     match dev {
-        Some(late) => move_late(late),
+        Some(late) => move_deferred_mount(late),
         None => {
             if let Err(error) = std::fs::remove_dir(STAGE) {
                 tracing::debug!(%error, "cannot remove the staging directory");
@@ -171,16 +173,16 @@ pub(crate) fn finish(inside: &PostPivotConfig) -> Result<(), ProcessError> {
     }
 }
 
-fn is_dev(late: &DeferredMount) -> bool {
+fn is_dev_mount(late: &DeferredMount) -> bool {
     late.target.trim_matches('/') == "dev"
 }
 
-fn move_late(late: &DeferredMount) -> Result<(), ProcessError> {
+fn move_deferred_mount(late: &DeferredMount) -> Result<(), ProcessError> {
     let missing = match std::fs::metadata(&late.stage) {
         Ok(metadata) if metadata.is_dir() => Missing::MakeDirectory,
         _ => Missing::MakeFile,
     };
-    let open = || find_target(&Root::open(Path::new("/"))?, &late.target, Links::Follow, missing);
+    let open = || resolve_mount_target(&Root::open(Path::new("/"))?, &late.target, Links::Follow, missing);
     let target = open().map_err(|error| setup_error(&format!("cannot mount on {}", late.target), error))?;
     mount(Some(late.stage.as_str()), descriptor_path(&target).as_str(), None::<&str>, MsFlags::MS_MOVE, None::<&str>)
         .map_err(mount_failure(&late.target))
@@ -188,12 +190,12 @@ fn move_late(late: &DeferredMount) -> Result<(), ProcessError> {
 
 /// Mounts the hierarchies of the cgroup namespace that this process is in on or below the directory `base`.
 pub(super) fn mount_cgroups(base: &str, layout: &Layout, writable: bool) -> Result<(), ProcessError> {
-    let mut flags = hardened_flags() | MsFlags::MS_RELATIME;
+    let mut flags = hardened_mount_flags() | MsFlags::MS_RELATIME;
     flags.set(MsFlags::MS_RDONLY, !writable);
     match layout {
         Layout::Unified => mount_file_system("cgroup2", base, flags, ""),
         Layout::Legacy(hierarchies) => {
-            mount_file_system("tmpfs", base, hardened_flags(), "mode=755,size=64k")?;
+            mount_file_system("tmpfs", base, hardened_mount_flags(), "mode=755,size=64k")?;
             for hierarchy in hierarchies {
                 let path = format!("{base}/{}", hierarchy.directory);
                 std::fs::create_dir(&path).map_err(|error| setup_error(&path, error))?;
@@ -207,7 +209,7 @@ pub(super) fn mount_cgroups(base: &str, layout: &Layout, writable: bool) -> Resu
             if writable {
                 return Ok(());
             }
-            let flags = hardened_flags() | MsFlags::MS_RDONLY | MsFlags::MS_REMOUNT;
+            let flags = hardened_mount_flags() | MsFlags::MS_RDONLY | MsFlags::MS_REMOUNT;
             mount(None::<&str>, base, None::<&str>, flags, Some("mode=755,size=64k")).map_err(mount_failure(base))
         }
     }
@@ -219,16 +221,16 @@ pub(super) fn set_sysctl(name: &str, value: &str) -> Result<(), ProcessError> {
     let problem =
         |error: &dyn std::fmt::Display| setup_error(&format!("cannot set kernel parameter {name} to {value:?}"), error);
     let root = Root::open(Path::new("/proc/sys")).map_err(|error| problem(&error))?;
-    let fd = root.walk(&path, Links::Refuse, Missing::Fail).map_err(|error| problem(&error))?;
+    let fd = root.resolve_path(&path, Links::Refuse, Missing::Fail).map_err(|error| problem(&error))?;
     std::fs::write(descriptor_path(&fd), value).map_err(|error| problem(&error))
 }
 
 /// A path of the kernel's own file systems is taken as it is; any other is walked.
-fn resolve_existing(path: &str) -> Result<Option<(String, Option<OwnedFd>)>, ProcessError> {
+fn resolve_path_if_exists(path: &str) -> Result<Option<(String, Option<OwnedFd>)>, ProcessError> {
     if path.starts_with("/proc/") || path.starts_with("/sys/") {
         return Ok(Some((path.to_owned(), None)));
     }
-    let walk = || Root::open(Path::new("/"))?.walk(path, Links::Follow, Missing::Fail);
+    let walk = || Root::open(Path::new("/"))?.resolve_path(path, Links::Follow, Missing::Fail);
     match walk() {
         Ok(fd) => Ok(Some((descriptor_path(&fd), Some(fd)))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -237,7 +239,7 @@ fn resolve_existing(path: &str) -> Result<Option<(String, Option<OwnedFd>)>, Pro
 }
 
 pub(super) fn make_read_only(path: &str) -> Result<(), ProcessError> {
-    let Some((target, _fd)) = resolve_existing(path)? else {
+    let Some((target, _fd)) = resolve_path_if_exists(path)? else {
         return Ok(());
     };
     let result =
@@ -253,15 +255,15 @@ pub(super) fn make_read_only(path: &str) -> Result<(), ProcessError> {
 }
 
 /// Hides files behind /dev/null and directories behind one empty, read-only tmpfs.
-pub(super) fn mask(paths: &[String]) -> Result<(), ProcessError> {
+pub(super) fn mask_paths(paths: &[String]) -> Result<(), ProcessError> {
     if paths.is_empty() {
         return Ok(());
     }
-    let null = open_null().map_err(|error| setup_error("cannot use /dev/null to mask paths", error))?;
+    let null = open_dev_null().map_err(|error| setup_error("cannot use /dev/null to mask paths", error))?;
     let null_path = descriptor_path(&null);
     let mut empty: Option<String> = None;
     for path in paths {
-        let Some((target, _fd)) = resolve_existing(path)? else {
+        let Some((target, _fd)) = resolve_path_if_exists(path)? else {
             continue;
         };
         let bind = |source: &str| mount(Some(source), target.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>);
@@ -270,7 +272,7 @@ pub(super) fn mask(paths: &[String]) -> Result<(), ProcessError> {
             Err(nix::Error::ENOTDIR) => match &empty {
                 Some(source) => bind(source).map_err(mount_failure(path))?,
                 None => {
-                    let flags = MsFlags::MS_RDONLY | hardened_flags();
+                    let flags = MsFlags::MS_RDONLY | hardened_mount_flags();
                     mount_file_system("tmpfs", &target, flags, "size=0k,nr_inodes=2")?;
                     empty = Some(path.clone());
                 }
@@ -282,11 +284,11 @@ pub(super) fn mask(paths: &[String]) -> Result<(), ProcessError> {
 }
 
 /// The device itself, whatever may stand in its place (CVE-2025-31133).
-fn open_null() -> io::Result<OwnedFd> {
+fn open_dev_null() -> io::Result<OwnedFd> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let fd = open("/dev/null", flags, Mode::empty())?;
     let status = fstat(&fd)?;
-    let is_device = kind_of(&status) == SFlag::S_IFCHR;
+    let is_device = file_type_of(&status) == SFlag::S_IFCHR;
     if !is_device || status.st_rdev != makedev(1, 3) {
         return Err(io::Error::other("it is not the null device"));
     }

@@ -5,7 +5,7 @@
 //! (if privileges may still be gained: loading it takes CAP_SYS_ADMIN then), groups and user,
 //! capabilities, no_new_privs and filter (otherwise), execve.
 //!
-//! [`Plan`] is made before the fork, from outside; [`run`] is called inside and never returns
+//! [`Plan`] is made before the fork, from outside; [`set_up_and_exec`] is called inside and never returns
 //! except with the reason.
 
 use std::ffi::CString;
@@ -110,7 +110,11 @@ impl Plan {
             environment,
             working_directory: process.cwd.clone(),
             user: process.user.clone(),
-            capabilities: Grant::ToRoot(capabilities::available(&process.capabilities, privileged, warnings)?),
+            capabilities: Grant::ToRoot(capabilities::resolve_available_capabilities(
+                &process.capabilities,
+                privileged,
+                warnings,
+            )?),
             treatment: ProcessAttributes::default(),
             more_files: Vec::new(),
             no_new_privileges: process.no_new_privileges,
@@ -119,7 +123,7 @@ impl Plan {
             agent: None,
             confinement,
             forgets_starter: true,
-            limits: resolve_limits(&process.rlimits, warnings)?,
+            limits: resolve_rlimits(&process.rlimits, warnings)?,
             umask: process.umask.unwrap_or(0o022) & 0o777,
             keeps_groups: IdMap::of_groups().is_single(),
             oom_score_adj: process.oom_score_adj,
@@ -128,13 +132,13 @@ impl Plan {
         })
     }
 
-    /// What has to stay open until [`run`] is called.
-    pub(crate) fn confinement(&self) -> Option<BorrowedFd<'_>> {
+    /// What has to stay open until [`set_up_and_exec`] is called.
+    pub(crate) fn lsm_proc_fd(&self) -> Option<BorrowedFd<'_>> {
         self.confinement.as_ref().map(Confinement::proc_fd)
     }
 
     /// The descriptors above the standard streams that are the program's.
-    pub(crate) fn own_files(&self) -> impl Iterator<Item = BorrowedFd<'static>> + '_ {
+    pub(crate) fn preserved_fds(&self) -> impl Iterator<Item = BorrowedFd<'static>> + '_ {
         self.more_files.iter().copied().map(sys::borrow_fd)
     }
 }
@@ -152,12 +156,12 @@ fn c_strings(strings: &[String]) -> Result<Vec<CString>> {
 }
 
 /// Without CAP_SYS_RESOURCE, which a user namespace cannot give, a hard limit cannot be raised above our own.
-fn resolve_limits(wanted: &[Ulimit], warnings: &mut Vec<String>) -> Result<Vec<Limit>> {
-    let may_raise = capabilities::has(capabilities::SYS_RESOURCE) && !in_user_namespace();
+fn resolve_rlimits(wanted: &[Ulimit], warnings: &mut Vec<String>) -> Result<Vec<Limit>> {
+    let may_raise = capabilities::is_in_bounding_set(capabilities::SYS_RESOURCE) && !in_user_namespace();
     let mut limits: Vec<Limit> = Vec::with_capacity(wanted.len());
     for limit in wanted {
-        let resource =
-            resource(&limit.name).ok_or_else(|| KernelError::Config(format!("invalid ulimit type: {}", limit.name)))?;
+        let resource = parse_rlimit_name(&limit.name)
+            .ok_or_else(|| KernelError::Config(format!("invalid ulimit type: {}", limit.name)))?;
         if limit.soft > limit.hard {
             return Err(KernelError::Config(format!(
                 "ulimit soft limit must be less than or equal to hard limit: {} > {}",
@@ -180,7 +184,7 @@ fn resolve_limits(wanted: &[Ulimit], warnings: &mut Vec<String>) -> Result<Vec<L
     Ok(limits)
 }
 
-fn resource(name: &str) -> Option<Resource> {
+fn parse_rlimit_name(name: &str) -> Option<Resource> {
     Some(match name {
         "as" => Resource::RLIMIT_AS,
         "core" => Resource::RLIMIT_CORE,
@@ -207,7 +211,7 @@ pub(crate) fn setup_error(what: &str, error: impl std::fmt::Display) -> ProcessE
 }
 
 /// Raises the hard limits that need it; that is no longer allowed inside a new user namespace.
-pub(crate) fn raise_limits(plan: &Plan) -> Result<(), ProcessError> {
+pub(crate) fn raise_hard_rlimits(plan: &Plan) -> Result<(), ProcessError> {
     for Limit { name, resource, hard, .. } in &plan.limits {
         let raise = || -> nix::Result<()> {
             let (soft, own) = getrlimit(*resource)?;
@@ -231,41 +235,41 @@ pub(crate) fn set_standard_streams(streams: Option<[OwnedFd; 3]>) -> Result<(), 
 pub(crate) fn drop_host_privileges(plan: &Plan) -> Result<(), ProcessError> {
     let loads_as_root = plan.filter.is_some() && !plan.no_new_privileges;
     let more = loads_as_root.then_some(capabilities::SYS_ADMIN);
-    capabilities::drop_unneeded(&plan.capabilities.for_user(0), more)
+    capabilities::drop_unneeded_capabilities(&plan.capabilities.capability_sets_for_user(0), more)
         .map_err(|error| setup_error("cannot drop capabilities", error))
 }
 
 /// Makes this process the program. It has to be in the container, to lead a session, and to hold
 /// every privilege still. Returns only the reason why it did not work, with every descriptor closed but `channel` and
 /// the standard streams: the caller tells it there and ends, without dropping what owned the others.
-pub(crate) fn run(
+pub(crate) fn set_up_and_exec(
     plan: &Plan,
     identity: &Identity,
     terminal: Option<OwnedFd>,
     channel: BorrowedFd<'_>,
 ) -> ProcessError {
-    match prepare(plan, identity, terminal, channel, &[]) {
-        Ok(environment) => execute(&plan.arguments, &environment),
+    match set_up_process(plan, identity, terminal, channel, &[]) {
+        Ok(environment) => exec_from_path(&plan.arguments, &environment),
         Err(error) => error,
     }
 }
 
-/// As [`run`], but makes this process an init, which starts the program.
-pub(crate) fn run_init(
+/// As [`set_up_and_exec`], but makes this process an init, which starts the program.
+pub(crate) fn set_up_and_exec_init(
     plan: &Plan,
     identity: &Identity,
     terminal: Option<OwnedFd>,
     channel: BorrowedFd<'_>,
 ) -> ProcessError {
-    match prepare(plan, identity, terminal, channel, &[]) {
-        Ok(environment) => init::execute(&plan.arguments, &environment, channel),
+    match set_up_process(plan, identity, terminal, channel, &[]) {
+        Ok(environment) => init::exec_as_init(&plan.arguments, &environment, channel),
         Err(error) => error,
     }
 }
 
-/// The whole pre-exec setup except the final [`execute`]. Returns the program's environment; `kept` are descriptors
+/// The whole pre-exec setup except the final [`exec_from_path`]. Returns the program's environment; `kept` are descriptors
 /// that stay open besides the program's own and the channel.
-pub(crate) fn prepare(
+pub(crate) fn set_up_process(
     plan: &Plan,
     identity: &Identity,
     terminal: Option<OwnedFd>,
@@ -273,7 +277,7 @@ pub(crate) fn prepare(
     kept: &[BorrowedFd<'_>],
 ) -> Result<Vec<CString>, ProcessError> {
     if let Some(confinement) = &plan.confinement {
-        confinement.enter().map_err(|error| setup_error("cannot confine the program", error))?;
+        confinement.apply_on_next_exec().map_err(|error| setup_error("cannot confine the program", error))?;
     }
     if let Some(terminal) = terminal {
         attach_terminal(&terminal).map_err(|error| setup_error("cannot set up the terminal", error))?;
@@ -281,11 +285,11 @@ pub(crate) fn prepare(
     // Before any path is looked up: a directory of the host that somebody left open would be below /proc/self/fd
     // until the program runs (CVE-2024-21626).
     let mut kept = [kept, &[channel]].concat();
-    for file in plan.own_files() {
+    for file in plan.preserved_fds() {
         kept.push(file);
     }
     sys::close_all_but(&kept)
-        .and_then(|()| plan.own_files().try_for_each(|file| sys::dup_onto(file, file.as_raw_fd())))
+        .and_then(|()| plan.preserved_fds().try_for_each(|file| sys::dup_onto(file, file.as_raw_fd())))
         .map_err(|error| setup_error("cannot close the caller's files", error))?;
     // Only now: without close_range(2) it takes one more descriptor to close the others, which may be more than the limit allows.
     if plan.forgets_starter {
@@ -301,9 +305,9 @@ pub(crate) fn prepare(
     enter_working_directory(&plan.working_directory)?;
     sys::reset_signals();
 
-    apply_attributes(&plan.treatment)?;
-    let sets = plan.capabilities.for_user(identity.uid);
-    capabilities::limit_bounding(sets.bounding).map_err(|error| setup_error("cannot drop capabilities", error))?;
+    apply_process_attributes(&plan.treatment)?;
+    let sets = plan.capabilities.capability_sets_for_user(identity.uid);
+    capabilities::limit_bounding_set(sets.bounding).map_err(|error| setup_error("cannot drop capabilities", error))?;
     if !plan.no_new_privileges {
         load_seccomp_filter(plan, channel)?;
     }
@@ -312,8 +316,8 @@ pub(crate) fn prepare(
         nix::sys::prctl::set_keepcaps(true).map_err(|error| setup_error("cannot keep capabilities", error))?;
     }
     let groups = Some(identity.groups.as_slice()).filter(|_| !plan.keeps_groups);
-    sys::set_user(identity.uid, identity.gid, groups).map_err(|error| set_user_error(identity, error))?;
-    capabilities::apply_sets(&sets).map_err(|error| setup_error("cannot set capabilities", error))?;
+    sys::set_user(identity.uid, identity.gid, groups).map_err(|error| describe_setuid_error(identity, error))?;
+    capabilities::apply_capability_sets(&sets).map_err(|error| setup_error("cannot set capabilities", error))?;
     if plan.no_new_privileges {
         nix::sys::prctl::set_no_new_privs().map_err(|error| setup_error("cannot set no_new_privs", error))?;
         load_seccomp_filter(plan, channel)?;
@@ -328,7 +332,7 @@ pub(crate) fn prepare(
 }
 
 /// For a uid that is not mapped in a user namespace, the kernel only returns `EINVAL`.
-fn set_user_error(identity: &Identity, error: io::Error) -> ProcessError {
+fn describe_setuid_error(identity: &Identity, error: io::Error) -> ProcessError {
     let Identity { uid, gid, .. } = identity;
     match error.raw_os_error() {
         Some(libc::EINVAL) if in_user_namespace() => setup_error(
@@ -339,7 +343,7 @@ fn set_user_error(identity: &Identity, error: io::Error) -> ProcessError {
     }
 }
 
-fn apply_attributes(treatment: &ProcessAttributes) -> Result<(), ProcessError> {
+fn apply_process_attributes(treatment: &ProcessAttributes) -> Result<(), ProcessError> {
     if let Some(scheduling) = &treatment.scheduling {
         schedule::set_scheduling(scheduling).map_err(|error| setup_error("cannot set the scheduler", error))?;
     }
@@ -365,7 +369,7 @@ fn capitalised(name: &str) -> String {
 /// it.
 fn load_seccomp_filter(plan: &Plan, channel: BorrowedFd<'_>) -> Result<(), ProcessError> {
     let Some(filter) = &plan.filter else { return Ok(()) };
-    let asked_at = sys::load_filter(filter, plan.agent.is_some(), plan.filter_flags)
+    let asked_at = sys::install_seccomp_filter(filter, plan.agent.is_some(), plan.filter_flags)
         .map_err(|error| setup_error("cannot load the seccomp filter", error))?;
     match asked_at {
         Some(asked_at) => report_step_and_wait(channel, Step::Filtered(asked_at.as_raw_fd()))
@@ -376,7 +380,7 @@ fn load_seccomp_filter(plan: &Plan, channel: BorrowedFd<'_>) -> Result<(), Proce
 
 /// Makes the terminal the standard streams and the session's own.
 fn attach_terminal(terminal: &OwnedFd) -> io::Result<()> {
-    sys::terminal::make_controlling(terminal.as_fd())?;
+    sys::terminal::set_controlling_terminal(terminal.as_fd())?;
     for stream in 0..3 {
         sys::dup_onto(terminal.as_fd(), stream)?;
     }
@@ -427,7 +431,7 @@ pub(crate) fn errno_text(error: io::Error) -> String {
 }
 
 /// Where a program may be, as the search path says.
-fn candidates(name: &str, environment: &[CString]) -> Vec<String> {
+fn executable_search_paths(name: &str, environment: &[CString]) -> Vec<String> {
     if name.contains('/') {
         return vec![name.to_owned()];
     }
@@ -435,25 +439,25 @@ fn candidates(name: &str, environment: &[CString]) -> Vec<String> {
     directories.map(|part| format!("{part}/{name}")).collect()
 }
 
-/// Checks that [`execute`] will find the program, for callers that must know before it is started.
+/// Checks that [`exec_from_path`] will find the program, for callers that must know before it is started.
 pub(crate) fn check_executable(arguments: &[CString], environment: &[CString]) -> Result<(), ProcessError> {
     let name = arguments.first().map(|name| name.to_string_lossy()).unwrap_or_default();
     let mut denied = None;
-    for candidate in candidates(&name, environment) {
+    for candidate in executable_search_paths(&name, environment) {
         match std::fs::metadata(&candidate) {
             Ok(found) if found.is_file() && access(candidate.as_str(), AccessFlags::X_OK).is_ok() => return Ok(()),
             Ok(_) => denied = denied.or(Some(candidate)),
             Err(_) => {}
         }
     }
-    Err(not_runnable(&name, denied.as_deref()))
+    Err(not_runnable_error(&name, denied.as_deref()))
 }
 
 /// Tries the program where the search path says. Returns the reason, in Docker's words.
-pub(crate) fn execute(arguments: &[CString], environment: &[CString]) -> ProcessError {
+pub(crate) fn exec_from_path(arguments: &[CString], environment: &[CString]) -> ProcessError {
     let name = arguments.first().map(|name| name.to_string_lossy()).unwrap_or_default();
     let mut denied = None;
-    for candidate in &candidates(&name, environment) {
+    for candidate in &executable_search_paths(&name, environment) {
         let Ok(path) = CString::new(candidate.as_bytes()) else {
             continue;
         };
@@ -464,11 +468,11 @@ pub(crate) fn execute(arguments: &[CString], environment: &[CString]) -> Process
             _ => return exec_error(candidate, &error),
         }
     }
-    not_runnable(&name, denied.as_deref())
+    not_runnable_error(&name, denied.as_deref())
 }
 
 /// Why no candidate will do: `denied` is one that is there.
-fn not_runnable(name: &str, denied: Option<&str>) -> ProcessError {
+fn not_runnable_error(name: &str, denied: Option<&str>) -> ProcessError {
     match denied {
         Some(candidate) if Path::new(candidate).is_dir() => {
             ProcessError { kind: ProcessErrorKind::NotExecutable, message: format!("exec: {name:?}: is a directory") }

@@ -16,7 +16,7 @@ use crate::kernel::sys;
 /// A child that has ended, and its exit code: 128 and the signal's number if one killed it.
 ///
 /// Any child, or the one with this number; `None` when there is none that has ended.
-pub(crate) fn reap(pid: Option<i32>) -> io::Result<Option<(i32, i32)>> {
+pub(crate) fn try_reap_child(pid: Option<i32>) -> io::Result<Option<(i32, i32)>> {
     loop {
         match sys::try_wait_child(pid) {
             Ok(None) => return Ok(None),
@@ -33,7 +33,7 @@ pub(crate) fn reap(pid: Option<i32>) -> io::Result<Option<(i32, i32)>> {
 }
 
 /// Sends a signal, real-time ones included, to a process; nothing if it has ended.
-pub(crate) fn signal(process: ProcessId, number: i32) -> io::Result<()> {
+pub(crate) fn signal_if_alive(process: ProcessId, number: i32) -> io::Result<()> {
     if !process.is_alive() {
         return Ok(());
     }
@@ -44,7 +44,7 @@ pub(crate) fn signal(process: ProcessId, number: i32) -> io::Result<()> {
 }
 
 /// This process.
-pub(crate) fn own_id() -> ProcessId {
+pub(crate) fn current_process_id() -> ProcessId {
     let pid = std::process::id() as i32;
     ProcessId { pid, start_time: ProcessStat::of(pid).map_or(0, |stat| stat.start_ticks) }
 }
@@ -84,7 +84,7 @@ impl ProcessId {
     }
 
     /// Waits until it has ended, no longer than `patience`. One that was killed lives on for a moment.
-    pub(crate) fn await_end(self, patience: Duration) {
+    pub(crate) fn wait_for_exit(self, patience: Duration) {
         let begun = Instant::now();
         while self.is_alive() && begun.elapsed() < patience {
             sleep(Duration::from_millis(1));
@@ -104,7 +104,7 @@ mod tests {
             let child = std::process::Command::new("sh").args(["-c", script]).spawn().unwrap();
             let pid = child.id() as i32;
             let code = loop {
-                match reap(Some(pid)).unwrap() {
+                match try_reap_child(Some(pid)).unwrap() {
                     Some((reaped, code)) if reaped == pid => break code,
                     _ => std::thread::yield_now(),
                 }
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn this_process_lives_and_another_start_time_does_not() {
-        let own = own_id();
+        let own = current_process_id();
         assert!(own.is_alive());
         assert!(!ProcessId { start_time: own.start_time + 1, ..own }.is_alive());
     }

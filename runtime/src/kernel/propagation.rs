@@ -1,8 +1,8 @@
 //! Shared mount propagation from a container to the host: `-v /a:/b:rshared`.
 //!
 //! //! The process that creates a container has left the peer groups of the host's mounts (see [`super::harden`]), and
-//! new mounts cannot rejoin them. So [`find`] locates the host's mount through a process in the original mount
-//! namespace, and [`join`] adds the container's mount to its peer group once everything is mounted: earlier submounts
+//! new mounts cannot rejoin them. So [`find_host_peers`] locates the host's mount through a process in the original mount
+//! namespace, and [`join_peer_groups`] adds the container's mount to its peer group once everything is mounted: earlier submounts
 //! stay private to the container.
 
 use std::fs;
@@ -15,9 +15,9 @@ use nix::fcntl::{OFlag, open};
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, fstat, stat};
 
-use super::cgroup::unescape;
+use super::cgroup::unescape_mount_path;
 use super::config::{Mount, MountKind, Propagation};
-use super::copy_tree::identity;
+use super::copy_tree::device_and_inode;
 use super::error::{KernelError, Result};
 use super::harden;
 use super::pre_exec::errno_text;
@@ -53,14 +53,14 @@ struct HostMounts {
 ///
 /// # Errors
 /// [`KernelError::NotShared`]: the host's mount is not a shared mount.
-pub(crate) fn find(mounts: &[Mount], warnings: &mut Vec<String>) -> Result<Vec<Peer>> {
+pub(crate) fn find_host_peers(mounts: &[Mount], warnings: &mut Vec<String>) -> Result<Vec<Peer>> {
     let mut found = Vec::new();
     for wanted in mounts {
         let MountKind::Bind { source, propagation, recursive, .. } = &wanted.kind else { continue };
         if !matches!(propagation, Propagation::Shared | Propagation::Rshared) {
             continue;
         }
-        if !mount_api::supports_set_group() {
+        if !mount_api::supports_peer_group_join() {
             warnings.push(propagation_warning(&wanted.target, "this needs Linux 5.15 or later"));
             continue;
         }
@@ -90,13 +90,13 @@ impl HostMounts {
     /// `None` if no process is left in the mount namespace that this process came from.
     fn for_source(source: &Path) -> io::Result<Option<Self>> {
         let Some(namespace) = harden::original_mount_namespace() else { return Ok(None) };
-        let wanted = identity(&stat(source)?);
+        let wanted = device_and_inode(&stat(source)?);
         for entry in fs::read_dir("/proc")?.flatten() {
             let process = entry.path();
             let is_there = fs::read_link(process.join("ns/mnt")).is_ok_and(|link| link.as_os_str() == &*namespace);
             let root = process.join("root");
             // The process may have another root, or the namespace ID may have been reused.
-            if is_there && stat(&join_under_root(&root, source)).is_ok_and(|found| identity(&found) == wanted) {
+            if is_there && stat(&join_under_root(&root, source)).is_ok_and(|found| device_and_inode(&found) == wanted) {
                 let Ok(table) = fs::read_to_string(process.join("mountinfo")) else { continue };
                 return Ok(Some(Self { root, table: table.lines().filter_map(MountInfoEntry::parse).collect() }));
             }
@@ -108,7 +108,7 @@ impl HostMounts {
     fn collect_peers(&self, source: &Path, target: &str, with_below: bool, found: &mut Vec<Peer>) -> Result<()> {
         let failed = |error| mount_source_error(source, error);
         let real = fs::canonicalize(source).map_err(failed)?;
-        let opened = self.open(&real).map_err(failed)?;
+        let opened = self.open_host_path(&real).map_err(failed)?;
         let id = mount_id(&opened).map_err(failed)?;
         let own = self.table.iter().find(|entry| entry.id == id);
         let own = own.ok_or_else(|| failed(io::Error::other("the mount no longer exists on the host")))?;
@@ -116,10 +116,10 @@ impl HostMounts {
             return Err(KernelError::NotShared { path: source.to_owned(), mount: own.point.clone() });
         }
         let mut add = |entry: &MountInfoEntry, target: String, shown: &OwnedFd| -> io::Result<()> {
-            let of_host = self.open(Path::new(&entry.point))?;
+            let of_host = self.open_host_path(Path::new(&entry.point))?;
             // Another mount may lie on top of it.
             if mount_id(&of_host)? == entry.id {
-                found.push(Peer { target, shown: identity(&fstat(shown)?), of_host: Rc::new(of_host) });
+                found.push(Peer { target, shown: device_and_inode(&fstat(shown)?), of_host: Rc::new(of_host) });
             }
             Ok(())
         };
@@ -128,14 +128,16 @@ impl HostMounts {
             let Ok(rest) = Path::new(&entry.point).strip_prefix(&real) else { continue };
             let target = Path::new(target).join(rest).display().to_string();
             // An unreachable mount, such as a user's own file system, is not available to the container either.
-            if let Err(error) = self.open(Path::new(&entry.point)).and_then(|shown| add(entry, target, &shown)) {
+            if let Err(error) =
+                self.open_host_path(Path::new(&entry.point)).and_then(|shown| add(entry, target, &shown))
+            {
                 tracing::debug!(%error, path = entry.point, "cannot share a mount with a container");
             }
         }
         Ok(())
     }
 
-    fn open(&self, path: &Path) -> io::Result<OwnedFd> {
+    fn open_host_path(&self, path: &Path) -> io::Result<OwnedFd> {
         Ok(open(&join_under_root(&self.root, path), OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?)
     }
 }
@@ -155,7 +157,7 @@ impl MountInfoEntry {
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split(' ');
         let id = fields.next()?.parse().ok()?;
-        let point = unescape(fields.nth(3)?);
+        let point = unescape_mount_path(fields.nth(3)?);
         let is_shared = fields.skip(1).take_while(|field| *field != "-").any(|field| field.starts_with("shared:"));
         Some(Self { id, point, is_shared })
     }
@@ -163,19 +165,19 @@ impl MountInfoEntry {
 
 /// Has the container's mounts join their groups. The caller is in the container's root, and everything is mounted there.
 /// The result is what the user should know.
-pub(crate) fn join(peers: &[Peer]) -> Vec<String> {
+pub(crate) fn join_peer_groups(peers: &[Peer]) -> Vec<String> {
     let mut warnings = Vec::new();
     for peer in peers {
-        if let Err(error) = join_one(peer) {
+        if let Err(error) = join_host_peer_group(peer) {
             warnings.push(propagation_warning(&peer.target, &errno_text(error)));
         }
     }
     warnings
 }
 
-fn join_one(peer: &Peer) -> io::Result<()> {
-    let mounted = Root::open(Path::new("/"))?.walk(&peer.target, Links::Follow, Missing::Fail)?;
-    if identity(&fstat(&mounted)?) != peer.shown {
+fn join_host_peer_group(peer: &Peer) -> io::Result<()> {
+    let mounted = Root::open(Path::new("/"))?.resolve_path(&peer.target, Links::Follow, Missing::Fail)?;
+    if device_and_inode(&fstat(&mounted)?) != peer.shown {
         // The user has mounted something else there.
         return Ok(());
     }

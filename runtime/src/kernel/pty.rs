@@ -9,7 +9,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, SFlag, fstat, makedev};
 use nix::sys::statfs::{DEVPTS_SUPER_MAGIC, fstatfs};
 
-use super::walk::{Links, Missing, Root, descriptor_path, kind_of};
+use super::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 use crate::kernel::sys::terminal;
 
 /// Opens a new pair (master, slave) in this process' `/dev/pts`.
@@ -23,7 +23,7 @@ pub(crate) fn open_pair(size: Option<(u16, u16)>) -> io::Result<(OwnedFd, OwnedF
     let look = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let seen = open("/dev/pts/ptmx", look, Mode::empty())?;
     let status = fstat(&seen)?;
-    let is_device = kind_of(&status) == SFlag::S_IFCHR;
+    let is_device = file_type_of(&status) == SFlag::S_IFCHR;
     let file_system = fstatfs(&seen)?.filesystem_type();
     if !is_device || status.st_rdev != makedev(5, 2) || file_system != DEVPTS_SUPER_MAGIC {
         return Err(io::Error::other("/dev/pts/ptmx is not a terminal multiplexer"));
@@ -33,7 +33,7 @@ pub(crate) fn open_pair(size: Option<(u16, u16)>) -> io::Result<(OwnedFd, OwnedF
     if opened.st_rdev != status.st_rdev || opened.st_dev != status.st_dev {
         return Err(io::Error::other("/dev/pts/ptmx was replaced"));
     }
-    terminal::unlock(master.as_fd())?;
+    terminal::unlock_pty_slave(master.as_fd())?;
     let slave = terminal::open_slave(master.as_fd())?;
     if let Some((rows, columns)) = size {
         terminal::set_size(master.as_fd(), rows, columns)?;
@@ -43,7 +43,7 @@ pub(crate) fn open_pair(size: Option<(u16, u16)>) -> io::Result<(OwnedFd, OwnedF
 
 /// Shows the terminal as `/dev/console` of the root directory this process is in.
 pub(crate) fn bind_console(slave: &OwnedFd) -> io::Result<()> {
-    let console = Root::open(Path::new("/"))?.walk("/dev/console", Links::Refuse, Missing::MakeFile)?;
+    let console = Root::open(Path::new("/"))?.resolve_path("/dev/console", Links::Refuse, Missing::MakeFile)?;
     let (source, target) = (descriptor_path(slave), descriptor_path(&console));
     mount(Some(source.as_str()), target.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
     Ok(())

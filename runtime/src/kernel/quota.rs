@@ -48,16 +48,17 @@ impl Drop for Device {
 ///
 /// # Errors
 /// [`KernelError::NoQuotas`]: the file system keeps no limits.
-pub(crate) fn limit(id: &str, own: &Path, directories: &[PathBuf], bytes: u64) -> Result<()> {
+pub(crate) fn set_size_quota(id: &str, own: &Path, directories: &[PathBuf], bytes: u64) -> Result<()> {
     let device = Device::for_directory(own)
         .ok()
-        .filter(|device| quota::is_enforced(&device.path))
+        .filter(|device| quota::is_project_quota_enforced(&device.path))
         .ok_or(KernelError::NoQuotas)?;
     let failed = |source: io::Error| KernelError::File { action: "limit the size of", path: own.to_owned(), source };
     // The greatest number stands for no project at all.
     let mut projects = (preferred_project_id(id)..u32::MAX).chain(FIRST_PROJECT_ID..u32::MAX);
-    let project = projects.find(|project| !quota::is_in_use(&device.path, *project)).ok_or(KernelError::NoQuotas)?;
-    quota::set_limit(&device.path, project, bytes).map_err(failed)?;
+    let project =
+        projects.find(|project| !quota::is_project_in_use(&device.path, *project)).ok_or(KernelError::NoQuotas)?;
+    quota::set_project_limit(&device.path, project, bytes).map_err(failed)?;
     for directory in directories {
         File::open(directory).and_then(|opened| quota::set_project(opened.as_fd(), project)).map_err(failed)?;
     }
@@ -66,7 +67,7 @@ pub(crate) fn limit(id: &str, own: &Path, directories: &[PathBuf], bytes: u64) -
 
 /// Assigns `next` to the project of `before`, the directory that it replaces.
 pub(crate) fn inherit_project(before: &Path, next: &Path) -> io::Result<()> {
-    let project = File::open(before).and_then(|opened| quota::project(opened.as_fd()));
+    let project = File::open(before).and_then(|opened| quota::inherited_project_id(opened.as_fd()));
     match project {
         Ok(Some(project)) => File::open(next).and_then(|opened| quota::set_project(opened.as_fd(), project)),
         // Most file systems know of none.
@@ -75,10 +76,11 @@ pub(crate) fn inherit_project(before: &Path, next: &Path) -> io::Result<()> {
 }
 
 /// Releases the directory's project, if skep assigned it. The ID can be reused once its files are gone.
-pub(crate) fn release(own: &Path, directory: &Path) {
-    let project = File::open(directory).and_then(|opened| quota::project(opened.as_fd()));
+pub(crate) fn release_project_quota(own: &Path, directory: &Path) {
+    let project = File::open(directory).and_then(|opened| quota::inherited_project_id(opened.as_fd()));
     let Ok(Some(project @ FIRST_PROJECT_ID..)) = project else { return };
-    if let Err(error) = Device::for_directory(own).and_then(|device| quota::set_limit(&device.path, project, 0)) {
+    if let Err(error) = Device::for_directory(own).and_then(|device| quota::set_project_limit(&device.path, project, 0))
+    {
         tracing::warn!(%error, project, "cannot remove the project quota of deleted files");
     }
 }

@@ -106,7 +106,7 @@ impl MemoryFiles {
     }
 
     /// Makes the files with their owners and permissions.
-    pub(super) fn fill(&self, files: &[MemoryFile], contents: &Contents) -> io::Result<()> {
+    pub(super) fn create_files(&self, files: &[MemoryFile], contents: &Contents) -> io::Result<()> {
         if files.len() != contents.0.len() {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
@@ -129,7 +129,7 @@ impl MemoryFiles {
     ///
     /// # Errors
     /// One cannot be written; those before it are.
-    pub(crate) fn replace(&self, contents: &Contents, mut changed: impl FnMut(usize)) -> io::Result<()> {
+    pub(crate) fn rewrite_changed_files(&self, contents: &Contents, mut changed: impl FnMut(usize)) -> io::Result<()> {
         for (index, content) in contents.0.iter().enumerate() {
             let name = index.to_string();
             let opened = |access: OFlag| openat(&self.0, name.as_str(), access | OFlag::O_CLOEXEC, Mode::empty());
@@ -172,13 +172,13 @@ mod tests {
         let (uid, gid) = (nix::unistd::getuid().as_raw(), nix::unistd::getgid().as_raw());
         let file = |mode| MemoryFile { target: "/x".to_owned(), uid, gid, mode };
         let old = Contents(vec![b"one".to_vec(), b"longer".to_vec()]);
-        files.fill(&[file(0o444), file(0o400)], &old).unwrap();
-        assert!(files.fill(&[file(0o444)], &old).is_err());
+        files.create_files(&[file(0o444), file(0o400)], &old).unwrap();
+        assert!(files.create_files(&[file(0o444)], &old).is_err());
         let mut changed = Vec::new();
-        files.replace(&old, |index| changed.push(index)).unwrap();
+        files.rewrite_changed_files(&old, |index| changed.push(index)).unwrap();
         assert!(changed.is_empty());
         let new = Contents(vec![b"one".to_vec(), b"new".to_vec()]);
-        files.replace(&new, |index| changed.push(index)).unwrap();
+        files.rewrite_changed_files(&new, |index| changed.push(index)).unwrap();
         assert_eq!(changed, [1]);
         let path = directory.path().join("1");
         assert_eq!(std::fs::read(&path).unwrap(), b"new");

@@ -7,12 +7,12 @@ use std::path::Path;
 use serde_json::{Value, json};
 use skep_common::id_map::in_user_namespace;
 
-use super::cgroup::device_node;
+use super::cgroup::stat_device_node;
 use super::config::{Device, DeviceNode, HookStage, KernelConfig, Namespace, Namespaces};
 use super::error::{KernelError, Result};
 
 /// Rejects a configuration that can never work, before anything is created.
-pub(super) fn check(config: &KernelConfig) -> Result<()> {
+pub(super) fn validate_kernel_config(config: &KernelConfig) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         return Err(KernelError::NotRoot);
     }
@@ -77,13 +77,13 @@ fn namespace_entry(kind: &str, wanted: &Namespace) -> Option<Value> {
 }
 
 /// Writes config.json into the bundle, with another `cgroup` than the container's if one is given.
-pub(super) fn write(config: &KernelConfig, bundle: &Path, cgroup: Option<&Path>) -> Result<()> {
+pub(super) fn write_config_json(config: &KernelConfig, bundle: &Path, cgroup: Option<&Path>) -> Result<()> {
     let path = bundle.join("config.json");
     let file_error = |action| {
         let path = path.clone();
         move |source| KernelError::File { action, path, source }
     };
-    let mut specification = specification(config)?;
+    let mut specification = build_oci_spec(config)?;
     if let Some(cgroup) = cgroup {
         specification["linux"]["cgroupsPath"] = cgroup.to_string_lossy().into();
     }
@@ -91,7 +91,7 @@ pub(super) fn write(config: &KernelConfig, bundle: &Path, cgroup: Option<&Path>)
     std::fs::write(&path, text).map_err(file_error("write"))
 }
 
-pub(super) fn specification(config: &KernelConfig) -> Result<Value> {
+pub(super) fn build_oci_spec(config: &KernelConfig) -> Result<Value> {
     let names = &config.namespaces;
     // The cgroup namespace is entered by ourselves, once the process is in its cgroups.
     let namespaces: Vec<Value> = [
@@ -112,7 +112,7 @@ pub(super) fn specification(config: &KernelConfig) -> Result<Value> {
             devices.push(entry);
         }
     }
-    devices.extend(config.device_nodes.iter().map(node_entry));
+    devices.extend(config.device_nodes.iter().map(device_node_entry));
     if config.privileged {
         let nodes = config.device_nodes.iter().map(|node| node.target.as_str());
         let given: Vec<&str> = config.devices.iter().map(|device| device.target.as_str()).chain(nodes).collect();
@@ -142,7 +142,7 @@ pub(super) fn specification(config: &KernelConfig) -> Result<Value> {
     });
     for hook in &config.hooks {
         let entry = json!({ "path": hook.path, "args": hook.args, "env": hook.env, "timeout": hook.timeout });
-        match &mut specification["hooks"][stage_key(hook.stage)] {
+        match &mut specification["hooks"][hook_stage_key(hook.stage)] {
             Value::Array(hooks) => hooks.push(entry),
             none => *none = json!([entry]),
         }
@@ -157,7 +157,7 @@ pub(super) fn specification(config: &KernelConfig) -> Result<Value> {
     Ok(specification)
 }
 
-fn stage_key(stage: HookStage) -> &'static str {
+fn hook_stage_key(stage: HookStage) -> &'static str {
     match stage {
         HookStage::Prestart => "prestart",
         HookStage::CreateRuntime => "createRuntime",
@@ -207,7 +207,7 @@ fn collect_host_devices(directory: &Path, found: &mut Vec<Device>) {
     }
 }
 
-fn node_entry(node: &DeviceNode) -> Value {
+fn device_node_entry(node: &DeviceNode) -> Value {
     json!({
         "path": node.target,
         "type": node.kind.to_string(),
@@ -220,7 +220,7 @@ fn node_entry(node: &DeviceNode) -> Value {
 }
 
 fn device_entry(device: &Device) -> Result<Value> {
-    let node = device_node(device)?;
+    let node = stat_device_node(device)?;
     Ok(json!({
         "path": device.target,
         "type": node.kind.to_string(),

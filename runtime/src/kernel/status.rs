@@ -57,7 +57,7 @@ pub(crate) struct Report {
 }
 
 /// The parent's and the new process' end.
-pub(crate) fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
+pub(crate) fn create_status_channel() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?)
 }
 
@@ -73,13 +73,13 @@ pub(crate) fn send_message(channel: BorrowedFd<'_>, message: &Message, fd: Optio
     let Ok(text) = serde_json::to_vec(&message) else {
         return;
     };
-    if let Err(error) = send(channel, &text, fd) {
+    if let Err(error) = send_with_fd(channel, &text, fd) {
         tracing::debug!(%error, "cannot send the new process's status to its parent");
     }
 }
 
 /// Sends bytes, and a descriptor with them.
-pub(crate) fn send(socket: BorrowedFd<'_>, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
+pub(crate) fn send_with_fd(socket: BorrowedFd<'_>, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
     let fds: Vec<RawFd> = fd.iter().map(AsRawFd::as_raw_fd).collect();
     let rights = [ControlMessage::ScmRights(&fds)];
     let rights = if fds.is_empty() { &[] } else { rights.as_slice() };
@@ -98,7 +98,7 @@ pub(crate) fn report_step_and_wait(channel: BorrowedFd<'_>, step: Step) -> io::R
 
 /// Resumes a process that waits in [`report_step_and_wait`].
 pub(crate) fn resume_child(channel: &OwnedFd) -> io::Result<()> {
-    send(channel.as_fd(), b"1", None)
+    send_with_fd(channel.as_fd(), b"1", None)
 }
 
 /// Reads one byte; its end is an error.
@@ -117,7 +117,7 @@ pub(crate) fn wait_for_byte(from: BorrowedFd<'_>) -> io::Result<()> {
 pub(crate) fn read_messages(channel: &OwnedFd, report: &mut Report, done: impl Fn(&Report) -> bool) -> io::Result<()> {
     let mut buffer = vec![0; MESSAGE_LEN_MAX];
     while !done(report) {
-        let (length, fd) = match receive(channel, &mut buffer) {
+        let (length, fd) = match receive_with_fd(channel, &mut buffer) {
             Ok((0, _)) | Err(Errno::ECONNRESET) => return Ok(()),
             Ok(received) => received,
             Err(Errno::EINTR) => continue,
@@ -135,7 +135,7 @@ pub(crate) fn read_messages(channel: &OwnedFd, report: &mut Report, done: impl F
 }
 
 /// The length of the next message, and the descriptor that came with it.
-fn receive(channel: &OwnedFd, buffer: &mut [u8]) -> nix::Result<(usize, Option<OwnedFd>)> {
+fn receive_with_fd(channel: &OwnedFd, buffer: &mut [u8]) -> nix::Result<(usize, Option<OwnedFd>)> {
     let mut space = nix::cmsg_space!([RawFd; 1]);
     let mut parts = [IoSliceMut::new(buffer)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
@@ -143,7 +143,7 @@ fn receive(channel: &OwnedFd, buffer: &mut [u8]) -> nix::Result<(usize, Option<O
     let mut fds = Vec::new();
     for message in received.cmsgs()? {
         if let ControlMessageOwned::ScmRights(numbers) = message {
-            fds.extend(numbers.into_iter().map(sys::own_fd));
+            fds.extend(numbers.into_iter().map(sys::take_fd_ownership));
         }
     }
     Ok((received.bytes, fds.into_iter().next()))
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn who_asks_waits_for_the_answer_and_learns_that_none_will_come() {
-        let (parent, child) = pair().unwrap();
+        let (parent, child) = create_status_channel().unwrap();
         resume_child(&parent).unwrap();
         report_step_and_wait(child.as_fd(), Step::Mounted).unwrap();
         let mut report = Report::default();
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn messages_and_descriptors_arrive_until_the_end() {
-        let (parent, child) = pair().unwrap();
+        let (parent, child) = create_status_channel().unwrap();
         let file = tempfile::tempfile().unwrap();
         send_message(child.as_fd(), &Message::Pid(7), None);
         send_message(child.as_fd(), &Message::Terminal, Some(file.as_fd()));

@@ -13,9 +13,9 @@ use nix::sys::stat::{SFlag, fstat};
 use nix::unistd::{Gid, Uid, fchown, setfsgid, setfsuid};
 use serde::{Deserialize, Serialize};
 
-use super::bundle::users::{IdMaps, new_namespace};
+use super::bundle::users::{IdMaps, create_namespace_in_child};
 use super::container::Stdio;
-use super::walk::kind_of;
+use super::walk::file_type_of;
 
 /// The kernel's overflow ID, which a container sees for IDs outside its mapping.
 const OVERFLOW_ID: u32 = 65_534;
@@ -50,16 +50,18 @@ impl OwnIds {
     ///
     /// # Errors
     /// The kernel's namespace limit is reached.
-    pub(crate) fn new_network(&self, users: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
+    pub(crate) fn create_network_namespace(&self, users: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
         let made = match users {
-            Some(users) => new_namespace("net", None, || {
+            Some(users) => create_namespace_in_child("net", None, || {
                 setns(users, CloneFlags::CLONE_NEWUSER)?;
                 unshare(CloneFlags::CLONE_NEWNET)
             }),
             None => {
                 let maps =
                     IdMaps { users: vec![[0, self.user, self.count]], groups: vec![[0, self.group, self.count]] };
-                new_namespace("net", Some(&maps), || unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET))
+                create_namespace_in_child("net", Some(&maps), || {
+                    unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET)
+                })
             }
         };
         made.map_err(|error| match error.kind() {
@@ -72,7 +74,7 @@ impl OwnIds {
 
     /// Runs `work` with this thread's fsuid and fsgid set to the container's root: an idmapped mount cannot store files
     /// of unmapped owners. The thread keeps all its capabilities.
-    pub(crate) fn as_root<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
+    pub(crate) fn run_as_container_root<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
         setfsgid(Gid::from_raw(self.group));
         setfsuid(Uid::from_raw(self.user));
         // Changing the fsuid from root dropped the file capabilities.
@@ -87,7 +89,7 @@ impl OwnIds {
     pub(super) fn chown_stdio(&self, stdio: &Stdio) {
         let Stdio::Fds { stdin, stdout, stderr } = stdio else { return };
         for stream in [stdin, stdout, stderr].into_iter().flatten() {
-            let is_pipe = fstat(stream).is_ok_and(|status| kind_of(&status) == SFlag::S_IFIFO);
+            let is_pipe = fstat(stream).is_ok_and(|status| file_type_of(&status) == SFlag::S_IFIFO);
             let (user, group) = (Uid::from_raw(self.user), Gid::from_raw(self.group));
             if is_pipe && let Err(error) = fchown(stream, Some(user), Some(group)) {
                 tracing::debug!(%error, "cannot chown a stdio pipe to the container's root");

@@ -29,21 +29,21 @@ pub(crate) struct Identity {
 }
 
 /// Resolves `user` in the files of the root directory this process is in.
-pub(crate) fn resolve(user: &User) -> Result<Identity, ProcessError> {
-    let (passwd, group) = (read("/etc/passwd"), read("/etc/group"));
+pub(crate) fn resolve_user(user: &User) -> Result<Identity, ProcessError> {
+    let (passwd, group) = (read_bounded_or_empty("/etc/passwd"), read_bounded_or_empty("/etc/group"));
     resolve_from_files(user, &passwd, &group)
 }
 
 /// Resolves `user` in the files of a container, from outside.
 pub(crate) fn resolve_in_root(root: &Root, user: &User) -> Result<Identity, ProcessError> {
     let text = |path: &str| {
-        let found = root.walk(path, Links::Follow, Missing::Fail);
-        found.map_or_else(|_| String::new(), |found| read(&descriptor_path(&found)))
+        let found = root.resolve_path(path, Links::Follow, Missing::Fail);
+        found.map_or_else(|_| String::new(), |found| read_bounded_or_empty(&descriptor_path(&found)))
     };
     resolve_from_files(user, &text("/etc/passwd"), &text("/etc/group"))
 }
 
-fn read(path: &str) -> String {
+fn read_bounded_or_empty(path: &str) -> String {
     let open = || -> std::io::Result<String> {
         let file: File = OpenOptions::new()
             .read(true)
@@ -55,13 +55,13 @@ fn read(path: &str) -> String {
             file.take(FILE_LEN_MAX).read_to_end(&mut text)?;
         }
         let text = String::from_utf8_lossy(&text);
-        Ok(whole_lines(&text, status.len() > FILE_LEN_MAX).to_owned())
+        Ok(drop_truncated_line(&text, status.len() > FILE_LEN_MAX).to_owned())
     };
     open().unwrap_or_default()
 }
 
 /// Without the last line of a file that was not read to its end: half a number is another number.
-fn whole_lines(text: &str, cut: bool) -> &str {
+fn drop_truncated_line(text: &str, cut: bool) -> &str {
     match text.rfind('\n') {
         _ if !cut => text,
         Some(end) => &text[..=end],
@@ -131,7 +131,7 @@ impl<'a> IdOrName<'a> {
             .ok_or_else(|| unknown_user_error(format!("uids and gids must be in range 0-{ID_MAX}, not {text}")))
     }
 
-    fn matches(&self, name: &str, number: u32) -> bool {
+    fn matches_name_or_id(&self, name: &str, number: u32) -> bool {
         match self {
             Self::Id(wanted) => *wanted == number,
             Self::Name(wanted) => *wanted == name,
@@ -145,7 +145,7 @@ fn resolve_from_files(user: &User, passwd: &str, group: &str) -> Result<Identity
         None => (user.spec.as_str(), ""),
     };
     let wanted = IdOrName::parse(if name.is_empty() { "0" } else { name })?;
-    let entry = passwd_entries(passwd).find(|entry| wanted.matches(entry.name, entry.uid));
+    let entry = passwd_entries(passwd).find(|entry| wanted.matches_name_or_id(entry.name, entry.uid));
     let (uid, mut gid, home) = match (&entry, wanted) {
         (Some(entry), _) => (entry.uid, entry.gid, entry.home),
         (None, IdOrName::Id(uid)) => (uid, 0, ""),
@@ -160,11 +160,11 @@ fn resolve_from_files(user: &User, passwd: &str, group: &str) -> Result<Identity
             groups.extend(group_entries(group).filter(member).map(|group| group.gid));
         }
     } else {
-        gid = group_id(group_name, group)?;
+        gid = resolve_group_id(group_name, group)?;
     }
     groups.push(gid);
     for name in &user.additional_groups {
-        groups.push(group_id(name, group)?);
+        groups.push(resolve_group_id(name, group)?);
     }
     groups.sort_unstable();
     groups.dedup();
@@ -172,7 +172,7 @@ fn resolve_from_files(user: &User, passwd: &str, group: &str) -> Result<Identity
     Ok(Identity { uid, gid, groups, home: home.to_owned() })
 }
 
-fn group_id(name: &str, group: &str) -> Result<u32, ProcessError> {
+fn resolve_group_id(name: &str, group: &str) -> Result<u32, ProcessError> {
     match IdOrName::parse(name)? {
         IdOrName::Id(gid) => Ok(gid),
         IdOrName::Name(name) => {
@@ -228,9 +228,9 @@ mod tests {
 
     #[test]
     fn what_was_cut_off_is_no_line() {
-        assert_eq!(whole_lines("web:x:10:10:::\nroot:x:0:1", true), "web:x:10:10:::\n");
-        assert_eq!(whole_lines("web:x:10:10:::\nroot:x:0:1", false), "web:x:10:10:::\nroot:x:0:1");
-        assert_eq!(whole_lines("endless", true), "");
+        assert_eq!(drop_truncated_line("web:x:10:10:::\nroot:x:0:1", true), "web:x:10:10:::\n");
+        assert_eq!(drop_truncated_line("web:x:10:10:::\nroot:x:0:1", false), "web:x:10:10:::\nroot:x:0:1");
+        assert_eq!(drop_truncated_line("endless", true), "");
     }
 
     #[test]

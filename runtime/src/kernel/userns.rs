@@ -23,13 +23,13 @@ use super::bundle::hooks::{self, HookEnvironment};
 use super::bundle::options::Options;
 use super::bundle::start_barrier;
 use super::bundle::start_barrier::StartBarrier;
-use super::bundle::{self, Bundle, LaunchInputs, Launched, MountSourceKind, launch};
+use super::bundle::{self, Bundle, LaunchInputs, Launched, MountSourceKind, launch_container};
 use super::cgroup::Paths;
 use super::config::{DeviceNode, KernelConfig, MemoryFile, Mount, MountKind, Namespace, Propagation, Shm};
 use super::container::{Stdio, stdio_descriptor};
 use super::error::{KernelError, Result};
 use super::layers::Layers;
-use super::mounts::{self, file_error, open_source};
+use super::mounts::{self, file_error, open_bind_source};
 use super::pre_exec::Plan;
 use super::secret_files::MemoryFiles;
 use super::subids::OwnIds;
@@ -48,7 +48,7 @@ pub(super) struct PendingStart {
     gate: PathBuf,
 }
 
-/// The result of [`create`].
+/// The result of [`create_userns_container`].
 pub(super) struct CreatedContainer {
     pub(super) waiting: PendingStart,
     pub(super) launched: Launched,
@@ -57,20 +57,20 @@ pub(super) struct CreatedContainer {
 
 impl PendingStart {
     /// Lets the program run, which waits already or is on its way there.
-    pub(super) fn start(&self, pid: i32) -> Result<()> {
-        let said = start_barrier::release(&self.gate)
+    pub(super) fn release_and_run_hooks(&self, pid: i32) -> Result<()> {
+        let said = start_barrier::release_barrier(&self.gate)
             .map_err(|source| KernelError::System { call: "read (status of the container's first process)", source })?;
         if let Some(failure) = said {
             return Err(KernelError::Process(failure));
         }
         let surroundings = HookEnvironment { directory: Some(self.bundle.directory.clone()), environment: None };
-        let state = self.bundle.state("running", pid);
-        Ok(hooks::run("poststart", self.bundle.hooks.poststart().as_ref(), &state, &surroundings)?)
+        let state = self.bundle.hook_state("running", pid);
+        Ok(hooks::run_hooks("poststart", self.bundle.hooks.poststart().as_ref(), &state, &surroundings)?)
     }
 }
 
 /// Creates the container up to the point where only the exec of its process remains. Its cgroups already exist.
-pub(super) fn create(
+pub(super) fn create_userns_container(
     config: &KernelConfig,
     ids: OwnIds,
     plan: Plan,
@@ -86,19 +86,19 @@ pub(super) fn create(
     furniture.mount_root()?;
     furniture.add_default_mounts()?;
     let mut wanted: Vec<&Mount> = config.mounts.iter().collect();
-    wanted.sort_by_key(|mount| mounts::depth(&mount.target));
-    wanted.into_iter().try_for_each(|mount| furniture.add(mount, warnings))?;
-    furniture.add_files()?;
+    wanted.sort_by_key(|mount| mounts::path_depth(&mount.target));
+    wanted.into_iter().try_for_each(|mount| furniture.add_user_mount(mount, warnings))?;
+    furniture.add_host_files_and_devices()?;
     let memory_files = furniture.add_memory_files()?;
     // Hooks may look there.
-    spec::write(config, directory, None)?;
+    spec::write_config_json(config, directory, None)?;
     let gate = config.state_dir.join(&config.id);
     fs::create_dir_all(&gate).map_err(|source| file_error("create", &gate, source))?;
     let shut =
         StartBarrier::create(&gate).map_err(|source| file_error("create the start barrier in", &gate, source))?;
-    let bundle = furniture.bundle(plan, directory)?;
+    let bundle = furniture.build_bundle(plan, directory)?;
     let provided = LaunchInputs { streams: Some(prepare_stdio(stdio, ids)?), copies: Some(furniture.copies) };
-    let launched = in_rootfs_parent(&config.rootfs.merged, || launch(&bundle, shut, provided))??;
+    let launched = in_rootfs_parent(&config.rootfs.merged, || launch_container(&bundle, shut, provided))??;
     Ok(CreatedContainer { waiting: PendingStart { bundle, gate }, launched, memory_files })
 }
 
@@ -172,7 +172,7 @@ impl MountBuilder<'_> {
             let path = CString::new(directory.as_os_str().as_bytes()).map_err(|error| failed(error.into()))?;
             let copy = mount_api::clone_tree(&path, false).map_err(failed)?;
             self.apply_idmap(&directory, &copy)?;
-            mount_api::attach(copy.as_fd(), &path).map_err(failed)?;
+            mount_api::attach_detached_mount(copy.as_fd(), &path).map_err(failed)?;
             covered.0.push(directory);
         }
         Ok(covered)
@@ -180,11 +180,11 @@ impl MountBuilder<'_> {
 
     fn mount_root(&self) -> Result<()> {
         let rootfs = &self.config.rootfs;
-        mounts::make_directories(rootfs)?;
+        mounts::create_overlay_directories(rootfs)?;
         let mut directories = resolve_layer_paths(&rootfs.lower_base, &rootfs.lower)?;
         directories.extend(rootfs.upper.parent().map(Path::to_owned));
         let _covered = self.idmap_directories(directories)?;
-        let mounted = self.ids.as_root(|| mounts::mount_overlay(rootfs));
+        let mounted = self.ids.run_as_container_root(|| mounts::mount_overlay(rootfs));
         mounted.map_err(|source| KernelError::System { call: "capset", source })?.map_err(|error| match error {
             // Before Linux 5.19, overlayfs does not accept idmapped layers.
             KernelError::Overlay { path, source } => KernelError::NoOwnIds { path, source },
@@ -214,7 +214,7 @@ impl MountBuilder<'_> {
         ];
         for (kind, target, options) in usual {
             if let Some(options) = options.filter(|_| is_free(target)) {
-                self.add_new(
+                self.add_new_file_system(
                     MountSourceKind::FileSystem { kind: kind.to_owned(), source: kind.to_owned() },
                     target,
                     options,
@@ -222,25 +222,29 @@ impl MountBuilder<'_> {
             }
         }
         if config.namespaces.cgroup != Namespace::Host && is_free("/sys/fs/cgroup") {
-            self.add_new(MountSourceKind::Cgroups, "/sys/fs/cgroup", if config.writable_cgroups { "" } else { "ro" });
+            self.add_new_file_system(
+                MountSourceKind::Cgroups,
+                "/sys/fs/cgroup",
+                if config.writable_cgroups { "" } else { "ro" },
+            );
         }
         match &config.shm {
             Shm::Path(path) if is_free("/dev/shm") => {
-                let (opened, _) = open_source(path, "")?;
-                self.add_copy("/dev/shm", path, clone_mount(path, &opened, false)?, Propagation::default());
+                let (opened, _) = open_bind_source(path, "")?;
+                self.add_cloned_mount("/dev/shm", path, clone_mount(path, &opened, false)?, Propagation::default());
                 Ok(())
             }
             _ => Ok(()),
         }
     }
 
-    fn add_new(&mut self, what: MountSourceKind, target: &str, options: &str) {
+    fn add_new_file_system(&mut self, what: MountSourceKind, target: &str, options: &str) {
         let options: Vec<String> = options.split(',').map(str::to_owned).collect();
         self.mounts.push(bundle::Mount { target: target.to_owned(), what, options: Options::parse(&options) });
         self.copies.push(None);
     }
 
-    fn add_copy(&mut self, target: &str, source: &Path, copy: OwnedFd, propagation: Propagation) {
+    fn add_cloned_mount(&mut self, target: &str, source: &Path, copy: OwnedFd, propagation: Propagation) {
         let mut options = Options::parse(&["bind".to_owned()]);
         options.propagation.push(mounts::propagation_flags(propagation));
         let what = MountSourceKind::Bind { source: source.to_owned(), ids: None };
@@ -249,19 +253,19 @@ impl MountBuilder<'_> {
     }
 
     /// Adds a mount requested by the user.
-    fn add(&mut self, wanted: &Mount, warnings: &mut Vec<String>) -> Result<()> {
+    fn add_user_mount(&mut self, wanted: &Mount, warnings: &mut Vec<String>) -> Result<()> {
         let target = wanted.target.as_str();
         match &wanted.kind {
             MountKind::Tmpfs { options } => {
                 let read_only = if wanted.read_only { ",ro" } else { "" };
                 let options = format!("mode=1777,{PSEUDO_FS_OPTIONS},{options}{read_only}");
-                self.add_new(
+                self.add_new_file_system(
                     MountSourceKind::FileSystem { kind: "tmpfs".to_owned(), source: "tmpfs".to_owned() },
                     target,
                     &options,
                 );
             }
-            MountKind::Image { layers, subpath } => self.add_image(target, layers, subpath)?,
+            MountKind::Image { layers, subpath } => self.add_image_mount(target, layers, subpath)?,
             MountKind::Bind {
                 source,
                 subpath,
@@ -277,7 +281,7 @@ impl MountBuilder<'_> {
                 if matches!(propagation, Propagation::Shared | Propagation::Rshared) {
                     warnings.push(propagation::propagation_warning(target, "it has a user namespace of its own"));
                 }
-                let (opened, _) = open_source(source, subpath)?;
+                let (opened, _) = open_bind_source(source, subpath)?;
                 let copy = clone_mount(source, &opened, *recursive)?;
                 if *own_ids {
                     self.apply_idmap(source, &copy)?;
@@ -290,36 +294,36 @@ impl MountBuilder<'_> {
                 ];
                 let flags = flags.into_iter().filter(|(asked, _)| *asked).fold(0, |flags, (_, flag)| flags | flag);
                 set_mount_attributes(source, &copy, flags, *recursive && !writable_below)?;
-                self.add_copy(target, source, copy, *propagation);
+                self.add_cloned_mount(target, source, copy, *propagation);
             }
         }
         Ok(())
     }
 
-    fn add_image(&mut self, target: &str, layers: &Layers, subpath: &str) -> Result<()> {
+    fn add_image_mount(&mut self, target: &str, layers: &Layers, subpath: &str) -> Result<()> {
         let _covered = self.idmap_directories(resolve_layer_paths(&layers.base, &layers.names)?)?;
         let shown = mounts::mount_image(&self.config.rootfs, layers)?;
-        let (opened, _) = open_source(shown.path(), subpath)?;
+        let (opened, _) = open_bind_source(shown.path(), subpath)?;
         let copy = clone_mount(shown.path(), &opened, false)?;
         set_mount_attributes(shown.path(), &copy, libc::MOUNT_ATTR_RDONLY, false)?;
-        self.add_copy(target, shown.path(), copy, Propagation::default());
+        self.add_cloned_mount(target, shown.path(), copy, Propagation::default());
         Ok(())
     }
 
     /// Files and devices of the host's.
-    fn add_files(&mut self) -> Result<()> {
+    fn add_host_files_and_devices(&mut self) -> Result<()> {
         let config = self.config;
         for file in &config.files {
-            let (opened, _) = open_source(&file.source, "")?;
+            let (opened, _) = open_bind_source(&file.source, "")?;
             let copy = clone_mount(&file.source, &opened, false)?;
             self.apply_idmap(&file.source, &copy)?;
             set_mount_attributes(&file.source, &copy, if file.read_only { libc::MOUNT_ATTR_RDONLY } else { 0 }, false)?;
-            self.add_copy(&file.target, &file.source, copy, Propagation::default());
+            self.add_cloned_mount(&file.target, &file.source, copy, Propagation::default());
         }
         for device in &config.devices {
-            let (opened, _) = open_source(&device.source, "")?;
+            let (opened, _) = open_bind_source(&device.source, "")?;
             let copy = clone_mount(&device.source, &opened, false)?;
-            self.add_copy(&device.target, &device.source, copy, Propagation::default());
+            self.add_cloned_mount(&device.target, &device.source, copy, Propagation::default());
         }
         Ok(())
     }
@@ -338,22 +342,22 @@ impl MountBuilder<'_> {
             ))),
         };
         let files = config.memory_files.iter().map(own).collect::<Result<Vec<_>>>()?;
-        let directory = mounts::run_blocking(&config.rootfs);
+        let directory = mounts::temporary_mount_point(&config.rootfs);
         let made = mounts::mount_memory_files(&directory, &files, config)?;
         for (index, file) in files.iter().enumerate() {
             let source = directory.join(index.to_string());
-            let (opened, _) = open_source(&source, "")?;
+            let (opened, _) = open_bind_source(&source, "")?;
             let copy = clone_mount(&source, &opened, false)?;
             set_mount_attributes(&source, &copy, libc::MOUNT_ATTR_RDONLY, false)?;
-            self.add_copy(&file.target, &source, copy, Propagation::default());
+            self.add_cloned_mount(&file.target, &source, copy, Propagation::default());
         }
         umount2(&directory, MntFlags::MNT_DETACH).map_err(|error| file_error("unmount", &directory, error.into()))?;
         Ok(Some(made))
     }
 
-    fn bundle(&mut self, plan: Plan, directory: &Path) -> Result<Bundle> {
+    fn build_bundle(&mut self, plan: Plan, directory: &Path) -> Result<Bundle> {
         let config = self.config;
-        let mut specification = spec::specification(config)?;
+        let mut specification = spec::build_oci_spec(config)?;
         let hooks: Option<Hooks> = serde_json::from_value(specification["hooks"].take())
             .map_err(|error| KernelError::Config(format!("hooks: {error}")))?;
         // From where `launch` is called.
@@ -367,7 +371,7 @@ impl MountBuilder<'_> {
             rootfs,
             read_only: config.rootfs.read_only,
             propagation: None,
-            namespaces: self.namespaces(),
+            namespaces: self.bundle_namespaces(),
             shared_root: None,
             links: Default::default(),
             users: None,
@@ -390,7 +394,7 @@ impl MountBuilder<'_> {
         })
     }
 
-    fn namespaces(&self) -> Vec<bundle::Namespace> {
+    fn bundle_namespaces(&self) -> Vec<bundle::Namespace> {
         let names = &self.config.namespaces;
         let (own, users) = (Namespace::Private, Namespace::Path(descriptor_path(&self.users).into()));
         let all = [

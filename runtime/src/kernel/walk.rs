@@ -54,7 +54,7 @@ pub(crate) struct Root {
 impl Root {
     /// Opens the directory itself (which is the host's, and trusted).
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self::from_fd(open(path, directory_flags(), Mode::empty())?))
+        Ok(Self::from_fd(open(path, directory_open_flags(), Mode::empty())?))
     }
 
     /// A directory that is open already.
@@ -73,8 +73,8 @@ impl Root {
     }
 
     /// Walks to `path` and returns it opened with O_PATH.
-    pub(crate) fn walk(&self, path: &str, links: Links, missing: Missing) -> io::Result<OwnedFd> {
-        let mut rest: VecDeque<String> = components(path).collect();
+    pub(crate) fn resolve_path(&self, path: &str, links: Links, missing: Missing) -> io::Result<OwnedFd> {
+        let mut rest: VecDeque<String> = path_components(path).collect();
         let mut parents: Vec<OwnedFd> = Vec::with_capacity(rest.len());
         let mut links_left = match links {
             Links::Follow | Links::Beneath => LINKS_MAX,
@@ -100,7 +100,7 @@ impl Root {
                         }
                         parents.clear();
                     }
-                    for component in components(&target).collect::<Vec<_>>().into_iter().rev() {
+                    for component in path_components(&target).collect::<Vec<_>>().into_iter().rev() {
                         rest.push_front(component);
                     }
                 }
@@ -113,7 +113,7 @@ impl Root {
     }
 
     /// The real path of `found` relative to this root, with all links resolved.
-    pub(crate) fn path_of(&self, found: &OwnedFd) -> io::Result<PathBuf> {
+    pub(crate) fn real_path_in_root(&self, found: &OwnedFd) -> io::Result<PathBuf> {
         let root = std::fs::read_link(descriptor_path(&self.fd))?;
         let path = std::fs::read_link(descriptor_path(found))?;
         let below = path.strip_prefix(root).map_err(|_| io::Error::other("it was moved out of the container"))?;
@@ -126,11 +126,11 @@ enum Step {
     Link(String),
 }
 
-fn components(path: &str) -> impl Iterator<Item = String> + '_ {
+fn path_components(path: &str) -> impl Iterator<Item = String> + '_ {
     path.split('/').filter(|component| !component.is_empty() && *component != ".").map(str::to_owned)
 }
 
-fn directory_flags() -> OFlag {
+fn directory_open_flags() -> OFlag {
     OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC
 }
 
@@ -138,12 +138,12 @@ fn directory_flags() -> OFlag {
 fn open_component(directory: BorrowedFd<'_>, name: &str, last: bool, missing: Missing) -> io::Result<Step> {
     // Several times, because another process may make or remove the entry between our calls.
     for _ in 0..16 {
-        let flags = if last { OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC } else { directory_flags() };
+        let flags = if last { OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC } else { directory_open_flags() };
         match openat(directory, name, flags, Mode::empty()) {
             Ok(fd) if !last => return Ok(Step::Opened(fd)),
             Ok(fd) => {
                 let status = fstat(&fd)?;
-                if kind_of(&status) != SFlag::S_IFLNK {
+                if file_type_of(&status) != SFlag::S_IFLNK {
                     return Ok(Step::Opened(fd));
                 }
                 return Ok(Step::Link(read_link(fd.as_fd(), "")?));
@@ -154,7 +154,7 @@ fn open_component(directory: BorrowedFd<'_>, name: &str, last: bool, missing: Mi
                     Err(Errno::ENOENT) => continue,
                     Err(error) => return Err(error.into()),
                 };
-                return match kind_of(&status) {
+                return match file_type_of(&status) {
                     SFlag::S_IFLNK => Ok(Step::Link(read_link(directory, name)?)),
                     SFlag::S_IFDIR => continue,
                     _ => Err(Errno::ENOTDIR.into()),
@@ -192,7 +192,7 @@ fn read_link(directory: BorrowedFd<'_>, name: &str) -> io::Result<String> {
 }
 
 /// /// The file type in a stat result, such as `S_IFDIR`.
-pub(crate) fn kind_of(status: &FileStat) -> SFlag {
+pub(crate) fn file_type_of(status: &FileStat) -> SFlag {
     SFlag::from_bits_truncate(status.st_mode) & SFlag::S_IFMT
 }
 
@@ -209,7 +209,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     fn seen(root: &Root, path: &str, links: Links, missing: Missing) -> io::Result<String> {
-        let fd = root.walk(path, links, missing)?;
+        let fd = root.resolve_path(path, links, missing)?;
         Ok(fs::read_link(descriptor_path(&fd))?.display().to_string())
     }
 
@@ -246,7 +246,9 @@ mod tests {
     #[test]
     fn what_was_found_is_known_by_its_own_path() {
         let (_directory, root, _) = fixture();
-        let path = |path: &str| root.path_of(&root.walk(path, Links::Follow, Missing::Fail).unwrap()).unwrap();
+        let path = |path: &str| {
+            root.real_path_in_root(&root.resolve_path(path, Links::Follow, Missing::Fail).unwrap()).unwrap()
+        };
         assert_eq!(path("/var/run"), Path::new("/run"));
         assert_eq!(path("/a/up"), Path::new("/"));
     }

@@ -21,11 +21,11 @@ impl Runtime {
     /// joined: then everything is as before.
     pub fn connect_network(&self, name_or_id: &str, mut endpoint: EndpointConfig) -> Result<()> {
         self.record_network_name(&mut endpoint);
-        self.change_networks(name_or_id, |record, endpoints| {
-            let network = self.network_id(&endpoint);
-            if let Some(known) = endpoints.iter_mut().find(|other| self.network_id(other) == network) {
+        self.modify_network_endpoints(name_or_id, |record, endpoints| {
+            let network = self.endpoint_network_id(&endpoint);
+            if let Some(known) = endpoints.iter_mut().find(|other| self.endpoint_network_id(other) == network) {
                 // As in Docker, the settings of a container that does not run are replaced.
-                if self.state(&record.id)?.is_some_and(|state| !state.status.is_active()) {
+                if self.load_container_state(&record.id)?.is_some_and(|state| !state.status.is_active()) {
                     *known = endpoint;
                     return Ok(());
                 }
@@ -43,18 +43,19 @@ impl Runtime {
     /// # Errors
     /// [`Error::NotConnected`], or the network cannot be left.
     pub fn disconnect_network(&self, name_or_id: &str, network: &str) -> Result<EndpointConfig> {
-        let asked = self.network_id(&EndpointConfig { network: network.to_owned(), ..EndpointConfig::default() });
+        let asked =
+            self.endpoint_network_id(&EndpointConfig { network: network.to_owned(), ..EndpointConfig::default() });
         let mut left = None;
-        self.change_networks(name_or_id, |record, endpoints| {
+        self.modify_network_endpoints(name_or_id, |record, endpoints| {
             let is_called = |endpoint: &EndpointConfig| {
                 endpoint.network == network || endpoint.network_name.as_deref() == Some(network)
             };
-            let by_id = endpoints.iter().position(|endpoint| self.network_id(endpoint) == network);
+            let by_id = endpoints.iter().position(|endpoint| self.endpoint_network_id(endpoint) == network);
             // The full id of a network that the container is not on selects no other one by its name.
             let is_id = self.net().networks().get(network).is_ok_and(|found| found.id.as_str() == network);
             let by_name = || endpoints.iter().position(is_called).filter(|_| !is_id);
             let found = by_id.or_else(by_name).or_else(|| {
-                let is_meant = |endpoint| !asked.is_empty() && self.network_id(endpoint).starts_with(&asked);
+                let is_meant = |endpoint| !asked.is_empty() && self.endpoint_network_id(endpoint).starts_with(&asked);
                 endpoints.iter().position(is_meant)
             });
             let missing = || Error::NotConnected { container: record.id.clone(), network: network.to_owned() };
@@ -69,7 +70,7 @@ impl Runtime {
     /// # Errors
     /// It cannot have the address: then everything is as before.
     pub fn change_address(&self, name_or_id: &str, network: &str, address: std::net::Ipv4Addr) -> Result<()> {
-        self.change_networks(name_or_id, |_, endpoints| {
+        self.modify_network_endpoints(name_or_id, |_, endpoints| {
             endpoints.iter_mut().filter(|it| it.network == network).for_each(|it| it.address = Some(address));
             Ok(())
         })
@@ -84,19 +85,20 @@ impl Runtime {
     }
 
     /// The key that identifies a network: for a local one its ID, however it was referred to.
-    fn network_id(&self, endpoint: &EndpointConfig) -> String {
+    fn endpoint_network_id(&self, endpoint: &EndpointConfig) -> String {
         let local = if endpoint.overlay { None } else { self.net().networks().get(&endpoint.network).ok() };
         local.map_or_else(|| endpoint.network.clone(), |network| network.id.to_string())
     }
 
-    pub(super) fn change_networks(
+    pub(super) fn modify_network_endpoints(
         &self,
         name_or_id: &str,
         change: impl FnOnce(&ContainerRecord, &mut Vec<EndpointConfig>) -> Result<()>,
     ) -> Result<()> {
         let id = self.resolve(name_or_id)?;
-        self.change_healed(&id, || {
-            let (mut record, state) = self.load(&id)?.ok_or_else(|| Error::NoSuchContainer(id.clone()))?;
+        self.modify_repaired_container(&id, || {
+            let (mut record, state) =
+                self.load_record_and_state(&id)?.ok_or_else(|| Error::NoSuchContainer(id.clone()))?;
             let mut endpoints = match &record.config.network {
                 NetworkMode::Endpoints => effective_endpoints(&record.config),
                 NetworkMode::None => Vec::new(),
@@ -115,7 +117,7 @@ impl Runtime {
             if state.status.is_active() {
                 self.apply_network_changes(&record)?;
             }
-            files::store(&self.paths(&id).record(), &record)
+            files::store_json(&self.container_paths(&id).config_file(), &record)
         })
     }
 
@@ -136,25 +138,27 @@ impl Runtime {
             }
         }
         self.update_hosts_file(record, &joined, &old)?;
-        self.update_linking_containers(record, &joined);
+        self.update_linking_hosts_files(record, &joined);
         self.update_dns_server(record, &joined)
     }
 
     /// Changes the lines of /etc/hosts that name the container itself; what the container has put there stays.
     fn update_hosts_file(&self, record: &ContainerRecord, joined: &JoinedNetworks, old: &[Endpoint]) -> Result<()> {
         let gone: Vec<_> = old.iter().flat_map(Endpoint::addresses).collect();
-        let names = hosts::own_names(&self.hostname(record), record.config.domainname.as_deref());
+        let names = hosts::own_host_names(&self.container_hostname(record), record.config.domainname.as_deref());
         let own: Vec<_> =
             joined.addresses(&record.config).into_iter().map(|address| (address, names.clone())).collect();
-        shared_files::change(&self.paths(&record.id).hosts(), |text| hosts::replace_own_entries(text, &gone, &own))
+        shared_files::rewrite_text_in_place(&self.container_paths(&record.id).hosts(), |text| {
+            hosts::replace_own_entries(text, &gone, &own)
+        })
     }
 
     /// Points the container at the embedded DNS server for its networks. Once it has that server, it keeps it.
     fn update_dns_server(&self, record: &ContainerRecord, joined: &JoinedNetworks) -> Result<()> {
-        let paths = self.paths(&record.id);
+        let paths = self.container_paths(&record.id);
         let mut launch = Launch::load(&paths)?;
         let has_server = launch.dns.is_some();
-        if !has_server && !joined.has_names() {
+        if !has_server && !joined.has_dns_network() {
             return Ok(());
         }
         launch.dns = Some(joined.dns_settings(self.net(), &record.config));
@@ -172,9 +176,10 @@ impl Runtime {
         self.net().redirect_dns(&SandboxId::new(&record.id)?, ports)?;
         if !has_server {
             let path = paths.resolv_conf();
-            let given = launch.resolv_conf.unwrap_or_else(|| self.resolv_conf(record, false));
-            if shared_files::read(&path)? == Some(given) {
-                std::fs::write(&path, self.resolv_conf(record, true)).map_err(Error::file("write", &path))?;
+            let given = launch.resolv_conf.unwrap_or_else(|| self.build_resolv_conf(record, false));
+            if shared_files::read_bounded_text(&path)? == Some(given) {
+                std::fs::write(&path, self.build_resolv_conf(record, true))
+                    .map_err(Error::file_error("write", &path))?;
             }
         }
         Ok(())

@@ -21,7 +21,7 @@ use crate::kernel::copy_tree;
 use crate::kernel::filesystem::unshare_mounts;
 use crate::kernel::quota;
 use crate::kernel::selinux;
-use crate::kernel::walk::{Links, Missing, Root, descriptor_path, kind_of};
+use crate::kernel::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 use crate::records::volume_options::VolumeMountSource;
 
 /// Fills the empty directory `data` of a volume with the image's contents at `target`, including ownership and modes.
@@ -31,20 +31,23 @@ use crate::records::volume_options::VolumeMountSource;
 ///
 /// # Errors
 /// The layers cannot be mounted, or a file cannot be copied.
-pub(crate) fn fill(image: &Image, target: &str, data: &Path, mounted: bool) -> Result<()> {
-    let into =
-        |data: &Path| copy_up(image, target, data.parent().unwrap_or(data), data, || fs::File::open(data).map(Some));
+pub(crate) fn populate_volume_from_image(image: &Image, target: &str, data: &Path, mounted: bool) -> Result<()> {
+    let into = |data: &Path| {
+        copy_image_files_into_volume(image, target, data.parent().unwrap_or(data), data, || {
+            fs::File::open(data).map(Some)
+        })
+    };
     if mounted {
         return into(data);
     }
-    let failed = || Error::file("fill volume", data);
+    let failed = || Error::file_error("fill volume", data);
     let staged = data.with_file_name("_data.new");
     files::remove_tree(&staged)?;
     fs::create_dir(&staged).and_then(|()| copy_owner_and_mode(data, &staged)).map_err(failed())?;
     quota::inherit_project(data, &staged).map_err(failed())?;
     into(&staged)?;
     if let Some(label) = selinux::shared_label() {
-        selinux::relabel(&staged, &label).map_err(failed())?;
+        selinux::relabel_recursively(&staged, &label).map_err(failed())?;
     }
     match fs::rename(&staged, data) {
         // The user has mounted something on it, or put a link in its place.
@@ -66,17 +69,17 @@ fn copy_owner_and_mode(source: &Path, target: &Path) -> io::Result<()> {
 /// Fills a directory of a volume, `subpath`, if it is there and empty.
 ///
 /// # Errors
-/// As [`fill`].
-pub(crate) fn fill_subpath(image: &Image, target: &str, data: &Path, subpath: &str) -> Result<()> {
-    copy_up(image, target, data.parent().unwrap_or(data), data, || open_if_empty(data, subpath))
+/// As [`populate_volume_from_image`].
+pub(crate) fn populate_volume_subpath(image: &Image, target: &str, data: &Path, subpath: &str) -> Result<()> {
+    copy_image_files_into_volume(image, target, data.parent().unwrap_or(data), data, || open_if_empty(data, subpath))
 }
 
 /// Fills a volume backed by its own mount (or `subpath` of it), if it exists and is empty. It is mounted temporarily
 /// below `place`, and only if the image has something to copy.
 ///
 /// # Errors
-/// As [`fill`], or it cannot be mounted.
-pub(crate) fn fill_external(
+/// As [`populate_volume_from_image`], or it cannot be mounted.
+pub(crate) fn populate_mounted_volume(
     image: &Image,
     target: &str,
     source: &VolumeMountSource,
@@ -84,8 +87,8 @@ pub(crate) fn fill_external(
     place: &Path,
 ) -> Result<()> {
     let data = place.join("volume");
-    fs::create_dir_all(&data).map_err(Error::file("create directory", &data))?;
-    let filled = copy_up(image, target, place, &data, || {
+    fs::create_dir_all(&data).map_err(Error::file_error("create directory", &data))?;
+    let filled = copy_image_files_into_volume(image, target, place, &data, || {
         source.mount(&data).map_err(|error| io::Error::other(DisplayChain(&error).to_string()))?;
         open_if_empty(&data, subpath)
     });
@@ -94,12 +97,12 @@ pub(crate) fn fill_external(
 }
 
 fn open_if_empty(data: &Path, subpath: &str) -> io::Result<Option<fs::File>> {
-    let found = match Root::open(data)?.walk(subpath, Links::Follow, Missing::Fail) {
+    let found = match Root::open(data)?.resolve_path(subpath, Links::Follow, Missing::Fail) {
         Ok(found) => found,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    if kind_of(&fstat(&found)?) != SFlag::S_IFDIR {
+    if file_type_of(&fstat(&found)?) != SFlag::S_IFDIR {
         return Ok(None);
     }
     let directory = fs::File::open(descriptor_path(&found))?;
@@ -109,7 +112,7 @@ fn open_if_empty(data: &Path, subpath: &str) -> io::Result<Option<fs::File>> {
 
 /// Copies into the directory that `open` returns, if any; `data` is the path for error messages. The image is mounted
 /// below `place`.
-fn copy_up(
+fn copy_image_files_into_volume(
     image: &Image,
     target: &str,
     place: &Path,
@@ -121,13 +124,13 @@ fn copy_up(
         return Ok(());
     }
     let layers = Layers { base, names };
-    let failed = Error::file("fill volume", data);
+    let failed = Error::file_error("fill volume", data);
     let mount_point = place.join(".image");
     let work = || -> io::Result<()> {
         unshare_mounts()?;
         let shown = layers.mount_read_only(&mount_point)?;
         let root = Root::open(shown.path())?;
-        copy_path(&root, target, open).map_err(|error| with_path_context(error, target))
+        copy_image_directory(&root, target, open).map_err(|error| with_path_context(error, target))
     };
     let outcome = std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, work)?;
@@ -141,17 +144,21 @@ fn with_path_context(error: io::Error, path: &str) -> io::Error {
     io::Error::new(error.kind(), format!("{path}: {error}"))
 }
 
-fn copy_path(root: &Root, target: &str, open: impl FnOnce() -> io::Result<Option<fs::File>>) -> io::Result<()> {
-    let found = match root.walk(target, Links::Follow, Missing::Fail) {
+fn copy_image_directory(
+    root: &Root,
+    target: &str,
+    open: impl FnOnce() -> io::Result<Option<fs::File>>,
+) -> io::Result<()> {
+    let found = match root.resolve_path(target, Links::Follow, Missing::Fail) {
         Ok(found) => found,
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) => return Ok(()),
         Err(error) => return Err(error),
     };
-    if kind_of(&fstat(&found)?) != SFlag::S_IFDIR {
+    if file_type_of(&fstat(&found)?) != SFlag::S_IFDIR {
         return Ok(());
     }
     match open()? {
-        Some(directory) => copy_tree::copy(found.as_fd(), directory.as_fd()),
+        Some(directory) => copy_tree::copy_directory_tree(found.as_fd(), directory.as_fd()),
         None => Ok(()),
     }
 }

@@ -22,7 +22,7 @@ use crate::logs::settings;
 use crate::records::config::{self, ContainerConfig, ContainerRecord, MountPoint, MountSpec, MountType, NetworkMode};
 use crate::records::name_generator::generate_name;
 use crate::records::resolve;
-use crate::records::roots::{ContainerPaths, Roots, cgroup_below_root};
+use crate::records::roots::{ContainerPaths, Roots, normalize_cgroup_parent};
 use crate::records::state::ContainerState;
 use crate::records::volume_options::{VolumeMountSource, check_subpath};
 use crate::runtime::Runtime;
@@ -61,23 +61,23 @@ impl Runtime {
 
     fn create_container(&self, config: &ContainerConfig, starts: bool) -> Result<Created> {
         let mut config = config.clone();
-        network::normalise(&mut config);
+        network::normalise_network_mode(&mut config);
         // The cgroup parent is fixed at creation, whatever later commands are configured with.
         let parent = config.cgroup_parent.as_ref().unwrap_or(&self.roots().cgroup_parent);
-        config.cgroup_parent = Some(cgroup_below_root(parent)?);
+        config.cgroup_parent = Some(normalize_cgroup_parent(parent)?);
         let (image, _lease) = self.images().resolve_pinned(&config.image)?;
-        let mut resolved = resolve::resolve(&config, &image.config)?;
-        validate(&config)?;
+        let mut resolved = resolve::merge_with_image_config(&config, &image.config)?;
+        validate_container_config(&config)?;
         self.resolve_namespace_owners(&mut config);
         config.endpoints.iter_mut().for_each(|endpoint| self.record_network_name(endpoint));
         resolved.own_ids = self.inherited_id_range(&config)?;
         let id = match config.id.take() {
-            Some(id) if skep_common::names::is_id(&id) && !self.paths(&id).directory.exists() => id,
+            Some(id) if skep_common::names::is_id(&id) && !self.container_paths(&id).directory.exists() => id,
             Some(id) => return Err(Error::InvalidConfig(format!("container id {id} cannot be used"))),
             None => skep_common::names::random_id(),
         };
         self.resolve_links(&mut config)?;
-        let paths = self.paths(&id);
+        let paths = self.container_paths(&id);
         let lock = create_and_lock_directory(&paths)?;
         let made = self.reserve_or_generate_name(config.name.clone().as_deref(), &id).and_then(|name| {
             let record = ContainerRecord {
@@ -98,7 +98,7 @@ impl Runtime {
                 Ok(Created { id, name })
             }
             Err(error) => {
-                self.sweep(&id).ok();
+                self.remove_incomplete_container(&id).ok();
                 drop(lock);
                 Err(error)
             }
@@ -124,18 +124,18 @@ impl Runtime {
         let mut points = self.requested_mounts(&record.config)?;
         add_image_volumes(&image.config, &mut points)?;
         // Until the record is there: from then on the images are in use.
-        let _images = points.iter_mut().map(|point| self.pin_image(point)).collect::<Result<Vec<_>>>()?;
+        let _images = points.iter_mut().map(|point| self.lease_mounted_image(point)).collect::<Result<Vec<_>>>()?;
         // Before the lock that all volumes have in common: a server may take its time.
-        points.iter().try_for_each(|point| self.fill_external_volume(point, image, &record.id))?;
+        points.iter().try_for_each(|point| self.populate_volume_with_own_mount(point, image, &record.id))?;
         // Held until the record is there: from then on the volumes are in use.
         let _volumes = match points.iter().any(|point| matches!(point.kind, MountType::Volume { .. })) {
             true => Some(self.volumes().lock()?),
             false => None,
         };
         let anonymous: Vec<String> = points.iter_mut().filter_map(name_anonymous_volume).collect();
-        let note = self.paths(&record.id).new_volumes();
+        let note = self.container_paths(&record.id).new_volumes_file();
         if !anonymous.is_empty() {
-            files::store_volatile(&note, &anonymous)?;
+            files::store_json_without_sync(&note, &anonymous)?;
         }
         let outcome = points
             .iter_mut()
@@ -150,13 +150,21 @@ impl Runtime {
 
     /// Puts a container on disk; from the last step on, it is there.
     fn write_new_container(&self, mut record: ContainerRecord, starts: bool) -> Result<()> {
-        let paths = self.paths(&record.id);
-        files::make_directory(&paths.upper())?;
-        files::make_directory(&paths.work())?;
-        fs::set_permissions(paths.upper(), <fs::Permissions as std::os::unix::fs::PermissionsExt>::from_mode(0o755))
-            .map_err(Error::file("change mode of", paths.upper()))?;
+        let paths = self.container_paths(&record.id);
+        files::make_directory(&paths.overlay_upper_dir())?;
+        files::make_directory(&paths.overlay_work_dir())?;
+        fs::set_permissions(
+            paths.overlay_upper_dir(),
+            <fs::Permissions as std::os::unix::fs::PermissionsExt>::from_mode(0o755),
+        )
+        .map_err(Error::file_error("change mode of", paths.overlay_upper_dir()))?;
         if let Some(bytes) = resolve::storage_size_limit(&record.config.storage_opt)? {
-            quota::limit(&record.id, &paths.directory, &[paths.upper(), paths.work()], bytes)?;
+            quota::set_size_quota(
+                &record.id,
+                &paths.directory,
+                &[paths.overlay_upper_dir(), paths.overlay_work_dir()],
+                bytes,
+            )?;
         }
         // Held until the record is there: from then on its ids are in use.
         let _ids = self.allocate_id_range(&mut record)?;
@@ -168,8 +176,8 @@ impl Runtime {
         };
         let state = ContainerState { version: config::VERSION, ..ContainerState::default() };
         state.store(&paths, of_state)?;
-        skep_common::files::store(&paths.record(), &record, of_record)?;
-        self.journal().container(&record, "create", &[]);
+        skep_common::files::store(&paths.config_file(), &record, of_record)?;
+        self.journal().record_container_event(&record, "create", &[]);
         Ok(())
     }
 
@@ -181,7 +189,7 @@ impl Runtime {
             let target = mount_point::target(target).ok_or_else(|| {
                 Error::InvalidConfig(format!("invalid mount path: {target:?} mount path must be absolute"))
             })?;
-            if has_target(&points, &target) {
+            if has_mount_at_target(&points, &target) {
                 return Err(Error::InvalidConfig(format!("Duplicate mount point: {target}")));
             }
             let anonymous = matches!(kind, MountType::Volume { name, .. } if name.is_empty());
@@ -206,7 +214,7 @@ impl Runtime {
     }
 
     /// Resolves the image of an image mount and takes a lease on it.
-    fn pin_image(&self, point: &mut MountPoint) -> Result<Option<Lease>> {
+    fn lease_mounted_image(&self, point: &mut MountPoint) -> Result<Option<Lease>> {
         let MountType::Image { source, id, .. } = &mut point.kind else { return Ok(None) };
         let (image, lease) = self.images().resolve_pinned(if id.is_empty() { source } else { id })?;
         *id = image.id.to_string();
@@ -216,15 +224,21 @@ impl Runtime {
 
     /// Fills a volume backed by its own mount from the image. A tmpfs volume is skipped: it would lose the files at
     /// once.
-    fn fill_external_volume(&self, point: &MountPoint, image: &Image, id: &str) -> Result<()> {
+    fn populate_volume_with_own_mount(&self, point: &MountPoint, image: &Image, id: &str) -> Result<()> {
         let MountType::Volume { name, no_copy: false, options, subpath, .. } = &point.kind else { return Ok(()) };
         let source = match self.volumes().get(name) {
             Ok(volume) => VolumeMountSource::from_options(&volume.options)?,
             Err(Error::NoSuchVolume(_)) => VolumeMountSource::from_options(options)?,
             Err(error) => return Err(error),
         };
-        match source.filter(|source| !source.is_memory()) {
-            Some(source) => copy_up::fill_external(image, &point.target, &source, subpath, &self.paths(id).directory),
+        match source.filter(|source| !source.is_memory_backed()) {
+            Some(source) => copy_up::populate_mounted_volume(
+                image,
+                &point.target,
+                &source,
+                subpath,
+                &self.container_paths(id).directory,
+            ),
             None => Ok(()),
         }
     }
@@ -233,17 +247,17 @@ impl Runtime {
     fn prepare_mount_source(&self, point: &mut MountPoint, image: &Image) -> Result<()> {
         match &mut point.kind {
             MountType::Volume { name, no_copy, labels, options, subpath } => {
-                let (volume, made) = self.volumes().ensure(name, labels, options, point.anonymous)?;
+                let (volume, made) = self.volumes().get_or_create_volume(name, labels, options, point.anonymous)?;
                 if *no_copy || VolumeMountSource::from_options(&volume.options)?.is_some() {
                     return Ok(());
                 }
                 if !subpath.is_empty() {
-                    return copy_up::fill_subpath(image, &point.target, &volume.mountpoint, subpath);
+                    return copy_up::populate_volume_subpath(image, &point.target, &volume.mountpoint, subpath);
                 }
                 let empty = fs::read_dir(&volume.mountpoint).is_ok_and(|mut entries| entries.next().is_none());
                 if empty {
-                    let mounted = !made && !self.volumes().users(name)?.is_empty();
-                    copy_up::fill(image, &point.target, &volume.mountpoint, mounted)?;
+                    let mounted = !made && !self.volumes().containers_using_volume(name)?.is_empty();
+                    copy_up::populate_volume_from_image(image, &point.target, &volume.mountpoint, mounted)?;
                 }
             }
             MountType::Bind { source, create_source, .. } => {
@@ -279,7 +293,7 @@ fn add_image_volumes(image: &ImageConfig, points: &mut Vec<MountPoint>) -> Resul
         )));
     }
     for target in image.volumes.iter().filter_map(|target| mount_point::target(target)) {
-        if !has_target(points, &target) {
+        if !has_mount_at_target(points, &target) {
             let kind = MountType::Volume {
                 name: String::new(),
                 no_copy: false,
@@ -304,14 +318,14 @@ pub(crate) fn ensure_bind_sources(roots: &Roots, mounts: &[MountPoint]) -> Resul
 }
 
 fn ensure_bind_source(roots: &Roots, source: &Path, read_only: bool, create: bool) -> Result<()> {
-    if roots.bind_source(source, read_only) != docker_paths::Source::Host {
+    if roots.resolve_bind_source(source, read_only) != docker_paths::Source::Host {
         return Ok(());
     }
     // A directory at a socket's path would keep its server from starting.
     let is_socket = source.extension().is_some_and(|extension| extension == "sock" || extension == "socket");
     match fs::metadata(source) {
         Ok(_) => Ok(()),
-        Err(_) if create && !is_socket && !source.is_symlink() => files::make_directory_for_all(source),
+        Err(_) if create && !is_socket && !source.is_symlink() => files::make_world_readable_directory(source),
         Err(_) => Err(Error::BindSourceMissing(source.to_owned())),
     }
 }
@@ -330,10 +344,10 @@ fn check_mount(mount: &MountSpec) -> Result<()> {
 
 /// Makes a container's directory, and takes its lock.
 fn create_and_lock_directory(paths: &ContainerPaths) -> Result<FileLock> {
-    paths.directory.parent().into_iter().for_each(crate::kernel::filesystem::spread_directories);
+    paths.directory.parent().into_iter().for_each(crate::kernel::filesystem::enable_ext4_directory_spreading);
     loop {
         files::make_directory(&paths.directory)?;
-        match FileLock::exclusive(&paths.lock()) {
+        match FileLock::exclusive(&paths.lock_file()) {
             Ok(lock) => return Ok(lock),
             // A concurrent cleanup removed the directory as half-created.
             Err(error) if error.is_not_found() => {}
@@ -351,19 +365,19 @@ impl ContainerConfig {
         let mut any = Self { entrypoint: Some(vec!["program".to_owned()]), ..self.clone() };
         // Another machine may have more processors than this one.
         any.limits.nano_cpus = None;
-        resolve::resolve(&any, &ImageConfig::default())?;
-        validate(&any)
+        resolve::merge_with_image_config(&any, &ImageConfig::default())?;
+        validate_container_config(&any)
     }
 }
 
 /// The checks that do not depend on the host.
-fn validate(config: &ContainerConfig) -> Result<()> {
+fn validate_container_config(config: &ContainerConfig) -> Result<()> {
     let invalid = |message: String| Err(Error::InvalidConfig(message));
-    resolve::security(config)?;
-    resolve::process(config, &config::ResolvedConfig::default(), "")?;
-    settings::check(config)?;
-    resolve::resources(&config.limits, &config.device_rules, skep_common::procfs::processor_count())?;
-    config.device_requests.iter().try_for_each(DeviceRequest::check)?;
+    resolve::parse_security_options(config)?;
+    resolve::build_main_process(config, &config::ResolvedConfig::default(), "")?;
+    settings::validate_log_config(config)?;
+    resolve::resolve_resource_limits(&config.limits, &config.device_rules, skep_common::procfs::processor_count())?;
+    config.device_requests.iter().try_for_each(DeviceRequest::validate)?;
     config.mounts.iter().try_for_each(check_mount)?;
     resolve::storage_size_limit(&config.storage_opt)?;
     UsernsMode::parse(&config.userns_mode)?;
@@ -399,7 +413,7 @@ fn validate(config: &ContainerConfig) -> Result<()> {
     Ok(())
 }
 
-fn has_target(points: &[MountPoint], target: &str) -> bool {
+fn has_mount_at_target(points: &[MountPoint], target: &str) -> bool {
     points.iter().any(|point| point.target == target)
 }
 
@@ -417,6 +431,6 @@ mod tests {
         assert_eq!(points.iter().map(|point| point.target.as_str()).collect::<Vec<_>>(), ["/a", "/b", "/c"]);
         let many = image((0..20_000).map(|number| format!("/{number}")).collect());
         let refused = add_image_volumes(&many, &mut points).unwrap_err().to_string();
-        assert!(refused.contains("asks for 20000 volumes") && points.len() == 3, "{refused}");
+        assert!(refused.contains("declares 20000 volumes") && points.len() == 3, "{refused}");
     }
 }

@@ -27,19 +27,24 @@ impl Runtime {
 pub(super) fn sort_by_dependencies(records: Vec<ContainerRecord>) -> Vec<ContainerRecord> {
     let mut order = Vec::with_capacity(records.len());
     let mut seen = BTreeSet::new();
-    (0..records.len()).for_each(|index| visit(index, &records, &mut seen, &mut order));
+    (0..records.len()).for_each(|index| visit_dependencies_first(index, &records, &mut seen, &mut order));
     let mut records: Vec<_> = records.into_iter().map(Some).collect();
     order.into_iter().filter_map(|index| records[index].take()).collect()
 }
 
-fn visit(index: usize, records: &[ContainerRecord], seen: &mut BTreeSet<usize>, order: &mut Vec<usize>) {
+fn visit_dependencies_first(
+    index: usize,
+    records: &[ContainerRecord],
+    seen: &mut BTreeSet<usize>,
+    order: &mut Vec<usize>,
+) {
     if !seen.insert(index) {
         return;
     }
     for needed in dependencies_of(&records[index]) {
         let named = records.iter().position(|other| other.name == needed);
         if let Some(other) = named.or_else(|| records.iter().position(|other| other.id.starts_with(needed))) {
-            visit(other, records, seen, order);
+            visit_dependencies_first(other, records, seen, order);
         }
     }
     order.push(index);

@@ -22,7 +22,7 @@ const DEFAULT_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost 
 ff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
 
 /// /etc/hosts; `base` is the host's own file for containers in the host's network.
-pub(crate) fn hosts(base: Option<&str>, hosts: &Hosts<'_>) -> String {
+pub(crate) fn render_hosts_file(base: Option<&str>, hosts: &Hosts<'_>) -> String {
     let mut text = base.unwrap_or(DEFAULT_HOSTS).to_owned();
     if !text.ends_with('\n') {
         text.push('\n');
@@ -42,7 +42,7 @@ pub(crate) fn hosts(base: Option<&str>, hosts: &Hosts<'_>) -> String {
 }
 
 /// The names by which a container knows itself.
-pub(crate) fn own_names(hostname: &str, domain: Option<&str>) -> String {
+pub(crate) fn own_host_names(hostname: &str, domain: Option<&str>) -> String {
     let names = domain.map_or_else(|| hostname.to_owned(), |domain| format!("{hostname}.{domain} {hostname}"));
     match hostname.split_once('.') {
         Some((bare, _)) => format!("{names} {bare}"),
@@ -101,13 +101,13 @@ pub(crate) enum Resolver {
 }
 
 /// Whether the host's only name server is the systemd-resolved stub (systemd-resolved.service(8)).
-pub(crate) fn is_stub(host: &str) -> bool {
+pub(crate) fn is_systemd_resolved_stub(host: &str) -> bool {
     let servers = ResolvConf::parse(host).servers;
     !servers.is_empty() && servers.iter().all(|server| server.address == IpAddr::from([127, 0, 0, 53]))
 }
 
 /// /etc/resolv.conf, from the host's.
-pub(crate) fn resolv_conf(host: &str, dns: &Dns<'_>, resolver: Resolver) -> String {
+pub(crate) fn render_resolv_conf(host: &str, dns: &Dns<'_>, resolver: Resolver) -> String {
     let host = ResolvConf::parse(host);
     let mut servers: Vec<String> = match resolver {
         Resolver::Embedded => vec!["127.0.0.11".to_owned()],
@@ -155,10 +155,11 @@ mod tests {
     fn own_and_extra_lines_follow_the_local_ones() {
         let extra = ["db:10.0.0.5".to_owned(), "gw=host-gateway".to_owned(), "bad".to_owned(), "six:::1".to_owned()];
         let own = vec![(IpAddr::from([172, 17, 0, 2]), "web".to_owned())];
-        let text = hosts(None, &Hosts { extra: &extra, host_gateway: Some(Ipv4Addr::new(172, 17, 0, 1)), own });
+        let text =
+            render_hosts_file(None, &Hosts { extra: &extra, host_gateway: Some(Ipv4Addr::new(172, 17, 0, 1)), own });
         assert!(text.starts_with("127.0.0.1\tlocalhost\n"));
         assert!(text.ends_with("10.0.0.5\tdb\n172.17.0.1\tgw\n::1\tsix\n172.17.0.2\tweb\n"), "{text}");
-        assert_eq!(hosts(Some("1.2.3.4 h"), &Hosts::default()), "1.2.3.4 h\n");
+        assert_eq!(render_hosts_file(Some("1.2.3.4 h"), &Hosts::default()), "1.2.3.4 h\n");
     }
 
     #[test]
@@ -182,24 +183,24 @@ mod tests {
     fn loopback_servers_do_not_reach_a_container() {
         let host = "nameserver 127.0.0.53\nnameserver 10.1.1.1\nsearch a b\noptions edns0 trust-ad\n";
         let dns = Dns::default();
-        let filtered = resolv_conf(host, &dns, Resolver::Filtered);
+        let filtered = render_resolv_conf(host, &dns, Resolver::Filtered);
         assert_eq!(filtered, "nameserver 10.1.1.1\nsearch a b\noptions edns0 trust-ad\n");
         assert_eq!(
-            resolv_conf("nameserver 127.0.0.1\n", &dns, Resolver::Filtered),
+            render_resolv_conf("nameserver 127.0.0.1\n", &dns, Resolver::Filtered),
             "nameserver 8.8.8.8\nnameserver 8.8.4.4\n"
         );
-        assert!(resolv_conf(host, &dns, Resolver::Host).contains("127.0.0.53"));
-        let over_ipv6 = resolv_conf("nameserver fd00::1\n", &dns, Resolver::Filtered);
+        assert!(render_resolv_conf(host, &dns, Resolver::Host).contains("127.0.0.53"));
+        let over_ipv6 = render_resolv_conf("nameserver fd00::1\n", &dns, Resolver::Filtered);
         assert!(over_ipv6.starts_with("nameserver fd00::1\nnameserver 8.8.8.8\n"), "{over_ipv6}");
-        let embedded = resolv_conf(host, &dns, Resolver::Embedded);
+        let embedded = render_resolv_conf(host, &dns, Resolver::Embedded);
         assert_eq!(embedded, "nameserver 127.0.0.11\nsearch a b\noptions edns0 trust-ad ndots:0\n");
     }
 
     #[test]
     fn a_stub_is_told_from_a_server() {
-        assert!(is_stub("nameserver 127.0.0.53\noptions edns0 trust-ad\n"));
+        assert!(is_systemd_resolved_stub("nameserver 127.0.0.53\noptions edns0 trust-ad\n"));
         for other in ["", "nameserver 10.1.1.1\n", "nameserver 127.0.0.53\nnameserver 10.1.1.1\n"] {
-            assert!(!is_stub(other), "{other}");
+            assert!(!is_systemd_resolved_stub(other), "{other}");
         }
     }
 
@@ -207,19 +208,19 @@ mod tests {
     fn what_the_user_says_comes_first() {
         let (servers, search, options) = ([IpAddr::from([9, 9, 9, 9])], [".".to_owned()], ["ndots:2".to_owned()]);
         let dns = Dns { servers: &servers, search: &search, options: &options };
-        assert_eq!(resolv_conf("search x\n", &dns, Resolver::Filtered), "nameserver 9.9.9.9\noptions ndots:2\n");
-        let embedded = resolv_conf("", &dns, Resolver::Embedded);
+        assert_eq!(render_resolv_conf("search x\n", &dns, Resolver::Filtered), "nameserver 9.9.9.9\noptions ndots:2\n");
+        let embedded = render_resolv_conf("", &dns, Resolver::Embedded);
         assert_eq!(embedded, "nameserver 127.0.0.11\noptions ndots:2\n");
         let own = Dns { servers: &[IpAddr::from([127, 0, 0, 1])], ..Dns::default() };
-        assert_eq!(resolv_conf("", &own, Resolver::Filtered), "nameserver 127.0.0.1\n");
+        assert_eq!(render_resolv_conf("", &own, Resolver::Filtered), "nameserver 127.0.0.1\n");
     }
 
     #[test]
     fn a_host_name_is_known_without_its_domain_too() {
-        assert_eq!(own_names("mq", None), "mq");
+        assert_eq!(own_host_names("mq", None), "mq");
         for (hostname, domain) in [("mq", Some("example.org")), ("mq.example.org", None), ("mq.example", Some("org"))] {
-            assert_eq!(own_names(hostname, domain).split(' ').next_back(), Some("mq"), "{hostname}");
+            assert_eq!(own_host_names(hostname, domain).split(' ').next_back(), Some("mq"), "{hostname}");
         }
-        assert_eq!(own_names("mq.example.org", None), "mq.example.org mq");
+        assert_eq!(own_host_names("mq.example.org", None), "mq.example.org mq");
     }
 }

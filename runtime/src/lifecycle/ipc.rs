@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::error::{Error, Result};
 use crate::files;
 use crate::kernel::Shm;
-use crate::kernel::filesystem::mount_from;
+use crate::kernel::filesystem::mount_device;
 use crate::launch::Launch;
 use crate::records::config::ContainerRecord;
 use crate::runtime::Runtime;
@@ -15,27 +15,27 @@ const DEFAULT_SHM_SIZE: u64 = 64 << 20;
 
 impl Runtime {
     /// Where a container that is being started has its shared memory from. What others may share is mounted for them.
-    pub(super) fn shared_memory(&self, record: &ContainerRecord) -> Result<Shm> {
+    pub(super) fn prepare_dev_shm(&self, record: &ContainerRecord) -> Result<Shm> {
         let size = record.config.shm_size.unwrap_or(DEFAULT_SHM_SIZE);
         Ok(match record.config.ipc_mode.as_str() {
             "host" => Shm::Path("/dev/shm".into()),
             "none" => Shm::Missing,
             "shareable" => {
-                let path = self.paths(&record.id).shared_memory();
+                let path = self.container_paths(&record.id).shared_memory();
                 files::make_directory(&path)?;
-                mount_from("shm", "tmpfs", &format!("nosuid,nodev,noexec,mode=1777,size={size}"), &path)?;
+                mount_device("shm", "tmpfs", &format!("nosuid,nodev,noexec,mode=1777,size={size}"), &path)?;
                 Shm::Path(path)
             }
             mode => match mode.strip_prefix("container:") {
-                Some(other) => Shm::Path(self.shared_memory_of(other)?),
+                Some(other) => Shm::Path(self.shareable_dev_shm_path(other)?),
                 None => Shm::Private(size),
             },
         })
     }
 
-    fn shared_memory_of(&self, other: &str) -> Result<PathBuf> {
+    fn shareable_dev_shm_path(&self, other: &str) -> Result<PathBuf> {
         let (other, _) = self.record(other)?;
-        match Launch::load(&self.paths(&other.id))?.container.shm {
+        match Launch::load(&self.container_paths(&other.id))?.container.shm {
             Shm::Path(path) => Ok(path),
             Shm::Private(_) | Shm::Missing => Err(Error::InvalidConfig(format!(
                 "cannot join IPC of a container {}: non-shareable IPC (hint: use IpcMode:shareable for the donor container)",

@@ -9,21 +9,21 @@ use crate::runtime::Runtime;
 impl Runtime {
     /// The labels of a container; `None` where it has none of its own.
     pub(crate) fn selinux_labels(&self, record: &ContainerRecord) -> Result<Option<Labels>> {
-        let mut options = resolve::security(&record.config)?.selinux;
+        let mut options = resolve::parse_security_options(&record.config)?.selinux;
         options.disable |= record.config.privileged;
-        Ok(selinux::labels(&record.id, &options))
+        Ok(selinux::container_labels(&record.id, &options))
     }
 
     /// Labels the files of a starting container and returns its labels. This covers its own directory, so that new
     /// files there inherit the label, and bind sources marked private (`Z`) or shared (`z`).
     pub(super) fn label_files(&self, record: &ContainerRecord) -> Result<Option<Labels>> {
         let Some(labels) = self.selinux_labels(record)? else { return Ok(None) };
-        let directory = self.paths(&record.id).directory;
-        selinux::set(&directory, &labels.shared).map_err(Error::file("label", &directory))?;
+        let directory = self.container_paths(&record.id).directory;
+        selinux::set_file_label(&directory, &labels.shared).map_err(Error::file_error("label", &directory))?;
         // The kernel asks for the label of the file itself, too, where a program is mapped into memory.
-        let layers = self.rootfs(record)?;
+        let layers = self.build_rootfs_config(record)?;
         for layer in layers.lower.iter().map(|name| layers.lower_base.join(name)) {
-            selinux::relabel_once(&layer, &labels.read_only).map_err(Error::file("label", &layer))?;
+            selinux::relabel_unless_labelled(&layer, &labels.read_only).map_err(Error::file_error("label", &layer))?;
         }
         for point in &record.mounts {
             let MountType::Bind { source, relabel, .. } = &point.kind else { continue };
@@ -32,7 +32,7 @@ impl Runtime {
                 "z" => &labels.shared,
                 _ => continue,
             };
-            selinux::relabel(source, label).map_err(Error::file("label", source))?;
+            selinux::relabel_recursively(source, label).map_err(Error::file_error("label", source))?;
         }
         Ok(Some(labels))
     }

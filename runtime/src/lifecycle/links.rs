@@ -54,7 +54,7 @@ impl Runtime {
             let message = format!("cannot remove the default name of a container: name a link, as in {name}/ALIAS");
             return Err(Error::InvalidConfig(message));
         };
-        self.change_networks(container, |record, endpoints| {
+        self.modify_network_endpoints(container, |record, endpoints| {
             if record.legacy_links().all(|link| link.alias != alias) {
                 return Err(Error::NoSuchContainer(name.to_owned()));
             }
@@ -72,7 +72,7 @@ impl Runtime {
                 continue;
             }
             for link in &mut endpoint.links {
-                let (other, _) = self.linked_record(link)?;
+                let (other, _) = self.load_link_target_record(link)?;
                 if other.config.network == NetworkMode::Host {
                     return Err(Error::InvalidConfig(
                         "conflicting options: host type networking can't be used with links. This would result in \
@@ -86,7 +86,7 @@ impl Runtime {
         Ok(())
     }
 
-    fn linked_record(&self, link: &Link) -> Result<(ContainerRecord, crate::records::state::ContainerState)> {
+    fn load_link_target_record(&self, link: &Link) -> Result<(ContainerRecord, crate::records::state::ContainerState)> {
         self.record(&link.container).map_err(|error| match error {
             Error::NoSuchContainer(name) => {
                 Error::InvalidConfig(format!("could not get container for {name}: No such container: {name}"))
@@ -99,7 +99,7 @@ impl Runtime {
         match self.net().networks().get(&endpoint.network) {
             // It may be created before the container starts.
             Err(skep_net::Error::NetworkNotFound { .. }) => Ok(true),
-            network => Ok(endpoint.overlay || network?.has_names()),
+            network => Ok(endpoint.overlay || network?.resolves_container_names()),
         }
     }
 
@@ -112,7 +112,7 @@ impl Runtime {
             }
             let network = self.net().networks().get(&endpoint.network)?.id;
             for link in &endpoint.links {
-                let (other, state) = self.linked_record(link)?;
+                let (other, state) = self.load_link_target_record(link)?;
                 if !state.status.is_active() {
                     let (other, own) = (&other.name, &record.name);
                     let message = format!("Cannot link to a non running container: /{other} AS /{own}/{}", link.alias);
@@ -137,7 +137,7 @@ impl Runtime {
     }
 
     fn link_host_names(&self, link: &Link, other: &ContainerRecord) -> String {
-        let mut names = format!("{} {}", link.alias, self.hostname(other));
+        let mut names = format!("{} {}", link.alias, self.container_hostname(other));
         if link.alias != other.name {
             names = format!("{names} {}", other.name);
         }
@@ -146,34 +146,36 @@ impl Runtime {
 
     /// Records the reverse link, so that a restarted container can find the containers linked to it.
     fn record_reverse_link(&self, id: &str, from: &str) -> Result<()> {
-        let directory = self.paths(id).linked_from();
+        let directory = self.container_paths(id).reverse_links_dir();
         files::make_directory(&directory)?;
         let path = directory.join(from);
-        std::fs::write(&path, []).map_err(Error::file("write", path))
+        std::fs::write(&path, []).map_err(Error::file_error("write", path))
     }
 
     /// Updates /etc/hosts of the containers linked to this one with its new address. A failure does not prevent the
     /// start.
-    pub(crate) fn update_linking_containers(&self, record: &ContainerRecord, joined: &JoinedNetworks) {
-        let Ok(entries) = std::fs::read_dir(self.paths(&record.id).linked_from()) else { return };
+    pub(crate) fn update_linking_hosts_files(&self, record: &ContainerRecord, joined: &JoinedNetworks) {
+        let Ok(entries) = std::fs::read_dir(self.container_paths(&record.id).reverse_links_dir()) else { return };
         let is_default =
             |leg: &&Endpoint| self.net().networks().get(leg.network.as_str()).is_ok_and(|it| it.is_predefined());
         let mut legs = joined.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
         let Some(address) = legs.find(is_default).map(|leg| leg.address.addr().into()) else { return };
         for id in entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()) {
-            if let Err(error) = self.update_linking_container(&id, record, address) {
+            if let Err(error) = self.update_link_hosts_entry(&id, record, address) {
                 tracing::warn!(container.id = %id, %error, "cannot update the address of a linked container in /etc/hosts");
             }
         }
     }
 
-    fn update_linking_container(&self, id: &str, record: &ContainerRecord, address: IpAddr) -> Result<()> {
-        let Some((other, _)) = self.load(id)?.filter(|(_, state)| state.status.is_active()) else { return Ok(()) };
+    fn update_link_hosts_entry(&self, id: &str, record: &ContainerRecord, address: IpAddr) -> Result<()> {
+        let Some((other, _)) = self.load_record_and_state(id)?.filter(|(_, state)| state.status.is_active()) else {
+            return Ok(());
+        };
         let links = other.config.endpoints.iter().flat_map(|endpoint| &endpoint.links);
         let names = links.filter(|link| link.container == record.id).map(|link| self.link_host_names(link, record));
         let renewed =
             |text: &str| names.fold(text.to_owned(), |text, names| hosts::replace_link_address(&text, &names, address));
-        shared_files::change(&self.paths(id).hosts(), renewed)
+        shared_files::rewrite_text_in_place(&self.container_paths(id).hosts(), renewed)
     }
 }
 

@@ -45,14 +45,14 @@ pub(crate) struct SharedNetwork {
 }
 
 impl JoinedNetworks {
-    pub(crate) fn has_names(&self) -> bool {
+    pub(crate) fn has_dns_network(&self) -> bool {
         !self.named.is_empty()
     }
 
     /// The addresses at which other containers on its networks reach it, in order. A task that is only on the ingress
     /// network gets those at which the routing mesh reaches it.
     pub(crate) fn addresses(&self, config: &ContainerConfig) -> Vec<IpAddr> {
-        self.sandbox.as_ref().map_or_else(Vec::new, |sandbox| own_addresses(sandbox, config))
+        self.sandbox.as_ref().map_or_else(Vec::new, |sandbox| reachable_addresses(sandbox, config))
     }
 
     /// The host side of the published ports that match the predicate.
@@ -64,7 +64,7 @@ impl JoinedNetworks {
     /// The settings of the container's name server.
     pub(crate) fn dns_settings(&self, net: &Net, config: &ContainerConfig) -> DnsSettings {
         let overlays = self.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints).filter(|leg| leg.overlay);
-        let here = overlays.map(|leg| net.paths().dns_records_here(&leg.network));
+        let here = overlays.map(|leg| net.paths().local_dns_records_file(&leg.network));
         let servers = config.dns.iter().filter(|server| !self.internal || self.is_on_link(**server));
         DnsSettings {
             record_files: self.named.iter().map(|network| net.paths().dns_records(network)).chain(here).collect(),
@@ -90,7 +90,7 @@ impl JoinedNetworks {
     }
 
     /// Kernel parameters that are not set together with the network.
-    pub(crate) fn other_sysctls(&self, config: &ContainerConfig) -> BTreeMap<String, String> {
+    pub(crate) fn remaining_sysctls(&self, config: &ContainerConfig) -> BTreeMap<String, String> {
         let mut sysctls = config.sysctls.clone();
         if self.sandbox.is_some() {
             sysctls.retain(|name, _| !name.starts_with("net."));
@@ -100,7 +100,7 @@ impl JoinedNetworks {
 }
 
 /// `bridge`, `host`, `none` and `container:ID` given as a network's name.
-pub(crate) fn normalise(config: &mut ContainerConfig) {
+pub(crate) fn normalise_network_mode(config: &mut ContainerConfig) {
     if config.network != NetworkMode::Endpoints || config.endpoints.len() != 1 || config.endpoints[0].overlay {
         return;
     }
@@ -146,7 +146,7 @@ impl Runtime {
                 });
             }
             NetworkMode::Container(other) => {
-                let (namespace, shared) = self.shared_network(other)?;
+                let (namespace, shared) = self.other_container_network(other)?;
                 return Ok(without(namespace, Some(shared)));
             }
             NetworkMode::None | NetworkMode::Endpoints => {}
@@ -157,9 +157,10 @@ impl Runtime {
         let mut named = Vec::new();
         if record.config.network == NetworkMode::Endpoints {
             for endpoint in effective_endpoints(&record.config) {
-                let local = if endpoint.overlay { None } else { Some(self.local_network(&endpoint.network)?) };
-                let leg = endpoint_intent(record, &endpoint, local.as_ref())?;
-                if local.as_ref().is_none_or(NetworkDefinition::has_names) {
+                let local =
+                    if endpoint.overlay { None } else { Some(self.find_joinable_local_network(&endpoint.network)?) };
+                let leg = build_endpoint_request(record, &endpoint, local.as_ref())?;
+                if local.as_ref().is_none_or(NetworkDefinition::resolves_container_names) {
                     named.push(leg.network.id().clone());
                 }
                 intent.endpoints.push(leg);
@@ -167,7 +168,7 @@ impl Runtime {
         } else if !has_ports {
             intent.ports.clear();
         }
-        self.provide_user_namespace(record, &intent.id)?;
+        self.create_remapped_network_namespace(record, &intent.id)?;
         let sandbox = match self.net().connect(&intent) {
             Err(
                 skep_net::Error::PortAllocated { .. }
@@ -176,8 +177,8 @@ impl Runtime {
                 | skep_net::Error::MacTaken { .. },
             ) => {
                 // Perhaps a container that was killed has it.
-                self.sweep_networks()?;
-                self.provide_user_namespace(record, &intent.id)?;
+                self.remove_stale_sandboxes()?;
+                self.create_remapped_network_namespace(record, &intent.id)?;
                 self.net().connect(&intent)?
             }
             other => other?,
@@ -201,18 +202,25 @@ impl Runtime {
     ///
     /// # Errors
     /// There is no such container, or the kernel refuses.
-    pub fn publish(&self, name_or_id: &str, network: &str, ports: &[PublishedPort]) -> Result<()> {
+    pub fn set_ingress_ports(&self, name_or_id: &str, network: &str, ports: &[PublishedPort]) -> Result<()> {
         let id = self.resolve(name_or_id)?;
-        self.change_healed(&id, || {
-            let (mut record, state) = self.load(&id)?.ok_or_else(|| Error::NoSuchContainer(id.clone()))?;
+        self.modify_repaired_container(&id, || {
+            let (mut record, state) =
+                self.load_record_and_state(&id)?.ok_or_else(|| Error::NoSuchContainer(id.clone()))?;
             if state.status.is_active() {
-                self.net().publish(&SandboxId::new(&id)?, &NetworkId::new(network)?, ports)?;
+                self.net().update_mesh_ports(&SandboxId::new(&id)?, &NetworkId::new(network)?, ports)?;
             }
             for leg in record.config.endpoints.iter_mut().filter(|leg| leg.network == network) {
                 leg.published = ports.to_vec();
             }
-            files::store(&self.paths(&id).record(), &record)
+            files::store_json(&self.container_paths(&id).config_file(), &record)
         })
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `set_ingress_ports`")]
+    pub fn publish(&self, name_or_id: &str, network: &str, ports: &[PublishedPort]) -> Result<()> {
+        self.set_ingress_ports(name_or_id, network, ports)
     }
 
     /// Everything that is wrong with this machine's network; with `repair`, it is put right as far as it can be.
@@ -220,7 +228,7 @@ impl Runtime {
     /// # Errors
     /// The state or the kernel cannot be read.
     pub fn examine_network(&self, repair: bool) -> Result<Vec<skep_net::Finding>> {
-        let lost = self.lost_namespaces().into_iter().map(|(id, namespace)| {
+        let lost = self.find_unmounted_namespaces().into_iter().map(|(id, namespace)| {
             let repaired = repair && self.net().provide_namespace(&id, || Ok(namespace)).is_ok();
             skep_net::Finding {
                 problem: format!(
@@ -233,14 +241,14 @@ impl Runtime {
             }
         });
         let mut findings: Vec<_> = lost.collect();
-        findings.extend(self.net().examine(repair)?);
+        findings.extend(self.net().diagnose_and_repair(repair)?);
         Ok(findings)
     }
 
     /// Remounts the network namespaces of running containers whose mounts were removed from outside: a repair would
     /// otherwise treat their links as stale. Failures are logged.
     pub fn restore_namespaces(&self) {
-        for (id, namespace) in self.lost_namespaces() {
+        for (id, namespace) in self.find_unmounted_namespaces() {
             if let Err(error) = self.net().provide_namespace(&id, || Ok(namespace)) {
                 tracing::warn!(container.id = %id, error = %DisplayChain(&error), "cannot restore the container's network namespace");
             }
@@ -248,20 +256,20 @@ impl Runtime {
     }
 
     /// Those that only their containers' processes hold.
-    fn lost_namespaces(&self) -> Vec<(SandboxId, OwnedFd)> {
+    fn find_unmounted_namespaces(&self) -> Vec<(SandboxId, OwnedFd)> {
         let held = |id: SandboxId| {
-            let init = self.state(id.as_str()).ok()?.filter(|state| state.status.is_active())?.init?;
+            let init = self.load_container_state(id.as_str()).ok()?.filter(|state| state.status.is_active())?.init?;
             // Opened first: the number may be another process' by now.
             let namespace = std::fs::File::open(format!("/proc/{}/ns/net", init.pid)).ok()?;
             init.is_alive().then(|| (id, namespace.into()))
         };
-        self.net().without_namespace().unwrap_or_default().into_iter().filter_map(held).collect()
+        self.net().list_sandboxes_missing_netns().unwrap_or_default().into_iter().filter_map(held).collect()
     }
 
-    fn local_network(&self, name: &str) -> Result<NetworkDefinition> {
+    fn find_joinable_local_network(&self, name: &str) -> Result<NetworkDefinition> {
         let network = self.net().networks().get(name)?;
         match network.driver {
-            driver if driver.is_joined() => Ok(network),
+            driver if driver.assigns_container_addresses() => Ok(network),
             _ if network.config_only => Err(Error::InvalidConfig(format!(
                 "network {name} is config-only: connect to a network created from it (network create --config-from \
                  {name})",
@@ -276,9 +284,9 @@ impl Runtime {
 
     /// Another container's network namespace, by its mounted path: its PID may have been reused by the time the restart
     /// policy starts the next run.
-    fn shared_network(&self, other: &str) -> Result<(Namespace, SharedNetwork)> {
+    fn other_container_network(&self, other: &str) -> Result<(Namespace, SharedNetwork)> {
         let (record, state) = self.record(other)?;
-        let launch = Launch::find(&self.paths(&record.id))?;
+        let launch = Launch::load_if_exists(&self.container_paths(&record.id))?;
         let launch = launch.filter(|_| state.init.is_some()).ok_or_else(|| {
             Error::InvalidConfig(format!("cannot join network namespace of a non running container: {}", record.id))
         })?;
@@ -288,7 +296,7 @@ impl Runtime {
     }
 }
 
-fn own_addresses(sandbox: &Sandbox, config: &ContainerConfig) -> Vec<IpAddr> {
+fn reachable_addresses(sandbox: &Sandbox, config: &ContainerConfig) -> Vec<IpAddr> {
     let is_mesh = |leg: &Endpoint| {
         let asked = config.endpoints.iter().find(|endpoint| endpoint.network == leg.network.as_str());
         leg.overlay && asked.is_some_and(|endpoint| !endpoint.published.is_empty())
@@ -317,7 +325,7 @@ pub(crate) fn effective_endpoints(config: &ContainerConfig) -> Vec<EndpointConfi
     }
 }
 
-fn endpoint_intent(
+fn build_endpoint_request(
     record: &ContainerRecord,
     endpoint: &EndpointConfig,
     local: Option<&NetworkDefinition>,
@@ -367,7 +375,7 @@ mod tests {
     fn with_network(name: &str) -> ContainerConfig {
         let endpoint = EndpointConfig { network: name.to_owned(), ..EndpointConfig::default() };
         let mut config = ContainerConfig { endpoints: vec![endpoint], ..ContainerConfig::default() };
-        normalise(&mut config);
+        normalise_network_mode(&mut config);
         config
     }
 
@@ -428,10 +436,10 @@ mod tests {
         let (app, ingress) = (endpoint("app", "app", true, 1), endpoint("ing", "ingress", true, 2));
         let out = endpoint("gw", GATEWAY_BRIDGE, false, 3);
         let task = sandbox(vec![app, ingress.clone(), out.clone()]);
-        assert_eq!(own_addresses(&task, &config), [IpAddr::from([10, 0, 1, 5])]);
+        assert_eq!(reachable_addresses(&task, &config), [IpAddr::from([10, 0, 1, 5])]);
         assert_eq!(host_gateway(&task), Some(Ipv4Addr::new(10, 0, 3, 1)));
         let only_published = sandbox(vec![ingress, out]);
-        assert_eq!(own_addresses(&only_published, &config), [IpAddr::from([10, 0, 3, 5])]);
+        assert_eq!(reachable_addresses(&only_published, &config), [IpAddr::from([10, 0, 3, 5])]);
         let two = sandbox(vec![endpoint("n", "near", false, 4), endpoint("h", "home", false, 5)]);
         assert_eq!(host_gateway(&two), Some(Ipv4Addr::new(10, 0, 5, 1)));
         assert_eq!(host_gateway(&sandbox(vec![endpoint("n", "near", false, 4)])), Some(Ipv4Addr::new(10, 0, 4, 1)));

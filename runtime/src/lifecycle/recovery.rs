@@ -30,7 +30,7 @@ use crate::launch::Launch;
 use crate::lifecycle::dependencies;
 use crate::lifecycle::start::StartOptions;
 use crate::records::config::{ContainerRecord, RestartPolicy};
-use crate::records::list::{CachedContainer, ContainerSummary, summary};
+use crate::records::list::{CachedContainer, ContainerSummary, summarize_container};
 use crate::records::restart_policy::should_restart as restart_wanted;
 use crate::records::state::{ContainerState, Status};
 use crate::runtime::Runtime;
@@ -53,33 +53,39 @@ impl Runtime {
     ///
     /// # Errors
     /// The state cannot be read. What cannot be healed is logged.
-    pub fn heal(&self) -> Result<()> {
+    pub fn repair_crashed_state(&self) -> Result<()> {
         let found = self.scan_containers()?;
-        self.sweep_stale_resources(&found)
+        self.remove_stale_resources(&found)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `repair_crashed_state`")]
+    pub fn heal(&self) -> Result<()> {
+        self.repair_crashed_state()
     }
 
     /// Every container, after healing those that need it. Of one that is sound, each file is read at most once, and not at all
     /// where another process has done so since it changed.
     pub(crate) fn scan_containers(&self) -> Result<ContainerScan> {
-        let (ids, boot) = (self.ids()?, skep_common::procfs::boot_id());
+        let (ids, boot) = (self.all_container_ids()?, skep_common::procfs::boot_id());
         let mut found = ContainerScan { containers: Vec::with_capacity(ids.len()), minded: BTreeSet::new() };
         let (known, left) = (&self.known.containers, self.roots().list_cache_file());
-        let is_first = known.take_over(&left);
+        let is_first = known.load_from_file(&left);
         let kept = known.get_each(&self.roots().containers(), &ids, |of| self.read_container_entry(of));
         for (id, kept) in ids.iter().zip(kept) {
             let Some(kept) = kept.ok().filter(|kept| self.is_cached_state_valid(id, kept, &boot)) else {
-                found.containers.extend(self.load_healed(id));
+                found.containers.extend(self.repair_and_load_summary(id));
                 continue;
             };
             let mut container = kept.summary.clone();
             if container.state.status.is_active() {
                 found.minded.insert(id.clone());
             }
-            container.state = self.with_health(id, container.state);
+            container.state = self.add_latest_health_results(id, container.state);
             found.containers.push(container);
         }
         if is_first {
-            known.leave(&left);
+            known.save_to_file(&left);
         }
         Ok(found)
     }
@@ -88,70 +94,80 @@ impl Runtime {
     ///
     /// # Errors
     /// As of [`Self::record`].
-    pub fn known_record(&self, name_or_id: &str) -> Result<(Arc<ContainerRecord>, ContainerState)> {
+    pub fn cached_container_record(&self, name_or_id: &str) -> Result<(Arc<ContainerRecord>, ContainerState)> {
         let id = self.resolve(name_or_id)?;
-        let kept =
-            self.known.containers.get_one_of_many(&self.paths(&id).directory, |of| self.read_container_entry(of));
+        let kept = self
+            .known
+            .containers
+            .get_one_of_many(&self.container_paths(&id).directory, |of| self.read_container_entry(of));
         let boot = skep_common::procfs::boot_id();
         let sound = kept.ok().filter(|kept| self.is_cached_state_valid(&id, kept, &boot));
-        match sound.and_then(|kept| Some((kept.record(&self.paths(&id).record())?, kept.summary.state.clone()))) {
-            Some((record, state)) => Ok((record, self.with_health(&id, state))),
+        match sound.and_then(|kept| {
+            Some((kept.get_or_load_record(&self.container_paths(&id).config_file())?, kept.summary.state.clone()))
+        }) {
+            Some((record, state)) => Ok((record, self.add_latest_health_results(&id, state))),
             None => self.record(&id).map(|(record, state)| (Arc::new(record), state)),
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `cached_container_record`")]
+    pub fn known_record(&self, name_or_id: &str) -> Result<(Arc<ContainerRecord>, ContainerState)> {
+        self.cached_container_record(name_or_id)
     }
 
     /// Whether a container is as it was read, and needs no healing.
     fn is_cached_state_valid(&self, id: &str, kept: &CachedContainer, boot: &str) -> bool {
         let is_alive = |shim| kept.shim.is_alive(shim);
-        !self.is_orphaned(id, &kept.summary.state, boot, is_alive, || kept.auto_remove)
+        !self.is_container_orphaned(id, &kept.summary.state, boot, is_alive, || kept.auto_remove)
     }
 
     /// What is in a container's directory, unless it is half made.
     fn read_container_entry(&self, directory: &Path) -> Result<CachedContainer> {
         let id = directory.file_name().unwrap_or_default().to_string_lossy();
-        let paths = self.paths(&id);
-        match (files::load(&paths.record())?, files::load(&paths.state())?) {
+        let paths = self.container_paths(&id);
+        match (files::load_json(&paths.config_file())?, files::load_json(&paths.state_file())?) {
             (Some(record), Some(state)) => Ok(CachedContainer::new(record, state)),
             _ => Err(Error::NoSuchContainer(id.into_owned())),
         }
     }
 
     /// Takes away what is left of containers that are gone, or do not run.
-    pub(crate) fn sweep_stale_resources(&self, found: &ContainerScan) -> Result<()> {
-        self.sweep_run_root_except(&found.minded)?;
-        self.sweep_networks_except(&found.minded)
+    pub(crate) fn remove_stale_resources(&self, found: &ContainerScan) -> Result<()> {
+        self.remove_stale_run_directories(&found.minded)?;
+        self.remove_stale_sandboxes_except(&found.minded)
     }
 
     /// A container that needs it, healed as far as can be; `None` when it is gone, half made, or damaged.
-    fn load_healed(&self, id: &str) -> Option<ContainerSummary> {
-        let healed = self.heal_one(id);
+    fn repair_and_load_summary(&self, id: &str) -> Option<ContainerSummary> {
+        let healed = self.repair_container(id);
         if let Err(error) = &healed {
             tracing::warn!(container.id = %id, error = %DisplayChain(error), "not healed");
         }
-        let record = match files::load::<ContainerRecord>(&self.paths(id).record()) {
+        let record = match files::load_json::<ContainerRecord>(&self.container_paths(id).config_file()) {
             Ok(record) => record?,
             Err(error) => {
                 tracing::warn!(container.id = %id, %error, "skipping a container whose record cannot be read");
                 return None;
             }
         };
-        let state = match self.state(id) {
-            Ok(state) if healed.is_err() => self.unrepaired_state(id, state?),
+        let state = match self.load_container_state(id) {
+            Ok(state) if healed.is_err() => self.state_after_failed_repair(id, state?),
             Ok(state) => state?,
             Err(error) => {
                 tracing::warn!(container.id = %id, error = %DisplayChain(&error), "cannot read the container's state");
-                unknown_state(&record)
+                state_for_unreadable_file(&record)
             }
         };
-        Some(summary(&record, state))
+        Some(summarize_container(&record, state))
     }
 
     /// Starts, after a reboot, the containers that are to run always. Returns what failed.
     ///
     /// # Errors
     /// The state cannot be read.
-    pub fn recover(&self) -> Result<Vec<(String, Error)>> {
-        let marker = self.roots().boot_marker();
+    pub fn restart_containers_after_reboot(&self) -> Result<Vec<(String, Error)>> {
+        let marker = self.roots().recovered_boot_id_file();
         let boot = skep_common::procfs::boot_id();
         let is_done = || fs::read_to_string(&marker).is_ok_and(|done| done == boot);
         if is_done() {
@@ -162,8 +178,8 @@ impl Runtime {
             return Ok(Vec::new());
         }
         let (mut failed, mut waiting) = (Vec::new(), Vec::new());
-        let wanted = self.recovery_plan(&boot)?;
-        let mut records = self.records()?;
+        let wanted = self.containers_to_restart(&boot)?;
+        let mut records = self.load_all_records()?;
         // Containers with static addresses start first, so that dynamic allocation does not take them.
         records.sort_by_key(|record| {
             !record.config.endpoints.iter().any(|it| !it.overlay && (it.address.is_some() || it.ipv6_address.is_some()))
@@ -174,14 +190,21 @@ impl Runtime {
             }
         }
         // Retry once: a container may have lacked something that another provides, or a disk that is mounted by now.
-        let again = |record: &ContainerRecord| self.launch(&record.id, None, true, StartOptions::default());
+        let again =
+            |record: &ContainerRecord| self.start_unless_running(&record.id, None, true, StartOptions::default());
         failed.retain(|(record, _)| !wanted.contains(&record.id) || again(record).is_err());
         if !waiting.is_empty() {
-            files::store(&self.roots().pending_recovery_file(), &waiting)?;
+            files::store_json(&self.roots().pending_recovery_file(), &waiting)?;
         }
-        files::replace(&marker, boot.as_bytes(), 0o600)?;
-        files::remove_replaced(&self.roots().recovery_plan())?;
+        files::replace_file(&marker, boot.as_bytes(), 0o600)?;
+        files::remove_file_and_temporary(&self.roots().recovery_plan_file())?;
         Ok(failed.into_iter().map(|(record, error)| (record.name, error)).collect())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `restart_containers_after_reboot`")]
+    pub fn recover(&self) -> Result<Vec<(String, Error)>> {
+        self.restart_containers_after_reboot()
     }
 
     /// Starts one container after a reboot, if it is `wanted`. It is among the `waiting` while its network is not here.
@@ -193,12 +216,12 @@ impl Runtime {
         waiting: &mut Vec<String>,
     ) -> Result<()> {
         let id = &record.id;
-        self.heal_one(id)?;
-        let state = self.state(id)?;
+        self.repair_container(id)?;
+        let state = self.load_container_state(id)?;
         // As in Docker, this includes one not recorded as having run: that state is not synced to disk.
         if record.config.auto_remove && state.as_ref().is_none_or(|state| state.boot_id != boot) {
-            return match self.lock(id) {
-                Ok(_lock) => self.tear_down(id, true),
+            return match self.lock_container(id) {
+                Ok(_lock) => self.tear_down_container(id, true),
                 Err(error) if error.is_not_found() => Ok(()),
                 Err(error) => Err(error),
             };
@@ -210,38 +233,44 @@ impl Runtime {
                 waiting.push(id.clone());
                 Ok(())
             }
-            Some(_) => self.launch(id, None, true, StartOptions::default()).map(drop),
+            Some(_) => self.start_unless_running(id, None, true, StartOptions::default()).map(drop),
             None => Ok(()),
         }
     }
 
-    /// Starts what [`Self::recover`] has left because a network of the swarm was not here yet, as far as it is by now.
+    /// Starts what [`Self::restart_containers_after_reboot`] has left because a network of the swarm was not here yet, as far as it is by now.
     /// Returns how many still wait.
     ///
     /// # Errors
     /// The state cannot be read or written. What cannot be started is logged.
-    pub fn recover_waiting(&self) -> Result<usize> {
+    pub fn start_containers_awaiting_overlay(&self) -> Result<usize> {
         let path = self.roots().pending_recovery_file();
-        let Some(ids) = files::load::<Vec<String>>(&path)? else { return Ok(0) };
+        let Some(ids) = files::load_json::<Vec<String>>(&path)? else { return Ok(0) };
         let (boot, mut left) = (skep_common::procfs::boot_id(), Vec::new());
         for id in &ids {
             // Removed or started meanwhile.
-            let Some(state) = self.state(id)?.filter(|state| state.boot_id != boot) else { continue };
+            let Some(state) = self.load_container_state(id)?.filter(|state| state.boot_id != boot) else { continue };
             let Ok((record, _)) = self.record(id) else { continue };
             if self.is_waiting_for_overlay(&record, &left) {
                 left.push(id.clone());
             } else if !state.status.is_active()
-                && let Err(error) = self.launch(id, None, true, StartOptions::default())
+                && let Err(error) = self.start_unless_running(id, None, true, StartOptions::default())
             {
                 tracing::warn!(container.id = %id, error = %DisplayChain(&error), "cannot start the container after a reboot");
             }
         }
         match left.len() {
-            0 => files::remove_replaced(&path)?,
-            count if count < ids.len() => files::store(&path, &left)?,
+            0 => files::remove_file_and_temporary(&path)?,
+            count if count < ids.len() => files::store_json(&path, &left)?,
             _ => {}
         }
         Ok(left.len())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `start_containers_awaiting_overlay`")]
+    pub fn recover_waiting(&self) -> Result<usize> {
+        self.start_containers_awaiting_overlay()
     }
 
     /// Whether it is on a network of the swarm that this machine does not carry yet, or needs one of those that are `waiting`.
@@ -254,15 +283,18 @@ impl Runtime {
 
     /// The containers to start. The list is stored before the first is repaired: after a kill, the next process could
     /// no longer tell which of them were running.
-    fn recovery_plan(&self, boot: &str) -> Result<Vec<String>> {
-        let path = self.roots().recovery_plan();
-        match files::load::<(String, Vec<String>)>(&path) {
+    fn containers_to_restart(&self, boot: &str) -> Result<Vec<String>> {
+        let path = self.roots().recovery_plan_file();
+        match files::load_json::<(String, Vec<String>)>(&path) {
             Ok(Some((of, ids))) if of == boot => return Ok(ids),
             Ok(_) | Err(Error::Damaged { .. }) => {}
             Err(error) => return Err(error),
         }
         let wanted = |record: &ContainerRecord| {
-            let before = self.state(&record.id).unwrap_or_else(|_| Some(unknown_state(record))).unwrap_or_default();
+            let before = self
+                .load_container_state(&record.id)
+                .unwrap_or_else(|_| Some(state_for_unreadable_file(record)))
+                .unwrap_or_default();
             match record.config.restart {
                 RestartPolicy::No => false,
                 RestartPolicy::Always => before.status != Status::Created,
@@ -274,22 +306,22 @@ impl Runtime {
                 RestartPolicy::OnFailure(_) => before.status.is_active(),
             }
         };
-        let ids: Vec<String> = self.records()?.into_iter().filter(wanted).map(|record| record.id).collect();
-        files::store(&path, &(boot, &ids))?;
+        let ids: Vec<String> = self.load_all_records()?.into_iter().filter(wanted).map(|record| record.id).collect();
+        files::store_json(&path, &(boot, &ids))?;
         Ok(ids)
     }
 
     /// Heals one container, unless another command is changing it.
-    pub(crate) fn heal_one(&self, id: &str) -> Result<()> {
-        if !self.needs_healing(id)? {
+    pub(crate) fn repair_container(&self, id: &str) -> Result<()> {
+        if !self.container_needs_repair(id)? {
             return Ok(());
         }
-        match FileLock::attempt_existing(&self.paths(id).lock()) {
-            Ok(Some(lock)) => self.heal_and_resume(id, lock).map(drop),
+        match FileLock::attempt_existing(&self.container_paths(id).lock_file()) {
+            Ok(Some(lock)) => self.repair_and_restart_container(id, lock).map(drop),
             Ok(None) => Ok(()),
             Err(error) if error.is_not_found() => {
-                if self.is_abandoned(id) {
-                    self.sweep(id)
+                if self.is_directory_abandoned(id) {
+                    self.remove_incomplete_container(id)
                 } else {
                     Ok(())
                 }
@@ -299,57 +331,57 @@ impl Runtime {
     }
 
     /// /// Repairs one container, and restarts it if its restart policy requires that; returns whether it did.
-    pub(crate) fn heal_and_resume(&self, id: &str, lock: FileLock) -> Result<bool> {
-        let resumes = self.heal_locked(id)?;
+    pub(crate) fn repair_and_restart_container(&self, id: &str, lock: FileLock) -> Result<bool> {
+        let resumes = self.repair_locked_container(id)?;
         drop(lock);
         if resumes {
-            self.launch(id, None, true, StartOptions::default())?;
+            self.start_unless_running(id, None, true, StartOptions::default())?;
         }
         Ok(resumes)
     }
 
     /// Changes a container that has been healed, under its lock.
-    pub(crate) fn change_healed<T>(&self, id: &str, change: impl FnOnce() -> Result<T>) -> Result<T> {
-        let lock = self.lock(id)?;
-        let resumes = self.heal_locked(id)?;
+    pub(crate) fn modify_repaired_container<T>(&self, id: &str, change: impl FnOnce() -> Result<T>) -> Result<T> {
+        let lock = self.lock_container(id)?;
+        let resumes = self.repair_locked_container(id)?;
         let outcome = change();
         drop(lock);
         if resumes {
-            self.launch(id, None, true, StartOptions::default())?;
+            self.start_unless_running(id, None, true, StartOptions::default())?;
         }
         outcome
     }
 
     /// Whether a directory with neither config.json nor a lock file is abandoned: create and remove pass through that
     /// state only briefly.
-    fn is_abandoned(&self, id: &str) -> bool {
-        let paths = self.paths(id);
+    fn is_directory_abandoned(&self, id: &str) -> bool {
+        let paths = self.container_paths(id);
         let modified = fs::metadata(&paths.directory).and_then(|status| status.modified());
         let age = modified.ok().and_then(|modified| modified.elapsed().ok());
-        !paths.record().exists() && age.is_some_and(|age| age > ABANDONED_AFTER)
+        !paths.config_file().exists() && age.is_some_and(|age| age > ABANDONED_AFTER)
     }
 
     fn has_auto_remove(&self, id: &str) -> bool {
-        let record = files::load::<ContainerRecord>(&self.paths(id).record());
+        let record = files::load_json::<ContainerRecord>(&self.container_paths(id).config_file());
         record.ok().flatten().is_some_and(|record| record.config.auto_remove)
     }
 
-    fn needs_healing(&self, id: &str) -> Result<bool> {
-        let paths = self.paths(id);
-        if !paths.record().exists() {
+    fn container_needs_repair(&self, id: &str) -> Result<bool> {
+        let paths = self.container_paths(id);
+        if !paths.config_file().exists() {
             return Ok(paths.directory.exists());
         }
-        let state = match self.state(id) {
+        let state = match self.load_container_state(id) {
             // The shim, if there is one, is going to replace it.
             Err(Error::Damaged { .. }) => return Ok(self.connect_to_shim(id).is_err()),
             state => state?.unwrap_or_default(),
         };
         let boot = skep_common::procfs::boot_id();
-        Ok(self.is_orphaned(id, &state, &boot, ProcessId::is_alive, || self.has_auto_remove(id)))
+        Ok(self.is_container_orphaned(id, &state, &boot, ProcessId::is_alive, || self.has_auto_remove(id)))
     }
 
     /// Whether the process responsible for a container in this state was killed.
-    fn is_orphaned(
+    fn is_container_orphaned(
         &self,
         id: &str,
         state: &ContainerState,
@@ -363,22 +395,22 @@ impl Runtime {
             None => {
                 let ended = state.status == Status::Exited && state.started_at.is_some();
                 state.status.is_active()
-                    || self.paths(id).run.exists()
-                    || (ended && is_transient() && !self.paths(id).is_being_restarted())
+                    || self.container_paths(id).run.exists()
+                    || (ended && is_transient() && !self.container_paths(id).is_being_restarted())
             }
         }
     }
 
     /// /// Repairs one container. The caller holds its lock. Returns whether its restart policy requires a restart.
-    pub(crate) fn heal_locked(&self, id: &str) -> Result<bool> {
-        if !self.needs_healing(id)? {
+    pub(crate) fn repair_locked_container(&self, id: &str) -> Result<bool> {
+        if !self.container_needs_repair(id)? {
             return Ok(false);
         }
-        let Some(record) = files::load::<ContainerRecord>(&self.paths(id).record())? else {
-            return self.sweep(id).map(|()| false);
+        let Some(record) = files::load_json::<ContainerRecord>(&self.container_paths(id).config_file())? else {
+            return self.remove_incomplete_container(id).map(|()| false);
         };
-        let (mut state, damaged) = match self.state(id) {
-            Err(Error::Damaged { .. }) => (unknown_state(&record), true),
+        let (mut state, damaged) = match self.load_container_state(id) {
+            Err(Error::Damaged { .. }) => (state_for_unreadable_file(&record), true),
             state => (state?.unwrap_or_default(), false),
         };
         let rebooted = !state.boot_id.is_empty() && state.boot_id != skep_common::procfs::boot_id();
@@ -391,14 +423,15 @@ impl Runtime {
         let exit_code = if is_cut_short { EXIT_CODE_KILLED } else { state.exit_code };
         // What ended with the machine did not end now.
         let died = is_cut_short && !rebooted;
-        let remove = record.config.auto_remove && state.started_at.is_some() && !self.paths(id).is_being_restarted();
+        let remove =
+            record.config.auto_remove && state.started_at.is_some() && !self.container_paths(id).is_being_restarted();
         // An ordinary user's containers may have no cgroup by which their processes would be found.
         if let Some(init) = state.init.filter(|_| !rebooted)
-            && let Err(error) = process::signal(init, libc::SIGKILL)
+            && let Err(error) = process::signal_if_alive(init, libc::SIGKILL)
         {
             tracing::warn!(container.id = %id, %error, "cannot kill the container's init process");
         }
-        self.tear_down(id, remove)?;
+        self.tear_down_container(id, remove)?;
         if remove {
             if died {
                 self.emit_die_event(&record, &state, EXIT_CODE_KILLED);
@@ -427,7 +460,7 @@ impl Runtime {
         state.init = None;
         state.shim = None;
         state.restart_count += u32::from(resumes);
-        state.store(&self.paths(id), Durability::Durable)?;
+        state.store(&self.container_paths(id), Durability::Durable)?;
         self.remove_fallback_exit_state(id);
         if died {
             self.emit_die_event(&record, &state, state.exit_code);
@@ -437,7 +470,7 @@ impl Runtime {
 
     /// The container's exit state from the fallback file, if the shim that `state` names could not write state.json.
     fn load_fallback_exit_state(&self, id: &str, state: &ContainerState) -> Option<ContainerState> {
-        let ended = files::load::<ContainerState>(&self.roots().fallback_exit_dir().join(id)).ok()??;
+        let ended = files::load_json::<ContainerState>(&self.roots().fallback_exit_dir().join(id)).ok()??;
         (ended.shim == state.shim && ended.boot_id == state.boot_id).then_some(ContainerState { shim: None, ..ended })
     }
 
@@ -447,38 +480,38 @@ impl Runtime {
     }
 
     /// The state to report for a container that cannot be repaired.
-    pub(crate) fn unrepaired_state(&self, id: &str, state: ContainerState) -> ContainerState {
-        self.load_fallback_exit_state(id, &state).unwrap_or_else(|| presumed_state(state))
+    pub(crate) fn state_after_failed_repair(&self, id: &str, state: ContainerState) -> ContainerState {
+        self.load_fallback_exit_state(id, &state).unwrap_or_else(|| state_without_exit_record(state))
     }
 
     /// Writes the `die` event that the shim could not.
     fn emit_die_event(&self, record: &ContainerRecord, state: &ContainerState, exit_code: i32) {
         let seconds = state.started_at.map_or(0, |started| process::now().duration_since(started).as_secs());
         let said = [("exitCode", &*exit_code.to_string()), ("execDuration", &*seconds.to_string())];
-        self.journal().container(record, "die", &said);
+        self.journal().record_container_event(record, "die", &said);
     }
 
     /// Gives back what a container holds of the kernel and the network; with `remove`, the
     /// container itself, too. Idempotent. The caller holds the lock, or is the shim's.
-    pub(crate) fn tear_down(&self, id: &str, remove: bool) -> Result<()> {
-        let paths = self.paths(id);
-        let launch = Launch::find(&paths);
+    pub(crate) fn tear_down_container(&self, id: &str, remove: bool) -> Result<()> {
+        let paths = self.container_paths(id);
+        let launch = Launch::load_if_exists(&paths);
         let mounted = matches!(launch, Ok(Some(_)));
         let deleted = match launch {
             Ok(Some(launch)) => kernel::delete(&launch.container).map_err(Error::from),
             Ok(None) => Ok(()),
             Err(error) => Err(error),
         };
-        let left = self.leave_networks(id).and(self.release_volumes(id));
+        let left = self.leave_networks(id).and(self.release_volume_mounts(id));
         // Kept for the next attempt when something is still there.
         let emptied = if deleted.is_ok() && left.is_ok() { paths.remove_run_directory() } else { Ok(()) };
         if mounted
             && emptied.is_ok()
-            && let Ok(Some(record)) = files::load(&paths.record())
+            && let Ok(Some(record)) = files::load_json(&paths.config_file())
         {
-            self.journal().unmounted(&record);
+            self.journal().record_volume_unmount_events(&record);
         }
-        let removed = if remove { self.delete_files(id, true) } else { Ok(()) };
+        let removed = if remove { self.delete_container_files(id, true) } else { Ok(()) };
         deleted.and(left).and(emptied).and(removed)
     }
 
@@ -496,24 +529,24 @@ impl Runtime {
     }
 
     /// Whether the container's state says that it runs, and its shim lives.
-    fn is_active(&self, id: &str) -> bool {
-        let state = self.state(id).ok().flatten().unwrap_or_default();
+    fn is_running_with_live_shim(&self, id: &str) -> bool {
+        let state = self.load_container_state(id).ok().flatten().unwrap_or_default();
         state.status.is_active() && state.shim.is_some_and(|shim| shim.is_alive())
     }
 
     /// Takes away the networks of containers that neither run nor are being started.
-    pub(crate) fn sweep_networks(&self) -> Result<()> {
-        self.sweep_networks_except(&BTreeSet::new())
+    pub(crate) fn remove_stale_sandboxes(&self) -> Result<()> {
+        self.remove_stale_sandboxes_except(&BTreeSet::new())
     }
 
-    fn sweep_networks_except(&self, minded: &BTreeSet<String>) -> Result<()> {
+    fn remove_stale_sandboxes_except(&self, minded: &BTreeSet<String>) -> Result<()> {
         let live = |id: &skep_net::SandboxId| {
             let id = id.as_str();
-            if minded.contains(id) || !skep_common::names::is_id(id) || self.is_active(id) {
+            if minded.contains(id) || !skep_common::names::is_id(id) || self.is_running_with_live_shim(id) {
                 return true;
             }
-            match FileLock::attempt_existing(&self.paths(id).lock()) {
-                Ok(Some(_lock)) => match self.state(id) {
+            match FileLock::attempt_existing(&self.container_paths(id).lock_file()) {
+                Ok(Some(_lock)) => match self.load_container_state(id) {
                     Ok(state) => state.is_some_and(|state| state.shim.is_some()),
                     Err(_) => true,
                 },
@@ -521,21 +554,21 @@ impl Runtime {
                 Err(_) => false,
             }
         };
-        self.net().gc(live)?;
+        self.net().disconnect_dead_sandboxes(live)?;
         Ok(())
     }
 
     /// Removes what is left of a container that has no config.json: half made, or half removed.
-    pub(crate) fn sweep(&self, id: &str) -> Result<()> {
-        self.tear_down(id, false)?;
-        self.delete_files(id, false)
+    pub(crate) fn remove_incomplete_container(&self, id: &str) -> Result<()> {
+        self.tear_down_container(id, false)?;
+        self.delete_container_files(id, false)
     }
 
     /// Directories below the run root whose container is gone.
-    fn sweep_run_root_except(&self, minded: &BTreeSet<String>) -> Result<()> {
-        for id in self.run_ids()?.iter() {
-            if !minded.contains(id) && !self.paths(id).directory.exists() {
-                self.tear_down(id, false)?;
+    fn remove_stale_run_directories(&self, minded: &BTreeSet<String>) -> Result<()> {
+        for id in self.run_root_container_ids()?.iter() {
+            if !minded.contains(id) && !self.container_paths(id).directory.exists() {
+                self.tear_down_container(id, false)?;
             }
         }
         Ok(())
@@ -544,7 +577,7 @@ impl Runtime {
 
 /// The state to assume if the shim left no exit record: a container without processes has exited, with the code that
 /// recovery will give it.
-fn presumed_state(state: ContainerState) -> ContainerState {
+fn state_without_exit_record(state: ContainerState) -> ContainerState {
     let rebooted = state.boot_id != skep_common::procfs::boot_id();
     let lives = !rebooted && [state.shim, state.init].into_iter().flatten().any(ProcessId::is_alive);
     if lives || !state.status.is_active() {
@@ -562,6 +595,6 @@ fn presumed_state(state: ContainerState) -> ContainerState {
 }
 
 /// What a container whose state.json cannot be read is taken for: it may have run.
-fn unknown_state(record: &ContainerRecord) -> ContainerState {
+fn state_for_unreadable_file(record: &ContainerRecord) -> ContainerState {
     ContainerState { status: Status::Running, started_at: Some(record.created), ..ContainerState::default() }
 }

@@ -34,22 +34,22 @@ impl Runtime {
         let (record, state) = match self.record(name_or_id) {
             // Whatever keeps it from being healed: a damaged file, a full disk, a network that is gone.
             Err(error) if options.force && !error.is_not_found() => {
-                return self.remove_damaged(&self.resolve(name_or_id)?, options);
+                return self.remove_damaged_container(&self.resolve(name_or_id)?, options);
             }
             found => found?,
         };
         let id = record.id;
         if !options.force {
-            Operation::Remove.require(state.status, &record.name)?;
+            Operation::Remove.check_allowed_in_status(state.status, &record.name)?;
         } else if state.status.can_stop() {
             match self.kill_for_removal(&id) {
                 Err(error @ Error::WillNotDie(_)) => return Err(error),
                 // It may have ended, and only that could not be put on record.
-                Err(_) => return self.remove_damaged(&id, options),
+                Err(_) => return self.remove_damaged_container(&id, options),
                 Ok(()) => {}
             }
         }
-        let lock = match self.lock(&id) {
+        let lock = match self.lock_container(&id) {
             Ok(lock) => lock,
             // With --rm, its shim has removed it.
             Err(Error::NoSuchContainer(_)) if options.force => return Ok(()),
@@ -61,30 +61,30 @@ impl Runtime {
                 drop(lock);
                 return self.remove(&id, options);
             }
-            Some(state) => Operation::Remove.require(state.status, &record.name)?,
+            Some(state) => Operation::Remove.check_allowed_in_status(state.status, &record.name)?,
             None => return Ok(()),
         }
-        self.tear_down(&id, false)?;
-        self.delete_files(&id, options.volumes)?;
+        self.tear_down_container(&id, false)?;
+        self.delete_container_files(&id, options.volumes)?;
         drop(lock);
         tracing::info!(container.id = %id, "removed");
         Ok(())
     }
 
     /// Removes a container that cannot be repaired: its record cannot be read, or its state cannot be written.
-    fn remove_damaged(&self, id: &str, options: &RemoveOptions) -> Result<()> {
+    fn remove_damaged_container(&self, id: &str, options: &RemoveOptions) -> Result<()> {
         let stop = Request::Stop { signal: Some(libc::SIGKILL), timeout: Some(0), for_removal: true };
         if let Ok(stream) = self.send_shim_request(id, &stop) {
             // Should its shim be of no help: tearing down ends what is left.
             stream.set_read_timeout(Some(KILL_TIMEOUT)).ok();
-            self.await_end(id, None, &stream).ok();
+            self.wait_for_container_exit(id, None, &stream).ok();
         }
-        let lock = match self.lock(id) {
+        let lock = match self.lock_container(id) {
             Err(Error::NoSuchContainer(_)) => return Ok(()),
             lock => lock?,
         };
-        self.tear_down(id, false)?;
-        self.delete_files(id, options.volumes)?;
+        self.tear_down_container(id, false)?;
+        self.delete_container_files(id, options.volumes)?;
         drop(lock);
         tracing::info!(container.id = %id, "removed, though damaged");
         Ok(())
@@ -97,19 +97,20 @@ impl Runtime {
     pub fn rename(&self, name_or_id: &str, new: &str) -> Result<()> {
         let id = self.resolve(name_or_id)?;
         let new = new.strip_prefix('/').unwrap_or(new);
-        self.change_healed(&id, || self.rename_locked(&id, new))
+        self.modify_repaired_container(&id, || self.rename_locked_container(&id, new))
     }
 
-    fn rename_locked(&self, id: &str, new: &str) -> Result<()> {
-        let (mut record, state) = self.load(id)?.ok_or_else(|| Error::NoSuchContainer(id.to_owned()))?;
-        Operation::Rename.require(state.status, id)?;
+    fn rename_locked_container(&self, id: &str, new: &str) -> Result<()> {
+        let (mut record, state) =
+            self.load_record_and_state(id)?.ok_or_else(|| Error::NoSuchContainer(id.to_owned()))?;
+        Operation::Rename.check_allowed_in_status(state.status, id)?;
         if record.name == new {
             return Err(Error::InvalidConfig("Renaming a container with the same name as its current name".to_owned()));
         }
         self.reserve_name(new, id)?;
         let old = std::mem::replace(&mut record.name, new.to_owned());
-        files::store(&self.paths(id).record(), &record)?;
-        self.journal().container(&record, "rename", &[("oldName", &format!("/{old}"))]);
+        files::store_json(&self.container_paths(id).config_file(), &record)?;
+        self.journal().record_container_event(&record, "rename", &[("oldName", &format!("/{old}"))]);
         self.release_name(&old, id)?;
         // Its neighbours find it by its name.
         match state.status.is_active() && record.config.network == NetworkMode::Endpoints {
@@ -119,24 +120,24 @@ impl Runtime {
     }
 
     /// Removes a container's files. A removal that was killed is resumed with its original options.
-    pub(crate) fn delete_files(&self, id: &str, volumes: bool) -> Result<()> {
-        let paths = self.paths(id);
-        if paths.record().exists() {
+    pub(crate) fn delete_container_files(&self, id: &str, volumes: bool) -> Result<()> {
+        let paths = self.container_paths(id);
+        if paths.config_file().exists() {
             // Before the record goes: a resumed removal would treat the container as half-created and its volumes as
             // unused.
-            files::remove_file(&paths.new_volumes())?;
-        } else if let Ok(Some(names)) = files::load::<Vec<String>>(&paths.new_volumes()) {
-            names.iter().for_each(|name| self.volumes().discard(name));
+            files::remove_file(&paths.new_volumes_file())?;
+        } else if let Ok(Some(names)) = files::load_json::<Vec<String>>(&paths.new_volumes_file()) {
+            names.iter().for_each(|name| self.volumes().remove_volume_best_effort(name));
         }
-        let volumes = volumes && paths.record().exists() || paths.removal_record(true).exists();
-        let removing = paths.removal_record(volumes);
-        match fs::rename(paths.record(), &removing) {
+        let volumes = volumes && paths.config_file().exists() || paths.config_file_during_removal(true).exists();
+        let removing = paths.config_file_during_removal(volumes);
+        match fs::rename(paths.config_file(), &removing) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(Error::file("rename", paths.record())(error));
+                return Err(Error::file_error("rename", paths.config_file())(error));
             }
             _ => {}
         }
-        let record: Option<ContainerRecord> = files::load(&removing).unwrap_or_default();
+        let record: Option<ContainerRecord> = files::load_json(&removing).unwrap_or_default();
         if let Some(record) = &record {
             self.release_name(&record.name, id)?;
         } else {
@@ -152,19 +153,19 @@ impl Runtime {
         }
         early_attach::reject_waiting_clients(self.roots(), id);
         self.remove_fallback_exit_state(id);
-        quota::release(&paths.directory, &paths.upper());
+        quota::release_project_quota(&paths.directory, &paths.overlay_upper_dir());
         files::remove_tree(&paths.directory)?;
         if let Some(record) = &record {
-            self.journal().container(record, "destroy", &[]);
+            self.journal().record_container_event(record, "destroy", &[]);
         }
         Ok(())
     }
 
     /// A container that was killed while it was made: its name is not on record.
     fn release_names_of(&self, id: &str) -> Result<()> {
-        let directory = self.roots().names();
-        for entry in fs::read_dir(&directory).map_err(Error::file("read", &directory))? {
-            let entry = entry.map_err(Error::file("read", &directory))?;
+        let directory = self.roots().name_reservations_dir();
+        for entry in fs::read_dir(&directory).map_err(Error::file_error("read", &directory))? {
+            let entry = entry.map_err(Error::file_error("read", &directory))?;
             if fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str() == id)
                 && let Some(name) = entry.file_name().to_str()
             {

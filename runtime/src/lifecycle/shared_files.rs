@@ -11,21 +11,21 @@ use crate::error::{Error, Result};
 const BYTES_MAX: u64 = 1 << 20;
 
 /// The file's text; `None` if the container has made it too large or not UTF-8.
-pub(crate) fn read(path: &Path) -> Result<Option<String>> {
+pub(crate) fn read_bounded_text(path: &Path) -> Result<Option<String>> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
-    let length = read.map_err(Error::file("read", path))?;
+    let length = read.map_err(Error::file_error("read", path))?;
     Ok(String::from_utf8(bytes).ok().filter(|_| length as u64 <= BYTES_MAX))
 }
 
 /// Rewrites the file, unless the container has made it too large or not UTF-8.
-pub(crate) fn change(path: &Path, change: impl FnOnce(&str) -> String) -> Result<()> {
-    let Some(text) = read(path)? else {
+pub(crate) fn rewrite_text_in_place(path: &Path, change: impl FnOnce(&str) -> String) -> Result<()> {
+    let Some(text) = read_bounded_text(path)? else {
         tracing::warn!(path = %path.display(), "file not updated: the container has made it too large or not UTF-8");
         return Ok(());
     };
     let changed = change(&text);
-    if changed == text { Ok(()) } else { std::fs::write(path, changed).map_err(Error::file("write", path)) }
+    if changed == text { Ok(()) } else { std::fs::write(path, changed).map_err(Error::file_error("write", path)) }
 }
 
 #[cfg(test)]
@@ -39,11 +39,11 @@ mod tests {
         let path = directory.path().join("hosts");
         let greet = |text: &str| format!("{text}there\n");
         std::fs::write(&path, "here\n").unwrap();
-        change(&path, greet).unwrap();
-        assert_eq!(read(&path).unwrap().as_deref(), Some("here\nthere\n"));
+        rewrite_text_in_place(&path, greet).unwrap();
+        assert_eq!(read_bounded_text(&path).unwrap().as_deref(), Some("here\nthere\n"));
         for spoilt in [vec![0xff], vec![b'\n'; 1 + usize::try_from(BYTES_MAX).unwrap()]] {
             std::fs::write(&path, &spoilt).unwrap();
-            change(&path, greet).unwrap();
+            rewrite_text_in_place(&path, greet).unwrap();
             assert_eq!(std::fs::read(&path).unwrap(), spoilt);
         }
     }

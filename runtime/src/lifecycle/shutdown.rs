@@ -15,13 +15,13 @@ impl Runtime {
     pub fn shut_down(roots: Roots) -> Result<()> {
         let runtime = Self::open_existing(roots)?;
         // Before the halt, because it restarts containers whose shims were killed.
-        runtime.heal()?;
+        runtime.repair_crashed_state()?;
         runtime.halt()?;
-        runtime.heal()?;
+        runtime.repair_crashed_state()?;
         runtime.net().teardown_node()?;
         runtime.net().remove_host_links()?;
         let parent = runtime.roots().cgroup_parent.clone();
-        Cgroup::find(&CgroupPath { parent: parent.clone(), name: SHIMS.to_owned() })?.remove()?;
+        Cgroup::find(&CgroupPath { parent: parent.clone(), name: SHIMS.to_owned() })?.kill_and_remove_cgroups()?;
         if let Some((above, name)) = parent.rsplit_once('/').filter(|(_, name)| !name.is_empty()) {
             Cgroup::find(&CgroupPath { parent: format!("/{}", above.trim_start_matches('/')), name: name.to_owned() })?
                 .remove_if_empty();

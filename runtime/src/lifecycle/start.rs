@@ -75,7 +75,7 @@ impl Runtime {
     /// # Errors
     /// As [`Runtime::start`].
     pub fn start_with(&self, name_or_id: &str, options: StartOptions<'_>) -> Result<Vec<String>> {
-        Ok(self.launch(name_or_id, None, false, options)?.warnings)
+        Ok(self.start_unless_running(name_or_id, None, false, options)?.warnings)
     }
 
     /// Starts a container and connects to its streams before its program runs: nothing it prints
@@ -84,14 +84,14 @@ impl Runtime {
     /// # Errors
     /// As [`Runtime::start`].
     pub fn start_attached(&self, name_or_id: &str, attach: Attach) -> Result<Session> {
-        match self.launch(name_or_id, Some(attach), false, StartOptions::default())?.session {
+        match self.start_unless_running(name_or_id, Some(attach), false, StartOptions::default())?.session {
             Some(session) => Ok(session),
             None => self.attach(name_or_id, attach),
         }
     }
 
     /// Starts a container, unless it runs already.
-    pub(crate) fn launch(
+    pub(crate) fn start_unless_running(
         &self,
         name_or_id: &str,
         attach: Option<Attach>,
@@ -101,15 +101,15 @@ impl Runtime {
         let order =
             StartRequest { restarted, lease_until_ms: lease.map(process::boot_deadline_ms), ..StartRequest::default() };
         let id = self.resolve(name_or_id)?;
-        let lock = self.lock(&id)?;
-        self.heal_locked(&id)?;
+        let lock = self.lock_container(&id)?;
+        self.repair_locked_container(&id)?;
         let missing = || Error::NoSuchContainer(name_or_id.to_owned());
         let status = self.wait_for_stable_state(&id)?.ok_or_else(missing)?.status;
         if status.is_started() {
             return Ok(Launched::default());
         }
-        Operation::Start.require(status, name_or_id)?;
-        let (record, state) = self.load(&id)?.ok_or_else(missing)?;
+        Operation::Start.check_allowed_in_status(status, name_or_id)?;
+        let (record, state) = self.load_record_and_state(&id)?.ok_or_else(missing)?;
         if record.config.memory_files.len() != contents.len() {
             return Err(Error::FilesMissing(name_or_id.to_owned()));
         }
@@ -119,18 +119,18 @@ impl Runtime {
         let attach = attach.map(|attach| Attach { stdin: attach.stdin && record.config.stdin_open, ..attach });
         tracing::info!(container.id = %id, "starting");
         let started = self.prepare_start(&record).and_then(|dns| {
-            let files = ContentsMemfd::new(contents).map_err(Error::system("memfd_create"))?;
+            let files = ContentsMemfd::new(contents).map_err(Error::syscall_error("memfd_create"))?;
             self.spawn_shim(&record, &lock, attach, dns, files, order)
         });
         match started {
             Ok((stream, mut warnings)) => {
                 if record.config.network == NetworkMode::Endpoints {
-                    warnings.extend(self.net().warning());
+                    warnings.extend(self.net().take_legacy_firewall_warning());
                 }
                 let Some((socket, attach)) = stream.zip(attach) else {
                     return Ok(Launched { session: None, warnings });
                 };
-                let shim = self.shim_of(&id);
+                let shim = self.recorded_shim_process(&id);
                 let session = Session::for_container(self.clone(), id, shim, socket)?;
                 let session = session.with_settings(record.config.tty, attach.stdin, warnings.clone());
                 Ok(Launched { session: Some(session), warnings })
@@ -147,7 +147,7 @@ impl Runtime {
             Error::Network(ref cause)
                 if matches!(**cause, skep_net::Error::OverlayNotHere { .. }) && !record.config.auto_remove =>
             {
-                if let Err(failure) = self.tear_down(&record.id, false) {
+                if let Err(failure) = self.tear_down_container(&record.id, false) {
                     tracing::warn!(container.id = %record.id, error = %DisplayChain(&failure), "cannot fully clean up after a failed start");
                 }
                 return error;
@@ -161,19 +161,19 @@ impl Runtime {
         };
         let Error::Start { message, exit_code, .. } = &error else { return error };
         // The shim removes a container that is to be removed, and what it held of the kernel.
-        if !self.paths(&record.id).record().exists() {
+        if !self.container_paths(&record.id).config_file().exists() {
             return error;
         }
-        if let Err(failure) = self.tear_down(&record.id, record.config.auto_remove) {
+        if let Err(failure) = self.tear_down_container(&record.id, record.config.auto_remove) {
             tracing::warn!(container.id = %record.id, error = %DisplayChain(&failure), "cannot fully clean up after a failed start");
         }
         if !record.config.auto_remove {
-            let mut state = self.state(&record.id).ok().flatten().unwrap_or_default();
+            let mut state = self.load_container_state(&record.id).ok().flatten().unwrap_or_default();
             state.error.clone_from(message);
             state.exit_code = *exit_code;
             state.shim = None;
             state.init = None;
-            state.store(&self.paths(&record.id), Durability::Durable).ok();
+            state.store(&self.container_paths(&record.id), Durability::Durable).ok();
         }
         early_attach::reject_waiting_clients(self.roots(), &record.id);
         error
@@ -181,56 +181,56 @@ impl Runtime {
 
     /// Everything that is there before the shim: network, files, launch.json.
     fn prepare_start(&self, record: &ContainerRecord) -> Result<Option<DnsSockets>> {
-        let cgroup = self.cgroup(record);
+        let cgroup = self.container_cgroup_path(record);
         kernel::check_host(&cgroup)?;
-        let paths = self.paths(&record.id);
-        for directory in [&paths.bundle(), &paths.kernel_state(), &self.roots().filters()] {
+        let paths = self.container_paths(&record.id);
+        for directory in [&paths.bundle(), &paths.libcontainer_state_dir(), &self.roots().seccomp_cache_dir()] {
             files::make_directory(directory)?;
         }
         ensure_bind_sources(self.roots(), &record.mounts)?;
-        self.provide_api_socket(record)?;
+        self.start_api_socket_if_mounted(record)?;
         self.mount_volumes(record)?;
         let linked = self.linked_containers(record)?;
-        self.check_shared_ids(record)?;
+        self.check_shared_id_ranges_match(record)?;
         let joined = self.join_networks(record)?;
         joined.sandbox.iter().for_each(|sandbox| self.journal().record_endpoint_events("connect", sandbox));
         let shared = joined.shared.as_ref().and_then(|shared| shared.hostname.clone());
-        let hostname = shared.unwrap_or_else(|| self.hostname(record));
+        let hostname = shared.unwrap_or_else(|| self.container_hostname(record));
         let labels = self.label_files(record)?;
-        self.write_files(record, &joined, &linked, &hostname)?;
-        let mut launch = self.build_launch(record, &joined, cgroup, &hostname)?;
+        self.write_etc_network_files(record, &joined, &linked, &hostname)?;
+        let mut launch = self.build_launch_config(record, &joined, cgroup, &hostname)?;
         if let Some(labels) = labels {
             (launch.container.label, launch.container.rootfs.label) = (labels.process, labels.files);
         }
         let variables: Vec<String> = linked.into_iter().flat_map(|linked| linked.variables).collect();
         let process = &mut launch.container.process;
         process.env = resolve::merge_variables(&process.env, &variables);
-        self.update_linking_containers(record, &joined);
+        self.update_linking_hosts_files(record, &joined);
         let sockets = match (&launch.dns, &joined.sandbox) {
-            (Some(_), Some(sandbox)) => Some(self.dns_sockets(&record.id, &sandbox.namespace)?),
+            (Some(_), Some(sandbox)) => Some(self.open_and_redirect_dns_sockets(&record.id, &sandbox.namespace)?),
             _ => None,
         };
         if sockets.is_none() {
             launch.dns = None;
         }
         launch.store(&paths)?;
-        self.journal().mounted(record);
+        self.journal().record_volume_mount_events(record);
         Ok(sockets)
     }
 
-    fn dns_sockets(&self, id: &str, namespace: &Path) -> Result<DnsSockets> {
+    fn open_and_redirect_dns_sockets(&self, id: &str, namespace: &Path) -> Result<DnsSockets> {
         let sockets = DnsSockets::open(namespace)?;
         self.net().redirect_dns(&SandboxId::new(id)?, sockets.ports)?;
         Ok(sockets)
     }
 
-    pub(crate) fn cgroup(&self, record: &ContainerRecord) -> CgroupPath {
+    pub(crate) fn container_cgroup_path(&self, record: &ContainerRecord) -> CgroupPath {
         let parent = record.config.cgroup_parent.as_ref().unwrap_or(&self.roots().cgroup_parent);
         CgroupPath { parent: parent.clone(), name: record.id.clone() }
     }
 
     /// What the container calls itself.
-    pub(crate) fn hostname(&self, record: &ContainerRecord) -> String {
+    pub(crate) fn container_hostname(&self, record: &ContainerRecord) -> String {
         let own = || skep_common::names::short_id(&record.id).to_owned();
         match &record.config.hostname {
             Some(hostname) => hostname.clone(),
@@ -241,28 +241,28 @@ impl Runtime {
         }
     }
 
-    fn write_files(
+    fn write_etc_network_files(
         &self,
         record: &ContainerRecord,
         joined: &JoinedNetworks,
         linked: &[LinkedContainer],
         hostname: &str,
     ) -> Result<()> {
-        let (paths, config) = (self.paths(&record.id), &record.config);
-        let write = |path: PathBuf, text: &str| files::replace_volatile(&path, text.as_bytes(), 0o644);
+        let (paths, config) = (self.container_paths(&record.id), &record.config);
+        let write = |path: PathBuf, text: &str| files::replace_file_without_sync(&path, text.as_bytes(), 0o644);
         write(paths.hostname(), &format!("{hostname}\n"))?;
         let host_network = config.network == NetworkMode::Host;
         let base = host_network.then(|| std::fs::read_to_string("/etc/hosts").unwrap_or_default());
-        let names = hosts::own_names(hostname, config.domainname.as_deref());
+        let names = hosts::own_host_names(hostname, config.domainname.as_deref());
         let own = joined.addresses(config).into_iter().map(|address| (address, names.clone()));
         let own = linked.iter().map(|linked| (linked.address, linked.names.clone())).chain(own).collect();
         let text = Hosts { extra: &config.extra_hosts, host_gateway: joined.host_gateway, own };
-        write(paths.hosts(), &hosts::hosts(base.as_deref(), &text))?;
-        write(paths.resolv_conf(), &self.resolv_conf(record, joined.has_names()))
+        write(paths.hosts(), &hosts::render_hosts_file(base.as_deref(), &text))?;
+        write(paths.resolv_conf(), &self.build_resolv_conf(record, joined.has_dns_network()))
     }
 
     /// /etc/resolv.conf of a container whose networks have names, or have none.
-    pub(crate) fn resolv_conf(&self, record: &ContainerRecord, has_names: bool) -> String {
+    pub(crate) fn build_resolv_conf(&self, record: &ContainerRecord, has_names: bool) -> String {
         let config = &record.config;
         let dns = Dns { servers: &config.dns, search: &config.dns_search, options: &config.dns_options };
         let resolver = match (config.network == NetworkMode::Host, has_names) {
@@ -275,13 +275,13 @@ impl Runtime {
         // The stub of systemd-resolved answers on the host's loopback only; here are the servers that it asks.
         let behind = || read("/run/systemd/resolve/resolv.conf");
         let host = match resolver {
-            Resolver::Filtered if hosts::is_stub(&own) => behind().unwrap_or(own),
+            Resolver::Filtered if hosts::is_systemd_resolved_stub(&own) => behind().unwrap_or(own),
             _ => own,
         };
-        hosts::resolv_conf(&host, &dns, resolver)
+        hosts::render_resolv_conf(&host, &dns, resolver)
     }
 
-    fn build_launch(
+    fn build_launch_config(
         &self,
         record: &ContainerRecord,
         joined: &JoinedNetworks,
@@ -289,31 +289,31 @@ impl Runtime {
         hostname: &str,
     ) -> Result<Launch> {
         let (config, resolved) = (&record.config, &record.resolved);
-        let security = resolve::security(config)?;
-        let paths = self.paths(&record.id);
+        let security = resolve::parse_security_options(config)?;
+        let paths = self.container_paths(&record.id);
         let [masked_paths, read_only_paths] = security.system_paths(config);
-        let (namespaces, joined_processes) = self.namespaces(record, joined)?;
+        let (namespaces, joined_processes) = self.resolve_container_namespaces(record, joined)?;
         let own_hostname = namespaces.uts == Namespace::Private;
         let mut container = KernelConfig {
             id: record.id.clone(),
-            state_dir: paths.kernel_state(),
-            filter_dir: self.roots().filters(),
-            rootfs: self.rootfs(record)?,
-            process: resolve::process(config, resolved, hostname)?,
+            state_dir: paths.libcontainer_state_dir(),
+            filter_dir: self.roots().seccomp_cache_dir(),
+            rootfs: self.build_rootfs_config(record)?,
+            process: resolve::build_main_process(config, resolved, hostname)?,
             // As docker: the host and other containers have an init already.
             init: config.init == Some(true) && namespaces.pid == Namespace::Private,
             hostname: own_hostname.then(|| hostname.to_owned()),
             domainname: config.domainname.clone().filter(|_| own_hostname),
             namespaces,
-            mounts: self.mounts(record)?,
-            files: self.file_binds(record, joined),
+            mounts: self.build_kernel_mounts(record)?,
+            files: self.etc_file_bind_mounts(record, joined),
             memory_files: config.memory_files.clone(),
             contents: Contents::default(),
-            shm: self.shared_memory(record)?,
+            shm: self.prepare_dev_shm(record)?,
             masked_paths,
             read_only_paths,
             seccomp: match (security.seccomp, config.privileged) {
-                (Some(Seccomp::Default), true) => kernel::seccomp::builtin()?,
+                (Some(Seccomp::Default), true) => kernel::seccomp::default_profile()?,
                 (Some(profile), _) => profile,
                 (None, true) => Seccomp::Unconfined,
                 (None, false) => Seccomp::Default,
@@ -328,17 +328,17 @@ impl Runtime {
             hooks: Vec::new(),
             privileged: config.privileged,
             writable_cgroups: security.writable_cgroups,
-            resources: resolve::resources(
+            resources: resolve::resolve_resource_limits(
                 &config.limits,
                 &config.device_rules,
                 skep_common::procfs::processor_count(),
             )?,
             cgroup,
-            sysctls: joined.other_sysctls(config),
+            sysctls: joined.remaining_sysctls(config),
         };
         self.disable_idmap_for_host_volumes(record, &mut container.mounts)?;
         if !config.device_requests.is_empty() {
-            cdi::inject(&mut container, &config.device_requests, &self.devices())?;
+            cdi::inject_cdi_devices(&mut container, &config.device_requests, &self.devices())?;
         }
         Ok(Launch {
             version: config::VERSION,
@@ -355,8 +355,8 @@ impl Runtime {
             stop_timeout: resolved.stop_timeout,
             health: resolved.health.clone(),
             log: self.log_settings(record)?,
-            dns: joined.has_names().then(|| joined.dns_settings(self.net(), config)),
-            resolv_conf: (!joined.has_names()).then(|| self.resolv_conf(record, false)),
+            dns: joined.has_dns_network().then(|| joined.dns_settings(self.net(), config)),
+            resolv_conf: (!joined.has_dns_network()).then(|| self.build_resolv_conf(record, false)),
             ports: joined.host_ports(|_| true),
             ipv4_ports: joined.host_ports(|port| port.is_ipv4_only(&resolved.ports)),
         })
@@ -377,19 +377,23 @@ impl Runtime {
             labels: &resolved.labels,
             host: &host,
         };
-        settings::settings(&config.log, settings::readable_log_path(&config.log, &self.paths(&record.id)), subject)
+        settings::resolve_log_settings(
+            &config.log,
+            settings::readable_log_path(&config.log, &self.container_paths(&record.id)),
+            subject,
+        )
     }
 
-    pub(crate) fn rootfs(&self, record: &ContainerRecord) -> Result<Rootfs> {
-        let paths = self.paths(&record.id);
-        let Layers { base: lower_base, names: mut lower } = self.layers_of(&record.image_id)?;
+    pub(crate) fn build_rootfs_config(&self, record: &ContainerRecord) -> Result<Rootfs> {
+        let paths = self.container_paths(&record.id);
+        let Layers { base: lower_base, names: mut lower } = self.image_layers_by_id(&record.image_id)?;
         // Below the image: what that has of its own counts, and nothing here is a change of the container's.
         lower.push(self.ensure_init_layer(&paths)?.display().to_string());
         Ok(Rootfs {
             lower_base,
             lower,
-            upper: paths.upper(),
-            work: paths.work(),
+            upper: paths.overlay_upper_dir(),
+            work: paths.overlay_work_dir(),
             merged: paths.rootfs(),
             read_only: record.config.read_only,
             volatile: record.config.auto_remove,
@@ -405,29 +409,29 @@ impl Runtime {
             let new = paths.directory.join("scaffold");
             files::remove_tree(&new)?;
             for name in ["etc", "dev", "proc", "sys"] {
-                files::make_directory_for_all(&new.join(name))?;
+                files::make_world_readable_directory(&new.join(name))?;
             }
             for name in ["etc/hostname", "etc/hosts", "etc/resolv.conf"] {
-                files::replace_volatile(&new.join(name), b"", 0o644)?;
+                files::replace_file_without_sync(&new.join(name), b"", 0o644)?;
             }
-            files::replace_volatile(&new.join(".dockerenv"), b"", 0o755)?;
-            symlink("/proc/mounts", new.join("etc/mtab")).map_err(Error::file("write to", &new))?;
+            files::replace_file_without_sync(&new.join(".dockerenv"), b"", 0o755)?;
+            symlink("/proc/mounts", new.join("etc/mtab")).map_err(Error::file_error("write to", &new))?;
             match std::fs::rename(&new, &directory) {
                 // Another process created it first.
                 Err(_) if directory.exists() => files::remove_tree(&new)?,
-                renamed => renamed.map_err(Error::file("rename", new))?,
+                renamed => renamed.map_err(Error::file_error("rename", new))?,
             }
         }
         Ok(directory)
     }
 
     /// What is mounted into a container, for the kernel.
-    pub(crate) fn mounts(&self, record: &ContainerRecord) -> Result<Vec<Mount>> {
-        let socket = self.paths(&record.id).api_socket();
+    pub(crate) fn build_kernel_mounts(&self, record: &ContainerRecord) -> Result<Vec<Mount>> {
+        let socket = self.container_paths(&record.id).api_socket();
         let mut points = record.mounts.clone();
         points.retain_mut(|point| {
             let MountType::Bind { source, .. } = &mut point.kind else { return true };
-            match self.roots().bind_source(source, point.read_only) {
+            match self.roots().resolve_bind_source(source, point.read_only) {
                 Source::Host => {}
                 Source::Data(path) => *source = path,
                 // A container that does not run has no socket.
@@ -436,22 +440,24 @@ impl Runtime {
             }
             true
         });
-        resolve::mounts(&points, |name| self.volumes().data(name), |id| self.layers_of(id))
+        resolve::to_kernel_mounts(&points, |name| self.volumes().data(name), |id| self.image_layers_by_id(id))
     }
 
-    fn provide_api_socket(&self, record: &ContainerRecord) -> Result<()> {
+    fn start_api_socket_if_mounted(&self, record: &ContainerRecord) -> Result<()> {
         let mut sources = record.mounts.iter().filter_map(|point| match &point.kind {
             MountType::Bind { source, .. } => Some((source, point.read_only)),
             _ => None,
         });
-        match sources.find(|(source, read_only)| self.roots().bind_source(source, *read_only) == Source::ApiSocket) {
-            Some((source, _)) => activator::start(self.roots(), &record.id, source),
+        match sources
+            .find(|(source, read_only)| self.roots().resolve_bind_source(source, *read_only) == Source::ApiSocket)
+        {
+            Some((source, _)) => activator::start_socket_activator(self.roots(), &record.id, source),
             None => Ok(()),
         }
     }
 
     /// The layers of an image by its id.
-    pub(crate) fn layers_of(&self, image_id: &str) -> Result<Layers> {
+    pub(crate) fn image_layers_by_id(&self, image_id: &str) -> Result<Layers> {
         let id: ImageId =
             image_id.parse().map_err(|_| Error::InvalidConfig(format!("invalid image id {image_id:?}")))?;
         let (base, names) = self.images().image(&id)?.overlay_lowers();
@@ -459,8 +465,8 @@ impl Runtime {
     }
 
     /// What is put over the image's files. A mount of the user's at the same place wins.
-    fn file_binds(&self, record: &ContainerRecord, joined: &JoinedNetworks) -> Vec<FileBind> {
-        let paths = self.paths(&record.id);
+    fn etc_file_bind_mounts(&self, record: &ContainerRecord, joined: &JoinedNetworks) -> Vec<FileBind> {
+        let paths = self.container_paths(&record.id);
         let own = [
             (paths.resolv_conf(), "/etc/resolv.conf"),
             (paths.hostname(), "/etc/hostname"),
@@ -475,7 +481,11 @@ impl Runtime {
     }
 
     /// The namespaces, and the processes whose namespaces are among them.
-    fn namespaces(&self, record: &ContainerRecord, joined: &JoinedNetworks) -> Result<(Namespaces, Vec<ProcessId>)> {
+    fn resolve_container_namespaces(
+        &self,
+        record: &ContainerRecord,
+        joined: &JoinedNetworks,
+    ) -> Result<(Namespaces, Vec<ProcessId>)> {
         let config = &record.config;
         let mut processes = Vec::new();
         let mut of_mode = |mode: &str, kind: &str| -> Result<Namespace> {
@@ -515,12 +525,12 @@ impl Runtime {
         order: StartRequest,
     ) -> Result<(Option<UnixStream>, Vec<String>)> {
         let failed = |source| Error::SpawnShim { path: "/proc/self/exe".into(), source };
-        let before = self.shim_of(&record.id);
+        let before = self.recorded_shim_process(&record.id);
         let (ours, theirs) = UnixStream::pair().map_err(failed)?;
         let client = match attach {
             Some(attach) => {
                 let (mut near, far) = UnixStream::pair().map_err(failed)?;
-                control::send_request(&mut near, &attach.request()).map_err(failed)?;
+                control::send_request(&mut near, &attach.shim_attach_request()).map_err(failed)?;
                 Some((near, far))
             }
             None => None,
@@ -534,14 +544,15 @@ impl Runtime {
         let files_sizes = files.sizes().to_vec();
         let order = StartRequest { attach: client.is_some(), dns: dns.is_some(), files: files_sizes, ..order };
         let order = serde_json::to_vec(&order).unwrap_or_default();
-        descriptors::send(&ours, &order, &fds).map_err(failed)?;
+        descriptors::send_with_fds(&ours, &order, &fds).map_err(failed)?;
         drop(fds);
         drop(dns);
-        let shim = Helper::sealed("skep-shim")?.args(["__shim"]).args(self.roots().helper_arguments(&record.id));
-        shim.start(Some(theirs.as_fd()), None).map_err(failed)?;
+        let shim = Helper::new_hardened("skep-shim")?.args(["__shim"]).args(self.roots().helper_arguments(&record.id));
+        shim.spawn_detached(Some(theirs.as_fd()), None).map_err(failed)?;
         drop(theirs);
-        let is_lost = || self.shim_of(&record.id).is_some_and(|shim| Some(shim) != before && !shim.is_alive());
-        match serde_json::from_slice(&read_report(&ours, is_lost).map_err(failed)?) {
+        let is_lost =
+            || self.recorded_shim_process(&record.id).is_some_and(|shim| Some(shim) != before && !shim.is_alive());
+        match serde_json::from_slice(&read_shim_start_report(&ours, is_lost).map_err(failed)?) {
             Ok(StartReport::Started { warnings }) => Ok((client.map(|(near, _)| near), warnings)),
             Ok(StartReport::Failed { message, exit_code }) => {
                 Err(Error::Start { name: record.name.clone(), message, exit_code })
@@ -551,8 +562,8 @@ impl Runtime {
     }
 
     /// The shim that state.json names.
-    fn shim_of(&self, id: &str) -> Option<ProcessId> {
-        self.state(id).ok().flatten()?.shim
+    fn recorded_shim_process(&self, id: &str) -> Option<ProcessId> {
+        self.load_container_state(id).ok().flatten()?.shim
     }
 
     /// Waits while a container has a shim but is not running: the shim is about to exit or, if the starter was killed,
@@ -561,7 +572,7 @@ impl Runtime {
         let deadline = Instant::now() + SHIM_TRANSITION_TIMEOUT;
         let mut pause = Duration::from_millis(1);
         loop {
-            let Some(state) = self.state(id)? else { return Ok(None) };
+            let Some(state) = self.load_container_state(id)? else { return Ok(None) };
             match state.shim {
                 Some(shim) if !state.status.is_active() && shim.is_alive() => {}
                 _ => return Ok(Some(state)),
@@ -577,7 +588,7 @@ impl Runtime {
 
 /// Reads a shim's report; a shim that is `lost` sends none. EOF cannot be relied on: the container's first process
 /// holds a copy of the socket until it execs, and may wait for the shim forever.
-fn read_report(socket: &UnixStream, is_lost: impl Fn() -> bool) -> io::Result<Vec<u8>> {
+fn read_shim_start_report(socket: &UnixStream, is_lost: impl Fn() -> bool) -> io::Result<Vec<u8>> {
     socket.set_read_timeout(Some(SHIM_POLL_INTERVAL))?;
     let (mut reader, mut line) = (BufReader::new(socket), Vec::new());
     loop {
@@ -617,9 +628,9 @@ impl DnsSockets {
         let opened = skep_net::in_namespace(namespace, || -> io::Result<(UdpSocket, TcpListener)> {
             Ok((UdpSocket::bind(local)?, TcpListener::bind(local)?))
         })?;
-        let (udp, tcp) = opened.map_err(Error::system("open the container's name server"))?;
+        let (udp, tcp) = opened.map_err(Error::syscall_error("open the container's name server"))?;
         let port = |address: io::Result<SocketAddr>| {
-            address.map(|address| address.port()).map_err(Error::system("read a socket's address"))
+            address.map(|address| address.port()).map_err(Error::syscall_error("read a socket's address"))
         };
         let ports = DnsPorts { udp: port(udp.local_addr())?, tcp: port(tcp.local_addr())? };
         Ok(Self { udp: udp.into(), tcp: tcp.into(), ports })
@@ -637,8 +648,8 @@ mod tests {
     fn a_lost_shim_is_not_waited_for_whoever_holds_its_socket() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let _held = theirs.try_clone().unwrap();
-        assert_eq!(read_report(&ours, || true).unwrap(), b"");
+        assert_eq!(read_shim_start_report(&ours, || true).unwrap(), b"");
         (&theirs).write_all(b"said before its end\n").unwrap();
-        assert_eq!(read_report(&ours, || true).unwrap(), b"said before its end\n");
+        assert_eq!(read_shim_start_report(&ours, || true).unwrap(), b"said before its end\n");
     }
 }

@@ -58,7 +58,7 @@ impl Runtime {
     /// [`Error::InvalidSignal`], [`Error::NoSuchContainer`], [`Error::Shim`], [`Error::WillNotDie`].
     pub fn stop(&self, name_or_id: &str, options: &StopOptions) -> Result<()> {
         if let Some(record) = self.stop_without_event(name_or_id, options)? {
-            self.journal().container(&record, "stop", &[]);
+            self.journal().record_container_event(&record, "stop", &[]);
         }
         Ok(())
     }
@@ -70,11 +70,11 @@ impl Runtime {
     /// The containers cannot be listed.
     pub fn halt(&self) -> Result<()> {
         self.net().drain_local_tasks();
-        let (ids, boot) = (self.ids()?, skep_common::procfs::boot_id());
-        let states = ids.iter().filter_map(|id| self.state(id).ok().flatten());
+        let (ids, boot) = (self.all_container_ids()?, skep_common::procfs::boot_id());
+        let states = ids.iter().filter_map(|id| self.load_container_state(id).ok().flatten());
         let mut shims: Vec<_> = states.filter(|state| state.boot_id == boot).filter_map(|state| state.shim).collect();
-        shims.retain(|shim| process::signal(*shim, libc::SIGTERM).is_ok());
-        shims.into_iter().for_each(|shim| shim.await_end(Duration::MAX));
+        shims.retain(|shim| process::signal_if_alive(*shim, libc::SIGTERM).is_ok());
+        shims.into_iter().for_each(|shim| shim.wait_for_exit(Duration::MAX));
         Ok(())
     }
 
@@ -108,7 +108,7 @@ impl Runtime {
                 }
             }
             // It ended meanwhile.
-            Err(Error::NotRunning(_)) => drop(self.after_hang_up(&record.id, state.shim)?),
+            Err(Error::NotRunning(_)) => drop(self.exit_code_after_disconnect(&record.id, state.shim)?),
             Err(error) => return Err(error),
         }
         Ok(Some(record))
@@ -125,12 +125,13 @@ impl Runtime {
     ) -> Result<bool> {
         let mut known = None;
         loop {
-            stream.set_read_timeout(patience).map_err(Error::system("setsockopt (SO_RCVTIMEO)"))?;
-            match self.await_end(id, shim, stream) {
+            stream.set_read_timeout(patience).map_err(Error::syscall_error("setsockopt (SO_RCVTIMEO)"))?;
+            match self.wait_for_container_exit(id, shim, stream) {
                 Err(Error::Shim { source, .. }) if source.kind() == ErrorKind::WouldBlock => {}
                 ended => return ended.map(|_| true),
             }
-            let has_ended = self.state(id).is_ok_and(|state| state.is_none_or(|state| !state.status.is_active()));
+            let has_ended =
+                self.load_container_state(id).is_ok_and(|state| state.is_none_or(|state| !state.status.is_active()));
             let last = self.net().last_disconnect_started_at(&SandboxId::new(id)?);
             if !has_ended || known.replace(last) == Some(last) {
                 return Ok(false);
@@ -150,20 +151,23 @@ impl Runtime {
         tracing::warn!(container.id = %id, "killing the container's shim because it does not respond");
         if let Some(shim) = shim.filter(|shim| shim.is_alive()) {
             sys::kill(shim.pid, libc::SIGKILL).ok();
-            shim.await_end(KILL_TIMEOUT);
+            shim.wait_for_exit(KILL_TIMEOUT);
         }
-        let lock = match self.lock(id) {
+        let lock = match self.lock_container(id) {
             Err(Error::NoSuchContainer(_)) => return Ok(()),
             lock => lock?,
         };
-        if let Some(state) = self.state(id)? {
+        if let Some(state) = self.load_container_state(id)? {
             let state = ContainerState { stopped_by_user: true, ..state };
-            state.store(&self.paths(id), Durability::Whole)?;
+            state.store(&self.container_paths(id), Durability::Whole)?;
         }
-        let healed = self.heal_locked(id);
+        let healed = self.repair_locked_container(id);
         drop(lock);
-        let hangs =
-            || Cgroup::find(&self.cgroup(record)).and_then(|own| own.processes()).is_ok_and(|left| !left.is_empty());
+        let hangs = || {
+            Cgroup::find(&self.container_cgroup_path(record))
+                .and_then(|own| own.processes())
+                .is_ok_and(|left| !left.is_empty())
+        };
         match healed {
             Err(_) if hangs() => Err(Error::WillNotDie(record.name.clone())),
             other => other.map(drop),
@@ -177,18 +181,18 @@ impl Runtime {
     /// [`Error::InvalidSignal`], [`Error::NotRunning`]; those of [`Runtime::stop`] after SIGKILL.
     pub fn kill(&self, name_or_id: &str, signal: &str) -> Result<()> {
         if signal::parse(signal)? != libc::SIGKILL {
-            return self.signal(name_or_id, signal);
+            return self.send_container_signal(name_or_id, signal);
         }
         let (record, state) = self.record(name_or_id)?;
-        Operation::Kill.require(state.status, &record.id)?;
+        Operation::Kill.check_allowed_in_status(state.status, &record.id)?;
         self.stop_with_signal(&record.id, Some(libc::SIGKILL), Some(0), false).map(drop)
     }
 
     /// The same, but waits for nothing.
-    pub(crate) fn signal(&self, name_or_id: &str, signal: &str) -> Result<()> {
+    pub(crate) fn send_container_signal(&self, name_or_id: &str, signal: &str) -> Result<()> {
         let signal = signal::parse(signal)?;
         let (record, state) = self.record(name_or_id)?;
-        Operation::Kill.require(state.status, &record.id)?;
+        Operation::Kill.check_allowed_in_status(state.status, &record.id)?;
         self.call_shim(&record.id, &Request::Kill { signal })
     }
 
@@ -207,8 +211,8 @@ impl Runtime {
         let signals = signals.iter().map(|signal| signal.as_deref().map(signal::parse).transpose());
         let signals = signals.collect::<Result<_, _>>()?;
         let id = self.resolve(name_or_id)?;
-        let handed = ContentsMemfd::new(contents.iter().flatten()).map_err(Error::system("memfd_create"))?;
-        let source = format!("/proc/{}/fd/{}", process::own_id().pid, handed.as_fd().as_raw_fd()).into();
+        let handed = ContentsMemfd::new(contents.iter().flatten()).map_err(Error::syscall_error("memfd_create"))?;
+        let source = format!("/proc/{}/fd/{}", process::current_process_id().pid, handed.as_fd().as_raw_fd()).into();
         let sizes = contents.iter().map(|content| content.as_ref().map(|bytes| bytes.len() as u64)).collect();
         self.call_shim(&id, &Request::Files { source, sizes, signals })
     }
@@ -239,15 +243,15 @@ impl Runtime {
         let _keep = record.config.auto_remove.then(|| self.suspend_auto_remove(&record)).transpose()?;
         self.stop(&record.id, options)?;
         let warnings = self.start(&record.id)?;
-        self.journal().container(&record, "restart", &[]);
+        self.journal().record_container_event(&record, "restart", &[]);
         Ok(warnings)
     }
 
     /// Keeps a `--rm` container and its anonymous volumes across a stop, until the lock is dropped. If the caller is killed
     /// while the container is stopped, the next command removes it, as after any other stop.
     fn suspend_auto_remove(&self, record: &ContainerRecord) -> Result<FileLock> {
-        let paths = self.paths(&record.id);
-        if Launch::find(&paths)?.is_some_and(|launch| !launch.honors_restart_lock) {
+        let paths = self.container_paths(&record.id);
+        if Launch::load_if_exists(&paths)?.is_some_and(|launch| !launch.honors_restart_lock) {
             return Err(Error::InvalidConfig(format!(
                 "cannot restart container {}: skep 0.1.0 started it with --rm, and its shim would delete it and its \
                  anonymous volumes on the stop. Save its data, stop it and run it again",
@@ -266,7 +270,7 @@ impl Runtime {
     /// [`Error::NotRunning`], [`Error::AlreadyPaused`], or the host cannot freeze.
     pub fn pause(&self, name_or_id: &str) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
-        Operation::Pause.require(state.status, &record.id)?;
+        Operation::Pause.check_allowed_in_status(state.status, &record.id)?;
         self.call_shim(&record.id, &Request::Pause)
     }
 
@@ -276,7 +280,7 @@ impl Runtime {
     /// [`Error::NotPaused`].
     pub fn unpause(&self, name_or_id: &str) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
-        Operation::Unpause.require(state.status, &record.id)?;
+        Operation::Unpause.check_allowed_in_status(state.status, &record.id)?;
         self.call_shim(&record.id, &Request::Unpause)
     }
 
@@ -286,7 +290,7 @@ impl Runtime {
     /// [`Error::NotRunning`].
     pub fn resize(&self, name_or_id: &str, rows: u16, columns: u16) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
-        Operation::Resize.require(state.status, &record.id)?;
+        Operation::Resize.check_allowed_in_status(state.status, &record.id)?;
         self.call_shim(&record.id, &Request::Resize { rows, columns })
     }
 
@@ -300,8 +304,8 @@ impl Runtime {
             return Ok(state.exit_code);
         }
         match self.send_shim_request(&record.id, &Request::Wait { next: false }) {
-            Ok(stream) => self.await_end(&record.id, state.shim, &stream),
-            Err(Error::NotRunning(_)) => self.after_hang_up(&record.id, state.shim),
+            Ok(stream) => self.wait_for_container_exit(&record.id, state.shim, &stream),
+            Err(Error::NotRunning(_)) => self.exit_code_after_disconnect(&record.id, state.shim),
             Err(error) => Err(error),
         }
     }
@@ -312,16 +316,20 @@ impl Runtime {
     /// [`Error::InvalidConfig`], or the kernel refuses a limit.
     pub fn update(&self, name_or_id: &str, update: &Update) -> Result<()> {
         let id = self.resolve(name_or_id)?;
-        self.change_healed(&id, || self.update_locked(&id, update))
+        self.modify_repaired_container(&id, || self.update_locked_container(&id, update))
     }
 
-    fn update_locked(&self, id: &str, update: &Update) -> Result<()> {
-        let (mut record, state) = self.load(id)?.ok_or_else(|| Error::NoSuchContainer(id.to_owned()))?;
-        Operation::Update.require(state.status, id)?;
+    fn update_locked_container(&self, id: &str, update: &Update) -> Result<()> {
+        let (mut record, state) =
+            self.load_record_and_state(id)?.ok_or_else(|| Error::NoSuchContainer(id.to_owned()))?;
+        Operation::Update.check_allowed_in_status(state.status, id)?;
         let limits = &mut record.config.limits;
         merge_limits(limits, update);
-        let mut resources =
-            resolve::resources(limits, &record.config.device_rules, skep_common::procfs::processor_count())?;
+        let mut resources = resolve::resolve_resource_limits(
+            limits,
+            &record.config.device_rules,
+            skep_common::procfs::processor_count(),
+        )?;
         if let Some(policy) = update.restart {
             if record.config.auto_remove && policy != RestartPolicy::No {
                 return Err(Error::RestartWithAutoRemove);
@@ -329,22 +337,22 @@ impl Runtime {
             record.config.restart = policy;
         }
         if state.status.is_active() {
-            Cgroup::find(&self.cgroup(&record))?.update(&resources.limits)?;
+            Cgroup::find(&self.container_cgroup_path(&record))?.update(&resources.limits)?;
         }
         // A zero marks a removed limit, which was only needed to update the kernel.
         for limits in [&mut record.config.limits.cgroup, &mut resources.limits] {
             limits.block_devices.retain(|limit| limit.value != 0);
         }
-        files::store(&self.paths(id).record(), &record)?;
-        if let Some(mut launch) = Launch::find(&self.paths(id))? {
+        files::store_json(&self.container_paths(id).config_file(), &record)?;
+        if let Some(mut launch) = Launch::load_if_exists(&self.container_paths(id))? {
             launch.restart = record.config.restart;
             launch.container.resources = resources;
-            launch.store(&self.paths(id))?;
+            launch.store(&self.container_paths(id))?;
             if state.status.is_active() {
                 self.call_shim(id, &Request::Reload)?;
             }
         }
-        self.journal().container(&record, "update", &[]);
+        self.journal().record_container_event(&record, "update", &[]);
         Ok(())
     }
 
@@ -361,7 +369,7 @@ impl Runtime {
 
     /// Connects to a container's shim.
     pub(crate) fn connect_to_shim(&self, id: &str) -> Result<UnixStream> {
-        let connected = files::open_socket(&self.paths(id).run, "shim.sock", UnixStream::connect);
+        let connected = files::open_socket(&self.container_paths(id).run, "shim.sock", UnixStream::connect);
         connected.map_err(|source| shim_unreachable_error(id, source))
     }
 
@@ -376,7 +384,7 @@ impl Runtime {
     }
 
     /// Freezes a container's processes until the returned stream is closed, which also happens if the caller dies.
-    pub(crate) fn freeze_while_held(&self, id: &str) -> Result<UnixStream> {
+    pub(crate) fn freeze_until_stream_closes(&self, id: &str) -> Result<UnixStream> {
         let mut stream = self.send_shim_request(id, &Request::Hold)?;
         self.read_shim_response(id, &mut stream).map(|_| stream)
     }
@@ -386,7 +394,9 @@ impl Runtime {
             ErrorKind::WouldBlock => Error::ShimHangs(id.to_owned()),
             _ => Error::Shim { id: id.to_owned(), source },
         };
-        stream.set_read_timeout(Some(SHIM_RESPONSE_TIMEOUT)).map_err(Error::system("setsockopt (SO_RCVTIMEO)"))?;
+        stream
+            .set_read_timeout(Some(SHIM_RESPONSE_TIMEOUT))
+            .map_err(Error::syscall_error("setsockopt (SO_RCVTIMEO)"))?;
         loop {
             match control::read_frame(stream).map_err(failed)? {
                 Some((kind::DONE, answer)) => return Ok(answer),
@@ -401,7 +411,12 @@ impl Runtime {
     }
 
     /// /// Waits for a container's exit, which the shim reports or crash recovery detects.
-    pub(crate) fn await_end(&self, id: &str, shim: Option<ProcessId>, mut stream: &UnixStream) -> Result<i32> {
+    pub(crate) fn wait_for_container_exit(
+        &self,
+        id: &str,
+        shim: Option<ProcessId>,
+        mut stream: &UnixStream,
+    ) -> Result<i32> {
         let failed = |source| Error::Shim { id: id.to_owned(), source };
         loop {
             match control::read_frame(&mut stream).map_err(failed)? {
@@ -413,7 +428,7 @@ impl Runtime {
                     return Err(Error::Refused(String::from_utf8_lossy(&reason).into_owned()));
                 }
                 Some(_) => {}
-                None => return self.after_hang_up(id, shim),
+                None => return self.exit_code_after_disconnect(id, shim),
             }
         }
     }

@@ -75,7 +75,7 @@ struct Settings {
 impl Runtime {
     /// Whether containers are remapped by default.
     pub fn remaps_ids(&self) -> bool {
-        !in_user_namespace() && default_ids().is_ok_and(|ids| ids.is_some())
+        !in_user_namespace() && default_remap_range().is_ok_and(|ids| ids.is_some())
     }
 
     /// The ID range for a container about to be created; `None` if it uses the host's IDs or if [`Runtime::allocate_id_range`]
@@ -84,7 +84,7 @@ impl Runtime {
         let invalid = |message: &str| Err(Error::InvalidConfig(message.to_owned()));
         let wanted = UsernsMode::parse(&config.userns_mode)?;
         let has_own = matches!(wanted, UsernsMode::Own(_));
-        let default = if wanted == UsernsMode::Default { default_ids() } else { Ok(None) };
+        let default = if wanted == UsernsMode::Default { default_remap_range() } else { Ok(None) };
         let is_alone = dependencies::namespace_owners(config).next().is_none();
         if wanted == UsernsMode::Host || (!has_own && is_alone && matches!(default, Ok(None))) {
             return Ok(None);
@@ -124,7 +124,8 @@ impl Runtime {
             return Ok(None);
         }
         let lock = FileLock::exclusive(&self.roots().containers().join("ids.lock"))?;
-        let taken: Vec<OwnIds> = self.records()?.into_iter().filter_map(|record| record.resolved.own_ids).collect();
+        let taken: Vec<OwnIds> =
+            self.load_all_records()?.into_iter().filter_map(|record| record.resolved.own_ids).collect();
         let all = RANGE_OWNERS.into_iter().find_map(subordinate_range).unwrap_or(FALLBACK_AUTO_RANGE);
         let found = find_free_range(all, size, &taken).ok_or_else(|| {
             Error::InvalidConfig(format!(
@@ -139,7 +140,7 @@ impl Runtime {
 
     /// Rejects a start if a container whose namespaces are shared has another ID range now, because its name was
     /// reused.
-    pub(super) fn check_shared_ids(&self, record: &ContainerRecord) -> Result<()> {
+    pub(super) fn check_shared_id_ranges_match(&self, record: &ContainerRecord) -> Result<()> {
         if record.resolved.own_ids.is_none() {
             return Ok(());
         }
@@ -174,14 +175,18 @@ impl Runtime {
     }
 
     /// Gives a container with ids of its own a network namespace in which it is root.
-    pub(super) fn provide_user_namespace(&self, record: &ContainerRecord, sandbox: &SandboxId) -> Result<()> {
+    pub(super) fn create_remapped_network_namespace(
+        &self,
+        record: &ContainerRecord,
+        sandbox: &SandboxId,
+    ) -> Result<()> {
         let Some(ids) = record.resolved.own_ids else { return Ok(()) };
         let users_of = |other: &str| {
             let (_, state) = self.record(other).ok()?;
             File::open(format!("/proc/{}/ns/user", state.init?.pid)).ok()
         };
         let shared = dependencies::namespace_owners(&record.config).find_map(users_of);
-        Ok(self.net().provide_namespace(sandbox, || ids.new_network(shared.as_ref().map(AsFd::as_fd)))?)
+        Ok(self.net().provide_namespace(sandbox, || ids.create_network_namespace(shared.as_ref().map(AsFd::as_fd)))?)
     }
 }
 
@@ -206,7 +211,7 @@ fn validate_userns_options(config: &ContainerConfig) -> Result<()> {
 }
 
 /// The default ID range for containers, or `None` for the host's IDs.
-fn default_ids() -> Result<Option<OwnIds>> {
+fn default_remap_range() -> Result<Option<OwnIds>> {
     let settings = daemon_json::read().map_err(|error| Error::InvalidConfig(error.to_string()))?;
     let settings: Settings = serde_json::from_value(settings.into()).map_err(|error| {
         Error::InvalidConfig(format!("{SETTINGS}, in which `userns-remap` may be set, cannot be read: {error}"))

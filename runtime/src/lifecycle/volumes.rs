@@ -18,7 +18,7 @@ use skep_common::names;
 use crate::error::{Error, Result};
 use crate::files::{self, FileLock};
 use crate::kernel::KernelError;
-use crate::kernel::filesystem::{is_mount_point, mount_from, unmount};
+use crate::kernel::filesystem::{is_mount_point, mount_device, unmount};
 use crate::records::config::{ContainerRecord, MountType};
 use crate::records::volume_options::VolumeMountSource;
 use crate::records::volumes::Volume;
@@ -27,11 +27,11 @@ use crate::runtime::Runtime;
 impl Runtime {
     /// Mounts what a container's volumes need, for as long as it is not [released](Self::release_volumes).
     pub(super) fn mount_volumes(&self, record: &ContainerRecord) -> Result<()> {
-        for (volume, source) in self.external_volumes(record)? {
-            let users = self.roots().volumes_in_use().join(&volume.name);
+        for (volume, source) in self.volumes_with_own_mount(record)? {
+            let users = self.roots().mounted_volumes_dir().join(&volume.name);
             files::make_directory(&users)?;
             let _lock = FileLock::exclusive(&users.join("lock"))?;
-            files::replace_volatile(&users.join(&record.id), b"", 0o600)?;
+            files::replace_file_without_sync(&users.join(&record.id), b"", 0o600)?;
             if !is_mount_point(&volume.mountpoint) {
                 source.mount(&volume.mountpoint)?;
             }
@@ -41,7 +41,7 @@ impl Runtime {
 
     /// The same for the calling thread alone, whose mount namespace ends with it.
     pub(crate) fn mount_volumes_for_thread(&self, record: &ContainerRecord) -> Result<()> {
-        for (volume, source) in self.external_volumes(record)? {
+        for (volume, source) in self.volumes_with_own_mount(record)? {
             if !is_mount_point(&volume.mountpoint) {
                 source.mount(&volume.mountpoint)?;
             }
@@ -50,15 +50,16 @@ impl Runtime {
     }
 
     /// Takes away what was mounted for a container, where no other uses it. Idempotent.
-    pub(super) fn release_volumes(&self, id: &str) -> Result<()> {
-        for users in entries(&self.roots().volumes_in_use())? {
+    pub(super) fn release_volume_mounts(&self, id: &str) -> Result<()> {
+        for users in list_directory_or_empty(&self.roots().mounted_volumes_dir())? {
             let user = users.join(id);
             if !user.exists() {
                 continue;
             }
             let _lock = FileLock::exclusive(&users.join("lock"))?;
             let is_other = |path: &PathBuf| path.file_name().and_then(|name| name.to_str()).is_some_and(names::is_id);
-            let others = entries(&users)?.into_iter().filter(|path| *path != user && is_other(path)).count();
+            let others =
+                list_directory_or_empty(&users)?.into_iter().filter(|path| *path != user && is_other(path)).count();
             if let Some(name) = users.file_name().and_then(|name| name.to_str()).filter(|_| others == 0) {
                 unmount(&self.volumes().data(name))?;
             }
@@ -69,11 +70,11 @@ impl Runtime {
 
     /// The mount points of a container's volumes that bind a host directory.
     pub(super) fn host_backed_volumes(&self, record: &ContainerRecord) -> Result<Vec<PathBuf>> {
-        let found = self.external_volumes(record)?.into_iter();
-        Ok(found.filter(|(_, source)| source.is_directory()).map(|(volume, _)| volume.mountpoint).collect())
+        let found = self.volumes_with_own_mount(record)?.into_iter();
+        Ok(found.filter(|(_, source)| source.is_host_bind()).map(|(volume, _)| volume.mountpoint).collect())
     }
 
-    fn external_volumes(&self, record: &ContainerRecord) -> Result<Vec<(Volume, VolumeMountSource)>> {
+    fn volumes_with_own_mount(&self, record: &ContainerRecord) -> Result<Vec<(Volume, VolumeMountSource)>> {
         let mut found: Vec<(Volume, VolumeMountSource)> = Vec::new();
         for point in &record.mounts {
             let MountType::Volume { name, .. } = &point.kind else { continue };
@@ -99,16 +100,16 @@ impl VolumeMountSource {
             Ok(addresses) => addresses.first().map(ToString::to_string).ok_or_else(|| format!("no such host: {name}")),
             Err(error) => Err(error),
         };
-        let Self { kind, device, options } = self.clone().with_address(look_up).map_err(failed)?;
-        Ok(mount_from(&device, &kind, &options, target)?)
+        let Self { kind, device, options } = self.clone().with_resolved_server_address(look_up).map_err(failed)?;
+        Ok(mount_device(&device, &kind, &options, target)?)
     }
 }
 
 /// What is in a directory; nothing in one that is missing.
-fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
+fn list_directory_or_empty(directory: &Path) -> Result<Vec<PathBuf>> {
     let listed = match fs::read_dir(directory) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         listed => listed.and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()),
     };
-    listed.map_err(Error::file("read", directory))
+    listed.map_err(Error::file_error("read", directory))
 }

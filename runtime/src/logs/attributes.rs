@@ -30,7 +30,7 @@ pub(crate) struct ContainerInfo<'a> {
 
 impl ContainerInfo<'_> {
     /// The program and its arguments.
-    pub(crate) fn command(&self) -> String {
+    pub(crate) fn command_line(&self) -> String {
         [self.entrypoint, self.cmd].concat().join(" ")
     }
 
@@ -38,14 +38,14 @@ impl ContainerInfo<'_> {
     ///
     /// # Errors
     /// The template cannot be parsed, or refers to an unknown field.
-    pub(crate) fn tag(&self, text: &str) -> Result<String> {
+    pub(crate) fn render_log_tag(&self, text: &str) -> Result<String> {
         if !text.contains("{{") {
             return Ok(text.to_owned());
         }
         let command = [self.entrypoint, self.cmd].concat();
         let (entrypoint, arguments) = command.split_first().unzip();
         let facts = json!({
-            "ID": short_id(self.id), "FullID": self.id, "Name": self.name, "Command": self.command(),
+            "ID": short_id(self.id), "FullID": self.id, "Name": self.name, "Command": self.command_line(),
             "ImageID": short_id(self.image_id), "ImageFullID": self.image_id, "ImageName": self.image, "Hostname": self.host,
             "ContainerID": self.id, "ContainerName": format!("/{}", self.name), "ContainerEntrypoint": entrypoint,
             "ContainerArgs": arguments, "ContainerImageID": self.image_id, "ContainerImageName": self.image,
@@ -67,11 +67,11 @@ pub fn log_attributes(
     labels: &BTreeMap<String, String>,
     env: &[String],
 ) -> Result<BTreeMap<String, String>> {
-    take_attributes(&mut Options::new("", options), labels, env)
+    take_attribute_options(&mut Options::new("", options), labels, env)
 }
 
 /// As [`log_attributes`]; the options are taken.
-pub(super) fn take_attributes(
+pub(super) fn take_attribute_options(
     options: &mut Options<'_>,
     labels: &BTreeMap<String, String>,
     env: &[String],
@@ -81,7 +81,7 @@ pub(super) fn take_attributes(
     let mut chosen = BTreeMap::new();
     for (names, pattern, all) in [("labels", "labels-regex", labels), ("env", "env-regex", &variables)] {
         let named: Vec<&str> = options.take(names).into_iter().flat_map(|names| names.split(',')).collect();
-        let pattern = options.parse_with(pattern, |pattern| Regex::new(pattern).ok())?;
+        let pattern = options.take_parsed(pattern, |pattern| Regex::new(pattern).ok())?;
         let is_chosen = |name: &str| named.contains(&name) || pattern.as_ref().is_some_and(|it| it.is_match(name));
         let found = all.iter().filter(|(name, _)| is_chosen(name));
         chosen.extend(found.map(|(name, value)| (name.clone(), value.clone())));
@@ -143,10 +143,10 @@ pub(crate) mod tests {
                 ("{{index .ContainerLabels \"com.y\"}}{{index .ContainerLabels \"none\"}}", "b"),
                 ("{{upper .Name}}", "WEB"),
             ] {
-                assert_eq!(subject.tag(template).unwrap(), expected, "{template}");
+                assert_eq!(subject.render_log_tag(template).unwrap(), expected, "{template}");
             }
             for bad in ["{{.Nope}}", "{{.ID"] {
-                assert!(subject.tag(bad).is_err(), "{bad}");
+                assert!(subject.render_log_tag(bad).is_err(), "{bad}");
             }
         });
     }

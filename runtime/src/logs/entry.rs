@@ -44,7 +44,7 @@ pub struct LogEntry {
 
 impl LogEntry {
     /// A placeholder entry that reports `count` dropped lines.
-    pub(crate) fn missing(time: Timestamp, count: u64, why: &str) -> Self {
+    pub(crate) fn dropped_lines_notice(time: Timestamp, count: u64, why: &str) -> Self {
         let lines = if count == 1 { "line is" } else { "lines are" };
         let line = format!("skep: {count} {lines} missing here: {why}\n").into_bytes();
         Self { time, stream: LogStream::Stderr, line, details: BTreeMap::new() }
@@ -64,7 +64,14 @@ pub(crate) enum Format {
 
 impl Format {
     /// Appends an entry as one line. `attributes` are a JSON object, or nothing.
-    pub(crate) fn write(self, to: &mut Vec<u8>, time: Timestamp, stream: LogStream, text: &[u8], attributes: &str) {
+    pub(crate) fn encode_entry(
+        self,
+        to: &mut Vec<u8>,
+        time: Timestamp,
+        stream: LogStream,
+        text: &[u8],
+        attributes: &str,
+    ) {
         let stream = stream.as_str();
         // Writing to memory does not fail.
         match self {
@@ -97,15 +104,15 @@ struct Json {
 }
 
 /// Reads a line of either form; `None` for one that is damaged.
-pub(crate) fn read(line: &[u8]) -> Option<LogEntry> {
+pub(crate) fn parse_log_line(line: &[u8]) -> Option<LogEntry> {
     if !line.starts_with(b"{") {
-        return read_plain(line);
+        return parse_plain_line(line);
     }
     let Json { log, stream, time, attrs } = serde_json::from_slice(line).ok()?;
     Some(LogEntry { time, stream, line: log.into_bytes(), details: attrs })
 }
 
-fn read_plain(line: &[u8]) -> Option<LogEntry> {
+fn parse_plain_line(line: &[u8]) -> Option<LogEntry> {
     let mut words = line.strip_suffix(b"\n")?.splitn(4, |byte| *byte == b' ');
     let time = std::str::from_utf8(words.next()?).ok()?.parse().ok()?;
     let stream = match words.next()? {
@@ -130,7 +137,7 @@ mod tests {
 
     fn written(format: Format, text: &[u8], attributes: &str) -> Vec<u8> {
         let (mut line, time) = (Vec::new(), "2026-01-02T03:04:05.000000006Z".parse().unwrap());
-        format.write(&mut line, time, LogStream::Stderr, text, attributes);
+        format.encode_entry(&mut line, time, LogStream::Stderr, text, attributes);
         line
     }
 
@@ -144,14 +151,14 @@ mod tests {
         );
         assert_eq!(text(written(Format::Plain, b"a b\n", "")), "2026-01-02T03:04:05.000000006Z stderr F a b\n");
         assert_eq!(text(written(Format::Plain, b"a b", "")), "2026-01-02T03:04:05.000000006Z stderr P a b\n");
-        let details = read(&written(Format::Json, b"a\n", r#"{"tag":"x"}"#)).unwrap().details;
+        let details = parse_log_line(&written(Format::Json, b"a\n", r#"{"tag":"x"}"#)).unwrap().details;
         assert_eq!(details, [("tag".to_owned(), "x".to_owned())].into());
     }
 
     #[test]
     fn what_is_damaged_is_nothing() {
         for line in ["", "\n", "{\"log\":\"a\n", "2026-01-02T03:04:05Z stdout F a", "2026 stdout F a\n", "x y\n"] {
-            assert_eq!(read(line.as_bytes()), None, "{line}");
+            assert_eq!(parse_log_line(line.as_bytes()), None, "{line}");
         }
     }
 
@@ -162,7 +169,7 @@ mod tests {
             for format in [Format::Json, Format::Plain] {
                 let line = written(format, text.as_bytes(), "");
                 prop_assert_eq!(line.iter().filter(|byte| **byte == b'\n').count(), 1);
-                prop_assert_eq!(read(&line).unwrap().line, text.as_bytes());
+                prop_assert_eq!(parse_log_line(&line).unwrap().line, text.as_bytes());
             }
         }
     }

@@ -51,7 +51,7 @@ impl LogFile {
         let (file, record, why) = (None, Vec::new(), String::new());
         let (compressor, held) = (None, Vec::new());
         let mut log = Self { kept, attributes, file, size: 0, record, lost: 0, why, compressor, held };
-        log.open().ok();
+        log.ensure_file_open().ok();
         log
     }
 
@@ -67,7 +67,7 @@ impl LogFile {
     }
 
     /// The compressor's pipe, if entries are held until it closes.
-    pub(crate) fn blocked_on(&self) -> Option<BorrowedFd<'_>> {
+    pub(crate) fn blocking_compressor_fd(&self) -> Option<BorrowedFd<'_>> {
         self.compressor.as_ref().filter(|_| !self.held.is_empty()).map(AsFd::as_fd)
     }
 
@@ -85,8 +85,8 @@ impl LogFile {
     /// and frees the write buffer.
     pub(crate) fn flush_at_exit(&mut self, patience: Duration) {
         let end = Instant::now() + patience;
-        while let Some(compressor) = self.blocked_on()
-            && has_ended(compressor, end.saturating_duration_since(Instant::now()))
+        while let Some(compressor) = self.blocking_compressor_fd()
+            && has_process_exited(compressor, end.saturating_duration_since(Instant::now()))
         {
             self.resume_after_compression();
         }
@@ -97,13 +97,13 @@ impl LogFile {
     }
 
     fn write_or_count_lost(&mut self, time: Timestamp, stream: LogStream, text: &[u8]) {
-        let written = self.open().and_then(|()| {
+        let written = self.ensure_file_open().and_then(|()| {
             if self.lost > 0 {
-                let missing = LogEntry::missing(time, self.lost, &self.why);
-                self.append(time, missing.stream, &missing.line)?;
+                let missing = LogEntry::dropped_lines_notice(time, self.lost, &self.why);
+                self.append_entry(time, missing.stream, &missing.line)?;
                 self.lost = 0;
             }
-            self.append(time, stream, text)
+            self.append_entry(time, stream, text)
         });
         if let Err(error) = written {
             self.lost += 1;
@@ -111,7 +111,7 @@ impl LogFile {
         }
     }
 
-    fn open(&mut self) -> io::Result<()> {
+    fn ensure_file_open(&mut self) -> io::Result<()> {
         if self.file.is_some() {
             return Ok(());
         }
@@ -128,11 +128,11 @@ impl LogFile {
         Ok(())
     }
 
-    fn append(&mut self, time: Timestamp, stream: LogStream, text: &[u8]) -> io::Result<()> {
+    fn append_entry(&mut self, time: Timestamp, stream: LogStream, text: &[u8]) -> io::Result<()> {
         self.record.clear();
-        self.kept.format.write(&mut self.record, time, stream, text, &self.attributes);
+        self.kept.format.encode_entry(&mut self.record, time, stream, text, &self.attributes);
         if let Some(file) = &self.file {
-            append_whole(file, &self.record)?;
+            append_all_or_nothing(file, &self.record)?;
             self.size += self.record.len() as u64;
         }
         Ok(())
@@ -148,7 +148,7 @@ impl LogFile {
 
     /// Whether the last file that was rotated has to stay where it is: it is renamed once it is compressed.
     fn is_compressing(&self) -> bool {
-        self.compressor.as_ref().is_some_and(|compressor| !has_ended(compressor.as_fd(), Duration::ZERO))
+        self.compressor.as_ref().is_some_and(|compressor| !has_process_exited(compressor.as_fd(), Duration::ZERO))
     }
 
     fn rotate(&mut self) {
@@ -187,7 +187,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 /// Appends all or nothing: part of a line would be taken for a whole one.
-fn append_whole(mut file: &File, record: &[u8]) -> io::Result<()> {
+fn append_all_or_nothing(mut file: &File, record: &[u8]) -> io::Result<()> {
     let mut written = 0;
     while written < record.len() {
         match file.write(&record[written..]) {
@@ -205,7 +205,7 @@ fn append_whole(mut file: &File, record: &[u8]) -> io::Result<()> {
 }
 
 /// Whether the process with this output, to which it writes nothing, has ended or does so soon enough.
-fn has_ended(output: BorrowedFd<'_>, patience: Duration) -> bool {
+fn has_process_exited(output: BorrowedFd<'_>, patience: Duration) -> bool {
     let mut fds = [PollFd::new(output, PollFlags::empty())];
     let timeout = PollTimeout::try_from(patience).unwrap_or(PollTimeout::MAX);
     poll(&mut fds, timeout).is_ok_and(|count| count > 0)
@@ -214,7 +214,7 @@ fn has_ended(output: BorrowedFd<'_>, patience: Duration) -> bool {
 /// Starts `skep __compress`. What is returned ends when it has ended.
 fn spawn_compressor(path: &Path) -> io::Result<io::PipeReader> {
     let (end, output) = io::pipe()?;
-    Helper::new("skep-compress").args(["__compress"]).args([path]).start(None, Some(output.as_fd()))?;
+    Helper::new("skep-compress").args(["__compress"]).args([path]).spawn_detached(None, Some(output.as_fd()))?;
     Ok(end)
 }
 
@@ -228,7 +228,7 @@ pub(super) fn file_fingerprint(status: &fs::Metadata) -> String {
 ///
 /// # Errors
 /// The file stays as it is, as where the disk is full.
-pub(crate) fn compress(path: &Path) -> io::Result<()> {
+pub(crate) fn compress_rotated_file(path: &Path) -> io::Result<()> {
     let mut source = File::open(path)?;
     let status = source.metadata()?;
     let half = with_suffix(path, ".gz.tmp");
@@ -269,7 +269,9 @@ mod tests {
 
     fn lines(path: &Path) -> Vec<String> {
         let text = fs::read_to_string(path).unwrap();
-        let line = |line: &str| String::from_utf8(entry::read(format!("{line}\n").as_bytes()).unwrap().line).unwrap();
+        let line = |line: &str| {
+            String::from_utf8(entry::parse_log_line(format!("{line}\n").as_bytes()).unwrap().line).unwrap()
+        };
         text.lines().map(line).collect()
     }
 
@@ -288,7 +290,7 @@ mod tests {
         assert_eq!(names_in(&directory), ["x.log", "x.log.1", "x.log.2"]);
         assert_eq!(lines(&directory.path().join("x.log")).last().unwrap(), "line 19\n");
         // One that was compressed goes the same way.
-        compress(&directory.path().join("x.log.1")).unwrap();
+        compress_rotated_file(&directory.path().join("x.log.1")).unwrap();
         assert_eq!(names_in(&directory), ["x.log", "x.log.1.gz", "x.log.2"]);
         (0..2).for_each(|index| say(&mut log, &format!("line {index}")));
         assert_eq!(names_in(&directory), ["x.log", "x.log.1", "x.log.2.gz"]);
@@ -330,11 +332,11 @@ mod tests {
         let (reader, writer) = io::pipe().unwrap();
         log.compressor = Some(OwnedFd::from(reader).into());
         ["one", "two", "three"].into_iter().for_each(|text| say(&mut log, text));
-        assert!(log.blocked_on().is_some());
+        assert!(log.blocking_compressor_fd().is_some());
         assert_eq!(names_in(&directory), ["x.log"]);
         drop(writer);
         log.resume_after_compression();
-        assert!(log.blocked_on().is_none());
+        assert!(log.blocking_compressor_fd().is_none());
         assert_eq!(names_in(&directory), ["x.log", "x.log.1", "x.log.2"]);
         assert_eq!(lines(&log.kept.path), ["three\n"]);
         // The container ends before that process.
@@ -342,7 +344,7 @@ mod tests {
         log.compressor = Some(OwnedFd::from(reader).into());
         say(&mut log, "four");
         log.flush_at_exit(Duration::ZERO);
-        assert!(log.blocked_on().is_none());
+        assert!(log.blocking_compressor_fd().is_none());
         assert_eq!(lines(&log.kept.path), ["three\n", "four\n"]);
     }
 
@@ -355,7 +357,7 @@ mod tests {
         let text = fs::read_to_string(&log.kept.path).unwrap();
         let (torn, rest) = text.split_once('\n').unwrap();
         assert_eq!(torn, "{\"log\":\"to");
-        assert_eq!(entry::read(rest.as_bytes()).unwrap().line, b"whole\n");
+        assert_eq!(entry::parse_log_line(rest.as_bytes()).unwrap().line, b"whole\n");
     }
 
     #[test]

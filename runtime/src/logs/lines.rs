@@ -13,7 +13,7 @@ pub(crate) struct LineSplitter {
 
 impl LineSplitter {
     /// Takes output of one stream, and hands on every line that is whole, or too long.
-    pub(crate) fn feed(&mut self, stream: LogStream, mut bytes: &[u8], mut each: impl FnMut(&[u8])) {
+    pub(crate) fn feed_output(&mut self, stream: LogStream, mut bytes: &[u8], mut each: impl FnMut(&[u8])) {
         let partial = &mut self.partial[stream as usize];
         while !bytes.is_empty() {
             let room = LINE_MAX - partial.len();
@@ -33,7 +33,7 @@ impl LineSplitter {
     }
 
     /// Hands on what has no end of line: the container has ended.
-    pub(crate) fn finish(&mut self, mut each: impl FnMut(LogStream, &[u8])) {
+    pub(crate) fn flush_partial_lines(&mut self, mut each: impl FnMut(LogStream, &[u8])) {
         for stream in [LogStream::Stdout, LogStream::Stderr] {
             let line = std::mem::take(&mut self.partial[stream as usize]);
             if !line.is_empty() {
@@ -55,9 +55,9 @@ mod tests {
             (LogStream::Stderr, b"er\xffr\n"),
             (LogStream::Stdout, b"o\nrest"),
         ] {
-            lines.feed(stream, bytes, |line| seen.push((stream, line.to_vec())));
+            lines.feed_output(stream, bytes, |line| seen.push((stream, line.to_vec())));
         }
-        lines.finish(|stream, line| seen.push((stream, line.to_vec())));
+        lines.flush_partial_lines(|stream, line| seen.push((stream, line.to_vec())));
         let expected = [
             (LogStream::Stdout, b"one\n".to_vec()),
             (LogStream::Stderr, b"er\xffr\n".to_vec()),
@@ -71,7 +71,7 @@ mod tests {
     fn a_line_without_end_is_cut() {
         let (mut lines, mut lengths) = (LineSplitter::default(), Vec::new());
         for bytes in [vec![b'x'; LINE_MAX + 10], b"\n".to_vec()] {
-            lines.feed(LogStream::Stdout, &bytes, |line| lengths.push(line.len()));
+            lines.feed_output(LogStream::Stdout, &bytes, |line| lengths.push(line.len()));
         }
         assert_eq!(lengths, [LINE_MAX, 11]);
     }

@@ -21,9 +21,9 @@ impl<'a> Options<'a> {
         Self { driver, left, is_forgiving: false }
     }
 
-    /// Makes [`Self::reject`] only log errors: the container already exists, and an earlier release accepted its
+    /// Makes [`Self::fail_unless_lenient`] only log errors: the container already exists, and an earlier release accepted its
     /// options.
-    pub(super) fn lenient(self) -> Self {
+    pub(super) fn ignoring_invalid_options(self) -> Self {
         Self { is_forgiving: true, ..self }
     }
 
@@ -31,7 +31,7 @@ impl<'a> Options<'a> {
     ///
     /// # Errors
     /// The one that is given.
-    pub(super) fn reject(&self, error: Error) -> Result<()> {
+    pub(super) fn fail_unless_lenient(&self, error: Error) -> Result<()> {
         if !self.is_forgiving {
             return Err(error);
         }
@@ -62,11 +62,11 @@ impl<'a> Options<'a> {
     ///
     /// # Errors
     /// `read` returns `None`; the error names the option.
-    pub(super) fn parse_with<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
+    pub(super) fn take_parsed<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
         let Some(value) = self.take(name) else { return Ok(None) };
         let found = read(value);
         if found.is_none() {
-            self.reject(Error::InvalidConfig(format!("invalid value {value:?} for log opt {name}")))?;
+            self.fail_unless_lenient(Error::InvalidConfig(format!("invalid value {value:?} for log opt {name}")))?;
         }
         Ok(found)
     }
@@ -74,9 +74,9 @@ impl<'a> Options<'a> {
     /// Yes or no, as Go reads them.
     ///
     /// # Errors
-    /// As of [`Self::parse_with`].
-    pub(super) fn flag(&mut self, name: &str) -> Result<Option<bool>> {
-        self.parse_with(name, |value| match value {
+    /// As of [`Self::take_parsed`].
+    pub(super) fn take_bool(&mut self, name: &str) -> Result<Option<bool>> {
+        self.take_parsed(name, |value| match value {
             "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
             "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
             _ => None,
@@ -86,9 +86,9 @@ impl<'a> Options<'a> {
     /// Bytes, more than none.
     ///
     /// # Errors
-    /// As of [`Self::parse_with`].
-    pub(super) fn size(&mut self, name: &str) -> Result<Option<u64>> {
-        self.parse_with(name, |value| {
+    /// As of [`Self::take_parsed`].
+    pub(super) fn take_byte_size(&mut self, name: &str) -> Result<Option<u64>> {
+        self.take_parsed(name, |value| {
             u64::try_from(human::parse_binary_size(value).ok()?).ok().filter(|size| *size > 0)
         })
     }
@@ -96,29 +96,31 @@ impl<'a> Options<'a> {
     /// A duration, milliseconds.
     ///
     /// # Errors
-    /// As of [`Self::parse_with`].
-    pub(super) fn milliseconds(&mut self, name: &str) -> Result<Option<u64>> {
-        self.parse_with(name, |value| u64::try_from(duration::parse_positive_nanoseconds(value).ok()? / 1_000_000).ok())
+    /// As of [`Self::take_parsed`].
+    pub(super) fn take_duration_ms(&mut self, name: &str) -> Result<Option<u64>> {
+        self.take_parsed(name, |value| {
+            u64::try_from(duration::parse_positive_nanoseconds(value).ok()? / 1_000_000).ok()
+        })
     }
 
     /// A whole number.
     ///
     /// # Errors
-    /// As of [`Self::parse_with`].
-    pub(super) fn number(&mut self, name: &str) -> Result<Option<u32>> {
-        self.parse_with(name, |value| value.parse().ok())
+    /// As of [`Self::take_parsed`].
+    pub(super) fn take_integer(&mut self, name: &str) -> Result<Option<u32>> {
+        self.take_parsed(name, |value| value.parse().ok())
     }
 
     /// Rejects options that were not consumed.
     ///
     /// # Errors
     /// There is something.
-    pub(super) fn finish(self) -> Result<()> {
+    pub(super) fn reject_unknown_options(self) -> Result<()> {
         match self.left.first_key_value() {
             None => Ok(()),
             Some((name, _)) => {
                 let words = format!("unknown log opt '{name}' for {} log driver", self.driver);
-                self.reject(Error::InvalidConfig(words))
+                self.fail_unless_lenient(Error::InvalidConfig(words))
             }
         }
     }

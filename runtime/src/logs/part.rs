@@ -88,11 +88,15 @@ impl LogSegment {
         left: &mut usize,
         mut look: impl FnMut(&[u8]) -> TailMatch,
     ) -> io::Result<u64> {
-        if self.source.is_some() { self.search_forward(left, &mut look) } else { self.search_back(left, &mut look) }
+        if self.source.is_some() {
+            self.find_tail_forwards(left, &mut look)
+        } else {
+            self.find_tail_backwards(left, &mut look)
+        }
     }
 
     /// From the end, block by block.
-    fn search_back(&self, left: &mut usize, look: &mut dyn FnMut(&[u8]) -> TailMatch) -> io::Result<u64> {
+    fn find_tail_backwards(&self, left: &mut usize, look: &mut dyn FnMut(&[u8]) -> TailMatch) -> io::Result<u64> {
         let mut position = self.file.metadata()?.len().min(self.length);
         let mut start = position;
         // What is between the position and the first line that was looked at.
@@ -124,7 +128,7 @@ impl LogSegment {
     }
 
     /// From the beginning: there is no other way through a compressed file.
-    fn search_forward(&self, left: &mut usize, look: &mut dyn FnMut(&[u8]) -> TailMatch) -> io::Result<u64> {
+    fn find_tail_forwards(&self, left: &mut usize, look: &mut dyn FnMut(&[u8]) -> TailMatch) -> io::Result<u64> {
         let mut lines = BufReader::new(Inflated(MultiGzDecoder::new(&*self.file)));
         let (mut starts, mut position, mut line) = (VecDeque::new(), 0, Vec::new());
         let mut ended = false;
@@ -227,7 +231,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::logs::file::compress;
+    use crate::logs::file::compress_rotated_file;
 
     /// The text after the last `left` lines with an `x` begin, and how many are missing.
     fn last(text: &str, mut left: usize, is_compressed: bool) -> (String, usize) {
@@ -236,7 +240,7 @@ mod tests {
         std::fs::write(&plain, text).unwrap();
         let before = LogSegment::open(&plain, None).unwrap().unwrap();
         if is_compressed {
-            compress(&plain).unwrap();
+            compress_rotated_file(&plain).unwrap();
         }
         let part = LogSegment::open(&plain, Some(&compressed)).unwrap().unwrap();
         assert!(part.is_same_file(&before).unwrap() && before.is_same_file(&part).unwrap());
@@ -278,7 +282,7 @@ mod tests {
         let (plain, compressed) = (directory.path().join("a.1"), directory.path().join("a.1.gz"));
         let lines: String = (0..1000).map(|number| format!("{number}\n")).collect();
         std::fs::write(&plain, &lines).unwrap();
-        compress(&plain).unwrap();
+        compress_rotated_file(&plain).unwrap();
         let whole = std::fs::read(&compressed).unwrap();
         let zeros = vec![0; whole.len()];
         for (content, is_all_there) in [
@@ -314,7 +318,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (plain, compressed) = (directory.path().join("a.1"), directory.path().join("a.1.gz"));
         std::fs::write(&plain, "one").unwrap();
-        compress(&plain).unwrap();
+        compress_rotated_file(&plain).unwrap();
         std::fs::write(&plain, "two").unwrap();
         let [one, two] =
             [LogSegment::open(&compressed.with_extension("none"), Some(&compressed)), LogSegment::open(&plain, None)];

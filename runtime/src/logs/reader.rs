@@ -75,12 +75,12 @@ impl Runtime {
     pub fn logs(&self, name_or_id: &str, options: LogOptions) -> Result<LogReader> {
         let (record, _) = match self.record(name_or_id) {
             // Its exit cannot be recorded, and that is when its last output is needed most.
-            Err(Error::File { source, .. }) if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem => {
-                self.load(&self.resolve(name_or_id)?)?.ok_or_else(|| Error::NoSuchContainer(name_or_id.to_owned()))?
-            }
+            Err(Error::File { source, .. }) if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem => self
+                .load_record_and_state(&self.resolve(name_or_id)?)?
+                .ok_or_else(|| Error::NoSuchContainer(name_or_id.to_owned()))?,
             found => found?,
         };
-        let paths = self.paths(&record.id);
+        let paths = self.container_paths(&record.id);
         let path = readable_log_path(&record.config.log, &paths).ok_or(Error::LogNotReadable)?;
         let watch = options.follow.then(|| Watch::for_follower(&paths.directory)).flatten();
         let mut reader = LogReader {
@@ -102,8 +102,8 @@ impl Runtime {
 }
 
 impl LogReader {
-    fn read_error(&self) -> impl FnOnce(std::io::Error) -> Error + use<> {
-        Error::file("read", self.path.clone())
+    fn log_read_error(&self) -> impl FnOnce(std::io::Error) -> Error + use<> {
+        Error::file_error("read", self.path.clone())
     }
 
     /// Opens the files that are younger than the one that is read: rotation can take none of them away any more.
@@ -117,14 +117,14 @@ impl LogReader {
             } else {
                 LogSegment::open(&plain, Some(&compressed))
             };
-            match found.map_err(self.read_error())? {
+            match found.map_err(self.log_read_error())? {
                 Some(part) => {
-                    let is_read = self.text.as_ref().is_some_and(|(_, read)| is_same(read, &part));
+                    let is_read = self.text.as_ref().is_some_and(|(_, read)| is_same_segment(read, &part));
                     if is_read || self.options.since.is_some_and(|since| part.is_older_than(since)) {
                         return Ok(());
                     }
                     gaps = 0;
-                    if !self.waiting.iter().any(|(other, _)| is_same(other, &part)) {
+                    if !self.waiting.iter().any(|(other, _)| is_same_segment(other, &part)) {
                         self.waiting.push_front((part, 0));
                     }
                 }
@@ -143,7 +143,7 @@ impl LogReader {
         while let Some((part, _)) = self.waiting.pop_back() {
             let start = part
                 .find_tail_start(&mut left, |line| classify_tail_line(&self.options, line))
-                .map_err(self.read_error())?;
+                .map_err(self.log_read_error())?;
             kept.push_front((part, start));
             if left == 0 {
                 break;
@@ -154,20 +154,20 @@ impl LogReader {
     }
 
     /// Reads on in the files that are there, to the next entry.
-    fn read_present(&mut self) -> Result<()> {
-        while self.read_lines()? {
+    fn read_queued_segments(&mut self) -> Result<()> {
+        while self.read_current_segment()? {
             let Some((part, start)) = self.waiting.pop_front() else { return Ok(()) };
             self.partial.clear();
-            self.text = Some((part.read_from(start, self.options.follow).map_err(self.read_error())?, part));
+            self.text = Some((part.read_from(start, self.options.follow).map_err(self.log_read_error())?, part));
         }
         Ok(())
     }
 
     /// Reads on in the open file; true at its end.
-    fn read_lines(&mut self) -> Result<bool> {
+    fn read_current_segment(&mut self) -> Result<bool> {
         let Some((text, _)) = self.text.as_mut() else { return Ok(true) };
         while self.ready.is_none() {
-            let count = text.read_line(&mut self.partial).map_err(Error::file("read", &self.path))?;
+            let count = text.read_line(&mut self.partial).map_err(Error::file_error("read", &self.path))?;
             if count == 0 {
                 return Ok(true);
             }
@@ -175,34 +175,34 @@ impl LogReader {
                 continue;
             }
             // A line that was torn is skipped.
-            self.ready = entry::read(&self.partial).filter(|entry| matches_filter(&self.options, entry));
+            self.ready = entry::parse_log_line(&self.partial).filter(|entry| matches_filter(&self.options, entry));
             self.partial.clear();
         }
         Ok(false)
     }
 
     /// Reads what came; goes over to new files when this one was rotated away.
-    fn read_more(&mut self) -> Result<()> {
+    fn read_appended_entries(&mut self) -> Result<()> {
         if let Some((text, _)) = self.text.as_mut()
-            && text.handle_truncation(self.partial.len()).map_err(Error::file("read", &self.path))?
+            && text.handle_truncation(self.partial.len()).map_err(Error::file_error("read", &self.path))?
         {
             self.partial.clear();
         }
-        if !self.read_lines()? {
+        if !self.read_current_segment()? {
             return Ok(());
         }
         self.open_newer_files()?;
         // First what this one got before it was rotated.
-        self.read_present()
+        self.read_queued_segments()
     }
 
     /// Whether more may come: the shim says that the container has ended before the log has all of its output.
     fn has_live_writer(&self) -> bool {
-        let state = self.runtime.state(&self.id).ok().flatten().unwrap_or_default();
+        let state = self.runtime.load_container_state(&self.id).ok().flatten().unwrap_or_default();
         state.shim.is_some_and(|shim| shim.is_alive())
     }
 
-    fn is_past_end(&self) -> bool {
+    fn is_past_until_time(&self) -> bool {
         self.options.until.is_some_and(|until| crate::kernel::process::now() > until)
     }
 }
@@ -215,20 +215,20 @@ impl Follow for LogReader {
             if let Some(entry) = self.ready.take() {
                 return Ok(LogRead::Entry(entry));
             }
-            self.read_present()?;
+            self.read_queued_segments()?;
             if self.ready.is_some() {
                 continue;
             }
-            if !self.options.follow || self.ended || self.is_past_end() {
+            if !self.options.follow || self.ended || self.is_past_until_time() {
                 return Ok(LogRead::End);
             }
             // Before the look, so that a change after it shows.
             if let Some(watch) = &mut self.watch {
-                watch.clear();
+                watch.discard_pending_events();
             }
             // Asked first: what was written before the end is read after it.
             let is_written = self.has_live_writer();
-            self.read_more()?;
+            self.read_appended_entries()?;
             if self.ready.is_some() {
                 continue;
             }
@@ -250,7 +250,7 @@ impl Follow for LogReader {
 }
 
 /// Of a file that cannot be looked at, nothing can be read either.
-fn is_same(one: &LogSegment, other: &LogSegment) -> bool {
+fn is_same_segment(one: &LogSegment, other: &LogSegment) -> bool {
     one.is_same_file(other).unwrap_or(true)
 }
 
@@ -266,7 +266,7 @@ fn matches_filter(options: &LogOptions, entry: &LogEntry) -> bool {
 
 /// Classifies a line for the tail search. Entries are in time order.
 fn classify_tail_line(options: &LogOptions, line: &[u8]) -> TailMatch {
-    match entry::read(line) {
+    match entry::parse_log_line(line) {
         Some(entry) if matches_filter(options, &entry) => TailMatch::Counts,
         Some(entry) if options.since.is_some_and(|since| entry.time < since) => TailMatch::Ends,
         _ => TailMatch::Passes,
@@ -309,7 +309,7 @@ mod tests {
             let (root, run_root) = (directory.path().join("root"), directory.path().join("run"));
             let runtime = Runtime::open_existing(Roots { root, run_root, ..Roots::default() }).unwrap();
             let container = Self { runtime, id: skep_common::names::random_id(), _directory: directory };
-            let paths = container.runtime.paths(&container.id);
+            let paths = container.runtime.container_paths(&container.id);
             files::make_directory(&paths.directory).unwrap();
             let record = ContainerRecord {
                 version: config::VERSION,
@@ -321,19 +321,19 @@ mod tests {
                 resolved: ResolvedConfig::default(),
                 mounts: Vec::new(),
             };
-            files::store_volatile(&paths.record(), &record).unwrap();
-            container.is_minded_by(Some(process::own_id()));
+            files::store_json_without_sync(&paths.config_file(), &record).unwrap();
+            container.is_minded_by(Some(process::current_process_id()));
             container
         }
 
         fn is_minded_by(&self, shim: Option<ProcessId>) {
             let boot_id = skep_common::procfs::boot_id();
             let state = ContainerState { status: Status::Exited, shim, boot_id, ..ContainerState::default() };
-            files::store_volatile(&self.runtime.paths(&self.id).state(), &state).unwrap();
+            files::store_json_without_sync(&self.runtime.container_paths(&self.id).state_file(), &state).unwrap();
         }
 
         fn say(&self, text: &str) {
-            let path = self.runtime.paths(&self.id).log();
+            let path = self.runtime.container_paths(&self.id).log();
             let mut file = File::options().create(true).append(true).open(path).unwrap();
             writeln!(file, "2026-01-02T03:04:05Z stdout F {text}").unwrap();
         }

@@ -83,18 +83,18 @@ impl LogSettings {
 
 /// Where the log of a container is that can be read; `None` where there is none.
 pub(crate) fn readable_log_path(config: &LogConfig, paths: &ContainerPaths) -> Option<PathBuf> {
-    let is_off = || Options::new("", &config.options).flag("cache-disabled").ok().flatten() == Some(true);
+    let is_off = || Options::new("", &config.options).take_bool("cache-disabled").ok().flatten() == Some(true);
     match config.driver.as_str() {
         "none" => None,
         "" | "json-file" => Some(paths.log()),
-        "local" => Some(plain_log(paths)),
-        _ => (!is_off()).then(|| plain_log(paths)),
+        "local" => Some(plain_format_log_path(paths)),
+        _ => (!is_off()).then(|| plain_format_log_path(paths)),
     }
 }
 
 /// Earlier releases kept the log of every driver where `json-file` has its own: there it goes on.
-fn plain_log(paths: &ContainerPaths) -> PathBuf {
-    let (own, shared) = (paths.plain_log(), paths.log());
+fn plain_format_log_path(paths: &ContainerPaths) -> PathBuf {
+    let (own, shared) = (paths.plain_log_file(), paths.log());
     if !own.exists() && shared.exists() { shared } else { own }
 }
 
@@ -102,7 +102,7 @@ fn plain_log(paths: &ContainerPaths) -> PathBuf {
 ///
 /// # Errors
 /// [`Error::InvalidConfig`].
-pub(crate) fn check(config: &ContainerConfig) -> Result<()> {
+pub(crate) fn validate_log_config(config: &ContainerConfig) -> Result<()> {
     let resolved = ResolvedConfig::default();
     let subject = ContainerInfo {
         id: "",
@@ -116,19 +116,23 @@ pub(crate) fn check(config: &ContainerConfig) -> Result<()> {
         labels: &config.labels,
         host: "",
     };
-    resolve_settings(options(&config.log), subject).map(|_| ())
+    resolve_settings(driver_options(&config.log), subject).map(|_| ())
 }
 
 /// Resolves the log settings of an existing container; `path` comes from [`readable_log_path`].
 ///
 /// # Errors
 /// /// There is no such log driver, or its destination address is missing.
-pub(crate) fn settings(config: &LogConfig, path: Option<PathBuf>, subject: ContainerInfo<'_>) -> Result<LogSettings> {
-    let settings = resolve_settings(options(config).lenient(), subject)?;
+pub(crate) fn resolve_log_settings(
+    config: &LogConfig,
+    path: Option<PathBuf>,
+    subject: ContainerInfo<'_>,
+) -> Result<LogSettings> {
+    let settings = resolve_settings(driver_options(config).ignoring_invalid_options(), subject)?;
     Ok(LogSettings { path, ..settings })
 }
 
-fn options(config: &LogConfig) -> Options<'_> {
+fn driver_options(config: &LogConfig) -> Options<'_> {
     let driver = if config.driver.is_empty() { "json-file" } else { &config.driver };
     Options::new(driver, &config.options)
 }
@@ -141,53 +145,53 @@ fn resolve_settings(mut options: Options<'_>, subject: ContainerInfo<'_>) -> Res
     }
     let buffer = parse_buffer_options(&mut options)?;
     let cache = parse_rotation_options(&mut options, "cache-", true)?;
-    options.flag("cache-disabled")?;
+    options.take_bool("cache-disabled")?;
     let remote = match driver {
         "json-file" | "local" => None,
         _ => Some(Remote::from_options(driver, &mut options, subject)?),
     };
     let settings = match driver {
         "json-file" => {
-            let mut attributes = attributes::take_attributes(&mut options, subject.labels, subject.env)?;
-            match options.take("tag").map(|tag| subject.tag(tag)).transpose() {
+            let mut attributes = attributes::take_attribute_options(&mut options, subject.labels, subject.env)?;
+            match options.take("tag").map(|tag| subject.render_log_tag(tag)).transpose() {
                 Ok(tag) => attributes.extend(tag.map(|tag| ("tag".to_owned(), tag))),
-                Err(error) => options.reject(error)?,
+                Err(error) => options.fail_unless_lenient(error)?,
             }
             LogSettings { format: Format::Json, attributes, ..parse_rotation_options(&mut options, "", false)? }
         }
         "local" => parse_rotation_options(&mut options, "", true)?,
         _ => cache,
     };
-    options.finish()?;
+    options.reject_unknown_options()?;
     Ok(LogSettings { buffer, remote, ..settings })
 }
 
 /// `mode` and `max-buffer-size`.
 fn parse_buffer_options(options: &mut Options<'_>) -> Result<Option<u64>> {
     let mode = options.take("mode").unwrap_or("blocking");
-    let size = options.size("max-buffer-size")?;
+    let size = options.take_byte_size("max-buffer-size")?;
     let words = match (mode, size) {
         ("non-blocking", size) => return Ok(Some(size.unwrap_or(DEFAULT_BUFFER_SIZE))),
         ("blocking", None) => return Ok(None),
         ("blocking", Some(_)) => "logger: max-buffer-size option is only supported with 'mode=non-blocking'".to_owned(),
         _ => format!("logger: logging mode not supported: {mode}"),
     };
-    options.reject(Error::InvalidConfig(words)).map(|()| None)
+    options.fail_unless_lenient(Error::InvalidConfig(words)).map(|()| None)
 }
 
 /// `max-size`, `max-file` and `compress`, whose names may have something before them.
 fn parse_rotation_options(options: &mut Options<'_>, prefix: &str, compresses: bool) -> Result<LogSettings> {
     let name = |name: &str| format!("{prefix}{name}");
     let is_endless = !compresses && options.take_if_equal(&name("max-size"), "-1");
-    let size = if is_endless { None } else { options.size(&name("max-size"))? };
+    let size = if is_endless { None } else { options.take_byte_size(&name("max-size"))? };
     let is_given = is_endless || size.is_some();
-    let count = options.parse_with(&name("max-file"), |value| value.parse().ok().filter(|count| *count > 0))?;
+    let count = options.take_parsed(&name("max-file"), |value| value.parse().ok().filter(|count| *count > 0))?;
     // As in Docker, `json-file` with only `max-size` keeps a single file.
     let max_files = count.unwrap_or(if is_given && !compresses { 1 } else { DEFAULT_MAX_FILES });
-    let compress = options.flag(&name("compress"))?;
+    let compress = options.take_bool(&name("compress"))?;
     if compress == Some(true) && (max_files == 1 || is_endless) {
         let words = "compress cannot be true when max-file is less than 2 or max-size is not set";
-        options.reject(Error::InvalidConfig(words.to_owned()))?;
+        options.fail_unless_lenient(Error::InvalidConfig(words.to_owned()))?;
     }
     Ok(LogSettings {
         max_size: if is_endless { None } else { size.or(Some(DEFAULT_MAX_SIZE)) },
@@ -212,7 +216,7 @@ mod tests {
 
     fn read(driver: &str, given: &[(&str, &str)]) -> Result<LogSettings, String> {
         let config = config(driver, given);
-        with_subject(|subject| resolve_settings(options(&config), subject)).map_err(|error| error.to_string())
+        with_subject(|subject| resolve_settings(driver_options(&config), subject)).map_err(|error| error.to_string())
     }
 
     /// Size, files, compressed.
@@ -287,27 +291,27 @@ mod tests {
         ] {
             assert!(read(driver, given).is_err(), "{given:?}");
             let config = config(driver, given);
-            let settings = with_subject(|subject| settings(&config, None, subject)).unwrap();
+            let settings = with_subject(|subject| resolve_log_settings(&config, None, subject)).unwrap();
             assert_eq!((settings.max_size, settings.buffer, settings.attributes.len()), (Some(10 << 20), None, 0));
         }
-        assert!(with_subject(|subject| settings(&config("nope", &[]), None, subject)).is_err());
+        assert!(with_subject(|subject| resolve_log_settings(&config("nope", &[]), None, subject)).is_err());
     }
 
     #[test]
     fn a_log_stays_where_an_earlier_release_has_begun_it() {
         let directory = tempfile::tempdir().unwrap();
         let roots = Roots { root: directory.path().to_owned(), ..Roots::default() };
-        let paths = roots.container("x");
+        let paths = roots.container_paths("x");
         std::fs::create_dir_all(&paths.directory).unwrap();
         for driver in ["local", "syslog"] {
-            assert_eq!(readable_log_path(&config(driver, &[]), &paths), Some(paths.plain_log()));
+            assert_eq!(readable_log_path(&config(driver, &[]), &paths), Some(paths.plain_log_file()));
         }
         std::fs::write(paths.log(), "").unwrap();
         for driver in ["json-file", "local", "syslog"] {
             assert_eq!(readable_log_path(&config(driver, &[]), &paths), Some(paths.log()));
         }
-        std::fs::write(paths.plain_log(), "").unwrap();
-        assert_eq!(readable_log_path(&config("local", &[]), &paths), Some(paths.plain_log()));
+        std::fs::write(paths.plain_log_file(), "").unwrap();
+        assert_eq!(readable_log_path(&config("local", &[]), &paths), Some(paths.plain_log_file()));
         assert_eq!(readable_log_path(&config("syslog", &[("cache-disabled", "true")]), &paths), None);
     }
 }

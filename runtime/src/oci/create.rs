@@ -14,12 +14,12 @@ use super::error::{Error, Result};
 use super::record::Record;
 use super::specification::{self, BundleOptions};
 use super::{
-    Containers, LOCK, check_terminal, deliver_terminal, kill_and_wait, lock, resctrl, resources, validate_id,
-    write_pid_file,
+    Containers, LOCK, kill_and_wait, lock_container, resctrl, resources, send_or_return_terminal, validate_id,
+    validate_terminal_options, write_pid_file,
 };
 use crate::error_chain::DisplayChain;
 use crate::kernel::bundle::start_barrier::StartBarrier;
-use crate::kernel::bundle::{Bundle, LaunchInputs, launch};
+use crate::kernel::bundle::{Bundle, LaunchInputs, launch_container};
 use crate::kernel::cgroup::Paths;
 use crate::kernel::cgroup::systemd::{Scope, ScopePlaceholder};
 use crate::kernel::process::ProcessId;
@@ -73,14 +73,14 @@ impl Containers {
         let more_files = prepare_for_fork(&self.inherited, options.listening, options.more_files)?;
         let directory = fs::canonicalize(&options.bundle)
             .map_err(|source| Error::Unreadable { path: options.bundle.clone(), source })?;
-        let mut specification = specification::load(&directory)?;
+        let mut specification = specification::load_config_json(&directory)?;
         if let Some(mut process) = specification.process().clone() {
             set_listen_fds_env(&mut process, options.listening);
             specification.set_process(Some(process));
         }
         let mut warnings = Vec::new();
         let filters = self.filter_cache_dir();
-        let scope = options.systemd.then(|| specification::scope(id, &specification)).transpose()?;
+        let scope = options.systemd.then(|| specification::parse_systemd_scope(id, &specification)).transpose()?;
         let asked = BundleOptions {
             filters: &filters,
             more_files: &more_files,
@@ -89,8 +89,8 @@ impl Containers {
             scope: scope.as_ref(),
             place: &self.root.join(id),
         };
-        let bundle = specification::resolve(id, &directory, &specification, asked, &mut warnings)?;
-        check_terminal(bundle.plan.terminal, options.console_socket.as_deref(), options.attended)?;
+        let bundle = specification::convert_spec_to_bundle(id, &directory, &specification, asked, &mut warnings)?;
+        validate_terminal_options(bundle.plan.terminal, options.console_socket.as_deref(), options.attended)?;
         let (place, _lock) = self.create_and_lock_directory(id)?;
         if let Err(error) = require_empty_cgroup(&bundle.cgroup) {
             files::remove_tree(&place)?;
@@ -100,7 +100,7 @@ impl Containers {
         record.scope = scope;
         let made = create_container(&place, &mut record, &bundle, options, &mut warnings);
         if made.is_err()
-            && let Err(error) = self.remove(&place, &record)
+            && let Err(error) = self.remove_container_resources(&place, &record)
         {
             tracing::warn!(container.id = id, error = %DisplayChain(&error), "cannot clean up after a failed container");
         }
@@ -118,13 +118,13 @@ impl Containers {
                 }
                 _ => {}
             }
-            let lock = match FileLock::attempt(&place.join(LOCK)) {
+            let lock = match FileLock::try_exclusive(&place.join(LOCK)) {
                 Ok(Some(lock)) => lock,
                 Ok(None) => match Record::load(&place)? {
                     // Held by processes that a killed `create` left behind, for as long as a hook runs.
-                    Some(left) if left.is_abandoned() => {
+                    Some(left) if left.was_creator_killed() => {
                         kill_and_wait(&left);
-                        lock(&place, id)?
+                        lock_container(&place, id)?
                     }
                     _ => return Err(Error::Exists),
                 },
@@ -134,7 +134,7 @@ impl Containers {
             };
             match Record::load(&place)? {
                 None => return Ok((place, lock)),
-                Some(left) if left.is_abandoned() => self.remove(&place, &left)?,
+                Some(left) if left.was_creator_killed() => self.remove_container_resources(&place, &left)?,
                 Some(_) => return Err(Error::Exists),
             }
         }
@@ -162,7 +162,7 @@ pub(super) fn prepare_for_fork(callers: &[RawFd], listening: u32, more_files: u3
         sys::dup_onto(sys::borrow_fd(*number), *number)
             .map_err(Error::system("keep a descriptor that is to be preserved"))?;
     }
-    harden::prepare_in_place()?;
+    harden::reexec_in_same_namespace()?;
     Ok(found)
 }
 
@@ -190,9 +190,9 @@ fn start_systemd_scope(
     cgroups: &Paths,
     resources: Option<&LinuxResources>,
 ) -> Result<ScopePlaceholder> {
-    cgroups.remove_unused()?;
+    cgroups.remove_cgroups_without_killing()?;
     let holder = scope.start(id, resources::systemd_properties(cgroups, resources)?)?;
-    cgroups.create_missing()?;
+    cgroups.create_missing_cgroups()?;
     Ok(holder)
 }
 
@@ -223,10 +223,10 @@ fn create_container(
         files::make_directory(root)?;
     }
     if let Some(linux) = record.specification.linux() {
-        resctrl::join(&bundle.id, linux)?;
+        resctrl::join_resctrl_group(&bundle.id, linux)?;
     }
     let gate = StartBarrier::create(place).map_err(Error::system("create the container's start barrier"))?;
-    let mut launched = launch(bundle, gate, LaunchInputs::default()).map_err(|error| match error {
+    let mut launched = launch_container(bundle, gate, LaunchInputs::default()).map_err(|error| match error {
         KernelError::Process(_) => Error::Process(error),
         other => Error::Kernel(other),
     })?;
@@ -234,7 +234,7 @@ fn create_container(
     record.init = Some(ProcessId { pid, start_time: launched.start_time });
     record.store(place)?;
     write_pid_file(options.pid_file.as_deref(), pid)?;
-    let terminal = deliver_terminal(launched.terminal.take(), options.console_socket.as_deref())?;
+    let terminal = send_or_return_terminal(launched.terminal.take(), options.console_socket.as_deref())?;
     launched.confirm_created().map_err(Error::system("reach the container's first process"))?;
     Ok((pid, terminal))
 }

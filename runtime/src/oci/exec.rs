@@ -11,10 +11,12 @@ use super::create::{prepare_for_fork, set_listen_fds_env};
 use super::error::{Error, Result};
 use super::program::{self, ProcessContext};
 use super::record::Status;
-use super::specification::{parse, set_linux_attributes};
-use super::{Containers, check_terminal, deliver_terminal, hook_state, reap, resctrl, signal, write_pid_file};
+use super::specification::{parse_spec_document, set_linux_attributes};
+use super::{
+    Containers, hook_state, reap, resctrl, send_or_return_terminal, signal, validate_terminal_options, write_pid_file,
+};
 use crate::kernel::cgroup::{Paths, SubCgroup};
-use crate::kernel::exec::{RunningContainer, enter};
+use crate::kernel::exec::{RunningContainer, exec_in_container};
 use crate::kernel::{KernelError, Stdio, sys};
 
 /// What is run, and how. By default it is the container's own process with other arguments.
@@ -76,7 +78,7 @@ impl Containers {
     /// [`Error::WrongState`]; the program cannot be executed.
     pub fn exec(&self, id: &str, options: &ExecOptions) -> Result<Executed> {
         let more_files = prepare_for_fork(&self.inherited, options.listening, options.more_files)?;
-        let (directory, record) = self.find(id)?;
+        let (directory, record) = self.load_container_record(id)?;
         match record.status(&directory) {
             Status::Stopped => return Err(Error::WrongState("cannot exec in a stopped container".to_owned())),
             Status::Paused if !options.ignore_paused => {
@@ -90,7 +92,7 @@ impl Containers {
             .ok_or_else(|| Error::WrongState("cannot exec in a container that is being created".to_owned()))?;
         let mut process = match &options.process {
             Some(path) => read_process_file(path)?,
-            None => derive_process(record.specification.process().clone().unwrap_or_default(), options)?,
+            None => apply_exec_options(record.specification.process().clone().unwrap_or_default(), options)?,
         };
         set_listen_fds_env(&mut process, options.listening);
         let linux = record.specification.linux().as_ref();
@@ -98,21 +100,21 @@ impl Containers {
         let mut warnings = Vec::new();
         let state = &hook_state(&record, "running", init.pid);
         let around = ProcessContext { filter, filters: &self.filter_cache_dir(), more_files: &more_files, state };
-        let mut plan = program::plan(&process, around, &mut warnings)?;
+        let mut plan = program::build_pre_exec_plan(&process, around, &mut warnings)?;
         plan.treatment.processors = program::exec_cpu_masks(&process)?;
         if let [Some(first), ..] = plan.treatment.processors.each_ref().map(|set| set.first()) {
             tracing::debug!("initial CPU affinity: {first:#x}");
         }
         if let Some(linux) = linux {
             set_linux_attributes(&mut plan.treatment, linux)?;
-            resctrl::join_existing(id, linux)?;
+            resctrl::join_existing_group(id, linux)?;
         }
         let below = options.cgroups.iter().map(|text| SubCgroup::parse(text)).collect::<Result<Vec<_>, _>>()?;
         if !below.is_empty() {
             // What is not there is told by its name here.
-            Paths::find(&record.cgroup)?.join_handles_below(&below)?;
+            Paths::find(&record.cgroup)?.open_sub_cgroup_join_handles(&below)?;
         }
-        check_terminal(plan.terminal, options.console_socket.as_deref(), options.attended)?;
+        validate_terminal_options(plan.terminal, options.console_socket.as_deref(), options.attended)?;
         let running = RunningContainer {
             id,
             cgroup: &record.cgroup,
@@ -121,13 +123,15 @@ impl Containers {
             has_own_mounts: record.has_own_namespace(LinuxNamespaceType::Mount),
             below: &below,
         };
-        let child = enter(running, &plan, stdio(plan.terminal)?).map_err(|error| match error {
-            KernelError::Process(_) => Error::Process(error),
-            other => Error::Kernel(other),
-        })?;
+        let child = exec_in_container(running, &plan, inherited_stdio_or_terminal(plan.terminal)?).map_err(
+            |error| match error {
+                KernelError::Process(_) => Error::Process(error),
+                other => Error::Kernel(other),
+            },
+        )?;
         warnings.extend(child.warnings);
         let told = write_pid_file(options.pid_file.as_deref(), child.pid)
-            .and_then(|()| deliver_terminal(child.pty_master, options.console_socket.as_deref()));
+            .and_then(|()| send_or_return_terminal(child.pty_master, options.console_socket.as_deref()));
         let terminal = told.inspect_err(|_| {
             // The caller would never learn of the process.
             if let Err(error) = signal(child.pid, libc::SIGKILL).and_then(|()| reap(Some(child.pid))) {
@@ -139,7 +143,7 @@ impl Containers {
 }
 
 /// The standard streams of this process, unless there is a terminal.
-fn stdio(terminal: bool) -> Result<Stdio> {
+fn inherited_stdio_or_terminal(terminal: bool) -> Result<Stdio> {
     if terminal {
         return Ok(Stdio::Terminal);
     }
@@ -151,11 +155,11 @@ fn stdio(terminal: bool) -> Result<Stdio> {
 fn read_process_file(path: &PathBuf) -> Result<Process> {
     let failed = |source: io::Error| Error::Unreadable { path: path.clone(), source };
     let text = fs::read(path).map_err(failed)?;
-    parse(&text, "/scheduler/flags").map_err(|error| failed(error.into()))
+    parse_spec_document(&text, "/scheduler/flags").map_err(|error| failed(error.into()))
 }
 
 /// The container's process, with what is asked for in place of what it has.
-fn derive_process(mut process: Process, options: &ExecOptions) -> Result<Process> {
+fn apply_exec_options(mut process: Process, options: &ExecOptions) -> Result<Process> {
     process.set_args(Some(options.arguments.clone()));
     process.set_terminal(Some(options.terminal));
     if let Some(directory) = &options.directory {

@@ -50,7 +50,7 @@ use crate::kernel::bundle::start_barrier;
 use crate::kernel::cgroup::Paths;
 use crate::kernel::filesystem::unmount;
 use crate::kernel::{KernelError, process, status};
-use crate::streams::stats::{TopRow, top_row};
+use crate::streams::stats::{TopRow, read_top_row};
 use record::Record;
 
 /// The config.json of a new bundle.
@@ -110,7 +110,7 @@ impl Containers {
         self.root.join(".filters")
     }
 
-    fn find(&self, id: &str) -> Result<(PathBuf, Record)> {
+    fn load_container_record(&self, id: &str) -> Result<(PathBuf, Record)> {
         let directory = self.root.join(validate_id(id)?);
         match Record::load(&directory)? {
             Some(record) => Ok((directory, record)),
@@ -123,8 +123,8 @@ impl Containers {
     /// # Errors
     /// [`Error::NoSuchContainer`].
     pub fn state(&self, id: &str) -> Result<State> {
-        let (directory, record) = self.find(id)?;
-        Ok(state_of(&directory, record))
+        let (directory, record) = self.load_container_record(id)?;
+        Ok(build_oci_state(&directory, record))
     }
 
     /// All of them, by their ids.
@@ -141,7 +141,7 @@ impl Containers {
         for entry in entries.flatten() {
             // What was removed meanwhile, or never was a container, is none.
             if let Ok(Some(record)) = Record::load(&entry.path()) {
-                found.push(State { owner: "root".to_owned(), ..state_of(&entry.path(), record) });
+                found.push(State { owner: "root".to_owned(), ..build_oci_state(&entry.path(), record) });
             }
         }
         found.sort_by(|one, other| one.id.cmp(&other.id));
@@ -153,23 +153,28 @@ impl Containers {
     /// # Errors
     /// [`Error::WrongState`]; a hook fails, or the program cannot be executed: the container is stopped then.
     pub fn start(&self, id: &str) -> Result<()> {
-        let (directory, _) = self.find(id)?;
-        let _lock = lock(&directory, id)?;
-        let (_, record) = self.find(id)?;
+        let (directory, _) = self.load_container_record(id)?;
+        let _lock = lock_container(&directory, id)?;
+        let (_, record) = self.load_container_record(id)?;
         match record.status(&directory) {
             Status::Created => {}
             Status::Stopped => return Err(Error::WrongState("cannot start a container that has stopped".to_owned())),
             Status::Running => return Err(Error::WrongState("cannot start an already running container".to_owned())),
             other => return Err(Error::WrongState(format!("cannot start a container in the {other} state"))),
         }
-        let said = start_barrier::release(&directory).map_err(Error::system("start the container's first process"))?;
+        let said =
+            start_barrier::release_barrier(&directory).map_err(Error::system("start the container's first process"))?;
         if let Some(error) = said {
             return Err(Error::Process(KernelError::Process(error)));
         }
         let hooks = record.specification.hooks().as_ref().and_then(|hooks| hooks.poststart().as_ref());
         let pid = record.init.map_or(0, |init| init.pid);
-        let run =
-            hooks::run("poststart", hooks, &hook_state(&record, "running", pid), &hook_environment(&record.bundle));
+        let run = hooks::run_hooks(
+            "poststart",
+            hooks,
+            &hook_state(&record, "running", pid),
+            &hook_environment(&record.bundle),
+        );
         run.map_err(|error| {
             kill_and_wait(&record);
             Error::Process(KernelError::Process(error))
@@ -181,7 +186,7 @@ impl Containers {
     /// # Errors
     /// [`Error::WrongState`] if the container is not running.
     pub fn kill(&self, id: &str, signal: i32, all: bool) -> Result<()> {
-        let (directory, record) = self.find(id)?;
+        let (directory, record) = self.load_container_record(id)?;
         if all {
             for pid in Paths::find(&record.cgroup)?.processes()? {
                 self::signal(pid, signal).map_err(Error::system("signal a process of the container"))?;
@@ -189,11 +194,11 @@ impl Containers {
         } else {
             let init = record.init.filter(|_| record.status(&directory) != Status::Stopped);
             let init = init.ok_or_else(|| Error::WrongState("container not running".to_owned()))?;
-            process::signal(init, signal).map_err(Error::system("signal the container's first process"))?;
+            process::signal_if_alive(init, signal).map_err(Error::system("signal the container's first process"))?;
         }
         if signal == libc::SIGKILL {
             // A frozen process does not die until it is thawed.
-            thaw(&record);
+            thaw_container_cgroup(&record);
         }
         Ok(())
     }
@@ -203,7 +208,7 @@ impl Containers {
     /// # Errors
     /// [`Error::NoSuchContainer`], unless forced; [`Error::NotStopped`].
     pub fn delete(&self, id: &str, force: bool) -> Result<()> {
-        let (directory, record) = match self.find(id) {
+        let (directory, record) = match self.load_container_record(id) {
             Ok(found) => found,
             Err(Error::NoSuchContainer | Error::Load(_)) => {
                 // There is no readable record: these are leftovers of a kill, unless another process holds the lock.
@@ -222,32 +227,32 @@ impl Containers {
             status => return Err(Error::NotStopped { id: id.to_owned(), status }),
         }
         if force && record.init.is_none() && record.creator.is_alive() {
-            process::signal(record.creator, libc::SIGKILL)
+            process::signal_if_alive(record.creator, libc::SIGKILL)
                 .map_err(Error::system("kill the process that is creating the container"))?;
         }
         kill_and_wait(&record);
-        let _lock = match lock(&directory, id) {
+        let _lock = match lock_container(&directory, id) {
             Err(Error::NoSuchContainer) => return Ok(()),
             lock => lock?,
         };
         match Record::load(&directory)? {
-            Some(now) if now.creator == record.creator => self.remove(&directory, &now),
+            Some(now) if now.creator == record.creator => self.remove_container_resources(&directory, &now),
             // Another process removed it first, and the ID may already be reused.
             _ => Ok(()),
         }
     }
 
     /// Undoes what was made. The caller holds the lock; nothing runs any more.
-    fn remove(&self, directory: &Path, record: &Record) -> Result<()> {
+    fn remove_container_resources(&self, directory: &Path, record: &Record) -> Result<()> {
         let cgroups = Paths::find(&record.cgroup)?;
-        let removed = match record.ends_with_init() {
-            true => cgroups.remove_unused(),
-            false => Ok(cgroups.remove()?),
+        let removed = match record.has_own_pid_namespace() {
+            true => cgroups.remove_cgroups_without_killing(),
+            false => Ok(cgroups.kill_and_remove_cgroups()?),
         };
         match (removed, &record.scope) {
             // Another bundle names the same cgroup: its processes belong to another container.
             (Err(error), _) => tracing::warn!(container.id = record.id, %error, "cannot remove the container's cgroup"),
-            (Ok(()), Some(scope)) => scope.forget(),
+            (Ok(()), Some(scope)) => scope.stop_and_reset_unit(),
             (Ok(()), None) => {}
         }
         if let Some(linux) = record.specification.linux()
@@ -258,7 +263,7 @@ impl Containers {
         remove_state_directory(directory)?;
         let hooks = record.specification.hooks().as_ref().and_then(|hooks| hooks.poststop().clone());
         for hook in hooks.into_iter().flatten() {
-            let run = hooks::run(
+            let run = hooks::run_hooks(
                 "poststop",
                 Some(&vec![hook]),
                 &hook_state(record, "stopped", 0),
@@ -276,7 +281,7 @@ impl Containers {
     /// # Errors
     /// [`Error::WrongState`]; there is no freezer.
     pub fn pause(&self, id: &str) -> Result<()> {
-        let (directory, record) = self.find(id)?;
+        let (directory, record) = self.load_container_record(id)?;
         match record.status(&directory) {
             Status::Running | Status::Created => Ok(Paths::find(&record.cgroup)?.freeze()?),
             other => Err(Error::WrongState(format!("container not running or created: {other}"))),
@@ -288,7 +293,7 @@ impl Containers {
     /// # Errors
     /// [`Error::WrongState`].
     pub fn resume(&self, id: &str) -> Result<()> {
-        let (directory, record) = self.find(id)?;
+        let (directory, record) = self.load_container_record(id)?;
         match record.status(&directory) {
             Status::Paused => Ok(Paths::find(&record.cgroup)?.thaw()?),
             _ => Err(Error::WrongState("container not paused".to_owned())),
@@ -300,7 +305,7 @@ impl Containers {
     /// # Errors
     /// [`Error::NoSuchContainer`].
     pub fn processes(&self, id: &str) -> Result<Vec<i32>> {
-        let (_, record) = self.find(id)?;
+        let (_, record) = self.load_container_record(id)?;
         Ok(Paths::find(&record.cgroup)?.processes()?)
     }
 
@@ -309,7 +314,7 @@ impl Containers {
     /// # Errors
     /// [`Error::NoSuchContainer`].
     pub fn top(&self, id: &str) -> Result<Vec<TopRow>> {
-        Ok(self.processes(id)?.into_iter().filter_map(top_row).collect())
+        Ok(self.processes(id)?.into_iter().filter_map(read_top_row).collect())
     }
 
     /// Changes what a container may use: `resources` are `linux.resources` of a bundle. What they do not name stays.
@@ -317,9 +322,9 @@ impl Containers {
     /// # Errors
     /// [`Error::WrongState`]; the kernel refuses a value.
     pub fn update(&self, id: &str, mut resources: Value) -> Result<Vec<String>> {
-        let (directory, _) = self.find(id)?;
-        let _lock = lock(&directory, id)?;
-        let (_, mut record) = self.find(id)?;
+        let (directory, _) = self.load_container_record(id)?;
+        let _lock = lock_container(&directory, id)?;
+        let (_, mut record) = self.load_container_record(id)?;
         if record.status(&directory) == Status::Stopped {
             return Err(Error::WrongState("container not running".to_owned()));
         }
@@ -327,13 +332,13 @@ impl Containers {
         let bad = |error: serde_json::Error| Error::Invalid(format!("invalid resources: {error}"));
         let mut linux = record.specification.linux().clone().unwrap_or_default();
         let mut merged = serde_json::to_value(linux.resources()).map_err(bad)?;
-        resources::merge(&mut merged, resources);
+        resources::merge_resource_update(&mut merged, resources);
         let merged: LinuxResources = serde_json::from_value(merged).map_err(bad)?;
         let mut warnings = Vec::new();
         let cgroups = Paths::find(&record.cgroup)?;
-        resources::check_usage(&cgroups, &merged)?;
+        resources::reject_limit_below_usage(&cgroups, &merged)?;
         if let Some(scope) = &record.scope {
-            scope.update(&resources::systemd_properties(&cgroups, Some(&merged))?)?;
+            scope.update_unit_properties(&resources::systemd_properties(&cgroups, Some(&merged))?)?;
         }
         resources::apply_limits(&cgroups, &merged, &mut warnings)?;
         linux.set_resources(Some(merged));
@@ -367,7 +372,7 @@ fn validate_id(id: &str) -> Result<&str> {
     }
 }
 
-fn lock(directory: &Path, id: &str) -> Result<FileLock> {
+fn lock_container(directory: &Path, id: &str) -> Result<FileLock> {
     match FileLock::existing_within(&directory.join(LOCK), BUSY_TIMEOUT) {
         Ok(Some(lock)) => Ok(lock),
         Ok(None) => Err(Error::Busy(id.to_owned())),
@@ -376,7 +381,7 @@ fn lock(directory: &Path, id: &str) -> Result<FileLock> {
     }
 }
 
-fn state_of(directory: &Path, record: Record) -> State {
+fn build_oci_state(directory: &Path, record: Record) -> State {
     let status = record.status(directory);
     let pid = record.init.filter(|_| status != Status::Stopped).map_or(0, |init| init.pid);
     State {
@@ -408,7 +413,7 @@ fn hook_environment(bundle: &Path) -> HookEnvironment {
     HookEnvironment { directory: Some(bundle.to_owned()).filter(|bundle| bundle.is_dir()), environment: None }
 }
 
-fn thaw(record: &Record) {
+fn thaw_container_cgroup(record: &Record) {
     if let Err(error) = Paths::find(&record.cgroup).and_then(|cgroups| cgroups.thaw()) {
         tracing::debug!(container.id = record.id, error = %DisplayChain(&error), "cannot thaw the container's cgroup");
     }
@@ -438,7 +443,7 @@ fn kill_and_wait(record: &Record) {
                 tracing::warn!(container.id = record.id, %error, "cannot kill a process");
             }
         }
-        thaw(record);
+        thaw_container_cgroup(record);
         sleep(Duration::from_millis(2));
     }
 }
@@ -452,7 +457,7 @@ fn write_pid_file(path: Option<&Path>, pid: i32) -> Result<()> {
 }
 
 /// Whether a terminal can be had: its master is either the caller's, or goes to a socket.
-fn check_terminal(wanted: bool, socket: Option<&Path>, is_attended: bool) -> Result<()> {
+fn validate_terminal_options(wanted: bool, socket: Option<&Path>, is_attended: bool) -> Result<()> {
     match (wanted, socket) {
         (true, None) if !is_attended => {
             Err(Error::Invalid("cannot allocate tty if skep will detach without setting console socket".to_owned()))
@@ -465,9 +470,9 @@ fn check_terminal(wanted: bool, socket: Option<&Path>, is_attended: bool) -> Res
 }
 
 /// Returns the terminal's master or, if there is a console socket, sends it there with the name that receivers expect.
-fn deliver_terminal(terminal: Option<OwnedFd>, socket: Option<&Path>) -> Result<Option<OwnedFd>> {
+fn send_or_return_terminal(terminal: Option<OwnedFd>, socket: Option<&Path>) -> Result<Option<OwnedFd>> {
     let (Some(master), Some(path)) = (&terminal, socket) else { return Ok(terminal) };
-    let send = || status::send(UnixStream::connect(path)?.as_fd(), b"/dev/ptmx", Some(master.as_fd()));
+    let send = || status::send_with_fd(UnixStream::connect(path)?.as_fd(), b"/dev/ptmx", Some(master.as_fd()));
     send().map_err(Error::system("send the terminal to the console socket"))?;
     Ok(None)
 }
@@ -489,7 +494,7 @@ pub fn signal(pid: i32, number: i32) -> std::io::Result<()> {
 /// # Errors
 /// There is no such child.
 pub fn reap(pid: Option<i32>) -> std::io::Result<Option<(i32, i32)>> {
-    process::reap(pid)
+    process::try_reap_child(pid)
 }
 
 #[cfg(test)]

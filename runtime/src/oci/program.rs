@@ -35,15 +35,19 @@ pub(super) struct ProcessContext<'a> {
 }
 
 /// /// Validates and converts; what this host cannot provide is reported in `warnings`.
-pub(super) fn plan(wanted: &Wanted, around: ProcessContext<'_>, warnings: &mut Vec<String>) -> Result<Plan> {
+pub(super) fn build_pre_exec_plan(
+    wanted: &Wanted,
+    around: ProcessContext<'_>,
+    warnings: &mut Vec<String>,
+) -> Result<Plan> {
     let process = convert_process(wanted)?;
     let filter = around.filter.map(|filter| compile_seccomp(filter, around.filters)).transpose()?.flatten();
-    let mut plan = Plan::new(&process, false, filter, confinement(wanted)?, warnings)?;
+    let mut plan = Plan::new(&process, false, filter, resolve_lsm_confinement(wanted)?, warnings)?;
     // The caller is a daemon, whose settings all its containers inherit alike.
     plan.forgets_starter = false;
     plan.capabilities = Grant::Sets(capability_sets(wanted, warnings)?);
-    plan.agent = around.filter.map(|filter| agent(filter, around.state)).transpose()?.flatten();
-    plan.filter_flags = around.filter.map_or(0, |filter| filter_flags(filter, plan.agent.is_some()));
+    plan.agent = around.filter.map(|filter| seccomp_notify_agent(filter, around.state)).transpose()?.flatten();
+    plan.filter_flags = around.filter.map_or(0, |filter| seccomp_filter_flags(filter, plan.agent.is_some()));
     plan.more_files = around.more_files.to_vec();
     plan.treatment = process_attributes(wanted)?;
     Ok(plan)
@@ -56,7 +60,8 @@ fn convert_process(wanted: &Wanted) -> Result<Process> {
     }
     let limits = wanted.rlimits().as_deref().unwrap_or_default();
     let mut kinds = HashSet::new();
-    if let Some(twice) = limits.iter().map(|limit| spec_name(limit.typ())).find(|kind| !kinds.insert(kind.clone())) {
+    if let Some(twice) = limits.iter().map(|limit| spec_enum_name(limit.typ())).find(|kind| !kinds.insert(kind.clone()))
+    {
         return Err(Error::Invalid(format!("duplicate rlimit {twice}")));
     }
     let user = wanted.user();
@@ -90,12 +95,12 @@ fn dedup_env(variables: &[String]) -> Vec<String> {
 }
 
 fn to_ulimit(wanted: &PosixRlimit) -> Ulimit {
-    let name = spec_name(wanted.typ()).trim_start_matches("RLIMIT_").to_ascii_lowercase();
+    let name = spec_enum_name(wanted.typ()).trim_start_matches("RLIMIT_").to_ascii_lowercase();
     Ulimit { name, soft: wanted.soft(), hard: wanted.hard() }
 }
 
 /// The name of an enum value as written in the specification.
-fn spec_name(value: impl serde::Serialize) -> String {
+fn spec_enum_name(value: impl serde::Serialize) -> String {
     match serde_json::to_value(value) {
         Ok(Value::String(text)) => text,
         _ => String::new(),
@@ -106,8 +111,8 @@ fn spec_name(value: impl serde::Serialize) -> String {
 fn capability_sets(wanted: &Wanted, warnings: &mut Vec<String>) -> Result<Sets> {
     let Some(wanted) = wanted.capabilities() else { return Ok(Sets::default()) };
     let mut set = |names: &Option<Capabilities>| {
-        let names: Vec<String> = names.iter().flatten().map(spec_name).collect();
-        capabilities::available(&names, false, warnings)
+        let names: Vec<String> = names.iter().flatten().map(spec_enum_name).collect();
+        capabilities::resolve_available_capabilities(&names, false, warnings)
     };
     Ok(Sets {
         bounding: set(wanted.bounding())?,
@@ -123,11 +128,11 @@ fn compile_seccomp(
     directory: &Path,
 ) -> Result<Option<Vec<crate::kernel::sys::FilterInstruction>>> {
     let profile = serde_json::to_value(filter).map_err(|error| Error::Invalid(format!("linux.seccomp: {error}")))?;
-    Ok(seccomp::filter_for_agent(&Seccomp::Profile(profile), &[], directory)?)
+    Ok(seccomp::build_filter_allowing_notify(&Seccomp::Profile(profile), &[], directory)?)
 }
 
 /// How a filter is loaded.
-fn filter_flags(filter: &LinuxSeccomp, asks_others: bool) -> libc::c_ulong {
+fn seccomp_filter_flags(filter: &LinuxSeccomp, asks_others: bool) -> libc::c_ulong {
     use LinuxSeccompFilterFlag::{
         SeccompFilterFlagLog, SeccompFilterFlagSpecAllow, SeccompFilterFlagTsync, SeccompFilterFlagWaitKillableRecv,
     };
@@ -142,7 +147,7 @@ fn filter_flags(filter: &LinuxSeccomp, asks_others: bool) -> libc::c_ulong {
 }
 
 /// The seccomp agent, if the filter has notify rules.
-fn agent(filter: &LinuxSeccomp, state: &State<'_>) -> Result<Option<Agent>> {
+fn seccomp_notify_agent(filter: &LinuxSeccomp, state: &State<'_>) -> Result<Option<Agent>> {
     let refused = |problem: &str| Err(Error::Invalid(format!("linux.seccomp: SCMP_ACT_NOTIFY {problem}")));
     if filter.default_action() == LinuxSeccompAction::ScmpActNotify {
         return refused("cannot be the default action");
@@ -171,7 +176,7 @@ pub(super) fn has_selinux() -> bool {
     Path::new("/sys/fs/selinux/enforce").exists()
 }
 
-fn confinement(wanted: &Wanted) -> Result<Option<Confinement>> {
+fn resolve_lsm_confinement(wanted: &Wanted) -> Result<Option<Confinement>> {
     let given = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
     let by = match (given(wanted.apparmor_profile()), given(wanted.selinux_label())) {
         (Some(profile), _) if !apparmor::is_enabled() => {
@@ -189,8 +194,8 @@ fn confinement(wanted: &Wanted) -> Result<Option<Confinement>> {
 
 fn process_attributes(wanted: &Wanted) -> Result<ProcessAttributes> {
     Ok(ProcessAttributes {
-        scheduling: wanted.scheduler().as_ref().map(scheduling).transpose()?,
-        io_priority: wanted.io_priority().as_ref().map(io_priority).transpose()?,
+        scheduling: wanted.scheduler().as_ref().map(convert_scheduler).transpose()?,
+        io_priority: wanted.io_priority().as_ref().map(convert_io_priority).transpose()?,
         personality: None,
         memory: None,
         processors: Default::default(),
@@ -215,7 +220,7 @@ pub(super) fn parse_bitmask(list: &Option<String>, words: usize, name: &str) -> 
     Ok(bits)
 }
 
-fn scheduling(wanted: &Scheduler) -> Result<Scheduling> {
+fn convert_scheduler(wanted: &Scheduler) -> Result<Scheduling> {
     let policy = match wanted.policy() {
         LinuxSchedulerPolicy::SchedOther => 0,
         LinuxSchedulerPolicy::SchedFifo => 1,
@@ -247,7 +252,7 @@ fn scheduling(wanted: &Scheduler) -> Result<Scheduling> {
     })
 }
 
-fn io_priority(wanted: &LinuxIOPriority) -> Result<(u32, u32)> {
+fn convert_io_priority(wanted: &LinuxIOPriority) -> Result<(u32, u32)> {
     let class = match wanted.class() {
         IOPriorityClass::IoprioClassRt => 1,
         IOPriorityClass::IoprioClassBe => 2,

@@ -89,7 +89,7 @@ impl Record {
             created: process::now(),
             cgroup,
             scope: None,
-            creator: process::own_id(),
+            creator: process::current_process_id(),
             init: None,
             specification,
         }
@@ -106,12 +106,12 @@ impl Record {
     }
 
     /// Whether the process that was creating it was killed.
-    pub(super) fn is_abandoned(&self) -> bool {
+    pub(super) fn was_creator_killed(&self) -> bool {
         self.init.is_none() && !self.creator.is_alive()
     }
 
     /// Whether its processes ended with the first one: they have process IDs of their own then.
-    pub(super) fn ends_with_init(&self) -> bool {
+    pub(super) fn has_own_pid_namespace(&self) -> bool {
         self.init.is_some() && self.has_own_namespace(LinuxNamespaceType::Pid)
     }
 
@@ -125,11 +125,11 @@ impl Record {
     /// What it is now.
     pub(super) fn status(&self, directory: &Path) -> Status {
         match self.init {
-            None if self.is_abandoned() => Status::Stopped,
+            None if self.was_creator_killed() => Status::Stopped,
             None => Status::Creating,
             Some(init) if !init.is_alive() => Status::Stopped,
             Some(_) if Paths::find(&self.cgroup).is_ok_and(|cgroups| cgroups.is_frozen()) => Status::Paused,
-            Some(_) if start_barrier::is_waiting(directory) => Status::Created,
+            Some(_) if start_barrier::is_init_process_waiting(directory) => Status::Created,
             Some(_) => Status::Running,
         }
     }

@@ -9,7 +9,7 @@ use oci_spec::runtime::{Linux, LinuxIntelRdt};
 use skep_common::files::FileError;
 
 use super::error::{Error, Result};
-use crate::kernel::cgroup::unescape;
+use crate::kernel::cgroup::unescape_mount_path;
 
 /// A group that a bundle asks for.
 #[derive(Debug)]
@@ -27,9 +27,9 @@ struct Group {
 ///
 /// # Errors
 /// The kernel has no such thing, or the group is there and has other shares.
-pub(super) fn join(id: &str, linux: &Linux) -> Result<()> {
+pub(super) fn join_resctrl_group(id: &str, linux: &Linux) -> Result<()> {
     match requested_group(id, linux)? {
-        Some(group) => group.join(),
+        Some(group) => group.join_resctrl_group(),
         None => Ok(()),
     }
 }
@@ -38,7 +38,7 @@ pub(super) fn join(id: &str, linux: &Linux) -> Result<()> {
 ///
 /// # Errors
 /// The group does not take it.
-pub(super) fn join_existing(id: &str, linux: &Linux) -> Result<()> {
+pub(super) fn join_existing_group(id: &str, linux: &Linux) -> Result<()> {
     match requested_group(id, linux)?.filter(|group| group.path.exists()) {
         Some(group) => group.add_current_process(),
         None => Ok(()),
@@ -68,7 +68,7 @@ fn requested_group(id: &str, linux: &Linux) -> Result<Option<Group>> {
     let Some(root) = mounted else {
         return Err(Error::NotSupported("linux.intelRdt on a host without a mounted resctrl file system".to_owned()));
     };
-    Group::from_spec(id, wanted, Path::new(&unescape(root))).map(Some)
+    Group::from_spec(id, wanted, Path::new(&unescape_mount_path(root))).map(Some)
 }
 
 fn file_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Error {
@@ -92,9 +92,9 @@ impl Group {
         Ok(Self { path, is_named: named.is_some(), shares, counter })
     }
 
-    fn join(&self) -> Result<()> {
+    fn join_resctrl_group(&self) -> Result<()> {
         // One that is named without shares has to have some already.
-        if (!self.is_named || !self.shares.is_empty()) && create_if_missing(&self.path)? {
+        if (!self.is_named || !self.shares.is_empty()) && create_directory_if_missing(&self.path)? {
             let schemata = self.path.join("schemata");
             let written = self.shares.iter().try_for_each(|line| fs::write(&schemata, format!("{line}\n")));
             if let Err(error) = written {
@@ -105,7 +105,7 @@ impl Group {
             self.check_schemata()?;
         }
         if let Some(counter) = &self.counter {
-            create_if_missing(counter)?;
+            create_directory_if_missing(counter)?;
         }
         self.add_current_process()
     }
@@ -134,7 +134,7 @@ impl Group {
 }
 
 /// Whether the directory was not there yet.
-fn create_if_missing(path: &Path) -> Result<bool> {
+fn create_directory_if_missing(path: &Path) -> Result<bool> {
     match fs::create_dir(path) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     fn join(root: &Path, wanted: Value) -> Result<()> {
-        Group::from_spec("box", &serde_json::from_value(wanted).unwrap(), root)?.join()
+        Group::from_spec("box", &serde_json::from_value(wanted).unwrap(), root)?.join_resctrl_group()
     }
 
     #[test]

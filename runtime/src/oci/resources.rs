@@ -15,7 +15,7 @@ use crate::kernel::{BlockLimitKind, CgroupLimits, KernelError};
 
 /// A value for a controller: for its file in version 1 and in version 2, if they have one, and what it is.
 #[derive(Debug, PartialEq, Eq)]
-struct Setting {
+struct CgroupSetting {
     controller: String,
     files: [String; 2],
     value: String,
@@ -24,14 +24,14 @@ struct Setting {
     optional: bool,
 }
 
-impl Setting {
+impl CgroupSetting {
     fn new(controller: &str, files: [&str; 2], value: impl ToString, name: &'static str) -> Self {
         let (controller, files) = (controller.to_owned(), files.map(str::to_owned));
         Self { controller, files, value: value.to_string(), name, optional: false }
     }
 
-    fn write(&self, cgroups: &Paths) -> Result<()> {
-        match cgroups.set(&self.controller, &self.files, &self.value, self.name) {
+    fn write_to_cgroup(&self, cgroups: &Paths) -> Result<()> {
+        match cgroups.write_controller_file(&self.controller, &self.files, &self.value, self.name) {
             Err(KernelError::Cgroup { source, .. }) if self.optional && source.kind() == ErrorKind::NotFound => Ok(()),
             written => Ok(written?),
         }
@@ -47,25 +47,25 @@ struct RequestedLimits {
     limits: CgroupLimits,
     /// Device (`8:0`), what, and how much.
     block: Vec<(String, BlockLimitKind, u64)>,
-    settings: Vec<Setting>,
+    settings: Vec<CgroupSetting>,
 }
 
 /// Sets the limits.
 pub(super) fn apply_limits(cgroups: &Paths, resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<()> {
     let wanted = convert_resources(resources, warnings)?;
     // An idle cgroup has no CPU shares, so `cpu.idle` is written before them.
-    let (idle, others): (Vec<&Setting>, Vec<&Setting>) =
+    let (idle, others): (Vec<&CgroupSetting>, Vec<&CgroupSetting>) =
         wanted.settings.iter().partition(|setting| setting.name == IDLE);
-    idle.into_iter().try_for_each(|setting| setting.write(cgroups))?;
-    cgroups.limit(&wanted.limits, warnings)?;
+    idle.into_iter().try_for_each(|setting| setting.write_to_cgroup(cgroups))?;
+    cgroups.apply_limits(&wanted.limits, warnings)?;
     for (device, kind, value) in &wanted.block {
         cgroups.limit_block_device(device, (*kind, *value), warnings)?;
     }
-    others.into_iter().try_for_each(|setting| setting.write(cgroups))
+    others.into_iter().try_for_each(|setting| setting.write_to_cgroup(cgroups))
 }
 
 /// Rejects a memory limit below the current usage, if `checkBeforeUpdate` is set: it would cause an OOM kill.
-pub(super) fn check_usage(cgroups: &Paths, resources: &LinuxResources) -> Result<()> {
+pub(super) fn reject_limit_below_usage(cgroups: &Paths, resources: &LinuxResources) -> Result<()> {
     let memory = resources.memory().as_ref().filter(|memory| memory.check_before_update() == Some(true));
     let Some(limit) = memory.and_then(|memory| u64::try_from(memory.limit()?).ok()).filter(|limit| *limit != 0) else {
         return Ok(());
@@ -85,7 +85,7 @@ pub(super) fn restrict_devices(cgroups: &Paths, resources: Option<&LinuxResource
 fn all_device_rules(resources: Option<&LinuxResources>) -> Result<Vec<Rule>> {
     let mut rules = Vec::new();
     for rule in resources.and_then(|resources| resources.devices().as_deref()).unwrap_or_default() {
-        rules.extend(device_rules(rule)?);
+        rules.extend(convert_device_rule(rule)?);
     }
     rules.extend(default_rules()?);
     Ok(rules)
@@ -99,12 +99,12 @@ pub(super) fn systemd_properties(cgroups: &Paths, resources: Option<&LinuxResour
         .transpose()?
         .unwrap_or_default()
         .limits;
-    let mut properties = systemd::limit_properties(cgroups.version(), &limits);
-    properties.extend(systemd::device_properties(cgroups.version(), &all_device_rules(resources)?));
+    let mut properties = systemd::limits_to_unit_properties(cgroups.version(), &limits);
+    properties.extend(systemd::device_rules_to_unit_properties(cgroups.version(), &all_device_rules(resources)?));
     Ok(properties)
 }
 
-fn device_rules(wanted: &LinuxDeviceCgroup) -> Result<Vec<Rule>> {
+fn convert_device_rule(wanted: &LinuxDeviceCgroup) -> Result<Vec<Rule>> {
     let number = |number: Option<i64>| number.and_then(|number| u32::try_from(number).ok());
     let (major, minor) = (number(wanted.major()), number(wanted.minor()));
     let access = wanted.access().clone().filter(|access| !access.is_empty()).unwrap_or_else(|| "rwm".to_owned());
@@ -126,43 +126,43 @@ fn device_rules(wanted: &LinuxDeviceCgroup) -> Result<Vec<Rule>> {
 fn convert_resources(resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<RequestedLimits> {
     let mut wanted = RequestedLimits::default();
     if let Some(memory) = resources.memory() {
-        read_memory(memory, &mut wanted, warnings);
+        convert_memory_limits(memory, &mut wanted, warnings);
     }
     if let Some(cpu) = resources.cpu() {
-        read_cpu(cpu, &mut wanted);
+        convert_cpu_limits(cpu, &mut wanted);
     }
     wanted.limits.pids = resources.pids().map(|pids| pids.limit()).filter(|limit| *limit != 0);
     if let Some(block) = resources.block_io() {
-        read_block(block, &mut wanted)?;
+        convert_blkio_limits(block, &mut wanted)?;
     }
     for limit in resources.hugepage_limits().iter().flatten() {
         // Limits both usage and reservations.
         for (which, optional) in [("", false), ("rsvd.", true)] {
             let file = |last| format!("hugetlb.{}.{which}{last}", limit.page_size());
             let files = [&*file("limit_in_bytes"), &*file("max")];
-            let setting = Setting::new("hugetlb", files, limit.limit(), "a limit of huge pages");
-            wanted.settings.push(Setting { optional, ..setting });
+            let setting = CgroupSetting::new("hugetlb", files, limit.limit(), "a limit of huge pages");
+            wanted.settings.push(CgroupSetting { optional, ..setting });
         }
     }
     if let Some(network) = resources.network() {
-        read_network(network, &mut wanted);
+        convert_network_limits(network, &mut wanted);
     }
     for (device, limits) in resources.rdma().iter().flatten() {
         let value = |name, limit: Option<u32>| limit.map(|limit| format!(" {name}={limit}")).unwrap_or_default();
         let (handles, objects) = (value("hca_handle", limits.hca_handles()), value("hca_object", limits.hca_objects()));
         let line = format!("{device}{handles}{objects}");
-        wanted.settings.push(Setting::new("rdma", ["rdma.max"; 2], line, "a limit of RDMA"));
+        wanted.settings.push(CgroupSetting::new("rdma", ["rdma.max"; 2], line, "a limit of RDMA"));
     }
     for (file, value) in resources.unified().iter().flatten() {
         let Some((controller, _)) = file.split_once('.').filter(|_| !file.contains('/')) else {
             return Err(Error::Invalid(format!("invalid file {file:?} in linux.resources.unified")));
         };
-        wanted.settings.push(Setting::new(controller, ["", file], value, "linux.resources.unified"));
+        wanted.settings.push(CgroupSetting::new(controller, ["", file], value, "linux.resources.unified"));
     }
     Ok(wanted)
 }
 
-fn read_memory(memory: &LinuxMemory, wanted: &mut RequestedLimits, warnings: &mut Vec<String>) {
+fn convert_memory_limits(memory: &LinuxMemory, wanted: &mut RequestedLimits, warnings: &mut Vec<String>) {
     let given = |value: Option<i64>| value.filter(|value| *value != 0);
     let limits = &mut wanted.limits;
     limits.memory = given(memory.limit());
@@ -176,11 +176,11 @@ fn read_memory(memory: &LinuxMemory, wanted: &mut RequestedLimits, warnings: &mu
     }
     if let Some(limit) = given(memory.kernel_tcp()) {
         let files = ["memory.kmem.tcp.limit_in_bytes", ""];
-        wanted.settings.push(Setting::new("memory", files, limit, "a limit of TCP's memory"));
+        wanted.settings.push(CgroupSetting::new("memory", files, limit, "a limit of TCP's memory"));
     }
 }
 
-fn read_cpu(cpu: &LinuxCpu, wanted: &mut RequestedLimits) {
+fn convert_cpu_limits(cpu: &LinuxCpu, wanted: &mut RequestedLimits) {
     let limits = &mut wanted.limits;
     limits.cpu_shares = cpu.shares().filter(|shares| *shares != 0 && cpu.idle() != Some(1));
     limits.cpu_quota = cpu.quota().filter(|quota| *quota != 0);
@@ -193,10 +193,10 @@ fn read_cpu(cpu: &LinuxCpu, wanted: &mut RequestedLimits) {
     let burst = cpu.burst().map(|burst| (["cpu.cfs_burst_us", "cpu.max.burst"], burst.to_string(), "a CPU burst"));
     let idle = cpu.idle().map(|idle| (["cpu.idle"; 2], idle.to_string(), IDLE));
     let given = [burst, idle].into_iter().flatten();
-    wanted.settings.extend(given.map(|(files, value, name)| Setting::new("cpu", files, value, name)));
+    wanted.settings.extend(given.map(|(files, value, name)| CgroupSetting::new("cpu", files, value, name)));
 }
 
-fn read_block(block: &LinuxBlockIo, wanted: &mut RequestedLimits) -> Result<()> {
+fn convert_blkio_limits(block: &LinuxBlockIo, wanted: &mut RequestedLimits) -> Result<()> {
     let leaf = || Err(Error::NotSupported("linux.resources.blockIO.leafWeight".to_owned()));
     if block.leaf_weight().is_some_and(|weight| weight != 0) {
         return leaf();
@@ -221,13 +221,13 @@ fn read_block(block: &LinuxBlockIo, wanted: &mut RequestedLimits) -> Result<()> 
     Ok(())
 }
 
-fn read_network(network: &LinuxNetwork, wanted: &mut RequestedLimits) {
+fn convert_network_limits(network: &LinuxNetwork, wanted: &mut RequestedLimits) {
     let name = "linux.resources.network";
     let class = network.class_id().filter(|class| *class != 0);
-    wanted.settings.extend(class.map(|class| Setting::new("net_cls", ["net_cls.classid", ""], class, name)));
+    wanted.settings.extend(class.map(|class| CgroupSetting::new("net_cls", ["net_cls.classid", ""], class, name)));
     for priority in network.priorities().iter().flatten() {
         let line = format!("{} {}", priority.name(), priority.priority());
-        wanted.settings.push(Setting::new("net_prio", ["net_prio.ifpriomap", ""], line, name));
+        wanted.settings.push(CgroupSetting::new("net_prio", ["net_prio.ifpriomap", ""], line, name));
     }
 }
 
@@ -243,7 +243,7 @@ pub(super) fn unlimit_swap_with_memory(news: &mut Value) {
 const MAY_BE_ZERO: [&str; 2] = ["burst", "idle"];
 
 /// Merges `news` into `before`. Zero, an empty string and null leave a field unchanged.
-pub(super) fn merge(before: &mut Value, news: Value) {
+pub(super) fn merge_resource_update(before: &mut Value, news: Value) {
     match news {
         Value::Null => {}
         Value::Number(number) if number.as_i64() == Some(0) => {}
@@ -255,7 +255,7 @@ pub(super) fn merge(before: &mut Value, news: Value) {
             for (name, value) in news {
                 match value.is_number() && MAY_BE_ZERO.contains(&name.as_str()) {
                     true => before[name] = value,
-                    false => merge(&mut before[name], value),
+                    false => merge_resource_update(&mut before[name], value),
                 }
             }
         }
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn device_rules_keep_their_order_and_their_holes() {
-        let rules = |text| device_rules(&serde_json::from_value(text).unwrap()).unwrap();
+        let rules = |text| convert_device_rule(&serde_json::from_value(text).unwrap()).unwrap();
         let kinds = |rules: Vec<Rule>| rules.iter().map(|rule| (rule.allow, rule.kind)).collect::<Vec<_>>();
         assert_eq!(kinds(rules(json!({ "allow": false, "access": "rwm" }))), [(false, 'a')]);
         assert_eq!(kinds(rules(json!({ "allow": true, "access": "r" }))), [(true, 'b'), (true, 'c')]);
@@ -320,12 +320,15 @@ mod tests {
     #[test]
     fn an_update_leaves_what_it_does_not_name() {
         let mut before = json!({ "memory": { "limit": 5, "swap": 9 }, "pids": { "limit": 3 } });
-        merge(&mut before, json!({ "memory": { "limit": 6, "swap": 0 }, "cpu": { "cpus": "" }, "pids": null }));
+        merge_resource_update(
+            &mut before,
+            json!({ "memory": { "limit": 6, "swap": 0 }, "cpu": { "cpus": "" }, "pids": null }),
+        );
         assert_eq!(before["memory"], json!({ "limit": 6, "swap": 9 }));
         assert_eq!(before["pids"]["limit"], 3);
         assert_eq!(before["cpu"]["cpus"], Value::Null);
-        merge(&mut before, json!({ "cpu": { "burst": 5, "quota": 7 } }));
-        merge(&mut before, json!({ "cpu": { "burst": 0, "quota": 0 } }));
+        merge_resource_update(&mut before, json!({ "cpu": { "burst": 5, "quota": 7 } }));
+        merge_resource_update(&mut before, json!({ "cpu": { "burst": 0, "quota": 0 } }));
         assert_eq!(before["cpu"], json!({ "cpus": null, "burst": 0, "quota": 7 }));
     }
 }

@@ -40,15 +40,15 @@ const MOUNTS_MAX: usize = 10_000;
 const HOOKS_MAX: usize = 1000;
 
 /// Reads a bundle's config.json.
-pub(super) fn load(bundle: &Path) -> Result<Spec> {
+pub(super) fn load_config_json(bundle: &Path) -> Result<Spec> {
     let path = bundle.join("config.json");
     let text = match fs::read(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(Error::NoSpecification(path)),
         Err(source) => return Err(Error::Unreadable { path, source }),
     };
-    let specification: Spec =
-        parse(&text, "/process/scheduler/flags").map_err(|error| Error::Unreadable { path, source: error.into() })?;
+    let specification: Spec = parse_spec_document(&text, "/process/scheduler/flags")
+        .map_err(|error| Error::Unreadable { path, source: error.into() })?;
     let version = specification.version();
     if version.split('.').next() != Some("1") || version.split('.').count() < 3 {
         return Err(Error::NotSupported(format!("the specification's version {version:?}")));
@@ -58,7 +58,7 @@ pub(super) fn load(bundle: &Path) -> Result<Spec> {
 
 /// Parses a specification document that has scheduler flags at the JSON pointer `flags`. Two of them are renamed first,
 /// because the target types spell them differently.
-pub(super) fn parse<T: DeserializeOwned>(text: &[u8], flags: &str) -> serde_json::Result<T> {
+pub(super) fn parse_spec_document<T: DeserializeOwned>(text: &[u8], flags: &str) -> serde_json::Result<T> {
     const NAMES: [(&str, &str); 2] =
         [("SCHED_FLAG_RESET_ON_FORK", "SCHED_RESET_ON_FORK"), ("SCHED_FLAG_DL_OVERRUN", "SCHED_FLAG_D_L_OVERRUN")];
     let renamed = |refusal: serde_json::Error| {
@@ -89,26 +89,26 @@ pub(super) struct BundleOptions<'a> {
     pub(super) place: &'a Path,
 }
 
-fn missing(what: &str) -> Error {
+fn missing_field_error(what: &str) -> Error {
     Error::Invalid(format!("the specification has no {what}"))
 }
 
 /// The bundle's container.
-pub(super) fn resolve(
+pub(super) fn convert_spec_to_bundle(
     id: &str,
     directory: &Path,
     specification: &Spec,
     asked: BundleOptions<'_>,
     warnings: &mut Vec<String>,
 ) -> Result<Bundle> {
-    let linux = specification.linux().as_ref().ok_or_else(|| missing("linux"))?;
-    let process = specification.process().as_ref().ok_or_else(|| missing("process"))?;
-    let root = specification.root().as_ref().ok_or_else(|| missing("root"))?;
+    let linux = specification.linux().as_ref().ok_or_else(|| missing_field_error("linux"))?;
+    let process = specification.process().as_ref().ok_or_else(|| missing_field_error("process"))?;
+    let root = specification.root().as_ref().ok_or_else(|| missing_field_error("root"))?;
     check_mount_and_hook_counts(specification)?;
     let rootfs = directory.join(root.path());
     let rootfs = fs::canonicalize(&rootfs).map_err(|source| Error::Unreadable { path: rootfs, source })?;
-    let namespaces = namespaces(linux)?;
-    let users = id_maps(linux, &namespaces)?;
+    let namespaces = convert_namespaces(linux)?;
+    let users = user_namespace_id_maps(linux, &namespaces)?;
     let is_new = |kind| namespaces.iter().any(|namespace| namespace.kind == kind && namespace.path.is_none());
     let own_names = is_new(CloneFlags::CLONE_NEWUTS);
     check_hostname_needs_uts(specification, &namespaces)?;
@@ -127,7 +127,7 @@ pub(super) fn resolve(
     };
     let filter = linux.seccomp().as_ref();
     let around = ProcessContext { filter, filters: asked.filters, more_files: asked.more_files, state: &state };
-    let mut plan = program::plan(process, around, warnings)?;
+    let mut plan = program::build_pre_exec_plan(process, around, warnings)?;
     set_linux_attributes(&mut plan.treatment, linux)?;
     Ok(Bundle {
         id: id.to_owned(),
@@ -136,8 +136,8 @@ pub(super) fn resolve(
         directory: directory.to_owned(),
         rootfs,
         read_only: root.readonly().unwrap_or(false),
-        propagation: propagation(linux)?,
-        time_offsets: time_offsets(linux, is_new(CLONE_NEWTIME))?,
+        propagation: parse_rootfs_propagation(linux)?,
+        time_offsets: format_time_offsets(linux, is_new(CLONE_NEWTIME))?,
         hostname: specification.hostname().clone().filter(|_| own_names),
         domainname: specification.domainname().clone().filter(|_| own_names),
         mounts: mounts
@@ -145,19 +145,19 @@ pub(super) fn resolve(
             .collect::<Result<_>>()?,
         users,
         shared_root: (!is_new(CloneFlags::CLONE_NEWNS)).then(|| asked.place.join(SHARED_ROOT)),
-        links: net_devices(linux, &namespaces)?,
+        links: net_devices_to_move(linux, &namespaces)?,
         namespaces,
-        mount_label: mount_label(linux, warnings),
+        mount_label: selinux_mount_label(linux, warnings),
         devices: linux.devices().iter().flatten().map(convert_device).collect::<Result<_>>()?,
         sysctls: sysctls.into_iter().collect(),
-        masked_paths: masked_paths(linux)?,
+        masked_paths: validated_masked_paths(linux)?,
         read_only_paths: linux.readonly_paths().clone().unwrap_or_default(),
         plan,
         init: false,
         hooks: specification.hooks().clone().unwrap_or_default(),
         cgroup: match asked.scope {
-            Some(scope) => scope.path()?,
-            None => cgroup(id, linux.cgroups_path().as_deref())?,
+            Some(scope) => scope.cgroup_path()?,
+            None => resolve_cgroup_path(id, linux.cgroups_path().as_deref())?,
         },
         no_pivot: asked.no_pivot,
         keeps_keyring: asked.keeps_keyring,
@@ -181,7 +181,7 @@ fn check_mount_and_hook_counts(specification: &Spec) -> Result<()> {
 }
 
 /// Masked paths must be absolute: a relative one would be ambiguous about what is hidden.
-fn masked_paths(linux: &Linux) -> Result<Vec<String>> {
+fn validated_masked_paths(linux: &Linux) -> Result<Vec<String>> {
     let paths = linux.masked_paths().clone().unwrap_or_default();
     match paths.iter().find(|path| !path.starts_with('/')) {
         Some(path) => Err(Error::Invalid(format!("the masked path {path:?} has to be an absolute path"))),
@@ -190,7 +190,7 @@ fn masked_paths(linux: &Linux) -> Result<Vec<String>> {
 }
 
 /// The label of what is mounted, which means nothing where there is no SELinux.
-fn mount_label(linux: &Linux, warnings: &mut Vec<String>) -> Option<String> {
+fn selinux_mount_label(linux: &Linux, warnings: &mut Vec<String>) -> Option<String> {
     let label = linux.mount_label().clone().filter(|label| !label.is_empty())?;
     if program::has_selinux() {
         return Some(label);
@@ -200,7 +200,7 @@ fn mount_label(linux: &Linux, warnings: &mut Vec<String>) -> Option<String> {
 }
 
 /// The host's network devices to move into the container, with their new names.
-fn net_devices(linux: &Linux, namespaces: &[Namespace]) -> Result<BTreeMap<String, String>> {
+fn net_devices_to_move(linux: &Linux, namespaces: &[Namespace]) -> Result<BTreeMap<String, String>> {
     let wanted = linux.net_devices().iter().flatten();
     let name_there = |device: &LinuxNetDevice| device.name().clone().filter(|name| !name.is_empty());
     let links: BTreeMap<String, String> =
@@ -208,7 +208,7 @@ fn net_devices(linux: &Linux, namespaces: &[Namespace]) -> Result<BTreeMap<Strin
     if !links.is_empty() && namespaces.iter().all(|namespace| namespace.kind != CloneFlags::CLONE_NEWNET) {
         return Err(Error::Invalid("linux.netDevices needs a network namespace that is not the caller's".to_owned()));
     }
-    let invalid = links.iter().flat_map(|(name, there)| [name, there]).find(|name| !is_link_name(name));
+    let invalid = links.iter().flat_map(|(name, there)| [name, there]).find(|name| !is_valid_interface_name(name));
     match invalid {
         Some(name) => Err(Error::Invalid(format!("invalid network device name {name:?} in linux.netDevices"))),
         None => Ok(links),
@@ -216,19 +216,19 @@ fn net_devices(linux: &Linux, namespaces: &[Namespace]) -> Result<BTreeMap<Strin
 }
 
 /// As the kernel has it.
-fn is_link_name(name: &str) -> bool {
+fn is_valid_interface_name(name: &str) -> bool {
     let is_refused = |letter: char| letter == '/' || letter == ':' || letter.is_ascii_whitespace();
     !matches!(name, "" | "." | "..") && name.len() < libc::IFNAMSIZ && !name.contains(is_refused)
 }
 
 /// The container's scope, where systemd manages the cgroups.
-pub(super) fn scope(id: &str, specification: &Spec) -> Result<Scope> {
+pub(super) fn parse_systemd_scope(id: &str, specification: &Spec) -> Result<Scope> {
     let wanted = specification.linux().as_ref().and_then(|linux| linux.cgroups_path().as_deref());
     Ok(Scope::parse(id, wanted.and_then(Path::to_str).unwrap_or_default())?)
 }
 
 /// The container's cgroup: `cgroupsPath`, or its ID below the root cgroup.
-pub(super) fn cgroup(id: &str, wanted: Option<&Path>) -> Result<CgroupPath> {
+pub(super) fn resolve_cgroup_path(id: &str, wanted: Option<&Path>) -> Result<CgroupPath> {
     let path = wanted.and_then(Path::to_str).filter(|path| !path.is_empty()).unwrap_or(id).trim_matches('/');
     let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
     if name.is_empty() {
@@ -237,7 +237,7 @@ pub(super) fn cgroup(id: &str, wanted: Option<&Path>) -> Result<CgroupPath> {
     Ok(CgroupPath { parent: format!("/{parent}"), name: name.to_owned() })
 }
 
-fn namespaces(linux: &Linux) -> Result<Vec<Namespace>> {
+fn convert_namespaces(linux: &Linux) -> Result<Vec<Namespace>> {
     let mut found: Vec<Namespace> = Vec::new();
     for wanted in linux.namespaces().iter().flatten() {
         let kind = CloneFlags::from_bits_retain(wanted.typ() as i32);
@@ -256,13 +256,14 @@ fn namespaces(linux: &Linux) -> Result<Vec<Namespace>> {
     Ok(found)
 }
 
-fn ranges(mappings: &Option<Vec<LinuxIdMapping>>) -> Vec<Range> {
+fn convert_id_mappings(mappings: &Option<Vec<LinuxIdMapping>>) -> Vec<Range> {
     let range = |mapping: &LinuxIdMapping| [mapping.container_id(), mapping.host_id(), mapping.size()];
     mappings.iter().flatten().map(range).collect()
 }
 
-fn id_maps(linux: &Linux, namespaces: &[Namespace]) -> Result<Option<IdMaps>> {
-    let maps = IdMaps { users: ranges(linux.uid_mappings()), groups: ranges(linux.gid_mappings()) };
+fn user_namespace_id_maps(linux: &Linux, namespaces: &[Namespace]) -> Result<Option<IdMaps>> {
+    let maps =
+        IdMaps { users: convert_id_mappings(linux.uid_mappings()), groups: convert_id_mappings(linux.gid_mappings()) };
     let is_empty = maps.users.is_empty() && maps.groups.is_empty();
     match namespaces.iter().find(|namespace| namespace.kind == CloneFlags::CLONE_NEWUSER) {
         Some(Namespace { path: None, .. }) if maps.users.is_empty() || maps.groups.is_empty() => {
@@ -285,15 +286,15 @@ fn check_hostname_needs_uts(specification: &Spec, namespaces: &[Namespace]) -> R
     Ok(())
 }
 
-fn propagation(linux: &Linux) -> Result<Option<nix::mount::MsFlags>> {
+fn parse_rootfs_propagation(linux: &Linux) -> Result<Option<nix::mount::MsFlags>> {
     let Some(word) = linux.rootfs_propagation().as_deref().filter(|word| !word.is_empty()) else { return Ok(None) };
-    match options::propagation(word) {
+    match options::parse_propagation_flags(word) {
         Some(flags) => Ok(Some(flags)),
         None => Err(Error::Invalid(format!("invalid rootfsPropagation {word:?}"))),
     }
 }
 
-fn time_offsets(linux: &Linux, own: bool) -> Result<String> {
+fn format_time_offsets(linux: &Linux, own: bool) -> Result<String> {
     let offsets = linux.time_offsets().iter().flatten();
     let line = |(clock, offset): (&String, &oci_spec::runtime::LinuxTimeOffset)| {
         format!("{clock} {} {}\n", offset.secs().unwrap_or(0), offset.nanosecs().unwrap_or(0))
@@ -307,12 +308,12 @@ fn time_offsets(linux: &Linux, own: bool) -> Result<String> {
 
 /// Sets the process attributes that apply to every process of the container.
 pub(super) fn set_linux_attributes(treatment: &mut ProcessAttributes, linux: &Linux) -> Result<()> {
-    treatment.personality = personality(linux)?;
-    treatment.memory = linux.memory_policy().as_ref().map(memory_policy).transpose()?;
+    treatment.personality = convert_personality(linux)?;
+    treatment.memory = linux.memory_policy().as_ref().map(convert_memory_policy).transpose()?;
     Ok(())
 }
 
-fn memory_policy(wanted: &LinuxMemoryPolicy) -> Result<MemoryPolicy> {
+fn convert_memory_policy(wanted: &LinuxMemoryPolicy) -> Result<MemoryPolicy> {
     let mode = match wanted.mode() {
         MemoryPolicyModeType::MpolDefault => 0,
         MemoryPolicyModeType::MpolPreferred => 1,
@@ -333,7 +334,7 @@ fn memory_policy(wanted: &LinuxMemoryPolicy) -> Result<MemoryPolicy> {
     })
 }
 
-fn personality(linux: &Linux) -> Result<Option<u64>> {
+fn convert_personality(linux: &Linux) -> Result<Option<u64>> {
     let Some(wanted) = linux.personality() else { return Ok(None) };
     if wanted.flags().as_ref().is_some_and(|flags| !flags.is_empty()) {
         return Err(Error::NotSupported("linux.personality.flags".to_owned()));
@@ -386,7 +387,10 @@ fn convert_mount(
                     options.data
                 ));
             }
-            MountSourceKind::Bind { source: directory.join(source), ids: mount_ids(wanted, &mut options, container)? }
+            MountSourceKind::Bind {
+                source: directory.join(source),
+                ids: idmapped_mount_ids(wanted, &mut options, container)?,
+            }
         }
         "" => return Err(Error::Invalid(format!("the mount {target} has no type"))),
         "cgroup" => MountSourceKind::Cgroups,
@@ -402,12 +406,15 @@ fn convert_mount(
 }
 
 /// The ID mapping of an idmapped bind mount: its own or, if only the option is given, the container's.
-fn mount_ids(
+fn idmapped_mount_ids(
     wanted: &Wanted,
     options: &mut Options,
     (maps, namespaces): (&Option<IdMaps>, &[Namespace]),
 ) -> Result<Option<Ids>> {
-    let own = IdMaps { users: ranges(wanted.uid_mappings()), groups: ranges(wanted.gid_mappings()) };
+    let own = IdMaps {
+        users: convert_id_mappings(wanted.uid_mappings()),
+        groups: convert_id_mappings(wanted.gid_mappings()),
+    };
     if !own.users.is_empty() && !own.groups.is_empty() {
         options.maps_ids = options.maps_ids.or(Some(false));
         return Ok(Some(Ids::Maps(own)));
@@ -443,7 +450,7 @@ mod tests {
         let mut text: Value = serde_json::from_str(crate::oci::TEMPLATE).unwrap();
         change(&mut text);
         fs::write(directory.path().join("config.json"), text.to_string()).unwrap();
-        let specification = load(directory.path())?;
+        let specification = load_config_json(directory.path())?;
         let asked = BundleOptions {
             filters: directory.path(),
             more_files: &[],
@@ -453,7 +460,7 @@ mod tests {
             place: Path::new("/place"),
         };
         let mut warnings = Vec::new();
-        Ok((resolve("box", directory.path(), &specification, asked, &mut warnings)?, warnings))
+        Ok((convert_spec_to_bundle("box", directory.path(), &specification, asked, &mut warnings)?, warnings))
     }
 
     #[test]

@@ -13,7 +13,7 @@ impl Containers {
     /// # Errors
     /// [`Error::WrongState`] once it has stopped.
     pub fn stats(&self, id: &str) -> Result<Value> {
-        let (directory, record) = self.find(id)?;
+        let (directory, record) = self.load_container_record(id)?;
         if record.status(&directory) == Status::Stopped {
             return Err(Error::WrongState(format!("container with id {id} is not running")));
         }
@@ -49,7 +49,7 @@ impl Containers {
     /// # Errors
     /// [`Error::NoSuchContainer`].
     pub fn oom_kills(&self, id: &str) -> Result<u64> {
-        let (_, record) = self.find(id)?;
+        let (_, record) = self.load_container_record(id)?;
         Ok(Paths::find(&record.cgroup)?.oom_kills())
     }
 }

@@ -56,21 +56,21 @@ impl Runtime {
             true => self.net().sandbox(&SandboxId::new(&record.id)?)?,
             false => None,
         };
-        let cgroup_parent = self.cgroup(&record).parent;
+        let cgroup_parent = self.container_cgroup_path(&record).parent;
         let labels = self.selinux_labels(&record)?.map(|labels| (labels.process, labels.files));
         Ok(ContainerDetails { labels, files: self.files(&record.id), record, state, sandbox, cgroup_parent })
     }
 
     /// Where the files of the container with this id are.
     pub fn files(&self, id: &str) -> ContainerFiles {
-        let paths = self.paths(id);
+        let paths = self.container_paths(id);
         ContainerFiles {
             resolv_conf: paths.resolv_conf(),
             hostname: paths.hostname(),
             hosts: paths.hosts(),
             log: paths.log(),
-            upper: paths.upper(),
-            work: paths.work(),
+            upper: paths.overlay_upper_dir(),
+            work: paths.overlay_work_dir(),
             rootfs: paths.rootfs(),
         }
     }

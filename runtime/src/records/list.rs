@@ -73,7 +73,7 @@ pub(crate) struct CachedContainer {
 impl CachedContainer {
     pub(crate) fn new(record: ContainerRecord, state: ContainerState) -> Self {
         Self {
-            summary: summary(&record, state),
+            summary: summarize_container(&record, state),
             auto_remove: record.config.auto_remove,
             shim: LivenessCache::default(),
             record: Arc::new(record).into(),
@@ -81,9 +81,9 @@ impl CachedContainer {
     }
 
     /// All that config.json says, which is at `path`; `None` once it is gone.
-    pub(crate) fn record(&self, path: &Path) -> Option<Arc<ContainerRecord>> {
+    pub(crate) fn get_or_load_record(&self, path: &Path) -> Option<Arc<ContainerRecord>> {
         if self.record.get().is_none() {
-            self.record.set(Arc::new(files::load(path).ok()??)).ok();
+            self.record.set(Arc::new(files::load_json(path).ok()??)).ok();
         }
         self.record.get().map(Arc::clone)
     }
@@ -132,9 +132,9 @@ impl Runtime {
     /// # Errors
     /// The state cannot be read.
     pub fn list(&self, all: bool) -> Result<Vec<ContainerSummary>> {
-        let mut summaries = self.summaries(all)?;
+        let mut summaries = self.load_container_summaries(all)?;
         for container in summaries.iter_mut().filter(|it| it.publishes && it.state.status.is_active()) {
-            container.sandbox = self.sandbox(&container.id).map(Arc::new);
+            container.sandbox = self.load_network_sandbox(&container.id).map(Arc::new);
         }
         Ok(summaries)
     }
@@ -144,9 +144,10 @@ impl Runtime {
     /// # Errors
     /// The state cannot be read.
     pub fn list_with_networks(&self, all: bool) -> Result<Vec<ContainerSummary>> {
-        let mut summaries = self.summaries(all)?;
+        let mut summaries = self.load_container_summaries(all)?;
         // One by one where one of them is damaged.
-        let one_by_one = |_| summaries.iter().filter_map(|found| self.sandbox(&found.id)).map(Arc::new).collect();
+        let one_by_one =
+            |_| summaries.iter().filter_map(|found| self.load_network_sandbox(&found.id)).map(Arc::new).collect();
         let sandboxes: Vec<Arc<Sandbox>> = self.net().sandboxes().unwrap_or_else(one_by_one);
         let sandboxes: BTreeMap<&str, &Arc<Sandbox>> =
             sandboxes.iter().map(|sandbox| (sandbox.id.as_str(), sandbox)).collect();
@@ -156,9 +157,9 @@ impl Runtime {
         Ok(summaries)
     }
 
-    fn summaries(&self, all: bool) -> Result<Vec<ContainerSummary>> {
+    fn load_container_summaries(&self, all: bool) -> Result<Vec<ContainerSummary>> {
         let found = self.scan_containers()?;
-        if let Err(error) = self.sweep_stale_resources(&found) {
+        if let Err(error) = self.remove_stale_resources(&found) {
             tracing::warn!(error = %DisplayChain(&error), "cannot clean up all leftovers of stopped or removed containers");
         }
         let mut summaries = found.containers;
@@ -167,13 +168,13 @@ impl Runtime {
         Ok(summaries)
     }
 
-    fn sandbox(&self, id: &str) -> Option<Sandbox> {
+    fn load_network_sandbox(&self, id: &str) -> Option<Sandbox> {
         skep_net::SandboxId::new(id).and_then(|id| self.net().sandbox(&id)).ok().flatten()
     }
 }
 
 /// A container in short, without its networks.
-pub(crate) fn summary(record: &ContainerRecord, state: ContainerState) -> ContainerSummary {
+pub(crate) fn summarize_container(record: &ContainerRecord, state: ContainerState) -> ContainerSummary {
     ContainerSummary {
         command: command_line(record.resolved.entrypoint.iter().chain(&record.resolved.cmd)),
         networks: record.network_names(),

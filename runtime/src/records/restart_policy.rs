@@ -17,7 +17,7 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     /// The delay before the next start of a container that was up for `uptime`.
-    pub(crate) fn next(&mut self, uptime: Duration) -> Duration {
+    pub(crate) fn next_delay(&mut self, uptime: Duration) -> Duration {
         let delay = match self.last {
             Some(last) if uptime < BACKOFF_RESET_UPTIME => (last * 2).min(DELAY_MAX),
             _ => DELAY_MIN,
@@ -44,10 +44,10 @@ mod tests {
     fn the_delay_doubles_up_to_a_minute_and_falls_back() {
         let mut backoff = Backoff::default();
         let short = Duration::from_secs(1);
-        let delays: Vec<u128> = (0..12).map(|_| backoff.next(short).as_millis()).collect();
+        let delays: Vec<u128> = (0..12).map(|_| backoff.next_delay(short).as_millis()).collect();
         assert_eq!(delays[..4], [100, 200, 400, 800]);
         assert_eq!(delays[9..], [51_200, 60_000, 60_000]);
-        assert_eq!(backoff.next(BACKOFF_RESET_UPTIME), DELAY_MIN);
+        assert_eq!(backoff.next_delay(BACKOFF_RESET_UPTIME), DELAY_MIN);
     }
 
     #[test]

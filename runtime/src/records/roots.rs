@@ -102,7 +102,7 @@ impl Roots {
         ["/etc/cdi".into(), "/var/run/cdi".into(), self.root.join("cdi")]
     }
 
-    pub(crate) fn names(&self) -> PathBuf {
+    pub(crate) fn name_reservations_dir(&self) -> PathBuf {
         self.containers().join("names")
     }
 
@@ -115,11 +115,11 @@ impl Roots {
     }
 
     /// Volumes backed by their own mount, and the containers for which they are mounted.
-    pub(crate) fn volumes_in_use(&self) -> PathBuf {
+    pub(crate) fn mounted_volumes_dir(&self) -> PathBuf {
         self.run_root.join("volumes")
     }
 
-    pub(crate) fn filters(&self) -> PathBuf {
+    pub(crate) fn seccomp_cache_dir(&self) -> PathBuf {
         self.run_root.join("filters")
     }
 
@@ -140,11 +140,11 @@ impl Roots {
         self.run_root.join("known.json")
     }
 
-    pub(crate) fn boot_marker(&self) -> PathBuf {
+    pub(crate) fn recovered_boot_id_file(&self) -> PathBuf {
         self.run_root.join("boot_id")
     }
 
-    pub(crate) fn recovery_plan(&self) -> PathBuf {
+    pub(crate) fn recovery_plan_file(&self) -> PathBuf {
         self.run_root.join("recover.json")
     }
 
@@ -153,11 +153,15 @@ impl Roots {
         self.run_root.join("waiting.json")
     }
 
-    pub(crate) fn container(&self, id: &str) -> ContainerPaths {
-        ContainerPaths { directory: self.containers().join(id), run: self.run_containers().join(id), id: id.to_owned() }
+    pub(crate) fn container_paths(&self, id: &str) -> ContainerPaths {
+        ContainerPaths {
+            directory: self.containers().join(id),
+            run: self.container_run_root().join(id),
+            id: id.to_owned(),
+        }
     }
 
-    pub(crate) fn run_containers(&self) -> PathBuf {
+    pub(crate) fn container_run_root(&self) -> PathBuf {
         self.run_root.join("containers")
     }
 }
@@ -171,26 +175,26 @@ pub(crate) struct ContainerPaths {
 }
 
 impl ContainerPaths {
-    pub(crate) fn lock(&self) -> PathBuf {
+    pub(crate) fn lock_file(&self) -> PathBuf {
         self.directory.join("lock")
     }
 
-    pub(crate) fn record(&self) -> PathBuf {
+    pub(crate) fn config_file(&self) -> PathBuf {
         self.directory.join("config.json")
     }
 
     /// The name of config.json once removal has started. It records whether the anonymous volumes are removed too,
     /// which a resumed removal needs to know.
-    pub(crate) fn removal_record(&self, volumes: bool) -> PathBuf {
+    pub(crate) fn config_file_during_removal(&self, volumes: bool) -> PathBuf {
         self.directory.join(if volumes { "removing-volumes.json" } else { "removing.json" })
     }
 
     /// The names of its anonymous volumes, from before they are made until config.json has them.
-    pub(crate) fn new_volumes(&self) -> PathBuf {
+    pub(crate) fn new_volumes_file(&self) -> PathBuf {
         self.directory.join("new-volumes.json")
     }
 
-    pub(crate) fn state(&self) -> PathBuf {
+    pub(crate) fn state_file(&self) -> PathBuf {
         self.directory.join("state.json")
     }
 
@@ -199,7 +203,7 @@ impl ContainerPaths {
     }
 
     /// The log of drivers whose own files these are not.
-    pub(crate) fn plain_log(&self) -> PathBuf {
+    pub(crate) fn plain_log_file(&self) -> PathBuf {
         self.directory.join("container.log")
     }
 
@@ -212,7 +216,7 @@ impl ContainerPaths {
     }
 
     /// The ids of containers that are linked to this one.
-    pub(crate) fn linked_from(&self) -> PathBuf {
+    pub(crate) fn reverse_links_dir(&self) -> PathBuf {
         self.directory.join("linked-from")
     }
 
@@ -220,20 +224,20 @@ impl ContainerPaths {
         self.directory.join("resolv.conf")
     }
 
-    pub(crate) fn upper(&self) -> PathBuf {
+    pub(crate) fn overlay_upper_dir(&self) -> PathBuf {
         self.directory.join("upper")
     }
 
-    pub(crate) fn work(&self) -> PathBuf {
+    pub(crate) fn overlay_work_dir(&self) -> PathBuf {
         self.directory.join("work")
     }
 
-    pub(crate) fn launch(&self) -> PathBuf {
+    pub(crate) fn launch_file(&self) -> PathBuf {
         self.run.join("launch.json")
     }
 
     /// What the first release wrote in place of launch.json.
-    pub(crate) fn legacy_launch(&self) -> PathBuf {
+    pub(crate) fn legacy_launch_file(&self) -> PathBuf {
         self.run.join("sandbox.json")
     }
 
@@ -247,11 +251,11 @@ impl ContainerPaths {
         matches!(files::FileLock::attempt_existing(&self.restart_lock()), Ok(None))
     }
 
-    pub(crate) fn health(&self) -> PathBuf {
+    pub(crate) fn health_file(&self) -> PathBuf {
         self.run.join("health.json")
     }
 
-    pub(crate) fn socket(&self) -> PathBuf {
+    pub(crate) fn shim_socket(&self) -> PathBuf {
         self.run.join("shim.sock")
     }
 
@@ -268,12 +272,12 @@ impl ContainerPaths {
         self.run.join("bundle")
     }
 
-    pub(crate) fn kernel_state(&self) -> PathBuf {
+    pub(crate) fn libcontainer_state_dir(&self) -> PathBuf {
         self.run.join("state")
     }
 
     /// A temporary mount point for images, used in private mount namespaces.
-    pub(crate) fn image(&self) -> PathBuf {
+    pub(crate) fn image_mount_point(&self) -> PathBuf {
         self.run.join("image")
     }
 
@@ -285,20 +289,20 @@ impl ContainerPaths {
     /// Removes the live directory. The mount point is never descended into: whatever might still be
     /// mounted there is the user's.
     pub(crate) fn remove_run_directory(&self) -> Result<()> {
-        files::remove_replaced(&self.launch())?;
-        files::remove_replaced(&self.legacy_launch())?;
-        files::remove_replaced(&self.health())?;
-        files::remove_file(&self.socket())?;
+        files::remove_file_and_temporary(&self.launch_file())?;
+        files::remove_file_and_temporary(&self.legacy_launch_file())?;
+        files::remove_file_and_temporary(&self.health_file())?;
+        files::remove_file(&self.shim_socket())?;
         files::remove_file(&self.api_socket())?;
         files::remove_tree(&self.bundle())?;
-        files::remove_tree(&self.kernel_state())?;
+        files::remove_tree(&self.libcontainer_state_dir())?;
         unmount(&self.shared_memory())?;
         // Below images without layers, in containers that an earlier release has started.
         let empty = self.run.join("empty");
-        for directory in [&self.rootfs(), &self.image(), &self.shared_memory(), &empty, &self.run] {
+        for directory in [&self.rootfs(), &self.image_mount_point(), &self.shared_memory(), &empty, &self.run] {
             match std::fs::remove_dir(directory) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(Error::file("remove", directory)(error));
+                    return Err(Error::file_error("remove", directory)(error));
                 }
                 _ => {}
             }
@@ -314,7 +318,7 @@ pub(crate) const API_SOCKET: &str = "api.sock";
 ///
 /// # Errors
 /// [`Error::InvalidConfig`] if it leads elsewhere.
-pub(crate) fn cgroup_below_root(cgroup: &str) -> Result<String> {
+pub(crate) fn normalize_cgroup_parent(cgroup: &str) -> Result<String> {
     if cgroup.split('/').any(|part| part == "..") {
         let refusal = format!("invalid cgroup parent {cgroup}: it must not lead out of the cgroup tree");
         return Err(Error::InvalidConfig(refusal));
@@ -330,9 +334,9 @@ mod tests {
     #[test]
     fn a_cgroup_is_below_the_root_however_it_is_written() {
         for (written, path) in [("own.slice", "/own.slice"), ("a/b/", "/a/b"), ("/skep", "/skep"), ("/", "/")] {
-            assert_eq!(cgroup_below_root(written).unwrap(), path);
+            assert_eq!(normalize_cgroup_parent(written).unwrap(), path);
         }
-        let refusal = cgroup_below_root("a/../../b").unwrap_err().to_string();
+        let refusal = normalize_cgroup_parent("a/../../b").unwrap_err().to_string();
         assert!(refusal.contains("a/../../b: it must not lead out"), "{refusal}");
     }
 
@@ -356,7 +360,7 @@ mod tests {
         let run = directory.path().join("run");
         let paths = ContainerPaths { directory: directory.path().join("container"), run, id: "c".to_owned() };
         std::fs::create_dir(&paths.run).unwrap();
-        std::fs::write(paths.launch(), "{}").unwrap();
+        std::fs::write(paths.launch_file(), "{}").unwrap();
         std::fs::write(paths.run.join(".launch.json.tmp"), "{").unwrap();
         paths.remove_run_directory().unwrap();
         assert!(!paths.run.exists());

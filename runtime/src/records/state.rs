@@ -93,14 +93,14 @@ impl LivenessCache {
     /// polled.
     pub(crate) fn is_alive(&self, process: ProcessId) -> bool {
         if let Some(held) = self.held.get() {
-            return has_not_ended(held);
+            return is_pidfd_alive(held);
         }
         // Before it is told apart from a later one of the same number.
         let held = Pid::from_raw(process.pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         let Some(held) = held else { return process.is_alive() };
         let inode = fstat(&held).ok().map(|found| found.st_ino);
         let is_alive = match inode.is_some() && inode == self.pidfd_inode() {
-            true => has_not_ended(&held),
+            true => is_pidfd_alive(&held),
             false => process.is_alive(),
         };
         if !is_alive {
@@ -119,7 +119,7 @@ impl LivenessCache {
     }
 }
 
-fn has_not_ended(process: &OwnedFd) -> bool {
+fn is_pidfd_alive(process: &OwnedFd) -> bool {
     poll(&mut [PollFd::new(process.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0)
 }
 
@@ -161,7 +161,7 @@ impl ContainerState {
     /// Replaces state.json, even when the disk is full: otherwise the exit status, or that it must stay stopped, would
     /// be lost.
     pub(crate) fn store(&self, paths: &ContainerPaths, durability: Durability) -> Result<()> {
-        files::store_with_reserve(&paths.state(), self, durability)
+        files::store_json_with_reserve(&paths.state_file(), self, durability)
     }
 }
 

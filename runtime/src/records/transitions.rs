@@ -124,7 +124,7 @@ impl Operation {
     ///
     /// # Errors
     /// One of the errors for states of containers, in docker's words.
-    pub(crate) fn require(self, status: Status, container: &str) -> Result<()> {
+    pub(crate) fn check_allowed_in_status(self, status: Status, container: &str) -> Result<()> {
         if self.is_allowed(status) {
             return Ok(());
         }
@@ -180,8 +180,10 @@ mod tests {
             (Operation::Update, "yyyy.y."),
         ];
         for (verb, line) in table {
-            let drawn: String =
-                STATES.map(|status| if verb.require(status, "c").is_ok() { 'y' } else { '.' }).iter().collect();
+            let drawn: String = STATES
+                .map(|status| if verb.check_allowed_in_status(status, "c").is_ok() { 'y' } else { '.' })
+                .iter()
+                .collect();
             assert_eq!(drawn, line, "{verb:?}");
         }
         assert_eq!(STATES.map(Status::can_stop), [false, true, true, true, false, false, false]);
@@ -190,7 +192,8 @@ mod tests {
 
     #[test]
     fn refusals_are_in_dockers_words() {
-        let said = |verb: Operation, status| verb.require(status, "c").err().map(|error| error.to_string());
+        let said =
+            |verb: Operation, status| verb.check_allowed_in_status(status, "c").err().map(|error| error.to_string());
         for (verb, status, words) in [
             (Operation::Start, Status::Paused, "cannot start a paused container, try unpause instead"),
             (Operation::Start, Status::Removing, "No such container: c"),

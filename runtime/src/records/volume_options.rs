@@ -46,17 +46,17 @@ impl VolumeMountSource {
     }
 
     /// Whether its files are lost when it is unmounted.
-    pub(crate) fn is_memory(&self) -> bool {
+    pub(crate) fn is_memory_backed(&self) -> bool {
         matches!(self.kind.as_str(), "tmpfs" | "ramfs")
     }
 
     /// Whether it is a directory of the host's.
-    pub(crate) fn is_directory(&self) -> bool {
+    pub(crate) fn is_host_bind(&self) -> bool {
         self.options.split(',').any(|option| matches!(option, "bind" | "rbind"))
     }
 
     /// The server's name, where the kernel wants an address: mount(8) has helpers that look it up.
-    fn server(&self) -> Option<&str> {
+    fn unresolved_server_name(&self) -> Option<&str> {
         let named = match self.kind.as_str() {
             "nfs" | "nfs4" | "cifs" => self.options.split(',').find_map(|option| option.strip_prefix("addr=")),
             _ => None,
@@ -69,8 +69,11 @@ impl VolumeMountSource {
     ///
     /// # Errors
     /// What `look_up` says.
-    pub(crate) fn with_address<E>(self, look_up: impl FnOnce(&str) -> Result<String, E>) -> Result<Self, E> {
-        let Some(name) = self.server().map(str::to_owned) else { return Ok(self) };
+    pub(crate) fn with_resolved_server_address<E>(
+        self,
+        look_up: impl FnOnce(&str) -> Result<String, E>,
+    ) -> Result<Self, E> {
+        let Some(name) = self.unresolved_server_name().map(str::to_owned) else { return Ok(self) };
         let address = look_up(&name)?;
         let (named, known) = (format!("addr={name}"), format!("addr={address}"));
         let is_named = self.options.split(',').any(|option| option == named);
@@ -144,7 +147,7 @@ mod tests {
     fn a_servers_name_becomes_its_address() {
         let known = |kind: &str, device: &str, options: &str| {
             let source = source(&[("type", kind), ("device", device), ("o", options)]).unwrap().unwrap();
-            let source = source.with_address(|name| match name {
+            let source = source.with_resolved_server_address(|name| match name {
                 "files" => Ok("10.0.0.9".to_owned()),
                 other => Err(other.to_owned()),
             });

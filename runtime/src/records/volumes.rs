@@ -100,8 +100,8 @@ impl Volumes {
     ) -> Result<Volume> {
         let _lock = self.lock()?;
         match name.filter(|name| !name.is_empty()) {
-            Some(name) => Ok(self.ensure(name, labels, options, false)?.0),
-            None => Ok(self.ensure(&skep_common::names::random_id(), labels, options, true)?.0),
+            Some(name) => Ok(self.get_or_create_volume(name, labels, options, false)?.0),
+            None => Ok(self.get_or_create_volume(&skep_common::names::random_id(), labels, options, true)?.0),
         }
     }
 
@@ -127,14 +127,14 @@ impl Volumes {
         let copy = self.directory().join(".copy");
         // Of one that was killed on its way here.
         files::remove_tree(&copy)?;
-        let made = copy_volume(source, &copy, labels, anonymous).and_then(|()| self.install_copy(&copy, name));
+        let made = copy_volume(source, &copy, labels, anonymous).and_then(|()| self.rename_copy_to_volume(&copy, name));
         // What has filled the disk is not to stay there.
         files::remove_tree(&copy).ok();
         made
     }
 
     /// Renames a complete volume directory to this name, unless another process has created that volume meanwhile.
-    fn install_copy(&self, whole: &Path, name: &str) -> Result<Volume> {
+    fn rename_copy_to_volume(&self, whole: &Path, name: &str) -> Result<Volume> {
         let _lock = self.lock()?;
         if let Some(volume) = self.load(name)? {
             return Ok(volume);
@@ -149,7 +149,7 @@ impl Volumes {
                     directory.display()
                 ))
             }
-            _ => Error::file("rename", whole)(error),
+            _ => Error::file_error("rename", whole)(error),
         })?;
         sync_directory(&self.directory())?;
         self.emit_create_event(name)
@@ -162,8 +162,8 @@ impl Volumes {
     pub fn list(&self) -> Result<Vec<Volume>> {
         let directory = self.directory();
         let mut volumes = Vec::new();
-        for entry in fs::read_dir(&directory).map_err(Error::file("read", &directory))? {
-            let entry = entry.map_err(Error::file("read", &directory))?;
+        for entry in fs::read_dir(&directory).map_err(Error::file_error("read", &directory))? {
+            let entry = entry.map_err(Error::file_error("read", &directory))?;
             let name = entry.file_name();
             let Some(name) = name.to_str().filter(|name| names::is_object_name(name)) else { continue };
             volumes.extend(self.load(name)?);
@@ -192,28 +192,28 @@ impl Volumes {
             Err(Error::NoSuchVolume(_)) if force => return Ok(()),
             Err(error) => return Err(error),
         }
-        let users = self.users(name)?;
+        let users = self.containers_using_volume(name)?;
         if !users.is_empty() {
             return Err(Error::VolumeInUse { name: name.to_owned(), users: users.join(", ") });
         }
-        self.delete(name)
+        self.delete_volume_files(name)
     }
 
-    fn delete(&self, name: &str) -> Result<()> {
+    fn delete_volume_files(&self, name: &str) -> Result<()> {
         // What is mounted there is not the volume's to remove.
         unmount(&self.data(name))?;
-        files::remove_tree(&self.runtime.roots().volumes_in_use().join(name))?;
+        files::remove_tree(&self.runtime.roots().mounted_volumes_dir().join(name))?;
         let directory = self.directory().join(name);
-        quota::release(&directory, &self.data(name));
+        quota::release_project_quota(&directory, &self.data(name));
         // Renamed first, so that a kill cannot leave files without their record. On a full disk the rename may fail.
         let gone = self.directory().join(format!("{REMOVING_PREFIX}{}", names::random_id()));
         files::remove_tree(if fs::rename(&directory, &gone).is_ok() { &gone } else { &directory })?;
-        self.runtime.journal().volume("destroy", name);
+        self.runtime.journal().record_volume_event("destroy", name);
         Ok(())
     }
 
     /// Removes leftovers of processes killed while creating or removing a volume. The caller holds the lock.
-    fn sweep(&self) {
+    fn remove_incomplete_volumes(&self) {
         for entry in fs::read_dir(self.directory()).into_iter().flatten().flatten() {
             let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
             // A user-chosen name will be requested again, and existing files must not be removed.
@@ -235,11 +235,11 @@ impl Volumes {
     /// The directory cannot be read, or a volume cannot be removed.
     pub fn prune(&self, wanted: impl Fn(&Volume) -> bool) -> Result<Vec<Volume>> {
         let _lock = self.lock()?;
-        self.sweep();
+        self.remove_incomplete_volumes();
         let mut removed = Vec::new();
         for volume in self.list()? {
-            if wanted(&volume) && self.users(&volume.name)?.is_empty() {
-                self.delete(&volume.name)?;
+            if wanted(&volume) && self.containers_using_volume(&volume.name)?.is_empty() {
+                self.delete_volume_files(&volume.name)?;
                 removed.push(volume);
             }
         }
@@ -250,9 +250,9 @@ impl Volumes {
     ///
     /// # Errors
     /// The containers cannot be read.
-    pub(crate) fn users(&self, name: &str) -> Result<Vec<String>> {
+    pub(crate) fn containers_using_volume(&self, name: &str) -> Result<Vec<String>> {
         let uses = |kind: &MountType| matches!(kind, MountType::Volume { name: other, .. } if other == name);
-        let records = self.runtime.records()?;
+        let records = self.runtime.load_all_records()?;
         Ok(records.into_iter().filter(|r| r.mounts.iter().any(|m| uses(&m.kind))).map(|r| r.id).collect())
     }
 
@@ -262,7 +262,7 @@ impl Volumes {
     }
 
     /// Makes a volume unless it is there; says whether it was made. The caller holds the lock.
-    pub(crate) fn ensure(
+    pub(crate) fn get_or_create_volume(
         &self,
         name: &str,
         labels: &BTreeMap<String, String>,
@@ -279,12 +279,12 @@ impl Volumes {
         let is_new = fs::symlink_metadata(&directory).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         if !is_new {
             // The process that created it was killed before it wrote the record.
-            quota::release(&directory, &self.data(name));
+            quota::release_project_quota(&directory, &self.data(name));
         }
         let made = self.create_data_directory(name).and_then(|()| self.apply_size_limit(name, options));
-        let made = made.and_then(|()| self.register(name, labels, options, anonymous));
+        let made = made.and_then(|()| self.write_volume_record(name, labels, options, anonymous));
         if made.is_err() && is_new {
-            quota::release(&directory, &self.data(name));
+            quota::release_project_quota(&directory, &self.data(name));
             files::remove_tree(&directory).ok();
         }
         Ok((made?, true))
@@ -292,11 +292,11 @@ impl Volumes {
 
     fn create_data_directory(&self, name: &str) -> Result<()> {
         let data = self.data(name);
-        fs::create_dir_all(&data).map_err(Error::file("create directory", &data))?;
+        fs::create_dir_all(&data).map_err(Error::file_error("create directory", &data))?;
         set_mode(&self.directory().join(name), 0o701)?;
         set_mode(&data, 0o755)?;
         if let Some(label) = selinux::shared_label() {
-            selinux::set(&data, &label).map_err(Error::file("label", &data))?;
+            selinux::set_file_label(&data, &label).map_err(Error::file_error("label", &data))?;
         }
         Ok(())
     }
@@ -304,7 +304,7 @@ impl Volumes {
     /// Keeps a volume's own files within what its options give them.
     fn apply_size_limit(&self, name: &str, options: &BTreeMap<String, String>) -> Result<()> {
         let Some(bytes) = volume_size_limit(options)? else { return Ok(()) };
-        match quota::limit(name, &self.directory().join(name), &[self.data(name)], bytes) {
+        match quota::set_size_quota(name, &self.directory().join(name), &[self.data(name)], bytes) {
             Err(KernelError::NoQuotas) => Err(Error::InvalidConfig(
                 "quota size requested but no quota support: have --root on xfs mounted with 'pquota', or on ext4 with \
                  'prjquota' (a tmpfs takes its size with o=size=…)"
@@ -315,7 +315,7 @@ impl Volumes {
     }
 
     /// Puts a volume on record whose directory is there. The caller holds the lock.
-    fn register(
+    fn write_volume_record(
         &self,
         name: &str,
         labels: &BTreeMap<String, String>,
@@ -328,12 +328,12 @@ impl Volumes {
 
     /// /// Writes the `create` event of a volume whose record now exists.
     fn emit_create_event(&self, name: &str) -> Result<Volume> {
-        self.runtime.journal().volume("create", name);
+        self.runtime.journal().record_volume_event("create", name);
         self.get(name)
     }
 
     /// Removes a volume created for a container whose creation failed, unless another container uses it.
-    pub(crate) fn discard(&self, name: &str) {
+    pub(crate) fn remove_volume_best_effort(&self, name: &str) {
         if let Err(error) = self.remove(name, true) {
             tracing::warn!(volume = name, %error, "volume left behind");
         }
@@ -346,7 +346,7 @@ impl Volumes {
 
     fn load(&self, name: &str) -> Result<Option<Volume>> {
         let directory = self.directory().join(name);
-        let record: Option<VolumeRecord> = files::load(&directory.join("volume.json"))?;
+        let record: Option<VolumeRecord> = files::load_json(&directory.join("volume.json"))?;
         Ok(record.map(|record| Volume {
             name: name.to_owned(),
             created: record.created,
@@ -363,16 +363,16 @@ impl Volumes {
 }
 
 fn set_mode(path: &Path, mode: u32) -> Result<()> {
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(Error::file("change mode of", path))
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(Error::file_error("change mode of", path))
 }
 
 fn store_record(directory: &Path, record: &VolumeRecord) -> Result<()> {
-    files::store(&directory.join("volume.json"), record)
+    files::store_json(&directory.join("volume.json"), record)
 }
 
 /// Makes a whole volume, with its record, in a directory that is not there yet.
 fn copy_volume(source: &Path, target: &Path, labels: &BTreeMap<String, String>, anonymous: bool) -> Result<()> {
-    fs::create_dir(target).map_err(Error::file("create directory", target))?;
+    fs::create_dir(target).map_err(Error::file_error("create directory", target))?;
     set_mode(target, 0o701)?;
     // Whatever is written while files are copied may be missing: it has to count as later than the volume.
     let record = VolumeRecord::new(labels, &BTreeMap::new(), anonymous);
@@ -382,15 +382,15 @@ fn copy_volume(source: &Path, target: &Path, labels: &BTreeMap<String, String>, 
 
 /// Copies a directory to where there is none, and sees to it that a power cut does not undo it.
 fn copy_directory(source: &Path, target: &Path) -> Result<()> {
-    let open = |path: &Path| File::open(path).map_err(Error::file("open", path));
+    let open = |path: &Path| File::open(path).map_err(Error::file_error("open", path));
     let from = open(source)?;
-    fs::create_dir(target).map_err(Error::file("create directory", target))?;
+    fs::create_dir(target).map_err(Error::file_error("create directory", target))?;
     let to = open(target)?;
-    copy_tree::copy(from.as_fd(), to.as_fd()).map_err(Error::file("copy", source))?;
+    copy_tree::copy_directory_tree(from.as_fd(), to.as_fd()).map_err(Error::file_error("copy", source))?;
     if let Some(label) = selinux::shared_label() {
-        selinux::relabel(target, &label).map_err(Error::file("label", target))?;
+        selinux::relabel_recursively(target, &label).map_err(Error::file_error("label", target))?;
     }
-    nix::unistd::syncfs(&to).map_err(|error| Error::file("write", target)(error.into()))
+    nix::unistd::syncfs(&to).map_err(|error| Error::file_error("write", target)(error.into()))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use crate::records::roots::Roots;
 use crate::shim_log;
 
 /// The lock that every process in the namespaces holds shared.
-pub(super) fn lock(run_root: &Path) -> PathBuf {
+pub(super) fn keeper_lock_path(run_root: &Path) -> PathBuf {
     run_root.join("keeper.lock")
 }
 
@@ -31,33 +31,35 @@ fn record_path(run_root: &Path) -> PathBuf {
 
 /// The running keeper, if any.
 fn running_keeper(roots: &Roots) -> Result<Option<ProcessId>> {
-    let keeper: Option<ProcessId> = files::load(&record_path(&roots.run_root))?;
+    let keeper: Option<ProcessId> = files::load_json(&record_path(&roots.run_root))?;
     Ok(keeper.filter(|keeper| keeper.is_alive()))
 }
 
 /// The PIDs that must live as long as a rootless container: the keeper and the user-mode network program.
-pub(crate) fn support_pids(roots: &Roots) -> Vec<i32> {
+pub(crate) fn keeper_and_network_pids(roots: &Roots) -> Vec<i32> {
     let Ok(Some(keeper)) = running_keeper(roots) else { return Vec::new() };
     let net = Net::open(NetPaths::new(&roots.root, &roots.run_root));
-    let leader = net.ok().and_then(|net| net.uplink_program());
+    let leader = net.ok().and_then(|net| net.rootless_helper_pid());
     [keeper.pid].into_iter().chain(leader).collect()
 }
 
 /// The keeper's namespaces, if it runs. They stay while the caller holds the shared lock.
-pub(super) fn namespaces(roots: &Roots) -> Result<Option<Namespaces>> {
+pub(super) fn open_keeper_namespaces(roots: &Roots) -> Result<Option<Namespaces>> {
     match running_keeper(roots)? {
-        Some(keeper) => Namespaces::of_process(keeper).map(Some).map_err(Error::system("open (the user's namespaces)")),
+        Some(keeper) => {
+            Namespaces::of_process(keeper).map(Some).map_err(Error::syscall_error("open (the user's namespaces)"))
+        }
         None => Ok(None),
     }
 }
 
 /// Starts one in the namespaces of this process, and waits until it is on record.
-pub(super) fn start(roots: &Roots) -> Result<()> {
-    let failed = Error::system("start the keeper of the user's namespaces");
+pub(super) fn spawn_keeper_process(roots: &Roots) -> Result<()> {
+    let failed = Error::syscall_error("start the keeper of the user's namespaces");
     let begun = || -> io::Result<()> {
         let (mut reader, writer) = io::pipe()?;
         let keeper = Helper::new("skep-keeper").args(["__keeper"]).args([&roots.root, &roots.run_root]);
-        keeper.start(None, Some(writer.as_fd()))?;
+        keeper.spawn_detached(None, Some(writer.as_fd()))?;
         // The keeper is the only writer then.
         drop(writer);
         match reader.read(&mut [0])? {
@@ -84,13 +86,13 @@ pub(crate) fn main(roots: &Roots) -> i32 {
 
 fn hold_namespaces(roots: &Roots) -> Result<()> {
     nix::sys::prctl::set_name(c"skep-keeper").ok();
-    nix::unistd::chdir("/").map_err(|errno| Error::system("chdir")(errno.into()))?;
-    files::store_volatile(&record_path(&roots.run_root), &process::own_id())?;
-    io::stdout().write_all(b"1").and_then(|()| io::stdout().flush()).map_err(Error::system("write"))?;
+    nix::unistd::chdir("/").map_err(|errno| Error::syscall_error("chdir")(errno.into()))?;
+    files::store_json_without_sync(&record_path(&roots.run_root), &process::current_process_id())?;
+    io::stdout().write_all(b"1").and_then(|()| io::stdout().flush()).map_err(Error::syscall_error("write"))?;
     // Containers outlive the session that started this process, so it must too: probing for cgroups moves it into the
     // user's own.
     cgroup::are_available();
-    let _alone = FileLock::exclusive(&lock(&roots.run_root))?;
-    Net::open(NetPaths::new(&roots.root, &roots.run_root))?.lower_uplink()?;
-    files::remove_replaced(&record_path(&roots.run_root))
+    let _alone = FileLock::exclusive(&keeper_lock_path(&roots.run_root))?;
+    Net::open(NetPaths::new(&roots.root, &roots.run_root))?.tear_down_rootless_netns()?;
+    files::remove_file_and_temporary(&record_path(&roots.run_root))
 }

@@ -19,7 +19,7 @@ pub(crate) mod ids;
 mod keeper;
 mod namespaces;
 
-pub(crate) use keeper::{main, support_pids};
+pub(crate) use keeper::{keeper_and_network_pids, main};
 
 use std::path::Path;
 
@@ -37,7 +37,7 @@ pub struct Presence {
 impl Presence {
     /// For a process that is already in the namespaces; `None` if the containers are rootful.
     pub(crate) fn acquire(run_root: &Path) -> Result<Option<Self>> {
-        let lock = keeper::lock(run_root);
+        let lock = keeper::keeper_lock_path(run_root);
         if !lock.exists() {
             return Ok(None);
         }
@@ -54,22 +54,22 @@ impl Presence {
 /// The kernel or the administrator does not allow unprivileged user namespaces; the errors say how to allow them.
 pub fn enter(roots: &Roots, login: Option<&str>) -> Result<(Presence, Vec<String>)> {
     roots.ensure_owned_directories()?;
-    let presence = Presence { _share: FileLock::shared(&keeper::lock(&roots.run_root))? };
-    if let Some(there) = keeper::namespaces(roots)? {
+    let presence = Presence { _share: FileLock::shared(&keeper::keeper_lock_path(&roots.run_root))? };
+    if let Some(there) = keeper::open_keeper_namespaces(roots)? {
         return there.join().map(|()| (presence, Vec::new()));
     }
     let _making = FileLock::exclusive(&roots.run_root.join("keeper.making"))?;
     // Another process may have created them meanwhile.
-    if let Some(there) = keeper::namespaces(roots)? {
+    if let Some(there) = keeper::open_keeper_namespaces(roots)? {
         return there.join().map(|()| (presence, Vec::new()));
     }
     let warnings = match Namespaces::from_running_shim(roots) {
         Some(left) => left.join().map(|()| Vec::new())?,
         None => {
             namespaces::kill_orphans(roots);
-            namespaces::create(login)?
+            namespaces::create_rootless_namespaces(login)?
         }
     };
-    keeper::start(roots)?;
+    keeper::spawn_keeper_process(roots)?;
     Ok((presence, warnings))
 }

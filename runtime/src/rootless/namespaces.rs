@@ -47,7 +47,7 @@ impl Namespaces {
     /// Recovers the namespaces of a dead keeper from a shim, which holds its starter's mount namespace open for
     /// cleanup.
     pub(super) fn from_running_shim(roots: &Roots) -> Option<Self> {
-        let mut shims = states(roots).filter_map(|state| state.shim.filter(|shim| shim.is_alive()));
+        let mut shims = stored_container_states(roots).filter_map(|state| state.shim.filter(|shim| shim.is_alive()));
         shims.find_map(|shim| {
             let is_mounts = |path: &Path| fs::read_link(path).is_ok_and(|to| to.to_string_lossy().starts_with("mnt:["));
             let mut open = fs::read_dir(format!("/proc/{}/fd", shim.pid)).ok()?.flatten();
@@ -61,7 +61,7 @@ impl Namespaces {
         let here = std::env::current_dir();
         let joined =
             setns(&self.users, CloneFlags::CLONE_NEWUSER).and_then(|()| setns(&self.mounts, CloneFlags::CLONE_NEWNS));
-        joined.map_err(|errno| Error::system("setns (into the user's namespaces)")(errno.into()))?;
+        joined.map_err(|errno| Error::syscall_error("setns (into the user's namespaces)")(errno.into()))?;
         // Entering a mount namespace resets the working directory. If the old one is gone, that only matters once it is
         // used.
         here.and_then(std::env::set_current_dir).ok();
@@ -70,11 +70,11 @@ impl Namespaces {
 }
 
 /// What is on record of each container.
-fn states(roots: &Roots) -> impl Iterator<Item = ContainerState> {
+fn stored_container_states(roots: &Roots) -> impl Iterator<Item = ContainerState> {
     let containers = fs::read_dir(roots.containers()).into_iter().flatten().flatten();
     containers.filter_map(move |entry| {
-        let path = roots.container(entry.file_name().to_str()?).state();
-        files::load::<ContainerState>(&path).ok()?
+        let path = roots.container_paths(entry.file_name().to_str()?).state_file();
+        files::load_json::<ContainerState>(&path).ok()?
     })
 }
 
@@ -83,8 +83,9 @@ fn states(roots: &Roots) -> impl Iterator<Item = ContainerState> {
 pub(super) fn kill_orphans(roots: &Roots) {
     let boot = skep_common::procfs::boot_id();
     let is_orphaned = |state: &ContainerState| state.boot_id == boot && !state.shim.is_some_and(ProcessId::is_alive);
-    let mut orphans: Vec<ProcessId> = states(roots).filter(is_orphaned).filter_map(|state| state.init).collect();
-    orphans.retain(|init| match process::signal(*init, libc::SIGKILL) {
+    let mut orphans: Vec<ProcessId> =
+        stored_container_states(roots).filter(is_orphaned).filter_map(|state| state.init).collect();
+    orphans.retain(|init| match process::signal_if_alive(*init, libc::SIGKILL) {
         Ok(()) => true,
         Err(error) => {
             tracing::warn!(pid = init.pid, %error, "cannot kill a container process that has no shim");
@@ -98,10 +99,10 @@ pub(super) fn kill_orphans(roots: &Roots) {
 }
 
 /// Makes new ones, with this process in them. Returns what the user should know.
-pub(super) fn create(login: Option<&str>) -> Result<Vec<String>> {
-    let (channel, far_end) = status::pair().map_err(Error::system("socketpair"))?;
+pub(super) fn create_rootless_namespaces(login: Option<&str>) -> Result<Vec<String>> {
+    let (channel, far_end) = status::create_status_channel().map_err(Error::syscall_error("socketpair"))?;
     let own = std::process::id().cast_signed();
-    let helper = match sys::fork().map_err(Error::system("fork"))? {
+    let helper = match sys::fork().map_err(Error::syscall_error("fork"))? {
         Fork::Child => {
             drop(channel);
             // Stays outside the namespace to write its ID maps. Exits silently if it is not asked to.
@@ -128,16 +129,16 @@ pub(super) fn create(login: Option<&str>) -> Result<Vec<String>> {
         Err(_) => Ok(()),
     };
     drop(channel);
-    waitpid(helper, None).map_err(|errno| Error::system("waitpid")(errno.into()))?;
+    waitpid(helper, None).map_err(|errno| Error::syscall_error("waitpid")(errno.into()))?;
     made.map_err(|errno| Error::NoUserNamespaces(errno.into()))?;
-    heard.map_err(Error::system("recvmsg"))?;
+    heard.map_err(Error::syscall_error("recvmsg"))?;
     if let Some(failure) = report.failure {
         return Err(Error::InvalidConfig(failure.message));
     }
     unshare_mounts().map_err(|errno| match errno {
         // The user namespace is there, and gives no rights.
         Errno::EPERM | Errno::EACCES => Error::ConfinedUserNamespaces(errno.into()),
-        _ => Error::system("unshare (mount namespace)")(errno.into()),
+        _ => Error::syscall_error("unshare (mount namespace)")(errno.into()),
     })?;
     Ok(report.warnings)
 }
@@ -162,17 +163,17 @@ mod tests {
         let place = |name: &str| directory.path().join(name);
         let roots = Roots { root: place("root"), run_root: place("run"), ..Roots::default() };
         let boot_id = skep_common::procfs::boot_id();
-        let gone = ProcessId { start_time: 0, ..process::own_id() };
+        let gone = ProcessId { start_time: 0, ..process::current_process_id() };
         let cases = [
             ("orphan", gone, boot_id.clone()),
-            ("minded", process::own_id(), boot_id),
+            ("minded", process::current_process_id(), boot_id),
             ("before", gone, "another boot".to_owned()),
         ];
         let mut programs = cases.map(|(name, shim, boot_id)| {
             let program = Command::new("sleep").arg("600").spawn().unwrap();
             let pid = program.id().cast_signed();
             let init = ProcessId { pid, start_time: skep_common::procfs::start_ticks(pid).unwrap() };
-            let paths = roots.container(name);
+            let paths = roots.container_paths(name);
             fs::create_dir_all(&paths.directory).unwrap();
             let state = ContainerState { shim: Some(shim), init: Some(init), boot_id, ..ContainerState::default() };
             state.store(&paths, Durability::Volatile).unwrap();

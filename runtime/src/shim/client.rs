@@ -32,8 +32,8 @@ impl Client {
         Ok(Self { socket: FramedSocket::new(stream)?, request: None, first, left: false })
     }
 
-    pub(super) fn is_gone(&self) -> bool {
-        self.socket.is_gone()
+    pub(super) fn is_disconnected(&self) -> bool {
+        self.socket.is_closed()
     }
 
     /// It leaves, and the container's input is to stay open.
@@ -42,12 +42,12 @@ impl Client {
         self.socket.disconnect();
     }
 
-    pub(super) fn has_output(&self) -> bool {
+    pub(super) fn has_pending_output(&self) -> bool {
         self.socket.pending_bytes() > 0
     }
 
     /// Whether the container has to wait for it.
-    pub(super) fn is_slow(&self) -> bool {
+    pub(super) fn applies_backpressure(&self) -> bool {
         self.first && self.socket.pending_bytes() > BACKPRESSURE_THRESHOLD
     }
 
@@ -57,7 +57,7 @@ impl Client {
 
     /// Reads what is there and returns whole frames.
     pub(super) fn read(&mut self) -> Vec<(u8, Vec<u8>)> {
-        self.socket.read()
+        self.socket.read_frames()
     }
 
     /// Sends a frame, now or when the client reads.
@@ -69,8 +69,8 @@ impl Client {
     }
 
     /// Sends a last frame.
-    pub(super) fn finish(&mut self, kind: u8, payload: &[u8]) {
-        self.socket.finish(kind, payload);
+    pub(super) fn send_final_frame(&mut self, kind: u8, payload: &[u8]) {
+        self.socket.send_final_frame(kind, payload);
     }
 
     /// Sends what waits, as far as the client takes it.

@@ -18,7 +18,7 @@ use crate::streams::control::{Ended, Request, kind};
 /// How long a client may take to read the last output before the shim goes without it.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The clients of one shim. A client's index is its own until [`Clients::drop_gone`].
+/// The clients of one shim. A client's index is its own until [`Clients::remove_disconnected`].
 pub(super) struct Clients {
     listener: UnixListener,
     list: Vec<Client>,
@@ -30,13 +30,13 @@ impl Clients {
     /// # Errors
     /// The socket cannot be made.
     pub(super) fn listen(paths: &ContainerPaths) -> Result<Self> {
-        let socket = paths.socket();
+        let socket = paths.shim_socket();
         files::remove_file(&socket)?;
         let old = umask(Mode::from_bits_truncate(0o177));
         let listener = files::open_socket(&paths.run, "shim.sock", UnixListener::bind);
         umask(old);
-        let listener = listener.map_err(Error::file("listen on", &socket))?;
-        listener.set_nonblocking(true).map_err(Error::file("listen on", &socket))?;
+        let listener = listener.map_err(Error::file_error("listen on", &socket))?;
+        listener.set_nonblocking(true).map_err(Error::file_error("listen on", &socket))?;
         Ok(Self { listener, list: Vec::new() })
     }
 
@@ -47,7 +47,7 @@ impl Clients {
 
     /// Adds a client that connected before the container started. The container blocks for it, as for the client that
     /// started it.
-    pub(super) fn add_first_client(&mut self, stream: UnixStream) -> Option<usize> {
+    pub(super) fn add_backpressure_client(&mut self, stream: UnixStream) -> Option<usize> {
         self.list.push(Client::new(stream, true).ok()?);
         Some(self.list.len() - 1)
     }
@@ -78,12 +78,12 @@ impl Clients {
 
     /// Whether the container has to wait for one of them.
     pub(super) fn has_slow_client(&self) -> bool {
-        self.list.iter().any(Client::is_slow)
+        self.list.iter().any(Client::applies_backpressure)
     }
 
     /// Forgets those that are gone.
-    pub(super) fn drop_gone(&mut self) {
-        self.list.retain(|client| !client.is_gone());
+    pub(super) fn remove_disconnected(&mut self) {
+        self.list.retain(|client| !client.is_disconnected());
     }
 
     /// Sends output to those that are attached to this stream.
@@ -103,7 +103,7 @@ impl Clients {
         let payload = serde_json::to_vec(&Ended { exit_code }).unwrap_or_default();
         for client in &mut self.list {
             if matches!(client.request, Some(Request::Wait { next: true } | Request::Attach { .. })) {
-                client.finish(kind::ENDED, &payload);
+                client.send_final_frame(kind::ENDED, &payload);
             }
         }
     }
@@ -111,11 +111,11 @@ impl Clients {
     /// Waits, for a while, until everyone has read what was sent.
     pub(super) fn flush(&mut self) {
         let deadline = Instant::now() + FLUSH_TIMEOUT;
-        while self.list.iter().any(|client| !client.is_gone()) && Instant::now() < deadline {
+        while self.list.iter().any(|client| !client.is_disconnected()) && Instant::now() < deadline {
             let mut fds: Vec<PollFd<'_>> = self
                 .list
                 .iter()
-                .filter(|client| !client.is_gone())
+                .filter(|client| !client.is_disconnected())
                 .map(|client| PollFd::new(client.as_fd(), PollFlags::POLLOUT))
                 .collect();
             poll(&mut fds, PollTimeout::from(100_u16)).ok();

@@ -21,28 +21,30 @@ use crate::streams::control::{Ended, kind};
 
 impl Shim {
     /// The program has ended.
-    pub(super) fn on_exit(&mut self, exit_code: i32) {
+    pub(super) fn handle_container_exit(&mut self, exit_code: i32) {
         let Phase::Running(mut life) = mem::replace(&mut self.phase, Phase::Over) else { return };
         let cgroup = Cgroup::find(&self.rules.cgroup);
         // Where the pid namespace is another's, the rest does not end with the first, and might go
         // on writing for ever.
         if let Ok(cgroup) = &cgroup {
-            cgroup.signal(Signal::SIGKILL).ok();
+            cgroup.signal_all_processes(Signal::SIGKILL).ok();
         }
-        self.output.drain(&mut life.ends, &mut self.clients);
+        self.output.drain_remaining_output(&mut life.ends, &mut self.clients);
         let kills = cgroup.map_or(0, |cgroup| cgroup.oom_kills());
         self.state.init = None;
         self.state.exit_code = exit_code;
         self.state.oom_killed = kills > life.oom_kills;
         self.state.finished_at = Some(process::now());
-        if !self.is_ending() && restart_policy::should_restart(self.rules.policy, exit_code, self.state.restart_count) {
+        if !self.is_stop_requested()
+            && restart_policy::should_restart(self.rules.policy, exit_code, self.state.restart_count)
+        {
             self.state.status = Status::Restarting;
-            self.phase = Phase::Between(Instant::now() + self.backoff.next(life.began.elapsed()));
+            self.phase = Phase::Between(Instant::now() + self.backoff.next_delay(life.began.elapsed()));
             self.clients.notify_run_ended(exit_code);
         } else {
             self.state.status = Status::Exited;
         }
-        self.save();
+        self.save_state();
         if self.state.oom_killed {
             self.emit_event("oom", &[]);
         }
@@ -51,7 +53,7 @@ impl Shim {
     }
 
     /// Gives back what the container had of the kernel and the network. How it ended is on record already.
-    pub(super) fn tear_down(&mut self) {
+    pub(super) fn tear_down_container(&mut self) {
         // Its sockets hold the container's network namespace, whose links would outlive it.
         self.dns = None;
         // The next container to start checks that the ports are free.
@@ -60,15 +62,15 @@ impl Shim {
         self.output.log.close();
         if self.state.status.is_active() {
             self.state.status = Status::Exited;
-            self.save();
+            self.save_state();
         }
         if let Err(error) = self.release_resources() {
             tracing::error!(container.id = %self.place.id, error = %DisplayChain(&error), "cannot fully tear down the container");
         }
-        if self.place.paths.record().exists() {
+        if self.place.paths.config_file().exists() {
             let shim = self.state.shim.take();
             // Not synced: after a power cut, a stale shim entry means the same.
-            let written = self.store(Durability::Whole);
+            let written = self.write_state_file(Durability::Whole);
             if written.is_err() {
                 self.log_write_error(self.write_fallback_exit_state(shim));
             }
@@ -80,7 +82,7 @@ impl Shim {
     fn write_fallback_exit_state(&self, shim: Option<ProcessId>) -> Result<()> {
         let directory = self.place.roots.fallback_exit_dir();
         files::make_directory(&directory)?;
-        files::store_volatile(&directory.join(&self.place.id), &ContainerState { shim, ..self.state.clone() })
+        files::store_json_without_sync(&directory.join(&self.place.id), &ContainerState { shim, ..self.state.clone() })
     }
 
     /// In the mount namespace of its starter: what is mounted for the container is mounted there.
@@ -89,9 +91,10 @@ impl Shim {
         // That is refused to a process that shares this with others, as with a thread that is still about to end.
         unshare(CloneFlags::CLONE_FS)
             .and_then(|()| setns(&place.mounts, CloneFlags::CLONE_NEWNS))
-            .map_err(|errno| Error::system("setns (into the starter's mount namespace)")(errno.into()))?;
+            .map_err(|errno| Error::syscall_error("setns (into the starter's mount namespace)")(errno.into()))?;
         let is_restart = self.state.stopped_by_user && place.paths.is_being_restarted();
-        Runtime::open_existing(place.roots.clone())?.tear_down(&place.id, self.rules.auto_remove && !is_restart)
+        Runtime::open_existing(place.roots.clone())?
+            .tear_down_container(&place.id, self.rules.auto_remove && !is_restart)
     }
 
     /// /// Sends the exit code to all clients, and waits briefly for them to read it.
@@ -99,8 +102,8 @@ impl Shim {
         self.clients.accept_pending();
         let payload = serde_json::to_vec(&Ended { exit_code: self.state.exit_code }).unwrap_or_default();
         for index in self.clients.indices() {
-            self.on_client(index);
-            self.clients.client_mut(index).finish(kind::ENDED, &payload);
+            self.handle_client_frames(index);
+            self.clients.client_mut(index).send_final_frame(kind::ENDED, &payload);
         }
         self.clients.flush();
     }

@@ -20,10 +20,10 @@ impl Shim {
     pub(super) fn run_event_loop(&mut self) {
         loop {
             for (source, events) in self.poll_events() {
-                self.handle(source, events);
+                self.dispatch_event(source, events);
             }
-            self.clients.drop_gone();
-            if self.on_timers() {
+            self.clients.remove_disconnected();
+            if self.handle_expired_timers() {
                 return;
             }
         }
@@ -39,13 +39,13 @@ impl Shim {
         if let Some(life) = life {
             if !self.output.has_backpressure(&self.clients) {
                 for stream in [LogStream::Stdout, LogStream::Stderr] {
-                    watched.add(EventSource::Output(stream), life.ends.output(stream), PollFlags::POLLIN);
+                    watched.add(EventSource::Output(stream), life.ends.output_fd(stream), PollFlags::POLLIN);
                 }
             }
-            watched.add(EventSource::Input, life.ends.waiting_input(), PollFlags::POLLOUT);
-            watched.add(EventSource::Probe, life.prober.as_ref().and_then(Prober::output), PollFlags::POLLIN);
+            watched.add(EventSource::Input, life.ends.pending_stdin_fd(), PollFlags::POLLOUT);
+            watched.add(EventSource::Probe, life.prober.as_ref().and_then(Prober::probe_output_fd), PollFlags::POLLIN);
         }
-        watched.add(EventSource::Log, self.output.log.blocked_on(), PollFlags::POLLOUT);
+        watched.add(EventSource::Log, self.output.log.blocking_process_fd(), PollFlags::POLLOUT);
         watched.add(EventSource::Dns, self.dns.as_ref().map(AsFd::as_fd), PollFlags::POLLIN);
         watched.add(EventSource::Ports, self.ports.proxy_exit_fd(), PollFlags::POLLIN);
         watched.add(EventSource::Door, self.ports.pending_client_fd(), PollFlags::POLLIN);
@@ -56,12 +56,12 @@ impl Shim {
             if !(client.wants_stdin() && input_is_full) {
                 flags |= PollFlags::POLLIN;
             }
-            if client.has_output() {
+            if client.has_pending_output() {
                 flags |= PollFlags::POLLOUT;
             }
             watched.add(EventSource::Client(index), Some(client.as_fd()), flags);
         }
-        let timeout = match self.deadline() {
+        let timeout = match self.next_timer_deadline() {
             None => PollTimeout::NONE,
             Some(deadline) => {
                 let left = deadline.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
@@ -76,34 +76,35 @@ impl Shim {
     }
 
     /// When something is due although nothing happens.
-    fn deadline(&self) -> Option<Instant> {
+    fn next_timer_deadline(&self) -> Option<Instant> {
         let of_phase = match &self.phase {
             Phase::Running(life) => {
                 let probing = life.prober.as_ref().filter(|_| self.state.status == Status::Running);
-                [life.kill_at, probing.and_then(Prober::deadline)]
+                [life.kill_at, probing.and_then(Prober::next_probe_deadline)]
             }
             Phase::Between(next) => [Some(*next), None],
             Phase::Beginning | Phase::Over => [None, None],
         };
-        let of_helpers = [self.dns.as_ref().and_then(Server::deadline), self.ports.deadline(), self.trim_at];
+        let of_helpers =
+            [self.dns.as_ref().and_then(Server::next_deadline), self.ports.proxy_restart_deadline(), self.trim_at];
         of_phase.into_iter().chain(of_helpers).flatten().min()
     }
 
-    fn handle(&mut self, source: EventSource, events: PollFlags) {
+    fn dispatch_event(&mut self, source: EventSource, events: PollFlags) {
         match source {
             EventSource::Signals => self.on_signals(),
             EventSource::Listener => self.clients.accept_pending(),
             EventSource::Output(stream) => {
                 if let Some(life) = self.phase.current_run_mut() {
-                    self.output.forward(stream, &mut life.ends, &mut self.clients);
+                    self.output.forward_output_burst(stream, &mut life.ends, &mut self.clients);
                 }
             }
             EventSource::Log => self.output.log.flush(),
-            EventSource::Input => _ = self.phase.current_run_mut().map(|life| life.ends.flush()),
+            EventSource::Input => _ = self.phase.current_run_mut().map(|life| life.ends.flush_stdin()),
             EventSource::Probe => {
-                _ = self.phase.current_run_mut().and_then(|life| life.prober.as_mut()).map(Prober::read)
+                _ = self.phase.current_run_mut().and_then(|life| life.prober.as_mut()).map(Prober::read_probe_output)
             }
-            EventSource::Dns => _ = self.dns.as_mut().map(|dns| dns.run(Instant::now())),
+            EventSource::Dns => _ = self.dns.as_mut().map(|dns| dns.process_ready_events(Instant::now())),
             EventSource::Ports => self.ports.on_proxy_exit(&self.place),
             EventSource::Door => self.ports.start_proxy(&self.place),
             EventSource::Lease => self.on_lease_expired(),
@@ -112,43 +113,43 @@ impl Shim {
                     self.clients.client_mut(index).flush();
                 }
                 if events.intersects(PollFlags::POLLIN | PollFlags::POLLHUP | PollFlags::POLLERR) {
-                    self.on_client(index);
+                    self.handle_client_frames(index);
                 }
             }
         }
     }
 
     /// Handles expired timers; true when the last run has ended.
-    fn on_timers(&mut self) -> bool {
+    fn handle_expired_timers(&mut self) -> bool {
         let now = Instant::now();
         if let Some(life) = self.phase.current_run_mut()
             && life.kill_at.is_some_and(|at| now >= at)
         {
             life.kill_at = None;
-            self.signal(libc::SIGKILL);
+            self.signal_container(libc::SIGKILL);
         }
         if let Some(dns) = self.dns.as_mut()
-            && dns.deadline().is_some_and(|at| now >= at)
+            && dns.next_deadline().is_some_and(|at| now >= at)
         {
-            dns.run(now);
+            dns.process_ready_events(now);
         }
         self.ports.restart_proxy_if_due(&self.place, now);
         if self.state.status == Status::Running {
-            self.probe(now);
+            self.drive_health_probe(now);
         }
         match self.phase {
             Phase::Running(_) => false,
-            Phase::Between(_) if self.is_ending() => true,
-            Phase::Between(next) => now >= next && !self.restart_run(),
+            Phase::Between(_) if self.is_stop_requested() => true,
+            Phase::Between(next) => now >= next && !self.restart_container_process(),
             Phase::Beginning | Phase::Over => true,
         }
     }
 
     /// Begins a probe that is due, and ends one that takes too long.
-    fn probe(&mut self, now: Instant) {
+    fn drive_health_probe(&mut self, now: Instant) {
         let Some(life) = self.phase.current_run_mut() else { return };
         let Some(prober) = &mut life.prober else { return };
-        prober.expire(now);
+        prober.kill_probe_if_overdue(now);
         if !prober.is_due(now) {
             return;
         }
@@ -157,21 +158,21 @@ impl Shim {
         let result = prober.start_probe(&launch.container, life.init);
         self.trim_at = Some(now);
         if let Some(result) = result {
-            self.on_probe(result);
+            self.handle_probe_result(result);
         }
     }
 
     /// A probe has ended.
-    pub(super) fn on_probe(&mut self, result: HealthResult) {
+    pub(super) fn handle_probe_result(&mut self, result: HealthResult) {
         let (Some(life), Some(health)) = (self.phase.current_run_mut(), self.state.health.as_mut()) else { return };
         let Some(prober) = &mut life.prober else { return };
         let uptime = life.began.elapsed();
-        let changed = health.record(&prober.check, result, uptime).then_some(health.status);
-        prober.next = Instant::now() + health.next_probe(&prober.check, uptime);
-        let written = files::store_volatile(&self.place.paths.health(), health);
+        let changed = health.record_probe_result(&prober.check, result, uptime).then_some(health.status);
+        prober.next = Instant::now() + health.next_probe_delay(&prober.check, uptime);
+        let written = files::store_json_without_sync(&self.place.paths.health_file(), health);
         self.log_write_error(written);
         if let Some(status) = changed {
-            self.save_unsynced();
+            self.save_state_unsynced();
             self.emit_event(&format!("health_status: {}", status.as_str()), &[]);
         }
     }

@@ -12,7 +12,7 @@ use super::Shim;
 use crate::error::{Error, Result};
 
 /// The error recorded for a container whose lease expired.
-const OVER: &str = skep_common::error::LEASE_EXPIRED;
+const LEASE_EXPIRED_MESSAGE: &str = skep_common::error::LEASE_EXPIRED;
 
 /// The time that is left.
 pub(super) struct Lease(TimerFd);
@@ -22,7 +22,7 @@ impl Lease {
     ///
     /// # Errors
     /// The kernel has no more descriptors.
-    pub(super) fn until(until_ms: u64) -> io::Result<Self> {
+    pub(super) fn expiring_at(until_ms: u64) -> io::Result<Self> {
         let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK)?;
         // 0 would mean never.
         let at = TimeSpec::from(Duration::from_millis(until_ms.max(1)));
@@ -41,12 +41,12 @@ impl Shim {
     /// Has the container run until then, or for ever.
     ///
     /// # Errors
-    /// As [`Lease::until`]; the previous lease then stays in force.
+    /// As [`Lease::expiring_at`]; the previous lease then stays in force.
     pub(super) fn set_lease(&mut self, until_ms: Option<u64>) -> Result<()> {
-        self.lease = until_ms.map(Lease::until).transpose().map_err(Error::system("timerfd"))?;
+        self.lease = until_ms.map(Lease::expiring_at).transpose().map_err(Error::syscall_error("timerfd"))?;
         if self.state.leased != self.lease.is_some() {
             self.state.leased = self.lease.is_some();
-            self.save_unsynced();
+            self.save_state_unsynced();
         }
         Ok(())
     }
@@ -54,14 +54,14 @@ impl Shim {
     /// The time is over.
     pub(super) fn on_lease_expired(&mut self) {
         self.lease = None;
-        if self.is_ending() {
+        if self.is_stop_requested() {
             return;
         }
-        tracing::warn!(container.id = %self.place.id, OVER);
+        tracing::warn!(container.id = %self.place.id, LEASE_EXPIRED_MESSAGE);
         // As after `stop`: no restart policy brings it back.
         self.state.stopped_by_user = true;
-        OVER.clone_into(&mut self.state.error);
-        self.stop(None, None);
-        self.save();
+        LEASE_EXPIRED_MESSAGE.clone_into(&mut self.state.error);
+        self.stop_container(None, None);
+        self.save_state();
     }
 }

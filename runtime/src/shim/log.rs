@@ -72,38 +72,38 @@ impl Log {
     pub(super) fn write(&mut self, stream: LogStream, bytes: &[u8]) {
         let Self { lines, keeper } = self;
         if !matches!(keeper, LogSink::Nobody) {
-            lines.feed(stream, bytes, |line| keeper.write_line(stream, line));
+            lines.feed_output(stream, bytes, |line| keeper.write_line(stream, line));
         }
     }
 
     /// Writes what has no end of line; the container has ended.
-    pub(super) fn finish(&mut self) {
+    pub(super) fn flush_at_container_exit(&mut self) {
         let Self { lines, keeper } = self;
-        lines.finish(|stream, line| keeper.write_line(stream, line));
+        lines.flush_partial_lines(|stream, line| keeper.write_line(stream, line));
         if let LogSink::Here(file) = keeper {
             file.flush_at_exit(COMPRESSION_TIMEOUT);
         }
     }
 
     /// Whether the container has to wait for its log.
-    pub(super) fn is_behind(&self) -> bool {
+    pub(super) fn applies_backpressure(&self) -> bool {
         match &self.keeper {
             LogSink::There(passage) => passage.room.is_none() && passage.waiting.len() > BACKPRESSURE_THRESHOLD,
-            LogSink::Here(file) => file.blocked_on().is_some(),
+            LogSink::Here(file) => file.blocking_compressor_fd().is_some(),
             LogSink::Nobody => false,
         }
     }
 
     /// The other process, if lines wait for it: it takes more, or has ended.
-    pub(super) fn blocked_on(&self) -> Option<BorrowedFd<'_>> {
+    pub(super) fn blocking_process_fd(&self) -> Option<BorrowedFd<'_>> {
         match &self.keeper {
             LogSink::There(passage) if !passage.waiting.is_empty() => passage.socket.as_ref().map(AsFd::as_fd),
-            LogSink::Here(file) => file.blocked_on(),
+            LogSink::Here(file) => file.blocking_compressor_fd(),
             LogSink::There(_) | LogSink::Nobody => None,
         }
     }
 
-    /// Passes on what waits for the process of [`Self::blocked_on`], from which something was heard.
+    /// Passes on what waits for the process of [`Self::blocking_process_fd`], from which something was heard.
     pub(super) fn flush(&mut self) {
         match &mut self.keeper {
             LogSink::There(passage) => passage.flush(),
@@ -125,7 +125,7 @@ impl LogSink {
         match self {
             Self::Nobody => {}
             Self::Here(file) => file.write(process::now(), stream, line),
-            Self::There(passage) => passage.push(stream, line),
+            Self::There(passage) => passage.queue_log_line(stream, line),
         }
     }
 }
@@ -191,23 +191,23 @@ impl LogProcess {
     fn spawn(&mut self, which: &str) -> std::io::Result<UnixStream> {
         self.began = Instant::now();
         let (near, far) = UnixStream::pair()?;
-        Helper::new("skep-log").args(&self.arguments).args([which]).start(Some(far.as_fd()), None)?;
+        Helper::new("skep-log").args(&self.arguments).args([which]).spawn_detached(Some(far.as_fd()), None)?;
         Ok(near)
     }
 
-    fn push(&mut self, stream: LogStream, line: &[u8]) {
+    fn queue_log_line(&mut self, stream: LogStream, line: &[u8]) {
         if self.socket.is_none() && !self.respawn() {
-            return self.count_lost(1, REASON_PROCESS_KILLED);
+            return self.count_lost_lines(1, REASON_PROCESS_KILLED);
         }
         if self.room.is_some_and(|room| !self.waiting.is_empty() && self.waiting.len() + line.len() > room) {
-            return self.count_lost(1, REASON_BUFFER_FULL);
+            return self.count_lost_lines(1, REASON_BUFFER_FULL);
         }
         self.report_lost_lines();
-        Format::Plain.write(&mut self.waiting, process::now(), stream, line, "");
+        Format::Plain.encode_entry(&mut self.waiting, process::now(), stream, line, "");
         self.flush();
     }
 
-    fn count_lost(&mut self, count: u64, why: &'static str) {
+    fn count_lost_lines(&mut self, count: u64, why: &'static str) {
         self.lost += count;
         self.why = why;
     }
@@ -215,8 +215,8 @@ impl LogProcess {
     /// /// Writes a notice of the dropped lines, if there are any.
     fn report_lost_lines(&mut self) {
         if self.lost > 0 {
-            let missing = LogEntry::missing(process::now(), self.lost, self.why);
-            Format::Plain.write(&mut self.waiting, missing.time, missing.stream, &missing.line, "");
+            let missing = LogEntry::dropped_lines_notice(process::now(), self.lost, self.why);
+            Format::Plain.encode_entry(&mut self.waiting, missing.time, missing.stream, &missing.line, "");
             self.lost = 0;
         }
     }
@@ -242,7 +242,7 @@ impl LogProcess {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(_) => {
                     let lines = self.waiting[sent..].iter().filter(|byte| **byte == b'\n').count();
-                    self.count_lost(lines as u64, REASON_PROCESS_KILLED);
+                    self.count_lost_lines(lines as u64, REASON_PROCESS_KILLED);
                     (self.socket, sent) = (None, self.waiting.len());
                 }
             }

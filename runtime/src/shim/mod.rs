@@ -1,6 +1,6 @@
 //! The shim: one small process per container, its init's parent, alive as long as the container.
 //!
-//! Started by [`crate::lifecycle::start`] as `skep __shim ROOT RUN_ROOT CGROUP_PARENT ID`, with a socket to
+//! Started by [`crate::lifecycle::start_containers`] as `skep __shim ROOT RUN_ROOT CGROUP_PARENT ID`, with a socket to
 //! its starter as standard input. Its phases, in order, and where each of them is:
 //!
 //! | phase | what happens | file |
@@ -115,15 +115,15 @@ pub(crate) fn main(roots: Roots, id: String) -> i32 {
     let Ok(starter) = std::io::stdin().as_fd().try_clone_to_owned() else { return 125 };
     let mut starter = UnixStream::from(starter);
     if let Err(error) = detach_from_starter(&starter) {
-        start_request::report(&mut starter, &start_request::failure_report(&error));
+        start_request::send_start_report(&mut starter, &start_request::failure_report(&error));
         return 125;
     }
     let report = starter.try_clone();
-    match start_request::receive(roots, id, starter).and_then(run) {
+    match start_request::receive_start_request(roots, id, starter).and_then(supervise_container) {
         Ok(()) => 0,
         Err(error) => {
             if let Ok(mut starter) = report {
-                start_request::report(&mut starter, &start_request::failure_report(&error));
+                start_request::send_start_report(&mut starter, &start_request::failure_report(&error));
             }
             125
         }
@@ -135,7 +135,7 @@ fn detach_from_starter(starter: &UnixStream) -> Result<()> {
     kernel::prepare_process()?;
     inherited::detach_from_caller(c"skep-shim", starter.as_fd())?;
     nix::sys::prctl::set_child_subreaper(true)
-        .map_err(|errno| Error::system("prctl(PR_SET_CHILD_SUBREAPER)")(errno.into()))?;
+        .map_err(|errno| Error::syscall_error("prctl(PR_SET_CHILD_SUBREAPER)")(errno.into()))?;
     // Out of memory, the host should kill a container's program and leave the shim to report it. This needs a
     // privilege.
     inherited::set_oom_score(Some(OOM_SCORE)).ok();
@@ -143,13 +143,13 @@ fn detach_from_starter(starter: &UnixStream) -> Result<()> {
 }
 
 /// The shim's main function, once it has received its start request.
-fn run(given: StartInputs) -> Result<()> {
+fn supervise_container(given: StartInputs) -> Result<()> {
     let StartInputs { place, mut starter, order, first_client, dns, files, lock } = given;
-    let signals = signals::block()?;
+    let signals = signals::block_and_open_signalfd()?;
     let launch = Launch::load(&place.paths)?;
     let presence = Presence::acquire(&place.roots.run_root)?;
     shim_log::init(&place.roots.root);
-    cgroup::move_to_shim_cgroup(&place.roots.cgroup_parent, &rootless::support_pids(&place.roots));
+    cgroup::move_to_shim_cgroup(&place.roots.cgroup_parent, &rootless::keeper_and_network_pids(&place.roots));
     let sources = launch.container.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Bind { source, .. } => Some(source.as_path()),
         MountKind::Image { .. } | MountKind::Tmpfs { .. } => None,
@@ -158,7 +158,11 @@ fn run(given: StartInputs) -> Result<()> {
         Shm::Path(path) => Some(path.as_path()),
         Shm::Private(_) | Shm::Missing => None,
     };
-    namespaces::release(own_network(&launch), &place.roots, sources.chain(shared_memory));
+    namespaces::unmount_other_containers_mounts(
+        network_namespace_path(&launch),
+        &place.roots,
+        sources.chain(shared_memory),
+    );
     let state = register_shim(&place.paths, order.restarted)?;
     // Under the lock: a client that comes later finds a running container.
     let waiting = early_attach::connect_waiting_clients(&place.roots, &place.id);
@@ -175,7 +179,7 @@ fn run(given: StartInputs) -> Result<()> {
         dns: launch.dns.as_ref().zip(dns).and_then(|(settings, sockets)| start::start_dns_server(settings, sockets)),
         ports: Ports::default(),
         _presence: presence,
-        lease: order.lease_until_ms.map(Lease::until).transpose().map_err(Error::system("timerfd"))?,
+        lease: order.lease_until_ms.map(Lease::expiring_at).transpose().map_err(Error::syscall_error("timerfd"))?,
         files,
         place,
         state: ContainerState { leased: order.lease_until_ms.is_some(), ..state },
@@ -183,18 +187,18 @@ fn run(given: StartInputs) -> Result<()> {
         clients,
     };
     let published = shim.ports.reserve(&shim.place, &launch.ports, &launch.ipv4_ports);
-    if let Some(index) = first_client.and_then(|stream| shim.clients.add_first_client(stream)) {
+    if let Some(index) = first_client.and_then(|stream| shim.clients.add_backpressure_client(stream)) {
         // What it came for is there already: no output is to be missed.
-        shim.on_client(index);
+        shim.handle_client_frames(index);
     }
     shim.add_early_clients(waiting);
-    match published.and_then(|()| shim.start_run(launch)) {
-        Ok(warnings) => start_request::report(&mut starter, &StartReport::Started { warnings }),
+    match published.and_then(|()| shim.start_container_process(launch)) {
+        Ok(warnings) => start_request::send_start_report(&mut starter, &StartReport::Started { warnings }),
         Err(error) => {
             let (message, exit_code) = shim.record_start_failure(&error);
-            shim.save();
-            shim.tear_down();
-            start_request::report(&mut starter, &StartReport::Failed { message, exit_code });
+            shim.save_state();
+            shim.tear_down_container();
+            start_request::send_start_report(&mut starter, &StartReport::Failed { message, exit_code });
             return Ok(());
         }
     }
@@ -202,13 +206,13 @@ fn run(given: StartInputs) -> Result<()> {
     // Every list asks whether it lives.
     let _asked_often = process::own_pidfd();
     shim.run_event_loop();
-    shim.tear_down();
+    shim.tear_down_container();
     shim.notify_clients_of_exit();
     Ok(())
 }
 
 /// The container's own network namespace, if it is bound to a file.
-fn own_network(launch: &Launch) -> Option<&Path> {
+fn network_namespace_path(launch: &Launch) -> Option<&Path> {
     match &launch.container.namespaces.network {
         Namespace::Path(path) => Some(path),
         Namespace::Private | Namespace::Host => None,
@@ -217,11 +221,11 @@ fn own_network(launch: &Launch) -> Option<&Path> {
 
 /// Records this shim in state.json: from here on it owns the container's state.
 fn register_shim(paths: &ContainerPaths, restarted: bool) -> Result<ContainerState> {
-    let before: ContainerState = files::load(&paths.state())?.unwrap_or_default();
+    let before: ContainerState = files::load_json(&paths.state_file())?.unwrap_or_default();
     let state = ContainerState {
         version: config::VERSION,
         status: before.status,
-        shim: Some(process::own_id()),
+        shim: Some(process::current_process_id()),
         boot_id: skep_common::procfs::boot_id(),
         restart_count: if restarted { before.restart_count } else { 0 },
         started_at: before.started_at,
@@ -235,18 +239,18 @@ fn register_shim(paths: &ContainerPaths, restarted: bool) -> Result<ContainerSta
 
 impl Shim {
     /// Writes state.json. That it cannot be written must not end the container.
-    fn save(&self) {
-        self.log_write_error(self.store(Durability::Durable));
+    fn save_state(&self) {
+        self.log_write_error(self.write_state_file(Durability::Durable));
     }
 
-    /// As [`Self::save`], but a power cut may bring back what state.json said before.
-    fn save_unsynced(&self) {
-        self.log_write_error(self.store(Durability::Whole));
+    /// As [`Self::save_state`], but a power cut may bring back what state.json said before.
+    fn save_state_unsynced(&self) {
+        self.log_write_error(self.write_state_file(Durability::Whole));
     }
 
     /// Skips the disk sync for a container that is removed on exit: it is also removed after a power cut, whatever its
     /// recorded state.
-    fn store(&self, durability: Durability) -> Result<()> {
+    fn write_state_file(&self, durability: Durability) -> Result<()> {
         let is_passing = self.rules.auto_remove || self.is_being_removed;
         self.state.store(&self.place.paths, if is_passing { Durability::Volatile } else { durability })
     }
@@ -259,11 +263,11 @@ impl Shim {
 
     /// Writes a container event to the journal.
     fn emit_event(&self, action: &str, more: &[(&str, &str)]) {
-        Journal::new(&self.place.roots).container_from_disk(&self.place.paths, action, more);
+        Journal::new(&self.place.roots).record_container_event_from_disk(&self.place.paths, action, more);
     }
 
     /// Whether the container must not be restarted.
-    fn is_ending(&self) -> bool {
+    fn is_stop_requested(&self) -> bool {
         self.state.stopped_by_user || self.going_down
     }
 }

@@ -15,12 +15,16 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{NSFS_MAGIC, fstatfs, statfs};
 use skep_net::NetPaths;
 
-use crate::kernel::cgroup::unescape;
+use crate::kernel::cgroup::unescape_mount_path;
 use crate::records::roots::{Roots, SHARED_MEMORY};
 
 /// Unmounts every bound namespace but `own`, and all volumes and shared memory but what is in one of the directories `used`.
-pub(super) fn release<'a>(own: Option<&Path>, roots: &Roots, used: impl Iterator<Item = &'a Path>) {
-    let namespaces = NetPaths::new(&roots.root, &roots.run_root).namespaces();
+pub(super) fn unmount_other_containers_mounts<'a>(
+    own: Option<&Path>,
+    roots: &Roots,
+    used: impl Iterator<Item = &'a Path>,
+) {
+    let namespaces = NetPaths::new(&roots.root, &roots.run_root).namespaces_directory();
     if let Err(error) = release_netns_directory(own, &namespaces) {
         tracing::warn!(%error, "cannot remount the container's network namespace");
     }
@@ -28,7 +32,7 @@ pub(super) fn release<'a>(own: Option<&Path>, roots: &Roots, used: impl Iterator
     // The table has no symbolic links in its paths.
     let plain = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let (own, used) = (own.map(plain), used.map(plain).collect::<Vec<_>>());
-    let (volumes, containers) = (plain(&roots.volumes()), plain(&roots.run_containers()));
+    let (volumes, containers) = (plain(&roots.volumes()), plain(&roots.container_run_root()));
     let is_used = |path: &Path| used.iter().any(|used| path.starts_with(used));
     for path in
         releasable_mounts(&table, &volumes, &containers).filter(|path| Some(path) != own.as_ref() && !is_used(path))
@@ -48,7 +52,7 @@ fn release_netns_directory(own: Option<&Path>, directory: &Path) -> io::Result<(
         return Ok(());
     }
     let Some((path, namespace)) = own else { return Ok(()) };
-    bind(&namespace, path)
+    bind_mount_namespace_file(&namespace, path)
 }
 
 /// Mounts at `path` the namespace that is there among the starter's `mounts`, if the one of before is gone: the container whose
@@ -67,10 +71,10 @@ pub(super) fn rebind_netns(path: &Path, mounts: &OwnedFd) -> io::Result<()> {
     if fstatfs(&namespace)?.filesystem_type() != NSFS_MAGIC {
         return Err(io::ErrorKind::NotFound.into());
     }
-    bind(&namespace, path)
+    bind_mount_namespace_file(&namespace, path)
 }
 
-fn bind(namespace: &File, path: &Path) -> io::Result<()> {
+fn bind_mount_namespace_file(namespace: &File, path: &Path) -> io::Result<()> {
     let open = format!("/proc/self/fd/{}", namespace.as_raw_fd());
     Ok(mount(Some(open.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
@@ -84,7 +88,7 @@ fn releasable_mounts<'a>(
 ) -> impl Iterator<Item = PathBuf> + 'a {
     table.lines().filter_map(move |line| {
         let (mount, kind) = line.split_once(" - ")?;
-        let path = PathBuf::from(unescape(mount.split(' ').nth(4)?));
+        let path = PathBuf::from(unescape_mount_path(mount.split(' ').nth(4)?));
         let is_volume = path != volumes && path.starts_with(volumes);
         let is_memory = path.starts_with(containers) && path.ends_with(SHARED_MEMORY);
         (kind.starts_with("nsfs ") || is_volume || is_memory).then_some(path)

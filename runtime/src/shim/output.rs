@@ -28,33 +28,33 @@ impl Output {
 
     /// Whether the container has to wait, for its log or for a client.
     pub(super) fn has_backpressure(&self, clients: &Clients) -> bool {
-        self.log.is_behind() || clients.has_slow_client()
+        self.log.applies_backpressure() || clients.has_slow_client()
     }
 
     /// Forwards a burst of output, stopping early if the log or a client applies backpressure.
-    pub(super) fn forward(&mut self, stream: LogStream, ends: &mut HostStdio, clients: &mut Clients) {
+    pub(super) fn forward_output_burst(&mut self, stream: LogStream, ends: &mut HostStdio, clients: &mut Clients) {
         for _ in 0..BURST_READS {
-            if !self.forward_once(stream, ends, clients) || self.has_backpressure(clients) {
+            if !self.forward_one_read(stream, ends, clients) || self.has_backpressure(clients) {
                 return;
             }
         }
     }
 
     /// Passes on all that is left: the container has ended.
-    pub(super) fn drain(&mut self, ends: &mut HostStdio, clients: &mut Clients) {
+    pub(super) fn drain_remaining_output(&mut self, ends: &mut HostStdio, clients: &mut Clients) {
         for stream in [LogStream::Stdout, LogStream::Stderr] {
             for _ in 0..DRAIN_READS {
-                if !self.forward_once(stream, ends, clients) {
+                if !self.forward_one_read(stream, ends, clients) {
                     break;
                 }
             }
         }
-        self.log.finish();
+        self.log.flush_at_container_exit();
     }
 
-    fn forward_once(&mut self, stream: LogStream, ends: &mut HostStdio, clients: &mut Clients) -> bool {
+    fn forward_one_read(&mut self, stream: LogStream, ends: &mut HostStdio, clients: &mut Clients) -> bool {
         self.buffer.resize(READ_SIZE, 0);
-        let Some(count) = ends.read(stream, &mut self.buffer) else { return false };
+        let Some(count) = ends.read_output(stream, &mut self.buffer) else { return false };
         let bytes = &self.buffer[..count];
         self.log.write(stream, bytes);
         clients.broadcast_output(stream, bytes);

@@ -41,10 +41,10 @@ impl Ports {
     /// # Errors
     /// An ordinary user cannot have them.
     pub(super) fn reserve(&mut self, place: &ShimContext, wanted: &[HostPort], ipv4: &[HostPort]) -> Result<()> {
-        if !skep_net::is_network_closed() {
+        if !skep_net::lacks_network_admin_rights() {
             self.doors =
                 Ipv6Listeners::open(&wanted.iter().filter(|port| !ipv4.contains(port)).copied().collect::<Vec<_>>());
-            self.held.take(wanted);
+            self.held.reserve_ports(wanted);
         } else if !wanted.is_empty() {
             self.listening = Some((spawn_proxy(place, None)?, Instant::now()));
         }
@@ -71,7 +71,7 @@ impl Ports {
     }
 
     /// When [`Self::restart_proxy_if_due`] has something to do.
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(super) fn proxy_restart_deadline(&self) -> Option<Instant> {
         self.next
     }
 
@@ -79,7 +79,7 @@ impl Ports {
     pub(super) fn on_proxy_exit(&mut self, place: &ShimContext) {
         let Some((_, since)) = self.listening.take() else { return };
         tracing::warn!(container.id = %place.id, "the port proxy exited and will be restarted");
-        self.next = Some(Instant::now() + self.backoff.next(since.elapsed()));
+        self.next = Some(Instant::now() + self.backoff.next_delay(since.elapsed()));
     }
 
     /// Starts another one, if it is time.
@@ -99,7 +99,7 @@ impl Ports {
         match spawn_proxy(place, self.doors.as_ref()) {
             Ok(stream) => self.listening = Some((stream, Instant::now())),
             Err(error) => {
-                self.next = Some(Instant::now() + self.backoff.next(Duration::ZERO));
+                self.next = Some(Instant::now() + self.backoff.next_delay(Duration::ZERO));
                 tracing::warn!(container.id = %place.id, error = %DisplayChain(&error), "cannot start the proxy for the published ports");
             }
         }
@@ -111,19 +111,19 @@ fn spawn_proxy(place: &ShimContext, doors: Option<&Ipv6Listeners>) -> Result<Uni
     let start = || -> io::Result<UnixStream> {
         let (near, far) = UnixStream::pair()?;
         let helper = Helper::new("skep-ports").args(["__ports"]).args(place.roots.helper_arguments(&place.id));
-        helper.start(Some(place.mounts.as_fd()), Some(far.as_fd()))?;
+        helper.spawn_detached(Some(place.mounts.as_fd()), Some(far.as_fd()))?;
         drop(far);
         doors.map_or(Ok(()), |doors| send_listeners(&near, doors))?;
         Ok(near)
     };
-    let near = start().map_err(Error::system("start the proxy for the published ports"))?;
+    let near = start().map_err(Error::syscall_error("start the proxy for the published ports"))?;
     let mut answer = String::new();
     let read = BufReader::new(&near).read_line(&mut answer);
     match (read, answer.trim_end()) {
         (Ok(1..), "") => Ok(near),
         (Ok(1..), refusal) => Err(Error::Refused(refusal.to_owned())),
         (Ok(0), _) => Err(Error::Refused("the proxy for the published ports was killed: see shims.log".to_owned())),
-        (Err(error), _) => Err(Error::system("read (from the port proxy)")(error)),
+        (Err(error), _) => Err(Error::syscall_error("read (from the port proxy)")(error)),
     }
 }
 
@@ -137,7 +137,7 @@ fn send_listeners(stream: &UnixStream, doors: &Ipv6Listeners) -> io::Result<()> 
     let mut messages = (1..).zip(sockets.chunks(SOCKETS_MAX));
     messages.try_for_each(|(number, some)| {
         let text: &[u8] = if number < count { b"more" } else { b"" };
-        descriptors::send(stream, text, some)
+        descriptors::send_with_fds(stream, text, some)
     })
 }
 
@@ -145,7 +145,7 @@ fn send_listeners(stream: &UnixStream, doors: &Ipv6Listeners) -> io::Result<()> 
 fn receive_listeners(stream: &UnixStream) -> io::Result<Vec<OwnedFd>> {
     let mut sockets = Vec::new();
     loop {
-        let (more, some) = descriptors::receive(stream)?;
+        let (more, some) = descriptors::receive_with_fds(stream)?;
         sockets.extend(some);
         if more.is_empty() {
             return Ok(sockets);
@@ -159,11 +159,11 @@ pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
     shim_log::init(&roots.root);
     nix::sys::prctl::set_name(c"skep-ports").ok();
     let lead = || -> Result<()> {
-        setns(io::stdin(), CloneFlags::CLONE_NEWNS).map_err(|errno| Error::system("setns")(errno.into()))?;
-        let shim = io::stdout().as_fd().try_clone_to_owned().map_err(Error::system("dup"))?;
+        setns(io::stdin(), CloneFlags::CLONE_NEWNS).map_err(|errno| Error::syscall_error("setns")(errno.into()))?;
+        let shim = io::stdout().as_fd().try_clone_to_owned().map_err(Error::syscall_error("dup"))?;
         let shim = UnixStream::from(shim);
-        let given = if skep_net::is_network_closed() { Ok(Vec::new()) } else { receive_listeners(&shim) };
-        let given = given.map_err(Error::system("take over the published ports"))?;
+        let given = if skep_net::lacks_network_admin_rights() { Ok(Vec::new()) } else { receive_listeners(&shim) };
+        let given = given.map_err(Error::syscall_error("take over the published ports"))?;
         let net = Net::open(NetPaths::new(&roots.root, &roots.run_root))?;
         Ok(skep_net::lead_to_ports(net, SandboxId::new(id)?, given, shim)?)
     };

@@ -52,7 +52,7 @@ impl Prober {
     }
 
     /// When [`Prober::start_probe`] has something to do.
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(super) fn next_probe_deadline(&self) -> Option<Instant> {
         match &self.running {
             None => Some(self.next),
             Some(running) if running.timed_out => None,
@@ -60,7 +60,7 @@ impl Prober {
         }
     }
 
-    pub(super) fn output(&self) -> Option<BorrowedFd<'_>> {
+    pub(super) fn probe_output_fd(&self) -> Option<BorrowedFd<'_>> {
         self.running.as_ref().and_then(|running| running.output.as_ref()).map(AsFd::as_fd)
     }
 
@@ -70,20 +70,20 @@ impl Prober {
     }
 
     /// A probe stands still with the container.
-    pub(super) fn pause(&mut self, now: Instant) {
+    pub(super) fn pause_probe_timeout(&mut self, now: Instant) {
         self.paused.get_or_insert(now);
     }
 
     /// Extends a probe's deadline by exactly the time it was paused, so that a hanging probe still times out between
     /// pauses.
-    pub(super) fn resume(&mut self, now: Instant) {
+    pub(super) fn resume_probe_timeout(&mut self, now: Instant) {
         if let (Some(since), Some(running)) = (self.paused.take(), &mut self.running) {
             running.deadline += now.saturating_duration_since(since);
         }
     }
 
     /// Ends a probe that takes too long. Its end comes as any other.
-    pub(super) fn expire(&mut self, now: Instant) {
+    pub(super) fn kill_probe_if_overdue(&mut self, now: Instant) {
         if let Some(running) = self.running.as_mut().filter(|running| !running.timed_out && now >= running.deadline) {
             running.timed_out = true;
             kill(Pid::from_raw(running.process.pid), Signal::SIGKILL).ok();
@@ -94,7 +94,7 @@ impl Prober {
     pub(super) fn start_probe(&mut self, container: &KernelConfig, init: ProcessId) -> Option<HealthResult> {
         let start = crate::kernel::process::now();
         let process = Process {
-            args: health::arguments(&self.check),
+            args: health::probe_command(&self.check),
             terminal: false,
             terminal_size: None,
             ..container.process.clone()
@@ -106,7 +106,7 @@ impl Prober {
             process,
             privileged: container.privileged,
         };
-        let spawned = pipe().and_then(|(ours, theirs)| {
+        let spawned = create_output_pipe().and_then(|(ours, theirs)| {
             let again = theirs.try_clone()?;
             let stdio = Stdio::Fds { stdin: None, stdout: Some(theirs), stderr: Some(again) };
             Ok((ours, exec::spawn_pending(&config, stdio)))
@@ -115,7 +115,7 @@ impl Prober {
             |output: String| Some(HealthResult { start, end: crate::kernel::process::now(), exit_code: -1, output });
         match spawned {
             Ok((output, Ok(process))) => {
-                let deadline = Instant::now() + health::timeout(&self.check);
+                let deadline = Instant::now() + health::probe_timeout(&self.check);
                 let (output, text) = (Some(output), Vec::new());
                 self.running = Some(RunningProbe { process, output, text, start, deadline, timed_out: false });
                 None
@@ -127,7 +127,7 @@ impl Prober {
 
     /// Reads what the probe prints, and no more in a row than was there: what prints without end must not keep the
     /// deadline, and all else, waiting.
-    pub(super) fn read(&mut self) {
+    pub(super) fn read_probe_output(&mut self) {
         let Some(running) = self.running.as_mut() else { return };
         let Some(file) = running.output.as_mut() else { return };
         let mut buffer = [0; 1024];
@@ -156,14 +156,14 @@ impl Prober {
         if self.running.as_ref().is_none_or(|running| running.process.pid != pid) {
             return None;
         }
-        self.read();
+        self.read_probe_output();
         let running = self.running.take()?;
         let (exit_code, output) = if running.timed_out {
-            let timeout = duration::display(duration::nanoseconds(health::timeout(&self.check)));
+            let timeout = duration::display(duration::nanoseconds(health::probe_timeout(&self.check)));
             let separator = if running.text.is_empty() { "" } else { ": " };
             let output = String::from_utf8_lossy(&running.text);
             (-1, format!("Health check exceeded timeout ({timeout}){separator}{output}"))
-        } else if let Some(failure) = running.process.failure() {
+        } else if let Some(failure) = running.process.wait_for_exec_error() {
             (-1, failure.to_string())
         } else {
             (exit_code, String::from_utf8_lossy(&running.text).into_owned())
@@ -172,7 +172,7 @@ impl Prober {
     }
 }
 
-fn pipe() -> io::Result<(File, std::os::fd::OwnedFd)> {
+fn create_output_pipe() -> io::Result<(File, std::os::fd::OwnedFd)> {
     let (ours, theirs) = pipe2(OFlag::O_CLOEXEC)?;
     fcntl(&ours, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     Ok((File::from(ours), theirs))
@@ -201,7 +201,7 @@ mod tests {
         prober.running = Some(RunningProbe {
             process: PendingExec {
                 pid: i32::MAX,
-                channel: status::pair().unwrap().0,
+                channel: status::create_status_channel().unwrap().0,
                 report: status::Report::default(),
             },
             output: None,
@@ -210,10 +210,10 @@ mod tests {
             deadline: now + left,
             timed_out: false,
         });
-        prober.pause(now);
-        prober.resume(later);
-        prober.expire(later);
-        assert_eq!(prober.deadline(), Some(later + left));
+        prober.pause_probe_timeout(now);
+        prober.resume_probe_timeout(later);
+        prober.kill_probe_if_overdue(later);
+        assert_eq!(prober.next_probe_deadline(), Some(later + left));
     }
 
     #[test]
@@ -234,7 +234,7 @@ mod tests {
         prober.running = Some(RunningProbe {
             process: PendingExec {
                 pid: i32::MAX,
-                channel: status::pair().unwrap().0,
+                channel: status::create_status_channel().unwrap().0,
                 report: status::Report::default(),
             },
             output: Some(output),
@@ -243,9 +243,9 @@ mod tests {
             deadline: Instant::now(),
             timed_out: true,
         });
-        prober.read();
+        prober.read_probe_output();
         assert_eq!(reader.stream_position().unwrap(), 64 << 10);
-        assert!(prober.output().is_some(), "the rest is for the next turn");
+        assert!(prober.probe_output_fd().is_some(), "the rest is for the next turn");
         let result = prober.on_child_exit(i32::MAX, 137).unwrap();
         assert_eq!((result.exit_code, reader.stream_position().unwrap()), (-1, 128 << 10));
     }

@@ -24,33 +24,34 @@ impl Shim {
     /// Adds the clients that connected before the container started, and handles their requests.
     pub(super) fn add_early_clients(&mut self, waiting: Vec<(UnixStream, Request)>) {
         for (stream, request) in waiting {
-            if let Some(index) = self.clients.add_first_client(stream) {
+            if let Some(index) = self.clients.add_backpressure_client(stream) {
                 self.on_request(index, request);
             }
         }
     }
 
     /// /// A client has sent data or has disconnected.
-    pub(super) fn on_client(&mut self, index: usize) {
+    pub(super) fn handle_client_frames(&mut self, index: usize) {
         let had_stdin = self.clients.client_mut(index).wants_stdin();
         for (frame, payload) in self.clients.client_mut(index).read() {
             match frame {
                 kind::REQUEST => match serde_json::from_slice::<Request>(&payload) {
                     Ok(request) => self.on_request(index, request),
-                    Err(_) => {
-                        self.clients.client_mut(index).finish(kind::REFUSED, b"this shim does not know the request")
-                    }
+                    Err(_) => self
+                        .clients
+                        .client_mut(index)
+                        .send_final_frame(kind::REFUSED, b"this shim does not know the request"),
                 },
                 kind::STDIN if !had_stdin && !self.clients.client_mut(index).wants_stdin() => {}
-                kind::STDIN if payload.is_empty() && self.rules.stdin_once => self.end_input(),
+                kind::STDIN if payload.is_empty() && self.rules.stdin_once => self.close_container_stdin(),
                 kind::STDIN => {
                     if let Some(life) = self.phase.current_run_mut() {
-                        life.ends.write(&payload);
+                        life.ends.write_stdin(&payload);
                     }
                 }
                 kind::WINDOW => {
                     if let [a, b, c, d] = payload[..] {
-                        self.resize(u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])).ok();
+                        self.resize_terminal(u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])).ok();
                     }
                 }
                 kind::LEAVE => {
@@ -61,19 +62,19 @@ impl Shim {
             }
         }
         let client = self.clients.client_mut(index);
-        if client.is_gone() && client.wants_stdin() && self.rules.stdin_once {
-            self.end_input();
+        if client.is_disconnected() && client.wants_stdin() && self.rules.stdin_once {
+            self.close_container_stdin();
         }
         let client = self.clients.client_mut(index);
-        let lets_go = client.is_gone() && client.request == Some(Request::Hold);
-        if lets_go && !self.is_held() && self.state.status == Status::Paused {
-            self.freeze(false).inspect(|()| self.emit_event("unpause", &[])).ok();
+        let lets_go = client.is_disconnected() && client.request == Some(Request::Hold);
+        if lets_go && !self.is_frozen_by_client() && self.state.status == Status::Paused {
+            self.set_container_frozen(false).inspect(|()| self.emit_event("unpause", &[])).ok();
         }
     }
 
     fn on_request(&mut self, index: usize, request: Request) {
-        if request == Request::Hold && (self.state.status != Status::Paused || self.is_held()) {
-            return self.hold(index);
+        if request == Request::Hold && (self.state.status != Status::Paused || self.is_frozen_by_client()) {
+            return self.freeze_for_client(index);
         }
         let mut answer = Vec::new();
         let outcome = match &request {
@@ -85,47 +86,47 @@ impl Shim {
             Request::Stop { signal, timeout, for_removal } => {
                 self.state.stopped_by_user = true;
                 self.is_being_removed |= for_removal;
-                self.stop(*signal, *timeout);
-                self.save();
+                self.stop_container(*signal, *timeout);
+                self.save_state();
                 None
             }
             Request::Kill { signal } => {
                 if [libc::SIGKILL, self.rules.stop_signal].contains(signal) {
                     self.state.stopped_by_user = true;
-                    self.save();
+                    self.save_state();
                 }
-                self.signal(*signal);
+                self.signal_container(*signal);
                 Some(Ok(()))
             }
-            Request::Pause => Some(self.freeze(true).inspect(|()| self.emit_event("pause", &[]))),
-            Request::Unpause => Some(self.freeze(false).inspect(|()| self.emit_event("unpause", &[]))),
+            Request::Pause => Some(self.set_container_frozen(true).inspect(|()| self.emit_event("pause", &[]))),
+            Request::Unpause => Some(self.set_container_frozen(false).inspect(|()| self.emit_event("unpause", &[]))),
             // A user's pause outlives this one.
-            Request::Hold => return self.clients.client_mut(index).finish(kind::DONE, b""),
-            Request::Resize { rows, columns } => Some(self.resize(*rows, *columns)),
+            Request::Hold => return self.clients.client_mut(index).send_final_frame(kind::DONE, b""),
+            Request::Resize { rows, columns } => Some(self.resize_terminal(*rows, *columns)),
             Request::Reload => Some(Launch::load(&self.place.paths).map(|launch| self.rules.policy = launch.restart)),
             Request::Names => Some(self.reload_dns().map(|ports| answer.extend(ports))),
-            Request::Files { source, sizes, signals } => Some(self.replace_files(source, sizes, signals)),
+            Request::Files { source, sizes, signals } => Some(self.replace_memory_files(source, sizes, signals)),
             Request::Lease { until_ms } => Some(self.set_lease(*until_ms)),
         };
         let client = self.clients.client_mut(index);
         client.request = Some(request);
         match outcome {
             None => {}
-            Some(Ok(())) => client.finish(kind::DONE, &answer),
-            Some(Err(error)) => client.finish(kind::REFUSED, DisplayChain(&error).to_string().as_bytes()),
+            Some(Ok(())) => client.send_final_frame(kind::DONE, &answer),
+            Some(Err(error)) => client.send_final_frame(kind::REFUSED, DisplayChain(&error).to_string().as_bytes()),
         }
     }
 
     /// Whether a connected client holds the container frozen.
-    fn is_held(&self) -> bool {
-        self.clients.iter().any(|client| !client.is_gone() && client.request == Some(Request::Hold))
+    fn is_frozen_by_client(&self) -> bool {
+        self.clients.iter().any(|client| !client.is_disconnected() && client.request == Some(Request::Hold))
     }
 
     /// Freezes the container for as long as the client stays connected.
-    fn hold(&mut self, index: usize) {
+    fn freeze_for_client(&mut self, index: usize) {
         let held = match self.state.status {
             Status::Paused => Ok(()),
-            _ => self.freeze(true).inspect(|()| self.emit_event("pause", &[])),
+            _ => self.set_container_frozen(true).inspect(|()| self.emit_event("pause", &[])),
         };
         let client = self.clients.client_mut(index);
         match held {
@@ -133,7 +134,7 @@ impl Shim {
                 client.request = Some(Request::Hold);
                 client.send(kind::DONE, b"");
             }
-            Err(error) => client.finish(kind::REFUSED, DisplayChain(&error).to_string().as_bytes()),
+            Err(error) => client.send_final_frame(kind::REFUSED, DisplayChain(&error).to_string().as_bytes()),
         }
     }
 
@@ -143,7 +144,7 @@ impl Shim {
         let missing = || Error::InvalidConfig("the container has no embedded DNS server".to_owned());
         let config = start::dns_config(launch.dns.as_ref().ok_or_else(missing)?);
         match &mut self.dns {
-            Some(server) => server.change(config),
+            Some(server) => server.replace_config(config),
             None => {
                 let Namespace::Path(namespace) = &launch.container.namespaces.network else { return Err(missing()) };
                 let sockets = DnsSockets::open(namespace)?;
@@ -151,36 +152,42 @@ impl Shim {
                 self.dns = Some(server.map_err(|error| Error::InvalidConfig(DisplayChain(&error).to_string()))?);
             }
         }
-        let ports =
-            self.dns.as_ref().map(Server::ports).transpose().map_err(Error::system("read a socket's address"))?;
+        let ports = self
+            .dns
+            .as_ref()
+            .map(Server::ports)
+            .transpose()
+            .map_err(Error::syscall_error("read a socket's address"))?;
         Ok(serde_json::to_vec(&ports).unwrap_or_default())
     }
 
     /// Replaces the contents of the in-memory files, now and for later runs, and signals the program.
-    fn replace_files(&mut self, source: &Path, sizes: &[Option<u64>], signals: &[Option<i32>]) -> Result<()> {
-        let failed = || Error::system("read the contents of the in-memory files");
+    fn replace_memory_files(&mut self, source: &Path, sizes: &[Option<u64>], signals: &[Option<i32>]) -> Result<()> {
+        let failed = || Error::syscall_error("read the contents of the in-memory files");
         self.files = File::open(source).and_then(|news| self.files.with_updates(news, sizes)).map_err(failed())?;
         let contents = self.files.read().map_err(failed())?;
         let mut wanted = BTreeSet::new();
         let replaced = match self.phase.current_run().and_then(|life| life.memory_files.as_ref()) {
-            Some(files) => files.replace(&contents, |index| wanted.extend(signals.get(index).copied().flatten())),
+            Some(files) => {
+                files.rewrite_changed_files(&contents, |index| wanted.extend(signals.get(index).copied().flatten()))
+            }
             None => Ok(()),
         };
         // Also when one of the files could not be written: the others have changed.
-        wanted.into_iter().for_each(|signal| self.signal(signal));
-        replaced.map_err(Error::system("write to a file in memory"))
+        wanted.into_iter().for_each(|signal| self.signal_container(signal));
+        replaced.map_err(Error::syscall_error("write to a file in memory"))
     }
 
-    fn end_input(&mut self) {
+    fn close_container_stdin(&mut self) {
         if let Some(life) = self.phase.current_run_mut() {
-            life.ends.end_input();
+            life.ends.close_stdin_after_flush();
         }
     }
 
-    fn resize(&self, rows: u16, columns: u16) -> Result<()> {
+    fn resize_terminal(&self, rows: u16, columns: u16) -> Result<()> {
         match &self.phase {
             Phase::Running(life) => {
-                life.ends.resize(rows, columns).map_err(Error::system("resize the terminal"))?;
+                life.ends.resize(rows, columns).map_err(Error::syscall_error("resize the terminal"))?;
                 self.emit_event("resize", &[("height", &rows.to_string()), ("width", &columns.to_string())]);
                 Ok(())
             }
@@ -189,9 +196,9 @@ impl Shim {
     }
 
     /// Stops the program: sends the stop signal, then SIGKILL after the timeout.
-    pub(super) fn stop(&mut self, signal: Option<i32>, timeout: Option<i64>) {
+    pub(super) fn stop_container(&mut self, signal: Option<i32>, timeout: Option<i64>) {
         let signal = signal.unwrap_or(self.rules.stop_signal);
-        self.signal(signal);
+        self.signal_container(signal);
         if signal != libc::SIGKILL
             && let Some(life) = self.phase.current_run_mut()
         {
@@ -199,28 +206,28 @@ impl Shim {
             // A time that no clock reaches is never.
             life.kill_at = patience.and_then(|patience| Instant::now().checked_add(patience));
         }
-        self.thaw();
+        self.thaw_if_frozen();
     }
 
     /// Sends a signal to the program, if there is one.
-    pub(super) fn signal(&mut self, signal: i32) {
+    pub(super) fn signal_container(&mut self, signal: i32) {
         let Some(life) = self.phase.current_run() else { return };
         // The pid cannot be another's: only this process can reap it.
         sys::kill(life.init.pid, signal).ok();
         self.emit_event("kill", &[("signal", &signal.to_string())]);
         if signal == libc::SIGKILL {
-            self.thaw();
+            self.thaw_if_frozen();
         }
     }
 
     /// A frozen process handles no signal, so it is thawed regardless of what froze it.
-    fn thaw(&mut self) {
+    fn thaw_if_frozen(&mut self) {
         if self.state.status == Status::Paused || Cgroup::find(&self.rules.cgroup).is_ok_and(|own| own.is_frozen()) {
-            self.freeze(false).ok();
+            self.set_container_frozen(false).ok();
         }
     }
 
-    fn freeze(&mut self, frozen: bool) -> Result<()> {
+    fn set_container_frozen(&mut self, frozen: bool) -> Result<()> {
         let cgroup = Cgroup::find(&self.rules.cgroup)?;
         let asked = Instant::now();
         if frozen {
@@ -231,8 +238,8 @@ impl Shim {
             self.state.status = Status::Running;
         }
         match self.phase.current_run_mut().and_then(|life| life.prober.as_mut()) {
-            Some(prober) if frozen => prober.pause(asked),
-            Some(prober) => prober.resume(Instant::now()),
+            Some(prober) if frozen => prober.pause_probe_timeout(asked),
+            Some(prober) => prober.resume_probe_timeout(Instant::now()),
             None => {}
         }
         // Any earlier hold ends here.
@@ -242,7 +249,7 @@ impl Shim {
                 client.request = None;
             }
         }
-        self.save();
+        self.save_state();
         Ok(())
     }
 }

@@ -13,14 +13,14 @@ use crate::kernel::process;
 ///
 /// # Errors
 /// The kernel has no more descriptors.
-pub(super) fn block() -> Result<SignalFd> {
+pub(super) fn block_and_open_signalfd() -> Result<SignalFd> {
     let mut mask = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGPIPE] {
         mask.add(signal);
     }
-    mask.thread_block().map_err(|errno| Error::system("block signals")(errno.into()))?;
+    mask.thread_block().map_err(|errno| Error::syscall_error("block signals")(errno.into()))?;
     SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
-        .map_err(|errno| Error::system("signalfd")(errno.into()))
+        .map_err(|errno| Error::syscall_error("signalfd")(errno.into()))
 }
 
 impl Shim {
@@ -29,20 +29,20 @@ impl Shim {
         while let Ok(Some(signal)) = self.signals.read_signal() {
             if [libc::SIGTERM, libc::SIGINT, libc::SIGHUP].contains(&(signal.ssi_signo as i32)) {
                 // However well its program ends then, it has not done its work.
-                if self.rules.is_task && !self.is_ending() && self.phase.current_run().is_some() {
+                if self.rules.is_task && !self.is_stop_requested() && self.phase.current_run().is_some() {
                     MACHINE_WENT_DOWN.clone_into(&mut self.state.error);
                 }
                 // The machine goes down: the container as after `stop`, but to come back at boot.
                 self.going_down = true;
-                self.stop(None, None);
+                self.stop_container(None, None);
             }
         }
-        while let Ok(Some((pid, exit_code))) = process::reap(None) {
+        while let Ok(Some((pid, exit_code))) = process::try_reap_child(None) {
             let Phase::Running(life) = &mut self.phase else { continue };
             if life.init.pid == pid {
-                self.on_exit(exit_code);
+                self.handle_container_exit(exit_code);
             } else if let Some(result) = life.prober.as_mut().and_then(|prober| prober.on_child_exit(pid, exit_code)) {
-                self.on_probe(result);
+                self.handle_probe_result(result);
             }
         }
     }

@@ -47,7 +47,7 @@ pub(super) fn start_dns_server(settings: &DnsSettings, (udp, tcp): (OwnedFd, Own
 }
 
 /// The processes whose namespaces are joined have to be there: their numbers may be others' by now.
-fn require_joined(launch: &Launch) -> Result<()> {
+fn require_namespace_owners_alive(launch: &Launch) -> Result<()> {
     match launch.joined.iter().all(|process| process.is_alive()) {
         true => Ok(()),
         false => Err(Error::InvalidConfig("cannot join a namespace of a non running container".to_owned())),
@@ -60,19 +60,19 @@ impl Shim {
     /// # Errors
     /// The container cannot be created, or its program cannot be run. Nothing of this run is left then, except what
     /// `tear_down` removes.
-    pub(super) fn start_run(&mut self, mut launch: Launch) -> Result<Vec<String>> {
-        require_joined(&launch)?;
+    pub(super) fn start_container_process(&mut self, mut launch: Launch) -> Result<Vec<String>> {
+        require_namespace_owners_alive(&launch)?;
         self.output.log.start()?;
         launch.container.contents =
-            self.files.read().map_err(Error::system("read the contents of the in-memory files"))?;
-        let (mut ends, stdio) =
-            HostStdio::new(launch.container.process.terminal, launch.stdin_open).map_err(Error::system("pipe2"))?;
+            self.files.read().map_err(Error::syscall_error("read the contents of the in-memory files"))?;
+        let (mut ends, stdio) = HostStdio::new(launch.container.process.terminal, launch.stdin_open)
+            .map_err(Error::syscall_error("pipe2"))?;
         let mut created = kernel::create(&launch.container, &self.place.paths.bundle(), stdio)?;
         if let Some(master) = created.pty_master.take() {
-            ends.set_terminal(master, launch.stdin_open).map_err(Error::system("open the terminal"))?;
+            ends.set_terminal(master, launch.stdin_open).map_err(Error::syscall_error("open the terminal"))?;
         }
         // Checked again, in case a PID was reused before its namespace was joined.
-        let started = require_joined(&launch).and_then(|()| Ok(kernel::start(&mut created)?));
+        let started = require_namespace_owners_alive(&launch).and_then(|()| Ok(kernel::start(&mut created)?));
         if let Err(error) = started {
             kill(Pid::from_raw(created.init_pid), Signal::SIGKILL).ok();
             waitpid(Pid::from_raw(created.init_pid), None).ok();
@@ -85,7 +85,7 @@ impl Shim {
             ends,
             memory_files: created.memory_files.take(),
             prober: self.rules.health_check.clone().map(|check| {
-                let first = Health::starting().next_probe(&check, Duration::ZERO);
+                let first = Health::starting().next_probe_delay(&check, Duration::ZERO);
                 Prober::new(check, first)
             }),
             oom_kills: Cgroup::find(&self.rules.cgroup).map_or(0, |cgroup| cgroup.oom_kills()),
@@ -99,40 +99,40 @@ impl Shim {
         self.state.error = String::new();
         self.state.health = self.rules.health_check.as_ref().map(|_| Health::starting());
         // Left by the previous run.
-        files::remove_replaced(&self.place.paths.health())?;
-        self.store(Durability::Durable)?;
+        files::remove_file_and_temporary(&self.place.paths.health_file())?;
+        self.write_state_file(Durability::Durable)?;
         self.emit_event("start", &[]);
         self.trim_at = Some(Instant::now() + TRIM_DELAY);
         Ok(created.warnings)
     }
 
     /// Starts the next run, or postpones it; false if there will be none.
-    pub(super) fn restart_run(&mut self) -> bool {
+    pub(super) fn restart_container_process(&mut self) -> bool {
         let again = Launch::load(&self.place.paths).and_then(|launch| {
-            let record: Option<ContainerRecord> = files::load(&self.place.paths.record())?;
-            if let Some(path) = super::own_network(&launch)
+            let record: Option<ContainerRecord> = files::load_json(&self.place.paths.config_file())?;
+            if let Some(path) = super::network_namespace_path(&launch)
                 && let Err(error) = super::namespaces::rebind_netns(path, &self.place.mounts)
             {
                 if error.kind() == ErrorKind::NotFound
                     && let Some(NetworkMode::Container(other)) = record.as_ref().map(|record| &record.config.network)
-                    && self.place.roots.container(other).record().exists()
+                    && self.place.roots.container_paths(other).config_file().exists()
                 {
                     self.wait_for_network_of(other);
                     return Ok(());
                 }
-                return Err(Error::file("join the network at", path)(error));
+                return Err(Error::file_error("join the network at", path)(error));
             }
             kernel::delete(&launch.container)?;
             record.iter().try_for_each(|record| ensure_bind_sources(&self.place.roots, &record.mounts))?;
             self.state.restart_count += 1;
-            self.start_run(launch).map(drop)
+            self.start_container_process(launch).map(drop)
         });
         match again {
             Ok(()) => true,
             Err(error) => {
                 self.record_start_failure(&error);
                 self.state.status = Status::Exited;
-                self.save();
+                self.save_state();
                 false
             }
         }
@@ -140,10 +140,10 @@ impl Shim {
 
     /// The other container may be started again. That it is waited for counts as no restart.
     fn wait_for_network_of(&mut self, other: &str) {
-        self.phase = Phase::Between(Instant::now() + self.backoff.next(Duration::ZERO));
+        self.phase = Phase::Between(Instant::now() + self.backoff.next_delay(Duration::ZERO));
         if self.state.error.is_empty() {
             self.state.error = format!("cannot join network namespace of a non running container: {other}");
-            self.save_unsynced();
+            self.save_state_unsynced();
         }
     }
 

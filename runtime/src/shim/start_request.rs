@@ -34,24 +34,25 @@ pub(super) struct StartInputs {
 ///
 /// # Errors
 /// The starter is gone, or has sent something else.
-pub(super) fn receive(roots: Roots, id: String, starter: UnixStream) -> Result<StartInputs> {
-    let (text, fds) = descriptors::receive(&starter).map_err(Error::system("receive the start request"))?;
+pub(super) fn receive_start_request(roots: Roots, id: String, starter: UnixStream) -> Result<StartInputs> {
+    let (text, fds) =
+        descriptors::receive_with_fds(&starter).map_err(Error::syscall_error("receive the start request"))?;
     let order: StartRequest =
         serde_json::from_slice(&text).map_err(|source| Error::Damaged { path: "order".into(), source })?;
     let mut fds = fds.into_iter();
     let lock = fds.next();
     let missing = || io::Error::from(io::ErrorKind::UnexpectedEof);
-    let mounts = fds.next().ok_or_else(missing).map_err(Error::system("receive the start request"))?;
+    let mounts = fds.next().ok_or_else(missing).map_err(Error::syscall_error("receive the start request"))?;
     let first_client = if order.attach { fds.next().map(UnixStream::from) } else { None };
     let dns = if order.dns { fds.next().zip(fds.next()) } else { None };
-    let files = fds.next().ok_or_else(missing).map_err(Error::system("receive the start request"))?;
+    let files = fds.next().ok_or_else(missing).map_err(Error::syscall_error("receive the start request"))?;
     let files = ContentsMemfd::from_received(files.into(), order.files.clone());
-    let paths = roots.container(&id);
+    let paths = roots.container_paths(&id);
     Ok(StartInputs { place: ShimContext { roots, paths, id, mounts }, starter, order, first_client, dns, files, lock })
 }
 
 /// /// Reports the outcome to the starter. It may have been killed: the container keeps running.
-pub(super) fn report(starter: &mut UnixStream, report: &StartReport) {
+pub(super) fn send_start_report(starter: &mut UnixStream, report: &StartReport) {
     let mut text = serde_json::to_vec(report).unwrap_or_default();
     text.push(b'\n');
     starter.write_all(&text).ok();

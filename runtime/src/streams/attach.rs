@@ -20,7 +20,7 @@ pub struct Attach {
 }
 
 impl Attach {
-    pub(crate) fn request(self) -> Request {
+    pub(crate) fn shim_attach_request(self) -> Request {
         let Self { stdin, stdout, stderr } = self;
         Request::Attach { stdin, stdout, stderr }
     }
@@ -34,9 +34,9 @@ impl Runtime {
     /// [`Error::Restarting`](crate::Error::Restarting).
     pub fn attach(&self, name_or_id: &str, attach: Attach) -> Result<Session> {
         let (record, state) = self.record(name_or_id)?;
-        Operation::Attach.require(state.status, &record.id)?;
+        Operation::Attach.check_allowed_in_status(state.status, &record.id)?;
         let attach = Attach { stdin: attach.stdin && record.config.stdin_open, ..attach };
-        let socket = self.send_shim_request(&record.id, &attach.request())?;
+        let socket = self.send_shim_request(&record.id, &attach.shim_attach_request())?;
         let session = Session::for_container(self.clone(), record.id, state.shim, socket)?;
         Ok(session.with_settings(record.config.tty, attach.stdin, Vec::new()))
     }

@@ -72,7 +72,9 @@ impl OutputDecoder {
     /// # Errors
     /// [`Error::Refused`]: the streams cannot be had; or what was read is no message.
     pub fn decode(&mut self) -> Result<Option<Output>> {
-        while let Some((frame, payload)) = self.frames.next().map_err(Error::system("read the container's streams"))? {
+        while let Some((frame, payload)) =
+            self.frames.next_frame().map_err(Error::syscall_error("read the container's streams"))?
+        {
             match frame {
                 kind::STDOUT => return Ok(Some(Output::Stdout(payload))),
                 kind::STDERR => return Ok(Some(Output::Stderr(payload))),
@@ -100,19 +102,19 @@ mod tests {
         Input::Stdin(b"").encode(&mut buffer);
         assert!(buffer.is_empty());
         Input::EndOfStdin.encode(&mut buffer);
-        assert_eq!(buffer, control::frame(kind::STDIN, b""));
+        assert_eq!(buffer, control::encode_frame(kind::STDIN, b""));
     }
 
     #[test]
     fn what_is_unknown_is_passed_over_and_a_refusal_is_an_error() {
         let mut decoder = OutputDecoder::default();
-        decoder.push(&control::frame(b'?', b"from the future"));
-        decoder.push(&control::frame(kind::STDERR, b"oh"));
-        decoder.push(&control::json_frame(kind::ENDED, &Ended { exit_code: 7 }));
+        decoder.push(&control::encode_frame(b'?', b"from the future"));
+        decoder.push(&control::encode_frame(kind::STDERR, b"oh"));
+        decoder.push(&control::encode_json_frame(kind::ENDED, &Ended { exit_code: 7 }));
         assert_eq!(decoder.decode().unwrap(), Some(Output::Stderr(b"oh".to_vec())));
         assert_eq!(decoder.decode().unwrap(), Some(Output::Ended(7)));
         assert_eq!(decoder.decode().unwrap(), None);
-        decoder.push(&control::frame(kind::REFUSED, b"no"));
+        decoder.push(&control::encode_frame(kind::REFUSED, b"no"));
         assert!(matches!(decoder.decode(), Err(Error::Refused(reason)) if reason == "no"));
     }
 }

@@ -32,7 +32,7 @@ use crate::streams::exec::ExecOptions;
 
 /// Longest payload of a frame, bytes.
 pub(crate) const PAYLOAD_MAX: usize = 64 << 10;
-const HEADER: usize = 5;
+const HEADER_LEN: usize = 5;
 
 /// Kinds of frames.
 pub(crate) mod kind {
@@ -154,8 +154,8 @@ pub(crate) struct StartRequest {
 }
 
 /// A frame ready to be written.
-pub(crate) fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(HEADER + payload.len());
+pub(crate) fn encode_frame(kind: u8, payload: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(HEADER_LEN + payload.len());
     push_frame(&mut bytes, kind, payload);
     bytes
 }
@@ -176,8 +176,8 @@ pub(crate) fn push_frame(buffer: &mut Vec<u8>, kind: u8, payload: &[u8]) {
 }
 
 /// A frame with a value as JSON.
-pub(crate) fn json_frame<T: Serialize>(kind: u8, value: &T) -> Vec<u8> {
-    frame(kind, &serde_json::to_vec(value).unwrap_or_default())
+pub(crate) fn encode_json_frame<T: Serialize>(kind: u8, value: &T) -> Vec<u8> {
+    encode_frame(kind, &serde_json::to_vec(value).unwrap_or_default())
 }
 
 /// Collects bytes into frames.
@@ -196,18 +196,18 @@ impl Decoder {
     ///
     /// # Errors
     /// The frame is longer than any may be.
-    pub(crate) fn next(&mut self) -> io::Result<Option<(u8, Vec<u8>)>> {
-        let Some((header, _)) = self.buffer.split_first_chunk::<HEADER>() else { return Ok(None) };
+    pub(crate) fn next_frame(&mut self) -> io::Result<Option<(u8, Vec<u8>)>> {
+        let Some((header, _)) = self.buffer.split_first_chunk::<HEADER_LEN>() else { return Ok(None) };
         let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
         if length > PAYLOAD_MAX {
             return Err(io::Error::from(io::ErrorKind::InvalidData));
         }
         let kind = header[0];
-        if self.buffer.len() < HEADER + length {
+        if self.buffer.len() < HEADER_LEN + length {
             return Ok(None);
         }
-        let payload = self.buffer[HEADER..HEADER + length].to_vec();
-        self.buffer.drain(..HEADER + length);
+        let payload = self.buffer[HEADER_LEN..HEADER_LEN + length].to_vec();
+        self.buffer.drain(..HEADER_LEN + length);
         if self.buffer.is_empty() {
             self.buffer = Vec::new();
         }
@@ -236,9 +236,9 @@ pub(crate) fn read_chunked_json<T: serde::de::DeserializeOwned>(stream: &mut Uni
 
 /// Reads one frame, waiting for it; `None` at the end of the connection.
 pub(crate) fn read_frame(stream: &mut impl Read) -> io::Result<Option<(u8, Vec<u8>)>> {
-    let mut header = [0; HEADER];
+    let mut header = [0; HEADER_LEN];
     let mut filled = 0;
-    while filled < HEADER {
+    while filled < HEADER_LEN {
         match stream.read(&mut header[filled..]) {
             Ok(0) => return Ok(None),
             Ok(count) => filled += count,
@@ -257,13 +257,13 @@ pub(crate) fn read_frame(stream: &mut impl Read) -> io::Result<Option<(u8, Vec<u
 }
 
 /// Sends a frame with a value as JSON.
-pub(crate) fn send<T: Serialize>(stream: &mut UnixStream, kind: u8, value: &T) -> io::Result<()> {
-    stream.write_all(&json_frame(kind, value))
+pub(crate) fn send_json_frame<T: Serialize>(stream: &mut UnixStream, kind: u8, value: &T) -> io::Result<()> {
+    stream.write_all(&encode_json_frame(kind, value))
 }
 
 /// Sends a request, the first thing on every connection.
 pub(crate) fn send_request(stream: &mut UnixStream, request: &Request) -> io::Result<()> {
-    send(stream, kind::REQUEST, request)
+    send_json_frame(stream, kind::REQUEST, request)
 }
 
 #[cfg(test)]
@@ -286,7 +286,7 @@ mod tests {
         said["requests"].as_array().unwrap().iter().for_each(is_understood::<Request>);
         is_understood::<skep_net::DnsPorts>(&said["names"]);
         is_understood::<Ended>(&said["ended"]);
-        assert_eq!(frame(kind::REQUEST, b"\"hold\""), b"R\0\0\0\x06\"hold\"");
+        assert_eq!(encode_frame(kind::REQUEST, b"\"hold\""), b"R\0\0\0\x06\"hold\"");
         let of_client = [kind::STDIN, kind::WINDOW, kind::END_OF_OUTPUT, kind::LEAVE];
         let of_shim = [kind::STDOUT, kind::STDERR, kind::DONE, kind::REFUSED, kind::ENDED];
         assert_eq!((&of_client, &of_shim), (b"0wol", b"12kex"));
@@ -296,7 +296,7 @@ mod tests {
     fn a_frame_that_is_too_long_is_an_error() {
         let mut decoder = Decoder::default();
         decoder.push(&[b'1', 0xff, 0, 0, 0]);
-        assert!(decoder.next().is_err());
+        assert!(decoder.next_frame().is_err());
     }
 
     #[test]
@@ -314,14 +314,19 @@ mod tests {
     /// Of whoever has the socket, in one piece: as a shim reads them, and a client.
     #[test]
     fn hostile_frames_are_read_or_refused() {
-        let resize = json_frame(kind::REQUEST, &Request::Resize { rows: 24, columns: 80 });
-        let input =
-            [frame(kind::STDIN, b"text"), frame(kind::WINDOW, &[0, 24, 0, 80]), frame(kind::LEAVE, b"")].concat();
-        let output = [frame(kind::STDOUT, b"text"), json_frame(kind::ENDED, &Ended { exit_code: 7 })].concat();
+        let resize = encode_json_frame(kind::REQUEST, &Request::Resize { rows: 24, columns: 80 });
+        let input = [
+            encode_frame(kind::STDIN, b"text"),
+            encode_frame(kind::WINDOW, &[0, 24, 0, 80]),
+            encode_frame(kind::LEAVE, b""),
+        ]
+        .concat();
+        let output =
+            [encode_frame(kind::STDOUT, b"text"), encode_json_frame(kind::ENDED, &Ended { exit_code: 7 })].concat();
         skep_test_support::fuzz_bytes::each(&[resize, input, output], |bytes| {
             let mut decoder = Decoder::default();
             decoder.push(bytes);
-            while let Ok(Some((_, payload))) = decoder.next() {
+            while let Ok(Some((_, payload))) = decoder.next_frame() {
                 assert!(payload.len() <= PAYLOAD_MAX);
                 _ = serde_json::from_slice::<Request>(&payload);
             }
@@ -346,7 +351,7 @@ mod tests {
             let mut seen = Vec::new();
             for part in bytes.chunks(cut) {
                 decoder.push(part);
-                while let Some((_, payload)) = decoder.next().unwrap() {
+                while let Some((_, payload)) = decoder.next_frame().unwrap() {
                     seen.push(payload);
                 }
             }

@@ -60,7 +60,7 @@ impl Runtime {
         let (record, state) = self.record(name_or_id)?;
         let attach = Attach { stdin: attach.stdin && record.config.stdin_open, ..attach };
         if !state.status.is_active()
-            && let Some(awaited) = self.register_early_client(&record, &attach.request())?
+            && let Some(awaited) = self.register_early_client(&record, &attach.shim_attach_request())?
         {
             return Ok(Ahead::Awaited(awaited));
         }
@@ -92,7 +92,7 @@ impl Runtime {
     /// `None` where the container runs by now.
     fn register_early_client(&self, record: &ContainerRecord, request: &Request) -> Result<Option<Awaited>> {
         let id = &record.id;
-        self.change_healed(id, || {
+        self.modify_repaired_container(id, || {
             let missing = || Error::NoSuchContainer(id.clone());
             match self.wait_for_stable_state(id)?.ok_or_else(missing)?.status.is_active() {
                 true => Ok(None),
@@ -112,12 +112,12 @@ impl Awaited {
             runtime: Box::new(runtime),
             id: record.id.clone(),
             name,
-            listener: listener.map_err(Error::file("listen in", &directory))?,
+            listener: listener.map_err(Error::file_error("listen in", &directory))?,
             terminal: record.config.tty,
             takes_input: matches!(request, Request::Attach { stdin: true, .. }),
         };
-        awaited.listener.set_nonblocking(true).map_err(Error::file("listen in", &directory))?;
-        files::store_volatile(&directory.join(format!("{}.{}", awaited.id, awaited.name)), request)?;
+        awaited.listener.set_nonblocking(true).map_err(Error::file_error("listen in", &directory))?;
+        files::store_json_without_sync(&directory.join(format!("{}.{}", awaited.id, awaited.name)), request)?;
         Ok(awaited)
     }
 
@@ -129,7 +129,7 @@ impl Awaited {
         match self.listener.accept() {
             Ok((socket, _)) => self.session(socket).map(Some),
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(None),
-            Err(error) => Err(Error::system("accept")(error)),
+            Err(error) => Err(Error::syscall_error("accept")(error)),
         }
     }
 
@@ -138,7 +138,7 @@ impl Awaited {
     /// # Errors
     /// There are too many open files.
     pub fn listener(&self) -> Result<UnixListener> {
-        self.listener.try_clone().map_err(Error::system("dup"))
+        self.listener.try_clone().map_err(Error::syscall_error("dup"))
     }
 
     /// The session on an accepted connection. If the container will not be started, its first message is
@@ -170,7 +170,7 @@ pub(crate) fn connect_waiting_clients(roots: &Roots, id: &str) -> Vec<(UnixStrea
         let file = entry.file_name();
         let name = file.to_str().and_then(|name| name.strip_prefix(id)?.strip_prefix('.'));
         let Some(name) = name else { continue };
-        let request: Option<Request> = files::load(&entry.path()).ok().flatten();
+        let request: Option<Request> = files::load_json(&entry.path()).ok().flatten();
         // The connection fails if the client was killed.
         let socket = files::open_socket(&directory, &format!("{name}.sock"), UnixStream::connect).ok();
         remove_registration(roots, id, name);
@@ -182,7 +182,7 @@ pub(crate) fn connect_waiting_clients(roots: &Roots, id: &str) -> Vec<(UnixStrea
 /// Tells the clients that wait for a container that it will not start.
 pub(crate) fn reject_waiting_clients(roots: &Roots, id: &str) {
     for (mut socket, _) in connect_waiting_clients(roots, id) {
-        let refusal = control::frame(kind::REFUSED, b"the container was not started");
+        let refusal = control::encode_frame(kind::REFUSED, b"the container was not started");
         std::io::Write::write_all(&mut socket, &refusal).ok();
     }
 }

@@ -32,7 +32,7 @@ impl FramedSocket {
     }
 
     /// Whether the other side is gone, or has been sent the last frame.
-    pub(crate) fn is_gone(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.gone || (self.closing && self.output.is_empty())
     }
 
@@ -47,7 +47,7 @@ impl FramedSocket {
     }
 
     /// Reads once what is there and returns whole frames.
-    pub(crate) fn read(&mut self) -> Vec<(u8, Vec<u8>)> {
+    pub(crate) fn read_frames(&mut self) -> Vec<(u8, Vec<u8>)> {
         let mut buffer = [0; READ_SIZE];
         match self.stream.read(&mut buffer) {
             Ok(0) => self.gone = true,
@@ -57,7 +57,7 @@ impl FramedSocket {
         }
         let mut frames = Vec::new();
         loop {
-            match self.decoder.next() {
+            match self.decoder.next_frame() {
                 Ok(Some(frame)) => frames.push(frame),
                 Ok(None) => return frames,
                 Err(_) => {
@@ -78,7 +78,7 @@ impl FramedSocket {
     }
 
     /// Sends a last frame.
-    pub(crate) fn finish(&mut self, kind: u8, payload: &[u8]) {
+    pub(crate) fn send_final_frame(&mut self, kind: u8, payload: &[u8]) {
         self.send(kind, payload);
         self.closing = true;
     }
@@ -126,8 +126,8 @@ mod tests {
         far.write_all(&leave).unwrap();
         drop(far);
         socket.send(kind::STDOUT, b"too late");
-        assert!(!socket.is_gone());
-        assert_eq!(socket.read(), [(kind::LEAVE, Vec::new())]);
-        assert!(socket.read().is_empty() && socket.is_gone());
+        assert!(!socket.is_closed());
+        assert_eq!(socket.read_frames(), [(kind::LEAVE, Vec::new())]);
+        assert!(socket.read_frames().is_empty() && socket.is_closed());
     }
 }

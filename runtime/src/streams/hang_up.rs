@@ -20,10 +20,10 @@ impl Runtime {
     ///
     /// # Errors
     /// [`Error::HungUp`] when the shim lives, and has cut this client off.
-    pub(crate) fn after_hang_up(&self, id: &str, shim: Option<ProcessId>) -> Result<i32> {
+    pub(crate) fn exit_code_after_disconnect(&self, id: &str, shim: Option<ProcessId>) -> Result<i32> {
         let began = Instant::now();
         loop {
-            let Some((_, state)) = self.load(id)? else { return Ok(EXIT_CODE_KILLED) };
+            let Some((_, state)) = self.load_record_and_state(id)? else { return Ok(EXIT_CODE_KILLED) };
             match state.shim.filter(|now| now.is_alive()) {
                 None => break,
                 Some(now) if is_different_shim(now, shim) => return Ok(EXIT_CODE_KILLED),
@@ -34,14 +34,14 @@ impl Runtime {
                 Some(_) => sleep(Duration::from_millis(10)),
             }
         }
-        let lock = match self.lock(id) {
+        let lock = match self.lock_container(id) {
             Err(Error::NoSuchContainer(_)) => return Ok(EXIT_CODE_KILLED),
             lock => lock?,
         };
-        if self.heal_and_resume(id, lock)? {
+        if self.repair_and_restart_container(id, lock)? {
             return Ok(EXIT_CODE_KILLED);
         }
-        Ok(match self.load(id)? {
+        Ok(match self.load_record_and_state(id)? {
             Some((_, state)) if !state.shim.is_some_and(|now| is_different_shim(now, shim)) => state.exit_code,
             _ => EXIT_CODE_KILLED,
         })

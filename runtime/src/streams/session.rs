@@ -88,7 +88,7 @@ impl Session {
     }
 
     fn new(socket: UnixStream, kind: PeerKind) -> Result<Self> {
-        socket.set_nonblocking(true).map_err(Error::system("make the socket non-blocking"))?;
+        socket.set_nonblocking(true).map_err(Error::syscall_error("make the socket non-blocking"))?;
         Ok(Self { socket, peer: Peer(kind), terminal: false, takes_input: false, warnings: Vec::new() })
     }
 
@@ -141,7 +141,7 @@ impl Peer {
     /// [`Error::InvalidSignal`]; the shim does not answer.
     pub fn signal(&self, number: i32) -> Result<()> {
         match &self.0 {
-            PeerKind::Shim { runtime, id, .. } => match runtime.signal(id, &number.to_string()) {
+            PeerKind::Shim { runtime, id, .. } => match runtime.send_container_signal(id, &number.to_string()) {
                 Err(Error::NotRunning(_) | Error::NoSuchContainer(_)) => Ok(()),
                 other => other,
             },
@@ -149,7 +149,7 @@ impl Peer {
                 if !(1..=64).contains(&number) {
                     return Err(Error::InvalidSignal(number.to_string()));
                 }
-                process::signal(*program, number).map_err(Error::system("kill"))
+                process::signal_if_alive(*program, number).map_err(Error::syscall_error("kill"))
             }
             PeerKind::Elsewhere(far) => far.signal(number),
         }
@@ -170,7 +170,7 @@ impl Peer {
     /// [`Error::HungUp`]: it runs on, this client was too slow; [`Error::ExecLost`].
     pub fn after_hang_up(&self) -> Result<i32> {
         match &self.0 {
-            PeerKind::Shim { runtime, id, shim } => runtime.after_hang_up(id, *shim),
+            PeerKind::Shim { runtime, id, shim } => runtime.exit_code_after_disconnect(id, *shim),
             PeerKind::Exec { id, .. } => Err(Error::ExecLost(id.clone())),
             PeerKind::Elsewhere(far) => far.after_hang_up(),
         }

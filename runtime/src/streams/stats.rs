@@ -110,7 +110,7 @@ impl Runtime {
     /// # Errors
     /// [`crate::Error::NoSuchContainer`], or no cgroups.
     pub fn stats(&self, name_or_id: &str) -> Result<StatsSample> {
-        let (record, state) = self.known_record(name_or_id)?;
+        let (record, state) = self.cached_container_record(name_or_id)?;
         let cgroup = match state.status.is_active() {
             true => Some(self.counters(&record)?.stats()?),
             false => None,
@@ -132,18 +132,18 @@ impl Runtime {
     /// # Errors
     /// [`crate::Error::NoSuchContainer`], or no cgroups.
     pub fn usage(&self, name_or_id: &str) -> Result<Option<UsageSample>> {
-        let (record, state) = self.known_record(name_or_id)?;
+        let (record, state) = self.cached_container_record(name_or_id)?;
         if !state.status.is_active() {
             return Ok(None);
         }
-        let counted = self.counters(&record)?.usage()?;
+        let counted = self.counters(&record)?.read_resource_usage()?;
         let traffic = state.init.map(read_net_dev).unwrap_or_default();
         let sum = |way: usize| counters(&traffic).filter_map(|(_, mut found)| found.nth(way)).sum();
         Ok(Some(UsageSample { counted, received_bytes: sum(RX_BYTES_INDEX), sent_bytes: sum(TX_BYTES_INDEX) }))
     }
 
     fn counters(&self, record: &ContainerRecord) -> Result<Paths> {
-        Ok(Paths::find_in(self.known.hierarchies()?, &self.cgroup(record))?)
+        Ok(Paths::find_in_hierarchies(self.known.cgroup_hierarchies()?, &self.container_cgroup_path(record))?)
     }
 
     /// The processes of a container.
@@ -152,15 +152,15 @@ impl Runtime {
     /// [`crate::Error::NotRunning`], or no cgroups.
     pub fn top(&self, name_or_id: &str) -> Result<Vec<TopRow>> {
         let (record, state) = self.record(name_or_id)?;
-        Operation::Top.require(state.status, &record.id)?;
-        let cgroup = Paths::find_for_running(&self.cgroup(&record))?;
+        Operation::Top.check_allowed_in_status(state.status, &record.id)?;
+        let cgroup = Paths::find_for_running(&self.container_cgroup_path(&record))?;
         let mut pids = match state.init.filter(|_| cgroup.has_no_cgroups()) {
             Some(init) => pids_in_same_namespace(init.pid),
             None => cgroup.processes()?,
         };
         pids.sort_unstable();
-        self.journal().container(&record, "top", &[]);
-        Ok(pids.into_iter().filter_map(top_row).collect())
+        self.journal().record_container_event(&record, "top", &[]);
+        Ok(pids.into_iter().filter_map(read_top_row).collect())
     }
 }
 
@@ -202,15 +202,15 @@ fn parse_interface_traffic(text: &str) -> BTreeMap<String, InterfaceTraffic> {
     counters(text).map(traffic).collect()
 }
 
-fn status_fields(pid: i32) -> Option<BTreeMap<String, String>> {
+fn read_proc_status(pid: i32) -> Option<BTreeMap<String, String>> {
     let text = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let fields = text.lines().filter_map(|line| line.split_once(':'));
     Some(fields.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect())
 }
 
 /// One process as ps(1) would tell of it; `None` if it has ended.
-pub(crate) fn top_row(pid: i32) -> Option<TopRow> {
-    let status = status_fields(pid)?;
+pub(crate) fn read_top_row(pid: i32) -> Option<TopRow> {
+    let status = read_proc_status(pid)?;
     let number = |name: &str| status.get(name).and_then(|text| text.split_whitespace().next()?.parse::<i64>().ok());
     let stat = ProcessStat::of(pid)?;
     let cpu_seconds = (stat.user_ticks + stat.system_ticks) / TICKS_PER_SECOND;
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn this_process_has_a_row() {
-        let row = top_row(std::process::id() as i32).unwrap();
+        let row = read_top_row(std::process::id() as i32).unwrap();
         assert!(row.start <= crate::kernel::process::now());
         assert!(!row.command.is_empty());
         assert!(procfs::processor_count() >= 1 && procfs::memory_total_bytes() > 0);

@@ -30,7 +30,7 @@ pub(crate) struct HostStdio {
     _kept: Option<OwnedFd>,
 }
 
-fn non_blocking(fd: OwnedFd) -> io::Result<File> {
+fn into_nonblocking_file(fd: OwnedFd) -> io::Result<File> {
     let flags = OFlag::from_bits_retain(fcntl(&fd, FcntlArg::F_GETFL)?);
     fcntl(&fd, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
     Ok(File::from(fd))
@@ -50,8 +50,8 @@ impl HostStdio {
             false => (None, None),
         };
         let streams = Self {
-            stdin: stdin_ours.map(non_blocking).transpose()?,
-            outputs: [Some(non_blocking(stdout_ours)?), Some(non_blocking(stderr_ours)?)],
+            stdin: stdin_ours.map(into_nonblocking_file).transpose()?,
+            outputs: [Some(into_nonblocking_file(stdout_ours)?), Some(into_nonblocking_file(stderr_ours)?)],
             ..Self::default()
         };
         Ok((streams, Stdio::Fds { stdin, stdout: Some(stdout), stderr: Some(stderr) }))
@@ -60,19 +60,19 @@ impl HostStdio {
     /// The terminal is there.
     pub(crate) fn set_terminal(&mut self, master: OwnedFd, stdin_open: bool) -> io::Result<()> {
         if stdin_open {
-            self.stdin = Some(non_blocking(master.try_clone()?)?);
+            self.stdin = Some(into_nonblocking_file(master.try_clone()?)?);
         }
         self._kept = Some(terminal::open_slave(master.as_fd())?);
-        self.outputs[0] = Some(non_blocking(master)?);
+        self.outputs[0] = Some(into_nonblocking_file(master)?);
         Ok(())
     }
 
-    pub(crate) fn output(&self, stream: LogStream) -> Option<BorrowedFd<'_>> {
+    pub(crate) fn output_fd(&self, stream: LogStream) -> Option<BorrowedFd<'_>> {
         self.outputs[stream as usize].as_ref().map(AsFd::as_fd)
     }
 
     /// Standard input, if something waits for it.
-    pub(crate) fn waiting_input(&self) -> Option<BorrowedFd<'_>> {
+    pub(crate) fn pending_stdin_fd(&self) -> Option<BorrowedFd<'_>> {
         self.stdin.as_ref().filter(|_| !self.stdin_waiting.is_empty()).map(AsFd::as_fd)
     }
 
@@ -81,7 +81,7 @@ impl HostStdio {
     }
 
     /// Reads some output; `None` when there is none now, or none any more.
-    pub(crate) fn read(&mut self, stream: LogStream, buffer: &mut [u8]) -> Option<usize> {
+    pub(crate) fn read_output(&mut self, stream: LogStream, buffer: &mut [u8]) -> Option<usize> {
         let file = self.outputs[stream as usize].as_mut()?;
         loop {
             match file.read(buffer) {
@@ -104,28 +104,28 @@ impl HostStdio {
     }
 
     /// Input for the program.
-    pub(crate) fn write(&mut self, bytes: &[u8]) {
+    pub(crate) fn write_stdin(&mut self, bytes: &[u8]) {
         if self.stdin.is_some() && !self.stdin_ends {
             self.stdin_waiting.extend_from_slice(bytes);
-            self.flush();
+            self.flush_stdin();
         }
     }
 
     /// No more input comes. A terminal has no such end: there, the end is a character.
-    pub(crate) fn end_input(&mut self) {
+    pub(crate) fn close_stdin_after_flush(&mut self) {
         if !self.terminal {
             self.stdin_ends = true;
-            self.flush();
+            self.flush_stdin();
         }
     }
 
     /// Closes all streams after the client has gone: programs on a terminal get SIGHUP, others find their streams
     /// closed.
-    pub(crate) fn hang_up(&mut self) {
+    pub(crate) fn close_all_streams(&mut self) {
         *self = Self { terminal: self.terminal, ..Self::default() };
     }
 
-    pub(crate) fn flush(&mut self) {
+    pub(crate) fn flush_stdin(&mut self) {
         let Some(file) = self.stdin.as_mut() else { return };
         let mut written = 0;
         while written < self.stdin_waiting.len() {
@@ -172,10 +172,10 @@ mod tests {
         let mut buffer = [0; 16];
         let mut say = |program: OwnedFd, text: &str| {
             File::from(program).write_all(text.as_bytes()).unwrap();
-            let count = ends.read(LogStream::Stdout, &mut buffer).unwrap();
+            let count = ends.read_output(LogStream::Stdout, &mut buffer).unwrap();
             assert_eq!(&buffer[..count], text.as_bytes());
-            assert_eq!(ends.read(LogStream::Stdout, &mut buffer), None);
-            terminal::open_slave(ends.output(LogStream::Stdout).unwrap()).unwrap()
+            assert_eq!(ends.read_output(LogStream::Stdout, &mut buffer), None);
+            terminal::open_slave(ends.output_fd(LogStream::Stdout).unwrap()).unwrap()
         };
         let again = say(slave, "before");
         say(again, "later");

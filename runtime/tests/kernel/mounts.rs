@@ -390,7 +390,7 @@ fn links_lead_no_mount_over_what_others_go_by(lab: &Lab) {
             config.mounts = vec![mount];
             let outcome = lab.run(&config);
             let failure = outcome.failure();
-            assert!(failure.contains(&format!("it leads to {place}, where nothing can be mounted")), "{failure}");
+            assert!(failure.contains(&format!("it resolves to {place}, where nothing can be mounted")), "{failure}");
         }
     }
     let mut config = lab.config(&["true"]);

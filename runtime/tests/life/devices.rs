@@ -77,7 +77,7 @@ fn what_a_device_needs_and_cannot_have_is_named(node: &Node) {
         (
             "failing",
             "hooks: [{hookName: createContainer, path: /bin/sh, args: [sh, -c, exit 3]}]",
-            "the hooks /bin/sh have a part",
+            "one of the hooks /bin/sh may have failed",
         ),
         ("missing", "deviceNodes: [{path: /dev/no-such-device}]", "/dev/no-such-device"),
         ("type", "deviceNodes: [{path: /dev/null, type: b}]", "/dev/null is not a device of type \"b\""),

@@ -370,18 +370,18 @@ fn a_container_being_made_is_not_swept(node: &Node) {
     // Between two steps: there is no lock yet.
     let directory = node.runtime.roots().root.join("containers").join("ab".repeat(32));
     fs::create_dir(&directory).unwrap();
-    node.runtime.heal().unwrap();
+    node.runtime.repair_crashed_state().unwrap();
     assert!(directory.exists());
     // Made long ago: nobody goes on with it.
     let past = std::time::SystemTime::now() - std::time::Duration::from_secs(3600);
     fs::File::open(&directory).unwrap().set_modified(past).unwrap();
-    node.runtime.heal().unwrap();
+    node.runtime.repair_crashed_state().unwrap();
     assert!(!directory.exists());
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
-                node.runtime.heal().unwrap();
+                node.runtime.repair_crashed_state().unwrap();
             }
         });
         for _ in 0..50 {
@@ -425,7 +425,7 @@ fn a_removal_that_was_cut_off_is_carried_on_as_meant(node: &Node) {
         config.mounts = vec![volume("", "/scratch")];
         let directory = containers.join(node.create(&config));
         fs::rename(directory.join("config.json"), directory.join(left)).unwrap();
-        node.runtime.heal().unwrap();
+        node.runtime.repair_crashed_state().unwrap();
         assert!(!directory.exists());
         assert_eq!(node.runtime.volumes().list().unwrap().len(), volumes, "{left}");
         node.runtime.volumes().prune(|_| true).unwrap();

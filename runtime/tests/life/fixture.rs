@@ -101,7 +101,7 @@ impl Node {
                 return state;
             }
             assert!(Instant::now() < deadline, "never got there: {state:?}");
-            self.runtime.changed(id, Duration::from_millis(200)).unwrap();
+            self.runtime.wait_for_container_change(id, Duration::from_millis(200)).unwrap();
         }
     }
 
@@ -116,7 +116,7 @@ impl Node {
         let deadline = Instant::now() + Duration::from_secs(60);
         while !self.log(id, LogStream::Stdout).contains(text) {
             assert!(Instant::now() < deadline, "{text:?} never came");
-            self.runtime.changed(id, Duration::from_millis(200)).unwrap();
+            self.runtime.wait_for_container_change(id, Duration::from_millis(200)).unwrap();
         }
     }
 
@@ -137,7 +137,7 @@ impl Node {
         for summary in self.runtime.list(true).unwrap() {
             self.runtime.remove(&summary.id, &RemoveOptions { force: true, volumes: true }).unwrap();
         }
-        self.runtime.heal().unwrap();
+        self.runtime.repair_crashed_state().unwrap();
         let left: Vec<PathBuf> = fs::read_dir(self.runtime.roots().run_root.join("containers"))
             .unwrap()
             .map(|e| e.unwrap().path())

@@ -229,7 +229,7 @@ fn images_are_built_with_buildah() {
     assert!(cached().contains("Build Cache 0 0B"), "{}", cached());
     for flag in ["--output=out", "--sbom=true", "--provenance=mode=max", "--progress=rawjson"] {
         let name = flag.split('=').next().unwrap();
-        node.skep(&["build", flag, path]).fails_saying(1, &[name, " is for BuildKit: set BUILDKIT_HOST"]);
+        node.skep(&["build", flag, path]).fails_saying(1, &[name, " requires BuildKit: set BUILDKIT_HOST"]);
     }
     node.skep(&["build", "--push", path]).fails_saying(1, &["tag is needed when pushing to registry"]);
 }

@@ -57,7 +57,7 @@ fn an_image_that_is_loaded_on_one_node_is_there_for_all() {
     one.skep(&["rmi", "app:1", "busybox"]).ok();
     one.skep(&["load", "-i", path]).ok();
     let made = create(one, "app", &["--mode", "global"], "app:1");
-    assert!(made.code == 0 && made.stderr.contains("get the one that is on this node"), "{made}");
+    assert!(made.code == 0 && made.stderr.contains("copy it from this node"), "{made}");
     assert_eq!(wait_running(one, "app", 3).len(), 3);
     wait_shown(one, "{{.Image}} {{.Nodes}}", "app:1 node1, node2, node3");
 }
@@ -85,7 +85,7 @@ fn an_image_of_another_manager_is_there_for_all_and_one_of_a_worker_by_its_diges
     let (one, two, worker) = (lab.node(1), lab.node(2), lab.node(3));
     swarm::form(&lab, 2);
     make(two, "app:1");
-    wait_said(one, "app:1", "get the one that is on node2.");
+    wait_said(one, "app:1", "copy it from node2.");
     let at_once = ["--mode", "global", "--update-parallelism", "0", "--stop-grace-period", "100ms"];
     create(one, "app", &at_once, "app:1").ok();
     assert_eq!(wait_running(one, "app", 3).len(), 3);
@@ -94,7 +94,7 @@ fn an_image_of_another_manager_is_there_for_all_and_one_of_a_worker_by_its_diges
     let said = wait_said(one, "web:local", "Node node3 has an image of that name");
     let pinned = said.lines().find(|line| line.starts_with("web:local@sha256:")).unwrap();
     let made = create(one, "web", &["--mode", "global"], pinned);
-    assert!(made.code == 0 && made.stderr.contains("get the one that is on node3."), "{made}");
+    assert!(made.code == 0 && made.stderr.contains("copy it from node3."), "{made}");
     assert_eq!(wait_running(one, "web", 3).len(), 3);
 
     // The same for a service that is there.
@@ -107,7 +107,7 @@ fn an_image_of_another_manager_is_there_for_all_and_one_of_a_worker_by_its_diges
 
     make(two, "web:local");
     let said = wait_said(one, "web:local", "Other nodes have other images of that name");
-    assert!(said.contains("is on node2.") && said.contains(&format!("{pinned} on node3")), "{said}");
+    assert!(said.contains("from node2.") && said.contains(&format!("{pinned} on node3")), "{said}");
 }
 
 #[test]

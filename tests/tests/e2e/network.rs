@@ -678,7 +678,7 @@ fn a_doctor_says_what_is_wrong_on_which_node_and_puts_it_right() {
     lab.switch.tool(&["sh", "-c", relay]).unwrap();
     lab.switch.tool(&["ip", "route", "add", &there, "dev", "br0", "mtu", "lock", "1400"]).unwrap();
     one.namespace.tool(&["ip", "route", "add", &there, "via", &gateway]).unwrap();
-    assert!(wrong(one).contains(&format!("come to node {} in pieces only", two.address)));
+    assert!(wrong(one).contains(&format!("reach node {} only when fragmented", two.address)));
     one.namespace.tool(&["ip", "route", "del", &there]).unwrap();
 
     let sandbox = format!("--net={}", two.run_root.join("netns/ingress_sbox").display());

@@ -488,7 +488,7 @@ fn links_of_the_host_become_the_containers() {
     for words in ["eth0    inet 10.9.8.7/24", "eth0    inet6 2001:db8::7/64", "0x1003", "eth0\nlan0\nlo\nthree"] {
         assert!(said.contains(words), "{words:?} is not in {said}");
     }
-    bench.oci(&["create", "one"]).fails_saying(1, &["the host's link one as eth0", "No such device"]);
+    bench.oci(&["create", "one"]).fails_saying(1, &["the host's link one to eth0", "No such device"]);
     assert_eq!(bench.leftovers(), Vec::<PathBuf>::new());
 }
 

@@ -82,7 +82,8 @@ fn a_saved_swarm_is_restored() {
     let key = format!("{file}.key");
     // The first one is still opened by it afterwards.
     one.skep(&["swarm", "snapshot", "save", "--key", &key, &format!("{file}-later")]).ok();
-    one.skep(&["swarm", "snapshot", "save", "--key", &file, &format!("{file}-never")]).fails_saying(1, &["is no key"]);
+    one.skep(&["swarm", "snapshot", "save", "--key", &file, &format!("{file}-never")])
+        .fails_saying(1, &["is not a snapshot key"]);
     let described = one.skep(&["swarm", "snapshot", "inspect", "--key", &key, &file]).ok();
     assert!(described.contains("\"Services\": 1") && described.contains("\"SHA256\""), "{described}");
 

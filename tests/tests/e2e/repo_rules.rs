@@ -138,7 +138,9 @@ fn modules_import_only_from_lower_layers() {
                 continue;
             }
             let own = layer(module).unwrap_or_else(|| panic!("{path}: add {module} to LAYERS"));
-            let code = HANDLES.iter().fold(code(path), |code, handle| code.replace(handle, ""));
+            // A `pub use` keeps an item at its released path.
+            let imports = code(path).replace("pub use crate::", "");
+            let code = HANDLES.iter().fold(imports, |code, handle| code.replace(handle, ""));
             for rest in code.split("crate::").skip(1) {
                 let named = match rest.strip_prefix('{') {
                     Some(list) => list.split('}').next().unwrap(),

@@ -40,7 +40,7 @@ pub(super) struct AttachParams {
 }
 
 /// `POST /containers/ID/attach`
-pub(super) async fn attach(
+pub(super) async fn attach_to_container(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
@@ -52,7 +52,7 @@ pub(super) async fn attach(
     let framing = Framing::for_terminal(attached.has_terminal);
     let silence = attached.silence;
     let connected = move |typed| attached.into_output_stream(typed, silence, framing);
-    Ok(hijack.connect(framing.content_type(version), connected))
+    Ok(hijack.respond_and_run_session(framing.content_type(version), connected))
 }
 
 /// `GET /containers/ID/attach/ws`: stdout and stderr in one stream, in the order the process writes them.
@@ -156,7 +156,7 @@ impl PreparedAttach {
 
     fn into_output_stream(self, typed: ClientReader, silence: StdinEofAction, framing: Framing) -> OutputChunks {
         let said = self.said.map(move |entry| match entry {
-            Ok(entry) => Ok(framing.frame(logs::to_channel(entry.stream), &entry.line)),
+            Ok(entry) => Ok(framing.encode_frame(logs::to_frame_channel(entry.stream), &entry.line)),
             Err(error) => Err(to_io_error(&error)),
         });
         let Some(ahead) = self.ahead else { return said.boxed() };
@@ -179,7 +179,7 @@ fn stream_attached_output(
         };
         let input = session.input();
         let left = async move {
-            if typist.forward_to(&input).await {
+            if typist.forward_until_detach(&input).await {
                 input.send(Input::Leave).await.ok();
             }
         };

@@ -25,7 +25,7 @@ pub(super) struct CreateParams {
 }
 
 /// `POST /containers/create`
-pub(super) async fn create(
+pub(super) async fn create_container(
     State(node): State<Node>,
     version: Version,
     Query(asked): Query<CreateParams>,
@@ -52,7 +52,7 @@ pub(super) async fn create(
 }
 
 /// `POST /containers/ID/update`
-pub(super) async fn update(
+pub(super) async fn update_container(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
@@ -70,7 +70,7 @@ pub(super) struct RenameParams {
 }
 
 /// `POST /containers/ID/rename`
-pub(super) async fn rename(
+pub(super) async fn rename_container(
     State(node): State<Node>,
     Path(id): Path<String>,
     Query(asked): Query<RenameParams>,
@@ -91,7 +91,7 @@ pub(super) struct RemoveParams {
 }
 
 /// `DELETE /containers/ID`
-pub(super) async fn remove(
+pub(super) async fn remove_container(
     State(node): State<Node>,
     Path(id): Path<String>,
     Query(asked): Query<RemoveParams>,
@@ -111,11 +111,14 @@ pub(super) async fn remove_link(
     Path((name, alias)): Path<(String, String)>,
     query: Query<RemoveParams>,
 ) -> Result<StatusCode> {
-    remove(node, Path(format!("{name}/{alias}")), query).await
+    remove_container(node, Path(format!("{name}/{alias}")), query).await
 }
 
 /// `POST /containers/prune`
-pub(super) async fn prune(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Value>> {
+pub(super) async fn prune_containers(
+    State(node): State<Node>,
+    FiltersParam(filters): FiltersParam,
+) -> Result<Json<Value>> {
     let pruned = run_blocking(move || node.engine.prune_containers(&PruneContainers { filters })).await?;
     // Go encodes a nil slice as `null`.
     let deleted = (!pruned.containers_deleted.is_empty()).then_some(pruned.containers_deleted);

@@ -29,7 +29,7 @@ use crate::transfer::{ActivityGuard, run_blocking};
 use crate::version::Version;
 
 /// `POST /containers/ID/exec`
-pub(super) async fn create(
+pub(super) async fn create_exec(
     State(node): State<Node>,
     Extension(execs): Extension<Execs>,
     Path(id): Path<String>,
@@ -41,12 +41,12 @@ pub(super) async fn create(
         Ok::<_, Error>((asked, container, options))
     })
     .await?;
-    Ok((StatusCode::CREATED, Json(json!({ "Id": execs.add(container, asked, options)? }))))
+    Ok((StatusCode::CREATED, Json(json!({ "Id": execs.register_exec(container, asked, options)? }))))
 }
 
 /// `POST /exec/ID/start`: hijacks the connection first, then reports over it if the process cannot run or was already
 /// started.
-pub(super) async fn start(
+pub(super) async fn start_exec(
     State(node): State<Node>,
     Extension(execs): Extension<Execs>,
     version: Version,
@@ -54,24 +54,24 @@ pub(super) async fn start(
     request: Request,
 ) -> Result<Response> {
     let (hijack, OptionalBody(how)) = Hijack::read_request::<OptionalBody<StartRequest>>(request).await?;
-    let exec = execs.find(&id)?;
+    let exec = execs.find_exec(&id)?;
     let (engine, container) = (node.engine.clone(), exec.container.clone());
-    run_blocking(move || engine.require_exec(&container)).await?;
+    run_blocking(move || engine.check_ready_for_exec(&container)).await?;
     // Taken here, where the calling client is known.
     let at_work = ActivityGuard::for_exec();
     let size = how.console_size.filter(|_| how.tty).map(|[rows, columns]| (rows, columns));
     if how.detach {
-        return match execs.start(node.engine, exec, size, at_work)?.input.await {
+        return match execs.start_exec(node.engine, exec, size, at_work)?.input.await {
             Ok(Err(error)) => Err(error.into()),
             Ok(Ok(_)) | Err(_) => Ok(StatusCode::OK.into_response()),
         };
     }
     let framing = Framing::for_terminal(how.tty);
     let connected = move |typed| {
-        let begun = execs.start(node.engine, Arc::clone(&exec), size, at_work);
+        let begun = execs.start_exec(node.engine, Arc::clone(&exec), size, at_work);
         stream_exec_output(begun, &exec.asked, typed, framing)
     };
-    Ok(hijack.connect(framing.content_type(version), connected))
+    Ok(hijack.respond_and_run_session(framing.content_type(version), connected))
 }
 
 /// Streams the process's output until it exits or the client detaches, or the error if it did not start.
@@ -86,7 +86,7 @@ fn stream_exec_output(
     let keys = parse_detach_keys(&asked.detach_keys).unwrap_or_default();
     let keys = asked.tty.then(|| DetachKeys::new(keys.as_deref()));
     let typist = StdinForwarder { typed, keys, silence: StdinEofAction::from_flags(asked.attach_stdin, !asked.tty) };
-    let refused = move |words: &str| Ok(framing.frame(Channel::Stdout, format!("{words}\r\n").as_bytes()));
+    let refused = move |words: &str| Ok(framing.encode_frame(Channel::Stdout, format!("{words}\r\n").as_bytes()));
     let talk = async move {
         let StartedExec { input, outputs } = match begun {
             Ok(begun) => begun,
@@ -103,7 +103,7 @@ fn stream_exec_output(
                 .left_stream();
             }
         };
-        let left = async move { typist.forward_to(&input).await };
+        let left = async move { typist.forward_until_detach(&input).await };
         let pieces = ReceiverStream::new(outputs).filter_map(move |output| {
             let is_wanted = if matches!(output, Output::Stderr(_)) { stderr } else { stdout };
             future::ready(Some(output).filter(|_| is_wanted).and_then(|output| frame_output(Ok(output), framing)))
@@ -114,17 +114,20 @@ fn stream_exec_output(
 }
 
 /// `POST /exec/ID/resize`
-pub(super) async fn resize(
+pub(super) async fn resize_exec_terminal(
     Extension(execs): Extension<Execs>,
     Path(id): Path<String>,
     Query(size): Query<ResizeParams>,
 ) -> Result<StatusCode> {
-    let (rows, columns) = size.parse()?;
-    execs.find(&id)?.resize(rows, columns).await;
+    let (rows, columns) = size.parse_terminal_size()?;
+    execs.find_exec(&id)?.resize_terminal(rows, columns).await;
     Ok(StatusCode::OK)
 }
 
 /// `GET /exec/ID/json`
-pub(super) async fn inspect(Extension(execs): Extension<Execs>, Path(id): Path<String>) -> Result<Json<ExecInspect>> {
-    Ok(Json(execs.find(&id)?.inspect()))
+pub(super) async fn inspect_exec(
+    Extension(execs): Extension<Execs>,
+    Path(id): Path<String>,
+) -> Result<Json<ExecInspect>> {
+    Ok(Json(execs.find_exec(&id)?.to_inspect_response()))
 }

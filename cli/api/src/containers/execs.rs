@@ -52,13 +52,13 @@ pub(super) struct Exec {
 
 #[derive(Default)]
 struct State {
-    stage: Stage,
+    stage: ExecStage,
     /// The terminal size to apply as soon as the terminal exists.
     size: Option<(u16, u16)>,
 }
 
 #[derive(Default)]
-enum Stage {
+enum ExecStage {
     #[default]
     Asked,
     Starting,
@@ -82,7 +82,7 @@ impl Execs {
     ///
     /// # Errors
     /// Too many exec processes are running.
-    pub(super) fn add(&self, container: String, asked: ExecRequest, options: ExecOptions) -> Result<String> {
+    pub(super) fn register_exec(&self, container: String, asked: ExecRequest, options: ExecOptions) -> Result<String> {
         let id = random_id();
         let options = ExecOptions { id: Some(id.clone()), ..options };
         let mut known = lock(&self.0.known);
@@ -104,7 +104,7 @@ impl Execs {
     ///
     /// # Errors
     /// The instance does not exist, or has been dropped.
-    pub(super) fn find(&self, id: &str) -> Result<Arc<Exec>> {
+    pub(super) fn find_exec(&self, id: &str) -> Result<Arc<Exec>> {
         let found = lock(&self.0.known).iter().find(|exec| exec.id == id).cloned();
         found.ok_or_else(|| Failure::new(StatusCode::NOT_FOUND, format!("No such exec instance: {id}")))
     }
@@ -121,7 +121,7 @@ impl Execs {
     ///
     /// # Errors
     /// It was started before.
-    pub(super) fn start(
+    pub(super) fn start_exec(
         &self,
         engine: Engine,
         exec: Arc<Exec>,
@@ -134,13 +134,13 @@ impl Execs {
         let execs = self.clone();
         drop(self.0.minders.spawn(async move {
             supervise_exec(engine, exec, options, begun, shown).await;
-            execs.linger(at_work);
+            execs.delay_idle_shutdown(at_work);
         }));
         Ok(StartedExec { input, outputs })
     }
 
     /// Keeps the server up for a while after an exec exits, replacing the timer of the previous one.
-    fn linger(&self, at_work: ActivityGuard) {
+    fn delay_idle_shutdown(&self, at_work: ActivityGuard) {
         let lingering = self.0.minders.spawn(async move {
             sleep(LINGER_AFTER_EXIT).await;
             drop(at_work);
@@ -158,33 +158,33 @@ impl Exec {
         let mut state = lock(&self.state);
         let refused = |words| Err(Failure::new(StatusCode::CONFLICT, format!("exec command {} {words}", self.id)));
         match state.stage {
-            Stage::Asked => state.stage = Stage::Starting,
-            Stage::Starting | Stage::Running { .. } => return refused("is already running"),
-            Stage::Ended(_) => return refused("has already run"),
+            ExecStage::Asked => state.stage = ExecStage::Starting,
+            ExecStage::Starting | ExecStage::Running { .. } => return refused("is already running"),
+            ExecStage::Ended(_) => return refused("has already run"),
         }
         let terminal_size = state.size.take().or(size).or(self.options.terminal_size);
         Ok(ExecOptions { terminal_size, ..self.options.clone() })
     }
 
     fn is_running(&self) -> bool {
-        matches!(lock(&self.state).stage, Stage::Starting | Stage::Running { .. })
+        matches!(lock(&self.state).stage, ExecStage::Starting | ExecStage::Running { .. })
     }
 
     fn exit_code(&self) -> Option<i32> {
         match lock(&self.state).stage {
-            Stage::Ended(exit_code) => Some(exit_code),
-            Stage::Asked | Stage::Starting | Stage::Running { .. } => None,
+            ExecStage::Ended(exit_code) => Some(exit_code),
+            ExecStage::Asked | ExecStage::Starting | ExecStage::Running { .. } => None,
         }
     }
 
     /// Sets the size of its terminal, now or once it has one.
-    pub(super) async fn resize(&self, rows: u16, columns: u16) {
+    pub(super) async fn resize_terminal(&self, rows: u16, columns: u16) {
         let input = {
             let mut state = lock(&self.state);
             state.size = Some((rows, columns));
             match &state.stage {
-                Stage::Running { input, .. } => input.clone(),
-                Stage::Asked | Stage::Starting | Stage::Ended(_) => return,
+                ExecStage::Running { input, .. } => input.clone(),
+                ExecStage::Asked | ExecStage::Starting | ExecStage::Ended(_) => return,
             }
         };
         // The size is irrelevant if the process has exited meanwhile.
@@ -195,7 +195,7 @@ impl Exec {
         let (pid, input) = (session.pid().unwrap_or_default(), session.input());
         let size = {
             let mut state = lock(&self.state);
-            state.stage = Stage::Running { pid, input: input.clone() };
+            state.stage = ExecStage::Running { pid, input: input.clone() };
             state.size.take()
         };
         if let Some((rows, columns)) = size {
@@ -204,15 +204,15 @@ impl Exec {
     }
 
     fn mark_exited(&self, exit_code: i32) {
-        lock(&self.state).stage = Stage::Ended(exit_code);
+        lock(&self.state).stage = ExecStage::Ended(exit_code);
     }
 
     /// The response to `GET /exec/ID/json`.
-    pub(super) fn inspect(&self) -> ExecInspect {
+    pub(super) fn to_inspect_response(&self) -> ExecInspect {
         let mut words = self.options.args.iter().cloned();
         let pid = match lock(&self.state).stage {
-            Stage::Running { pid, .. } => pid,
-            Stage::Asked | Stage::Starting | Stage::Ended(_) => 0,
+            ExecStage::Running { pid, .. } => pid,
+            ExecStage::Asked | ExecStage::Starting | ExecStage::Ended(_) => 0,
         };
         ExecInspect {
             id: self.id.clone(),
@@ -306,21 +306,21 @@ mod tests {
 
     fn add(execs: &Execs, container: &str) -> String {
         let options = ExecOptions { args: vec!["sh".to_owned(), "-c".to_owned()], ..ExecOptions::default() };
-        execs.add(container.to_owned(), ExecRequest::default(), options).unwrap()
+        execs.register_exec(container.to_owned(), ExecRequest::default(), options).unwrap()
     }
 
     #[test]
     fn a_program_is_started_once_and_known_after_its_end() {
         let execs = Execs::default();
         let id = add(&execs, "a");
-        let exec = execs.find(&id).unwrap();
+        let exec = execs.find_exec(&id).unwrap();
         assert_eq!(execs.active_ids_for_container("a"), Some(vec![id.clone()]));
         assert_eq!(exec.mark_starting(Some((24, 80))).unwrap().terminal_size, Some((24, 80)));
         assert!(exec.mark_starting(None).unwrap_err().message().ends_with("is already running"));
-        assert_eq!((exec.inspect().running, exec.inspect().exit_code), (true, None));
+        assert_eq!((exec.to_inspect_response().running, exec.to_inspect_response().exit_code), (true, None));
         exec.mark_exited(7);
         assert!(exec.mark_starting(None).unwrap_err().message().ends_with("has already run"));
-        let told = exec.inspect();
+        let told = exec.to_inspect_response();
         assert_eq!(
             (told.running, told.exit_code, told.process_config.arguments),
             (false, Some(7), vec!["-c".to_owned()])
@@ -333,9 +333,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (execs, present) = (Execs::default(), watch::Sender::new(ActivityCounts::default()));
         let start = || {
-            let exec = execs.find(&add(&execs, "nobody")).unwrap();
+            let exec = execs.find_exec(&add(&execs, "nobody")).unwrap();
             let at_work = PRESENT.sync_scope(present.clone(), ActivityGuard::for_exec);
-            execs.start(node(directory.path()).engine, exec, None, at_work).unwrap()
+            execs.start_exec(node(directory.path()).engine, exec, None, at_work).unwrap()
         };
         let begun = [start(), start()];
         assert_eq!(present.borrow().programs, 2);
@@ -367,12 +367,14 @@ mod tests {
     fn the_oldest_that_does_not_run_is_forgotten() {
         let execs = Execs::default();
         let ids: Vec<String> = (0..MAX_EXECS).map(|_| add(&execs, "a")).collect();
-        execs.find(&ids[0]).unwrap().mark_starting(None).unwrap();
+        execs.find_exec(&ids[0]).unwrap().mark_starting(None).unwrap();
         let last = add(&execs, "a");
-        assert!(execs.find(&ids[0]).is_ok() && execs.find(&ids[1]).is_err() && execs.find(&last).is_ok());
+        assert!(
+            execs.find_exec(&ids[0]).is_ok() && execs.find_exec(&ids[1]).is_err() && execs.find_exec(&last).is_ok()
+        );
         for exec in lock(&execs.0.known).iter() {
             exec.mark_starting(None).ok();
         }
-        execs.add("a".to_owned(), ExecRequest::default(), ExecOptions::default()).unwrap_err();
+        execs.register_exec("a".to_owned(), ExecRequest::default(), ExecOptions::default()).unwrap_err();
     }
 }

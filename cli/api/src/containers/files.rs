@@ -15,7 +15,7 @@ use skep_runtime::Owner;
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::{Flag, Query};
-use crate::transfer::{read_body_blocking, run_blocking, stream_response};
+use crate::transfer::{read_body_blocking, run_blocking, stream_blocking_response};
 
 /// The response header that describes the file at the path.
 const PATH_STAT: &str = "x-docker-container-path-stat";
@@ -32,7 +32,7 @@ pub(super) struct ArchiveParams {
 }
 
 impl ArchiveParams {
-    fn path(self) -> Result<String> {
+    fn into_required_path(self) -> Result<String> {
         match self.path.is_empty() {
             true => Err(Failure::bad_request("bad parameter: path cannot be empty")),
             false => Ok(self.path),
@@ -41,12 +41,12 @@ impl ArchiveParams {
 }
 
 /// `HEAD /containers/ID/archive`
-pub(super) async fn stat(
+pub(super) async fn stat_container_path(
     State(node): State<Node>,
     Path(id): Path<String>,
     Query(place): Query<ArchiveParams>,
 ) -> Result<impl IntoResponse> {
-    Ok([(PATH_STAT, path_stat_header(&node, &id, &place.path()?).await?)])
+    Ok([(PATH_STAT, path_stat_header(&node, &id, &place.into_required_path()?).await?)])
 }
 
 async fn path_stat_header(node: &Node, id: &str, path: &str) -> Result<HeaderValue> {
@@ -62,10 +62,11 @@ pub(super) async fn get_archive(
     Path(id): Path<String>,
     Query(place): Query<ArchiveParams>,
 ) -> Result<Response> {
-    let path = place.path()?;
+    let path = place.into_required_path()?;
     let told = path_stat_header(&node, &id, &path).await?;
-    let packing =
-        stream_response("application/x-tar", move |archive| node.engine.copy_from_container(&id, &path, archive));
+    let packing = stream_blocking_response("application/x-tar", move |archive| {
+        node.engine.copy_from_container(&id, &path, archive)
+    });
     let mut answer = packing.await?;
     answer.headers_mut().insert(PATH_STAT, told);
     Ok(answer)
@@ -80,20 +81,21 @@ pub(super) async fn put_archive(
 ) -> Result<StatusCode> {
     let owner = if place.copy_uid_gid.0 { Owner::User } else { Owner::OfArchive };
     let replaces = !place.keeps_kinds.0;
-    let path = place.path()?;
+    let path = place.into_required_path()?;
     read_body_blocking(body, move |archive| node.engine.copy_into_container(&id, &path, owner, replaces, archive))
         .await?;
     Ok(StatusCode::OK)
 }
 
 /// `GET /containers/ID/export`
-pub(super) async fn export(State(node): State<Node>, Path(id): Path<String>) -> Result<Response> {
-    stream_response("application/octet-stream", move |archive| node.engine.export_container(&id, archive)).await
+pub(super) async fn export_container(State(node): State<Node>, Path(id): Path<String>) -> Result<Response> {
+    stream_blocking_response("application/octet-stream", move |archive| node.engine.export_container(&id, archive))
+        .await
 }
 
 /// `GET /containers/ID/changes`: streams changes as they are found.
-pub(super) async fn changes(State(node): State<Node>, Path(id): Path<String>) -> Result<Response> {
-    stream_response("application/json", move |answer| {
+pub(super) async fn list_filesystem_changes(State(node): State<Node>, Path(id): Path<String>) -> Result<Response> {
+    stream_blocking_response("application/json", move |answer| {
         let mut before = "[";
         node.engine.container_changes(&id, &mut |change| {
             answer.write_all(mem::replace(&mut before, ",").as_bytes())?;

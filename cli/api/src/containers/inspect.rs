@@ -16,7 +16,7 @@ use super::execs::Execs;
 use super::parse_number_param;
 use crate::Node;
 use crate::failure::Result;
-use crate::images::manifest_descriptors;
+use crate::images::load_manifest_descriptors;
 use crate::query::{Flag, Query, parse_filters};
 use crate::response::{remove_empty_fields, remove_fields, to_json_value};
 use crate::transfer::run_blocking;
@@ -53,7 +53,7 @@ pub(super) struct ListParams {
 }
 
 /// `GET /containers/json`
-pub(super) async fn list(
+pub(super) async fn list_containers(
     State(node): State<Node>,
     version: Version,
     Query(asked): Query<ListParams>,
@@ -70,10 +70,10 @@ pub(super) async fn list(
     let told = run_blocking(move || {
         let containers = node.engine.list_containers(&request)?;
         let images = || containers.iter().map(|container| container.image_id.as_str());
-        let manifests = manifest_descriptors(&node.engine, images(), version)?;
+        let manifests = load_manifest_descriptors(&node.engine, images(), version)?;
         let manifests: Vec<Option<Descriptor>> = images().map(|image| manifests.get(image).cloned()).collect();
         let listed = containers.into_iter().zip(manifests).map(|(container, image_manifest_descriptor)| Summary {
-            health: health_for_version(container.health, version),
+            health: health_for_api_version(container.health, version),
             image_manifest_descriptor,
             ..container
         });
@@ -88,12 +88,12 @@ pub(super) async fn list(
 }
 
 /// The health field of a list entry in this API version.
-fn health_for_version(found: Option<SummaryHealth>, version: Version) -> Option<SummaryHealth> {
+fn health_for_api_version(found: Option<SummaryHealth>, version: Version) -> Option<SummaryHealth> {
     let none = || SummaryHealth { status: "none".to_owned(), failing_streak: 0 };
     (version >= Version(52)).then(|| found.unwrap_or_else(none))
 }
 
-fn add_manifest(container: &mut Value, manifest: Option<&Descriptor>) {
+fn add_manifest_descriptor(container: &mut Value, manifest: Option<&Descriptor>) {
     if let Some(manifest) = manifest {
         container["ImageManifestDescriptor"] = to_json_value(manifest);
     }
@@ -113,11 +113,11 @@ pub(super) async fn inspect_link(
     Path((name, alias)): Path<(String, String)>,
     query: Query<InspectParams>,
 ) -> Result<Json<Value>> {
-    inspect(node, execs, version, Path(format!("{name}/{alias}")), query).await
+    inspect_container(node, execs, version, Path(format!("{name}/{alias}")), query).await
 }
 
 /// `GET /containers/ID/json`
-pub(super) async fn inspect(
+pub(super) async fn inspect_container(
     State(node): State<Node>,
     Extension(execs): Extension<Execs>,
     version: Version,
@@ -126,15 +126,16 @@ pub(super) async fn inspect(
 ) -> Result<Json<Value>> {
     let inspected = run_blocking(move || {
         let container = node.engine.inspect_container(&id, asked.size.0)?;
-        let manifest = manifest_descriptors(&node.engine, [container.image.as_str()], version)?.into_values().next();
+        let manifest =
+            load_manifest_descriptors(&node.engine, [container.image.as_str()], version)?.into_values().next();
         Ok::<_, Error>((container, manifest))
     });
     let (container, manifest) = inspected.await?;
     let container = Container { exec_ids: execs.active_ids_for_container(&container.id), ..container };
-    Ok(Json(inspect_for_version(container, manifest.as_ref(), version)))
+    Ok(Json(inspect_json_for_api_version(container, manifest.as_ref(), version)))
 }
 
-fn inspect_for_version(mut container: Container, manifest: Option<&Descriptor>, version: Version) -> Value {
+fn inspect_json_for_api_version(mut container: Container, manifest: Option<&Descriptor>, version: Version) -> Value {
     if version < Version(45) {
         add_legacy_aliases(&mut container);
     }
@@ -143,7 +144,7 @@ fn inspect_for_version(mut container: Container, manifest: Option<&Descriptor>, 
         remove_fields(&mut told["NetworkSettings"], &LEGACY_BRIDGE_FIELDS);
         remove_empty_fields(&mut told["Config"], &["OnBuild"]);
     }
-    add_manifest(&mut told, manifest);
+    add_manifest_descriptor(&mut told, manifest);
     told
 }
 
@@ -170,7 +171,7 @@ pub(super) struct TopParams {
 }
 
 /// `GET /containers/ID/top`
-pub(super) async fn top(
+pub(super) async fn list_container_processes(
     State(node): State<Node>,
     Path(id): Path<String>,
     Query(asked): Query<TopParams>,
@@ -190,7 +191,7 @@ mod tests {
     fn a_list_tells_of_health_since_version_1_52() {
         let health = |version, status: Option<&str>| {
             let found = status.map(|status| SummaryHealth { status: status.to_owned(), failing_streak: 0 });
-            health_for_version(found, Version(version)).map(|health| health.status)
+            health_for_api_version(found, Version(version)).map(|health| health.status)
         };
         assert_eq!(health(51, Some("healthy")), None);
         assert_eq!(health(52, Some("healthy")).as_deref(), Some("healthy"));
@@ -200,7 +201,7 @@ mod tests {
     #[test]
     fn a_container_is_as_its_version_has_it() {
         let manifest = Descriptor { digest: Some("sha256:0".to_owned()), ..Descriptor::default() };
-        let shaped = |version| inspect_for_version(Container::default(), Some(&manifest), Version(version));
+        let shaped = |version| inspect_json_for_api_version(Container::default(), Some(&manifest), Version(version));
         let (old, new) = (shaped(51), shaped(52));
         assert_eq!(old["ImageManifestDescriptor"]["digest"], "sha256:0");
         assert_eq!((&old["NetworkSettings"]["IPAddress"], &old["Config"]["OnBuild"]), (&json!(""), &Value::Null));
@@ -216,7 +217,7 @@ mod tests {
             container.config.hostname = "0123456789ab".to_owned();
             let settings = EndpointSettings { aliases: Some(vec!["db".to_owned()]), ..EndpointSettings::default() };
             container.network_settings.networks.insert(network.to_owned(), settings);
-            inspect_for_version(container, None, Version(version))["NetworkSettings"]["Networks"][network]["Aliases"]
+            inspect_json_for_api_version(container, None, Version(version))["NetworkSettings"]["Networks"][network]["Aliases"]
                 .take()
         };
         assert_eq!(aliases(44, "app"), json!(["db", "0123456789ab"]));

@@ -30,7 +30,7 @@ pub(super) struct StartParams {
 }
 
 /// `POST /containers/ID/start`
-pub(super) async fn start(
+pub(super) async fn start_container(
     State(node): State<Node>,
     Path(id): Path<String>,
     Query(asked): Query<StartParams>,
@@ -62,19 +62,19 @@ pub(super) struct StopParams {
 }
 
 impl StopParams {
-    fn options(self) -> Result<StopOptions> {
+    fn into_stop_options(self) -> Result<StopOptions> {
         let signal = Some(self.signal).filter(|signal| !signal.is_empty());
         Ok(StopOptions { signal, timeout: parse_number_param("t", &self.t)? })
     }
 }
 
 /// `POST /containers/ID/stop`
-pub(super) async fn stop(
+pub(super) async fn stop_container(
     State(node): State<Node>,
     Path(id): Path<String>,
     Query(asked): Query<StopParams>,
 ) -> Result<StatusCode> {
-    let how = asked.options()?;
+    let how = asked.into_stop_options()?;
     run_blocking(move || {
         if !node.engine.container_status(&id)?.is_active() {
             return Ok(StatusCode::NOT_MODIFIED);
@@ -86,18 +86,18 @@ pub(super) async fn stop(
 }
 
 /// `POST /containers/ID/restart`
-pub(super) async fn restart(
+pub(super) async fn restart_container(
     State(node): State<Node>,
     Path(id): Path<String>,
     Query(asked): Query<StopParams>,
 ) -> Result<StatusCode> {
-    let how = asked.options()?;
+    let how = asked.into_stop_options()?;
     run_blocking(move || node.engine.restart_container(&id, &how)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /containers/ID/kill`
-pub(super) async fn kill(
+pub(super) async fn kill_container(
     State(node): State<Node>,
     Path(id): Path<String>,
     Query(asked): Query<StopParams>,
@@ -108,13 +108,13 @@ pub(super) async fn kill(
 }
 
 /// `POST /containers/ID/pause`
-pub(super) async fn pause(State(node): State<Node>, Path(id): Path<String>) -> Result<StatusCode> {
+pub(super) async fn pause_container(State(node): State<Node>, Path(id): Path<String>) -> Result<StatusCode> {
     run_blocking(move || node.engine.pause_container(&id)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /containers/ID/unpause`
-pub(super) async fn unpause(State(node): State<Node>, Path(id): Path<String>) -> Result<StatusCode> {
+pub(super) async fn unpause_container(State(node): State<Node>, Path(id): Path<String>) -> Result<StatusCode> {
     run_blocking(move || node.engine.unpause_container(&id)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -129,7 +129,7 @@ pub(super) struct ResizeParams {
 
 impl ResizeParams {
     /// Rows and columns. Docker accepts 32 bits; a terminal has 16.
-    pub(super) fn parse(&self) -> Result<(u16, u16)> {
+    pub(super) fn parse_terminal_size(&self) -> Result<(u16, u16)> {
         let number = |name: &str, text: &str| {
             let invalid = |reason| Failure::bad_request(format!("invalid resize {name} {text:?}: {reason}"));
             let number: i128 = text.parse().map_err(|_| invalid("invalid syntax"))?;
@@ -141,12 +141,12 @@ impl ResizeParams {
 }
 
 /// `POST /containers/ID/resize`
-pub(super) async fn resize(
+pub(super) async fn resize_container_terminal(
     State(node): State<Node>,
     Path(id): Path<String>,
     Query(size): Query<ResizeParams>,
 ) -> Result<StatusCode> {
-    let (rows, columns) = size.parse()?;
+    let (rows, columns) = size.parse_terminal_size()?;
     run_blocking(move || node.engine.resize_container(&id, rows, columns)).await?;
     Ok(StatusCode::OK)
 }
@@ -159,7 +159,7 @@ pub(super) struct WaitParams {
 
 /// `POST /containers/ID/wait`: once the response headers are sent, the wait is registered and cannot miss a later
 /// start.
-pub(super) async fn wait(
+pub(super) async fn wait_for_container(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,

@@ -60,7 +60,7 @@ impl LogsParams {
     }
 
     /// The JSON stream format, if the client requested one object per line.
-    fn record_format(&self, headers: &HeaderMap, version: Version) -> Result<Option<JsonStreamFormat>> {
+    fn negotiate_json_format(&self, headers: &HeaderMap, version: Version) -> Result<Option<JsonStreamFormat>> {
         match self.format.as_str() {
             _ if version < Version(54) => Ok(None),
             "" => Ok(JsonStreamFormat::from_accept_header(headers)),
@@ -88,7 +88,7 @@ impl LogsParams {
     }
 }
 
-pub(super) async fn logs(
+pub(super) async fn stream_container_logs(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
@@ -96,17 +96,17 @@ pub(super) async fn logs(
     headers: HeaderMap,
 ) -> Result<Response> {
     let options = asked.to_log_options(Timestamp::now())?;
-    let records = asked.record_format(&headers, version)?;
+    let records = asked.negotiate_json_format(&headers, version)?;
     let framing = Framing::for_terminal(node.engine.has_terminal(&id).await?);
     let entries = node.engine.logs(&id, options).await?;
     let pieces = entries.map(move |entry| {
         Ok::<_, Infallible>(match (entry, records) {
             (Ok(entry), Some(records)) => records.encode_record(&asked.entry_to_json(&entry)),
             (Err(error), Some(records)) => records.encode_record(&json!({ "Error": chain_of(&error) })),
-            (Ok(entry), None) => framing.frame(to_channel(entry.stream), &asked.format_line(&entry)),
+            (Ok(entry), None) => framing.encode_frame(to_frame_channel(entry.stream), &asked.format_line(&entry)),
             (Err(error), None) => {
                 let words = format!("Error grabbing logs: {}\n", chain_of(&error));
-                framing.frame(Channel::Failure, words.as_bytes())
+                framing.encode_frame(Channel::Failure, words.as_bytes())
             }
         })
     });
@@ -115,7 +115,7 @@ pub(super) async fn logs(
     Ok((content_type, Body::from_stream(pieces)).into_response())
 }
 
-pub(super) fn to_channel(stream: LogStream) -> Channel {
+pub(super) fn to_frame_channel(stream: LogStream) -> Channel {
     match stream {
         LogStream::Stdout => Channel::Stdout,
         LogStream::Stderr => Channel::Stderr,
@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn a_line_is_an_object_for_who_asks_for_it() {
-        let records = |address: &str, version| asked(address).record_format(&HeaderMap::new(), Version(version));
+        let records =
+            |address: &str, version| asked(address).negotiate_json_format(&HeaderMap::new(), Version(version));
         assert_eq!((records("", 54).unwrap(), records("format=json", 53).unwrap()), (None, None));
         assert_eq!(records("format=json", 54).unwrap(), Some(JsonStreamFormat::DELIMITED));
         records("format=xml", 54).unwrap_err();

@@ -6,7 +6,7 @@ use std::io;
 use bytes::Bytes;
 use skep_engine::Error;
 use skep_engine::error::chain_of;
-use skep_engine::streams::{DetachKeys, SessionInput, detach_keys};
+use skep_engine::streams::{DetachKeys, SessionInput};
 use skep_runtime::{Input, Output};
 use tokio::io::AsyncReadExt;
 
@@ -23,7 +23,7 @@ const STDIN_BUFFER_SIZE: usize = 8 << 10;
 /// The key sequence is invalid.
 pub(super) fn parse_detach_keys(names: &str) -> Result<Option<Vec<u8>>> {
     let refused = |_| Failure::bad_request(format!("Invalid detach keys ({names}) provided"));
-    (!names.is_empty()).then(|| detach_keys(names)).transpose().map_err(refused)
+    (!names.is_empty()).then(|| skep_engine::streams::parse_detach_keys(names)).transpose().map_err(refused)
 }
 
 /// What to do when the client's input reaches EOF.
@@ -57,7 +57,7 @@ pub(super) struct StdinForwarder {
 
 impl StdinForwarder {
     /// Forwards input until the client detaches. Returns whether it used the detach keys.
-    pub(super) async fn forward_to(mut self, input: &SessionInput) -> bool {
+    pub(super) async fn forward_until_detach(mut self, input: &SessionInput) -> bool {
         let mut buffer = vec![0; STDIN_BUFFER_SIZE];
         let is_cut_off = loop {
             let count = match self.typed.read(&mut buffer).await {
@@ -68,7 +68,7 @@ impl StdinForwarder {
                 Err(_) => break true,
             };
             let (bytes, leaves) = match &mut self.keys {
-                Some(keys) => keys.take(&buffer[..count]),
+                Some(keys) => keys.scan_input(&buffer[..count]),
                 None => (buffer[..count].to_vec(), false),
             };
             if input.send(Input::Stdin(&bytes)).await.is_err() {
@@ -92,8 +92,8 @@ impl StdinForwarder {
 /// Frames process output for the client. The exit event yields nothing; it ends the connection.
 pub(super) fn frame_output(output: Result<Output, Error>, framing: Framing) -> Option<io::Result<Bytes>> {
     match output {
-        Ok(Output::Stdout(bytes)) => Some(Ok(framing.frame(Channel::Stdout, &bytes))),
-        Ok(Output::Stderr(bytes)) => Some(Ok(framing.frame(Channel::Stderr, &bytes))),
+        Ok(Output::Stdout(bytes)) => Some(Ok(framing.encode_frame(Channel::Stdout, &bytes))),
+        Ok(Output::Stderr(bytes)) => Some(Ok(framing.encode_frame(Channel::Stderr, &bytes))),
         Ok(Output::Ended(_)) => None,
         Err(error) => Some(Err(to_io_error(&error))),
     }
@@ -144,14 +144,14 @@ pub(super) mod tests {
         let input = session.input();
         let typist = |typed: &'static [u8], keys, silence| StdinForwarder { typed: Box::new(typed), keys, silence };
         let usual = Some(DetachKeys::new(None));
-        assert!(typist(b"ab\x10\x11c", usual, StdinEofAction::Leaves).forward_to(&input).await);
-        assert!(!typist(b"c", None, StdinEofAction::Leaves).forward_to(&input).await);
+        assert!(typist(b"ab\x10\x11c", usual, StdinEofAction::Leaves).forward_until_detach(&input).await);
+        assert!(!typist(b"c", None, StdinEofAction::Leaves).forward_until_detach(&input).await);
         let mut said = [0; 13];
         far.read_exact(&mut said).await.unwrap();
         assert_eq!(&said, b"0\0\0\0\x02ab0\0\0\0\x01c");
         let mut end = [0; 5];
         tokio::select! {
-            _ = typist(b"", None, StdinEofAction::EndsInput).forward_to(&input) => panic!("the program has not ended"),
+            _ = typist(b"", None, StdinEofAction::EndsInput).forward_until_detach(&input) => panic!("the program has not ended"),
             read = far.read_exact(&mut end) => assert_eq!(read.unwrap(), 5),
         }
         assert_eq!(&end, b"0\0\0\0\0");
@@ -164,7 +164,7 @@ pub(super) mod tests {
         for silence in [StdinEofAction::Nothing, StdinEofAction::Leaves] {
             let cut_off = stream::iter([Err::<Bytes, _>(io::Error::from(io::ErrorKind::UnexpectedEof))]);
             let typist = StdinForwarder { typed: Box::new(StreamReader::new(cut_off)), keys: None, silence };
-            assert_eq!(typist.forward_to(&input).now_or_never(), Some(false), "{silence:?}");
+            assert_eq!(typist.forward_until_detach(&input).now_or_never(), Some(false), "{silence:?}");
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::query::{Flag, Query};
 use crate::version::Version;
 
 /// Time between two samples.
-const INTERVAL: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -31,7 +31,7 @@ pub(super) struct StatsParams {
     one_shot: Flag,
 }
 
-pub(super) async fn stats(
+pub(super) async fn stream_container_stats(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
@@ -41,7 +41,7 @@ pub(super) async fn stats(
     if goes_on && asked.one_shot.0 {
         return Err(Failure::bad_request("cannot have stream=true and one-shot=true"));
     }
-    let samples = node.engine.stats(&id, INTERVAL).await?;
+    let samples = node.engine.stats(&id, SAMPLE_INTERVAL).await?;
     // The stream ends when the container does.
     let told = samples.scan(None, |before: &mut Option<Stats>, sample| {
         let stats = sample.ok().map(|sample| to_docker_stats(sample, before.as_ref()));

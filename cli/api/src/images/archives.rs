@@ -19,18 +19,23 @@ use crate::query::{Flag, Query, QueryPairs};
 use crate::transfer;
 
 /// `GET /images/NAME/get`
-pub(super) async fn save(State(node): State<Node>, ImageName(name): ImageName, all: QueryPairs) -> Result<Response> {
-    save_response(node, vec![name], &all).await
+pub(super) async fn save_image(
+    State(node): State<Node>,
+    ImageName(name): ImageName,
+    all: QueryPairs,
+) -> Result<Response> {
+    stream_image_archive(node, vec![name], &all).await
 }
 
 /// `GET /images/get`
-pub(super) async fn save_all(State(node): State<Node>, all: QueryPairs) -> Result<Response> {
-    save_response(node, all.of("names"), &all).await
+pub(super) async fn save_named_images(State(node): State<Node>, all: QueryPairs) -> Result<Response> {
+    stream_image_archive(node, all.of("names"), &all).await
 }
 
-async fn save_response(node: Node, names: Vec<String>, asked: &QueryPairs) -> Result<Response> {
+async fn stream_image_archive(node: Node, names: Vec<String>, asked: &QueryPairs) -> Result<Response> {
     let request = SaveImages { names, platform: parse_single_platform(&asked.of("platform"))? };
-    transfer::stream_response("application/x-tar", move |archive| node.engine.save_images(&request, archive)).await
+    transfer::stream_blocking_response("application/x-tar", move |archive| node.engine.save_images(&request, archive))
+        .await
 }
 
 #[derive(Deserialize)]
@@ -39,7 +44,7 @@ pub(super) struct LoadParams {
 }
 
 /// `POST /images/load`: as in Docker, errors are reported at the end of the stream.
-pub(super) async fn load(
+pub(super) async fn load_images(
     State(node): State<Node>,
     Query(asked): Query<LoadParams>,
     all: QueryPairs,
@@ -60,13 +65,18 @@ pub(super) async fn load(
     });
     // Without progress, Docker sends the status only when the images are there. Clients rely on that.
     match is_quiet {
-        true => Ok(transfer::progress_response(stream::iter(lines.collect::<Vec<_>>().await))),
-        false => Ok(transfer::progress_response(lines)),
+        true => Ok(transfer::stream_progress_response(stream::iter(lines.collect::<Vec<_>>().await))),
+        false => Ok(transfer::stream_progress_response(lines)),
     }
 }
 
 /// `POST /images/create?fromSrc=…`: imports from the request body or a URL.
-pub(super) async fn import(node: Node, asked: &CreateParams, changes: Vec<String>, body: Body) -> Result<Response> {
+pub(super) async fn import_image(
+    node: Node,
+    asked: &CreateParams,
+    changes: Vec<String>,
+    body: Body,
+) -> Result<Response> {
     let request = ImportImage {
         reference: parse_repo_and_tag(&asked.repo, &asked.tag)?,
         message: asked.message.clone(),
@@ -75,7 +85,7 @@ pub(super) async fn import(node: Node, asked: &CreateParams, changes: Vec<String
     };
     if asked.from_src == "-" {
         let id = transfer::read_body_blocking(body, move |archive| node.engine.import_image(&request, archive)).await?;
-        return Ok(transfer::progress_response(stream::iter([Ok(Line::status(id))])));
+        return Ok(transfer::stream_progress_response(stream::iter([Ok(Line::status(id))])));
     }
     let url = match asked.from_src.contains("://") {
         true => asked.from_src.clone(),
@@ -90,5 +100,5 @@ pub(super) async fn import(node: Node, asked: &CreateParams, changes: Vec<String
         teller.report(Line::status(id));
         Ok::<(), Failure>(())
     });
-    Ok(transfer::progress_response(transfer::check_first_item(lines).await?))
+    Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(lines).await?))
 }

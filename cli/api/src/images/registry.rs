@@ -30,7 +30,7 @@ pub(crate) async fn registry_options(node: &Node, headers: &HeaderMap) -> Result
 }
 
 /// `POST /images/create?fromImage=…`
-pub(super) async fn pull(node: Node, asked: &CreateParams, headers: &HeaderMap) -> Result<Response> {
+pub(super) async fn pull_image(node: Node, asked: &CreateParams, headers: &HeaderMap) -> Result<Response> {
     let (reference, has_all) = parse_image_and_tag(&asked.from_image, &asked.tag)?;
     let platform = PlatformChoice::read(asked.platform.as_deref())?;
     let mut options = registry_options(&node, headers).await?;
@@ -42,7 +42,7 @@ pub(super) async fn pull(node: Node, asked: &CreateParams, headers: &HeaderMap) 
         };
         let mut up_to_date = true;
         for reference in &references {
-            let (version, text) = words::pulling(reference);
+            let (version, text) = words::pull_started_message(reference);
             teller.announce(Line { id: Some(version), ..Line::status(text) });
             let pulled = match node.engine.pull_image(reference, &options, &*teller).await {
                 Err(error) if has_all && error.is_no_image() => {
@@ -54,12 +54,12 @@ pub(super) async fn pull(node: Node, asked: &CreateParams, headers: &HeaderMap) 
             teller.report(Line::status(format!("Digest: {}", pulled.digest)));
             up_to_date &= pulled.up_to_date;
         }
-        let name = if has_all { reference.familiar_name() } else { reference.familiar() };
-        teller.report(Line::status(words::pulled(&name, up_to_date)));
+        let name = if has_all { reference.familiar_name() } else { reference.familiar_reference() };
+        teller.report(Line::status(words::pull_finished_message(&name, up_to_date)));
         Ok::<(), Failure>(())
     });
     // An error before the pull starts is returned as an HTTP status.
-    Ok(transfer::progress_response(transfer::check_first_item(lines).await?))
+    Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(lines).await?))
 }
 
 /// Returns the reference to pull, and whether it means all tags of the repository. The tag may be a digest.
@@ -68,7 +68,7 @@ fn parse_image_and_tag(image: &str, tag: &str) -> Result<(Reference, bool)> {
     let reference = parse_reference(image)?;
     match (tag, tag.parse::<Digest>()) {
         ("", _) => Ok((reference, Reference::repository(image).is_some())),
-        (_, Ok(digest)) => Ok((reference.only_digest(digest), false)),
+        (_, Ok(digest)) => Ok((reference.with_digest_only(digest), false)),
         (tag, Err(_)) => Ok((with_tag(&reference, tag)?, false)),
     }
 }
@@ -82,7 +82,7 @@ pub(super) struct PushParams {
 
 /// `POST /images/NAME/push`: without a tag, pushes all tags of the repository. As in Docker, errors are reported at the
 /// end of the stream.
-pub(super) async fn push(
+pub(super) async fn push_image(
     State(node): State<Node>,
     ImageName(name): ImageName,
     Query(asked): Query<PushParams>,
@@ -95,7 +95,7 @@ pub(super) async fn push(
     let platform = PlatformChoice::read(parse_platform_json(asked.platform.as_deref())?.as_deref())?;
     let options = registry_options(&node, &headers).await?;
     let lines = streams::progress(move |teller| async move {
-        teller.report(Line::status(words::pushing(&reference)));
+        teller.report(Line::status(words::push_started_message(&reference)));
         let references = match has_all {
             true => {
                 let engine = node.engine.clone();
@@ -106,13 +106,13 @@ pub(super) async fn push(
         for reference in &references {
             let pushed = node.engine.push_image(reference, &platform, &options, &*teller).await?;
             let tag = reference.tag().unwrap_or_default();
-            teller.report(Line::status(words::pushed(tag, &pushed)));
+            teller.report(Line::status(words::push_finished_message(tag, &pushed)));
             let aux = json!({ "Tag": tag, "Digest": pushed.digest, "Size": pushed.size });
             teller.report(Line { progress_detail: Some(Detail::default()), aux: Some(aux), ..Line::default() });
         }
         Ok::<(), Failure>(())
     });
-    Ok(transfer::progress_response(lines))
+    Ok(transfer::stream_progress_response(lines))
 }
 
 #[derive(Default, Deserialize)]
@@ -124,7 +124,7 @@ pub(super) struct SearchParams {
 }
 
 /// `GET /images/search`
-pub(super) async fn search(
+pub(super) async fn search_images(
     State(node): State<Node>,
     Query(asked): Query<SearchParams>,
     headers: HeaderMap,
@@ -148,7 +148,7 @@ fn search_result_to_json(found: SearchResult) -> Value {
 }
 
 /// `GET /distribution/NAME/json`
-pub(super) async fn inspect(
+pub(super) async fn inspect_remote_image(
     State(node): State<Node>,
     ImageName(name): ImageName,
     headers: HeaderMap,
@@ -176,7 +176,7 @@ mod tests {
             (pinned.as_str(), "", (pinned.as_str(), false)),
         ] {
             let (reference, has_all) = parse_image_and_tag(image, tag).unwrap();
-            assert_eq!((reference.familiar().as_str(), has_all), expected, "{image} {tag}");
+            assert_eq!((reference.familiar_reference().as_str(), has_all), expected, "{image} {tag}");
         }
         parse_image_and_tag("app", "a b").unwrap_err();
     }

@@ -36,7 +36,7 @@ pub(super) struct ListParams {
 }
 
 /// `GET /images/json`. There are no intermediate images, so `all` has no effect.
-pub(super) async fn list(
+pub(super) async fn list_images(
     State(node): State<Node>,
     version: Version,
     Query(asked): Query<ListParams>,
@@ -54,7 +54,7 @@ pub(super) async fn list(
     let told = run_blocking(move || {
         let mut images = node.engine.list_images(&request)?;
         images.iter_mut().for_each(|image| adapt_summary_to_version(image, version));
-        let manifests = manifest_descriptors(&node.engine, images.iter().map(|image| image.id.as_str()), version)?;
+        let manifests = load_manifest_descriptors(&node.engine, images.iter().map(|image| image.id.as_str()), version)?;
         let shaped = |image: &Summary| summary_to_json(image, manifests.get(image.id.as_str()), with_identity);
         Ok::<_, Error>(images.iter().map(shaped).collect())
     });
@@ -66,7 +66,7 @@ fn summary_to_json(image: &Summary, manifest: Option<&Descriptor>, with_identity
     if let Some(manifest) = manifest {
         told["Descriptor"] = to_json_value(manifest);
     }
-    if let Some(identity) = image_identity(image.repo_digests.iter().flatten()).filter(|_| with_identity) {
+    if let Some(identity) = build_image_identity_json(image.repo_digests.iter().flatten()).filter(|_| with_identity) {
         for manifest in told["Manifests"].as_array_mut().into_iter().flatten() {
             manifest["ImageData"]["Identity"] = identity.clone();
         }
@@ -75,7 +75,7 @@ fn summary_to_json(image: &Summary, manifest: Option<&Descriptor>, with_identity
 }
 
 /// Manifest descriptors by image ID; empty for API versions that lack them.
-pub(crate) fn manifest_descriptors<'a>(
+pub(crate) fn load_manifest_descriptors<'a>(
     engine: &Engine,
     ids: impl IntoIterator<Item = &'a str>,
     version: Version,
@@ -87,7 +87,7 @@ pub(crate) fn manifest_descriptors<'a>(
 }
 
 /// Where an image comes from: the repositories of registries that are known to have it.
-fn image_identity<'a>(digests: impl Iterator<Item = &'a String>) -> Option<Value> {
+fn build_image_identity_json<'a>(digests: impl Iterator<Item = &'a String>) -> Option<Value> {
     let names = digests.filter_map(|digest| digest.parse().ok()).map(|name: Reference| name.name());
     let repositories: BTreeSet<String> = names.collect();
     let pulled: Vec<Value> = repositories.iter().map(|name| json!({ "Repository": name })).collect();
@@ -114,7 +114,7 @@ pub(super) struct InspectParams {
 }
 
 /// `GET /images/NAME/json`
-pub(super) async fn inspect(
+pub(super) async fn inspect_image(
     State(node): State<Node>,
     ImageName(name): ImageName,
     version: Version,
@@ -131,13 +131,13 @@ pub(super) async fn inspect(
         if asked.manifests.0 {
             image.manifests = Some(node.engine.image_manifests(&name)?);
         }
-        image.descriptor = manifest_descriptors(&node.engine, [image.id.as_str()], version)?.into_values().next();
+        image.descriptor = load_manifest_descriptors(&node.engine, [image.id.as_str()], version)?.into_values().next();
         Ok::<_, Error>(image)
     });
-    Ok(Json(inspect_for_version(inspected.await?, version)))
+    Ok(Json(inspect_json_for_api_version(inspected.await?, version)))
 }
 
-fn inspect_for_version(mut image: Image, version: Version) -> Value {
+fn inspect_json_for_api_version(mut image: Image, version: Version) -> Value {
     let config = &mut image.config;
     config.on_build.get_or_insert_default();
     if version < Version(50) {
@@ -165,14 +165,14 @@ fn inspect_for_version(mut image: Image, version: Version) -> Value {
         let unset = ["Cmd", "Entrypoint", "Env", "Labels", "OnBuild", "User", "Volumes", "WorkingDir"];
         remove_empty_fields(&mut told["Config"], &unset);
     }
-    if let Some(identity) = image_identity(image.repo_digests.iter()).filter(|_| version >= Version(53)) {
+    if let Some(identity) = build_image_identity_json(image.repo_digests.iter()).filter(|_| version >= Version(53)) {
         told["Identity"] = identity;
     }
     told
 }
 
 /// `GET /images/NAME/attestations`
-pub(super) async fn attestations(version: Version) -> Failure {
+pub(super) async fn reject_attestations_request(version: Version) -> Failure {
     if version < Version(55) {
         return page_not_found().await;
     }
@@ -181,7 +181,7 @@ pub(super) async fn attestations(version: Version) -> Failure {
 }
 
 /// `GET /images/NAME/history`
-pub(super) async fn history(
+pub(super) async fn get_image_history(
     State(node): State<Node>,
     ImageName(name): ImageName,
     Query(asked): Query<PlatformParams>,
@@ -198,7 +198,7 @@ pub(super) struct TagParams {
 }
 
 /// `POST /images/NAME/tag`
-pub(super) async fn tag(
+pub(super) async fn tag_image(
     State(node): State<Node>,
     ImageName(name): ImageName,
     Query(asked): Query<TagParams>,
@@ -220,7 +220,7 @@ pub(super) struct RemoveParams {
 }
 
 /// `DELETE /images/NAME`. There are no intermediate images, so `noprune` has no effect.
-pub(super) async fn remove(
+pub(super) async fn remove_image(
     State(node): State<Node>,
     ImageName(name): ImageName,
     Query(asked): Query<RemoveParams>,
@@ -231,14 +231,14 @@ pub(super) async fn remove(
 }
 
 /// `POST /images/prune`
-pub(super) async fn prune(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Value>> {
+pub(super) async fn prune_images(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Value>> {
     let pruned = run_blocking(move || node.engine.prune_images(&PruneImages { filters })).await?;
     let deleted = Some(pruned.images_deleted).filter(|deleted| !deleted.is_empty());
     Ok(Json(json!({ "ImagesDeleted": deleted, "SpaceReclaimed": pruned.space_reclaimed })))
 }
 
 /// `POST /build/prune`. Removes the whole build cache, with or without `all`.
-pub(super) async fn prune_builds(
+pub(super) async fn prune_build_cache(
     State(node): State<Node>,
     FiltersParam(filters): FiltersParam,
     all: QueryPairs,
@@ -265,7 +265,7 @@ pub(super) struct CommitParams {
 }
 
 /// `POST /commit`
-pub(super) async fn commit(
+pub(super) async fn commit_container(
     State(node): State<Node>,
     Query(asked): Query<CommitParams>,
     all: QueryPairs,
@@ -306,7 +306,7 @@ mod tests {
     fn an_image_is_as_its_version_has_it() {
         let shaped = |version| {
             let image = Image { size: 7, author: "a".to_owned(), repo_digests: vec![digest()], ..Image::default() };
-            inspect_for_version(image, Version(version))
+            inspect_json_for_api_version(image, Version(version))
         };
         let old = shaped(43);
         assert_eq!(

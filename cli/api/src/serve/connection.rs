@@ -17,7 +17,7 @@ use crate::transfer::ActivityCounts;
 
 /// How long to keep reading after the final response: a client that is cut off mid-request, after a brief stall, would
 /// not see why it was rejected. Shorter than the server's shutdown grace period.
-const LINGER: Duration = Duration::from_secs(4);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A bidirectional byte stream.
 pub(super) trait Stream: Any + AsyncRead + AsyncWrite + Send + Unpin {}
@@ -56,7 +56,7 @@ impl Connection {
     }
 
     /// A duplicate of the file descriptor, if this is a Unix socket.
-    pub(super) fn local_socket(&self) -> Option<OwnedFd> {
+    pub(super) fn duplicate_unix_socket_fd(&self) -> Option<OwnedFd> {
         let stream: &dyn Any = self.stream.as_ref();
         stream.downcast_ref::<UnixStream>()?.as_fd().try_clone_to_owned().ok()
     }
@@ -68,7 +68,7 @@ impl Drop for Connection {
         let (Some(guest), Ok(runtime)) = (self.guest.take(), Handle::try_current()) else { return };
         let stream = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
         runtime.spawn(async move {
-            timeout(LINGER, shutdown_and_drain(stream)).await.ok();
+            timeout(LINGER_TIMEOUT, shutdown_and_drain(stream)).await.ok();
             drop(guest);
         });
     }

@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixSocket, UnixStream};
 use tokio_rustls::TlsAcceptor;
 
 use super::connection::Stream;
-use super::tcp::Tcp;
+use super::tcp::ProbingTcpStream;
 use super::{Identity, Listening, ServeError, ServeOptions, TcpClients};
 
 /// Maximum number of connections waiting to be accepted.
@@ -29,7 +29,7 @@ const KEEPALIVE_PROBES: u32 = 3;
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A socket that listens.
-pub(super) enum Socket {
+pub(super) enum ListeningSocket {
     /// The socket file is dropped first: its inode number cannot be reused while the socket is open.
     Unix {
         _name: Option<SocketFile>,
@@ -47,7 +47,7 @@ pub(super) struct AcceptedConnection {
     tls: Option<TlsAcceptor>,
 }
 
-impl Socket {
+impl ListeningSocket {
     /// Opens a listening socket. If it is created under `run_root`, skep's runtime state directory, that directory is
     /// made traversable for the socket's clients.
     ///
@@ -56,7 +56,7 @@ impl Socket {
     pub(super) async fn open(listening: Listening, terms: &ServeOptions, run_root: &Path) -> Result<Self, ServeError> {
         match listening {
             Listening::Unix(path) => {
-                let made = bind(&path, terms, run_root).await;
+                let made = bind_unix_socket(&path, terms, run_root).await;
                 let (listener, name) = made.map_err(listen_error(format!("unix://{}", path.display())))?;
                 Ok(Self::Unix { _name: Some(name), listener })
             }
@@ -69,11 +69,11 @@ impl Socket {
                 let unusable = || listen_error("an inherited socket".to_owned());
                 match sockopt::socket_domain(&socket).map_err(io::Error::from).map_err(unusable())? {
                     AddressFamily::UNIX => {
-                        let listener = unix_listener(socket).map_err(unusable())?;
+                        let listener = unix_listener_from_fd(socket).map_err(unusable())?;
                         Ok(Self::Unix { _name: None, listener })
                     }
                     _ => {
-                        let (listener, address) = tcp_listener(socket).map_err(unusable())?;
+                        let (listener, address) = tcp_listener_from_fd(socket).map_err(unusable())?;
                         Ok(Self::Tcp { listener, tls: terms.tcp.tls_acceptor(address)? })
                     }
                 }
@@ -96,7 +96,7 @@ impl Socket {
                 if let Err(error) = enable_keepalive(&stream) {
                     tracing::debug!(%address, %error, "cannot enable TCP keepalive; a dead client will be detected late");
                 }
-                Ok(AcceptedConnection { stream: Box::new(Tcp(stream)), tls: tls.clone() })
+                Ok(AcceptedConnection { stream: Box::new(ProbingTcpStream(stream)), tls: tls.clone() })
             }
         }
     }
@@ -107,7 +107,7 @@ impl AcceptedConnection {
     ///
     /// # Errors
     /// The client is rejected, or the handshake times out.
-    pub(super) async fn handshake(self) -> io::Result<Box<dyn Stream>> {
+    pub(super) async fn perform_tls_handshake(self) -> io::Result<Box<dyn Stream>> {
         match self.tls {
             None => Ok(self.stream),
             Some(tls) => Ok(Box::new(tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, tls.accept(self.stream)).await??)),
@@ -119,12 +119,12 @@ impl TcpClients {
     fn tls_acceptor(&self, address: SocketAddr) -> Result<Option<TlsAcceptor>, ServeError> {
         match self {
             Self::Nobody => Err(ServeError::Unprotected(address)),
-            Self::Certified(files) => files.acceptor().map(Some),
+            Self::Certified(files) => files.build_tls_acceptor().map(Some),
             Self::Everybody => {
                 tracing::warn!(%address, "any client that can reach this address has full control of this host");
                 Ok(None)
             }
-            Self::Asked(shown) => shown.as_ref().map(Identity::acceptor).transpose(),
+            Self::Asked(shown) => shown.as_ref().map(Identity::build_tls_acceptor).transpose(),
         }
     }
 }
@@ -133,13 +133,13 @@ fn listen_error(place: String) -> impl FnOnce(io::Error) -> ServeError {
     move |source| ServeError::Listen { place, source }
 }
 
-fn unix_listener(socket: OwnedFd) -> io::Result<UnixListener> {
+fn unix_listener_from_fd(socket: OwnedFd) -> io::Result<UnixListener> {
     let listener = std::os::unix::net::UnixListener::from(socket);
     listener.set_nonblocking(true)?;
     UnixListener::from_std(listener)
 }
 
-fn tcp_listener(socket: OwnedFd) -> io::Result<(TcpListener, SocketAddr)> {
+fn tcp_listener_from_fd(socket: OwnedFd) -> io::Result<(TcpListener, SocketAddr)> {
     let listener = std::net::TcpListener::from(socket);
     listener.set_nonblocking(true)?;
     let address = listener.local_addr()?;
@@ -186,7 +186,11 @@ fn device_and_inode(path: &Path) -> io::Result<(u64, u64)> {
 }
 
 /// Binds a Unix socket, replacing a stale one.
-async fn bind(path: &Path, terms: &ServeOptions, run_root: &Path) -> io::Result<(UnixListener, SocketFile)> {
+async fn bind_unix_socket(
+    path: &Path,
+    terms: &ServeOptions,
+    run_root: &Path,
+) -> io::Result<(UnixListener, SocketFile)> {
     let path = &std::path::absolute(path)?;
     let directory = path.parent().unwrap_or(path);
     make_directory_for_all(directory).map_err(|error| error.source)?;
@@ -229,9 +233,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    async fn open(path: &Path) -> Result<Socket, ServeError> {
+    async fn open(path: &Path) -> Result<ListeningSocket, ServeError> {
         let terms = ServeOptions { mode: 0o640, ..ServeOptions::default() };
-        Socket::open(Listening::Unix(path.to_owned()), &terms, Path::new("/nowhere")).await
+        ListeningSocket::open(Listening::Unix(path.to_owned()), &terms, Path::new("/nowhere")).await
     }
 
     #[tokio::test]
@@ -269,7 +273,9 @@ mod tests {
         let path = directory.path().join("docker.sock");
         let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
         let socket =
-            Socket::open(Listening::Open(listener.into()), &ServeOptions::default(), directory.path()).await.unwrap();
+            ListeningSocket::open(Listening::Open(listener.into()), &ServeOptions::default(), directory.path())
+                .await
+                .unwrap();
         let (arrived, connected) = tokio::join!(socket.accept(), UnixStream::connect(&path));
         assert!(arrived.is_ok() && connected.is_ok());
         drop(socket);

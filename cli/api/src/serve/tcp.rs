@@ -10,15 +10,15 @@ use tokio::net::TcpStream;
 
 /// Writes are unbuffered, so a flush only checks that the client is still connected. TLS passes a flush through, but
 /// drops an empty write.
-pub(super) struct Tcp(pub(super) TcpStream);
+pub(super) struct ProbingTcpStream(pub(super) TcpStream);
 
-impl AsyncRead for Tcp {
+impl AsyncRead for ProbingTcpStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Tcp {
+impl AsyncWrite for ProbingTcpStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, buf)
     }

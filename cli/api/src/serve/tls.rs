@@ -25,7 +25,7 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
-    pub(super) fn acceptor(&self) -> Result<TlsAcceptor, ServeError> {
+    pub(super) fn build_tls_acceptor(&self) -> Result<TlsAcceptor, ServeError> {
         let provider = Arc::new(ring::default_provider());
         let mut authorities = RootCertStore::empty();
         for certificate in load_certificates(&self.authorities)? {
@@ -63,7 +63,7 @@ impl fmt::Debug for Identity {
 }
 
 impl Identity {
-    pub(super) fn acceptor(&self) -> Result<TlsAcceptor, ServeError> {
+    pub(super) fn build_tls_acceptor(&self) -> Result<TlsAcceptor, ServeError> {
         let chain = CertificateDer::pem_slice_iter(&self.certificate).collect::<Result<Vec<_>, _>>();
         let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(certificate_error(&self.origin))?;
         let server = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
     use crate::hijack::write_output;
     use crate::serve::connection::Stream;
-    use crate::serve::sockets::Socket;
+    use crate::serve::sockets::ListeningSocket;
     use crate::serve::{Listening, ServeOptions, TcpClients};
 
     /// A certificate that vouches for itself, on either side.
@@ -125,7 +125,7 @@ mod tests {
     async fn only_who_shows_a_certificate_is_let_in() {
         let directory = tempfile::tempdir().unwrap();
         let (own, strange) = (files(directory.path()), tempfile::tempdir().unwrap());
-        let acceptor = own.acceptor().unwrap();
+        let acceptor = own.build_tls_acceptor().unwrap();
         let strangers = files(strange.path());
         let identities = [
             (Some((own.certificate.as_path(), own.key.as_path())), true),
@@ -151,12 +151,12 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let terms = ServeOptions { tcp: TcpClients::Certified(own.clone()), ..ServeOptions::default() };
-        let socket = Socket::open(Listening::Open(listener.into()), &terms, directory.path()).await.unwrap();
+        let socket = ListeningSocket::open(Listening::Open(listener.into()), &terms, directory.path()).await.unwrap();
         let connecting = async {
             let stream = TcpStream::connect(address).await.unwrap();
             TlsConnector::from(Arc::new(client)).connect(ServerName::try_from("docker").unwrap(), stream).await.unwrap()
         };
-        tokio::join!(async { socket.accept().await.unwrap().handshake().await.unwrap() }, connecting)
+        tokio::join!(async { socket.accept().await.unwrap().perform_tls_handshake().await.unwrap() }, connecting)
     }
 
     #[tokio::test]
@@ -183,7 +183,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let files = files(directory.path());
         fs::write(&files.key, "nothing").unwrap();
-        let refused = files.acceptor().map(drop).unwrap_err().to_string();
+        let refused = files.build_tls_acceptor().map(drop).unwrap_err().to_string();
         assert!(refused.starts_with(&format!("cannot use {}: ", files.key.display())), "{refused}");
     }
 }

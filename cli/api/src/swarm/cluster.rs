@@ -18,21 +18,21 @@ use crate::version::Version;
 
 pub(super) fn routes() -> Router<Node> {
     Router::new()
-        .route("/swarm", get(inspect))
-        .route("/swarm/init", post(init))
-        .route("/swarm/join", post(join))
-        .route("/swarm/leave", post(leave))
-        .route("/swarm/update", post(update))
-        .route("/swarm/unlockkey", get(unlock_key))
-        .route("/swarm/unlock", post(unlock))
+        .route("/swarm", get(inspect_swarm))
+        .route("/swarm/init", post(init_swarm))
+        .route("/swarm/join", post(join_swarm))
+        .route("/swarm/leave", post(leave_swarm))
+        .route("/swarm/update", post(update_swarm))
+        .route("/swarm/unlockkey", get(get_unlock_key))
+        .route("/swarm/unlock", post(unlock_swarm))
 }
 
-async fn inspect(State(node): State<Node>) -> Result<Json<Swarm>> {
+async fn inspect_swarm(State(node): State<Node>) -> Result<Json<Swarm>> {
     Ok(Json(node.engine.swarm().await?.inspect().await?))
 }
 
 /// Responds with this node's ID.
-async fn init(
+async fn init_swarm(
     State(node): State<Node>,
     version: Version,
     Body(mut request): Body<InitRequest>,
@@ -47,7 +47,7 @@ async fn init(
     Ok(Json(founded.node_id))
 }
 
-async fn join(State(node): State<Node>, Body(request): Body<JoinRequest>) -> Result<()> {
+async fn join_swarm(State(node): State<Node>, Body(request): Body<JoinRequest>) -> Result<()> {
     node.engine.swarm_join(&request, &node.program).await.map_err(conflict_as_unavailable)?;
     Ok(())
 }
@@ -58,7 +58,7 @@ struct LeaveParams {
     force: Flag,
 }
 
-async fn leave(State(node): State<Node>, Query(asked): Query<LeaveParams>) -> Result<()> {
+async fn leave_swarm(State(node): State<Node>, Query(asked): Query<LeaveParams>) -> Result<()> {
     if let Some(warning) =
         node.engine.swarm_leave(asked.force.0, &node.program).await.map_err(conflict_as_unavailable)?
     {
@@ -77,7 +77,7 @@ struct UpdateParams {
     rotate_manager_unlock_key: Flag,
 }
 
-async fn update(
+async fn update_swarm(
     State(node): State<Node>,
     Query(asked): Query<UpdateParams>,
     Body(spec): Body<SwarmSpec>,
@@ -87,11 +87,11 @@ async fn update(
         manager_token: asked.rotate_manager_token.0,
         unlock_key: asked.rotate_manager_unlock_key.0,
     };
-    let version = asked.version.parse_for("swarm")?;
+    let version = asked.version.parse_object_version("swarm")?;
     Ok(node.engine.swarm().await?.replace_spec(version, &spec, rotations).await?)
 }
 
-async fn unlock_key(State(node): State<Node>) -> Result<Json<Value>> {
+async fn get_unlock_key(State(node): State<Node>) -> Result<Json<Value>> {
     let key = node.engine.swarm().await?.own_unlock_key().await?;
     Ok(Json(json!({ "UnlockKey": key.unwrap_or_default() })))
 }
@@ -103,7 +103,7 @@ struct UnlockRequest {
     unlock_key: String,
 }
 
-async fn unlock(State(node): State<Node>, Body(request): Body<UnlockRequest>) -> Result<()> {
+async fn unlock_swarm(State(node): State<Node>, Body(request): Body<UnlockRequest>) -> Result<()> {
     Ok(node.engine.unlock_swarm(&request.unlock_key, &node.program).await?)
 }
 

@@ -39,7 +39,7 @@ pub(super) struct LogsParams {
 }
 
 impl LogsParams {
-    fn to_request(&self) -> Result<ReadServiceLogs> {
+    fn to_read_logs_request(&self) -> Result<ReadServiceLogs> {
         let stream = match (self.stdout.0, self.stderr.0) {
             (true, true) => None,
             (true, false) => Some(LogStream::Stdout),
@@ -58,37 +58,37 @@ impl LogsParams {
     }
 }
 
-pub(super) async fn service_logs(
+pub(super) async fn stream_service_logs(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
     Query(asked): Query<LogsParams>,
 ) -> Result<Response> {
-    let read = asked.to_request()?;
+    let read = asked.to_read_logs_request()?;
     let swarm = node.engine.swarm().await?;
     let service = swarm.service(&id).await?;
-    let framing = framing(&service.spec.task_template);
-    logs_response(swarm, &service.id, &read, framing, version, &asked).await
+    let framing = framing_for_task(&service.spec.task_template);
+    stream_merged_logs(swarm, &service.id, &read, framing, version, &asked).await
 }
 
-pub(super) async fn task_logs(
+pub(super) async fn stream_task_logs(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
     Query(asked): Query<LogsParams>,
 ) -> Result<Response> {
-    let read = asked.to_request()?;
+    let read = asked.to_read_logs_request()?;
     let swarm = node.engine.swarm().await?;
     let task = swarm.task(&id).await?;
-    let framing = framing(&task.spec);
-    logs_response(swarm, &task.id, &read, framing, version, &asked).await
+    let framing = framing_for_task(&task.spec);
+    stream_merged_logs(swarm, &task.id, &read, framing, version, &asked).await
 }
 
-fn framing(task: &TaskSpec) -> Framing {
+fn framing_for_task(task: &TaskSpec) -> Framing {
     Framing::for_terminal(task.container_spec.as_ref().is_some_and(|container| container.tty == Some(true)))
 }
 
-async fn logs_response(
+async fn stream_merged_logs(
     swarm: Swarm,
     id: &str,
     read: &ReadServiceLogs,
@@ -102,7 +102,7 @@ async fn logs_response(
     let pieces = stream::unfold((lines, writer), async |(mut lines, mut writer)| {
         loop {
             let said = lines.next().await?;
-            if let Some(piece) = writer.frame_entry(said).await {
+            if let Some(piece) = writer.encode_log_frame(said).await {
                 return Some((Ok::<_, Infallible>(piece), (lines, writer)));
             }
         }
@@ -121,7 +121,7 @@ struct LogFormatter {
 }
 
 impl LogFormatter {
-    async fn frame_entry(&mut self, said: Result<ServiceLog, Error>) -> Option<Bytes> {
+    async fn encode_log_frame(&mut self, said: Result<ServiceLog, Error>) -> Option<Bytes> {
         match said {
             Ok(ServiceLog::Line(line)) => {
                 let channel = match line.stream {
@@ -129,7 +129,7 @@ impl LogFormatter {
                     LogStream::Stderr => Channel::Stderr,
                 };
                 let details = self.details_prefix(&line).await;
-                Some(self.framing.frame(channel, &format_line(&line, self.timestamps, &details)))
+                Some(self.framing.encode_frame(channel, &format_line(&line, self.timestamps, &details)))
             }
             // The log protocol has no way to send a notice.
             Ok(ServiceLog::Notice(notice)) => {
@@ -138,7 +138,7 @@ impl LogFormatter {
             }
             Err(error) => {
                 let words = format!("Error grabbing logs: {}\n", chain_of(&error));
-                Some(self.framing.frame(Channel::Failure, words.as_bytes()))
+                Some(self.framing.encode_frame(Channel::Failure, words.as_bytes()))
             }
         }
     }
@@ -169,7 +169,7 @@ mod tests {
     fn asked(stdout: bool, stderr: bool, tail: &str) -> Result<ReadServiceLogs> {
         let (stdout, stderr) = (Flag(stdout), Flag(stderr));
         LogsParams { stdout, stderr, tail: tail.to_owned(), since: "0".to_owned(), ..LogsParams::default() }
-            .to_request()
+            .to_read_logs_request()
     }
 
     #[test]

@@ -34,7 +34,7 @@ pub(crate) fn routes() -> Router<Node> {
 struct ObjectVersionParam(String);
 
 impl ObjectVersionParam {
-    fn parse_for(&self, kind: &str) -> Result<u64> {
+    fn parse_object_version(&self, kind: &str) -> Result<u64> {
         let Self(text) = self;
         text.parse().map_err(|_| Failure::bad_request(format!("invalid {kind} version '{text}'")))
     }
@@ -55,9 +55,12 @@ mod tests {
 
     #[test]
     fn a_version_is_a_number() {
-        assert_eq!(ObjectVersionParam("18446744073709551615".to_owned()).parse_for("node").unwrap(), u64::MAX);
+        assert_eq!(
+            ObjectVersionParam("18446744073709551615".to_owned()).parse_object_version("node").unwrap(),
+            u64::MAX
+        );
         for text in ["", "-1", "latest"] {
-            let refused = ObjectVersionParam(text.to_owned()).parse_for("node").unwrap_err();
+            let refused = ObjectVersionParam(text.to_owned()).parse_object_version("node").unwrap_err();
             assert_eq!(refused.message(), format!("invalid node version '{text}'"));
         }
     }

@@ -14,16 +14,16 @@ use crate::query::{Body, FiltersParam, Flag, Query};
 
 pub(super) fn routes() -> Router<Node> {
     Router::new()
-        .route("/nodes", get(list))
-        .route("/nodes/{id}", get(inspect).delete(remove))
-        .route("/nodes/{id}/update", post(update))
+        .route("/nodes", get(list_nodes))
+        .route("/nodes/{id}", get(inspect_node).delete(remove_node))
+        .route("/nodes/{id}/update", post(update_node))
 }
 
-async fn list(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Vec<docker::Node>>> {
+async fn list_nodes(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Vec<docker::Node>>> {
     Ok(Json(node.engine.swarm().await?.list_nodes(&ListNodes { filters }).await?))
 }
 
-async fn inspect(State(node): State<Node>, Path(id): Path<String>) -> Result<Json<docker::Node>> {
+async fn inspect_node(State(node): State<Node>, Path(id): Path<String>) -> Result<Json<docker::Node>> {
     Ok(Json(node.engine.swarm().await?.node(&id).await?))
 }
 
@@ -33,13 +33,13 @@ struct UpdateParams {
     version: ObjectVersionParam,
 }
 
-async fn update(
+async fn update_node(
     State(node): State<Node>,
     Path(id): Path<String>,
     Query(asked): Query<UpdateParams>,
     Body(spec): Body<NodeSpec>,
 ) -> Result<()> {
-    let version = asked.version.parse_for("node")?;
+    let version = asked.version.parse_object_version("node")?;
     node.engine.swarm().await?.update_node(&id, version, &spec).await.map_err(conflict_as_bad_request)
 }
 
@@ -49,6 +49,10 @@ struct RemoveParams {
     force: Flag,
 }
 
-async fn remove(State(node): State<Node>, Path(id): Path<String>, Query(asked): Query<RemoveParams>) -> Result<()> {
+async fn remove_node(
+    State(node): State<Node>,
+    Path(id): Path<String>,
+    Query(asked): Query<RemoveParams>,
+) -> Result<()> {
     node.engine.swarm().await?.remove_node(&id, asked.force.0).await.map_err(conflict_as_bad_request)
 }

@@ -21,14 +21,14 @@ pub(super) fn routes() -> Router<Node> {
 
 fn routes_for_kind(kind: BlobKind, all: &str) -> Router<Node> {
     Router::new()
-        .route(all, get(list))
-        .route(&format!("{all}/create"), post(create))
-        .route(&format!("{all}/{{id}}"), get(inspect).delete(remove))
-        .route(&format!("{all}/{{id}}/update"), post(update))
+        .route(all, get(list_secrets_or_configs))
+        .route(&format!("{all}/create"), post(create_secret_or_config))
+        .route(&format!("{all}/{{id}}"), get(inspect_secret_or_config).delete(remove_secret_or_config))
+        .route(&format!("{all}/{{id}}/update"), post(update_blob))
         .route_layer(Extension(kind))
 }
 
-async fn list(
+async fn list_secrets_or_configs(
     State(node): State<Node>,
     Extension(kind): Extension<BlobKind>,
     FiltersParam(filters): FiltersParam,
@@ -36,7 +36,7 @@ async fn list(
     Ok(Json(node.engine.swarm().await?.list_blobs(kind, &ListBlobs { filters }).await?))
 }
 
-async fn create(
+async fn create_secret_or_config(
     State(node): State<Node>,
     Extension(kind): Extension<BlobKind>,
     version: Version,
@@ -50,12 +50,12 @@ async fn create(
     Ok((StatusCode::CREATED, Json(json!({ "ID": id }))))
 }
 
-async fn inspect(
+async fn inspect_secret_or_config(
     State(node): State<Node>,
     Extension(kind): Extension<BlobKind>,
     Path(id): Path<String>,
 ) -> Result<Json<Blob>> {
-    Ok(Json(node.engine.swarm().await?.blob(kind, &id).await?))
+    Ok(Json(node.engine.swarm().await?.get_secret_or_config(kind, &id).await?))
 }
 
 #[derive(Deserialize)]
@@ -65,19 +65,24 @@ struct UpdateParams {
 }
 
 /// Docker updates only labels. skep also updates the content: a client that redeploys a stack sends both.
-async fn update(
+async fn update_blob(
     State(node): State<Node>,
     Extension(kind): Extension<BlobKind>,
     Path(id): Path<String>,
     Query(asked): Query<UpdateParams>,
     Body(spec): Body<BlobSpec>,
 ) -> Result<()> {
-    let version = asked.version.parse_for(&kind.to_string())?;
-    node.engine.swarm().await?.respecify_blob(kind, &id, version, &spec).await.map_err(conflict_as_bad_request)?;
+    let version = asked.version.parse_object_version(&kind.to_string())?;
+    node.engine
+        .swarm()
+        .await?
+        .update_secret_or_config_spec(kind, &id, version, &spec)
+        .await
+        .map_err(conflict_as_bad_request)?;
     Ok(())
 }
 
-async fn remove(
+async fn remove_secret_or_config(
     State(node): State<Node>,
     Extension(kind): Extension<BlobKind>,
     Path(id): Path<String>,

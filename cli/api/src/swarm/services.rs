@@ -24,11 +24,11 @@ const LOCAL_NETWORK_ID_LEN: usize = 64;
 
 pub(super) fn routes() -> Router<Node> {
     Router::new()
-        .route("/services", get(list))
-        .route("/services/create", post(create))
-        .route("/services/{id}", get(inspect).delete(remove))
-        .route("/services/{id}/update", post(update))
-        .route("/services/{id}/logs", get(logs::service_logs))
+        .route("/services", get(list_services))
+        .route("/services/create", post(create_service))
+        .route("/services/{id}", get(inspect_service).delete(remove_service))
+        .route("/services/{id}/update", post(update_service))
+        .route("/services/{id}/logs", get(logs::stream_service_logs))
 }
 
 #[derive(Deserialize)]
@@ -37,7 +37,7 @@ struct ListParams {
     status: Flag,
 }
 
-async fn list(
+async fn list_services(
     State(node): State<Node>,
     version: Version,
     FiltersParam(filters): FiltersParam,
@@ -67,7 +67,7 @@ struct InspectParams {
     insert_defaults: Flag,
 }
 
-async fn inspect(
+async fn inspect_service(
     State(node): State<Node>,
     Path(id): Path<String>,
     Query(asked): Query<InspectParams>,
@@ -91,7 +91,7 @@ async fn inspect(
     Ok(Json(service))
 }
 
-async fn create(
+async fn create_service(
     State(node): State<Node>,
     version: Version,
     headers: HeaderMap,
@@ -99,13 +99,14 @@ async fn create(
 ) -> Result<(StatusCode, Json<CreateResponse>)> {
     let registries = registry_options(&node, &headers).await?;
     let swarm = node.engine.swarm().await?;
-    name_builtin_networks(&node, &mut spec).await;
-    let created = swarm.create_service_as_written(&spec, &registries, pinning(version, &registries)).await?;
+    replace_builtin_network_ids(&node, &mut spec).await;
+    let created =
+        swarm.create_service_as_written(&spec, &registries, digest_pinning_options(version, &registries)).await?;
     Ok((StatusCode::CREATED, Json(created)))
 }
 
 /// Ansible refers to `host` by its local network ID, which the swarm does not know.
-async fn name_builtin_networks(node: &Node, spec: &mut ServiceSpec) {
+async fn replace_builtin_network_ids(node: &Node, spec: &mut ServiceSpec) {
     for networks in [&mut spec.task_template.networks, &mut spec.networks] {
         for attachment in networks.as_deref_mut().unwrap_or_default() {
             let Some(id) = attachment.target.clone().filter(|id| id.len() == LOCAL_NETWORK_ID_LEN) else { continue };
@@ -117,7 +118,7 @@ async fn name_builtin_networks(node: &Node, spec: &mut ServiceSpec) {
 }
 
 /// Since API 1.30 the client resolves the image, so the reference is used as given.
-fn pinning(version: Version, registries: &PullOptions) -> Pinning {
+fn digest_pinning_options(version: Version, registries: &PullOptions) -> Pinning {
     Pinning {
         as_named: version >= Version(30),
         with_auth: registries.registry_credentials.is_some(),
@@ -135,7 +136,7 @@ struct UpdateParams {
 
 impl UpdateParams {
     /// Whether to pull with the previous spec's credentials when the request has none.
-    fn with_previous_auth(&self) -> Result<bool> {
+    fn uses_previous_registry_auth(&self) -> Result<bool> {
         match self.registry_auth_from.as_str() {
             "" | "spec" => Ok(false),
             "previous-spec" => Ok(true),
@@ -153,7 +154,7 @@ impl UpdateParams {
     }
 }
 
-async fn update(
+async fn update_service(
     State(node): State<Node>,
     api: Version,
     Path(id): Path<String>,
@@ -161,7 +162,8 @@ async fn update(
     headers: HeaderMap,
     OptionalBody(mut spec): OptionalBody<ServiceSpec>,
 ) -> Result<Json<Value>> {
-    let (version, with_previous_auth) = (asked.version.parse_for("service")?, asked.with_previous_auth()?);
+    let (version, with_previous_auth) =
+        (asked.version.parse_object_version("service")?, asked.uses_previous_registry_auth()?);
     let is_rollback = asked.is_rollback()?;
     let swarm = node.engine.swarm().await?;
     let mut warnings = None;
@@ -169,8 +171,8 @@ async fn update(
         swarm.roll_back_service(&id, version).await?;
     } else {
         let registries = registry_options(&node, &headers).await?;
-        let pinning = Pinning { with_previous_auth, ..pinning(api, &registries) };
-        name_builtin_networks(&node, &mut spec).await;
+        let pinning = Pinning { with_previous_auth, ..digest_pinning_options(api, &registries) };
+        replace_builtin_network_ids(&node, &mut spec).await;
         if api < compat::ALL_FIELDS_SINCE
             && let Some(container) = &mut spec.task_template.container_spec
         {
@@ -183,7 +185,7 @@ async fn update(
     Ok(Json(json!({ "Warnings": warnings })))
 }
 
-async fn remove(State(node): State<Node>, Path(id): Path<String>) -> Result<()> {
+async fn remove_service(State(node): State<Node>, Path(id): Path<String>) -> Result<()> {
     Ok(node.engine.swarm().await?.remove_service(&id).await?)
 }
 
@@ -204,13 +206,13 @@ mod tests {
             (change("spec", "previous"), (Some(false), Some(true))),
             (change("me", "next"), (None, None)),
         ] {
-            assert_eq!((change.with_previous_auth().ok(), change.is_rollback().ok()), expected);
+            assert_eq!((change.uses_previous_registry_auth().ok(), change.is_rollback().ok()), expected);
         }
     }
 
     #[test]
     fn images_are_looked_up_for_old_clients_only() {
-        assert!(!pinning(Version(29), &PullOptions::default()).as_named);
-        assert!(pinning(Version(30), &PullOptions::default()).as_named);
+        assert!(!digest_pinning_options(Version(29), &PullOptions::default()).as_named);
+        assert!(digest_pinning_options(Version(30), &PullOptions::default()).as_named);
     }
 }

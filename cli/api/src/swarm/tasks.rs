@@ -12,15 +12,15 @@ use crate::query::FiltersParam;
 
 pub(super) fn routes() -> Router<Node> {
     Router::new()
-        .route("/tasks", get(list))
-        .route("/tasks/{id}", get(inspect))
-        .route("/tasks/{id}/logs", get(logs::task_logs))
+        .route("/tasks", get(list_tasks))
+        .route("/tasks/{id}", get(inspect_task))
+        .route("/tasks/{id}/logs", get(logs::stream_task_logs))
 }
 
-async fn list(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Vec<Task>>> {
+async fn list_tasks(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Vec<Task>>> {
     Ok(Json(node.engine.swarm().await?.tasks(filters).await?))
 }
 
-async fn inspect(State(node): State<Node>, Path(id): Path<String>) -> Result<Json<Task>> {
+async fn inspect_task(State(node): State<Node>, Path(id): Path<String>) -> Result<Json<Task>> {
     Ok(Json(node.engine.swarm().await?.task(&id).await?))
 }

@@ -41,7 +41,7 @@ const REMOTE_CONTEXT_PREFIXES: [&str; 5] = ["http://", "https://", "git://", "gi
 const OUTPUT_QUEUE_LEN: usize = 64;
 const LINE_BYTES_MAX: u64 = 16 << 10;
 
-pub(super) async fn build(
+pub(super) async fn handle_build_request(
     State(node): State<Node>,
     asked: QueryPairs,
     headers: HeaderMap,
@@ -61,7 +61,7 @@ pub(super) async fn build(
         let built = transfer::read_body_blocking(body, move |archive| {
             // Spawn only now, so that a request waiting for a permit holds no thread.
             let telling = spawn_blocking(move || forward_build_output(output, &teller));
-            let built = run(&node.engine, &request, archive, (input, client));
+            let built = run_buildah_build(&node.engine, &request, archive, (input, client));
             // All build output is sent before the result.
             match (built, Handle::current().block_on(telling)) {
                 (Err(error), Ok(Some(step))) => Err(Error::new(error.kind(), step)),
@@ -69,7 +69,7 @@ pub(super) async fn build(
             }
         });
         let end: Vec<Result<Line>> = match built.await {
-            Ok(id) => success_lines(&wanted, &id).into_iter().map(Ok).collect(),
+            Ok(id) => format_build_success_lines(&wanted, &id).into_iter().map(Ok).collect(),
             Err(failure) => vec![Err(failure)],
         };
         for line in end {
@@ -78,11 +78,11 @@ pub(super) async fn build(
     };
     // Polling the output stream also drives the build.
     let lines = stream::select(ReceiverStream::new(lines), stream::once(work).filter_map(|()| future::ready(None)));
-    Ok(transfer::progress_response(transfer::check_first_item(lines).await?))
+    Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(lines).await?))
 }
 
 /// Runs the build, writing its output to one pipe. EOF on the other pipe cancels it.
-fn run(
+fn run_buildah_build(
     engine: &Engine,
     request: &BuildImage,
     archive: &mut dyn Read,
@@ -103,7 +103,7 @@ fn forward_build_output(output: impl Read, teller: &mpsc::Sender<Result<Line>>) 
     let (mut line, mut failure) = (Vec::new(), None);
     while output.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
         let text = String::from_utf8_lossy(&line);
-        failure = failed_step(&text).or(failure);
+        failure = parse_failed_step_error(&text).or(failure);
         if transfer::send_blocking(&Handle::current(), teller, Ok(Line::stream(text)), STALL_TIMEOUT).is_err() {
             break;
         }
@@ -113,20 +113,21 @@ fn forward_build_output(output: impl Read, teller: &mpsc::Sender<Result<Line>>) 
 }
 
 /// Docker's message, which clients match, for buildah's `building at STEP "RUN COMMAND": …: exit status CODE`.
-fn failed_step(line: &str) -> Option<String> {
+fn parse_failed_step_error(line: &str) -> Option<String> {
     let (command, reason) = line.split_once("building at STEP \"RUN ")?.1.rsplit_once("\": ")?;
     let code: u8 = reason.trim_end().rsplit_once("exit status ")?.1.parse().ok()?;
     Some(format!("The command '/bin/sh -c {command}' returned a non-zero code: {code}"))
 }
 
 /// The final lines that clients parse.
-fn success_lines(request: &BuildImage, id: &ImageId) -> Vec<Line> {
+fn format_build_success_lines(request: &BuildImage, id: &ImageId) -> Vec<Line> {
     if request.quiet {
         return vec![Line::stream(format!("{id}\n"))];
     }
     let short: String = id.0.hex().chars().take(12).collect();
     let aux = Line { aux: Some(json!({ "ID": id.to_string() })), ..Line::default() };
-    let tagged = request.tags.iter().map(|tag| Line::stream(format!("Successfully tagged {}\n", tag.familiar())));
+    let tagged =
+        request.tags.iter().map(|tag| Line::stream(format!("Successfully tagged {}\n", tag.familiar_reference())));
     [aux, Line::stream(format!("Successfully built {short}\n"))].into_iter().chain(tagged).collect()
 }
 
@@ -278,7 +279,7 @@ mod tests {
         let request = read(query).await.unwrap();
         let options: Vec<String> = request.options.iter().map(|(name, value)| format!("{name} {value}")).collect();
         assert_eq!(options, ["build-arg A=1", "label x=y", "ulimit nofile=1:2", "file a/Dockerfile", "cpuset-cpus 0"]);
-        let tags: Vec<String> = request.tags.iter().map(|tag| tag.familiar()).collect();
+        let tags: Vec<String> = request.tags.iter().map(|tag| tag.familiar_reference()).collect();
         assert_eq!(tags, ["team/app:1", "app:latest"]);
         assert!(request.no_cache && !request.pull && request.context.is_empty());
         assert!(read("ulimits=null&labels=null").await.unwrap().options.is_empty());
@@ -288,7 +289,7 @@ mod tests {
     async fn what_a_build_must_not_have_is_refused() {
         for (query, words) in [
             ("version=2", "skep has no BuildKit"),
-            ("remote=%2Fetc", "remote=/etc is no address"),
+            ("remote=%2Fetc", "remote=/etc is not a URL"),
             ("outputs=%5B%7B%7D%5D", "outputs is not supported"),
             ("labels=x", "error reading labels"),
             ("t=A%20b", "invalid reference"),
@@ -317,8 +318,9 @@ mod tests {
 
     #[test]
     fn a_failed_step_is_reported_in_dockers_words() {
-        let failed = failed_step("Error: building at STEP \"RUN exit 3\": while running runtime: exit status 3\n");
+        let failed =
+            parse_failed_step_error("Error: building at STEP \"RUN exit 3\": while running runtime: exit status 3\n");
         assert_eq!(failed.as_deref(), Some("The command '/bin/sh -c exit 3' returned a non-zero code: 3"));
-        assert_eq!(failed_step("Error: building at STEP \"COPY a b\": no such file\n"), None);
+        assert_eq!(parse_failed_step_error("Error: building at STEP \"COPY a b\": no such file\n"), None);
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct EventsParams {
     filters: Option<String>,
 }
 
-pub(super) async fn events(
+pub(super) async fn stream_events(
     State(node): State<Node>,
     version: Version,
     Query(asked): Query<EventsParams>,

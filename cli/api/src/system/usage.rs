@@ -15,7 +15,11 @@ use crate::response::to_json_value;
 use crate::transfer::run_blocking;
 use crate::version::Version;
 
-pub(super) async fn disk_usage(State(node): State<Node>, version: Version, asked: QueryPairs) -> Result<Json<Value>> {
+pub(super) async fn get_disk_usage(
+    State(node): State<Node>,
+    version: Version,
+    asked: QueryPairs,
+) -> Result<Json<Value>> {
     let words = asked.of("type");
     let kinds = match words.is_empty() || version < Version(42) {
         true => Kind::ALL.to_vec(),
@@ -25,12 +29,12 @@ pub(super) async fn disk_usage(State(node): State<Node>, version: Version, asked
     let mut usage = run_blocking(move || node.engine.disk_usage(&measured)).await?;
     usage.images.iter_mut().for_each(|image| adapt_summary_to_version(image, version));
     let is_verbose = asked.of("verbose").first().is_some_and(|text| Flag::of(text).0);
-    Ok(Json(usage_for_version(&usage, &kinds, version, is_verbose)))
+    Ok(Json(usage_json_for_api_version(&usage, &kinds, version, is_verbose)))
 }
 
 /// Since API 1.52 the response has totals, which include the items if `verbose` is set. Otherwise the items stay in
 /// their legacy fields.
-fn usage_for_version(usage: &DiskUsage, kinds: &[Kind], version: Version, is_verbose: bool) -> Value {
+fn usage_json_for_api_version(usage: &DiskUsage, kinds: &[Kind], version: Version, is_verbose: bool) -> Value {
     let mut things = legacy_usage_fields(usage, kinds);
     if version < Version(52) {
         return things;
@@ -78,7 +82,7 @@ mod tests {
 
     #[test]
     fn what_was_not_asked_for_is_null() {
-        let told = usage_for_version(&DiskUsage::default(), &[Kind::Volume], Version(51), false);
+        let told = usage_json_for_api_version(&DiskUsage::default(), &[Kind::Volume], Version(51), false);
         assert_eq!((&told["Volumes"], &told["Images"], &told["BuildCache"]), (&json!([]), &Value::Null, &Value::Null));
         assert_eq!(told.get("VolumeUsage"), None);
     }
@@ -87,7 +91,7 @@ mod tests {
     fn things_are_for_who_wants_more_than_sums() {
         let build_cache = vec![BuildCache { id: "all".to_owned(), size: 7, ..BuildCache::default() }];
         let usage = DiskUsage { build_cache, ..DiskUsage::default() };
-        let told = |is_verbose| usage_for_version(&usage, &[Kind::BuildCache], Version(52), is_verbose);
+        let told = |is_verbose| usage_json_for_api_version(&usage, &[Kind::BuildCache], Version(52), is_verbose);
         let sums = json!({"ActiveCount": 0, "TotalCount": 1, "Reclaimable": 7, "TotalSize": 7});
         assert_eq!((&told(false)["BuildCacheUsage"], &told(false)["BuildCache"][0]["ID"]), (&sums, &json!("all")));
         let verbose = told(true);

@@ -29,7 +29,7 @@ pub(crate) fn network_drift_warning(asked: &CreateRequest, present: &Network, re
         ("attachable", present.scope == "swarm" && asked.attachable != present.attachable),
         ("labels", maps_differ(asked.labels.as_ref(), present.labels.as_ref(), is_tool_label)),
     ];
-    drift_warning("network", &present.name, &settings, remedy)
+    format_drift_warning("network", &present.name, &settings, remedy)
 }
 
 /// A warning if an existing volume differs from its definition.
@@ -39,10 +39,10 @@ pub(crate) fn volume_drift_warning(asked: &volume::CreateRequest, present: &Volu
         ("driver_opts", maps_differ(asked.driver_opts.as_ref(), present.options.as_ref(), |_, _| false)),
         ("labels", maps_differ(asked.labels.as_ref(), present.labels.as_ref(), is_tool_label)),
     ];
-    drift_warning("volume", &present.name, &settings, remedy)
+    format_drift_warning("volume", &present.name, &settings, remedy)
 }
 
-fn drift_warning(kind: &str, name: &str, settings: &[(&str, bool)], remedy: &str) -> Option<String> {
+fn format_drift_warning(kind: &str, name: &str, settings: &[(&str, bool)], remedy: &str) -> Option<String> {
     let others: Vec<&str> = settings.iter().filter(|(_, differs)| *differs).map(|(setting, _)| *setting).collect();
     let others = (!others.is_empty()).then(|| others.join(", "))?;
     Some(format!("{kind} {name} stays as it is, though its file says otherwise ({others}): {remedy}"))

@@ -19,7 +19,12 @@ const PRE_STOP_MIN_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// One cannot be run, or fails.
-pub(crate) async fn run(runtime: &Runtime, container: &str, when: &str, hooks: Vec<ExecOptions>) -> Result<()> {
+pub(crate) async fn exec_lifecycle_hooks(
+    runtime: &Runtime,
+    container: &str,
+    when: &str,
+    hooks: Vec<ExecOptions>,
+) -> Result<()> {
     for options in hooks {
         let command = options.args.join(" ");
         let (runtime, container) = (runtime.clone(), container.to_owned());
@@ -51,13 +56,13 @@ impl Engine {
     ///
     /// # Errors
     /// One cannot be run, or fails.
-    pub(super) async fn run_hooks(&self, container: &str, when: &str, hooks: &[Hook]) -> Result<()> {
+    pub(super) async fn run_container_hooks(&self, container: &str, when: &str, hooks: &[Hook]) -> Result<()> {
         if hooks.is_empty() {
             return Ok(());
         }
         let engine = self.clone();
         let runtime = run_blocking(move || engine.runtime()).await?;
-        let done = run(&runtime, container, when, hooks.iter().map(to_exec_options).collect()).await;
+        let done = exec_lifecycle_hooks(&runtime, container, when, hooks.iter().map(to_exec_options).collect()).await;
         done.map_err(|error| error.because(format!("container {container}")))
     }
 
@@ -68,7 +73,7 @@ impl Engine {
         let asked = seconds.map(|seconds| seconds.saturating_mul(1_000_000_000));
         let grace_ns = asked.or(service.stop_grace_period.map(|time| time.0)).unwrap_or(GRACE_DEFAULT_NS);
         let grace = u64::try_from(grace_ns).map_or(Duration::MAX, Duration::from_nanos).max(PRE_STOP_MIN_TIMEOUT);
-        match tokio::time::timeout(grace, self.run_hooks(container, "pre_stop", &service.pre_stop)).await {
+        match tokio::time::timeout(grace, self.run_container_hooks(container, "pre_stop", &service.pre_stop)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(container, error = crate::error::chain_of(&error), "a hook failed"),
             Err(_) => tracing::warn!(container, "a pre_stop hook did not finish within the grace period"),

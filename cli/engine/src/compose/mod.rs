@@ -111,7 +111,7 @@ impl Engine {
     ///
     /// # Errors
     /// They cannot be read.
-    pub fn project_members(&self, project: &str) -> Result<Vec<Member>> {
+    pub fn list_project_containers(&self, project: &str) -> Result<Vec<Member>> {
         let mut request = ListContainers { all: true, ..ListContainers::default() };
         request.filters.add("label", format!("{PROJECT}={project}"));
         let label = |container: &Summary, name: &str| container.labels.get(name).cloned().unwrap_or_default();
@@ -126,6 +126,12 @@ impl Engine {
         Ok(members)
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `list_project_containers`")]
+    pub fn project_members(&self, project: &str) -> Result<Vec<Member>> {
+        self.list_project_containers(project)
+    }
+
     /// The container request for `compose run`. It publishes the service's ports only on request, since the service's
     /// own containers hold them.
     ///
@@ -133,14 +139,18 @@ impl Engine {
     /// [`crate::ErrorKind::BadArgument`], with the line.
     pub fn one_off_container(&self, project: &Project, service: &str, has_ports: bool) -> Result<CreateContainer> {
         request::validate_service(project, service, &mut Vec::new())?;
-        let present = containers_by_service(&self.project_members(&project.name)?);
+        let present = containers_by_service(&self.list_project_containers(&project.name)?);
         request::to_create_container(project, service, ContainerInstance::OneOff { has_ports }, &present)
     }
 }
 
 /// What a service's image is called.
 pub fn service_image_name(project: &Project, service: &str) -> String {
-    project.services.get(service).map(|found| shared::image_name(&project.name, service, found)).unwrap_or_default()
+    project
+        .services
+        .get(service)
+        .map(|found| shared::image_name_for_service(&project.name, service, found))
+        .unwrap_or_default()
 }
 
 #[doc(hidden)]

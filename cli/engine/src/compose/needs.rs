@@ -4,7 +4,7 @@ use skep_cluster::model::PREDEFINED_NETWORKS;
 use skep_compose::Project;
 use skep_compose::model::{Service, Volume};
 
-use super::shared::{invalid_project, to_network_request, with_labels};
+use super::shared::{invalid_project_error, to_network_request, with_labels};
 use super::{NETWORK, PROJECT, Tell, VERSION, VOLUME, drift, report_progress};
 use crate::ErrorKind;
 use crate::blocking::run_blocking;
@@ -36,7 +36,7 @@ impl Engine {
             }
         }
         for (key, asked) in project.volumes.iter().filter(|(_, asked)| !asked.external) {
-            if !project.services.values().any(|service| has_volume(service, key)) {
+            if !project.services.values().any(|service| service_mounts_volume(service, key)) {
                 continue;
             }
             if let Some(present) = self.inspect_volume(&asked.name).map(Some).or_else(none_if_not_found)? {
@@ -78,7 +78,7 @@ impl Engine {
             report_progress(news, "Network", &asked.name, "Created");
         }
         for (key, asked) in &project.volumes {
-            if !used.iter().any(|service| has_volume(service, key)) {
+            if !used.iter().any(|service| service_mounts_volume(service, key)) {
                 continue;
             }
             let own = [(PROJECT, project.name.as_str()), (VOLUME, key.as_str()), (VERSION, crate::VERSION)];
@@ -109,7 +109,7 @@ fn none_if_not_found<T>(error: Error) -> Result<Option<T>> {
     if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) }
 }
 
-fn has_volume(service: &Service, key: &str) -> bool {
+fn service_mounts_volume(service: &Service, key: &str) -> bool {
     service.volumes.iter().any(|mount| mount.source.as_deref() == Some(key))
 }
 
@@ -126,6 +126,6 @@ fn volume_create_request<const N: usize>(asked: &Volume, own: [(&str, &str); N])
 
 /// Adds the source position of the key at `path` to an error.
 fn with_source_position(project: &Project, path: &[&str], error: Error) -> Error {
-    let place = invalid_project(project.key_error(path, "cannot be created"));
+    let place = invalid_project_error(project.key_error(path, "cannot be created"));
     error.because(place.to_string())
 }

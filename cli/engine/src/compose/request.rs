@@ -6,8 +6,8 @@ use skep_compose::model::{Attachment, BlockRate, Condition, Port, Service};
 use skep_compose::{Project, Warning};
 
 use super::shared::{
-    self, device_requests, devices, invalid_project, limits, to_docker_mount as to_mount, to_env_list,
-    to_health_config, with_labels,
+    self, collect_device_requests, effective_resource_limits, invalid_project_error, to_device_mappings,
+    to_docker_mount as to_mount, to_env_list, to_health_config, with_labels,
 };
 use super::{CONFIG_FILES, CONTAINER_NUMBER, DEPENDS_ON, ONE_OFF, PROJECT, SERVICE, VERSION, WORKING_DIRECTORY};
 use crate::containers::CreateContainer;
@@ -83,7 +83,7 @@ pub type Which = ContainerInstance;
 pub(super) fn validate_service(project: &Project, key: &str, warnings: &mut Vec<Warning>) -> Result<()> {
     let is_said = |field: &str| project.place(&["services", key, field]).is_some();
     if let Some((field, words)) = UNSUPPORTED_KEYS.iter().find(|(field, _)| is_said(field)) {
-        return Err(invalid_project(project.key_error(&["services", key, field], words)));
+        return Err(invalid_project_error(project.key_error(&["services", key, field], words)));
     }
     let Some(service) = project.services.get(key) else { return Ok(()) };
     shared::validate_common_keys(project, key, service, warnings)?;
@@ -162,20 +162,22 @@ pub(super) fn to_create_container(
         (ContainerInstance::Number(1), Some(name)) => Some(name.clone()),
         (ContainerInstance::Number(_), Some(_)) => {
             let words = "only one container can have the name: remove container_name to run several replicas";
-            return Err(invalid_project(project.key_error(&["services", key, "container_name"], words)));
+            return Err(invalid_project_error(project.key_error(&["services", key, "container_name"], words)));
         }
         (ContainerInstance::Number(number), None) => Some(format!("{}-{key}-{number}", project.name)),
         (ContainerInstance::OneOff { .. }, _) => None,
     };
     let linker = ServiceResolver { project, key, present };
-    let (network_mode, endpoints) = networks(&linker, &service, which)?;
+    let (network_mode, endpoints) = resolve_network_endpoints(&linker, &service, which)?;
     let ports = match which {
         // The service's own containers already hold its ports.
         ContainerInstance::OneOff { has_ports: false } => &[][..],
         _ => &service.ports[..],
     };
     let mut exposed = Named::default();
-    for port in service.expose.iter().map(|port| with_protocol(port)).chain(ports.iter().map(port_key)) {
+    for port in
+        service.expose.iter().map(|port| with_default_protocol(port)).chain(ports.iter().map(format_port_and_protocol))
+    {
         exposed.set(&port, Empty {});
     }
     let body = CreateRequest {
@@ -188,24 +190,29 @@ pub(super) fn to_create_container(
             open_stdin: service.stdin_open.unwrap_or_default(),
             env: Some(to_env_list(&service.environment)),
             cmd: service.command.clone(),
-            image: shared::image_name(&project.name, key, &service),
+            image: shared::image_name_for_service(&project.name, key, &service),
             working_dir: service.working_dir.clone().unwrap_or_default(),
             entrypoint: service.entrypoint.clone(),
             mac_address: service.mac_address.clone(),
-            labels: Some(labels(project, key, &service, which)),
+            labels: Some(build_container_labels(project, key, &service, which)),
             stop_signal: service.stop_signal.clone(),
             stop_timeout: service.stop_grace_period.map(|time| time.0.div_euclid(1_000_000_000)),
             healthcheck: service.healthcheck.as_ref().map(to_health_config),
             ..Config::default()
         },
-        host_config: Some(host_config(&linker, &service, network_mode, ports)?),
+        host_config: Some(build_host_config(&linker, &service, network_mode, ports)?),
         networking_config: Some(NetworkingConfig { endpoints_config: Some(endpoints) }),
         ..CreateRequest::default()
     };
     Ok(CreateContainer { name, platform: service.platform.clone(), body, ..CreateContainer::default() })
 }
 
-fn labels(project: &Project, key: &str, service: &Service, which: ContainerInstance) -> BTreeMap<String, String> {
+fn build_container_labels(
+    project: &Project,
+    key: &str,
+    service: &Service,
+    which: ContainerInstance,
+) -> BTreeMap<String, String> {
     let word = |condition| match condition {
         Condition::Started => "service_started",
         Condition::Healthy => "service_healthy",
@@ -247,7 +254,7 @@ impl ServiceResolver<'_> {
         let found = self.present.get(service).and_then(|containers| containers.first());
         found.map(|container| container.id.as_str()).ok_or_else(|| {
             let words = format!("service {service} has no container to refer to");
-            invalid_project(self.project.key_error(&["services", self.key, field], words))
+            invalid_project_error(self.project.key_error(&["services", self.key, field], words))
         })
     }
 
@@ -262,7 +269,7 @@ impl ServiceResolver<'_> {
         }
     }
 
-    fn volumes_from(&self, service: &Service) -> Result<Vec<String>> {
+    fn resolve_volumes_from(&self, service: &Service) -> Result<Vec<String>> {
         let from = |text: &String| match text.strip_prefix("container:") {
             Some(container) => Ok(container.to_owned()),
             None => {
@@ -274,7 +281,7 @@ impl ServiceResolver<'_> {
     }
 
     /// Every container of a linked service, by the name that it is to have.
-    fn links(&self, service: &Service) -> Vec<String> {
+    fn resolve_links(&self, service: &Service) -> Vec<String> {
         let named = service.links.iter().flat_map(|text| {
             let (other, alias) = text.split_once(':').unwrap_or((text, text));
             let containers = self.present.get(other).into_iter().flatten();
@@ -285,7 +292,7 @@ impl ServiceResolver<'_> {
 }
 
 /// The network mode, which is the first network, and the endpoint settings for each network.
-fn networks(
+fn resolve_network_endpoints(
     linker: &ServiceResolver<'_>,
     service: &Service,
     which: ContainerInstance,
@@ -300,7 +307,7 @@ fn networks(
         }
     }
     attached.sort_by_key(|(_, attachment)| std::cmp::Reverse(attachment.priority.unwrap_or_default()));
-    let links = linker.links(service);
+    let links = linker.resolve_links(service);
     let endpoint = |(name, asked): &(&str, Attachment)| {
         let mut aliases = asked.aliases.clone();
         if matches!(which, ContainerInstance::Number(_)) {
@@ -327,7 +334,7 @@ fn networks(
     Ok((mode, attached.iter().map(endpoint).collect()))
 }
 
-fn host_config(
+fn build_host_config(
     linker: &ServiceResolver<'_>,
     service: &Service,
     network_mode: String,
@@ -339,21 +346,21 @@ fn host_config(
             host_ip: port.host_ip.clone().unwrap_or_default(),
             host_port: port.published.clone().unwrap_or_default(),
         };
-        bindings.entry(&port_key(port)).get_or_insert_default().push(binding);
+        bindings.entry(&format_port_and_protocol(port)).get_or_insert_default().push(binding);
     }
     let tmpfs = service.tmpfs.iter().map(|text| {
         let (target, options) = text.split_once(':').unwrap_or((text, ""));
         (target.to_owned(), options.to_owned())
     });
     let logging = service.logging.clone().unwrap_or_default();
-    let (binds, mounts) = mounts(linker.project, service);
+    let (binds, mounts) = build_binds_and_mounts(linker.project, service);
     Ok(HostConfig {
         binds: Some(Some(binds)),
         log_config: LogConfig { kind: logging.driver.unwrap_or_default(), config: Some(logging.options) },
         network_mode,
         port_bindings: Some(bindings),
-        restart_policy: restart_policy(service),
-        volumes_from: Some(Some(linker.volumes_from(service)?)),
+        restart_policy: to_restart_policy(service),
+        volumes_from: Some(Some(linker.resolve_volumes_from(service)?)),
         cap_add: Some(Some(service.cap_add.clone())),
         cap_drop: Some(Some(service.cap_drop.clone())),
         cgroupns_mode: service.cgroup.clone().unwrap_or_default(),
@@ -376,7 +383,7 @@ fn host_config(
         sysctls: Some(service.sysctls.clone()),
         runtime: service.runtime.clone(),
         isolation: service.isolation.clone(),
-        resources: resources(service),
+        resources: to_docker_resources(service),
         mounts: Some(mounts),
         init: service.init.map(Some),
         annotations: Some(service.annotations.clone()).filter(|annotations| !annotations.is_empty()),
@@ -385,7 +392,7 @@ fn host_config(
 }
 
 /// Returns binds and mounts: SELinux relabeling can only be requested in the `Binds` form.
-fn mounts(project: &Project, service: &Service) -> (Vec<String>, Vec<Mount>) {
+fn build_binds_and_mounts(project: &Project, service: &Service) -> (Vec<String>, Vec<Mount>) {
     let (mut binds, mut mounts) = (Vec::new(), Vec::new());
     for asked in &service.volumes {
         let bind = asked.bind.clone().unwrap_or_default();
@@ -433,15 +440,15 @@ pub(super) fn file_mount_target(file: &skep_compose::model::FileMount, directory
     }
 }
 
-fn port_key(port: &Port) -> String {
+fn format_port_and_protocol(port: &Port) -> String {
     format!("{}/{}", port.target, port.protocol.as_deref().unwrap_or("tcp"))
 }
 
-fn with_protocol(port: &str) -> String {
+fn with_default_protocol(port: &str) -> String {
     if port.contains('/') { port.to_owned() } else { format!("{port}/tcp") }
 }
 
-fn restart_policy(service: &Service) -> RestartPolicy {
+fn to_restart_policy(service: &Service) -> RestartPolicy {
     let asked = service.deploy.as_ref().and_then(|deploy| deploy.restart_policy.as_ref());
     match (&service.restart, asked) {
         (Some(policy), _) => {
@@ -461,8 +468,8 @@ fn restart_policy(service: &Service) -> RestartPolicy {
     }
 }
 
-fn resources(service: &Service) -> Resources {
-    let limits = limits(service);
+fn to_docker_resources(service: &Service) -> Resources {
+    let limits = effective_resource_limits(service);
     let reserved = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.clone()).unwrap_or_default();
     let request = |request: skep_compose::model::DeviceRequest| DeviceRequest {
         driver: request.driver.unwrap_or_default(),
@@ -497,9 +504,9 @@ fn resources(service: &Service) -> Resources {
         cpu_realtime_period: service.cpu_rt_period.map(|time| time.0),
         cpu_realtime_runtime: service.cpu_rt_runtime.map(|time| time.0),
         cpuset_cpus: service.cpuset.clone(),
-        devices: Some(Some(devices(service))),
+        devices: Some(Some(to_device_mappings(service))),
         device_cgroup_rules: Some(Some(service.device_cgroup_rules.clone())),
-        device_requests: Some(Some(device_requests(service).into_iter().map(request).collect())),
+        device_requests: Some(Some(collect_device_requests(service).into_iter().map(request).collect())),
         memory_reservation: reserved.memory.or(service.mem_reservation).map(|memory| memory.0),
         memory_swap: service.memswap_limit.map(|memory| memory.0),
         memory_swappiness: service.mem_swappiness.map(Some),

@@ -30,7 +30,7 @@ pub(crate) fn validate_common_keys(
     for mount in &service.volumes {
         if mount.r#type.parse::<Kind>().is_err() {
             let words = format!("unsupported mount type {:?}: use bind, volume, tmpfs or image", mount.r#type);
-            return Err(invalid_project(project.key_error(&["services", key, "volumes"], words)));
+            return Err(invalid_project_error(project.key_error(&["services", key, "volumes"], words)));
         }
         let is_named = mount.source.as_ref().is_some_and(|source| project.volumes.contains_key(source));
         if is_named && mount.volume.as_ref().is_some_and(|volume| !volume.labels.is_empty()) {
@@ -57,7 +57,7 @@ pub(crate) fn validate_common_keys(
     };
     if !is_known {
         let words = format!("unknown policy {policy:?}: it is no, always, on-failure[:TIMES] or unless-stopped");
-        return Err(invalid_project(project.key_error(&["services", key, "restart"], words)));
+        return Err(invalid_project_error(project.key_error(&["services", key, "restart"], words)));
     }
     Ok(())
 }
@@ -85,7 +85,7 @@ fn overridden_key_warnings(project: &Project, key: &str, service: &Service) -> V
 }
 
 /// A service's image name: its `image`, or `PROJECT-SERVICE` if it is only built.
-pub(crate) fn image_name(project: &str, key: &str, service: &Service) -> String {
+pub(crate) fn image_name_for_service(project: &str, key: &str, service: &Service) -> String {
     service.image.clone().unwrap_or_else(|| format!("{project}-{key}"))
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn to_health_config(check: &HealthCheck) -> HealthConfig {
 }
 
 /// The devices that are named by their paths.
-pub(crate) fn devices(service: &Service) -> Vec<DeviceMapping> {
+pub(crate) fn to_device_mappings(service: &Service) -> Vec<DeviceMapping> {
     let device = |device: &skep_compose::model::Device| DeviceMapping {
         path_on_host: device.source.clone(),
         path_in_container: device.target.clone(),
@@ -127,7 +127,7 @@ pub(crate) fn devices(service: &Service) -> Vec<DeviceMapping> {
 }
 
 /// The devices requested by capability, from both `gpus` and the `deploy` reservations.
-pub(crate) fn device_requests(service: &Service) -> Vec<DeviceRequest> {
+pub(crate) fn collect_device_requests(service: &Service) -> Vec<DeviceRequest> {
     let reserved = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.as_ref());
     let reserved = reserved.into_iter().flat_map(|reserved| reserved.devices.clone());
     let gpus = service.gpus.iter().cloned().map(|mut request| {
@@ -140,7 +140,7 @@ pub(crate) fn device_requests(service: &Service) -> Vec<DeviceRequest> {
 }
 
 /// The resource limits. Those under `deploy` take precedence.
-pub(crate) fn limits(service: &Service) -> Limits {
+pub(crate) fn effective_resource_limits(service: &Service) -> Limits {
     let asked = service.deploy.as_ref().and_then(|deploy| deploy.resources.limits.clone()).unwrap_or_default();
     Limits {
         cpus: asked.cpus.or(service.cpus).filter(|cpus| *cpus != Cpus(0)),
@@ -150,12 +150,12 @@ pub(crate) fn limits(service: &Service) -> Limits {
 }
 
 /// How many containers a service is to have.
-pub(crate) fn replicas(service: &Service) -> u64 {
+pub(crate) fn desired_replica_count(service: &Service) -> u64 {
     service.scale.or_else(|| service.deploy.as_ref()?.replicas).unwrap_or(1)
 }
 
 /// Converts `NAME=ADDRESS` to the swarm's `ADDRESS NAME`.
-pub(crate) fn host_line(text: &str) -> String {
+pub(crate) fn to_hosts_file_line(text: &str) -> String {
     match text.split_once('=') {
         Some((name, address)) => format!("{address} {name}"),
         None => text.to_owned(),
@@ -194,7 +194,7 @@ pub(crate) fn to_docker_mount(project: &Project, mount: &Mount, label: (&str, &s
                 no_copy: asked.nocopy.then_some(true),
                 labels: labels.or_else(|| Some(asked.labels).filter(|labels| !labels.is_empty())),
                 subpath: asked.subpath,
-                driver_config: volume.and_then(volume_driver),
+                driver_config: volume.and_then(to_volume_driver_config),
                 ..VolumeOptions::default()
             };
             let source = volume.map_or(source, |volume| volume.name.clone());
@@ -213,7 +213,7 @@ pub(crate) fn to_docker_mount(project: &Project, mount: &Mount, label: (&str, &s
     }
 }
 
-fn volume_driver(volume: &skep_compose::model::Volume) -> Option<docker::Driver> {
+fn to_volume_driver_config(volume: &skep_compose::model::Volume) -> Option<docker::Driver> {
     let options = Some(volume.driver_opts.clone()).filter(|options| !options.is_empty());
     let is_asked = !volume.external && (volume.driver.is_some() || options.is_some());
     is_asked.then(|| docker::Driver { name: volume.driver.clone(), options })
@@ -249,11 +249,11 @@ pub(crate) fn to_network_request(network: &Network, labels: Texts, usual_driver:
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] if one has no source; a file cannot be read.
-pub(crate) fn read_blob_contents(project: &Project, kind: &str) -> Result<BTreeMap<String, Data>> {
+pub(crate) fn read_secret_or_config_contents(project: &Project, kind: &str) -> Result<BTreeMap<String, Data>> {
     let blobs = if kind == "secrets" { &project.secrets } else { &project.configs };
     let mut contents = BTreeMap::new();
     for (key, blob) in blobs {
-        let data = match project.source(kind, key, blob).map_err(invalid_project)? {
+        let data = match project.secret_or_config_source(kind, key, blob).map_err(invalid_project_error)? {
             Source::External => continue,
             Source::Text(text) => text.into_bytes(),
             Source::File(path) => fs::read(&path).map_err(Error::file("read", &path))?,
@@ -264,6 +264,6 @@ pub(crate) fn read_blob_contents(project: &Project, kind: &str) -> Result<BTreeM
 }
 
 /// Converts a Compose error to a bad argument.
-pub(crate) fn invalid_project(error: skep_compose::Error) -> Error {
+pub(crate) fn invalid_project_error(error: skep_compose::Error) -> Error {
     Error::bad_argument(error.to_string())
 }

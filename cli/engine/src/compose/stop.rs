@@ -34,7 +34,7 @@ impl Engine {
     /// # Errors
     /// Something cannot be removed. The rest is left, and a retry continues from there.
     pub async fn compose_down(&self, project: &Project, how: &Down, news: Tell<'_>) -> Result<()> {
-        let members = self.load_project_members(project).await?;
+        let members = self.load_project_containers(project).await?;
         let is_own = |member: &&Member| {
             let is_known = project.services.contains_key(&member.service);
             is_known || how.remove_orphans || project.inactive.contains_key(&member.service) || member.is_one_off
@@ -49,20 +49,20 @@ impl Engine {
         let is_external = |name: &str| project.networks.values().any(|asked| asked.external && asked.name == name);
         for network in self.list_networks(&networks).await?.networks {
             if !is_external(&network.name) {
-                report_removal(self.remove_network(&network.id).await, "Network", &network.name, news)?;
+                report_resource_removal(self.remove_network(&network.id).await, "Network", &network.name, news)?;
             }
         }
-        self.remove_images(&how.images, news).await?;
+        self.remove_project_images(&how.images, news).await?;
         if how.volumes {
-            self.remove_volumes(project, news).await?;
+            self.remove_project_volumes(project, news).await?;
         }
         Ok(())
     }
 
     /// The containers of a project.
-    pub(super) async fn load_project_members(&self, project: &Project) -> Result<Vec<Member>> {
+    pub(super) async fn load_project_containers(&self, project: &Project) -> Result<Vec<Member>> {
         let (engine, name) = (self.clone(), project.name.clone());
-        run_blocking(move || engine.project_members(&name)).await
+        run_blocking(move || engine.list_project_containers(&name)).await
     }
 
     /// Stops containers in reverse dependency order, those of one service concurrently.
@@ -76,14 +76,14 @@ impl Engine {
         timeout: Option<i64>,
         news: Tell<'_>,
     ) -> Result<()> {
-        for group in group_by_service(project, members).into_iter().rev() {
+        for group in group_containers_by_service(project, members).into_iter().rev() {
             let running = group.into_iter().filter(|member| member.container.state != "exited");
-            try_join_all(running.map(|member| self.stop_member(project, member, timeout, news))).await?;
+            try_join_all(running.map(|member| self.stop_project_container(project, member, timeout, news))).await?;
         }
         Ok(())
     }
 
-    async fn stop_member(
+    async fn stop_project_container(
         &self,
         project: &Project,
         member: &Member,
@@ -156,20 +156,20 @@ impl Engine {
         Ok(())
     }
 
-    async fn remove_images(&self, images: &[String], news: Tell<'_>) -> Result<()> {
+    async fn remove_project_images(&self, images: &[String], news: Tell<'_>) -> Result<()> {
         for image in images {
             let (engine, name) = (self.clone(), image.clone());
             let remove = move || engine.remove_image(&name, false, &PlatformChoice::default()).map(drop);
             match run_blocking(remove).await {
                 // Two services may have had the same one.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
-                removed => report_removal(removed, "Image", image, news)?,
+                removed => report_resource_removal(removed, "Image", image, news)?,
             }
         }
         Ok(())
     }
 
-    async fn remove_volumes(&self, project: &Project, news: Tell<'_>) -> Result<()> {
+    async fn remove_project_volumes(&self, project: &Project, news: Tell<'_>) -> Result<()> {
         let mut filters = Filters::default();
         filters.add("label", format!("{PROJECT}={}", project.name));
         let engine = self.clone();
@@ -178,14 +178,14 @@ impl Engine {
         for volume in listed.volumes.iter().filter(|volume| !is_external(&volume.name)) {
             let (engine, name) = (self.clone(), volume.name.clone());
             let removed = run_blocking(move || engine.remove_volume(&name, true)).await;
-            report_removal(removed, "Volume", &volume.name, news)?;
+            report_resource_removal(removed, "Volume", &volume.name, news)?;
         }
         Ok(())
     }
 }
 
 /// A resource that is still in use is kept, and does not stop the removal of the rest.
-fn report_removal(removed: Result<()>, kind: &'static str, name: &str, news: Tell<'_>) -> Result<()> {
+fn report_resource_removal(removed: Result<()>, kind: &'static str, name: &str, news: Tell<'_>) -> Result<()> {
     let state = match removed {
         Err(error) if matches!(error.kind(), ErrorKind::InUse | ErrorKind::Conflict) => "Resource is still in use",
         removed => removed.map(|()| "Removed")?,
@@ -195,8 +195,8 @@ fn report_removal(removed: Result<()>, kind: &'static str, name: &str, news: Tel
 }
 
 /// Groups containers by service, dependencies first. Containers of unknown services come last.
-pub(super) fn group_by_service<'a>(project: &Project, members: &[&'a Member]) -> Vec<Vec<&'a Member>> {
-    let known = project.ordered();
+pub(super) fn group_containers_by_service<'a>(project: &Project, members: &[&'a Member]) -> Vec<Vec<&'a Member>> {
+    let known = project.services_in_dependency_order();
     let chosen = |is_meant: &dyn Fn(&str) -> bool| -> Vec<&'a Member> {
         members.iter().copied().filter(|member| is_meant(&member.service)).collect()
     };

@@ -13,8 +13,8 @@ use skep_runtime::Owner;
 use skep_runtime::config::{ContainerRecord, MountType};
 
 use super::request::{self, ContainerInstance, file_mount_target};
-use super::shared::{DEFAULT_FILE_MODE, invalid_project, replicas};
-use super::stop::group_by_service;
+use super::shared::{DEFAULT_FILE_MODE, desired_replica_count, invalid_project_error};
+use super::stop::group_containers_by_service;
 use super::{
     CONFIG_FILES, CONFIG_HASH, DEPENDS_ON, INHERITED, Member, Tell, VERSION, WORKING_DIRECTORY, containers_by_service,
     report_progress,
@@ -95,30 +95,30 @@ impl Engine {
     /// [`crate::ErrorKind::BadArgument`] and [`crate::ErrorKind::NotFound`] for what cannot be; a container does not start, or one
     /// on which another depends fails. What was made stays.
     pub async fn compose_up(&self, project: &Project, how: &Up, news: Tell<'_>) -> Result<Vec<Member>> {
-        let services = project.selected(&how.services, !how.is_alone).map_err(invalid_project)?;
+        let services = project.select_services(&how.services, !how.is_alone).map_err(invalid_project_error)?;
         self.ensure_project_resources(project, &services, news).await?;
         if how.remove_orphans {
-            let members = self.load_project_members(project).await?;
+            let members = self.load_project_containers(project).await?;
             let is_orphan = |member: &&Member| {
                 let is_known =
                     [&project.services, &project.inactive].iter().any(|all| all.contains_key(&member.service));
                 !is_known && !member.is_one_off
             };
             let orphans: Vec<&Member> = members.iter().filter(is_orphan).collect();
-            self.stop_and_remove_members(project, &orphans, how.timeout, news).await?;
+            self.stop_and_remove_containers(project, &orphans, how.timeout, news).await?;
         }
         for key in &services {
             let is_renewed = self.reconcile_compose_service(project, key, how, news).await?;
             if is_renewed && !how.is_only_made {
-                self.stop_dependents(project, key, &services, how.timeout, news).await?;
+                self.stop_dependent_services(project, key, &services, how.timeout, news).await?;
             }
         }
         if how.waits {
             for key in &services {
-                self.await_service(project, key, Condition::Started).await?;
+                self.wait_for_service_condition(project, key, Condition::Started).await?;
             }
         }
-        let members = self.load_project_members(project).await?.into_iter();
+        let members = self.load_project_containers(project).await?.into_iter();
         Ok(members.filter(|member| services.contains(&member.service.as_str()) && !member.is_one_off).collect())
     }
 
@@ -141,7 +141,7 @@ impl Engine {
             let how = Up { services, recreate: Recreate::Never, ..Up::default() };
             self.compose_up(project, &how, news).await?;
             for (other, dependency) in needed.iter().filter(|(_, needed)| needed.condition != Condition::Started) {
-                self.await_service(project, other, dependency.condition).await?;
+                self.wait_for_service_condition(project, other, dependency.condition).await?;
             }
         }
         Ok(())
@@ -157,7 +157,7 @@ impl Engine {
         service: &str,
         request: CreateContainer,
     ) -> Result<CreateResponse> {
-        self.create_with_inline_files(request, &inline_files(project, service)?).await
+        self.create_with_inline_files(request, &collect_inline_secret_files(project, service)?).await
     }
 
     /// Makes a container with files in it.
@@ -190,7 +190,7 @@ impl Engine {
     }
 
     /// Stops the dependents that restart with a recreated service. They are started again later in the order.
-    async fn stop_dependents(
+    async fn stop_dependent_services(
         &self,
         project: &Project,
         key: &str,
@@ -198,7 +198,7 @@ impl Engine {
         timeout: Option<i64>,
         news: Tell<'_>,
     ) -> Result<()> {
-        let members = self.load_project_members(project).await?;
+        let members = self.load_project_containers(project).await?;
         let is_meant = |member: &&Member| {
             let service = project.services.get(&member.service).filter(|_| services.contains(&member.service.as_str()));
             member.is_running() && !member.is_one_off && service.is_some_and(|service| restarts_with(service, key))
@@ -212,12 +212,12 @@ impl Engine {
         if !how.is_only_made && !how.is_alone {
             for (other, dependency) in &service.depends_on {
                 if dependency.condition != Condition::Started {
-                    self.await_service(project, other, dependency.condition).await?;
+                    self.wait_for_service_condition(project, other, dependency.condition).await?;
                 }
             }
         }
-        let count = how.scale.get(key).copied().unwrap_or_else(|| replicas(service));
-        let members = self.remove_surplus_members(project, key, count, how.timeout, news).await?;
+        let count = how.scale.get(key).copied().unwrap_or_else(|| desired_replica_count(service));
+        let members = self.remove_surplus_project_containers(project, key, count, how.timeout, news).await?;
         let (mut started, mut is_renewed) = (Vec::new(), false);
         for number in 1..=count {
             let mut request = request::to_create_container(
@@ -226,13 +226,13 @@ impl Engine {
                 ContainerInstance::Number(number),
                 &containers_by_service(&members),
             )?;
-            let files = inline_files(project, key)?;
-            let hash = self.config_hash(&request, &files).await?;
+            let files = collect_inline_secret_files(project, key)?;
+            let hash = self.compute_container_config_hash(&request, &files).await?;
             request.body.config.labels.get_or_insert_default().insert(CONFIG_HASH.to_owned(), hash.clone());
             let is_present = |member: &&Member| member.service == key && !member.is_one_off && member.number == number;
             let present = members.iter().find(is_present);
             let name = match present {
-                Some(member) if is_up_to_date(member, &hash, how.recreate) => {
+                Some(member) if is_container_up_to_date(member, &hash, how.recreate) => {
                     if member.is_running() {
                         continue;
                     }
@@ -240,20 +240,20 @@ impl Engine {
                 }
                 member => {
                     is_renewed |= member.is_some();
-                    self.create_or_recreate_member(project, request, &files, member, how.timeout, news).await?
+                    self.create_or_recreate_container(project, request, &files, member, how.timeout, news).await?
                 }
             };
             started.push(name);
         }
         if !how.is_only_made {
-            let start = started.iter().map(|name| self.start_member(name, &service.post_start, news));
+            let start = started.iter().map(|name| self.start_project_container(name, &service.post_start, news));
             try_join_all(start).await?;
         }
         Ok(is_renewed)
     }
 
     /// Removes the containers of a service that are too many. Returns those of the project that are left, each with its own name.
-    async fn remove_surplus_members(
+    async fn remove_surplus_project_containers(
         &self,
         project: &Project,
         key: &str,
@@ -261,23 +261,24 @@ impl Engine {
         timeout: Option<i64>,
         news: Tell<'_>,
     ) -> Result<Vec<Member>> {
-        let members = self.load_project_members(project).await?;
+        let members = self.load_project_containers(project).await?;
         let own: Vec<&Member> = members.iter().filter(|member| member.service == key && !member.is_one_off).collect();
-        let is_surplus = |member: &&Member| !(1..=count).contains(&member.number) || is_replaced(member, &own);
+        let is_surplus =
+            |member: &&Member| !(1..=count).contains(&member.number) || has_replacement_container(member, &own);
         let (surplus, wanted): (Vec<&Member>, Vec<&Member>) = own.iter().copied().partition(is_surplus);
-        self.stop_and_remove_members(project, &surplus, timeout, news).await?;
+        self.stop_and_remove_containers(project, &surplus, timeout, news).await?;
         for member in wanted {
             // An earlier `up` renamed this container and was killed before creating its replacement.
-            if let Some(name) = original_name(member) {
+            if let Some(name) = name_before_replacement(member) {
                 let (engine, id, name) = (self.clone(), member.container.id.clone(), name.to_owned());
                 run_blocking(move || engine.rename_container(&id, &name)).await?;
             }
         }
-        self.load_project_members(project).await
+        self.load_project_containers(project).await
     }
 
     /// Creates a container, replacing `old` if given. Anonymous volumes are carried over.
-    async fn create_or_recreate_member(
+    async fn create_or_recreate_container(
         &self,
         project: &Project,
         request: CreateContainer,
@@ -294,7 +295,7 @@ impl Engine {
             let request = run_blocking(move || engine.with_inherited_volumes(&id, request)).await?;
             // Ports and addresses are free only then.
             self.stop_members(project, &[old], timeout, news).await?;
-            self.create_replacement(project, old, request, files, news).await?;
+            self.create_replacement_container(project, old, request, files, news).await?;
             report_progress(news, "Container", &name, "Recreated");
         } else {
             self.create_with_inline_files(request, files).await?;
@@ -320,9 +321,9 @@ impl Engine {
         for volume in before.iter().filter(|mount| mount.kind == "volume" && names::is_id(&mount.name)) {
             let is_there = |places: &[String]| places.iter().any(|place| same_place(place, &volume.destination));
             let is_of_image = is_there(&image.config.volumes) && !is_there(&covered);
-            inherit_volume(mounts, &volume.name, &volume.destination, is_of_image);
+            inherit_anonymous_volume(mounts, &volume.name, &volume.destination, is_of_image);
         }
-        let mut own = anonymous_volumes(&self.runtime()?.record(old)?.0);
+        let mut own = owned_anonymous_volumes(&self.runtime()?.record(old)?.0);
         own.retain(|name| mounts.iter().any(|mount| mount.source == *name));
         if !own.is_empty() {
             request.body.config.labels.get_or_insert_default().insert(INHERITED.to_owned(), own.join(","));
@@ -331,7 +332,7 @@ impl Engine {
     }
 
     /// Creates the replacement for a stopped container. On failure, the old one is restored.
-    async fn create_replacement(
+    async fn create_replacement_container(
         &self,
         project: &Project,
         old: &Member,
@@ -340,7 +341,9 @@ impl Engine {
         news: Tell<'_>,
     ) -> Result<()> {
         let (engine, id) = (self.clone(), old.container.id.clone());
-        if requests_static_address(&request) && !run_blocking(move || engine.leases(&id)).await?.is_empty() {
+        if requests_static_address(&request)
+            && !run_blocking(move || engine.container_address_leases(&id)).await?.is_empty()
+        {
             // An overlay leases the address to one container at a time, until that container is removed.
             self.remove_member(project, old, REMOVE_KEEPING_VOLUMES, news).await?;
             return self.create_with_inline_files(request, files).await.map(drop);
@@ -350,7 +353,7 @@ impl Engine {
         let name = format!("{}_{}", names::short_id(&id), request.name.as_deref().unwrap_or(old.name()));
         run_blocking(move || engine.rename_container(&id, &name)).await?;
         if let Err(error) = self.create_with_inline_files(request, files).await {
-            if let Err(failure) = self.restore_replaced_member(old).await {
+            if let Err(failure) = self.restore_replaced_container(old).await {
                 tracing::warn!(
                     container = old.container.id,
                     error = chain_of(&failure),
@@ -363,7 +366,7 @@ impl Engine {
     }
 
     /// Restores a container's name, and starts it again if it was running.
-    async fn restore_replaced_member(&self, member: &Member) -> Result<()> {
+    async fn restore_replaced_container(&self, member: &Member) -> Result<()> {
         let (engine, id, name) = (self.clone(), member.container.id.clone(), member.name().to_owned());
         let was_running = member.is_running();
         run_blocking(move || {
@@ -377,7 +380,7 @@ impl Engine {
     }
 
     /// Stops and removes containers whose volumes are to stay.
-    async fn stop_and_remove_members(
+    async fn stop_and_remove_containers(
         &self,
         project: &Project,
         members: &[&Member],
@@ -396,22 +399,27 @@ impl Engine {
     /// # Errors
     /// A container does not start, or a `post_start` hook fails.
     pub async fn start_members(&self, project: &Project, members: &[&Member], news: Tell<'_>) -> Result<()> {
-        for group in group_by_service(project, members) {
+        for group in group_containers_by_service(project, members) {
             let start = group.into_iter().map(|member| {
                 let service = project.services.get(&member.service);
                 let hooks = service.map_or(&[][..], |service| service.post_start.as_slice());
-                self.start_member(member.name(), hooks, news)
+                self.start_project_container(member.name(), hooks, news)
             });
             try_join_all(start).await?;
         }
         Ok(())
     }
 
-    async fn start_member(&self, name: &str, hooks: &[skep_compose::model::Hook], news: Tell<'_>) -> Result<()> {
+    async fn start_project_container(
+        &self,
+        name: &str,
+        hooks: &[skep_compose::model::Hook],
+        news: Tell<'_>,
+    ) -> Result<()> {
         let (engine, started) = (self.clone(), name.to_owned());
         run_blocking(move || engine.start_container(&started)).await?;
         report_progress(news, "Container", name, "Started");
-        let done = self.run_hooks(name, "post_start", hooks).await;
+        let done = self.run_container_hooks(name, "post_start", hooks).await;
         if done.is_err() {
             // Otherwise the next command would assume that the hooks have run.
             let (engine, failed) = (self.clone(), name.to_owned());
@@ -422,14 +430,14 @@ impl Engine {
 
     /// Waits until every container of a service meets `condition`. [`Condition::Started`] waits for health if there is
     /// a health check.
-    async fn await_service(&self, project: &Project, key: &str, condition: Condition) -> Result<()> {
-        let members = self.load_project_members(project).await?;
+    async fn wait_for_service_condition(&self, project: &Project, key: &str, condition: Condition) -> Result<()> {
+        let members = self.load_project_containers(project).await?;
         let own = members.iter().filter(|member| member.service == key && !member.is_one_off);
-        try_join_all(own.map(|member| self.await_member(member, condition))).await?;
+        try_join_all(own.map(|member| self.wait_for_container_condition(member, condition))).await?;
         Ok(())
     }
 
-    async fn await_member(&self, member: &Member, condition: Condition) -> Result<()> {
+    async fn wait_for_container_condition(&self, member: &Member, condition: Condition) -> Result<()> {
         let name = member.name();
         let failed = |words: String| Error::conflict(format!("dependency failed to start: container {name} {words}"));
         if condition == Condition::Completed {
@@ -458,7 +466,7 @@ impl Engine {
     }
 
     /// A hash that changes whenever the container must be recreated, including for a new image under the same name.
-    async fn config_hash(&self, request: &CreateContainer, files: &[InlineFile]) -> Result<String> {
+    async fn compute_container_config_hash(&self, request: &CreateContainer, files: &[InlineFile]) -> Result<String> {
         let (engine, name) = (self.clone(), request.body.config.image.clone());
         let image = blocking_read(move || engine.inspect_image(&name, &PlatformChoice::default())).await?;
         let contents: Vec<(&str, &str)> = files.iter().map(|file| (file.path.as_str(), file.text.as_str())).collect();
@@ -471,7 +479,7 @@ impl Engine {
     }
 }
 
-fn is_up_to_date(member: &Member, hash: &str, recreate: Recreate) -> bool {
+fn is_container_up_to_date(member: &Member, hash: &str, recreate: Recreate) -> bool {
     match recreate {
         Recreate::Always => false,
         Recreate::Never => true,
@@ -481,13 +489,13 @@ fn is_up_to_date(member: &Member, hash: &str, recreate: Recreate) -> bool {
 
 /// Whether another container has this one's number and original name: an earlier `up` was killed after creating the
 /// replacement and before removing this one.
-fn is_replaced(member: &Member, own: &[&Member]) -> bool {
+fn has_replacement_container(member: &Member, own: &[&Member]) -> bool {
     let has_its_name = |other: &Member| member.name().strip_suffix(other.name()).is_some_and(|id| id.ends_with('_'));
     own.iter().any(|other| other.number == member.number && has_its_name(other))
 }
 
 /// The name of a container before it was to be replaced.
-fn original_name(member: &Member) -> Option<&str> {
+fn name_before_replacement(member: &Member) -> Option<&str> {
     member.name().strip_prefix(names::short_id(&member.container.id))?.strip_prefix('_')
 }
 
@@ -499,7 +507,7 @@ fn requests_static_address(request: &CreateContainer) -> bool {
 }
 
 /// The anonymous volumes created for a container or its predecessors. A volume that it mounts by ID is not its own.
-fn anonymous_volumes(record: &ContainerRecord) -> Vec<String> {
+fn owned_anonymous_volumes(record: &ContainerRecord) -> Vec<String> {
     let own = record.mounts.iter().filter(|point| point.anonymous).filter_map(|point| match &point.kind {
         MountType::Volume { name, .. } => Some(name.as_str()),
         _ => None,
@@ -510,7 +518,7 @@ fn anonymous_volumes(record: &ContainerRecord) -> Vec<String> {
 
 /// Reuses the previous container's volume for an anonymous mount at `target`, including one that only the image
 /// declares.
-fn inherit_volume(mounts: &mut Vec<Mount>, volume: &str, target: &str, is_of_image: bool) {
+fn inherit_anonymous_volume(mounts: &mut Vec<Mount>, volume: &str, target: &str, is_of_image: bool) {
     match mounts.iter_mut().find(|mount| same_place(&mount.target, target)) {
         Some(mount) if mount.kind == "volume" && mount.source.is_empty() => volume.clone_into(&mut mount.source),
         None if is_of_image => mounts.push(Mount {
@@ -524,7 +532,7 @@ fn inherit_volume(mounts: &mut Vec<Mount>, volume: &str, target: &str, is_of_ima
 }
 
 /// The secrets and configs of a service that are not host files and must be copied in.
-fn inline_files(project: &Project, key: &str) -> Result<Vec<InlineFile>> {
+fn collect_inline_secret_files(project: &Project, key: &str) -> Result<Vec<InlineFile>> {
     let Some(service) = project.services.get(key) else { return Ok(Vec::new()) };
     let mut files = Vec::new();
     for (section, asked, blobs, directory) in [
@@ -533,18 +541,18 @@ fn inline_files(project: &Project, key: &str) -> Result<Vec<InlineFile>> {
     ] {
         for file in asked {
             let Some(blob) = blobs.get(&file.source) else { continue };
-            match project.source(section, &file.source, blob).map_err(invalid_project)? {
+            match project.secret_or_config_source(section, &file.source, blob).map_err(invalid_project_error)? {
                 Source::File(_) => {}
                 Source::Text(text) => files.push(InlineFile {
                     path: file_mount_target(file, directory),
                     text,
                     mode: file.mode.map_or(DEFAULT_FILE_MODE, |mode| mode.0),
-                    owner: file_owner(project, key, section, file)?,
+                    owner: parse_file_uid_and_gid(project, key, section, file)?,
                 }),
                 Source::External => {
                     let words = "external secrets and configs exist only in a swarm: specify a file, a variable or, \
                          for a config, its content";
-                    return Err(invalid_project(project.key_error(&[section, &file.source, "external"], words)));
+                    return Err(invalid_project_error(project.key_error(&[section, &file.source, "external"], words)));
                 }
             }
         }
@@ -552,11 +560,11 @@ fn inline_files(project: &Project, key: &str) -> Result<Vec<InlineFile>> {
     Ok(files)
 }
 
-fn file_owner(project: &Project, key: &str, section: &str, file: &FileMount) -> Result<(u64, u64)> {
+fn parse_file_uid_and_gid(project: &Project, key: &str, section: &str, file: &FileMount) -> Result<(u64, u64)> {
     let number = |text: &Option<String>| match text.as_deref() {
         None | Some("") => Ok(0),
         Some(text) => text.parse::<u64>().map_err(|_| {
-            invalid_project(
+            invalid_project_error(
                 project.key_error(&["services", key, section], format!("{text:?} is not a numeric user or group ID")),
             )
         }),
@@ -596,11 +604,12 @@ mod tests {
                 "{:?}",
                 request::to_create_container(project, key, ContainerInstance::Number(1), &present)?
             ));
-            let files =
-                inline_files(project, key)?.into_iter().map(|file| (file.path, file.text, file.mode, file.owner));
+            let files = collect_inline_secret_files(project, key)?
+                .into_iter()
+                .map(|file| (file.path, file.text, file.mode, file.owner));
             asked.push(format!("{:?}", files.collect::<Vec<_>>()));
             // What is done before there is a container, and once it runs.
-            asked.push(format!("{:?} {:?} {}", service.build, service.pull_policy, replicas(service)));
+            asked.push(format!("{:?} {:?} {}", service.build, service.pull_policy, desired_replica_count(service)));
             asked.push(format!("{:?} {:?} {:?}", service.attach, service.post_start, service.pre_stop));
         }
         let networks = project.networks.values().map(|one| to_network_request(one, one.labels.clone(), "bridge"));
@@ -624,7 +633,7 @@ mod tests {
         };
         let mut mounts = vec![volume("", "/a"), volume("data", "/b")];
         for (target, is_of_image) in [("/a/", false), ("/b", true), ("/c", false), ("/d", true)] {
-            inherit_volume(&mut mounts, "old", target, is_of_image);
+            inherit_anonymous_volume(&mut mounts, "old", target, is_of_image);
         }
         assert_eq!(mounts, [volume("old", "/a"), volume("data", "/b"), volume("old", "/d")]);
     }
@@ -636,9 +645,9 @@ mod tests {
             Member { service: "web".to_owned(), number, is_one_off: false, container }
         };
         let (old, new, other) = (member("0a1b_app-web-1", 1), member("app-web-1", 1), member("app-web-2", 2));
-        assert!(is_replaced(&old, &[&old, &new, &other]));
-        assert!(!is_replaced(&old, &[&old, &other]), "nothing is in its place");
-        assert!(!is_replaced(&new, &[&old, &new, &other]));
+        assert!(has_replacement_container(&old, &[&old, &new, &other]));
+        assert!(!has_replacement_container(&old, &[&old, &other]), "nothing is in its place");
+        assert!(!has_replacement_container(&new, &[&old, &new, &other]));
     }
 
     #[test]
@@ -647,9 +656,9 @@ mod tests {
             let container = Summary { id: "0a1b".to_owned(), names: vec![format!("/{name}")], ..Summary::default() };
             Member { service: "web".to_owned(), number: 1, is_one_off: false, container }
         };
-        assert_eq!(original_name(&named("0a1b_app-web-1")), Some("app-web-1"));
-        assert_eq!(original_name(&named("app-web-1")), None);
-        assert_eq!(original_name(&named("2c3d_app-web-1")), None, "somebody calls it so");
+        assert_eq!(name_before_replacement(&named("0a1b_app-web-1")), Some("app-web-1"));
+        assert_eq!(name_before_replacement(&named("app-web-1")), None);
+        assert_eq!(name_before_replacement(&named("2c3d_app-web-1")), None, "somebody calls it so");
     }
 
     #[test]
@@ -672,9 +681,14 @@ mod tests {
     fn what_is_written_in_the_file_is_given_to_the_container() {
         let text = "services:\n  web:\n    image: a\n    configs: [{source: page, target: /srv/page, mode: 0400, uid: \"7\"}]\n    \
                     secrets: [s]\nconfigs:\n  page: {content: hello}\nsecrets:\n  s: {external: true}\n";
-        let error = inline_files(&project(text), "web").map(drop).unwrap_err().to_string();
-        assert!(error.starts_with("/p/compose.yaml:9: secrets.s.external: only a swarm"), "{error}");
-        let files = inline_files(&project(&text.replace("secrets: [s]\n", "\n")), "web").unwrap();
+        let error = collect_inline_secret_files(&project(text), "web").map(drop).unwrap_err().to_string();
+        assert!(
+            error.starts_with(
+                "/p/compose.yaml:9: secrets.s.external: external secrets and configs exist only in a swarm"
+            ),
+            "{error}"
+        );
+        let files = collect_inline_secret_files(&project(&text.replace("secrets: [s]\n", "\n")), "web").unwrap();
         let file = &files[0];
         assert_eq!(
             (file.path.as_str(), file.text.as_str(), file.mode, file.owner),

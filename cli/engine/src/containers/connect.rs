@@ -54,7 +54,7 @@ impl Engine {
         if !self.swarm_endpoint_indexes(&runtime, &container)?.is_empty() {
             return Ok(Some(PendingConnection { runtime, container }));
         }
-        if !runtime.net().networks().get(&endpoint.network)?.driver.is_joined() {
+        if !runtime.net().networks().get(&endpoint.network)?.driver.assigns_container_addresses() {
             return Err(Error::forbidden(format!("container cannot be connected to {network} network")));
         }
         runtime.connect_network(&record.id, endpoint)?;
@@ -69,7 +69,7 @@ impl Engine {
         &self,
         PendingConnection { runtime, mut container }: PendingConnection,
     ) -> Result<()> {
-        let leases = self.acquire_leases(&runtime, &mut container, &[0]).await?;
+        let leases = self.acquire_address_leases(&runtime, &mut container, &[0]).await?;
         let (id, endpoints) = (container.id.unwrap_or_default(), container.endpoints);
         let connected = run_blocking(move || {
             endpoints.into_iter().try_for_each(|endpoint| Ok(runtime.connect_network(&id, endpoint)?))
@@ -78,7 +78,7 @@ impl Engine {
         if let Err(error) = &connected
             && error.kind() != crate::ErrorKind::Conflict
         {
-            self.release(&leases).await;
+            self.release_address_leases(&leases).await;
         }
         connected
     }
@@ -90,12 +90,12 @@ impl Engine {
     pub async fn disconnect_network(&self, network: &str, request: &DisconnectRequest) -> Result<()> {
         let (engine, network, request) = (self.clone(), network.to_owned(), request.clone());
         let lent = run_blocking(move || engine.begin_disconnection(&network, &request)).await?;
-        self.release(&lent).await;
+        self.release_address_leases(&lent).await;
         Ok(())
     }
 
     /// [`Self::disconnect_network`] without an async runtime: blocks. Returns the container's swarm address leases, to
-    /// be passed to [`Self::release`].
+    /// be passed to [`Self::release_address_leases`].
     ///
     /// # Errors
     /// As [`Self::disconnect_network`].

@@ -33,7 +33,7 @@ pub struct CreateContainer {
 pub enum CreateProgress {
     /// It is made.
     Made(CreateResponse),
-    /// It first needs an address lease from the swarm: [`Engine::finish_container`].
+    /// It first needs an address lease from the swarm: [`Engine::finish_container_creation`].
     OnOverlays(Box<PendingContainer>),
 }
 
@@ -59,7 +59,7 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
     pub fn check_container(&self, request: &CreateContainer) -> Result<()> {
-        parse_request(&self.runtime()?, request).map(drop)
+        parse_container_request(&self.runtime()?, request).map(drop)
     }
 
     /// Creates a container from a local image, leasing addresses on swarm overlays.
@@ -70,9 +70,9 @@ impl Engine {
     /// [`ErrorKind::NotSupported`] for what cannot be.
     pub async fn create_container(&self, request: CreateContainer) -> Result<CreateResponse> {
         let engine = self.clone();
-        match run_blocking(move || engine.begin_container(&request)).await? {
+        match run_blocking(move || engine.begin_container_creation(&request)).await? {
             CreateProgress::Made(made) => Ok(made),
-            CreateProgress::OnOverlays(unfinished) => self.finish_container(*unfinished).await,
+            CreateProgress::OnOverlays(unfinished) => self.finish_container_creation(*unfinished).await,
         }
     }
 
@@ -81,16 +81,16 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::create_container`].
-    pub fn begin_container(&self, request: &CreateContainer) -> Result<CreateProgress> {
+    pub fn begin_container_creation(&self, request: &CreateContainer) -> Result<CreateProgress> {
         let runtime = self.runtime()?;
-        let mut read = parse_request(&runtime, request)?;
+        let mut read = parse_container_request(&runtime, request)?;
         let image = runtime.images().resolve(&request.body.config.image)?;
         let choice = PlatformChoice::read(request.platform.as_deref())?;
         read.warnings.extend(choice.check(&request.body.config.image, &image)?);
         // Unlike a task, this container would not be recreated elsewhere after a crash, so sync the image to disk.
         runtime.images().make_image_durable(&image.id)?;
         read.warnings.extend(validate::validate_on_host(&runtime, &mut read.config)?);
-        read.config.request = requested::to_store(&request.body, &image.config);
+        read.config.request = requested::encode_request_for_storage(&request.body, &image.config);
         let overlays = match self.swarm_endpoint_indexes(&runtime, &read.config) {
             // As in Docker, a network has to exist only when the container starts.
             Err(error) if error.kind() == ErrorKind::NotFound && !request.starts => Vec::new(),
@@ -106,40 +106,58 @@ impl Engine {
         Ok(CreateProgress::Made(CreateResponse { id: created.id, warnings: read.warnings }))
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `begin_container_creation`")]
+    pub fn begin_container(&self, request: &CreateContainer) -> Result<CreateProgress> {
+        self.begin_container_creation(request)
+    }
+
     /// Leases overlay addresses from the swarm and creates the container.
     ///
     /// # Errors
     /// As [`Self::create_container`].
-    pub async fn finish_container(&self, unfinished: PendingContainer) -> Result<CreateResponse> {
+    pub async fn finish_container_creation(&self, unfinished: PendingContainer) -> Result<CreateResponse> {
         let PendingContainer { runtime, mut read, overlays } = unfinished;
-        let leases = self.acquire_leases(&runtime, &mut read.config, &overlays).await?;
+        let leases = self.acquire_address_leases(&runtime, &mut read.config, &overlays).await?;
         match run_blocking(move || Ok(runtime.create(&read.config)?)).await {
             Ok(created) => Ok(CreateResponse { id: created.id, warnings: read.warnings }),
             Err(error) => {
-                self.release(&leases).await;
+                self.release_address_leases(&leases).await;
                 Err(error)
             }
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `finish_container_creation`")]
+    pub async fn finish_container(&self, unfinished: PendingContainer) -> Result<CreateResponse> {
+        self.finish_container_creation(unfinished).await
     }
 
     /// A container's address leases from the swarm.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`].
-    pub fn leases(&self, name_or_id: &str) -> Result<Vec<leases::Lease>> {
+    pub fn container_address_leases(&self, name_or_id: &str) -> Result<Vec<leases::Lease>> {
         Ok(leases::container_leases(&self.runtime()?.record(name_or_id)?.0))
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `container_address_leases`")]
+    pub fn leases(&self, name_or_id: &str) -> Result<Vec<leases::Lease>> {
+        self.container_address_leases(name_or_id)
     }
 }
 
-fn parse_request(runtime: &Runtime, request: &CreateContainer) -> Result<config::ParsedConfig> {
+fn parse_container_request(runtime: &Runtime, request: &CreateContainer) -> Result<config::ParsedConfig> {
     let mut read = config::parse_create_request(runtime.net(), request.name.as_deref(), &request.body)?;
     if request.binds_writable_below {
-        read.config.mounts.iter_mut().for_each(leave_writable_below);
+        read.config.mounts.iter_mut().for_each(keep_submounts_writable);
     }
     Ok(read)
 }
 
-fn leave_writable_below(mount: &mut MountSpec) {
+fn keep_submounts_writable(mount: &mut MountSpec) {
     if let MountType::Bind { writable_below, .. } = &mut mount.kind {
         *writable_below = mount.read_only;
     }
@@ -188,7 +206,8 @@ mod tests {
         let runtime = runtime(directory.path());
         let understood = |host: Value| {
             let body = serde_json::from_value(json!({"Image": "a", "HostConfig": host})).unwrap();
-            parse_request(&runtime, &CreateContainer { body, ..CreateContainer::default() }).map(|read| read.config)
+            parse_container_request(&runtime, &CreateContainer { body, ..CreateContainer::default() })
+                .map(|read| read.config)
         };
         let nothing = understood(json!({})).unwrap();
         let asked: Value = serde_json::from_str(ASKED).unwrap();
@@ -212,7 +231,7 @@ mod tests {
         let below = |binds_writable_below| {
             let body = serde_json::from_str(r#"{"Image":"a","HostConfig":{"Binds":["/h:/x:ro","/h:/y"]}}"#).unwrap();
             let request = CreateContainer { binds_writable_below, body, ..CreateContainer::default() };
-            let mounts = parse_request(&runtime, &request).unwrap().config.mounts;
+            let mounts = parse_container_request(&runtime, &request).unwrap().config.mounts;
             let is_writable = |mount: &MountSpec| matches!(mount.kind, MountType::Bind { writable_below: true, .. });
             mounts.iter().map(is_writable).collect::<Vec<_>>()
         };

@@ -33,7 +33,7 @@ impl Engine {
             id: None,
         };
         let runtime = self.runtime()?;
-        let id = runtime.ready_for_exec(name_or_id)?;
+        let id = runtime.resolve_exec_target(name_or_id)?;
         if let Some(user) = &options.user {
             runtime.check_user(&id, user)?;
         }
@@ -44,7 +44,13 @@ impl Engine {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`].
+    pub fn check_ready_for_exec(&self, name_or_id: &str) -> Result<()> {
+        Ok(self.runtime()?.resolve_exec_target(name_or_id).map(drop)?)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `check_ready_for_exec`")]
     pub fn require_exec(&self, name_or_id: &str) -> Result<()> {
-        Ok(self.runtime()?.ready_for_exec(name_or_id).map(drop)?)
+        self.check_ready_for_exec(name_or_id)
     }
 }

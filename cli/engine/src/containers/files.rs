@@ -8,7 +8,7 @@ use skep_runtime::{ChangeKind, Owner, Placement};
 use crate::docker::container::{Change, PathStat};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::images::compressed::uncompressed;
+use crate::images::compressed::decompress_archive;
 use crate::time::rfc3339;
 
 impl Engine {
@@ -59,7 +59,7 @@ impl Engine {
                 Ok(())
             });
             let copying = copying.map_err(Error::Pipe)?;
-            let passed = uncompressed(archive).and_then(|mut archive| io::copy(&mut archive, &mut writer));
+            let passed = decompress_archive(archive).and_then(|mut archive| io::copy(&mut archive, &mut writer));
             drop(writer);
             let copied = copying.join().unwrap_or_else(|_| {
                 Err(skep_runtime::Error::System { call: "copy", source: io::ErrorKind::Interrupted.into() })

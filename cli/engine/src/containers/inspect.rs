@@ -1,7 +1,7 @@
 //! `GET /containers/ID/json`: converts a container's record to Docker's inspect JSON. Reading the records is the only
 //! I/O.
 
-use crate::convert::container::or_null;
+use crate::convert::container::none_if_empty;
 use crate::convert::container::to_go_set;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use skep_runtime::kernel::apparmor;
 use skep_runtime::state::{ContainerState, Health, Status};
 use skep_runtime::{ContainerDetails, ContainerFiles, Volumes};
 
-use super::list::sizes;
+use super::list::compute_container_disk_sizes;
 use super::requested;
 use crate::convert::container::{block, mounts, networks};
 use crate::docker::container::{self as docker, Container, NetworkSettings, State};
@@ -42,7 +42,8 @@ impl Engine {
             link.container = runtime.record(&link.container).map_or(link.container.clone(), |(other, _)| other.name);
         }
         let record = &details.record;
-        let (size_rw, size_root_fs) = size.then(|| sizes(&runtime, &record.id, &record.image_id)).unzip();
+        let (size_rw, size_root_fs) =
+            size.then(|| compute_container_disk_sizes(&runtime, &record.id, &record.image_id)).unzip();
         Ok(Container { size_rw, size_root_fs, ..to_docker_container(details, &runtime.volumes()) })
     }
 }
@@ -69,14 +70,14 @@ fn to_docker_container(details: ContainerDetails, volumes: &Volumes) -> Containe
         restart_count: state.restart_count,
         driver: "overlay2".to_owned(),
         platform: "linux".to_owned(),
-        host_config: host_config(&record, cgroup_parent),
-        graph_driver: graph_driver(&files),
-        mounts: record.mounts.iter().map(|point| mount_point(point, volumes)).collect(),
+        host_config: to_docker_host_config(&record, cgroup_parent),
+        graph_driver: to_graph_driver_json(&files),
+        mounts: record.mounts.iter().map(|point| to_docker_mount_point(point, volumes)).collect(),
         config: to_docker_config(&record),
         process_label,
         mount_label,
-        app_armor_profile: app_armor_profile(&record.config),
-        network_settings: network_settings(&record, sandbox.as_ref()),
+        app_armor_profile: effective_apparmor_profile(&record.config),
+        network_settings: to_docker_network_settings(&record, sandbox.as_ref()),
         created: record.created.to_string(),
         id: record.id.clone(),
         ..Container::default()
@@ -89,7 +90,7 @@ fn path_to_string(path: &Path) -> String {
 }
 
 /// Nothing where the kernel has no AppArmor.
-fn app_armor_profile(config: &ContainerConfig) -> String {
+fn effective_apparmor_profile(config: &ContainerConfig) -> String {
     let asked = config.security_opt.iter().rev().find_map(|option| option.strip_prefix("apparmor="));
     match asked {
         _ if !apparmor::is_enabled() => String::new(),
@@ -99,7 +100,7 @@ fn app_armor_profile(config: &ContainerConfig) -> String {
     }
 }
 
-fn graph_driver(files: &ContainerFiles) -> Map<String, Value> {
+fn to_graph_driver_json(files: &ContainerFiles) -> Map<String, Value> {
     let data = [("UpperDir", &files.upper), ("WorkDir", &files.work), ("MergedDir", &files.rootfs)];
     let data: Map<String, Value> =
         data.into_iter().map(|(name, path)| (name.to_owned(), path_to_string(path).into())).collect();
@@ -107,7 +108,7 @@ fn graph_driver(files: &ContainerFiles) -> Map<String, Value> {
 }
 
 /// Converts a mount; `volumes` supplies the host path of a volume.
-pub(super) fn mount_point(point: &MountPoint, volumes: &Volumes) -> docker::MountPoint {
+pub(super) fn to_docker_mount_point(point: &MountPoint, volumes: &Volumes) -> docker::MountPoint {
     let mut mount = docker::MountPoint {
         kind: "tmpfs".to_owned(),
         destination: point.target.clone(),
@@ -160,7 +161,7 @@ fn to_docker_state(state: &ContainerState) -> State {
 }
 
 /// As in Docker, a container that has stopped is unhealthy.
-pub(super) fn health_status(state: &ContainerState, health: &Health) -> &'static str {
+pub(super) fn health_status_name(state: &ContainerState, health: &Health) -> &'static str {
     if state.status.is_active() { health.status.as_str() } else { "unhealthy" }
 }
 
@@ -172,13 +173,13 @@ fn to_docker_health(state: &ContainerState, health: &Health) -> docker::Health {
         output: result.output.clone(),
     });
     docker::Health {
-        status: health_status(state, health).to_owned(),
+        status: health_status_name(state, health).to_owned(),
         failing_streak: health.failing_streak,
         log: Some(log.collect()),
     }
 }
 
-fn host_mounts(config: &ContainerConfig) -> HostConfig {
+fn mounts_to_host_config(config: &ContainerConfig) -> HostConfig {
     let shown =
         if config.labels.contains_key(TASK_LABEL) { mounts::to_task_host_config } else { mounts::to_host_config };
     shown(&config.mounts)
@@ -186,7 +187,7 @@ fn host_mounts(config: &ContainerConfig) -> HostConfig {
 
 fn to_docker_config(record: &ContainerRecord) -> Config {
     let (config, resolved) = (&record.config, &record.resolved);
-    let volumes = to_go_set(&mounts::anonymous_volume_targets(&record.mounts, &host_mounts(config)));
+    let volumes = to_go_set(&mounts::anonymous_volume_targets(&record.mounts, &mounts_to_host_config(config)));
     Config {
         hostname: config.hostname.clone().unwrap_or_else(|| short_id(&record.id).to_owned()),
         domainname: config.domainname.clone().unwrap_or_default(),
@@ -199,20 +200,20 @@ fn to_docker_config(record: &ContainerRecord) -> Config {
         open_stdin: config.stdin_open,
         stdin_once: config.stdin_once,
         env: Some(resolved.env.clone()),
-        cmd: or_null(&resolved.cmd),
+        cmd: none_if_empty(&resolved.cmd),
         image: config.image.clone(),
         volumes: (!volumes.is_empty()).then_some(volumes),
         working_dir: resolved.working_dir.clone(),
-        entrypoint: or_null(&resolved.entrypoint),
+        entrypoint: none_if_empty(&resolved.entrypoint),
         labels: Some(resolved.labels.clone()),
         stop_signal: Some(resolved.stop_signal.clone()),
         stop_timeout: Some(resolved.stop_timeout),
-        healthcheck: resolved.health.as_ref().map(health_config),
+        healthcheck: resolved.health.as_ref().map(to_docker_health_config),
         ..Config::default()
     }
 }
 
-fn health_config(health: &HealthCheck) -> HealthConfig {
+fn to_docker_health_config(health: &HealthCheck) -> HealthConfig {
     HealthConfig {
         test: Some(health.test.clone()),
         interval: Some(health.interval_ns),
@@ -224,7 +225,7 @@ fn health_config(health: &HealthCheck) -> HealthConfig {
 }
 
 /// Docker's name and count of a policy.
-fn restart_policy(policy: RestartPolicy) -> create::RestartPolicy {
+fn to_docker_restart_policy(policy: RestartPolicy) -> create::RestartPolicy {
     let (name, maximum_retry_count) = match policy {
         RestartPolicy::No => ("no", 0),
         RestartPolicy::OnFailure(times) => ("on-failure", times),
@@ -234,7 +235,7 @@ fn restart_policy(policy: RestartPolicy) -> create::RestartPolicy {
     create::RestartPolicy { name: name.to_owned(), maximum_retry_count }
 }
 
-fn port_bindings(record: &ContainerRecord) -> Named<Option<Vec<PortBinding>>> {
+fn to_docker_port_bindings(record: &ContainerRecord) -> Named<Option<Vec<PortBinding>>> {
     let mut bindings = Named::<Option<Vec<PortBinding>>>::default();
     for port in &record.resolved.ports {
         let key = format!("{}/{}", port.container_port, port.protocol);
@@ -246,7 +247,7 @@ fn port_bindings(record: &ContainerRecord) -> Named<Option<Vec<PortBinding>>> {
     bindings
 }
 
-fn host_config(record: &ContainerRecord, cgroup_parent: String) -> HostConfig {
+fn to_docker_host_config(record: &ContainerRecord, cgroup_parent: String) -> HostConfig {
     let config = &record.config;
     let given = |text: &str| if text.is_empty() { "private" } else { text }.to_owned();
     let addresses = config.dns.iter().map(ToString::to_string).collect();
@@ -257,20 +258,20 @@ fn host_config(record: &ContainerRecord, cgroup_parent: String) -> HostConfig {
     };
     HostConfig {
         log_config: LogConfig { kind: config.log.driver.clone(), config: Some(config.log.options.clone()) },
-        network_mode: network_mode(config),
-        port_bindings: Some(port_bindings(record)),
-        restart_policy: restart_policy(config.restart),
+        network_mode: format_network_mode(config),
+        port_bindings: Some(to_docker_port_bindings(record)),
+        restart_policy: to_docker_restart_policy(config.restart),
         auto_remove: config.auto_remove,
-        volumes_from: Some(or_null(&config.volumes_from)),
-        cap_add: Some(or_null(&config.cap_add)),
-        cap_drop: Some(or_null(&config.cap_drop)),
+        volumes_from: Some(none_if_empty(&config.volumes_from)),
+        cap_add: Some(none_if_empty(&config.cap_add)),
+        cap_drop: Some(none_if_empty(&config.cap_drop)),
         cgroupns_mode: given(&config.cgroupns_mode),
         dns: Some(Some(addresses)),
         dns_options: Some(Some(config.dns_options.clone())),
         dns_search: Some(Some(config.dns_search.clone())),
-        extra_hosts: Some(or_null(&config.extra_hosts)),
-        group_add: Some(or_null(&config.group_add)),
-        links: Some(or_null(&links(record))),
+        extra_hosts: Some(none_if_empty(&config.extra_hosts)),
+        group_add: Some(none_if_empty(&config.group_add)),
+        links: Some(none_if_empty(&format_legacy_links(record))),
         init: config.init.map(Some),
         ipc_mode: given(&config.ipc_mode),
         oom_score_adj: Some(config.oom_score_adj.unwrap_or(0)),
@@ -278,7 +279,7 @@ fn host_config(record: &ContainerRecord, cgroup_parent: String) -> HostConfig {
         privileged: config.privileged,
         publish_all_ports: config.publish_all,
         readonly_rootfs: config.read_only,
-        security_opt: Some(or_null(&config.security_opt)),
+        security_opt: Some(none_if_empty(&config.security_opt)),
         masked_paths: guarded(masked, &config.masked_paths),
         readonly_paths: guarded(read_only, &config.read_only_paths),
         uts_mode: config.uts_mode.clone(),
@@ -287,20 +288,20 @@ fn host_config(record: &ContainerRecord, cgroup_parent: String) -> HostConfig {
         storage_opt: Some(config.storage_opt.clone()).filter(|options| !options.is_empty()),
         sysctls: Some(config.sysctls.clone()),
         runtime: Some("runc".to_owned()),
-        resources: resources(config, cgroup_parent),
+        resources: to_docker_resource_limits(config, cgroup_parent),
         annotations: Some(config.annotations.clone()),
-        ..host_mounts(config)
+        ..mounts_to_host_config(config)
     }
 }
 
 /// Those on the default bridge: others are shown with their network.
-fn links(record: &ContainerRecord) -> Vec<String> {
+fn format_legacy_links(record: &ContainerRecord) -> Vec<String> {
     let legacy = record.config.endpoints.iter().filter(|endpoint| endpoint.network == "bridge");
     let links = legacy.flat_map(|endpoint| &endpoint.links);
     links.map(|link| format!("/{}:/{}/{}", link.container, record.name, link.alias)).collect()
 }
 
-fn resources(config: &ContainerConfig, cgroup_parent: String) -> Resources {
+fn to_docker_resource_limits(config: &ContainerConfig, cgroup_parent: String) -> Resources {
     let limits = &config.limits.cgroup;
     let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let devices = config.devices.iter().map(|device| DeviceMapping {
@@ -311,7 +312,7 @@ fn resources(config: &ContainerConfig, cgroup_parent: String) -> Resources {
     let requests = config.device_requests.iter().map(|request| DeviceRequest {
         driver: request.driver.clone(),
         count: request.count,
-        device_ids: or_null(&request.ids),
+        device_ids: none_if_empty(&request.ids),
         capabilities: (!request.capabilities.is_empty()).then(|| request.capabilities.clone()),
         options: (request.driver != "cdi").then(|| request.options.clone()),
     });
@@ -335,7 +336,7 @@ fn resources(config: &ContainerConfig, cgroup_parent: String) -> Resources {
         cpuset_cpus: Some(limits.cpuset_cpus.clone().unwrap_or_default()),
         cpuset_mems: Some(limits.cpuset_mems.clone().unwrap_or_default()),
         devices: Some(Some(devices.collect())),
-        device_cgroup_rules: Some(or_null(&config.device_rules)),
+        device_cgroup_rules: Some(none_if_empty(&config.device_rules)),
         device_requests: Some((!config.device_requests.is_empty()).then(|| requests.collect())),
         memory_reservation: Some(limits.memory_reservation.unwrap_or(0)),
         memory_swap: Some(limits.memory_swap.or(limits.memory.map(|memory| memory * 2)).unwrap_or(0)),
@@ -348,7 +349,7 @@ fn resources(config: &ContainerConfig, cgroup_parent: String) -> Resources {
     }
 }
 
-fn network_mode(config: &ContainerConfig) -> String {
+fn format_network_mode(config: &ContainerConfig) -> String {
     match &config.network {
         NetworkMode::Host => "host".to_owned(),
         NetworkMode::None => "none".to_owned(),
@@ -360,19 +361,20 @@ fn network_mode(config: &ContainerConfig) -> String {
     }
 }
 
-fn network_settings(record: &ContainerRecord, sandbox: Option<&Sandbox>) -> NetworkSettings {
+fn to_docker_network_settings(record: &ContainerRecord, sandbox: Option<&Sandbox>) -> NetworkSettings {
     let mut settings = NetworkSettings::default();
     for name in record.network_names() {
         settings.networks.insert(name, default_endpoint_settings());
     }
     for (asked, name) in record.config.endpoints.iter().zip(record.network_names()) {
         if let Some(shown) = settings.networks.get_mut(&name) {
-            shown.aliases = or_null(&asked.aliases);
+            shown.aliases = none_if_empty(&asked.aliases);
             shown.mac_address = asked.mac.clone().unwrap_or_default();
             let links = asked.links.iter().filter(|_| name != "bridge");
-            shown.links = or_null(&links.map(|link| format!("{}:{}", link.container, link.alias)).collect::<Vec<_>>());
+            shown.links =
+                none_if_empty(&links.map(|link| format!("{}:{}", link.container, link.alias)).collect::<Vec<_>>());
             shown.gw_priority = Some(asked.gateway_priority);
-            shown.driver_opts = networks::driver_options(asked);
+            shown.driver_opts = networks::to_docker_driver_options(asked);
             let link_local: Vec<String> = asked.link_local.iter().map(IpAddr::to_string).collect();
             let asked = EndpointAddresses {
                 ipv4_address: asked.address.filter(|_| !asked.address_is_assigned).map(|address| address.to_string()),
@@ -385,7 +387,7 @@ fn network_settings(record: &ContainerRecord, sandbox: Option<&Sandbox>) -> Netw
     let Some(sandbox) = sandbox else { return settings };
     settings.sandbox_id.clone_from(&record.id);
     settings.sandbox_key = path_to_string(&sandbox.namespace);
-    settings.ports = ports(record, sandbox);
+    settings.ports = to_docker_port_map(record, sandbox);
     for (name, shown) in endpoints_by_network(&record.id, sandbox) {
         let known = settings.networks.remove(&name).unwrap_or_else(default_endpoint_settings);
         let shown = EndpointSettings {
@@ -431,14 +433,14 @@ pub(super) fn endpoints_by_network(id: &str, sandbox: &Sandbox) -> impl Iterator
             ipv6_gateway: ipv6.and_then(|ipv6| ipv6.gateway).map(|gateway| gateway.to_string()).unwrap_or_default(),
             global_ipv6_address: ipv6.map(|ipv6| ipv6.address.addr().to_string()).unwrap_or_default(),
             global_ipv6_prefix_len: ipv6.map_or(0, |ipv6| ipv6.address.prefix_len()),
-            dns_names: Some(or_null(&leg.aliases)),
+            dns_names: Some(none_if_empty(&leg.aliases)),
             ..default_endpoint_settings()
         };
         (leg.network_name.clone(), shown)
     })
 }
 
-fn ports(record: &ContainerRecord, sandbox: &Sandbox) -> BTreeMap<String, Option<Vec<PortBinding>>> {
+fn to_docker_port_map(record: &ContainerRecord, sandbox: &Sandbox) -> BTreeMap<String, Option<Vec<PortBinding>>> {
     let mut ports: BTreeMap<String, Option<Vec<PortBinding>>> =
         record.resolved.exposed_ports.iter().map(|text| (text.clone(), None)).collect();
     for port in &sandbox.ports {

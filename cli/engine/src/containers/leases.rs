@@ -22,7 +22,7 @@ use skep_net::{Net, NetworkId};
 use skep_runtime::Runtime;
 use skep_runtime::config::{ContainerConfig, ContainerRecord, EndpointConfig, NetworkMode};
 
-pub(crate) use self::janitor::janitor;
+pub(crate) use self::janitor::run_lease_reconciler;
 use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
@@ -70,7 +70,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] for an unknown network, or the swarm's error. No lease is kept then.
-    pub(crate) async fn acquire_leases(
+    pub(crate) async fn acquire_address_leases(
         &self,
         runtime: &Runtime,
         config: &mut ContainerConfig,
@@ -82,10 +82,10 @@ impl Engine {
         let mut leases = Vec::new();
         for index in overlays {
             let Some(endpoint) = config.endpoints.get_mut(*index) else { continue };
-            match self.acquire_lease(runtime, &id, &name, hostname.as_deref(), endpoint).await {
+            match self.acquire_address_lease(runtime, &id, &name, hostname.as_deref(), endpoint).await {
                 Ok(lease) => leases.extend(lease),
                 Err(error) => {
-                    self.release(&leases).await;
+                    self.release_address_leases(&leases).await;
                     return Err(error);
                 }
             }
@@ -94,7 +94,7 @@ impl Engine {
     }
 
     /// `None` for an endpoint that turns out to be on a network of this machine.
-    async fn acquire_lease(
+    async fn acquire_address_lease(
         &self,
         runtime: &Runtime,
         id: &str,
@@ -115,7 +115,7 @@ impl Engine {
                 _ => {}
             }
         }
-        let client = self.agent().await?;
+        let client = self.connect_to_local_agent().await?;
         let marker = Lease { container: id.to_owned(), network: endpoint.network.clone() }.marker_path(self);
         std::fs::create_dir_all(marker.parent().unwrap_or(&marker))
             .and_then(|()| std::fs::write(&marker, ""))
@@ -125,7 +125,7 @@ impl Engine {
             node_id: String::new(),
             container_id: id.to_owned(),
             container_name: name.to_owned(),
-            aliases: aliases(id, name, hostname, endpoint),
+            aliases: collect_dns_aliases(id, name, hostname, endpoint),
             address: endpoint.address.map(|address| address.to_string()).unwrap_or_default(),
         };
         let answer = match client.create_attachment(request).await {
@@ -141,12 +141,12 @@ impl Engine {
                     return Ok(None);
                 }
                 return Err(match error.kind() {
-                    ErrorKind::NotFound => not_found(&endpoint.network),
+                    ErrorKind::NotFound => network_not_found_error(&endpoint.network),
                     _ => Error::from(error).because(format!("Could not attach to network {}", endpoint.network)),
                 });
             }
         };
-        let address = leased_address(&answer);
+        let address = parse_leased_address(&answer);
         let network = answer.network.unwrap_or_default();
         let NetworkSpec { annotations, config_from, driver_options, .. } = network.spec.unwrap_or_default();
         let network_name = annotations.unwrap_or_default().name;
@@ -175,7 +175,7 @@ impl Engine {
     }
 
     async fn try_release_leases(&self, leases: &[Lease]) -> Result<()> {
-        let client = self.agent().await?;
+        let client = self.connect_to_local_agent().await?;
         for lease in leases {
             let request =
                 RemoveAttachmentRequest { container_id: lease.container.clone(), network_id: lease.network.clone() };
@@ -190,7 +190,7 @@ impl Engine {
     }
 
     /// Releases leases. If the swarm is unreachable, the agent releases them later.
-    pub async fn release(&self, leases: &[Lease]) {
+    pub async fn release_address_leases(&self, leases: &[Lease]) {
         if leases.is_empty() {
             return;
         }
@@ -201,23 +201,29 @@ impl Engine {
             );
         }
     }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `release_address_leases`")]
+    pub async fn release(&self, leases: &[Lease]) {
+        self.release_address_leases(leases).await
+    }
 }
 
 /// The DNS names of a container other than its name, as on local networks.
-fn aliases(id: &str, name: &str, hostname: Option<&str>, endpoint: &EndpointConfig) -> Vec<String> {
+fn collect_dns_aliases(id: &str, name: &str, hostname: Option<&str>, endpoint: &EndpointConfig) -> Vec<String> {
     let all = endpoint.aliases.iter().map(String::as_str).chain(hostname).chain([short_id(id)]);
     let others: BTreeSet<&str> = all.filter(|alias| *alias != name).collect();
     others.into_iter().map(str::to_owned).collect()
 }
 
-fn leased_address(answer: &CreateAttachmentResponse) -> Result<Ipv4Addr> {
+fn parse_leased_address(answer: &CreateAttachmentResponse) -> Result<Ipv4Addr> {
     let address = answer.attachment.as_ref().map_or("", |attachment| &attachment.address);
     let bare = address.split('/').next().unwrap_or_default();
     bare.parse()
         .map_err(|_| Error::new(ErrorKind::Internal, format!("the swarm allocated an invalid address {address:?}")))
 }
 
-fn not_found(network: &str) -> Error {
+fn network_not_found_error(network: &str) -> Error {
     Error::not_found(format!("network {network} not found"))
 }
 
@@ -254,7 +260,7 @@ async fn wait_for_network(net: &Net, network: &str, has_come: impl Fn() -> Resul
     loop {
         // A network is on record before it is made, and also where that fails.
         let (is_known, now) = (has_come()?, tokio::time::Instant::now());
-        let outcome = net.outcomes().map_or(Some(None), |mut all| all.remove(network));
+        let outcome = net.load_network_outcomes().map_or(Some(None), |mut all| all.remove(network));
         let mut is_late = || now > *begun.get_or_insert(now) + OUTCOME_TIMEOUT;
         match outcome {
             Some(None) if is_known => return Ok(()),

@@ -12,8 +12,8 @@ use skep_runtime::config::{MountType, NetworkMode, TASK_LABEL};
 use skep_runtime::state::Status;
 use skep_runtime::{ContainerSummary, Runtime};
 
-use super::inspect::{endpoints_by_network, health_status, mount_point};
-use super::status::status_text;
+use super::inspect::{endpoints_by_network, health_status_name, to_docker_mount_point};
+use super::status::format_container_status;
 use crate::docker::Named;
 use crate::docker::container::{Port, Summary, SummaryHealth, SummaryHost, SummaryNetworks};
 use crate::engine::Engine;
@@ -83,7 +83,7 @@ impl Engine {
         containers.truncate(request.limit.unwrap_or(usize::MAX));
         let now = Timestamp::now();
         let listed = containers.into_iter().map(|container| {
-            let mut listed = summary(&runtime, container, now, request);
+            let mut listed = to_docker_summary(&runtime, container, now, request);
             listed.names.extend(link_names.remove(&listed.id).unwrap_or_default());
             listed
         });
@@ -106,13 +106,13 @@ struct ContainerFilter<'a> {
 impl<'a> ContainerFilter<'a> {
     fn parse(runtime: &Runtime, request: &'a ListContainers) -> Result<Self> {
         let filters = &request.filters;
-        filters.accept(&FILTERS)?;
-        filters.check("status", &STATES)?;
-        filters.check("health", &HEALTH)?;
-        filters.check_each("exited", |code| code.parse::<i32>().is_ok())?;
-        filters.check_each("is-task", |wanted| parse_go_bool(wanted).is_some())?;
-        filters.check_each("publish", |ports| parse_exposed(ports).is_some())?;
-        filters.check_each("expose", |ports| parse_exposed(ports).is_some())?;
+        filters.reject_unknown_keys(&FILTERS)?;
+        filters.validate_values("status", &STATES)?;
+        filters.validate_values("health", &HEALTH)?;
+        filters.validate_values_with("exited", |code| code.parse::<i32>().is_ok())?;
+        filters.validate_values_with("is-task", |wanted| parse_go_bool(wanted).is_some())?;
+        filters.validate_values_with("publish", |ports| parse_exposed(ports).is_some())?;
+        filters.validate_values_with("expose", |ports| parse_exposed(ports).is_some())?;
         let created = |key: &str| -> Result<Option<Timestamp>> {
             let Some(name) = filters.values(key).first() else { return Ok(None) };
             Ok(Some(runtime.record(name)?.0.created))
@@ -132,26 +132,28 @@ impl<'a> ContainerFilter<'a> {
 
     fn matches(&self, container: &ContainerSummary) -> bool {
         let filters = self.filters;
-        let health = container.state.health.as_ref().map_or("none", |health| health_status(&container.state, health));
+        let health =
+            container.state.health.as_ref().map_or("none", |health| health_status_name(&container.state, health));
         let exited =
             |code: &str| container.state.status == Status::Exited && container.state.exit_code.to_string() == code;
         let is_task = container.labels.contains_key(TASK_LABEL);
         (self.all || matches!(container.state.status, Status::Running | Status::Paused | Status::Restarting))
             && self.before.is_none_or(|time| container.created < time)
             && self.since.is_none_or(|time| container.created > time)
-            && filters.any("id", |id| container.id.starts_with(id))
+            && filters.any_value_matches("id", |id| container.id.starts_with(id))
             && self.names.has_any(&[&container.name, &format!("/{}", container.name)])
-            && filters.labels("label", &container.labels)
-            && filters.any("status", |status| container.state.status.as_str() == status)
-            && filters.any("exited", exited)
+            && filters.all_labels_match("label", &container.labels)
+            && filters.any_value_matches("status", |status| container.state.status.as_str() == status)
+            && filters.any_value_matches("exited", exited)
             && (self.ancestors.is_empty()
                 || self.ancestors.iter().any(|image| image.matches_image(&container.image, &container.image_id)))
-            && filters.any("volume", |volume| mount_names(container).any(|mount| mount == volume))
-            && filters.any("network", |network| self.is_on_network(container, network))
-            && filters.any("publish", |ports| publishes(container, ports))
-            && filters.any("expose", |ports| exposes(container, ports))
-            && filters.any("health", |wanted| wanted == health)
-            && filters.any("is-task", |wanted| parse_go_bool(wanted) == Some(is_task))
+            && filters
+                .any_value_matches("volume", |volume| mount_sources_and_targets(container).any(|mount| mount == volume))
+            && filters.any_value_matches("network", |network| self.is_on_network(container, network))
+            && filters.any_value_matches("publish", |ports| publishes_port_in_range(container, ports))
+            && filters.any_value_matches("expose", |ports| exposes_port_in_range(container, ports))
+            && filters.any_value_matches("health", |wanted| wanted == health)
+            && filters.any_value_matches("is-task", |wanted| parse_go_bool(wanted) == Some(is_task))
     }
 
     /// Of networks that are not this machine's own, ids are known while the container runs.
@@ -173,7 +175,7 @@ struct AncestorFilter {
 impl AncestorFilter {
     fn parse(runtime: &Runtime, given: &str) -> Self {
         let id = runtime.images().resolve(given).ok().map(|image| image.id.to_string());
-        Self { given: given.to_owned(), name: canonical_name(given), id }
+        Self { given: given.to_owned(), name: canonical_image_name(given), id }
     }
 
     /// Whether a container with this image name and ID matches: it has the same image under any name, or was created
@@ -182,37 +184,37 @@ impl AncestorFilter {
         let digits = |id: &'_ str| id.trim_start_matches("sha256:").to_owned();
         self.id.as_deref() == Some(image_id)
             || image == self.given
-            || self.name.is_some() && self.name == canonical_name(image)
+            || self.name.is_some() && self.name == canonical_image_name(image)
             || digits(image_id).starts_with(&digits(&self.given))
     }
 }
 
 /// A name with registry and tag: `alpine` is `docker.io/library/alpine:latest`.
-fn canonical_name(image: &str) -> Option<String> {
+fn canonical_image_name(image: &str) -> Option<String> {
     image.parse::<Reference>().ok().map(|reference| reference.canonical())
 }
 
-fn publishes(container: &ContainerSummary, ports: &str) -> bool {
+fn publishes_port_in_range(container: &ContainerSummary, ports: &str) -> bool {
     parse_exposed(ports).is_some_and(|(first, last, protocol)| {
         container.ports().iter().any(|port| (first..=last).contains(&port.host_port) && port.protocol == protocol)
     })
 }
 
-fn exposes(container: &ContainerSummary, ports: &str) -> bool {
+fn exposes_port_in_range(container: &ContainerSummary, ports: &str) -> bool {
     parse_exposed(ports).is_some_and(|(first, last, protocol)| {
         let is_meant = |port: u16, other| (first..=last).contains(&port) && other == protocol;
         container.ports().iter().any(|port| is_meant(port.container_port, port.protocol))
-            || exposed(container).any(|(port, other)| is_meant(port, other))
+            || exposed_ports(container).any(|(port, other)| is_meant(port, other))
     })
 }
 
-fn exposed(container: &ContainerSummary) -> impl Iterator<Item = (u16, PortProtocol)> {
+fn exposed_ports(container: &ContainerSummary) -> impl Iterator<Item = (u16, PortProtocol)> {
     let each = container.exposed.iter().filter_map(|text| parse_exposed(text));
     each.flat_map(|(first, last, protocol)| (first..=last).map(move |port| (port, protocol)))
 }
 
 /// The values that the `volume` filter matches: mount targets, volume names and host paths.
-fn mount_names(container: &ContainerSummary) -> impl Iterator<Item = String> {
+fn mount_sources_and_targets(container: &ContainerSummary) -> impl Iterator<Item = String> {
     container.mounts.iter().flat_map(|point| {
         let source = match &point.kind {
             MountType::Bind { source, .. } => Some(source.display().to_string()),
@@ -225,28 +227,37 @@ fn mount_names(container: &ContainerSummary) -> impl Iterator<Item = String> {
 }
 
 /// The bytes that a container has written, and those of all its files.
-pub(super) fn sizes(runtime: &Runtime, id: &str, image_id: &str) -> (i64, i64) {
+pub(super) fn compute_container_disk_sizes(runtime: &Runtime, id: &str, image_id: &str) -> (i64, i64) {
     let written = directory_size(&runtime.files(id).upper).disk_bytes;
     let of_image = runtime.images().resolve(image_id).map_or(0, |image| image.size);
     let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     (signed(written), signed(written.saturating_add(of_image)))
 }
 
-fn summary(runtime: &Runtime, container: ContainerSummary, now: Timestamp, request: &ListContainers) -> Summary {
-    let (size_rw, size_root_fs) = request.size.then(|| sizes(runtime, &container.id, &container.image_id)).unzip();
+fn to_docker_summary(
+    runtime: &Runtime,
+    container: ContainerSummary,
+    now: Timestamp,
+    request: &ListContainers,
+) -> Summary {
+    let (size_rw, size_root_fs) =
+        request.size.then(|| compute_container_disk_sizes(runtime, &container.id, &container.image_id)).unzip();
     Summary {
         names: vec![format!("/{}", container.name)],
         created: container.created.as_second(),
-        ports: summary_ports(&container),
+        ports: to_summary_ports(&container),
         size_rw,
         size_root_fs,
         state: container.state.status.as_str().to_owned(),
-        status: status_text(&container.state, now),
-        host_config: SummaryHost { network_mode: network_mode(&container), annotations: container.annotations.clone() },
-        network_settings: if request.brief { SummaryNetworks::default() } else { networks(&container) },
-        mounts: container.mounts.iter().map(|point| mount_point(point, &runtime.volumes())).collect(),
+        status: format_container_status(&container.state, now),
+        host_config: SummaryHost {
+            network_mode: format_network_mode(&container),
+            annotations: container.annotations.clone(),
+        },
+        network_settings: if request.brief { SummaryNetworks::default() } else { to_summary_networks(&container) },
+        mounts: container.mounts.iter().map(|point| to_docker_mount_point(point, &runtime.volumes())).collect(),
         health: container.state.health.as_ref().map(|health| SummaryHealth {
-            status: health_status(&container.state, health).to_owned(),
+            status: health_status_name(&container.state, health).to_owned(),
             failing_streak: health.failing_streak,
         }),
         image_manifest_descriptor: None,
@@ -258,7 +269,7 @@ fn summary(runtime: &Runtime, container: ContainerSummary, now: Timestamp, reque
     }
 }
 
-fn networks(container: &ContainerSummary) -> SummaryNetworks {
+fn to_summary_networks(container: &ContainerSummary) -> SummaryNetworks {
     let mut networks: Named<_> = container.networks.iter().map(|name| (name.clone(), Default::default())).collect();
     for (name, leg) in container.sandbox.iter().flat_map(|sandbox| endpoints_by_network(&container.id, sandbox)) {
         networks.set(&name, leg);
@@ -266,7 +277,7 @@ fn networks(container: &ContainerSummary) -> SummaryNetworks {
     SummaryNetworks { networks }
 }
 
-fn network_mode(container: &ContainerSummary) -> String {
+fn format_network_mode(container: &ContainerSummary) -> String {
     match &container.network {
         NetworkMode::Container(other) => format!("container:{other}"),
         _ => container.networks.first().cloned().unwrap_or_default(),
@@ -274,11 +285,11 @@ fn network_mode(container: &ContainerSummary) -> String {
 }
 
 /// Exposed ports that are not published, then those that are.
-fn summary_ports(container: &ContainerSummary) -> Vec<Port> {
+fn to_summary_ports(container: &ContainerSummary) -> Vec<Port> {
     let is_published = |port: &(u16, PortProtocol)| {
         container.ports().iter().any(|bound| (bound.container_port, bound.protocol) == *port)
     };
-    let exposed = exposed(container).filter(|port| !is_published(port)).map(|(port, protocol)| Port {
+    let exposed = exposed_ports(container).filter(|port| !is_published(port)).map(|(port, protocol)| Port {
         private_port: port,
         kind: protocol.to_string(),
         ..Port::default()
@@ -303,7 +314,7 @@ mod tests {
     #[test]
     fn an_ancestor_is_known_by_every_name_of_it() {
         let made_of = |image: &str, given: &str| {
-            let ancestor = AncestorFilter { given: given.to_owned(), name: canonical_name(given), id: None };
+            let ancestor = AncestorFilter { given: given.to_owned(), name: canonical_image_name(given), id: None };
             ancestor.matches_image(image, "sha256:0123456789abcdef")
         };
         for given in ["alpine", "alpine:latest", "docker.io/library/alpine", "library/alpine", "0123456789ab"] {
@@ -312,8 +323,11 @@ mod tests {
         for given in ["alpine:3", "alpin", "quay.io/library/alpine", "1234"] {
             assert!(!made_of("alpine", given), "{given}");
         }
-        let renamed =
-            AncestorFilter { given: "mine".to_owned(), name: canonical_name("mine"), id: Some("sha256:01".to_owned()) };
+        let renamed = AncestorFilter {
+            given: "mine".to_owned(),
+            name: canonical_image_name("mine"),
+            id: Some("sha256:01".to_owned()),
+        };
         assert!(renamed.matches_image("alpine", "sha256:01"));
     }
 }

@@ -22,10 +22,12 @@ type Cell = fn(&Process) -> String;
 
 /// The columns by their ps names, with their headers.
 const COLUMNS: [(&[&str], &str, Cell); 22] = [
-    (&["%cpu", "pcpu"], "%CPU", |process| per_cent(process.row.cpu_seconds, process.age_seconds())),
-    (&["%mem", "pmem"], "%MEM", |process| per_cent(process.kibibytes("VmRSS"), memory_total_bytes() / 1024)),
+    (&["%cpu", "pcpu"], "%CPU", |process| format_percentage(process.row.cpu_seconds, process.age_seconds())),
+    (&["%mem", "pmem"], "%MEM", |process| {
+        format_percentage(process.status_field_kib("VmRSS"), memory_total_bytes() / 1024)
+    }),
     (&["args", "command"], "COMMAND", |process| process.row.command.clone()),
-    (&["bsdstart"], "START", Process::started),
+    (&["bsdstart"], "START", Process::format_start_time),
     (&["bsdtime"], "TIME", |process| {
         let seconds = process.row.cpu_seconds;
         format!("{}:{:02}", seconds / 60, seconds % 60)
@@ -33,20 +35,20 @@ const COLUMNS: [(&[&str], &str, Cell); 22] = [
     (&["c"], "C", |process| (process.row.cpu_seconds * 100 / process.age_seconds()).to_string()),
     (&["cmd"], "CMD", |process| process.row.command.clone()),
     (&["comm", "ucmd", "ucomm"], "COMMAND", |process| process.status_field("Name").to_owned()),
-    (&["etime"], "ELAPSED", |process| elapsed(process.age_seconds())),
+    (&["etime"], "ELAPSED", |process| format_elapsed_time(process.age_seconds())),
     (&["etimes"], "ELAPSED", |process| process.age_seconds().to_string()),
     (&["nlwp", "thcount"], "NLWP", |process| process.status_field("Threads").to_owned()),
     (&["pid"], "PID", |process| process.row.pid.to_string()),
     (&["ppid"], "PPID", |process| process.row.ppid.to_string()),
-    (&["rss", "rssize", "rsz"], "RSS", |process| process.kibibytes("VmRSS").to_string()),
+    (&["rss", "rssize", "rsz"], "RSS", |process| process.status_field_kib("VmRSS").to_string()),
     (&["s", "state"], "S", |process| process.status_field("State").chars().take(1).collect()),
-    (&["start_time", "stime"], "STIME", Process::started),
-    (&["stat"], "STAT", Process::status),
+    (&["start_time", "stime"], "STIME", Process::format_start_time),
+    (&["stat"], "STAT", Process::format_stat_column),
     (&["cputime", "time"], "TIME", |process| format_hms(process.row.cpu_seconds)),
     (&["tname", "tt", "tty"], "TTY", |process| process.row.terminal.clone()),
     (&["euid", "uid"], "UID", |process| process.row.uid.to_string()),
-    (&["euser", "uname", "user"], "USER", |process| user_name(process.row.uid)),
-    (&["vsize", "vsz"], "VSZ", |process| process.kibibytes("VmSize").to_string()),
+    (&["euser", "uname", "user"], "USER", |process| lookup_host_user_name(process.row.uid)),
+    (&["vsize", "vsz"], "VSZ", |process| process.status_field_kib("VmSize").to_string()),
 ];
 
 impl Engine {
@@ -57,13 +59,13 @@ impl Engine {
     /// [`crate::ErrorKind::BadArgument`] for an option that is not known.
     pub fn top_container(&self, name_or_id: &str, options: &[String]) -> Result<Top> {
         let columns = parse_ps_options(options)?;
-        Ok(table(&columns, self.runtime()?.top(name_or_id)?))
+        Ok(build_process_table(&columns, self.runtime()?.top(name_or_id)?))
     }
 }
 
 /// Processes as `ps -ef` would show them.
 pub fn to_ps_ef_table(processes: Vec<TopRow>) -> Top {
-    table(&columns_by_name(&PS_EF_COLUMNS), processes)
+    build_process_table(&columns_by_name(&PS_EF_COLUMNS), processes)
 }
 
 #[doc(hidden)]
@@ -84,7 +86,7 @@ fn columns_by_name(names: &[&str]) -> Vec<Column> {
     names.iter().filter_map(|name| find_column(name)).collect()
 }
 
-fn table(columns: &[Column], processes: Vec<TopRow>) -> Top {
+fn build_process_table(columns: &[Column], processes: Vec<TopRow>) -> Top {
     let now = Timestamp::now();
     let rows = processes.into_iter().map(|row| {
         let process = Process { row, now, status: OnceCell::new() };
@@ -153,7 +155,7 @@ impl Process {
         fields.find(|(name, _)| *name == field).map_or("", |(_, value)| value.trim())
     }
 
-    fn kibibytes(&self, field: &str) -> u64 {
+    fn status_field_kib(&self, field: &str) -> u64 {
         self.status_field(field).trim_end_matches(" kB").parse().unwrap_or(0)
     }
 
@@ -161,13 +163,13 @@ impl Process {
         u64::try_from(self.now.as_second() - self.row.start.as_second()).unwrap_or(0).max(1)
     }
 
-    fn started(&self) -> String {
+    fn format_start_time(&self) -> String {
         let started = self.row.start.to_zoned(TimeZone::system());
         started.strftime(if self.age_seconds() < 86_400 { "%H:%M" } else { "%b%d" }).to_string()
     }
 
     /// Its state, whether it leads a session, and whether it has several threads.
-    fn status(&self) -> String {
+    fn format_stat_column(&self) -> String {
         let mut status: String = self.status_field("State").chars().take(1).collect();
         if self.status_field("NSsid").split_whitespace().next().is_some_and(|id| id.parse() == Ok(self.row.pid)) {
             status.push('s');
@@ -179,7 +181,7 @@ impl Process {
     }
 }
 
-fn per_cent(part: u64, whole: u64) -> String {
+fn format_percentage(part: u64, whole: u64) -> String {
     let tenths = part.saturating_mul(1000) / whole.max(1);
     format!("{}.{}", tenths / 10, tenths % 10)
 }
@@ -189,7 +191,7 @@ fn format_hms(seconds: u64) -> String {
 }
 
 /// `[[DAYS-]HOURS:]MINUTES:SECONDS`
-fn elapsed(seconds: u64) -> String {
+fn format_elapsed_time(seconds: u64) -> String {
     match seconds {
         0..3_600 => format!("{:02}:{:02}", seconds / 60, seconds % 60),
         3_600..86_400 => format_hms(seconds),
@@ -198,7 +200,7 @@ fn elapsed(seconds: u64) -> String {
 }
 
 /// The name of one of the machine's own users, or the number.
-fn user_name(uid: u32) -> String {
+fn lookup_host_user_name(uid: u32) -> String {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let id = uid.to_string();
     let name = users.lines().find_map(|line| {
@@ -254,17 +256,20 @@ mod tests {
         };
         let cells = |options: &str| {
             let columns = parse_ps_options(&["-o".to_owned(), options.to_owned()]).unwrap();
-            table(&columns, vec![row.clone()]).processes.remove(0)
+            build_process_table(&columns, vec![row.clone()]).processes.remove(0)
         };
         for (names, ..) in COLUMNS {
             assert!(!cells(names[0])[0].is_empty(), "{names:?}");
         }
         assert_eq!(cells("bsdtime,time,args"), ["62:05", "01:02:05", "a program"]);
         assert_eq!(
-            (elapsed(59), elapsed(3_725), elapsed(90_061)),
+            (format_elapsed_time(59), format_elapsed_time(3_725), format_elapsed_time(90_061)),
             ("00:59".into(), "01:02:05".into(), "1-01:01:01".into())
         );
-        assert_eq!((user_name(0), user_name(u32::MAX - 7)), ("root".to_owned(), (u32::MAX - 7).to_string()));
-        assert_eq!((per_cent(1, 8), per_cent(1, 0)), ("12.5".to_owned(), "100.0".to_owned()));
+        assert_eq!(
+            (lookup_host_user_name(0), lookup_host_user_name(u32::MAX - 7)),
+            ("root".to_owned(), (u32::MAX - 7).to_string())
+        );
+        assert_eq!((format_percentage(1, 8), format_percentage(1, 0)), ("12.5".to_owned(), "100.0".to_owned()));
     }
 }

@@ -36,7 +36,7 @@ impl PruneContainers {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
     pub fn check(&self) -> Result<()> {
-        self.filters.accept(&["until", "label", "label!"])
+        self.filters.reject_unknown_keys(&["until", "label", "label!"])
     }
 }
 

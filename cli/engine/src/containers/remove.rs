@@ -34,17 +34,17 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that runs.
     pub async fn remove_container(&self, name_or_id: &str, how: RemoveContainer) -> Result<()> {
         let (engine, name) = (self.clone(), name_or_id.to_owned());
-        let lent = run_blocking(move || engine.begin_removal(&name, how)).await?;
-        self.release(&lent).await;
+        let lent = run_blocking(move || engine.begin_container_removal(&name, how)).await?;
+        self.release_address_leases(&lent).await;
         Ok(())
     }
 
     /// The blocking form of [`Self::remove_container`], for callers without an async runtime. Returns the container's
-    /// leases, to be passed to [`Self::release`].
+    /// leases, to be passed to [`Self::release_address_leases`].
     ///
     /// # Errors
     /// As [`Self::remove_container`].
-    pub fn begin_removal(&self, name_or_id: &str, how: RemoveContainer) -> Result<Vec<leases::Lease>> {
+    pub fn begin_container_removal(&self, name_or_id: &str, how: RemoveContainer) -> Result<Vec<leases::Lease>> {
         let runtime = self.runtime()?;
         let lent = match runtime.record(name_or_id) {
             Ok((record, _)) => leases::container_leases(&record),
@@ -58,5 +58,11 @@ impl Engine {
             removed => removed?,
         }
         Ok(lent)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `begin_container_removal`")]
+    pub fn begin_removal(&self, name_or_id: &str, how: RemoveContainer) -> Result<Vec<leases::Lease>> {
+        self.begin_container_removal(name_or_id, how)
     }
 }

@@ -8,14 +8,14 @@ use skep_common::mount_point::{same_place, target};
 use skep_image::ImageConfig;
 use skep_runtime::config::{ContainerRecord, HealthCheck};
 
-use crate::convert::container::config::health_check;
+use crate::convert::container::config::to_runtime_health_check;
 use crate::convert::container::mounts::parse_bind;
 use crate::convert::container::to_go_set;
 use crate::docker::container::{Container, MountPoint};
 use crate::docker::create::{Config, CreateRequest, HealthConfig, HostConfig, Resources};
 
 /// The request to store, with the image's settings merged into its `Config`.
-pub(super) fn to_store(request: &CreateRequest, image: &ImageConfig) -> Option<serde_json::Value> {
+pub(super) fn encode_request_for_storage(request: &CreateRequest, image: &ImageConfig) -> Option<serde_json::Value> {
     let mut config = request.config.clone();
     let name = |variable: &String| variable.split('=').next().unwrap_or_default().to_owned();
     let own = config.env.take().unwrap_or_default();
@@ -27,7 +27,10 @@ pub(super) fn to_store(request: &CreateRequest, image: &ImageConfig) -> Option<s
         config.working_dir = clean;
     }
     config.stop_signal = config.stop_signal.filter(|signal| !signal.is_empty()).or(image.stop_signal.clone());
-    config.healthcheck = merged_health(config.healthcheck.as_ref().map(health_check), image.healthcheck.clone());
+    config.healthcheck = merge_health_check_with_image(
+        config.healthcheck.as_ref().map(to_runtime_health_check),
+        image.healthcheck.clone(),
+    );
     let volumes = config.volumes.iter().flat_map(|volumes| volumes.names()).map(str::to_owned);
     let volumes: Vec<String> = volumes.chain(image.volumes.iter().cloned()).collect();
     config.volumes = (!volumes.is_empty()).then(|| to_go_set(&volumes));
@@ -35,7 +38,7 @@ pub(super) fn to_store(request: &CreateRequest, image: &ImageConfig) -> Option<s
         .ok()
 }
 
-fn merged_health(own: Option<HealthCheck>, image: Option<HealthCheck>) -> Option<HealthConfig> {
+fn merge_health_check_with_image(own: Option<HealthCheck>, image: Option<HealthCheck>) -> Option<HealthConfig> {
     own.as_ref().or(image.as_ref())?;
     let (own, image) = (own.unwrap_or_default(), image.unwrap_or_default());
     let pick = |field: fn(&HealthCheck) -> i64| [&own, &image].map(field).into_iter().find(|value| *value != 0);
@@ -68,13 +71,13 @@ pub(super) fn overlay_requested_settings(mut container: Container, record: &Cont
     let is_tmpfs =
         |mount: &MountPoint| host.tmpfs.iter().flat_map(|all| all.names()).any(|it| same_place(it, &mount.destination));
     container.mounts.retain(|mount| !is_tmpfs(mount));
-    container.mounts.iter_mut().for_each(|mount| mount.mode = mount_mode(mount, &host));
-    container.host_config = host_config(container.host_config, host);
+    container.mounts.iter_mut().for_each(|mount| mount.mode = requested_mount_mode(mount, &host));
+    container.host_config = merge_requested_host_config(container.host_config, host);
     container
 }
 
 /// The options of `Binds` as they were written. Docker shows `z` for a volume without options, unless the image or `Volumes` asked for it.
-fn mount_mode(mount: &MountPoint, host: &HostConfig) -> String {
+fn requested_mount_mode(mount: &MountPoint, host: &HostConfig) -> String {
     let is_here = |target: &str| same_place(target, &mount.destination);
     let default = if mount.kind == "volume" { "z" } else { "" };
     match host.binds.iter().flatten().flatten().find(|text| parse_bind(text).is_ok_and(|spec| is_here(&spec.target))) {
@@ -85,7 +88,7 @@ fn mount_mode(mount: &MountPoint, host: &HostConfig) -> String {
     .to_owned()
 }
 
-fn host_config(derived: HostConfig, requested: HostConfig) -> HostConfig {
+fn merge_requested_host_config(derived: HostConfig, requested: HostConfig) -> HostConfig {
     let keeps_mode =
         !matches!(requested.network_mode.as_str(), "" | "default") && !requested.network_mode.starts_with("container:");
     let default_mode =

@@ -28,26 +28,34 @@ impl Engine {
     /// # Errors
     /// As [`Self::create_container`].
     pub fn create_container_blocking(&self, request: &CreateContainer) -> Result<NewContainer> {
-        let created = match self.begin_container(request)? {
+        let created = match self.begin_container_creation(request)? {
             CreateProgress::Made(created) => created,
-            CreateProgress::OnOverlays(unfinished) => block_on(self.finish_container(*unfinished))??,
+            CreateProgress::OnOverlays(unfinished) => {
+                block_on_new_runtime(self.finish_container_creation(*unfinished))??
+            }
         };
         Ok(NewContainer {
             engine: self.clone(),
             runtime: self.runtime()?,
-            leases: self.leases(&created.id)?,
+            leases: self.container_address_leases(&created.id)?,
             auto_remove: request.body.host_config.as_ref().is_some_and(|host| host.auto_remove),
             id: created.id,
             warnings: created.warnings,
         })
     }
 
-    /// [`Self::release`] for a caller outside an async runtime.
+    /// [`Self::release_address_leases`] for a caller outside an async runtime.
     ///
     /// # Errors
     /// The runtime cannot be started.
+    pub fn release_address_leases_blocking(&self, leases: &[Lease]) -> Result<()> {
+        if leases.is_empty() { Ok(()) } else { block_on_new_runtime(self.release_address_leases(leases)) }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `release_address_leases_blocking`")]
     pub fn release_blocking(&self, leases: &[Lease]) -> Result<()> {
-        if leases.is_empty() { Ok(()) } else { block_on(self.release(leases)) }
+        self.release_address_leases_blocking(leases)
     }
 }
 
@@ -60,7 +68,7 @@ impl NewContainer {
         self.runtime.start(&self.id).map_err(|error| self.clean_up_failed_start(error))
     }
 
-    /// Starts it with its streams attached. Call [`Self::exited`] when it has exited.
+    /// Starts it with its streams attached. Call [`Self::release_leases_after_exit`] when it has exited.
     ///
     /// # Errors
     /// As [`Self::start`].
@@ -71,22 +79,28 @@ impl NewContainer {
     /// Releases the overlay addresses of a `--rm` container, which its shim has removed.
     ///
     /// # Errors
-    /// As [`Engine::release_blocking`].
+    /// As [`Engine::release_address_leases_blocking`].
+    pub fn release_leases_after_exit(&self) -> Result<()> {
+        if self.auto_remove { self.engine.release_address_leases_blocking(&self.leases) } else { Ok(()) }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `release_leases_after_exit`")]
     pub fn exited(&self) -> Result<()> {
-        if self.auto_remove { self.engine.release_blocking(&self.leases) } else { Ok(()) }
+        self.release_leases_after_exit()
     }
 
     fn clean_up_failed_start(&self, error: skep_runtime::Error) -> Error {
         if self.auto_remove {
             // The start's error is the one to report; the next command and the agent remove what is left.
-            self.engine.begin_removal(&self.id, RemoveContainer { force: true, volumes: true }).ok();
-            self.exited().ok();
+            self.engine.begin_container_removal(&self.id, RemoveContainer { force: true, volumes: true }).ok();
+            self.release_leases_after_exit().ok();
         }
         error.into()
     }
 }
 
-fn block_on<T>(work: impl Future<Output = T>) -> Result<T> {
+fn block_on_new_runtime<T>(work: impl Future<Output = T>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let failed = |error| Error::new(ErrorKind::Internal, format!("cannot start the async runtime: {error}"));
     Ok(runtime.map_err(failed)?.block_on(work))

@@ -51,7 +51,11 @@ pub fn to_docker_stats(sample: StatsSample, before: Option<&Stats>) -> Stats {
             // Where there is none of its own, the machine's is the limit.
             limit: used.memory_limit.min(sample.memory_total),
         },
-        networks: sample.interfaces.iter().map(|(name, traffic)| (name.clone(), interface(traffic))).collect(),
+        networks: sample
+            .interfaces
+            .iter()
+            .map(|(name, traffic)| (name.clone(), to_docker_interface_stats(traffic)))
+            .collect(),
         ..Stats::default()
     }
 }
@@ -62,7 +66,7 @@ pub fn shown(sample: StatsSample, before: Option<&Stats>) -> Stats {
     to_docker_stats(sample, before)
 }
 
-fn interface(traffic: &InterfaceTraffic) -> Interface {
+fn to_docker_interface_stats(traffic: &InterfaceTraffic) -> Interface {
     let InterfaceTraffic { received, sent } = traffic;
     Interface {
         rx_bytes: received.bytes,

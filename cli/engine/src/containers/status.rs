@@ -5,7 +5,7 @@ use skep_common::human;
 use skep_runtime::state::{ContainerState, HealthStatus, Status};
 
 /// Docker's STATUS column: `Up 3 minutes (healthy)`, `Exited (0) 2 hours ago`, `Created`.
-pub(crate) fn status_text(state: &ContainerState, now: Timestamp) -> String {
+pub(crate) fn format_container_status(state: &ContainerState, now: Timestamp) -> String {
     let since = |time: Option<Timestamp>| time.map(|time| human::duration(now.duration_since(time).as_secs()));
     match state.status {
         Status::Running => {
@@ -39,11 +39,11 @@ mod tests {
         let now = Timestamp::from_second(1_000_000).unwrap_or_default();
         let ago = |seconds: i64| Timestamp::from_second(1_000_000 - seconds).ok();
         let mut state = ContainerState { status: Status::Running, started_at: ago(180), ..ContainerState::default() };
-        assert_eq!(status_text(&state, now), "Up 3 minutes");
+        assert_eq!(format_container_status(&state, now), "Up 3 minutes");
         state.health =
             Some(skep_runtime::state::Health { status: HealthStatus::Starting, failing_streak: 0, log: Vec::new() });
-        assert_eq!(status_text(&state, now), "Up 3 minutes (health: starting)");
+        assert_eq!(format_container_status(&state, now), "Up 3 minutes (health: starting)");
         state = ContainerState { status: Status::Exited, exit_code: 7, finished_at: ago(5), ..state };
-        assert_eq!(status_text(&state, now), "Exited (7) 5 seconds ago");
+        assert_eq!(format_container_status(&state, now), "Exited (7) 5 seconds ago");
     }
 }

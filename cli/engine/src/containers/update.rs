@@ -25,10 +25,10 @@ impl UpdateContainer {
         reject_if_set("DeviceCgroupRules", &request.resources.device_cgroup_rules)?;
         reject_if_set("Ulimits", &request.resources.ulimits)?;
         reject_if_set("CgroupParent", &request.resources.cgroup_parent)?;
-        let limits = limits::from_update_request(&request.resources)?;
+        let limits = limits::parse_update_limits(&request.resources)?;
         // An empty name is no change, as docker has it.
         let restart = request.restart_policy.as_ref().filter(|policy| !policy.name.is_empty());
-        let restart = restart.map(config::restart_policy).transpose()?;
+        let restart = restart.map(config::parse_restart_policy).transpose()?;
         Ok(Self(Update { limits, unlimited: block::cleared_limit_kinds(&request.resources), restart }))
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn to_docker_external_ca(authority: &api::ExternalCa) -> ExternalCa {
 }
 
 /// Docker's `TLSInfo` for a node's trust state. A root that is no longer the swarm's is shown by its digest.
-pub(crate) fn tls_info(root: &RootCa, standing: &NodeAuthority) -> TlsInfo {
+pub(crate) fn to_docker_tls_info(root: &RootCa, standing: &NodeAuthority) -> TlsInfo {
     let known = |digest: &str| [Some(root), root.next()].into_iter().flatten().find(|root| root.cert_digest == digest);
     let trusted = standing.trusted.iter().map(|digest| match known(digest) {
         Some(root) => String::from_utf8_lossy(&root.cert_pem).into_owned(),

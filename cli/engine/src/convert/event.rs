@@ -23,16 +23,16 @@ pub(crate) fn to_docker_events(event: &SwarmEvent) -> Vec<Message> {
     if let Some(after_ns) = event.converged_after_ns {
         let tenths = after_ns / 100_000_000;
         said.insert("seconds".to_owned(), format!("{}.{}", tenths / 10, tenths % 10));
-        return vec![message(event, "service", "converge", &event.id, said)];
+        return vec![build_event_message(event, "service", "converge", &event.id, said)];
     }
     let kind = match (&before, now.as_ref().or(before.as_ref())) {
-        (before, Some(Object::Task(task))) => return task_events(event, name, before.as_ref(), task),
+        (before, Some(Object::Task(task))) => return task_change_to_events(event, name, before.as_ref(), task),
         (Some(Object::Service(before)), Some(Object::Service(now))) => {
-            service_changes(&mut said, before, now);
+            record_service_changes(&mut said, before, now);
             "service"
         }
         (Some(Object::Node(before)), Some(Object::Node(now))) => {
-            node_changes(&mut said, before, now);
+            record_node_changes(&mut said, before, now);
             "node"
         }
         (_, Some(Object::Service(_))) => "service",
@@ -42,10 +42,16 @@ pub(crate) fn to_docker_events(event: &SwarmEvent) -> Vec<Message> {
         (_, Some(Object::Blob(_))) => "secret",
         (_, None) => return Vec::new(),
     };
-    vec![message(event, kind, action, &event.id, said)]
+    vec![build_event_message(event, kind, action, &event.id, said)]
 }
 
-fn message(event: &SwarmEvent, kind: &str, action: &str, id: &str, attributes: BTreeMap<String, String>) -> Message {
+fn build_event_message(
+    event: &SwarmEvent,
+    kind: &str,
+    action: &str,
+    id: &str,
+    attributes: BTreeMap<String, String>,
+) -> Message {
     Message {
         kind: kind.to_owned(),
         action: action.to_owned(),
@@ -58,7 +64,7 @@ fn message(event: &SwarmEvent, kind: &str, action: &str, id: &str, attributes: B
 }
 
 /// `NAME.old` and `NAME.new`, where they differ.
-fn record_change(said: &mut BTreeMap<String, String>, name: &str, before: &str, now: &str) {
+fn record_attribute_change(said: &mut BTreeMap<String, String>, name: &str, before: &str, now: &str) {
     for (which, value) in [("old", before), ("new", now)] {
         if before != now && !value.is_empty() {
             said.insert(format!("{name}.{which}"), value.to_owned());
@@ -66,21 +72,21 @@ fn record_change(said: &mut BTreeMap<String, String>, name: &str, before: &str, 
     }
 }
 
-fn service_changes(said: &mut BTreeMap<String, String>, before: &ServiceFacts, now: &ServiceFacts) {
+fn record_service_changes(said: &mut BTreeMap<String, String>, before: &ServiceFacts, now: &ServiceFacts) {
     let number = |replicas: Option<u64>| replicas.map(|replicas| replicas.to_string()).unwrap_or_default();
-    record_change(said, "image", &before.image, &now.image);
-    record_change(said, "replicas", &number(before.replicas), &number(now.replicas));
-    record_change(said, "updatestate", before.update_state().word(), now.update_state().word());
+    record_attribute_change(said, "image", &before.image, &now.image);
+    record_attribute_change(said, "replicas", &number(before.replicas), &number(now.replicas));
+    record_attribute_change(said, "updatestate", before.update_state().word(), now.update_state().word());
 }
 
-fn node_changes(said: &mut BTreeMap<String, String>, before: &NodeFacts, now: &NodeFacts) {
-    record_change(said, "availability", before.availability().word(), now.availability().word());
-    record_change(said, "role", before.role().word(), now.role().word());
-    record_change(said, "state", before.state().word(), now.state().word());
+fn record_node_changes(said: &mut BTreeMap<String, String>, before: &NodeFacts, now: &NodeFacts) {
+    record_attribute_change(said, "availability", before.availability().word(), now.availability().word());
+    record_attribute_change(said, "role", before.role().word(), now.role().word());
+    record_attribute_change(said, "state", before.state().word(), now.state().word());
 }
 
 /// Whether the container of a task runs, or did.
-fn has_started(task: &TaskFacts) -> bool {
+fn has_container_started(task: &TaskFacts) -> bool {
     match task.state() {
         TaskState::Starting => task.container.is_some(),
         state => state == TaskState::Running,
@@ -88,8 +94,8 @@ fn has_started(task: &TaskFacts) -> bool {
 }
 
 /// A state in which the container runs or has run becomes a container event; any other becomes a task event.
-fn task_events(event: &SwarmEvent, name: &str, before: Option<&Object>, now: &TaskFacts) -> Vec<Message> {
-    let ran = matches!(before, Some(Object::Task(before)) if has_started(before));
+fn task_change_to_events(event: &SwarmEvent, name: &str, before: Option<&Object>, now: &TaskFacts) -> Vec<Message> {
+    let ran = matches!(before, Some(Object::Task(before)) if has_container_started(before));
     let container = now.container.clone().unwrap_or_default();
     let mut said = BTreeMap::new();
     for (key, value) in [
@@ -105,14 +111,14 @@ fn task_events(event: &SwarmEvent, name: &str, before: Option<&Object>, now: &Ta
         }
     }
     let id = if container.container_id.is_empty() { &event.id } else { &container.container_id };
-    let of_container = |action: &str| message(event, "container", action, id, said.clone());
+    let of_container = |action: &str| build_event_message(event, "container", action, id, said.clone());
     let health = match container.health() {
         ContainerHealth::Unknown => None,
         ContainerHealth::Healthy => Some(of_container("health_status: healthy")),
         ContainerHealth::Unhealthy => Some(of_container("health_status: unhealthy")),
     };
     match (ran, now.state()) {
-        (false, _) if has_started(now) => vec![of_container("start")],
+        (false, _) if has_container_started(now) => vec![of_container("start")],
         (true, TaskState::Starting | TaskState::Running) => health.into_iter().collect(),
         (true, TaskState::Complete | TaskState::Shutdown | TaskState::Failed) => {
             let mut died = of_container("die");
@@ -121,7 +127,7 @@ fn task_events(event: &SwarmEvent, name: &str, before: Option<&Object>, now: &Ta
             let unhealthy = health.filter(|_| container.health() == ContainerHealth::Unhealthy);
             unhealthy.into_iter().chain(oom).chain([died]).collect()
         }
-        (_, state) => vec![message(event, "task", state.word(), &event.id, said)],
+        (_, state) => vec![build_event_message(event, "task", state.word(), &event.id, said)],
     }
 }
 

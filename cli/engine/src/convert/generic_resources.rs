@@ -9,7 +9,7 @@ use crate::docker::service::{DiscreteResource, GenericResource, NamedResource};
 use crate::error::{Error, Result};
 
 /// As docker lists them, unit by unit where units have names; `None` without any.
-pub(crate) fn to_docker_list(resources: &Resources) -> Option<Vec<GenericResource>> {
+pub(crate) fn to_docker_generic_resources(resources: &Resources) -> Option<Vec<GenericResource>> {
     let unit = |kind: &String, name: &String| GenericResource {
         named_resource_spec: Some(NamedResource { kind: Some(kind.clone()), value: Some(name.clone()) }),
         ..GenericResource::default()
@@ -28,7 +28,7 @@ pub(crate) fn to_docker_list(resources: &Resources) -> Option<Vec<GenericResourc
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for a unit by its name: the scheduler chooses among them.
 pub(crate) fn parse_reservations(given: &[GenericResource]) -> Result<BTreeMap<String, i64>> {
-    let Resources { generic, named, .. } = parse_advertised(given)?;
+    let Resources { generic, named, .. } = parse_advertised_resources(given)?;
     match named.first_key_value() {
         Some((kind, units)) => Err(Error::bad_argument(format!(
             "invalid generic-resource request {kind}={}, Named Generic Resources is not supported for service create or \
@@ -44,11 +44,11 @@ pub(crate) fn parse_reservations(given: &[GenericResource]) -> Result<BTreeMap<S
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for a kind without a name, one that is both counted and named, and a unit or a count
 /// that comes twice.
-pub(crate) fn parse_advertised(given: &[GenericResource]) -> Result<Resources> {
+pub(crate) fn parse_advertised_resources(given: &[GenericResource]) -> Result<Resources> {
     let mut resources = Resources::default();
     for GenericResource { named_resource_spec, discrete_resource_spec } in given {
         if let Some(NamedResource { kind, value }) = named_resource_spec {
-            let (kind, name) = (parse_kind(kind.as_deref())?, value.clone().unwrap_or_default());
+            let (kind, name) = (parse_resource_kind(kind.as_deref())?, value.clone().unwrap_or_default());
             let ResourceUnits { names } = resources.named.entry(kind.clone()).or_default();
             if name.is_empty() || names.contains(&name) {
                 return Err(Error::bad_argument(format!(
@@ -58,7 +58,7 @@ pub(crate) fn parse_advertised(given: &[GenericResource]) -> Result<Resources> {
             names.push(name);
         }
         if let Some(DiscreteResource { kind, value }) = discrete_resource_spec {
-            let (kind, count) = (parse_kind(kind.as_deref())?, value.unwrap_or_default());
+            let (kind, count) = (parse_resource_kind(kind.as_deref())?, value.unwrap_or_default());
             if count < 1 || resources.generic.insert(kind.clone(), count).is_some() {
                 return Err(Error::bad_argument(format!(
                     "invalid generic resource {kind}={count}: the count must be given only once, and be at least 1"
@@ -75,7 +75,7 @@ pub(crate) fn parse_advertised(given: &[GenericResource]) -> Result<Resources> {
 }
 
 /// A kind becomes part of a variable's name.
-pub(crate) fn parse_kind(kind: Option<&str>) -> Result<String> {
+pub(crate) fn parse_resource_kind(kind: Option<&str>) -> Result<String> {
     let kind = kind.unwrap_or_default();
     let is_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     match !kind.is_empty() && kind.chars().all(is_word) {
@@ -104,8 +104,8 @@ mod tests {
     #[test]
     fn what_is_advertised_is_shown() {
         let given = vec![named("GPU", "a"), named("GPU", "b"), counted("SSD", 2)];
-        assert_eq!(to_docker_list(&parse_advertised(&given).unwrap()), Some(given));
-        assert_eq!(to_docker_list(&Resources::default()), None);
+        assert_eq!(to_docker_generic_resources(&parse_advertised_resources(&given).unwrap()), Some(given));
+        assert_eq!(to_docker_generic_resources(&Resources::default()), None);
     }
 
     #[test]
@@ -116,7 +116,7 @@ mod tests {
             (vec![counted("SSD", 0)], "at least 1"),
             (vec![counted("a b", 1)], "its kind may have"),
         ] {
-            assert!(parse_advertised(&given).unwrap_err().to_string().contains(words), "{words}");
+            assert!(parse_advertised_resources(&given).unwrap_err().to_string().contains(words), "{words}");
         }
         assert!(parse_reservations(&[named("GPU", "a")]).unwrap_err().to_string().contains("not supported"));
         assert_eq!(parse_reservations(&[counted("GPU", 2)]).unwrap()["GPU"], 2);

@@ -17,12 +17,12 @@ pub(crate) const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 pub(crate) const VXLAN_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
 /// When this machine's network was made.
-pub(crate) fn created(definition: &NetworkDefinition) -> Option<Timestamp> {
+pub(crate) fn local_network_creation_time(definition: &NetworkDefinition) -> Option<Timestamp> {
     i64::try_from(definition.created_seconds).ok().and_then(|seconds| Timestamp::from_second(seconds).ok())
 }
 
 /// When the swarm's network was made.
-pub(crate) fn created_in_swarm(network: &SwarmNetwork) -> Option<Timestamp> {
+pub(crate) fn swarm_network_creation_time(network: &SwarmNetwork) -> Option<Timestamp> {
     timestamp(network.meta.unwrap_or_default().created_at_ns)
 }
 
@@ -36,21 +36,21 @@ fn default_docker_network() -> Network {
 }
 
 /// A network that this machine defines.
-pub(crate) fn from_definition(definition: &NetworkDefinition) -> Network {
+pub(crate) fn network_definition_to_docker(definition: &NetworkDefinition) -> Network {
     let mut options: BTreeMap<String, String> = definition.options.clone();
     // Compose refuses a network that has options which its file does not name.
-    if let Some(bridge) = definition.bridge.as_ref().filter(|_| !definition.has_names()) {
+    if let Some(bridge) = definition.bridge.as_ref().filter(|_| !definition.resolves_container_names()) {
         options.insert(BRIDGE_OPTION.to_owned(), bridge.clone());
     }
     let mut network = default_docker_network();
-    let pools = definition.subnet.iter().map(|subnet| ipv4_pool(subnet, definition));
-    network.ipam.config = Some(pools.chain(definition.ipv6.as_ref().map(ipv6_pool)).collect());
+    let pools = definition.subnet.iter().map(|subnet| to_ipv4_ipam_config(subnet, definition));
+    network.ipam.config = Some(pools.chain(definition.ipv6.as_ref().map(to_ipv6_ipam_config)).collect());
     Network {
         enable_ipv4: Some(!definition.ipv6_only),
         enable_ipv6: definition.ipv6.is_some(),
         name: definition.name.clone(),
         id: definition.id.to_string(),
-        created: rfc3339(created(definition)),
+        created: rfc3339(local_network_creation_time(definition)),
         scope: if definition.is_swarms { "swarm" } else { "local" }.to_owned(),
         driver: definition.driver.name().to_owned(),
         internal: definition.internal,
@@ -65,33 +65,39 @@ pub(crate) fn from_definition(definition: &NetworkDefinition) -> Network {
     }
 }
 
-fn ipv4_pool(subnet: &ipnet::Ipv4Net, definition: &NetworkDefinition) -> IpamConfig {
+fn to_ipv4_ipam_config(subnet: &ipnet::Ipv4Net, definition: &NetworkDefinition) -> IpamConfig {
     IpamConfig {
         subnet: Some(subnet.to_string()),
         gateway: definition.gateway.map(|gateway| gateway.to_string()),
         ip_range: definition.ip_range.map(|range| range.to_string()),
-        auxiliary_addresses: auxiliary(definition.reserved.iter().map(|(name, address)| (name, address.to_string()))),
+        auxiliary_addresses: collect_auxiliary_addresses(
+            definition.reserved.iter().map(|(name, address)| (name, address.to_string())),
+        ),
     }
 }
 
-fn ipv6_pool(pool: &Ipv6Pool) -> IpamConfig {
+fn to_ipv6_ipam_config(pool: &Ipv6Pool) -> IpamConfig {
     IpamConfig {
         subnet: pool.subnet.map(|subnet| subnet.to_string()),
         gateway: pool.gateway.map(|gateway| gateway.to_string()),
         ip_range: pool.ip_range.map(|range| range.to_string()),
-        auxiliary_addresses: auxiliary(pool.reserved.iter().map(|(name, address)| (name, address.to_string()))),
+        auxiliary_addresses: collect_auxiliary_addresses(
+            pool.reserved.iter().map(|(name, address)| (name, address.to_string())),
+        ),
     }
 }
 
-fn auxiliary<'a>(addresses: impl Iterator<Item = (&'a String, String)>) -> Option<BTreeMap<String, String>> {
+fn collect_auxiliary_addresses<'a>(
+    addresses: impl Iterator<Item = (&'a String, String)>,
+) -> Option<BTreeMap<String, String>> {
     let addresses: BTreeMap<String, String> = addresses.map(|(name, address)| (name.clone(), address)).collect();
     (!addresses.is_empty()).then_some(addresses)
 }
 
 /// A network as this machine has it; one of the swarm's that it carries has no definition here.
-pub(crate) fn from_local_view(view: &NetworkView) -> Network {
+pub(crate) fn local_view_to_docker(view: &NetworkView) -> Network {
     let network = match &view.definition {
-        Some(definition) => from_definition(definition),
+        Some(definition) => network_definition_to_docker(definition),
         None => Network {
             created: rfc3339(None),
             scope: "swarm".to_owned(),
@@ -102,10 +108,15 @@ pub(crate) fn from_local_view(view: &NetworkView) -> Network {
             ..default_docker_network()
         },
     };
-    Network { name: view.name.clone(), id: view.id.to_string(), containers: Some(containers(view)), ..network }
+    Network {
+        name: view.name.clone(),
+        id: view.id.to_string(),
+        containers: Some(list_attached_containers(view)),
+        ..network
+    }
 }
 
-fn containers(view: &NetworkView) -> Named<NetworkContainer> {
+fn list_attached_containers(view: &NetworkView) -> Named<NetworkContainer> {
     let entry = |endpoint: &EndpointView| {
         let container = NetworkContainer {
             name: endpoint.name.clone(),
@@ -120,7 +131,7 @@ fn containers(view: &NetworkView) -> Named<NetworkContainer> {
 }
 
 /// One of the swarm's networks, in a list.
-pub(crate) fn from_swarm_network(network: &SwarmNetwork) -> Network {
+pub(crate) fn swarm_network_to_list_entry(network: &SwarmNetwork) -> Network {
     let spec = network.spec.clone().unwrap_or_default();
     let annotations = spec.annotations.clone().unwrap_or_default();
     let configs = if network.ipam.is_empty() { &spec.ipam } else { &network.ipam };
@@ -129,7 +140,9 @@ pub(crate) fn from_swarm_network(network: &SwarmNetwork) -> Network {
         subnet: Some(config.subnet.clone()),
         gateway: Some(config.gateway.clone()),
         ip_range: given(&config.range),
-        auxiliary_addresses: auxiliary(config.reserved.iter().map(|(name, address)| (name, address.clone()))),
+        auxiliary_addresses: collect_auxiliary_addresses(
+            config.reserved.iter().map(|(name, address)| (name, address.clone())),
+        ),
     });
     let mut options: BTreeMap<String, String> = spec.driver_options.clone().into_iter().collect();
     if network.vni != 0 {
@@ -142,7 +155,7 @@ pub(crate) fn from_swarm_network(network: &SwarmNetwork) -> Network {
         enable_ipv6: !spec.ipv6_subnet.is_empty(),
         name: annotations.name,
         id: network.id.clone(),
-        created: rfc3339(created_in_swarm(network)),
+        created: rfc3339(swarm_network_creation_time(network)),
         scope: "swarm".to_owned(),
         driver: if spec.driver.is_empty() { "overlay".to_owned() } else { spec.driver },
         config_from: ConfigReference { network: spec.config_from },
@@ -165,8 +178,8 @@ pub(crate) fn swarm_network_to_docker(answer: &GetNetworkResponse, local: Option
         error: node.network_report.as_ref().and_then(|report| report.failures.get(id).cloned()),
     });
     Network {
-        containers: local.map(containers),
+        containers: local.map(list_attached_containers),
         peers: Some(peers.collect()),
-        ..from_swarm_network(&answer.network.clone().unwrap_or_default())
+        ..swarm_network_to_list_entry(&answer.network.clone().unwrap_or_default())
     }
 }

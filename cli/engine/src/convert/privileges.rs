@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use crate::ErrorKind;
-use crate::convert::container::config::security_option;
+use crate::convert::container::config::parse_security_option;
 use crate::docker::blob::Data;
 use crate::docker::privileges::{AppArmor, Privileges, Seccomp, SelinuxContext};
 use crate::docker::{reject_if_set, reject_unknown_fields};
@@ -16,34 +16,34 @@ use crate::error::{Error, Result};
 /// # Errors
 /// [`ErrorKind::BadArgument`] for what cannot be, [`ErrorKind::NotSupported`] for what is another system's.
 pub(crate) fn to_security_options(given: &[String], privileges: Option<&Privileges>) -> Result<Vec<String>> {
-    let mut options = given.iter().map(|option| security_option(option)).collect::<Result<Vec<_>>>()?;
+    let mut options = given.iter().map(|option| parse_security_option(option)).collect::<Result<Vec<_>>>()?;
     let Some(Privileges { credential_spec, selinux_context, seccomp, apparmor, no_new_privileges, other }) = privileges
     else {
-        return Ok(normalize_options(options));
+        return Ok(normalize_security_options(options));
     };
     reject_unknown_fields(other)?;
     reject_if_set("CredentialSpec", credential_spec).map_err(|_| {
-        let words = "CredentialSpec is not supported: it is for containers of Windows";
+        let words = "CredentialSpec is not supported: it applies only to Windows containers";
         Error::new(ErrorKind::NotSupported, words)
     })?;
-    options.extend(selinux_context.iter().flat_map(selinux_options));
-    options.extend(seccomp.as_ref().map(seccomp_option).transpose()?.flatten());
+    options.extend(selinux_context.iter().flat_map(to_selinux_label_options));
+    options.extend(seccomp.as_ref().map(to_seccomp_option).transpose()?.flatten());
     match apparmor.as_ref().map_or("", |apparmor| &apparmor.mode) {
         "" | "default" => {}
         "disabled" => options.push("apparmor=unconfined".to_owned()),
-        mode => return Err(invalid_mode("AppArmor", mode, "default and disabled")),
+        mode => return Err(invalid_mode_error("AppArmor", mode, "default and disabled")),
     }
     if *no_new_privileges == Some(true) {
         options.push("no-new-privileges".to_owned());
     }
-    Ok(normalize_options(options))
+    Ok(normalize_security_options(options))
 }
 
-fn invalid_mode(what: &str, mode: &str, known: &str) -> Error {
+fn invalid_mode_error(what: &str, mode: &str, known: &str) -> Error {
     Error::bad_argument(format!("invalid {what} mode {mode:?}, only {known} are supported"))
 }
 
-fn selinux_options(context: &SelinuxContext) -> Vec<String> {
+fn to_selinux_label_options(context: &SelinuxContext) -> Vec<String> {
     if context.disable {
         return vec!["label=disable".to_owned()];
     }
@@ -52,23 +52,23 @@ fn selinux_options(context: &SelinuxContext) -> Vec<String> {
     given.map(|(part, value)| format!("label={part}:{value}")).collect()
 }
 
-fn seccomp_option(seccomp: &Seccomp) -> Result<Option<String>> {
+fn to_seccomp_option(seccomp: &Seccomp) -> Result<Option<String>> {
     match (seccomp.mode.as_str(), seccomp.profile.as_ref().filter(|Data(profile)| !profile.is_empty())) {
         ("" | "default", None) => Ok(None),
         ("unconfined", None) => Ok(Some("seccomp=unconfined".to_owned())),
         ("custom", Some(Data(profile))) => {
-            security_option(&format!("seccomp={}", String::from_utf8_lossy(profile))).map(Some)
+            parse_security_option(&format!("seccomp={}", String::from_utf8_lossy(profile))).map(Some)
         }
         ("custom", None) => Err(Error::bad_argument("the Seccomp mode custom takes a profile")),
         ("" | "default" | "unconfined", Some(_)) => {
             Err(Error::bad_argument("a Seccomp profile is for the mode custom only"))
         }
-        (mode, _) => Err(invalid_mode("Seccomp", mode, "default, unconfined and custom")),
+        (mode, _) => Err(invalid_mode_error("Seccomp", mode, "default, unconfined and custom")),
     }
 }
 
 /// Sorts the options and normalises their spelling. Of two with the same key, the last wins.
-pub(crate) fn normalize_options(options: Vec<String>) -> Vec<String> {
+pub(crate) fn normalize_security_options(options: Vec<String>) -> Vec<String> {
     let about = |option: &str| {
         let end = if option.starts_with("label=") { ':' } else { '=' };
         option.split_once(end).map_or(option, |(about, _)| about).to_owned()
@@ -84,11 +84,11 @@ pub(crate) fn normalize_options(options: Vec<String>) -> Vec<String> {
 /// Splits the options into Docker's `Privileges` and those that it has no field for.
 pub(crate) fn to_docker_privileges(options: &[String]) -> (Option<Privileges>, Vec<String>) {
     let mut told = Privileges::default();
-    let others = options.iter().filter(|option| !set_privilege(&mut told, option)).cloned().collect();
+    let others = options.iter().filter(|option| !apply_security_option(&mut told, option)).cloned().collect();
     ((told != Privileges::default()).then_some(told), others)
 }
 
-fn set_privilege(told: &mut Privileges, option: &str) -> bool {
+fn apply_security_option(told: &mut Privileges, option: &str) -> bool {
     let seccomp = |mode: &str, profile| Some(Seccomp { mode: mode.to_owned(), profile });
     match option.split_once('=').unwrap_or((option, "")) {
         ("no-new-privileges", "") => told.no_new_privileges = Some(true),
@@ -157,7 +157,7 @@ mod tests {
         for (privileges, words) in [
             (
                 json!({"CredentialSpec": {"File": "x"}}),
-                "CredentialSpec is not supported: it is for containers of Windows",
+                "CredentialSpec is not supported: it applies only to Windows containers",
             ),
             (json!({"Landlock": {"Mode": "x"}}), "Landlock is not supported"),
             (json!({"Seccomp": {"Mode": "custom"}}), "takes a profile"),

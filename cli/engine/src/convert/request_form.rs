@@ -44,35 +44,41 @@ const PARTS: [Part; 10] = [
 
 impl Part {
     /// Whether `spec` lacks this part. With `remove`, the part is first removed if it has its default value.
-    fn is_absent(self, spec: &mut ServiceSpec, remove: bool) -> bool {
-        fn check<T: PartialEq>(field: Option<&mut Option<T>>, default: &T, remove: bool) -> bool {
+    fn is_absent_from_spec(self, spec: &mut ServiceSpec, remove: bool) -> bool {
+        fn is_unset_or_removed<T: PartialEq>(field: Option<&mut Option<T>>, default: &T, remove: bool) -> bool {
             field.is_none_or(|field| {
                 field.take_if(|value| remove && value == default);
                 field.is_none()
             })
         }
-        fn empty<T: PartialEq + Default>(field: Option<&mut Option<T>>, remove: bool) -> bool {
-            check(field, &T::default(), remove)
+        fn is_unset_or_removed_empty<T: PartialEq + Default>(field: Option<&mut Option<T>>, remove: bool) -> bool {
+            is_unset_or_removed(field, &T::default(), remove)
         }
         let task = &mut spec.task_template;
         let container = task.container_spec.as_mut();
         match self {
-            Self::Init => empty(container.map(|it| &mut it.init), remove),
-            Self::DnsConfig => empty(container.map(|it| &mut it.dns_config), remove),
-            Self::StopGracePeriod => check(container.map(|it| &mut it.stop_grace_period), &GRACE_DEFAULT_NS, remove),
-            Self::Limits => empty(task.resources.as_mut().map(|it| &mut it.limits), remove),
-            Self::Reservations => empty(task.resources.as_mut().map(|it| &mut it.reservations), remove),
-            Self::Resources => empty(Some(&mut task.resources), remove),
-            Self::Placement => empty(Some(&mut task.placement), remove),
+            Self::Init => is_unset_or_removed_empty(container.map(|it| &mut it.init), remove),
+            Self::DnsConfig => is_unset_or_removed_empty(container.map(|it| &mut it.dns_config), remove),
+            Self::StopGracePeriod => {
+                is_unset_or_removed(container.map(|it| &mut it.stop_grace_period), &GRACE_DEFAULT_NS, remove)
+            }
+            Self::Limits => is_unset_or_removed_empty(task.resources.as_mut().map(|it| &mut it.limits), remove),
+            Self::Reservations => {
+                is_unset_or_removed_empty(task.resources.as_mut().map(|it| &mut it.reservations), remove)
+            }
+            Self::Resources => is_unset_or_removed_empty(Some(&mut task.resources), remove),
+            Self::Placement => is_unset_or_removed_empty(Some(&mut task.placement), remove),
             Self::UpdateMonitor => {
-                check(spec.update_config.as_mut().map(|it| &mut it.monitor), &MONITOR_DEFAULT_NS, remove)
+                is_unset_or_removed(spec.update_config.as_mut().map(|it| &mut it.monitor), &MONITOR_DEFAULT_NS, remove)
             }
-            Self::RollbackMonitor => {
-                check(spec.rollback_config.as_mut().map(|it| &mut it.monitor), &MONITOR_DEFAULT_NS, remove)
-            }
+            Self::RollbackMonitor => is_unset_or_removed(
+                spec.rollback_config.as_mut().map(|it| &mut it.monitor),
+                &MONITOR_DEFAULT_NS,
+                remove,
+            ),
             Self::EndpointSpec => {
                 let default = EndpointSpec { mode: Some("vip".to_owned()), ..EndpointSpec::default() };
-                check(Some(&mut spec.endpoint_spec), &default, remove)
+                is_unset_or_removed(Some(&mut spec.endpoint_spec), &default, remove)
             }
         }
     }
@@ -90,7 +96,7 @@ impl<T: Clone + PartialEq> Rewritten<T> {
         (stored != requested).then_some(Self { stored, requested })
     }
 
-    fn restore(self, field: &mut Option<T>) {
+    fn restore_requested_value(self, field: &mut Option<T>) {
         if *field == self.stored {
             *field = self.requested;
         }
@@ -113,11 +119,12 @@ struct RequestForm {
 impl RequestForm {
     fn new(requested: &ServiceSpec, stored: &ServiceSpec) -> Self {
         let (mut written, mut shown) = (requested.clone(), stored.clone());
-        let is_omitted = |part: &Part| part.is_absent(&mut written, false) && !part.is_absent(&mut shown, false);
+        let is_omitted =
+            |part: &Part| part.is_absent_from_spec(&mut written, false) && !part.is_absent_from_spec(&mut shown, false);
         let omitted = PARTS.into_iter().filter(is_omitted).collect();
         let stored_policy = stored.task_template.restart_policy.clone();
         let policy = requested.task_template.restart_policy.as_ref().map(|policy| {
-            let base = stored_policy.clone().unwrap_or_else(self::restart_policy);
+            let base = stored_policy.clone().unwrap_or_else(self::default_restart_policy);
             RestartPolicy { window: policy.window, ..base }
         });
         let preferences = |spec: &ServiceSpec| {
@@ -134,36 +141,36 @@ impl RequestForm {
         }
     }
 
-    fn apply(self, spec: &mut ServiceSpec) {
+    fn apply_to_spec(self, spec: &mut ServiceSpec) {
         let task = &mut spec.task_template;
         if let Some(policy) = self.restart_policy {
-            policy.restore(&mut task.restart_policy);
+            policy.restore_requested_value(&mut task.restart_policy);
         }
         if let (Some(preferences), Some(placement)) = (self.preferences, &mut task.placement) {
-            preferences.restore(&mut placement.preferences);
+            preferences.restore_requested_value(&mut placement.preferences);
         }
         for part in self.omitted {
-            part.is_absent(spec, true);
+            part.is_absent_from_spec(spec, true);
         }
     }
 }
 
-pub(crate) fn encode(requested: &ServiceSpec, spec: &api::ServiceSpec) -> String {
+pub(crate) fn encode_request_form(requested: &ServiceSpec, spec: &api::ServiceSpec) -> String {
     let form = RequestForm::new(requested, &service_to_docker::to_docker_spec(Some(spec)));
     if form == RequestForm::default() { String::new() } else { serde_json::to_string(&form).unwrap_or_default() }
 }
 
 /// The spec as its client wrote it; the normalised one if nothing was recorded.
-pub(crate) fn as_requested(spec: Option<&api::ServiceSpec>) -> ServiceSpec {
+pub(crate) fn restore_spec_as_requested(spec: Option<&api::ServiceSpec>) -> ServiceSpec {
     let mut shown = service_to_docker::to_docker_spec(spec);
     if let Some(form) = spec.and_then(|spec| serde_json::from_str::<RequestForm>(&spec.request_form).ok()) {
-        form.apply(&mut shown);
+        form.apply_to_spec(&mut shown);
     }
     shown
 }
 
 /// The restart policy of a service that has none, without its delay.
-pub(crate) fn restart_policy() -> RestartPolicy {
+pub(crate) fn default_restart_policy() -> RestartPolicy {
     RestartPolicy { condition: Some("any".to_owned()), max_attempts: Some(0), ..RestartPolicy::default() }
 }
 
@@ -180,11 +187,11 @@ mod tests {
         let requested: ServiceSpec =
             serde_json::from_value(json!({"TaskTemplate": {"ContainerSpec": {"Image": "a"}}})).unwrap();
         let mut spec = service_from_docker::to_proto_spec(&requested).unwrap();
-        spec.request_form = encode(&requested, &spec);
-        assert_eq!(as_requested(Some(&spec)).task_template.resources, None);
+        spec.request_form = encode_request_form(&requested, &spec);
+        assert_eq!(restore_spec_as_requested(Some(&spec)).task_template.resources, None);
 
         spec.task.get_or_insert_default().resources.get_or_insert_default().limit_pids = 5;
-        let resources = as_requested(Some(&spec)).task_template.resources.unwrap();
+        let resources = restore_spec_as_requested(Some(&spec)).task_template.resources.unwrap();
         assert_eq!((resources.limits.unwrap().pids, resources.reservations), (Some(5), None));
     }
 }

@@ -13,7 +13,7 @@ use skep_cluster::model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS, RESTART_DELAY_MA
 use super::enum_names::{EnumName, MASQUERADE};
 use super::{generic_resources, privileges};
 use crate::convert::RUNTIME;
-use crate::convert::request_form::as_requested;
+use crate::convert::request_form::restore_spec_as_requested;
 use crate::docker::create::{DeviceMapping, HealthConfig};
 use crate::docker::mount::{self as docker_mount, Driver};
 use crate::docker::{Empty, service as docker, task as docker_task};
@@ -51,7 +51,7 @@ impl<T> UnlessEmpty for Vec<T> {
 }
 
 /// What differs from the empty value of its type.
-fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
+fn none_if_default<T: Default + PartialEq>(value: T) -> Option<T> {
     (value != T::default()).then_some(value)
 }
 
@@ -63,7 +63,7 @@ fn format_time(nanoseconds: i64) -> String {
 pub(crate) fn to_docker_service(service: &Service, counts: Option<ServiceCounts>) -> docker::Service {
     let meta = service.meta.unwrap_or_default();
     let status = service.update_status.as_ref().filter(|status| status.state() != UpdateState::Unknown);
-    let spec = as_requested(service.spec.as_ref());
+    let spec = restore_spec_as_requested(service.spec.as_ref());
     let mut endpoint = to_docker_endpoint(service);
     if spec.endpoint_spec.is_none() && endpoint.virtual_ips.is_none() {
         endpoint.spec = docker::EndpointSpec::default();
@@ -74,7 +74,7 @@ pub(crate) fn to_docker_service(service: &Service, counts: Option<ServiceCounts>
         created_at: format_time(meta.created_at_ns),
         updated_at: format_time(meta.updated_at_ns),
         spec,
-        previous_spec: service.previous_spec.as_ref().map(|previous| as_requested(Some(previous))),
+        previous_spec: service.previous_spec.as_ref().map(|previous| restore_spec_as_requested(Some(previous))),
         endpoint,
         update_status: status.map(|status| docker::UpdateStatus {
             state: Some(status.state().word().to_owned()),
@@ -147,7 +147,7 @@ pub(crate) fn to_docker_spec(spec: Option<&ServiceSpec>) -> docker::ServiceSpec 
         networks: None,
         endpoint_spec: Some(docker::EndpointSpec {
             mode: Some(endpoint.mode().word().to_owned()),
-            balance: balance_name(&endpoint),
+            balance: balancing_method_name(&endpoint),
             idle_timeout: endpoint.idle_timeout_ns.unless_empty(),
             ports: to_docker_ports(&endpoint.ports).unless_empty(),
         }),
@@ -177,7 +177,7 @@ fn to_docker_dependency(before: &Dependency) -> docker::Dependency {
 
 fn to_docker_task_spec(task: &TaskSpec) -> docker::TaskSpec {
     let requirements = task.resources.clone().unwrap_or_default();
-    let mut limits = to_docker_amounts(requirements.limits.as_ref());
+    let mut limits = to_docker_resource_amounts(requirements.limits.as_ref());
     limits.pids = requirements.limit_pids.unless_empty();
     let networks: Vec<docker::NetworkAttachmentConfig> = task
         .networks
@@ -193,7 +193,7 @@ fn to_docker_task_spec(task: &TaskSpec) -> docker::TaskSpec {
         container_spec: Some(to_docker_container(&task.container.clone().unwrap_or_default())),
         resources: Some(docker::ResourceRequirements {
             limits: Some(limits),
-            reservations: Some(to_docker_amounts(requirements.reservations.as_ref())),
+            reservations: Some(to_docker_resource_amounts(requirements.reservations.as_ref())),
             swap_bytes: requirements.swap_bytes,
             memory_swappiness: requirements.memory_swappiness,
         }),
@@ -248,12 +248,12 @@ fn to_docker_placement(task: &TaskSpec) -> docker::Placement {
     }
 }
 
-fn to_docker_amounts(resources: Option<&Resources>) -> docker::Amounts {
+fn to_docker_resource_amounts(resources: Option<&Resources>) -> docker::Amounts {
     let resources = resources.cloned().unwrap_or_default();
     docker::Amounts {
         nano_cpus: resources.nano_cpus.unless_empty(),
         memory_bytes: resources.memory_bytes.unless_empty(),
-        generic_resources: generic_resources::to_docker_list(&resources),
+        generic_resources: generic_resources::to_docker_generic_resources(&resources),
         ..docker::Amounts::default()
     }
 }
@@ -365,26 +365,26 @@ fn to_docker_mount(mount: &Mount) -> docker_mount::Mount {
         source: mount.source.clone(),
         target: mount.target.clone(),
         read_only: mount.read_only.unless_empty(),
-        bind_options: unless_default(docker_mount::BindOptions {
+        bind_options: none_if_default(docker_mount::BindOptions {
             propagation: mount.bind_propagation.clone().unless_empty(),
             create_mountpoint: mount.bind_create_source.unless_empty(),
             ..docker_mount::BindOptions::default()
         }),
-        volume_options: unless_default(docker_mount::VolumeOptions {
+        volume_options: none_if_default(docker_mount::VolumeOptions {
             no_copy: mount.volume_no_copy.unless_empty(),
             labels: mount.volume_labels.clone().unless_empty(),
             subpath: mount.volume_subpath.clone().unless_empty(),
-            driver_config: unless_default(docker_mount::Driver {
+            driver_config: none_if_default(docker_mount::Driver {
                 name: mount.volume_driver.clone().unless_empty(),
                 options: mount.volume_driver_options.clone().unless_empty(),
             }),
             ..docker_mount::VolumeOptions::default()
         }),
-        image_options: unless_default(docker_mount::ImageOptions {
+        image_options: none_if_default(docker_mount::ImageOptions {
             subpath: mount.image_subpath.clone().unless_empty(),
             ..docker_mount::ImageOptions::default()
         }),
-        tmpfs_options: unless_default(docker_mount::TmpfsOptions {
+        tmpfs_options: none_if_default(docker_mount::TmpfsOptions {
             size_bytes: mount.tmpfs_size_bytes.unless_empty(),
             mode: mount.tmpfs_mode.unless_empty(),
             ..docker_mount::TmpfsOptions::default()
@@ -421,8 +421,8 @@ fn to_docker_ports(ports: &[PortConfig]) -> Vec<docker::PortConfig> {
 }
 
 /// The name of the balancing method; `None` for the default, which is Docker's.
-fn balance_name(endpoint: &EndpointSpec) -> Option<String> {
-    unless_default(endpoint.balance()).map(|balance| balance.word().to_owned())
+fn balancing_method_name(endpoint: &EndpointSpec) -> Option<String> {
+    none_if_default(endpoint.balance()).map(|balance| balance.word().to_owned())
 }
 
 fn to_docker_endpoint(service: &Service) -> docker::Endpoint {
@@ -435,7 +435,7 @@ fn to_docker_endpoint(service: &Service) -> docker::Endpoint {
     docker::Endpoint {
         spec: docker::EndpointSpec {
             mode: Some(wanted.mode().word().to_owned()),
-            balance: balance_name(&wanted),
+            balance: balancing_method_name(&wanted),
             idle_timeout: wanted.idle_timeout_ns.unless_empty(),
             ports: to_docker_ports(&wanted.ports).unless_empty(),
         },
@@ -446,7 +446,7 @@ fn to_docker_endpoint(service: &Service) -> docker::Endpoint {
 }
 
 /// A published port that a node leaves to one of its own processes.
-pub(crate) fn to_docker_kept_port(kept: &KeptPort) -> docker::ConflictingPort {
+pub(crate) fn to_docker_conflicting_port(kept: &KeptPort) -> docker::ConflictingPort {
     let port = kept.port.unwrap_or_default();
     docker::ConflictingPort {
         node_id: kept.node_id.clone(),
@@ -457,9 +457,9 @@ pub(crate) fn to_docker_kept_port(kept: &KeptPort) -> docker::ConflictingPort {
 }
 
 /// A network in the format used inside tasks, which differs from that of the network list.
-pub(crate) fn attached_network(network: &Network) -> Map<String, Value> {
+pub(crate) fn to_docker_attached_network(network: &Network) -> Map<String, Value> {
     let meta = network.meta.unwrap_or_default();
-    let shown = super::network::from_swarm_network(network);
+    let shown = super::network::swarm_network_to_list_entry(network);
     let pools = shown.ipam.config.unwrap_or_default();
     let driver = json!({ "Name": shown.ipam.driver });
     let mut spec = json!({
@@ -525,7 +525,7 @@ pub(crate) fn to_docker_task(task: &Task) -> docker_task::Task {
             next_start: ModelTask::from(task.clone()).crash_loop_until_ns().map(format_time),
             waits_for: task.waits_for.clone().unless_empty().or_else(|| task.waits_out.clone().unless_empty()),
         },
-        generic_resources: task.assigned_resources.as_ref().and_then(generic_resources::to_docker_list),
+        generic_resources: task.assigned_resources.as_ref().and_then(generic_resources::to_docker_generic_resources),
         desired_state: Some(desired.word().to_owned()),
         networks_attachments: task.networks.iter().map(attachment).collect::<Vec<_>>().unless_empty(),
         job_iteration: task.job_iteration.map(|index| docker::Version { index }),

@@ -17,12 +17,12 @@ use skep_runtime::config::{
 
 use super::template::TemplateContext;
 
-use crate::convert::container::networks::interface_options;
+use crate::convert::container::networks::parse_interface_options;
 use crate::{mount, ports};
 use skep_runtime::config::TASK_LABEL;
 
 /// The container's name: `web.1.TASKID`, or `web.NODEID.TASKID` of a global service.
-pub(crate) fn name(task: &Task) -> String {
+pub(crate) fn task_container_name(task: &Task) -> String {
     let service = &task.service_annotations.name;
     match task.slot {
         0 => format!("{service}.{}.{}", task.node_id, task.id),
@@ -38,10 +38,10 @@ pub(crate) fn container_config(
 ) -> Result<ContainerConfig, ExecutorError> {
     let facts = TemplateContext::new(task, hostname);
     let (spec, container) = (&task.spec, &task.spec.container);
-    let (network, endpoints) = networks(task, assigned)?;
+    let (network, endpoints) = build_network_endpoints(task, assigned)?;
     let mut config = ContainerConfig {
         image: container.image.clone(),
-        name: Some(name(task)),
+        name: Some(task_container_name(task)),
         cmd: container.args.clone(),
         entrypoint: (!container.command.is_empty()).then(|| container.command.clone()),
         env: container.env.iter().map(|variable| facts.expand(variable)).collect::<Result<_, _>>()?,
@@ -51,32 +51,32 @@ pub(crate) fn container_config(
         init: container.init.then_some(true),
         tty: container.tty,
         stdin_open: container.open_stdin,
-        labels: labels(task),
-        mounts: mounts(container, &facts)?,
-        memory_files: blob_references(container).map(|(kind, reference)| memory_file(kind, reference)).collect(),
+        labels: task_container_labels(task),
+        mounts: build_mount_specs(container, &facts)?,
+        memory_files: blob_references(container).map(|(kind, reference)| to_memory_file(kind, reference)).collect(),
         network,
         endpoints,
-        ports: host_ports(task),
+        ports: host_mode_port_mappings(task),
         // A task is one-shot: the orchestrator makes the next one.
         restart: RestartPolicy::No,
-        limits: limits(spec),
+        limits: to_container_limits(spec),
         cap_add: container.cap_add.clone(),
         cap_drop: container.cap_drop.clone(),
         read_only: container.read_only,
-        health: container.health_check.as_ref().map(health_check),
+        health: container.health_check.as_ref().map(to_runtime_health_check),
         stop_signal: non_empty(&container.stop_signal),
-        stop_timeout: Some(grace_seconds(container)),
-        ulimits: container.ulimits.iter().map(ulimit).collect(),
+        stop_timeout: Some(stop_grace_period_seconds(container)),
+        ulimits: container.ulimits.iter().map(to_runtime_ulimit).collect(),
         sysctls: container.sysctls.clone(),
-        extra_hosts: container.hosts.iter().filter_map(|line| extra_host(line)).collect(),
+        extra_hosts: container.hosts.iter().filter_map(|line| parse_extra_host(line)).collect(),
         dns: container.dns_nameservers.iter().filter_map(|address| address.parse().ok()).collect(),
         dns_search: container.dns_search.clone(),
         dns_options: container.dns_options.clone(),
         oom_score_adj: i32::try_from(container.oom_score_adj).ok().filter(|score| *score != 0),
         group_add: container.groups.clone(),
         privileged: container.privileged,
-        devices: container.devices.iter().filter(|device| !device.is_named()).map(device).collect(),
-        device_requests: named_devices(container).into_iter().collect(),
+        devices: container.devices.iter().filter(|device| !device.is_named()).map(to_runtime_device).collect(),
+        device_requests: build_cdi_device_request(container).into_iter().collect(),
         pid_mode: container.pid_mode.clone(),
         ipc_mode: container.ipc_mode.clone(),
         userns_mode: container.userns_mode.clone(),
@@ -84,7 +84,7 @@ pub(crate) fn container_config(
         security_opt: container.security_opt.clone(),
         ..ContainerConfig::default()
     };
-    config.env.extend(task.assigned_resources.iter().flat_map(resource_variables));
+    config.env.extend(task.assigned_resources.iter().flat_map(generic_resource_env_vars));
     if let Some(driver) = task.log_driver() {
         config.log = LogConfig { driver: driver.name.clone(), options: driver.options.clone() };
     }
@@ -92,8 +92,8 @@ pub(crate) fn container_config(
 }
 
 /// The labels of a task's container.
-pub(crate) fn labels(task: &Task) -> BTreeMap<String, String> {
-    let name = name(task);
+pub(crate) fn task_container_labels(task: &Task) -> BTreeMap<String, String> {
+    let name = task_container_name(task);
     let own = [
         ("com.docker.swarm.node.id", task.node_id.as_str()),
         ("com.docker.swarm.service.id", task.service_id.as_str()),
@@ -108,7 +108,7 @@ pub(crate) fn labels(task: &Task) -> BTreeMap<String, String> {
 }
 
 /// `DOCKER_RESOURCE_KIND` with the names of the units that the task was given, or with their number.
-fn resource_variables(given: &Resources) -> Vec<String> {
+fn generic_resource_env_vars(given: &Resources) -> Vec<String> {
     let variable = |kind: &String, value: String| format!("DOCKER_RESOURCE_{}={value}", kind.to_uppercase());
     let named = given.named.iter().map(|(kind, units)| variable(kind, units.names.join(",")));
     named.chain(given.generic.iter().map(|(kind, count)| variable(kind, count.to_string()))).collect()
@@ -118,7 +118,7 @@ fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-fn networks(
+fn build_network_endpoints(
     task: &Task,
     assigned: impl Fn(&str) -> Option<AssignedNetworkInfo>,
 ) -> Result<(NetworkMode, Vec<EndpointConfig>), ExecutorError> {
@@ -160,7 +160,7 @@ fn networks(
             network_name: Some(known.name),
             address: Some(address),
             aliases: attached.aliases.clone(),
-            published: if known.ingress { mesh_ports(task) } else { Vec::new() },
+            published: if known.ingress { ingress_published_ports(task) } else { Vec::new() },
             ..EndpointConfig::default()
         };
         endpoints.push((known.ingress, endpoint));
@@ -169,7 +169,7 @@ fn networks(
         let asked = task.spec.networks.iter().find(|asked| asked.target.as_str() == endpoint.network);
         let options = asked.map(|asked| asked.driver_opts.clone()).unwrap_or_default();
         (endpoint.interface, endpoint.sysctls) =
-            interface_options(options).map_err(|error| ExecutorError::Fatal(error.to_string()))?;
+            parse_interface_options(options).map_err(|error| ExecutorError::Fatal(error.to_string()))?;
     }
     // eth0 is on the service's own network, where users look for it; the routing mesh comes after.
     endpoints.sort_by_key(|(ingress, _)| *ingress);
@@ -177,13 +177,13 @@ fn networks(
 }
 
 /// The published ports of the routing mesh that lead to the task.
-pub(crate) fn mesh_ports(task: &Task) -> Vec<PublishedPort> {
+pub(crate) fn ingress_published_ports(task: &Task) -> Vec<PublishedPort> {
     let mapping = |port: &PortConfig| {
         Some(PublishedPort {
             host_ip: None,
-            published: port_number(port.published_port)?,
-            target: port_number(port.target_port)?,
-            protocol: ports::net_protocol(port.protocol),
+            published: to_nonzero_port(port.published_port)?,
+            target: to_nonzero_port(port.target_port)?,
+            protocol: ports::to_net_protocol(port.protocol),
             // Masquerading is done on the node where the connection came in.
             masquerade: false,
         })
@@ -191,31 +191,31 @@ pub(crate) fn mesh_ports(task: &Task) -> Vec<PublishedPort> {
     task.endpoint.ports.iter().filter(|port| port.is_ingress()).filter_map(mapping).collect()
 }
 
-fn port_number(port: u32) -> Option<u16> {
+fn to_nonzero_port(port: u32) -> Option<u16> {
     u16::try_from(port).ok().filter(|port| *port != 0)
 }
 
-fn host_ports(task: &Task) -> Vec<PortMapping> {
+fn host_mode_port_mappings(task: &Task) -> Vec<PortMapping> {
     let mapping = |port: &PortConfig| {
         Some(PortMapping {
             host_ip: port.host_ip.parse().ok(),
-            host_port: port_number(port.published_port),
-            container_port: port_number(port.target_port)?,
-            protocol: ports::net_protocol(port.protocol),
+            host_port: to_nonzero_port(port.published_port),
+            container_port: to_nonzero_port(port.target_port)?,
+            protocol: ports::to_net_protocol(port.protocol),
         })
     };
     task.endpoint.ports.iter().filter(|port| port.publish_mode == PublishMode::Host).filter_map(mapping).collect()
 }
 
-fn mounts(container: &ContainerSpec, facts: &TemplateContext) -> Result<Vec<MountSpec>, ExecutorError> {
+fn build_mount_specs(container: &ContainerSpec, facts: &TemplateContext) -> Result<Vec<MountSpec>, ExecutorError> {
     let one = |given: &Mount| {
-        let mut spec = mount::from_api(given);
+        let mut spec = mount::from_proto_mount(given);
         spec.source = facts.expand(&spec.source)?;
         spec.target = facts.expand(&spec.target)?;
         for value in spec.volume_options.values_mut().chain(spec.volume_labels.values_mut()) {
             *value = facts.expand(value)?;
         }
-        mount::to_runtime(&spec).map_err(ExecutorError::Fatal)
+        mount::to_runtime_mount(&spec).map_err(ExecutorError::Fatal)
     };
     container.mounts.iter().map(one).collect()
 }
@@ -227,11 +227,11 @@ pub(crate) fn mounted_images(task: &Task, hostname: &str) -> Result<Vec<String>,
     mounted.map(|mount| facts.expand(&mount.source)).collect()
 }
 
-fn memory_file(kind: BlobKind, reference: &BlobReference) -> MemoryFile {
+fn to_memory_file(kind: BlobKind, reference: &BlobReference) -> MemoryFile {
     MemoryFile { target: reference.path(kind), uid: reference.uid, gid: reference.gid, mode: reference.mode }
 }
 
-fn limits(spec: &TaskSpec) -> Limits {
+fn to_container_limits(spec: &TaskSpec) -> Limits {
     let (limits, reserved) = (&spec.resources.limits, &spec.resources.reservations);
     let positive = |value: i64| (value > 0).then_some(value);
     let cgroup = CgroupLimits {
@@ -251,8 +251,8 @@ fn limits(spec: &TaskSpec) -> Limits {
 
 /// The update that brings a container's limits to its task's; `None` if they match. A removed limit is set to the
 /// maximum.
-pub(crate) fn changed_limits(present: &Limits, spec: &TaskSpec) -> Option<Limits> {
-    let wanted = limits(spec);
+pub(crate) fn compute_limits_update(present: &Limits, spec: &TaskSpec) -> Option<Limits> {
+    let wanted = to_container_limits(spec);
     let changed = |present: Option<i64>, wanted: Option<i64>, none: i64| {
         let (present, wanted) = (present.unwrap_or(none), wanted.unwrap_or(none));
         (present != wanted).then_some(wanted)
@@ -277,7 +277,7 @@ pub(crate) fn changed_limits(present: &Limits, spec: &TaskSpec) -> Option<Limits
     (limits != Limits::default()).then_some(limits)
 }
 
-fn health_check(check: &ModelHealthCheck) -> HealthCheck {
+fn to_runtime_health_check(check: &ModelHealthCheck) -> HealthCheck {
     HealthCheck {
         test: check.test.clone(),
         interval_ns: check.interval_ns,
@@ -289,29 +289,29 @@ fn health_check(check: &ModelHealthCheck) -> HealthCheck {
 }
 
 /// Whole seconds, rounded up.
-pub(crate) fn grace_seconds(container: &ContainerSpec) -> i64 {
+pub(crate) fn stop_grace_period_seconds(container: &ContainerSpec) -> i64 {
     let nanoseconds = container.stop_grace_period_ns.unwrap_or(GRACE_DEFAULT_NS).max(0);
     nanoseconds / duration::SECOND_NS + i64::from(nanoseconds % duration::SECOND_NS > 0)
 }
 
-fn ulimit(limit: &ModelUlimit) -> Ulimit {
+fn to_runtime_ulimit(limit: &ModelUlimit) -> Ulimit {
     let number = |value: i64| u64::try_from(value).unwrap_or(u64::MAX);
     Ulimit { name: limit.name.clone(), soft: number(limit.soft), hard: number(limit.hard) }
 }
 
-fn device(device: &ModelDevice) -> Device {
+fn to_runtime_device(device: &ModelDevice) -> Device {
     let (target, permissions) = (device.target.clone(), device.permissions.clone());
     Device { source: device.source.clone().into(), target, permissions }
 }
 
-fn named_devices(container: &ContainerSpec) -> Option<DeviceRequest> {
+fn build_cdi_device_request(container: &ContainerSpec) -> Option<DeviceRequest> {
     let named = container.devices.iter().filter(|device| device.is_named());
     let names: Vec<String> = named.map(|device| device.source.clone()).collect();
     (!names.is_empty()).then(|| DeviceRequest::of_names(names))
 }
 
 /// `10.0.0.1 db` → `db:10.0.0.1`
-fn extra_host(line: &str) -> Option<String> {
+fn parse_extra_host(line: &str) -> Option<String> {
     let (address, name) = line.split_once(' ')?;
     Some(format!("{}:{address}", name.trim()))
 }
@@ -425,21 +425,21 @@ mod tests {
     #[test]
     fn limits_come_and_go() {
         let mut spec = TaskSpec::default();
-        let none = limits(&spec);
-        assert_eq!(changed_limits(&none, &spec), None);
+        let none = to_container_limits(&spec);
+        assert_eq!(compute_limits_update(&none, &spec), None);
         spec.resources.limits.memory_bytes = 64 << 20;
         spec.resources.limits.nano_cpus = 500_000_000;
-        let given = changed_limits(&none, &spec).unwrap();
+        let given = compute_limits_update(&none, &spec).unwrap();
         assert_eq!(
             (given.cgroup.memory, given.nano_cpus, given.cgroup.pids),
             (Some(64 << 20), Some(500_000_000), None)
         );
-        assert_eq!(changed_limits(&limits(&spec), &spec), None);
-        let without_swap = limits(&spec);
+        assert_eq!(compute_limits_update(&to_container_limits(&spec), &spec), None);
+        let without_swap = to_container_limits(&spec);
         spec.resources.swap_bytes = Some(1 << 20);
-        let swapping = changed_limits(&without_swap, &spec).unwrap().cgroup;
+        let swapping = compute_limits_update(&without_swap, &spec).unwrap().cgroup;
         assert_eq!((swapping.memory, swapping.memory_swap), (Some(64 << 20), Some(65 << 20)), "of both together");
-        let taken = changed_limits(&limits(&spec), &TaskSpec::default()).unwrap();
+        let taken = compute_limits_update(&to_container_limits(&spec), &TaskSpec::default()).unwrap();
         assert_eq!((taken.cgroup.memory, taken.nano_cpus, taken.cgroup.cpu_quota), (Some(i64::MAX), None, Some(-1)));
         assert_eq!(taken.cgroup.memory_swap, Some(-1));
     }

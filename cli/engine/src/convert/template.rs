@@ -44,14 +44,20 @@ impl TemplateContext {
 
     /// What the files of a task's secrets and configs hold, in the order of [`blob_references`], or why a template cannot be
     /// expanded. **No error shows what a secret holds**, nor what was made of one.
-    pub(crate) fn render_blobs(&self, task: &Task, blobs: &[Arc<AssignedBlob>]) -> Vec<Result<Vec<u8>, ExecutorError>> {
+    pub(crate) fn render_secrets_and_configs(
+        &self,
+        task: &Task,
+        blobs: &[Arc<AssignedBlob>],
+    ) -> Vec<Result<Vec<u8>, ExecutorError>> {
         blobs
             .iter()
-            .map(|blob| if blob.is_template { self.render_blob(task, blob, blobs) } else { Ok(blob.data.to_vec()) })
+            .map(|blob| {
+                if blob.is_template { self.render_secret_or_config(task, blob, blobs) } else { Ok(blob.data.to_vec()) }
+            })
             .collect()
     }
 
-    fn render_blob(
+    fn render_secret_or_config(
         &self,
         task: &Task,
         blob: &AssignedBlob,
@@ -81,19 +87,19 @@ impl TemplateContext {
         let lookups = vec![
             lookup(secret, text_blobs_by_target(task, all, BlobKind::Secret)),
             lookup(config, text_blobs_by_target(task, all, BlobKind::Config)),
-            lookup(env, self.variables(task)?),
+            lookup(env, self.expand_env_vars(task)?),
         ];
-        let template = template::compile_with(text, lookups).map_err(|words| failed(Some(&words)))?;
+        let template = template::compile_with_lookups(text, lookups).map_err(|words| failed(Some(&words)))?;
         let filled = self.render(&template).map_err(|words| {
             let costly = words.contains(template::TOO_COSTLY).then_some(template::TOO_COSTLY);
-            let missing = missing.get().map(|(kind, target)| not_found(kind, target, text));
+            let missing = missing.get().map(|(kind, target)| target_not_found_message(kind, target, text));
             failed(missing.as_deref().or(costly))
         })?;
         Ok(filled.into_bytes())
     }
 
     /// The task's environment.
-    fn variables(&self, task: &Task) -> Result<Vec<(String, String)>, ExecutorError> {
+    fn expand_env_vars(&self, task: &Task) -> Result<Vec<(String, String)>, ExecutorError> {
         let variables = task.spec.container.env.iter().map(|variable| {
             let variable = self.expand(variable)?;
             let (name, value) = variable.split_once('=').unwrap_or((&variable, ""));
@@ -104,7 +110,7 @@ impl TemplateContext {
 }
 
 /// A target is named only where the template spells it out: another may be made of a secret.
-fn not_found(kind: &str, target: &str, template: &str) -> String {
+fn target_not_found_message(kind: &str, target: &str, template: &str) -> String {
     match ['"', '`'].iter().any(|quote| template.contains(&format!("{quote}{target}{quote}"))) {
         true => format!("{kind} target {target} not found"),
         false => format!("{kind} target not found (its name is computed, and may show a secret)"),
@@ -169,7 +175,7 @@ mod tests {
         };
         let app = |text: &str| {
             let blobs = [blob(BlobKind::Secret, "hunter2", false), blob(BlobKind::Config, text, true)];
-            facts.render_blobs(&task, &blobs).remove(1).map(|content| String::from_utf8(content).unwrap())
+            facts.render_secrets_and_configs(&task, &blobs).remove(1).map(|content| String::from_utf8(content).unwrap())
         };
         let text = r#"{{.Service.Name}}:{{secret "password"}}@{{env "WHO"}}{{env "NONE"}}"#;
         assert_eq!(app(text).unwrap(), "web:hunter2@host1");
@@ -188,7 +194,7 @@ mod tests {
             assert!(!error.contains("hunter2"), "{hostile}: {error}");
         }
         let secret = [blob(BlobKind::Secret, "{{hunter2}}", true), blob(BlobKind::Config, "", false)];
-        let error = facts.render_blobs(&task, &secret).remove(0).unwrap_err().to_string();
+        let error = facts.render_secrets_and_configs(&task, &secret).remove(0).unwrap_err().to_string();
         assert_eq!(error, "secret it cannot be expanded");
     }
 }

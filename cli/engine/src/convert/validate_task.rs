@@ -6,7 +6,7 @@ use skep_cluster::model::{Task, TaskSpec};
 use skep_net::{EndpointIntent, NetworkId, NetworkRef, SandboxId, SandboxIntent};
 
 use super::task_to_container;
-use crate::convert::container::networks::interface_options;
+use crate::convert::container::networks::parse_interface_options;
 use crate::error::{Error, Result};
 
 /// Builds the container configuration for a sample task, with templates expanded, and has the runtime validate it.
@@ -36,7 +36,7 @@ pub(crate) fn validate_container_spec(spec: &ServiceSpec) -> Result<()> {
 fn check_interfaces(task: &TaskSpec) -> Result<()> {
     let mut sandbox = SandboxIntent::new(SandboxId::new("task")?, "of the service");
     for attached in &task.networks {
-        let (interface, sysctls) = interface_options(attached.driver_opts.clone())?;
+        let (interface, sysctls) = parse_interface_options(attached.driver_opts.clone())?;
         if let Some(name) = &interface
             && sandbox.endpoints.iter().any(|other| other.interface == interface)
         {
@@ -96,7 +96,7 @@ mod tests {
         assert_eq!(check(&[lan.clone(), attached("sysctls", "net.ipv4.conf.IFNAME.forwarding=1")]), Ok(()));
         for (networks, words) in [
             (vec![lan.clone(), lan], "two interfaces of a container cannot be called lan0"),
-            (vec![attached("ifname", "lo")], "can be called \"lo\""),
+            (vec![attached("ifname", "lo")], "invalid interface name \"lo\""),
             (vec![attached("sysctls", "net.ipv4.conf.eth0.forwarding=1")], "unrecognised network interface sysctl"),
         ] {
             let error = check(&networks).unwrap_err();

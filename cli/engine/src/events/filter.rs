@@ -20,9 +20,9 @@ const OPEN_ENDED: [&str; 3] = ["health_status", "exec_create", "exec_start"];
 /// [`crate::ErrorKind::BadArgument`].
 pub(super) fn validate_filters(filters: &Filters) -> Result<()> {
     let known: Vec<&str> = TYPES.into_iter().chain(["event", "label", "scope", "type"]).collect();
-    filters.accept(&known)?;
-    filters.check("type", &TYPES)?;
-    filters.check("scope", &["local", "swarm"])
+    filters.reject_unknown_keys(&known)?;
+    filters.validate_values("type", &TYPES)?;
+    filters.validate_values("scope", &["local", "swarm"])
 }
 
 /// Whether an event matches the filters.
@@ -31,18 +31,18 @@ pub(super) fn matches_filters(filters: &Filters, event: &Message) -> bool {
     let named = |key: &str| attributes.get(key).map_or("", String::as_str);
     let begins = |wanted: &str| id.starts_with(wanted) || named("name").starts_with(wanted);
     let open = filters.values("event").iter().any(|wanted| OPEN_ENDED.contains(&wanted.as_str()));
-    filters.any("event", |wanted| event.action == wanted || open && event.action.starts_with(wanted))
-        && filters.any("type", |wanted| event.kind == wanted)
-        && filters.any("scope", |wanted| event.scope == wanted)
+    filters.any_value_matches("event", |wanted| event.action == wanted || open && event.action.starts_with(wanted))
+        && filters.any_value_matches("type", |wanted| event.kind == wanted)
+        && filters.any_value_matches("scope", |wanted| event.scope == wanted)
         // Unlike in Docker, an object of another type with that name does not match.
         && TYPES.iter().filter(|kind| **kind != "image").all(|kind| {
-            filters.any(kind, |wanted| event.kind == *kind && begins(wanted))
+            filters.any_value_matches(kind, |wanted| event.kind == *kind && begins(wanted))
         })
-        && filters.any("image", |wanted| {
+        && filters.any_value_matches("image", |wanted| {
             let image = named(if event.kind == "image" { "name" } else { "image" });
             [id.as_str(), image, &without_tag(id), &without_tag(image)].contains(&wanted)
         })
-        && filters.labels("label", attributes)
+        && filters.all_labels_match("label", attributes)
 }
 
 fn without_tag(image: &str) -> String {

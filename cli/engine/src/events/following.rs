@@ -43,7 +43,7 @@ impl SwarmEventWatch {
     /// # Errors
     /// As [`Self::next`].
     pub(super) async fn read_history(&mut self) -> Result<Vec<EventItem>> {
-        while !self.is_caught_up && self.receive().await? {}
+        while !self.is_caught_up && self.receive_response().await? {}
         Ok(self.ready.drain(..).collect())
     }
 
@@ -56,14 +56,14 @@ impl SwarmEventWatch {
             if let Some(news) = self.ready.pop_front() {
                 return Ok(Some(news));
             }
-            if !self.receive().await? {
+            if !self.receive_response().await? {
                 return Ok(None);
             }
         }
     }
 
     /// Waits for a response; false at the end of the stream. Cancel safe.
-    async fn receive(&mut self) -> Result<bool> {
+    async fn receive_response(&mut self) -> Result<bool> {
         let mut broken = None;
         loop {
             if let Some(error) = broken.take() {

@@ -114,7 +114,7 @@ impl Engine {
             EventItem::Event(event) => event.time_nano,
             EventItem::Notice(_) => 0,
         });
-        let there = stream::iter(swarm).flat_map(follow_with_notices);
+        let there = stream::iter(swarm).flat_map(stream_events_with_gap_notices);
         let coming = stream::select(here, request.take_until_deadline(there));
         Ok(request.filter_events(stream::iter(past.into_iter().map(Ok)).chain(coming)))
     }
@@ -135,7 +135,7 @@ impl Engine {
 
     /// The swarm's part, if this is a manager.
     async fn watch_swarm_events(&self, request: &ReadEvents) -> Result<Option<SwarmEventWatch>> {
-        if !self.is_in_swarm() || !request.filters.any("scope", |scope| scope == "swarm") {
+        if !self.is_in_swarm() || !request.filters.any_value_matches("scope", |scope| scope == "swarm") {
             return Ok(None);
         }
         let swarm = self.swarm().await?;
@@ -160,7 +160,7 @@ impl Swarm {
     /// # Errors
     /// As [`Self::service_events`].
     pub async fn node_events(&self, nodes: &[String], request: ReadEvents) -> Result<Events> {
-        let ids = self.node_refs(nodes).await?;
+        let ids = self.resolve_self_node_names(nodes).await?;
         self.events(EventScope::Nodes, &ids, request).await
     }
 
@@ -226,7 +226,7 @@ fn missing_events_notice(error: &Error) -> EventItem {
 }
 
 /// Streams the swarm's events, with a notice for each gap, and resumes when there is a leader again.
-fn follow_with_notices(following: SwarmEventWatch) -> impl Stream<Item = Result<EventItem>> + Send {
+fn stream_events_with_gap_notices(following: SwarmEventWatch) -> impl Stream<Item = Result<EventItem>> + Send {
     stream::unfold(Some((following, false)), async |state| {
         let (mut following, mut is_told) = state?;
         loop {

@@ -19,13 +19,13 @@ use skep_runtime::{Error, Runtime, StartOptions, StopOptions, Update};
 
 use super::watch::{self, DirectoryWatch};
 use super::{
-    ExecutorState, blocking, from_net_error, from_runtime_error, hooks, logs, remove_container, run_on_own_thread,
-    tunnel,
+    ExecutorState, from_net_error, from_runtime_error, hooks, logs, remove_container, run_blocking_in_span,
+    run_on_own_thread, tunnel,
 };
 use crate::convert::task_to_container;
 use crate::convert::template::TemplateContext;
 use crate::host::hostname;
-use crate::ports::api_protocol;
+use crate::ports::to_api_protocol;
 
 /// How often to poll a shim whose exit cannot be awaited: a killed shim writes nothing.
 const SHIM_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -67,25 +67,25 @@ impl TaskController {
         &self,
         work: impl FnOnce(&ExecutorState, Option<String>) -> Result<T, ExecutorError> + Send + 'static,
     ) -> Result<T, ExecutorError> {
-        blocking(self.container_closure(work)).await
+        run_blocking_in_span(self.bind_work_to_container(work)).await
     }
 
     /// Like `with_container`, but returns the closure for the caller to run on a blocking thread.
-    fn container_closure<T, W>(&self, work: W) -> impl FnOnce() -> Result<T, ExecutorError> + use<T, W>
+    fn bind_work_to_container<T, W>(&self, work: W) -> impl FnOnce() -> Result<T, ExecutorError> + use<T, W>
     where
         W: FnOnce(&ExecutorState, Option<String>) -> Result<T, ExecutorError>,
     {
         let (machine, task) = (Arc::clone(&self.machine), Arc::clone(&self.task));
-        move || work(&machine, machine.container_of(&task)?)
+        move || work(&machine, machine.find_task_container(&task)?)
     }
 
     /// The container's id, if there is one.
     async fn container_id(&self) -> Result<Option<String>, ExecutorError> {
-        self.machine.looks.run(self.container_closure(|_, id| Ok(id))).await
+        self.machine.looks.run_with_permit(self.bind_work_to_container(|_, id| Ok(id))).await
     }
 
     /// Returns when the shim may have ended.
-    async fn shim_ended(&self) {
+    async fn wait_for_shim_exit(&self) {
         let shim = || self.shim.lock().unwrap_or_else(PoisonError::into_inner);
         let Shim { seen, ended } = *shim();
         match seen.filter(|_| seen != ended) {
@@ -94,9 +94,9 @@ impl TaskController {
         }
     }
 
-    /// Runs the `pre_stop` hooks of a running container. Returns the seconds left for it to exit; `None` means its own
+    /// Runs the `run_pre_stop_if_running` hooks of a running container. Returns the seconds left for it to exit; `None` means its own
     /// grace period.
-    async fn pre_stop(&self) -> Result<Option<i64>, ExecutorError> {
+    async fn run_pre_stop_if_running(&self) -> Result<Option<i64>, ExecutorError> {
         let container = &self.task.spec.container;
         if container.pre_stop.is_empty() {
             return Ok(None);
@@ -106,7 +106,7 @@ impl TaskController {
             Ok(id.filter(runs))
         });
         match running.await? {
-            Some(id) => Ok(Some(hooks::pre_stop(&self.machine, &id, container).await)),
+            Some(id) => Ok(Some(hooks::run_pre_stop_hooks(&self.machine, &id, container).await)),
             None => Ok(None),
         }
     }
@@ -134,7 +134,7 @@ impl TaskController {
         };
         loop {
             let reason = {
-                let known = self.machine.networks();
+                let known = self.machine.lock_networks();
                 if let Some(reason) = wanted().find_map(|id| known.refused.get(id)) {
                     return Err(ExecutorError::Fatal(reason.clone()));
                 }
@@ -167,7 +167,7 @@ impl Controller for TaskController {
                     "cannot create the container: the task was removed from this node".to_owned(),
                 ));
             }
-            machine.run_unless_left(|| {
+            machine.run_if_still_in_swarm(|| {
                 let config = task_to_container::container_config(&task, &hostname(), |network| {
                     machine.assigned_network(network)
                 })?;
@@ -177,7 +177,7 @@ impl Controller for TaskController {
                 Ok(())
             })
         };
-        self.machine.starts.run(create).await
+        self.machine.starts.run_with_permit(create).await
     }
 
     async fn adjust(&self, task: &Task) -> Result<(), ExecutorError> {
@@ -188,14 +188,14 @@ impl Controller for TaskController {
             if state.leased && !wanted.spec.single {
                 ignore_if_stopped(machine.runtime.lease(&id, None))?;
             }
-            if let Some(limits) = task_to_container::changed_limits(&record.config.limits, &wanted.spec) {
+            if let Some(limits) = task_to_container::compute_limits_update(&record.config.limits, &wanted.spec) {
                 machine.runtime.update(&id, &Update { limits, ..Update::default() }).map_err(from_runtime_error)?;
             }
-            let ports = task_to_container::mesh_ports(&wanted);
+            let ports = task_to_container::ingress_published_ports(&wanted);
             let is_mesh = |network: &str| machine.assigned_network(network).is_some_and(|known| known.ingress);
             let leg = record.config.endpoints.iter().find(|leg| leg.overlay && is_mesh(&leg.network));
             match leg.filter(|leg| leg.published != ports) {
-                Some(leg) => machine.runtime.publish(&id, &leg.network, &ports).map_err(from_runtime_error),
+                Some(leg) => machine.runtime.set_ingress_ports(&id, &leg.network, &ports).map_err(from_runtime_error),
                 None => Ok(()),
             }
         })
@@ -204,9 +204,9 @@ impl Controller for TaskController {
 
     async fn start(&self, blobs: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError> {
         let begun = Instant::now();
-        let contents = TemplateContext::new(&self.task, &hostname()).render_blobs(&self.task, blobs);
+        let contents = TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, blobs);
         let contents = contents.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let start = self.container_closure(move |machine, id| {
+        let start = self.bind_work_to_container(move |machine, id| {
             let id = id.ok_or_else(|| {
                 ExecutorError::Fatal("cannot start the task: its container no longer exists".to_owned())
             })?;
@@ -223,12 +223,12 @@ impl Controller for TaskController {
             tracing::debug!(container.id = %id, "started");
             Ok(())
         });
-        self.machine.starts.run(start).await
+        self.machine.starts.run_with_permit(start).await
     }
 
     async fn post_start(&self) -> Result<(), ExecutorError> {
         match self.container_id().await? {
-            Some(id) => hooks::post_start(&self.machine, &id, &self.task.spec.container).await,
+            Some(id) => hooks::run_post_start_hooks(&self.machine, &id, &self.task.spec.container).await,
             None => Ok(()),
         }
     }
@@ -245,11 +245,12 @@ impl Controller for TaskController {
     async fn refresh(&self, blobs: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError> {
         // A file whose template is broken keeps what it has, and holds back no other: a password may have to change now.
         let mut broken = None;
-        let contents = TemplateContext::new(&self.task, &hostname()).render_blobs(&self.task, blobs).into_iter();
+        let contents =
+            TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, blobs).into_iter();
         let contents: Vec<_> = contents.map(|content| content.map_err(|error| broken = Some(error)).ok()).collect();
         let references = blob_references(&self.task.spec.container).zip(blobs);
         let signals: Vec<_> =
-            references.map(|((_, reference), new)| reference.signal(new).map(str::to_owned)).collect();
+            references.map(|((_, reference), new)| reference.reload_signal(new).map(str::to_owned)).collect();
         self.with_container(move |machine, id| {
             let Some(id) = id else { return Ok(()) };
             match machine.runtime.replace_files(&id, &contents, &signals) {
@@ -264,9 +265,9 @@ impl Controller for TaskController {
 
     async fn observe(&self) -> Result<ContainerObservation, ExecutorError> {
         let (task, shim) = (Arc::clone(&self.task), Arc::clone(&self.shim));
-        let look = self.container_closure(move |machine, id| {
+        let look = self.bind_work_to_container(move |machine, id| {
             let Some(id) = id else { return Ok(ContainerObservation::default()) };
-            let (record, state) = match machine.runtime.known_record(&id) {
+            let (record, state) = match machine.runtime.cached_container_record(&id) {
                 Ok(found) => found,
                 Err(error) if error.is_not_found() => return Ok(ContainerObservation::default()),
                 Err(error) => return Err(from_runtime_error(error)),
@@ -276,9 +277,9 @@ impl Controller for TaskController {
             let hooks_left = hooks::is_post_start_pending(&machine.container_directory(&id), &task.spec.container);
             let ports =
                 if record.resolved.ports.is_empty() { Vec::new() } else { bound_host_ports(&machine.runtime, &id) };
-            Ok(ContainerObservation { hooks_left, ..to_observed(&id, &state, has_health_check, ports) })
+            Ok(ContainerObservation { hooks_left, ..to_container_observation(&id, &state, has_health_check, ports) })
         });
-        self.machine.looks.run(look).await
+        self.machine.looks.run_with_permit(look).await
     }
 
     async fn changed(&self) {
@@ -287,13 +288,13 @@ impl Controller for TaskController {
             drop(watched);
             // Cancel safe: both arms only wait.
             return tokio::select! {
-                () = current.changed() => {}
-                () = self.shim_ended() => {}
+                () = current.wait_for_change() => {}
+                () = self.wait_for_shim_exit() => {}
             };
         }
         // What happened before the first watch began is for the next look: this returns early.
         if let Ok(Some(id)) = self.container_id().await
-            && let Ok(new) = self.machine.watcher.watch(&self.machine.container_directory(&id))
+            && let Ok(new) = self.machine.watcher.watch_directory(&self.machine.container_directory(&id))
         {
             *watched = Some(Arc::new(new));
             return;
@@ -305,7 +306,7 @@ impl Controller for TaskController {
         self.with_container(|machine, id| {
             let Some(id) = id else { return Ok(0) };
             let (_, state) = machine.runtime.record(&id).map_err(from_runtime_error)?;
-            Ok(state.init.map_or(0, |init| sockets::served_connections(init.pid)))
+            Ok(state.init.map_or(0, |init| sockets::inbound_connection_count(init.pid)))
         })
         .await
     }
@@ -319,10 +320,10 @@ impl Controller for TaskController {
     }
 
     async fn shutdown(&self) -> Result<(), ExecutorError> {
-        let timeout = self.pre_stop().await?;
+        let timeout = self.run_pre_stop_if_running().await?;
         let (machine, task) = (Arc::clone(&self.machine), Arc::clone(&self.task));
         run_on_own_thread(move || {
-            let Some(id) = machine.container_of(&task)? else { return Ok(()) };
+            let Some(id) = machine.find_task_container(&task)? else { return Ok(()) };
             // The signal is the container's own, and so is the grace period, but for what hooks took of it.
             match machine.runtime.stop(&id, &StopOptions { signal: None, timeout }) {
                 Ok(()) | Err(Error::NotRunning(_)) => Ok(()),
@@ -338,21 +339,21 @@ impl Controller for TaskController {
         let remove = move || {
             let mut removed = removed.lock().unwrap_or_else(PoisonError::into_inner);
             *removed = true;
-            if let Some(id) = machine.container_of(&task)? {
+            if let Some(id) = machine.find_task_container(&task)? {
                 remove_container(&machine.runtime, &id)?;
             }
             machine.set_task_container(&task, None);
             Ok(())
         };
-        self.machine.removals.run(remove).await
+        self.machine.removals.run_with_permit(remove).await
     }
 
     async fn open(&self, end: &TunnelEnd) -> Result<OpenedTunnel, TunnelOpenError> {
-        tunnel::open(&self.machine, &self.task, end).await
+        tunnel::open_container_tunnel(&self.machine, &self.task, end).await
     }
 
     fn logs(&self, options: &LogOptions) -> BoxStream<'static, Result<LogLine, ExecutorError>> {
-        logs::stream(Arc::clone(&self.machine), Arc::clone(&self.task), options.clone())
+        logs::stream_task_logs(Arc::clone(&self.machine), Arc::clone(&self.task), options.clone())
     }
 }
 
@@ -368,7 +369,7 @@ fn ignore_if_stopped(told: skep_runtime::Result<()>) -> Result<(), ExecutorError
 /// The characters of a health check's output that a task's error includes.
 const HEALTH_OUTPUT_MAX: usize = 200;
 
-fn to_observed(
+fn to_container_observation(
     id: &str,
     state: &ContainerState,
     has_health_check: bool,
@@ -405,7 +406,7 @@ fn to_observed(
             pid: state.init.map_or(0, |init| init.pid.into()),
             exit_code: state.exit_code,
             oom_killed: state.oom_killed,
-            health: health(healthy).into(),
+            health: to_container_health(healthy).into(),
         },
         ports,
         error,
@@ -413,7 +414,7 @@ fn to_observed(
     }
 }
 
-fn health(healthy: Option<bool>) -> ContainerHealth {
+fn to_container_health(healthy: Option<bool>) -> ContainerHealth {
     match healthy {
         None => ContainerHealth::Unknown,
         Some(true) => ContainerHealth::Healthy,
@@ -429,7 +430,7 @@ fn bound_host_ports(runtime: &Runtime, id: &str) -> Vec<PortConfig> {
     bound
         .iter()
         .map(|port| PortConfig {
-            protocol: api_protocol(port.protocol),
+            protocol: to_api_protocol(port.protocol),
             target_port: port.container_port.into(),
             published_port: port.host_port.into(),
             publish_mode: PublishMode::Host,

@@ -1,8 +1,8 @@
-//! Runs a service's `post_start` and `pre_stop` hooks in its tasks' containers.
+//! Runs a service's `run_post_start_hooks` and `run_pre_stop_hooks` hooks in its tasks' containers.
 //!
 //! Progress is recorded in the container's directory, because the agent may restart. **No hook runs twice**: the
-//! outcome of a hook that was running when the agent exited is unknown. After an interrupted `post_start` the task
-//! fails and its replacement starts over; after an interrupted `pre_stop` the container is stopped.
+//! outcome of a hook that was running when the agent exited is unknown. After an interrupted `run_post_start_hooks` the task
+//! fails and its replacement starts over; after an interrupted `run_pre_stop_hooks` the container is stopped.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -14,15 +14,15 @@ use skep_cluster::model::{ContainerSpec, Hook};
 use skep_common::files::{Durability, replace_with_reserve};
 use skep_runtime::ExecOptions;
 
-use super::{ExecutorState, blocking};
-use crate::compose::hooks::run;
-use crate::convert::task_to_container::grace_seconds;
+use super::{ExecutorState, run_blocking_in_span};
+use crate::compose::hooks::exec_lifecycle_hooks;
+use crate::convert::task_to_container::stop_grace_period_seconds;
 use crate::error::chain_of;
 
-/// The marker file with the `post_start` failure reason; empty once the hooks have succeeded.
+/// The marker file with the `run_post_start_hooks` failure reason; empty once the hooks have succeeded.
 const POST_START: &str = "post-start";
 
-/// The marker file that exists once the `pre_stop` hooks have started.
+/// The marker file that exists once the `run_pre_stop_hooks` hooks have started.
 const PRE_STOP: &str = "pre-stop";
 
 /// A container that exits kills its hooks, and its exit is reported only after theirs. This delay keeps the hooks from
@@ -31,28 +31,28 @@ const EXIT_REPORT_DELAY: Duration = Duration::from_millis(200);
 
 const INTERRUPTED: &str = "the agent ended while a post_start hook ran";
 
-/// Whether the `post_start` hooks have yet to succeed in the container with this directory.
+/// Whether the `run_post_start_hooks` hooks have yet to succeed in the container with this directory.
 pub(super) fn is_post_start_pending(directory: &Path, container: &ContainerSpec) -> bool {
     let have_done_well = || fs::metadata(directory.join(POST_START)).is_ok_and(|reason| reason.len() == 0);
     !container.post_start.is_empty() && !have_done_well()
 }
 
-/// Runs the `post_start` hooks, or returns their recorded outcome.
-pub(super) async fn post_start(
+/// Runs the `run_post_start_hooks` hooks, or returns their recorded outcome.
+pub(super) async fn run_post_start_hooks(
     machine: &ExecutorState,
     id: &str,
     container: &ContainerSpec,
 ) -> Result<(), ExecutorError> {
     let path = machine.container_directory(id).join(POST_START);
-    match mark_started(path.clone(), INTERRUPTED).await? {
+    match create_marker_if_absent(path.clone(), INTERRUPTED).await? {
         Some(reason) if reason.is_empty() => return Ok(()),
         Some(reason) => return Err(ExecutorError::Fatal(reason)),
         None => {}
     }
-    let done = run(&machine.runtime, id, "post_start", to_exec_options(&container.post_start)).await;
+    let done = exec_lifecycle_hooks(&machine.runtime, id, "post_start", to_exec_options(&container.post_start)).await;
     let reason = done.err().map(|error| chain_of(&error)).unwrap_or_default();
-    let outcome = blocking(move || {
-        write_marker(&path, &reason)?;
+    let outcome = run_blocking_in_span(move || {
+        write_marker_file(&path, &reason)?;
         if reason.is_empty() { Ok(()) } else { Err(ExecutorError::Fatal(reason)) }
     });
     let outcome = outcome.await;
@@ -62,17 +62,17 @@ pub(super) async fn post_start(
     outcome
 }
 
-/// Runs the `pre_stop` hooks; none can prevent the stop. Returns the seconds left of the grace period.
-pub(super) async fn pre_stop(machine: &ExecutorState, id: &str, container: &ContainerSpec) -> i64 {
-    let grace = grace_seconds(container);
-    match mark_started(machine.container_directory(id).join(PRE_STOP), "").await {
+/// Runs the `run_pre_stop_hooks` hooks; none can prevent the stop. Returns the seconds left of the grace period.
+pub(super) async fn run_pre_stop_hooks(machine: &ExecutorState, id: &str, container: &ContainerSpec) -> i64 {
+    let grace = stop_grace_period_seconds(container);
+    match create_marker_if_absent(machine.container_directory(id).join(PRE_STOP), "").await {
         Ok(Some(_)) => return grace,
         Ok(None) => {}
         Err(error) => tracing::warn!(container.id = %id, %error, "cannot record the pre_stop hooks; a restarted \
                          agent would run them again"),
     }
     let since = Instant::now();
-    let running = run(&machine.runtime, id, "pre_stop", to_exec_options(&container.pre_stop));
+    let running = exec_lifecycle_hooks(&machine.runtime, id, "pre_stop", to_exec_options(&container.pre_stop));
     match tokio::time::timeout(Duration::from_secs(grace.unsigned_abs()), running).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!(container.id = %id, error = chain_of(&error), "a hook failed"),
@@ -82,16 +82,16 @@ pub(super) async fn pre_stop(machine: &ExecutorState, id: &str, container: &Cont
 }
 
 /// Creates the marker file. Returns its content if it already existed.
-async fn mark_started(path: PathBuf, text: &'static str) -> Result<Option<String>, ExecutorError> {
-    blocking(move || match fs::read_to_string(&path) {
+async fn create_marker_if_absent(path: PathBuf, text: &'static str) -> Result<Option<String>, ExecutorError> {
+    run_blocking_in_span(move || match fs::read_to_string(&path) {
         Ok(noted) => Ok(Some(noted)),
-        Err(error) if error.kind() == ErrorKind::NotFound => write_marker(&path, text).map(|()| None),
+        Err(error) if error.kind() == ErrorKind::NotFound => write_marker_file(&path, text).map(|()| None),
         Err(error) => Err(ExecutorError::Temporary(format!("cannot read {}: {error}", path.display()))),
     })
     .await
 }
 
-fn write_marker(path: &Path, text: &str) -> Result<(), ExecutorError> {
+fn write_marker_file(path: &Path, text: &str) -> Result<(), ExecutorError> {
     let written = replace_with_reserve(path, text.as_bytes(), 0o600, Durability::Volatile);
     written.map_err(|error| ExecutorError::Temporary(chain_of(&error)))
 }
@@ -123,10 +123,10 @@ mod tests {
             is_post_start_pending(directory.path(), &container)
                 && !is_post_start_pending(directory.path(), &ContainerSpec::default())
         );
-        assert_eq!(mark_started(path.clone(), INTERRUPTED).await.unwrap(), None);
-        assert_eq!(mark_started(path.clone(), INTERRUPTED).await.unwrap().as_deref(), Some(INTERRUPTED));
+        assert_eq!(create_marker_if_absent(path.clone(), INTERRUPTED).await.unwrap(), None);
+        assert_eq!(create_marker_if_absent(path.clone(), INTERRUPTED).await.unwrap().as_deref(), Some(INTERRUPTED));
         assert!(is_post_start_pending(directory.path(), &container));
-        write_marker(&path, "").unwrap();
+        write_marker_file(&path, "").unwrap();
         assert!(!is_post_start_pending(directory.path(), &container));
     }
 }

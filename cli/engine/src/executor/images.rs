@@ -14,12 +14,12 @@ use futures::stream::{self, BoxStream, StreamExt};
 use skep_cluster::api::{self, ImagePlaces, TellImagesRequest};
 use skep_cluster::executor::{Effort, ExecutorError, ImagePeer, ImagePeers, ImageShelf};
 use skep_image::{
-    Digest, ImageStore, IndexVersion, LayerEvent, Neighbour, OwnImage, Platform, Progress, StoreError, own_images, pin,
-    shared_blob,
+    Digest, ImageStore, IndexVersion, LayerEvent, Neighbour, OwnImage, Platform, Progress, StoreError,
+    list_local_only_images, open_blob_for_peer, pin_tag_to_digest,
 };
 use tokio::time::{Instant, sleep};
 
-use super::blocking;
+use super::run_blocking_in_span;
 use crate::error::chain_of;
 
 /// The chunk size, chosen so that a chunk and its header fit in one frame.
@@ -100,7 +100,7 @@ impl ImageSharing {
     }
 
     /// The nodes to ask for an image before its registry, and why others that have it cannot be asked.
-    pub(super) async fn peer_sources(
+    pub(super) async fn find_peers_with_image(
         &self,
         image: &Digest,
         coming: &Arc<ActivePull>,
@@ -114,7 +114,7 @@ impl ImageSharing {
     }
 
     /// The local images. Called often, so the list is reread only when it has changed.
-    fn image_inventory(&self) -> Result<TellImagesRequest, StoreError> {
+    fn list_local_images(&self) -> Result<TellImagesRequest, StoreError> {
         // Before it is read: one that is replaced meanwhile is read again.
         let edition = self.0.images.index_version();
         let mut listed = self.0.listed.lock().unwrap_or_else(PoisonError::into_inner);
@@ -123,7 +123,7 @@ impl ImageSharing {
         {
             return Ok(images.clone());
         }
-        let (mut own, mut known) = (own_images(&self.0.images)?, self.0.images.digests()?);
+        let (mut own, mut known) = (list_local_only_images(&self.0.images)?, self.0.images.images_by_repo_digest()?);
         known.extend(own.iter().map(|image| (image.digest, image.id)));
         let mut known = Vec::from_iter(known);
         // The newest first: the leader does not remember all of very many.
@@ -139,15 +139,15 @@ impl ImageSharing {
     /// Opens a blob of an image. A locally loaded or built image gets its manifest on first request.
     fn open_blob(&self, BlobRequest { image, digest }: &BlobRequest) -> Result<Option<File>, StoreError> {
         let images = &self.0.images;
-        let file = shared_blob(images, image, digest)?;
+        let file = open_blob_for_peer(images, image, digest)?;
         if file.is_some() || image != digest {
             return Ok(file);
         }
-        let (listed, wanted) = (self.image_inventory()?, image.to_string());
+        let (listed, wanted) = (self.list_local_images()?, image.to_string());
         let own = listed.tagged.iter().find(|own| own.digest == wanted);
         let Some(tag) = own.and_then(|own| own.name.parse().ok()) else { return Ok(None) };
-        pin(images, &tag)?;
-        shared_blob(images, image, digest)
+        pin_tag_to_digest(images, &tag)?;
+        open_blob_for_peer(images, image, digest)
     }
 
     /// How far the pull of an image has come; `None` if there is none.
@@ -163,7 +163,7 @@ impl ImageSharing {
             // Before the look at the disk: what a pull has brought is there when it ends.
             let come = self.pull_progress(&wanted.image);
             let (sharing, part) = (self.clone(), *wanted);
-            let file = blocking(move || sharing.open_blob(&part).map_err(store_error));
+            let file = run_blocking_in_span(move || sharing.open_blob(&part).map_err(from_store_error));
             match (file.await?, come) {
                 (Some(file), _) => return Ok(BlobStatus::Here(file)),
                 (None, None) => {
@@ -180,7 +180,7 @@ impl ImageSharing {
     }
 }
 
-fn store_error(error: StoreError) -> ExecutorError {
+fn from_store_error(error: StoreError) -> ExecutorError {
     ExecutorError::Temporary(chain_of(&error))
 }
 
@@ -215,7 +215,7 @@ enum TransferState {
     Over,
 }
 
-async fn next_chunk(
+async fn next_blob_chunk(
     sharing: &ImageSharing,
     wanted: &BlobRequest,
     turn: TransferState,
@@ -226,7 +226,7 @@ async fn next_chunk(
             Ok(BlobStatus::Coming(come)) => (Ok(Bytes::new()), TransferState::Waiting(come)),
             Err(error) => (Err(error), TransferState::Over),
         }),
-        TransferState::Sending(file) => match blocking(move || Ok((read_chunk(&file)?, file))).await {
+        TransferState::Sending(file) => match run_blocking_in_span(move || Ok((read_blob_chunk(&file)?, file))).await {
             Ok((piece, _)) if piece.is_empty() => None,
             Ok((piece, file)) => Some((Ok(piece), TransferState::Sending(file))),
             Err(error) => Some((Err(error), TransferState::Over)),
@@ -236,7 +236,7 @@ async fn next_chunk(
 }
 
 /// Reads the next chunk directly into its send buffer; empty at the end.
-fn read_chunk(file: &File) -> Result<Bytes, ExecutorError> {
+fn read_blob_chunk(file: &File) -> Result<Bytes, ExecutorError> {
     let mut piece = Vec::with_capacity(CHUNK_BYTES);
     let read = file.take(CHUNK_BYTES as u64).read_to_end(&mut piece);
     read.map(|_| piece.into()).map_err(|error| ExecutorError::Temporary(error.to_string()))
@@ -246,7 +246,7 @@ fn read_chunk(file: &File) -> Result<Bytes, ExecutorError> {
 impl ImageShelf for ImageSharing {
     async fn images(&self) -> TellImagesRequest {
         let sharing = self.clone();
-        let known = blocking(move || sharing.image_inventory().map_err(store_error));
+        let known = run_blocking_in_span(move || sharing.list_local_images().map_err(from_store_error));
         known
             .await
             .inspect_err(
@@ -262,7 +262,7 @@ impl ImageShelf for ImageSharing {
         };
         let (sharing, wanted) = (self.clone(), BlobRequest { image, digest });
         stream::unfold((sharing, TransferState::Waiting(0)), move |(sharing, turn)| async move {
-            let (piece, turn) = next_chunk(&sharing, &wanted, turn).await?;
+            let (piece, turn) = next_blob_chunk(&sharing, &wanted, turn).await?;
             Some((piece, (sharing, turn)))
         })
         .boxed()
@@ -294,7 +294,7 @@ mod tests {
             for (id, second) in ids.iter().zip(seconds) {
                 store.set_last_checked_at(id, Timestamp::from_second(second).unwrap()).unwrap();
             }
-            let listed = ImageSharing::new(store.clone()).image_inventory().unwrap();
+            let listed = ImageSharing::new(store.clone()).list_local_images().unwrap();
             let tags: String = listed.tagged.iter().map(|own| own.name.rsplit_once(':').unwrap().1).collect();
             assert_eq!(tags, expected);
             assert_eq!(listed.images, Vec::from_iter(listed.tagged.into_iter().map(|own| own.digest)));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skep_cluster::executor::ExecutorError;
 use tokio::sync::Semaphore;
 
-use super::blocking;
+use super::run_blocking_in_span;
 
 /// Work that takes longer is waiting for something other than a CPU, such as a volume's server, and releases its
 /// permit.
@@ -21,14 +21,14 @@ impl Limiter {
         Self(Semaphore::new(at_a_time))
     }
 
-    /// Like [`blocking`], once a permit is available.
-    pub(super) async fn run<T: Send + 'static>(
+    /// Like [`run_blocking_in_span`], once a permit is available.
+    pub(super) async fn run_with_permit<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
     ) -> Result<T, ExecutorError> {
         // The semaphore is never closed.
         let place = self.0.acquire().await.ok();
-        let mut work = pin!(blocking(work));
+        let mut work = pin!(run_blocking_in_span(work));
         let in_time = tokio::time::timeout(MAX_PERMIT_HOLD, work.as_mut()).await;
         drop(place);
         match in_time {
@@ -50,10 +50,10 @@ mod tests {
     #[tokio::test]
     async fn one_waits_for_another_but_not_for_one_that_hangs() {
         let (turns, (release, released)) = (Limiter::new(1), channel());
-        let mut hanging = pin!(turns.run(move || Ok(released.recv().is_ok())));
+        let mut hanging = pin!(turns.run_with_permit(move || Ok(released.recv().is_ok())));
         assert!(hanging.as_mut().now_or_never().is_none());
         assert_eq!(turns.0.available_permits(), 0);
-        let next = turns.run(move || Ok(release.send(()).is_ok()));
+        let next = turns.run_with_permit(move || Ok(release.send(()).is_ok()));
         let (hanging, next) = tokio::join!(hanging, next);
         assert!(hanging.unwrap() && next.unwrap());
         assert_eq!(turns.0.available_permits(), 1);

@@ -8,8 +8,8 @@ use skep_common::sockets::{is_listened_on, listened_ports};
 use skep_net::{HeldPorts, HostPort, NodeIntent, PortProtocol, PublishedPort};
 
 use super::ExecutorState;
-use super::network::mesh_ports;
-use crate::ports::api_protocol;
+use super::network::ingress_host_ports;
+use crate::ports::to_api_protocol;
 
 /// A port, at whatever address.
 pub(super) type Port = (PortProtocol, u16);
@@ -25,11 +25,11 @@ const MAX_REPORTED_PORTS: usize = 200;
 /// from the intent. Returns the ports of processes that listen only on loopback, which now get no traffic.
 pub(super) fn reserve_mesh_ports(machine: &ExecutorState, intent: &mut NodeIntent) -> BTreeSet<Port> {
     let before = {
-        let mut known = machine.networks();
+        let mut known = machine.lock_networks();
         // A port left to a local process is retried each time, since the process may have exited.
         known.settled.replace(intent.clone()).filter(|_| known.listened.is_empty())
     };
-    let taken = reserve_changed_ports(&mut machine.ports(), intent, before.as_ref());
+    let taken = reserve_changed_ports(&mut machine.lock_mesh_ports(), intent, before.as_ref());
     // A port published only on loopback would take exactly the clients of a process that listens only there.
     let at_home = taken.iter().filter(|(address, ..)| address.is_loopback());
     let at_home: BTreeSet<Port> = at_home.map(|(_, port, protocol)| (*protocol, *port)).collect();
@@ -40,8 +40,8 @@ pub(super) fn reserve_mesh_ports(machine: &ExecutorState, intent: &mut NodeInten
     }
     let (listened, others): (BTreeSet<Port>, BTreeSet<Port>) =
         taken.into_iter().partition(|it @ (protocol, port)| is_listened_on(*port, *protocol, at_home.contains(it)));
-    remove_listened_ports(intent, &listened);
-    let known = std::mem::replace(&mut machine.networks().listened, listened.clone());
+    remove_conflicting_ports(intent, &listened);
+    let known = std::mem::replace(&mut machine.lock_networks().listened, listened.clone());
     for (protocol, port) in listened.difference(&known) {
         tracing::warn!(port, %protocol, "a process on this node already listens on a published port; the service is \
                          not reachable there");
@@ -53,18 +53,19 @@ pub(super) fn reserve_mesh_ports(machine: &ExecutorState, intent: &mut NodeInten
 /// looked at.
 fn reserve_changed_ports(held: &mut HeldPorts, intent: &NodeIntent, before: Option<&NodeIntent>) -> Vec<HostPort> {
     let Some(before) = before.filter(|before| before.networks == intent.networks && *before != intent) else {
-        let wanted = mesh_ports(intent, intent.services.iter());
+        let wanted = ingress_host_ports(intent, intent.services.iter());
         held.retain(&wanted);
-        return held.take(&wanted);
+        return held.reserve_ports(&wanted);
     };
-    let (old, new): (Vec<_>, Vec<_>) = intent.services.since(&before.services).unzip();
-    let (old, new) = (mesh_ports(before, old.into_iter().flatten()), mesh_ports(intent, new.into_iter().flatten()));
+    let (old, new): (Vec<_>, Vec<_>) = intent.services.diff_against(&before.services).unzip();
+    let (old, new) =
+        (ingress_host_ports(before, old.into_iter().flatten()), ingress_host_ports(intent, new.into_iter().flatten()));
     let staying: BTreeSet<&HostPort> = new.iter().collect();
     old.iter().filter(|port| !staying.contains(port)).for_each(|port| held.release(port));
-    held.take(&new)
+    held.reserve_ports(&new)
 }
 
-fn remove_listened_ports(intent: &mut NodeIntent, listened: &BTreeSet<Port>) {
+fn remove_conflicting_ports(intent: &mut NodeIntent, listened: &BTreeSet<Port>) {
     let is_left = |port: &PublishedPort| listened.contains(&(port.protocol, port.published));
     if !listened.is_empty() {
         intent.services.change(|it| it.ports.iter().any(is_left), |it| it.ports.retain(|port| !is_left(port)));
@@ -72,30 +73,32 @@ fn remove_listened_ports(intent: &mut NodeIntent, listened: &BTreeSet<Port>) {
 }
 
 /// The ports on which local processes listen for remote clients, as far as the managers need them.
-pub(super) fn ports_to_report(machine: &ExecutorState) -> Vec<ListenedPort> {
+pub(super) fn listening_ports_to_report(machine: &ExecutorState) -> Vec<ListenedPort> {
     let (own, singles) = (container_ports(machine), standalone_container_ports(machine));
     let mut told = {
-        let mut known = machine.networks();
+        let mut known = machine.lock_networks();
         known.of_singles.clone_from(&singles);
         &known.listened | &(&known.displaced & &own)
     };
     for protocol in PortProtocol::ALL {
         let last = if protocol == PortProtocol::Udp { MAX_UDP_SERVER_PORT } else { MAX_SERVER_PORT };
         let lasting = listened_ports(protocol).into_iter().take_while(|port| *port <= last);
-        let foreign = lasting.filter(|port| !own.contains(&(protocol, *port)) && !machine.ports().has(*port, protocol));
+        let foreign = lasting
+            .filter(|port| !own.contains(&(protocol, *port)) && !machine.lock_mesh_ports().holds_port(*port, protocol));
         let room = MAX_REPORTED_PORTS.saturating_sub(told.len());
         told.extend(foreign.take(room).map(|port| (protocol, port)));
     }
     let room = MAX_REPORTED_PORTS.saturating_sub(told.len());
     told.extend(singles.into_iter().take(room));
-    let port = |(protocol, port): Port| ListenedPort { protocol: api_protocol(protocol).into(), port: u32::from(port) };
+    let port =
+        |(protocol, port): Port| ListenedPort { protocol: to_api_protocol(protocol).into(), port: u32::from(port) };
     told.into_iter().map(port).collect()
 }
 
 /// Whether the ports of standalone containers have changed since the last report.
 pub(super) fn standalone_ports_changed(machine: &ExecutorState) -> bool {
     let singles = standalone_container_ports(machine);
-    machine.networks().of_singles != singles
+    machine.lock_networks().of_singles != singles
 }
 
 /// The externally reachable ports of standalone containers, except ephemeral ones. The managers already know the tasks'
@@ -104,7 +107,7 @@ fn standalone_container_ports(machine: &ExecutorState) -> BTreeSet<Port> {
     let mut sandboxes = machine.runtime.net().sandboxes().unwrap_or_default();
     sandboxes.retain(|sandbox| !sandbox.ports.is_empty());
     if !sandboxes.is_empty()
-        && let Ok(known) = machine.containers()
+        && let Ok(known) = machine.lock_task_containers()
     {
         let of_tasks: BTreeSet<&str> = known.iter().flat_map(|known| known.values()).map(String::as_str).collect();
         sandboxes.retain(|sandbox| !of_tasks.contains(sandbox.id.as_str()));
@@ -152,7 +155,7 @@ mod tests {
     fn a_port_at_which_a_program_listens_leads_to_no_service() {
         let mut intent = NodeIntent::new("n", Ipv4Addr::LOCALHOST);
         intent.services.insert(service("web", vec![port(22), port(8080)]));
-        remove_listened_ports(&mut intent, &[(PortProtocol::Tcp, 22), (PortProtocol::Udp, 8080)].into());
+        remove_conflicting_ports(&mut intent, &[(PortProtocol::Tcp, 22), (PortProtocol::Udp, 8080)].into());
         assert_eq!(intent.services.iter().next().unwrap().ports, [port(8080)]);
     }
 

@@ -9,18 +9,18 @@ use skep_cluster::executor::ExecutorError;
 use skep_cluster::model::{LogLine, LogOptions, LogStream, Task};
 use skep_runtime::{LogEntry, LogReader};
 
-use super::{ExecutorState, blocking, from_engine_error, from_runtime_error};
+use super::{ExecutorState, from_engine_error, from_runtime_error, run_blocking_in_span};
 use crate::streams;
 use crate::time::timestamp;
 
 /// The stream; it ends with the log, or with the container when it is followed. Dropping it is all it takes to be rid of
 /// a follower.
-pub(super) fn stream(
+pub(super) fn stream_task_logs(
     machine: Arc<ExecutorState>,
     task: Arc<Task>,
     options: LogOptions,
 ) -> BoxStream<'static, Result<LogLine, ExecutorError>> {
-    let opened = blocking(move || open_log_reader(&machine, &task, &options));
+    let opened = run_blocking_in_span(move || open_log_reader(&machine, &task, &options));
     let entries = stream::once(opened)
         .map_ok(|reader| stream::iter(reader.map(streams::logs)).flatten().map_err(from_engine_error));
     entries.try_flatten().map_ok(to_log_line).boxed()
@@ -32,7 +32,7 @@ fn open_log_reader(
     task: &Task,
     options: &LogOptions,
 ) -> Result<Option<LogReader>, ExecutorError> {
-    let Some(id) = machine.container_of(task)? else { return Ok(None) };
+    let Some(id) = machine.find_task_container(task)? else { return Ok(None) };
     let wanted = skep_runtime::LogOptions {
         follow: options.follow,
         since: timestamp(options.since_ns),
@@ -53,9 +53,9 @@ fn to_log_line(entry: LogEntry) -> LogLine {
         skep_runtime::LogStream::Stdout => LogStream::Stdout,
         skep_runtime::LogStream::Stderr => LogStream::Stderr,
     };
-    LogLine { timestamp_ns: nanoseconds(entry.time), stream, data: entry.line }
+    LogLine { timestamp_ns: to_unix_nanoseconds(entry.time), stream, data: entry.line }
 }
 
-fn nanoseconds(time: Timestamp) -> i64 {
+fn to_unix_nanoseconds(time: Timestamp) -> i64 {
     i64::try_from(time.as_nanosecond()).unwrap_or(i64::MAX)
 }

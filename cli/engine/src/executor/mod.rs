@@ -150,7 +150,7 @@ impl Networks {
 
     /// Findings for assigned networks that are failed or incomplete. A kernel check cannot detect what was left out of
     /// the plan.
-    fn findings(&self) -> Vec<Finding> {
+    fn diagnose_failed_networks(&self) -> Vec<Finding> {
         let lacking: BTreeSet<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
         let finding = |(id, reason)| {
             Finding::new(
@@ -163,7 +163,7 @@ impl Networks {
 
     /// For each network, why standalone containers cannot join it. A VXLAN ID conflict is not reported if the managers
     /// will resolve it.
-    fn outcomes(&self, wanted: &[AssignedNetwork]) -> BTreeMap<String, Option<String>> {
+    fn join_errors_by_network(&self, wanted: &[AssignedNetwork]) -> BTreeMap<String, Option<String>> {
         let outcome = |network: &AssignedNetwork| {
             let mends = self.clashing.contains(&network.vni) && !network.driver_options.contains_key(VXLAN_OPTION);
             let reason = self.refused.get(&network.id).or(self.failed.get(&network.id));
@@ -174,7 +174,7 @@ impl Networks {
 
     /// Records which networks are missing, and the error of the data plane as a whole, if any. Networks that were
     /// already set up remain.
-    fn record_failures(&mut self, wanted: &[AssignedNetwork], error: Option<String>) {
+    fn record_network_failures(&mut self, wanted: &[AssignedNetwork], error: Option<String>) {
         if let Some(reason) = &error {
             let missing = wanted.iter().filter(|network| !self.here.contains_key(&network.id));
             self.failed.extend(missing.map(|network| (network.id.clone(), reason.clone())));
@@ -224,7 +224,7 @@ impl NodeExecutor {
     }
 
     /// To be notified when single containers have come or gone.
-    pub(crate) fn container_change_notify(&self) -> Arc<Notify> {
+    pub(crate) fn container_change_notifier(&self) -> Arc<Notify> {
         Arc::clone(&self.machine.stirred)
     }
 
@@ -235,7 +235,7 @@ impl NodeExecutor {
 }
 
 impl ExecutorState {
-    fn networks(&self) -> MutexGuard<'_, Networks> {
+    fn lock_networks(&self) -> MutexGuard<'_, Networks> {
         self.networks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -244,11 +244,11 @@ impl ExecutorState {
         self.runtime.roots().root.join("containers").join(id)
     }
 
-    fn residents(&self) -> MutexGuard<'_, network::EndpointCache> {
+    fn lock_endpoint_cache(&self) -> MutexGuard<'_, network::EndpointCache> {
         self.residents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn ports(&self) -> MutexGuard<'_, HeldPorts> {
+    fn lock_mesh_ports(&self) -> MutexGuard<'_, HeldPorts> {
         self.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -270,12 +270,12 @@ impl ExecutorState {
     }
 
     fn assigned_network(&self, network: &str) -> Option<AssignedNetworkInfo> {
-        self.networks().here.get(network).cloned()
+        self.lock_networks().here.get(network).cloned()
     }
 
     /// Runs `work` that creates swarm resources, unless the node has left. Started work continues even if its future is
     /// dropped; `leave` waits for it, and nothing starts afterwards.
-    fn run_unless_left<T>(&self, work: impl FnOnce() -> Result<T, ExecutorError>) -> Result<T, ExecutorError> {
+    fn run_if_still_in_swarm<T>(&self, work: impl FnOnce() -> Result<T, ExecutorError>) -> Result<T, ExecutorError> {
         let left = self.left.read().unwrap_or_else(PoisonError::into_inner);
         match *left {
             true => Err(ExecutorError::Fatal("this node has left the swarm".to_owned())),
@@ -284,19 +284,19 @@ impl ExecutorState {
     }
 
     /// The containers of tasks.
-    fn containers(&self) -> Result<MutexGuard<'_, Option<HashMap<TaskId, String>>>, ExecutorError> {
+    fn lock_task_containers(&self) -> Result<MutexGuard<'_, Option<HashMap<TaskId, String>>>, ExecutorError> {
         let mut containers = self.containers.lock().unwrap_or_else(PoisonError::into_inner);
         if containers.is_none() {
             // Found by label, since containers can be renamed.
-            let found = self.runtime.labelled(TASK_LABEL).map_err(from_runtime_error)?;
+            let found = self.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
             *containers = Some(found.into_iter().map(|(task, id)| (task.into(), id)).collect());
         }
         Ok(containers)
     }
 
     /// The container of a task, if there is one.
-    fn container_of(&self, task: &Task) -> Result<Option<String>, ExecutorError> {
-        let containers = self.containers()?;
+    fn find_task_container(&self, task: &Task) -> Result<Option<String>, ExecutorError> {
+        let containers = self.lock_task_containers()?;
         let Some(id) = containers.as_ref().and_then(|known| known.get(&task.id)) else { return Ok(None) };
         match self.runtime.resolve(id) {
             Ok(id) => Ok(Some(id)),
@@ -338,7 +338,7 @@ fn from_net_error(error: skep_net::Error) -> ExecutorError {
 }
 
 /// Runs short blocking work on the blocking pool, in the caller's span, so that its log lines name the task.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking_in_span<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
 ) -> Result<T, ExecutorError> {
     let span = tracing::Span::current();
@@ -350,7 +350,7 @@ async fn blocking<T: Send + 'static>(
     }
 }
 
-/// Like [`blocking`], on a dedicated thread, for work that can take as long as a container likes. That is cheaper than
+/// Like [`run_blocking_in_span`], on a dedicated thread, for work that can take as long as a container likes. That is cheaper than
 /// occupying the runtime's limited pool.
 async fn run_on_own_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
@@ -369,7 +369,7 @@ impl Executor for NodeExecutor {
     async fn describe(&self, data_path_addr: &str) -> Result<NodeDescription, ExecutorError> {
         let machine = Arc::clone(&self.machine);
         let data_path = data_path_addr.parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
-        blocking(move || {
+        run_blocking_in_span(move || {
             let cpus = i64::try_from(processor_count()).unwrap_or(i64::MAX);
             // If it cannot be read, the managers keep the previous description.
             let mut told = AdvertisedState::load(&machine.runtime.roots().root).map_err(from_engine_error)?;
@@ -381,7 +381,7 @@ impl Executor for NodeExecutor {
                 resources: Some(Resources {
                     nano_cpus: cpus.saturating_mul(NANO_CPUS_PER_CPU),
                     memory_bytes: i64::try_from(memory_bytes()).unwrap_or(i64::MAX),
-                    ..told.resources()
+                    ..told.generic_resources()
                 }),
                 engine_version: VERSION.to_owned(),
                 engine_labels: told.labels,
@@ -390,7 +390,7 @@ impl Executor for NodeExecutor {
                 keeps_source: true,
                 underlay_mtu: around.underlay_mtu.unwrap_or(0),
                 routes: around.routes.iter().map(ToString::to_string).collect(),
-                taken_vnis: machine.networks().taken_vnis(),
+                taken_vnis: machine.lock_networks().taken_vnis(),
                 ..NodeDescription::default()
             })
         })
@@ -399,13 +399,13 @@ impl Executor for NodeExecutor {
 
     async fn configure_network(&self, network: &NodeNetwork) -> Result<NetworkConfigResult, ExecutorError> {
         let (machine, network) = (Arc::clone(&self.machine), network.clone());
-        blocking(move || {
-            machine.run_unless_left(|| {
-                let result = network::configure(&machine, &network);
+        run_blocking_in_span(move || {
+            machine.run_if_still_in_swarm(|| {
+                let result = network::configure_data_plane(&machine, &network);
                 machine
-                    .networks()
-                    .record_failures(&network.tables.networks, result.as_ref().err().map(ToString::to_string));
-                let outcomes = machine.networks().outcomes(&network.tables.networks);
+                    .lock_networks()
+                    .record_network_failures(&network.tables.networks, result.as_ref().err().map(ToString::to_string));
+                let outcomes = machine.lock_networks().join_errors_by_network(&network.tables.networks);
                 machine.runtime.net().store_network_outcomes(&outcomes);
                 result
             })
@@ -419,14 +419,15 @@ impl Executor for NodeExecutor {
 
     async fn network_report(&self) -> NetworkReport {
         let machine = Arc::clone(&self.machine);
-        blocking(move || Ok(network::report(&machine))).await.unwrap_or_default()
+        run_blocking_in_span(move || Ok(network::build_network_report(&machine))).await.unwrap_or_default()
     }
 
     async fn network_news(&self) {
         loop {
             self.machine.stirred.notified().await;
             let machine = Arc::clone(&self.machine);
-            if blocking(move || Ok(listeners::standalone_ports_changed(&machine))).await.unwrap_or_default() {
+            if run_blocking_in_span(move || Ok(listeners::standalone_ports_changed(&machine))).await.unwrap_or_default()
+            {
                 return;
             }
         }
@@ -436,12 +437,12 @@ impl Executor for NodeExecutor {
         let machine = Arc::clone(&self.machine);
         let used = move |task: Arc<Task>| {
             // One that ends meanwhile uses nothing.
-            let id = machine.container_of(&task).ok()??;
+            let id = machine.find_task_container(&task).ok()??;
             let UsageSample { counted, received_bytes, sent_bytes } = machine.runtime.usage(&id).ok()??;
             let cgroup::Usage { cpu_ns, memory_bytes, read_bytes, written_bytes } = counted;
             Some((task, Usage { cpu_ns, memory_bytes, received_bytes, sent_bytes, read_bytes, written_bytes }))
         };
-        blocking(move || Ok(tasks.into_iter().filter_map(used).collect())).await.unwrap_or_default()
+        run_blocking_in_span(move || Ok(tasks.into_iter().filter_map(used).collect())).await.unwrap_or_default()
     }
 
     fn controller(&self, task: &Arc<Task>) -> Arc<dyn Controller> {
@@ -450,8 +451,8 @@ impl Executor for NodeExecutor {
 
     async fn present_tasks(&self) -> Result<Vec<TaskId>, ExecutorError> {
         let machine = Arc::clone(&self.machine);
-        blocking(move || {
-            let found = machine.runtime.labelled(TASK_LABEL).map_err(from_runtime_error)?;
+        run_blocking_in_span(move || {
+            let found = machine.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
             Ok(found.into_iter().map(|(task, _)| task.into()).collect())
         })
         .await
@@ -470,14 +471,14 @@ impl Executor for NodeExecutor {
     }
 
     async fn look_up(&self, name: &str) -> Result<Vec<IpAddr>, ExecutorError> {
-        skep_image::addresses_of(name).await.map_err(ExecutorError::Temporary)
+        skep_image::resolve_host_name(name).await.map_err(ExecutorError::Temporary)
     }
 
     async fn examine_network(&self, repair: bool) -> Result<Vec<u8>, ExecutorError> {
         let machine = Arc::clone(&self.machine);
-        blocking(move || {
+        run_blocking_in_span(move || {
             let mut found = machine.runtime.examine_network(repair).map_err(from_runtime_error)?;
-            found.extend(machine.networks().findings());
+            found.extend(machine.lock_networks().diagnose_failed_networks());
             serde_json::to_vec(&found).map_err(|error| ExecutorError::Fatal(error.to_string()))
         })
         .await
@@ -489,12 +490,12 @@ impl Executor for NodeExecutor {
 
     async fn leave(&self) -> Result<(), ExecutorError> {
         let machine = Arc::clone(&self.machine);
-        blocking(move || {
+        run_blocking_in_span(move || {
             let mut left = machine.left.write().unwrap_or_else(PoisonError::into_inner);
             *left = true;
             machine.runtime.net().drain_local_tasks();
             // A container that cannot be removed does not block the removal of the others or of the networks.
-            let containers = machine.runtime.labelled(TASK_LABEL).map_err(from_runtime_error)?;
+            let containers = machine.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
             let mut removed = Vec::with_capacity(containers.len());
             parallel::each(
                 &containers,
@@ -502,8 +503,8 @@ impl Executor for NodeExecutor {
                 |(_, id)| remove_container(&machine.runtime, id),
                 |one| removed.push(one),
             );
-            *machine.networks() = Networks::default();
-            machine.ports().retain(&[]);
+            *machine.lock_networks() = Networks::default();
+            machine.lock_mesh_ports().retain(&[]);
             network::reconcile_node_local_networks(machine.runtime.net(), &[]);
             machine.runtime.net().teardown_node().map_err(from_net_error)?;
             removed.into_iter().collect()
@@ -538,7 +539,7 @@ mod tests {
         let executor = NodeExecutor::new(runtime, registries, Advertised::default()).unwrap();
         let machine = &executor.machine;
         assert!(
-            machine.run_unless_left(|| Ok(machine.left.try_write().is_err())).unwrap(),
+            machine.run_if_still_in_swarm(|| Ok(machine.left.try_write().is_err())).unwrap(),
             "who leaves has to wait for it"
         );
         executor.leave().await.unwrap();

@@ -17,7 +17,7 @@ use skep_net::{
 use super::{ExecutorState, Networks, from_net_error, listeners};
 use crate::convert::task_to_container::AssignedNetworkInfo;
 use crate::error::chain_of;
-use crate::ports::net_protocol;
+use crate::ports::to_net_protocol;
 
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 /// In a second.
@@ -26,21 +26,24 @@ const NANOSECONDS: i64 = 1_000_000_000;
 const NAMESPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Makes the data plane as it is assigned.
-pub(super) fn configure(machine: &ExecutorState, network: &NodeNetwork) -> Result<NetworkConfigResult, ExecutorError> {
+pub(super) fn configure_data_plane(
+    machine: &ExecutorState,
+    network: &NodeNetwork,
+) -> Result<NetworkConfigResult, ExecutorError> {
     let tables = &network.tables;
     if tables.networks.is_empty() && tables.endpoints.is_empty() && network.data_path_addr.is_empty() {
-        *machine.networks() = Networks::default();
-        *machine.residents() = EndpointCache::default();
-        machine.ports().retain(&[]);
+        *machine.lock_networks() = Networks::default();
+        *machine.lock_endpoint_cache() = EndpointCache::default();
+        machine.lock_mesh_ports().retain(&[]);
         reconcile_node_local_networks(machine.runtime.net(), &[]);
         return machine.runtime.net().teardown_node().map(|()| NetworkConfigResult::default()).map_err(from_net_error);
     }
-    let (mut intent, mut refused) = build_intent(network, &mut machine.residents())?;
+    let (mut intent, mut refused) = build_node_intent(network, &mut machine.lock_endpoint_cache())?;
     refused.extend(reconcile_node_local_networks(machine.runtime.net(), &tables.networks));
     let deaf = listeners::reserve_mesh_ports(machine, &mut intent);
-    if machine.networks().looked.is_none_or(|at| at.elapsed() > NAMESPACE_CHECK_INTERVAL) {
+    if machine.lock_networks().looked.is_none_or(|at| at.elapsed() > NAMESPACE_CHECK_INTERVAL) {
         machine.runtime.restore_namespaces();
-        machine.networks().looked = Some(Instant::now());
+        machine.lock_networks().looked = Some(Instant::now());
     }
     let report = machine.runtime.net().apply_node(&intent).map_err(from_net_error)?;
     for (protocol, port) in deaf.iter().filter(|_| report.operations > 0) {
@@ -70,7 +73,7 @@ pub(super) fn configure(machine: &ExecutorState, network: &NodeNetwork) -> Resul
         }
     }
     let missing = {
-        let mut known = machine.networks();
+        let mut known = machine.lock_networks();
         // Only now may tasks join: their networks are there. One of which a part could not be changed is still there.
         failed.retain(|id, _| !known.here.contains_key(id));
         let is_here = |id: &model::NetworkId| !refused.contains_key(id) && !failed.contains_key(id);
@@ -82,7 +85,7 @@ pub(super) fn configure(machine: &ExecutorState, network: &NodeNetwork) -> Resul
         };
         let here = here.map(|of| (of.id.clone(), assigned(of))).collect();
         let before = std::mem::take(&mut *known);
-        let incomplete = incomplete_networks(&report.left_out, &before.incomplete);
+        let incomplete = collect_incomplete_network_reasons(&report.left_out, &before.incomplete);
         let displaced = report.displaced.iter().map(|taken| (taken.protocol, taken.port)).collect();
         *known =
             Networks { here, refused, failed: failed.clone(), incomplete, error: None, clashing, displaced, ..before };
@@ -109,7 +112,7 @@ pub(super) fn configure(machine: &ExecutorState, network: &NodeNetwork) -> Resul
 }
 
 /// One reason for each network from which something is left out. The log has those that are not `known`.
-fn incomplete_networks(
+fn collect_incomplete_network_reasons(
     left_out: &[(NetworkId, Error)],
     known: &HashMap<model::NetworkId, String>,
 ) -> HashMap<model::NetworkId, String> {
@@ -121,9 +124,9 @@ fn incomplete_networks(
 }
 
 /// Reports the port conflicts and network failures on this host.
-pub(super) fn report(machine: &ExecutorState) -> NetworkReport {
-    let listened = listeners::ports_to_report(machine);
-    let failures = machine.networks().lacked.iter().map(|(id, reason)| (id.to_string(), reason.clone())).collect();
+pub(super) fn build_network_report(machine: &ExecutorState) -> NetworkReport {
+    let listened = listeners::listening_ports_to_report(machine);
+    let failures = machine.lock_networks().lacked.iter().map(|(id, reason)| (id.to_string(), reason.clone())).collect();
     NetworkReport { listened, failures }
 }
 
@@ -152,7 +155,7 @@ pub(super) fn reconcile_node_local_networks(
             name: network.name.clone(),
             driver,
             config_from: Some(network.config_from.clone()),
-            swarm_id: Some(network_id(&network.id).map_err(|error| error.to_string())?),
+            swarm_id: Some(parse_network_id(&network.id).map_err(|error| error.to_string())?),
             ..NetworkSpec::default()
         };
         net.networks().create(&spec).map(drop).map_err(|error| chain_of(&error))
@@ -161,7 +164,7 @@ pub(super) fn reconcile_node_local_networks(
 }
 
 /// The host addresses and ports on which the routing mesh accepts traffic for these services.
-pub(super) fn mesh_ports<'a>(
+pub(super) fn ingress_host_ports<'a>(
     intent: &NodeIntent,
     services: impl IntoIterator<Item = &'a Arc<ServiceIntent>>,
 ) -> Vec<HostPort> {
@@ -178,21 +181,21 @@ pub(super) fn mesh_ports<'a>(
     held.collect()
 }
 
-fn invalid_assignment(what: &str, value: &str) -> ExecutorError {
+fn invalid_assignment_error(what: &str, value: &str) -> ExecutorError {
     ExecutorError::Fatal(format!("the managers assigned {what} {value:?}, which is invalid"))
 }
 
 fn parse_address(text: &str) -> Result<Ipv4Addr, ExecutorError> {
-    text.split('/').next().unwrap_or_default().parse().map_err(|_| invalid_assignment("the address", text))
+    text.split('/').next().unwrap_or_default().parse().map_err(|_| invalid_assignment_error("the address", text))
 }
 
-fn network_id(text: &str) -> Result<NetworkId, ExecutorError> {
+fn parse_network_id(text: &str) -> Result<NetworkId, ExecutorError> {
     NetworkId::new(text).map_err(from_net_error)
 }
 
 /// Builds the intent, and returns the networks left out of it with the reason: an invalid one must not block the
 /// others. Local containers are not listed; they connect by themselves.
-fn build_intent(
+fn build_node_intent(
     network: &NodeNetwork,
     known: &mut EndpointCache,
 ) -> Result<(NodeIntent, HashMap<model::NetworkId, String>), ExecutorError> {
@@ -201,11 +204,11 @@ fn build_intent(
     let tables = &network.tables;
     let port = tables.data_path_port;
     intent.data_path_port =
-        u16::try_from(port).map_err(|_| invalid_assignment("the data path port", &port.to_string()))?;
+        u16::try_from(port).map_err(|_| invalid_assignment_error("the data path port", &port.to_string()))?;
     intent.underlay_mtu = Some(tables.underlay_mtu).filter(|mtu| *mtu > 0);
     intent.untranslated = tables.untranslated;
     for assigned in tables.networks.iter().filter(|network| network.driver.is_empty()) {
-        match overlay(assigned, tables.keeps_source) {
+        match to_overlay_intent(assigned, tables.keeps_source) {
             Ok(overlay) => intent.networks.push(overlay),
             Err(error) => {
                 tracing::error!(network.id = %assigned.id, network.name = assigned.name, %error, "skipping a network: its assignment from the managers is invalid");
@@ -213,7 +216,7 @@ fn build_intent(
             }
         }
     }
-    (intent.endpoints, intent.services) = (known.endpoints(network), known.services(network));
+    (intent.endpoints, intent.services) = (known.refresh_endpoints(network), known.refresh_services(network));
     intent.sealed = encrypted_peers(&intent, &network.keys);
     Ok((intent, refused))
 }
@@ -227,16 +230,16 @@ pub(super) struct EndpointCache {
 }
 
 impl EndpointCache {
-    fn endpoints(&mut self, network: &NodeNetwork) -> Endpoints {
+    fn refresh_endpoints(&mut self, network: &NodeNetwork) -> Endpoints {
         let ((known, read), assigned) = (&mut self.endpoints, &network.tables.endpoints);
         // This node's balancers come with their networks.
         let is_own =
             |it: &NetworkEndpoint| it.node_id == network.node_id && it.task_id.is_empty() && it.names.is_empty();
-        for (old, new) in assigned.since(known) {
-            if let Some(old) = old.and_then(|old| overlay_endpoint(old).ok()) {
+        for (old, new) in assigned.diff_against(known) {
+            if let Some(old) = old.and_then(|old| to_overlay_endpoint(old).ok()) {
                 read.remove(&old.key());
             }
-            match new.filter(|new| !is_own(new)).map(|new| (overlay_endpoint(new), &new.address)) {
+            match new.filter(|new| !is_own(new)).map(|new| (to_overlay_endpoint(new), &new.address)) {
                 Some((Ok(new), _)) => read.insert(new),
                 Some((Err(error), address)) => {
                     tracing::error!(address, %error, "skipping an endpoint: its assignment from the managers is invalid")
@@ -248,13 +251,13 @@ impl EndpointCache {
         read.clone()
     }
 
-    fn services(&mut self, network: &NodeNetwork) -> Services {
+    fn refresh_services(&mut self, network: &NodeNetwork) -> Services {
         let ((known, read), assigned) = (&mut self.services, &network.tables.services);
-        for (old, new) in assigned.since(known) {
-            if let Some(old) = old.and_then(|old| overlay_service(old).ok()) {
+        for (old, new) in assigned.diff_against(known) {
+            if let Some(old) = old.and_then(|old| to_service_intent(old).ok()) {
                 read.remove(&old.key());
             }
-            match new.map(|new| (overlay_service(new), &new.service_id)) {
+            match new.map(|new| (to_service_intent(new), &new.service_id)) {
                 Some((Ok(new), _)) => _ = read.insert(new),
                 Some((Err(error), id)) => {
                     tracing::error!(service.id = %id, %error, "skipping a service: its assignment from the managers is invalid")
@@ -271,7 +274,8 @@ impl EndpointCache {
 fn encrypted_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<EncryptedPeer>> {
     let own = intent.data_path_address;
     let sending = keys.get(keys.len().saturating_sub(2))?;
-    let seal = |key: &NetworkKey, from, to| NumberedEspKey { number: key.number, seal: Seal(key.between(from, to)) };
+    let seal =
+        |key: &NetworkKey, from, to| NumberedEspKey { number: key.number, seal: Seal(key.derive_esp_key(from, to)) };
     let encrypted = intent.networks.iter().filter(|network| network.encrypted);
     let on_them = encrypted.flat_map(|network| intent.endpoints.on_network(&network.id));
     let nodes: BTreeSet<Ipv4Addr> = on_them.map(|endpoint| endpoint.node_address).filter(|node| *node != own).collect();
@@ -283,21 +287,21 @@ fn encrypted_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<Encry
     Some(nodes.into_iter().map(peer).collect())
 }
 
-fn overlay(assigned: &AssignedNetwork, keeps_source: bool) -> Result<OverlayIntent, ExecutorError> {
-    let net = |text: &String| text.parse::<Ipv4Net>().map_err(|_| invalid_assignment("the subnet", text));
+fn to_overlay_intent(assigned: &AssignedNetwork, keeps_source: bool) -> Result<OverlayIntent, ExecutorError> {
+    let net = |text: &String| text.parse::<Ipv4Net>().map_err(|_| invalid_assignment_error("the subnet", text));
     let subnet = net(&assigned.subnet)?;
     let more = assigned.more_subnets.iter().map(net);
     let mtu = match assigned.driver_options.get(MTU_OPTION) {
-        Some(text) => Some(text.parse().map_err(|_| invalid_assignment("the MTU", text))?),
+        Some(text) => Some(text.parse().map_err(|_| invalid_assignment_error("the MTU", text))?),
         None => None,
     };
     Ok(OverlayIntent {
-        id: network_id(&assigned.id)?,
+        id: parse_network_id(&assigned.id)?,
         name: assigned.name.clone(),
         subnet,
         ipv6_subnet: match assigned.ipv6_subnet.as_str() {
             "" => None,
-            text => Some(text.parse().map_err(|_| invalid_assignment("the IPv6 subnet", text))?),
+            text => Some(text.parse().map_err(|_| invalid_assignment_error("the IPv6 subnet", text))?),
         },
         gateway: parse_address(&assigned.gateway)?,
         more_subnets: more.collect::<Result<_, _>>()?,
@@ -314,37 +318,38 @@ fn overlay(assigned: &AssignedNetwork, keeps_source: bool) -> Result<OverlayInte
     })
 }
 
-fn overlay_endpoint(endpoint: &NetworkEndpoint) -> Result<OverlayEndpoint, ExecutorError> {
+fn to_overlay_endpoint(endpoint: &NetworkEndpoint) -> Result<OverlayEndpoint, ExecutorError> {
     Ok(OverlayEndpoint {
-        network: network_id(&endpoint.network_id)?,
+        network: parse_network_id(&endpoint.network_id)?,
         address: parse_address(&endpoint.address)?,
         node_address: parse_address(&endpoint.node_addr)?,
-        service: service_id(&endpoint.service_id)?,
+        service: parse_service_id(&endpoint.service_id)?,
         serving: endpoint.serving && !endpoint.draining,
         draining: endpoint.draining,
         names: endpoint.names.clone(),
     })
 }
 
-fn service_id(text: &str) -> Result<Option<ServiceId>, ExecutorError> {
+fn parse_service_id(text: &str) -> Result<Option<ServiceId>, ExecutorError> {
     match text {
         "" => Ok(None),
         text => ServiceId::new(text).map(Some).map_err(from_net_error),
     }
 }
 
-fn overlay_service(service: &NetworkService) -> Result<ServiceIntent, ExecutorError> {
-    let number = |value: u32| u16::try_from(value).map_err(|_| invalid_assignment("the port", &value.to_string()));
+fn to_service_intent(service: &NetworkService) -> Result<ServiceIntent, ExecutorError> {
+    let number =
+        |value: u32| u16::try_from(value).map_err(|_| invalid_assignment_error("the port", &value.to_string()));
     let mut ports = Vec::new();
     for published in &service.ports {
         ports.push(PublishedPort {
             host_ip: match published.host_ip.as_str() {
                 "" => None,
-                text => Some(text.parse().map_err(|_| invalid_assignment("the host address", text))?),
+                text => Some(text.parse().map_err(|_| invalid_assignment_error("the host address", text))?),
             },
             published: number(published.published_port)?,
             target: number(published.target_port)?,
-            protocol: net_protocol(published.protocol),
+            protocol: to_net_protocol(published.protocol),
             masquerade: published.masquerade,
         });
     }
@@ -352,7 +357,7 @@ fn overlay_service(service: &NetworkService) -> Result<ServiceIntent, ExecutorEr
         id: ServiceId::new(service.service_id.as_str()).map_err(from_net_error)?,
         name: service.name.clone(),
         aliases: service.aliases.clone(),
-        network: network_id(&service.network_id)?,
+        network: parse_network_id(&service.network_id)?,
         vip: match service.vip.as_str() {
             "" => None,
             text => Some(parse_address(text)?),
@@ -430,7 +435,7 @@ mod tests {
                 }]),
             },
         };
-        let (intent, refused) = build_intent(&network, &mut EndpointCache::default()).unwrap();
+        let (intent, refused) = build_node_intent(&network, &mut EndpointCache::default()).unwrap();
         assert!(refused.is_empty());
         let peers = intent.sealed.unwrap();
         assert_eq!(peers.len(), 1, "one other node is on the encrypted network");
@@ -456,11 +461,11 @@ mod tests {
         };
         let (mut network, mut known) = (NodeNetwork::default(), EndpointCache::default());
         network.tables.endpoints = [2, 4, 5, 6].into_iter().map(|last| endpoint(last, false)).collect();
-        let before = known.endpoints(&network);
+        let before = known.refresh_endpoints(&network);
         network.tables.endpoints.retain(|endpoint| endpoint.address.ends_with(['5', '6']));
         network.tables.endpoints.extend([endpoint(3, false), endpoint(5, true)]);
-        let after = known.endpoints(&network);
-        assert_eq!(after, EndpointCache::default().endpoints(&network));
+        let after = known.refresh_endpoints(&network);
+        assert_eq!(after, EndpointCache::default().refresh_endpoints(&network));
         assert!(Arc::ptr_eq(before.iter().next_back().unwrap(), after.iter().next_back().unwrap()));
     }
 
@@ -471,7 +476,7 @@ mod tests {
     #[test]
     fn nonsense_is_refused() {
         let network = NodeNetwork { data_path_addr: "nowhere".to_owned(), ..NodeNetwork::default() };
-        assert!(build_intent(&network, &mut EndpointCache::default()).is_err());
+        assert!(build_node_intent(&network, &mut EndpointCache::default()).is_err());
     }
 
     #[test]
@@ -507,7 +512,7 @@ mod tests {
             },
             ..NodeNetwork::default()
         };
-        let (intent, refused) = build_intent(&network, &mut EndpointCache::default()).unwrap();
+        let (intent, refused) = build_node_intent(&network, &mut EndpointCache::default()).unwrap();
         assert_eq!((intent.networks.len(), intent.endpoints.len()), (1, 1));
         assert!(refused["odd"].contains("the MTU \"x\""), "{refused:?}");
         assert!(refused["secret"].contains("encrypt"), "{refused:?}");
@@ -519,21 +524,21 @@ mod tests {
         let lacked = |known: &Networks| known.lacked.iter().map(|(id, _)| id.to_string()).collect::<Vec<_>>();
         let refused = [("lost".into(), "no such settings".to_owned())].into();
         let mut known = Networks { refused, ..Networks::default() };
-        known.record_failures(&assigned("lost"), None);
-        assert!(known.findings()[0].problem.ends_with("as the swarm specifies: no such settings"));
+        known.record_network_failures(&assigned("lost"), None);
+        assert!(known.diagnose_failed_networks()[0].problem.ends_with("as the swarm specifies: no such settings"));
         known.refused.clear();
-        assert_eq!(known.findings(), []);
-        known.record_failures(&[], None);
+        assert_eq!(known.diagnose_failed_networks(), []);
+        known.record_network_failures(&[], None);
         assert_eq!(lacked(&known), ["lost"], "its task ended by that");
-        known.record_failures(&assigned("lost"), None);
+        known.record_network_failures(&assigned("lost"), None);
         assert!(known.lacked.is_empty());
 
         for number in 0..=MAX_REMEMBERED_FAILURES {
             known.refused = [(number.to_string().as_str().into(), "no VXLAN".to_owned())].into();
-            known.record_failures(&[], None);
+            known.record_network_failures(&[], None);
         }
         known.refused.clear();
-        known.record_failures(&[], None);
+        known.record_network_failures(&[], None);
         assert_eq!(
             (lacked(&known).len(), lacked(&known)[0].as_str()),
             (MAX_REMEMBERED_FAILURES, "1"),

@@ -18,13 +18,13 @@ use prometheus_client::registry::Registry;
 use skep_cluster::executor::{Effort, ExecutorError};
 use skep_cluster::traces::{TRACED, traced};
 use skep_common::ErrorKind;
-use skep_image::{Credentials, ImageId, NoProgress, Progress, PullError, PullOptions, Reference, pin};
+use skep_image::{Credentials, ImageId, NoProgress, Progress, PullError, PullOptions, Reference, pin_tag_to_digest};
 use skep_runtime::Runtime;
 use tokio::time::Instant;
 use tracing::field::Empty;
 
-use super::blocking;
 use super::images::ImageSharing;
+use super::run_blocking_in_span;
 use crate::error::chain_of;
 use crate::images;
 
@@ -133,12 +133,12 @@ impl Pulls {
         let (pulled, settling) = (PullMetrics::default(), Arc::default());
         let pulls = Self { runtime, registries, look_ups: Mutex::default(), pulled, settling, sharing };
         // The last agent may have ended before it could.
-        pulls.schedule_sync();
+        pulls.schedule_disk_sync();
         pulls
     }
 
     /// Schedules a background sync, so that the current images survive a power cut.
-    fn schedule_sync(&self) {
+    fn schedule_disk_sync(&self) {
         if self.settling.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -160,32 +160,34 @@ impl Pulls {
     /// # Errors
     /// The image is neither here nor delivered: `Temporary` where asking again later may help.
     pub(super) async fn ensure_image(&self, image: &str, registry_auth: &str) -> Result<(), ExecutorError> {
-        let outcome = self.find_or_pull(image, registry_auth).await;
+        let outcome = self.find_or_pull_image(image, registry_auth).await;
         if outcome.is_err() {
             self.pulled.failures.inc();
         }
         outcome
     }
 
-    async fn find_or_pull(&self, image: &str, registry_auth: &str) -> Result<(), ExecutorError> {
+    async fn find_or_pull_image(&self, image: &str, registry_auth: &str) -> Result<(), ExecutorError> {
         if ImageId::from_full_id(image).is_some() {
             let remedy = "load it on this node, or give the service the image's name instead of its id";
             let missing = || ExecutorError::Fatal(format!("No such image: {image}: {remedy}"));
-            return self.is_local(image).await?.then_some(()).ok_or_else(missing);
+            return self.is_image_local(image).await?.then_some(()).ok_or_else(missing);
         }
         let reference: Reference = image.parse().map_err(|error| ExecutorError::Fatal(chain_of(&error)))?;
-        if reference.digest().is_some() && (self.is_local(image).await? || self.is_local_by_tag(&reference).await?) {
+        if reference.digest().is_some()
+            && (self.is_image_local(image).await? || self.is_image_local_by_tag(&reference).await?)
+        {
             return Ok(());
         }
         let asked = Instant::now();
-        let look_ups = self.pull_slot(image, registry_auth);
+        let look_ups = self.get_or_create_pull_slot(image, registry_auth);
         let mut last = look_ups.lock().await;
         let outcome = match last.as_ref().and_then(|last| last.cached_outcome(asked)) {
             Some(outcome) => outcome,
             None => {
                 let begun = Instant::now();
                 let span = tracing::info_span!(target: TRACED, "pull", image, error = Empty);
-                let outcome = traced(span, self.pull(&reference, registry_auth)).await;
+                let outcome = traced(span, self.pull_from_peers_or_registry(&reference, registry_auth)).await;
                 self.pulled.took.observe(begun.elapsed().as_secs_f64());
                 *last = Some(PullAttempt { ended: Instant::now(), outcome: outcome.clone() });
                 outcome
@@ -194,7 +196,7 @@ impl Pulls {
         drop(last);
         match outcome {
             Ok(()) => Ok(()),
-            Err(refusal) if self.is_local(image).await? => {
+            Err(refusal) if self.is_image_local(image).await? => {
                 tracing::warn!(image, error = refusal.reason, "cannot pull the image; using the local copy");
                 Ok(())
             }
@@ -207,23 +209,23 @@ impl Pulls {
         self.pulled.clone()
     }
 
-    async fn is_local(&self, image: &str) -> Result<bool, ExecutorError> {
+    async fn is_image_local(&self, image: &str) -> Result<bool, ExecutorError> {
         let (images, image) = (self.runtime.images().clone(), image.to_owned());
-        blocking(move || Ok(images.resolve(&image).is_ok())).await
+        run_blocking_in_span(move || Ok(images.resolve(&image).is_ok())).await
     }
 
     /// Whether the same image was loaded here under its tag, and has not been referred to by digest yet.
-    async fn is_local_by_tag(&self, reference: &Reference) -> Result<bool, ExecutorError> {
+    async fn is_image_local_by_tag(&self, reference: &Reference) -> Result<bool, ExecutorError> {
         let (images, reference) = (self.runtime.images().clone(), reference.clone());
-        blocking(move || {
+        run_blocking_in_span(move || {
             // One that cannot be handed on has no digest.
-            let pinned = pin(&images, &reference).ok().flatten();
+            let pinned = pin_tag_to_digest(&images, &reference).ok().flatten();
             Ok(pinned.as_ref().and_then(Reference::digest) == reference.digest())
         })
         .await
     }
 
-    fn pull_slot(&self, image: &str, registry_auth: &str) -> PullSlot {
+    fn get_or_create_pull_slot(&self, image: &str, registry_auth: &str) -> PullSlot {
         let mut look_ups = self.look_ups.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop entries that have no waiters and no cached failure.
         look_ups.retain(|_, known| {
@@ -234,23 +236,26 @@ impl Pulls {
         Arc::clone(look_ups.entry(key).or_default())
     }
 
-    async fn pull(&self, reference: &Reference, registry_auth: &str) -> Result<(), PullFailure> {
+    async fn pull_from_peers_or_registry(&self, reference: &Reference, registry_auth: &str) -> Result<(), PullFailure> {
         let mut options = (self.registries)().map_err(|error| PullFailure::from_pull_error(&error))?;
         if !registry_auth.is_empty() {
             let credentials = Credentials::from_registry_auth_header(registry_auth);
             options.credentials = credentials.map_err(|error| PullFailure::permanent(&error))?;
         }
         // A tag may mean another image at the registry by now: only a digest is asked for elsewhere.
-        let Some(digest) = reference.digest() else { return self.pull_with(reference, &options, &NoProgress).await };
+        let Some(digest) = reference.digest() else {
+            return self.pull_with_options(reference, &options, &NoProgress).await;
+        };
         let coming = self.sharing.register_pull(digest);
         let mut unreachable;
-        (options.neighbours, unreachable) = self.sharing.peer_sources(digest, &coming, Effort::Quick).await;
-        let mut pulled = self.pull_with(reference, &options, &*coming).await;
+        (options.neighbours, unreachable) = self.sharing.find_peers_with_image(digest, &coming, Effort::Quick).await;
+        let mut pulled = self.pull_with_options(reference, &options, &*coming).await;
         if pulled.is_err() && !unreachable.is_empty() {
             // A node that was skipped may have the only copy.
-            (options.neighbours, unreachable) = self.sharing.peer_sources(digest, &coming, Effort::LastResort).await;
+            (options.neighbours, unreachable) =
+                self.sharing.find_peers_with_image(digest, &coming, Effort::LastResort).await;
             if !options.neighbours.is_empty() {
-                pulled = self.pull_with(reference, &options, &*coming).await;
+                pulled = self.pull_with_options(reference, &options, &*coming).await;
             }
         }
         pulled.map_err(|refusal| match unreachable.is_empty() {
@@ -262,15 +267,15 @@ impl Pulls {
         })
     }
 
-    async fn pull_with(
+    async fn pull_with_options(
         &self,
         reference: &Reference,
         options: &PullOptions,
         progress: &dyn Progress,
     ) -> Result<(), PullFailure> {
-        let pulled = images::pull(&self.runtime, reference, options, progress).await;
+        let pulled = images::pull_and_log_event(&self.runtime, reference, options, progress).await;
         if !options.neighbours.is_empty() {
-            self.schedule_sync();
+            self.schedule_disk_sync();
         }
         pulled.map(|_| ()).map_err(|error| PullFailure::from_pull_error(&error))
     }

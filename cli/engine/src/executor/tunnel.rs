@@ -16,7 +16,7 @@ use skep_runtime::{Attach, Error, ExecOptions, Owner, Peer, Placement, Session};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 
-use super::{ExecutorState, blocking};
+use super::{ExecutorState, run_blocking_in_span};
 use crate::blocking::run_blocking;
 use crate::error::chain_of;
 
@@ -24,18 +24,18 @@ use crate::error::chain_of;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens something in the container of a task.
-pub(super) async fn open(
+pub(super) async fn open_container_tunnel(
     machine: &Arc<ExecutorState>,
     task: &Arc<Task>,
     end: &TunnelEnd,
 ) -> Result<OpenedTunnel, TunnelOpenError> {
     let (machine, task, end) = (Arc::clone(machine), Arc::clone(task), end.clone());
-    let opened = blocking(move || {
-        let Some(id) = machine.container_of(&task)? else {
-            return Ok(Err(cannot_open("the task has no container", 1)));
+    let opened = run_blocking_in_span(move || {
+        let Some(id) = machine.find_task_container(&task)? else {
+            return Ok(Err(tunnel_open_error("the task has no container", 1)));
         };
         Ok(match end {
-            TunnelEnd::Program(program) => execute(&machine, &id, program),
+            TunnelEnd::Program(program) => exec_in_container(&machine, &id, program),
             TunnelEnd::Attach { stdin } => {
                 let attach = Attach { stdin, stdout: true, stderr: true };
                 machine
@@ -44,19 +44,19 @@ pub(super) async fn open(
                     .map(TunnelTarget::session)
                     .map_err(|error| from_runtime_error(&error))
             }
-            TunnelEnd::Port(port) => connect(&machine, &id, port).map(TunnelTarget::Port),
+            TunnelEnd::Port(port) => connect_to_container_port(&machine, &id, port).map(TunnelTarget::Port),
             TunnelEnd::CopyOut { path, follow_link } => {
-                spawn_copy(move |mut socket| machine.runtime.copy_out(&id, &path, follow_link, &mut socket))
+                spawn_copy_thread(move |mut socket| machine.runtime.copy_out(&id, &path, follow_link, &mut socket))
             }
-            TunnelEnd::CopyIn { path, within } => spawn_copy(move |mut socket| {
+            TunnelEnd::CopyIn { path, within } => spawn_copy_thread(move |mut socket| {
                 let placement = if within { Placement::Within } else { Placement::Onto };
                 machine.runtime.copy_in(&id, &path, placement, Owner::OfArchive, &mut socket)
             }),
-            TunnelEnd::Examination { .. } => Err(cannot_open("diagnostics apply to a node, not to a task", 1)),
+            TunnelEnd::Examination { .. } => Err(tunnel_open_error("diagnostics apply to a node, not to a task", 1)),
         })
     });
-    let way = opened.await.map_err(|error| cannot_open(&error.to_string(), 1))??;
-    way.into_opened().map_err(|error| cannot_open(&format!("cannot watch the container's streams: {error}"), 1))
+    let way = opened.await.map_err(|error| tunnel_open_error(&error.to_string(), 1))??;
+    way.into_opened().map_err(|error| tunnel_open_error(&format!("cannot watch the container's streams: {error}"), 1))
 }
 
 /// What was opened, before the async runtime has it.
@@ -69,7 +69,7 @@ enum TunnelTarget {
 }
 
 /// Without a program at its end.
-fn without_process(stream: Box<dyn Duplex>) -> OpenedTunnel {
+fn tunnel_without_process(stream: Box<dyn Duplex>) -> OpenedTunnel {
     OpenedTunnel { stream, program: None, terminal: false, takes_input: false, warnings: Vec::new() }
 }
 
@@ -90,15 +90,15 @@ impl TunnelTarget {
                     terminal,
                     takes_input,
                     warnings,
-                    ..without_process(stream)
+                    ..tunnel_without_process(stream)
                 }
             }
-            Self::Port(socket) => without_process(Box::new(tokio::net::TcpStream::from_std(socket)?)),
-            Self::Copy(socket, copying) => without_process(Box::new(CopyStream {
+            Self::Port(socket) => tunnel_without_process(Box::new(tokio::net::TcpStream::from_std(socket)?)),
+            Self::Copy(socket, copying) => tunnel_without_process(Box::new(CopyStream {
                 socket: tokio::net::UnixStream::from_std(socket)?,
                 copying: Some(copying),
             })),
-            Self::Nothing => without_process(Box::new(tokio::io::empty())),
+            Self::Nothing => tunnel_without_process(Box::new(tokio::io::empty())),
         })
     }
 }
@@ -107,16 +107,16 @@ impl TunnelTarget {
 type CopyResult = oneshot::Receiver<skep_runtime::Result<()>>;
 
 /// Copies on a thread of its own, at the other end of a socket.
-fn spawn_copy(
+fn spawn_copy_thread(
     work: impl FnOnce(StdUnixStream) -> skep_runtime::Result<()> + Send + 'static,
 ) -> Result<TunnelTarget, TunnelOpenError> {
-    let failed = |error: io::Error| cannot_open(&format!("socketpair: {error}"), 1);
+    let failed = |error: io::Error| tunnel_open_error(&format!("socketpair: {error}"), 1);
     let (near, far) = StdUnixStream::pair().map_err(failed)?;
     near.set_nonblocking(true).map_err(failed)?;
     let (done, copied) = oneshot::channel();
     // Without its socket's other end, it comes to an end by itself.
     let begun = std::thread::Builder::new().name("copying".to_owned()).spawn(move || done.send(work(far)));
-    begun.map_err(|error| cannot_open(&format!("cannot start a thread: {error}"), 1))?;
+    begun.map_err(|error| tunnel_open_error(&format!("cannot start a thread: {error}"), 1))?;
     Ok(TunnelTarget::Copy(near, copied))
 }
 
@@ -171,7 +171,11 @@ impl Attended for SessionProcess {
     }
 }
 
-fn execute(machine: &ExecutorState, id: &str, program: TunnelProgram) -> Result<TunnelTarget, TunnelOpenError> {
+fn exec_in_container(
+    machine: &ExecutorState,
+    id: &str,
+    program: TunnelProgram,
+) -> Result<TunnelTarget, TunnelOpenError> {
     let options = ExecOptions {
         args: program.args,
         env: program.env,
@@ -192,7 +196,7 @@ fn execute(machine: &ExecutorState, id: &str, program: TunnelProgram) -> Result<
 }
 
 /// Connects to a port inside the container: its programs may listen on its loopback only.
-fn connect(machine: &ExecutorState, id: &str, port: u16) -> Result<TcpStream, TunnelOpenError> {
+fn connect_to_container_port(machine: &ExecutorState, id: &str, port: u16) -> Result<TcpStream, TunnelOpenError> {
     let (_, state) = machine.runtime.record(id).map_err(|error| from_runtime_error(&error))?;
     let init = state
         .init
@@ -207,14 +211,14 @@ fn connect(machine: &ExecutorState, id: &str, port: u16) -> Result<TcpStream, Tu
         stream.set_nodelay(true).map(|()| stream)
     };
     let connected = skep_net::in_namespace(Path::new(&namespace), connecting);
-    let connected = connected.map_err(|error| cannot_open(&chain_of(&error), 1))?;
-    connected.map_err(|error| cannot_open(&format!("cannot connect to port {port} in the container: {error}"), 1))
+    let connected = connected.map_err(|error| tunnel_open_error(&chain_of(&error), 1))?;
+    connected.map_err(|error| tunnel_open_error(&format!("cannot connect to port {port} in the container: {error}"), 1))
 }
 
 fn from_runtime_error(error: &Error) -> TunnelOpenError {
-    cannot_open(&chain_of(error), error.exit_code())
+    tunnel_open_error(&chain_of(error), error.exit_code())
 }
 
-fn cannot_open(message: &str, exit_code: i32) -> TunnelOpenError {
+fn tunnel_open_error(message: &str, exit_code: i32) -> TunnelOpenError {
     TunnelOpenError { message: message.to_owned(), exit_code }
 }

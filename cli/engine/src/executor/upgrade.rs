@@ -18,7 +18,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::{Mutex, OnceCell};
 use tokio_util::sync::CancellationToken;
 
-use super::blocking;
+use super::run_blocking_in_span;
 use crate::release::{self, BINARY_BYTES_MAX};
 
 const RUNNING: &str = "/proc/self/exe";
@@ -41,26 +41,27 @@ impl AgentBinary {
         Self { path, running_sha256: OnceCell::new(), installing: Mutex::new(()), restart: CancellationToken::new() }
     }
 
-    fn is_packaged(&self) -> bool {
+    fn is_owned_by_package(&self) -> bool {
         release::prefix_of(&self.path).is_some_and(|prefix| release::package_marker(prefix).exists())
     }
 
     /// Writes the new binary to `staged`, checks it, and renames it over the installed one.
-    async fn replace(
+    async fn replace_installed_binary(
         &self,
         staged: &Path,
         sha256: &str,
         content: BoxStream<'static, Bytes>,
     ) -> Result<(), ExecutorError> {
-        let actual = receive(staged, content).await.map_err(failed("write", staged))?;
+        let actual = receive_binary_file(staged, content).await.map_err(file_error_mapper("write", staged))?;
         if actual != sha256 {
             return Err(ExecutorError::Fatal(format!("wrong checksum: received {actual}, expected {sha256}")));
         }
         let (staged, path) = (staged.to_owned(), self.path.clone());
-        blocking(move || {
-            run(&staged, &["--version"])?;
-            fs::rename(&staged, &path).map_err(failed("replace", &path))?;
-            sync_directory(path.parent().unwrap_or(&path)).map_err(|error| failed("sync", &path)(error.source))
+        run_blocking_in_span(move || {
+            run_new_binary(&staged, &["--version"])?;
+            fs::rename(&staged, &path).map_err(file_error_mapper("replace", &path))?;
+            sync_directory(path.parent().unwrap_or(&path))
+                .map_err(|error| file_error_mapper("sync", &path)(error.source))
         })
         .await
     }
@@ -69,7 +70,8 @@ impl AgentBinary {
 #[async_trait]
 impl Upgrader for AgentBinary {
     async fn status(&self) -> Result<BinaryStatus, ExecutorError> {
-        let checksum = |path: PathBuf| blocking(move || sha256_of(&path).map_err(failed("read", &path)));
+        let checksum =
+            |path: PathBuf| run_blocking_in_span(move || sha256_of(&path).map_err(file_error_mapper("read", &path)));
         let running_sha256 = self.running_sha256.get_or_try_init(|| checksum(RUNNING.into())).await?.clone();
         let installed_sha256 = match self.is_restart_pending() {
             // A file that is missing is replaced like any other.
@@ -81,7 +83,7 @@ impl Upgrader for AgentBinary {
             architecture: std::env::consts::ARCH.to_owned(),
             running_sha256,
             installed_sha256,
-            is_packaged: self.is_packaged(),
+            is_packaged: self.is_owned_by_package(),
             is_connected: false,
         })
     }
@@ -92,38 +94,38 @@ impl Upgrader for AgentBinary {
     }
 
     async fn install(&self, sha256: &str, content: BoxStream<'static, Bytes>) -> Result<(), ExecutorError> {
-        if self.is_packaged() {
+        if self.is_owned_by_package() {
             let message = format!("a package owns {}: upgrade it with apt or dnf", self.path.display());
             return Err(ExecutorError::Fatal(message));
         }
         let _installing = self.installing.lock().await;
-        let staged = Staged(self.path.with_file_name(".skep.upgrade"));
-        self.replace(&staged.0, sha256, content).await
+        let staged = StagedBinary(self.path.with_file_name(".skep.upgrade"));
+        self.replace_installed_binary(&staged.0, sha256, content).await
     }
 
     async fn restart(&self) -> Result<(), ExecutorError> {
         let _installing = self.installing.lock().await;
-        let (path, is_packaged) = (self.path.clone(), self.is_packaged());
+        let (path, is_packaged) = (self.path.clone(), self.is_owned_by_package());
         // The new version brings its own units and manual pages, and the file needs its SELinux label.
         let refreshes = !is_packaged && release::prefix_of(&path).is_some();
         let arguments: &[&str] = if refreshes { &["system", "install", "--no-start"] } else { &["--version"] };
-        blocking(move || run(&path, arguments)).await?;
+        run_blocking_in_span(move || run_new_binary(&path, arguments)).await?;
         self.restart.cancel();
         Ok(())
     }
 }
 
 /// A temporary file, removed also when the call is cancelled. After a kill, the next upgrade reuses its name.
-struct Staged(PathBuf);
+struct StagedBinary(PathBuf);
 
-impl Drop for Staged {
+impl Drop for StagedBinary {
     fn drop(&mut self) {
         fs::remove_file(&self.0).ok();
     }
 }
 
 /// Writes an executable file durably, and returns its checksum.
-async fn receive(path: &Path, mut content: BoxStream<'static, Bytes>) -> io::Result<String> {
+async fn receive_binary_file(path: &Path, mut content: BoxStream<'static, Bytes>) -> io::Result<String> {
     use std::os::unix::fs::PermissionsExt;
 
     let (mut file, mut hasher, mut size) = (tokio::fs::File::create(path).await?, Sha256::new(), 0);
@@ -140,25 +142,25 @@ async fn receive(path: &Path, mut content: BoxStream<'static, Bytes>) -> io::Res
     file.sync_all().await?;
     // Closed now: a file that is open for writing cannot be executed.
     drop(file.into_std().await);
-    Ok(hex(hasher))
+    Ok(finalize_hex_digest(hasher))
 }
 
 fn sha256_of(path: &Path) -> io::Result<String> {
     let (mut file, mut hasher, mut buffer) = (File::open(path)?, Sha256::new(), vec![0; 64 << 10]);
     loop {
         match file.read(&mut buffer)? {
-            0 => return Ok(hex(hasher)),
+            0 => return Ok(finalize_hex_digest(hasher)),
             length => hasher.update(&buffer[..length]),
         }
     }
 }
 
-fn hex(hasher: Sha256) -> String {
+fn finalize_hex_digest(hasher: Sha256) -> String {
     hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Runs the new binary, which has to succeed.
-fn run(binary: &Path, arguments: &[&str]) -> Result<(), ExecutorError> {
+fn run_new_binary(binary: &Path, arguments: &[&str]) -> Result<(), ExecutorError> {
     let mut attempts = 0..50;
     let output = loop {
         match Command::new(binary).args(arguments).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).output() {
@@ -166,7 +168,7 @@ fn run(binary: &Path, arguments: &[&str]) -> Result<(), ExecutorError> {
             Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy && attempts.next().is_some() => {
                 std::thread::sleep(Duration::from_millis(20));
             }
-            output => break output.map_err(failed("execute the new binary", binary))?,
+            output => break output.map_err(file_error_mapper("execute the new binary", binary))?,
         }
     };
     if output.status.success() {
@@ -180,7 +182,7 @@ fn run(binary: &Path, arguments: &[&str]) -> Result<(), ExecutorError> {
     )))
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ExecutorError + use<> {
+fn file_error_mapper(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ExecutorError + use<> {
     let path = path.to_owned();
     move |error| ExecutorError::Fatal(format!("cannot {action} {}: {error}", path.display()))
 }

@@ -51,7 +51,7 @@ impl Watcher {
     }
 
     /// Watches for files that are replaced in a directory.
-    pub(super) fn watch(&self, directory: &Path) -> io::Result<DirectoryWatch> {
+    pub(super) fn watch_directory(&self, directory: &Path) -> io::Result<DirectoryWatch> {
         let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let flags = WatchFlags::MOVED_TO | WatchFlags::DELETE_SELF | WatchFlags::ONLYDIR;
         let descriptor = inotify::add_watch(&self.shared.inotify, directory, flags)?;
@@ -63,7 +63,7 @@ impl Watcher {
 
 impl DirectoryWatch {
     /// Returns at the next change.
-    pub(super) async fn changed(&self) {
+    pub(super) async fn wait_for_change(&self) {
         self.notify.notified().await;
     }
 }
@@ -129,10 +129,10 @@ mod tests {
     async fn a_replaced_file_wakes_who_waits() {
         let directory = tempfile::tempdir().unwrap();
         let watcher = Watcher::new().unwrap();
-        let watched = watcher.watch(directory.path()).unwrap();
+        let watched = watcher.watch_directory(directory.path()).unwrap();
         std::fs::write(directory.path().join("state.json.new"), "{}").unwrap();
         std::fs::rename(directory.path().join("state.json.new"), directory.path().join("state.json")).unwrap();
-        tokio::time::timeout(Duration::from_secs(30), watched.changed()).await.expect("no change was seen");
+        tokio::time::timeout(Duration::from_secs(30), watched.wait_for_change()).await.expect("no change was seen");
         drop(watched);
         assert!(watcher.shared.waiting.lock().unwrap().is_empty());
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use skep_image::{Loaded, Progress, Reference, SavedImage};
 
 use super::PlatformChoice;
-use super::compressed::without_bzip2_or_xz;
+use super::compressed::decompress_bzip2_or_xz;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
@@ -41,12 +41,12 @@ impl Engine {
         let mut images = Vec::new();
         for name in &request.names {
             images.extend(SavedImage::find(runtime.images(), name)?);
-            images.iter().try_for_each(|saved| platform.require(name, &saved.image))?;
+            images.iter().try_for_each(|saved| platform.require_requested_platform(name, &saved.image))?;
         }
         skep_image::save(runtime.images(), &images, output)?;
         for SavedImage { image, .. } in &images {
             let id = image.id.to_string();
-            runtime.journal().image("save", &id, &id, &image.config.labels);
+            runtime.journal().record_image_event("save", &id, &id, &image.config.labels);
         }
         Ok(())
     }
@@ -63,13 +63,13 @@ impl Engine {
     ) -> Result<Vec<Loaded>> {
         let platform = PlatformChoice::read(request.platform.as_deref())?;
         let runtime = self.runtime()?;
-        let archive = without_bzip2_or_xz(archive).map_err(Error::Pipe)?;
+        let archive = decompress_bzip2_or_xz(archive).map_err(Error::Pipe)?;
         let names = request.names.as_deref();
         let loaded = skep_image::load(runtime.images(), archive, platform.0.as_ref(), names, progress)?;
         for Loaded { id, .. } in &loaded {
             // It may be removed again by now.
             if let Ok(image) = runtime.images().image(id) {
-                runtime.journal().image("load", &id.to_string(), &id.to_string(), &image.config.labels);
+                runtime.journal().record_image_event("load", &id.to_string(), &id.to_string(), &image.config.labels);
             }
         }
         Ok(loaded)

@@ -29,7 +29,7 @@ use self::cache::Cache;
 use self::logins::AuthFile;
 use self::steps::StepContainers;
 use self::version::Version;
-use super::compressed::uncompressed;
+use super::compressed::decompress_archive;
 use super::{LoadImages, PlatformChoice};
 use crate::ErrorKind;
 use crate::engine::Engine;
@@ -88,7 +88,7 @@ impl Engine {
     pub fn build_image(&self, request: &BuildImage, streams: BuildStreams) -> Result<ImageId> {
         let runtime = self.runtime()?;
         let place = BuildDir::create(self.roots())?;
-        self.build_in_dir(place, &runtime, request, streams)
+        self.build_image_in_dir(place, &runtime, request, streams)
     }
 
     /// Builds an image of what an archive holds, plain or compressed: the Dockerfile, and all that it copies. Blocks.
@@ -103,11 +103,11 @@ impl Engine {
     ) -> Result<ImageId> {
         let runtime = self.runtime()?;
         let place = BuildDir::create(self.roots())?;
-        let request = place.unpack(request, archive)?;
-        self.build_in_dir(place, &runtime, &request, streams)
+        let request = place.unpack_build_context(request, archive)?;
+        self.build_image_in_dir(place, &runtime, &request, streams)
     }
 
-    fn build_in_dir(
+    fn build_image_in_dir(
         &self,
         mut place: BuildDir,
         runtime: &Runtime,
@@ -124,9 +124,9 @@ impl Engine {
         if !request.pull {
             request.base_images().iter().try_for_each(|name| place.import_base_image(runtime, name, request))?;
         }
-        let id = place.build(request, streams)?;
+        let id = place.run_buildah_build(request, streams)?;
         let archive = place.directory.join("image.tar");
-        place.export(&id, &archive, request.tags.first())?;
+        place.export_image_archive(&id, &archive, request.tags.first())?;
         let file = File::open(&archive).map_err(Error::file("open", &archive))?;
         let loaded = self.load_images(&LoadImages::default(), file, &NoProgress)?;
         let image = loaded.first().ok_or_else(|| Error::new(ErrorKind::Internal, "buildah has built no image"))?;
@@ -159,7 +159,7 @@ impl BuildDir {
             let path = entry.path();
             if path.is_dir() && !matches!(FileLock::attempt_existing(&path.join("lock")), Ok(None)) {
                 StepContainers::for_build(roots, &path).delete_all();
-                remove_or_warn(&path);
+                remove_directory_or_warn(&path);
             }
         }
         let directory = tempfile::tempdir_in(parent).map_err(Error::file("create a directory in", parent))?.keep();
@@ -171,12 +171,12 @@ impl BuildDir {
             logins: None,
             _locks: locks,
         };
-        place.write_configuration()?;
+        place.write_registries_config()?;
         Ok(place)
     }
 
     /// The machine's own configuration of registries, and how short names are read.
-    fn write_configuration(&self) -> Result<()> {
+    fn write_registries_config(&self) -> Result<()> {
         let directory = self.directory.join("registries");
         fs::create_dir(&directory).map_err(Error::file("create", &directory))?;
         for entry in fs::read_dir(REGISTRIES_CONF_DIR).into_iter().flatten().flatten() {
@@ -192,14 +192,14 @@ impl BuildDir {
 
     /// Unpacks the build context; returns the request with the unpacked paths. The request cannot reach other files of
     /// the host.
-    fn unpack(&self, request: &BuildImage, archive: &mut dyn Read) -> Result<BuildImage> {
+    fn unpack_build_context(&self, request: &BuildImage, archive: &mut dyn Read) -> Result<BuildImage> {
         let context = self.directory.join("context");
         fs::create_dir(&context).map_err(Error::file("create", &context))?;
         let context = fs::canonicalize(&context).map_err(Error::file("find", &context))?;
         let unreadable = |error: io::Error| Error::bad_argument(format!("cannot read the build context: {error}"));
         let name = context.display().to_string();
-        let mut files = uncompressed(&mut *archive).map_err(unreadable)?;
-        skep_runtime::unpack_here(&name, true, &mut files).map_err(unreadable)?;
+        let mut files = decompress_archive(&mut *archive).map_err(unreadable)?;
+        skep_runtime::unpack_to_host_path(&name, true, &mut files).map_err(unreadable)?;
         drop(files);
         // Drain the request body: a client disconnect is not detected while part of it is unread.
         io::copy(archive, &mut io::sink()).map_err(unreadable)?;
@@ -211,8 +211,8 @@ impl BuildDir {
         Ok(BuildImage { context: name, options, ..request.clone() })
     }
 
-    fn buildah(&self) -> Command {
-        let mut command = self.cache.buildah();
+    fn buildah_command(&self) -> Command {
+        let mut command = self.cache.new_buildah_command();
         command.arg("--registries-conf-dir").arg(self.directory.join("registries"));
         if let Some(logins) = &self.logins {
             command.env("REGISTRY_AUTH_FILE", logins.path());
@@ -225,16 +225,16 @@ impl BuildDir {
         let platform = PlatformChoice::read(request.values("platform").next())?;
         let Ok(name) = name.parse::<Reference>() else { return Ok(()) };
         let found = SavedImage::find(runtime.images(), &name.canonical()).unwrap_or_default();
-        let fits = found.iter().all(|saved| platform.check(&name.familiar(), &saved.image).is_ok());
+        let fits = found.iter().all(|saved| platform.check(&name.familiar_reference(), &saved.image).is_ok());
         let Some(base) = found.first().filter(|_| fits && name.digest().is_none()) else { return Ok(()) };
-        let kept = cache::cached_base_name(&base.image.id);
-        let known = self.buildah().args(["tag", &kept, &name.canonical()]).stderr(Stdio::null()).status();
+        let kept = cache::cached_base_image_name(&base.image.id);
+        let known = self.buildah_command().args(["tag", &kept, &name.canonical()]).stderr(Stdio::null()).status();
         if known.is_ok_and(|status| status.success()) {
             return Ok(());
         }
         let path = self.directory.join("base.tar");
         skep_image::save(runtime.images(), &found, File::create(&path).map_err(Error::file("create", &path))?)?;
-        let mut pull = self.buildah();
+        let mut pull = self.buildah_command();
         pull.args(["pull", "--quiet"]).arg(format!("docker-archive:{}", path.display()));
         let pulled = pull.stderr(Stdio::inherit()).output();
         let id = pulled.as_ref().map(|pulled| String::from_utf8_lossy(&pulled.stdout).trim().to_owned());
@@ -242,29 +242,32 @@ impl BuildDir {
         check_exit_status("import of an image", pulled.map(|pulled| pulled.status))?;
         fs::remove_file(&path).map_err(Error::file("remove", &path))?;
         // buildah does not resolve an archive's short names to Docker Hub.
-        check_exit_status("import of an image", self.buildah().args(["tag", &id, &name.canonical(), &kept]).status())
+        check_exit_status(
+            "import of an image",
+            self.buildah_command().args(["tag", &id, &name.canonical(), &kept]).status(),
+        )
     }
 
-    fn build(&self, request: &BuildImage, streams: BuildStreams) -> Result<String> {
+    fn run_buildah_build(&self, request: &BuildImage, streams: BuildStreams) -> Result<String> {
         let id = self.directory.join("id");
-        let mut command = self.buildah();
-        command.args(buildah_arguments(request, Version::installed()?)?).arg("--iidfile").arg(&id);
+        let mut command = self.buildah_command();
+        command.args(buildah_arguments(request, Version::detect_installed()?)?).arg("--iidfile").arg(&id);
         if let Some(program) = &request.runtime {
             command.args(self.steps.runtime_flags(program, &self.directory)?);
         }
-        if let Some(patterns) = ignore_file::normalised(request) {
+        if let Some(patterns) = ignore_file::normalised_ignore_patterns(request) {
             let path = self.directory.join("ignore");
             fs::write(&path, patterns).map_err(Error::file("write", &path))?;
             command.arg("--ignorefile").arg(path);
         }
         command.arg("--").arg(&request.context);
         command.stdin(streams.input).stdout(streams.output).stderr(streams.errors);
-        check_exit_status("build", cancel::run(&mut command, streams.wanted.as_ref()))?;
+        check_exit_status("build", cancel::run_cancellable_command(&mut command, streams.wanted.as_ref()))?;
         fs::read_to_string(&id).map_err(Error::file("read", &id))
     }
 
-    fn export(&self, id: &str, archive: &Path, name: Option<&Reference>) -> Result<()> {
-        let mut command = self.buildah();
+    fn export_image_archive(&self, id: &str, archive: &Path, name: Option<&Reference>) -> Result<()> {
+        let mut command = self.buildah_command();
         // Not compressed: it is unpacked at once.
         command.args(["push", "--quiet", "--disable-compression", id]);
         command.arg(archive_destination(archive, name));
@@ -275,7 +278,7 @@ impl BuildDir {
 impl Drop for BuildDir {
     fn drop(&mut self) {
         self.steps.delete_all();
-        remove_or_warn(&self.directory);
+        remove_directory_or_warn(&self.directory);
     }
 }
 
@@ -286,7 +289,7 @@ fn archive_destination(archive: &Path, name: Option<&Reference>) -> String {
     format!("docker-archive:{}{}", archive.display(), name.unwrap_or_default())
 }
 
-fn remove_or_warn(directory: &Path) {
+fn remove_directory_or_warn(directory: &Path) {
     if let Err(error) = remove_with_mounts(directory) {
         tracing::warn!(path = %directory.display(), %error, "cannot remove the build directory; the next build will retry");
     }
@@ -303,7 +306,7 @@ fn buildah_arguments(request: &BuildImage, version: Version) -> Result<Vec<Strin
         arguments.push("--no-cache".to_owned());
     }
     arguments.push(version.pull_flag(request.pull).to_owned());
-    arguments.extend(version.docker_compatibility().iter().map(|flag| (*flag).to_owned()));
+    arguments.extend(version.docker_compatibility_flags().iter().map(|flag| (*flag).to_owned()));
     if request.quiet {
         arguments.push("--quiet".to_owned());
     }
@@ -357,13 +360,14 @@ mod tests {
         fs::write(source.join("Dockerfile"), "FROM scratch").unwrap();
         std::os::unix::fs::symlink("/etc/passwd", source.join("outside")).unwrap();
         let mut archive = Vec::new();
-        skep_runtime::pack_here(&format!("{}/.", source.display()), false, &mut archive).unwrap();
+        skep_runtime::pack_host_path(&format!("{}/.", source.display()), false, &mut archive).unwrap();
         let (root, run_root) = (directory.path().join("root"), directory.path().join("run"));
         let roots = Roots { root, run_root, ..Roots::default() };
         let unpacked = |file: Option<&str>| {
             let options = file.map(|file| ("file".to_owned(), file.to_owned())).into_iter().collect();
             let place = BuildDir::create(&roots).unwrap();
-            let request = place.unpack(&BuildImage { options, ..BuildImage::default() }, &mut archive.as_slice())?;
+            let request = place
+                .unpack_build_context(&BuildImage { options, ..BuildImage::default() }, &mut archive.as_slice())?;
             Ok::<_, Error>(fs::read_to_string(request.values("file").next().unwrap()).unwrap())
         };
         assert_eq!(unpacked(None).unwrap(), "FROM scratch");

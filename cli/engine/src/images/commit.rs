@@ -11,17 +11,17 @@ use skep_image::{Draft, Image, ImageConfig, ImageId, LAYERS_MAX, Platform, Progr
 use skep_runtime::Runtime;
 use skep_runtime::config::ContainerRecord;
 
-use super::compressed::without_bzip2_or_xz;
+use super::compressed::decompress_bzip2_or_xz;
 use super::dockerfile::{self, EditedConfig};
 use super::{PlatformChoice, to_docker_config};
-use crate::convert::container::config::health_check;
+use crate::convert::container::config::to_runtime_health_check;
 use crate::docker::create::Config;
 use crate::docker::image as docker;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
 /// Block of a tar archive, in bytes. The first one of an archive without entries is empty.
-const BLOCK: usize = 512;
+const TAR_BLOCK_BYTES: usize = 512;
 
 /// A request to commit a container as an image.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -78,7 +78,7 @@ impl Engine {
         }
         let mut changed = EditedConfig { config: container_image_config(&record, &image), on_build: Vec::new() };
         merge_config(&mut changed, &request.config)?;
-        changed.apply(&request.changes)?;
+        changed.apply_instructions(&request.changes)?;
         let mut draft = Draft::new(runtime.images(), Some(&base))?;
         let has_layer = add_diff_layer(&runtime, &record.id, !request.no_pause, &mut draft)?;
 
@@ -88,7 +88,7 @@ impl Engine {
         if !request.author.is_empty() {
             document.insert("author".to_owned(), request.author.clone().into());
         }
-        let mut step = history_entry(&request.comment);
+        let mut step = new_history_entry(&request.comment);
         step.insert("created_by".to_owned(), record.resolved.cmd.join(" ").into());
         if !request.author.is_empty() {
             step.insert("author".to_owned(), request.author.clone().into());
@@ -97,10 +97,10 @@ impl Engine {
             step.insert("empty_layer".to_owned(), true.into());
         }
         let id = store_image(draft, document, step, &changed, request.reference.as_ref())?;
-        journal_new_image(&runtime, "create", &id, &changed, request.reference.as_ref());
-        let name = request.reference.as_ref().map(Reference::familiar).unwrap_or_default();
+        log_new_image_events(&runtime, "create", &id, &changed, request.reference.as_ref());
+        let name = request.reference.as_ref().map(Reference::familiar_reference).unwrap_or_default();
         let said = [("comment", request.comment.as_str()), ("imageID", &id), ("imageRef", &name)];
-        runtime.journal().container(&record, "commit", &said);
+        runtime.journal().record_container_event(&record, "commit", &said);
         Ok(id)
     }
 
@@ -112,12 +112,12 @@ impl Engine {
         let runtime = self.runtime()?;
         reject_digest_reference(request.reference.as_ref())?;
         let mut changed = EditedConfig::default();
-        changed.apply(&request.changes)?;
+        changed.apply_instructions(&request.changes)?;
         if let Some(platform) = request.platform.0.as_ref().filter(|platform| platform.os != "linux") {
             return Err(Error::bad_argument(format!("operating system is not supported: {}", platform.os)));
         }
         let mut draft = Draft::new(runtime.images(), None)?;
-        draft.add_layer(without_bzip2_or_xz(archive).map_err(Error::Pipe)?)?;
+        draft.add_layer(decompress_bzip2_or_xz(archive).map_err(Error::Pipe)?)?;
         // The host's CPU variant does not indicate what the files need.
         let platform = request.platform.0.clone().unwrap_or_else(|| Platform { variant: None, ..Platform::host() });
         let mut document = Map::new();
@@ -125,8 +125,8 @@ impl Engine {
         document.insert("os".to_owned(), platform.os.into());
         document.extend(platform.variant.map(|variant| ("variant".to_owned(), variant.into())));
         let message = if request.message.is_empty() { "Imported from -" } else { &request.message };
-        let id = store_image(draft, document, history_entry(message), &changed, request.reference.as_ref())?;
-        journal_new_image(&runtime, "import", &id, &changed, request.reference.as_ref());
+        let id = store_image(draft, document, new_history_entry(message), &changed, request.reference.as_ref())?;
+        log_new_image_events(&runtime, "import", &id, &changed, request.reference.as_ref());
         Ok(id)
     }
 
@@ -211,7 +211,7 @@ fn merge_config(changed: &mut EditedConfig, asked: &Config) -> Result<()> {
     config.labels.extend(asked.labels.clone().unwrap_or_default());
     let stop_signal = asked.stop_signal.clone().filter(|signal| !signal.is_empty());
     config.stop_signal = stop_signal.or(config.stop_signal.take());
-    config.healthcheck = asked.healthcheck.as_ref().map(health_check).or(config.healthcheck.take());
+    config.healthcheck = asked.healthcheck.as_ref().map(to_runtime_health_check).or(config.healthcheck.take());
     changed.on_build.extend(asked.on_build.clone().unwrap_or_default());
     Ok(())
 }
@@ -223,7 +223,7 @@ fn add_diff_layer(runtime: &Runtime, id: &str, pause: bool, draft: &mut Draft) -
         let pack = move || runtime.pack_changes(id, pause, &mut writer);
         let packing = std::thread::Builder::new().spawn_scoped(scope, pack).map_err(Error::Pipe)?;
         // This owns the only read end, so the packing thread gets `EPIPE` if it stops early.
-        let added = add_unless_empty(draft, reader);
+        let added = add_layer_unless_empty(draft, reader);
         match packing.join() {
             Ok(Err(skep_runtime::Error::Copy { source, .. }))
                 if source.kind() == io::ErrorKind::BrokenPipe && added.is_err() =>
@@ -236,9 +236,9 @@ fn add_diff_layer(runtime: &Runtime, id: &str, pause: bool, draft: &mut Draft) -
     })
 }
 
-fn add_unless_empty(draft: &mut Draft, mut archive: impl Read) -> Result<bool> {
-    let mut start = Vec::with_capacity(BLOCK);
-    archive.by_ref().take(BLOCK as u64).read_to_end(&mut start).map_err(Error::Pipe)?;
+fn add_layer_unless_empty(draft: &mut Draft, mut archive: impl Read) -> Result<bool> {
+    let mut start = Vec::with_capacity(TAR_BLOCK_BYTES);
+    archive.by_ref().take(TAR_BLOCK_BYTES as u64).read_to_end(&mut start).map_err(Error::Pipe)?;
     if start.iter().all(|byte| *byte == 0) {
         io::copy(&mut archive, &mut io::sink()).map_err(Error::Pipe)?;
         return Ok(false);
@@ -248,7 +248,7 @@ fn add_unless_empty(draft: &mut Draft, mut archive: impl Read) -> Result<bool> {
 }
 
 /// One more line of an image's history.
-fn history_entry(comment: &str) -> Map<String, Value> {
+fn new_history_entry(comment: &str) -> Map<String, Value> {
     let mut step = Map::from_iter([("created".to_owned(), Timestamp::now().to_string().into())]);
     step.extend((!comment.is_empty()).then(|| ("comment".to_owned(), comment.into())));
     step
@@ -272,10 +272,10 @@ fn store_image(
     Ok(draft.finish(document, name.map(std::slice::from_ref).unwrap_or_default())?.to_string())
 }
 
-fn journal_new_image(runtime: &Runtime, action: &str, id: &str, changed: &EditedConfig, name: Option<&Reference>) {
-    runtime.journal().image(action, id, id, &changed.config.labels);
+fn log_new_image_events(runtime: &Runtime, action: &str, id: &str, changed: &EditedConfig, name: Option<&Reference>) {
+    runtime.journal().record_image_event(action, id, id, &changed.config.labels);
     if let Some(name) = name {
-        runtime.journal().image("tag", id, &name.familiar(), &changed.config.labels);
+        runtime.journal().record_image_event("tag", id, &name.familiar_reference(), &changed.config.labels);
     }
 }
 

@@ -16,7 +16,7 @@ const BUFFER_BYTES: usize = 128 << 10;
 ///
 /// # Errors
 /// It cannot be read.
-pub(super) fn without_bzip2_or_xz<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub(super) fn decompress_bzip2_or_xz<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut archive = BufReader::with_capacity(BUFFER_BYTES, archive);
     let mut start = Vec::with_capacity(6);
     archive.by_ref().take(6).read_to_end(&mut start)?;
@@ -38,8 +38,8 @@ pub(super) fn without_bzip2_or_xz<'a>(archive: impl Read + 'a) -> io::Result<Box
 ///
 /// # Errors
 /// It cannot be read.
-pub(crate) fn uncompressed<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let mut archive = BufReader::with_capacity(BUFFER_BYTES, without_bzip2_or_xz(archive)?);
+pub(crate) fn decompress_archive<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let mut archive = BufReader::with_capacity(BUFFER_BYTES, decompress_bzip2_or_xz(archive)?);
     let is_gzip = archive.fill_buf()?.starts_with(&[0x1f, 0x8b]);
     Ok(if is_gzip { Box::new(MultiGzDecoder::new(archive)) } else { Box::new(archive) })
 }
@@ -117,7 +117,7 @@ mod tests {
 
     fn read(stream: &[u8]) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        without_bzip2_or_xz(stream)?.read_to_end(&mut bytes)?;
+        decompress_bzip2_or_xz(stream)?.read_to_end(&mut bytes)?;
         Ok(bytes)
     }
 
@@ -138,7 +138,7 @@ mod tests {
         packed.read_to_end(&mut gzip).unwrap();
         for stream in [gzip.as_slice(), XZ, BZIP2, b"skep\n"] {
             let mut bytes = Vec::new();
-            uncompressed(stream).unwrap().read_to_end(&mut bytes).unwrap();
+            decompress_archive(stream).unwrap().read_to_end(&mut bytes).unwrap();
             assert_eq!(bytes, b"skep\n");
         }
     }

@@ -27,10 +27,10 @@ impl EditedConfig {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`], in docker's words.
-    pub(super) fn apply(&mut self, changes: &[String]) -> Result<()> {
+    pub(super) fn apply_instructions(&mut self, changes: &[String]) -> Result<()> {
         let has_command = self.config.cmd.clone();
         let mut sets_command = false;
-        for line in logical_lines(changes) {
+        for line in join_continuation_lines(changes) {
             let (name, rest) = line.split_once(char::is_whitespace).unwrap_or((&line, ""));
             sets_command |= name.eq_ignore_ascii_case("cmd");
             let is_entrypoint = name.eq_ignore_ascii_case("entrypoint");
@@ -69,7 +69,7 @@ impl EditedConfig {
                 let listed = parse_json_array(rest).unwrap_or_else(|| split_words(rest));
                 require_arguments("VOLUME", &listed)?;
                 for path in listed {
-                    let path = expand(&path, &env, 0)?;
+                    let path = expand_quotes_and_variables(&path, &env, 0)?;
                     if path.is_empty() {
                         return Err("VOLUME specified can not be an empty string".to_owned());
                     }
@@ -77,7 +77,7 @@ impl EditedConfig {
                 }
             }
             "workdir" => {
-                let path = expand(rest, &env, 0)?;
+                let path = expand_quotes_and_variables(rest, &env, 0)?;
                 if path.is_empty() {
                     return Err("WORKDIR requires exactly one argument".to_owned());
                 }
@@ -91,7 +91,7 @@ impl EditedConfig {
 }
 
 /// Whole instructions: a backslash at the end of a line leads on to the next, and what begins with `#` is a remark.
-fn logical_lines(changes: &[String]) -> Vec<String> {
+fn join_continuation_lines(changes: &[String]) -> Vec<String> {
     let mut whole = Vec::new();
     let mut begun = String::new();
     for line in changes.iter().flat_map(|change| change.lines()) {
@@ -129,7 +129,7 @@ fn require_arguments(instruction: &str, words: &[String]) -> Result<(), String> 
 
 fn parse_single_argument(instruction: &str, text: &str, env: &[String]) -> Result<String, String> {
     match split_words(text).as_slice() {
-        [word] => expand(word, env, 0),
+        [word] => expand_quotes_and_variables(word, env, 0),
         _ => Err(format!("{instruction} requires exactly one argument")),
     }
 }
@@ -141,14 +141,17 @@ fn parse_key_values(instruction: &str, text: &str, env: &[String]) -> Result<Vec
     if !words[0].contains('=') {
         let (name, value) =
             text.split_once(char::is_whitespace).ok_or(format!("{instruction} must have two arguments"))?;
-        return Ok(vec![(expand(name, env, 0)?, expand(value.trim(), env, 0)?)]);
+        return Ok(vec![(
+            expand_quotes_and_variables(name, env, 0)?,
+            expand_quotes_and_variables(value.trim(), env, 0)?,
+        )]);
     }
     let pair = |word: &String| {
         let missing = || format!("Syntax error - can't find = in {word:?}. Must be of the form: name=value");
         let (name, value) = word.split_once('=').ok_or_else(missing)?;
-        match expand(name, env, 0)? {
+        match expand_quotes_and_variables(name, env, 0)? {
             name if name.is_empty() => Err(format!("{instruction} names can not be blank")),
-            name => Ok((name, expand(value, env, 0)?)),
+            name => Ok((name, expand_quotes_and_variables(value, env, 0)?)),
         }
     };
     words.iter().map(pair).collect()
@@ -172,7 +175,7 @@ pub(super) fn add_exposed_ports(exposed: &mut Vec<String>, text: &str, env: &[St
     let given = split_words(text);
     require_arguments("EXPOSE", &given)?;
     for word in given {
-        for ports in expand(&word, env, 0)?.split_whitespace() {
+        for ports in expand_quotes_and_variables(&word, env, 0)?.split_whitespace() {
             // The host part is ignored.
             let ports = ports.rsplit(':').next().unwrap_or_default();
             let (first, last, protocol) =
@@ -256,7 +259,7 @@ fn split_words(text: &str) -> Vec<String> {
 }
 
 /// Takes quotes and backslashes away, and puts the values of variables in.
-fn expand(word: &str, env: &[String], depth: usize) -> Result<String, String> {
+fn expand_quotes_and_variables(word: &str, env: &[String], depth: usize) -> Result<String, String> {
     let unfinished = |quote: &str| format!("unexpected end of statement while looking for matching {quote}-quote");
     let mut characters = word.chars().peekable();
     let (mut text, mut is_quoted) = (String::new(), false);
@@ -315,7 +318,7 @@ fn expand_variable(characters: &mut Peekable<Chars<'_>>, env: &[String], depth: 
     match (rest.chars().next(), found) {
         (None, found) if modifier.is_empty() => Ok(found.unwrap_or_default()),
         (Some('-'), Some(found)) => Ok(found),
-        (Some('-'), None) | (Some('+'), Some(_)) => expand(&rest[1..], env, depth + 1),
+        (Some('-'), None) | (Some('+'), Some(_)) => expand_quotes_and_variables(&rest[1..], env, depth + 1),
         (Some('+'), None) => Ok(String::new()),
         _ => Err(format!("unsupported modifier ({modifier}) in substitution")),
     }
@@ -329,7 +332,7 @@ mod tests {
     fn changed(before: ImageConfig, changes: &[&str]) -> Result<EditedConfig> {
         let mut changed = EditedConfig { config: before, on_build: Vec::new() };
         let changes: Vec<String> = changes.iter().map(|change| (*change).to_owned()).collect();
-        changed.apply(&changes).map(|()| changed)
+        changed.apply_instructions(&changes).map(|()| changed)
     }
 
     fn text(words: &[&str]) -> Vec<String> {

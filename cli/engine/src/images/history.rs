@@ -18,12 +18,12 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], also for an image that is for another platform.
     pub fn image_history(&self, name: &str, platform: &PlatformChoice) -> Result<Vec<HistoryItem>> {
         let image = self.runtime()?.images().resolve(name)?;
-        platform.require(name, &image)?;
-        Ok(history_items(&image))
+        platform.require_requested_platform(name, &image)?;
+        Ok(build_history_items(&image))
     }
 }
 
-fn history_items(image: &Image) -> Vec<HistoryItem> {
+fn build_history_items(image: &Image) -> Vec<HistoryItem> {
     let mut sizes = image.layers.iter().map(|layer| i64::try_from(layer.size).unwrap_or(i64::MAX));
     let unknown = vec![HistoryEntry::default(); if image.history.is_empty() { image.layers.len() } else { 0 }];
     let item = |step: &HistoryEntry| HistoryItem {
@@ -42,7 +42,7 @@ fn history_items(image: &Image) -> Vec<HistoryItem> {
     items.reverse();
     if let Some(last) = items.first_mut() {
         last.id = image.id.to_string();
-        last.tags = Some(image.references.iter().map(Reference::familiar).collect());
+        last.tags = Some(image.references.iter().map(Reference::familiar_reference).collect());
     }
     items
 }

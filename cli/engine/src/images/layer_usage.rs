@@ -18,7 +18,7 @@ impl Layers {
         Self(layers)
     }
 
-    pub(crate) fn size(&self) -> i64 {
+    pub(crate) fn total_size(&self) -> i64 {
         i64::try_from(self.0.values().map(|(size, _)| size).sum::<u64>()).unwrap_or(i64::MAX)
     }
 

@@ -5,8 +5,8 @@ use regex::Regex;
 use serde::{Deserialize, Serialize};
 use skep_image::{Image, Reference};
 
-use super::digest_name;
-use super::manifests::manifests;
+use super::format_repo_digest;
+use super::manifests::to_docker_manifests;
 use crate::docker::NEVER_SECONDS;
 use crate::docker::image::Summary;
 use crate::engine::Engine;
@@ -40,7 +40,7 @@ impl Engine {
     pub fn list_images(&self, request: &ListImages) -> Result<Vec<Summary>> {
         let runtime = self.runtime()?;
         let filters = &request.filters;
-        filters.accept(&["dangling", "label", "label!", "before", "since", "until", "reference"])?;
+        filters.reject_unknown_keys(&["dangling", "label", "label!", "before", "since", "until", "reference"])?;
         let dangling = filters.flag("dangling")?;
         let wanted = NameFilter::from_request(request)?;
         let created = |key: &str| -> Result<Option<Timestamp>> {
@@ -65,13 +65,13 @@ impl Engine {
         });
         let users = if request.containers { Some(runtime.list(true)?) } else { None };
         let shown = images.iter().filter_map(|image| {
-            let summary = to_summary(image, &wanted)?;
+            let summary = to_image_summary(image, &wanted)?;
             let containers = users.as_ref().map_or(-1, |users| {
                 let count = users.iter().filter(|container| container.image_id == summary.id).count();
                 i64::try_from(count).unwrap_or(i64::MAX)
             });
             let shared_size = layers.as_ref().map_or(-1, |layers| layers.shared_size(image));
-            let manifests = request.manifests.then(|| manifests(&runtime, image));
+            let manifests = request.manifests.then(|| to_docker_manifests(&runtime, image));
             Some(Summary { containers, shared_size, manifests, ..summary })
         });
         Ok(shown.collect())
@@ -90,15 +90,15 @@ impl NameFilter {
     fn from_request(request: &ListImages) -> Result<Self> {
         let exact = request.name.as_deref().and_then(|name| name.parse().ok());
         let pattern = match (&request.name, &exact) {
-            (Some(name), None) => Some(shell_pattern(name)?),
+            (Some(name), None) => Some(glob_to_regex(name)?),
             _ => None,
         };
-        let patterns = request.filters.values("reference").iter().map(|text| shell_pattern(text));
+        let patterns = request.filters.values("reference").iter().map(|text| glob_to_regex(text));
         Ok(Self { name: request.name.clone(), exact, pattern, patterns: patterns.collect::<Result<_>>()? })
     }
 
     fn matches(&self, name: &Reference) -> bool {
-        let (repository, whole) = (name.familiar_name(), name.familiar());
+        let (repository, whole) = (name.familiar_name(), name.familiar_reference());
         let is_named = match (&self.name, &self.exact, &self.pattern) {
             (Some(text), Some(exact), _) => {
                 exact == name || (Reference::repository(text).is_some() && exact.name() == name.name())
@@ -117,18 +117,18 @@ impl NameFilter {
         // Clients treat a digest as a name of its own if its repository is not shown with a tag.
         let is_shown =
             |digest: &&Reference| self.matches(digest) || tagged.iter().any(|name| name.name() == digest.name());
-        let pinned: Vec<String> = digests.iter().filter(is_shown).filter_map(digest_name).collect();
+        let pinned: Vec<String> = digests.iter().filter(is_shown).filter_map(format_repo_digest).collect();
         let is_nameless = tags.is_empty() && digests.is_empty();
         let is_asked_for = match is_nameless {
             true => self.name.is_none() && self.patterns.is_empty(),
             false => !tagged.is_empty() || !pinned.is_empty(),
         };
-        is_asked_for.then(|| (tagged.into_iter().map(Reference::familiar).collect(), pinned))
+        is_asked_for.then(|| (tagged.into_iter().map(Reference::familiar_reference).collect(), pinned))
     }
 }
 
 /// An image with those of its names that are wanted; none when there is no such name.
-fn to_summary(image: &Image, wanted: &NameFilter) -> Option<Summary> {
+fn to_image_summary(image: &Image, wanted: &NameFilter) -> Option<Summary> {
     let (repo_tags, repo_digests) = wanted.matching_names(&image.references, &image.repo_digests)?;
     let size = i64::try_from(image.size).unwrap_or(i64::MAX);
     Some(Summary {
@@ -148,7 +148,7 @@ fn to_summary(image: &Image, wanted: &NameFilter) -> Option<Summary> {
 
 /// A pattern of Go's `path.Match`: `*` stands for anything but a slash, `?` for one character but a slash, `[a-z]` and
 /// `[^a-z]` for one of, or none of, these, and a backslash takes the meaning from what follows.
-fn shell_pattern(text: &str) -> Result<Regex> {
+fn glob_to_regex(text: &str) -> Result<Regex> {
     let invalid = || Error::bad_argument(format!("invalid reference format: {text:?}: syntax error in pattern"));
     let mut pattern = String::from(r"(?s)\A");
     let mut characters = text.chars();
@@ -220,10 +220,10 @@ mod tests {
             ("a.c", "abc", false),
             ("{a,b}", "a", false),
         ] {
-            assert_eq!(shell_pattern(pattern).unwrap().is_match(text), expected, "{pattern} {text}");
+            assert_eq!(glob_to_regex(pattern).unwrap().is_match(text), expected, "{pattern} {text}");
         }
         for bad in ["[", "[a", "[]a]", "[a-]", "a\\", "[z-a]"] {
-            assert!(shell_pattern(bad).is_err(), "{bad}");
+            assert!(glob_to_regex(bad).is_err(), "{bad}");
         }
     }
 
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn many_stars_take_no_time() {
-        let pattern = shell_pattern(&"*a".repeat(40)).unwrap();
+        let pattern = glob_to_regex(&"*a".repeat(40)).unwrap();
         assert!(!pattern.is_match(&"a".repeat(2000).replace("aaaa", "aaab")));
     }
 }

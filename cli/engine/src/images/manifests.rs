@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_image::{Image, Platform, manifest_of};
+use skep_image::{Image, Platform, export_manifest_summary};
 use skep_runtime::Runtime;
 
 use crate::docker::image as docker;
@@ -17,7 +17,7 @@ impl Engine {
     pub fn image_manifests(&self, name: &str) -> Result<Vec<docker::Manifest>> {
         let runtime = self.runtime()?;
         let image = runtime.images().resolve(name)?;
-        Ok(manifests(&runtime, &image))
+        Ok(to_docker_manifests(&runtime, &image))
     }
 
     /// The manifests that images came with, by the images' ids. One that was made here has none until it is pushed.
@@ -30,22 +30,22 @@ impl Engine {
     ) -> Result<BTreeMap<&'a str, docker::Descriptor>> {
         let runtime = self.runtime()?;
         let ids: BTreeSet<&str> = ids.into_iter().collect();
-        Ok(ids.into_iter().filter_map(|id| Some((id, descriptor(&runtime, id)?))).collect())
+        Ok(ids.into_iter().filter_map(|id| Some((id, find_manifest_descriptor(&runtime, id)?))).collect())
     }
 }
 
-fn descriptor(runtime: &Runtime, id: &str) -> Option<docker::Descriptor> {
+fn find_manifest_descriptor(runtime: &Runtime, id: &str) -> Option<docker::Descriptor> {
     let image = runtime.images().resolve(id).ok()?;
     let digest = image.manifest?;
     // If a blob that it lists is missing locally, the image would be exported with a different manifest.
-    let found = manifest_of(runtime.images(), &image.id).ok().filter(|found| found.digest == digest);
+    let found = export_manifest_summary(runtime.images(), &image.id).ok().filter(|found| found.digest == digest);
     let (media_type, size) = found.map(|found| (found.media_type, found.size)).unzip();
     Some(docker::Descriptor { media_type, digest: Some(digest.to_string()), size })
 }
 
 /// None for an image that runs, but of which too little is here to save it.
-pub(super) fn manifests(runtime: &Runtime, image: &Image) -> Vec<docker::Manifest> {
-    let Ok(found) = manifest_of(runtime.images(), &image.id) else { return Vec::new() };
+pub(super) fn to_docker_manifests(runtime: &Runtime, image: &Image) -> Vec<docker::Manifest> {
+    let Ok(found) = export_manifest_summary(runtime.images(), &image.id) else { return Vec::new() };
     let platform =
         Platform { os: image.os.clone(), architecture: image.architecture.clone(), variant: image.variant.clone() };
     let users = runtime.image_users(&image.id).into_iter();

@@ -42,7 +42,7 @@ impl Engine {
         let runtime = run_blocking(move || {
             let runtime = engine.runtime()?;
             if platform.0.is_some() {
-                platform.check(&name.familiar(), &runtime.images().resolve(&name.canonical())?)?;
+                platform.check(&name.familiar_reference(), &runtime.images().resolve(&name.canonical())?)?;
             }
             Ok(runtime)
         })
@@ -51,7 +51,12 @@ impl Engine {
         let (reference, id) = (reference.clone(), pushed.id);
         let told = run_blocking(move || {
             let labels = runtime.images().image(&id)?.config.labels;
-            runtime.journal().image("push", &reference.familiar(), &reference.familiar_name(), &labels);
+            runtime.journal().record_image_event(
+                "push",
+                &reference.familiar_reference(),
+                &reference.familiar_name(),
+                &labels,
+            );
             Ok(())
         });
         // It may be removed by now.
@@ -100,7 +105,7 @@ impl Engine {
     /// [`crate::ErrorKind::BadArgument`] for a limit or a filter that cannot be; what the registry says.
     pub async fn search_images(&self, request: &SearchImages, options: &PullOptions) -> Result<Vec<SearchResult>> {
         let filters = &request.filters;
-        filters.accept(&["is-automated", "is-official", "stars"])?;
+        filters.reject_unknown_keys(&["is-automated", "is-official", "stars"])?;
         let (official, automated) = (filters.flag("is-official")?, filters.flag("is-automated")?);
         let mut stars = 0;
         for text in filters.values("stars") {

@@ -33,7 +33,7 @@ pub fn of_layer(event: &LayerEvent) -> String {
 }
 
 /// What a pull begins with, in two parts: `latest`, and `Pulling from library/nginx`.
-pub fn pulling(reference: &Reference) -> (String, String) {
+pub fn pull_started_message(reference: &Reference) -> (String, String) {
     let version = match (reference.digest(), reference.tag()) {
         (Some(digest), _) => digest.to_string(),
         (None, tag) => tag.unwrap_or("latest").to_owned(),
@@ -41,29 +41,53 @@ pub fn pulling(reference: &Reference) -> (String, String) {
     (version, format!("Pulling from {}", reference.path()))
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `pull_started_message`")]
+pub fn pulling(reference: &Reference) -> (String, String) {
+    pull_started_message(reference)
+}
+
 /// What a pull ends with.
-pub fn pulled(name: &str, up_to_date: bool) -> String {
+pub fn pull_finished_message(name: &str, up_to_date: bool) -> String {
     let state = if up_to_date { "Image is up to date" } else { "Downloaded newer image" };
     format!("Status: {state} for {name}")
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `pull_finished_message`")]
+pub fn pulled(name: &str, up_to_date: bool) -> String {
+    pull_finished_message(name, up_to_date)
+}
+
 /// What a push begins with.
-pub fn pushing(reference: &Reference) -> String {
+pub fn push_started_message(reference: &Reference) -> String {
     format!("The push refers to repository [{}]", reference.name())
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `push_started_message`")]
+pub fn pushing(reference: &Reference) -> String {
+    push_started_message(reference)
+}
+
 /// What a push of a tag ends with.
-pub fn pushed(tag: &str, pushed: &Pushed) -> String {
+pub fn push_finished_message(tag: &str, pushed: &Pushed) -> String {
     format!("{tag}: digest: {} size: {}", pushed.digest, pushed.size)
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `push_finished_message`")]
+pub fn pushed(tag: &str, pushed: &Pushed) -> String {
+    push_finished_message(tag, pushed)
 }
 
 /// What there is to say of an image that was loaded.
 pub fn loaded(image: &Loaded) -> Vec<String> {
     let taken = image.taken.iter().map(|(name, other)| {
-        let name = name.familiar();
+        let name = name.familiar_reference();
         format!("The image {name} already exists, renaming the old one with ID {other} to empty string")
     });
-    let names = image.names.iter().map(|name| format!("Loaded image: {}", name.familiar()));
+    let names = image.names.iter().map(|name| format!("Loaded image: {}", name.familiar_reference()));
     let nameless = image.names.is_empty().then(|| format!("Loaded image ID: {}", image.id));
     taken.chain(names).chain(nameless).collect()
 }

@@ -81,7 +81,7 @@ fn with_daemon_fields(info: Info, labels: &BTreeMap<String, String>) -> Info {
         bridge_nf_iptables: Some(true),
         bridge_nf_ip6tables: Some(true),
         debug: Some(false),
-        n_fd: Some(host::open_files()),
+        n_fd: Some(host::open_file_count()),
         n_goroutines: Some(0),
         n_events_listener: Some(0),
         system_time: Some(rfc3339(Some(Timestamp::now()))),

@@ -6,7 +6,7 @@ use skep_image::{Progress, PullOptions, Reference};
 
 use super::client::Docker;
 use super::inventory::Image;
-use super::plan::{ContainerCreation, Item, VolumeCopy, Work};
+use super::plan::{ContainerCreation, Item, MigrationWork, VolumeCopy};
 use crate::blobs::BlobKind;
 use crate::blocking::run_blocking;
 use crate::docker::service::ServiceSpec;
@@ -34,7 +34,7 @@ impl Engine {
             error.because(format!("cannot migrate {kind} {}", names.join(", ")))
         };
         let brought = match step {
-            [item] if !matches!(item.work, Some(Work::Image(..))) => self.migrate_item(item).await,
+            [item] if !matches!(item.work, Some(MigrationWork::Image(..))) => self.migrate_item(item).await,
             images => self.migrate_images(docker, images, progress).await,
         };
         brought.map_err(failed)
@@ -54,7 +54,7 @@ impl Engine {
     ) -> Result<Vec<String>> {
         let (mut asked, mut names) = (Vec::new(), Vec::new());
         for item in images {
-            if let Some(Work::Image(called, free)) = &item.work {
+            if let Some(MigrationWork::Image(called, free)) = &item.work {
                 asked.extend(called.iter().cloned());
                 names.extend(free.iter().cloned());
             }
@@ -70,29 +70,29 @@ impl Engine {
     async fn migrate_item(&self, item: &Item) -> Result<Vec<String>> {
         let (engine, name) = (self.clone(), item.name.clone());
         match &item.work {
-            Some(Work::Names(id, names)) => {
+            Some(MigrationWork::Names(id, names)) => {
                 let (id, names) = (id.clone(), names.clone());
                 run_blocking(move || names.iter().try_for_each(|name| engine.tag_image(&id, name))).await?;
             }
-            Some(Work::Volume(request)) => {
+            Some(MigrationWork::Volume(request)) => {
                 let request = request.clone();
                 run_blocking(move || engine.create_volume(&request)).await?;
             }
-            Some(Work::Files(VolumeCopy { from, labels, anonymous })) => {
+            Some(MigrationWork::Files(VolumeCopy { from, labels, anonymous })) => {
                 let (from, labels, anonymous) = (from.clone(), labels.clone(), *anonymous);
                 run_blocking(move || Ok(engine.runtime()?.volumes().create_copy(&name, &labels, anonymous, &from)?))
                     .await?;
             }
-            Some(Work::Network(request)) => _ = self.migrate_network(request).await?,
-            Some(Work::Container(making)) => return self.migrate_container(making).await,
-            Some(Work::Start) => return run_blocking(move || engine.start_container(&name)).await,
-            Some(Work::Config(spec)) => _ = self.swarm().await?.create_blob(BlobKind::Config, spec).await?,
-            Some(Work::Labels(labels)) => {
+            Some(MigrationWork::Network(request)) => _ = self.migrate_network(request).await?,
+            Some(MigrationWork::Container(making)) => return self.migrate_container(making).await,
+            Some(MigrationWork::Start) => return run_blocking(move || engine.start_container(&name)).await,
+            Some(MigrationWork::Config(spec)) => _ = self.swarm().await?.create_blob(BlobKind::Config, spec).await?,
+            Some(MigrationWork::Labels(labels)) => {
                 let change = NodeChange { labels_added: labels.clone(), ..NodeChange::default() };
                 self.swarm().await?.change_node(&name, &change).await?;
             }
-            Some(Work::Service(spec, volumes)) => return self.migrate_service(spec, volumes).await,
-            Some(Work::Image(..)) | None => {}
+            Some(MigrationWork::Service(spec, volumes)) => return self.migrate_service(spec, volumes).await,
+            Some(MigrationWork::Image(..)) | None => {}
         }
         Ok(Vec::new())
     }

@@ -60,9 +60,9 @@ impl Docker {
     /// [`ErrorKind::BadArgument`] for a remote daemon, [`ErrorKind::Unavailable`] if it does not respond.
     pub async fn connect(address: &str) -> Result<Self> {
         let docker = Self { address: address.to_owned(), socket: parse_socket_path(address)?, version: String::new() };
-        let spoken = with_timeout(docker.send_get("/_ping")).await?.response;
+        let spoken = with_timeout(docker.send_get_request("/_ping")).await?.response;
         let version =
-            spoken.headers().get(API_HEADER).and_then(|version| version.to_str().ok()).and_then(common_version);
+            spoken.headers().get(API_HEADER).and_then(|version| version.to_str().ok()).and_then(negotiate_api_version);
         let unknown = || Error::new(ErrorKind::Unavailable, format!("the server at {address} is not a Docker daemon"));
         Ok(Self { version: version.ok_or_else(unknown)?, ..docker })
     }
@@ -71,8 +71,8 @@ impl Docker {
     ///
     /// # Errors
     /// Docker returns an error; the response is invalid, too long or times out.
-    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        let body = with_timeout(async { self.send_get(path).await?.read_body().await }).await?;
+    pub(super) async fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        let body = with_timeout(async { self.send_get_request(path).await?.read_body().await }).await?;
         serde_json::from_slice(&body).map_err(|error| {
             Error::new(ErrorKind::Internal, format!("cannot parse Docker's response to GET {path}: {error}"))
         })
@@ -91,13 +91,13 @@ impl Docker {
         let names: Vec<String> =
             names.iter().map(|name| format!("names={}", utf8_percent_encode(name, NON_ALPHANUMERIC))).collect();
         let DaemonResponse { response, _connection } =
-            self.send_get(&format!("/images/get?{}", names.join("&"))).await?;
+            self.send_get_request(&format!("/images/get?{}", names.join("&"))).await?;
         let bytes = response.into_body().into_data_stream().map_err(io::Error::other);
         let mut archive = SyncIoBridge::new(StreamReader::new(Box::pin(bytes)));
         run_blocking(move || take(&mut archive)).await
     }
 
-    async fn send_get(&self, path: &str) -> Result<DaemonResponse> {
+    async fn send_get_request(&self, path: &str) -> Result<DaemonResponse> {
         let silent = |error: &(dyn std::error::Error + 'static)| {
             let (address, reason) = (&self.address, chain_of(error));
             let words =
@@ -150,7 +150,7 @@ fn parse_socket_path(address: &str) -> Result<PathBuf> {
 }
 
 /// The path prefix of the newest API version that both sides support.
-fn common_version(theirs: &str) -> Option<String> {
+fn negotiate_api_version(theirs: &str) -> Option<String> {
     let minor = |version: &str| version.strip_prefix("1.")?.parse::<u32>().ok();
     Some(format!("/v1.{}", minor(theirs)?.min(minor(API_VERSION)?)))
 }
@@ -178,8 +178,8 @@ mod tests {
 
     #[test]
     fn the_older_one_decides_on_the_version() {
-        assert_eq!(common_version("1.41").as_deref(), Some("/v1.41"));
-        assert_eq!(common_version("1.99"), common_version(API_VERSION));
-        assert_eq!(common_version("2"), None);
+        assert_eq!(negotiate_api_version("1.41").as_deref(), Some("/v1.41"));
+        assert_eq!(negotiate_api_version("1.99"), negotiate_api_version(API_VERSION));
+        assert_eq!(negotiate_api_version("2"), None);
     }
 }

@@ -23,25 +23,25 @@ const CONTAINER_MODE_PREFIX: &str = "container:";
 const SHORT_ID: usize = 12;
 
 /// Its name, without docker's slash.
-pub(super) fn name(container: &Container) -> &str {
+pub(super) fn container_name(container: &Container) -> &str {
     container.name.trim_start_matches('/')
 }
 
 /// Whether the swarm has made it, and makes it again.
-pub(super) fn is_task(container: &Container) -> bool {
+pub(super) fn is_swarm_task(container: &Container) -> bool {
     container.config.labels.as_ref().is_some_and(|labels| labels.contains_key(TASK_LABEL))
 }
 
 /// The command by which docker ends it, and leaves it ended.
-pub(super) fn stop_command(container: &Container) -> String {
+pub(super) fn docker_stop_command(container: &Container) -> String {
     match container.config.labels.as_ref().and_then(|labels| labels.get(SERVICE_LABEL)) {
         Some(service) => format!("docker service scale {service}=0"),
-        None => format!("docker stop {}", name(container)),
+        None => format!("docker stop {}", container_name(container)),
     }
 }
 
 /// The volumes that are mounted into it.
-pub(super) fn volumes(container: &Container) -> impl Iterator<Item = &str> {
+pub(super) fn mounted_volume_names(container: &Container) -> impl Iterator<Item = &str> {
     container.mounts.iter().filter(|mount| mount.kind == "volume").map(|mount| mount.name.as_str())
 }
 
@@ -51,19 +51,20 @@ pub(super) fn finished_at(container: &Container) -> Option<Timestamp> {
 }
 
 /// The networks that it is on by itself.
-pub(super) fn networks(container: &Container) -> impl Iterator<Item = &str> {
+pub(super) fn user_network_names(container: &Container) -> impl Iterator<Item = &str> {
     let names = container.network_settings.networks.keys().map(String::as_str);
     names.filter(|name| !matches!(*name, "bridge" | "host" | "none"))
 }
 
 /// The containers, each after those that it refers to.
-pub(super) fn in_dependency_order(there: &DockerInventory) -> Vec<&Container> {
-    let mut waiting: Vec<&Container> = there.containers.iter().filter(|container| !is_task(container)).collect();
+pub(super) fn sort_by_dependencies(there: &DockerInventory) -> Vec<&Container> {
+    let mut waiting: Vec<&Container> = there.containers.iter().filter(|container| !is_swarm_task(container)).collect();
     let mut ordered = Vec::new();
     while !waiting.is_empty() {
-        let names: BTreeSet<&str> = waiting.iter().map(|container| name(container)).collect();
-        let waits =
-            |container: &&Container| dependencies(container, there).iter().any(|other| names.contains(other.as_str()));
+        let names: BTreeSet<&str> = waiting.iter().map(|container| container_name(container)).collect();
+        let waits = |container: &&Container| {
+            container_dependency_names(container, there).iter().any(|other| names.contains(other.as_str()))
+        };
         let (later, ready): (Vec<_>, Vec<_>) = waiting.iter().copied().partition(waits);
         // Those that refer to each other are as good in any order.
         let is_stuck = ready.is_empty();
@@ -74,18 +75,18 @@ pub(super) fn in_dependency_order(there: &DockerInventory) -> Vec<&Container> {
 }
 
 /// The names of the containers whose namespaces it is in, and of those that it is linked to.
-fn dependencies(container: &Container, there: &DockerInventory) -> Vec<String> {
+fn container_dependency_names(container: &Container, there: &DockerInventory) -> Vec<String> {
     let host = &container.host_config;
     let modes = [&host.network_mode, &host.pid_mode, &host.ipc_mode].map(|mode| replace_id_with_name(mode, there));
     let joined = modes.iter().filter_map(|mode| mode.strip_prefix(CONTAINER_MODE_PREFIX).map(str::to_owned));
     let links = host.links.iter().flatten().flatten();
     let linked = links.map(|link| link.split(':').next().unwrap_or_default().trim_start_matches('/').to_owned());
-    joined.chain(linked).filter(|other| other != name(container)).collect()
+    joined.chain(linked).filter(|other| other != container_name(container)).collect()
 }
 
 /// The request by which a container is made here that is as docker's.
 pub(super) fn to_create_request(container: &Container, there: &DockerInventory) -> CreateContainer {
-    let host = host_config(container, there);
+    let host = to_migrated_host_config(container, there);
     let is_alone =
         matches!(host.network_mode.as_str(), "host" | "none") || host.network_mode.starts_with(CONTAINER_MODE_PREFIX);
     let endpoints = container.network_settings.networks.iter().filter(|_| !is_alone);
@@ -93,12 +94,12 @@ pub(super) fn to_create_request(container: &Container, there: &DockerInventory) 
         .map(|(network, settings)| (network.clone(), requested_endpoint_settings(container, network, settings)))
         .collect();
     let body = CreateRequest {
-        config: config(container, there),
+        config: to_migrated_config(container, there),
         host_config: Some(host),
         networking_config: Some(NetworkingConfig { endpoints_config: Some(endpoints) }),
         ..CreateRequest::default()
     };
-    CreateContainer { name: Some(name(container).to_owned()), body, ..CreateContainer::default() }
+    CreateContainer { name: Some(container_name(container).to_owned()), body, ..CreateContainer::default() }
 }
 
 fn short_id(container: &Container) -> &str {
@@ -106,7 +107,7 @@ fn short_id(container: &Container) -> &str {
 }
 
 /// What runs. Docker has put into it already what the image says.
-fn config(container: &Container, there: &DockerInventory) -> Config {
+fn to_migrated_config(container: &Container, there: &DockerInventory) -> Config {
     let mut config = container.config.clone();
     let is_made_up = config.hostname == short_id(container) || config.hostname == there.machine;
     if is_made_up || container.host_config.network_mode.starts_with(CONTAINER_MODE_PREFIX) {
@@ -121,7 +122,7 @@ fn config(container: &Container, there: &DockerInventory) -> Config {
     config
 }
 
-fn host_config(container: &Container, there: &DockerInventory) -> HostConfig {
+fn to_migrated_host_config(container: &Container, there: &DockerInventory) -> HostConfig {
     let mut host = container.host_config.clone();
     for mode in [&mut host.network_mode, &mut host.pid_mode, &mut host.ipc_mode] {
         *mode = replace_id_with_name(mode, there);
@@ -132,8 +133,11 @@ fn host_config(container: &Container, there: &DockerInventory) -> HostConfig {
     }
     host.runtime = host.runtime.filter(|runtime| !runtime.starts_with("io.containerd.runc."));
     name_anonymous_volumes(&mut host, &container.mounts);
-    let missing =
-        container.mounts.iter().filter(|mount| mount.kind != "tmpfs" && !is_explicit_mount(&host, mount)).map(as_bind);
+    let missing = container
+        .mounts
+        .iter()
+        .filter(|mount| mount.kind != "tmpfs" && !is_explicit_mount(&host, mount))
+        .map(format_bind_spec);
     let binds: Vec<String> = host.binds.iter().flatten().flatten().cloned().chain(missing).collect();
     host.binds = Some(Some(binds));
     // What comes from other containers is among the mounts.
@@ -157,7 +161,7 @@ fn is_explicit_mount(host: &HostConfig, mount: &MountPoint) -> bool {
     binds.chain(others).any(|target| same_place(&target, &mount.destination))
 }
 
-fn as_bind(mount: &MountPoint) -> String {
+fn format_bind_spec(mount: &MountPoint) -> String {
     let source = if mount.kind == "volume" { &mount.name } else { &mount.source };
     let options = if mount.writable { "" } else { ":ro" };
     format!("{source}:{}{options}", mount.destination)
@@ -167,7 +171,7 @@ fn as_bind(mount: &MountPoint) -> String {
 fn replace_id_with_name(mode: &str, there: &DockerInventory) -> String {
     if let Some(id) = mode.strip_prefix(CONTAINER_MODE_PREFIX) {
         let found = there.containers.iter().find(|other| !id.is_empty() && other.id.starts_with(id));
-        return format!("{CONTAINER_MODE_PREFIX}{}", found.map_or(id.trim_start_matches('/'), name));
+        return format!("{CONTAINER_MODE_PREFIX}{}", found.map_or(id.trim_start_matches('/'), container_name));
     }
     let found = there.networks.iter().find(|network| network.id == mode);
     found.map_or_else(|| mode.to_owned(), |network| network.name.clone())

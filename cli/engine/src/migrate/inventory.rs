@@ -49,7 +49,7 @@ impl Image {
     pub(super) fn display_name(&self) -> String {
         match self.names.as_slice() {
             [] => self.ids.first().cloned().unwrap_or_default(),
-            names => names.iter().map(Reference::familiar).collect::<Vec<_>>().join(", "),
+            names => names.iter().map(Reference::familiar_reference).collect::<Vec<_>>().join(", "),
         }
     }
 }
@@ -140,13 +140,13 @@ struct DaemonInfo {
 
 impl Docker {
     /// Everything that it has.
-    pub(super) async fn inventory(&self) -> Result<DockerInventory> {
-        let machine: DaemonInfo = self.get("/info").await?;
-        let images: Vec<ListedImage> = self.get("/images/json?manifests=true").await?;
-        let volumes: List = self.get("/volumes").await?;
+    pub(super) async fn collect_inventory(&self) -> Result<DockerInventory> {
+        let machine: DaemonInfo = self.get_json("/info").await?;
+        let images: Vec<ListedImage> = self.get_json("/images/json?manifests=true").await?;
+        let volumes: List = self.get_json("/volumes").await?;
         let mut containers = Vec::new();
-        for Summary { id, .. } in self.get::<Vec<Summary>>("/containers/json?all=true").await? {
-            match self.get(&format!("/containers/{id}/json")).await {
+        for Summary { id, .. } in self.get_json::<Vec<Summary>>("/containers/json?all=true").await? {
+            match self.get_json(&format!("/containers/{id}/json")).await {
                 // Removed meanwhile.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 found => containers.push(found?),
@@ -156,18 +156,18 @@ impl Docker {
             machine: machine.name,
             images: images.into_iter().map(Image::from).collect(),
             volumes: volumes.volumes,
-            networks: self.get("/networks").await?,
+            networks: self.get_json("/networks").await?,
             containers,
-            swarm: if machine.swarm.control_available { Some(self.swarm().await?) } else { None },
+            swarm: if machine.swarm.control_available { Some(self.fetch_swarm_inventory().await?) } else { None },
         })
     }
 
-    async fn swarm(&self) -> Result<DockerSwarmInventory> {
+    async fn fetch_swarm_inventory(&self) -> Result<DockerSwarmInventory> {
         Ok(DockerSwarmInventory {
-            configs: self.get("/configs").await?,
-            secrets: self.get("/secrets").await?,
-            services: self.get("/services?status=true").await?,
-            nodes: self.get("/nodes").await?,
+            configs: self.get_json("/configs").await?,
+            secrets: self.get_json("/secrets").await?,
+            services: self.get_json("/services?status=true").await?,
+            nodes: self.get_json("/nodes").await?,
         })
     }
 }
@@ -180,7 +180,7 @@ pub(super) fn bridge_name(network: &Network) -> String {
 
 impl Engine {
     /// What is here, as far as it matters to what docker has.
-    pub(super) async fn inventory(&self, there: &DockerInventory) -> Result<LocalInventory> {
+    pub(super) async fn collect_inventory(&self, there: &DockerInventory) -> Result<LocalInventory> {
         let listed = self.list_networks(&ListNetworks::default()).await?;
         let swarm =
             if self.swarm_info().await.control_available { Some(self.local_swarm_inventory().await?) } else { None };
@@ -201,7 +201,7 @@ impl Engine {
                     .collect(),
                 containers: containers.into_iter().map(state).collect(),
                 directories: directories.into_iter().filter(|path| Path::new(path).is_dir()).collect(),
-                bridges: bridges.into_iter().filter(|name| has_link(name)).collect(),
+                bridges: bridges.into_iter().filter(|name| network_interface_exists(name)).collect(),
                 ..LocalInventory::default()
             })
         });
@@ -231,6 +231,6 @@ impl Engine {
 }
 
 /// Whether this machine has a network link of that name.
-fn has_link(name: &str) -> bool {
+fn network_interface_exists(name: &str) -> bool {
     nix::net::if_::if_nametoindex(name).is_ok()
 }

@@ -38,9 +38,9 @@ impl Engine {
     /// # Errors
     /// Docker, or this node, cannot be asked.
     pub async fn plan_migration(&self, docker: &Docker, wishes: &MigrationOptions) -> Result<Plan> {
-        let there = docker.inventory().await?;
-        let here = self.inventory(&there).await?;
-        let plan = plan::plan(&there, &here, wishes);
+        let there = docker.collect_inventory().await?;
+        let here = self.collect_inventory(&there).await?;
+        let plan = plan::build_migration_plan(&there, &here, wishes);
         let engine = self.clone();
         run_blocking(move || {
             Ok(plan.reject_containers(|request| engine.check_container(request).err().map(|error| chain_of(&error))))

@@ -26,24 +26,26 @@ pub(super) fn is_swarm_scoped(network: &Network) -> bool {
 }
 
 /// Whether skep has such networks.
-pub(super) fn is_supported(network: &Network) -> bool {
+pub(super) fn is_driver_supported(network: &Network) -> bool {
     network.config_only || matches!(network.driver.as_str(), "bridge" | "macvlan" | "ipvlan" | "overlay")
 }
 
 /// The bridge by which docker has the same addresses on this machine, as long as the network is there.
-pub(super) fn conflicting_bridge(network: &Network, here: &LocalInventory) -> Option<String> {
+pub(super) fn find_conflicting_bridge(network: &Network, here: &LocalInventory) -> Option<String> {
     Some(bridge_name(network)).filter(|bridge| network.driver == "bridge" && here.bridges.contains(bridge))
 }
 
 /// A network of this machine's that has some of its addresses, and those.
-pub(super) fn overlapping<'a>(network: &Network, here: &'a LocalInventory) -> Option<(&'a str, IpNet)> {
+pub(super) fn find_overlapping_subnet<'a>(network: &Network, here: &'a LocalInventory) -> Option<(&'a str, IpNet)> {
     let others = here.networks.iter().filter(|other| !other.config_only && !is_swarm_scoped(other));
-    let mut others = others.flat_map(|other| subnets(other).map(move |subnet| (other.name.as_str(), subnet)));
-    let is_shared = |other: &IpNet| subnets(network).any(|own| own.contains(other) || other.contains(&own));
+    let mut others =
+        others.flat_map(|other| parse_network_subnets(other).map(move |subnet| (other.name.as_str(), subnet)));
+    let is_shared =
+        |other: &IpNet| parse_network_subnets(network).any(|own| own.contains(other) || other.contains(&own));
     others.find(|(_, subnet)| !network.config_only && is_shared(subnet))
 }
 
-fn subnets(network: &Network) -> impl Iterator<Item = IpNet> {
+fn parse_network_subnets(network: &Network) -> impl Iterator<Item = IpNet> {
     let pools = network.ipam.config.iter().flatten();
     pools.filter_map(|pool| pool.subnet.as_ref()?.parse().ok())
 }
@@ -64,7 +66,7 @@ pub(super) fn to_create_request(network: &Network, here: &LocalInventory) -> Cre
         return CreateRequest { config_from: Some(Some(network.config_from.clone())), ..base };
     }
     let mut options = network.options.clone().unwrap_or_default();
-    let is_taken = conflicting_bridge(network, here).is_some();
+    let is_taken = find_conflicting_bridge(network, here).is_some();
     options.retain(|name, _| !(IMPLICIT_OPTIONS.contains(&name.as_str()) || is_taken && name == BRIDGE_OPTION));
     let pools = network.ipam.config.iter().flatten().map(|given| to_ipam_config(network, given));
     CreateRequest {

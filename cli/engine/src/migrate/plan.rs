@@ -183,12 +183,12 @@ pub struct Item {
     pub fate: MigrationAction,
     /// A note for the user. For an object that is not migrated: why, and what to do.
     pub note: String,
-    pub(super) work: Option<Work>,
+    pub(super) work: Option<MigrationWork>,
 }
 
 /// How something is made here.
 #[derive(Debug)]
-pub(super) enum Work {
+pub(super) enum MigrationWork {
     /// An image, by what docker is asked for, and the names that it gets.
     Image(Vec<String>, Vec<Reference>),
     /// More names for an image that is here.
@@ -238,7 +238,7 @@ impl Plan {
     /// What is to be done, step by step.
     pub fn steps(&self) -> Vec<Vec<&Item>> {
         let mut steps: Vec<Vec<&Item>> = Vec::new();
-        let is_image = |item: &Item| matches!(item.work, Some(Work::Image(..)));
+        let is_image = |item: &Item| matches!(item.work, Some(MigrationWork::Image(..)));
         for item in self.items.iter().filter(|item| item.fate == MigrationAction::Comes) {
             match steps.last_mut() {
                 Some(step)
@@ -255,7 +255,7 @@ impl Plan {
     /// Marks the containers for which `refuse` returns a reason as not migrated.
     pub(super) fn reject_containers(mut self, refuse: impl Fn(&CreateContainer) -> Option<String>) -> Self {
         for item in &mut self.items {
-            let Some(Work::Container(making)) = &item.work else { continue };
+            let Some(MigrationWork::Container(making)) = &item.work else { continue };
             if let Some(reason) = refuse(&making.request) {
                 *item = Item::not_migrated(item.kind, &item.name, reason);
             }
@@ -284,7 +284,7 @@ impl Item {
         Self::without_work(kind, name, MigrationAction::Stays, "").with_note(reason)
     }
 
-    pub(super) fn to_create(kind: Kind, name: &str, work: Work) -> Self {
+    pub(super) fn to_create(kind: Kind, name: &str, work: MigrationWork) -> Self {
         Self { work: Some(work), ..Self::without_work(kind, name, MigrationAction::Comes, "") }
     }
 
@@ -294,7 +294,7 @@ impl Item {
 }
 
 /// Plans the migration of every object in `there`.
-pub(super) fn plan(there: &DockerInventory, here: &LocalInventory, wishes: &MigrationOptions) -> Plan {
+pub(super) fn build_migration_plan(there: &DockerInventory, here: &LocalInventory, wishes: &MigrationOptions) -> Plan {
     let mut planner = Planner { there, here, wishes, items: Vec::new() };
     let is_wished = |part| wishes.only.is_empty() || wishes.only.contains(&part);
     if is_wished(Part::Images) {
@@ -318,7 +318,7 @@ pub(super) fn plan(there: &DockerInventory, here: &LocalInventory, wishes: &Migr
         planner.plan_swarm_resources();
     }
     if is_wished(Part::Containers) {
-        for container in containers::in_dependency_order(there) {
+        for container in containers::sort_by_dependencies(there) {
             let item = planner.plan_container(container);
             planner.items.push(item);
         }
@@ -339,20 +339,26 @@ pub(super) struct Planner<'a> {
 
 impl Planner<'_> {
     /// Whether an object exists locally or will be migrated; `is_here` if it is not part of the plan.
-    fn will_exist(&self, kind: Kind, name: &str, is_here: bool) -> bool {
+    fn will_exist_after_migration(&self, kind: Kind, name: &str, is_here: bool) -> bool {
         let planned = self.items.iter().find(|item| item.kind == kind && item.name == name);
         planned.map_or(is_here, |item| item.fate != MigrationAction::Stays)
     }
 
     /// The first of these volumes that docker has, and that would not be here.
-    pub(super) fn missing_volume<'v>(&self, mut names: impl Iterator<Item = &'v str>) -> Option<&'v str> {
+    pub(super) fn find_missing_volume<'v>(&self, mut names: impl Iterator<Item = &'v str>) -> Option<&'v str> {
         let is_theirs = |name: &str| self.there.volumes.iter().any(|volume| volume.name == name);
-        names
-            .find(|name| is_theirs(name) && !self.will_exist(Kind::Volume, name, self.here.volumes.contains_key(*name)))
+        names.find(|name| {
+            is_theirs(name)
+                && !self.will_exist_after_migration(Kind::Volume, name, self.here.volumes.contains_key(*name))
+        })
     }
 
-    pub(super) fn has_network(&self, name: &str) -> bool {
-        self.will_exist(Kind::Network, name, self.here.networks.iter().any(|network| network.name == name))
+    pub(super) fn will_have_network(&self, name: &str) -> bool {
+        self.will_exist_after_migration(
+            Kind::Network,
+            name,
+            self.here.networks.iter().any(|network| network.name == name),
+        )
     }
 
     fn plan_image(&self, image: &Image) -> Item {
@@ -368,7 +374,7 @@ impl Planner<'_> {
                     true => Item::already_present(Kind::Image, &shown),
                     false => {
                         let id = found.ids.first().cloned().unwrap_or_default();
-                        Item::to_create(Kind::Image, &shown, Work::Names(id, new))
+                        Item::to_create(Kind::Image, &shown, MigrationWork::Names(id, new))
                     }
                 }
             }
@@ -376,15 +382,15 @@ impl Planner<'_> {
                 return Item::not_migrated(Kind::Image, &shown, "it has no name, and no container uses it");
             }
             None => {
-                let named: Vec<String> = image.names.iter().map(Reference::familiar).collect();
+                let named: Vec<String> = image.names.iter().map(Reference::familiar_reference).collect();
                 let asked = if named.is_empty() { vec![shown.clone()] } else { named };
-                Item::to_create(Kind::Image, &shown, Work::Image(asked, free))
+                Item::to_create(Kind::Image, &shown, MigrationWork::Image(asked, free))
             }
         };
         match taken.as_slice() {
             [] => item,
             names => {
-                let names = names.iter().map(Reference::familiar).collect::<Vec<_>>().join(", ");
+                let names = names.iter().map(Reference::familiar_reference).collect::<Vec<_>>().join(", ");
                 item.with_note(format!("another image is called {names} here, and keeps the name"))
             }
         }
@@ -395,8 +401,11 @@ impl Planner<'_> {
         let labels = volume.labels.clone().unwrap_or_default();
         let options = volume.options.clone().unwrap_or_default();
         let anonymous = is_id(name) || labels.contains_key(ANONYMOUS_LABEL);
-        let mut users =
-            self.there.containers.iter().filter(|other| containers::volumes(other).any(|used| used == name));
+        let mut users = self
+            .there
+            .containers
+            .iter()
+            .filter(|other| containers::mounted_volume_names(other).any(|used| used == name));
         if self.here.volumes.contains_key(name) {
             return Item::already_present(kind, name);
         }
@@ -413,7 +422,7 @@ impl Planner<'_> {
         }
         let request = |options| {
             let name = Some(name.to_owned());
-            Work::Volume(Box::new(volume::CreateRequest {
+            MigrationWork::Volume(Box::new(volume::CreateRequest {
                 name,
                 labels: Some(labels.clone()),
                 driver_opts: Some(options),
@@ -438,11 +447,15 @@ impl Planner<'_> {
         }
         match users.find(|container| container.state.running) {
             Some(user) if !self.wishes.live => {
-                let (user, stop) = (containers::name(user), containers::stop_command(user));
+                let (user, stop) = (containers::container_name(user), containers::docker_stop_command(user));
                 let words = format!("container {user} writes into it: {stop}, or copy it as it is with --live");
                 Item::not_migrated(kind, name, words)
             }
-            _ => Item::to_create(kind, name, Work::Files(VolumeCopy { from: PathBuf::from(place), labels, anonymous })),
+            _ => Item::to_create(
+                kind,
+                name,
+                MigrationWork::Files(VolumeCopy { from: PathBuf::from(place), labels, anonymous }),
+            ),
         }
     }
 
@@ -451,12 +464,13 @@ impl Planner<'_> {
         if self.here.networks.iter().any(|other| other.name == name) {
             return Item::already_present(kind, name);
         }
-        if !networks::is_supported(network) {
+        if !networks::is_driver_supported(network) {
             let driver = &network.driver;
             let words = format!("its driver is {driver}: skep has bridge, macvlan, ipvlan and overlay");
             return Item::not_migrated(kind, name, words);
         }
-        let overlapping = networks::overlapping(network, self.here).filter(|_| !networks::is_swarm_scoped(network));
+        let overlapping =
+            networks::find_overlapping_subnet(network, self.here).filter(|_| !networks::is_swarm_scoped(network));
         if let Some((other, subnet)) = overlapping {
             let words = format!(
                 "its subnet overlaps with network {other} ({subnet}): create it with another subnet using skep \
@@ -464,9 +478,12 @@ impl Planner<'_> {
             );
             return Item::not_migrated(kind, name, words);
         }
-        let item =
-            Item::to_create(kind, name, Work::Network(Box::new(networks::to_create_request(network, self.here))));
-        match networks::conflicting_bridge(network, self.here) {
+        let item = Item::to_create(
+            kind,
+            name,
+            MigrationWork::Network(Box::new(networks::to_create_request(network, self.here))),
+        );
+        match networks::find_conflicting_bridge(network, self.here) {
             Some(bridge) => item.with_note(format!(
                 "docker has the same addresses at {bridge}: docker network rm {name} before a container is started on it here"
             )),
@@ -475,11 +492,11 @@ impl Planner<'_> {
     }
 
     fn plan_container(&self, container: &Container) -> Item {
-        let (name, kind) = (containers::name(container), Kind::Container);
-        let (starts, reason) = self.may_start(container);
+        let (name, kind) = (containers::container_name(container), Kind::Container);
+        let (starts, reason) = self.decide_container_start(container);
         match self.here.containers.get(name).map(String::as_str) {
             Some("created") if starts => {
-                return Item::to_create(kind, name, Work::Start).with_note("it is here, and is started");
+                return Item::to_create(kind, name, MigrationWork::Start).with_note("it is here, and is started");
             }
             Some("created") => return Item::already_present(kind, name).with_note(reason),
             Some(_) => return Item::already_present(kind, name),
@@ -487,7 +504,7 @@ impl Planner<'_> {
         }
         let image = self.there.images.iter().find(|image| image.ids.contains(&container.image)).cloned();
         let image = image.unwrap_or_else(|| Image { ids: vec![container.image.clone()], names: Vec::new() });
-        if !self.will_exist(
+        if !self.will_exist_after_migration(
             Kind::Image,
             &image.display_name(),
             self.here.images.iter().any(|other| other.is_same_image(&image)),
@@ -495,10 +512,12 @@ impl Planner<'_> {
             let words = format!("its image {} is missing and will not be migrated", container.config.image);
             return Item::not_migrated(kind, name, words);
         }
-        if let Some(volume) = self.missing_volume(containers::volumes(container)) {
+        if let Some(volume) = self.find_missing_volume(containers::mounted_volume_names(container)) {
             return Item::not_migrated(kind, name, format!("its volume {volume} is missing and will not be migrated"));
         }
-        if let Some(network) = containers::networks(container).find(|network| !self.has_network(network)) {
+        if let Some(network) =
+            containers::user_network_names(container).find(|network| !self.will_have_network(network))
+        {
             return Item::not_migrated(
                 kind,
                 name,
@@ -508,29 +527,33 @@ impl Planner<'_> {
         let making = ContainerCreation {
             request: Box::new(containers::to_create_request(container, self.there)),
             image,
-            volumes: containers::volumes(container).map(str::to_owned).collect(),
+            volumes: containers::mounted_volume_names(container).map(str::to_owned).collect(),
             starts,
         };
-        Item::to_create(kind, name, Work::Container(making)).with_note(reason)
+        Item::to_create(kind, name, MigrationWork::Container(making)).with_note(reason)
     }
 
     /// Whether to start a container locally, and the reason if a requested start is skipped. Two instances would share
     /// files or addresses, and a container must not resume from files that Docker's instance has changed since the
     /// copy.
-    fn may_start(&self, container: &Container) -> (bool, String) {
-        let name = containers::name(container);
+    fn decide_container_start(&self, container: &Container) -> (bool, String) {
+        let name = containers::container_name(container);
         if !self.wishes.start {
             return (false, String::new());
         }
         if container.state.running {
-            let has_copies = containers::volumes(container).any(|volume| self.is_copied(volume));
+            let has_copies = containers::mounted_volume_names(container).any(|volume| self.is_volume_copied(volume));
             let then = if has_copies { "run this again".to_owned() } else { format!("skep start {name}") };
             return (false, format!("docker runs it: docker stop {name}, then {then}"));
         }
-        if let Some(reason) = containers::volumes(container).find_map(|volume| self.volume_in_use_reason(volume)) {
+        if let Some(reason) =
+            containers::mounted_volume_names(container).find_map(|volume| self.volume_in_use_reason(volume))
+        {
             return (false, reason);
         }
-        if let Some(volume) = containers::volumes(container).find(|volume| self.is_outdated(volume)) {
+        if let Some(volume) =
+            containers::mounted_volume_names(container).find(|volume| self.is_volume_copy_stale(volume))
+        {
             let words = format!(
                 "docker has used volume {volume} since it was copied: skep rm {name}, skep volume rm {volume}, then run this \
                  again"
@@ -539,9 +562,9 @@ impl Planner<'_> {
         }
         let is_held = |name: &&str| {
             let mut own = self.there.networks.iter().filter(|network| network.name == *name);
-            own.any(|network| networks::conflicting_bridge(network, self.here).is_some())
+            own.any(|network| networks::find_conflicting_bridge(network, self.here).is_some())
         };
-        match containers::networks(container).find(is_held) {
+        match containers::user_network_names(container).find(is_held) {
             Some(network) => {
                 (false, format!("docker has its addresses: docker network rm {network}, then skep start {name}"))
             }
@@ -550,7 +573,7 @@ impl Planner<'_> {
     }
 
     /// Whether a volume has, or gets, files of its own here.
-    fn is_copied(&self, volume: &str) -> bool {
+    fn is_volume_copied(&self, volume: &str) -> bool {
         let has_options = |known: &Volume| known.options.as_ref().is_some_and(|options| !options.is_empty());
         let is_elsewhere = self.there.volumes.iter().any(|known| known.name == volume && has_options(known));
         let is_to_be = self.wishes.volumes == VolumeMode::Copy && !is_elsewhere;
@@ -559,16 +582,18 @@ impl Planner<'_> {
 
     /// Why nothing is started on the copy of a volume, if a container that docker runs goes on with the original.
     pub(super) fn volume_in_use_reason(&self, volume: &str) -> Option<String> {
-        let is_user = |other: &&Container| other.state.running && containers::volumes(other).any(|used| used == volume);
-        let user = self.there.containers.iter().find(is_user).filter(|_| self.is_copied(volume))?;
-        let (user, stop) = (containers::name(user), containers::stop_command(user));
+        let is_user = |other: &&Container| {
+            other.state.running && containers::mounted_volume_names(other).any(|used| used == volume)
+        };
+        let user = self.there.containers.iter().find(is_user).filter(|_| self.is_volume_copied(volume))?;
+        let (user, stop) = (containers::container_name(user), containers::docker_stop_command(user));
         Some(format!("docker runs {user}, which uses volume {volume}: {stop}, then run this again"))
     }
 
     /// Whether a container of docker's may have written into a volume after that was copied.
-    pub(super) fn is_outdated(&self, volume: &str) -> bool {
+    pub(super) fn is_volume_copy_stale(&self, volume: &str) -> bool {
         let Some(copied) = self.here.volumes.get(volume).copied().flatten() else { return false };
-        let is_user = |container: &&Container| containers::volumes(container).any(|used| used == volume);
+        let is_user = |container: &&Container| containers::mounted_volume_names(container).any(|used| used == volume);
         let mut users = self.there.containers.iter().filter(is_user);
         users.any(|container| containers::finished_at(container).is_some_and(|ended| ended > copied))
     }

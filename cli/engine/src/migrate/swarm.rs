@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::inventory::{DockerSwarmInventory, LocalSwarmInventory};
 use super::networks;
-use super::plan::{Item, Kind, MigrationAction, Planner, Work};
+use super::plan::{Item, Kind, MigrationAction, MigrationWork, Planner};
 use crate::docker::blob::{Blob, BlobSpec};
 use crate::docker::node::Node;
 use crate::docker::service::{FileReference, NetworkAttachmentConfig, Service, ServiceSpec};
@@ -36,7 +36,11 @@ impl Planner<'_> {
         for config in &theirs.configs {
             self.push_swarm_item(match ours.configs.contains(config.name()) {
                 true => Item::already_present(Kind::Config, config.name()),
-                false => Item::to_create(Kind::Config, config.name(), Work::Config(Box::new(to_config_spec(config)))),
+                false => Item::to_create(
+                    Kind::Config,
+                    config.name(),
+                    MigrationWork::Config(Box::new(to_config_spec(config))),
+                ),
             });
         }
         for secret in &theirs.secrets {
@@ -80,21 +84,21 @@ impl Planner<'_> {
         self.replace_network_ids(&mut spec);
         let container = spec.task_template.container_spec.get_or_insert_default();
         let secrets = container.secrets.iter_mut().flatten();
-        secrets.chain(container.configs.iter_mut().flatten()).for_each(clear_reference_ids);
+        secrets.chain(container.configs.iter_mut().flatten()).for_each(clear_secret_and_config_ids);
         let mounts = container.mounts.iter().flatten().filter(|mount| mount.kind == "volume");
         // Others are on other nodes, or new each time.
         let is_theirs = |name: &String| self.there.volumes.iter().any(|volume| volume.name == *name);
         let volumes: Vec<String> = mounts.map(|mount| mount.source.clone()).filter(is_theirs).collect();
-        if let Some(reason) = self.missing_dependency(&spec, &volumes) {
+        if let Some(reason) = self.find_missing_dependency(&spec, &volumes) {
             return Item::not_migrated(kind, name, reason);
         }
-        if let Some(volume) = volumes.iter().find(|volume| self.wishes.start && self.is_outdated(volume)) {
+        if let Some(volume) = volumes.iter().find(|volume| self.wishes.start && self.is_volume_copy_stale(volume)) {
             let words = format!(
                 "docker has used volume {volume} since it was copied: skep volume rm {volume}, then run this again"
             );
             return Item::not_migrated(kind, name, words);
         }
-        let note = match self.plan_replicas(service, &mut spec) {
+        let note = match self.plan_replica_count(service, &mut spec) {
             Ok(note) => note,
             Err(reason) => return Item::not_migrated(kind, name, reason),
         };
@@ -103,7 +107,7 @@ impl Planner<'_> {
             return Item::not_migrated(kind, name, reason);
         }
         match services::check(&spec) {
-            Ok(()) => Item::to_create(kind, name, Work::Service(Box::new(spec), volumes)).with_note(note),
+            Ok(()) => Item::to_create(kind, name, MigrationWork::Service(Box::new(spec), volumes)).with_note(note),
             Err(error) => Item::not_migrated(kind, name, chain_of(&error)),
         }
     }
@@ -121,16 +125,16 @@ impl Planner<'_> {
     }
 
     /// What a service needs and would not have.
-    fn missing_dependency(&self, spec: &ServiceSpec, volumes: &[String]) -> Option<String> {
+    fn find_missing_dependency(&self, spec: &ServiceSpec, volumes: &[String]) -> Option<String> {
         let missing = |what: &str, name: &str| format!("its {what} {name} is missing and will not be migrated");
         let attachments = spec.task_template.networks.iter().chain(&spec.networks).flatten();
         let mut networks = attachments.filter_map(|attachment| attachment.target.as_deref());
         if let Some(network) =
-            networks.find(|name| !matches!(*name, "host" | "bridge" | "none") && !self.has_network(name))
+            networks.find(|name| !matches!(*name, "host" | "bridge" | "none") && !self.will_have_network(name))
         {
             return Some(missing("network", network));
         }
-        if let Some(volume) = self.missing_volume(volumes.iter().map(String::as_str)) {
+        if let Some(volume) = self.find_missing_volume(volumes.iter().map(String::as_str)) {
             return Some(missing("volume", volume));
         }
         let secrets = spec.task_template.container_spec.iter().flat_map(|container| container.secrets.iter().flatten());
@@ -144,7 +148,7 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// The service cannot be scaled to zero.
-    fn plan_replicas(&self, service: &Service, spec: &mut ServiceSpec) -> Result<String, String> {
+    fn plan_replica_count(&self, service: &Service, spec: &mut ServiceSpec) -> Result<String, String> {
         let name = service.name();
         let runs = service.service_status.as_ref().is_some_and(|status| status.running_tasks > 0);
         if spec.mode.is_job() {
@@ -171,7 +175,7 @@ impl Planner<'_> {
 }
 
 /// Secrets and configs have other ids here.
-fn clear_reference_ids(reference: &mut FileReference) {
+fn clear_secret_and_config_ids(reference: &mut FileReference) {
     (reference.secret_id, reference.config_id) = (None, None);
 }
 
@@ -225,7 +229,7 @@ fn plan_node_labels(node: &Node, ours: &LocalSwarmInventory) -> Option<Item> {
         true => Item::already_present(Kind::Node, name),
         false => {
             let shown: Vec<String> = given.iter().map(|(key, value)| format!("{key}={value}")).collect();
-            Item::to_create(Kind::Node, name, Work::Labels(given))
+            Item::to_create(Kind::Node, name, MigrationWork::Labels(given))
                 .with_note(format!("gets labels: {}", shown.join(", ")))
         }
     })

@@ -10,7 +10,9 @@ use skep_runtime::Roots;
 use super::inventory::{
     DockerInventory, DockerSwarmInventory, Image, LocalInventory, LocalSwarmInventory, bridge_name,
 };
-use super::plan::{Item, Kind, MigrationAction, MigrationOptions, Part, Plan, VolumeMode, Work, plan};
+use super::plan::{
+    Item, Kind, MigrationAction, MigrationOptions, MigrationWork, Part, Plan, VolumeMode, build_migration_plan,
+};
 use super::{containers, networks};
 use crate::containers::CreateContainer;
 use crate::docker::container::Container;
@@ -76,7 +78,7 @@ fn found<'a>(plan: &'a Plan, name: &str) -> &'a Item {
 fn what_is_written_into_stays_with_whoever_needs_it() {
     let there = there();
     let here = empty(&there);
-    let made = plan(&there, &here, &MigrationOptions::default());
+    let made = build_migration_plan(&there, &here, &MigrationOptions::default());
     assert_eq!(told(&made, Kind::Image), ["+bb:1"]);
     assert_eq!(told(&made, Kind::Volume), ["-vol1", "-7fc15f30", "-8a12163e", "+ffc13c02", "+76893102"]);
     assert_eq!(told(&made, Kind::Network), ["+mynet", "+plain"]);
@@ -84,18 +86,18 @@ fn what_is_written_into_stays_with_whoever_needs_it() {
     assert!(found(&made, "vol1").note.contains("docker stop c2"), "{}", found(&made, "vol1").note);
 
     let all = ["+c1", "+c2", "+c3", "+c4"];
-    let live = plan(&there, &here, &MigrationOptions { live: true, ..MigrationOptions::default() });
+    let live = build_migration_plan(&there, &here, &MigrationOptions { live: true, ..MigrationOptions::default() });
     assert_eq!(told(&live, Kind::Container), all);
     let wishes = MigrationOptions { volumes: VolumeMode::Reference, ..MigrationOptions::default() };
-    let reference = plan(&there, &here, &wishes);
+    let reference = build_migration_plan(&there, &here, &wishes);
     assert_eq!(told(&reference, Kind::Container), all);
-    let Some(Work::Volume(request)) = &found(&reference, "vol1").work else { panic!("vol1 is copied") };
+    let Some(MigrationWork::Volume(request)) = &found(&reference, "vol1").work else { panic!("vol1 is copied") };
     assert_eq!(request.driver_opts.as_ref().unwrap()["device"], "/var/lib/docker/volumes/vol1/_data");
 
     // Whose volumes were not asked for would begin with empty ones.
     let wishes =
         MigrationOptions { only: vec![Part::Images, Part::Containers], live: true, ..MigrationOptions::default() };
-    assert_eq!(told(&plan(&there, &here, &wishes), Kind::Container), ["-c1", "-c2", "-c3", "-c4"]);
+    assert_eq!(told(&build_migration_plan(&there, &here, &wishes), Kind::Container), ["-c1", "-c2", "-c3", "-c4"]);
 }
 
 #[test]
@@ -108,14 +110,14 @@ fn what_is_here_stays_as_it_is() {
         containers: ["c1", "c2", "c3", "c4"].map(|name| (name.to_owned(), "exited".to_owned())).into(),
         ..empty(&there)
     };
-    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert!(made.items.iter().all(|item| item.fate == MigrationAction::Here) && made.steps().is_empty(), "{made:?}");
 
     // A run was killed between a container and its start.
     let containers = [("c3".to_owned(), "created".to_owned())].into();
     let here = LocalInventory { containers, ..here };
-    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
-    assert!(matches!(found(&made, "c3").work, Some(Work::Start)));
+    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    assert!(matches!(found(&made, "c3").work, Some(MigrationWork::Start)));
     assert_eq!(told(&made, Kind::Container), ["+c1", "+c2", "+c3", "+c4"]);
 }
 
@@ -130,13 +132,13 @@ fn no_container_goes_on_from_files_that_docker_has_changed_since() {
         let copied = copied.map(|time| time.parse::<Timestamp>().unwrap());
         let here = LocalInventory { volumes: [(volume.to_owned(), copied)].into(), ..empty(&there) };
         let wishes = MigrationOptions { start: true, live: true, ..MigrationOptions::default() };
-        let made = plan(&there, &here, &wishes);
+        let made = build_migration_plan(&there, &here, &wishes);
         let item = found(&made, "c4");
-        let Some(Work::Container(making)) = &item.work else { panic!("{item:?}") };
+        let Some(MigrationWork::Container(making)) = &item.work else { panic!("{item:?}") };
         assert_eq!((making.starts, item.note.is_empty()), (is_started, is_started), "{}", item.note);
         let here = LocalInventory { containers: [("c4".to_owned(), "created".to_owned())].into(), ..here };
-        let again = plan(&there, &here, &wishes);
-        assert_eq!(matches!(found(&again, "c4").work, Some(Work::Start)), is_started);
+        let again = build_migration_plan(&there, &here, &wishes);
+        assert_eq!(matches!(found(&again, "c4").work, Some(MigrationWork::Start)), is_started);
         assert_eq!(found(&again, "c4").note.contains(&format!("skep rm c4, skep volume rm {volume}")), !is_started);
         // It writes on into what is copied now.
         assert!(found(&made, "c1").note.ends_with("docker stop c1, then run this again"));
@@ -151,9 +153,9 @@ fn no_container_is_started_on_a_copy_while_docker_uses_the_original() {
     there.containers.push(user);
     for (volumes, is_started) in [(VolumeMode::Copy, false), (VolumeMode::Reference, true)] {
         let wishes = MigrationOptions { volumes, live: true, start: true, ..MigrationOptions::default() };
-        let made = plan(&there, &empty(&there), &wishes);
+        let made = build_migration_plan(&there, &empty(&there), &wishes);
         let item = found(&made, "c4");
-        let Some(Work::Container(making)) = &item.work else { panic!("{item:?}") };
+        let Some(MigrationWork::Container(making)) = &item.work else { panic!("{item:?}") };
         assert_eq!(making.starts, is_started, "{}", item.note);
         assert_eq!(item.note.ends_with("docker stop c5, then run this again"), !is_started, "{}", item.note);
     }
@@ -170,15 +172,17 @@ fn an_image_keeps_the_names_that_are_free() {
         ..DockerInventory::default()
     };
     let here = LocalInventory { images: vec![image("1", &["a:1"]), image("4", &["b:1"])], ..LocalInventory::default() };
-    let made = plan(&there, &here, &MigrationOptions::default());
+    let made = build_migration_plan(&there, &here, &MigrationOptions::default());
     let [more, other, nameless] = &made.items[..] else { panic!("{made:?}") };
-    assert!(matches!(&more.work, Some(Work::Names(id, names)) if id == "1" && names[0].familiar() == "a:2"));
-    assert!(matches!(&other.work, Some(Work::Image(asked, names)) if *asked == ["b:1"] && names.is_empty()));
+    assert!(
+        matches!(&more.work, Some(MigrationWork::Names(id, names)) if id == "1" && names[0].familiar_reference() == "a:2")
+    );
+    assert!(matches!(&other.work, Some(MigrationWork::Image(asked, names)) if *asked == ["b:1"] && names.is_empty()));
     assert!(other.note.contains("another image is called b:1"), "{}", other.note);
     assert_eq!(nameless.fate, MigrationAction::Stays);
 
     let many = (0..20).map(|number| image(&number.to_string(), &[&format!("c:{number}")])).collect();
-    let steps: Vec<usize> = plan(
+    let steps: Vec<usize> = build_migration_plan(
         &DockerInventory { images: many, ..DockerInventory::default() },
         &LocalInventory::default(),
         &MigrationOptions::default(),
@@ -197,7 +201,7 @@ fn addresses_that_somebody_has_are_told() {
     let mut other = there.networks.iter().find(|network| network.name == "mynet").unwrap().clone();
     other.name = "ours".to_owned();
     let here = LocalInventory { bridges: BTreeSet::from([bridge_name(plain)]), networks: vec![other], ..empty(&there) };
-    let made = plan(&there, &here, &MigrationOptions { live: true, ..MigrationOptions::default() });
+    let made = build_migration_plan(&there, &here, &MigrationOptions { live: true, ..MigrationOptions::default() });
     assert!(found(&made, "plain").note.contains("docker network rm plain"));
     assert!(found(&made, "mynet").note.contains("its subnet overlaps with network ours (10.99.0.0/24)"));
     assert_eq!(told(&made, Kind::Container), ["+c1", "-c2", "+c3", "+c4"]);
@@ -246,7 +250,8 @@ fn containers_come_after_those_that_they_refer_to() {
         container("two", "5e", "default", &["/one:/two/one"]),
     ];
     let there = DockerInventory { containers, ..DockerInventory::default() };
-    let ordered: Vec<&str> = containers::in_dependency_order(&there).into_iter().map(containers::name).collect();
+    let ordered: Vec<&str> =
+        containers::sort_by_dependencies(&there).into_iter().map(containers::container_name).collect();
     assert_eq!(ordered, ["db", "web", "proxy", "one", "two"]);
     let web = containers::to_create_request(&there.containers[1], &there);
     assert_eq!(web.body.host_config.unwrap().network_mode, "container:db");
@@ -265,7 +270,7 @@ fn a_swarm_comes_without_its_secrets_and_waits() {
         swarm: Some(swarm),
         ..DockerInventory::default()
     };
-    let made = plan(&there, &LocalInventory::default(), &MigrationOptions::default());
+    let made = build_migration_plan(&there, &LocalInventory::default(), &MigrationOptions::default());
     assert!(made.items.iter().all(|item| item.fate == MigrationAction::Stays), "{made:?}");
     assert!(found(&made, "app").note.contains("skep swarm init"));
 
@@ -273,7 +278,7 @@ fn a_swarm_comes_without_its_secrets_and_waits() {
     let mut ours = LocalSwarmInventory { nodes: vec![node], ..LocalSwarmInventory::default() };
     ours.nodes[0].spec.labels = None;
     let mut here = LocalInventory { swarm: Some(ours), ..LocalInventory::default() };
-    let made = plan(&there, &here, &MigrationOptions::default());
+    let made = build_migration_plan(&there, &here, &MigrationOptions::default());
     assert_eq!(told(&made, Kind::Network), ["+app"]);
     assert_eq!(
         (told(&made, Kind::Config), told(&made, Kind::Node)),
@@ -285,12 +290,12 @@ fn a_swarm_comes_without_its_secrets_and_waits() {
     assert_eq!(found(&made, "s3").note, "without tasks: docker service scale s3=0, then skep service scale s3=2");
 
     here.swarm.as_mut().unwrap().secrets.insert("s1".to_owned());
-    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(told(&made, Kind::Service), ["-s2", "-j1", "+s3", "+s1"]);
     assert!(found(&made, "s2").note.contains("docker service update --constraint-add"), "{}", found(&made, "s2").note);
     assert!(found(&made, "j1").note.contains("skep service create --mode replicated-job --name j1 bb:1"));
     let service = made.items.iter().find(|item| item.kind == Kind::Service && item.name == "s1").unwrap();
-    let Some(Work::Service(spec, _)) = &service.work else { panic!("{service:?}") };
+    let Some(MigrationWork::Service(spec, _)) = &service.work else { panic!("{service:?}") };
     assert_eq!(spec.task_template.networks.as_ref().unwrap()[0].target.as_deref(), Some("app"));
     assert_eq!(spec.task_template.container_spec.as_ref().unwrap().secrets.as_ref().unwrap()[0].secret_id, None);
     let request = networks::to_create_request(&there.networks[0], &here);
@@ -298,7 +303,7 @@ fn a_swarm_comes_without_its_secrets_and_waits() {
 
     let services = &mut there.swarm.as_mut().unwrap().services;
     services.iter_mut().for_each(|service| service.service_status = None);
-    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(told(&made, Kind::Service), ["+s2", "-j1", "+s3", "+s1"]);
 
     // What was copied of its volume is older than what docker has.
@@ -307,14 +312,14 @@ fn a_swarm_comes_without_its_secrets_and_waits() {
     there.containers.push(user);
     there.volumes.push(Volume { name: "vv".to_owned(), ..Volume::default() });
     here.volumes.insert("vv".to_owned(), Some(Timestamp::UNIX_EPOCH));
-    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(told(&made, Kind::Service), ["+s2", "-j1", "+s3", "-s1"]);
 
     // It is newer, and docker goes on with the original.
     here.volumes.insert("vv".to_owned(), Some("2026-11-27T20:00:00Z".parse().unwrap()));
-    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(told(&made, Kind::Service), ["+s2", "-j1", "+s3", "+s1"]);
     there.containers[0].state.running = true;
-    let made = plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(told(&made, Kind::Service), ["+s2", "-j1", "+s3", "-s1"]);
 }

@@ -42,7 +42,7 @@ impl Engine {
     }
 
     /// Leaves out the tunnels to nodes that are down, as far as this node can learn of them: a worker cannot.
-    pub async fn excuse_nodes_down(&self, examined: &mut Examined) {
+    pub async fn ignore_findings_for_down_nodes(&self, examined: &mut Examined) {
         let asked = async { self.swarm().await.ok()?.client().list_nodes(ListNodesRequest {}).await.ok() };
         if let Ok(Some(listed)) = tokio::time::timeout(NODE_LIST_TIMEOUT, asked).await {
             let nodes: Vec<Node> = listed.nodes.into_iter().map(Node::from).collect();
@@ -50,12 +50,18 @@ impl Engine {
         }
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `ignore_findings_for_down_nodes`")]
+    pub async fn excuse_nodes_down(&self, examined: &mut Examined) {
+        self.ignore_findings_for_down_nodes(examined).await
+    }
+
     /// What is wrong with the firewall and the limits of this machine, whatever runs on it. Blocks.
     ///
     /// # Errors
     /// The kernel or the state on disk cannot be read.
     pub fn examine_machine(&self) -> Result<Examined> {
-        Ok(Examined { node: hostname(), findings: self.runtime()?.net().examine_machine()? })
+        Ok(Examined { node: hostname(), findings: self.runtime()?.net().diagnose_host_settings()? })
     }
 }
 
@@ -68,7 +74,8 @@ impl Swarm {
         let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
         let nodes: Vec<Node> = nodes.into_iter().map(Node::from).collect();
         let mut all = join_all(nodes.iter().map(async |node| {
-            let asked = tokio::time::timeout(NODE_DIAGNOSIS_TIMEOUT, self.examine_node(&node.id, repair)).await;
+            let asked =
+                tokio::time::timeout(NODE_DIAGNOSIS_TIMEOUT, self.diagnose_node_network(&node.id, repair)).await;
             let late = || Error::new(ErrorKind::Unavailable, "it did not answer in time");
             let findings = asked.unwrap_or_else(|_| Err(late())).unwrap_or_else(|error| {
                 vec![Finding::new(
@@ -84,7 +91,7 @@ impl Swarm {
         Ok(all)
     }
 
-    async fn examine_node(&self, node: &str, repair: bool) -> Result<Vec<Finding>> {
+    async fn diagnose_node_network(&self, node: &str, repair: bool) -> Result<Vec<Finding>> {
         let tunnel = self.client().open_tunnel(node, TunnelEnd::Examination { repair }).await?;
         let (mut near, far) = tokio::io::duplex(1 << 16);
         let reading = async {
@@ -92,7 +99,7 @@ impl Swarm {
             near.shutdown().await?;
             near.read_to_end(&mut text).await.map(|_| text)
         };
-        let (carried, text) = tokio::join!(tunnel.carry(far), reading);
+        let (carried, text) = tokio::join!(tunnel.relay_bytes(far), reading);
         carried?;
         let text = text.map_err(|error| Error::new(ErrorKind::Unavailable, error.to_string()))?;
         serde_json::from_slice(&text).map_err(|error| Error::new(ErrorKind::Internal, format!("its answer: {error}")))

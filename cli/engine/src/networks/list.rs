@@ -39,10 +39,10 @@ pub(super) struct Entry {
 
 impl ListNetworks {
     fn validate_filters(&self) -> Result<Names> {
-        self.filters.accept(&["dangling", "driver", "id", "label", "name", "scope", "type"])?;
+        self.filters.reject_unknown_keys(&["dangling", "driver", "id", "label", "name", "scope", "type"])?;
         self.filters.flag("dangling")?;
-        self.filters.check("type", &["custom", "builtin"])?;
-        self.filters.check("scope", &["swarm", "global", "local"])?;
+        self.filters.validate_values("type", &["custom", "builtin"])?;
+        self.filters.validate_values("scope", &["swarm", "global", "local"])?;
         self.filters.names("name")
     }
 
@@ -63,9 +63,9 @@ impl Engine {
     /// [`ErrorKind::BadArgument`] for a filter that cannot be read; this machine's networks cannot be read.
     pub async fn list_networks(&self, request: &ListNetworks) -> Result<ListedNetworks> {
         let names = request.validate_filters()?;
-        let (entries, missing) = self.all_networks().await?;
+        let (entries, missing) = self.list_local_and_swarm_networks().await?;
         let (engine, asked, listed) = (self.clone(), request.clone(), request.apply_filters(&names, entries, missing));
-        run_blocking(move || engine.filter_dangling(&asked, listed)).await
+        run_blocking(move || engine.apply_dangling_filter(&asked, listed)).await
     }
 
     /// [`Self::list_networks`] without an async runtime: blocks. Returns `None` if this node is in a swarm, which must
@@ -73,17 +73,23 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::list_networks`].
-    pub fn begin_network_list(&self, request: &ListNetworks) -> Result<Option<ListedNetworks>> {
+    pub fn list_networks_blocking(&self, request: &ListNetworks) -> Result<Option<ListedNetworks>> {
         let names = request.validate_filters()?;
-        let entries = self.local_networks()?;
+        let entries = self.list_local_networks()?;
         match self.is_in_swarm() {
             true => Ok(None),
-            false => self.filter_dangling(request, request.apply_filters(&names, entries, None)).map(Some),
+            false => self.apply_dangling_filter(request, request.apply_filters(&names, entries, None)).map(Some),
         }
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `list_networks_blocking`")]
+    pub fn begin_network_list(&self, request: &ListNetworks) -> Result<Option<ListedNetworks>> {
+        self.list_networks_blocking(request)
+    }
+
     /// Applies the `dangling` filter. Whether swarm networks are in use is unknown here.
-    fn filter_dangling(&self, request: &ListNetworks, mut listed: ListedNetworks) -> Result<ListedNetworks> {
+    fn apply_dangling_filter(&self, request: &ListNetworks, mut listed: ListedNetworks) -> Result<ListedNetworks> {
         if let Some(unused) = request.filters.flag("dangling")? {
             let runtime = self.runtime()?;
             listed.networks.retain(|network| {
@@ -95,40 +101,40 @@ impl Engine {
     }
 
     /// This machine's networks, by name.
-    pub(super) fn local_networks(&self) -> Result<Vec<Entry>> {
+    pub(super) fn list_local_networks(&self) -> Result<Vec<Entry>> {
         let entry = |definition: &NetworkDefinition| Entry {
-            network: network::from_definition(definition),
-            created: network::created(definition),
+            network: network::network_definition_to_docker(definition),
+            created: network::local_network_creation_time(definition),
         };
         let mut entries: Vec<Entry> = self.runtime()?.net().networks().list()?.iter().map(entry).collect();
-        sort(&mut entries);
+        sort_networks_by_name(&mut entries);
         Ok(entries)
     }
 
     /// Every network, by name; and why the swarm's are missing, if they are.
-    pub(super) async fn all_networks(&self) -> Result<(Vec<Entry>, Option<Error>)> {
+    pub(super) async fn list_local_and_swarm_networks(&self) -> Result<(Vec<Entry>, Option<Error>)> {
         let engine = self.clone();
-        let mut entries = run_blocking(move || engine.local_networks()).await?;
-        let (of_swarm, missing) = match self.swarm_networks().await {
+        let mut entries = run_blocking(move || engine.list_local_networks()).await?;
+        let (of_swarm, missing) = match self.list_swarm_networks().await {
             Ok(networks) => (networks, None),
             Err(error) => (Vec::new(), Some(error)),
         };
         // Drop the local instances of swarm networks that are not overlays.
         entries.retain(|own| of_swarm.iter().all(|network| network.id != own.network.id));
         entries.extend(of_swarm.iter().map(|network| Entry {
-            network: network::from_swarm_network(network),
-            created: network::created_in_swarm(network),
+            network: network::swarm_network_to_list_entry(network),
+            created: network::swarm_network_creation_time(network),
         }));
-        sort(&mut entries);
+        sort_networks_by_name(&mut entries);
         Ok((entries, missing))
     }
 
     /// The swarm's networks, of which a worker knows only those that it carries; none where there is no swarm.
-    async fn swarm_networks(&self) -> Result<Vec<SwarmNetwork>> {
+    async fn list_swarm_networks(&self) -> Result<Vec<SwarmNetwork>> {
         if !self.is_in_swarm() {
             return Ok(Vec::new());
         }
-        match self.agent().await?.list_networks(ListNetworksRequest {}).await {
+        match self.connect_to_local_agent().await?.list_networks(ListNetworksRequest {}).await {
             Ok(answer) => Ok(answer.networks),
             Err(error) if error.kind() == ErrorKind::NotAManager => {
                 let engine = self.clone();
@@ -140,7 +146,7 @@ impl Engine {
     }
 }
 
-fn sort(entries: &mut [Entry]) {
+fn sort_networks_by_name(entries: &mut [Entry]) {
     entries
         .sort_by(|a, b| natural_order(&a.network.name, &b.network.name).then_with(|| a.network.id.cmp(&b.network.id)));
 }
@@ -159,10 +165,11 @@ pub fn is_builtin(network: &Network) -> bool {
 
 fn matches_filters(network: &Network, filters: &Filters, names: &Names) -> bool {
     let labels = network.labels.clone().unwrap_or_default();
-    filters.any("driver", |driver| driver == network.driver)
-        && filters.any("id", |id| network.id.starts_with(id))
-        && (names.has(&network.name) || filters.any("name", |name| network.name == skep_net::name_of_network(name)))
-        && filters.any("scope", |scope| scope == network.scope)
-        && filters.any("type", |kind| (kind == "builtin") == is_builtin(network))
-        && filters.labels("label", &labels)
+    filters.any_value_matches("driver", |driver| driver == network.driver)
+        && filters.any_value_matches("id", |id| network.id.starts_with(id))
+        && (names.has(&network.name)
+            || filters.any_value_matches("name", |name| network.name == skep_net::name_of_network(name)))
+        && filters.any_value_matches("scope", |scope| scope == network.scope)
+        && filters.any_value_matches("type", |kind| (kind == "builtin") == is_builtin(network))
+        && filters.all_labels_match("label", &labels)
 }

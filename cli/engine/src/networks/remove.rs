@@ -38,11 +38,11 @@ impl PruneNetworks {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
     pub fn check(&self) -> Result<()> {
-        self.filters.accept(&["until", "label", "label!"])
+        self.filters.reject_unknown_keys(&["until", "label", "label!"])
     }
 
     /// Before which moment they have to be made.
-    fn until(&self) -> Result<Option<Timestamp>> {
+    fn parse_until_filter(&self) -> Result<Option<Timestamp>> {
         self.check()?;
         let now = Timestamp::now();
         self.filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()
@@ -66,7 +66,7 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::InUse`], or what the swarm says.
     pub async fn remove_network(&self, name: &str) -> Result<()> {
         let (engine, asked) = (self.clone(), name.to_owned());
-        match run_blocking(move || engine.begin_network_removal(&asked)).await? {
+        match run_blocking(move || engine.remove_network_blocking(&asked)).await? {
             true => Ok(()),
             false => self.remove_overlay(name).await,
         }
@@ -77,7 +77,7 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::remove_network`].
-    pub fn begin_network_removal(&self, name: &str) -> Result<bool> {
+    pub fn remove_network_blocking(&self, name: &str) -> Result<bool> {
         let runtime = self.runtime()?;
         match runtime.net().networks().get(name) {
             Ok(network)
@@ -93,6 +93,12 @@ impl Engine {
         }
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `remove_network_blocking`")]
+    pub fn begin_network_removal(&self, name: &str) -> Result<bool> {
+        self.remove_network_blocking(name)
+    }
+
     /// Removes a network of the swarm, or else the one of this machine whose id begins with `name`.
     ///
     /// # Errors
@@ -102,10 +108,10 @@ impl Engine {
             ResolvedNetwork::Swarms(answer) => answer.network.unwrap_or_default().id,
             ResolvedNetwork::Machines(view) => {
                 let engine = self.clone();
-                return run_blocking(move || engine.begin_network_removal(view.id.as_str()).map(drop)).await;
+                return run_blocking(move || engine.remove_network_blocking(view.id.as_str()).map(drop)).await;
             }
         };
-        self.agent().await?.remove_network(RemoveNetworkRequest { r#ref: id }).await?;
+        self.connect_to_local_agent().await?.remove_network(RemoveNetworkRequest { r#ref: id }).await?;
         Ok(())
     }
 
@@ -114,8 +120,8 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read; this machine's networks cannot be read.
     pub async fn prune_networks(&self, request: &PruneNetworks) -> Result<PrunedNetworks> {
-        let until = request.until()?;
-        let (entries, missing) = self.all_networks().await?;
+        let until = request.parse_until_filter()?;
+        let (entries, missing) = self.list_local_and_swarm_networks().await?;
         let mut pruned = PrunedNetworks { networks_deleted: Vec::new(), missing };
         for Entry { network, .. } in entries.into_iter().filter(|entry| request.matches(entry, until)) {
             // One that is in use says so, and stays.
@@ -124,7 +130,7 @@ impl Engine {
             }
         }
         let engine = self.clone();
-        run_blocking(move || engine.journal_network_prune()).await?;
+        run_blocking(move || engine.log_network_prune_event()).await?;
         Ok(pruned)
     }
 
@@ -133,23 +139,29 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::prune_networks`].
-    pub fn begin_network_prune(&self, request: &PruneNetworks) -> Result<Option<PrunedNetworks>> {
-        let until = request.until()?;
-        let entries = self.local_networks()?;
+    pub fn prune_networks_blocking(&self, request: &PruneNetworks) -> Result<Option<PrunedNetworks>> {
+        let until = request.parse_until_filter()?;
+        let entries = self.list_local_networks()?;
         if self.is_in_swarm() {
             return Ok(None);
         }
         let mut pruned = PrunedNetworks::default();
         for Entry { network, .. } in entries.into_iter().filter(|entry| request.matches(entry, until)) {
-            if self.begin_network_removal(&network.id).is_ok() {
+            if self.remove_network_blocking(&network.id).is_ok() {
                 pruned.networks_deleted.push(network.name);
             }
         }
-        self.journal_network_prune()?;
+        self.log_network_prune_event()?;
         Ok(Some(pruned))
     }
 
-    fn journal_network_prune(&self) -> Result<()> {
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `prune_networks_blocking`")]
+    pub fn begin_network_prune(&self, request: &PruneNetworks) -> Result<Option<PrunedNetworks>> {
+        self.prune_networks_blocking(request)
+    }
+
+    fn log_network_prune_event(&self) -> Result<()> {
         self.runtime()?.journal().pruned(Subject::Network, 0);
         Ok(())
     }

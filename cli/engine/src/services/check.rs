@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
-pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
+pub(super) fn validate_service_spec(spec: &ServiceSpec) -> Result<()> {
     let name = spec.annotations.as_ref().map_or("", |annotations| annotations.name.as_str());
     if !name.is_empty() {
         names::check_swarm_name(name).map_err(|error| Error::bad_argument(error.to_string()))?;
@@ -115,9 +115,9 @@ mod tests {
 
     #[test]
     fn names_are_the_managers() {
-        assert!(check(&named("web_1-a")).is_ok());
-        assert!(check(&named("")).is_ok());
-        let error = check(&named("a.b")).err().map(|error| error.to_string());
+        assert!(validate_service_spec(&named("web_1-a")).is_ok());
+        assert!(validate_service_spec(&named("")).is_ok());
+        let error = validate_service_spec(&named("a.b")).err().map(|error| error.to_string());
         assert_eq!(error.as_deref(), Some("invalid name \"a.b\": name must be valid as a DNS name component"));
     }
 
@@ -126,15 +126,17 @@ mod tests {
         let mut large = named("web");
         let label = |bytes: usize| [("a".to_owned(), "x".repeat(bytes))].into();
         large.annotations.get_or_insert_default().labels = label(9 << 20);
-        let error = check(&large).err().map(|error| error.to_string()).unwrap_or_default();
+        let error = validate_service_spec(&large).err().map(|error| error.to_string()).unwrap_or_default();
         assert!(
             error.starts_with("service \"web\": its specification has 9437") && error.contains("config"),
             "{error}"
         );
         large.annotations.get_or_insert_default().name.clear();
-        assert!(check(&large).is_err_and(|error| error.to_string().starts_with("the new service: its")));
+        assert!(
+            validate_service_spec(&large).is_err_and(|error| error.to_string().starts_with("the new service: its"))
+        );
         large.annotations.get_or_insert_default().labels = label(500 << 10);
-        assert!(check(&large).is_ok());
+        assert!(validate_service_spec(&large).is_ok());
     }
 
     #[test]
@@ -176,6 +178,6 @@ mod tests {
         let mut endpoint = EndpointSpec { ports: vec![PortConfig::default()], ..EndpointSpec::default() };
         endpoint.set_mode(EndpointMode::Dnsrr);
         let spec = ServiceSpec { endpoint: Some(endpoint), ..named("web") };
-        assert!(check(&spec).is_err_and(|error| error.kind() == crate::ErrorKind::BadArgument));
+        assert!(validate_service_spec(&spec).is_err_and(|error| error.kind() == crate::ErrorKind::BadArgument));
     }
 }

@@ -11,8 +11,8 @@ use skep_image::{PullError, PullOptions};
 
 use super::edit::Edit;
 use super::image::Pinning;
-use super::replace::merge_replacement;
-use super::{check, previous_spec};
+use super::replace::merge_replacement_spec;
+use super::{check, require_previous_spec};
 use crate::client::Swarm;
 use crate::convert::{service_from_docker, service_to_docker};
 use crate::docker::service as docker;
@@ -30,8 +30,8 @@ impl Comparison {
     /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
     pub(crate) fn new(told: &docker::ServiceSpec, asked: &docker::ServiceSpec) -> Result<Self> {
         let present = service_from_docker::to_proto_spec(told)?;
-        let wanted = merge_replacement(&present, asked)?;
-        check::check(&wanted)?;
+        let wanted = merge_replacement_spec(&present, asked)?;
+        check::validate_service_spec(&wanted)?;
         Ok(Self::from_specs(&present, &wanted))
     }
 
@@ -49,7 +49,7 @@ impl Comparison {
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
 pub(crate) fn to_service_change(id: Option<&str>, wanted: &docker::ServiceSpec) -> Result<Change> {
     let spec = service_from_docker::to_proto_spec(wanted)?;
-    check::check(&spec)?;
+    check::validate_service_spec(&spec)?;
     let spec = Some(spec);
     Ok(match id {
         Some(id) => Change::UpdateService(UpdateServiceRequest {
@@ -83,7 +83,7 @@ impl Swarm {
     ///
     /// # Errors
     /// As there.
-    pub(crate) async fn compare_edited(
+    pub(crate) async fn preview_service_edit(
         &self,
         name: &str,
         edit: &Edit,
@@ -93,7 +93,7 @@ impl Swarm {
         let service = self.find_service(name).await?;
         let present = service.spec.clone().unwrap_or_default();
         let mut wanted = present.clone();
-        let warnings = self.edit_spec(&service, &mut wanted, edit, &registries, pinning).await?;
+        let warnings = self.edit_spec_and_pin_image(&service, &mut wanted, edit, &registries, pinning).await?;
         Ok((service.id, Comparison::from_specs(&present, &wanted), warnings))
     }
 
@@ -101,10 +101,10 @@ impl Swarm {
     ///
     /// # Errors
     /// As there.
-    pub(crate) async fn compare_rolled_back(&self, name: &str) -> Result<(String, Comparison)> {
+    pub(crate) async fn preview_service_rollback(&self, name: &str) -> Result<(String, Comparison)> {
         let service = self.find_service(name).await?;
         let comparison =
-            Comparison::from_specs(&service.spec.clone().unwrap_or_default(), previous_spec(&service, name)?);
+            Comparison::from_specs(&service.spec.clone().unwrap_or_default(), require_previous_spec(&service, name)?);
         Ok((service.id, comparison))
     }
 
@@ -112,7 +112,7 @@ impl Swarm {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a name that is none.
-    pub(crate) async fn pinned_image(&self, name: &str, registries: &PullOptions) -> Result<PinnedImage> {
+    pub(crate) async fn resolve_pinned_image(&self, name: &str, registries: &PullOptions) -> Result<PinnedImage> {
         let container = api::ContainerSpec { image: name.to_owned(), ..api::ContainerSpec::default() };
         let mut task = api::TaskSpec { container: Some(container), ..api::TaskSpec::default() };
         let warning = self.pin_service_image(&mut task, registries, Pinning::default()).await?;

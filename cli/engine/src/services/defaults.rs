@@ -1,6 +1,6 @@
 //! Docker's defaults for unset fields of a service specification, and removal of settings that have no effect.
 
-use crate::convert::request_form::restart_policy;
+use crate::convert::request_form::default_restart_policy;
 use skep_cluster::api::UpdateConfig;
 use skep_cluster::model::constraints::check_spread;
 use skep_cluster::model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
@@ -21,7 +21,7 @@ pub fn insert_defaults(spec: &mut ServiceSpec) {
     for config in [&mut spec.update_config, &mut spec.rollback_config].into_iter().flatten() {
         config.monitor.get_or_insert(MONITOR_DEFAULT_NS);
     }
-    let policy = task.restart_policy.get_or_insert_with(restart_policy);
+    let policy = task.restart_policy.get_or_insert_with(default_restart_policy);
     policy.delay.get_or_insert(RESTART_DELAY_DEFAULT_NS);
     // Nothing of a job is replaced step by step.
     if !spec.mode.is_job() {

@@ -15,7 +15,7 @@ use skep_common::names::capabilities;
 
 use super::check;
 use crate::client::Swarm;
-use crate::convert::container::config::security_option;
+use crate::convert::container::config::parse_security_option;
 use crate::convert::enum_names::EnumName;
 use crate::convert::{privileges, service_from_docker};
 use crate::docker::create::DeviceMapping;
@@ -119,7 +119,12 @@ impl Swarm {
     /// [`crate::ErrorKind::BadArgument`] for what cannot be, such as two new mounts at one place, or a number of tasks
     /// where the nodes say how many there are; [`crate::ErrorKind::NotSupported`] for what skep cannot do;
     /// [`crate::ErrorKind::NotFound`] for a network to be removed that is not there.
-    pub(super) async fn apply(&self, edit: &Edit, service: &Service, spec: &mut ServiceSpec) -> Result<Vec<String>> {
+    pub(super) async fn apply_edit(
+        &self,
+        edit: &Edit,
+        service: &Service,
+        spec: &mut ServiceSpec,
+    ) -> Result<Vec<String>> {
         if let (Some(asked), Some(given)) = (&mut spec.endpoint, &service.endpoint) {
             edit.resolve_removed_ports(&mut asked.ports, &given.ports)?;
         }
@@ -138,14 +143,14 @@ impl Swarm {
             }
             edit.networks.removed.push(id);
         }
-        missing.extend(edit.apply(spec)?);
+        missing.extend(edit.apply_edit(spec)?);
         Ok(missing.iter().map(|what| format!("not removed: the service has no {what}")).collect())
     }
 }
 
 impl Edit {
     /// Whether it names a number of replicas.
-    pub(super) fn scales(&self) -> bool {
+    pub(super) fn sets_replica_count(&self) -> bool {
         self.replicas.is_some() || self.set.mode.replicated.as_ref().is_some_and(|mode| mode.replicas.is_some())
     }
 
@@ -168,15 +173,15 @@ impl Edit {
     }
 
     /// Returns descriptions of the removals that matched nothing, except networks, which have both names and ids.
-    fn apply(&self, spec: &mut ServiceSpec) -> Result<Vec<String>> {
+    fn apply_edit(&self, spec: &mut ServiceSpec) -> Result<Vec<String>> {
         let mut editor = Editor::default();
         editor.edit_map("label", &mut spec.annotations.get_or_insert_default().labels, &self.labels);
         editor.edit_ports(&mut spec.endpoint.get_or_insert_default().ports, &self.ports)?;
         self.apply_to_task(spec.task.get_or_insert_default(), &mut editor)?;
         let after =
             self.after.added.iter().map(service_from_docker::to_proto_dependency).collect::<Result<Vec<_>>>()?;
-        editor.remove("dependency", &mut spec.after, &self.after.removed, |key, old| old.service == key);
-        upsert(&mut spec.after, after, |old, new| old.service == new.service);
+        editor.remove_by_key("dependency", &mut spec.after, &self.after.removed, |key, old| old.service == key);
+        upsert_in_place(&mut spec.after, after, |old, new| old.service == new.service);
         if let Some(replicas) = self.replicas {
             match &mut spec.mode {
                 Some(service_spec::Mode::Replicated(mode)) => mode.replicas = replicas,
@@ -198,29 +203,29 @@ impl Edit {
             return Err(Error::bad_argument("a schedule can only be used with cron mode"));
         }
         service_from_docker::merge_spec(spec, &self.set)?;
-        check::check(spec)?;
+        check::validate_service_spec(spec)?;
         Ok(editor.missing)
     }
 
     fn apply_to_task(&self, task: &mut TaskSpec, editor: &mut Editor) -> Result<()> {
         let placement = task.placement.get_or_insert_default();
-        editor.remove("constraint", &mut placement.constraints, &self.constraints.removed, |key, old| {
+        editor.remove_by_key("constraint", &mut placement.constraints, &self.constraints.removed, |key, old| {
             strip_spaces(key) == strip_spaces(old)
         });
-        add_missing(&mut placement.constraints, self.constraints.added.iter().cloned());
+        append_missing_items(&mut placement.constraints, self.constraints.added.iter().cloned());
         let (fewer, fewer_affinities) = service_from_docker::split_preferences(&self.preferences.removed);
         let (more, more_affinities) = service_from_docker::split_preferences(&self.preferences.added);
         editor.edit_list("spread over", &mut placement.spread, &Change { removed: fewer, added: more });
         let services: Vec<String> = fewer_affinities.into_iter().map(|affinity| affinity.service).collect();
-        editor.remove("affinity to", &mut placement.affinities, &services, |key, old| old.service == key);
-        upsert(&mut placement.affinities, more_affinities, |old, new| old.service == new.service);
+        editor.remove_by_key("affinity to", &mut placement.affinities, &services, |key, old| old.service == key);
+        upsert_in_place(&mut placement.affinities, more_affinities, |old, new| old.service == new.service);
         self.apply_generic_resources(task)?;
         if let Some(resources) = task.resources.as_mut().filter(|_| self.unset_swap) {
             resources.swap_bytes = None;
         }
         task.networks.retain(|attached| !self.networks.removed.contains(&attached.target));
         let networks = self.networks.added.iter().map(service_from_docker::to_proto_network).collect();
-        upsert(&mut task.networks, networks, |old, new| old.target == new.target);
+        upsert_in_place(&mut task.networks, networks, |old, new| old.target == new.target);
         if self.force {
             task.force_update += 1;
         }
@@ -239,14 +244,16 @@ impl Edit {
             }
         }
         for (kind, count) in added {
-            reserved.generic.insert(crate::convert::generic_resources::parse_kind(Some(kind))?, *count);
+            reserved.generic.insert(crate::convert::generic_resources::parse_resource_kind(Some(kind))?, *count);
         }
         Ok(())
     }
 
     fn apply_to_container(&self, container: &mut ContainerSpec, editor: &mut Editor) -> Result<()> {
         editor.edit_map("container label", &mut container.labels, &self.container_labels);
-        editor.remove("variable called", &mut container.env, &self.env.removed, |key, old| env_var_name(old) == key);
+        editor.remove_by_key("variable called", &mut container.env, &self.env.removed, |key, old| {
+            env_var_name(old) == key
+        });
         container.env = dedup_env(container.env.drain(..).chain(self.env.added.iter().cloned()));
         editor.edit_list("group", &mut container.groups, &self.groups);
         editor.edit_list("DNS server", &mut container.dns_nameservers, &self.dns_nameservers);
@@ -255,14 +262,16 @@ impl Edit {
         editor.edit_hosts(&mut container.hosts, &self.hosts);
         editor.edit_map("sysctl", &mut container.sysctls, &self.sysctls);
         let ulimits: Vec<_> = self.ulimits.added.iter().map(service_from_docker::to_proto_ulimit).collect();
-        editor.remove("ulimit", &mut container.ulimits, &self.ulimits.removed, |key, old| old.name == key);
-        upsert(&mut container.ulimits, ulimits, |old, new| old.name == new.name);
+        editor.remove_by_key("ulimit", &mut container.ulimits, &self.ulimits.removed, |key, old| old.name == key);
+        upsert_in_place(&mut container.ulimits, ulimits, |old, new| old.name == new.name);
         self.apply_capabilities(container);
-        self.apply_privileges(container, editor)?;
+        self.apply_devices_and_security_options(container, editor)?;
         let mounts = self.mounts.added.iter().map(service_from_docker::to_proto_mount).collect::<Result<Vec<_>>>()?;
         check::reject_duplicate_mounts(&mounts)?;
-        editor.remove("mount at", &mut container.mounts, &self.mounts.removed, |key, old| same_place(key, &old.target));
-        upsert(&mut container.mounts, mounts, |old, new| same_place(&old.target, &new.target));
+        editor.remove_by_key("mount at", &mut container.mounts, &self.mounts.removed, |key, old| {
+            same_place(key, &old.target)
+        });
+        upsert_in_place(&mut container.mounts, mounts, |old, new| same_place(&old.target, &new.target));
         editor.edit_file_references(
             "secret called",
             &mut container.secrets,
@@ -294,20 +303,20 @@ impl Edit {
         }
     }
 
-    fn apply_privileges(&self, container: &mut ContainerSpec, editor: &mut Editor) -> Result<()> {
+    fn apply_devices_and_security_options(&self, container: &mut ContainerSpec, editor: &mut Editor) -> Result<()> {
         let devices =
             self.devices.added.iter().map(service_from_docker::to_proto_device).collect::<Result<Vec<_>>>()?;
-        editor.remove("device at", &mut container.devices, &self.devices.removed, |key, old| old.target == key);
-        upsert(&mut container.devices, devices, |old, new| old.target == new.target);
+        editor.remove_by_key("device at", &mut container.devices, &self.devices.removed, |key, old| old.target == key);
+        upsert_in_place(&mut container.devices, devices, |old, new| old.target == new.target);
         if self.security_opt.added.is_empty() && self.security_opt.removed.is_empty() {
             // Reordering them would count as a change and replace the tasks.
             return Ok(());
         }
-        let options = self.security_opt.added.iter().map(|option| security_option(option));
+        let options = self.security_opt.added.iter().map(|option| parse_security_option(option));
         let options = options.collect::<Result<Vec<_>>>()?;
         // The parts of an SELinux label stand side by side.
         let is_part = |option: &str| option.starts_with("label=") && option.contains(':');
-        editor.remove("security option", &mut container.security_opt, &self.security_opt.removed, |key, old| {
+        editor.remove_by_key("security option", &mut container.security_opt, &self.security_opt.removed, |key, old| {
             matches_security_option(key, old)
         });
         container.security_opt.retain(|old| {
@@ -316,7 +325,7 @@ impl Edit {
                 .any(|new| security_option_key(new) == security_option_key(old) && !(is_part(new) && is_part(old)))
         });
         container.security_opt.extend(options);
-        container.security_opt = privileges::normalize_options(mem::take(&mut container.security_opt));
+        container.security_opt = privileges::normalize_security_options(mem::take(&mut container.security_opt));
         Ok(())
     }
 }
@@ -328,11 +337,11 @@ struct Editor {
 }
 
 impl Editor {
-    fn remove<T>(&mut self, what: &str, list: &mut Vec<T>, keys: &[String], means: impl Fn(&str, &T) -> bool) {
-        self.remove_by(list, keys, |key, old| means(key.as_str(), old), |key| format!("{what} {key}"));
+    fn remove_by_key<T>(&mut self, what: &str, list: &mut Vec<T>, keys: &[String], means: impl Fn(&str, &T) -> bool) {
+        self.remove_matching_items(list, keys, |key, old| means(key.as_str(), old), |key| format!("{what} {key}"));
     }
 
-    fn remove_by<K, T>(
+    fn remove_matching_items<K, T>(
         &mut self,
         list: &mut Vec<T>,
         keys: &[K],
@@ -344,8 +353,8 @@ impl Editor {
     }
 
     fn edit_list(&mut self, what: &str, list: &mut Vec<String>, change: &Change<String, String>) {
-        self.remove(what, list, &change.removed, |key, old| old == key);
-        add_missing(list, change.added.iter().cloned());
+        self.remove_by_key(what, list, &change.removed, |key, old| old == key);
+        append_missing_items(list, change.added.iter().cloned());
     }
 
     fn edit_map(
@@ -355,7 +364,7 @@ impl Editor {
         change: &Change<String, (String, String)>,
     ) {
         let mut kept: Vec<(String, String)> = mem::take(pairs).into_iter().collect();
-        self.remove(what, &mut kept, &change.removed, |key, old| old.0 == key);
+        self.remove_by_key(what, &mut kept, &change.removed, |key, old| old.0 == key);
         pairs.extend(kept.into_iter().chain(change.added.iter().cloned()));
     }
 
@@ -366,17 +375,17 @@ impl Editor {
         change: &Change<String, docker::FileReference>,
         read: impl Fn(&docker::FileReference) -> Result<BlobReference>,
     ) -> Result<()> {
-        self.remove(what, files, &change.removed, |key, old| old.name == key);
+        self.remove_by_key(what, files, &change.removed, |key, old| old.name == key);
         let added = change.added.iter().map(read).collect::<Result<Vec<_>>>()?;
         // The same one anew, with another owner or other permissions. Two different ones at one place are refused.
-        upsert(files, added, |old, new| old.name == new.name && old.target == new.target);
+        upsert_in_place(files, added, |old, new| old.name == new.name && old.target == new.target);
         Ok(())
     }
 
     fn edit_hosts(&mut self, lines: &mut Vec<String>, change: &Change<Host, Host>) {
         let in_words = |host: &Host| format!("host {} {}", host.name, host.address).trim_end().to_owned();
-        self.remove_by(lines, &change.removed, |host, line| matches_host(host, line), in_words);
-        add_missing(lines, change.added.iter().map(|host| format!("{} {}", host.address, host.name)));
+        self.remove_matching_items(lines, &change.removed, |host, line| matches_host(host, line), in_words);
+        append_missing_items(lines, change.added.iter().map(|host| format!("{} {}", host.address, host.name)));
     }
 
     fn edit_ports(
@@ -388,9 +397,9 @@ impl Editor {
             ports.iter().map(service_from_docker::to_proto_port).collect::<Result<Vec<_>>>()
         };
         let removed = read(&change.removed)?;
-        self.remove_by(ports, &removed, matches_port, describe_port);
+        self.remove_matching_items(ports, &removed, matches_port, describe_port);
         let which = |port: &PortConfig| (port.protocol, port.target_port, port.published_port);
-        upsert(ports, read(&change.added)?, |old, new| which(old) == which(new));
+        upsert_in_place(ports, read(&change.added)?, |old, new| which(old) == which(new));
         Ok(())
     }
 }
@@ -400,7 +409,7 @@ fn move_capability(name: &str, from: &mut Vec<String>, to: &mut Vec<String>) {
     let was_said = from.iter().any(|it| it == name);
     from.retain(|it| it != name);
     if !was_said || from.iter().any(|it| it == "ALL") {
-        add_missing(to, std::iter::once(name.to_owned()));
+        append_missing_items(to, std::iter::once(name.to_owned()));
     }
 }
 
@@ -422,7 +431,7 @@ fn matches_port(removed: &PortConfig, port: &PortConfig) -> bool {
 }
 
 fn matches_security_option(removed: &str, option: &str) -> bool {
-    let as_stored = privileges::normalize_options(security_option(removed).into_iter().collect());
+    let as_stored = privileges::normalize_security_options(parse_security_option(removed).into_iter().collect());
     removed == option || removed == security_option_key(option) || as_stored.iter().any(|it| it == option)
 }
 
@@ -432,7 +441,7 @@ fn security_option_key(option: &str) -> &str {
 }
 
 /// Appends missing items and keeps the existing order: reordering would replace the tasks.
-fn add_missing(list: &mut Vec<String>, added: impl Iterator<Item = String>) {
+fn append_missing_items(list: &mut Vec<String>, added: impl Iterator<Item = String>) {
     for item in added {
         if !list.contains(&item) {
             list.push(item);
@@ -441,7 +450,7 @@ fn add_missing(list: &mut Vec<String>, added: impl Iterator<Item = String>) {
 }
 
 /// Inserts items at the position of those they replace, for the same reason.
-fn upsert<T>(list: &mut Vec<T>, added: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
+fn upsert_in_place<T>(list: &mut Vec<T>, added: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
     for new in added {
         let place = list.iter().position(|old| is_same(old, &new)).unwrap_or(list.len());
         list.retain(|old| !is_same(old, &new));
@@ -539,9 +548,9 @@ mod tests {
             mounts: Change { removed: Vec::new(), added: vec![tmpfs] },
             ..Edit::default()
         };
-        let missing = edit.apply(&mut ServiceSpec::default()).unwrap();
+        let missing = edit.apply_edit(&mut ServiceSpec::default()).unwrap();
         assert_eq!(missing, ["target port 80/tcp", "variable called B", "host db 10.0.0.1"]);
-        assert!(edit.apply(&mut spec).unwrap().is_empty());
+        assert!(edit.apply_edit(&mut spec).unwrap().is_empty());
         let container = spec.task.unwrap().container.unwrap();
         assert_eq!(spec.endpoint.unwrap().ports, [port(9090)]);
         assert_eq!(container.env, ["A=3", "C=4"]);
@@ -560,9 +569,9 @@ mod tests {
         };
         let endpoint = Some(EndpointSpec { ports: vec![port(8080)], ..EndpointSpec::default() });
         let mut once = ServiceSpec { endpoint, ..ServiceSpec::default() };
-        edit.apply(&mut once).unwrap();
+        edit.apply_edit(&mut once).unwrap();
         let mut twice = once.clone();
-        edit.apply(&mut twice).unwrap();
+        edit.apply_edit(&mut twice).unwrap();
         assert_eq!(once, twice);
         assert_eq!(once.endpoint.unwrap().ports, [port(8080), port(0)]);
     }
@@ -579,9 +588,9 @@ mod tests {
             ..Edit::default()
         };
         let mut spec = ServiceSpec::default();
-        change(&[], vec![asked("old", "db")]).apply(&mut spec).unwrap();
-        assert!(change(&[], vec![asked("new", "db")]).apply(&mut spec.clone()).is_err());
-        change(&["old"], vec![asked("new", "db"), asked("new", "db")]).apply(&mut spec).unwrap();
+        change(&[], vec![asked("old", "db")]).apply_edit(&mut spec).unwrap();
+        assert!(change(&[], vec![asked("new", "db")]).apply_edit(&mut spec.clone()).is_err());
+        change(&["old"], vec![asked("new", "db"), asked("new", "db")]).apply_edit(&mut spec).unwrap();
         let secrets = spec.task.unwrap().container.unwrap().secrets;
         let names: Vec<_> = secrets.iter().map(|secret| (secret.name.as_str(), secret.mode)).collect();
         assert_eq!(names, [("new", 0o444)]);
@@ -593,7 +602,7 @@ mod tests {
         let container = ContainerSpec { security_opt: written.to_vec(), ..ContainerSpec::default() };
         let task = Some(TaskSpec { container: Some(container), ..TaskSpec::default() });
         let mut spec = ServiceSpec { task, ..ServiceSpec::default() };
-        Edit::default().apply(&mut spec).unwrap();
+        Edit::default().apply_edit(&mut spec).unwrap();
         assert_eq!(spec.task.unwrap().container.unwrap().security_opt, written);
     }
 
@@ -601,7 +610,7 @@ mod tests {
     fn nothing_changes_nothing() {
         let annotated = ServiceSpec { annotations: Some(Default::default()), ..ServiceSpec::default() };
         let mut spec = annotated.clone();
-        Edit::default().apply(&mut spec).unwrap();
+        Edit::default().apply_edit(&mut spec).unwrap();
         assert_eq!(spec.annotations, annotated.annotations);
         assert!(spec.task.unwrap().container.unwrap() == ContainerSpec::default());
     }
@@ -621,7 +630,7 @@ mod tests {
         let task = TaskSpec { networks: vec![network("old")], ..TaskSpec::default() };
         let mut spec = ServiceSpec { task: Some(task), ..ServiceSpec::default() };
         let networks = Change { removed: vec!["app".to_owned()], added: vec![asked("new"), asked("newer")] };
-        Edit { networks, ..Edit::default() }.apply(&mut spec).unwrap();
+        Edit { networks, ..Edit::default() }.apply_edit(&mut spec).unwrap();
         assert_eq!(spec.task.unwrap().networks, [network("newer")]);
     }
 
@@ -630,12 +639,12 @@ mod tests {
         let edit = Edit { replicas: Some(3), force: true, ..Edit::default() };
         let replicated = service_spec::Mode::Replicated(ReplicatedService { replicas: 1 });
         let mut spec = ServiceSpec { mode: Some(replicated), ..ServiceSpec::default() };
-        edit.apply(&mut spec).unwrap();
+        edit.apply_edit(&mut spec).unwrap();
         assert_eq!(spec.mode, Some(service_spec::Mode::Replicated(ReplicatedService { replicas: 3 })));
         assert_eq!(spec.task.unwrap().force_update, 1);
         let mut global =
             ServiceSpec { mode: Some(service_spec::Mode::Global(GlobalService {})), ..ServiceSpec::default() };
-        assert_eq!(edit.apply(&mut global).unwrap_err().kind(), crate::ErrorKind::BadArgument);
+        assert_eq!(edit.apply_edit(&mut global).unwrap_err().kind(), crate::ErrorKind::BadArgument);
     }
 
     #[test]
@@ -670,10 +679,10 @@ mod tests {
             }
         };
         let mut spec = ServiceSpec::default();
-        add("first", 1).apply(&mut spec).unwrap();
-        add("second", 2).apply(&mut spec).unwrap();
+        add("first", 1).apply_edit(&mut spec).unwrap();
+        add("second", 2).apply_edit(&mut spec).unwrap();
         let before = spec.clone();
-        add("first", 1).apply(&mut spec).unwrap();
+        add("first", 1).apply_edit(&mut spec).unwrap();
         assert_eq!(spec, before);
     }
 

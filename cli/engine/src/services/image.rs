@@ -7,7 +7,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use skep_cluster::api::{ContainerSpec, ImagePlaces, Platform, TaskSpec};
-use skep_image::{ImageId, PullError, PullOptions, Reference, RegistryError, image_platforms, pin};
+use skep_image::{ImageId, PullError, PullOptions, Reference, RegistryError, image_platforms, pin_tag_to_digest};
 
 use crate::blocking::run_blocking;
 use crate::client::Swarm;
@@ -54,28 +54,28 @@ impl Swarm {
             attach_credentials(container, &reference, registries).await?;
         }
         if !pinning.as_named {
-            container.image = reference.familiar();
+            container.image = reference.familiar_reference();
         }
         if pinning.as_named || pinning.no_resolve {
-            self.try_credentials(container, &reference, registries).await;
+            self.check_credentials_refused(container, &reference, registries).await;
             return Ok(None);
         }
         let resolved = match skep_image::resolve_digest(&reference, registries).await {
             Ok(resolved) => resolved,
             Err(error) => {
-                let name = reference.familiar();
+                let name = reference.familiar_reference();
                 tracing::info!(image = name, error = chain_of(&error), "cannot resolve the image at a registry");
                 mark_credentials_refused(container, &error);
-                let (shared, warning) = self.find_on_nodes(&reference, error.is_retryable()).await;
+                let (shared, warning) = self.find_image_on_nodes(&reference, error.is_retryable()).await;
                 if let Some((pinned, platforms)) = shared {
-                    container.image = pinned.familiar();
+                    container.image = pinned.familiar_reference();
                     task.placement.get_or_insert_default().platforms = platforms;
                 }
                 return Ok(Some(warning));
             }
         };
         if reference.digest().is_none() {
-            container.image = reference.with_digest(resolved.digest).familiar();
+            container.image = reference.with_digest(resolved.digest).familiar_reference();
         }
         task.placement.get_or_insert_default().platforms =
             resolved.platforms.into_iter().map(to_proto_platform).collect();
@@ -86,7 +86,7 @@ impl Swarm {
     ///
     /// # Errors
     /// The image name is invalid, or the credentials cannot be read.
-    pub(super) async fn send_credentials(
+    pub(super) async fn attach_and_verify_credentials(
         &self,
         task: &mut TaskSpec,
         registries: &PullOptions,
@@ -94,7 +94,7 @@ impl Swarm {
         let container = task.container.get_or_insert_default();
         let Some(reference) = parse_image_reference(container)? else { return Ok(None) };
         attach_credentials(container, &reference, registries).await?;
-        let is_refused = self.try_credentials(container, &reference, registries).await;
+        let is_refused = self.check_credentials_refused(container, &reference, registries).await;
         let name = reference.familiar_name();
         Ok(is_refused.then(|| {
             format!(
@@ -105,19 +105,19 @@ impl Swarm {
     }
 
     /// Finds out whether the registry refuses the credentials that are sent along, and notes that.
-    async fn try_credentials(
+    async fn check_credentials_refused(
         &self,
         container: &mut ContainerSpec,
         reference: &Reference,
         registries: &PullOptions,
     ) -> bool {
-        if container.registry_auth.is_empty() || self.silent_registries().contains(reference.domain()) {
+        if container.registry_auth.is_empty() || self.lock_timed_out_registries().contains(reference.domain()) {
             return false;
         }
         match tokio::time::timeout(CREDENTIAL_CHECK_TIMEOUT, skep_image::resolve_digest(reference, registries)).await {
             Ok(outcome) => outcome.is_err_and(|error| mark_credentials_refused(container, &error)),
             Err(_) => {
-                self.silent_registries().insert(reference.domain().to_owned());
+                self.lock_timed_out_registries().insert(reference.domain().to_owned());
                 false
             }
         }
@@ -125,14 +125,14 @@ impl Swarm {
 
     /// Finds an image on the nodes that no registry provides; returns it and a warning. With `is_away`, a local image
     /// pulled from the tag's registry is not used: the registry will soon tell the nodes whether there is a newer one.
-    async fn find_on_nodes(&self, reference: &Reference, is_away: bool) -> (Option<PeerImage>, String) {
+    async fn find_image_on_nodes(&self, reference: &Reference, is_away: bool) -> (Option<PeerImage>, String) {
         let (engine, tag) = (self.engine().clone(), reference.clone());
         let known = run_blocking(move || Ok(engine.runtime()?.images().is_from_registry(&tag)?));
         if is_away && reference.digest().is_none() && known.await.unwrap_or_default() {
-            return (None, unpinned_image_warning(&reference.familiar()));
+            return (None, unpinned_image_warning(&reference.familiar_reference()));
         }
         if let Some(shared) = self.offer_local_image(reference).await {
-            return (Some(shared), shared_image_warning(&reference.familiar(), "this node"));
+            return (Some(shared), shared_image_warning(&reference.familiar_reference(), "this node"));
         }
         let found = self.client().seek_image(reference.canonical()).await.map_err(Error::from);
         let found = found
@@ -148,10 +148,10 @@ impl Swarm {
             let images = runtime.images();
             let pinned = match name.digest() {
                 Some(_) => Some(name),
-                None => pin(images, &name)?,
+                None => pin_tag_to_digest(images, &name)?,
             };
             let Some(pinned) = pinned else { return Ok(None) };
-            let image = images.resolve(&pinned.familiar())?;
+            let image = images.resolve(&pinned.familiar_reference())?;
             let platforms = pinned.digest().map(|digest| image_platforms(images, &image, digest)).transpose()?;
             Ok(Some((pinned, platforms.into_iter().flatten().map(to_proto_platform).collect())))
         });
@@ -169,7 +169,7 @@ impl Swarm {
 /// **Only managers are trusted to resolve a tag**, as they can change every service anyway: a compromised worker could
 /// otherwise run its code on all nodes. An image named by digest is the same on any node.
 fn choose_peer_image(reference: &Reference, found: Vec<ImagePlaces>) -> (Option<PeerImage>, String) {
-    let name = reference.familiar();
+    let name = reference.familiar_reference();
     let pinned = |places: ImagePlaces| Some((reference.with_digest(places.digest.parse().ok()?), places));
     let mut found: Vec<(Reference, ImagePlaces)> = found.into_iter().filter_map(pinned).collect();
     found.sort_by_key(|(_, places)| Reverse((places.managers.len(), places.here.len())));
@@ -180,7 +180,7 @@ fn choose_peer_image(reference: &Reference, found: Vec<ImagePlaces>) -> (Option<
         [(pinned, places), others @ ..] if sure == 1 => {
             let mut warning = shared_image_warning(&name, &holder_node_name(places));
             if !others.is_empty() {
-                warning += &format!("Other nodes have other images of that name:\n{}", format_choices(others));
+                warning += &format!("Other nodes have other images of that name:\n{}", format_image_choices(others));
             }
             return (Some((pinned.clone(), places.platforms.clone())), warning);
         }
@@ -188,12 +188,12 @@ fn choose_peer_image(reference: &Reference, found: Vec<ImagePlaces>) -> (Option<
             "image {name} could not be accessed on a registry, and\nno manager has it. Node {} has an image of that name:\nto \
              run that one on all nodes, name it as\n{}\n",
             holder_node_name(places),
-            pinned.familiar()
+            pinned.familiar_reference()
         ),
         several => format!(
             "image {name} could not be accessed on a registry, and\nnodes have different images of that name: to run one of \
              them\non all nodes, name it as one of\n{}",
-            format_choices(several)
+            format_image_choices(several)
         ),
     };
     (None, warning)
@@ -206,17 +206,15 @@ fn holder_node_name(places: &ImagePlaces) -> String {
 }
 
 /// A line for each of the first images.
-fn format_choices(images: &[(Reference, ImagePlaces)]) -> String {
+fn format_image_choices(images: &[(Reference, ImagePlaces)]) -> String {
     let line = |(pinned, places): &(Reference, ImagePlaces)| {
-        format!("{} on {}\n", pinned.familiar(), holder_node_name(places))
+        format!("{} on {}\n", pinned.familiar_reference(), holder_node_name(places))
     };
     images.iter().take(CHOICES_MAX).map(line).collect()
 }
 
 fn shared_image_warning(name: &str, place: &str) -> String {
-    format!(
-        "image {name} could not be accessed on a registry. Using the local\nimage; all nodes will copy it from {place}.\n"
-    )
+    format!("image {name} could not be accessed on a registry. All\nnodes will copy it from {place}.\n")
 }
 
 /// In docker's words.
@@ -271,7 +269,7 @@ async fn attach_credentials(
 
 /// A tag that could not be resolved stays what it has been in `present`: else all tasks would be replaced, by whatever their nodes
 /// have under it. Returns what the user should know in place of `warning`.
-pub(super) fn keep_digest(task: &mut TaskSpec, present: Option<&TaskSpec>, warning: String) -> String {
+pub(super) fn keep_previous_image_digest(task: &mut TaskSpec, present: Option<&TaskSpec>, warning: String) -> String {
     let Some((before, container)) = present.zip(task.container.as_mut()) else { return warning };
     let pinned = before.container.as_ref().map_or("", |before| &before.image);
     if pinned.split_once('@').is_none_or(|(name, _)| name != container.image) {
@@ -302,14 +300,14 @@ mod tests {
     fn judged(name: &str, found: &[(&str, &[&str])]) -> (Option<String>, String) {
         let found = found.iter().map(|(of, nodes)| places(of, nodes)).collect();
         let (shared, warning) = choose_peer_image(&name.parse().unwrap(), found);
-        (shared.map(|(pinned, _)| pinned.familiar()), warning)
+        (shared.map(|(pinned, _)| pinned.familiar_reference()), warning)
     }
 
     #[test]
     fn a_tag_is_believed_of_managers_alone() {
         let [a, b] = ["a", "b"].map(|of| format!("web:1@{}", digest(of)));
         let (shared, warning) = judged("web:1", &[("a", &["w1", "m2", "m3"])]);
-        assert!(shared.as_ref() == Some(&a) && warning.ends_with("the one that is on m2.\n"), "{shared:?} {warning}");
+        assert!(shared.as_ref() == Some(&a) && warning.ends_with("copy it from m2.\n"), "{shared:?} {warning}");
         let (shared, warning) = judged("web:1", &[("a", &["w1", "w2"]), ("b", &["m2"])]);
         assert!(shared.as_ref() == Some(&b) && warning.ends_with(&format!(":\n{a} on w1\n")), "{shared:?} {warning}");
         let (shared, warning) = judged("web:1", &[("a", &["w1"])]);
@@ -325,7 +323,7 @@ mod tests {
     fn who_has_the_image_of_a_digest_need_not_be_believed() {
         let pinned = format!("web:1@{}", digest("a"));
         let (shared, warning) = judged(&pinned, &[("a", &["w1"])]);
-        assert!(shared == Some(pinned) && warning.contains("is on w1."), "{shared:?} {warning}");
+        assert!(shared == Some(pinned) && warning.contains("from w1."), "{shared:?} {warning}");
     }
 
     #[test]
@@ -346,7 +344,7 @@ mod tests {
         };
         for (asked, kept) in [("web:1", "web:1@sha256:a"), ("web:2", "web:2"), ("web:1@sha256:b", "web:1@sha256:b")] {
             let mut task = of(asked);
-            keep_digest(&mut task, Some(&of("web:1@sha256:a")), String::new());
+            keep_previous_image_digest(&mut task, Some(&of("web:1@sha256:a")), String::new());
             assert_eq!(task.container.unwrap().image, kept);
         }
     }

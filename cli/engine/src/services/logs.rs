@@ -9,7 +9,7 @@ use skep_cluster::api::{LogMessage, ServiceLogsRequest, ServiceLogsResponse};
 use skep_cluster::client::{Answers, Client};
 use skep_runtime::LogStream;
 
-use crate::client::{Swarm, map_not_found};
+use crate::client::{Swarm, replace_not_found_message};
 use crate::error::Result;
 use crate::reconnect::retry_request;
 use crate::time::timestamp;
@@ -78,7 +78,8 @@ impl Swarm {
             last_ns: BTreeMap::new(),
         };
         let answers = self.client().service_logs(request.clone()).await;
-        let answers = answers.map_err(|error| map_not_found(error, || format!("no such task or service: {name}")))?;
+        let answers =
+            answers.map_err(|error| replace_not_found_message(error, || format!("no such task or service: {name}")))?;
         let reading = ServiceLogReader {
             client: self.client().clone(),
             request,
@@ -86,7 +87,7 @@ impl Swarm {
             said: VecDeque::new(),
             begun: BTreeMap::new(),
         };
-        Ok(stream::unfold(reading, async |mut reading| Some((reading.next().await?, reading))).boxed())
+        Ok(stream::unfold(reading, async |mut reading| Some((reading.next_log_item().await?, reading))).boxed())
     }
 }
 
@@ -102,13 +103,13 @@ struct ServiceLogReader {
 }
 
 impl ServiceLogReader {
-    async fn next(&mut self) -> Option<Result<ServiceLog>> {
+    async fn next_log_item(&mut self) -> Option<Result<ServiceLog>> {
         loop {
             if let Some(said) = self.said.pop_front() {
                 return Some(Ok(said));
             }
             match self.answers.as_mut()?.next().await {
-                Some(Ok(answer)) => self.push_response(answer),
+                Some(Ok(answer)) => self.queue_response_lines(answer),
                 Some(Err(error)) if self.request.follow && error.is_retryable() => {
                     // From the line after the last one on.
                     match retry_request(error, || self.client.service_logs(self.request.clone())).await {
@@ -128,7 +129,7 @@ impl ServiceLogReader {
         }
     }
 
-    fn push_response(&mut self, answer: ServiceLogsResponse) {
+    fn queue_response_lines(&mut self, answer: ServiceLogsResponse) {
         for message in answer.messages {
             let last = self.request.last_ns.entry(message.task_id.clone()).or_insert(message.timestamp_ns);
             *last = message.timestamp_ns.max(*last);

@@ -33,7 +33,7 @@ use skep_image::{PullError, PullOptions};
 use skep_runtime::generate_name;
 
 use crate::ErrorKind;
-use crate::client::{Swarm, map_not_found};
+use crate::client::{Swarm, replace_not_found_message};
 pub(crate) use crate::convert::service_from_docker::{merge_log_driver, to_proto_log_driver};
 use crate::docker::service as docker;
 use crate::error::{Error, Result};
@@ -65,16 +65,16 @@ impl ListServices {
     /// # Errors
     /// [`ErrorKind::BadArgument`].
     pub fn check(&self) -> Result<()> {
-        self.filters.accept(&["id", "label", "mode", "name", "runtime"])
+        self.filters.reject_unknown_keys(&["id", "label", "mode", "name", "runtime"])
     }
 
     fn matches(&self, service: &docker::Service) -> bool {
         let (filters, spec, empty) = (&self.filters, &service.spec, BTreeMap::new());
-        filters.any("id", |id| service.id.starts_with(id))
-            && filters.any("name", |name| service.name().starts_with(name))
-            && filters.any("mode", |mode| mode == spec.mode_word().replace(' ', "-"))
-            && filters.any("runtime", |runtime| runtime == RUNTIME)
-            && filters.labels("label", spec.labels.as_ref().unwrap_or(&empty))
+        filters.any_value_matches("id", |id| service.id.starts_with(id))
+            && filters.any_value_matches("name", |name| service.name().starts_with(name))
+            && filters.any_value_matches("mode", |mode| mode == spec.mode_word().replace(' ', "-"))
+            && filters.any_value_matches("runtime", |runtime| runtime == RUNTIME)
+            && filters.all_labels_match("label", spec.labels.as_ref().unwrap_or(&empty))
     }
 }
 
@@ -118,7 +118,7 @@ impl ValidatedSpec {
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
     pub fn new(request: &docker::ServiceSpec) -> Result<Self> {
         let spec = service_from_docker::to_proto_spec(request)?;
-        check::check(&spec)?;
+        check::validate_service_spec(&spec)?;
         Ok(Self(spec))
     }
 }
@@ -180,19 +180,19 @@ impl Swarm {
         pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
         let warning = self.pin_service_image(spec.task.get_or_insert_default(), registries, pinning).await?;
-        let unbalanced = self.balance_warning(&ServiceSpec::default(), &spec).await?;
+        let unbalanced = self.load_balancing_warning(&ServiceSpec::default(), &spec).await?;
         let warnings: Vec<String> = check::start_first_warning(&spec)
             .into_iter()
             .chain(check::cpu_limit_warning(&spec))
             .chain(unbalanced)
             .chain(warning)
             .collect();
-        let id = self.create_with_default_name(spec).await?.id;
+        let id = self.create_service_with_default_name(spec).await?.id;
         Ok(docker::CreateResponse { id, warnings: (!warnings.is_empty()).then_some(warnings) })
     }
 
     /// The warning for a service that switches to least-connections, which not every node supports.
-    async fn balance_warning(&self, before: &ServiceSpec, spec: &ServiceSpec) -> Result<Option<String>> {
+    async fn load_balancing_warning(&self, before: &ServiceSpec, spec: &ServiceSpec) -> Result<Option<String>> {
         let is_counted = |spec: &ServiceSpec| {
             spec.endpoint.as_ref().is_some_and(|endpoint| endpoint.balance() == Balance::LeastConnections)
         };
@@ -203,7 +203,7 @@ impl Swarm {
     }
 
     /// Makes a service as it is specified; one without a name gets a made-up one.
-    async fn create_with_default_name(&self, mut spec: ServiceSpec) -> Result<Service> {
+    async fn create_service_with_default_name(&self, mut spec: ServiceSpec) -> Result<Service> {
         let nameless = spec.annotations.get_or_insert_default().name.is_empty();
         let mut attempt = 0;
         loop {
@@ -230,7 +230,7 @@ impl Swarm {
             status.runs = Some(found.runs.iter().map(service_to_docker::to_docker_job_run).collect())
                 .filter(|runs: &Vec<_>| !runs.is_empty());
         }
-        let kept: Vec<_> = found.kept_ports.iter().map(service_to_docker::to_docker_kept_port).collect();
+        let kept: Vec<_> = found.kept_ports.iter().map(service_to_docker::to_docker_conflicting_port).collect();
         service.endpoint.kept_ports = Some(kept).filter(|kept| !kept.is_empty());
         Ok(service)
     }
@@ -242,7 +242,7 @@ impl Swarm {
     async fn get_service(&self, name: &str) -> Result<GetServiceResponse> {
         let request = GetServiceRequest { r#ref: name.to_owned() };
         let found = self.client().get_service(request).await;
-        found.map_err(|error| map_not_found(error, || not_found_message(name)))
+        found.map_err(|error| replace_not_found_message(error, || not_found_message(name)))
     }
 
     /// The services that are asked for, by name, each with the counts of its tasks.
@@ -276,9 +276,9 @@ impl Swarm {
         pinning: Pinning,
     ) -> Result<Changed> {
         let mut warnings = Vec::new();
-        let purpose = if edit.scales() { UpdatePurpose::Scale } else { UpdatePurpose::Edit };
-        let changed = self.change_service(name, purpose, async |service, spec| {
-            warnings = self.edit_spec(service, spec, edit, &registries, pinning).await?;
+        let purpose = if edit.sets_replica_count() { UpdatePurpose::Scale } else { UpdatePurpose::Edit };
+        let changed = self.update_service_with_retry(name, purpose, async |service, spec| {
+            warnings = self.edit_spec_and_pin_image(service, spec, edit, &registries, pinning).await?;
             Ok(())
         });
         let id = changed.await?.id;
@@ -287,14 +287,14 @@ impl Swarm {
 
     /// Gives a service the caller's credentials for its registry, and nothing else.
     pub(crate) async fn renew_credentials(&self, name: &str, registries: &PullOptions) -> Result<()> {
-        let renewed = self.change_service(name, UpdatePurpose::LogIn, async |_, spec| {
-            self.send_credentials(spec.task.get_or_insert_default(), registries).await.map(drop)
+        let renewed = self.update_service_with_retry(name, UpdatePurpose::LogIn, async |_, spec| {
+            self.attach_and_verify_credentials(spec.task.get_or_insert_default(), registries).await.map(drop)
         });
         renewed.await.map(drop)
     }
 
     /// Edits the specification of a service; returns what its user should know.
-    async fn edit_spec(
+    async fn edit_spec_and_pin_image(
         &self,
         service: &Service,
         spec: &mut ServiceSpec,
@@ -303,26 +303,26 @@ impl Swarm {
         pinning: Pinning,
     ) -> Result<Vec<String>> {
         let present = spec.clone();
-        let missing = self.apply(edit, service, spec).await?;
+        let missing = self.apply_edit(edit, service, spec).await?;
         if let Some(service_spec::Mode::Replicated(mode)) = &mut spec.mode
             && spec.autoscale.is_none()
-            && !edit.scales()
+            && !edit.sets_replica_count()
         {
             // A service that stops autoscaling keeps its current number of tasks.
-            mode.replicas = skep_cluster::model::Service::from(service.clone()).scaled(mode.replicas);
+            mode.replicas = skep_cluster::model::Service::from(service.clone()).effective_replicas(mode.replicas);
         }
         let turned_round = check::start_first_warning(spec).filter(|_| check::start_first_warning(&present).is_none());
-        let unbalanced = self.balance_warning(&present, spec).await?;
+        let unbalanced = self.load_balancing_warning(&present, spec).await?;
         if pinning.with_previous_auth && !pinning.with_auth {
             let name = present.annotations.clone().unwrap_or_default().name;
-            copy_registry_auth(spec, previous_spec(service, &name)?);
+            copy_registry_auth(spec, require_previous_spec(service, &name)?);
         }
         let (task, mut warning) = (spec.task.get_or_insert_default(), None);
         if edit.image().is_some() {
             let unresolved = self.pin_service_image(task, &registries()?, pinning).await?;
-            warning = unresolved.map(|warning| image::keep_digest(task, present.task.as_ref(), warning));
+            warning = unresolved.map(|warning| image::keep_previous_image_digest(task, present.task.as_ref(), warning));
         } else if pinning.with_auth {
-            warning = self.send_credentials(task, &registries()?).await?;
+            warning = self.attach_and_verify_credentials(task, &registries()?).await?;
         }
         Ok(missing
             .into_iter()
@@ -334,7 +334,7 @@ impl Swarm {
     }
 
     /// Updates a service's specification; after a version conflict, reads it again and reapplies the edit.
-    async fn change_service(
+    async fn update_service_with_retry(
         &self,
         name: &str,
         purpose: UpdatePurpose,
@@ -361,7 +361,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] for a global service.
     pub async fn scale_service(&self, name: &str, replicas: u64) -> Result<Changed> {
-        let scaled = self.change_service(name, UpdatePurpose::Scale, async |_, spec| match &mut spec.mode {
+        let scaled = self.update_service_with_retry(name, UpdatePurpose::Scale, async |_, spec| match &mut spec.mode {
             Some(service_spec::Mode::Replicated(mode)) => {
                 mode.replicas = replicas;
                 Ok(())
@@ -392,7 +392,7 @@ impl Swarm {
     pub async fn step_service(&self, name: &str, step: Step) -> Result<Changed> {
         let service = self.find_service(name).await?;
         if step == Step::RollBack {
-            previous_spec(&service, name)?;
+            require_previous_spec(&service, name)?;
         }
         let request = UpdateServiceRequest {
             rollback: step == Step::RollBack,
@@ -412,7 +412,7 @@ impl Swarm {
     pub async fn rebalance_service(&self, name: &str, parallelism: u64) -> Result<Changed> {
         let request = RebalanceServiceRequest { r#ref: name.to_owned(), parallelism };
         let asked = self.client().rebalance_service(request).await;
-        let id = asked.map_err(|error| map_not_found(error, || not_found_message(name)))?.id;
+        let id = asked.map_err(|error| replace_not_found_message(error, || not_found_message(name)))?.id;
         Ok(Changed { id, warnings: Vec::new() })
     }
 
@@ -422,7 +422,7 @@ impl Swarm {
     /// [`ErrorKind::NotFound`] when the service is removed, [`ErrorKind::Unavailable`] when the managers go away,
     /// [`ErrorKind::Conflict`] where the moves were given up.
     pub async fn wait_for_rebalance(&self, service: &str) -> Result<u64> {
-        let mut watched = self.watch_changes(service).await?;
+        let mut watched = self.watch_service_changes(service).await?;
         while let Some(message) = watched.next().await {
             let seen = message?;
             let Some(service) = seen.service.filter(|_| !seen.removed) else {
@@ -469,7 +469,7 @@ impl Swarm {
     pub async fn remove_service(&self, name: &str) -> Result<()> {
         let request = RemoveServiceRequest { r#ref: name.to_owned() };
         let removed = self.client().remove_service(request).await;
-        removed.map(|_| ()).map_err(|error| map_not_found(error, || not_found_message(name)))
+        removed.map(|_| ()).map_err(|error| replace_not_found_message(error, || not_found_message(name)))
     }
 }
 
@@ -480,7 +480,7 @@ fn versioned_update_request(seen: &Service) -> UpdateServiceRequest {
 }
 
 /// What a service was before its last change.
-fn previous_spec<'a>(service: &'a Service, name: &str) -> Result<&'a ServiceSpec> {
+fn require_previous_spec<'a>(service: &'a Service, name: &str) -> Result<&'a ServiceSpec> {
     let missing = || Error::bad_argument(format!("service {name} does not have a previous spec"));
     service.previous_spec.as_ref().ok_or_else(missing)
 }

@@ -20,7 +20,7 @@ impl Engine {
     /// # Errors
     /// The swarm cannot be asked.
     pub async fn add_services(&self, network: &mut Network) -> Result<()> {
-        match self.services_on(&network.id).await {
+        match self.list_services_on_network(&network.id).await {
             Ok(services) => network.services = Some(Some(services)),
             Err(error) if error.kind() == ErrorKind::NotAManager => {}
             Err(error) => return Err(error),
@@ -28,7 +28,7 @@ impl Engine {
         Ok(())
     }
 
-    async fn services_on(&self, network: &str) -> Result<Map<String, Value>> {
+    async fn list_services_on_network(&self, network: &str) -> Result<Map<String, Value>> {
         let swarm = self.swarm().await?;
         let services = swarm.list_services(&ListServices::default()).await?;
         let mut running = ListTasks::default();
@@ -36,12 +36,12 @@ impl Engine {
         let tasks = swarm.list_tasks(&running).await?;
         let nodes = swarm.list_nodes(&ListNodes::default()).await?.into_iter();
         let nodes = nodes.map(|node| (node.id, node.status.addr.unwrap_or_default())).collect();
-        Ok(services_json(network, &services, &tasks, &nodes))
+        Ok(network_services_to_json(network, &services, &tasks, &nodes))
     }
 }
 
 /// Services by name; `nodes` has the nodes' addresses by their ids.
-fn services_json(
+fn network_services_to_json(
     network: &str,
     services: &[Service],
     tasks: &[ListedTask],
@@ -50,8 +50,9 @@ fn services_json(
     let mut all = Map::new();
     for service in services {
         let own = tasks.iter().map(|listed| &listed.task).filter(|task| task.service_id.as_ref() == Some(&service.id));
-        let own = own.filter_map(|task| Some((task, address_on(network, task)?)));
-        let running: Vec<Value> = own.map(|(task, address)| task_json(service.name(), task, address, nodes)).collect();
+        let own = own.filter_map(|task| Some((task, task_address_on_network(network, task)?)));
+        let running: Vec<Value> =
+            own.map(|(task, address)| network_task_to_json(service.name(), task, address, nodes)).collect();
         let mut addresses = service.endpoint.virtual_ips.iter().flatten();
         let address = addresses.find(|address| address.network_id.as_deref() == Some(network));
         if address.is_some() || !running.is_empty() {
@@ -64,7 +65,7 @@ fn services_json(
     all
 }
 
-fn task_json(service: &str, task: &Task, address: &str, nodes: &BTreeMap<String, String>) -> Value {
+fn network_task_to_json(service: &str, task: &Task, address: &str, nodes: &BTreeMap<String, String>) -> Value {
     let node = task.node_id.as_ref().and_then(|id| nodes.get(id));
     json!({
         "Name": format!("{}.{}", task.name_in(service), task.id),
@@ -74,7 +75,7 @@ fn task_json(service: &str, task: &Task, address: &str, nodes: &BTreeMap<String,
     })
 }
 
-fn address_on<'a>(network: &str, task: &'a Task) -> Option<&'a str> {
+fn task_address_on_network<'a>(network: &str, task: &'a Task) -> Option<&'a str> {
     let mut attached = task.networks_attachments.iter().flatten();
     let found = attached.find(|attachment| attachment.network.get("ID").and_then(Value::as_str) == Some(network))?;
     found.addresses.iter().flatten().next().map(|address| strip_prefix_len(address))
@@ -109,7 +110,7 @@ mod tests {
         let task = json!({ "ID": "t", "ServiceID": "web", "Slot": 1, "NodeID": "n", "NetworksAttachments": attached });
         let task = ListedTask { task: serde_json::from_value(task).unwrap(), ..ListedTask::default() };
         let nodes = BTreeMap::from([("n".to_owned(), "10.99.0.1".to_owned())]);
-        let told = services_json("app", &services, &[task], &nodes);
+        let told = network_services_to_json("app", &services, &[task], &nodes);
         assert_eq!(
             Value::Object(told),
             json!({ "web": {

@@ -123,7 +123,7 @@ impl Swarm {
     pub async fn follow_service(&self, service: &str) -> Result<Progresses> {
         let follower = ProgressStream {
             service: service.to_owned(),
-            watched: self.watch_changes(service).await?,
+            watched: self.watch_service_changes(service).await?,
             newest: ServiceSnapshot::default(),
             is_told: false,
             tick: interval(TICK),
@@ -133,7 +133,7 @@ impl Swarm {
             ended: false,
         };
         Ok(stream::unfold(follower, |mut follower| async move {
-            let event = follower.next().await?;
+            let event = follower.next_progress_event().await?;
             Some((event, follower))
         })
         .boxed())
@@ -143,7 +143,7 @@ impl Swarm {
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`]; as the last item, if there is no leader for a long time.
-    pub(super) async fn watch_changes(
+    pub(super) async fn watch_service_changes(
         &self,
         service: &str,
     ) -> Result<BoxStream<'static, Result<WatchServiceResponse>>> {
@@ -181,7 +181,7 @@ impl Swarm {
             let request = WatchServiceRequest { r#ref: service.clone(), ..WatchServiceRequest::default() };
             let mut seen = ServiceSnapshot::default();
             if let Some(message) = self.client().watch_service(request).await?.next().await {
-                seen.apply(message?);
+                seen.apply_watch_message(message?);
             }
             if !seen.has_converged(Timestamp::now()) {
                 unsettled.push(service.clone());
@@ -202,7 +202,7 @@ struct ServiceSnapshot {
 
 impl ServiceSnapshot {
     /// Applies a watch message.
-    fn apply(&mut self, message: WatchServiceResponse) {
+    fn apply_watch_message(&mut self, message: WatchServiceResponse) {
         // Managers of earlier releases send the full state each time.
         if !message.changes {
             *self = Self::default();
@@ -216,7 +216,9 @@ impl ServiceSnapshot {
     /// Whether there is nothing left to wait for.
     fn has_converged(&self, now: Timestamp) -> bool {
         let (Some(service), mut convergence) = (&self.service, Convergence::default()) else { return false };
-        let Ok(has_ended) = convergence.step(self, Instant::now(), &mut VecDeque::new()) else { return false };
+        let Ok(has_ended) = convergence.evaluate_snapshot(self, Instant::now(), &mut VecDeque::new()) else {
+            return false;
+        };
         let monitor = monitor_period(service, convergence.rolling_back);
         // A task in a crash loop is also running now and then.
         let has_lasted = |task: &&Task| {
@@ -225,12 +227,12 @@ impl ServiceSnapshot {
         };
         let may_end = service.spec.task.restart.is_some_and(|policy| policy.condition != RestartCondition::Any);
         let is_well = |task: &&Task| match task.state() {
-            TaskState::Running => task.is_wanted() && has_lasted(task),
+            TaskState::Running => task.is_desired_to_run() && has_lasted(task),
             state => state == TaskState::Complete && may_end,
         };
-        let newest = newest_by_place(service, self);
+        let newest = newest_task_per_slot(service, self);
         let are_all_there = match service.spec.mode {
-            Mode::Replicated(replicas) => u64::try_from(newest.len()) == Ok(service.scaled(replicas)),
+            Mode::Replicated(replicas) => u64::try_from(newest.len()) == Ok(service.effective_replicas(replicas)),
             _ => !newest.is_empty(),
         };
         let is_at_rest = !service.spec.mode.is_job() && !service.phase().is_active();
@@ -254,7 +256,7 @@ struct ProgressStream {
 }
 
 impl ProgressStream {
-    async fn next(&mut self) -> Option<Result<Event>> {
+    async fn next_progress_event(&mut self) -> Option<Result<Event>> {
         loop {
             if let Some(event) = self.events.pop_front() {
                 return Some(Ok(event));
@@ -267,16 +269,16 @@ impl ProgressStream {
                 self.ended = true;
                 return Some(Err(failure));
             }
-            self.failure = self.poll_once().await.err();
+            self.failure = self.wait_and_evaluate_snapshot().await.err();
         }
     }
 
-    async fn poll_once(&mut self) -> Result<()> {
+    async fn wait_and_evaluate_snapshot(&mut self) -> Result<()> {
         tokio::select! {
             // Cancel-safe: a message is either taken whole or still in the stream.
             message = self.watched.next() => match message {
                 Some(message) => {
-                    self.newest.apply(message?);
+                    self.newest.apply_watch_message(message?);
                     self.is_told = true;
                 }
                 None => return Err(Error::new(ErrorKind::Unavailable, format!(
@@ -287,7 +289,7 @@ impl ProgressStream {
             _ = self.tick.tick() => {}
         }
         if self.is_told {
-            self.ended = self.convergence.step(&self.newest, Instant::now(), &mut self.events)?;
+            self.ended = self.convergence.evaluate_snapshot(&self.newest, Instant::now(), &mut self.events)?;
         }
         Ok(())
     }
@@ -304,7 +306,12 @@ struct Convergence {
 
 impl Convergence {
     /// Looks at one state of the service; true at the end.
-    fn step(&mut self, seen: &ServiceSnapshot, now: Instant, events: &mut VecDeque<Event>) -> Result<bool> {
+    fn evaluate_snapshot(
+        &mut self,
+        seen: &ServiceSnapshot,
+        now: Instant,
+        events: &mut VecDeque<Event>,
+    ) -> Result<bool> {
         let Some(service) = &seen.service else {
             return Err(Error::not_found("the service was removed"));
         };
@@ -314,14 +321,14 @@ impl Convergence {
             return Ok(true);
         }
         if service.spec.mode.is_job() {
-            return follow_job(service, seen, events);
+            return report_job_progress(service, seen, events);
         }
-        self.follow_update(service, events)?;
+        self.report_update_status(service, events)?;
         if let Some(status) = service.update_status.as_ref().filter(|status| status.state == UpdateState::Canary) {
             let growth = canary_scale_progress(service, seen);
             let is_there = growth.is_none();
             if !is_there {
-                events.extend(pending_reason(seen).map(Event::Updating));
+                events.extend(pending_task_reason(seen).map(Event::Updating));
             }
             events.push_back(growth.unwrap_or_else(|| Event::Canary(status.message.clone())));
             return Ok(is_there);
@@ -350,7 +357,7 @@ impl Convergence {
     }
 
     /// Reports the update's status; fails if it is paused.
-    fn follow_update(&mut self, service: &Service, events: &mut VecDeque<Event>) -> Result<()> {
+    fn report_update_status(&mut self, service: &Service, events: &mut VecDeque<Event>) -> Result<()> {
         let Some(status) = &service.update_status else { return Ok(()) };
         let paused = |what: &str| Err(Error::conflict(format!("service {what} paused: {}", status.message)));
         match status.state {
@@ -383,14 +390,15 @@ impl Convergence {
 
     /// Shows the tasks; true when all that should run do.
     fn push_task_events(&self, service: &Service, seen: &ServiceSnapshot, events: &mut VecDeque<Event>) -> bool {
-        let newest = newest_by_place(service, seen);
+        let newest = newest_task_per_slot(service, seen);
         let replicas = match service.spec.mode {
-            Mode::Replicated(replicas) => Some(service.scaled(replicas)),
+            Mode::Replicated(replicas) => Some(service.effective_replicas(replicas)),
             _ => None,
         };
         // Only the orchestrator knows which nodes should have a task; it creates all of them at once.
         let expected = replicas.map_or(newest.len(), |replicas| usize::try_from(replicas).unwrap_or(usize::MAX));
-        let running = newest.values().filter(|task| task.is_wanted() && task.state() == TaskState::Running).count();
+        let running =
+            newest.values().filter(|task| task.is_desired_to_run() && task.state() == TaskState::Running).count();
         let on_nodes = replicas.is_none();
         if on_nodes && newest.is_empty() {
             events.push_back(Event::NoTasks);
@@ -408,7 +416,7 @@ impl Convergence {
 /// canary may fix them.
 fn canary_scale_progress(service: &Service, seen: &ServiceSnapshot) -> Option<Event> {
     let Mode::Replicated(replicas) = service.spec.mode else { return None };
-    let expected = usize::try_from(service.scaled(replicas)).unwrap_or(usize::MAX);
+    let expected = usize::try_from(service.effective_replicas(replicas)).unwrap_or(usize::MAX);
     let is_there = |task: &&Task| {
         let is_coming = task.state() < TaskState::Running && task.made_at_version >= service.spec_version;
         task.desired_state != TaskState::Remove && !is_coming
@@ -418,19 +426,19 @@ fn canary_scale_progress(service: &Service, seen: &ServiceSnapshot) -> Option<Ev
 }
 
 /// Why a task that is wanted does not get to run, if one says so.
-fn pending_reason(seen: &ServiceSnapshot) -> Option<String> {
-    let coming = seen.tasks.values().filter(|task| task.is_wanted() && task.state() < TaskState::Running);
+fn pending_task_reason(seen: &ServiceSnapshot) -> Option<String> {
+    let coming = seen.tasks.values().filter(|task| task.is_desired_to_run() && task.state() < TaskState::Running);
     coming.flat_map(|task| [&task.status.err, &task.waits_for]).find(|reason| !reason.is_empty()).cloned()
 }
 
 /// Whether an update has had to pass over every task.
 fn are_all_tasks_outdated(service: &Service, seen: &ServiceSnapshot) -> bool {
-    let newest = newest_by_place(service, seen);
+    let newest = newest_task_per_slot(service, seen);
     if !newest.is_empty() {
         return newest.values().all(|task| is_dirty(service, task, seen.nodes.get(&task.node_id)));
     }
     // Those of a global service do not count for their places.
-    let wanted = || seen.tasks.values().filter(|task| task.slot == 0 && task.is_wanted());
+    let wanted = || seen.tasks.values().filter(|task| task.slot == 0 && task.is_desired_to_run());
     let stays =
         |task: &Task| seen.nodes.get(&task.node_id).is_some_and(|it| service.update_skips_slot(&task.task_slot(), it));
     wanted().next().is_some() && wanted().all(stays)
@@ -442,7 +450,7 @@ fn is_finished_without_restart(service: &Service, task: &Task) -> bool {
     let runs_once = task.slot > 0 && task.spec.restart.is_some_and(|it| it.condition == RestartCondition::None);
     let has_ended = runs_once || matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected);
     // Until it has taken over what is new, it may get another try.
-    has_ended && !task.is_wanted() && is_limited && task.spec == service.spec.task
+    has_ended && !task.is_desired_to_run() && is_limited && task.spec == service.spec.task
 }
 
 /// Returns an error if a service that will not change any more ended in a bad state.
@@ -450,7 +458,7 @@ fn check_final_state(service: &Service, seen: &ServiceSnapshot) -> Result<()> {
     if are_all_tasks_outdated(service, seen) {
         return Err(Error::conflict("no task is updated until its node takes tasks again: see `skep node ls`"));
     }
-    for task in newest_by_place(service, seen).into_values() {
+    for task in newest_task_per_slot(service, seen).into_values() {
         let (id, reason) =
             (&task.id, if task.status.err.is_empty() { "it had to leave its node" } else { &task.status.err });
         if let Some(reason) = reason.strip_prefix(NOT_ADJUSTED) {
@@ -468,7 +476,7 @@ fn check_final_state(service: &Service, seen: &ServiceSnapshot) -> Result<()> {
 }
 
 /// Shows a job's present iteration; true when it is done.
-fn follow_job(service: &Service, seen: &ServiceSnapshot, events: &mut VecDeque<Event>) -> Result<bool> {
+fn report_job_progress(service: &Service, seen: &ServiceSnapshot, events: &mut VecDeque<Event>) -> Result<bool> {
     let mut places: BTreeMap<TaskSlot, &Task> = BTreeMap::new();
     for task in seen.tasks.values().filter(|task| task.job_iteration == service.job_iteration()) {
         let rank = |task: &Task| (task.has_completed(), task.made_at_version, task.meta.created_at_ns);
@@ -479,9 +487,9 @@ fn follow_job(service: &Service, seen: &ServiceSnapshot, events: &mut VecDeque<E
     let has_failed = |task: &Task| matches!(task.state(), TaskState::Failed | TaskState::Rejected);
     // A global job does without a node that it has lost.
     let is_due = |task: &Task| task.slot > 0 || seen.nodes.get(&task.node_id).is_some_and(Node::may_take_tasks);
-    places.retain(|_, task| is_due(task) || task.is_wanted() || task.has_completed() || has_failed(task));
+    places.retain(|_, task| is_due(task) || task.is_desired_to_run() || task.has_completed() || has_failed(task));
     let completed = places.values().filter(|task| task.has_completed()).count();
-    let active = places.values().filter(|task| task.is_wanted() && !task.has_completed()).count();
+    let active = places.values().filter(|task| task.is_desired_to_run() && !task.has_completed()).count();
     let count = |number| usize::try_from(number).unwrap_or(usize::MAX);
     let (expected, active_max) = match service.spec.mode {
         Mode::ReplicatedJob(job) => (count(job.total_completions), Some(count(job.max_concurrent))),
@@ -494,7 +502,7 @@ fn follow_job(service: &Service, seen: &ServiceSnapshot, events: &mut VecDeque<E
     }
     let tasks = places.iter().map(|(place, task)| Progress {
         state: Some(task.state().word().to_owned()),
-        step: if task.has_completed() { JOB_STEPS } else { progress_step(task.state()) },
+        step: if task.has_completed() { JOB_STEPS } else { task_state_to_step(task.state()) },
         ..task_progress(place, task, &seen.nodes)
     });
     events.push_back(Event::Tasks(Tasks {
@@ -524,25 +532,25 @@ fn task_progress(place: &TaskSlot, task: &Task, nodes: &BTreeMap<NodeId, Node>) 
             (id.to_string(), Some(node.map_or(id.to_string(), |node| node.hostname().to_owned())))
         }
     };
-    let on_its_way = task.is_wanted() && task.state() <= TaskState::Running;
+    let on_its_way = task.is_desired_to_run() && task.state() <= TaskState::Running;
     Progress {
         place,
         node,
         state: on_its_way.then(|| task.state().word().to_owned()),
-        step: progress_step(task.state()),
+        step: task_state_to_step(task.state()),
         error: if task.status.err.is_empty() { task.waits_for.clone() } else { task.status.err.clone() },
     }
 }
 
 /// The task that counts in each place: of this specification, the one wanted most, the newest.
-fn newest_by_place<'a>(service: &Service, seen: &'a ServiceSnapshot) -> BTreeMap<TaskSlot, &'a Task> {
+fn newest_task_per_slot<'a>(service: &Service, seen: &'a ServiceSnapshot) -> BTreeMap<TaskSlot, &'a Task> {
     let mut newest: BTreeMap<TaskSlot, &Task> = BTreeMap::new();
     for task in seen.tasks.values() {
         let node = seen.nodes.get(&task.node_id);
         // On a node that is drained, it runs until another does.
-        let is_leaving = task.slot > 0 && task.is_wanted() && task.state() == TaskState::Running;
+        let is_leaving = task.slot > 0 && task.is_desired_to_run() && task.state() == TaskState::Running;
         // On a node that is paused, a global service gets none in place of one that has ended.
-        let is_final = |node: &Node| task.slot == 0 && !task.is_wanted() && !node.may_take_tasks();
+        let is_final = |node: &Node| task.slot == 0 && !task.is_desired_to_run() && !node.may_take_tasks();
         let is_there = |node: &Node| node.may_keep_tasks() && !is_final(node) || is_leaving && !node.is_down();
         let keeps_slot = || task.slot > 0 && is_finished_without_restart(service, task);
         let gone = !task.node_id.is_empty() && !node.is_some_and(is_there) && !keeps_slot();
@@ -551,14 +559,15 @@ fn newest_by_place<'a>(service: &Service, seen: &'a ServiceSnapshot) -> BTreeMap
             continue;
         }
         let older = newest.get(&task.task_slot()).is_some_and(|other| {
-            (Reverse(other.desired_state as i32), other.age()) > (Reverse(task.desired_state as i32), task.age())
+            (Reverse(other.desired_state as i32), other.creation_order_key())
+                > (Reverse(task.desired_state as i32), task.creation_order_key())
         });
         if !older {
             newest.insert(task.task_slot(), task);
         }
     }
     // A node that meets a global service's constraints no more has only its history.
-    newest.retain(|_, task| task.slot > 0 || task.is_wanted() || is_finished_without_restart(service, task));
+    newest.retain(|_, task| task.slot > 0 || task.is_desired_to_run() || is_finished_without_restart(service, task));
     newest
 }
 
@@ -573,7 +582,7 @@ fn ceil_seconds(left: Duration) -> u64 {
     (left.as_secs() + u64::from(left.subsec_nanos() > 0)).max(1)
 }
 
-fn progress_step(state: TaskState) -> usize {
+fn task_state_to_step(state: TaskState) -> usize {
     match state {
         TaskState::New => 1,
         TaskState::Pending => 3,

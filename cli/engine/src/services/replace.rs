@@ -8,7 +8,7 @@ use skep_cluster::api::{ServiceSpec, UpdateServiceRequest};
 use skep_image::PullOptions;
 
 use super::image::Pinning;
-use super::{Changed, check, copy_registry_auth, previous_spec, versioned_update_request};
+use super::{Changed, check, copy_registry_auth, require_previous_spec, versioned_update_request};
 use crate::client::Swarm;
 use crate::convert::{service_from_docker, service_to_docker};
 use crate::docker::service as docker;
@@ -35,18 +35,19 @@ impl Swarm {
         let present = service.spec.clone().unwrap_or_default();
         let mut effective = asked.clone();
         let mut warnings = super::drop_ignored_settings(&mut effective);
-        let mut spec = merge_replacement(&present, &effective)?;
+        let mut spec = merge_replacement_spec(&present, &effective)?;
         self.record_request_form(&mut spec, asked).await?;
-        check::check(&spec)?;
+        check::validate_service_spec(&spec)?;
         copy_registry_auth(
             &mut spec,
-            if pinning.with_previous_auth { previous_spec(&service, name)? } else { &present },
+            if pinning.with_previous_auth { require_previous_spec(&service, name)? } else { &present },
         );
         let task = spec.task.get_or_insert_default();
         let unresolved = self.pin_service_image(task, registries, pinning).await?;
-        let warning = unresolved.map(|warning| super::image::keep_digest(task, present.task.as_ref(), warning));
+        let warning =
+            unresolved.map(|warning| super::image::keep_previous_image_digest(task, present.task.as_ref(), warning));
         let turned_round = check::start_first_warning(&spec).filter(|_| check::start_first_warning(&present).is_none());
-        let unbalanced = self.balance_warning(&present, &spec).await?;
+        let unbalanced = self.load_balancing_warning(&present, &spec).await?;
         warnings
             .extend(turned_round.into_iter().chain(check::cpu_limit_warning(&spec)).chain(unbalanced).chain(warning));
         let request = UpdateServiceRequest { version, spec: Some(spec), ..versioned_update_request(&service) };
@@ -62,7 +63,7 @@ impl Swarm {
     /// [`crate::ErrorKind::OutOfSequence`] for an older version.
     pub async fn roll_back_service(&self, name: &str, version: u64) -> Result<()> {
         let service = self.find_service(name).await?;
-        previous_spec(&service, name)?;
+        require_previous_spec(&service, name)?;
         let request = UpdateServiceRequest { version, rollback: true, ..versioned_update_request(&service) };
         self.client().update_service(request).await?;
         Ok(())
@@ -70,7 +71,7 @@ impl Swarm {
 }
 
 /// The specification that results when a client writes back what it has read.
-pub(super) fn merge_replacement(present: &ServiceSpec, asked: &docker::ServiceSpec) -> Result<ServiceSpec> {
+pub(super) fn merge_replacement_spec(present: &ServiceSpec, asked: &docker::ServiceSpec) -> Result<ServiceSpec> {
     let told = service_to_docker::to_docker_spec(Some(present));
     let mut asked = asked.clone();
     keep_extension_fields(&mut asked, &told);
@@ -133,8 +134,8 @@ fn keep_task_extension_fields(asked: &mut docker::TaskSpec, told: &docker::TaskS
             // Clients before docker 25 know SELinux alone.
             keep!(asked, told, seccomp apparmor no_new_privileges);
         }
-        keep_versions(&mut asked.secrets, &told.secrets);
-        keep_versions(&mut asked.configs, &told.configs);
+        keep_secret_and_config_versions(&mut asked.secrets, &told.secrets);
+        keep_secret_and_config_versions(&mut asked.configs, &told.configs);
     }
     // A client that sends swappiness also knows the swap field.
     if let (Some(asked), Some(told)) = (&mut asked.resources, &told.resources)
@@ -158,7 +159,10 @@ fn keep_task_extension_fields(asked: &mut docker::TaskSpec, told: &docker::TaskS
 }
 
 /// Keeps the versions of secrets and configs, and what becomes of tasks with others.
-fn keep_versions(asked: &mut Option<Vec<docker::FileReference>>, told: &Option<Vec<docker::FileReference>>) {
+fn keep_secret_and_config_versions(
+    asked: &mut Option<Vec<docker::FileReference>>,
+    told: &Option<Vec<docker::FileReference>>,
+) {
     for file in asked.iter_mut().flatten() {
         let is_it = |told: &&docker::FileReference| {
             (&told.secret_id, &told.config_id, &told.file) == (&file.secret_id, &file.config_id, &file.file)
@@ -196,8 +200,8 @@ impl Swarm {
         spec: &mut ServiceSpec,
         requested: &docker::ServiceSpec,
     ) -> Result<()> {
-        spec.request_form = crate::convert::request_form::encode(requested, spec);
-        if !spec.request_form.is_empty() && self.cluster().await?.level < REQUEST_FORM_LEVEL {
+        spec.request_form = crate::convert::request_form::encode_request_form(requested, spec);
+        if !spec.request_form.is_empty() && self.fetch_cluster_object().await?.level < REQUEST_FORM_LEVEL {
             spec.request_form.clear();
         }
         Ok(())
@@ -264,7 +268,7 @@ mod tests {
         let mut told = serde_json::to_value(service_to_docker::to_docker_spec(Some(&present()))).unwrap();
         forget(&mut told);
         change(&mut told);
-        merge_replacement(&present(), &serde_json::from_value(told).unwrap()).unwrap()
+        merge_replacement_spec(&present(), &serde_json::from_value(told).unwrap()).unwrap()
     }
 
     #[test]

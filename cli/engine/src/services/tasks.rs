@@ -10,7 +10,7 @@ use skep_cluster::api::{
 use skep_cluster::model::{self, is_dirty};
 
 use super::ListServices;
-use crate::client::{Swarm, map_not_found};
+use crate::client::{Swarm, replace_not_found_message};
 use crate::convert::RUNTIME;
 use crate::convert::service_to_docker;
 use crate::docker::task::Task;
@@ -47,14 +47,16 @@ impl ListTasks {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
     fn validate_filters(&self) -> Result<()> {
-        self.filters.accept(&["id", "name", "label", "node", "runtime", "service", "desired-state"])?;
+        self.filters.reject_unknown_keys(&["id", "name", "label", "node", "runtime", "service", "desired-state"])?;
         let states = ["running", "ready", "shutdown", "accepted"];
-        self.filters.check_each("desired-state", |wanted| states.iter().any(|state| state.eq_ignore_ascii_case(wanted)))
+        self.filters.validate_values_with("desired-state", |wanted| {
+            states.iter().any(|state| state.eq_ignore_ascii_case(wanted))
+        })
     }
 
     /// Those of the tasks that are asked for.
-    fn listed(&self, tasks: &[api::Task], names: &NamesById) -> Vec<ListedTask> {
-        let listed = tasks.iter().map(|task| (task, names.listed(task)));
+    fn build_task_listing(&self, tasks: &[api::Task], names: &NamesById) -> Vec<ListedTask> {
+        let listed = tasks.iter().map(|task| (task, names.build_task_listing(task)));
         listed.filter(|(task, listed)| self.matches(task, listed)).map(|(_, listed)| listed).collect()
     }
 
@@ -70,13 +72,13 @@ impl ListTasks {
         let is_desired = |word: &str| word.eq_ignore_ascii_case(desired) || waits && word.eq_ignore_ascii_case("ready");
         let name = format!("{}.{}", listed.task.name_in(&listed.service), task.id);
         let filters = &self.filters;
-        filters.any("id", |id| task.id.starts_with(id))
-            && filters.any("name", |wanted| name.starts_with(wanted))
-            && filters.any("node", |node| task.node_id == node || listed.node == node)
-            && filters.any("service", |service| task.service_id == service || listed.service == service)
-            && filters.any("desired-state", is_desired)
-            && filters.any("runtime", |runtime| runtime == RUNTIME)
-            && filters.labels("label", labels)
+        filters.any_value_matches("id", |id| task.id.starts_with(id))
+            && filters.any_value_matches("name", |wanted| name.starts_with(wanted))
+            && filters.any_value_matches("node", |node| task.node_id == node || listed.node == node)
+            && filters.any_value_matches("service", |service| task.service_id == service || listed.service == service)
+            && filters.any_value_matches("desired-state", is_desired)
+            && filters.any_value_matches("runtime", |runtime| runtime == RUNTIME)
+            && filters.all_labels_match("label", labels)
     }
 }
 
@@ -87,7 +89,7 @@ impl Swarm {
     /// [`crate::ErrorKind::NotFound`].
     pub async fn task(&self, name: &str) -> Result<Task> {
         let found = self.client().get_task(GetTaskRequest { r#ref: name.to_owned() }).await;
-        let found = found.map_err(|error| map_not_found(error, || format!("no such task: {name}")))?;
+        let found = found.map_err(|error| replace_not_found_message(error, || format!("no such task: {name}")))?;
         let mut task = service_to_docker::to_docker_task(&found.task.unwrap_or_default());
         self.expand_task_networks(std::slice::from_mut(&mut task)).await?;
         Ok(task)
@@ -116,14 +118,14 @@ impl Swarm {
             ListTasksRequest { service_ids: request.service_ids.clone(), node_ids, ..ListTasksRequest::default() };
         let mut tasks = self.client().list_tasks(asked).await?.tasks;
         if only_current {
-            tasks = self.filter_up_to_date(tasks, services).await?;
+            tasks = self.filter_up_to_date_tasks(tasks, services).await?;
             // Docker's client counts the slots of a job from 0, and would wait for that one for ever.
             for task in tasks.iter_mut().filter(|task| task.job_iteration.is_some()) {
                 task.slot = task.slot.saturating_sub(1);
             }
         }
         // Their names are in the tasks.
-        let listed = request.listed(&tasks, &NamesById::default());
+        let listed = request.build_task_listing(&tasks, &NamesById::default());
         let mut found: Vec<Task> = listed.into_iter().map(|listed| listed.task).collect();
         self.expand_task_networks(&mut found).await?;
         Ok(found)
@@ -131,7 +133,11 @@ impl Swarm {
 
     /// The tasks that match their service's current specification. `services` are the tasks' services; if empty, all
     /// are fetched.
-    async fn filter_up_to_date(&self, tasks: Vec<api::Task>, services: Vec<api::Service>) -> Result<Vec<api::Task>> {
+    async fn filter_up_to_date_tasks(
+        &self,
+        tasks: Vec<api::Task>,
+        services: Vec<api::Service>,
+    ) -> Result<Vec<api::Task>> {
         let services = match services.is_empty() {
             true => self.client().list_services(ListServicesRequest {}).await?.services,
             false => services,
@@ -159,7 +165,7 @@ impl Swarm {
         for attachment in tasks.iter_mut().flat_map(|task| task.networks_attachments.iter_mut().flatten()) {
             let id = attachment.network.get("ID").and_then(|id| id.as_str());
             if let Some(network) = networks.iter().find(|network| id == Some(network.id.as_str())) {
-                attachment.network = service_to_docker::attached_network(network);
+                attachment.network = service_to_docker::to_docker_attached_network(network);
             }
         }
         Ok(())
@@ -173,7 +179,7 @@ impl Swarm {
         request.validate_filters()?;
         let mut request = request.clone();
         let named = request.filters.take("node");
-        for node in self.node_refs(&named).await? {
+        for node in self.resolve_self_node_names(&named).await? {
             request.filters.add("node", node);
         }
         let asked = ListTasksRequest {
@@ -186,7 +192,7 @@ impl Swarm {
         let services = services.into_iter().map(|service| (service.id, service.spec.name.unwrap_or_default()));
         let nodes = self.list_nodes(&ListNodes::default()).await?;
         let nodes = nodes.into_iter().map(|node| (node.id.clone(), node.hostname().to_owned()));
-        Ok(request.listed(&tasks, &NamesById { services: services.collect(), nodes: nodes.collect() }))
+        Ok(request.build_task_listing(&tasks, &NamesById { services: services.collect(), nodes: nodes.collect() }))
     }
 }
 
@@ -198,7 +204,7 @@ struct NamesById {
 }
 
 impl NamesById {
-    fn listed(&self, task: &api::Task) -> ListedTask {
+    fn build_task_listing(&self, task: &api::Task) -> ListedTask {
         // A service that was removed is still named in its tasks.
         let remembered = task.service_annotations.as_ref().map(|annotations| &annotations.name);
         let service = self.services.get(&task.service_id).or(remembered).unwrap_or(&task.service_id);
@@ -235,7 +241,7 @@ mod tests {
         request.validate_filters()?;
         let names = NamesById { services: BTreeMap::new(), nodes: [("n1".to_owned(), "node1".to_owned())].into() };
         let task = task(desired);
-        Ok(request.matches(&task, &names.listed(&task)))
+        Ok(request.matches(&task, &names.build_task_listing(&task)))
     }
 
     #[test]
@@ -280,8 +286,11 @@ mod tests {
     fn a_network_is_told_by_its_name_too() {
         let annotations = Some(api::Annotations { name: "app".to_owned(), ..api::Annotations::default() });
         let spec = Some(api::NetworkSpec { annotations, attachable: true, ..api::NetworkSpec::default() });
-        let told =
-            service_to_docker::attached_network(&api::Network { id: "n1".to_owned(), spec, ..api::Network::default() });
+        let told = service_to_docker::to_docker_attached_network(&api::Network {
+            id: "n1".to_owned(),
+            spec,
+            ..api::Network::default()
+        });
         assert_eq!((told["ID"].as_str(), told["Spec"]["Name"].as_str()), (Some("n1"), Some("app")));
         assert_eq!((told["Spec"].get("Attachable").is_some(), told["Spec"].get("Ingress")), (true, None));
     }
@@ -289,7 +298,7 @@ mod tests {
     #[test]
     fn a_removed_service_is_still_named() {
         let nothing = NamesById { services: BTreeMap::new(), nodes: BTreeMap::new() };
-        let listed = nothing.listed(&task(TaskState::Shutdown));
+        let listed = nothing.build_task_listing(&task(TaskState::Shutdown));
         assert_eq!((listed.service.as_str(), listed.node.as_str()), ("web", "n1"));
     }
 

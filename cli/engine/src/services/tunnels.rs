@@ -47,7 +47,7 @@ impl Swarm {
     pub async fn exec_in_task_detached(&self, task: &str, options: ExecOptions) -> Result<()> {
         let program = to_tunnel_program(options, true);
         let tunnel = self.client().open_tunnel(task, TunnelEnd::Program(program)).await?;
-        Ok(tunnel.carry(tokio::io::empty()).await?)
+        Ok(tunnel.relay_bytes(tokio::io::empty()).await?)
     }
 
     /// Connects to the streams of the program of a task.
@@ -104,12 +104,12 @@ async fn copy_over_tunnel<T: Send + 'static>(
     tunnel: Tunnel,
     work: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (near, far) = socket_pair()?;
+    let (near, far) = blocking_and_async_socket_pair()?;
     let mut working = pin!(run_blocking(move || {
         let worked = work(near);
         worked.map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))
     }));
-    let mut carrying = pin!(tunnel.carry(far));
+    let mut carrying = pin!(tunnel.relay_bytes(far));
     // Cancel safe: the other one is polled on, unless there is nothing left to be done.
     tokio::select! {
         carried = &mut carrying => {
@@ -126,7 +126,7 @@ async fn copy_over_tunnel<T: Send + 'static>(
 }
 
 /// A socket for what blocks, and its other end for the async runtime.
-fn socket_pair() -> Result<(UnixStream, tokio::net::UnixStream)> {
+fn blocking_and_async_socket_pair() -> Result<(UnixStream, tokio::net::UnixStream)> {
     let failed = |source| skep_runtime::Error::System { call: "socketpair", source };
     let (near, far) = UnixStream::pair().map_err(failed)?;
     far.set_nonblocking(true).map_err(failed)?;
@@ -149,13 +149,13 @@ fn to_tunnel_program(options: ExecOptions, detached: bool) -> TunnelProgram {
 
 /// Creates a session over a tunnel that carries the session protocol.
 fn session_over_tunnel(tunnel: Tunnel) -> Result<TaskSession> {
-    let (near, far) = socket_pair()?;
+    let (near, far) = blocking_and_async_socket_pair()?;
     let (reasons, broken) = channel();
     let remote = RemoteTaskEnd { signals: tunnel.signals(), broken: Mutex::new(broken) };
     let opened = tunnel.opened.clone();
     let session = Session::remote(near, Arc::new(remote), opened.terminal, opened.takes_input)?;
     let carrying = async move {
-        if let Err(error) = tunnel.carry(far).await {
+        if let Err(error) = tunnel.relay_bytes(far).await {
             // The session may be over.
             let _ = reasons.send(error.to_string());
         }

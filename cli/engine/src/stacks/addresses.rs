@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use skep_compose::Project;
 
-use crate::compose::shared::invalid_project;
+use crate::compose::shared::invalid_project_error;
 use crate::docker::network::CreateRequest;
 use crate::docker::service::ServiceSpec;
 use crate::error::Result;
@@ -19,7 +19,7 @@ use crate::error::Result;
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line.
-pub(super) fn check(project: &Project) -> Result<()> {
+pub(super) fn validate_static_addresses(project: &Project) -> Result<()> {
     let mut owners = BTreeMap::new();
     for (key, service) in &project.services {
         for (name, attachment) in &service.networks {
@@ -31,7 +31,7 @@ pub(super) fn check(project: &Project) -> Result<()> {
                 None if has_it || network.external => continue,
                 None => format!("{address} is in no subnet of network {name}: name one below its ipam"),
             };
-            return Err(invalid_project(
+            return Err(invalid_project_error(
                 project.key_error(&["services", key, "networks", name, "ipv4_address"], words),
             ));
         }
@@ -40,7 +40,7 @@ pub(super) fn check(project: &Project) -> Result<()> {
 }
 
 /// Has a network that is yet to be made keep the addresses of these services.
-pub(super) fn reserve(request: &mut CreateRequest, services: &[ServiceSpec]) {
+pub(super) fn reserve_static_addresses(request: &mut CreateRequest, services: &[ServiceSpec]) {
     for service in services {
         let mut attachments = service.task_template.networks.iter().flatten();
         let attachment = attachments.find(|attachment| attachment.target.as_ref() == Some(&request.name));
@@ -70,7 +70,7 @@ mod tests {
             let on = |address: &str| format!("{{image: a, networks: {{back: {{ipv4_address: {address}}}}}}}");
             let text =
                 format!("services:\n  a: {}\n  b: {}\nnetworks: {{back: {network}}}\n", on("10.5.0.2"), on(address));
-            check(&project(&text)).map_err(|error| error.to_string())
+            validate_static_addresses(&project(&text)).map_err(|error| error.to_string())
         };
         let own = "{ipam: {config: [{subnet: 10.5.0.0/24}]}}";
         assert_eq!((checked("10.5.0.3", own), checked("10.6.0.3", "{external: true}")), (Ok(()), Ok(())));

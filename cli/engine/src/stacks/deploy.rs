@@ -69,7 +69,7 @@ impl Swarm {
         tell: &mut dyn FnMut(StepNotice),
     ) -> Result<Deployed> {
         if let Some((step, words)) = plan.steps.iter().find_map(|step| Some((step, step.refused.clone()?))) {
-            return Err(step_error(Error::bad_argument(words), step));
+            return Err(add_step_context_to_error(Error::bad_argument(words), step));
         }
         let stack = plan.stack;
         let (before, services): (Vec<Step>, Vec<Step>) =
@@ -77,17 +77,17 @@ impl Swarm {
         let mut deployed = Deployed { unchanged: plan.unchanged.clone(), ..Deployed::default() };
         for step in before {
             let changed = self.apply_resource_step(&step, &services, tell).await;
-            deployed.services.extend(changed.map_err(|error| step_error(error, &step))?);
+            deployed.services.extend(changed.map_err(|error| add_step_context_to_error(error, &step))?);
         }
         if services.is_empty() && !how.with_registry_auth {
             return Ok(deployed);
         }
         // With the ids of what was just made, and the versions that it has given to services.
-        let state = self.stack_state(&stack).await?;
+        let state = self.fetch_stack_state(&stack).await?;
         let pinning = Pinning { as_named: true, with_auth: how.with_registry_auth, ..Pinning::default() };
         for step in services {
             let made = self.apply_service_step(&step, &state, registries, pinning, tell).await;
-            let (id, warnings) = made.map_err(|error| step_error(error, &step))?;
+            let (id, warnings) = made.map_err(|error| add_step_context_to_error(error, &step))?;
             deployed.warnings.extend(warnings);
             deployed.services.extend(id.filter(|id| !deployed.services.contains(id)));
         }
@@ -163,14 +163,14 @@ impl Swarm {
             StepRequest::Nothing | StepRequest::Network(_) | StepRequest::Blob(..) => return Ok((None, Vec::new())),
         };
         let mut asked: ServiceSpec = (**asked).clone();
-        state.resolve_references(&mut asked);
+        state.resolve_names_to_ids(&mut asked);
         let Some(planned) = planned else {
             tell(StepNotice::new("Creating", Kind::Service, &step.name));
             let made = self.create_service(&asked, registries, pinning).await?;
             return Ok((Some(made.id), made.warnings.unwrap_or_default()));
         };
         tell(StepNotice::new("Updating", Kind::Service, &step.name));
-        let version = expected_version(planned, state.services.get(&step.name));
+        let version = expected_service_version(planned, state.services.get(&step.name));
         let changed = self.update_service(&planned.id, version, &asked, registries, pinning).await?;
         Ok((Some(changed.id), changed.warnings))
     }
@@ -178,7 +178,7 @@ impl Swarm {
 
 /// The version to send with a service update. It is the planned one, so that the managers reject the update if others
 /// changed the service; or the current one if only secret or config versions differ, which this deploy causes itself.
-fn expected_version(planned: &Service, present: Option<&Service>) -> u64 {
+fn expected_service_version(planned: &Service, present: Option<&Service>) -> u64 {
     let asked = |service: &Service| {
         let mut spec = service.spec.clone();
         if let Some(container) = &mut spec.task_template.container_spec {
@@ -191,7 +191,7 @@ fn expected_version(planned: &Service, present: Option<&Service>) -> u64 {
 }
 
 /// Docker's words for a step that was not taken.
-fn step_error(error: Error, step: &Step) -> Error {
+fn add_step_context_to_error(error: Error, step: &Step) -> Error {
     let verb = match step.action {
         Action::Create => "create",
         Action::Remove => "remove",
@@ -220,12 +220,12 @@ mod tests {
         };
         let planned = service(7, "a", 1);
         assert_eq!(
-            expected_version(&planned, Some(&service(9, "a", 2))),
+            expected_service_version(&planned, Some(&service(9, "a", 2))),
             9,
             "another config is no change of the service"
         );
-        assert_eq!(expected_version(&planned, Some(&service(9, "b", 1))), 7);
-        assert_eq!(expected_version(&planned, None), 7);
+        assert_eq!(expected_service_version(&planned, Some(&service(9, "b", 1))), 7);
+        assert_eq!(expected_service_version(&planned, None), 7);
 
         let present = Blob { id: "s".to_owned(), version: Version { index: 5 }, ..Blob::default() };
         let spec = |text: &str| BlobSpec { data: Some(Data(text.as_bytes().to_vec())), ..BlobSpec::default() };

@@ -5,7 +5,7 @@ use skep_compose::{Project, Warning};
 
 use super::{NAMESPACE, addresses, spec};
 use crate::blobs::BlobKind;
-use crate::compose::shared::{invalid_project, read_blob_contents, to_network_request, with_labels};
+use crate::compose::shared::{invalid_project_error, read_secret_or_config_contents, to_network_request, with_labels};
 use crate::docker::blob::BlobSpec;
 use crate::docker::mount::Driver;
 use crate::docker::network::CreateRequest;
@@ -29,13 +29,13 @@ pub(super) struct DesiredStack {
 ///
 /// # Errors
 /// As [`spec::to_service_spec`]; what a secret or a config holds cannot be read.
-pub(super) fn desired_stack(project: &Project) -> Result<DesiredStack> {
+pub(super) fn build_desired_stack(project: &Project) -> Result<DesiredStack> {
     let (mut wanted, mut warnings) = (DesiredStack::default(), Vec::new());
-    addresses::check(project)?;
+    addresses::validate_static_addresses(project)?;
     add_networks(project, &mut wanted);
     add_secrets_and_configs(project, &mut wanted)?;
     let references = spec::References::collect(project);
-    for key in project.ordered() {
+    for key in project.services_in_dependency_order() {
         if let Some(service) = project.services.get(key) {
             wanted.services.push(spec::to_service_spec(project, &references, key, service, &mut warnings)?);
         }
@@ -73,12 +73,12 @@ fn add_secrets_and_configs(project: &Project, wanted: &mut DesiredStack) -> Resu
     for (kind, section, all) in
         [(BlobKind::Secret, "secrets", &project.secrets), (BlobKind::Config, "configs", &project.configs)]
     {
-        let mut contents = read_blob_contents(project, section)?;
+        let mut contents = read_secret_or_config_contents(project, section)?;
         for (key, blob) in all {
             let of_drivers = [("driver", blob.driver.is_some()), ("driver_opts", !blob.driver_opts.is_empty())];
             if let Some((field, _)) = of_drivers.iter().find(|(_, is_said)| *is_said) {
                 let words = "there are no drivers for it here: name a file";
-                return Err(invalid_project(project.key_error(&[section, key, field], words)));
+                return Err(invalid_project_error(project.key_error(&[section, key, field], words)));
             }
             let services = project.services.values();
             let mut files = services.flat_map(|it| if kind == BlobKind::Secret { &it.secrets } else { &it.configs });
@@ -112,7 +112,7 @@ mod tests {
     fn a_bridge_becomes_an_overlay() {
         let text = "services:\n  web: {image: a, networks: [back]}\nnetworks:\n  back:\n    driver: bridge\n    \
                     driver_opts: {com.docker.network.bridge.name: br0, com.docker.network.driver.mtu: 1400}\n";
-        let wanted = desired_stack(&project(text)).unwrap();
+        let wanted = build_desired_stack(&project(text)).unwrap();
         let network = &wanted.networks[0];
         let options: Vec<&str> =
             network.options.iter().flat_map(|options| options.keys()).map(String::as_str).collect();
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn a_swarm_drops_no_key_in_silence() {
         let asked = |project: &Project| -> Result<Asked> {
-            let mut wanted = desired_stack(project)?;
+            let mut wanted = build_desired_stack(project)?;
             let warnings = std::mem::take(&mut wanted.warnings);
             Ok((format!("{wanted:?}"), warnings))
         };
@@ -134,6 +134,9 @@ mod tests {
     fn what_is_external_need_not_be_there_for_nobody() {
         let text = "services:\n  web: {image: a, secrets: [word]}\nconfigs:\n  word: {external: true}\n\
                     secrets:\n  word: {external: true}\n  old: {external: true}\n";
-        assert_eq!(desired_stack(&project(text)).unwrap().external_blobs, [(BlobKind::Secret, "word".to_owned())]);
+        assert_eq!(
+            build_desired_stack(&project(text)).unwrap().external_blobs,
+            [(BlobKind::Secret, "word".to_owned())]
+        );
     }
 }

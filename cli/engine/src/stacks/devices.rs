@@ -5,7 +5,7 @@ use skep_compose::model::{DeviceRequest, Service};
 use skep_compose::{Project, Warning};
 use skep_runtime::cdi::GPU_CAPABILITIES;
 
-use crate::compose::shared::{self, invalid_project};
+use crate::compose::shared::{self, invalid_project_error};
 use crate::docker::create::DeviceMapping;
 use crate::error::Result;
 
@@ -13,14 +13,19 @@ use crate::error::Result;
 const GPU_COUNT_MAX: i64 = 1024;
 
 /// Warns about the parts of a request other than device names, which tasks do not support.
-pub(super) fn check(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
+pub(super) fn warn_unsupported_device_options(
+    project: &Project,
+    key: &str,
+    service: &Service,
+    warnings: &mut Vec<Warning>,
+) {
     for (path, requests) in device_requests(key, service) {
         for request in requests {
             let options =
                 request.options.keys().map(|option| format!("not in a swarm: devices have no option {option:?}"));
             warnings.extend(options.map(|words| project.warning(&path, words)));
             // With explicit CDI names, the user has already chosen suitable devices.
-            let unknown = unknown_capabilities(request).filter(|_| driver(request) != "cdi");
+            let unknown = unknown_capabilities(request).filter(|_| requested_driver_name(request) != "cdi");
             let unknown = unknown.map(|word| format!("the GPU capability {word:?} is not checked"));
             warnings.extend(unknown.map(|words| project.warning(&path, words)));
         }
@@ -31,11 +36,12 @@ pub(super) fn check(project: &Project, key: &str, service: &Service, warnings: &
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line, for what no node can have.
-pub(super) fn devices(project: &Project, key: &str, service: &Service) -> Result<Vec<DeviceMapping>> {
-    let mut devices = shared::devices(service);
+pub(super) fn to_device_mappings(project: &Project, key: &str, service: &Service) -> Result<Vec<DeviceMapping>> {
+    let mut devices = shared::to_device_mappings(service);
     for (path, requests) in device_requests(key, service) {
         for request in requests {
-            let names = cdi_names(request).map_err(|words| invalid_project(project.key_error(&path, words)))?;
+            let names =
+                to_cdi_device_names(request).map_err(|words| invalid_project_error(project.key_error(&path, words)))?;
             let device = |name| DeviceMapping { path_on_host: name, ..DeviceMapping::default() };
             devices.extend(names.into_iter().map(device));
         }
@@ -53,7 +59,7 @@ fn device_requests<'a>(key: &'a str, service: &'a Service) -> [(Vec<&'a str>, &'
     ]
 }
 
-fn driver(request: &DeviceRequest) -> &str {
+fn requested_driver_name(request: &DeviceRequest) -> &str {
     request.driver.as_deref().unwrap_or_default()
 }
 
@@ -63,8 +69,8 @@ fn unknown_capabilities(request: &DeviceRequest) -> impl Iterator<Item = &String
 }
 
 /// The names that a request means.
-fn cdi_names(request: &DeviceRequest) -> Result<Vec<String>, String> {
-    let maker = match (driver(request), unknown_capabilities(request).next()) {
+fn to_cdi_device_names(request: &DeviceRequest) -> Result<Vec<String>, String> {
+    let maker = match (requested_driver_name(request), unknown_capabilities(request).next()) {
         ("", Some(word)) => {
             return Err(format!("no driver is known for {word:?}: name the devices, with the driver cdi"));
         }
@@ -99,7 +105,7 @@ mod tests {
 
     fn names(keys: &str) -> Result<Vec<String>> {
         let project = project(keys);
-        let devices = devices(&project, "web", &project.services["web"])?;
+        let devices = to_device_mappings(&project, "web", &project.services["web"])?;
         Ok(devices.into_iter().map(|device| device.path_on_host).collect())
     }
 
@@ -139,11 +145,14 @@ mod tests {
     fn what_a_device_is_not_asked_is_named_with_its_line() {
         let project = project("gpus: [{driver: nvidia, capabilities: [gpu, utility, flight], options: {a: b}}]");
         let mut warnings = Vec::new();
-        check(&project, "web", &project.services["web"], &mut warnings);
+        warn_unsupported_device_options(&project, "web", &project.services["web"], &mut warnings);
         let warnings: Vec<String> = warnings.iter().map(ToString::to_string).collect();
         let place = "/p/compose.yaml:4: services.web.gpus: ";
         assert!(warnings.iter().all(|words| words.starts_with(place)), "{warnings:?}");
-        assert!(warnings[0].ends_with("no option \"a\"") && warnings[1].ends_with("\"flight\""), "{warnings:?}");
+        assert!(
+            warnings[0].ends_with("no option \"a\"") && warnings[1].ends_with("\"flight\" is not checked"),
+            "{warnings:?}"
+        );
         assert_eq!(warnings.len(), 2);
     }
 }

@@ -7,7 +7,7 @@ use prost::Message as _;
 use skep_cluster::api::trial::Change;
 use skep_cluster::api::{RemoveServiceRequest, Trial, TryChangesRequest, UpdateBlobRequest};
 
-use super::plan::{DATA_FIELD, Plan, Step, StepRequest, config_text};
+use super::plan::{DATA_FIELD, Plan, Step, StepRequest, config_content_as_json};
 use crate::blobs::{BlobKind, NewVersion};
 use crate::client::Swarm;
 use crate::docker::blob::{Blob, BlobSpec};
@@ -35,16 +35,16 @@ impl Swarm {
         let mut trials = Vec::new();
         for (step, change) in plan.steps.iter_mut().zip(changes) {
             let change = change.unwrap_or_else(|error| {
-                step.refuse(error.to_string());
+                step.record_rejection(error.to_string());
                 None
             });
             let free = match &step.asked {
                 // The managers do not know this machine's own networks.
-                StepRequest::Network(request) => self.engine().check_network_name(request).await,
+                StepRequest::Network(request) => self.engine().reject_duplicate_network_name(request).await,
                 _ => Ok(()),
             };
             if let Err(error) = free {
-                step.refuse(error.to_string());
+                step.record_rejection(error.to_string());
             }
             trials.push(Trial { change });
         }
@@ -65,9 +65,9 @@ impl Swarm {
             Err(error) => return Err(error.into()),
         };
         for (step, refusal) in plan.steps.iter_mut().zip(tried.refusals).filter(|(_, refusal)| !refusal.is_empty()) {
-            step.refuse(refusal);
+            step.record_rejection(refusal);
         }
-        let replaced = plan.apply_blob_comparison(tried.blobs.into_iter().map(NewVersion::from).collect());
+        let replaced = plan.record_secret_and_config_changes(tried.blobs.into_iter().map(NewVersion::from).collect());
         self.fill_old_config_contents(plan).await?;
         let mut followers = plan.unchanged_services_to_update();
         if !replaced.is_empty() {
@@ -83,7 +83,7 @@ impl Swarm {
         for step in &mut plan.steps {
             let StepRequest::Blob(kind @ BlobKind::Config, _, Some(present)) = &step.asked else { continue };
             if let Some(change) = step.changes.iter_mut().find(|change| change.field == DATA_FIELD) {
-                change.before = config_text(&self.blob(*kind, &present.id).await?.spec);
+                change.before = config_content_as_json(&self.get_secret_or_config(*kind, &present.id).await?.spec);
             }
         }
         Ok(())

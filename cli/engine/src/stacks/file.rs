@@ -50,7 +50,7 @@ struct Content {
 }
 
 /// Those of one kind.
-fn of_kind<T: Clone>(all: &[(BlobKind, T)], kind: BlobKind) -> Vec<T> {
+fn filter_by_blob_kind<T: Clone>(all: &[(BlobKind, T)], kind: BlobKind) -> Vec<T> {
     all.iter().filter(|(other, _)| *other == kind).map(|(_, one)| one.clone()).collect()
 }
 
@@ -76,12 +76,12 @@ impl Prepared {
             index: plan.index.clone(),
             prune: self.prune,
             networks: wanted.networks.clone(),
-            secrets: of_kind(&wanted.blobs, BlobKind::Secret),
-            configs: of_kind(&wanted.blobs, BlobKind::Config),
+            secrets: filter_by_blob_kind(&wanted.blobs, BlobKind::Secret),
+            configs: filter_by_blob_kind(&wanted.blobs, BlobKind::Config),
             services: wanted.services.clone(),
             external_networks: wanted.external_networks.clone(),
-            external_secrets: of_kind(&wanted.external_blobs, BlobKind::Secret),
-            external_configs: of_kind(&wanted.external_blobs, BlobKind::Config),
+            external_secrets: filter_by_blob_kind(&wanted.external_blobs, BlobKind::Secret),
+            external_configs: filter_by_blob_kind(&wanted.external_blobs, BlobKind::Config),
             warnings: wanted.warnings.clone(),
         };
         let text = to_raw_value(&content).and_then(|content| {
@@ -131,8 +131,8 @@ impl Prepared {
 mod tests {
     use super::*;
     use crate::compose::fixture::project;
-    use crate::stacks::desired::desired_stack;
-    use crate::stacks::plan::plan;
+    use crate::stacks::desired::build_desired_stack;
+    use crate::stacks::plan::build_stack_plan;
     use crate::stacks::state::State;
 
     const FILE: &str = "services:\n  web:\n    image: nginx\n    ports: [\"80:80\"]\n    configs: [page]\n    secrets: [word]\n    \
@@ -140,13 +140,13 @@ mod tests {
                         configs:\n  page: {content: hello}\nsecrets:\n  word: {content: hunter2}\n  old: {external: true}\n";
 
     fn planned(prepared: &Prepared) -> Plan {
-        plan(&prepared.stack, prepared.wanted.clone(), &State::default(), prepared.prune).unwrap()
+        build_stack_plan(&prepared.stack, prepared.wanted.clone(), &State::default(), prepared.prune).unwrap()
     }
 
     #[test]
     fn what_is_read_is_what_was_shown() {
         let prepared =
-            Prepared { stack: "app".to_owned(), prune: true, wanted: desired_stack(&project(FILE)).unwrap() };
+            Prepared { stack: "app".to_owned(), prune: true, wanted: build_desired_stack(&project(FILE)).unwrap() };
         let shown = planned(&prepared);
         let (read, index) = Prepared::read(&prepared.to_plan_file(&shown).unwrap()).unwrap();
         assert_eq!((index.as_str(), planned(&read).index.as_str()), (shown.index.as_str(), shown.index.as_str()));
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn what_is_damaged_or_of_another_format_is_not_carried_out() {
         let prepared =
-            Prepared { stack: "app".to_owned(), prune: false, wanted: desired_stack(&project(FILE)).unwrap() };
+            Prepared { stack: "app".to_owned(), prune: false, wanted: build_desired_stack(&project(FILE)).unwrap() };
         let text = prepared.to_plan_file(&planned(&prepared)).unwrap();
         let refusal = |text: &str| Prepared::read(text).map(drop).unwrap_err().to_string();
         for damaged in [text.replace("nginx", "mginx"), text.split_at(text.len() / 2).0.to_owned(), String::new()] {

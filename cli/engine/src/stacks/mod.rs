@@ -34,7 +34,7 @@ use skep_image::PullOptions;
 
 use crate::blocking::run_blocking;
 use crate::client::Swarm;
-use crate::compose::shared::invalid_project;
+use crate::compose::shared::invalid_project_error;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::images::{PlatformChoice, PullPolicy};
@@ -167,17 +167,17 @@ impl Swarm {
         registries: &PullOptions,
     ) -> Result<Prepared> {
         check_name(&project.name)?;
-        let mut wanted = desired::desired_stack(project)?;
-        let state = self.stack_state(&project.name).await?;
+        let mut wanted = desired::build_desired_stack(project)?;
+        let state = self.fetch_stack_state(&project.name).await?;
         // Fail before waiting for a registry.
-        state.check_external(&wanted)?;
-        self.check_built_images(project).await?;
+        state.require_external_objects_exist(&wanted)?;
+        self.require_built_images_exist(project).await?;
         self.pin_stack_images(&mut wanted, &state, how.resolve, registries).await?;
         Ok(Prepared { stack: project.name.clone(), prune: how.prune, wanted })
     }
 
     /// Rejects services that have only `build` if their image is missing on this host.
-    async fn check_built_images(&self, project: &skep_compose::Project) -> Result<()> {
+    async fn require_built_images_exist(&self, project: &skep_compose::Project) -> Result<()> {
         let built = project.services.iter().filter(|(_, service)| service.image.is_none());
         let built: Vec<(String, String)> =
             built.map(|(key, service)| (key.clone(), spec::image_name(project, key, service))).collect();
@@ -194,7 +194,7 @@ impl Swarm {
             None => Ok(()),
             Some((key, image)) => {
                 let words = format!("a swarm builds nothing, and {image} is not here: run `skep compose build` first");
-                Err(invalid_project(project.key_error(&["services", &key, "build"], words)))
+                Err(invalid_project_error(project.key_error(&["services", &key, "build"], words)))
             }
         }
     }
@@ -204,9 +204,9 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] for what is external and not there. What the managers would refuse is in the plan.
     pub async fn plan_stack(&self, prepared: &Prepared) -> Result<Plan> {
-        let state = self.stack_state(&prepared.stack).await?;
-        state.check_external(&prepared.wanted)?;
-        let mut plan = plan::plan(&prepared.stack, prepared.wanted.clone(), &state, prepared.prune)?;
+        let state = self.fetch_stack_state(&prepared.stack).await?;
+        state.require_external_objects_exist(&prepared.wanted)?;
+        let mut plan = plan::build_stack_plan(&prepared.stack, prepared.wanted.clone(), &state, prepared.prune)?;
         // Another secret or config replaces tasks, too.
         self.dry_run_plan(&mut plan).await?;
         plan.set_replaced_tasks(self.tasks_replaced_by(&plan.changed).await?);

@@ -7,13 +7,13 @@ use skep_compose::{Project, Warning};
 
 /// The aliases of a service on a network. A link alias is visible to the whole network, so it is added only if it names
 /// no other service.
-pub(super) fn aliases_on(project: &Project, key: &str, network: &str) -> Vec<String> {
+pub(super) fn service_aliases_on_network(project: &Project, key: &str, network: &str) -> Vec<String> {
     let service = project.services.get(key).filter(|service| service.networks.contains_key(network));
     let Some(service) = service else { return Vec::new() };
-    let mut names = own_aliases(key, service, network);
+    let mut names = aliases_without_links(key, service, network);
     let linking = project.services.values().filter(|other| other.networks.contains_key(network));
-    for (_, name) in linking.flat_map(links).filter(|(linked, _)| *linked == key) {
-        if !contains_name(&names, name) && !is_taken(project, key, network, name) {
+    for (_, name) in linking.flat_map(parse_service_links).filter(|(linked, _)| *linked == key) {
+        if !contains_name(&names, name) && !is_alias_taken(project, key, network, name) {
             names.push(name.to_owned());
         }
     }
@@ -21,14 +21,14 @@ pub(super) fn aliases_on(project: &Project, key: &str, network: &str) -> Vec<Str
 }
 
 /// Warns of links to services that are not found by the link's name.
-pub(super) fn check(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
+pub(super) fn warn_unresolvable_links(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
     let is_own = |network: &str| {
         let found = project.networks.get(network);
         found.is_some_and(|network| !PREDEFINED_NETWORKS.contains(&network.name.as_str()))
     };
-    for (linked, name) in links(service) {
+    for (linked, name) in parse_service_links(service) {
         let mut networks = service.networks.keys().filter(|network| is_own(network));
-        if !networks.any(|network| contains_name(&aliases_on(project, linked, network), name)) {
+        if !networks.any(|network| contains_name(&service_aliases_on_network(project, linked, network), name)) {
             let words =
                 format!("not in a swarm: no network of both can have {name:?} for {linked} alone: use an alias there");
             warnings.push(project.warning(&["services", key, "links"], words));
@@ -37,7 +37,7 @@ pub(super) fn check(project: &Project, key: &str, service: &Service, warnings: &
 }
 
 /// Those that a service has without being linked to.
-pub(super) fn own_aliases(key: &str, service: &Service, network: &str) -> Vec<String> {
+pub(super) fn aliases_without_links(key: &str, service: &Service, network: &str) -> Vec<String> {
     let attachment = service.networks.get(network).and_then(Option::as_ref);
     let mut names = attachment.map(|attachment| attachment.aliases.clone()).unwrap_or_default();
     for name in [Some(key), service.container_name.as_deref()].into_iter().flatten() {
@@ -49,7 +49,7 @@ pub(super) fn own_aliases(key: &str, service: &Service, network: &str) -> Vec<St
 }
 
 /// The services to which one is linked, and what it calls them.
-pub(super) fn links(service: &Service) -> impl Iterator<Item = (&str, &str)> {
+pub(super) fn parse_service_links(service: &Service) -> impl Iterator<Item = (&str, &str)> {
     service.links.iter().map(|text| text.split_once(':').unwrap_or((text, text)))
 }
 
@@ -58,11 +58,11 @@ fn contains_name(names: &[String], name: &str) -> bool {
 }
 
 /// Whether a name on a network is that of another service than this one.
-fn is_taken(project: &Project, key: &str, network: &str, name: &str) -> bool {
+fn is_alias_taken(project: &Project, key: &str, network: &str, name: &str) -> bool {
     let mut present = project.services.iter().filter(|(_, service)| service.networks.contains_key(network));
     present.any(|(other, service)| {
-        let is_called_so = other != key && contains_name(&own_aliases(other, service, network), name);
-        is_called_so || links(service).any(|(linked, wanted)| wanted == name && linked != key)
+        let is_called_so = other != key && contains_name(&aliases_without_links(other, service, network), name);
+        is_called_so || parse_service_links(service).any(|(linked, wanted)| wanted == name && linked != key)
     })
 }
 
@@ -76,14 +76,14 @@ mod tests {
 
     fn warned(project: &Project) -> Vec<String> {
         let mut warnings = Vec::new();
-        check(project, "web", &project.services["web"], &mut warnings);
+        warn_unresolvable_links(project, "web", &project.services["web"], &mut warnings);
         warnings.iter().map(ToString::to_string).collect()
     }
 
     #[test]
     fn containers_names_and_links_are_aliases() {
         let project = project(FILE);
-        let names = |key: &str| aliases_on(&project, key, "default");
+        let names = |key: &str| service_aliases_on_network(&project, key, "default");
         assert_eq!(names("web"), ["web", "site"]);
         assert_eq!(names("api"), ["rest", "api"]);
         assert_eq!(names("db"), ["db", "mysql"]);
@@ -102,7 +102,7 @@ mod tests {
             let project = project(&FILE.replace(text, replaced));
             let warnings = warned(&project);
             assert!(warnings.len() == 1 && warnings[0].starts_with(expected), "{replaced}: {warnings:?}");
-            assert!(!contains_name(&aliases_on(&project, "db", "default"), "mysql"), "{replaced}");
+            assert!(!contains_name(&service_aliases_on_network(&project, "db", "default"), "mysql"), "{replaced}");
         }
     }
 }

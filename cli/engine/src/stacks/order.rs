@@ -8,15 +8,15 @@ use crate::docker::service::ServiceSpec;
 
 /// What only one service can have at a time.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Resource<'a> {
+enum ExclusiveResource<'a> {
     /// Protocol and number.
     Port(&'a str, u32),
     Address(&'a str),
 }
 
-fn resources(spec: &ServiceSpec) -> BTreeSet<Resource<'_>> {
+fn exclusive_ports_and_addresses(spec: &ServiceSpec) -> BTreeSet<ExclusiveResource<'_>> {
     let ports = spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports).flatten().filter_map(|port| {
-        Some(Resource::Port(
+        Some(ExclusiveResource::Port(
             port.protocol.as_deref().unwrap_or("tcp"),
             port.published_port.filter(|number| *number > 0)?,
         ))
@@ -24,12 +24,12 @@ fn resources(spec: &ServiceSpec) -> BTreeSet<Resource<'_>> {
     let addresses =
         spec.task_template.networks.iter().flatten().filter_map(|network| network.virtual_address.as_deref());
     let addresses = addresses.filter_map(|address| address.split('/').next()).filter(|address| !address.is_empty());
-    ports.chain(addresses.map(Resource::Address)).collect()
+    ports.chain(addresses.map(ExclusiveResource::Address)).collect()
 }
 
 /// Networks, secrets, configs and removals depend on nothing and stay in front. If the edges of resources form a cycle, as when two
 /// services swap ports, the dependencies alone decide, and the managers' trial shows the refusal.
-pub(super) fn sort(plan: &mut Plan) {
+pub(super) fn sort_plan_steps(plan: &mut Plan) {
     let is_first = |step: &Step| step.kind != Kind::Service || step.action == Action::Remove;
     let (first, services): (Vec<Step>, Vec<Step>) = std::mem::take(&mut plan.steps).into_iter().partition(is_first);
     let order = {
@@ -37,9 +37,9 @@ pub(super) fn sort(plan: &mut Plan) {
         let steps = services.iter().map(|step| (step.name.as_str(), &step.asked));
         let nodes: Vec<(&str, &StepRequest)> =
             steps.chain(plan.dormant.iter().map(|(name, asked)| (name.as_str(), asked))).collect();
-        let dependencies = dependencies(&nodes);
-        topological(nodes.len(), &[dependencies.clone(), handovers(&nodes)].concat())
-            .or_else(|| topological(nodes.len(), &dependencies))
+        let dependencies = dependency_edges(&nodes);
+        topological_sort(nodes.len(), &[dependencies.clone(), resource_handover_edges(&nodes)].concat())
+            .or_else(|| topological_sort(nodes.len(), &dependencies))
             .unwrap_or_else(|| (0..nodes.len()).collect())
     };
     let mut services: Vec<Option<Step>> = services.into_iter().map(Some).collect();
@@ -48,7 +48,7 @@ pub(super) fn sort(plan: &mut Plan) {
 }
 
 /// Edges from a service to those that depend on it.
-fn dependencies(nodes: &[(&str, &StepRequest)]) -> Vec<(usize, usize)> {
+fn dependency_edges(nodes: &[(&str, &StepRequest)]) -> Vec<(usize, usize)> {
     let indexes: BTreeMap<&str, usize> = nodes.iter().map(|(name, _)| *name).zip(0..).collect();
     let mut edges = Vec::new();
     for (index, (_, asked)) in nodes.iter().enumerate() {
@@ -60,12 +60,13 @@ fn dependencies(nodes: &[(&str, &StepRequest)]) -> Vec<(usize, usize)> {
 }
 
 /// Edges from a service that gives up a resource to those that take it.
-fn handovers(nodes: &[(&str, &StepRequest)]) -> Vec<(usize, usize)> {
-    let (mut freed, mut taken) = (Vec::new(), BTreeMap::<Resource<'_>, Vec<usize>>::new());
+fn resource_handover_edges(nodes: &[(&str, &StepRequest)]) -> Vec<(usize, usize)> {
+    let (mut freed, mut taken) = (Vec::new(), BTreeMap::<ExclusiveResource<'_>, Vec<usize>>::new());
     for (index, (_, asked)) in nodes.iter().enumerate() {
         let StepRequest::Service(spec, present) = asked else { continue };
-        let mut before = present.as_ref().map(|present| resources(&present.spec)).unwrap_or_default();
-        for resource in resources(spec) {
+        let mut before =
+            present.as_ref().map(|present| exclusive_ports_and_addresses(&present.spec)).unwrap_or_default();
+        for resource in exclusive_ports_and_addresses(spec) {
             if !before.remove(&resource) {
                 taken.entry(resource).or_default().push(index);
             }
@@ -79,7 +80,7 @@ fn handovers(nodes: &[(&str, &StepRequest)]) -> Vec<(usize, usize)> {
 }
 
 /// The nodes in an order that follows the edges, the lowest first where there is a choice. `None` for a cycle.
-fn topological(count: usize, edges: &[(usize, usize)]) -> Option<Vec<usize>> {
+fn topological_sort(count: usize, edges: &[(usize, usize)]) -> Option<Vec<usize>> {
     let (mut waiting, mut later) = (vec![0_usize; count], vec![Vec::new(); count]);
     for &(from, to) in edges {
         waiting[to] += 1;

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use skep_image::Digest;
 
-use super::addresses::reserve;
+use super::addresses::reserve_static_addresses;
 use super::desired::DesiredStack;
 use super::state::{State, belongs_to_stack};
 use super::{order, privileges};
@@ -151,7 +151,7 @@ pub(super) enum StepRequest {
 
 impl Step {
     /// Records why the swarm would reject the step, unless a reason is already recorded.
-    pub(super) fn refuse(&mut self, words: String) {
+    pub(super) fn record_rejection(&mut self, words: String) {
         self.refused.get_or_insert(words);
         if self.action == Action::Compare {
             self.action = Action::Update;
@@ -167,7 +167,7 @@ impl Plan {
 
     /// Records which secrets and configs change content, from the managers' result for each step. Returns the ids of
     /// the services whose tasks are replaced as a result.
-    pub(super) fn apply_blob_comparison(&mut self, told: Vec<NewVersion>) -> BTreeSet<String> {
+    pub(super) fn record_secret_and_config_changes(&mut self, told: Vec<NewVersion>) -> BTreeSet<String> {
         let (mut told, mut services) = (told.into_iter(), BTreeSet::new());
         self.steps.retain_mut(|step| {
             let told = told.next().unwrap_or_default();
@@ -177,7 +177,7 @@ impl Plan {
                 return true;
             }
             if Some(told.number) != present.content_version {
-                let after = if *kind == BlobKind::Config { config_text(spec) } else { Value::Null };
+                let after = if *kind == BlobKind::Config { config_content_as_json(spec) } else { Value::Null };
                 step.changes.push(Change { field: DATA_FIELD.to_owned(), before: Value::Null, after });
                 services.extend(told.services);
             }
@@ -234,7 +234,7 @@ impl Plan {
             self.changed.entry(service.id).or_insert(service.spec).task_template.force_update += 1;
         }
         self.unchanged.retain(|name| !planned.contains_key(name));
-        order::sort(self);
+        order::sort_plan_steps(self);
     }
 
     /// Says which tasks are replaced, by the names of their services.
@@ -269,14 +269,14 @@ fn is_job(spec: &ServiceSpec) -> bool {
 ///
 /// # Errors
 /// A service specification is invalid.
-pub(super) fn plan(stack: &str, mut wanted: DesiredStack, state: &State, prune: bool) -> Result<Plan> {
-    wanted.services.iter_mut().for_each(|spec| state.resolve_references(spec));
+pub(super) fn build_stack_plan(stack: &str, mut wanted: DesiredStack, state: &State, prune: bool) -> Result<Plan> {
+    wanted.services.iter_mut().for_each(|spec| state.resolve_names_to_ids(spec));
     let names: BTreeSet<&str> = wanted.services.iter().filter_map(|spec| spec.name.as_deref()).collect();
     let left = state.services.keys().filter(|name| prune && !names.contains(name.as_str()));
     let left: Vec<String> = left.cloned().collect();
     let mut plan = Plan {
         stack: stack.to_owned(),
-        index: plan_index(stack, &wanted, &left, state),
+        index: compute_plan_hash(stack, &wanted, &left, state),
         steps: Vec::new(),
         unchanged: Vec::new(),
         warnings: wanted.warnings,
@@ -288,15 +288,15 @@ pub(super) fn plan(stack: &str, mut wanted: DesiredStack, state: &State, prune: 
         match state.networks.get(&request.name).filter(|network| network.scope == "swarm") {
             Some(present) => plan.warnings.extend(drift::network_drift_warning(&request, present, &remedy)),
             None => {
-                reserve(&mut request, &wanted.services);
+                reserve_static_addresses(&mut request, &wanted.services);
                 let name = request.name.clone();
                 plan.steps.push(new_step(Kind::Network, name, Action::Create, StepRequest::Network(Box::new(request))));
             }
         }
     }
     for (kind, spec) in wanted.blobs {
-        let present = state.blobs(kind).get(spec.name.as_deref().unwrap_or_default());
-        plan.steps.push(blob_step(kind, spec, present));
+        let present = state.secrets_or_configs(kind).get(spec.name.as_deref().unwrap_or_default());
+        plan.steps.push(plan_secret_or_config(kind, spec, present));
     }
     // Removals come first: other services may be about to take their ports and addresses.
     for name in left {
@@ -310,11 +310,11 @@ pub(super) fn plan(stack: &str, mut wanted: DesiredStack, state: &State, prune: 
                 let image = spec.task_template.container_spec.as_ref().and_then(|container| container.image.as_ref());
                 let mut changes = Vec::new();
                 diff_json(IMAGE_FIELD, &Value::Null, &json!(image), &mut changes);
-                let grants = privileges::gained(None, &spec);
+                let grants = privileges::gained_host_privileges(None, &spec);
                 let made = new_step(Kind::Service, name, Action::Create, StepRequest::Service(Box::new(spec), None));
                 plan.steps.push(Step { changes, grants, ..made });
             }
-            Some(present) => match service_step(name.clone(), spec.clone(), present)? {
+            Some(present) => match plan_existing_service(name.clone(), spec.clone(), present)? {
                 Some((step, after)) => {
                     plan.steps.push(step);
                     plan.changed.insert(present.id.clone(), after);
@@ -327,7 +327,7 @@ pub(super) fn plan(stack: &str, mut wanted: DesiredStack, state: &State, prune: 
             },
         }
     }
-    order::sort(&mut plan);
+    order::sort_plan_steps(&mut plan);
     Ok(plan)
 }
 
@@ -347,7 +347,7 @@ fn new_step(kind: Kind, name: String, action: Action, asked: StepRequest) -> Ste
     }
 }
 
-fn blob_step(kind: BlobKind, spec: BlobSpec, present: Option<&Blob>) -> Step {
+fn plan_secret_or_config(kind: BlobKind, spec: BlobSpec, present: Option<&Blob>) -> Step {
     let word = if kind == BlobKind::Config { Kind::Config } else { Kind::Secret };
     let name = spec.name.clone().unwrap_or_default();
     let mut changes = Vec::new();
@@ -360,7 +360,7 @@ fn blob_step(kind: BlobKind, spec: BlobSpec, present: Option<&Blob>) -> Step {
 }
 
 /// What a config holds, to be shown.
-pub(super) fn config_text(spec: &BlobSpec) -> Value {
+pub(super) fn config_content_as_json(spec: &BlobSpec) -> Value {
     json!(spec.data.as_ref().map(|data| String::from_utf8_lossy(&data.0)))
 }
 
@@ -369,7 +369,7 @@ pub(super) fn single_service_plan(id: String, comparison: Comparison, warnings: 
     let name = comparison.before.name.clone().unwrap_or_default();
     let mut plan = Plan { warnings, ..Plan::default() };
     plan.warnings.extend(job_rerun_warning(&comparison.after));
-    match update_step(name.clone(), comparison, StepRequest::Nothing) {
+    match build_service_update_step(name.clone(), comparison, StepRequest::Nothing) {
         Some((step, after)) => {
             plan.steps.push(step);
             plan.changed.insert(id, after);
@@ -379,13 +379,17 @@ pub(super) fn single_service_plan(id: String, comparison: Comparison, warnings: 
     plan
 }
 
-fn service_step(name: String, spec: ServiceSpec, present: &Service) -> Result<Option<(Step, ServiceSpec)>> {
+fn plan_existing_service(name: String, spec: ServiceSpec, present: &Service) -> Result<Option<(Step, ServiceSpec)>> {
     let comparison = Comparison::new(&present.spec, &spec)?;
-    Ok(update_step(name, comparison, StepRequest::Service(Box::new(spec), Some(Box::new(present.clone())))))
+    Ok(build_service_update_step(
+        name,
+        comparison,
+        StepRequest::Service(Box::new(spec), Some(Box::new(present.clone()))),
+    ))
 }
 
 /// The step, and the service as it will be; nothing for one that stays as it is.
-fn update_step(
+fn build_service_update_step(
     name: String,
     Comparison { before, after }: Comparison,
     asked: StepRequest,
@@ -399,7 +403,7 @@ fn update_step(
     let refused = (old != new).then(|| {
         format!("service mode change is not allowed: {name} is {old}, and {new} in the file: remove the service first")
     });
-    let grants = privileges::gained(Some(&before), &after);
+    let grants = privileges::gained_host_privileges(Some(&before), &after);
     Some((Step { changes, grants, refused, ..new_step(Kind::Service, name, Action::Update, asked) }, after))
 }
 
@@ -420,7 +424,7 @@ fn diff_json(path: &str, before: &Value, after: &Value, found: &mut Vec<Change>)
 }
 
 /// A hash of everything that the plan depends on, except the contents of secrets, which could be guessed from it.
-fn plan_index(stack: &str, wanted: &DesiredStack, left: &[String], state: &State) -> String {
+fn compute_plan_hash(stack: &str, wanted: &DesiredStack, left: &[String], state: &State) -> String {
     let services: Vec<_> = state.services.values().map(|service| (&service.id, &service.spec)).collect();
     let networks = state.networks.values().filter(|network| belongs_to_stack(network.labels.as_ref(), stack));
     let networks: Vec<&str> = networks.map(|network| network.id.as_str()).collect();
@@ -444,10 +448,10 @@ mod tests {
     use super::*;
     use crate::compose::fixture::project;
     use crate::docker::network::Network;
-    use crate::stacks::desired::desired_stack;
+    use crate::stacks::desired::build_desired_stack;
 
     fn planned(text: &str, state: &State, prune: bool) -> Plan {
-        plan("app", desired_stack(&project(text)).unwrap(), state, prune).unwrap()
+        build_stack_plan("app", build_desired_stack(&project(text)).unwrap(), state, prune).unwrap()
     }
 
     /// The swarm after a plan was carried out.
@@ -456,7 +460,7 @@ mod tests {
         for step in plan.steps {
             match step.asked {
                 StepRequest::Service(mut spec, _) => {
-                    state.resolve_references(&mut spec);
+                    state.resolve_names_to_ids(&mut spec);
                     let spec = Comparison::new(&spec, &spec).unwrap().after;
                     let service = Service { id: step.name.clone(), spec, ..Service::default() };
                     state.services.insert(step.name, service);
@@ -490,7 +494,7 @@ mod tests {
 
     /// The plan once the managers have told that all secrets and configs hold the same.
     fn settled(mut plan: Plan) -> Plan {
-        assert!(plan.apply_blob_comparison(vec![FIRST; plan.steps.len()]).is_empty());
+        assert!(plan.record_secret_and_config_changes(vec![FIRST; plan.steps.len()]).is_empty());
         plan
     }
 
@@ -527,7 +531,7 @@ mod tests {
             .replace("  db: {image: db}\n", "")
             .replace("    depends_on: [db]\n", "");
         let mut plan = planned(&text, &state, true);
-        plan.apply_blob_comparison(vec![second(&[])]);
+        plan.record_secret_and_config_changes(vec![second(&[])]);
         let steps: Vec<_> = plan.steps.iter().map(|step| (step.action, step.name.as_str())).collect();
         let expected = [(Action::Update, "app_page"), (Action::Remove, "app_db"), (Action::Update, "app_web")];
         assert_eq!(steps, expected);
@@ -569,7 +573,7 @@ mod tests {
         let mut plan = planned(&project("hunter3"), &state, false);
         assert_eq!((plan.steps[0].action, plan.is_empty()), (Action::Compare, false));
         assert_eq!(plan.index, planned(&project("hunter4"), &state, false).index);
-        plan.apply_blob_comparison(vec![second(&[])]);
+        plan.record_secret_and_config_changes(vec![second(&[])]);
         assert_eq!((plan.steps[0].action, plan.steps[0].changes[0].field.as_str()), (Action::Update, DATA_FIELD));
         assert!(!serde_json::to_string(&plan).unwrap().contains("hunter"));
     }
@@ -578,7 +582,7 @@ mod tests {
     fn services_whose_tasks_another_content_replaces_are_named() {
         let state = done(planned(FILE, &State::default(), false));
         let mut plan = planned(&FILE.replace("hello", "bye"), &state, false);
-        let replaced = plan.apply_blob_comparison(vec![second(&["app_web"])]);
+        let replaced = plan.record_secret_and_config_changes(vec![second(&["app_web"])]);
         plan.add_dependent_services(replaced.iter().map(|id| state.services[id].clone()).collect());
         assert_eq!(plan.changed["app_web"].task_template.force_update, 1, "each of its tasks is an old one");
         plan.set_replaced_tasks(BTreeMap::from([("app_web".to_owned(), vec!["app_web.1".to_owned()])]));
@@ -593,8 +597,8 @@ mod tests {
     fn what_the_swarm_refuses_is_no_question_any_more() {
         let state = done(planned(FILE, &State::default(), false));
         let mut plan = planned(FILE, &state, false);
-        plan.steps[0].refuse("too long".to_owned());
-        assert!(plan.apply_blob_comparison(Vec::new()).is_empty());
+        plan.steps[0].record_rejection("too long".to_owned());
+        assert!(plan.record_secret_and_config_changes(Vec::new()).is_empty());
         assert_eq!(plan.steps[0].action, Action::Update);
     }
 }

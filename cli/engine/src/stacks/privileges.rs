@@ -3,16 +3,16 @@
 use crate::docker::service::ServiceSpec;
 
 /// What `after` has and `before` has not.
-pub(super) fn gained(before: Option<&ServiceSpec>, after: &ServiceSpec) -> Vec<String> {
-    let had = before.map(privileges).unwrap_or_default();
-    privileges(after).into_iter().filter(|privilege| !had.contains(privilege)).collect()
+pub(super) fn gained_host_privileges(before: Option<&ServiceSpec>, after: &ServiceSpec) -> Vec<String> {
+    let had = before.map(list_host_privileges).unwrap_or_default();
+    list_host_privileges(after).into_iter().filter(|privilege| !had.contains(privilege)).collect()
 }
 
 /// The keys that `docker stack deploy` ignores, so that a file may have had them without effect.
 pub(super) const IGNORED_BY_DOCKER: [&str; 6] = ["privileged", "pid", "ipc", "userns_mode", "security_opt", "devices"];
 
 /// Each in the words of a Compose file.
-fn privileges(spec: &ServiceSpec) -> Vec<String> {
+fn list_host_privileges(spec: &ServiceSpec) -> Vec<String> {
     let mut found = Vec::new();
     let Some(container) = &spec.task_template.container_spec else { return found };
     found.extend((container.privileged == Some(true)).then(|| "privileged: true".to_owned()));

@@ -21,8 +21,8 @@ impl Swarm {
         registries: impl Fn() -> Result<PullOptions, PullError>,
         pinning: Pinning,
     ) -> Result<Plan> {
-        let (id, comparison, warnings) = self.compare_edited(name, edit, registries, pinning).await?;
-        self.plan_service(id, comparison, warnings).await
+        let (id, comparison, warnings) = self.preview_service_edit(name, edit, registries, pinning).await?;
+        self.plan_single_service_change(id, comparison, warnings).await
     }
 
     /// What going back to what a service was before its last change would do.
@@ -30,11 +30,16 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] if it was never changed.
     pub async fn plan_roll_back(&self, name: &str) -> Result<Plan> {
-        let (id, comparison) = self.compare_rolled_back(name).await?;
-        self.plan_service(id, comparison, Vec::new()).await
+        let (id, comparison) = self.preview_service_rollback(name).await?;
+        self.plan_single_service_change(id, comparison, Vec::new()).await
     }
 
-    async fn plan_service(&self, id: String, comparison: Comparison, warnings: Vec<String>) -> Result<Plan> {
+    async fn plan_single_service_change(
+        &self,
+        id: String,
+        comparison: Comparison,
+        warnings: Vec<String>,
+    ) -> Result<Plan> {
         let mut plan = plan::single_service_plan(id, comparison, warnings);
         plan.set_replaced_tasks(self.tasks_replaced_by(&plan.changed).await?);
         self.dry_run_plan(&mut plan).await?;

@@ -13,8 +13,8 @@ use skep_image::Platform;
 
 use super::{IMAGE, NAMESPACE, devices, names};
 use crate::compose::shared::{
-    self, DEFAULT_FILE_MODE, host_line, invalid_project, limits, replicas, to_docker_mount, to_env_list,
-    to_health_config, with_labels,
+    self, DEFAULT_FILE_MODE, desired_replica_count, effective_resource_limits, invalid_project_error, to_docker_mount,
+    to_env_list, to_health_config, to_hosts_file_line, with_labels,
 };
 use crate::docker::Empty;
 use crate::docker::mount::{Driver, Mount};
@@ -28,10 +28,10 @@ use crate::services::drop_ignored_settings;
 
 /// Keys without which a service is not what its file says.
 const REJECTED_KEYS: &[(&str, &str)] = &[
-    ("credential_spec", "it is for containers of Windows"),
+    ("credential_spec", "it applies only to Windows containers"),
     ("external_links", "there are no links in a swarm: put both services on a network that is external"),
     ("pre_start", "tasks have no pre-start hooks: make it a service of its own, and let this one depend on it"),
-    ("provider", "nothing but containers can be a service"),
+    ("provider", "a service must run containers"),
     ("use_api_socket", "mount /var/run/docker.sock as a volume"),
     ("volumes_from", "tasks may be on different nodes: name the volumes"),
 ];
@@ -44,8 +44,8 @@ const IGNORED_KEYS: &[(&str, &str)] = &[
     ("cgroup", "tasks use the default cgroup namespace mode"),
     ("cgroup_parent", "tasks use the swarm's cgroup parent"),
     ("container_name", "tasks are called after their service, which others find by this name, too"),
-    ("cpu_count", "it is for containers of Windows"),
-    ("cpu_percent", "it is for containers of Windows"),
+    ("cpu_count", "it applies only to Windows containers"),
+    ("cpu_percent", "it applies only to Windows containers"),
     ("cpu_period", "use deploy.resources.limits.cpus"),
     ("cpu_quota", "use deploy.resources.limits.cpus"),
     ("cpu_rt_period", "there are no such limits for tasks"),
@@ -80,7 +80,7 @@ impl<'a> References<'a> {
         let awaited = dependencies.filter(|(_, dependency)| dependency.condition == Condition::Completed);
         Self {
             awaited: awaited.map(|(key, _)| key.as_str()).collect(),
-            linked: project.services.values().flat_map(names::links).map(|(key, _)| key).collect(),
+            linked: project.services.values().flat_map(names::parse_service_links).map(|(key, _)| key).collect(),
         }
     }
 }
@@ -105,16 +105,16 @@ pub(super) fn to_service_spec(
         service: name(other),
         condition: Some(condition_name(dependency.condition).to_owned()),
     });
-    let mode = service_mode(project, key, service, references.awaited.contains(key))?;
+    let mode = to_service_mode(project, key, service, references.awaited.contains(key))?;
     let mut spec = ServiceSpec {
         name: Some(name(key)),
         labels: Some(with_labels(&deploy.labels, [namespace, (IMAGE, image.as_str())])),
         task_template: TaskSpec {
             container_spec: Some(to_container_spec(project, key, service, warnings)?),
-            resources: Some(resources(service)),
-            restart_policy: restart_policy(service),
-            placement: Some(placement(project, key, service, &deploy.placement)?),
-            networks: Some(network_attachments(project, key, service, references.linked.contains(key))?),
+            resources: Some(to_resource_requirements(service)),
+            restart_policy: to_restart_policy(service),
+            placement: Some(to_placement(project, key, service, &deploy.placement)?),
+            networks: Some(to_network_attachments(project, key, service, references.linked.contains(key))?),
             log_driver: service
                 .logging
                 .as_ref()
@@ -122,11 +122,11 @@ pub(super) fn to_service_spec(
             ..TaskSpec::default()
         },
         mode,
-        update_config: deploy.update_config.as_ref().map(update_config).transpose()?,
-        rollback_config: deploy.rollback_config.as_ref().map(update_config).transpose()?,
+        update_config: deploy.update_config.as_ref().map(to_update_config).transpose()?,
+        rollback_config: deploy.rollback_config.as_ref().map(to_update_config).transpose()?,
         endpoint_spec: Some(EndpointSpec {
             mode: deploy.endpoint_mode.clone(),
-            ports: Some(ports(project, key, service, warnings)?),
+            ports: Some(to_published_ports(project, key, service, warnings)?),
             ..EndpointSpec::default()
         }),
         after: Some(after.collect()),
@@ -140,11 +140,11 @@ pub(super) fn to_service_spec(
 
 /// What the image is called: what is only built has the name that `compose build` gives it where nobody names the project.
 pub(super) fn image_name(project: &Project, key: &str, service: &Service) -> String {
-    shared::image_name(&project.usual_name, key, service)
+    shared::image_name_for_service(&project.usual_name, key, service)
 }
 
 /// Warns about keys that `deploy` overrides.
-fn check_deploy(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
+fn warn_keys_overridden_by_deploy(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
     let Some(deploy) = &service.deploy else { return };
     let is_global = deploy.mode.as_ref().is_some_and(|mode| mode.starts_with("global"));
     let for_each_node = "it is left out: each node has one task of a global service";
@@ -164,7 +164,7 @@ fn check_deploy(project: &Project, key: &str, service: &Service, warnings: &mut 
 fn check_unsupported_keys(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) -> Result<()> {
     let is_said = |field: &str| project.place(&["services", key, field]).is_some();
     if let Some((field, words)) = REJECTED_KEYS.iter().find(|(field, _)| is_said(field)) {
-        return Err(invalid_project(project.key_error(&["services", key, field], words)));
+        return Err(invalid_project_error(project.key_error(&["services", key, field], words)));
     }
     for (field, words) in IGNORED_KEYS.iter().filter(|(field, _)| is_said(field)) {
         warnings.push(project.warning(&["services", key, field], format!("not in a swarm: {words}")));
@@ -174,12 +174,12 @@ fn check_unsupported_keys(project: &Project, key: &str, service: &Service, warni
         restart.split_once(':').filter(|(_, count)| count.parse::<u64>().is_ok()).map_or(restart, |(policy, _)| policy);
     if !["", "no", "false", "always", "unless-stopped", "on-failure"].contains(&policy) {
         let words = format!("{restart:?} is not one of no, always, unless-stopped, on-failure[:COUNT]");
-        return Err(invalid_project(project.key_error(&["services", key, "restart"], words)));
+        return Err(invalid_project_error(project.key_error(&["services", key, "restart"], words)));
     }
     shared::validate_common_keys(project, key, service, warnings)?;
-    check_deploy(project, key, service, warnings);
-    names::check(project, key, service, warnings);
-    devices::check(project, key, service, warnings);
+    warn_keys_overridden_by_deploy(project, key, service, warnings);
+    names::warn_unresolvable_links(project, key, service, warnings);
+    devices::warn_unsupported_device_options(project, key, service, warnings);
     // Each deploy asks the registries, which is as often as any other policy wants.
     let words = match ImagePolicy::of(service) {
         Ok(Some(ImagePolicy::Missing)) => Some("each deploy asks for a newer image, but for `--resolve-image changed`"),
@@ -226,7 +226,7 @@ fn to_container_spec(
     let of_service = |field: &str, mode: &Option<String>| match mode.as_deref() {
         Some(mode) if mode.starts_with("service:") || mode.starts_with("container:") => {
             let words = "tasks may be on different nodes, and share nothing with others";
-            Err(invalid_project(project.key_error(&["services", key, field], words)))
+            Err(invalid_project_error(project.key_error(&["services", key, field], words)))
         }
         mode => Ok(Some(mode.unwrap_or_default().to_owned())),
     };
@@ -256,14 +256,14 @@ fn to_container_spec(
         mounts: Some(mounts),
         stop_grace_period: service.stop_grace_period.map(|time| time.0),
         healthcheck: service.healthcheck.as_ref().map(to_health_config),
-        hosts: Some(service.extra_hosts.iter().map(|text| host_line(text)).collect()),
+        hosts: Some(service.extra_hosts.iter().map(|text| to_hosts_file_line(text)).collect()),
         dns_config: Some(DnsConfig {
             nameservers: Some(service.dns.clone()),
             search: Some(service.dns_search.clone()),
             options: Some(service.dns_opt.clone()),
         }),
-        secrets: Some(service.secrets.iter().map(|file| secret_reference(project, file)).collect()),
-        configs: Some(service.configs.iter().map(|file| config_reference(project, file)).collect()),
+        secrets: Some(service.secrets.iter().map(|file| to_secret_reference(project, file)).collect()),
+        configs: Some(service.configs.iter().map(|file| to_config_reference(project, file)).collect()),
         isolation: service.isolation.clone(),
         sysctls: Some(service.sysctls.clone()),
         capability_add: Some(capabilities(&service.cap_add)),
@@ -272,7 +272,7 @@ fn to_container_spec(
         oom_score_adj: service.oom_score_adj.map(i64::from),
         // skep's own fields are preserved on update unless set, so always set them from the file.
         privileged: Some(service.privileged.unwrap_or_default()),
-        devices: Some(devices::devices(project, key, service)?),
+        devices: Some(devices::to_device_mappings(project, key, service)?),
         pid_mode: of_service("pid", &service.pid)?,
         ipc_mode: of_service("ipc", &service.ipc)?,
         userns_mode: Some(service.userns_mode.clone().unwrap_or_default()),
@@ -324,7 +324,7 @@ fn parse_tmpfs(project: &Project, key: &str, text: &str, warnings: &mut Vec<Warn
 }
 
 /// Fills in all fields as `inspect` will report them, so that changes can be detected.
-fn file_target(file: &FileMount, target: &str) -> FileTarget {
+fn to_file_target(file: &FileMount, target: &str) -> FileTarget {
     FileTarget {
         name: Some(file.target.clone().unwrap_or_else(|| target.to_owned())),
         uid: Some(file.uid.clone().unwrap_or_else(|| "0".to_owned())),
@@ -333,17 +333,17 @@ fn file_target(file: &FileMount, target: &str) -> FileTarget {
     }
 }
 
-fn secret_reference(project: &Project, file: &FileMount) -> FileReference {
+fn to_secret_reference(project: &Project, file: &FileMount) -> FileReference {
     FileReference {
-        file: Some(file_target(file, &file.source)),
+        file: Some(to_file_target(file, &file.source)),
         secret_name: project.secrets.get(&file.source).map(|secret| secret.name.clone()),
         ..FileReference::default()
     }
 }
 
-fn config_reference(project: &Project, file: &FileMount) -> FileReference {
+fn to_config_reference(project: &Project, file: &FileMount) -> FileReference {
     FileReference {
-        file: Some(file_target(file, &format!("/{}", file.source))),
+        file: Some(to_file_target(file, &format!("/{}", file.source))),
         config_name: project.configs.get(&file.source).map(|config| config.name.clone()),
         ..FileReference::default()
     }
@@ -358,8 +358,8 @@ fn condition_name(condition: Condition) -> &'static str {
 }
 
 /// The service's mode and task count. A service that others wait on to complete is a job by default.
-fn service_mode(project: &Project, key: &str, service: &Service, is_awaited: bool) -> Result<Mode> {
-    let count = replicas(service);
+fn to_service_mode(project: &Project, key: &str, service: &Service, is_awaited: bool) -> Result<Mode> {
+    let count = desired_replica_count(service);
     let asked = service.deploy.as_ref().and_then(|deploy| deploy.mode.as_deref());
     let usual = if is_awaited { "replicated-job" } else { "replicated" };
     match asked.unwrap_or(usual) {
@@ -372,13 +372,13 @@ fn service_mode(project: &Project, key: &str, service: &Service, is_awaited: boo
         "global-job" => Ok(Mode { global_job: Some(Empty {}), ..Mode::default() }),
         other => {
             let words = format!("unknown mode {other:?}: use replicated, global, replicated-job or global-job");
-            Err(invalid_project(project.key_error(&["services", key, "deploy", "mode"], words)))
+            Err(invalid_project_error(project.key_error(&["services", key, "deploy", "mode"], words)))
         }
     }
 }
 
-fn resources(service: &Service) -> ResourceRequirements {
-    let limits = limits(service);
+fn to_resource_requirements(service: &Service) -> ResourceRequirements {
+    let limits = effective_resource_limits(service);
     let reserved = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.clone()).unwrap_or_default();
     let units = reserved.generic_resources.iter().filter_map(|unit| unit.discrete_resource_spec.as_ref());
     let units: Vec<GenericResource> = units
@@ -408,7 +408,7 @@ fn resources(service: &Service) -> ResourceRequirements {
 }
 
 /// What `deploy` says, or else what `restart` says to one machine.
-fn restart_policy(service: &Service) -> Option<RestartPolicy> {
+fn to_restart_policy(service: &Service) -> Option<RestartPolicy> {
     if let Some(asked) = service.deploy.as_ref().and_then(|deploy| deploy.restart_policy.as_ref()) {
         return Some(RestartPolicy {
             condition: asked.condition.clone(),
@@ -433,12 +433,12 @@ fn restart_policy(service: &Service) -> Option<RestartPolicy> {
 }
 
 /// The platform that a service says is a constraint: that of its image is the registry's to say, and changes with the image.
-fn placement(project: &Project, key: &str, service: &Service, asked: &model::Placement) -> Result<Placement> {
+fn to_placement(project: &Project, key: &str, service: &Service, asked: &model::Placement) -> Result<Placement> {
     let mut constraints = asked.constraints.clone();
     if let Some(text) = service.platform.as_deref().filter(|text| !text.is_empty()) {
         let platform = text.parse::<Platform>();
-        let platform =
-            platform.map_err(|error| invalid_project(project.key_error(&["services", key, "platform"], error)))?;
+        let platform = platform
+            .map_err(|error| invalid_project_error(project.key_error(&["services", key, "platform"], error)))?;
         constraints.push(format!("node.platform.os=={}", platform.os));
         constraints.push(format!("node.platform.arch=={}", platform.architecture));
     }
@@ -454,7 +454,7 @@ fn placement(project: &Project, key: &str, service: &Service, asked: &model::Pla
     })
 }
 
-fn update_config(asked: &Update) -> Result<UpdateConfig> {
+fn to_update_config(asked: &Update) -> Result<UpdateConfig> {
     Ok(UpdateConfig {
         parallelism: asked.parallelism,
         delay: asked.delay.map(|time| time.0),
@@ -466,7 +466,7 @@ fn update_config(asked: &Update) -> Result<UpdateConfig> {
     })
 }
 
-fn network_attachments(
+fn to_network_attachments(
     project: &Project,
     key: &str,
     service: &Service,
@@ -475,7 +475,7 @@ fn network_attachments(
     if let Some(mode) = &service.network_mode {
         if !PREDEFINED_NETWORKS.contains(&mode.as_str()) {
             let words = "tasks may be on different nodes: use networks";
-            return Err(invalid_project(project.key_error(&["services", key, "network_mode"], words)));
+            return Err(invalid_project_error(project.key_error(&["services", key, "network_mode"], words)));
         }
         return Ok(vec![NetworkAttachmentConfig { target: Some(mode.clone()), ..NetworkAttachmentConfig::default() }]);
     }
@@ -491,14 +491,18 @@ fn network_attachments(
         if let Some((field, _)) = fixed.iter().find(|(_, is_asked)| *is_asked) {
             let words =
                 "tasks get their addresses from the swarm: reach the service by its name, or by an ipv4_address";
-            return Err(invalid_project(project.key_error(&["services", key, "networks", other, field], words)));
+            return Err(invalid_project_error(project.key_error(&["services", key, "networks", other, field], words)));
         }
         let Some(network) = project.networks.get(other) else { continue };
         let is_own = !PREDEFINED_NETWORKS.contains(&network.name.as_str());
         attached.push(NetworkAttachmentConfig {
             target: Some(network.name.clone()),
             aliases: is_own.then(|| {
-                if is_linked { names::aliases_on(project, key, other) } else { names::own_aliases(key, service, other) }
+                if is_linked {
+                    names::service_aliases_on_network(project, key, other)
+                } else {
+                    names::aliases_without_links(key, service, other)
+                }
             }),
             driver_opts: Some(asked.driver_opts).filter(|options| !options.is_empty()),
             virtual_address: Some(asked.ipv4_address.unwrap_or_default()),
@@ -508,7 +512,12 @@ fn network_attachments(
 }
 
 /// As in `docker stack`, a range publishes each of its ports, and a later file replaces what an earlier one publishes at a port.
-fn ports(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) -> Result<Vec<PortConfig>> {
+fn to_published_ports(
+    project: &Project,
+    key: &str,
+    service: &Service,
+    warnings: &mut Vec<Warning>,
+) -> Result<Vec<PortConfig>> {
     let (mut ports, path) = (Vec::<PortConfig>::new(), ["services", key, "ports"]);
     for port in &service.ports {
         let Some(text) = port.published.as_deref().filter(|text| !text.is_empty()) else {
@@ -516,7 +525,9 @@ fn ports(project: &Project, key: &str, service: &Service, warnings: &mut Vec<War
             continue;
         };
         let invalid = || {
-            invalid_project(project.key_error(&path, format!("published port {text:?} is neither a port nor a range")))
+            invalid_project_error(
+                project.key_error(&path, format!("published port {text:?} is neither a port nor a range")),
+            )
         };
         let (first, last) = skep_common::port::parse_range(text).ok_or_else(invalid)?;
         for new in (first..=last).map(|number| to_port_config(port, Some(number.into()))) {
@@ -622,7 +633,7 @@ mod tests {
             ("networks: {default: {ipv6_address: \"fd::1\"}}", "services.web.networks.default.ipv6_address: tasks get"),
             ("restart: sometimes", "services.web.restart: \"sometimes\" is not one of"),
             ("use_api_socket: true", "services.web.use_api_socket: mount /var/run/docker.sock"),
-            ("provider: {type: model}", "services.web.provider: nothing but containers"),
+            ("provider: {type: model}", "services.web.provider: a service must run containers"),
         ] {
             let error = asked(keys).map(drop).unwrap_err().to_string();
             assert!(error.starts_with("/p/compose.yaml:4: ") && error.contains(expected), "{error}");
@@ -695,7 +706,7 @@ mod tests {
         let keys = "volumes: [{type: bind, source: /a, target: /b, consistency: cached}]\nports: [{target: 80, app_protocol: http}]";
         let (spec, warnings) = asked(keys).unwrap();
         assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Consistency"], "cached");
-        let words = "/p/compose.yaml:5: services.web.ports: the app_protocol of 80 is left out";
+        let words = "/p/compose.yaml:5: services.web.ports: the app_protocol of 80 is ignored";
         assert!(warnings.len() == 1 && warnings[0].starts_with(words), "{warnings:?}");
     }
 

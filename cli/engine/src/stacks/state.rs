@@ -30,7 +30,7 @@ pub(super) struct State {
 }
 
 impl State {
-    pub(super) fn blobs(&self, kind: BlobKind) -> &BTreeMap<String, Blob> {
+    pub(super) fn secrets_or_configs(&self, kind: BlobKind) -> &BTreeMap<String, Blob> {
         if kind == BlobKind::Config { &self.configs } else { &self.secrets }
     }
 
@@ -38,7 +38,7 @@ impl State {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for a network of this machine.
-    pub(super) fn check_external(&self, wanted: &DesiredStack) -> Result<()> {
+    pub(super) fn require_external_objects_exist(&self, wanted: &DesiredStack) -> Result<()> {
         for name in &wanted.external_networks {
             match self.networks.get(name) {
                 Some(network) if network.scope == "swarm" => {}
@@ -56,7 +56,7 @@ impl State {
                 }
             }
         }
-        match wanted.external_blobs.iter().find(|(kind, name)| !self.blobs(*kind).contains_key(name)) {
+        match wanted.external_blobs.iter().find(|(kind, name)| !self.secrets_or_configs(*kind).contains_key(name)) {
             Some((kind, name)) => Err(Error::not_found(format!(
                 "{kind} {name:?} is declared as external, but could not be found: make it by `skep {kind} create`"
             ))),
@@ -66,7 +66,7 @@ impl State {
 
     /// Names networks, secrets and configs by their ids, as the swarm does. Those that are yet to be made keep their names.
     /// A file means what its secrets and configs hold now, also of a service that has been rolled back to what they have held.
-    pub(super) fn resolve_references(&self, spec: &mut ServiceSpec) {
+    pub(super) fn resolve_names_to_ids(&self, spec: &mut ServiceSpec) {
         for attached in spec.task_template.networks.iter_mut().flatten() {
             let network = attached.target.as_ref().and_then(|name| self.networks.get(name));
             if let Some(network) = network.filter(|network| network.scope == "swarm") {
@@ -113,7 +113,7 @@ impl Swarm {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`].
-    pub(super) async fn stack_state(&self, stack: &str) -> Result<State> {
+    pub(super) async fn fetch_stack_state(&self, stack: &str) -> Result<State> {
         let services = self.list_services(&ListServices { filters: super::stack_filters(stack) }).await?;
         let networks = self.engine().list_networks(&ListNetworks::default()).await?;
         if let Some(error) = networks.missing {
@@ -147,7 +147,7 @@ impl Swarm {
     ) -> Result<()> {
         let kept = |spec: &ServiceSpec| {
             let present = &state.services.get(spec.name.as_deref().unwrap_or_default())?.spec;
-            (unpinned_image(present) == unpinned_image(spec)).then_some(present)
+            (unpinned_image_name(present) == unpinned_image_name(spec)).then_some(present)
         };
         let mut names: Vec<String> = Vec::new();
         for spec in &wanted.services {
@@ -156,18 +156,18 @@ impl Swarm {
                 ResolveImage::Changed => kept(spec).is_none(),
                 ResolveImage::Never => false,
             };
-            let name = unpinned_image(spec).unwrap_or_default();
+            let name = unpinned_image_name(spec).unwrap_or_default();
             if is_asked && !names.iter().any(|known| known == name) {
                 names.push(name.to_owned());
             }
         }
-        let found = join_all(names.iter().map(|name| self.pinned_image(name, registries))).await;
+        let found = join_all(names.iter().map(|name| self.resolve_pinned_image(name, registries))).await;
         let mut pinned: BTreeMap<&str, PinnedImage> = BTreeMap::new();
         for (name, image) in names.iter().zip(found) {
             pinned.insert(name, image?);
         }
         for spec in &mut wanted.services {
-            let image = pinned.get(unpinned_image(spec).unwrap_or_default());
+            let image = pinned.get(unpinned_image_name(spec).unwrap_or_default());
             match (image, kept(spec)) {
                 (Some(image), present) if present.is_none() || image.is_resolved() => {
                     set_image(spec, &image.name, &image.platforms);
@@ -176,7 +176,7 @@ impl Swarm {
                 }
                 (image, Some(present)) => {
                     let warning = image.map(|_| {
-                        let name = unpinned_image(spec).unwrap_or_default();
+                        let name = unpinned_image_name(spec).unwrap_or_default();
                         let service = spec.name.as_deref().unwrap_or_default();
                         format!("image {name} could not be accessed on a registry: {service} keeps the one that it has")
                     });
@@ -194,7 +194,7 @@ impl Swarm {
 }
 
 /// What the file calls a service's image.
-fn unpinned_image(spec: &ServiceSpec) -> Option<&str> {
+fn unpinned_image_name(spec: &ServiceSpec) -> Option<&str> {
     spec.labels.as_ref()?.get(IMAGE).map(String::as_str)
 }
 
@@ -214,14 +214,14 @@ pub(super) fn belongs_to_stack(labels: Option<&BTreeMap<String, String>>, stack:
 mod tests {
     use super::*;
     use crate::compose::fixture::project;
-    use crate::stacks::desired::desired_stack;
+    use crate::stacks::desired::build_desired_stack;
 
     #[test]
     fn what_is_external_has_to_be_there() {
         let text = "services: {web: {image: a, networks: [back], secrets: [word]}}\nnetworks: {back: {external: true}}\n\
                     secrets: {word: {external: true}}\n";
-        let (wanted, mut state) = (desired_stack(&project(text)).unwrap(), State::default());
-        let refusal = |state: &State| state.check_external(&wanted).unwrap_err().to_string();
+        let (wanted, mut state) = (build_desired_stack(&project(text)).unwrap(), State::default());
+        let refusal = |state: &State| state.require_external_objects_exist(&wanted).unwrap_err().to_string();
         assert!(refusal(&state).contains("network \"back\" is declared as external, but could not be found"));
         let mut network = Network { scope: "local".to_owned(), ..Network::default() };
         state.networks.insert("back".to_owned(), network.clone());

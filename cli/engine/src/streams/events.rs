@@ -3,10 +3,10 @@
 use futures::Stream;
 use skep_runtime::{Event, EventReader};
 
-use super::follow::follow;
+use super::follow::stream_reader_entries;
 use crate::error::Result;
 
 /// The events of the journal, oldest first, up to the moment at which the reader ends.
 pub fn events(reader: EventReader) -> impl Stream<Item = Result<Event>> + Send + use<> {
-    follow(reader)
+    stream_reader_entries(reader)
 }

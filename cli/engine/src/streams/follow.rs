@@ -15,14 +15,14 @@ pub(super) const BATCH: usize = 256;
 const BATCH_BYTES: usize = 128 << 10;
 
 /// The entries, oldest first. An idle follower holds no thread.
-pub(super) fn follow<R: Follow<Entry: Send> + Send + 'static>(
+pub(super) fn stream_reader_entries<R: Follow<Entry: Send> + Send + 'static>(
     reader: R,
 ) -> impl Stream<Item = Result<R::Entry>> + Send + use<R> {
     let changes = reader.changes().and_then(|fd| fd.try_clone_to_owned().ok());
     // An inotify(7) instance is read as a pipe is.
     let changes = changes.and_then(|fd| Receiver::from_owned_fd_unchecked(fd).ok());
     let follower = Follower { reader: Some(Box::new(reader)), changes, ready: VecDeque::new() };
-    stream::try_unfold(follower, async |mut follower| Ok(follower.next().await?.map(|entry| (entry, follower))))
+    stream::try_unfold(follower, async |mut follower| Ok(follower.next_entry().await?.map(|entry| (entry, follower))))
 }
 
 struct Follower<R: Follow> {
@@ -34,14 +34,14 @@ struct Follower<R: Follow> {
 }
 
 impl<R: Follow<Entry: Send> + Send + 'static> Follower<R> {
-    async fn next(&mut self) -> Result<Option<R::Entry>> {
+    async fn next_entry(&mut self) -> Result<Option<R::Entry>> {
         loop {
             if let Some(entry) = self.ready.pop_front() {
                 return Ok(Some(entry));
             }
             let Some(mut reader) = self.reader.take() else { return Ok(None) };
             let (reader, ready, ended) = blocking_read(move || {
-                let (ready, ended) = read_batch(reader.as_mut())?;
+                let (ready, ended) = read_entry_batch(reader.as_mut())?;
                 Ok((reader, ready, ended))
             })
             .await?;
@@ -70,7 +70,7 @@ async fn wait_for_change(changes: Option<&Receiver>) {
 }
 
 /// What can be read without waiting, up to a bound, and whether that was all.
-fn read_batch<R: Follow>(reader: &mut R) -> Result<(VecDeque<R::Entry>, bool)> {
+fn read_entry_batch<R: Follow>(reader: &mut R) -> Result<(VecDeque<R::Entry>, bool)> {
     let (mut ready, mut bytes) = (VecDeque::new(), 0);
     while ready.len() < BATCH && bytes < BATCH_BYTES {
         match reader.try_next()? {

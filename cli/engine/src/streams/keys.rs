@@ -20,7 +20,7 @@ impl DetachKeys {
 
     /// What the program is to get, and whether the user leaves. Keys that might be the beginning are held back until the
     /// next one.
-    pub fn take(&mut self, bytes: &[u8]) -> (Vec<u8>, bool) {
+    pub fn scan_input(&mut self, bytes: &[u8]) -> (Vec<u8>, bool) {
         let mut passed = Vec::with_capacity(bytes.len());
         for byte in bytes {
             if self.keys.get(self.matched) == Some(byte) {
@@ -39,13 +39,19 @@ impl DetachKeys {
         }
         (passed, false)
     }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `scan_input`")]
+    pub fn take(&mut self, bytes: &[u8]) -> (Vec<u8>, bool) {
+        self.scan_input(bytes)
+    }
 }
 
 /// What terminals send for keys by name: `ctrl-p,ctrl-q`.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
-pub fn detach_keys(names: &str) -> Result<Vec<u8>> {
+pub fn parse_detach_keys(names: &str) -> Result<Vec<u8>> {
     let key = |name: &str| match (name.strip_prefix("ctrl-").map(str::as_bytes), name.as_bytes()) {
         (Some([byte @ (b'a'..=b'z' | b'@' | b'[' | b'\\' | b']' | b'^' | b'_')]), _) => {
             Ok(byte.to_ascii_uppercase() & 0x1f)
@@ -56,6 +62,12 @@ pub fn detach_keys(names: &str) -> Result<Vec<u8>> {
     names.split(',').map(key).collect()
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `parse_detach_keys`")]
+pub fn detach_keys(names: &str) -> Result<Vec<u8>> {
+    parse_detach_keys(names)
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -64,19 +76,19 @@ mod tests {
     #[test]
     fn they_are_found_across_reads_and_passed_on_otherwise() {
         let mut keys = DetachKeys::new(None);
-        assert_eq!(keys.take(b"ab\x10"), (b"ab".to_vec(), false));
-        assert_eq!(keys.take(b"c"), (b"\x10c".to_vec(), false));
-        assert_eq!(keys.take(b"\x10\x10"), (b"\x10".to_vec(), false));
-        assert_eq!(keys.take(b"\x11rest"), (Vec::new(), true));
-        assert_eq!(DetachKeys::new(Some(b"")).take(b"\x10\x11"), (b"\x10\x11".to_vec(), false));
+        assert_eq!(keys.scan_input(b"ab\x10"), (b"ab".to_vec(), false));
+        assert_eq!(keys.scan_input(b"c"), (b"\x10c".to_vec(), false));
+        assert_eq!(keys.scan_input(b"\x10\x10"), (b"\x10".to_vec(), false));
+        assert_eq!(keys.scan_input(b"\x11rest"), (Vec::new(), true));
+        assert_eq!(DetachKeys::new(Some(b"")).scan_input(b"\x10\x11"), (b"\x10\x11".to_vec(), false));
     }
 
     #[test]
     fn they_have_names() {
-        assert_eq!(detach_keys("ctrl-p,ctrl-q").unwrap(), DEFAULT_KEYS);
-        assert_eq!(detach_keys("a,ctrl-a").unwrap(), [97, 1]);
+        assert_eq!(parse_detach_keys("ctrl-p,ctrl-q").unwrap(), DEFAULT_KEYS);
+        assert_eq!(parse_detach_keys("a,ctrl-a").unwrap(), [97, 1]);
         for unknown in ["ctrl-1", "ctrl-", "ab", ""] {
-            assert!(detach_keys(unknown).is_err(), "{unknown}");
+            assert!(parse_detach_keys(unknown).is_err(), "{unknown}");
         }
     }
 }

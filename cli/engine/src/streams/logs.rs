@@ -3,12 +3,12 @@
 use futures::Stream;
 use skep_runtime::{LogEntry, LogReader};
 
-use super::follow::follow;
+use super::follow::stream_reader_entries;
 use crate::error::Result;
 
 /// The entries of a log, oldest first. A followed log ends when the container exits. An idle follower holds no thread.
 pub fn logs(reader: LogReader) -> impl Stream<Item = Result<LogEntry>> + Send + use<> {
-    follow(reader)
+    stream_reader_entries(reader)
 }
 
 #[cfg(test)]

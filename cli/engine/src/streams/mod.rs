@@ -17,7 +17,9 @@ mod wait;
 
 pub use self::early_attach::Attachment;
 pub use events::events;
-pub use keys::{DetachKeys, detach_keys};
+#[allow(deprecated)]
+pub use keys::detach_keys;
+pub use keys::{DetachKeys, parse_detach_keys};
 pub use logs::logs;
 #[allow(deprecated)]
 pub use progress::Teller;

@@ -29,7 +29,9 @@ where
     let teller = Arc::new(ProgressReporter::default());
     let work = work(Arc::clone(&teller)).boxed();
     let working = ProgressStream { teller, work: Some(work), failure: None };
-    stream::try_unfold(working, async |mut working| working.next().await.map(|line| line.map(|line| (line, working))))
+    stream::try_unfold(working, async |mut working| {
+        working.next_line().await.map(|line| line.map(|line| (line, working)))
+    })
 }
 
 struct ProgressStream<E> {
@@ -40,9 +42,9 @@ struct ProgressStream<E> {
 }
 
 impl<E> ProgressStream<E> {
-    async fn next(&mut self) -> Result<Option<Line>, E> {
+    async fn next_line(&mut self) -> Result<Option<Line>, E> {
         loop {
-            if let Some(line) = self.teller.pop() {
+            if let Some(line) = self.teller.pop_line() {
                 return Ok(Some(line));
             }
             let Some(work) = &mut self.work else { return self.failure.take().map_or(Ok(None), Err) };
@@ -98,7 +100,7 @@ impl ProgressReporter {
         self.report(line)
     }
 
-    fn pop(&self) -> Option<Line> {
+    fn pop_line(&self) -> Option<Line> {
         self.lock_queue().lines.pop_front()
     }
 
@@ -109,12 +111,12 @@ impl ProgressReporter {
 
 impl Progress for ProgressReporter {
     fn layer(&self, digest: &Digest, event: LayerEvent) {
-        if let Some((current, total)) = event.count()
-            && !self.lock_queue().should_report(digest, current, total)
+        if let Some((current, total)) = event.bytes_done_and_total()
+            && !self.lock_queue().should_report_byte_count(digest, current, total)
         {
             return;
         }
-        self.report(layer_line(digest, &event));
+        self.report(layer_progress_line(digest, &event));
     }
 
     fn message(&self, text: &str) {
@@ -124,7 +126,7 @@ impl Progress for ProgressReporter {
 
 impl LineQueue {
     /// Whether so many bytes of a layer are worth a line.
-    fn should_report(&mut self, digest: &Digest, current: u64, total: u64) -> bool {
+    fn should_report_byte_count(&mut self, digest: &Digest, current: u64, total: u64) -> bool {
         let last = self.counted.get(digest);
         let is_news = current == total || last.is_none_or(|last| last.abs_diff(current) >= STEP_BYTES);
         if !is_news || self.lines.len() >= COUNTS_MAX {
@@ -135,19 +137,19 @@ impl LineQueue {
     }
 }
 
-fn layer_line(digest: &Digest, event: &LayerEvent) -> Line {
-    let (current, total) = event.count().unwrap_or_default();
+fn layer_progress_line(digest: &Digest, event: &LayerEvent) -> Line {
+    let (current, total) = event.bytes_done_and_total().unwrap_or_default();
     Line {
         status: Some(words::layer_status(event)),
         progress_detail: Some(Detail { current, total }),
-        progress: (total > 0).then(|| progress_bar(current, total)),
+        progress: (total > 0).then(|| format_progress_bar(current, total)),
         id: Some(digest.hex().chars().take(12).collect()),
         ..Line::default()
     }
 }
 
 /// `[=====>          ]  1.2MB/12MB`
-fn progress_bar(current: u64, total: u64) -> String {
+fn format_progress_bar(current: u64, total: u64) -> String {
     let done = (u128::from(current) * u128::from(BAR_WIDTH) / u128::from(total)).min(u128::from(BAR_WIDTH)) as usize;
     let left = BAR_WIDTH as usize - done;
     let [current, total] = [current, total].map(|bytes| human::size(bytes as f64, 4));
@@ -241,7 +243,7 @@ mod tests {
             teller.layer(&digest, LayerEvent::Downloading { current, total });
         }
         teller.layer(&digest, LayerEvent::PullComplete);
-        let lines: Vec<Line> = std::iter::from_fn(|| teller.pop()).collect();
+        let lines: Vec<Line> = std::iter::from_fn(|| teller.pop_line()).collect();
         assert_eq!(lines.len(), COUNTS_MAX + 1);
         assert_eq!(lines[1].progress_detail, Some(Detail { current: STEP_BYTES, total }));
         assert_eq!(lines.last().unwrap().status.as_deref(), Some("Pull complete"));
@@ -250,7 +252,7 @@ mod tests {
     #[test]
     fn lines_are_as_docker_writes_them() {
         let digest = Digest::of(b"");
-        let written = |event| serde_json::to_value(layer_line(&digest, &event)).unwrap();
+        let written = |event| serde_json::to_value(layer_progress_line(&digest, &event)).unwrap();
         assert_eq!(
             written(LayerEvent::Downloading { current: 1_500_000, total: 3_000_000 }),
             json!({

@@ -75,7 +75,7 @@ impl AsyncSession {
                 return Ok(Some(output));
             }
             socket.readable().await.map_err(|error| system_error("read from a session", error))?;
-            match read_available(socket, &mut self.decoder) {
+            match read_available_output(socket, &mut self.decoder) {
                 Ok(count) if count > 0 => {}
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
                 // A connection that was cut may be at its end, or broken.
@@ -99,7 +99,7 @@ impl AsyncSession {
 
 /// Reads what is available; returns the byte count. Separate from [`AsyncSession::next`] to keep the buffer out of its
 /// future.
-fn read_available(socket: &UnixStream, decoder: &mut OutputDecoder) -> io::Result<usize> {
+fn read_available_output(socket: &UnixStream, decoder: &mut OutputDecoder) -> io::Result<usize> {
     let mut buffer = [0; READ_SIZE];
     let count = socket.try_read(&mut buffer)?;
     decoder.push(&buffer[..count]);
@@ -112,9 +112,9 @@ impl SessionInput {
     /// # Errors
     /// The program has ended.
     pub async fn send(&self, input: Input<'_>) -> Result<()> {
-        self.flush(PENDING_INPUT_MAX).await?;
+        self.flush_pending_input(PENDING_INPUT_MAX).await?;
         input.encode(&mut self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner));
-        self.flush(0).await
+        self.flush_pending_input(0).await
     }
 
     /// Sends a signal to the program, ahead of all input that waits.
@@ -127,7 +127,7 @@ impl SessionInput {
     }
 
     /// Writes until no more than `left` bytes wait.
-    async fn flush(&self, left: usize) -> Result<()> {
+    async fn flush_pending_input(&self, left: usize) -> Result<()> {
         loop {
             let written = {
                 let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);

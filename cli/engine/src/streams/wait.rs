@@ -43,7 +43,7 @@ pub async fn wait(
     container: String,
     until: WaitCondition,
 ) -> Result<impl Future<Output = Result<i32>> + Send + use<>> {
-    let mut seen = match observe(&runtime, container.clone(), until).await {
+    let mut seen = match observe_container_state(&runtime, container.clone(), until).await {
         // The container was removed on exit: clients call wait only after reading its last output.
         Err(error) if error.kind() == ErrorKind::NotFound && until != WaitCondition::NextExit => {
             let (journal, id) = (runtime.journal(), container);
@@ -64,7 +64,7 @@ pub async fn wait(
             if until != WaitCondition::Removed {
                 return Ok(exit_code);
             }
-            seen = match observe(&runtime, seen.id, until).await {
+            seen = match observe_container_state(&runtime, seen.id, until).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(exit_code),
                 seen => WaitState { exit_code, ..seen? },
             };
@@ -81,12 +81,12 @@ struct WaitState {
     ahead: Option<Ahead>,
 }
 
-async fn observe(runtime: &Runtime, container: String, until: WaitCondition) -> Result<WaitState> {
+async fn observe_container_state(runtime: &Runtime, container: String, until: WaitCondition) -> Result<WaitState> {
     let runtime = runtime.clone();
-    run_blocking(move || observe_blocking(&runtime, &container, until)).await
+    run_blocking(move || observe_container_state_blocking(&runtime, &container, until)).await
 }
 
-fn observe_blocking(runtime: &Runtime, container: &str, until: WaitCondition) -> Result<WaitState> {
+fn observe_container_state_blocking(runtime: &Runtime, container: &str, until: WaitCondition) -> Result<WaitState> {
     let (record, state) = runtime.record(container)?;
     let over = |exit_code| WaitState { id: record.id.clone(), exit_code, ahead: None };
     if until == WaitCondition::NotRunning && !state.status.is_active() {

@@ -30,7 +30,7 @@ pub fn interfaces() -> Result<Vec<InterfaceAddress>> {
             interface.address.as_ref().and_then(|address| address.as_sockaddr_in()).map(|address| address.ip());
         if let Some(address) = address {
             // `eth0:1` is a label of an address of `eth0`.
-            let is_device = interface.interface_name.split(':').next().is_some_and(skep_net::is_device);
+            let is_device = interface.interface_name.split(':').next().is_some_and(skep_net::is_physical_link);
             found.push(InterfaceAddress { interface: interface.interface_name, address, is_device });
         }
     }
@@ -38,14 +38,20 @@ pub fn interfaces() -> Result<Vec<InterfaceAddress>> {
 }
 
 /// `HOST:PORT` from an address or interface with or without a port.
-pub fn with_port(text: &str, port: u16, known: &[InterfaceAddress]) -> Result<SocketAddr> {
+pub fn resolve_socket_address(text: &str, port: u16, known: &[InterfaceAddress]) -> Result<SocketAddr> {
     let (host, port) = split_host_port(text, port)?;
-    Ok(SocketAddr::new(resolve(&host, known)?, port))
+    Ok(SocketAddr::new(resolve_ip_or_interface(&host, known)?, port))
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `resolve_socket_address`")]
+pub fn with_port(text: &str, port: u16, known: &[InterfaceAddress]) -> Result<SocketAddr> {
+    resolve_socket_address(text, port, known)
 }
 
 /// The same as text, with a port only where `text` has one.
 pub fn resolved(text: &str, known: &[InterfaceAddress]) -> Result<String> {
-    let address = with_port(text, 0, known)?;
+    let address = resolve_socket_address(text, 0, known)?;
     Ok(if address.port() == 0 { address.ip().to_string() } else { address.to_string() })
 }
 
@@ -62,7 +68,7 @@ pub(super) fn split_host_port(text: &str, port: u16) -> Result<(String, u16)> {
     }
 }
 
-fn resolve(host: &str, known: &[InterfaceAddress]) -> Result<IpAddr> {
+fn resolve_ip_or_interface(host: &str, known: &[InterfaceAddress]) -> Result<IpAddr> {
     if let Ok(address) = host.parse() {
         return Ok(address);
     }
@@ -80,9 +86,13 @@ fn resolve(host: &str, known: &[InterfaceAddress]) -> Result<IpAddr> {
 }
 
 /// The address to advertise: the one asked for, the one listened on, or the machine's only one.
-pub fn advertise(asked: Option<&str>, listen: SocketAddr, known: &[InterfaceAddress]) -> Result<SocketAddr> {
+pub fn choose_advertise_address(
+    asked: Option<&str>,
+    listen: SocketAddr,
+    known: &[InterfaceAddress],
+) -> Result<SocketAddr> {
     if let Some(text) = asked {
-        let address = with_port(text, listen.port(), known)?;
+        let address = resolve_socket_address(text, listen.port(), known)?;
         if address.ip().is_unspecified() {
             return Err(Error::bad_argument("advertise address must be a non-zero IP address"));
         }
@@ -118,6 +128,12 @@ pub fn advertise(asked: Option<&str>, listen: SocketAddr, known: &[InterfaceAddr
     }
 }
 
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `choose_advertise_address`")]
+pub fn advertise(asked: Option<&str>, listen: SocketAddr, known: &[InterfaceAddress]) -> Result<SocketAddr> {
+    choose_advertise_address(asked, listen, known)
+}
+
 /// Bridges and veths that container engines make are never the way to other machines.
 fn is_container_interface(interface: &str) -> bool {
     ["skep", "skv", "docker", "br-", "veth", "cni", "podman"].iter().any(|prefix| interface.starts_with(prefix))
@@ -144,33 +160,38 @@ mod tests {
     #[test]
     fn finds_the_only_address() {
         let machine = known(&[("lo", "127.0.0.1"), ("eth0", "10.1.0.2"), ("skep0", "172.17.0.1")]);
-        assert_eq!(advertise(None, ANY, &machine).unwrap().to_string(), "10.1.0.2:2377");
-        assert_eq!(advertise(Some("eth0"), ANY, &machine).unwrap().to_string(), "10.1.0.2:2377");
-        assert_eq!(advertise(Some("10.1.0.2:3000"), ANY, &machine).unwrap().to_string(), "10.1.0.2:3000");
-        assert!(advertise(Some("0.0.0.0"), ANY, &machine).is_err());
-        assert!(advertise(Some("eth7"), ANY, &machine).unwrap_err().to_string().contains("eth7"));
+        assert_eq!(choose_advertise_address(None, ANY, &machine).unwrap().to_string(), "10.1.0.2:2377");
+        assert_eq!(choose_advertise_address(Some("eth0"), ANY, &machine).unwrap().to_string(), "10.1.0.2:2377");
+        assert_eq!(
+            choose_advertise_address(Some("10.1.0.2:3000"), ANY, &machine).unwrap().to_string(),
+            "10.1.0.2:3000"
+        );
+        assert!(choose_advertise_address(Some("0.0.0.0"), ANY, &machine).is_err());
+        assert!(choose_advertise_address(Some("eth7"), ANY, &machine).unwrap_err().to_string().contains("eth7"));
     }
 
     #[test]
     fn does_not_guess_among_several() {
         let machine = known(&[("eth0", "10.1.0.2"), ("eth1", "10.2.0.2")]);
         assert_eq!(
-            advertise(None, ANY, &machine).unwrap_err().to_string(),
+            choose_advertise_address(None, ANY, &machine).unwrap_err().to_string(),
             "could not choose an IP address to advertise since this system has multiple addresses on different \
              interfaces (10.1.0.2 on eth0 and 10.2.0.2 on eth1) - specify one with --advertise-addr"
         );
         let machine = known(&[("eth0", "10.1.0.2"), ("eth0", "10.1.0.3")]);
-        assert!(advertise(None, ANY, &machine).unwrap_err().to_string().contains("on interface eth0"));
-        assert!(advertise(None, ANY, &[]).is_err());
-        assert!(with_port("eth0:x", PORT, &machine).is_err());
+        assert!(choose_advertise_address(None, ANY, &machine).unwrap_err().to_string().contains("on interface eth0"));
+        assert!(choose_advertise_address(None, ANY, &[]).is_err());
+        assert!(resolve_socket_address("eth0:x", PORT, &machine).is_err());
     }
 
     #[test]
     fn devices_come_before_tunnels_and_bridges() {
         let machine = known(&[("wg0", "10.8.0.1"), ("eth0", "10.1.0.2"), ("virbr0", "192.168.122.1")]);
-        assert_eq!(advertise(None, ANY, &machine).unwrap().to_string(), "10.1.0.2:2377");
-        assert_eq!(advertise(Some("wg0"), ANY, &machine).unwrap().to_string(), "10.8.0.1:2377");
-        assert_eq!(advertise(None, ANY, &machine[..1]).unwrap().to_string(), "10.8.0.1:2377");
-        assert!(advertise(None, ANY, &known(&[("bond0", "10.1.0.2"), ("eth2", "169.254.1.2")])).is_err());
+        assert_eq!(choose_advertise_address(None, ANY, &machine).unwrap().to_string(), "10.1.0.2:2377");
+        assert_eq!(choose_advertise_address(Some("wg0"), ANY, &machine).unwrap().to_string(), "10.8.0.1:2377");
+        assert_eq!(choose_advertise_address(None, ANY, &machine[..1]).unwrap().to_string(), "10.8.0.1:2377");
+        assert!(
+            choose_advertise_address(None, ANY, &known(&[("bond0", "10.1.0.2"), ("eth2", "169.254.1.2")])).is_err()
+        );
     }
 }

@@ -51,7 +51,7 @@ pub(super) struct Addresses {
 }
 
 /// As [`parse_availability`]; the default is `active`.
-fn initial_availability(text: &str) -> Result<NodeAvailability> {
+fn parse_initial_availability(text: &str) -> Result<NodeAvailability> {
     non_empty(text).map_or(Ok(NodeAvailability::Active), parse_availability)
 }
 
@@ -63,7 +63,7 @@ impl Engine {
     /// [`ErrorKind::BadArgument`], [`ErrorKind::Conflict`] if this node is in a swarm, and what the agent says.
     pub async fn swarm_init(&self, request: &docker::InitRequest, program: &AgentProgram) -> Result<Founded> {
         reject_unknown_fields(&request.other)?;
-        let availability = initial_availability(&request.availability)?;
+        let availability = parse_initial_availability(&request.availability)?;
         self.require_root()?;
         if self.is_in_swarm() && !request.force_new_cluster {
             return Err(Error::conflict(ALREADY_IN_SWARM));
@@ -80,22 +80,22 @@ impl Engine {
                          \"swarm ca --rotate\"";
             return Err(Error::new(ErrorKind::NotSupported, words));
         }
-        let change = self.is_in_swarm().then(|| changed_settings(request)).transpose()?;
+        let change = self.is_in_swarm().then(|| requested_settings_change(request)).transpose()?;
         let interfaces = addresses::interfaces()?;
         let [listen_addr, advertise_addr, data_path_addr] = match self.is_in_swarm() {
-            true => changed_addresses(request, &interfaces)?,
+            true => resolve_changed_addresses(request, &interfaces)?,
             false => {
                 let (advertise, data_path) = (non_empty(&request.advertise_addr), non_empty(&request.data_path_addr));
                 let at = resolve_node_addresses(&request.listen_addr, advertise, data_path, &interfaces)?;
                 [at.listen.to_string(), at.advertise.to_string(), at.data_path]
             }
         };
-        self.advertise(&request.advertised)?;
+        self.store_advertised_settings(&request.advertised)?;
         let external_cas = root::to_proto_external_cas(ca_config.external_cas.as_deref().unwrap_or_default(), None)?;
         let autolock = request.auto_lock_managers || request.spec.encryption_config.auto_lock_managers;
         let log_driver = settings::parse_default_log_driver(request.spec.task_defaults.log_driver.as_ref())?;
-        let mut spec = ClusterSpec { autolock, external_cas, log_driver, ..cluster_spec(&request.spec) };
-        if let Some(strategy) = settings::parse_strategy(&request.spec.orchestration)? {
+        let mut spec = ClusterSpec { autolock, external_cas, log_driver, ..to_cluster_spec(&request.spec) };
+        if let Some(strategy) = settings::parse_placement_strategy(&request.spec.orchestration)? {
             spec.set_placement_strategy(strategy);
         }
         let request = InitRequest {
@@ -146,7 +146,7 @@ impl Engine {
     /// [`ErrorKind::BadArgument`], [`ErrorKind::Conflict`] if this node is in a swarm, and what the agent says.
     pub async fn swarm_join(&self, request: &docker::JoinRequest, program: &AgentProgram) -> Result<Role> {
         reject_unknown_fields(&request.other)?;
-        let availability = initial_availability(&request.availability)?;
+        let availability = parse_initial_availability(&request.availability)?;
         self.require_root()?;
         if self.is_in_swarm() {
             return Err(Error::conflict(ALREADY_IN_SWARM));
@@ -157,8 +157,8 @@ impl Engine {
         if !request.join_token.starts_with("SWMTKN-1-") {
             return Err(Error::bad_argument("invalid join token: it has to look like SWMTKN-1-…"));
         }
-        let managers = find_managers(request.remote_addrs.as_deref().unwrap_or_default()).await?;
-        let at = addresses_to_join(
+        let managers = resolve_manager_addresses(request.remote_addrs.as_deref().unwrap_or_default()).await?;
+        let at = resolve_join_addresses(
             &request.listen_addr,
             non_empty(&request.advertise_addr),
             non_empty(&request.data_path_addr),
@@ -166,7 +166,7 @@ impl Engine {
             managers.iter().filter(|manager| manager.is_ipv4()).find_map(|manager| address_towards(*manager).ok()),
             &addresses::interfaces()?,
         )?;
-        self.advertise(&request.advertised)?;
+        self.store_advertised_settings(&request.advertised)?;
         let request = JoinRequest {
             listen_addr: at.listen.to_string(),
             advertise_addr: at.advertise.to_string(),
@@ -210,7 +210,7 @@ pub(super) fn non_empty(text: &str) -> Option<&str> {
 }
 
 /// The settings that `force_new_cluster` changes, other than autolock. Docker's clients send a period of 0 for unset.
-fn changed_settings(request: &docker::InitRequest) -> Result<SwarmChange> {
+fn requested_settings_change(request: &docker::InitRequest) -> Result<SwarmChange> {
     let docker::SwarmSpec { orchestration, raft, dispatcher, ca_config, task_defaults, .. } = &request.spec;
     Ok(SwarmChange {
         node_cert_expiry_ns: ca_config.node_cert_expiry.filter(|time| *time != 0),
@@ -225,7 +225,7 @@ fn changed_settings(request: &docker::InitRequest) -> Result<SwarmChange> {
     })
 }
 
-fn cluster_spec(spec: &docker::SwarmSpec) -> ClusterSpec {
+fn to_cluster_spec(spec: &docker::SwarmSpec) -> ClusterSpec {
     ClusterSpec {
         annotations: Some(Annotations {
             name: settings::NAME.to_owned(),
@@ -249,10 +249,10 @@ pub(super) fn resolve_node_addresses(
     data_path: Option<&str>,
     known: &[InterfaceAddress],
 ) -> Result<Addresses> {
-    let listen = addresses::with_port(listen, addresses::PORT, known)?;
-    let advertise = addresses::advertise(advertise, listen, known)?;
+    let listen = addresses::resolve_socket_address(listen, addresses::PORT, known)?;
+    let advertise = addresses::choose_advertise_address(advertise, listen, known)?;
     let data_path = match data_path {
-        Some(asked) => addresses::with_port(asked, 0, known)?.ip(),
+        Some(asked) => addresses::resolve_socket_address(asked, 0, known)?.ip(),
         None => advertise.ip(),
     };
     Ok(Addresses { listen, advertise, data_path: data_path.to_string() })
@@ -260,7 +260,7 @@ pub(super) fn resolve_node_addresses(
 
 /// The listen, advertise and data path addresses for `force_new_cluster`; "" for each that the request leaves
 /// unchanged.
-fn changed_addresses(request: &docker::InitRequest, known: &[InterfaceAddress]) -> Result<[String; 3]> {
+fn resolve_changed_addresses(request: &docker::InitRequest, known: &[InterfaceAddress]) -> Result<[String; 3]> {
     let resolved = |asked: &str| match asked {
         "" => Ok(String::new()),
         asked => addresses::resolved(asked, known),
@@ -270,25 +270,25 @@ fn changed_addresses(request: &docker::InitRequest, known: &[InterfaceAddress]) 
 }
 
 /// When nothing was said, a joining node advertises the address from which it reaches the manager.
-fn addresses_to_join(
+fn resolve_join_addresses(
     listen: &str,
     advertise: Option<&str>,
     data_path: Option<&str>,
     towards_manager: Option<IpAddr>,
     known: &[InterfaceAddress],
 ) -> Result<Addresses> {
-    let listens_everywhere = addresses::with_port(listen, addresses::PORT, known)?.ip().is_unspecified();
+    let listens_everywhere = addresses::resolve_socket_address(listen, addresses::PORT, known)?.ip().is_unspecified();
     let own = towards_manager.filter(|own| listens_everywhere && !own.is_loopback()).map(|own| own.to_string());
     resolve_node_addresses(listen, advertise.or(own.as_deref()), data_path, known)
 }
 
 /// The addresses of managers that are named as `HOST[:PORT]`, those of IPv4 first. It is enough that one of them is found.
-async fn find_managers(named: &[String]) -> Result<Vec<SocketAddr>> {
+async fn resolve_manager_addresses(named: &[String]) -> Result<Vec<SocketAddr>> {
     let (mut found, mut failure) = (Vec::new(), None);
     for text in named {
         let (host, port) = addresses::split_host_port(text, addresses::PORT)?;
         let host = host.trim_matches(['[', ']']);
-        match skep_image::addresses_of(host).await {
+        match skep_image::resolve_host_name(host).await {
             Ok(all) => found.extend(all.into_iter().map(|address| SocketAddr::new(address, port))),
             Err(reason) => failure = Some(reason),
         }
@@ -307,7 +307,7 @@ mod tests {
     #[tokio::test]
     async fn managers_are_found_by_name_and_the_port_may_be_left_out() {
         let named = ["10.0.0.1", "[fd00::1]", "manager.localhost:99"].map(str::to_owned);
-        let found = find_managers(&named).await.unwrap_or_default();
+        let found = resolve_manager_addresses(&named).await.unwrap_or_default();
         let found: Vec<String> = found.iter().map(SocketAddr::to_string).collect();
         assert_eq!(found, ["10.0.0.1:2377", "127.0.0.1:99", "[fd00::1]:2377", "[::1]:99"]);
     }
@@ -316,7 +316,7 @@ mod tests {
     fn who_goes_on_alone_changes_the_settings_that_are_named() {
         let changed = |json: &str| {
             let request: docker::InitRequest = serde_json::from_str(json).map_err(|error| error.to_string())?;
-            changed_settings(&request).map_err(|error| error.to_string())
+            requested_settings_change(&request).map_err(|error| error.to_string())
         };
         assert_eq!(changed(include_str!("../../tests/fixtures/request-swarm-init.json")), Ok(SwarmChange::default()));
         let limit = SwarmChange { task_history_limit: Some(5), ..SwarmChange::default() };
@@ -332,7 +332,7 @@ mod tests {
             (LISTEN_DEFAULT, Some("eth0"), [10, 8, 0, 2], "10.0.0.9:2377"),
             ("eth0:99", None, [10, 8, 0, 2], "10.0.0.9:99"),
         ] {
-            let at = addresses_to_join(listen, asked, None, Some(IpAddr::from(way)), &known);
+            let at = resolve_join_addresses(listen, asked, None, Some(IpAddr::from(way)), &known);
             assert_eq!(at.ok().map(|at| at.advertise.to_string()).as_deref(), Some(advertised));
         }
     }
@@ -343,7 +343,7 @@ mod tests {
         let changed = |listen: &str, advertise: &str| {
             let (listen_addr, advertise_addr) = (listen.to_owned(), advertise.to_owned());
             let request = docker::InitRequest { listen_addr, advertise_addr, ..docker::InitRequest::default() };
-            changed_addresses(&request, std::slice::from_ref(&eth1))
+            resolve_changed_addresses(&request, std::slice::from_ref(&eth1))
         };
         assert_eq!(changed(LISTEN_DEFAULT, "").ok(), Some(["", "", ""].map(str::to_owned)));
         assert_eq!(changed("eth1:99", "eth1").ok(), Some(["10.0.0.9:99", "10.0.0.9", ""].map(str::to_owned)));

@@ -70,9 +70,9 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotAManager`], [`ErrorKind::Conflict`] where the swarm does not lock its managers.
     pub async fn rotate_unlock_key(&self) -> Result<String> {
-        let cluster = self.cluster().await?;
+        let cluster = self.fetch_cluster_object().await?;
         let spec = cluster.spec.clone().unwrap_or_default();
-        let changed = self.update(&cluster, spec, CredentialRotation::UnlockKey).await?;
+        let changed = self.update_cluster_spec(&cluster, spec, CredentialRotation::UnlockKey).await?;
         self.wait_for_key_reencryption(&changed).await?;
         self.unlock_key().await
     }

@@ -16,7 +16,7 @@ const BYTES_MAX: u64 = 10 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Where it is.
-pub(super) fn path(engine: &Engine) -> PathBuf {
+pub(super) fn agent_log_path(engine: &Engine) -> PathBuf {
     engine.roots().root.join("agent.log")
 }
 
@@ -25,14 +25,16 @@ pub(super) async fn rotate_periodically(log: PathBuf) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let log = log.clone();
-        if let Err(error) = run_blocking(move || rotate(&log, BYTES_MAX).map_err(Error::file("rotate", &log))).await {
+        if let Err(error) =
+            run_blocking(move || rotate_log_if_too_large(&log, BYTES_MAX).map_err(Error::file("rotate", &log))).await
+        {
             tracing::warn!(error = chain_of(&error), "cannot rotate the agent's log; earlier lines may be lost");
         }
     }
 }
 
 /// The file stays the same, as its writers have it open.
-fn rotate(log: &Path, bytes_max: u64) -> io::Result<()> {
+fn rotate_log_if_too_large(log: &Path, bytes_max: u64) -> io::Result<()> {
     let Some(length) = log.metadata().ok().map(|it| it.len()).filter(|length| *length > bytes_max) else {
         return Ok(());
     };
@@ -60,12 +62,12 @@ mod tests {
     fn a_long_log_is_begun_anew_under_its_writer() {
         let directory = tempfile::tempdir().unwrap();
         let paths = ["agent.log.1", "agent.log"].map(|name| directory.path().join(name));
-        rotate(&paths[1], 4).unwrap();
+        rotate_log_if_too_large(&paths[1], 4).unwrap();
         let mut writer = File::options().create(true).append(true).open(&paths[1]).unwrap();
         for (said, left) in [("abcd", ["", "abcd"]), ("ef", ["cdef", ""]), ("g", ["cdef", "g"]), ("hijk", ["hijk", ""])]
         {
             writer.write_all(said.as_bytes()).unwrap();
-            rotate(&paths[1], 4).unwrap();
+            rotate_log_if_too_large(&paths[1], 4).unwrap();
             assert_eq!(paths.each_ref().map(|path| std::fs::read_to_string(path).unwrap_or_default()), left);
         }
     }

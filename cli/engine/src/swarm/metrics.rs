@@ -69,9 +69,9 @@ impl MetricsAddress {
     ///
     /// # Errors
     /// The address is in use or is not on this host.
-    pub(super) async fn listen(&self) -> Result<Listener> {
+    pub(super) async fn bind_listener(&self) -> Result<Listener> {
         let listening = match self {
-            Self::Unix(path) => unix_listener(path).map(Listener::Unix),
+            Self::Unix(path) => bind_unix_listener(path).map(Listener::Unix),
             Self::Tcp(address) => TcpListener::bind(address).await.map(Listener::Tcp),
         };
         listening.map_err(|error| {
@@ -82,7 +82,7 @@ impl MetricsAddress {
 }
 
 /// Binds a Unix socket, replacing a stale one left by a killed agent.
-fn unix_listener(path: &Path) -> io::Result<UnixListener> {
+fn bind_unix_listener(path: &Path) -> io::Result<UnixListener> {
     let is_socket = std::fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
     let is_left = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
     if is_socket && std::os::unix::net::UnixStream::connect(path).is_err_and(is_left) {
@@ -118,7 +118,7 @@ pub(super) struct Metrics {
 }
 
 /// Serves connections forever.
-pub(super) async fn serve(listener: Listener, metrics: Metrics) {
+pub(super) async fn serve_metrics_connections(listener: Listener, metrics: Metrics) {
     let (metrics, mut clients) = (Arc::new(metrics), JoinSet::new());
     loop {
         // Cancel safe: both arms only wait.
@@ -137,7 +137,7 @@ pub(super) async fn serve(listener: Listener, metrics: Metrics) {
 
 async fn serve_connection(stream: Box<dyn Duplex>, metrics: Arc<Metrics>) {
     let service = service_fn(move |request: Request<Incoming>| {
-        let page = metrics.respond(request.method(), request.uri().path());
+        let page = metrics.respond_to_request(request.method(), request.uri().path());
         std::future::ready(Ok::<_, Infallible>(page))
     });
     let mut server = http1::Builder::new();
@@ -148,7 +148,7 @@ async fn serve_connection(stream: Box<dyn Duplex>, metrics: Arc<Metrics>) {
 }
 
 impl Metrics {
-    fn respond(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
+    fn respond_to_request(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
         let (status, kind, text) = match path {
             _ if ![Method::GET, Method::HEAD].contains(method) => {
                 (StatusCode::METHOD_NOT_ALLOWED, TEXT, "metrics can only be read\n".to_owned())
@@ -173,7 +173,7 @@ impl Metrics {
         let node = (Cow::Borrowed("node"), Cow::Owned(hostname()));
         let mut registry = Registry::with_labels(std::iter::once(node));
         registry.register("skep_build", "The release that runs", Info::new([("version", VERSION)]));
-        self.vitals.register(&mut registry);
+        self.vitals.register_metrics(&mut registry);
         self.measures.register(&mut registry);
         self.pulled.register(&mut registry);
         let mut text = String::new();
@@ -190,12 +190,16 @@ mod tests {
     use super::*;
 
     fn metrics() -> Metrics {
-        Metrics { vitals: Vitals::default(), measures: AgentMetrics::scraped(), pulled: PullMetrics::default() }
+        Metrics {
+            vitals: Vitals::default(),
+            measures: AgentMetrics::with_container_metrics(),
+            pulled: PullMetrics::default(),
+        }
     }
 
     #[test]
     fn health_is_what_the_node_can_do_and_not_that_somebody_answers() {
-        let page = |method: Method, path: &str| metrics().respond(&method, path).status().as_u16();
+        let page = |method: Method, path: &str| metrics().respond_to_request(&method, path).status().as_u16();
         assert_eq!(page(Method::GET, "/health"), 503, "its agent does not run yet");
         assert_eq!([page(Method::GET, "/metrics"), page(Method::HEAD, "/metrics")], [200, 200]);
         assert_eq!([page(Method::POST, "/metrics"), page(Method::GET, "/")], [405, 404]);
@@ -210,10 +214,10 @@ mod tests {
         let address = MetricsAddress::Unix(path.clone());
         // Never listened on: of one that was, another test's child may have a copy until its program runs.
         tokio::net::UnixSocket::new_stream().unwrap().bind(&path).unwrap();
-        let listener = address.listen().await.unwrap();
-        assert_eq!(address.listen().await.err().map(|error| error.kind()), Some(ErrorKind::Conflict));
+        let listener = address.bind_listener().await.unwrap();
+        assert_eq!(address.bind_listener().await.err().map(|error| error.kind()), Some(ErrorKind::Conflict));
         let mut serving = JoinSet::new();
-        serving.spawn(serve(listener, metrics()));
+        serving.spawn(serve_metrics_connections(listener, metrics()));
         let mut client = tokio::net::UnixStream::connect(&path).await.unwrap();
         client.write_all(b"GET /metrics HTTP/1.1\r\nHost: skep\r\n\r\n").await.unwrap();
         let mut answer = String::new();
@@ -224,6 +228,6 @@ mod tests {
         );
         std::fs::remove_file(&path).unwrap();
         std::fs::write(&path, "somebody's").unwrap();
-        assert!(address.listen().await.is_err() && path.exists());
+        assert!(address.bind_listener().await.is_err() && path.exists());
     }
 }

@@ -135,7 +135,7 @@ impl Swarm {
     /// [`crate::ErrorKind::NotAManager`].
     pub async fn networks(&self) -> Result<Vec<Network>> {
         let answer = self.client().list_networks(ListNetworksRequest {}).await?;
-        Ok(answer.networks.iter().map(crate::convert::network::from_swarm_network).collect())
+        Ok(answer.networks.iter().map(crate::convert::network::swarm_network_to_list_entry).collect())
     }
 
     /// Changes the swarm's specification; returns the unlock key if there is one only now.
@@ -143,7 +143,7 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::OutOfSequence`] if another client changed it meanwhile.
     pub async fn change(&self, change: SwarmChange) -> Result<Option<String>> {
-        let cluster = self.cluster().await?;
+        let cluster = self.fetch_cluster_object().await?;
         let mut spec = cluster.spec.clone().unwrap_or_default();
         let set = |field: &mut i64, value: Option<i64>| *field = value.unwrap_or(*field);
         set(&mut spec.node_cert_expiry_ns, change.node_cert_expiry_ns);
@@ -164,7 +164,7 @@ impl Swarm {
         let was_locked = spec.autolock;
         spec.autolock = change.autolock.unwrap_or(was_locked);
         let is_locked = spec.autolock;
-        let changed = self.update(&cluster, spec, CredentialRotation::Nothing).await?;
+        let changed = self.update_cluster_spec(&cluster, spec, CredentialRotation::Nothing).await?;
         if was_locked == is_locked {
             return Ok(None);
         }
@@ -178,14 +178,14 @@ impl Swarm {
     /// [`crate::ErrorKind::NotAManager`].
     pub async fn join_info(&self, role: Role, rotate: bool) -> Result<JoinInfo> {
         let for_managers = role == Role::Manager;
-        let mut cluster = self.cluster().await?;
+        let mut cluster = self.fetch_cluster_object().await?;
         if rotate {
             let renewed = if for_managers { CredentialRotation::ManagerToken } else { CredentialRotation::WorkerToken };
-            cluster = self.update(&cluster, cluster.spec.clone().unwrap_or_default(), renewed).await?;
+            cluster = self.update_cluster_spec(&cluster, cluster.spec.clone().unwrap_or_default(), renewed).await?;
         }
         let tokens = cluster.root_ca.unwrap_or_default().join_tokens.unwrap_or_default();
         let token = if for_managers { tokens.manager } else { tokens.worker };
-        Ok(JoinInfo { token, address: self.own_address().await? })
+        Ok(JoinInfo { token, address: self.own_manager_address().await? })
     }
 
     #[doc(hidden)]
@@ -195,13 +195,18 @@ impl Swarm {
     }
 
     /// `HOST:PORT` of this manager.
-    async fn own_address(&self) -> Result<String> {
+    async fn own_manager_address(&self) -> Result<String> {
         let info = self.client().info(InfoRequest {}).await?;
         let own = info.managers.iter().find(|manager| manager.node_id == info.node_id).or(info.managers.first());
         Ok(own.map(|manager| manager.addr.clone()).unwrap_or_default())
     }
 
-    async fn update(&self, seen: &Cluster, spec: ClusterSpec, renewed: CredentialRotation) -> Result<Cluster> {
+    async fn update_cluster_spec(
+        &self,
+        seen: &Cluster,
+        spec: ClusterSpec,
+        renewed: CredentialRotation,
+    ) -> Result<Cluster> {
         let request = UpdateClusterRequest {
             version: seen.meta.unwrap_or_default().version,
             spec: Some(spec),

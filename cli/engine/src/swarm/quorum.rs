@@ -77,38 +77,62 @@ impl Quorum {
     }
 
     /// How many answer.
-    pub fn answering(&self) -> usize {
+    pub fn responding_count(&self) -> usize {
         self.managers().filter(|manager| manager.silence.is_none()).count()
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `responding_count`")]
+    pub fn answering(&self) -> usize {
+        self.responding_count()
+    }
+
     /// How many have to answer for the swarm to change anything.
-    pub fn needed(&self) -> usize {
+    pub fn majority_size(&self) -> usize {
         self.count() / 2 + 1
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `majority_size`")]
+    pub fn needed(&self) -> usize {
+        self.majority_size()
+    }
+
     /// The most up-to-date manager, if it is not this node.
-    pub fn newer(&self) -> Option<&Manager> {
+    pub fn more_up_to_date_manager(&self) -> Option<&Manager> {
         let newest = self.others.iter().filter(|manager| manager.newest > self.own.newest);
         newest.max_by(|a, b| a.newest.cmp(&b.newest))
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `more_up_to_date_manager`")]
+    pub fn newer(&self) -> Option<&Manager> {
+        self.more_up_to_date_manager()
     }
 
     /// Refuses to give up managers that work.
     ///
     /// # Errors
     /// [`ErrorKind::Conflict`] if enough of them answer, or one leads that this node does not see the others of.
-    pub fn require_lost(&self) -> Result<()> {
+    pub fn require_quorum_lost(&self) -> Result<()> {
         // This node takes some seconds to notice that it has lost its followers.
         let leader = self.others.iter().find(|manager| manager.leads);
         let why = match leader {
             Some(leader) => format!("{} leads it", leader.name),
-            None if self.answering() >= self.needed() => {
-                format!("{} of {} managers answer", self.answering(), self.count())
+            None if self.responding_count() >= self.majority_size() => {
+                format!("{} of {} managers answer", self.responding_count(), self.count())
             }
             None => return Ok(()),
         };
         Err(Error::conflict(format!(
             "the swarm has not lost its managers: {why}. Use --force to go on with this one alone all the same."
         )))
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `require_quorum_lost`")]
+    pub fn require_lost(&self) -> Result<()> {
+        self.require_quorum_lost()
     }
 }
 
@@ -147,7 +171,7 @@ mod tests {
         let here = |leads| manager("own", "", leads, Some((2, 9)));
         let refused = |own, others: &[Manager]| {
             let quorum = Quorum { own, others: others.to_vec() };
-            quorum.require_lost().err().map(|error| error.to_string())
+            quorum.require_quorum_lost().err().map(|error| error.to_string())
         };
         assert_eq!(refused(here(false), &[gone(), gone()]), None);
         assert_eq!(refused(here(true), &[gone(), gone()]), None, "it only has not noticed yet");
@@ -164,7 +188,7 @@ mod tests {
         let own = manager("own", "", false, Some((2, 9)));
         let newer = |others: &[Manager]| {
             let quorum = Quorum { own: own.clone(), others: others.to_vec() };
-            quorum.newer().map(|manager| manager.name.clone())
+            quorum.more_up_to_date_manager().map(|manager| manager.name.clone())
         };
         let (shorter, longer) = (manager("a", "", false, Some((3, 4))), manager("b", "", false, Some((2, 10))));
         let (same, silent) = (manager("c", "", false, Some((2, 9))), manager("d", "refused", false, None));

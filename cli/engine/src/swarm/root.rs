@@ -1,7 +1,7 @@
 //! The swarm's root CA: inspection, live rotation and external CAs.
 
 use crate::convert::ca::CFSSL;
-use crate::convert::ca::tls_info;
+use crate::convert::ca::to_docker_tls_info;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
@@ -81,7 +81,7 @@ impl Rotation {
         let follows = |node: &&Node| node.authority.as_ref() == Some(&wanted);
         let is_ready = |node: &&Node| node.status.as_ref().is_some_and(|status| status.state() == NodeState::Ready);
         // Once the old root is gone, an absent node catches up when it returns, or must rejoin.
-        let is_awaited = |node: &&Node| root.next().is_some() || follows(node) || !is_away(node);
+        let is_awaited = |node: &&Node| root.next().is_some() || follows(node) || !is_down_or_never_seen(node);
         let nodes: Vec<&Node> = nodes.iter().filter(is_awaited).collect();
         let nodes = || nodes.iter().copied();
         let missing = nodes().filter(|node| !follows(node) && !is_ready(node));
@@ -91,13 +91,13 @@ impl Rotation {
             certificates: nodes().filter(has).count(),
             // While both are trusted, none has dropped the former one.
             roots: if root.next().is_some() { 0 } else { nodes().filter(follows).count() },
-            missing: missing.map(display_name).collect(),
+            missing: missing.map(node_display_name).collect(),
         }
     }
 }
 
 /// Whether it does not answer, or has never come.
-fn is_away(node: &Node) -> bool {
+fn is_down_or_never_seen(node: &Node) -> bool {
     node.status.as_ref().is_none_or(|status| match status.state() {
         NodeState::Down => true,
         NodeState::Unknown => status.since_ns == 0,
@@ -106,7 +106,7 @@ fn is_away(node: &Node) -> bool {
 }
 
 /// The host name, or the id of a node that has never said one.
-fn display_name(node: &Node) -> String {
+fn node_display_name(node: &Node) -> String {
     let hostname = node.description.as_ref().map(|description| description.hostname.clone());
     hostname.filter(|name| !name.is_empty()).unwrap_or_else(|| node.id.clone())
 }
@@ -122,7 +122,7 @@ pub fn tls_status(node: &docker::Node, wanted: &TlsInfo) -> &'static str {
 
 impl Swarm {
     pub(crate) async fn root_ca(&self) -> Result<RootCa> {
-        Ok(self.cluster().await?.root_ca.unwrap_or_default())
+        Ok(self.fetch_cluster_object().await?.root_ca.unwrap_or_default())
     }
 
     /// How every node is to stand towards the swarm's authority.
@@ -131,7 +131,7 @@ impl Swarm {
     /// [`ErrorKind::NotAManager`].
     pub async fn wanted_tls_info(&self) -> Result<TlsInfo> {
         let root = self.root_ca().await?;
-        Ok(tls_info(&root, &root.desired_node_authority()))
+        Ok(to_docker_tls_info(&root, &root.desired_node_authority()))
     }
 
     /// The root certificate (PEM) that the join tokens speak of.
@@ -150,7 +150,7 @@ impl Swarm {
     /// [`ErrorKind::BadArgument`] for what cannot be a root certificate with its key, [`ErrorKind::NotAManager`].
     pub async fn rotate_root(&self, next: &NextRoot) -> Result<()> {
         check_certificate_expiry(next.node_cert_expiry_ns)?;
-        let cluster = self.cluster().await?;
+        let cluster = self.fetch_cluster_object().await?;
         let mut spec = cluster.spec.clone().unwrap_or_default();
         spec.node_cert_expiry_ns = next.node_cert_expiry_ns.unwrap_or(spec.node_cert_expiry_ns);
         if let Some(given) = &next.external_cas {
@@ -158,7 +158,7 @@ impl Swarm {
         }
         let pem = |given: &Option<String>| given.clone().unwrap_or_default().into_bytes();
         let asked = RotateRoot { cert_pem: pem(&next.certificate), key_pem: pem(&next.key) };
-        self.update(&cluster, spec, CredentialRotation::Root(asked)).await?;
+        self.update_cluster_spec(&cluster, spec, CredentialRotation::Root(asked)).await?;
         Ok(())
     }
 
@@ -174,17 +174,17 @@ impl Swarm {
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            let rotation = swarm.rotation_with_retry().await;
+            let rotation = swarm.fetch_rotation_progress_with_retry().await;
             let is_last = rotation.as_ref().map_or(true, Rotation::is_done);
             Some((rotation, (swarm, Some(is_last))))
         })
         .boxed()
     }
 
-    async fn rotation_with_retry(&self) -> Result<Rotation> {
+    async fn fetch_rotation_progress_with_retry(&self) -> Result<Rotation> {
         let deadline = Instant::now() + MANAGER_RETRY_TIMEOUT;
         loop {
-            match self.rotation().await {
+            match self.fetch_root_rotation_progress().await {
                 Err(error) if error.is_retryable() && Instant::now() < deadline => {
                     tokio::time::sleep(POLL_INTERVAL).await
                 }
@@ -193,7 +193,7 @@ impl Swarm {
         }
     }
 
-    async fn rotation(&self) -> Result<Rotation> {
+    async fn fetch_root_rotation_progress(&self) -> Result<Rotation> {
         let root = self.root_ca().await?;
         let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
         Ok(Rotation::from_nodes(&root, &nodes))

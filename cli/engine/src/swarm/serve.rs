@@ -16,7 +16,7 @@ use skep_runtime::Runtime;
 
 use crate::advertised::AdvertisedState;
 use crate::blocking::run_blocking;
-use crate::containers::leases::janitor;
+use crate::containers::leases::run_lease_reconciler;
 use crate::docker::swarm::Advertised;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -74,7 +74,7 @@ impl Engine {
     /// the metrics address is in use; this host's containers cannot be read or watched, or the node's files cannot be
     /// used.
     pub async fn serve_swarm(&self, serving: AgentOptions) -> Result<()> {
-        self.serve(serving, None).await
+        self.run_swarm_agent(serving, None).await
     }
 
     /// As [`Self::serve_swarm`], for an agent that was started from the file `binary`, which `swarm upgrade` may replace.
@@ -83,21 +83,21 @@ impl Engine {
     /// As [`Self::serve_swarm`].
     pub async fn serve_swarm_from(&self, serving: AgentOptions, binary: PathBuf) -> Result<AgentExit> {
         let binary = Arc::new(AgentBinary::new(binary));
-        self.serve(serving, Some(binary.clone())).await?;
+        self.run_swarm_agent(serving, Some(binary.clone())).await?;
         Ok(if binary.restart.is_cancelled() { AgentExit::Restart } else { AgentExit::Stopped })
     }
 
-    async fn serve(&self, serving: AgentOptions, binary: Option<Arc<AgentBinary>>) -> Result<()> {
+    async fn run_swarm_agent(&self, serving: AgentOptions, binary: Option<Arc<AgentBinary>>) -> Result<()> {
         // Refused now rather than in the log.
         AdvertisedState::default().apply_changes(&serving.advertised)?;
         let (scraped, measures) = match &serving.metrics {
-            Some(address) => (Some(address.listen().await?), AgentMetrics::scraped()),
+            Some(address) => (Some(address.bind_listener().await?), AgentMetrics::with_container_metrics()),
             None => (None, AgentMetrics::default()),
         };
         let engine = self.clone();
         let (runtime, executor) = run_blocking(move || {
             let runtime = engine.runtime()?;
-            for (container, error) in runtime.recover()? {
+            for (container, error) in runtime.restart_containers_after_reboot()? {
                 tracing::warn!(container, %error, "cannot restart the container after the reboot");
             }
             let executor =
@@ -105,7 +105,7 @@ impl Engine {
             Ok((runtime, executor))
         })
         .await?;
-        let (pulled, stirred) = (executor.pull_metrics(), executor.container_change_notify());
+        let (pulled, stirred) = (executor.pull_metrics(), executor.container_change_notifier());
         let stop = binary.as_ref().map(|binary| binary.restart.child_token()).unwrap_or_default();
         let executor = executor.with_upgrader(binary.map(|binary| binary as _));
         let config = NodeConfig {
@@ -121,15 +121,18 @@ impl Engine {
         let mut beside = tokio::task::JoinSet::new();
         let (vitals, started) = (config.vitals.clone(), serving.started);
         beside.spawn(async move {
-            vitals.started().await;
+            vitals.wait_until_started().await;
             started();
         });
-        beside.spawn(log::rotate_periodically(log::path(self)));
+        beside.spawn(log::rotate_periodically(log::agent_log_path(self)));
         beside.spawn(start_waiting_containers(runtime.clone()));
         beside.spawn(repair_networks_periodically(self.clone()));
-        beside.spawn(janitor(self.clone(), runtime, stirred));
+        beside.spawn(run_lease_reconciler(self.clone(), runtime, stirred));
         if let Some(listener) = scraped {
-            beside.spawn(metrics::serve(listener, Metrics { vitals: config.vitals.clone(), measures, pulled }));
+            beside.spawn(metrics::serve_metrics_connections(
+                listener,
+                Metrics { vitals: config.vitals.clone(), measures, pulled },
+            ));
         }
         let ran = node::run_until_signal(config, stop).await;
         beside.shutdown().await;
@@ -141,7 +144,7 @@ impl Engine {
 async fn start_waiting_containers(runtime: Runtime) {
     loop {
         let runtime = runtime.clone();
-        match run_blocking(move || Ok(runtime.recover_waiting()?)).await {
+        match run_blocking(move || Ok(runtime.start_containers_awaiting_overlay()?)).await {
             Ok(0) => return,
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "cannot start the containers that wait for swarm networks; retrying"),

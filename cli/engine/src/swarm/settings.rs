@@ -48,7 +48,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotAManager`].
     pub async fn inspect(&self) -> Result<docker::Swarm> {
-        Ok(to_docker_swarm(self.cluster().await?))
+        Ok(to_docker_swarm(self.fetch_cluster_object().await?))
     }
 
     /// Replaces the swarm's settings, if they are still those that the caller has seen in `version`. Numbers that are left out
@@ -58,7 +58,7 @@ impl Swarm {
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::OutOfSequence`] for an older version.
     pub async fn replace_spec(&self, version: u64, asked: &docker::SwarmSpec, rotations: Rotations) -> Result<()> {
         validate_swarm_spec(asked)?;
-        let present = self.cluster().await?.spec.unwrap_or_default();
+        let present = self.fetch_cluster_object().await?.spec.unwrap_or_default();
         let rotate_root = requested_root_rotation(&asked.ca_config, present.force_rotate);
         let keeps_lock = present.autolock && rotations.unlock_key;
         let mut spec = merge_cluster_spec(present, asked)?;
@@ -109,7 +109,7 @@ pub(super) fn validate_swarm_spec(asked: &docker::SwarmSpec) -> Result<()> {
     }
     check_certificate_expiry(asked.ca_config.node_cert_expiry)?;
     parse_default_log_driver(asked.task_defaults.log_driver.as_ref())?;
-    parse_strategy(&asked.orchestration)?;
+    parse_placement_strategy(&asked.orchestration)?;
     let fixed = [
         ("LogEntriesForSlowFollowers", asked.raft.log_entries_for_slow_followers.unwrap_or_default(), SLOW_FOLLOWERS),
         ("ElectionTick", asked.raft.election_tick.into(), ELECTION_TICK.into()),
@@ -146,7 +146,7 @@ pub(super) fn parse_default_log_driver(asked: Option<&Driver>) -> Result<Option<
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for a word that is none.
-pub(super) fn parse_strategy(asked: &docker::Orchestration) -> Result<Option<api::PlacementStrategy>> {
+pub(super) fn parse_placement_strategy(asked: &docker::Orchestration) -> Result<Option<api::PlacementStrategy>> {
     asked.placement_strategy.as_deref().map(|word| PlacementStrategy::of_word(word).map(Into::into)).transpose()
 }
 
@@ -167,7 +167,7 @@ fn merge_cluster_spec(present: ClusterSpec, asked: &docker::SwarmSpec) -> Result
         log_driver: parse_default_log_driver(asked.task_defaults.log_driver.as_ref())?,
         ..present
     };
-    if let Some(strategy) = parse_strategy(orchestration)? {
+    if let Some(strategy) = parse_placement_strategy(orchestration)? {
         spec.set_placement_strategy(strategy);
     }
     spec.annotations.get_or_insert_default().labels = asked.labels.clone().unwrap_or_default();
@@ -192,7 +192,7 @@ fn to_docker_swarm(cluster: Cluster) -> docker::Swarm {
         created_at: rfc3339(timestamp(meta.created_at_ns)),
         updated_at: rfc3339(timestamp(meta.updated_at_ns)),
         spec: to_docker_swarm_spec(cluster.spec.unwrap_or_default()),
-        tls_info: Some(crate::convert::ca::tls_info(&root, &root.desired_node_authority())),
+        tls_info: Some(crate::convert::ca::to_docker_tls_info(&root, &root.desired_node_authority())),
         root_rotation_in_progress: root.next().is_some(),
         default_addr_pool: Some(cluster.default_address_pool),
         subnet_size: cluster.subnet_size,

@@ -158,7 +158,7 @@ impl Engine {
     async fn wait_for_agent_exit(&self) {
         let lock = self.roots().root.join("swarm.lock");
         let deadline = Instant::now() + AGENT_EXIT_TIMEOUT;
-        let is_there = || matches!(FileLock::attempt(&lock), Ok(None));
+        let is_there = || matches!(FileLock::try_exclusive(&lock), Ok(None));
         while Instant::now() < deadline && is_there() && !self.has_idle_agent().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -47,9 +47,9 @@ impl Agent {
         if let Ok(client) = Client::connect(&socket).await {
             return Ok(Self { client, started: None });
         }
-        let log = super::log::path(engine);
+        let log = super::log::agent_log_path(engine);
         let said_before = std::fs::metadata(&log).map_or(0, |metadata| metadata.len());
-        let mut child = spawn(engine, program, &log)?;
+        let mut child = spawn_agent_process(engine, program, &log)?;
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
             if let Ok(client) = Client::connect(&socket).await {
@@ -58,13 +58,13 @@ impl Agent {
             if let Some(status) =
                 child.try_wait().map_err(|failure| internal_error("cannot wait for the agent", &failure))?
             {
-                let words = last_lines(&log, said_before);
-                return Err(unavailable(format!("the swarm agent ended at once ({status}): {words}")));
+                let words = read_last_log_lines(&log, said_before);
+                return Err(unavailable_error(format!("the swarm agent ended at once ({status}): {words}")));
             }
             if Instant::now() > deadline {
-                terminate(&mut child).await;
+                terminate_agent_process(&mut child).await;
                 let (socket, log) = (socket.display(), log.display());
-                return Err(unavailable(format!("the swarm agent does not answer at {socket}: see {log}")));
+                return Err(unavailable_error(format!("the swarm agent does not answer at {socket}: see {log}")));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -74,12 +74,12 @@ impl Agent {
     /// that took longer than the command waited goes on in the background).
     pub(super) async fn stop_if_unused(mut self, engine: &Engine) {
         if let Some(child) = self.started.as_mut().filter(|_| !engine.is_in_swarm()) {
-            terminate(child).await;
+            terminate_agent_process(child).await;
         }
     }
 }
 
-async fn terminate(child: &mut Child) {
+async fn terminate_agent_process(child: &mut Child) {
     // None of one that has ended already.
     let Some(Ok(pid)) = child.id().map(i32::try_from) else { return };
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGTERM).ok();
@@ -88,7 +88,7 @@ async fn terminate(child: &mut Child) {
     }
 }
 
-fn spawn(engine: &Engine, agent: &AgentProgram, log: &Path) -> Result<Child> {
+fn spawn_agent_process(engine: &Engine, agent: &AgentProgram, log: &Path) -> Result<Child> {
     let roots = engine.roots();
     if let Some(directory) = log.parent() {
         std::fs::create_dir_all(directory)
@@ -129,12 +129,12 @@ fn internal_error(what: &str, failure: &std::io::Error) -> Error {
     Error::new(ErrorKind::Internal, format!("{what}: {failure}"))
 }
 
-fn unavailable(words: String) -> Error {
+fn unavailable_error(words: String) -> Error {
     Error::new(ErrorKind::Unavailable, words)
 }
 
 /// The last lines written after the first `skipped` bytes. A shorter log has been rotated, and is read from its start.
-fn last_lines(log: &Path, skipped: u64) -> String {
+fn read_last_log_lines(log: &Path, skipped: u64) -> String {
     let bytes = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(usize::try_from(skipped).ok().and_then(|at| bytes.get(at..)).unwrap_or(&bytes));
     let lines: Vec<&str> = text.lines().rev().take(3).collect();

@@ -52,7 +52,7 @@ impl Swarm {
         let role = if role == Role::Manager { NodeRole::Manager } else { NodeRole::Worker };
         let request = CreateJoinTokenRequest { role: role.into(), expires_ns: limits.expires_ns, uses: limits.uses };
         let made = self.client().create_join_token(request).await?.token.unwrap_or_default();
-        Ok(JoinInfo { token: made.token, address: self.own_address().await? })
+        Ok(JoinInfo { token: made.token, address: self.own_manager_address().await? })
     }
 
     #[doc(hidden)]
@@ -66,7 +66,7 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`].
     pub async fn limited_tokens(&self) -> Result<Vec<Token>> {
-        Ok(self.cluster().await?.limited_tokens.iter().map(Token::from).collect())
+        Ok(self.fetch_cluster_object().await?.limited_tokens.iter().map(Token::from).collect())
     }
 
     /// Revokes a limited token, by its id or an id prefix.

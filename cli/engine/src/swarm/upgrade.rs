@@ -70,16 +70,16 @@ impl Swarm {
     /// # Errors
     /// A node that is Ready does not answer, or the release is damaged or lacks a node's architecture.
     pub async fn plan_upgrade(&self, release: &Release) -> Result<Vec<Step>> {
-        let is_locked = self.cluster().await?.spec.is_some_and(|spec| spec.autolock);
+        let is_locked = self.fetch_cluster_object().await?.spec.is_some_and(|spec| spec.autolock);
         let nodes = stream::iter(self.list_nodes(&ListNodes::default()).await?);
         let ask = |node: Node| async move {
-            let status = if is_ready(&node) { Some(self.binary_status(&node.id).await) } else { None };
+            let status = if is_node_ready(&node) { Some(self.fetch_node_binary_status(&node.id).await) } else { None };
             (node, status)
         };
         let statuses: Vec<_> = nodes.map(ask).buffered(STATUS_CONCURRENCY).collect().await;
         let (mut binaries, mut steps) = (BTreeMap::new(), Vec::new());
         for (node, status) in statuses {
-            let rank = rank(&node);
+            let rank = node_upgrade_rank(&node);
             let action = match status {
                 None => Action::Skip("it is down; run the upgrade again when it is back".to_owned()),
                 Some(Err(error)) => {
@@ -96,7 +96,7 @@ impl Swarm {
                         Entry::Occupied(known) => known.into_mut(),
                         Entry::Vacant(new) => new.insert(release.binary(&status.architecture)?),
                     };
-                    choose_action(&status, release.version(), binary, is_locked && rank != Rank::Worker)
+                    choose_upgrade_action(&status, release.version(), binary, is_locked && rank != Rank::Worker)
                 }
             };
             let version = node.description.engine.engine_version.clone().unwrap_or_default();
@@ -126,7 +126,7 @@ impl Swarm {
             _ => {}
         }
         let returning = async {
-            while !matches!(timeout(POLL_TIMEOUT, self.is_back(step, binary)).await, Ok(Ok(true))) {
+            while !matches!(timeout(POLL_TIMEOUT, self.is_node_back_after_upgrade(step, binary)).await, Ok(Ok(true))) {
                 sleep(POLL_INTERVAL).await;
             }
         };
@@ -136,19 +136,19 @@ impl Swarm {
         })
     }
 
-    async fn binary_status(&self, node_id: &str) -> Result<Option<BinaryStatus>> {
+    async fn fetch_node_binary_status(&self, node_id: &str) -> Result<Option<BinaryStatus>> {
         let status = timeout(STATUS_TIMEOUT, self.client().binary_status(node_id)).await;
         Ok(status.map_err(|_| Error::new(ErrorKind::Timeout, "no answer in time"))??)
     }
 
-    async fn is_back(&self, step: &Step, binary: &Binary) -> Result<bool> {
-        let status = self.binary_status(&step.node_id).await?.unwrap_or_default();
+    async fn is_node_back_after_upgrade(&self, step: &Step, binary: &Binary) -> Result<bool> {
+        let status = self.fetch_node_binary_status(&step.node_id).await?.unwrap_or_default();
         if status.running_sha256 != binary.sha256 || !status.is_connected {
             return Ok(false);
         }
         let node = self.node(&step.node_id).await?;
         let reachability = node.manager_status.as_ref().map(|manager| manager.reachability.as_deref());
-        Ok(is_ready(&node) && !node.is_restart_pending() && reachability.is_none_or(|it| it == Some("reachable")))
+        Ok(is_node_ready(&node) && !node.is_restart_pending() && reachability.is_none_or(|it| it == Some("reachable")))
     }
 
     /// One or two managers have no quorum during any restart. With more, it is avoidable.
@@ -167,11 +167,11 @@ impl Swarm {
     }
 }
 
-fn is_ready(node: &Node) -> bool {
+fn is_node_ready(node: &Node) -> bool {
     node.status.state.as_deref() == Some("ready")
 }
 
-fn rank(node: &Node) -> Rank {
+fn node_upgrade_rank(node: &Node) -> Rank {
     match &node.manager_status {
         None => Rank::Worker,
         Some(manager) if manager.leader == Some(true) => Rank::Leader,
@@ -179,7 +179,7 @@ fn rank(node: &Node) -> Rank {
     }
 }
 
-fn choose_action(status: &BinaryStatus, version: &str, binary: &Binary, needs_unlock: bool) -> Action {
+fn choose_upgrade_action(status: &BinaryStatus, version: &str, binary: &Binary, needs_unlock: bool) -> Action {
     let numbers = |version: &str| version.split(['.', '-']).map_while(|part| part.parse().ok()).collect::<Vec<u64>>();
     let is_installed = status.installed_sha256 == binary.sha256;
     if is_installed && status.running_sha256 == binary.sha256 {
@@ -209,7 +209,7 @@ mod tests {
         let action = |version: &str, running: &str, installed: &str, is_packaged, needs_unlock| {
             let (version, running_sha256, installed_sha256) = (version.into(), running.into(), installed.into());
             let status = BinaryStatus { version, running_sha256, installed_sha256, is_packaged, ..Default::default() };
-            choose_action(&status, "0.9.0", &binary, needs_unlock)
+            choose_upgrade_action(&status, "0.9.0", &binary, needs_unlock)
         };
         let skips = |action, text: &str| matches!(action, Action::Skip(reason) if reason.contains(text));
         assert!(matches!(action("0.9.0", "new", "new", true, true), Action::None));

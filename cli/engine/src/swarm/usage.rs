@@ -80,12 +80,12 @@ impl Swarm {
     pub async fn watch_usage(&self, of: UsageOf, names: &[String]) -> Result<Usages> {
         let (scope, refs) = match of {
             UsageOf::Services => (UsageScope::Services, names.to_vec()),
-            UsageOf::Nodes => (UsageScope::Nodes, self.node_refs(names).await?),
+            UsageOf::Nodes => (UsageScope::Nodes, self.resolve_self_node_names(names).await?),
         };
         let request = WatchUsageRequest { scope: scope.into(), refs };
         let answers = self.client().watch_usage(request.clone()).await?;
         let watching = UsageStream { client: self.client().clone(), request, answers };
-        Ok(stream::try_unfold(watching, UsageStream::next).boxed())
+        Ok(stream::try_unfold(watching, UsageStream::next_usage_sample).boxed())
     }
 }
 
@@ -97,7 +97,7 @@ struct UsageStream {
 }
 
 impl UsageStream {
-    async fn next(mut self) -> Result<Option<(Vec<TasksUsage>, Self)>> {
+    async fn next_usage_sample(mut self) -> Result<Option<(Vec<TasksUsage>, Self)>> {
         loop {
             match self.answers.next().await {
                 Some(Ok(answer)) => return Ok(Some((answer.sums.into_iter().map(TasksUsage::from).collect(), self))),

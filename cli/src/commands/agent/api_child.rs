@@ -26,14 +26,14 @@ const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// The socket's group does not exist.
-pub(super) fn serve(node: &Node, args: &Agent) -> Result<()> {
+pub(super) fn spawn_api_supervisor(node: &Node, args: &Agent) -> Result<()> {
     api::resolve_socket_gid(args.api_group.as_deref())?;
     let (program, words, log) = (context::current_binary()?, api_args(node, args), args.log_file.clone());
     let keep = move || {
         let mut pause = RESTART_DELAY;
         loop {
             let begun = Instant::now();
-            match run(&program, &words, log.as_deref()) {
+            match run_api_process(&program, &words, log.as_deref()) {
                 Ok(status) => tracing::warn!(%status, "the API server exited; restarting it"),
                 Err(error) => tracing::warn!(%error, "cannot start the API server"),
             }
@@ -49,7 +49,7 @@ pub(super) fn serve(node: &Node, args: &Agent) -> Result<()> {
     Ok(())
 }
 
-fn run(program: &Path, words: &[OsString], log: Option<&Path>) -> io::Result<ExitStatus> {
+fn run_api_process(program: &Path, words: &[OsString], log: Option<&Path>) -> io::Result<ExitStatus> {
     let mut command = Command::new(program);
     command.args(words).stdin(Stdio::null());
     if let Some(log) = log {
@@ -61,7 +61,7 @@ fn run(program: &Path, words: &[OsString], log: Option<&Path>) -> io::Result<Exi
 /// The arguments that run this binary as the API server of the same node.
 fn api_args(node: &Node, args: &Agent) -> Vec<OsString> {
     let flag = |name: &str, value: OsString| [OsString::from(name), value];
-    let mut words = node.flags();
+    let mut words = node.child_process_flags();
     words.push("api".into());
     words.extend(flag("--agent", std::process::id().to_string().into()));
     if let Some(group) = &args.api_group {

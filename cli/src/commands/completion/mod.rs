@@ -23,31 +23,31 @@ const NO_SPACE: u8 = 2;
 const NO_FILES: u8 = 4;
 
 /// The placeholder for the command name in the scripts.
-const NAME: &str = "NAME";
+const NAME_PLACEHOLDER: &str = "NAME";
 
 /// `completion`
-pub(super) fn run(args: &Completion) -> Result<i32> {
-    output::print(&script(args.shell, &args.name))?;
+pub(super) fn print_completion_script(args: &Completion) -> Result<i32> {
+    output::print(&generate_completion_script(args.shell, &args.name))?;
     Ok(0)
 }
 
 /// The script by which a shell completes the command `name`.
-pub(crate) fn script(shell: Shell, name: &str) -> String {
+pub(crate) fn generate_completion_script(shell: Shell, name: &str) -> String {
     match shell {
-        Shell::Bash => include_str!("skep.bash").replace(NAME, name),
-        Shell::Fish => include_str!("skep.fish").replace(NAME, name),
-        Shell::Zsh => include_str!("skep.zsh").replace(NAME, name),
+        Shell::Bash => include_str!("skep.bash").replace(NAME_PLACEHOLDER, name),
+        Shell::Fish => include_str!("skep.fish").replace(NAME_PLACEHOLDER, name),
+        Shell::Zsh => include_str!("skep.zsh").replace(NAME_PLACEHOLDER, name),
         // Commands and flags only.
         other => {
             let mut script = Vec::new();
-            clap_complete::generate(other, &mut usage::command(), name, &mut script);
+            clap_complete::generate(other, &mut usage::full_command_tree(), name, &mut script);
             String::from_utf8_lossy(&script).into_owned()
         }
     }
 }
 
 /// The words to complete, if this is a `__complete` invocation.
-pub(crate) fn requested_words(words: &[OsString]) -> Option<&[OsString]> {
+pub(crate) fn words_to_complete(words: &[OsString]) -> Option<&[OsString]> {
     match words {
         [_, asked, words @ ..] if asked == "__complete" => Some(words),
         _ => None,
@@ -57,7 +57,7 @@ pub(crate) fn requested_words(words: &[OsString]) -> Option<&[OsString]> {
 /// Prints the candidates for the last word.
 pub(crate) fn print_candidates(words: &[OsString]) -> i32 {
     let words: Vec<String> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
-    let PartialWord { beginning, wanted, node } = PartialWord::read(&words);
+    let PartialWord { beginning, wanted, node } = PartialWord::from_command_line(&words);
     let names = names::list_names(wanted.names, &node).into_iter();
     let names = names.map(|name| Candidate { text: format!("{name}{}", wanted.then), about: String::new() });
     let all = wanted.words.into_iter().chain(names);

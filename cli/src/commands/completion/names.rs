@@ -36,7 +36,7 @@ pub(super) fn list_names(kinds: &'static [Kind], flags: &[String]) -> Vec<String
     // A listing that times out ends with the process.
     let listing = move || {
         for kind in kinds {
-            sender.send(list(&node, *kind).unwrap_or_default()).ok();
+            sender.send(list_names_of_kind(&node, *kind).unwrap_or_default()).ok();
         }
     };
     // Without a thread nothing is proposed.
@@ -48,7 +48,7 @@ pub(super) fn list_names(kinds: &'static [Kind], flags: &[String]) -> Vec<String
 /// Opens the node as `ps` would, and joins the user's rootless namespaces.
 fn open_node(flags: &[String]) -> Option<(Node, Option<Presence>)> {
     let words = ["skep"].into_iter().chain(flags.iter().map(String::as_str)).chain(["ps"]);
-    let cli = usage::parse(&words.map(OsString::from).collect::<Vec<_>>()).ok()?;
+    let cli = usage::parse_command_line(&words.map(OsString::from).collect::<Vec<_>>()).ok()?;
     let (command, mut global) = (cli.command?, cli.global);
     rootless::apply_user_directories(&command, &mut global).ok()?;
     let node = Node::new(&global, "error".to_owned()).ok()?;
@@ -57,11 +57,11 @@ fn open_node(flags: &[String]) -> Option<(Node, Option<Presence>)> {
     if ![&roots.root, &roots.run_root].into_iter().all(|root| root.join("containers").exists()) {
         return None;
     }
-    let presence = rootless::enter(&command, roots).ok()?;
+    let presence = rootless::enter_rootless_namespaces(&command, roots).ok()?;
     Some((node, presence))
 }
 
-fn list(node: &Node, kind: Kind) -> Result<Vec<String>> {
+fn list_names_of_kind(node: &Node, kind: Kind) -> Result<Vec<String>> {
     let engine = node.engine();
     Ok(match kind {
         Kind::Container(states) => {
@@ -92,12 +92,16 @@ fn list(node: &Node, kind: Kind) -> Result<Vec<String>> {
             let nodes = engine.swarm().await?.list_nodes(&ListNodes::default()).await?;
             Ok(nodes.iter().map(|node| node.hostname().to_owned()).collect())
         })?,
-        Kind::Secret => context::block_on(async { blob_names(&engine.swarm().await?, BlobKind::Secret).await })?,
-        Kind::Config => context::block_on(async { blob_names(&engine.swarm().await?, BlobKind::Config).await })?,
+        Kind::Secret => {
+            context::block_on(async { list_secret_or_config_names(&engine.swarm().await?, BlobKind::Secret).await })?
+        }
+        Kind::Config => {
+            context::block_on(async { list_secret_or_config_names(&engine.swarm().await?, BlobKind::Config).await })?
+        }
     })
 }
 
-async fn blob_names(swarm: &Swarm, kind: BlobKind) -> Result<Vec<String>> {
+async fn list_secret_or_config_names(swarm: &Swarm, kind: BlobKind) -> Result<Vec<String>> {
     let blobs = swarm.list_blobs(kind, &ListBlobs::default()).await?;
     Ok(blobs.iter().map(|blob| blob.name().to_owned()).collect())
 }

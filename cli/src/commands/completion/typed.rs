@@ -11,7 +11,7 @@ use skep_runtime::LOG_DRIVERS;
 use crate::args::usage;
 
 /// States in which a container has processes.
-const ACTIVE: &[&str] = &["running", "paused", "restarting"];
+const ACTIVE_STATES: &[&str] = &["running", "paused", "restarting"];
 
 /// A kind of named object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(super) enum Kind {
 }
 
 /// What `inspect` finds.
-const EVERYTHING: &[Kind] = &[
+const INSPECTABLE_KINDS: &[Kind] = &[
     Kind::Container(&[]),
     Kind::Image,
     Kind::Network,
@@ -96,10 +96,10 @@ pub(super) struct PartialWord {
 
 impl PartialWord {
     /// Analyzes the last of `words`, which exclude the program name.
-    pub(super) fn read(words: &[String]) -> Self {
+    pub(super) fn from_command_line(words: &[String]) -> Self {
         let (last, before) = words.split_last().map_or(("", words), |(last, before)| (last.as_str(), before));
         let mut line = LineParser {
-            command: usage::root(),
+            command: usage::root_command(),
             path: Vec::new(),
             positionals: 0,
             flags_ended: false,
@@ -107,7 +107,7 @@ impl PartialWord {
             node: Vec::new(),
         };
         for word in before {
-            line.take(word);
+            line.consume_word(word);
         }
         let (wanted, beginning) = line.complete_last_word(last);
         Self { beginning: beginning.to_owned(), wanted, node: line.node }
@@ -130,24 +130,24 @@ struct LineParser {
 }
 
 impl LineParser {
-    fn take(&mut self, word: &str) {
+    fn consume_word(&mut self, word: &str) {
         if let Some(flag) = self.awaited.take() {
             if flag.is_global_set() {
                 self.node.push(word.to_owned());
             }
         } else if self.flags_ended || !word.starts_with('-') || word == "-" {
-            self.take_positional(word);
+            self.consume_positional(word);
         } else if word == "--" {
             self.flags_ended = true;
         } else {
-            if self.flag(word).is_some_and(Arg::is_global_set) {
+            if self.find_flag(word).is_some_and(Arg::is_global_set) {
                 self.node.push(word.to_owned());
             }
             self.awaited = self.flag_awaiting_value(word).cloned();
         }
     }
 
-    fn take_positional(&mut self, word: &str) {
+    fn consume_positional(&mut self, word: &str) {
         if self.positionals == 0
             && let Some(below) = usage::build_subcommand(&self.command, word)
         {
@@ -160,7 +160,7 @@ impl LineParser {
         self.flags_ended |= self.command.get_positionals().any(Arg::is_trailing_var_arg_set);
     }
 
-    fn flag(&self, word: &str) -> Option<&Arg> {
+    fn find_flag(&self, word: &str) -> Option<&Arg> {
         self.command.get_arguments().find(|flag| usage::matches_flag(flag, word))
     }
 
@@ -168,46 +168,48 @@ impl LineParser {
     fn flag_awaiting_value(&self, word: &str) -> Option<&Arg> {
         let has_value = |flag: &&Arg| flag.get_action().takes_values() && !flag.is_require_equals_set();
         if word.starts_with("--") {
-            return self.flag(word).filter(|_| !word.contains('=')).filter(has_value);
+            return self.find_flag(word).filter(|_| !word.contains('=')).filter(has_value);
         }
         // Combined short flags end at the first one that takes a value: the rest of the word is that value.
         let letters = word.trim_start_matches('-');
         let mut before_value = letters.char_indices().take_while(|(_, letter)| *letter != '=');
-        let (at, flag) =
-            before_value.find_map(|(at, letter)| Some((at, self.flag(&format!("-{letter}")).filter(has_value)?)))?;
+        let (at, flag) = before_value
+            .find_map(|(at, letter)| Some((at, self.find_flag(&format!("-{letter}")).filter(has_value)?)))?;
         (at + 1 == letters.len()).then_some(flag)
     }
 
     /// The candidate sources for the last word, and the prefix to match them against.
     fn complete_last_word<'a>(&self, word: &'a str) -> (CandidateSources, &'a str) {
         if let Some(flag) = &self.awaited {
-            return (self.argument(flag), word);
+            return (self.argument_value_candidates(flag), word);
         }
         if self.flags_ended || !word.starts_with('-') {
-            return (self.positional(), word);
+            return (self.next_positional_candidates(), word);
         }
         match word.split_once('=') {
-            Some((name, value)) => (self.flag(name).map(|flag| self.argument(flag)).unwrap_or_default(), value),
-            None => (CandidateSources { words: self.flags(), ..CandidateSources::default() }, word),
+            Some((name, value)) => {
+                (self.find_flag(name).map(|flag| self.argument_value_candidates(flag)).unwrap_or_default(), value)
+            }
+            None => (CandidateSources { words: self.flag_candidates(), ..CandidateSources::default() }, word),
         }
     }
 
-    fn flags(&self) -> Vec<Candidate> {
+    fn flag_candidates(&self) -> Vec<Candidate> {
         let shown = self.command.get_arguments().filter(|flag| !flag.is_hide_set());
         let names = shown.flat_map(|flag| {
             let long = flag.get_long().map(|name| format!("--{name}"));
             let short = flag.get_short().map(|letter| format!("-{letter}"));
-            long.into_iter().chain(short).map(move |text| Candidate { text, about: help(flag) })
+            long.into_iter().chain(short).map(move |text| Candidate { text, about: argument_help_text(flag) })
         });
         names.collect()
     }
 
-    fn positional(&self) -> CandidateSources {
+    fn next_positional_candidates(&self) -> CandidateSources {
         let all: Vec<&Arg> = self.command.get_positionals().collect();
         let is_repeated =
             |last: &&&Arg| matches!(last.get_action(), ArgAction::Append) && !last.is_trailing_var_arg_set();
         let meant = all.get(self.positionals).or_else(|| all.last().filter(is_repeated));
-        let mut wanted = meant.map(|positional| self.argument(positional)).unwrap_or_default();
+        let mut wanted = meant.map(|positional| self.argument_value_candidates(positional)).unwrap_or_default();
         if self.positionals == 0 {
             let below = self.command.get_subcommands().filter(|sub| !sub.is_hide_set());
             wanted.words.extend(below.map(|sub| Candidate {
@@ -218,12 +220,12 @@ impl LineParser {
         wanted
     }
 
-    fn argument(&self, argument: &Arg) -> CandidateSources {
+    fn argument_value_candidates(&self, argument: &Arg) -> CandidateSources {
         let possible = argument.get_possible_values();
         // Docker takes some of them in capitals, too.
         let usual = possible.iter().map(|value| value.get_name()).filter(|name| !name.contains(char::is_uppercase));
         let usual: Vec<&str> = usual.filter(|name| !name.is_empty()).collect();
-        let help = help(argument);
+        let help = argument_help_text(argument);
         if let Some(words) = Some(usual).filter(|usual| !usual.is_empty()).or_else(|| values_in_help(&help)) {
             return CandidateSources::words(words);
         }
@@ -237,7 +239,7 @@ impl LineParser {
     }
 }
 
-fn help(argument: &Arg) -> String {
+fn argument_help_text(argument: &Arg) -> String {
     argument.get_help().map(ToString::to_string).unwrap_or_default()
 }
 
@@ -298,7 +300,7 @@ fn sources_for_positional(noun: &str, verb: &str, value: &str) -> CandidateSourc
         "SERVICE" if noun == "compose" => CandidateSources::default(),
         "SERVICE" | "SERVICE|TASK" => CandidateSources::names(&[Kind::Service]),
         "SERVICE=REPLICAS" => CandidateSources { then: "=", ..CandidateSources::names(&[Kind::Service]) },
-        "NAME|ID" => CandidateSources::names(EVERYTHING),
+        "NAME|ID" => CandidateSources::names(INSPECTABLE_KINDS),
         "ROLE" => CandidateSources::words(["manager", "worker"]),
         "DIRECTORY" | "FILE" | "PATH | URL | -" | "file|-" | "file|URL|-" => CandidateSources::files(),
         _ => CandidateSources::default(),
@@ -309,7 +311,7 @@ fn sources_for_positional(noun: &str, verb: &str, value: &str) -> CandidateSourc
 fn containers_for_command(verb: &str) -> &'static [Kind] {
     match verb {
         "attach" | "exec" | "pause" | "top" => &[Kind::Container(&["running"])],
-        "kill" | "port" | "stats" | "stop" | "wait" => &[Kind::Container(ACTIVE)],
+        "kill" | "port" | "stats" | "stop" | "wait" => &[Kind::Container(ACTIVE_STATES)],
         "start" => &[Kind::Container(&["created", "exited"])],
         "unpause" => &[Kind::Container(&["paused"])],
         _ => &[Kind::Container(&[])],
@@ -322,7 +324,7 @@ mod tests {
 
     /// What may come at the end of a line.
     fn after(line: &str) -> PartialWord {
-        PartialWord::read(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
+        PartialWord::from_command_line(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
     }
 
     fn words(line: &str) -> Vec<String> {
@@ -332,8 +334,8 @@ mod tests {
     #[test]
     fn names_are_of_what_the_command_can_do_something_with() {
         for (line, names) in [
-            ("stop ", &[Kind::Container(ACTIVE)][..]),
-            ("container stop web ", &[Kind::Container(ACTIVE)]),
+            ("stop ", &[Kind::Container(ACTIVE_STATES)][..]),
+            ("container stop web ", &[Kind::Container(ACTIVE_STATES)]),
             ("exec -it ", &[Kind::Container(&["running"])]),
             ("exec web ", &[]),
             ("start ", &[Kind::Container(&["created", "exited"])]),
@@ -354,7 +356,7 @@ mod tests {
             ("secret create ", &[]),
             ("secret inspect ", &[Kind::Secret]),
             ("config rm ", &[Kind::Config]),
-            ("inspect ", EVERYTHING),
+            ("inspect ", INSPECTABLE_KINDS),
         ] {
             assert_eq!(after(line).wanted.names, names, "{line}");
         }

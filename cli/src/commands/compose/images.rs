@@ -12,7 +12,7 @@ use skep_engine::images::{PlatformChoice, PullPolicy};
 use skep_image::Platform;
 use tempfile::NamedTempFile;
 
-use super::project::warn;
+use super::project::print_warnings;
 use crate::args::compose::{Build, Pull};
 use crate::args::{Command, usage};
 use crate::commands::image;
@@ -30,23 +30,23 @@ pub(super) struct ImageOptions<'a> {
 }
 
 /// `compose build`
-pub(super) fn build(node: &Node, project: &Project, args: &Build) -> Result<i32> {
+pub(super) fn build_project_images(node: &Node, project: &Project, args: &Build) -> Result<i32> {
     let more = [("--no-cache", args.no_cache), ("--pull", args.pull), ("--quiet", args.quiet)];
     let mut words: Vec<String> =
         more.iter().filter(|(_, is_given)| *is_given).map(|(flag, _)| (*flag).to_owned()).collect();
     words.extend(args.build_arg.iter().map(|text| format!("--build-arg={text}")));
-    for key in project.selected(&args.services, false).map_err(|error| anyhow!(error))? {
+    for key in project.select_services(&args.services, false).map_err(|error| anyhow!(error))? {
         if let Some(build) = project.services.get(key).and_then(|service| service.build.as_ref()) {
-            build_one(node, project, key, build, &words)?;
+            build_service_image(node, project, key, build, &words)?;
         }
     }
     Ok(0)
 }
 
 /// `compose pull`
-pub(super) fn pull(node: &Node, project: &Project, args: &Pull) -> Result<i32> {
+pub(super) fn pull_project_images(node: &Node, project: &Project, args: &Pull) -> Result<i32> {
     let mut code = 0;
-    for key in project.selected(&args.services, false).map_err(|error| anyhow!(error))? {
+    for key in project.select_services(&args.services, false).map_err(|error| anyhow!(error))? {
         let Some(service @ Service { image: Some(image), .. }) = project.services.get(key) else { continue };
         let platform = PlatformChoice::read(service.platform.as_deref())?;
         let is_left = match ImagePolicy::of(service).map_err(Error::msg)? {
@@ -58,8 +58,8 @@ pub(super) fn pull(node: &Node, project: &Project, args: &Pull) -> Result<i32> {
         if is_left {
             continue;
         }
-        let Err(error) = image::pull::for_container(node, image, &platform, args.quiet) else { continue };
-        let words = failure::describe(&error).message;
+        let Err(error) = image::pull::pull_image_for_container(node, image, &platform, args.quiet) else { continue };
+        let words = failure::to_printable_failure(&error).message;
         if service.build.is_some() {
             eprintln!("WARNING: the image of {key} has to be built, by `skep compose build {key}`: {words}");
         } else {
@@ -74,12 +74,14 @@ pub(super) fn pull(node: &Node, project: &Project, args: &Pull) -> Result<i32> {
 pub(super) fn ensure_images(node: &Node, project: &Project, services: &[&str], fresh: &ImageOptions<'_>) -> Result<()> {
     for (key, service) in services.iter().filter_map(|key| Some((*key, project.services.get(*key)?))) {
         let (image, platform) = (service_image_name(project, key), PlatformChoice::read(service.platform.as_deref())?);
-        let policy = policy(service, fresh)?;
+        let policy = service_pull_policy(service, fresh)?;
         match &service.build {
-            Some(build) if fresh.builds || policy == ImagePolicy::Build => build_one(node, project, key, build, &[])?,
+            Some(build) if fresh.builds || policy == ImagePolicy::Build => {
+                build_service_image(node, project, key, build, &[])?
+            }
             Some(build) if service.image.is_none() => {
                 if !node.engine().has_image(&image, &platform, PullPolicy::Missing)? {
-                    build_one(node, project, key, build, &[])?;
+                    build_service_image(node, project, key, build, &[])?;
                 }
             }
             _ => {
@@ -88,8 +90,8 @@ pub(super) fn ensure_images(node: &Node, project: &Project, services: &[&str], f
                 match &service.build {
                     _ if is_here => {}
                     // Build instead of trying the registry first, as Docker Compose does.
-                    Some(build) if policy != PullPolicy::Always => build_one(node, project, key, build, &[])?,
-                    _ => image::pull::for_container(node, &image, &platform, fresh.is_quiet)?,
+                    Some(build) if policy != PullPolicy::Always => build_service_image(node, project, key, build, &[])?,
+                    _ => image::pull::pull_image_for_container(node, &image, &platform, fresh.is_quiet)?,
                 }
             }
         }
@@ -98,7 +100,7 @@ pub(super) fn ensure_images(node: &Node, project: &Project, services: &[&str], f
 }
 
 /// The pull policy of a service; the command-line flag takes precedence.
-fn policy(service: &Service, fresh: &ImageOptions<'_>) -> Result<ImagePolicy> {
+fn service_pull_policy(service: &Service, fresh: &ImageOptions<'_>) -> Result<ImagePolicy> {
     let policy = match fresh.pull {
         Some(word) => ImagePolicy::read(word).map(Some),
         None => ImagePolicy::of(service),
@@ -117,19 +119,19 @@ fn effective_pull_policy(node: &Node, image: &str, policy: ImagePolicy) -> Resul
 }
 
 /// Builds a service's image by running `skep build` with equivalent flags.
-fn build_one(node: &Node, project: &Project, key: &str, build: &model::Build, more: &[String]) -> Result<()> {
+fn build_service_image(node: &Node, project: &Project, key: &str, build: &model::Build, more: &[String]) -> Result<()> {
     let words = build_flags(project, key, build)?.into_iter().chain(more.iter().cloned());
-    warn(multi_platform_warning(project, key, build).as_slice());
+    print_warnings(multi_platform_warning(project, key, build).as_slice());
     // The temporary file lives until the build ends; the build context is not modified.
     let written = build.dockerfile_inline.as_deref().map(write_inline_dockerfile).transpose()?;
     let words = words.chain(written.iter().map(|file| format!("--file={}", file.path().display())));
-    let context = context(project, build);
+    let context = build_context_path(project, build);
     let line = ["skep", "build"].map(str::to_owned).into_iter().chain(words).chain(["--".to_owned(), context]);
-    match usage::parse(&line.map(OsString::from).collect::<Vec<_>>()) {
+    match usage::parse_command_line(&line.map(OsString::from).collect::<Vec<_>>()) {
         Ok(mut cli) => {
             cli.command.as_mut().map_or(Ok(()), defaults::fill_unset_flags)?;
             match cli.command {
-                Some(Command::Build(args)) => image::build::run(node, &args).map(drop),
+                Some(Command::Build(args)) => image::build::build_image(node, &args).map(drop),
                 _ => bail!("service {key:?} cannot be built"),
             }
         }
@@ -147,8 +149,9 @@ fn write_inline_dockerfile(text: &str) -> Result<NamedTempFile> {
 }
 
 /// The platform to build for: the service's, or else the host's if the build lists it, or else the first one listed.
-fn platform<'a>(project: &'a Project, key: &str, build: &'a model::Build) -> Option<&'a String> {
-    let is_of_here = |text: &&String| text.parse::<Platform>().is_ok_and(|platform| Platform::host().runs(&platform));
+fn select_build_platform<'a>(project: &'a Project, key: &str, build: &'a model::Build) -> Option<&'a String> {
+    let is_of_here =
+        |text: &&String| text.parse::<Platform>().is_ok_and(|platform| Platform::host().can_run_image_for(&platform));
     let asked = project.services.get(key).and_then(|service| service.platform.as_ref());
     let listed = || build.platforms.iter().find(is_of_here).or_else(|| build.platforms.first());
     asked.filter(|text| !text.is_empty()).or_else(listed)
@@ -156,14 +159,14 @@ fn platform<'a>(project: &'a Project, key: &str, build: &'a model::Build) -> Opt
 
 /// Warns that only one image is built when the file lists several platforms.
 fn multi_platform_warning(project: &Project, key: &str, build: &model::Build) -> Option<Warning> {
-    let built = platform(project, key, build).filter(|_| build.platforms.len() > 1)?;
+    let built = select_build_platform(project, key, build).filter(|_| build.platforms.len() > 1)?;
     let words =
         format!("only the image for {built} is built: build others by `skep build --platform`, each with its own tag");
     Some(project.warning(&["services", key, "build", "platforms"], words))
 }
 
 /// The build context; defaults to the project directory.
-fn context(project: &Project, build: &model::Build) -> String {
+fn build_context_path(project: &Project, build: &model::Build) -> String {
     build.context.clone().unwrap_or_else(|| project.directory.display().to_string())
 }
 
@@ -171,7 +174,7 @@ fn context(project: &Project, build: &model::Build) -> String {
 fn validate_build(project: &Project, key: &str, build: &model::Build) -> Result<()> {
     let is_asked = |text: &Option<String>| text.as_deref().is_some_and(|text| text != "false");
     let has_both = build.dockerfile_inline.is_some() && build.dockerfile.is_some();
-    let platform = platform(project, key, build);
+    let platform = select_build_platform(project, key, build);
     let is_another =
         !build.platforms.is_empty() && platform.is_some_and(|platform| !build.platforms.contains(platform));
     let refused = [
@@ -230,7 +233,7 @@ fn build_flags(project: &Project, key: &str, build: &model::Build) -> Result<Vec
     push("cache-to", build.cache_to.clone());
     push("network", build.network.iter().cloned().collect());
     push("target", build.target.iter().cloned().collect());
-    push("platform", platform(project, key, build).into_iter().cloned().collect());
+    push("platform", select_build_platform(project, key, build).into_iter().cloned().collect());
     push("shm-size", build.shm_size.iter().map(ToString::to_string).collect());
     push(
         "ssh",
@@ -242,7 +245,7 @@ fn build_flags(project: &Project, key: &str, build: &model::Build) -> Result<Vec
     push("no-cache", is(build.no_cache));
     push("pull", is(build.pull));
     if let Some(file) = &build.dockerfile {
-        let context = PathBuf::from(context(project, build));
+        let context = PathBuf::from(build_context_path(project, build));
         // A local context is absolute by now; in a remote context the Dockerfile path stays relative.
         let file = if context.is_absolute() { context.join(file) } else { PathBuf::from(file) };
         push("file", vec![file.display().to_string()]);

@@ -14,7 +14,7 @@ use skep_engine::docker::container::{Port as Published, Summary, Top};
 use skep_engine::docker::image::Image;
 use skep_engine::images::PlatformChoice;
 
-use super::{find_running_member, members, project};
+use super::{find_running_container, list_service_containers, project};
 use crate::args::compose::{Images, List as ListFlags, Port, ProjectFlags, Projects};
 use crate::args::container::Port as OfContainer;
 use crate::commands::container::{list, port, top as processes};
@@ -26,18 +26,18 @@ use crate::parse::filter;
 const NONE: &str = "<none>";
 
 /// `compose ps`
-pub(super) fn ps(node: &Node, flags: &ProjectFlags, args: &ListFlags) -> Result<i32> {
+pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &ListFlags) -> Result<i32> {
     let project = project::load_from_flags(flags, &args.named, false)?;
     let now = Timestamp::now();
-    let mut members = members(node, &project, &args.named)?;
+    let mut members = list_service_containers(node, &project, &args.named)?;
     members.retain(|member| args.all || member.is_running() && !member.is_one_off);
     if args.services && !args.quiet {
         let services: BTreeSet<&str> = members.iter().map(|member| member.service.as_str()).collect();
-        services.into_iter().try_for_each(output::line)?;
+        services.into_iter().try_for_each(output::print_line)?;
         return Ok(0);
     }
     let row = |member: &Member| {
-        let mut row = list::row(&member.container, now, args.no_trunc);
+        let mut row = list::container_table_row(&member.container, now, args.no_trunc);
         for (key, value) in
             [("Name", member.name()), ("Service", member.service.as_str()), ("Project", project.name.as_str())]
         {
@@ -65,18 +65,18 @@ pub(super) fn ps(node: &Node, flags: &ProjectFlags, args: &ListFlags) -> Result<
 }
 
 /// Prints a table or a single JSON array, as Docker Compose does for all commands but `ps`.
-fn print(list: List<'_>, format: Option<&str>) -> Result<i32> {
+fn print_table_or_json(list: List<'_>, format: Option<&str>) -> Result<i32> {
     match format {
-        Some("json") => output::line(Value::Array(list.rows))?,
+        Some("json") => output::print_line(Value::Array(list.rows))?,
         format => list.print(format, None)?,
     }
     Ok(0)
 }
 
 /// `compose ls`
-pub(super) fn projects(node: &Node, args: &Projects) -> Result<i32> {
+pub(super) fn list_projects(node: &Node, args: &Projects) -> Result<i32> {
     let filters = filter::to_filters(&args.list.filter);
-    filters.accept(&["name"])?;
+    filters.reject_unknown_keys(&["name"])?;
     let wanted = filters.names("name")?;
     let mut request = ListContainers { all: args.all, ..ListContainers::default() };
     request.filters.add("label", PROJECT);
@@ -89,12 +89,12 @@ pub(super) fn projects(node: &Node, args: &Projects) -> Result<i32> {
         }
     }
     if args.list.quiet {
-        projects.into_keys().try_for_each(output::line)?;
+        projects.into_keys().try_for_each(output::print_line)?;
         return Ok(0);
     }
     let rows = projects.iter().map(|(name, containers)| project_row(name, containers)).collect();
     let columns = &[("NAME", "Name"), ("STATUS", "Status"), ("CONFIG FILES", "ConfigFiles")];
-    print(List { columns, more: &[], rows }, args.list.format.as_deref())
+    print_table_or_json(List { columns, more: &[], rows }, args.list.format.as_deref())
 }
 
 /// A project with how many of its containers are in which state.
@@ -113,11 +113,11 @@ fn project_row(name: &str, containers: &[&Summary]) -> Value {
 }
 
 /// `compose images`
-pub(super) fn images(node: &Node, flags: &ProjectFlags, args: &Images) -> Result<i32> {
+pub(super) fn list_project_images(node: &Node, flags: &ProjectFlags, args: &Images) -> Result<i32> {
     let project = project::load_from_flags(flags, &args.services, false)?;
     let now = (args.format.as_deref() != Some("json")).then(Timestamp::now);
     let (mut rows, mut ids) = (Vec::new(), BTreeSet::new());
-    for member in members(node, &project, &args.services)? {
+    for member in list_service_containers(node, &project, &args.services)? {
         match node.engine().inspect_image(&member.container.image_id, &PlatformChoice::default()) {
             Ok(image) => {
                 rows.push(image_row(member.name(), &image, now));
@@ -129,7 +129,7 @@ pub(super) fn images(node: &Node, flags: &ProjectFlags, args: &Images) -> Result
         }
     }
     if args.quiet {
-        ids.iter().try_for_each(|id| output::line(id.trim_start_matches("sha256:")))?;
+        ids.iter().try_for_each(|id| output::print_line(id.trim_start_matches("sha256:")))?;
         return Ok(0);
     }
     let columns = &[
@@ -141,7 +141,7 @@ pub(super) fn images(node: &Node, flags: &ProjectFlags, args: &Images) -> Result
         ("SIZE", "Size"),
         ("CREATED", "Created"),
     ];
-    print(List { columns, more: &[], rows }, args.format.as_deref())
+    print_table_or_json(List { columns, more: &[], rows }, args.format.as_deref())
 }
 
 /// The row for a container's image: human-readable if `now` is given, otherwise with raw values for JSON.
@@ -154,7 +154,7 @@ fn image_row(container: &str, image: &Image, now: Option<Timestamp>) -> Value {
         None => (json!(image.id), json!(image.size), json!(image.created)),
         Some(now) => {
             let created = image.created.parse::<Timestamp>().ok().filter(|time| time.as_second() != NEVER_SECONDS);
-            let created = created.map_or_else(|| "N/A".to_owned(), |created| human::ago(created, now));
+            let created = created.map_or_else(|| "N/A".to_owned(), |created| human::format_time_ago(created, now));
             (json!(human::short_id(&image.id)), json!(human::size(image.size as f64, 3)), json!(created))
         }
     };
@@ -170,12 +170,12 @@ fn image_row(container: &str, image: &Image, now: Option<Timestamp>) -> Value {
 }
 
 /// `compose port`
-pub(super) fn port(node: &Node, flags: &ProjectFlags, args: &Port) -> Result<i32> {
+pub(super) fn print_published_port(node: &Node, flags: &ProjectFlags, args: &Port) -> Result<i32> {
     let project = project::load_from_flags(flags, slice::from_ref(&args.service), false)?;
-    let members = node.engine().project_members(&project.name)?;
-    let member = find_running_member(&members, &args.service, args.index)?;
+    let members = node.engine().list_project_containers(&project.name)?;
+    let member = find_running_container(&members, &args.service, args.index)?;
     let Some(wanted) = args.port else {
-        return port::run(node, &OfContainer { container: member.container.id.clone(), port: None });
+        return port::print_published_ports(node, &OfContainer { container: member.container.id.clone(), port: None });
     };
     let ports = &member.container.ports;
     let is_meant = |port: &&Published| port.private_port == wanted && port.kind.eq_ignore_ascii_case(&args.protocol);
@@ -184,15 +184,15 @@ pub(super) fn port(node: &Node, flags: &ProjectFlags, args: &Port) -> Result<i32
         let known = known.into_iter().collect::<Vec<_>>().join(", ");
         bail!("no port {wanted}/{} for container {}: {known}", args.protocol, member.name());
     };
-    output::line(address)?;
+    output::print_line(address)?;
     Ok(0)
 }
 
 /// `compose top`
-pub(super) fn top(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> {
+pub(super) fn print_project_processes(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> {
     let project = project::load_from_flags(flags, services, false)?;
     let mut all = Top::default();
-    for member in members(node, &project, services)?.iter().filter(|member| member.is_running()) {
+    for member in list_service_containers(node, &project, services)?.iter().filter(|member| member.is_running()) {
         let Top { titles, processes } = node.engine().top_container(&member.container.id, &[])?;
         let led = |first: [&str; 2], rest: Vec<String>| first.map(str::to_owned).into_iter().chain(rest).collect();
         let number = member.number.to_string();

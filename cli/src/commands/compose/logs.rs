@@ -12,8 +12,8 @@ use skep_engine::time::parse_time_arg;
 use skep_engine::{Engine, ErrorKind};
 use skep_runtime::{LogEntry, LogOptions};
 
-use super::members;
-use super::project::warn;
+use super::list_service_containers;
+use super::project::print_warnings;
 use crate::args::compose::{LineFlags, Logs};
 use crate::commands::container::logs::{self, parse_tail};
 use crate::context::{self, Node};
@@ -23,7 +23,7 @@ use crate::format::human;
 const COLOURS: [u8; 10] = [36, 33, 32, 35, 34, 96, 93, 92, 95, 94];
 
 /// `compose logs`
-pub(super) fn run(node: &Node, project: &Project, args: &Logs) -> Result<i32> {
+pub(super) fn print_project_logs(node: &Node, project: &Project, args: &Logs) -> Result<i32> {
     let now = Timestamp::now();
     let options = LogOptions {
         follow: args.follow,
@@ -32,13 +32,13 @@ pub(super) fn run(node: &Node, project: &Project, args: &Logs) -> Result<i32> {
         tail: parse_tail(&args.tail)?.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX)),
         ..LogOptions::default()
     };
-    let mut members = members(node, project, &args.services)?;
+    let mut members = list_service_containers(node, project, &args.services)?;
     members.retain(|member| !member.is_one_off);
     context::block_on(async {
         let names = LogPrinter::new(&members, &args.lines);
         let mut said = merge_logs(node.engine(), &members, options).await?;
         while let Some((index, entry)) = said.try_next().await? {
-            if !names.write(index, &entry)? {
+            if !names.write_entry(index, &entry)? {
                 break;
             }
         }
@@ -56,7 +56,7 @@ pub(super) async fn merge_logs(engine: &Engine, members: &[Member], options: Log
         let log = match engine.logs(&member.container.id, options.clone()).await {
             // Its log driver does not store logs.
             Err(error) if error.kind() == ErrorKind::NotSupported => {
-                warn(&[format!("{}: {error}", member.name())]);
+                print_warnings(&[format!("{}: {error}", member.name())]);
                 continue;
             }
             log => log?,
@@ -89,7 +89,7 @@ impl LogPrinter {
     ///
     /// # Errors
     /// The write failed.
-    pub(super) fn write(&self, index: usize, entry: &LogEntry) -> Result<bool> {
+    pub(super) fn write_entry(&self, index: usize, entry: &LogEntry) -> Result<bool> {
         let mut before = self.prefixes.get(index).cloned().unwrap_or_default();
         if self.timestamps {
             before.push_str(&format!("{} ", human::rfc3339(Some(entry.time))));

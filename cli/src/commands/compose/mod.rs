@@ -32,34 +32,42 @@ use crate::format::output;
 pub(crate) fn dispatch(node: &Node, args: Compose) -> Result<i32> {
     let flags = &args.project;
     match args.command {
-        Command::Build(args) => images::build(node, &project::load_from_flags(flags, &args.services, false)?, &args),
-        Command::Config(args) => config(flags, &args),
-        Command::Cp(args) => copy(node, flags, &args),
+        Command::Build(args) => {
+            images::build_project_images(node, &project::load_from_flags(flags, &args.services, false)?, &args)
+        }
+        Command::Config(args) => print_resolved_config(flags, &args),
+        Command::Cp(args) => copy_service_files(node, flags, &args),
         Command::Create(create) => {
             let project = project::load_from_flags(flags, &create.services, false)?;
-            up::run(node, &project, &Up { create, no_start: true, ..Up::default() })
+            up::bring_project_up(node, &project, &Up { create, no_start: true, ..Up::default() })
         }
         Command::Version(args) => super::version::run_compose_version(&args),
-        Command::Down(args) => down(node, flags, &args),
-        Command::Exec(args) => run::exec(node, &project::load_from_flags(flags, &[], false)?, args),
-        Command::Images(args) => list::images(node, flags, &args),
-        Command::Kill(args) => kill(node, flags, &args),
-        Command::Logs(args) => logs::run(node, &project::load_from_flags(flags, &args.services, false)?, &args),
-        Command::Ls(args) => list::projects(node, &args),
-        Command::Port(args) => list::port(node, flags, &args),
-        Command::Ps(args) => list::ps(node, flags, &args),
-        Command::Pull(args) => images::pull(node, &project::load_from_flags(flags, &args.services, false)?, &args),
-        Command::Push(args) => push(node, flags, &args),
-        Command::Restart(args) => stop(node, flags, &args, true),
-        Command::Rm(args) => remove(node, flags, &args),
+        Command::Down(args) => tear_down_project(node, flags, &args),
+        Command::Exec(args) => run::exec_in_service(node, &project::load_from_flags(flags, &[], false)?, args),
+        Command::Images(args) => list::list_project_images(node, flags, &args),
+        Command::Kill(args) => kill_services(node, flags, &args),
+        Command::Logs(args) => {
+            logs::print_project_logs(node, &project::load_from_flags(flags, &args.services, false)?, &args)
+        }
+        Command::Ls(args) => list::list_projects(node, &args),
+        Command::Port(args) => list::print_published_port(node, flags, &args),
+        Command::Ps(args) => list::list_project_containers(node, flags, &args),
+        Command::Pull(args) => {
+            images::pull_project_images(node, &project::load_from_flags(flags, &args.services, false)?, &args)
+        }
+        Command::Push(args) => push_service_images(node, flags, &args),
+        Command::Restart(args) => stop_or_restart_services(node, flags, &args, true),
+        Command::Rm(args) => remove_stopped_containers(node, flags, &args),
         Command::Run(args) => {
             let service = args.words.first().cloned();
-            run::run(node, &project::load_from_flags(flags, service.as_slice(), false)?, args)
+            run::run_one_off_container(node, &project::load_from_flags(flags, service.as_slice(), false)?, args)
         }
-        Command::Start(args) => start(node, flags, &args.services),
-        Command::Stop(args) => stop(node, flags, &args, false),
-        Command::Top(args) => list::top(node, flags, &args.services),
-        Command::Up(args) => up::run(node, &project::load_from_flags(flags, &args.create.services, false)?, &args),
+        Command::Start(args) => start_services(node, flags, &args.services),
+        Command::Stop(args) => stop_or_restart_services(node, flags, &args, false),
+        Command::Top(args) => list::print_project_processes(node, flags, &args.services),
+        Command::Up(args) => {
+            up::bring_project_up(node, &project::load_from_flags(flags, &args.create.services, false)?, &args)
+        }
     }
 }
 
@@ -69,16 +77,16 @@ fn print_progress(news: ProgressEvent) {
 }
 
 /// The containers of these services, or of all.
-fn members(node: &Node, project: &Project, services: &[String]) -> Result<Vec<Member>> {
-    project.selected(services, false).map_err(|error| anyhow!(error))?;
-    let mut members = node.engine().project_members(&project.name)?;
+fn list_service_containers(node: &Node, project: &Project, services: &[String]) -> Result<Vec<Member>> {
+    project.select_services(services, false).map_err(|error| anyhow!(error))?;
+    let mut members = node.engine().list_project_containers(&project.name)?;
     members.retain(|member| services.is_empty() || services.contains(&member.service));
     Ok(members)
 }
 
 /// The service's running container with this index, or its first one. Falls back to a one-off container of `compose
 /// run`.
-fn find_running_member<'a>(members: &'a [Member], service: &str, index: Option<u64>) -> Result<&'a Member> {
+fn find_running_container<'a>(members: &'a [Member], service: &str, index: Option<u64>) -> Result<&'a Member> {
     let is_meant = |member: &&Member| {
         member.is_running() && member.service == service && index.is_none_or(|index| member.number == index)
     };
@@ -90,14 +98,14 @@ fn find_running_member<'a>(members: &'a [Member], service: &str, index: Option<u
 }
 
 /// `compose config`
-fn config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
+fn print_resolved_config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
     let project = project::load_from_flags(flags, &args.named, args.no_interpolate)?;
     if args.quiet {
         return Ok(0);
     }
     if args.services || args.images {
         let shown = |name: &&str| if args.services { (*name).to_owned() } else { service_image_name(&project, name) };
-        project.ordered().iter().map(shown).try_for_each(output::line)?;
+        project.services_in_dependency_order().iter().map(shown).try_for_each(output::print_line)?;
         return Ok(0);
     }
     let text = if args.format.as_deref() == Some("json") { project.to_json() } else { project.to_yaml() };
@@ -106,7 +114,7 @@ fn config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
 }
 
 /// `compose down`
-fn down(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Result<i32> {
+fn tear_down_project(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Result<i32> {
     // Also remove services that were started through a profile.
     let flags = ProjectFlags { profile: vec!["*".to_owned()], ..flags.clone() };
     let project = project::load_from_flags(&flags, &[], false)?;
@@ -126,10 +134,10 @@ fn down(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Result<i32> {
 }
 
 /// `compose stop` and `compose restart`
-fn stop(node: &Node, flags: &ProjectFlags, args: &Stop, starts: bool) -> Result<i32> {
+fn stop_or_restart_services(node: &Node, flags: &ProjectFlags, args: &Stop, starts: bool) -> Result<i32> {
     let project = project::load_from_flags(flags, &args.services, false)?;
-    let services = if starts { project.restarted_with(&args.services) } else { args.services.clone() };
-    let members = members(node, &project, &services)?;
+    let services = if starts { project.with_restarted_dependents(&args.services) } else { args.services.clone() };
+    let members = list_service_containers(node, &project, &services)?;
     let chosen: Vec<&Member> = members.iter().filter(|member| !member.is_one_off).collect();
     context::block_on(async {
         node.engine().stop_members(&project, &chosen, args.timeout, &print_progress).await?;
@@ -141,9 +149,9 @@ fn stop(node: &Node, flags: &ProjectFlags, args: &Stop, starts: bool) -> Result<
 }
 
 /// `compose start`
-fn start(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> {
+fn start_services(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> {
     let project = project::load_from_flags(flags, services, false)?;
-    let members = members(node, &project, services)?;
+    let members = list_service_containers(node, &project, services)?;
     let is_own = |member: &&Member| !member.is_one_off && project.services.contains_key(&member.service);
     let own: Vec<&Member> = members.iter().filter(is_own).collect();
     // A service that was not named may have no container: it was scaled to zero or never started.
@@ -156,9 +164,9 @@ fn start(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> 
 }
 
 /// `compose kill`
-fn kill(node: &Node, flags: &ProjectFlags, args: &Kill) -> Result<i32> {
+fn kill_services(node: &Node, flags: &ProjectFlags, args: &Kill) -> Result<i32> {
     let project = project::load_from_flags(flags, &args.services, false)?;
-    let members = members(node, &project, &args.services)?;
+    let members = list_service_containers(node, &project, &args.services)?;
     let is_own = |member: &Member| args.remove_orphans || project.services.contains_key(&member.service);
     let chosen: Vec<&Member> = members.iter().filter(|member| !member.has_ended() && is_own(member)).collect();
     if chosen.is_empty() {
@@ -170,10 +178,10 @@ fn kill(node: &Node, flags: &ProjectFlags, args: &Kill) -> Result<i32> {
 }
 
 /// `compose rm`
-fn remove(node: &Node, flags: &ProjectFlags, args: &Remove) -> Result<i32> {
+fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -> Result<i32> {
     let project = project::load_from_flags(flags, &args.services, false)?;
     let own = || -> Result<Vec<Member>> {
-        let mut members = members(node, &project, &args.services)?;
+        let mut members = list_service_containers(node, &project, &args.services)?;
         members.retain(|member| !member.is_one_off && project.services.contains_key(&member.service));
         Ok(members)
     };
@@ -190,7 +198,7 @@ fn remove(node: &Node, flags: &ProjectFlags, args: &Remove) -> Result<i32> {
     }
     let words = format!("Going to remove {}", members.iter().map(Member::name).collect::<Vec<_>>().join(", "));
     if args.force {
-        output::line(words)?;
+        output::print_line(words)?;
     } else if !prompt_confirmation(&words)? {
         return Ok(0);
     }
@@ -204,11 +212,11 @@ fn remove(node: &Node, flags: &ProjectFlags, args: &Remove) -> Result<i32> {
 }
 
 /// `compose cp`: from the first container of a service, or into all of them.
-fn copy(node: &Node, flags: &ProjectFlags, args: &Copy) -> Result<i32> {
-    let way = copy::parse_direction(&args.source, &args.destination)?;
+fn copy_service_files(node: &Node, flags: &ProjectFlags, args: &Copy) -> Result<i32> {
+    let way = copy::parse_copy_direction(&args.source, &args.destination)?;
     let (Direction::Out { from: service, .. } | Direction::In { to: service, .. }) = &way;
     let project = project::load_from_flags(flags, slice::from_ref(service), false)?;
-    let mut members = members(node, &project, slice::from_ref(service))?;
+    let mut members = list_service_containers(node, &project, slice::from_ref(service))?;
     members.retain(|member| !member.is_one_off && args.index.is_none_or(|index| member.number == index));
     match &way {
         _ if members.is_empty() => bail!("no container found for service {service:?}"),
@@ -223,15 +231,15 @@ fn copy(node: &Node, flags: &ProjectFlags, args: &Copy) -> Result<i32> {
             Direction::Out { path, to, .. } => (format!("{}:{path}", member.name()), to.clone()),
             Direction::In { from, path, .. } => (from.clone(), format!("{}:{path}", member.name())),
         };
-        copy::run(node, &OfContainer { flags: args.flags.clone(), source, destination })?;
+        copy::copy_container_files(node, &OfContainer { flags: args.flags.clone(), source, destination })?;
     }
     Ok(0)
 }
 
 /// `compose push`: pushes the images of services that have both `build` and `image`.
-fn push(node: &Node, flags: &ProjectFlags, args: &Push) -> Result<i32> {
+fn push_service_images(node: &Node, flags: &ProjectFlags, args: &Push) -> Result<i32> {
     let project = project::load_from_flags(flags, &args.services, false)?;
-    for key in project.selected(&args.services, args.include_deps).map_err(|error| anyhow!(error))? {
+    for key in project.select_services(&args.services, args.include_deps).map_err(|error| anyhow!(error))? {
         let Some(Service { image: Some(name), build: Some(build), .. }) = project.services.get(key) else {
             eprintln!(" {key}  Skipped");
             continue;
@@ -244,9 +252,9 @@ fn push(node: &Node, flags: &ProjectFlags, args: &Push) -> Result<i32> {
                 quiet: args.quiet,
                 image: image.clone(),
             };
-            match image::push::run(node, &asked) {
+            match image::push::push_images(node, &asked) {
                 Err(error) if args.ignore_push_failures => {
-                    eprintln!("Pushing {key}: {}", failure::chain(&error));
+                    eprintln!("Pushing {key}: {}", failure::format_error_chain(&error));
                 }
                 pushed => _ = pushed?,
             }

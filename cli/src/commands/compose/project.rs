@@ -9,10 +9,10 @@ use skep_compose::{Environment, Loaded, Project, Request, is_valid_project_name,
 use crate::args::compose::ProjectFlags;
 
 /// Default Compose file names, in order of precedence.
-const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const DEFAULT_FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 
 /// Default names of the override file.
-const OVERRIDES: [&str; 4] =
+const OVERRIDE_FILE_NAMES: [&str; 4] =
     ["compose.override.yaml", "compose.override.yml", "docker-compose.override.yml", "docker-compose.override.yaml"];
 
 /// The file name that selects stdin.
@@ -42,18 +42,18 @@ pub(crate) fn load_from_flags(flags: &ProjectFlags, services: &[String], is_raw:
     let env_files = flag_or_env_list(&flags.env_file, &environment, "COMPOSE_ENV_FILES", ",");
     let given = flags.project_directory.as_deref();
     let complete_beside = |files: &[PathBuf], environment: &mut Environment| -> Result<()> {
-        let (directory, env_files) = (directory(files, given)?, absolute(&env_files)?);
+        let (directory, env_files) = (resolve_project_directory(files, given)?, to_absolute_paths(&env_files)?);
         load_env_files(environment, &directory, &env_files, &read_file).map_err(|error| anyhow!(error))
     };
     // An env file can name the Compose files, and their directory can hold another env file.
-    complete_beside(&paths(&flags.file), &mut environment)?;
-    let separator = variable(&environment, "COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());
-    let files = match paths(&flag_or_env_list(&flags.file, &environment, "COMPOSE_FILE", &separator)) {
+    complete_beside(&names_to_paths(&flags.file), &mut environment)?;
+    let separator = non_empty_variable(&environment, "COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());
+    let files = match names_to_paths(&flag_or_env_list(&flags.file, &environment, "COMPOSE_FILE", &separator)) {
         files if files.is_empty() => find_default_files()?,
         files => files,
     };
     complete_beside(&files, &mut environment)?;
-    let name = flags.project_name.clone().or_else(|| variable(&environment, "COMPOSE_PROJECT_NAME"));
+    let name = flags.project_name.clone().or_else(|| non_empty_variable(&environment, "COMPOSE_PROJECT_NAME"));
     let wanted = LoadOptions {
         files,
         directory: given,
@@ -64,7 +64,7 @@ pub(crate) fn load_from_flags(flags: &ProjectFlags, services: &[String], is_raw:
         is_raw,
         environment,
     };
-    let project = read(wanted)?;
+    let project = load_project(wanted)?;
     match is_valid_project_name(&project.name) {
         true => Ok(project),
         false => bail!(
@@ -82,7 +82,7 @@ pub(crate) fn process_environment() -> Environment {
         .collect()
 }
 
-fn variable(environment: &Environment, name: &str) -> Option<String> {
+fn non_empty_variable(environment: &Environment, name: &str) -> Option<String> {
     environment.get(name).filter(|value| !value.is_empty()).cloned()
 }
 
@@ -91,16 +91,16 @@ fn flag_or_env_list(given: &[String], environment: &Environment, name: &str, sep
     if !given.is_empty() {
         return given.to_vec();
     }
-    let text = variable(environment, name).unwrap_or_default();
+    let text = non_empty_variable(environment, name).unwrap_or_default();
     text.split(separator).filter(|word| !word.is_empty()).map(str::to_owned).collect()
 }
 
 /// Names of files as paths.
-pub(crate) fn paths(names: &[String]) -> Vec<PathBuf> {
+pub(crate) fn names_to_paths(names: &[String]) -> Vec<PathBuf> {
     names.iter().map(PathBuf::from).collect()
 }
 
-fn absolute(names: &[String]) -> Result<Vec<PathBuf>> {
+fn to_absolute_paths(names: &[String]) -> Result<Vec<PathBuf>> {
     Ok(names.iter().map(std::path::absolute).collect::<io::Result<_>>()?)
 }
 
@@ -109,7 +109,7 @@ fn read_file(path: &Path) -> io::Result<String> {
 }
 
 /// The project directory: the one given, or else that of the first file.
-fn directory(files: &[PathBuf], given: Option<&str>) -> Result<PathBuf> {
+fn resolve_project_directory(files: &[PathBuf], given: Option<&str>) -> Result<PathBuf> {
     let beside = files.first().filter(|file| *file != Path::new(STDIN)).and_then(|file| file.parent());
     let directory = given.map(Path::new).or(beside).filter(|directory| !directory.as_os_str().is_empty());
     let directory =
@@ -125,8 +125,8 @@ fn directory(files: &[PathBuf], given: Option<&str>) -> Result<PathBuf> {
 ///
 /// # Errors
 /// As [`load_from_flags`].
-pub(crate) fn read(wanted: LoadOptions<'_>) -> Result<Project> {
-    let directory = directory(&wanted.files, wanted.directory)?;
+pub(crate) fn load_project(wanted: LoadOptions<'_>) -> Result<Project> {
+    let directory = resolve_project_directory(&wanted.files, wanted.directory)?;
     let files = wanted.files;
     // It can be read once only.
     let mut input = Vec::new();
@@ -142,7 +142,7 @@ pub(crate) fn read(wanted: LoadOptions<'_>) -> Result<Project> {
         directory,
         name: wanted.name,
         environment: wanted.environment,
-        env_files: absolute(wanted.env_files)?,
+        env_files: to_absolute_paths(wanted.env_files)?,
         profiles: wanted.profiles.to_vec(),
         services: wanted.services,
         is_raw: wanted.is_raw,
@@ -153,7 +153,7 @@ pub(crate) fn read(wanted: LoadOptions<'_>) -> Result<Project> {
     for file in project.files.iter_mut().filter(|file| file.as_path() != Path::new(STDIN)) {
         *file = std::path::absolute(&*file)?;
     }
-    warn(&warnings);
+    print_warnings(&warnings);
     Ok(project)
 }
 
@@ -166,15 +166,15 @@ fn find_default_files() -> Result<Vec<PathBuf>> {
             let place = |name: &str| if directory == here { PathBuf::from(name) } else { directory.join(name) };
             names.into_iter().map(place).find(|path| path.is_file())
         };
-        if let Some(file) = first(FILES) {
-            return Ok([Some(file), first(OVERRIDES)].into_iter().flatten().collect());
+        if let Some(file) = first(DEFAULT_FILE_NAMES) {
+            return Ok([Some(file), first(OVERRIDE_FILE_NAMES)].into_iter().flatten().collect());
         }
     }
-    bail!("no configuration file provided: not found: name one, or go to a directory with a {}", FILES[0])
+    bail!("no configuration file provided: not found: name one, or go to a directory with a {}", DEFAULT_FILE_NAMES[0])
 }
 
 /// Prints warnings to stderr.
-pub(crate) fn warn(warnings: &[impl std::fmt::Display]) {
+pub(crate) fn print_warnings(warnings: &[impl std::fmt::Display]) {
     for warning in warnings {
         eprintln!("WARNING: {warning}");
     }

@@ -7,19 +7,19 @@ use skep_common::mount_point::same_place;
 use skep_common::names;
 use skep_compose::Project;
 use skep_engine::containers::CreateContainer;
-use skep_engine::containers::mounts::{as_bind, to_docker};
+use skep_engine::containers::mounts::{format_as_bind_string, to_docker};
 use skep_engine::docker::create::{HostConfig, RestartPolicy};
 use skep_engine::services::edit::dedup_env;
 use skep_runtime::Attach;
 
 use super::images::{self, ImageOptions};
-use super::{find_running_member, print_progress};
+use super::{find_running_container, print_progress};
 use crate::args::compose::{Exec, Run};
 use crate::args::container::{Exec as OfContainer, ExecFlags};
 use crate::commands::container;
-use crate::commands::container::lifecycle::warn;
+use crate::commands::container::lifecycle::print_warnings;
 use crate::commands::container::request::parse_port_bindings;
-use crate::commands::container::run::release_leases;
+use crate::commands::container::run::release_swarm_leases;
 use crate::context::{self, Node};
 use crate::failure;
 use crate::format::output;
@@ -32,11 +32,11 @@ fn has_terminal() -> bool {
 }
 
 /// `compose exec`
-pub(super) fn exec(node: &Node, project: &Project, args: Exec) -> Result<i32> {
+pub(super) fn exec_in_service(node: &Node, project: &Project, args: Exec) -> Result<i32> {
     let mut words = args.words;
     let service = words.first().cloned().unwrap_or_default();
-    let members = node.engine().project_members(&project.name)?;
-    let member = find_running_member(&members, &service, Some(args.index))?;
+    let members = node.engine().list_project_containers(&project.name)?;
+    let member = find_running_container(&members, &service, Some(args.index))?;
     if let Some(first) = words.first_mut() {
         first.clone_from(&member.container.id);
     }
@@ -50,16 +50,17 @@ pub(super) fn exec(node: &Node, project: &Project, args: Exec) -> Result<i32> {
         user: args.user,
         workdir: args.workdir,
     };
-    container::exec::run(node, OfContainer { flags, words })
+    container::exec::exec_in_container(node, OfContainer { flags, words })
 }
 
 /// `compose run`
-pub(super) fn run(node: &Node, project: &Project, args: Run) -> Result<i32> {
+pub(super) fn run_one_off_container(node: &Node, project: &Project, args: Run) -> Result<i32> {
     if args.service_ports && !args.publish.is_empty() {
         bail!("--service-ports and --publish are incompatible");
     }
     let service = args.words.first().cloned().unwrap_or_default();
-    let services = project.selected(std::slice::from_ref(&service), !args.no_deps).map_err(|error| anyhow!(error))?;
+    let services =
+        project.select_services(std::slice::from_ref(&service), !args.no_deps).map_err(|error| anyhow!(error))?;
     images::ensure_images(node, project, &services, &ImageOptions { builds: args.build, ..ImageOptions::default() })?;
     let streams = Attach { stdin: !args.detach, stdout: !args.detach, stderr: !args.detach };
     let made = context::block_on(async {
@@ -69,22 +70,22 @@ pub(super) fn run(node: &Node, project: &Project, args: Run) -> Result<i32> {
         apply_run_flags(&mut request, &args, project, &service)?;
         Ok(engine.create_one_off(project, &service, request).await?)
     })?;
-    warn(&made.warnings);
-    let (runtime, leases) = (node.runtime()?, node.engine().leases(&made.id)?);
+    print_warnings(&made.warnings);
+    let (runtime, leases) = (node.runtime()?, node.engine().container_address_leases(&made.id)?);
     if args.detach {
-        warn(&runtime.start(&made.id)?);
-        output::line(&made.id)?;
+        print_warnings(&runtime.start(&made.id)?);
+        output::print_line(&made.id)?;
         return Ok(0);
     }
     let signals = Signals::block()?;
     let session = runtime
         .start_attached(&made.id, streams)
-        .map_err(|error| failure::run_failure("compose run", &error.into()))?;
+        .map_err(|error| failure::to_run_command_failure("compose run", &error.into()))?;
     let options = terminal::Options { detach_keys: None, forward: Forward::Always };
     match terminal::relay_session(session, signals, &options)? {
         End::Exited(code) => {
             if args.rm {
-                release_leases(node, &leases)?;
+                release_swarm_leases(node, &leases)?;
             }
             Ok(code)
         }
@@ -104,7 +105,8 @@ fn apply_run_flags(request: &mut CreateContainer, args: &Run, project: &Project,
     if let Some(entrypoint) = &args.entrypoint {
         config.entrypoint = Some(entrypoint.split_whitespace().map(str::to_owned).collect());
     }
-    let given = env::merged(&args.environment.env_file, &args.environment.env).map_err(Error::msg)?;
+    let given =
+        env::merge_env_files_and_flags(&args.environment.env_file, &args.environment.env).map_err(Error::msg)?;
     // A variable without a value keeps the service's value.
     let given = given.into_iter().filter(|variable| variable.contains('='));
     config.env = Some(dedup_env(config.env.take().into_iter().flatten().chain(given)));
@@ -132,7 +134,7 @@ fn override_mount(host: &mut HostConfig, project: &Project, text: &str) -> Resul
     binds.retain(|bind| !mount::parse_volume(bind).is_ok_and(|other| same_place(&other.target, &asked.target)));
     let mounts = host.mounts.get_or_insert_default();
     mounts.retain(|mount| !same_place(&mount.target, &asked.target));
-    match as_bind(&asked) {
+    match format_as_bind_string(&asked) {
         Some(bind) => binds.push(bind),
         // A colon in the working directory's name.
         None => mounts.push(to_docker(&asked)),

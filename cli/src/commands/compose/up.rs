@@ -14,13 +14,13 @@ use skep_runtime::LogOptions;
 use super::images::{self, ImageOptions};
 use super::logs::{LogPrinter, merge_logs};
 use super::print_progress;
-use super::project::warn;
+use super::project::print_warnings;
 use crate::args::compose::{Create, Up as Flags};
 use crate::context::{self, Node};
 use crate::format::output;
 
 /// `compose up`
-pub(super) fn run(node: &Node, project: &Project, args: &Flags) -> Result<i32> {
+pub(super) fn bring_project_up(node: &Node, project: &Project, args: &Flags) -> Result<i32> {
     let ends_with_one = args.abort_on_container_exit || args.exit_code_from.is_some();
     let is_detached = args.detach || args.wait || args.no_start;
     if is_detached && ends_with_one {
@@ -30,8 +30,8 @@ pub(super) fn run(node: &Node, project: &Project, args: &Flags) -> Result<i32> {
         bail!("--force-recreate and --no-recreate are incompatible");
     }
     let how = up_options(args);
-    warn(&node.engine().check_project(project)?);
-    let services = project.selected(&how.services, !how.is_alone).map_err(|error| anyhow!(error))?;
+    print_warnings(&node.engine().check_project(project)?);
+    let services = project.select_services(&how.services, !how.is_alone).map_err(|error| anyhow!(error))?;
     let unknown = args.exit_code_from.as_ref().filter(|name| !services.contains(&name.as_str()));
     if let Some(name) = unknown {
         bail!("no such service: {name}");
@@ -97,7 +97,7 @@ async fn run_attached(
             // All branches are cancel-safe: an item that is not taken stays in its stream.
             line = said.try_next(), if !is_silent => match line? {
                 Some((index, entry)) => {
-                    if !names.write(index, &entry)? {
+                    if !names.write_entry(index, &entry)? {
                         break;
                     }
                 }
@@ -106,7 +106,7 @@ async fn run_attached(
             },
             Some((member, ended)) = ends.next() => {
                 let ended = ended?;
-                output::line(format!("{} exited with code {ended}", member.name()))?;
+                output::print_line(format!("{} exited with code {ended}", member.name()))?;
                 if is_meant(member) {
                     code = Some(ended);
                 }
@@ -121,10 +121,10 @@ async fn run_attached(
             }
         }
     }
-    stop(engine, project, &members, args.timeout).await?;
+    stop_or_kill_containers(engine, project, &members, args.timeout).await?;
     // Print the remaining log lines.
     while let Some((index, entry)) = said.try_next().await? {
-        names.write(index, &entry)?;
+        names.write_entry(index, &entry)?;
     }
     // Collect the selected service's exit code if another container exited first.
     while let Some((member, ended)) = ends.next().await {
@@ -135,7 +135,12 @@ async fn run_attached(
 }
 
 /// Stops the containers, and kills them on another Ctrl+C.
-async fn stop(engine: &Engine, project: &Project, members: &[Member], timeout: Option<i64>) -> Result<()> {
+async fn stop_or_kill_containers(
+    engine: &Engine,
+    project: &Project,
+    members: &[Member],
+    timeout: Option<i64>,
+) -> Result<()> {
     let members: Vec<&Member> = members.iter().collect();
     tokio::select! {
         stopped = engine.stop_members(project, &members, timeout, &print_progress) => Ok(stopped?),

@@ -9,7 +9,7 @@ use crate::context::Node;
 use crate::terminal::{self, End, Forward, Signals};
 
 /// `attach`
-pub(crate) fn run(node: &Node, args: &Args) -> Result<i32> {
+pub(crate) fn attach_to_container(node: &Node, args: &Args) -> Result<i32> {
     let runtime = node.runtime()?;
     let (record, state) = runtime.record(&args.container)?;
     match state.status {
@@ -21,17 +21,17 @@ pub(crate) fn run(node: &Node, args: &Args) -> Result<i32> {
     let attach = Attach { stdin: record.config.stdin_open && !args.flags.no_stdin, stdout: true, stderr: true };
     let signals = Signals::block()?;
     let session = runtime.attach(&args.container, attach)?;
-    Ok(exit_code(terminal::relay_session(session, signals, &options(&args.flags))?))
+    Ok(attach_exit_code(terminal::relay_session(session, signals, &terminal_options(&args.flags))?))
 }
 
 /// Converts the flags to terminal options.
-pub(crate) fn options(flags: &AttachFlags) -> terminal::Options {
+pub(crate) fn terminal_options(flags: &AttachFlags) -> terminal::Options {
     let forward = if flags.sig_proxy { Forward::UnlessRaw } else { Forward::Never };
     terminal::Options { detach_keys: flags.detach_keys.clone(), forward }
 }
 
 /// The exit code of a client that was attached.
-pub(crate) fn exit_code(end: End) -> i32 {
+pub(crate) fn attach_exit_code(end: End) -> i32 {
     match end {
         End::Exited(code) => code,
         End::Left => {

@@ -8,7 +8,7 @@ use crate::context::Node;
 use crate::format::output;
 
 /// `commit`
-pub(crate) fn run(node: &Node, args: &Commit) -> Result<i32> {
+pub(crate) fn commit_container(node: &Node, args: &Commit) -> Result<i32> {
     if args.no_pause && args.pause.is_some() {
         bail!("conflicting options: --no-pause and --pause cannot be used together");
     }
@@ -21,6 +21,6 @@ pub(crate) fn run(node: &Node, args: &Commit) -> Result<i32> {
         no_pause: args.no_pause || args.pause == Some(false),
         ..CommitContainer::default()
     };
-    output::line(node.engine().commit_container(&request)?)?;
+    output::print_line(node.engine().commit_container(&request)?)?;
     Ok(0)
 }

@@ -5,23 +5,23 @@ use std::thread;
 
 use anyhow::{Result, anyhow, bail};
 use skep_common::human;
-use skep_runtime::{Error, Owner, Placement, archive_pipe, pack_here, unpack_here};
+use skep_runtime::{Error, Owner, Placement, archive_pipe, pack_host_path, unpack_to_host_path};
 
 use crate::args::container::{Copy, CopyFlags};
 use crate::context::Node;
 
 /// `cp`
-pub(crate) fn run(node: &Node, args: &Copy) -> Result<i32> {
+pub(crate) fn copy_container_files(node: &Node, args: &Copy) -> Result<i32> {
     let runtime = node.runtime()?;
     let (mut reader, mut writer) = archive_pipe()?;
-    let way = parse_direction(&args.source, &args.destination)?;
+    let way = parse_copy_direction(&args.source, &args.destination)?;
     let (theirs, ours) = match way.clone() {
         Direction::Out { from, path, to } => thread::scope(|scope| {
             let theirs = thread::Builder::new().spawn_scoped(scope, move || {
                 let mut writer = writer;
                 runtime.copy_out(&from, &path, args.flags.follow_link, &mut writer)
             })?;
-            let ours = receive(&to, &args.flags, reader);
+            let ours = extract_archive_on_host(&to, &args.flags, reader);
             io::Result::Ok((theirs.join(), ours))
         }),
         Direction::In { from, to, path } => thread::scope(|scope| {
@@ -34,7 +34,7 @@ pub(crate) fn run(node: &Node, args: &Copy) -> Result<i32> {
                 }
                 copied
             })?;
-            let ours = send(&from, &args.flags, &mut writer);
+            let ours = archive_host_path(&from, &args.flags, &mut writer);
             drop(writer);
             io::Result::Ok((theirs.join(), ours))
         }),
@@ -48,7 +48,7 @@ pub(crate) fn run(node: &Node, args: &Copy) -> Result<i32> {
             ours?
         }
     };
-    print_summary(&way, &args.flags, size);
+    print_copy_summary(&way, &args.flags, size);
     Ok(0)
 }
 
@@ -79,7 +79,7 @@ pub(crate) enum Direction {
 ///
 /// # Errors
 /// Both are, or neither.
-pub(crate) fn parse_direction(source: &str, destination: &str) -> Result<Direction> {
+pub(crate) fn parse_copy_direction(source: &str, destination: &str) -> Result<Direction> {
     match (split_container_path(source), split_container_path(destination)) {
         (Some((from, path)), None) => Ok(Direction::Out { from, path, to: destination.to_owned() }),
         (None, Some((to, path))) => Ok(Direction::In { from: source.to_owned(), to, path }),
@@ -99,14 +99,14 @@ fn split_container_path(place: &str) -> Option<(String, String)> {
 ///
 /// # Errors
 /// It cannot be written.
-pub(crate) fn receive(to: &str, flags: &CopyFlags, archive: impl Read) -> io::Result<u64> {
+pub(crate) fn extract_archive_on_host(to: &str, flags: &CopyFlags, archive: impl Read) -> io::Result<u64> {
     let mut archive = ByteCounter { inner: archive, bytes: 0 };
     if to == "-" {
         let mut out = io::stdout().lock();
         io::copy(&mut archive, &mut out)?;
         out.flush()?;
     } else {
-        let devices = unpack_here(to, flags.archive, &mut archive)?;
+        let devices = unpack_to_host_path(to, flags.archive, &mut archive)?;
         if devices > 0 {
             eprintln!("WARNING: device files were skipped: {devices} (use --archive to create them)");
         }
@@ -120,18 +120,18 @@ pub(crate) fn receive(to: &str, flags: &CopyFlags, archive: impl Read) -> io::Re
 ///
 /// # Errors
 /// The source cannot be read, or the archive cannot be written.
-pub(crate) fn send(from: &str, flags: &CopyFlags, archive: impl Write) -> io::Result<u64> {
+pub(crate) fn archive_host_path(from: &str, flags: &CopyFlags, archive: impl Write) -> io::Result<u64> {
     let mut archive = ByteCounter { inner: archive, bytes: 0 };
     match from {
         "-" => _ = io::copy(&mut io::stdin().lock(), &mut archive)?,
-        path => pack_here(path, flags.follow_link, &mut archive)?,
+        path => pack_host_path(path, flags.follow_link, &mut archive)?,
     }
     archive.flush()?;
     Ok(archive.bytes)
 }
 
 /// Prints the size and destination of the copy, unless the archive used stdin or stdout.
-pub(crate) fn print_summary(way: &Direction, flags: &CopyFlags, size: u64) {
+pub(crate) fn print_copy_summary(way: &Direction, flags: &CopyFlags, size: u64) {
     let to = match way {
         Direction::Out { to, .. } if to == "-" => return,
         Direction::In { from, .. } if from == "-" => return,
@@ -178,13 +178,13 @@ mod tests {
     fn the_colon_tells_what_is_in_a_container() {
         let out =
             |from: &str, path: &str, to: &str| Direction::Out { from: from.into(), path: path.into(), to: to.into() };
-        assert_eq!(parse_direction("web:/a:b", ".").unwrap(), out("web", "/a:b", "."));
-        assert_eq!(parse_direction("web.1:x", "./a:b").unwrap(), out("web.1", "x", "./a:b"));
+        assert_eq!(parse_copy_direction("web:/a:b", ".").unwrap(), out("web", "/a:b", "."));
+        assert_eq!(parse_copy_direction("web.1:x", "./a:b").unwrap(), out("web.1", "x", "./a:b"));
         assert_eq!(
-            parse_direction("-", "web:/").unwrap(),
+            parse_copy_direction("-", "web:/").unwrap(),
             Direction::In { from: "-".into(), to: "web".into(), path: "/".into() }
         );
-        parse_direction("a:/", "b:/").unwrap_err();
-        parse_direction("a", "/b:c").unwrap_err();
+        parse_copy_direction("a:/", "b:/").unwrap_err();
+        parse_copy_direction("a", "/b:c").unwrap_err();
     }
 }

@@ -9,7 +9,7 @@ use crate::args::container::Diff;
 use crate::context::Node;
 
 /// `diff`
-pub(crate) fn run(node: &Node, args: &Diff) -> Result<i32> {
+pub(crate) fn print_filesystem_changes(node: &Node, args: &Diff) -> Result<i32> {
     let mut out = BufWriter::new(io::stdout());
     let told = node.engine().container_changes(&args.container, &mut |change| {
         let letter = match change.kind {

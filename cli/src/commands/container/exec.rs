@@ -10,17 +10,17 @@ use crate::parse::env;
 use crate::terminal::{self, End, Forward, Signals};
 
 /// `exec`
-pub(crate) fn run(node: &Node, args: Exec) -> Result<i32> {
+pub(crate) fn exec_in_container(node: &Node, args: Exec) -> Result<i32> {
     let mut words = args.words.into_iter();
     let container = words.next().unwrap_or_default();
-    let options = options(&args.flags, words.collect())?;
+    let options = build_exec_options(&args.flags, words.collect())?;
     let outcome = match args.flags.detach {
         true => node.runtime()?.exec_detached(&container, &options).map(|()| 0).map_err(anyhow::Error::from),
         false => exec_attached(node, &container, &options, args.flags.detach_keys),
     };
     outcome.map_err(|error| {
         let code = error.downcast_ref::<skep_runtime::Error>().map(skep_runtime::Error::exit_code);
-        exec_failure(&error, code)
+        to_exec_failure(&error, code)
     })
 }
 
@@ -28,14 +28,15 @@ pub(crate) fn run(node: &Node, args: Exec) -> Result<i32> {
 ///
 /// # Errors
 /// An env file cannot be read, or an interactive TTY is requested and stdin is not a terminal.
-pub(crate) fn options(flags: &ExecFlags, words: Vec<String>) -> Result<ExecOptions> {
+pub(crate) fn build_exec_options(flags: &ExecFlags, words: Vec<String>) -> Result<ExecOptions> {
     let options = ExecOptions {
         args: words,
-        env: env::merged(&flags.environment.env_file, &flags.environment.env).map_err(anyhow::Error::msg)?,
+        env: env::merge_env_files_and_flags(&flags.environment.env_file, &flags.environment.env)
+            .map_err(anyhow::Error::msg)?,
         user: flags.user.clone(),
         working_dir: flags.workdir.clone(),
         tty: flags.tty,
-        terminal_size: flags.tty.then(terminal::size).flatten(),
+        terminal_size: flags.tty.then(terminal::terminal_size).flatten(),
         stdin: flags.interactive && !flags.detach,
         privileged: flags.privileged,
         hangs_up: false,
@@ -48,10 +49,10 @@ pub(crate) fn options(flags: &ExecFlags, words: Vec<String>) -> Result<ExecOptio
 }
 
 /// The error for a command that could not be run; `code` is the underlying error's exit code.
-pub(crate) fn exec_failure(error: &anyhow::Error, code: Option<i32>) -> anyhow::Error {
+pub(crate) fn to_exec_failure(error: &anyhow::Error, code: Option<i32>) -> anyhow::Error {
     // The Docker CLI exits with 1 for engine errors, such as an unknown container.
     let code = code.filter(|code| *code != 125).unwrap_or(1);
-    Failure { message: format!("Error: {}", failure::chain(error)), code }.into()
+    Failure { message: format!("Error: {}", failure::format_error_chain(error)), code }.into()
 }
 
 fn exec_attached(node: &Node, container: &str, options: &ExecOptions, detach_keys: Option<Vec<u8>>) -> Result<i32> {
@@ -59,11 +60,11 @@ fn exec_attached(node: &Node, container: &str, options: &ExecOptions, detach_key
     let signals = Signals::block()?;
     let session = runtime.exec(container, options)?;
     let options = terminal::Options { detach_keys, forward: Forward::Always };
-    Ok(exit_code(terminal::relay_session(session, signals, &options)?))
+    Ok(exec_exit_code(terminal::relay_session(session, signals, &options)?))
 }
 
 /// The exit code of a client whose program was executed.
-pub(crate) fn exit_code(end: End) -> i32 {
+pub(crate) fn exec_exit_code(end: End) -> i32 {
     match end {
         End::Exited(code) => code,
         End::Left => 0,

@@ -9,8 +9,8 @@ use crate::context::Node;
 use crate::format::archive;
 
 /// `export`
-pub(crate) fn run(node: &Node, args: &Export) -> Result<i32> {
-    archive::write(args.output.as_deref(), "export container", |file| {
+pub(crate) fn export_container(node: &Node, args: &Export) -> Result<i32> {
+    archive::write_to_file_or_stdout(args.output.as_deref(), "export container", |file| {
         Ok(node.engine().export_container(&args.container, &mut BufWriter::new(file))?)
     })?;
     Ok(0)

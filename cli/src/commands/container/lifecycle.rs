@@ -6,7 +6,7 @@ use skep_engine::ErrorKind;
 use skep_engine::containers::RemoveContainer;
 use skep_runtime::{Attach, StopOptions};
 
-use super::run::release_leases;
+use super::run::release_swarm_leases;
 use crate::args::container::{Kill, Names, Remove, Rename, Start, Stop};
 use crate::context::Node;
 use crate::failure::{self, for_each_name, for_each_name_parallel};
@@ -14,11 +14,11 @@ use crate::parse::options;
 use crate::terminal::{self, End, Forward, Signals};
 
 /// `start`
-pub(crate) fn start(node: &Node, args: &Start) -> Result<i32> {
+pub(crate) fn start_containers(node: &Node, args: &Start) -> Result<i32> {
     let runtime = node.runtime()?;
     if !args.attach && !args.interactive {
         return for_each_name(&args.containers, |name| {
-            warn(&node.engine().start_container(name)?);
+            print_warnings(&node.engine().start_container(name)?);
             Ok(name.to_owned())
         });
     }
@@ -29,7 +29,7 @@ pub(crate) fn start(node: &Node, args: &Start) -> Result<i32> {
     let attach = Attach { stdin: args.interactive && record.config.stdin_open, stdout: true, stderr: true };
     let signals = Signals::block()?;
     let session = runtime.start_attached(name, attach)?;
-    warn(session.warnings());
+    print_warnings(session.warnings());
     let options = terminal::Options { detach_keys: args.detach_keys.clone(), forward: Forward::UnlessRaw };
     Ok(match terminal::relay_session(session, signals, &options)? {
         End::Exited(code) => code,
@@ -39,7 +39,7 @@ pub(crate) fn start(node: &Node, args: &Start) -> Result<i32> {
 }
 
 /// Prints warnings to stderr, as Docker does.
-pub(crate) fn warn(warnings: &[String]) {
+pub(crate) fn print_warnings(warnings: &[String]) {
     for warning in warnings {
         eprintln!("WARNING: {warning}");
     }
@@ -53,7 +53,7 @@ fn stop_options(args: &Stop) -> Result<StopOptions> {
 }
 
 /// `stop`
-pub(crate) fn stop(node: &Node, args: &Stop) -> Result<i32> {
+pub(crate) fn stop_containers(node: &Node, args: &Stop) -> Result<i32> {
     node.runtime()?;
     let options = stop_options(args)?;
     for_each_name_parallel(&args.containers, &|name| {
@@ -63,17 +63,17 @@ pub(crate) fn stop(node: &Node, args: &Stop) -> Result<i32> {
 }
 
 /// `restart`
-pub(crate) fn restart(node: &Node, args: &Stop) -> Result<i32> {
+pub(crate) fn restart_containers(node: &Node, args: &Stop) -> Result<i32> {
     node.runtime()?;
     let options = stop_options(args)?;
     for_each_name(&args.containers, |name| {
-        warn(&node.engine().restart_container(name, &options)?);
+        print_warnings(&node.engine().restart_container(name, &options)?);
         Ok(name.to_owned())
     })
 }
 
 /// `kill`
-pub(crate) fn kill(node: &Node, args: &Kill) -> Result<i32> {
+pub(crate) fn kill_containers(node: &Node, args: &Kill) -> Result<i32> {
     node.runtime()?;
     signal::parse(&args.signal)?;
     for_each_name_parallel(&args.containers, &|name| {
@@ -83,7 +83,7 @@ pub(crate) fn kill(node: &Node, args: &Kill) -> Result<i32> {
 }
 
 /// `rm`
-pub(crate) fn remove(node: &Node, args: &Remove) -> Result<i32> {
+pub(crate) fn remove_containers(node: &Node, args: &Remove) -> Result<i32> {
     node.runtime()?;
     if args.link {
         return for_each_name_parallel(&args.containers, &|name| {
@@ -92,9 +92,9 @@ pub(crate) fn remove(node: &Node, args: &Remove) -> Result<i32> {
         });
     }
     let how = RemoveContainer { force: args.force, volumes: args.volumes };
-    for_each_name_parallel(&args.containers, &|name| match remove_one(node, name, how) {
+    for_each_name_parallel(&args.containers, &|name| match remove_container_and_leases(node, name, how) {
         Ok(()) => Ok(name.to_owned()),
-        Err(error) if args.force && failure::kind(&error) == Some(ErrorKind::NotFound) => {
+        Err(error) if args.force && failure::engine_error_kind(&error) == Some(ErrorKind::NotFound) => {
             // As in Docker: print the error but succeed, since the container is gone.
             eprintln!("Error: {error}");
             Ok(String::new())
@@ -103,13 +103,13 @@ pub(crate) fn remove(node: &Node, args: &Remove) -> Result<i32> {
     })
 }
 
-fn remove_one(node: &Node, name: &str, how: RemoveContainer) -> Result<()> {
-    let lent = node.engine().begin_removal(name, how)?;
-    release_leases(node, &lent)
+fn remove_container_and_leases(node: &Node, name: &str, how: RemoveContainer) -> Result<()> {
+    let lent = node.engine().begin_container_removal(name, how)?;
+    release_swarm_leases(node, &lent)
 }
 
 /// `pause`
-pub(crate) fn pause(node: &Node, args: &Names) -> Result<i32> {
+pub(crate) fn pause_containers(node: &Node, args: &Names) -> Result<i32> {
     node.runtime()?;
     for_each_name_parallel(&args.containers, &|name| {
         node.engine().pause_container(name)?;
@@ -118,7 +118,7 @@ pub(crate) fn pause(node: &Node, args: &Names) -> Result<i32> {
 }
 
 /// `unpause`
-pub(crate) fn unpause(node: &Node, args: &Names) -> Result<i32> {
+pub(crate) fn unpause_containers(node: &Node, args: &Names) -> Result<i32> {
     node.runtime()?;
     for_each_name_parallel(&args.containers, &|name| {
         node.engine().unpause_container(name)?;
@@ -127,17 +127,17 @@ pub(crate) fn unpause(node: &Node, args: &Names) -> Result<i32> {
 }
 
 /// `rename`
-pub(crate) fn rename(node: &Node, args: &Rename) -> Result<i32> {
+pub(crate) fn rename_container(node: &Node, args: &Rename) -> Result<i32> {
     if args.name.is_empty() {
         bail!("neither old nor new names may be empty");
     }
-    let name = options::container_name(&args.name).map_err(anyhow::Error::msg)?;
+    let name = options::parse_container_name(&args.name).map_err(anyhow::Error::msg)?;
     node.engine().rename_container(&args.container, &name)?;
     Ok(0)
 }
 
 /// `wait`
-pub(crate) fn wait(node: &Node, args: &Names) -> Result<i32> {
+pub(crate) fn wait_for_containers(node: &Node, args: &Names) -> Result<i32> {
     node.runtime()?;
     for_each_name(&args.containers, |name| Ok(node.engine().wait_container(name)?.to_string()))
 }

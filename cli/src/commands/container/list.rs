@@ -26,7 +26,7 @@ const COLUMNS: [Column; 7] = [
 ];
 
 /// `ps`
-pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
+pub(crate) fn list_containers(node: &Node, args: &Flags) -> Result<i32> {
     let limit = match (args.latest, args.last) {
         (true, _) => Some(1),
         (false, last) => last.and_then(|last| usize::try_from(last).ok()).filter(|last| *last > 0),
@@ -39,21 +39,25 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
     let now = Timestamp::now();
     let rows = containers.iter();
     if brief && args.list.quiet {
-        output::print(&rows.map(|container| id(container, args.no_trunc) + "\n").collect::<String>())?;
+        output::print(&rows.map(|container| format_container_id(container, args.no_trunc) + "\n").collect::<String>())?;
     } else if brief && !size {
         // Fast path: without a template, no field is looked up by name.
         let header = COLUMNS.map(|(title, _)| title.to_owned());
-        let rows = std::iter::once(header).chain(rows.map(|container| cells(container, now, args.no_trunc)));
-        output::print(&table::aligned(&rows.map(Vec::from).collect::<Vec<_>>()))?;
+        let rows =
+            std::iter::once(header).chain(rows.map(|container| default_column_cells(container, now, args.no_trunc)));
+        output::print(&table::format_aligned_rows(&rows.map(Vec::from).collect::<Vec<_>>()))?;
     } else {
-        print(rows.map(|container| row(container, now, args.no_trunc)).collect(), args)?;
+        print_container_table(
+            rows.map(|container| container_table_row(container, now, args.no_trunc)).collect(),
+            args,
+        )?;
     }
     // The process is about to exit, and freeing these takes as long as printing them.
     std::mem::forget(containers);
     Ok(0)
 }
 
-fn print(rows: Vec<Value>, args: &Flags) -> Result<()> {
+fn print_container_table(rows: Vec<Value>, args: &Flags) -> Result<()> {
     let mut columns = COLUMNS.to_vec();
     if args.size {
         columns.push(("SIZE", "Size"));
@@ -71,20 +75,20 @@ fn print(rows: Vec<Value>, args: &Flags) -> Result<()> {
     list.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))
 }
 
-fn id(container: &Summary, no_trunc: bool) -> String {
+fn format_container_id(container: &Summary, no_trunc: bool) -> String {
     if no_trunc { &container.id } else { human::short_id(&container.id) }.to_owned()
 }
 
 /// What is in the [`COLUMNS`] of a container.
-fn cells(container: &Summary, now: Timestamp, no_trunc: bool) -> [String; COLUMNS.len()] {
+fn default_column_cells(container: &Summary, now: Timestamp, no_trunc: bool) -> [String; COLUMNS.len()] {
     let names = container.names.iter().map(|name| name.trim_start_matches('/'));
     // The names of links contain a slash.
     let names: Vec<&str> = names.filter(|name| no_trunc || !name.contains('/')).collect();
     [
-        id(container, no_trunc),
+        format_container_id(container, no_trunc),
         format_image_name(&container.image, no_trunc),
-        human::quote(&truncate_cell(&container.command, 20, no_trunc)),
-        human::ago(created(container), now),
+        human::quote_like_go(&truncate_cell(&container.command, 20, no_trunc)),
+        human::format_time_ago(creation_time(container), now),
         container.status.clone(),
         format_ports(&container.ports),
         names.join(","),
@@ -92,14 +96,15 @@ fn cells(container: &Summary, now: Timestamp, no_trunc: bool) -> [String; COLUMN
 }
 
 /// A container's row, with all fields that templates can use.
-pub(crate) fn row(container: &Summary, now: Timestamp, no_trunc: bool) -> Value {
+pub(crate) fn container_table_row(container: &Summary, now: Timestamp, no_trunc: bool) -> Value {
     let labels: Vec<String> = container.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mounts: Vec<String> =
         container.mounts.iter().map(|mount| truncate_cell(mount_name(mount), 15, no_trunc)).collect();
     let networks: Vec<&str> = container.network_settings.networks.names().collect();
-    let mut row: Value = COLUMNS.map(|(_, field)| field).into_iter().zip(cells(container, now, no_trunc)).collect();
+    let mut row: Value =
+        COLUMNS.map(|(_, field)| field).into_iter().zip(default_column_cells(container, now, no_trunc)).collect();
     for (field, value) in [
-        ("CreatedAt", json!(human::local_time(created(container)))),
+        ("CreatedAt", json!(human::format_local_time(creation_time(container)))),
         ("State", json!(container.state)),
         ("HealthStatus", json!(container.health.as_ref().map_or("", |health| health.status.as_str()))),
         ("Labels", json!(labels.join(","))),
@@ -107,15 +112,15 @@ pub(crate) fn row(container: &Summary, now: Timestamp, no_trunc: bool) -> Value 
         ("Mounts", json!(mounts.join(","))),
         ("LocalVolumes", json!(container.mounts.iter().filter(|mount| mount.kind == "volume").count().to_string())),
         ("Networks", json!(networks.join(","))),
-        ("Size", json!(size(container))),
-        ("Platform", json!(platform())),
+        ("Size", json!(format_container_size(container))),
+        ("Platform", json!(host_platform_string())),
     ] {
         row[field] = value;
     }
     row
 }
 
-fn created(container: &Summary) -> Timestamp {
+fn creation_time(container: &Summary) -> Timestamp {
     Timestamp::from_second(container.created).unwrap_or_default()
 }
 
@@ -124,14 +129,14 @@ fn truncate_cell(text: &str, limit: usize, no_trunc: bool) -> String {
 }
 
 /// The size of the writable layer, and the total size if known.
-fn size(container: &Summary) -> String {
+fn format_container_size(container: &Summary) -> String {
     let shown = |bytes: i64| human::size(bytes as f64, 3);
     let written = shown(container.size_rw.unwrap_or(0));
     container.size_root_fs.map_or(written.clone(), |all| format!("{written} (virtual {})", shown(all)))
 }
 
 /// The host's platform, without the variant, as in Docker.
-fn platform() -> String {
+fn host_platform_string() -> String {
     let host = Platform::host();
     format!("{}/{}", host.os, host.architecture)
 }
@@ -182,7 +187,8 @@ mod tests {
 
     #[test]
     fn shows_sizes_as_docker_does() {
-        let of = |size_rw, size_root_fs| size(&Summary { size_rw, size_root_fs, ..Summary::default() });
+        let of =
+            |size_rw, size_root_fs| format_container_size(&Summary { size_rw, size_root_fs, ..Summary::default() });
         assert_eq!(of(Some(2), Some(4_430_002)), "2B (virtual 4.43MB)");
         assert_eq!((of(Some(1_500), None), of(None, None)), ("1.5kB".to_owned(), "0B".to_owned()));
     }

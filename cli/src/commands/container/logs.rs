@@ -13,7 +13,7 @@ use crate::context::Node;
 use crate::format::human;
 
 /// `logs`
-pub(crate) fn run(node: &Node, args: &Logs) -> Result<i32> {
+pub(crate) fn print_container_logs(node: &Node, args: &Logs) -> Result<i32> {
     let runtime = node.runtime()?;
     let now = Timestamp::now();
     let options = LogOptions {

@@ -14,12 +14,12 @@ pub(crate) fn published_address(port: &Port) -> Option<String> {
 }
 
 /// `port`
-pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
+pub(crate) fn print_published_ports(node: &Node, args: &Flags) -> Result<i32> {
     let ports = node.engine().container_ports(&args.container)?;
     let host = |port: &Port| published_address(port).unwrap_or_default();
     let Some(wanted) = &args.port else {
         for port in &ports {
-            output::line(format!("{}/{} -> {}", port.private_port, port.kind, host(port)))?;
+            output::print_line(format!("{}/{} -> {}", port.private_port, port.kind, host(port)))?;
         }
         return Ok(0);
     };
@@ -27,7 +27,7 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
     let Ok(number) = number.parse::<u16>() else { bail!("Invalid port: {wanted}") };
     let mut found = false;
     for port in ports.iter().filter(|port| port.private_port == number && port.kind == protocol) {
-        output::line(host(port))?;
+        output::print_line(host(port))?;
         found = true;
     }
     if !found {

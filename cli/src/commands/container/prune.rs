@@ -11,14 +11,14 @@ use crate::format::{human, output};
 use crate::parse::filter;
 
 /// `container prune`
-pub(crate) fn run(node: &Node, args: &Prune) -> Result<i32> {
+pub(crate) fn prune_containers(node: &Node, args: &Prune) -> Result<i32> {
     let request = PruneContainers { filters: filter::to_filters(&args.filter) };
     request.check()?;
     if !args.force && !prompt_confirmation("WARNING! This will remove all stopped containers.")? {
         return Ok(0);
     }
     let pruned = node.engine().prune_containers(&request)?;
-    report("Deleted Containers:", &pruned.containers_deleted, pruned.space_reclaimed)?;
+    print_prune_report("Deleted Containers:", &pruned.containers_deleted, pruned.space_reclaimed)?;
     Ok(0)
 }
 
@@ -30,13 +30,13 @@ pub(crate) fn prompt_confirmation(warning: &str) -> Result<bool> {
     std::io::stdin().read_line(&mut answer)?;
     let yes = matches!(answer.trim(), "y" | "Y" | "yes");
     if !yes {
-        output::line("")?;
+        output::print_line("")?;
     }
     Ok(yes)
 }
 
 /// Prints the removed objects and the reclaimed space.
-pub(crate) fn report(title: &str, removed: &[String], bytes: u64) -> Result<()> {
+pub(crate) fn print_prune_report(title: &str, removed: &[String], bytes: u64) -> Result<()> {
     print_removed(title, removed)?;
     print_reclaimed_space(bytes)
 }
@@ -51,5 +51,5 @@ pub(crate) fn print_removed(title: &str, removed: &[String]) -> Result<()> {
 
 /// Prints the reclaimed space.
 pub(crate) fn print_reclaimed_space(bytes: u64) -> Result<()> {
-    output::line(format!("Total reclaimed space: {}", human::size(bytes as f64, 4)))
+    output::print_line(format!("Total reclaimed space: {}", human::size(bytes as f64, 4)))
 }

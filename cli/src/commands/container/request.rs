@@ -5,7 +5,7 @@ use skep_common::HealthCheck;
 use skep_common::mount_point::normalised;
 use skep_common::names::is_cdi_device;
 use skep_engine::containers::CreateContainer;
-use skep_engine::containers::mounts::{as_bind, to_docker};
+use skep_engine::containers::mounts::{format_as_bind_string, to_docker};
 use skep_engine::docker::create::{
     Config, CreateRequest, DeviceMapping, DeviceRequest, EndpointAddresses, EndpointSettings, HealthConfig, HostConfig,
     LogConfig, NetworkingConfig, PortBinding, Resources,
@@ -23,21 +23,21 @@ fn into_anyhow<T>(result: Result<T, String>) -> Result<T> {
 }
 
 /// Builds the request from the flags. `terminal` is the initial terminal size in rows and columns.
-pub(crate) fn from_flags(
+pub(crate) fn create_request_from_flags(
     flags: &ContainerFlags,
     words: &[String],
     streams: Attach,
     terminal: Option<(u16, u16)>,
 ) -> Result<CreateContainer> {
     let (image, cmd) = words.split_first().ok_or_else(|| anyhow!("no image given"))?;
-    let restart = into_anyhow(options::restart(flags.restart.as_deref().unwrap_or_default()))?;
+    let restart = into_anyhow(options::parse_restart_policy(flags.restart.as_deref().unwrap_or_default()))?;
     if flags.rm && restart.name != "no" {
         bail!("conflicting options: cannot specify both --restart and --rm");
     }
-    let name = flags.name.as_deref().filter(|name| !name.is_empty()).map(options::container_name).transpose();
+    let name = flags.name.as_deref().filter(|name| !name.is_empty()).map(options::parse_container_name).transpose();
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
-    let (network_mode, endpoints) = networks(flags)?;
-    let Mounts { binds, volumes, mounts, tmpfs } = into_anyhow(mounts(flags))?;
+    let (network_mode, endpoints) = networks_from_flags(flags)?;
+    let Mounts { binds, volumes, mounts, tmpfs } = into_anyhow(mounts_from_flags(flags))?;
     let config = Config {
         hostname: text(&flags.hostname),
         domainname: text(&flags.domainname),
@@ -49,9 +49,9 @@ pub(crate) fn from_flags(
         tty: flags.tty,
         open_stdin: flags.interactive,
         stdin_once: flags.interactive && streams.stdin,
-        env: Some(into_anyhow(env::merged(&flags.environment.env_file, &flags.environment.env))?),
+        env: Some(into_anyhow(env::merge_env_files_and_flags(&flags.environment.env_file, &flags.environment.env))?),
         cmd: Some(cmd.to_vec()),
-        healthcheck: into_anyhow(flags.health.spec())?.map(health_config),
+        healthcheck: into_anyhow(flags.health.to_health_check())?.map(to_docker_health_config),
         image: image.clone(),
         volumes: Some(volumes),
         working_dir: text(&flags.workdir),
@@ -59,7 +59,7 @@ pub(crate) fn from_flags(
             true => Vec::new(),
             false => vec![program.clone()],
         }),
-        labels: Some(into_anyhow(env::labels(&flags.label_file, &flags.label))?),
+        labels: Some(into_anyhow(env::merge_label_files_and_flags(&flags.label_file, &flags.label))?),
         stop_signal: flags.stop_signal.clone(),
         stop_timeout: flags.stop_timeout,
         ..Config::default()
@@ -73,7 +73,7 @@ pub(crate) fn from_flags(
             mounts: Some(mounts),
             tmpfs: Some(tmpfs),
             console_size: flags.tty.then_some(terminal).flatten().map(|(rows, columns)| [rows, columns]),
-            ..host_config(flags)?
+            ..host_config_from_flags(flags)?
         }),
         networking_config: Some(NetworkingConfig { endpoints_config: Some(endpoints) }),
         ..CreateRequest::default()
@@ -86,29 +86,29 @@ pub(crate) fn from_flags(
     })
 }
 
-fn present_list<T: Clone>(list: &[T]) -> Maybe<Vec<T>> {
+fn to_optional_api_list<T: Clone>(list: &[T]) -> Maybe<Vec<T>> {
     Some(Some(list.to_vec()))
 }
 
-fn host_config(flags: &ContainerFlags) -> Result<HostConfig> {
+fn host_config_from_flags(flags: &ContainerFlags) -> Result<HostConfig> {
     Ok(HostConfig {
         log_config: LogConfig {
             kind: flags.log_driver.clone().unwrap_or_default(),
-            config: Some(env::pairs(&flags.log_opt)),
+            config: Some(env::key_values_to_map(&flags.log_opt)),
         },
         port_bindings: Some(parse_port_bindings(&flags.publish)?),
         auto_remove: flags.rm,
-        volumes_from: present_list(&flags.volumes_from),
-        cap_add: present_list(&flags.cap_add),
-        cap_drop: present_list(&flags.cap_drop),
+        volumes_from: to_optional_api_list(&flags.volumes_from),
+        cap_add: to_optional_api_list(&flags.cap_add),
+        cap_drop: to_optional_api_list(&flags.cap_drop),
         cgroupns_mode: flags.cgroupns.clone().unwrap_or_default(),
         dns: Some(Some(flags.dns.iter().map(ToString::to_string).collect())),
-        dns_options: present_list(&flags.dns_option),
-        dns_search: present_list(&flags.dns_search),
+        dns_options: to_optional_api_list(&flags.dns_option),
+        dns_search: to_optional_api_list(&flags.dns_search),
         extra_hosts: Some(Some(flags.add_host.iter().map(|(name, address)| format!("{name}:{address}")).collect())),
-        group_add: present_list(&flags.group_add),
+        group_add: to_optional_api_list(&flags.group_add),
         init: flags.init.map(Some),
-        links: present_list(&flags.link),
+        links: to_optional_api_list(&flags.link),
         ipc_mode: flags.ipc.clone().unwrap_or_default(),
         isolation: flags.isolation.clone(),
         oom_score_adj: flags.oom_score_adj,
@@ -116,45 +116,45 @@ fn host_config(flags: &ContainerFlags) -> Result<HostConfig> {
         privileged: flags.privileged,
         publish_all_ports: flags.publish_all,
         readonly_rootfs: flags.read_only,
-        security_opt: Some(Some(security_options(&flags.security_opt)?).filter(|options| !options.is_empty())),
+        security_opt: Some(Some(resolve_security_options(&flags.security_opt)?).filter(|options| !options.is_empty())),
         volume_driver: flags.volume_driver.clone(),
         uts_mode: flags.uts.clone().unwrap_or_default(),
         userns_mode: flags.userns.clone(),
         runtime: flags.runtime.clone(),
         shm_size: flags.shm_size,
         storage_opt: Some(flags.storage_opt.iter().cloned().collect()),
-        sysctls: Some(env::pairs(&flags.sysctl)),
-        resources: resources(flags)?,
-        annotations: Some(env::pairs(&flags.annotation)),
+        sysctls: Some(env::key_values_to_map(&flags.sysctl)),
+        resources: resources_from_flags(flags)?,
+        annotations: Some(env::key_values_to_map(&flags.annotation)),
         ..HostConfig::default()
     })
 }
 
-fn resources(flags: &ContainerFlags) -> Result<Resources> {
+fn resources_from_flags(flags: &ContainerFlags) -> Result<Resources> {
     let (names, paths): (Vec<&String>, Vec<&String>) = flags.device.iter().partition(|text| is_cdi_device(text));
     let names: Vec<String> = names.into_iter().cloned().collect();
     let named = DeviceRequest { driver: "cdi".to_owned(), device_ids: Some(names), ..DeviceRequest::default() };
     let named = Some(named).filter(|request| request.device_ids.iter().any(|names| !names.is_empty()));
     Ok(Resources {
         blkio_weight: flags.blkio_weight,
-        blkio_weight_device: present_list(&flags.block_devices.blkio_weight_device),
-        blkio_device_read_bps: present_list(&flags.block_devices.device_read_bps),
-        blkio_device_write_bps: present_list(&flags.block_devices.device_write_bps),
-        blkio_device_read_iops: present_list(&flags.block_devices.device_read_iops),
-        blkio_device_write_iops: present_list(&flags.block_devices.device_write_iops),
+        blkio_weight_device: to_optional_api_list(&flags.block_devices.blkio_weight_device),
+        blkio_device_read_bps: to_optional_api_list(&flags.block_devices.device_read_bps),
+        blkio_device_write_bps: to_optional_api_list(&flags.block_devices.device_write_bps),
+        blkio_device_read_iops: to_optional_api_list(&flags.block_devices.device_read_iops),
+        blkio_device_write_iops: to_optional_api_list(&flags.block_devices.device_write_iops),
         memory_swappiness: flags.memory_swappiness.map(Some),
-        devices: Some(Some(paths.into_iter().map(|text| device(text)).collect::<Result<_>>()?)),
+        devices: Some(Some(paths.into_iter().map(|text| parse_device_mapping(text)).collect::<Result<_>>()?)),
         device_requests: Some(Some(flags.gpus.iter().cloned().chain(named).collect())),
         device_cgroup_rules: Some(Some(flags.device_cgroup_rule.clone())),
         oom_kill_disable: Some(Some(flags.oom_kill_disable)),
         pids_limit: Some(flags.pids_limit),
         ulimits: Some(Some(flags.ulimit.clone())),
-        ..limits(&flags.processors, &flags.memory)
+        ..cpu_and_memory_limits(&flags.processors, &flags.memory)
     })
 }
 
 /// Converts the CPU and memory flags to resource limits.
-pub(crate) fn limits(processors: &CpuFlags, memory: &MemoryFlags) -> Resources {
+pub(crate) fn cpu_and_memory_limits(processors: &CpuFlags, memory: &MemoryFlags) -> Resources {
     let signed = |value: Option<u64>| value.map(|value| i64::try_from(value).unwrap_or(i64::MAX));
     Resources {
         cpu_shares: signed(processors.cpu_shares),
@@ -180,7 +180,7 @@ struct Mounts {
     tmpfs: Named<String>,
 }
 
-fn mounts(flags: &ContainerFlags) -> Result<Mounts, String> {
+fn mounts_from_flags(flags: &ContainerFlags) -> Result<Mounts, String> {
     let given = flags.volume.iter().map(|text| mount::parse_volume(text)).collect::<Result<Vec<_>, _>>()?;
     let mut tmpfs = Named::default();
     for spec in &flags.tmpfs {
@@ -192,7 +192,7 @@ fn mounts(flags: &ContainerFlags) -> Result<Mounts, String> {
     let mut mounts: Vec<Mount> = flags.mount.iter().map(to_docker).collect();
     let (mut binds, mut volumes) = (Vec::new(), Named::default());
     for spec in &given {
-        match as_bind(spec) {
+        match format_as_bind_string(spec) {
             // Only a target: an anonymous volume, which another mount may override.
             Some(text) if text == spec.target => volumes.set(&text, Empty {}),
             Some(text) => binds.push(text),
@@ -207,7 +207,7 @@ fn mounts(flags: &ContainerFlags) -> Result<Mounts, String> {
 pub(crate) fn parse_port_bindings(publish: &[String]) -> Result<Named<Option<Vec<PortBinding>>>> {
     let mut bindings = Named::<Option<Vec<PortBinding>>>::default();
     for text in publish {
-        for port in into_anyhow(port::published(text))? {
+        for port in into_anyhow(port::parse_published_ports(text))? {
             let key = format!("{}/{}", port.container, port.protocol);
             bindings.entry(&key).get_or_insert_default().push(PortBinding {
                 host_ip: port.host_ip.map(|address| address.to_string()).unwrap_or_default(),
@@ -225,7 +225,7 @@ pub(crate) fn parse_port_bindings(publish: &[String]) -> Result<Named<Option<Vec
 fn parse_exposed_ports(expose: &[String]) -> Result<Named<Empty>> {
     let mut ports = Named::default();
     for text in expose {
-        for (number, protocol) in into_anyhow(port::exposed(text))? {
+        for (number, protocol) in into_anyhow(port::parse_exposed_port_range(text))? {
             ports.set(&format!("{number}/{protocol}"), Empty {});
         }
     }
@@ -233,7 +233,7 @@ fn parse_exposed_ports(expose: &[String]) -> Result<Named<Empty>> {
 }
 
 /// Replaces the path of a seccomp profile with the file's contents. Other options are passed to the engine unchanged.
-pub(crate) fn security_options(given: &[String]) -> Result<Vec<String>> {
+pub(crate) fn resolve_security_options(given: &[String]) -> Result<Vec<String>> {
     let read = |text: &String| match text.split_once('=').or_else(|| text.split_once(':')) {
         Some(("seccomp", "unconfined" | "builtin")) | None => Ok(text.clone()),
         Some(("seccomp", file)) => {
@@ -249,7 +249,7 @@ pub(crate) fn security_options(given: &[String]) -> Result<Vec<String>> {
 }
 
 /// Converts a health check to Docker's request format.
-fn health_config(spec: HealthCheck) -> HealthConfig {
+fn to_docker_health_config(spec: HealthCheck) -> HealthConfig {
     HealthConfig {
         test: Some(spec.test),
         interval: Some(spec.interval_ns),
@@ -261,7 +261,7 @@ fn health_config(spec: HealthCheck) -> HealthConfig {
 }
 
 /// Parses `--device`: `SOURCE[:TARGET][:MODE]`, or a CDI device name.
-pub(crate) fn device(text: &str) -> Result<DeviceMapping> {
+pub(crate) fn parse_device_mapping(text: &str) -> Result<DeviceMapping> {
     if is_cdi_device(text) {
         return Ok(DeviceMapping { path_on_host: text.to_owned(), ..DeviceMapping::default() });
     }
@@ -283,7 +283,7 @@ pub(crate) fn device(text: &str) -> Result<DeviceMapping> {
 }
 
 /// The mode, and the networks. `--ip`, `--mac-address` and `--network-alias` are about the first one.
-fn networks(flags: &ContainerFlags) -> Result<(String, Named<EndpointSettings>)> {
+fn networks_from_flags(flags: &ContainerFlags) -> Result<(String, Named<EndpointSettings>)> {
     let is_alone =
         |spec: &NetworkSpec| matches!(spec.name.as_str(), "host" | "none") || spec.name.starts_with("container:");
     let mut endpoints: Named<EndpointSettings> = Named::default();
@@ -301,7 +301,7 @@ fn networks(flags: &ContainerFlags) -> Result<(String, Named<EndpointSettings>)>
         if endpoints.get(&spec.name).is_some() {
             bail!("network {:?} is specified multiple times", spec.name);
         }
-        endpoints.set(&spec.name, endpoint(spec));
+        endpoints.set(&spec.name, to_endpoint_settings(spec));
     }
     let mode = flags.network.first().map_or("default", |spec| spec.name.as_str());
     let has_address = flags.ip.is_some() || flags.ip6.is_some() || !flags.link_local_ip.is_empty();
@@ -328,7 +328,7 @@ fn networks(flags: &ContainerFlags) -> Result<(String, Named<EndpointSettings>)>
 }
 
 /// Converts a network attachment to Docker's endpoint settings.
-pub(crate) fn endpoint(spec: &NetworkSpec) -> EndpointSettings {
+pub(crate) fn to_endpoint_settings(spec: &NetworkSpec) -> EndpointSettings {
     let addresses = EndpointAddresses {
         ipv4_address: spec.address.map(|address| address.to_string()),
         ipv6_address: spec.ipv6_address.map(|address| address.to_string()),
@@ -351,16 +351,16 @@ mod tests {
 
     #[test]
     fn reads_devices() {
-        let found = device("/dev/fuse:/dev/x:r").unwrap();
+        let found = parse_device_mapping("/dev/fuse:/dev/x:r").unwrap();
         assert_eq!((found.path_in_container.as_str(), found.cgroup_permissions.as_str()), ("/dev/x", "r"));
-        assert_eq!(device("/dev/fuse:rw").unwrap().path_in_container, "/dev/fuse");
-        assert!(device("/dev/fuse:/dev/x:q").is_err());
+        assert_eq!(parse_device_mapping("/dev/fuse:rw").unwrap().path_in_container, "/dev/fuse");
+        assert!(parse_device_mapping("/dev/fuse:/dev/x:q").is_err());
     }
 
     #[test]
     fn reads_security_options() {
-        assert_eq!(security_options(&["no-new-privileges".to_owned()]).unwrap(), ["no-new-privileges"]);
-        let error = security_options(&["seccomp=/nowhere.json".to_owned()]).unwrap_err();
+        assert_eq!(resolve_security_options(&["no-new-privileges".to_owned()]).unwrap(), ["no-new-privileges"]);
+        let error = resolve_security_options(&["seccomp=/nowhere.json".to_owned()]).unwrap_err();
         assert!(format!("{error:#}").contains("/nowhere.json"));
     }
 

@@ -10,7 +10,7 @@ use skep_engine::images::{PlatformChoice, PullPolicy};
 use skep_image::Reference;
 use skep_runtime::Attach;
 
-use super::lifecycle::warn;
+use super::lifecycle::print_warnings;
 use super::request;
 use crate::args::container::{ContainerFlags, Create, Run};
 use crate::commands::image::pull;
@@ -20,10 +20,10 @@ use crate::format::output;
 use crate::terminal::{self, End, Forward, Signals};
 
 /// `run`
-pub(crate) fn run(node: &Node, args: Run) -> Result<i32> {
+pub(crate) fn run_container(node: &Node, args: Run) -> Result<i32> {
     let detach = args.detach;
     if detach && !args.create.attach.is_empty() {
-        return Err(failure::run_failure(
+        return Err(failure::to_run_command_failure(
             "run",
             &anyhow!("conflicting options: cannot specify both --attach and --detach"),
         ));
@@ -32,25 +32,25 @@ pub(crate) fn run(node: &Node, args: Run) -> Result<i32> {
     {
         return Err(Failure { message: "the input device is not a TTY".to_owned(), code: 1 }.into());
     }
-    let streams = streams(&args.create, detach);
+    let streams = streams_to_attach(&args.create, detach);
     let result = create_from_flags(node, &args.create, &args.words, streams, true).and_then(|container| match detach {
         true => run_detached(&container),
         false => run_attached(&container, &args, streams),
     });
-    result.map_err(|error| failure::run_failure("run", &error))
+    result.map_err(|error| failure::to_run_command_failure("run", &error))
 }
 
 /// `create`
-pub(crate) fn create(node: &Node, args: Create) -> Result<i32> {
-    let streams = streams(&args.create, false);
+pub(crate) fn create_container(node: &Node, args: Create) -> Result<i32> {
+    let streams = streams_to_attach(&args.create, false);
     let container = create_from_flags(node, &args.create, &args.words, streams, false)
-        .map_err(|error| failure::run_failure("create", &error))?;
-    output::line(&container.id)?;
+        .map_err(|error| failure::to_run_command_failure("create", &error))?;
+    output::print_line(&container.id)?;
     Ok(0)
 }
 
 /// Which streams the command is attached to.
-fn streams(flags: &ContainerFlags, detach: bool) -> Attach {
+fn streams_to_attach(flags: &ContainerFlags, detach: bool) -> Attach {
     let named = |name: &str| flags.attach.iter().any(|stream| stream.eq_ignore_ascii_case(name));
     match (detach, flags.attach.is_empty()) {
         (true, _) => Attach { stdin: false, stdout: false, stderr: false },
@@ -69,13 +69,13 @@ fn create_from_flags(
     streams: Attach,
     starts: bool,
 ) -> Result<NewContainer> {
-    flags.content_trust.warn();
-    flags.kernel_memory.warn();
+    flags.content_trust.warn_if_flag_set();
+    flags.kernel_memory.warn_if_flag_set();
     let policy = PullPolicy::read(&flags.pull)?;
     node.runtime()?;
     let engine = node.engine();
-    let size = flags.tty.then(terminal::size).flatten();
-    let request = CreateContainer { starts, ..request::from_flags(flags, words, streams, size)? };
+    let size = flags.tty.then(terminal::terminal_size).flatten();
+    let request = CreateContainer { starts, ..request::create_request_from_flags(flags, words, streams, size)? };
     engine.check_container(&request)?;
     if let Some(path) = &flags.cidfile
         && Path::new(path).exists()
@@ -84,7 +84,7 @@ fn create_from_flags(
     }
     ensure_image(node, flags, policy, &request)?;
     let created = engine.create_container_blocking(&request)?;
-    warn(&created.warnings);
+    print_warnings(&created.warnings);
     if let Some(path) = &flags.cidfile {
         let mut file = std::fs::File::create_new(path)
             .with_context(|| format!("failed to create the container ID file {path}"))?;
@@ -101,16 +101,16 @@ fn ensure_image(node: &Node, flags: &ContainerFlags, policy: PullPolicy, request
         return Ok(());
     }
     if policy == PullPolicy::Missing && !flags.quiet {
-        let shown = image.parse::<Reference>().map_or_else(|_| image.clone(), |name| name.familiar());
+        let shown = image.parse::<Reference>().map_or_else(|_| image.clone(), |name| name.familiar_reference());
         eprintln!("Unable to find image '{shown}' locally");
     }
-    pull::for_container(node, image, &platform, flags.quiet)
+    pull::pull_image_for_container(node, image, &platform, flags.quiet)
 }
 
 fn run_detached(container: &NewContainer) -> Result<i32> {
-    let started = container.start().map(|warnings| warn(&warnings));
+    let started = container.start().map(|warnings| print_warnings(&warnings));
     // Docker prints the ID of a container that fails to start, too.
-    output::line(&container.id)?;
+    output::print_line(&container.id)?;
     started?;
     Ok(0)
 }
@@ -118,12 +118,12 @@ fn run_detached(container: &NewContainer) -> Result<i32> {
 fn run_attached(container: &NewContainer, args: &Run, streams: Attach) -> Result<i32> {
     let signals = Signals::block()?;
     let session = container.start_attached(streams)?;
-    warn(session.warnings());
+    print_warnings(session.warnings());
     let forward = if args.sig_proxy { Forward::Always } else { Forward::Never };
     let options = terminal::Options { detach_keys: args.detach_keys.clone(), forward };
     match terminal::relay_session(session, signals, &options)? {
         End::Exited(code) => {
-            container.exited()?;
+            container.release_leases_after_exit()?;
             Ok(code)
         }
         End::Left => Ok(0),
@@ -132,6 +132,6 @@ fn run_attached(container: &NewContainer, args: &Run, streams: Attach) -> Result
 }
 
 /// Releases the swarm leases of a removed container.
-pub(crate) fn release_leases(node: &Node, leases: &[Lease]) -> Result<()> {
-    Ok(node.engine().release_blocking(leases)?)
+pub(crate) fn release_swarm_leases(node: &Node, leases: &[Lease]) -> Result<()> {
+    Ok(node.engine().release_address_leases_blocking(leases)?)
 }

@@ -12,20 +12,20 @@ use crate::context::Node;
 use crate::format::human;
 use crate::format::output::{self, List};
 
-const INTERVAL: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `stats`
-pub(crate) fn run(node: &Node, args: &Stats) -> Result<i32> {
+pub(crate) fn show_container_stats(node: &Node, args: &Stats) -> Result<i32> {
     let runtime = node.runtime()?;
     for name in &args.containers {
         runtime.resolve(name)?;
     }
-    let mut before = samples(&runtime, args)?;
+    let mut before = collect_stats_samples(&runtime, args)?;
     loop {
-        std::thread::sleep(INTERVAL);
-        let now = samples(&runtime, args)?;
+        std::thread::sleep(SAMPLE_INTERVAL);
+        let now = collect_stats_samples(&runtime, args)?;
         let old = |sample: &StatsSample| before.iter().find(|old| old.id == sample.id);
-        let rows = now.iter().map(|sample| row(sample, old(sample), args.no_trunc)).collect();
+        let rows = now.iter().map(|sample| stats_table_row(sample, old(sample), args.no_trunc)).collect();
         if !args.no_stream {
             output::clear_for_redraw(args.format.as_deref())?;
         }
@@ -51,7 +51,7 @@ pub(crate) fn run(node: &Node, args: &Stats) -> Result<i32> {
     }
 }
 
-fn samples(runtime: &Runtime, args: &Stats) -> Result<Vec<StatsSample>> {
+fn collect_stats_samples(runtime: &Runtime, args: &Stats) -> Result<Vec<StatsSample>> {
     let names: Vec<String> = match args.containers.is_empty() {
         true => runtime.list(args.all)?.into_iter().map(|container| container.id).collect(),
         false => args.containers.clone(),
@@ -69,7 +69,7 @@ fn samples(runtime: &Runtime, args: &Stats) -> Result<Vec<StatsSample>> {
 }
 
 /// The table row for a container's usage since the sample `before`.
-pub(crate) fn row(sample: &StatsSample, before: Option<&StatsSample>, no_trunc: bool) -> Value {
+pub(crate) fn stats_table_row(sample: &StatsSample, before: Option<&StatsSample>, no_trunc: bool) -> Value {
     let (stats, host) = (sample.cgroup.clone().unwrap_or_default(), sample.memory_total);
     let cpu = before.map_or(0.0, |old| {
         let used_before = old.cgroup.as_ref().map_or(0, |old| old.cpu_usage_ns);
@@ -87,8 +87,8 @@ pub(crate) fn row(sample: &StatsSample, before: Option<&StatsSample>, no_trunc: 
         "CPUPerc": format!("{cpu:.2}%"),
         "MemUsage": format!("{} / {}", human::binary_size(memory), human::binary_size(limit)),
         "MemPerc": format!("{:.2}%", if limit > 0.0 { memory / limit * 100.0 } else { 0.0 }),
-        "NetIO": human::io_pair(sample.received_bytes(), sample.sent_bytes()),
-        "BlockIO": human::io_pair(stats.block_read_bytes(), stats.block_write_bytes()),
+        "NetIO": human::format_io_pair(sample.received_bytes(), sample.sent_bytes()),
+        "BlockIO": human::format_io_pair(stats.block_read_bytes(), stats.block_write_bytes()),
         "PIDs": stats.pids.to_string(),
     })
 }

@@ -8,7 +8,7 @@ use crate::context::Node;
 use crate::format::{output, table};
 
 /// `top`
-pub(crate) fn run(node: &Node, args: &Top) -> Result<i32> {
+pub(crate) fn print_container_processes(node: &Node, args: &Top) -> Result<i32> {
     let name = args.words.first().map_or("", String::as_str);
     let processes = node.engine().top_container(name, args.words.get(1..).unwrap_or_default())?;
     output::print(&format_process_table(processes))?;
@@ -17,5 +17,5 @@ pub(crate) fn run(node: &Node, args: &Top) -> Result<i32> {
 
 /// Formats processes as ps(1) does.
 pub(crate) fn format_process_table(processes: Processes) -> String {
-    table::aligned(&std::iter::once(processes.titles).chain(processes.processes).collect::<Vec<_>>())
+    table::format_aligned_rows(&std::iter::once(processes.titles).chain(processes.processes).collect::<Vec<_>>())
 }

@@ -4,21 +4,22 @@ use anyhow::{Result, anyhow, bail};
 use skep_engine::containers::UpdateContainer;
 use skep_engine::docker::create::{Resources, UpdateRequest};
 
-use super::request::limits;
+use super::request::cpu_and_memory_limits;
 use crate::args::container::Update as Flags;
 use crate::context::Node;
 use crate::failure::for_each_name;
 use crate::parse::options;
 
 /// `update`
-pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
-    args.kernel_memory.warn();
+pub(crate) fn update_containers(node: &Node, args: &Flags) -> Result<i32> {
+    args.kernel_memory.warn_if_flag_set();
     let resources = Resources {
         blkio_weight: args.blkio_weight,
         pids_limit: args.pids_limit.map(Some),
-        ..limits(&args.processors, &args.memory)
+        ..cpu_and_memory_limits(&args.processors, &args.memory)
     };
-    let restart = args.restart.as_deref().map(options::restart).transpose().map_err(|error| anyhow!(error))?;
+    let restart =
+        args.restart.as_deref().map(options::parse_restart_policy).transpose().map_err(|error| anyhow!(error))?;
     if resources == Resources::default() && restart.is_none() && args.kernel_memory.kernel_memory.is_none() {
         bail!("you must provide one or more flags when using this command");
     }

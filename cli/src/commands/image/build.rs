@@ -19,9 +19,9 @@ use crate::parse::{build as parse, env};
 const PROGRESS_VARIABLE: &str = "BUILDKIT_PROGRESS";
 
 /// `build`
-pub(crate) fn run(node: &Node, args: &Build) -> Result<i32> {
-    args.content_trust.warn();
-    let progress = progress(&args.progress, env::process_variable(PROGRESS_VARIABLE))?;
+pub(crate) fn build_image(node: &Node, args: &Build) -> Result<i32> {
+    args.content_trust.warn_if_flag_set();
+    let progress = resolve_progress_mode(&args.progress, env::read_process_variable(PROGRESS_VARIABLE))?;
     let quiet = args.quiet || progress == "quiet";
     let tags: Vec<Reference> = args.tag.iter().map(|tag| tag.parse()).collect::<Result<_, _>>()?;
     if args.push && tags.is_empty() && args.output.is_none() {
@@ -29,7 +29,7 @@ pub(crate) fn run(node: &Node, args: &Build) -> Result<i32> {
     }
     let request = BuildImage {
         context: args.context.clone(),
-        options: options(args),
+        options: common_builder_options(args),
         tags: tags.clone(),
         pull: args.pull,
         no_cache: args.no_cache,
@@ -38,8 +38,8 @@ pub(crate) fn run(node: &Node, args: &Build) -> Result<i32> {
         logins: None,
         runtime: Some(current_binary()?),
     };
-    let built = match buildkit::server() {
-        Some(server) => buildkit::build(node, args, &progress, &server, request)?,
+    let built = match buildkit::daemon_from_environment() {
+        Some(server) => buildkit::build_with_buildkit(node, args, &progress, &server, request)?,
         None => {
             BuildResult { image: Some(build_with_buildah(node, args, &progress, request)?), ..BuildResult::default() }
         }
@@ -49,10 +49,10 @@ pub(crate) fn run(node: &Node, args: &Build) -> Result<i32> {
         // The result was exported, so it has no local name; use the ID that BuildKit reports.
         None => {
             if let Some(id) = exported_image_id(&built.details) {
-                write_id(args, id)?;
+                write_iidfile(args, id)?;
                 // Only with `--push`: otherwise an archive may have been written to stdout.
                 if quiet && args.push {
-                    output::line(id)?;
+                    output::print_line(id)?;
                 }
             }
             Value::Object(built.details)
@@ -65,7 +65,7 @@ pub(crate) fn run(node: &Node, args: &Build) -> Result<i32> {
 }
 
 /// The progress mode: from the flag, or else from the environment variable.
-fn progress(flag: &str, variable: Option<String>) -> Result<String> {
+fn resolve_progress_mode(flag: &str, variable: Option<String>) -> Result<String> {
     match variable.filter(|way| flag == "auto" && !way.is_empty()) {
         Some(way) if PROGRESS.contains(&way.as_str()) => Ok(way),
         Some(way) => bail!("invalid {PROGRESS_VARIABLE} {way:?}: must be one of {}", PROGRESS.join(", ")),
@@ -74,7 +74,7 @@ fn progress(flag: &str, variable: Option<String>) -> Result<String> {
 }
 
 /// Writes the image ID to the `--iidfile`, if given.
-fn write_id(args: &Build, id: &str) -> Result<()> {
+fn write_iidfile(args: &Build, id: &str) -> Result<()> {
     let Some(path) = &args.iidfile else { return Ok(()) };
     std::fs::write(path, id).with_context(|| format!("cannot write {path}"))
 }
@@ -86,12 +86,13 @@ fn exported_image_id(details: &Map<String, Value>) -> Option<&str> {
 
 /// Reports a locally stored image and pushes it if requested. Returns the JSON for `--metadata-file`.
 fn report_and_push(node: &Node, args: &Build, id: ImageId, tags: &[Reference], quiet: bool) -> Result<Value> {
-    write_id(args, &id.to_string())?;
+    write_iidfile(args, &id.to_string())?;
     if quiet {
-        output::line(id)?;
+        output::print_line(id)?;
     } else {
-        output::line(format!("Successfully built {}", human::short_id(&id.to_string())))?;
-        tags.iter().try_for_each(|tag| output::line(format!("Successfully tagged {}", tag.familiar())))?;
+        output::print_line(format!("Successfully built {}", human::short_id(&id.to_string())))?;
+        tags.iter()
+            .try_for_each(|tag| output::print_line(format!("Successfully tagged {}", tag.familiar_reference())))?;
     }
     // An image that is not pushed has its ID as its digest.
     let mut digest = id.to_string();
@@ -99,9 +100,11 @@ fn report_and_push(node: &Node, args: &Build, id: ImageId, tags: &[Reference], q
         let options = context::registry_options()?;
         for tag in tags {
             if !quiet {
-                output::line(words::pushing(tag))?;
+                output::print_line(words::push_started_message(tag))?;
             }
-            digest = push::push_one(node, tag, &PlatformChoice::default(), &options, quiet)?.digest.to_string();
+            digest = push::push_image_with_progress(node, tag, &PlatformChoice::default(), &options, quiet)?
+                .digest
+                .to_string();
         }
     }
     let names: Vec<String> = tags.iter().map(Reference::canonical).collect();
@@ -113,7 +116,7 @@ fn report_and_push(node: &Node, args: &Build, id: ImageId, tags: &[Reference], q
 }
 
 fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: BuildImage) -> Result<ImageId> {
-    let is_wanted = |text: &Option<String>| text.as_deref().and_then(parse::attestation).is_some();
+    let is_wanted = |text: &Option<String>| text.as_deref().and_then(parse::parse_attestation_flag).is_some();
     for (name, is_given) in [
         ("output", args.output.is_some()),
         ("progress=rawjson", progress == "rawjson"),
@@ -121,12 +124,12 @@ fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: Bu
         ("sbom", is_wanted(&args.sbom)),
     ] {
         if is_given {
-            bail!("--{name} requires BuildKit: set {} to the address of a BuildKit daemon", buildkit::HOST);
+            bail!("--{name} requires BuildKit: set {} to the address of a BuildKit daemon", buildkit::HOST_VARIABLE);
         }
     }
     for (name, texts) in [("cache-from", &args.cache_from), ("cache-to", &args.cache_to)] {
         for text in texts {
-            let repositories = match parse::cache_repositories(text) {
+            let repositories = match parse::parse_cache_repositories(text) {
                 Ok(repositories) => repositories,
                 // A cache source only speeds up the build.
                 Err(error) if name == "cache-from" => {
@@ -142,7 +145,7 @@ fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: Bu
     for (name, values) in [("secret", &args.secret), ("ssh", &args.ssh)] {
         request.options.extend(values.iter().map(|value| (name.to_owned(), value.clone())));
     }
-    let environment = context::environment();
+    let environment = context::registry_environment();
     // buildah would do nothing at all without the file.
     let none = environment.names_missing_credentials().then(|| "{}".to_owned());
     request.logins = request.credentials_from_helpers(&CredentialFiles::for_environment(&environment))?.or(none);
@@ -152,8 +155,8 @@ fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: Bu
 }
 
 /// The flags that both builders accept under the same names.
-fn options(args: &Build) -> Vec<(String, String)> {
-    let arguments = env::resolved(&args.build_arg, env::process_variable);
+fn common_builder_options(args: &Build) -> Vec<(String, String)> {
+    let arguments = env::resolve_bare_variables(&args.build_arg, env::read_process_variable);
     let lists = [
         ("add-host", &args.add_host),
         ("build-arg", &arguments),
@@ -190,7 +193,7 @@ mod tests {
 
     #[test]
     fn a_variable_says_how_builds_are_shown_unless_the_flag_does() {
-        let shown = |flag: &str, variable: &str| progress(flag, Some(variable.to_owned()));
+        let shown = |flag: &str, variable: &str| resolve_progress_mode(flag, Some(variable.to_owned()));
         assert_eq!(shown("auto", "rawjson").unwrap(), "rawjson");
         assert_eq!(shown("tty", "plain").unwrap(), "tty");
         assert_eq!(shown("auto", "").unwrap(), "auto");

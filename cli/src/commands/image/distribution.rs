@@ -10,15 +10,15 @@ use crate::format::human;
 use crate::format::output::List;
 
 /// `image distribution`
-pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
+pub(crate) fn print_image_distribution(node: &Node, args: &Flags) -> Result<i32> {
     let images = context::block_on(async { Ok(node.engine().swarm().await?.image_distribution().await?) })?;
-    let rows = images.iter().map(|image| row(image, args.no_trunc)).collect();
+    let rows = images.iter().map(|image| distribution_table_row(image, args.no_trunc)).collect();
     let columns = [("IMAGE", "Image"), ("DIGEST", "Digest"), ("NODES", "Nodes"), ("ON ITS WAY TO", "Coming")];
     List { columns: &columns, more: &[], rows }.print(args.format.as_deref(), None)?;
     Ok(0)
 }
 
-fn row(image: &Distribution, no_trunc: bool) -> Value {
+fn distribution_table_row(image: &Distribution, no_trunc: bool) -> Value {
     json!({
         "Image": image.image,
         "Digest": if no_trunc { &image.digest } else { human::short_id(&image.digest) },

@@ -15,11 +15,11 @@ use crate::format::output::List;
 const CREATED_BY_MAX: usize = 45;
 
 /// `history`
-pub(crate) fn run(node: &Node, args: &History) -> Result<i32> {
+pub(crate) fn print_image_history(node: &Node, args: &History) -> Result<i32> {
     let platform = PlatformChoice::read(args.platform.as_deref())?;
     let steps = node.engine().image_history(&args.image, &platform)?;
     let now = Timestamp::now();
-    let rows = steps.iter().map(|step| row(step, args, now)).collect();
+    let rows = steps.iter().map(|step| history_table_row(step, args, now)).collect();
     let created = if args.human { ("CREATED", "CreatedSince") } else { ("CREATED AT", "CreatedAt") };
     let columns = [("IMAGE", "ID"), created, ("CREATED BY", "CreatedBy"), ("SIZE", "Size"), ("COMMENT", "Comment")];
     let more = [("CREATED", "CreatedSince"), ("CREATED AT", "CreatedAt")];
@@ -27,12 +27,12 @@ pub(crate) fn run(node: &Node, args: &History) -> Result<i32> {
     Ok(0)
 }
 
-fn row(step: &HistoryItem, args: &History, now: Timestamp) -> Value {
+fn history_table_row(step: &HistoryItem, args: &History, now: Timestamp) -> Value {
     let created = Some(step.created).filter(|seconds| *seconds != NEVER_SECONDS);
     let created = created.and_then(|seconds| Timestamp::from_second(seconds).ok());
     let at = created.map_or_else(|| "N/A".to_owned(), |created| created.to_string());
     let since = match created {
-        Some(created) if args.human => human::ago(created, now),
+        Some(created) if args.human => human::format_time_ago(created, now),
         _ => at.clone(),
     };
     let by = step.created_by.replace('\t', " ");

@@ -13,7 +13,7 @@ use crate::context::{self, Node};
 use crate::format::output;
 
 /// `import`
-pub(crate) fn run(node: &Node, args: &Import) -> Result<i32> {
+pub(crate) fn import_image(node: &Node, args: &Import) -> Result<i32> {
     let request = ImportImage {
         reference: args.image.as_deref().map(str::parse).transpose()?,
         message: args.message.clone().unwrap_or_default(),
@@ -24,7 +24,7 @@ pub(crate) fn run(node: &Node, args: &Import) -> Result<i32> {
     let id = match args.source.as_str() {
         "-" => engine.import_image(&request, &mut io::stdin().lock())?,
         url if url.starts_with("https://") || url.starts_with("http://") => {
-            let settings = RegistrySettings::for_environment(&context::environment());
+            let settings = RegistrySettings::for_environment(&context::registry_environment());
             let import = engine.import_image_from(url, &request, &settings, Arc::new(NoProgress));
             context::block_on(async { Ok(import.await?) })?
         }
@@ -33,6 +33,6 @@ pub(crate) fn run(node: &Node, args: &Import) -> Result<i32> {
             engine.import_image(&request, &mut file)?
         }
     };
-    output::line(id)?;
+    output::print_line(id)?;
     Ok(0)
 }

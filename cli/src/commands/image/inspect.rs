@@ -9,7 +9,7 @@ use crate::commands::inspect::print_objects;
 use crate::context::Node;
 
 /// `image inspect`
-pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
+pub(crate) fn inspect_images(node: &Node, args: &Inspect) -> Result<i32> {
     node.runtime()?;
     let platform = PlatformChoice::read(args.platform.as_deref())?;
     print_objects(&args.images, args.format.as_deref(), |name| inspect_json(node, name, &platform))

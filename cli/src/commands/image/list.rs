@@ -14,7 +14,7 @@ use crate::format::output::{self, List};
 use crate::parse::filter;
 
 /// `images`
-pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
+pub(crate) fn list_images(node: &Node, args: &Flags) -> Result<i32> {
     let request = ListImages {
         name: args.repository.clone(),
         filters: filter::to_filters(&args.list.filter),
@@ -24,7 +24,7 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
     let now = Timestamp::now();
     let mut rows: Vec<Value> = Vec::new();
     for image in &images {
-        rows.extend(names(image).iter().map(|name| row(image, name, args.no_trunc, now)));
+        rows.extend(image_display_names(image).iter().map(|name| image_table_row(image, name, args.no_trunc, now)));
     }
     if args.list.quiet && output::non_empty_format(args.list.format.as_deref()).is_none() {
         rows.dedup_by(|a, b| a.get("ID") == b.get("ID"));
@@ -40,7 +40,7 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
 }
 
 /// Repository, tag and digest of one line.
-struct Name<'a> {
+struct ImageDisplayName<'a> {
     repository: &'a str,
     tag: &'a str,
     digest: &'a str,
@@ -48,28 +48,28 @@ struct Name<'a> {
 
 const NONE: &str = "<none>";
 
-fn names(image: &Summary) -> Vec<Name<'_>> {
+fn image_display_names(image: &Summary) -> Vec<ImageDisplayName<'_>> {
     let digests: Vec<(&str, &str)> =
         image.repo_digests.iter().flatten().filter_map(|name| name.split_once('@')).collect();
     let digest =
         |repository: &str| digests.iter().find(|(name, _)| *name == repository).map_or(NONE, |(_, digest)| digest);
     let tagged = image.repo_tags.iter().flatten().filter_map(|name| name.rsplit_once(':'));
-    let names: Vec<Name<'_>> =
-        tagged.map(|(repository, tag)| Name { repository, tag, digest: digest(repository) }).collect();
+    let names: Vec<ImageDisplayName<'_>> =
+        tagged.map(|(repository, tag)| ImageDisplayName { repository, tag, digest: digest(repository) }).collect();
     if !names.is_empty() {
         return names;
     }
     // Pulled by digest, or its tag went to another image.
     let repository = digests.first().map_or(NONE, |(repository, _)| repository);
-    vec![Name { repository, tag: NONE, digest: digest(repository) }]
+    vec![ImageDisplayName { repository, tag: NONE, digest: digest(repository) }]
 }
 
 /// An image as `system df` lists it, by the first of its names.
-pub(crate) fn first_row(image: &Summary, no_trunc: bool, now: Timestamp) -> Option<Value> {
-    names(image).first().map(|name| row(image, name, no_trunc, now))
+pub(crate) fn row_for_first_name(image: &Summary, no_trunc: bool, now: Timestamp) -> Option<Value> {
+    image_display_names(image).first().map(|name| image_table_row(image, name, no_trunc, now))
 }
 
-fn row(image: &Summary, name: &Name<'_>, no_trunc: bool, now: Timestamp) -> Value {
+fn image_table_row(image: &Summary, name: &ImageDisplayName<'_>, no_trunc: bool, now: Timestamp) -> Value {
     let id = if no_trunc { &image.id } else { human::short_id(&image.id) };
     let created = Some(image.created)
         .filter(|seconds| *seconds != NEVER_SECONDS)
@@ -83,8 +83,8 @@ fn row(image: &Summary, name: &Name<'_>, no_trunc: bool, now: Timestamp) -> Valu
         "Repository": name.repository,
         "Tag": name.tag,
         "Digest": name.digest,
-        "CreatedSince": created.map_or_else(|| "N/A".to_owned(), |created| human::ago(created, now)),
-        "CreatedAt": created.map_or_else(|| "N/A".to_owned(), human::local_time),
+        "CreatedSince": created.map_or_else(|| "N/A".to_owned(), |created| human::format_time_ago(created, now)),
+        "CreatedAt": created.map_or_else(|| "N/A".to_owned(), human::format_local_time),
         "Size": size,
         "Containers": known(image.containers, image.containers.to_string()),
         "SharedSize": of_shared(image.shared_size),
@@ -106,10 +106,11 @@ mod tests {
             ..Summary::default()
         };
         let lines: Vec<(&str, &str, &str)> =
-            names(&image).iter().map(|name| (name.repository, name.tag, name.digest)).collect();
+            image_display_names(&image).iter().map(|name| (name.repository, name.tag, name.digest)).collect();
         assert_eq!(lines, [("nginx", "1", "sha256:ab"), ("localhost:5000/nginx", "2", NONE)]);
         let image = Summary { repo_digests: text(&["nginx@sha256:ab"]), ..Summary::default() };
-        let lines: Vec<(&str, &str)> = names(&image).iter().map(|name| (name.repository, name.tag)).collect();
+        let lines: Vec<(&str, &str)> =
+            image_display_names(&image).iter().map(|name| (name.repository, name.tag)).collect();
         assert_eq!(lines, [("nginx", NONE)]);
     }
 }

@@ -24,22 +24,24 @@ pub(crate) fn login(node: &Node, args: &Login) -> Result<i32> {
     }
     let kept = match (&args.username, &args.password) {
         // If the credential file is unreadable or the helper is missing, prompt instead.
-        (None, None) => logins::stored_login(args.server.as_deref(), &context::environment()).unwrap_or_default(),
+        (None, None) => {
+            logins::stored_login(args.server.as_deref(), &context::registry_environment()).unwrap_or_default()
+        }
         _ => None,
     };
     if let Some(kept) = &kept
         && try_stored_login(node, kept)
     {
-        output::line("Login Succeeded")?;
+        output::print_line("Login Succeeded")?;
         return Ok(0);
     }
-    let request = request(args, kept.map(|kept| kept.username))?;
-    let outcome = context::block_on(async { Ok(logins::login(&request, &context::environment()).await?) })?;
+    let request = read_login_credentials(args, kept.map(|kept| kept.username))?;
+    let outcome = context::block_on(async { Ok(logins::login(&request, &context::registry_environment()).await?) })?;
     if let Some(file) = &outcome.file {
         eprintln!("\nWARNING! Your credentials are stored unencrypted in '{}'.\n", file.display());
     }
     renew_swarm_login(node, &request, &outcome.server);
-    output::line("Login Succeeded")?;
+    output::print_line("Login Succeeded")?;
     Ok(0)
 }
 
@@ -47,13 +49,13 @@ pub(crate) fn login(node: &Node, args: &Login) -> Result<i32> {
 fn try_stored_login(node: &Node, kept: &Request) -> bool {
     eprintln!("Authenticating with existing credentials... [Username: {}]\n", kept.username);
     eprintln!("To login with a different account, run 'skep logout' followed by 'skep login'\n");
-    match context::block_on(async { Ok(logins::check_login(kept, &context::environment()).await?) }) {
+    match context::block_on(async { Ok(logins::check_login(kept, &context::registry_environment()).await?) }) {
         Ok(server) => {
             renew_swarm_login(node, kept, &server);
             true
         }
         Err(error) => {
-            eprintln!("Login did not succeed, error: {}", failure::chain(&error));
+            eprintln!("Login did not succeed, error: {}", failure::format_error_chain(&error));
             false
         }
     }
@@ -77,19 +79,19 @@ fn renew_swarm_login(node: &Node, request: &Request, server: &str) {
         // An unreachable swarm does not fail the login.
         Err(error) => eprintln!(
             "WARNING! Swarm services keep their old credentials until you log in again: {}",
-            failure::chain(&error)
+            failure::format_error_chain(&error)
         ),
     }
 }
 
 /// Takes credentials from the flags and prompts for the rest. An empty username selects the previous one.
-fn request(args: &Login, before: Option<String>) -> Result<Request> {
+fn read_login_credentials(args: &Login, before: Option<String>) -> Result<Request> {
     let user = match (&args.username, before) {
         (Some(user), _) => user.clone(),
-        (None, None) => prompt("Username: ", false)?,
-        (None, Some(before)) => {
-            Some(prompt(&format!("Username ({before}): "), false)?).filter(|user| !user.is_empty()).unwrap_or(before)
-        }
+        (None, None) => prompt_on_terminal("Username: ", false)?,
+        (None, Some(before)) => Some(prompt_on_terminal(&format!("Username ({before}): "), false)?)
+            .filter(|user| !user.is_empty())
+            .unwrap_or(before),
     };
     let password = match (&args.password, args.password_stdin) {
         (Some(password), _) => password.clone(),
@@ -98,7 +100,7 @@ fn request(args: &Login, before: Option<String>) -> Result<Request> {
             std::io::stdin().read_to_string(&mut text).context("cannot read the password")?;
             text.trim_end_matches(['\n', '\r']).to_owned()
         }
-        (None, false) => prompt("Password: ", true)?,
+        (None, false) => prompt_on_terminal("Password: ", true)?,
     };
     if user.is_empty() || password.is_empty() {
         bail!("username and password are required");
@@ -108,18 +110,18 @@ fn request(args: &Login, before: Option<String>) -> Result<Request> {
 
 /// `logout`
 pub(crate) fn logout(args: &Logout) -> Result<i32> {
-    let outcome = logins::logout(args.server.as_deref(), &context::environment())?;
+    let outcome = logins::logout(args.server.as_deref(), &context::registry_environment())?;
     match outcome.removed {
-        true => output::line(format!("Removing login credentials for {}", outcome.server))?,
-        false => output::line(format!("Not logged in to {}", outcome.server))?,
+        true => output::print_line(format!("Removing login credentials for {}", outcome.server))?,
+        false => output::print_line(format!("Not logged in to {}", outcome.server))?,
     }
     Ok(0)
 }
 
 /// Asks on the terminal; a password is not echoed.
-fn prompt(question: &str, is_secret: bool) -> Result<String> {
+fn prompt_on_terminal(question: &str, is_secret: bool) -> Result<String> {
     if !nix::unistd::isatty(std::io::stdin()).unwrap_or(false) {
         bail!("cannot perform an interactive login from a non TTY device");
     }
-    terminal::ask(question, is_secret).context("cannot read the answer")
+    terminal::prompt_for_line(question, is_secret).context("cannot read the answer")
 }

@@ -21,24 +21,24 @@ use crate::context::Node;
 /// Runs an `image` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
-        Command::Build(args) => build::run(node, &args),
-        Command::Distribution(args) => distribution::run(node, &args),
-        Command::History(args) => history::run(node, &args),
-        Command::Import(args) => import::run(node, &args),
-        Command::Inspect(args) => inspect::run(node, &args),
-        Command::Load(args) => save::load(node, &args),
-        Command::Ls(args) => list::run(node, &args),
-        Command::Prune(args) => remove::prune(node, &args),
-        Command::Pull(args) => pull::run(node, &args),
-        Command::Push(args) => push::run(node, &args),
-        Command::Rm(args) => remove::run(node, &args),
-        Command::Save(args) => save::save(node, &args),
-        Command::Tag(args) => remove::tag(node, &args),
+        Command::Build(args) => build::build_image(node, &args),
+        Command::Distribution(args) => distribution::print_image_distribution(node, &args),
+        Command::History(args) => history::print_image_history(node, &args),
+        Command::Import(args) => import::import_image(node, &args),
+        Command::Inspect(args) => inspect::inspect_images(node, &args),
+        Command::Load(args) => save::load_images(node, &args),
+        Command::Ls(args) => list::list_images(node, &args),
+        Command::Prune(args) => remove::prune_images(node, &args),
+        Command::Pull(args) => pull::run_pull_command(node, &args),
+        Command::Push(args) => push::push_images(node, &args),
+        Command::Rm(args) => remove::remove_images(node, &args),
+        Command::Save(args) => save::save_images(node, &args),
+        Command::Tag(args) => remove::tag_image(node, &args),
     }
 }
 
 /// The single `--platform` value. Docker accepts several, but a local image in skep has only one platform.
-fn only_platform(given: &[String]) -> Result<Option<&str>> {
+fn require_single_platform(given: &[String]) -> Result<Option<&str>> {
     match given {
         [] => Ok(None),
         [platform] => Ok(Some(platform.as_str())),
@@ -58,13 +58,15 @@ mod tests {
     fn of_several_platforms_none_is_left_out_in_silence() {
         let said = |line: &str| {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            let given = match usage::parse(&words).unwrap().command {
+            let given = match usage::parse_command_line(&words).unwrap().command {
                 Some(Verb::Save(args)) => args.platform,
                 Some(Verb::Load(args)) => args.platform,
                 Some(Verb::Rmi(args)) => args.platform,
                 _ => Vec::new(),
             };
-            only_platform(&given).map(|platform| platform.map(str::to_owned)).map_err(|error| error.to_string())
+            require_single_platform(&given)
+                .map(|platform| platform.map(str::to_owned))
+                .map_err(|error| error.to_string())
         };
         for line in ["save --platform a --platform b x", "load --platform a,b", "rmi --platform a --platform b x"] {
             let refused = said(&format!("skep {line}")).unwrap_err();

@@ -10,16 +10,16 @@ use crate::format::output;
 use crate::format::progress::PullProgress;
 
 /// `pull`
-pub(crate) fn run(node: &Node, args: &Pull) -> Result<i32> {
-    args.content_trust.warn();
+pub(crate) fn run_pull_command(node: &Node, args: &Pull) -> Result<i32> {
+    args.content_trust.warn_if_flag_set();
     node.runtime()?;
-    let reference = reference(&args.image)?;
+    let reference = parse_image_reference(&args.image)?;
     let platform = PlatformChoice::read(args.platform.as_deref())?;
     if args.all_tags {
         return pull_all_tags(node, args, &platform);
     }
     if !args.image.contains('@') && !args.quiet && !has_tag(&args.image) {
-        output::line("Using default tag: latest")?;
+        output::print_line("Using default tag: latest")?;
     }
     let pulled = pull_with_progress(node, &reference, &platform, args.quiet)?;
     // A single-platform manifest is pulled whatever platform was requested.
@@ -27,9 +27,9 @@ pub(crate) fn run(node: &Node, args: &Pull) -> Result<i32> {
         eprintln!("WARNING: {other}");
     }
     if !args.quiet {
-        output::line(words::pulled(&reference.familiar(), pulled.up_to_date))?;
+        output::print_line(words::pull_finished_message(&reference.familiar_reference(), pulled.up_to_date))?;
     }
-    output::line(canonical(&reference))?;
+    output::print_line(canonical_image_name(&reference))?;
     Ok(0)
 }
 
@@ -46,13 +46,13 @@ fn pull_all_tags(node: &Node, args: &Pull, platform: &PlatformChoice) -> Result<
             Ok(pulled) => up_to_date &= pulled.up_to_date,
             Err(error) if !is_not_an_image(&error) => return Err(error),
             Err(_) if args.quiet => {}
-            Err(_) => output::line(words::SKIPPED)?,
+            Err(_) => output::print_line(words::SKIPPED)?,
         }
     }
     if !args.quiet {
-        output::line(words::pulled(&repository.familiar_name(), up_to_date))?;
+        output::print_line(words::pull_finished_message(&repository.familiar_name(), up_to_date))?;
     }
-    output::line(repository.name())?;
+    output::print_line(repository.name())?;
     Ok(0)
 }
 
@@ -64,13 +64,13 @@ fn is_not_an_image(error: &anyhow::Error) -> bool {
 /// Pulls one image, and shows it on the standard output.
 fn pull_with_progress(node: &Node, reference: &Reference, platform: &PlatformChoice, quiet: bool) -> Result<Pulled> {
     if quiet {
-        return pull(node, reference, platform, &NoProgress);
+        return pull_from_registry(node, reference, platform, &NoProgress);
     }
     let progress = PullProgress::new(std::io::IsTerminal::is_terminal(&std::io::stdout()), false);
-    progress.heading(&heading(reference));
-    let pulled = pull(node, reference, platform, &progress)?;
+    progress.print_heading(&format_pull_heading(reference));
+    let pulled = pull_from_registry(node, reference, platform, &progress)?;
     progress.finish();
-    output::line(format!("Digest: {}", pulled.digest))?;
+    output::print_line(format!("Digest: {}", pulled.digest))?;
     Ok(pulled)
 }
 
@@ -79,36 +79,45 @@ fn has_tag(name: &str) -> bool {
     name.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
 
-fn reference(name: &str) -> Result<Reference> {
+fn parse_image_reference(name: &str) -> Result<Reference> {
     name.parse::<Reference>().map_err(anyhow::Error::from)
 }
 
 /// `latest: Pulling from library/nginx`
-fn heading(reference: &Reference) -> String {
-    let (version, text) = words::pulling(reference);
+fn format_pull_heading(reference: &Reference) -> String {
+    let (version, text) = words::pull_started_message(reference);
     format!("{version}: {text}")
 }
 
-fn canonical(reference: &Reference) -> String {
+fn canonical_image_name(reference: &Reference) -> String {
     reference.canonical()
 }
 
 /// Pulls the image for `run` and `create`. As in Docker, progress goes to stderr.
-pub(crate) fn for_container(node: &Node, image: &str, platform: &PlatformChoice, quiet: bool) -> Result<()> {
-    let reference = reference(image)?;
+pub(crate) fn pull_image_for_container(node: &Node, image: &str, platform: &PlatformChoice, quiet: bool) -> Result<()> {
+    let reference = parse_image_reference(image)?;
     if quiet {
-        pull(node, &reference, platform, &NoProgress)?;
+        pull_from_registry(node, &reference, platform, &NoProgress)?;
         return Ok(());
     }
     let progress = PullProgress::new(std::io::IsTerminal::is_terminal(&std::io::stderr()), true);
-    progress.heading(&heading(&reference));
-    let pulled = pull(node, &reference, platform, &progress)?;
+    progress.print_heading(&format_pull_heading(&reference));
+    let pulled = pull_from_registry(node, &reference, platform, &progress)?;
     progress.finish();
-    eprintln!("Digest: {}\n{}", pulled.digest, words::pulled(&reference.familiar(), pulled.up_to_date));
+    eprintln!(
+        "Digest: {}\n{}",
+        pulled.digest,
+        words::pull_finished_message(&reference.familiar_reference(), pulled.up_to_date)
+    );
     Ok(())
 }
 
-fn pull(node: &Node, reference: &Reference, platform: &PlatformChoice, progress: &dyn Progress) -> Result<Pulled> {
+fn pull_from_registry(
+    node: &Node,
+    reference: &Reference,
+    platform: &PlatformChoice,
+    progress: &dyn Progress,
+) -> Result<Pulled> {
     let mut options = context::registry_options()?;
     platform.apply(&mut options);
     context::block_on_current_thread(async { Ok(node.engine().pull_image(reference, &options, progress).await?) })

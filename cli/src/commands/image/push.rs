@@ -12,8 +12,8 @@ use crate::format::output;
 use crate::format::progress::PullProgress;
 
 /// `push`
-pub(crate) fn run(node: &Node, args: &Push) -> Result<i32> {
-    args.content_trust.warn();
+pub(crate) fn push_images(node: &Node, args: &Push) -> Result<i32> {
+    args.content_trust.warn_if_flag_set();
     let platform = PlatformChoice::read(args.platform.as_deref())?;
     let reference: Reference = args.image.parse()?;
     let repository = Reference::repository(&args.image);
@@ -24,24 +24,24 @@ pub(crate) fn run(node: &Node, args: &Push) -> Result<i32> {
         bail!("cannot push a digest reference");
     }
     if !args.all_tags && repository.is_some() && !args.quiet {
-        output::line("Using default tag: latest")?;
+        output::print_line("Using default tag: latest")?;
     }
     let references = if args.all_tags { node.engine().local_tags(&reference)? } else { vec![reference.clone()] };
     if !args.quiet {
-        output::line(words::pushing(&reference))?;
+        output::print_line(words::push_started_message(&reference))?;
     }
     let options = context::registry_options()?;
     for reference in &references {
-        push_one(node, reference, &platform, &options, args.quiet)?;
+        push_image_with_progress(node, reference, &platform, &options, args.quiet)?;
     }
     if args.quiet {
-        output::line(if args.all_tags { reference.name() } else { reference.canonical() })?;
+        output::print_line(if args.all_tags { reference.name() } else { reference.canonical() })?;
     }
     Ok(0)
 }
 
 /// Pushes one image, and shows it.
-pub(super) fn push_one(
+pub(super) fn push_image_with_progress(
     node: &Node,
     reference: &Reference,
     platform: &PlatformChoice,
@@ -54,7 +54,7 @@ pub(super) fn push_one(
     let pushed = context::block_on(pushing)?;
     progress.finish();
     if !quiet {
-        output::line(words::pushed(reference.tag().unwrap_or_default(), &pushed))?;
+        output::print_line(words::push_finished_message(reference.tag().unwrap_or_default(), &pushed))?;
     }
     Ok(pushed)
 }

@@ -5,7 +5,7 @@ use skep_engine::docker::image::Deleted;
 use skep_engine::images::{PlatformChoice, PruneImages};
 use skep_image::Reference;
 
-use super::only_platform;
+use super::require_single_platform;
 use crate::args::image::{Prune, Remove, Tag};
 use crate::commands::container::prune::{print_reclaimed_space, print_removed, prompt_confirmation};
 use crate::context::Node;
@@ -13,9 +13,9 @@ use crate::failure::for_each_name;
 use crate::parse::filter;
 
 /// `rmi`
-pub(crate) fn run(node: &Node, args: &Remove) -> Result<i32> {
+pub(crate) fn remove_images(node: &Node, args: &Remove) -> Result<i32> {
     node.runtime()?;
-    let platform = PlatformChoice::read(only_platform(&args.platform)?)?;
+    let platform = PlatformChoice::read(require_single_platform(&args.platform)?)?;
     for_each_name(&args.images, |name| {
         let line = |removed: &Deleted| match removed {
             Deleted::Untagged(name) => format!("Untagged: {name}"),
@@ -27,7 +27,7 @@ pub(crate) fn run(node: &Node, args: &Remove) -> Result<i32> {
 }
 
 /// `image prune`
-pub(crate) fn prune(node: &Node, args: &Prune) -> Result<i32> {
+pub(crate) fn prune_images(node: &Node, args: &Prune) -> Result<i32> {
     let mut request = PruneImages { filters: filter::to_filters(&args.filter) };
     if args.all {
         request.filters.set("dangling", "false");
@@ -39,12 +39,12 @@ pub(crate) fn prune(node: &Node, args: &Prune) -> Result<i32> {
     if !args.force && !prompt_confirmation(warning)? {
         return Ok(0);
     }
-    print_reclaimed_space(prune_now(node, &request)?)?;
+    print_reclaimed_space(prune_images_without_prompt(node, &request)?)?;
     Ok(0)
 }
 
 /// Prunes without prompting, prints the removed images, and returns the bytes reclaimed.
-pub(crate) fn prune_now(node: &Node, request: &PruneImages) -> Result<u64> {
+pub(crate) fn prune_images_without_prompt(node: &Node, request: &PruneImages) -> Result<u64> {
     let line = |removed: &Deleted| match removed {
         Deleted::Untagged(name) => format!("untagged: {name}"),
         Deleted::Deleted(id) => format!("deleted: {id}"),
@@ -55,7 +55,7 @@ pub(crate) fn prune_now(node: &Node, request: &PruneImages) -> Result<u64> {
 }
 
 /// `tag`
-pub(crate) fn tag(node: &Node, args: &Tag) -> Result<i32> {
+pub(crate) fn tag_image(node: &Node, args: &Tag) -> Result<i32> {
     node.runtime()?;
     let target: Reference = args.target.parse()?;
     node.engine().tag_image(&args.source, &target)?;

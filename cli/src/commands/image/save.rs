@@ -9,23 +9,25 @@ use anyhow::{Context, Result, bail};
 use skep_engine::images::{LoadImages, SaveImages, words};
 use skep_image::{LayoutDirectory, NoProgress, Progress};
 
-use super::only_platform;
+use super::require_single_platform;
 use crate::args::image::{Load, Save};
 use crate::context::Node;
 use crate::format::progress::PullProgress;
 use crate::format::{archive, output};
 
 /// `save`
-pub(crate) fn save(node: &Node, args: &Save) -> Result<i32> {
-    let platform = only_platform(&args.platform)?.map(str::to_owned);
+pub(crate) fn save_images(node: &Node, args: &Save) -> Result<i32> {
+    let platform = require_single_platform(&args.platform)?.map(str::to_owned);
     let request = SaveImages { names: args.images.clone(), platform };
-    archive::write(args.output.as_deref(), "save image", |file| Ok(node.engine().save_images(&request, file)?))?;
+    archive::write_to_file_or_stdout(args.output.as_deref(), "save image", |file| {
+        Ok(node.engine().save_images(&request, file)?)
+    })?;
     Ok(0)
 }
 
 /// `load`
-pub(crate) fn load(node: &Node, args: &Load) -> Result<i32> {
-    let platform = only_platform(&args.platform)?.map(str::to_owned);
+pub(crate) fn load_images(node: &Node, args: &Load) -> Result<i32> {
+    let platform = require_single_platform(&args.platform)?.map(str::to_owned);
     let archive: Box<dyn Read> = match &args.input {
         Some(path) if Path::new(path).is_dir() => Box::new(LayoutDirectory::open(Path::new(path))?),
         Some(path) => Box::new(File::open(path).with_context(|| format!("open {path}"))?),
@@ -37,6 +39,6 @@ pub(crate) fn load(node: &Node, args: &Load) -> Result<i32> {
     let request = LoadImages { platform, names: None };
     let loaded = node.engine().load_images(&request, archive, shown)?;
     progress.finish();
-    loaded.iter().flat_map(words::loaded).try_for_each(output::line)?;
+    loaded.iter().flat_map(words::loaded).try_for_each(output::print_line)?;
     Ok(0)
 }

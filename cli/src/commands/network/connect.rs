@@ -6,23 +6,23 @@ use skep_engine::docker::network::{ConnectRequest, DisconnectRequest};
 
 use crate::args::network::{Connect, Disconnect};
 use crate::commands::container::request;
-use crate::commands::container::run::release_leases;
+use crate::commands::container::run::release_swarm_leases;
 use crate::context::{self, Node};
 use crate::parse::env;
 use crate::parse::network::NetworkSpec;
 
 /// `network connect`
-pub(crate) fn run(node: &Node, args: &Connect) -> Result<i32> {
+pub(crate) fn connect_container(node: &Node, args: &Connect) -> Result<i32> {
     let spec = NetworkSpec {
         aliases: args.alias.clone(),
         address: args.ip,
         ipv6_address: args.ip6,
         link_local: args.link_local_ip.clone(),
-        driver_options: env::pairs(&args.driver_opt),
+        driver_options: env::key_values_to_map(&args.driver_opt),
         gateway_priority: args.gw_priority.unwrap_or_default(),
         ..NetworkSpec::default()
     };
-    let endpoint = EndpointSettings { links: Some(args.link.clone()), ..request::endpoint(&spec) };
+    let endpoint = EndpointSettings { links: Some(args.link.clone()), ..request::to_endpoint_settings(&spec) };
     let request = ConnectRequest {
         container: args.container.clone(),
         endpoint_config: Some(endpoint),
@@ -36,8 +36,8 @@ pub(crate) fn run(node: &Node, args: &Connect) -> Result<i32> {
 }
 
 /// `network disconnect`
-pub(crate) fn disconnect(node: &Node, args: &Disconnect) -> Result<i32> {
+pub(crate) fn disconnect_container(node: &Node, args: &Disconnect) -> Result<i32> {
     let request = DisconnectRequest { container: args.container.clone(), force: args.force };
-    release_leases(node, &node.engine().begin_disconnection(&args.network, &request)?)?;
+    release_swarm_leases(node, &node.engine().begin_disconnection(&args.network, &request)?)?;
     Ok(0)
 }

@@ -12,26 +12,26 @@ use crate::format::output;
 use crate::parse::env;
 
 /// `network create`
-pub(crate) fn run(node: &Node, args: &Create) -> Result<i32> {
-    let (engine, request) = (node.engine(), request(args)?);
+pub(crate) fn create_network(node: &Node, args: &Create) -> Result<i32> {
+    let (engine, request) = (node.engine(), create_request_from_flags(args)?);
     let made = if engine.is_in_swarm() { None } else { engine.create_network_blocking(&request)? };
     let id = match made {
         Some(id) => id,
         None => context::block_on(async { Ok(engine.create_network(&request).await?) })?,
     };
-    output::line(id)?;
+    output::print_line(id)?;
     Ok(0)
 }
 
-fn request(args: &Create) -> Result<CreateRequest> {
+fn create_request_from_flags(args: &Create) -> Result<CreateRequest> {
     Ok(CreateRequest {
         name: args.network.clone(),
         driver: args.driver.clone(),
         scope: args.scope.clone(),
         ipam: Some(Ipam {
             driver: args.ipam_driver.clone(),
-            options: Some(env::pairs(&args.ipam_opt)).filter(|options| !options.is_empty()),
-            config: Some(pools(args)?),
+            options: Some(env::key_values_to_map(&args.ipam_opt)).filter(|options| !options.is_empty()),
+            config: Some(ipam_pools_from_flags(args)?),
         }),
         config_only: args.config_only.then_some(true),
         config_from: args.config_from.clone().map(|network| Some(ConfigReference { network })),
@@ -40,33 +40,40 @@ fn request(args: &Create) -> Result<CreateRequest> {
         internal: args.internal,
         attachable: args.attachable,
         ingress: args.ingress,
-        options: Some(env::pairs(&args.opt)),
-        labels: Some(env::pairs(&args.label)),
+        options: Some(env::key_values_to_map(&args.opt)),
+        labels: Some(env::key_values_to_map(&args.label)),
         ..CreateRequest::default()
     })
 }
 
 /// The subnets, each with the gateway, the range and the reserved addresses that are in it.
-fn pools(args: &Create) -> Result<Vec<IpamConfig>> {
+fn ipam_pools_from_flags(args: &Create) -> Result<Vec<IpamConfig>> {
     let mut pools: Vec<(IpNet, IpamConfig)> = args
         .subnet
         .iter()
         .map(|subnet| (*subnet, IpamConfig { subnet: Some(subnet.to_string()), ..IpamConfig::default() }))
         .collect();
     for gateway in &args.gateway {
-        find_pool(&mut pools, "gateway", *gateway)?.gateway = Some(gateway.to_string());
+        find_pool_containing(&mut pools, "gateway", *gateway)?.gateway = Some(gateway.to_string());
     }
     for range in &args.ip_range {
-        find_pool(&mut pools, "range", range.network())?.ip_range = Some(range.to_string());
+        find_pool_containing(&mut pools, "range", range.network())?.ip_range = Some(range.to_string());
     }
-    for (name, address) in env::pairs(&args.aux_address) {
+    for (name, address) in env::key_values_to_map(&args.aux_address) {
         let parsed = address.parse().with_context(|| format!("invalid aux-address {address}"))?;
-        find_pool(&mut pools, "aux-address", parsed)?.auxiliary_addresses.get_or_insert_default().insert(name, address);
+        find_pool_containing(&mut pools, "aux-address", parsed)?
+            .auxiliary_addresses
+            .get_or_insert_default()
+            .insert(name, address);
     }
     Ok(pools.into_iter().map(|(_, pool)| pool).collect())
 }
 
-fn find_pool<'a>(pools: &'a mut [(IpNet, IpamConfig)], what: &str, address: IpAddr) -> Result<&'a mut IpamConfig> {
+fn find_pool_containing<'a>(
+    pools: &'a mut [(IpNet, IpamConfig)],
+    what: &str,
+    address: IpAddr,
+) -> Result<&'a mut IpamConfig> {
     let found = pools.iter_mut().find(|(subnet, _)| subnet.contains(&address)).map(|(_, pool)| pool);
     found.with_context(|| format!("no matching subnet for {what} {address}"))
 }

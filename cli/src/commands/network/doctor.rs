@@ -10,19 +10,19 @@ use crate::context::{self, Node};
 use crate::format::output::{self, List};
 
 /// `network doctor`: exits with 1 if a problem was found and not repaired.
-pub(crate) fn run(node: &Node, args: &Doctor) -> Result<i32> {
+pub(crate) fn diagnose_networks(node: &Node, args: &Doctor) -> Result<i32> {
     let examined = match args.all_nodes {
         false => vec![examine_local_network(node, args.repair)?],
         true => context::block_on(async { Ok(node.engine().swarm().await?.examine_networks(args.repair).await?) })?,
     };
-    report(&examined, args.format.as_deref())
+    print_findings(&examined, args.format.as_deref())
 }
 
 fn examine_local_network(node: &Node, repair: bool) -> Result<Examined> {
     let mut examined = node.engine().examine_network(repair)?;
     if examined.findings.iter().any(|finding| finding.silent_node.is_some()) {
         context::block_on(async {
-            node.engine().excuse_nodes_down(&mut examined).await;
+            node.engine().ignore_findings_for_down_nodes(&mut examined).await;
             Ok(())
         })?;
     }
@@ -30,16 +30,17 @@ fn examine_local_network(node: &Node, repair: bool) -> Result<Examined> {
 }
 
 /// `system check`: exits with 1 if a problem was found.
-pub(crate) fn check(node: &Node, args: &Check) -> Result<i32> {
-    report(&[node.engine().examine_machine()?], args.format.as_deref())
+pub(crate) fn check_host(node: &Node, args: &Check) -> Result<i32> {
+    print_findings(&[node.engine().examine_machine()?], args.format.as_deref())
 }
 
-fn report(examined: &[Examined], format: Option<&str>) -> Result<i32> {
+fn print_findings(examined: &[Examined], format: Option<&str>) -> Result<i32> {
     match output::non_empty_format(format) {
         None => output::print(&examined.iter().map(format_findings).collect::<String>())?,
         Some(format) => {
             let columns = &[("NODE", "Node"), ("PROBLEM", "Problem"), ("REMEDY", "Remedy"), ("REPAIRED", "Repaired")];
-            List { columns, more: &[], rows: examined.iter().flat_map(rows).collect() }.print(Some(format), None)?;
+            List { columns, more: &[], rows: examined.iter().flat_map(finding_table_rows).collect() }
+                .print(Some(format), None)?;
         }
     }
     let is_well = examined.iter().flat_map(|node| &node.findings).all(|finding| finding.repaired);
@@ -58,7 +59,7 @@ fn format_findings(examined: &Examined) -> String {
     format!("{node}:\n{}", lines.collect::<String>())
 }
 
-fn rows(examined: &Examined) -> impl Iterator<Item = Value> {
+fn finding_table_rows(examined: &Examined) -> impl Iterator<Item = Value> {
     examined.findings.iter().map(|finding| {
         json!({
             "Node": examined.node,

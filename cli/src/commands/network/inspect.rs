@@ -9,7 +9,7 @@ use crate::commands::inspect::print_objects;
 use crate::context::{self, Node};
 
 /// `network inspect`
-pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
+pub(crate) fn inspect_networks(node: &Node, args: &Inspect) -> Result<i32> {
     print_objects(&args.networks, args.format.as_deref(), |name| {
         let mut network = find_network(node, name)?;
         if args.verbose && network.scope == "swarm" {

@@ -13,10 +13,10 @@ use crate::format::output::List;
 use crate::parse::filter;
 
 /// `network ls`
-pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
+pub(crate) fn list_networks(node: &Node, args: &Flags) -> Result<i32> {
     let request = ListNetworks { filters: filter::to_filters(&args.list.filter) };
     let listed = fetch_networks(node, &request)?;
-    let rows = listed.networks.iter().map(|network| row(network, args.no_trunc)).collect();
+    let rows = listed.networks.iter().map(|network| network_table_row(network, args.no_trunc)).collect();
     let list = List {
         columns: &[("NETWORK ID", "ID"), ("NAME", "Name"), ("DRIVER", "Driver"), ("SCOPE", "Scope")],
         more: &[
@@ -34,13 +34,13 @@ pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
 
 /// Lists the matching networks. Queries the swarm only if this node is in one.
 pub(crate) fn fetch_networks(node: &Node, request: &ListNetworks) -> Result<ListedNetworks> {
-    match node.engine().begin_network_list(request)? {
+    match node.engine().list_networks_blocking(request)? {
         Some(listed) => Ok(listed),
         None => context::block_on(async { Ok(node.engine().list_networks(request).await?) }),
     }
 }
 
-fn row(network: &Network, whole: bool) -> Value {
+fn network_table_row(network: &Network, whole: bool) -> Value {
     let labels = network.labels.clone().unwrap_or_default();
     let listed: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     json!({
@@ -53,6 +53,6 @@ fn row(network: &Network, whole: bool) -> Value {
         "Internal": network.internal.to_string(),
         "Labels": listed.join(","),
         "Label": labels,
-        "CreatedAt": docker::parse_json_time(&network.created).map(human::local_time).unwrap_or_default(),
+        "CreatedAt": docker::parse_json_time(&network.created).map(human::format_local_time).unwrap_or_default(),
     })
 }

@@ -15,13 +15,13 @@ use crate::context::Node;
 /// Runs a `network` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
-        Command::Connect(args) => connect::run(node, &args),
-        Command::Create(args) => create::run(node, &args),
-        Command::Disconnect(args) => connect::disconnect(node, &args),
-        Command::Doctor(args) => doctor::run(node, &args),
-        Command::Inspect(args) => inspect::run(node, &args),
-        Command::Ls(args) => list::run(node, &args),
-        Command::Prune(args) => remove::prune(node, &args),
-        Command::Rm(args) => remove::run(node, &args),
+        Command::Connect(args) => connect::connect_container(node, &args),
+        Command::Create(args) => create::create_network(node, &args),
+        Command::Disconnect(args) => connect::disconnect_container(node, &args),
+        Command::Doctor(args) => doctor::diagnose_networks(node, &args),
+        Command::Inspect(args) => inspect::inspect_networks(node, &args),
+        Command::Ls(args) => list::list_networks(node, &args),
+        Command::Prune(args) => remove::prune_networks(node, &args),
+        Command::Rm(args) => remove::remove_networks(node, &args),
     }
 }

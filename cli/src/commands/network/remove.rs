@@ -12,23 +12,25 @@ use crate::failure::{self, for_each_name};
 use crate::parse::filter;
 
 /// `network rm`
-pub(crate) fn run(node: &Node, args: &Remove) -> Result<i32> {
-    for_each_name(&args.networks, |name| match remove(node, name) {
+pub(crate) fn remove_networks(node: &Node, args: &Remove) -> Result<i32> {
+    for_each_name(&args.networks, |name| match remove_network(node, name) {
         Ok(()) => Ok(name.to_owned()),
-        Err(error) if args.force && failure::kind(&error) == Some(ErrorKind::NotFound) => Ok(String::new()),
+        Err(error) if args.force && failure::engine_error_kind(&error) == Some(ErrorKind::NotFound) => {
+            Ok(String::new())
+        }
         Err(error) => Err(error),
     })
 }
 
-fn remove(node: &Node, name: &str) -> Result<()> {
-    match node.engine().begin_network_removal(name)? {
+fn remove_network(node: &Node, name: &str) -> Result<()> {
+    match node.engine().remove_network_blocking(name)? {
         true => Ok(()),
         false => context::block_on(async { Ok(node.engine().remove_overlay(name).await?) }),
     }
 }
 
 /// `network prune`
-pub(crate) fn prune(node: &Node, args: &Prune) -> Result<i32> {
+pub(crate) fn prune_networks(node: &Node, args: &Prune) -> Result<i32> {
     let request = PruneNetworks { filters: filter::to_filters(&args.filter) };
     request.check()?;
     if !args.force
@@ -36,12 +38,12 @@ pub(crate) fn prune(node: &Node, args: &Prune) -> Result<i32> {
     {
         return Ok(0);
     }
-    prune_now(node, &request).map(|()| 0)
+    prune_networks_without_prompt(node, &request).map(|()| 0)
 }
 
 /// Prunes without prompting, and prints the removed networks.
-pub(crate) fn prune_now(node: &Node, request: &PruneNetworks) -> Result<()> {
-    let pruned = match node.engine().begin_network_prune(request)? {
+pub(crate) fn prune_networks_without_prompt(node: &Node, request: &PruneNetworks) -> Result<()> {
+    let pruned = match node.engine().prune_networks_blocking(request)? {
         Some(pruned) => pruned,
         None => context::block_on(async { Ok(node.engine().prune_networks(request).await?) })?,
     };

@@ -22,7 +22,7 @@ const SSH_FAILED: i32 = 255;
 const AS_ROOT: &str = r#"if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi"#;
 
 /// Each answer has a prefix, because login scripts may print anything.
-const PROBE: &[&str] = &[
+const PROBE_SCRIPT: &[&str] = &[
     "PATH=/usr/local/bin:$PATH",
     r#"echo "skep-architecture=$(uname -m)""#,
     "if [ -e /usr/share/skep/packaged ]; then echo skep-packaged=yes; fi",
@@ -49,19 +49,19 @@ const INSTALL_AND_JOIN: &[&str] = &[
 ];
 
 /// What the first connection finds.
-struct Host {
+struct ProbedHost {
     architecture: String,
     is_packaged: bool,
     /// Empty if it is in no swarm.
     node_id: String,
 }
 
-pub(super) fn run(node: &Node, args: &Add) -> Result<i32> {
+pub(super) fn add_node_over_ssh(node: &Node, args: &Add) -> Result<i32> {
     let (name, role) = (&args.destination.host, Role::of_word(&args.role)?);
     let members =
         context::block_on(async { Ok(node.engine().swarm().await?.list_nodes(&ListNodes::default()).await?) })?;
     let release = args.from.as_deref().map(Release::open).transpose()?;
-    let host = probe(args)?;
+    let host = probe_remote_host(args)?;
     if let Some(member) = members.iter().find(|member| member.id == host.node_id) {
         let actual = member.spec.role.as_deref().unwrap_or_default();
         ensure!(
@@ -70,7 +70,7 @@ pub(super) fn run(node: &Node, args: &Add) -> Result<i32> {
             role.word(),
             member.hostname()
         );
-        output::line(format!("{name} is already a {actual} of this swarm."))?;
+        output::print_line(format!("{name} is already a {actual} of this swarm."))?;
         return Ok(0);
     }
     ensure!(
@@ -83,7 +83,7 @@ pub(super) fn run(node: &Node, args: &Add) -> Result<i32> {
             None
         }
         Some(release) => Some(release.binary(&host.architecture)?),
-        None => Some(own_binary(name, &host.architecture)?),
+        None => Some(read_own_binary(name, &host.architecture)?),
     };
     let limits = TokenLimits { expires_ns: Some(TOKEN_LIFETIME_NS), uses: Some(1) };
     let invitation =
@@ -91,13 +91,17 @@ pub(super) fn run(node: &Node, args: &Add) -> Result<i32> {
     let joined = install_and_join(args, &invitation, binary.as_ref());
     if joined.is_err() {
         // If this fails too, the token expires.
-        context::block_on(revoke(node, &invitation.token)).ok();
+        context::block_on(revoke_join_token(node, &invitation.token)).ok();
     }
     joined.map(|()| 0)
 }
 
-fn probe(args: &Add) -> Result<Host> {
-    let output = ssh(args, PROBE, &[]).stdin(Stdio::null()).stderr(Stdio::inherit()).output().context(NO_SSH)?;
+fn probe_remote_host(args: &Add) -> Result<ProbedHost> {
+    let output = build_ssh_command(args, PROBE_SCRIPT, &[])
+        .stdin(Stdio::null())
+        .stderr(Stdio::inherit())
+        .output()
+        .context(NO_SSH)?;
     let name = &args.destination.host;
     match output.status.code() {
         Some(0) => {}
@@ -108,7 +112,7 @@ fn probe(args: &Add) -> Result<Host> {
     }
     let text = String::from_utf8_lossy(&output.stdout);
     let value = |key: &str| text.lines().find_map(|line| Some(line.split_once(key)?.1.trim().to_owned()));
-    Ok(Host {
+    Ok(ProbedHost {
         architecture: value("skep-architecture=")
             .with_context(|| format!("{name} did not run the command that ssh sent"))?,
         is_packaged: value("skep-packaged=").is_some(),
@@ -118,7 +122,7 @@ fn probe(args: &Add) -> Result<Host> {
 
 const NO_SSH: &str = "cannot run ssh: install the OpenSSH client";
 
-fn own_binary(name: &str, architecture: &str) -> Result<Binary> {
+fn read_own_binary(name: &str, architecture: &str) -> Result<Binary> {
     let own = std::env::consts::ARCH;
     ensure!(
         architecture == own,
@@ -131,7 +135,8 @@ fn install_and_join(args: &Add, invitation: &JoinInfo, binary: Option<&Binary>) 
     let mut arguments = vec![binary.map_or("", |binary| &binary.sha256)];
     arguments.extend(args.advertise_addr.iter().flat_map(|address| ["--advertise-addr", address.as_str()]));
     arguments.push(&invitation.address);
-    let mut child = ssh(args, INSTALL_AND_JOIN, &arguments).stdin(Stdio::piped()).spawn().context(NO_SSH)?;
+    let mut child =
+        build_ssh_command(args, INSTALL_AND_JOIN, &arguments).stdin(Stdio::piped()).spawn().context(NO_SSH)?;
     if let Some(mut input) = child.stdin.take() {
         let content = binary.map_or(&[][..], |binary| &binary.content);
         // A broken pipe means that the other side has failed, and has printed why.
@@ -142,7 +147,7 @@ fn install_and_join(args: &Add, invitation: &JoinInfo, binary: Option<&Binary>) 
     Ok(())
 }
 
-async fn revoke(node: &Node, token: &str) -> Result<()> {
+async fn revoke_join_token(node: &Node, token: &str) -> Result<()> {
     let swarm = node.engine().swarm().await?;
     for unused in swarm.limited_tokens().await?.iter().filter(|known| known.token == token) {
         swarm.remove_limited_token(&unused.id).await?;
@@ -151,7 +156,7 @@ async fn revoke(node: &Node, token: &str) -> Result<()> {
 }
 
 /// Runs a script as root on the host. It is sent as one line, which every login shell can quote.
-fn ssh(args: &Add, script: &[&str], arguments: &[&str]) -> Command {
+fn build_ssh_command(args: &Add, script: &[&str], arguments: &[&str]) -> Command {
     let mut command = Command::new("ssh");
     command.arg("-T");
     command.args(args.ssh_option.iter().flat_map(|option| ["-o", option.as_str()]));

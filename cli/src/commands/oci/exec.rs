@@ -3,26 +3,26 @@
 use anyhow::{Result, bail};
 use skep_runtime::oci::{Containers, ExecOptions};
 
-use super::warn;
+use super::log_warnings;
 use crate::args::oci::Exec;
 use crate::context::listen_fds_count;
 use crate::terminal::{Signals, supervise_child};
 
 /// `oci exec`
-pub(super) fn exec(containers: &Containers, args: &Exec) -> Result<i32> {
+pub(super) fn exec_in_container(containers: &Containers, args: &Exec) -> Result<i32> {
     let (id, arguments) = match args.words.split_first() {
         Some((id, arguments)) if arguments.is_empty() == args.process.is_some() => (id, arguments),
         _ => bail!("either a command or --process is needed"),
     };
-    let executed = containers.exec(id, &options(args, arguments))?;
-    warn(&executed.warnings);
+    let executed = containers.exec(id, &build_exec_options(args, arguments))?;
+    log_warnings(&executed.warnings);
     if args.detach {
         return Ok(0);
     }
     supervise_child(executed.pid, executed.terminal, &Signals::block_with_sigchld()?)
 }
 
-fn options(args: &Exec, arguments: &[String]) -> ExecOptions {
+fn build_exec_options(args: &Exec, arguments: &[String]) -> ExecOptions {
     ExecOptions {
         process: args.process.clone(),
         arguments: arguments.to_vec(),

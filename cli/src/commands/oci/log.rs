@@ -19,7 +19,7 @@ use crate::args::oci::{LogFormat, Oci};
 ///
 /// # Errors
 /// The file cannot be opened.
-pub(super) fn start(oci: &Oci) -> Result<()> {
+pub(super) fn install_logger(oci: &Oci) -> Result<()> {
     let writer = match &oci.log {
         Some(path) => {
             let opened = File::options().create(true).append(true).open(path);
@@ -49,11 +49,15 @@ where
             Level::INFO => "info",
             _ => "debug",
         };
-        writeln!(writer, "{}", line(self.0, level, &text, &Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()))
+        writeln!(
+            writer,
+            "{}",
+            format_log_line(self.0, level, &text, &Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
+        )
     }
 }
 
-fn line(format: LogFormat, level: &str, text: &str, time: &str) -> String {
+fn format_log_line(format: LogFormat, level: &str, text: &str, time: &str) -> String {
     match format {
         LogFormat::Json => json!({ "level": level, "msg": text, "time": time }).to_string(),
         LogFormat::Text => format!("time={time:?} level={level} msg={text:?}"),
@@ -67,7 +71,7 @@ mod tests {
     #[test]
     fn lines_are_runcs() {
         let time = "2026-12-24T04:48:41Z";
-        let said = |format| line(format, "error", "container does not exist", time);
+        let said = |format| format_log_line(format, "error", "container does not exist", time);
         assert_eq!(
             said(LogFormat::Json),
             r#"{"level":"error","msg":"container does not exist","time":"2026-12-24T04:48:41Z"}"#

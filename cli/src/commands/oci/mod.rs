@@ -56,14 +56,14 @@ pub(crate) fn main(name: &'static str, words: &[OsString]) -> i32 {
         }
     };
     let inherited = oci::open_descriptors();
-    if let Err(error) = log::start(&oci) {
-        eprintln!("{}", failure::chain(&error));
+    if let Err(error) = log::install_logger(&oci) {
+        eprintln!("{}", failure::format_error_chain(&error));
         return 1;
     }
     match dispatch(name, &oci, inherited) {
         Ok(code) => code,
         Err(error) => {
-            let text = failure::chain(&error);
+            let text = failure::format_error_chain(&error);
             // Engines look for the reason in the log.
             tracing::error!("{text}");
             if oci.log.is_some() {
@@ -87,24 +87,24 @@ fn dispatch(name: &'static str, oci: &Oci, inherited: Vec<RawFd>) -> Result<i32>
     let root = std::path::absolute(&oci.root).context("cannot find the root directory")?;
     let containers = Containers::new(root).with_inherited(inherited);
     match command {
-        Command::Create(args) => run::create(&containers, args, oci.systemd_cgroup).context("create failed"),
-        Command::Run(args) => run::run(&containers, args, oci.systemd_cgroup).context("run failed"),
-        Command::Exec(args) => exec::exec(&containers, args).context("exec failed"),
+        Command::Create(args) => run::create_container(&containers, args, oci.systemd_cgroup).context("create failed"),
+        Command::Run(args) => run::run_container(&containers, args, oci.systemd_cgroup).context("run failed"),
+        Command::Exec(args) => exec::exec_in_container(&containers, args).context("exec failed"),
         Command::Start(args) => to_exit_code(containers.start(&args.id)),
         Command::Kill(args) => to_exit_code(containers.kill(&args.id, parse_signal(&args.signal)?, args.all)),
         Command::Delete(args) => to_exit_code(containers.delete(&args.id, args.force)),
         Command::Pause(args) => to_exit_code(containers.pause(&args.id)),
         Command::Resume(args) => to_exit_code(containers.resume(&args.id)),
         Command::Update(args) => {
-            warn(&containers.update(&args.id, resources::read(args)?)?);
+            log_warnings(&containers.update(&args.id, resources::resources_from_flags(args)?)?);
             Ok(0)
         }
         Command::State(args) => print_json_pretty(&serde_json::to_value(containers.state(&args.id)?)?),
         Command::Features => print_json_pretty(&oci::features()),
-        Command::List(args) => list(&containers, args),
-        Command::Ps(args) => ps(&containers, args),
-        Command::Events(args) => events(&containers, args),
-        Command::Spec(args) => spec(args),
+        Command::List(args) => list_containers(&containers, args),
+        Command::Ps(args) => print_container_processes(&containers, args),
+        Command::Events(args) => stream_container_events(&containers, args),
+        Command::Spec(args) => write_spec_template(args),
     }
 }
 
@@ -118,24 +118,24 @@ fn to_exit_code(outcome: oci::Result<()>) -> Result<i32> {
     Ok(0)
 }
 
-fn warn(warnings: &[String]) {
+fn log_warnings(warnings: &[String]) {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
 }
 
 fn print_json_pretty(document: &Value) -> Result<i32> {
-    output::line(serde_json::to_string_pretty(document)?)?;
+    output::print_line(serde_json::to_string_pretty(document)?)?;
     Ok(0)
 }
 
 /// Prints JSON on one line, as engines expect.
 fn print_json_line(document: &Value) -> Result<i32> {
-    output::line(document)?;
+    output::print_line(document)?;
     Ok(0)
 }
 
-fn list(containers: &Containers, args: &List) -> Result<i32> {
+fn list_containers(containers: &Containers, args: &List) -> Result<i32> {
     let found = containers.list()?;
     if args.quiet {
         output::print(&found.iter().map(|container| format!("{}\n", container.id)).collect::<String>())?;
@@ -155,11 +155,11 @@ fn list(containers: &Containers, args: &List) -> Result<i32> {
             container.owner,
         ]
     }));
-    output::print(&table::aligned_to(WIDTH_MIN, &rows))?;
+    output::print(&table::format_with_min_width(WIDTH_MIN, &rows))?;
     Ok(0)
 }
 
-fn ps(containers: &Containers, args: &Ps) -> Result<i32> {
+fn print_container_processes(containers: &Containers, args: &Ps) -> Result<i32> {
     match args.format {
         Format::Json => print_json_line(&containers.processes(&args.id)?.into()),
         Format::Table => {
@@ -170,7 +170,7 @@ fn ps(containers: &Containers, args: &Ps) -> Result<i32> {
 }
 
 /// Prints a container's stats periodically, and an event for OOM kills, until it stops.
-fn events(containers: &Containers, args: &Events) -> Result<i32> {
+fn stream_container_events(containers: &Containers, args: &Events) -> Result<i32> {
     let mut kills = containers.oom_kills(&args.id)?;
     loop {
         print_json_line(&containers.stats(&args.id)?)?;
@@ -189,7 +189,7 @@ fn events(containers: &Containers, args: &Events) -> Result<i32> {
     }
 }
 
-fn spec(args: &Spec) -> Result<i32> {
+fn write_spec_template(args: &Spec) -> Result<i32> {
     let path = args.bundle.as_deref().unwrap_or(Path::new(".")).join("config.json");
     let mut file = match std::fs::File::create_new(&path) {
         Ok(file) => file,

@@ -9,9 +9,11 @@ use serde_json::{Value, json};
 use crate::args::oci::Update;
 
 /// Reads the `--resources` file, and overrides its values with the other flags.
-pub(super) fn read(args: &Update) -> Result<Value> {
+pub(super) fn resources_from_flags(args: &Update) -> Result<Value> {
     let mut resources = match &args.resources {
-        Some(path) => from_file(path).with_context(|| format!("cannot read the resources {}", path.display()))?,
+        Some(path) => {
+            read_resources_file(path).with_context(|| format!("cannot read the resources {}", path.display()))?
+        }
         None => json!({}),
     };
     for (group, name, value) in [
@@ -38,7 +40,7 @@ pub(super) fn read(args: &Update) -> Result<Value> {
     Ok(resources)
 }
 
-fn from_file(path: &Path) -> Result<Value> {
+fn read_resources_file(path: &Path) -> Result<Value> {
     let mut text = String::new();
     match path == Path::new("-") {
         true => std::io::stdin().read_to_string(&mut text)?,

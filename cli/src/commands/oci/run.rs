@@ -5,18 +5,20 @@ use std::path::PathBuf;
 use anyhow::Result;
 use skep_runtime::oci::{Containers, CreateOptions};
 
-use super::warn;
+use super::log_warnings;
 use crate::args::oci::{Create, Run};
 use crate::context::listen_fds_count;
 use crate::terminal::{Signals, supervise_child};
 
 /// `oci create`
-pub(super) fn create(containers: &Containers, args: &Create, systemd: bool) -> Result<i32> {
-    warn(&containers.create(&args.id, &CreateOptions { systemd, ..options(args, false) })?.warnings);
+pub(super) fn create_container(containers: &Containers, args: &Create, systemd: bool) -> Result<i32> {
+    log_warnings(
+        &containers.create(&args.id, &CreateOptions { systemd, ..build_create_options(args, false) })?.warnings,
+    );
     Ok(0)
 }
 
-fn options(args: &Create, attended: bool) -> CreateOptions {
+fn build_create_options(args: &Create, attended: bool) -> CreateOptions {
     CreateOptions {
         bundle: args.bundle.clone().unwrap_or_else(|| PathBuf::from(".")),
         console_socket: args.handles.console_socket.clone(),
@@ -31,10 +33,11 @@ fn options(args: &Create, attended: bool) -> CreateOptions {
 }
 
 /// `oci run`
-pub(super) fn run(containers: &Containers, args: &Run, systemd: bool) -> Result<i32> {
+pub(super) fn run_container(containers: &Containers, args: &Run, systemd: bool) -> Result<i32> {
     let id = &args.create.id;
-    let created = containers.create(id, &CreateOptions { systemd, ..options(&args.create, !args.detach) })?;
-    warn(&created.warnings);
+    let created =
+        containers.create(id, &CreateOptions { systemd, ..build_create_options(&args.create, !args.detach) })?;
+    log_warnings(&created.warnings);
     if !args.detach && !args.no_subreaper {
         nix::sys::prctl::set_child_subreaper(true)?;
     }

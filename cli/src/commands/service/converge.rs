@@ -15,24 +15,24 @@ const BARS_MAX: usize = 20;
 const STATE_WIDTH: usize = 9;
 
 /// Waits for each service in turn, until the user interrupts.
-pub(crate) async fn wait_for_all(swarm: &Swarm, services: &[String], quiet: bool) -> Result<()> {
+pub(crate) async fn wait_for_services(swarm: &Swarm, services: &[String], quiet: bool) -> Result<()> {
     for service in services {
-        if !wait(swarm, service, quiet).await? {
+        if !wait_for_convergence(swarm, service, quiet).await? {
             break;
         }
     }
     Ok(())
 }
 
-/// As [`wait_for_all`], for `--fail-on-rollback`: fails if the update of one of `updated` was rolled back, or if the user interrupts.
-pub(crate) async fn wait_without_rollback(
+/// As [`wait_for_services`], for `--fail-on-rollback`: fails if the update of one of `updated` was rolled back, or if the user interrupts.
+pub(crate) async fn wait_and_fail_on_rollback(
     swarm: &Swarm,
     services: &[String],
     updated: &[String],
     quiet: bool,
 ) -> Result<()> {
     for service in services {
-        if !wait(swarm, service, quiet).await? {
+        if !wait_for_convergence(swarm, service, quiet).await? {
             anyhow::bail!("interrupted before the update was complete");
         }
     }
@@ -50,7 +50,7 @@ pub(crate) async fn wait_without_rollback(
 
 /// Waits until every task runs and has done so for the update's monitor time, or until a job is done. False if the user has
 /// interrupted it.
-pub(crate) async fn wait(swarm: &Swarm, service: &str, quiet: bool) -> Result<bool> {
+pub(crate) async fn wait_for_convergence(swarm: &Swarm, service: &str, quiet: bool) -> Result<bool> {
     let mut events = swarm.follow_service(service).await?;
     let mut board = ConvergenceView::new(StatusLines::new(quiet));
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
@@ -58,12 +58,12 @@ pub(crate) async fn wait(swarm: &Swarm, service: &str, quiet: bool) -> Result<bo
         tokio::select! {
             // Cancel-safe: an event is either taken or still in the stream.
             event = events.next() => match event {
-                Some(event) => board.show(event?),
+                Some(event) => board.show_event(event?),
                 None => return Ok(true),
             },
             // Cancel-safe: the future is pinned and resumes.
             _ = &mut interrupt => {
-                output::line(format!(
+                output::print_line(format!(
                     "Operation continuing in background.\nUse `skep service ps {service}` to check progress."
                 ))?;
                 return Ok(false);
@@ -84,12 +84,12 @@ impl ConvergenceView {
         Self { screen, places: BTreeMap::new() }
     }
 
-    fn show(&mut self, event: Event) {
+    fn show_event(&mut self, event: Event) {
         match event {
             Event::RollingBack(why) => self.screen.set_line("rollback", &why),
             Event::Updating(words) => self.screen.set_line("update status", &words),
             Event::NoTasks => self.screen.set_line("overall progress", "waiting for new tasks"),
-            Event::Tasks(tasks) if tasks.expected <= BARS_MAX => self.tasks(&tasks),
+            Event::Tasks(tasks) if tasks.expected <= BARS_MAX => self.show_task_progress(&tasks),
             Event::Tasks(_) => {}
             Event::Overall { running, expected, rolling_back } => {
                 let what = if rolling_back { "rolling back update: " } else { "" };
@@ -99,9 +99,9 @@ impl ConvergenceView {
                 self.screen
                     .set_line("verify", &format!("Waiting {seconds} seconds to verify that tasks are stable..."));
             }
-            Event::Job(job) => self.job(&job),
-            Event::Scheduled(next) => self.screen.print_final(&format!("next run at {next}")),
-            Event::JobComplete => self.screen.print_final("job complete"),
+            Event::Job(job) => self.show_job_progress(&job),
+            Event::Scheduled(next) => self.screen.print_final_message(&format!("next run at {next}")),
+            Event::JobComplete => self.screen.print_final_message("job complete"),
             Event::Unstable => self.screen.set_line("verify", "Detected task failure"),
             Event::Canary(words) => self.screen.set_line("canary", &words),
             Event::Converged(service) => self.screen.set_line("verify", &format!("Service {service} converged")),
@@ -109,7 +109,7 @@ impl ConvergenceView {
         }
     }
 
-    fn job(&mut self, job: &JobProgress) {
+    fn show_job_progress(&mut self, job: &JobProgress) {
         let JobProgress { completed, expected, active } = job;
         let digits = |number: usize| number.to_string().len();
         let width = digits(*expected);
@@ -123,11 +123,11 @@ impl ConvergenceView {
         }
     }
 
-    fn tasks(&mut self, shown: &Tasks) {
+    fn show_task_progress(&mut self, shown: &Tasks) {
         let expected = shown.expected;
         if !shown.on_nodes {
             for number in 1..=expected {
-                self.screen.reserve(&format!("{number}/{expected}"));
+                self.screen.reserve_line(&format!("{number}/{expected}"));
             }
         }
         for task in &shown.tasks {
@@ -142,7 +142,7 @@ impl ConvergenceView {
             if !task.error.is_empty() {
                 self.screen.set_line(&name, &human::ellipsis(&task.error.replace('\n', " "), 75));
             } else if let Some(state) = &task.state {
-                self.screen.progress(&name, state, (task.step, shown.steps));
+                self.screen.set_progress_line(&name, state, (task.step, shown.steps));
             }
         }
     }
@@ -166,21 +166,21 @@ impl StatusLines {
         self.terminal
     }
 
-    fn reserve(&mut self, name: &str) {
+    fn reserve_line(&mut self, name: &str) {
         if self.terminal && !self.lines.iter().any(|(other, _)| other == name) {
             self.set_line(name, " ");
         }
     }
 
-    fn progress(&mut self, name: &str, state: &str, (step, steps): (usize, usize)) {
+    fn set_progress_line(&mut self, name: &str, state: &str, (step, steps): (usize, usize)) {
         if !self.terminal {
             return self.set_line(name, state);
         }
-        self.set_line(name, &format!("{state:STATE_WIDTH$} {}", bar(step, steps)));
+        self.set_line(name, &format!("{state:STATE_WIDTH$} {}", format_progress_bar(step, steps)));
     }
 
     /// Prints a final message that belongs to no named line.
-    fn print_final(&self, text: &str) {
+    fn print_final_message(&self, text: &str) {
         if !self.quiet {
             // Write errors are ignored, as for the other lines.
             writeln!(std::io::stdout(), "{text}").ok();
@@ -212,7 +212,7 @@ impl StatusLines {
 }
 
 /// `[=====>     ]`, as docker draws it.
-pub(crate) fn bar(done: usize, all: usize) -> String {
+pub(crate) fn format_progress_bar(done: usize, all: usize) -> String {
     let filled = 50 * done / all.max(1);
     format!("[{}>{}]", "=".repeat(filled), " ".repeat(50 - filled))
 }
@@ -235,9 +235,9 @@ mod tests {
             let tasks = places.iter().map(|place| task(place)).collect();
             Event::Tasks(Tasks { expected, on_nodes: false, steps: 9, tasks })
         };
-        board.show(tasks(2, &["7", "9"]));
+        board.show_event(tasks(2, &["7", "9"]));
         assert_eq!(board.places.get("9"), Some(&2));
-        board.show(tasks(1, &["9"]));
+        board.show_event(tasks(1, &["9"]));
         assert!(board.places.is_empty(), "scaled down");
     }
 }

@@ -3,26 +3,32 @@
 use anyhow::Result;
 
 use crate::args::service::Copy;
-use crate::commands::container::copy::{Direction, parse_direction, print_summary, receive, send};
+use crate::commands::container::copy::{
+    Direction, archive_host_path, extract_archive_on_host, parse_copy_direction, print_copy_summary,
+};
 use crate::context::{self, Node};
 
 /// `service cp`
-pub(crate) fn run(node: &Node, args: &Copy) -> Result<i32> {
-    let way = parse_direction(&args.source, &args.destination)?;
+pub(crate) fn copy_task_files(node: &Node, args: &Copy) -> Result<i32> {
+    let way = parse_copy_direction(&args.source, &args.destination)?;
     let flags = args.flags.clone();
     let size = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         Ok(match way.clone() {
             Direction::Out { from, path, to } => {
                 let follow_link = flags.follow_link;
-                swarm.copy_from_task(&from, &path, follow_link, move |archive| receive(&to, &flags, archive)).await?
+                swarm
+                    .copy_from_task(&from, &path, follow_link, move |archive| {
+                        extract_archive_on_host(&to, &flags, archive)
+                    })
+                    .await?
             }
             Direction::In { from, to, path } => {
                 let within = from == "-";
-                swarm.copy_to_task(&to, &path, within, move |archive| send(&from, &flags, archive)).await?
+                swarm.copy_to_task(&to, &path, within, move |archive| archive_host_path(&from, &flags, archive)).await?
             }
         })
     })?;
-    print_summary(&way, &args.flags, size);
+    print_copy_summary(&way, &args.flags, size);
     Ok(0)
 }

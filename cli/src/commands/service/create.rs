@@ -4,24 +4,24 @@ use anyhow::Result;
 use skep_engine::services;
 use skep_image::PullOptions;
 
-use super::{converge, pinning, spec};
+use super::{converge, image_pinning_options, spec};
 use crate::args::service::Create;
 use crate::context::{self, Node};
 use crate::format::output;
 
 /// `service create`
-pub(crate) fn run(node: &Node, args: Create) -> Result<i32> {
-    let request = services::ValidatedSpec::new(&spec::from_flags(&args)?)?;
+pub(crate) fn create_service(node: &Node, args: Create) -> Result<i32> {
+    let request = services::ValidatedSpec::new(&spec::service_spec_from_flags(&args)?)?;
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let registries = PullOptions::for_environment(&context::environment())?;
-        let created = swarm.create_validated_service(request, &registries, pinning(&args.common)).await?;
+        let registries = PullOptions::for_environment(&context::registry_environment())?;
+        let created = swarm.create_validated_service(request, &registries, image_pinning_options(&args.common)).await?;
         for warning in created.warnings.iter().flatten() {
             eprintln!("{warning}");
         }
-        output::line(&created.id)?;
+        output::print_line(&created.id)?;
         if !args.common.detach {
-            converge::wait(&swarm, &created.id, args.common.quiet).await?;
+            converge::wait_for_convergence(&swarm, &created.id, args.common.quiet).await?;
         }
         Ok(0)
     })

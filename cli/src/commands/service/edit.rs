@@ -8,53 +8,60 @@ use skep_engine::services::edit::{Change, Edit, Host};
 use super::spec;
 use crate::args::service::Ports;
 use crate::args::update::Update;
-use crate::commands::container::request::{device, security_options};
+use crate::commands::container::request::{parse_device_mapping, resolve_security_options};
 use crate::parse::env;
 
 /// Converts the flags to a service edit.
-pub(crate) fn from_flags(args: &Update) -> Result<Edit> {
+pub(crate) fn service_edit_from_flags(args: &Update) -> Result<Edit> {
     let mut set = ServiceSpec::default();
     spec::apply_common_flags(&mut set, &args.common)?;
     let container = set.task_template.container_spec.get_or_insert_default();
     container.image.clone_from(&args.image);
     container.args.clone_from(&args.args);
-    let networks = args.network_add.iter().map(|network| spec::network(network).map_err(|error| anyhow!(error)));
+    let networks =
+        args.network_add.iter().map(|network| spec::to_network_attachment(network).map_err(|error| anyhow!(error)));
     let addresses = |addresses: &[std::net::IpAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
     Ok(Edit {
         set,
-        labels: pairs_change(&args.label_rm, &args.label_add),
-        ports: Change { removed: ports(&args.publish_rm), added: ports(&args.publish_add) },
-        constraints: list_change(&args.constraint_rm, &args.constraint_add),
+        labels: build_key_value_change(&args.label_rm, &args.label_add),
+        ports: Change {
+            removed: flatten_port_configs(&args.publish_rm),
+            added: flatten_port_configs(&args.publish_add),
+        },
+        constraints: build_list_change(&args.constraint_rm, &args.constraint_add),
         preferences: Change { removed: args.placement_pref_rm.clone(), added: args.placement_pref_add.clone() },
         generic_resources: Change {
             removed: args.generic_resource_rm.clone(),
             added: args.generic_resource_add.clone(),
         },
         networks: Change { removed: args.network_rm.clone(), added: networks.collect::<Result<_>>()? },
-        container_labels: pairs_change(&args.container_label_rm, &args.container_label_add),
+        container_labels: build_key_value_change(&args.container_label_rm, &args.container_label_add),
         env: Change {
             removed: args.env_rm.clone(),
-            added: env::merged(&[], &args.env_add).map_err(|error| anyhow!(error))?,
+            added: env::merge_env_files_and_flags(&[], &args.env_add).map_err(|error| anyhow!(error))?,
         },
-        groups: list_change(&args.group_rm, &args.group_add),
+        groups: build_list_change(&args.group_rm, &args.group_add),
         dns_nameservers: Change { removed: addresses(&args.dns_rm), added: addresses(&args.dns_add) },
-        dns_search: list_change(&args.dns_search_rm, &args.dns_search_add),
-        dns_options: list_change(&args.dns_option_rm, &args.dns_option_add),
+        dns_search: build_list_change(&args.dns_search_rm, &args.dns_search_add),
+        dns_options: build_list_change(&args.dns_option_rm, &args.dns_option_add),
         hosts: Change {
-            removed: args.host_rm.iter().map(|text| removed_host(text)).collect(),
-            added: args.host_add.iter().map(|(name, address)| host(name, address)).collect(),
+            removed: args.host_rm.iter().map(|text| parse_host_to_remove(text)).collect(),
+            added: args.host_add.iter().map(|(name, address)| new_host_entry(name, address)).collect(),
         },
-        sysctls: pairs_change(&names(&args.sysctl_rm), &args.sysctl_add),
-        ulimits: Change { removed: names(&args.ulimit_rm), added: args.ulimit_add.iter().map(spec::ulimit).collect() },
+        sysctls: build_key_value_change(&keys_of_pairs(&args.sysctl_rm), &args.sysctl_add),
+        ulimits: Change {
+            removed: keys_of_pairs(&args.ulimit_rm),
+            added: args.ulimit_add.iter().map(spec::to_service_ulimit).collect(),
+        },
         cap_add: args.common.cap_add.clone(),
         cap_drop: args.common.cap_drop.clone(),
         devices: Change {
             removed: args.device_rm.clone(),
-            added: args.device_add.iter().map(|text| device(text)).collect::<Result<_>>()?,
+            added: args.device_add.iter().map(|text| parse_device_mapping(text)).collect::<Result<_>>()?,
         },
         security_opt: Change {
-            removed: security_options(&args.security_opt_rm)?,
-            added: security_options(&args.security_opt_add)?,
+            removed: resolve_security_options(&args.security_opt_rm)?,
+            added: resolve_security_options(&args.security_opt_add)?,
         },
         mounts: Change { removed: args.mount_rm.clone(), added: args.mount_add.iter().map(to_docker).collect() },
         secrets: Change { removed: args.secret_rm.clone(), added: args.secret_add.clone() },
@@ -67,31 +74,31 @@ pub(crate) fn from_flags(args: &Update) -> Result<Edit> {
     })
 }
 
-fn list_change(removed: &[String], added: &[String]) -> Change<String, String> {
+fn build_list_change(removed: &[String], added: &[String]) -> Change<String, String> {
     Change { removed: removed.to_vec(), added: added.to_vec() }
 }
 
-fn pairs_change(removed: &[String], added: &[String]) -> Change<String, (String, String)> {
-    Change { removed: removed.to_vec(), added: env::pairs(added).into_iter().collect() }
+fn build_key_value_change(removed: &[String], added: &[String]) -> Change<String, (String, String)> {
+    Change { removed: removed.to_vec(), added: env::key_values_to_map(added).into_iter().collect() }
 }
 
 /// The names in a list of `NAME` or `NAME=VALUE`; Docker accepts both.
-fn names(given: &[String]) -> Vec<String> {
-    env::pairs(given).into_keys().collect()
+fn keys_of_pairs(given: &[String]) -> Vec<String> {
+    env::key_values_to_map(given).into_keys().collect()
 }
 
-fn ports(ports: &[Ports]) -> Vec<PortConfig> {
+fn flatten_port_configs(ports: &[Ports]) -> Vec<PortConfig> {
     ports.iter().flatten().cloned().collect()
 }
 
-fn host(name: &str, address: &str) -> Host {
+fn new_host_entry(name: &str, address: &str) -> Host {
     Host { name: name.to_owned(), address: address.to_owned() }
 }
 
 /// `HOST`, `HOST:ADDRESS` or `HOST=ADDRESS`
-fn removed_host(text: &str) -> Host {
+fn parse_host_to_remove(text: &str) -> Host {
     let (name, address) = text.split_once([':', '=']).unwrap_or((text, ""));
-    host(name, address)
+    new_host_entry(name, address)
 }
 
 #[cfg(test)]
@@ -102,8 +109,8 @@ mod tests {
 
     fn read(line: &str) -> Edit {
         let words: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
-        match usage::parse(&words).unwrap().command {
-            Some(Command::Service(service::Command::Update(args))) => from_flags(&args).unwrap(),
+        match usage::parse_command_line(&words).unwrap().command {
+            Some(Command::Service(service::Command::Update(args))) => service_edit_from_flags(&args).unwrap(),
             other => panic!("{other:?}"),
         }
     }
@@ -119,7 +126,7 @@ mod tests {
         let numbers = |port: &PortConfig| (port.target_port, port.published_port);
         assert_eq!(numbers(&edit.ports.removed[0]), (Some(80), Some(0)));
         assert_eq!(numbers(&edit.ports.added[0]), (Some(80), Some(9090)));
-        assert_eq!(edit.hosts.removed, [host("db", "10.0.0.1"), host("old", "")]);
+        assert_eq!(edit.hosts.removed, [new_host_entry("db", "10.0.0.1"), new_host_entry("old", "")]);
         assert_eq!(edit.labels.added, [("x".to_owned(), "y".to_owned())]);
         assert_eq!(edit.constraints.added, ["node.role==worker"]);
         assert_eq!(edit.preferences.added[0].spread.as_ref().unwrap().spread_descriptor, "node.labels.zone");

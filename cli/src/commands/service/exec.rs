@@ -9,10 +9,10 @@ use crate::context::{self, Node};
 use crate::terminal::{Forward, Options};
 
 /// `service exec`
-pub(crate) fn run(node: &Node, args: Exec) -> Result<i32> {
+pub(crate) fn exec_in_task(node: &Node, args: Exec) -> Result<i32> {
     let mut words = args.words.into_iter();
     let task = words.next().unwrap_or_default();
-    let options = exec::options(&args.flags, words.collect())?;
+    let options = exec::build_exec_options(&args.flags, words.collect())?;
     let outcome = match args.flags.detach {
         true => context::block_on(async {
             node.engine().swarm().await?.exec_in_task_detached(&task, options).await?;
@@ -20,12 +20,12 @@ pub(crate) fn run(node: &Node, args: Exec) -> Result<i32> {
         }),
         false => {
             let own_end = Options { detach_keys: args.flags.detach_keys, forward: Forward::Always };
-            session::run_attached(node, own_end, async |swarm| Ok(swarm.exec_in_task(&task, options).await?))
-                .map(exec::exit_code)
+            session::relay_task_session(node, own_end, async |swarm| Ok(swarm.exec_in_task(&task, options).await?))
+                .map(exec::exec_exit_code)
         }
     };
     outcome.map_err(|error| {
         let code = error.downcast_ref::<skep_engine::Error>().map(skep_engine::Error::exit_code);
-        exec::exec_failure(&error, code)
+        exec::to_exec_failure(&error, code)
     })
 }

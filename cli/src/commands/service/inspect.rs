@@ -12,7 +12,7 @@ use crate::failure;
 use crate::format::output;
 
 /// `service inspect`
-pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
+pub(crate) fn inspect_services(node: &Node, args: &Inspect) -> Result<i32> {
     let mut code = 0;
     let (services, networks) = context::block_on(async {
         let swarm = node.engine().swarm().await?;
@@ -21,7 +21,7 @@ pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
             match find_service(&swarm, name).await {
                 Ok(service) => found.push(service),
                 Err(error) => {
-                    eprintln!("{}", failure::describe(&error).message);
+                    eprintln!("{}", failure::to_printable_failure(&error).message);
                     code = 1;
                 }
             }
@@ -33,7 +33,7 @@ pub(crate) fn run(node: &Node, args: &Inspect) -> Result<i32> {
         let pages: Vec<String> = services.iter().map(|service| pretty::format_service(service, &networks)).collect();
         output::print(&pages.join("\n"))?;
     } else {
-        output::inspect(
+        output::print_inspect_output(
             &services.into_iter().map(to_json_with_defaults).collect::<Result<Vec<_>>>()?,
             args.format.as_deref(),
         )?;

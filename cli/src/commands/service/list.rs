@@ -17,17 +17,17 @@ use crate::parse::filter;
 const PROTOCOLS: [&str; 3] = ["tcp", "udp", "sctp"];
 
 /// `service ls`
-pub(crate) fn run(node: &Node, args: &Flags) -> Result<i32> {
+pub(crate) fn list_services(node: &Node, args: &Flags) -> Result<i32> {
     let request = ListServices { filters: filter::to_filters(&args.list.filter) };
     request.check()?;
     let found =
         context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_services(&request).await?) })?;
-    print(&found, &args.list)
+    print_service_table(&found, &args.list)
 }
 
 /// Prints the table.
-pub(crate) fn print(found: &[Service], flags: &ListFlags) -> Result<i32> {
-    let rows = found.iter().map(row).collect();
+pub(crate) fn print_service_table(found: &[Service], flags: &ListFlags) -> Result<i32> {
+    let rows = found.iter().map(service_table_row).collect();
     let list = List {
         columns: &[
             ("ID", "ID"),
@@ -44,22 +44,22 @@ pub(crate) fn print(found: &[Service], flags: &ListFlags) -> Result<i32> {
     Ok(0)
 }
 
-fn row(service: &Service) -> Value {
+fn service_table_row(service: &Service) -> Value {
     let task = &service.spec.task_template;
     let image = task.container_spec.as_ref().and_then(|container| container.image.as_deref());
     json!({
         "ID": human::short_id(&service.id),
         "Name": service.name(),
         "Mode": service.spec.mode_word(),
-        "Replicas": replicas(service),
+        "Replicas": format_replica_counts(service),
         "Image": image.map(image::display_name).unwrap_or_default(),
-        "Ports": ports(service),
+        "Ports": format_ingress_ports(service),
         "Label": service.spec.labels,
     })
 }
 
 /// `2/3 (max 1 per node) (autoscale 2-10)`, or of a job `1/2 (3/5 completed)`.
-fn replicas(service: &Service) -> String {
+fn format_replica_counts(service: &Service) -> String {
     let counts = service.service_status.clone().unwrap_or_default();
     let (mode, placement) = (&service.spec.mode, service.spec.task_template.placement.as_ref());
     let per_node = placement.and_then(|placement| placement.max_replicas).unwrap_or_default();
@@ -77,7 +77,7 @@ fn replicas(service: &Service) -> String {
     format!("{}/{}{more}{}", counts.running_tasks, counts.desired_tasks, follows.unwrap_or_default())
 }
 
-fn ports(service: &Service) -> String {
+fn format_ingress_ports(service: &Service) -> String {
     let ports = service.endpoint.ports.iter().flatten();
     let mut ports: Vec<&PortConfig> = ports.filter(|port| port.publish_mode.as_deref() == Some("ingress")).collect();
     let rank = |port: &PortConfig| PROTOCOLS.iter().position(|protocol| *protocol == protocol_of(port));
@@ -152,6 +152,6 @@ mod tests {
         let on_node = PortConfig { publish_mode: Some("host".to_owned()), ..port("tcp", 1) };
         let mut service = Service::default();
         service.endpoint.ports = Some(vec![port("sctp", 2), port("udp", 3), on_node, port("tcp", 9), port("tcp", 8)]);
-        assert_eq!(ports(&service), "*:8->1/tcp, *:9->1/tcp, *:3->1/udp, *:2->1/sctp");
+        assert_eq!(format_ingress_ports(&service), "*:8->1/tcp, *:9->1/tcp, *:3->1/udp, *:2->1/sctp");
     }
 }

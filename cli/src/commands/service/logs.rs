@@ -16,7 +16,7 @@ use crate::context::{self, Node};
 use crate::format::human;
 
 /// `service logs`
-pub(crate) fn run(node: &Node, args: &Logs) -> Result<i32> {
+pub(crate) fn print_service_logs(node: &Node, args: &Logs) -> Result<i32> {
     let since = args.since.as_deref().map(|text| parse_time_arg(text, Timestamp::now())).transpose()?;
     let asked = ReadServiceLogs { follow: args.follow, tail: parse_tail(&args.tail)?, since, stream: None };
     context::block_on(async {
@@ -32,7 +32,7 @@ pub(crate) fn run(node: &Node, args: &Logs) -> Result<i32> {
                 }
             };
             let time = if args.timestamps { format!("{} ", human::rfc3339(line.time)) } else { String::new() };
-            let before = time + &names.prefix(&line).await + &names.details(&line).await;
+            let before = time + &names.resolve_line_prefix(&line).await + &names.resolve_details_prefix(&line).await;
             if !write_prefixed_line(line.stream, &before, &line.line)? {
                 return Ok(0);
             }
@@ -59,7 +59,7 @@ impl<'a> PrefixResolver<'a> {
     }
 
     /// The log details prefix; empty without `--details`.
-    async fn details(&mut self, line: &ServiceLogLine) -> String {
+    async fn resolve_details_prefix(&mut self, line: &ServiceLogLine) -> String {
         if self.args.details && !self.details.contains_key(&line.task_id) {
             // A removed task has no details.
             let found = self.swarm.log_details(&line.task_id).await.unwrap_or_default();
@@ -68,7 +68,7 @@ impl<'a> PrefixResolver<'a> {
         self.details.get(&line.task_id).cloned().unwrap_or_default()
     }
 
-    async fn prefix(&mut self, line: &ServiceLogLine) -> String {
+    async fn resolve_line_prefix(&mut self, line: &ServiceLogLine) -> String {
         if self.args.raw {
             return String::new();
         }
@@ -85,12 +85,12 @@ impl<'a> PrefixResolver<'a> {
             let name = self.swarm.node(&line.node_id).await.map(|node| node.hostname().to_owned());
             self.nodes.insert(line.node_id.clone(), name.unwrap_or_else(|_| line.node_id.clone()));
         }
-        let name = self.name(line);
+        let name = self.format_task_name(line);
         self.width = self.width.max(name.len());
         format!("{name:width$}    | ", width = self.width)
     }
 
-    fn name(&self, line: &ServiceLogLine) -> String {
+    fn format_task_name(&self, line: &ServiceLogLine) -> String {
         let resolved = |map: &BTreeMap<String, String>, id: &str| map.get(id).map_or(id, String::as_str).to_owned();
         let slot = self.slots.get(&line.task_id).copied().unwrap_or_default();
         let service = resolved(&self.services, &line.service_id);

@@ -34,24 +34,24 @@ use crate::context::Node;
 /// Runs a `service` subcommand.
 pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
-        Command::Abort(args) => update::step(node, &args, Step::Abort),
-        Command::Attach(args) => attach::run(node, &args),
-        Command::Cp(args) => copy::run(node, &args),
-        Command::Create(args) => create::run(node, *args),
+        Command::Abort(args) => update::apply_rollout_step(node, &args, Step::Abort),
+        Command::Attach(args) => attach::attach_to_task(node, &args),
+        Command::Cp(args) => copy::copy_task_files(node, &args),
+        Command::Create(args) => create::create_service(node, *args),
         Command::Events(args) => events::run_service_events(node, &args),
-        Command::Exec(args) => exec::run(node, args),
-        Command::Inspect(args) => inspect::run(node, &args),
-        Command::Logs(args) => logs::run(node, &args),
-        Command::Ls(args) => list::run(node, &args),
-        Command::Ps(args) => tasks::run(node, &args),
-        Command::PortForward(args) => port_forward::run(node, &args),
-        Command::Promote(args) => update::step(node, &args, Step::Promote),
-        Command::Rebalance(args) => rebalance::run(node, &args),
-        Command::Rm(args) => remove::run(node, &args),
-        Command::Rollback(args) => update::step(node, &args, Step::RollBack),
-        Command::Scale(args) => scale::run(node, &args),
+        Command::Exec(args) => exec::exec_in_task(node, args),
+        Command::Inspect(args) => inspect::inspect_services(node, &args),
+        Command::Logs(args) => logs::print_service_logs(node, &args),
+        Command::Ls(args) => list::list_services(node, &args),
+        Command::Ps(args) => tasks::list_service_tasks(node, &args),
+        Command::PortForward(args) => port_forward::forward_task_ports(node, &args),
+        Command::Promote(args) => update::apply_rollout_step(node, &args, Step::Promote),
+        Command::Rebalance(args) => rebalance::rebalance_service(node, &args),
+        Command::Rm(args) => remove::remove_services(node, &args),
+        Command::Rollback(args) => update::apply_rollout_step(node, &args, Step::RollBack),
+        Command::Scale(args) => scale::scale_services(node, &args),
         Command::Top(args) => top::run_service_top(node, &args),
-        Command::Update(args) => update::run(node, &args),
+        Command::Update(args) => update::update_service(node, &args),
     }
 }
 
@@ -64,6 +64,6 @@ async fn find_service(swarm: &Swarm, name: &str) -> Result<Service> {
 }
 
 /// The flags that control image resolution and registry authentication.
-fn pinning(flags: &Common) -> Pinning {
+fn image_pinning_options(flags: &Common) -> Pinning {
     Pinning { no_resolve: flags.no_resolve_image, with_auth: flags.with_registry_auth, ..Pinning::default() }
 }

@@ -12,7 +12,7 @@ use crate::failure;
 use crate::format::output;
 
 /// `service port-forward`
-pub(crate) fn run(node: &Node, args: &PortForward) -> Result<i32> {
+pub(crate) fn forward_task_ports(node: &Node, args: &PortForward) -> Result<i32> {
     context::block_on(async {
         // Fail now if a port is unreachable, instead of when the first client connects.
         for port in &args.ports {
@@ -22,8 +22,8 @@ pub(crate) fn run(node: &Node, args: &PortForward) -> Result<i32> {
         for port in &args.ports {
             let listener = TcpListener::bind(port.listen).await;
             let listener = listener.with_context(|| format!("cannot listen on {}", port.listen))?;
-            output::line(format!("Forwarding from {} -> {}", listener.local_addr()?, port.port))?;
-            listening.spawn(serve(node.clone(), args.task.clone(), listener, port.port));
+            output::print_line(format!("Forwarding from {} -> {}", listener.local_addr()?, port.port))?;
+            listening.spawn(accept_and_forward_connections(node.clone(), args.task.clone(), listener, port.port));
         }
         while let Some(ended) = listening.join_next().await {
             ended.context("a listener task failed")??;
@@ -33,7 +33,7 @@ pub(crate) fn run(node: &Node, args: &PortForward) -> Result<i32> {
 }
 
 /// Accepts and forwards connections for as long as it is polled. A failed connection does not affect the others.
-async fn serve(node: Node, task: String, listener: TcpListener, port: u16) -> Result<()> {
+async fn accept_and_forward_connections(node: Node, task: String, listener: TcpListener, port: u16) -> Result<()> {
     let mut open = JoinSet::new();
     loop {
         let accepted = listener.accept().await;
@@ -42,8 +42,8 @@ async fn serve(node: Node, task: String, listener: TcpListener, port: u16) -> Re
             Ok((stream, _)) => {
                 let (node, task) = (node.clone(), task.clone());
                 open.spawn(async move {
-                    if let Err(error) = forward(&node, &task, stream, port).await {
-                        eprintln!("{}", failure::describe(&error).message);
+                    if let Err(error) = forward_connection_to_task(&node, &task, stream, port).await {
+                        eprintln!("{}", failure::to_printable_failure(&error).message);
                     }
                 });
             }
@@ -54,7 +54,7 @@ async fn serve(node: Node, task: String, listener: TcpListener, port: u16) -> Re
     }
 }
 
-async fn forward(node: &Node, task: &str, stream: TcpStream, port: u16) -> Result<()> {
+async fn forward_connection_to_task(node: &Node, task: &str, stream: TcpStream, port: u16) -> Result<()> {
     // A separate connection to the agent, so that a client that stops reading does not block others.
     let tunnel = node.engine().swarm().await?.connect_to_task(task, port).await?;
     stream.set_nodelay(true)?;

@@ -15,7 +15,7 @@ use skep_engine::docker::service::{
 use skep_engine::services::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 
 use crate::format::human;
-use crate::parse::placement::{preference_text, resource_texts};
+use crate::parse::placement::{format_generic_resources, format_placement_preference};
 
 /// The default monitoring period for a new task, in nanoseconds.
 const MONITOR_NS: i64 = 5_000_000_000;
@@ -24,7 +24,7 @@ const MONITOR_NS: i64 = 5_000_000_000;
 pub(crate) fn format_service(service: &Service, networks: &[Network]) -> String {
     let mut text = String::new();
     // Writing to a string does not fail.
-    write_page(&mut text, service, networks).ok();
+    write_service_details(&mut text, service, networks).ok();
     text
 }
 
@@ -62,7 +62,7 @@ fn non_default_duration(time: Option<i64>, default: Option<i64>) -> Value {
     json!(time.filter(|time| Some(*time) != default).map(duration::display))
 }
 
-fn write_page(text: &mut String, service: &Service, networks: &[Network]) -> std::fmt::Result {
+fn write_service_details(text: &mut String, service: &Service, networks: &[Network]) -> std::fmt::Result {
     let spec = &service.spec;
     writeln!(text, "\nID:\t\t{}\nName:\t\t{}", service.id, service.name())?;
     if let Some(labels) = spec.labels.as_ref().filter(|labels| !labels.is_empty()) {
@@ -71,14 +71,14 @@ fn write_page(text: &mut String, service: &Service, networks: &[Network]) -> std
             writeln!(text, " {key}={value}")?;
         }
     }
-    mode(text, &spec.mode)?;
-    schedule(text, spec.schedule.as_ref())?;
-    job_status(text, service)?;
-    autoscale(text, service)?;
-    update_status(text, service)?;
+    write_service_mode(text, &spec.mode)?;
+    write_schedule(text, spec.schedule.as_ref())?;
+    write_job_status(text, service)?;
+    write_autoscale(text, service)?;
+    write_update_status(text, service)?;
     let task = &spec.task_template;
     write_dependencies(text, spec.after.as_deref().unwrap_or_default())?;
-    placement(text, task)?;
+    write_placement(text, task)?;
     if task.single == Some(true) {
         writeln!(text, " Single:\ttrue")?;
     }
@@ -87,20 +87,20 @@ fn write_page(text: &mut String, service: &Service, networks: &[Network]) -> std
     }
     let moves = [("Rebalance", json!(spec.rebalance)), ("Rebalance Parallelism", json!(spec.rebalance_parallelism))];
     text.push_str(&format_settings(" ", &moves));
-    restart_policy(text, task.restart_policy.as_ref())?;
+    write_restart_policy(text, task.restart_policy.as_ref())?;
     if !spec.mode.is_job() {
-        update_config(text, "UpdateConfig", spec.update_config.as_ref(), "Update")?;
-        update_config(text, "RollbackConfig", spec.rollback_config.as_ref(), "Rollback")?;
+        write_update_config(text, "UpdateConfig", spec.update_config.as_ref(), "Update")?;
+        write_update_config(text, "RollbackConfig", spec.rollback_config.as_ref(), "Rollback")?;
     }
     let own = task.container_spec.clone().unwrap_or_default();
-    container(text, &own)?;
+    write_container_spec(text, &own)?;
     text.push_str(&format_extra_settings(&own, task));
     write_privileges(text, &own)?;
-    mounts(text, own.mounts.as_deref().unwrap_or_default())?;
+    write_mounts(text, own.mounts.as_deref().unwrap_or_default())?;
     write_file_references(text, "Configs", own.configs.as_deref().unwrap_or_default())?;
     write_file_references(text, "Secrets", own.secrets.as_deref().unwrap_or_default())?;
-    log_driver(text, task.log_driver.as_ref())?;
-    resources(text, &task.resources.clone().unwrap_or_default())?;
+    write_log_driver(text, task.log_driver.as_ref())?;
+    write_resources(text, &task.resources.clone().unwrap_or_default())?;
     write_networks(text, task, networks)?;
     let mode = spec.endpoint_spec.as_ref().map_or("", |endpoint| or_empty(&endpoint.mode));
     writeln!(text, "Endpoint Mode:\t{mode}")?;
@@ -110,19 +110,19 @@ fn write_page(text: &mut String, service: &Service, networks: &[Network]) -> std
     if let Some(time) = spec.endpoint_spec.as_ref().and_then(|endpoint| endpoint.idle_timeout) {
         writeln!(text, " Idle Timeout:\t{}", duration::display(time))?;
     }
-    ports(text, service.endpoint.ports.as_deref().unwrap_or_default())?;
+    write_ports(text, service.endpoint.ports.as_deref().unwrap_or_default())?;
     for kept in service.endpoint.kept_ports.iter().flatten() {
         let ConflictingPort { hostname, protocol, published_port: port, .. } = kept;
         writeln!(text, " Not on node {hostname}: a program of its own listens on {port}/{protocol}")?;
     }
-    health_check(text, own.healthcheck.as_ref())?;
+    write_health_check(text, own.healthcheck.as_ref())?;
     match &service.allocation_error {
         Some(error) => writeln!(text, "Allocation Error:\t{error}"),
         None => Ok(()),
     }
 }
 
-fn mode(text: &mut String, mode: &Mode) -> std::fmt::Result {
+fn write_service_mode(text: &mut String, mode: &Mode) -> std::fmt::Result {
     match mode {
         Mode { global: Some(_), .. } => writeln!(text, "Service Mode:\tGlobal"),
         Mode { global_job: Some(_), .. } => writeln!(text, "Service Mode:\tGlobal Job"),
@@ -139,11 +139,11 @@ fn mode(text: &mut String, mode: &Mode) -> std::fmt::Result {
     }
 }
 
-fn job_status(text: &mut String, service: &Service) -> std::fmt::Result {
+fn write_job_status(text: &mut String, service: &Service) -> std::fmt::Result {
     let Some(status) = &service.job_status else { return Ok(()) };
     writeln!(text, "JobStatus:\n Iteration:\t{}", status.job_iteration.index)?;
     if let Some(last) = docker::parse_json_time(or_empty(&status.last_execution)) {
-        writeln!(text, " Last Execution:\t{}", human::ago(last, jiff::Timestamp::now()))?;
+        writeln!(text, " Last Execution:\t{}", human::format_time_ago(last, jiff::Timestamp::now()))?;
     }
     if let Some(next) = &status.next_execution {
         writeln!(text, " Next Execution:\t{next}")?;
@@ -157,7 +157,7 @@ fn job_status(text: &mut String, service: &Service) -> std::fmt::Result {
     Ok(())
 }
 
-fn schedule(text: &mut String, schedule: Option<&Schedule>) -> std::fmt::Result {
+fn write_schedule(text: &mut String, schedule: Option<&Schedule>) -> std::fmt::Result {
     let Some(schedule) = schedule else { return Ok(()) };
     let zone = schedule.time_zone.as_deref().unwrap_or("UTC");
     writeln!(text, "Schedule:\t{} ({zone})\n Overlap:\t{}", or_empty(&schedule.cron), or_empty(&schedule.overlap))?;
@@ -167,7 +167,7 @@ fn schedule(text: &mut String, schedule: Option<&Schedule>) -> std::fmt::Result 
     }
 }
 
-fn autoscale(text: &mut String, service: &Service) -> std::fmt::Result {
+fn write_autoscale(text: &mut String, service: &Service) -> std::fmt::Result {
     let Some(limits) = &service.spec.autoscale else { return Ok(()) };
     let (least, most) = (limits.min_replicas.unwrap_or_default(), limits.max_replicas.unwrap_or_default());
     writeln!(text, "Autoscale:\n Replicas:\t{least}-{most}")?;
@@ -185,15 +185,15 @@ fn autoscale(text: &mut String, service: &Service) -> std::fmt::Result {
     }
 }
 
-fn update_status(text: &mut String, service: &Service) -> std::fmt::Result {
+fn write_update_status(text: &mut String, service: &Service) -> std::fmt::Result {
     let Some(status) = &service.update_status else { return Ok(()) };
     writeln!(text, "UpdateStatus:\n State:\t\t{}", or_empty(&status.state))?;
     let now = jiff::Timestamp::now();
     if let Some(started) = docker::parse_json_time(or_empty(&status.started_at)) {
-        writeln!(text, " Started:\t{}", human::ago(started, now))?;
+        writeln!(text, " Started:\t{}", human::format_time_ago(started, now))?;
     }
     if let Some(completed) = docker::parse_json_time(or_empty(&status.completed_at)) {
-        writeln!(text, " Completed:\t{}", human::ago(completed, now))?;
+        writeln!(text, " Completed:\t{}", human::format_time_ago(completed, now))?;
     }
     writeln!(text, " Message:\t{}", or_empty(&status.message))
 }
@@ -206,14 +206,14 @@ fn write_dependencies(text: &mut String, after: &[Dependency]) -> std::fmt::Resu
     writeln!(text, "After:\t\t{}", after.iter().map(one).collect::<Vec<_>>().join(" "))
 }
 
-fn placement(text: &mut String, task: &TaskSpec) -> std::fmt::Result {
+fn write_placement(text: &mut String, task: &TaskSpec) -> std::fmt::Result {
     writeln!(text, "Placement:")?;
     let placement = task.placement.clone().unwrap_or_default();
     if let Some(constraints) = placement.constraints {
         writeln!(text, " Constraints:\t[{}]", constraints.join(" "))?;
     }
     if let Some(preferences) = placement.preferences {
-        let preferences: Vec<String> = preferences.iter().map(preference_text).collect();
+        let preferences: Vec<String> = preferences.iter().map(format_placement_preference).collect();
         writeln!(text, " Preferences:\t[{}]", preferences.join(" "))?;
     }
     match placement.max_replicas {
@@ -222,7 +222,7 @@ fn placement(text: &mut String, task: &TaskSpec) -> std::fmt::Result {
     }
 }
 
-fn restart_policy(text: &mut String, policy: Option<&RestartPolicy>) -> std::fmt::Result {
+fn write_restart_policy(text: &mut String, policy: Option<&RestartPolicy>) -> std::fmt::Result {
     let Some(policy) = policy else { return Ok(()) };
     let settings = [
         ("Condition", json!(policy.condition.as_deref().filter(|word| *word != "any"))),
@@ -235,7 +235,7 @@ fn restart_policy(text: &mut String, policy: Option<&RestartPolicy>) -> std::fmt
     if set.is_empty() { Ok(()) } else { write!(text, "RestartPolicy:\n{set}") }
 }
 
-fn update_config(text: &mut String, title: &str, config: Option<&UpdateConfig>, what: &str) -> std::fmt::Result {
+fn write_update_config(text: &mut String, title: &str, config: Option<&UpdateConfig>, what: &str) -> std::fmt::Result {
     let or = |word: Option<&str>, default: &str| word.unwrap_or(default).to_owned();
     let action = or(config.and_then(|config| config.failure_action.as_deref()), "pause");
     let order = or(config.and_then(|config| config.order.as_deref()), "stop-first");
@@ -262,7 +262,7 @@ fn update_config(text: &mut String, title: &str, config: Option<&UpdateConfig>, 
     )
 }
 
-fn container(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
+fn write_container_spec(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
     writeln!(text, "ContainerSpec:\n Image:\t\t{}", or_empty(&spec.image))?;
     let words = |text: &mut String, title: &str, list: &Option<Vec<String>>| match list {
         None => Ok(()),
@@ -363,7 +363,7 @@ fn write_privileges(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result
     Ok(())
 }
 
-fn log_driver(text: &mut String, driver: Option<&Driver>) -> std::fmt::Result {
+fn write_log_driver(text: &mut String, driver: Option<&Driver>) -> std::fmt::Result {
     let Some(driver) = driver else { return Ok(()) };
     writeln!(text, "Log Driver:\n Name:\t\t{}", or_empty(&driver.name))?;
     let Some(options) = driver.options.as_ref().filter(|options| !options.is_empty()) else { return Ok(()) };
@@ -374,7 +374,7 @@ fn log_driver(text: &mut String, driver: Option<&Driver>) -> std::fmt::Result {
     Ok(())
 }
 
-fn health_check(text: &mut String, check: Option<&HealthConfig>) -> std::fmt::Result {
+fn write_health_check(text: &mut String, check: Option<&HealthConfig>) -> std::fmt::Result {
     let Some(check) = check else { return Ok(()) };
     let time = |time: Option<i64>| duration::display(time.unwrap_or_default());
     writeln!(
@@ -413,7 +413,7 @@ fn write_file_references(text: &mut String, title: &str, files: &[FileReference]
     Ok(())
 }
 
-fn mounts(text: &mut String, mounts: &[Mount]) -> std::fmt::Result {
+fn write_mounts(text: &mut String, mounts: &[Mount]) -> std::fmt::Result {
     if !mounts.is_empty() {
         writeln!(text, "Mounts:")?;
     }
@@ -437,7 +437,7 @@ fn mounts(text: &mut String, mounts: &[Mount]) -> std::fmt::Result {
     Ok(())
 }
 
-fn resources(text: &mut String, requirements: &ResourceRequirements) -> std::fmt::Result {
+fn write_resources(text: &mut String, requirements: &ResourceRequirements) -> std::fmt::Result {
     writeln!(text, "Resources:")?;
     let part = |text: &mut String, title: &str, part: Option<&Amounts>| {
         let positive = |amount: Option<i64>| amount.filter(|amount| *amount > 0);
@@ -458,7 +458,7 @@ fn resources(text: &mut String, requirements: &ResourceRequirements) -> std::fmt
             writeln!(text, "  PIDs:\t\t{pids}")?;
         }
         if let Some(generic) = generic {
-            writeln!(text, "  Generic:\t{}", resource_texts(generic))?;
+            writeln!(text, "  Generic:\t{}", format_generic_resources(generic))?;
         }
         Ok(())
     };
@@ -487,7 +487,7 @@ fn write_networks(text: &mut String, task: &TaskSpec, networks: &[Network]) -> s
     Ok(())
 }
 
-fn ports(text: &mut String, ports: &[PortConfig]) -> std::fmt::Result {
+fn write_ports(text: &mut String, ports: &[PortConfig]) -> std::fmt::Result {
     if !ports.is_empty() {
         writeln!(text, "Ports:")?;
     }
@@ -522,8 +522,10 @@ mod tests {
     fn page_with(flags: &str) -> Option<String> {
         let line = format!("skep service create {flags} bb");
         let words: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
-        let Command::Service(service::Command::Create(args)) = usage::parse(&words).ok()?.command? else { return None };
-        let mut service = Service { spec: spec::from_flags(&args).ok()?, ..Service::default() };
+        let Command::Service(service::Command::Create(args)) = usage::parse_command_line(&words).ok()?.command? else {
+            return None;
+        };
+        let mut service = Service { spec: spec::service_spec_from_flags(&args).ok()?, ..Service::default() };
         service.endpoint.ports = service.spec.endpoint_spec.clone()?.ports;
         Some(format_service(&service, &[]))
     }

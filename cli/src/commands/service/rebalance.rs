@@ -7,22 +7,22 @@ use crate::context::{self, Node};
 use crate::format::output;
 
 /// `service rebalance`
-pub(crate) fn run(node: &Node, args: &Rebalance) -> Result<i32> {
+pub(crate) fn rebalance_service(node: &Node, args: &Rebalance) -> Result<i32> {
     let name = &args.service;
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let asked = swarm.rebalance_service(name, args.parallelism).await?;
         if args.detach {
-            output::line(name)?;
+            output::print_line(name)?;
             return Ok(0);
         }
         tokio::select! {
             moved = swarm.wait_for_rebalance(&asked.id) => match moved? {
-                0 => output::line(format!("{name}: no task moved: each is where a new one would go, or failed there"))?,
-                1 => output::line(format!("{name}: 1 task moved"))?,
-                moved => output::line(format!("{name}: {moved} tasks moved"))?,
+                0 => output::print_line(format!("{name}: no task moved: each is where a new one would go, or failed there"))?,
+                1 => output::print_line(format!("{name}: 1 task moved"))?,
+                moved => output::print_line(format!("{name}: {moved} tasks moved"))?,
             },
-            _ = tokio::signal::ctrl_c() => output::line(format!(
+            _ = tokio::signal::ctrl_c() => output::print_line(format!(
                 "Operation continuing in background.\nUse `skep service ps {name}` to check progress."
             ))?,
         }

@@ -7,7 +7,7 @@ use crate::context::{self, Node};
 use crate::failure;
 
 /// `service rm`
-pub(crate) fn run(node: &Node, args: &Remove) -> Result<i32> {
+pub(crate) fn remove_services(node: &Node, args: &Remove) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         failure::for_each_name_async(&args.services, async |name| swarm.remove_service(name).await).await

@@ -11,7 +11,7 @@ use crate::failure::{self, Failure};
 use crate::format::output;
 
 /// `service scale`
-pub(crate) fn run(node: &Node, args: &Scale) -> Result<i32> {
+pub(crate) fn scale_services(node: &Node, args: &Scale) -> Result<i32> {
     let mut wanted = Vec::new();
     for text in &args.services {
         let Some((name, count)) = text.split_once('=') else {
@@ -36,18 +36,18 @@ pub(crate) fn run(node: &Node, args: &Scale) -> Result<i32> {
         for (name, replicas) in wanted {
             match swarm.scale_service(name, replicas).await {
                 Ok(changed) => {
-                    output::line(format!("{name} scaled to {replicas}"))?;
+                    output::print_line(format!("{name} scaled to {replicas}"))?;
                     changed.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
                     scaled.push(changed.id);
                 }
                 Err(error) => {
-                    eprintln!("{}", failure::describe(&error.into()).message);
+                    eprintln!("{}", failure::to_printable_failure(&error.into()).message);
                     code = 1;
                 }
             }
         }
         if !args.detach {
-            converge::wait_for_all(&swarm, &scaled, false).await?;
+            converge::wait_for_services(&swarm, &scaled, false).await?;
         }
         Ok(code)
     })

@@ -16,7 +16,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// It cannot be opened, or breaks.
-pub(super) fn run_attached(
+pub(super) fn relay_task_session(
     node: &Node,
     options: Options,
     open: impl AsyncFnOnce(&Swarm) -> Result<TaskSession>,

@@ -13,7 +13,7 @@ use skep_engine::docker::service::{
 use skep_engine::docker::{Empty, create};
 
 use crate::args::service::{Common, Create, RollbackFlags, UpdateFlags};
-use crate::commands::container::request::{device, security_options};
+use crate::commands::container::request::{parse_device_mapping, resolve_security_options};
 use crate::parse::env;
 use crate::parse::network::NetworkSpec;
 
@@ -22,14 +22,14 @@ fn into_anyhow<T>(result: Result<T, String>) -> Result<T> {
 }
 
 /// Builds the whole spec. Networks keep the names that the user gave.
-pub(crate) fn from_flags(args: &Create) -> Result<ServiceSpec> {
+pub(crate) fn service_spec_from_flags(args: &Create) -> Result<ServiceSpec> {
     let (image, words) = args.words.split_first().ok_or_else(|| anyhow!("no image given"))?;
     let common_flags = &args.common;
     let container = ContainerSpec {
         image: Some(image.clone()),
-        labels: Some(env::pairs(&args.container_label)),
+        labels: Some(env::key_values_to_map(&args.container_label)),
         args: Some(words.to_vec()),
-        env: Some(into_anyhow(env::merged(&args.env_file, &args.env))?),
+        env: Some(into_anyhow(env::merge_env_files_and_flags(&args.env_file, &args.env))?),
         groups: Some(args.group.clone()),
         mounts: Some(args.mount.iter().map(to_docker).collect()),
         hosts: Some(args.host.iter().map(|(name, address)| format!("{address} {name}")).collect()),
@@ -40,20 +40,20 @@ pub(crate) fn from_flags(args: &Create) -> Result<ServiceSpec> {
         }),
         secrets: Some(args.secret.clone()),
         configs: Some(args.config.clone()),
-        sysctls: Some(env::pairs(&args.sysctl)),
-        ulimits: Some(args.ulimit.iter().map(ulimit).collect()),
+        sysctls: Some(env::key_values_to_map(&args.sysctl)),
+        ulimits: Some(args.ulimit.iter().map(to_service_ulimit).collect()),
         capability_add: Some(capabilities(&common_flags.cap_add)),
         capability_drop: Some(capabilities(&common_flags.cap_drop)),
-        devices: Some(args.device.iter().map(|text| device(text)).collect::<Result<_>>()?),
-        security_opt: Some(security_options(&args.security_opt)?),
+        devices: Some(args.device.iter().map(|text| parse_device_mapping(text)).collect::<Result<_>>()?),
+        security_opt: Some(resolve_security_options(&args.security_opt)?),
         ..ContainerSpec::default()
     };
     let mut spec = ServiceSpec {
         name: args.name.clone(),
-        labels: Some(env::pairs(&args.label)),
+        labels: Some(env::key_values_to_map(&args.label)),
         task_template: TaskSpec {
             container_spec: Some(container),
-            networks: Some(into_anyhow(args.network.iter().map(network).collect())?),
+            networks: Some(into_anyhow(args.network.iter().map(to_network_attachment).collect())?),
             placement: Some(Placement {
                 constraints: Some(args.constraint.clone()),
                 preferences: Some(args.placement_pref.clone()),
@@ -61,7 +61,7 @@ pub(crate) fn from_flags(args: &Create) -> Result<ServiceSpec> {
             }),
             ..TaskSpec::default()
         },
-        mode: mode(&args.mode, common_flags.replicas, common_flags.max_concurrent)?,
+        mode: parse_service_mode(&args.mode, common_flags.replicas, common_flags.max_concurrent)?,
         endpoint_spec: Some(EndpointSpec {
             ports: Some(args.publish.iter().flatten().cloned().collect()),
             ..EndpointSpec::default()
@@ -72,7 +72,7 @@ pub(crate) fn from_flags(args: &Create) -> Result<ServiceSpec> {
     apply_common_flags(&mut spec, common_flags)?;
     if !args.generic_resource.is_empty() {
         let reserved = spec.task_template.resources.get_or_insert_default().reservations.get_or_insert_default();
-        reserved.generic_resources = Some(args.generic_resource.iter().map(generic_resource).collect());
+        reserved.generic_resources = Some(args.generic_resource.iter().map(to_generic_resource).collect());
     }
     match (args.mode.as_str(), &spec.schedule) {
         ("cron", Some(Schedule { cron: Some(_), .. })) => {}
@@ -83,7 +83,7 @@ pub(crate) fn from_flags(args: &Create) -> Result<ServiceSpec> {
     Ok(spec)
 }
 
-fn mode(word: &str, replicas: Option<u64>, max_concurrent: Option<u64>) -> Result<Mode> {
+fn parse_service_mode(word: &str, replicas: Option<u64>, max_concurrent: Option<u64>) -> Result<Mode> {
     match word {
         "global" | "global-job" if replicas.is_some() => {
             bail!("replicas can only be used with replicated or replicated-job mode")
@@ -103,9 +103,9 @@ fn mode(word: &str, replicas: Option<u64>, max_concurrent: Option<u64>) -> Resul
 }
 
 /// The log driver from `--log-driver` and `--log-opt`; `None` if neither is given.
-pub(crate) fn log_driver(name: Option<&String>, options: &[String]) -> Option<Driver> {
+pub(crate) fn log_driver_from_flags(name: Option<&String>, options: &[String]) -> Option<Driver> {
     let is_said = name.is_some() || !options.is_empty();
-    is_said.then(|| Driver { name: name.cloned(), options: Some(env::pairs(options)) })
+    is_said.then(|| Driver { name: name.cloned(), options: Some(env::key_values_to_map(options)) })
 }
 
 /// Applies the flags shared by `create` and `update`. Fields without a flag stay unset.
@@ -127,7 +127,7 @@ pub(crate) fn apply_common_flags(spec: &mut ServiceSpec, flags: &Common) -> Resu
         swap_bytes: flags.memory_swap.flatten(),
         memory_swappiness: flags.memory_swappiness,
     });
-    task.restart_policy = non_default(RestartPolicy {
+    task.restart_policy = none_if_default(RestartPolicy {
         condition: flags.restart_condition.clone(),
         delay: flags.restart_delay,
         max_attempts: flags.restart_max_attempts,
@@ -139,16 +139,16 @@ pub(crate) fn apply_common_flags(spec: &mut ServiceSpec, flags: &Common) -> Resu
     if flags.replicas_max_per_node.is_some() {
         task.placement.get_or_insert_default().max_replicas = flags.replicas_max_per_node;
     }
-    task.log_driver = log_driver(flags.log_driver.as_ref(), &flags.log_opt);
-    spec.schedule = non_default(Schedule {
+    task.log_driver = log_driver_from_flags(flags.log_driver.as_ref(), &flags.log_opt);
+    spec.schedule = none_if_default(Schedule {
         cron: flags.schedule.clone(),
         time_zone: flags.time_zone.clone(),
         overlap: flags.overlap.clone(),
         history: flags.history,
     });
-    spec.update_config = non_default(update_config(&flags.update)?);
-    spec.rollback_config = non_default(rollback_config(&flags.rollback)?);
-    spec.autoscale = non_default(Autoscale {
+    spec.update_config = none_if_default(update_config_from_flags(&flags.update)?);
+    spec.rollback_config = none_if_default(rollback_config_from_flags(&flags.rollback)?);
+    spec.autoscale = none_if_default(Autoscale {
         min_replicas: flags.autoscale.autoscale_min,
         max_replicas: flags.autoscale.autoscale_max,
         cpu_percent: flags.autoscale.autoscale_cpu,
@@ -170,7 +170,7 @@ pub(crate) fn apply_common_flags(spec: &mut ServiceSpec, flags: &Common) -> Resu
 }
 
 /// `None` if no flag set any of the value's fields.
-fn non_default<T: Default + PartialEq>(value: T) -> Option<T> {
+fn none_if_default<T: Default + PartialEq>(value: T) -> Option<T> {
     (value != T::default()).then_some(value)
 }
 
@@ -195,7 +195,7 @@ fn apply_container_flags(container: &mut ContainerSpec, flags: &Common) -> Resul
     container.oom_score_adj = flags.oom_score_adj;
     container.stop_grace_period = flags.stop_grace_period;
     let health = &flags.health;
-    container.healthcheck = into_anyhow(health.spec())?.map(|check| create::HealthConfig {
+    container.healthcheck = into_anyhow(health.to_health_check())?.map(|check| create::HealthConfig {
         test: (health.no_healthcheck || health.health_cmd.is_some()).then_some(check.test),
         interval: health.health_interval,
         timeout: health.health_timeout,
@@ -206,7 +206,7 @@ fn apply_container_flags(container: &mut ContainerSpec, flags: &Common) -> Resul
     Ok(())
 }
 
-fn update_config(flags: &UpdateFlags) -> Result<UpdateConfig> {
+fn update_config_from_flags(flags: &UpdateFlags) -> Result<UpdateConfig> {
     Ok(UpdateConfig {
         parallelism: flags.update_parallelism,
         delay: flags.update_delay,
@@ -220,7 +220,7 @@ fn update_config(flags: &UpdateFlags) -> Result<UpdateConfig> {
     })
 }
 
-fn rollback_config(flags: &RollbackFlags) -> Result<UpdateConfig> {
+fn rollback_config_from_flags(flags: &RollbackFlags) -> Result<UpdateConfig> {
     Ok(UpdateConfig {
         parallelism: flags.rollback_parallelism,
         delay: flags.rollback_delay,
@@ -234,7 +234,7 @@ fn rollback_config(flags: &RollbackFlags) -> Result<UpdateConfig> {
 }
 
 /// A network by the name given.
-pub(crate) fn network(spec: &NetworkSpec) -> Result<NetworkAttachmentConfig, String> {
+pub(crate) fn to_network_attachment(spec: &NetworkSpec) -> Result<NetworkAttachmentConfig, String> {
     let has_address = spec.ipv6_address.is_some() || !spec.link_local.is_empty();
     if has_address || spec.mac_address.is_some() || spec.gateway_priority != 0 {
         let name = &spec.name;
@@ -250,13 +250,13 @@ pub(crate) fn network(spec: &NetworkSpec) -> Result<NetworkAttachmentConfig, Str
     })
 }
 
-fn generic_resource((kind, count): &(String, i64)) -> GenericResource {
+fn to_generic_resource((kind, count): &(String, i64)) -> GenericResource {
     let units = DiscreteResource { kind: Some(kind.clone()), value: Some(*count) };
     GenericResource { discrete_resource_spec: Some(units), ..GenericResource::default() }
 }
 
 /// A limit as docker's request has it.
-pub(crate) fn ulimit(limit: &create::Ulimit) -> Ulimit {
+pub(crate) fn to_service_ulimit(limit: &create::Ulimit) -> Ulimit {
     Ulimit { name: Some(limit.name.clone()), soft: Some(limit.soft), hard: Some(limit.hard) }
 }
 
@@ -270,9 +270,9 @@ mod tests {
 
     fn read(line: &str) -> Result<ServiceSpec> {
         let words: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
-        match usage::parse(&words).unwrap().command {
+        match usage::parse_command_line(&words).unwrap().command {
             Some(Command::Service(service::Command::Create(args))) => {
-                let request = from_flags(&args)?;
+                let request = service_spec_from_flags(&args)?;
                 services::check(&request)?;
                 Ok(request)
             }
@@ -296,7 +296,7 @@ mod tests {
         assert_eq!(resources.limits.unwrap().memory_bytes, Some(64 << 20));
         assert_eq!(
             resources.reservations.unwrap().generic_resources,
-            Some(vec![generic_resource(&("GPU".to_owned(), 2))])
+            Some(vec![to_generic_resource(&("GPU".to_owned(), 2))])
         );
         assert_eq!(task.restart_policy.unwrap().condition.as_deref(), Some("on-failure"));
         assert_eq!(task.placement.unwrap().preferences.unwrap().len(), 1);

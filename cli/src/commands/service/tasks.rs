@@ -21,7 +21,7 @@ use crate::parse::filter;
 const ERROR_LENGTH_MAX: usize = 30;
 
 /// `service ps`
-pub(crate) fn run(node: &Node, args: &Tasks) -> Result<i32> {
+pub(crate) fn list_service_tasks(node: &Node, args: &Tasks) -> Result<i32> {
     let mut code = 0;
     let tasks = context::block_on(async {
         let swarm = node.engine().swarm().await?;
@@ -30,7 +30,7 @@ pub(crate) fn run(node: &Node, args: &Tasks) -> Result<i32> {
             match find_service(&swarm, name).await {
                 Ok(service) => service_ids.push(service.id),
                 Err(error) => {
-                    eprintln!("{}", failure::describe(&error).message);
+                    eprintln!("{}", failure::to_printable_failure(&error).message);
                     code = 1;
                 }
             }
@@ -46,12 +46,12 @@ pub(crate) fn run(node: &Node, args: &Tasks) -> Result<i32> {
     }
     // Scripts build a task's container name from its full ID.
     let no_trunc = args.shown.no_trunc || args.shown.list.quiet;
-    print(tasks, &TaskListFlags { no_trunc, ..args.shown.clone() })?;
+    print_task_table(tasks, &TaskListFlags { no_trunc, ..args.shown.clone() })?;
     Ok(code)
 }
 
 /// Prints the table.
-pub(crate) fn print(mut tasks: Vec<ListedTask>, shown: &TaskListFlags) -> Result<()> {
+pub(crate) fn print_task_table(mut tasks: Vec<ListedTask>, shown: &TaskListFlags) -> Result<()> {
     let flags = &shown.list;
     if shown.no_resolve {
         for listed in &mut tasks {
@@ -62,7 +62,10 @@ pub(crate) fn print(mut tasks: Vec<ListedTask>, shown: &TaskListFlags) -> Result
     // Timestamps with the same format and zone sort correctly as strings.
     tasks.sort_by(|a, b| {
         natural_order(&a.service, &b.service)
-            .then_with(|| (slot(&a.task), global_slot_node(&a.task)).cmp(&(slot(&b.task), global_slot_node(&b.task))))
+            .then_with(|| {
+                (task_slot_number(&a.task), global_slot_node(&a.task))
+                    .cmp(&(task_slot_number(&b.task), global_slot_node(&b.task)))
+            })
             .then_with(|| b.task.created_at.cmp(&a.task.created_at))
             .then_with(|| a.task.id.cmp(&b.task.id))
     });
@@ -74,7 +77,7 @@ pub(crate) fn print(mut tasks: Vec<ListedTask>, shown: &TaskListFlags) -> Result
         let name = listed.task.name_in(&listed.service);
         let again = name == before && is_table && !flags.quiet;
         let label = if again { format!(" \\_ {name}") } else { name.clone() };
-        rows.push(row(listed, &label, now, shown.no_trunc));
+        rows.push(task_table_row(listed, &label, now, shown.no_trunc));
         before = name;
     }
     let list = List {
@@ -94,28 +97,30 @@ pub(crate) fn print(mut tasks: Vec<ListedTask>, shown: &TaskListFlags) -> Result
     list.print(flags.format.as_deref(), flags.quiet.then_some("ID"))
 }
 
-fn slot(task: &Task) -> u64 {
+fn task_slot_number(task: &Task) -> u64 {
     task.slot.unwrap_or_default()
 }
 
 /// Global tasks' slot is their node.
 fn global_slot_node(task: &Task) -> &str {
-    if slot(task) == 0 { task.node_id.as_deref().unwrap_or_default() } else { "" }
+    if task_slot_number(task) == 0 { task.node_id.as_deref().unwrap_or_default() } else { "" }
 }
 
-fn row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: bool) -> Value {
+fn task_table_row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: bool) -> Value {
     let (task, status) = (&listed.task, &listed.task.status);
     let container = task.spec.container_spec.as_ref();
     let whole = container.and_then(|container| container.image.clone()).unwrap_or_default();
     let since = docker::parse_json_time(&status.timestamp)
-        .map(|time| human::ago(time, now).to_lowercase())
+        .map(|time| human::format_time_ago(time, now).to_lowercase())
         .unwrap_or_else(|| "less than a second ago".to_owned());
-    let reasons = [crash_loop(status, now), status.err.clone().or_else(|| status.waits_for.clone())];
+    let reasons = [format_crash_loop_message(status, now), status.err.clone().or_else(|| status.waits_for.clone())];
     let error = reasons.into_iter().flatten().collect::<Vec<_>>().join(": ");
     let error = match (error.as_str(), no_trunc) {
         ("", _) => String::new(),
         (error, true) => format!("\"{error}\""),
-        (error, false) => format!("\"{}\"", human::ellipsis(&cause_first(error).replace('\n', " "), ERROR_LENGTH_MAX)),
+        (error, false) => {
+            format!("\"{}\"", human::ellipsis(&move_error_cause_first(error).replace('\n', " "), ERROR_LENGTH_MAX))
+        }
     };
     let state = capitalize(status.state.as_deref().unwrap_or_default());
     json!({
@@ -131,7 +136,7 @@ fn row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: bool) -> Value
 }
 
 /// The message for a task whose start is delayed by restart backoff.
-fn crash_loop(status: &TaskStatus, now: Timestamp) -> Option<String> {
+fn format_crash_loop_message(status: &TaskStatus, now: Timestamp) -> Option<String> {
     let left = docker::parse_json_time(status.next_start.as_deref()?)?.duration_since(now).as_secs();
     (left > 0).then(|| format!("crash loop: next start in {}", duration::display(left.saturating_mul(SECOND_NS))))
 }
@@ -143,7 +148,7 @@ pub(crate) fn capitalize(word: &str) -> String {
 }
 
 /// The column is narrow: where an error has a cause after Docker's general words, the cause comes first.
-fn cause_first(error: &str) -> String {
+fn move_error_cause_first(error: &str) -> String {
     let exit = error.strip_prefix("task: non-zero exit (").and_then(|rest| rest.split_once("): "));
     match (exit, error.strip_prefix("task: unhealthy container: ")) {
         (Some((code, cause)), _) => format!("{cause} (exit {code})"),
@@ -162,12 +167,12 @@ mod tests {
         let now: Timestamp = "2026-01-01T10:00:00Z".parse().unwrap();
         let said = |next_start: &str| {
             let status = TaskStatus { next_start: Some(next_start.to_owned()), ..TaskStatus::default() };
-            crash_loop(&status, now)
+            format_crash_loop_message(&status, now)
         };
         assert_eq!(said("2026-01-01T10:00:40.5Z").as_deref(), Some("crash loop: next start in 40s"));
         assert_eq!(said("2026-01-01T10:02:00Z").as_deref(), Some("crash loop: next start in 2m0s"));
         assert_eq!(said("2026-01-01T09:59:00Z"), None);
-        assert_eq!(crash_loop(&TaskStatus::default(), now), None);
+        assert_eq!(format_crash_loop_message(&TaskStatus::default(), now), None);
     }
 
     #[test]

@@ -7,9 +7,9 @@ use skep_compose::Project;
 use skep_engine::stacks::{self, DeployStack, Prepared, ResolveImage, StepNotice};
 use skep_image::PullOptions;
 
-use super::{plan, project};
+use super::{load_stack_project, plan};
 use crate::args::stack::{Deploy, DeployFlags, Remove};
-use crate::commands::compose::project::warn;
+use crate::commands::compose::project::print_warnings;
 use crate::commands::service::converge;
 use crate::context::{self, Node};
 use crate::failure;
@@ -21,7 +21,7 @@ pub(super) fn deploy_options(flags: &DeployFlags, with_registry_auth: bool) -> R
 }
 
 /// What to deploy: Compose files or a saved plan.
-enum Source {
+enum DeploySource {
     Files(Box<Project>),
     /// A saved plan and its check index.
     Plan(Box<Prepared>, String),
@@ -29,11 +29,11 @@ enum Source {
 
 /// Prints a progress line; a closed pipe does not stop the operation.
 fn print_progress(told: StepNotice) {
-    output::line(told).ok();
+    output::print_line(told).ok();
 }
 
 /// `stack deploy`
-pub(super) fn run(node: &Node, args: &Deploy) -> Result<i32> {
+pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
     stacks::check_name(&args.stack)?;
     if !args.plan && args.format != plan::PRETTY {
         bail!("--format requires --plan");
@@ -41,16 +41,16 @@ pub(super) fn run(node: &Node, args: &Deploy) -> Result<i32> {
     let how = deploy_options(&args.deploy, args.with_registry_auth)?;
     let source = match &args.apply {
         Some(file) => load_saved_plan(file, args)?,
-        None => Source::Files(Box::new(project(&args.deploy.files, Some(&args.stack), false)?)),
+        None => DeploySource::Files(Box::new(load_stack_project(&args.deploy.files, Some(&args.stack), false)?)),
     };
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let registries = PullOptions::for_environment(&context::environment())?;
+        let registries = PullOptions::for_environment(&context::registry_environment())?;
         let (prepared, index) = match source {
-            Source::Files(project) => {
+            DeploySource::Files(project) => {
                 (swarm.prepare_stack(&project, how, &registries).await?, args.check_index.clone())
             }
-            Source::Plan(prepared, index) => (*prepared, Some(index)),
+            DeploySource::Plan(prepared, index) => (*prepared, Some(index)),
         };
         let plan = swarm.plan_stack(&prepared).await?;
         if let Some(index) = index.filter(|index| *index != plan.index) {
@@ -61,16 +61,16 @@ pub(super) fn run(node: &Node, args: &Deploy) -> Result<i32> {
             );
         }
         if args.plan {
-            return plan::show(&plan, &args.format);
+            return plan::print_plan(&plan, &args.format);
         }
-        warn(&plan.warnings);
+        print_warnings(&plan.warnings);
         let deployed = swarm.deploy_stack(plan, how, &registries, &mut print_progress).await?;
-        warn(&deployed.warnings);
+        print_warnings(&deployed.warnings);
         if !args.detach || args.fail_on_rollback {
             let awaited = [deployed.services.clone(), swarm.unsettled_services(&deployed.unchanged).await?].concat();
             match args.fail_on_rollback {
-                true => converge::wait_without_rollback(&swarm, &awaited, &deployed.services, args.quiet).await?,
-                false => converge::wait_for_all(&swarm, &awaited, args.quiet).await?,
+                true => converge::wait_and_fail_on_rollback(&swarm, &awaited, &deployed.services, args.quiet).await?,
+                false => converge::wait_for_services(&swarm, &awaited, args.quiet).await?,
             }
         }
         Ok(0)
@@ -78,7 +78,7 @@ pub(super) fn run(node: &Node, args: &Deploy) -> Result<i32> {
 }
 
 /// Loads a plan saved by `stack plan --out`.
-fn load_saved_plan(file: &Path, args: &Deploy) -> Result<Source> {
+fn load_saved_plan(file: &Path, args: &Deploy) -> Result<DeploySource> {
     let DeployFlags { files, prune, resolve_image } = &args.deploy;
     let is_described = !files.compose_file.is_empty() || !files.env_file.is_empty() || !files.profile.is_empty();
     if is_described || *prune || resolve_image != "always" || args.check_index.is_some() {
@@ -92,11 +92,11 @@ fn load_saved_plan(file: &Path, args: &Deploy) -> Result<Source> {
     if prepared.stack() != args.stack {
         bail!("{} is a plan for the stack {}, not for {}", file.display(), prepared.stack(), args.stack);
     }
-    Ok(Source::Plan(Box::new(prepared), index))
+    Ok(DeploySource::Plan(Box::new(prepared), index))
 }
 
 /// `stack rm`
-pub(super) fn remove(node: &Node, args: &Remove) -> Result<i32> {
+pub(super) fn remove_stacks(node: &Node, args: &Remove) -> Result<i32> {
     let mut code = 0;
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
@@ -107,7 +107,7 @@ pub(super) fn remove(node: &Node, args: &Remove) -> Result<i32> {
                 eprintln!("Nothing found in stack: {stack}");
             }
             for error in removed.failures {
-                eprintln!("{}", failure::describe(&error.into()).message);
+                eprintln!("{}", failure::to_printable_failure(&error.into()).message);
                 code = 1;
             }
             if !args.detach {

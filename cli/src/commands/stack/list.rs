@@ -14,7 +14,7 @@ use crate::format::output::List;
 use crate::parse::filter;
 
 /// `stack ls`
-pub(super) fn stacks(node: &Node, args: &Flags) -> Result<i32> {
+pub(super) fn list_stacks(node: &Node, args: &Flags) -> Result<i32> {
     let mut found = context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_stacks().await?) })?;
     found.sort_by(|a, b| natural_order(&a.name, &b.name));
     let row = |stack: &stacks::Stack| json!({ "Name": stack.name, "Services": stack.services.to_string() });
@@ -25,7 +25,7 @@ pub(super) fn stacks(node: &Node, args: &Flags) -> Result<i32> {
 }
 
 /// `stack services`
-pub(super) fn services(node: &Node, args: &Services) -> Result<i32> {
+pub(super) fn list_stack_services(node: &Node, args: &Services) -> Result<i32> {
     let mut filters = filter::to_filters(&args.list.filter);
     filters.add("label", format!("{NAMESPACE}={}", args.stack));
     let request = ListServices { filters };
@@ -36,11 +36,11 @@ pub(super) fn services(node: &Node, args: &Services) -> Result<i32> {
         eprintln!("Nothing found in stack: {}", args.stack);
         return Ok(0);
     }
-    service::list::print(&found, &args.list)
+    service::list::print_service_table(&found, &args.list)
 }
 
 /// `stack ps`
-pub(super) fn tasks(node: &Node, args: &Tasks) -> Result<i32> {
+pub(super) fn list_stack_tasks(node: &Node, args: &Tasks) -> Result<i32> {
     let filters = filter::to_filters(&args.shown.list.filter);
     let tasks = context::block_on(async {
         let swarm = node.engine().swarm().await?;
@@ -56,6 +56,6 @@ pub(super) fn tasks(node: &Node, args: &Tasks) -> Result<i32> {
         }
         Ok(swarm.list_tasks(&ListTasks { service_ids, filters, ..ListTasks::default() }).await?)
     })?;
-    service::tasks::print(tasks, &args.shown)?;
+    service::tasks::print_task_table(tasks, &args.shown)?;
     Ok(0)
 }

@@ -15,30 +15,30 @@ use crate::format::output;
 /// Runs a `stack` subcommand.
 pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
-        Command::Config(args) => config(&args),
-        Command::Deploy(args) => deploy::run(node, &args),
-        Command::Ls(args) => list::stacks(node, &args),
-        Command::Plan(args) => plan::run(node, &args),
-        Command::Ps(args) => list::tasks(node, &args),
-        Command::Rm(args) => deploy::remove(node, &args),
-        Command::Services(args) => list::services(node, &args),
+        Command::Config(args) => print_stack_config(&args),
+        Command::Deploy(args) => deploy::deploy_stack(node, &args),
+        Command::Ls(args) => list::list_stacks(node, &args),
+        Command::Plan(args) => plan::plan_stack_deployment(node, &args),
+        Command::Ps(args) => list::list_stack_tasks(node, &args),
+        Command::Rm(args) => deploy::remove_stacks(node, &args),
+        Command::Services(args) => list::list_stack_services(node, &args),
     }
 }
 
 /// `stack config`
-fn config(args: &Config) -> Result<i32> {
-    let project = project(&args.files, None, args.skip_interpolation)?;
+fn print_stack_config(args: &Config) -> Result<i32> {
+    let project = load_stack_project(&args.files, None, args.skip_interpolation)?;
     output::print(&project.to_yaml().map_err(anyhow::Error::new)?)?;
     Ok(0)
 }
 
 /// The stack that the files describe.
-fn project(flags: &FileFlags, name: Option<&str>, is_raw: bool) -> Result<Project> {
+fn load_stack_project(flags: &FileFlags, name: Option<&str>, is_raw: bool) -> Result<Project> {
     if flags.compose_file.is_empty() {
         bail!("Please specify a Compose file (with --compose-file)");
     }
-    project::read(LoadOptions {
-        files: project::paths(&flags.compose_file),
+    project::load_project(LoadOptions {
+        files: project::names_to_paths(&flags.compose_file),
         name: name.map(str::to_owned),
         env_files: &flags.env_file,
         profiles: &flags.profile,

@@ -9,9 +9,9 @@ use skep_common::files::{Durability, replace};
 use skep_engine::stacks::{Action, Change, Plan, Step};
 use skep_image::PullOptions;
 
-use super::{deploy, project};
+use super::{deploy, load_stack_project};
 use crate::args::stack::Plan as Flags;
-use crate::commands::compose::project::warn;
+use crate::commands::compose::project::print_warnings;
 use crate::context::{self, Node};
 use crate::format::{archive, output};
 
@@ -19,34 +19,34 @@ use crate::format::{archive, output};
 pub(crate) const PRETTY: &str = "pretty";
 
 /// Owner-only, because a saved plan contains secret values.
-const MODE: u32 = 0o600;
+const PLAN_FILE_MODE: u32 = 0o600;
 
 /// `stack plan`
-pub(super) fn run(node: &Node, args: &Flags) -> Result<i32> {
+pub(super) fn plan_stack_deployment(node: &Node, args: &Flags) -> Result<i32> {
     let how = deploy::deploy_options(&args.deploy, false)?;
     let out = args.out.as_deref().map(archive::resolve_output_path).transpose()?;
-    let project = project(&args.deploy.files, Some(&args.stack), false)?;
+    let project = load_stack_project(&args.deploy.files, Some(&args.stack), false)?;
     let (prepared, plan) = context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let registries = PullOptions::for_environment(&context::environment())?;
+        let registries = PullOptions::for_environment(&context::registry_environment())?;
         let prepared = swarm.prepare_stack(&project, how, &registries).await?;
         let plan = swarm.plan_stack(&prepared).await?;
         Ok((prepared, plan))
     })?;
     if let Some(file) = &out {
-        replace(file, prepared.to_plan_file(&plan)?.as_bytes(), MODE, Durability::Whole)?;
+        replace(file, prepared.to_plan_file(&plan)?.as_bytes(), PLAN_FILE_MODE, Durability::Whole)?;
         eprintln!("Saved the plan to {}. It contains secret values, so only its owner can read it.", file.display());
     }
-    show(&plan, &args.format)
+    print_plan(&plan, &args.format)
 }
 
 /// Prints a plan, as JSON or for people. Returns the exit code: 1 if the swarm will refuse a step.
-pub(crate) fn show(plan: &Plan, format: &str) -> Result<i32> {
+pub(crate) fn print_plan(plan: &Plan, format: &str) -> Result<i32> {
     let code = i32::from(plan.refusals() > 0);
     if format != PRETTY {
-        return output::line(output::indented(&serde_json::to_value(plan)?)?).map(|()| code);
+        return output::print_line(output::to_indented_json(&serde_json::to_value(plan)?)?).map(|()| code);
     }
-    warn(&plan.warnings);
+    print_warnings(&plan.warnings);
     let is_coloured = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     output::print(&format_plan(plan, is_coloured)).map(|()| code)
 }
@@ -76,7 +76,7 @@ fn format_plan(plan: &Plan, is_coloured: bool) -> String {
         if let Some(refused) = &step.refused {
             writeln!(text, "    {}", paint(31, &format!("will be refused: {refused}"))).ok();
         }
-        for line in step.changes.iter().flat_map(differences) {
+        for line in step.changes.iter().flat_map(format_diff_lines) {
             let colour = if line.starts_with('+') { 32 } else { 31 };
             writeln!(text, "    {}", paint(colour, &line)).ok();
         }
@@ -93,7 +93,7 @@ fn format_plan(plan: &Plan, is_coloured: bool) -> String {
             .ok();
         }
     }
-    writeln!(text, "{}", summary(plan)).ok();
+    writeln!(text, "{}", format_plan_summary(plan)).ok();
     if !plan.index.is_empty() {
         writeln!(text, "Check index: {}", plan.index).ok();
     }
@@ -115,7 +115,7 @@ fn describe_rollout(parallelism: Option<u64>, order: Option<&str>) -> String {
 }
 
 /// The diff of a change: one line for each removed or added value.
-fn differences(change: &Change) -> Vec<String> {
+fn format_diff_lines(change: &Change) -> Vec<String> {
     let items = |value: &Value| match value {
         Value::Null => Vec::new(),
         Value::Array(items) => items.clone(),
@@ -130,7 +130,7 @@ fn differences(change: &Change) -> Vec<String> {
     gone.chain(after.iter().filter(|value| !before.contains(value)).map(|value| said('+', value))).collect()
 }
 
-fn summary(plan: &Plan) -> String {
+fn format_plan_summary(plan: &Plan) -> String {
     let count = |action: Action| plan.steps.iter().filter(|step: &&Step| step.action == action).count();
     match plan.is_empty() {
         true if plan.stack.is_empty() => format!("Nothing changes: {} is as it would be.", plan.unchanged.join(", ")),
@@ -168,7 +168,10 @@ mod tests {
     #[test]
     fn of_a_list_only_what_differs_is_shown() {
         let change = |before: Value, after: Value| Change { field: "Env".to_owned(), before, after };
-        assert_eq!(differences(&change(json!(["A=1", "B=2"]), json!(["A=1", "B=3"]))), ["- Env: B=2", "+ Env: B=3"]);
-        assert_eq!(differences(&change(json!(null), json!(3))), ["+ Env: 3"]);
+        assert_eq!(
+            format_diff_lines(&change(json!(["A=1", "B=2"]), json!(["A=1", "B=3"]))),
+            ["- Env: B=2", "+ Env: B=3"]
+        );
+        assert_eq!(format_diff_lines(&change(json!(null), json!(3))), ["+ Env: 3"]);
     }
 }

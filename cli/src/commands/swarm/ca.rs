@@ -9,33 +9,33 @@ use skep_engine::swarm::Swarm;
 use skep_engine::swarm::root::{NextRoot, Rotation};
 
 use crate::args::swarm::Ca;
-use crate::commands::service::converge::{StatusLines, bar};
+use crate::commands::service::converge::{StatusLines, format_progress_bar};
 use crate::context::{self, Node};
 use crate::format::output;
 
-pub(super) fn ca(node: &Node, args: &Ca) -> Result<i32> {
-    check(args)?;
+pub(super) fn show_or_rotate_ca(node: &Node, args: &Ca) -> Result<i32> {
+    validate_ca_flags(args)?;
     let next = NextRoot {
-        certificate: args.ca_cert.as_deref().map(read).transpose()?,
-        key: args.ca_key.as_deref().map(read).transpose()?,
-        external_cas: non_empty(&args.external_ca),
+        certificate: args.ca_cert.as_deref().map(read_pem_file).transpose()?,
+        key: args.ca_key.as_deref().map(read_pem_file).transpose()?,
+        external_cas: external_cas_if_any(&args.external_ca),
         node_cert_expiry_ns: args.cert_expiry,
     };
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         if args.rotate {
             swarm.rotate_root(&next).await?;
-            if args.detach || !wait(&swarm, args.quiet).await? || args.quiet {
+            if args.detach || !wait_for_ca_rotation(&swarm, args.quiet).await? || args.quiet {
                 return Ok(0);
             }
         }
-        output::line(swarm.root_certificate().await?.trim())?;
+        output::print_line(swarm.root_certificate().await?.trim())?;
         Ok(0)
     })
 }
 
 /// Validates the flags by Docker's rules.
-fn check(args: &Ca) -> Result<()> {
+fn validate_ca_flags(args: &Ca) -> Result<()> {
     let given = [
         ("ca-cert", args.ca_cert.is_some()),
         ("ca-key", args.ca_key.is_some()),
@@ -59,16 +59,16 @@ fn check(args: &Ca) -> Result<()> {
 }
 
 /// The external CAs to set; `None` if no flag was given.
-fn non_empty(authorities: &[ExternalCa]) -> Option<Vec<ExternalCa>> {
+fn external_cas_if_any(authorities: &[ExternalCa]) -> Option<Vec<ExternalCa>> {
     (!authorities.is_empty()).then(|| authorities.to_vec())
 }
 
-fn read(path: &Path) -> Result<String> {
+fn read_pem_file(path: &Path) -> Result<String> {
     std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Shows the rotation's progress until it completes. Returns false if the user interrupts.
-async fn wait(swarm: &Swarm, quiet: bool) -> Result<bool> {
+async fn wait_for_ca_rotation(swarm: &Swarm, quiet: bool) -> Result<bool> {
     let mut rotation = swarm.follow_root_rotation();
     let mut screen = StatusLines::new(quiet);
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
@@ -76,12 +76,12 @@ async fn wait(swarm: &Swarm, quiet: bool) -> Result<bool> {
         tokio::select! {
             // Cancel-safe: an update is either taken or still in the stream.
             told = rotation.next() => match told {
-                Some(told) => show(&mut screen, &told?),
+                Some(told) => show_rotation_progress(&mut screen, &told?),
                 None => return Ok(true),
             },
             // Cancel-safe: the future is pinned and resumes.
             _ = &mut interrupt => {
-                output::line(
+                output::print_line(
                     "Operation continuing in background.\n\
                      Use `skep node ls --format '{{.Hostname}} {{.TLSStatus}}'` to check progress."
                 )?;
@@ -91,14 +91,18 @@ async fn wait(swarm: &Swarm, quiet: bool) -> Result<bool> {
     }
 }
 
-fn show(screen: &mut StatusLines, told: &Rotation) {
+fn show_rotation_progress(screen: &mut StatusLines, told: &Rotation) {
     screen.set_line("desired root digest", &told.digest);
     // The second name is shorter by one letter.
     for (name, gap, count) in
         [("  rotated TLS certificates", "", told.certificates), ("  rotated CA certificates", " ", told.roots)]
     {
         let words = format!("{count}/{} nodes", told.nodes);
-        let shown = if screen.is_terminal() { format!("{gap}{} {words}", bar(count, told.nodes)) } else { words };
+        let shown = if screen.is_terminal() {
+            format!("{gap}{} {words}", format_progress_bar(count, told.nodes))
+        } else {
+            words
+        };
         screen.set_line(name, &shown);
     }
     if !told.missing.is_empty() {
@@ -115,8 +119,11 @@ mod tests {
     #[test]
     fn what_cannot_be_is_refused_in_dockers_words() {
         let file = || Some("x.pem".into());
-        let refused = |args: Ca| check(&args).unwrap_err().to_string();
-        assert!(check(&Ca::default()).is_ok() && check(&Ca { rotate: true, ..Ca::default() }).is_ok());
+        let refused = |args: Ca| validate_ca_flags(&args).unwrap_err().to_string();
+        assert!(
+            validate_ca_flags(&Ca::default()).is_ok()
+                && validate_ca_flags(&Ca { rotate: true, ..Ca::default() }).is_ok()
+        );
         assert_eq!(
             refused(Ca { ca_cert: file(), ..Ca::default() }),
             "`--ca-cert` flag requires the `--rotate` flag to update the CA"
@@ -127,6 +134,6 @@ mod tests {
         let external =
             |ca_cert| Ca { external_ca: vec![ExternalCa::default()], rotate: true, ca_cert, ..Ca::default() };
         assert!(refused(external(None)).starts_with("rotating to an external CA requires the `--ca-cert` flag"));
-        assert!(check(&external(file())).is_ok());
+        assert!(validate_ca_flags(&external(file())).is_ok());
     }
 }

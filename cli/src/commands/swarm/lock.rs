@@ -4,49 +4,49 @@ use std::io::{BufRead, IsTerminal};
 
 use anyhow::{Context as _, Result};
 
-use super::agent_program;
+use super::agent_launch_settings;
 use crate::args::swarm::UnlockKey;
 use crate::context::{self, Node};
 use crate::format::output;
 use crate::terminal;
 
-pub(super) fn unlock(node: &Node) -> Result<i32> {
-    let program = agent_program(node)?;
+pub(super) fn unlock_swarm(node: &Node) -> Result<i32> {
+    let program = agent_launch_settings(node)?;
     // Do not prompt for a key unless the swarm is locked.
     context::block_on(async { Ok(node.engine().require_locked_swarm(&program).await?) })?;
-    let key = read_key()?;
+    let key = read_unlock_key()?;
     context::block_on(async { Ok(node.engine().unlock_swarm(&key, &program).await?) })?;
     Ok(0)
 }
 
-fn read_key() -> Result<String> {
+fn read_unlock_key() -> Result<String> {
     let stdin = std::io::stdin();
     if stdin.is_terminal() {
-        return terminal::ask("Enter unlock key: ", true).context("cannot read the unlock key");
+        return terminal::prompt_for_line("Enter unlock key: ", true).context("cannot read the unlock key");
     }
     let mut line = String::new();
     stdin.lock().read_line(&mut line).context("cannot read the unlock key")?;
     Ok(line.trim().to_owned())
 }
 
-pub(super) fn unlock_key(node: &Node, args: &UnlockKey) -> Result<i32> {
+pub(super) fn show_or_rotate_unlock_key(node: &Node, args: &UnlockKey) -> Result<i32> {
     let key = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         Ok(if args.rotate { swarm.rotate_unlock_key().await? } else { swarm.unlock_key().await? })
     })?;
     if args.quiet {
-        output::line(key)?;
+        output::print_line(key)?;
         return Ok(0);
     }
     if args.rotate {
-        output::line("Successfully rotated manager unlock key.")?;
+        output::print_line("Successfully rotated manager unlock key.")?;
     }
-    output::print(&how_to_unlock(&key))?;
+    output::print(&format_unlock_instructions(&key))?;
     Ok(0)
 }
 
 /// Docker's instructions for a new unlock key.
-pub(super) fn how_to_unlock(key: &str) -> String {
+pub(super) fn format_unlock_instructions(key: &str) -> String {
     format!(
         "To unlock a swarm manager after it restarts, run the `skep swarm unlock`\ncommand and provide the following \
          key:\n\n    {key}\n\nRemember to store this key in a password manager, since without it you\nwill not be able \

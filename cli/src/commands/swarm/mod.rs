@@ -23,32 +23,32 @@ use crate::format::output;
 /// Runs a `swarm` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
-        Command::Ca(args) => ca::ca(node, &args),
-        Command::Init(args) => init(node, &args),
-        Command::Join(args) => join(node, args),
-        Command::JoinToken(args) => tokens::join_token(node, &args),
-        Command::Leave(args) => leave(node, &args),
-        Command::Recover(args) => recover::recover(node, args),
+        Command::Ca(args) => ca::show_or_rotate_ca(node, &args),
+        Command::Init(args) => init_swarm(node, &args),
+        Command::Join(args) => join_swarm(node, args),
+        Command::JoinToken(args) => tokens::run_join_token_command(node, &args),
+        Command::Leave(args) => leave_swarm(node, &args),
+        Command::Recover(args) => recover::recover_from_quorum_loss(node, args),
         Command::Snapshot(command) => snapshot::dispatch(node, command),
-        Command::Unlock(_) => lock::unlock(node),
-        Command::UnlockKey(args) => lock::unlock_key(node, &args),
-        Command::Update(args) => update(node, &args),
-        Command::Upgrade(args) => upgrade::run(node, &args),
+        Command::Unlock(_) => lock::unlock_swarm(node),
+        Command::UnlockKey(args) => lock::show_or_rotate_unlock_key(node, &args),
+        Command::Update(args) => update_swarm(node, &args),
+        Command::Upgrade(args) => upgrade::upgrade_swarm(node, &args),
     }
 }
 
 /// How to start an agent if none is running.
-pub(super) fn agent_program(node: &Node) -> Result<AgentProgram> {
+pub(super) fn agent_launch_settings(node: &Node) -> Result<AgentProgram> {
     Ok(AgentProgram { path: context::current_binary()?, log_level: node.log_level.clone() })
 }
 
-fn init(node: &Node, args: &Init) -> Result<i32> {
+fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
     let spec = SwarmSpec {
         orchestration: Orchestration {
             task_history_retention_limit: args.settings.task_history_limit,
             placement_strategy: args.settings.placement_strategy.clone(),
         },
-        task_defaults: TaskDefaults { log_driver: log_driver(&args.settings) },
+        task_defaults: TaskDefaults { log_driver: default_task_log_driver(&args.settings) },
         raft: Raft {
             snapshot_interval: args.settings.snapshot_interval,
             keep_old_snapshots: args.settings.max_snapshots,
@@ -57,7 +57,7 @@ fn init(node: &Node, args: &Init) -> Result<i32> {
         dispatcher: Dispatcher { heartbeat_period: args.settings.dispatcher_heartbeat },
         ca_config: CaConfig {
             node_cert_expiry: args.settings.cert_expiry,
-            external_cas: external_cas(&args.settings),
+            external_cas: external_cas_from_flags(&args.settings),
             ..CaConfig::default()
         },
         ..SwarmSpec::default()
@@ -73,13 +73,13 @@ fn init(node: &Node, args: &Init) -> Result<i32> {
         availability: args.availability.clone().unwrap_or_default(),
         default_addr_pool: Some(args.default_addr_pool.iter().map(ToString::to_string).collect()),
         subnet_size: args.default_addr_pool_mask_length,
-        advertised: args.advertised.request().map_err(|error| anyhow!(error))?,
+        advertised: args.advertised.parse_labels_and_resources().map_err(|error| anyhow!(error))?,
         ..InitRequest::default()
     };
     if args.force_new_cluster && node.engine().is_in_swarm() {
         warn_ignored_flags(args);
     }
-    let program = agent_program(node)?;
+    let program = agent_launch_settings(node)?;
     let founded = context::block_on(async { Ok(node.engine().swarm_init(&request, &program).await?) })?;
     print_init_result(&founded)
 }
@@ -98,12 +98,12 @@ fn warn_ignored_flags(args: &Init) {
 }
 
 /// The external CAs to set; `None` if no flag was given.
-fn external_cas(flags: &Settings) -> Option<Vec<ExternalCa>> {
+fn external_cas_from_flags(flags: &Settings) -> Option<Vec<ExternalCa>> {
     (!flags.external_ca.is_empty()).then(|| flags.external_ca.iter().flatten().cloned().collect())
 }
 
-fn log_driver(flags: &Settings) -> Option<Driver> {
-    spec::log_driver(flags.log_driver.as_ref(), &flags.log_opt)
+fn default_task_log_driver(flags: &Settings) -> Option<Driver> {
+    spec::log_driver_from_flags(flags.log_driver.as_ref(), &flags.log_opt)
 }
 
 fn print_init_result(founded: &Founded) -> Result<i32> {
@@ -111,21 +111,21 @@ fn print_init_result(founded: &Founded) -> Result<i32> {
         "Swarm initialized: current node ({}) is now a manager.\n\n{}\nTo add a manager to this swarm, run 'skep swarm \
          join-token manager' and follow the instructions.\n\n",
         founded.node_id,
-        how_to_join("worker", &founded.worker_token, &founded.manager_address)
+        format_join_instructions("worker", &founded.worker_token, &founded.manager_address)
     ))?;
     if let Some(key) = &founded.unlock_key {
-        output::print(&lock::how_to_unlock(key))?;
+        output::print(&lock::format_unlock_instructions(key))?;
     }
     Ok(0)
 }
 
-fn how_to_join(role: &str, token: &str, address: &str) -> String {
+fn format_join_instructions(role: &str, token: &str, address: &str) -> String {
     format!(
         "To add a {role} to this swarm, run the following command:\n\n    skep swarm join --token {token} {address}\n"
     )
 }
 
-fn join(node: &Node, args: Join) -> Result<i32> {
+fn join_swarm(node: &Node, args: Join) -> Result<i32> {
     let request = JoinRequest {
         listen_addr: args.listen_addr,
         advertise_addr: args.advertise_addr.unwrap_or_default(),
@@ -133,26 +133,26 @@ fn join(node: &Node, args: Join) -> Result<i32> {
         remote_addrs: Some(vec![args.remote]),
         join_token: args.token.unwrap_or_default(),
         availability: args.availability,
-        advertised: args.advertised.request().map_err(|error| anyhow!(error))?,
+        advertised: args.advertised.parse_labels_and_resources().map_err(|error| anyhow!(error))?,
         ..JoinRequest::default()
     };
-    let program = agent_program(node)?;
+    let program = agent_launch_settings(node)?;
     let role = context::block_on(async { Ok(node.engine().swarm_join(&request, &program).await?) })?;
-    output::line(format!("This node joined a swarm as a {}.", role.word()))?;
+    output::print_line(format!("This node joined a swarm as a {}.", role.word()))?;
     Ok(0)
 }
 
-fn leave(node: &Node, args: &Leave) -> Result<i32> {
-    let program = agent_program(node)?;
+fn leave_swarm(node: &Node, args: &Leave) -> Result<i32> {
+    let program = agent_launch_settings(node)?;
     let warning = context::block_on(async { Ok(node.engine().swarm_leave(args.force, &program).await?) })?;
     if let Some(warning) = warning {
         eprintln!("WARNING: {warning}");
     }
-    output::line("Node left the swarm.")?;
+    output::print_line("Node left the swarm.")?;
     Ok(0)
 }
 
-fn update(node: &Node, args: &Update) -> Result<i32> {
+fn update_swarm(node: &Node, args: &Update) -> Result<i32> {
     let change = SwarmChange {
         node_cert_expiry_ns: args.settings.cert_expiry,
         dispatcher_heartbeat_ns: args.settings.dispatcher_heartbeat,
@@ -161,14 +161,14 @@ fn update(node: &Node, args: &Update) -> Result<i32> {
         snapshot_interval: args.settings.snapshot_interval,
         placement_strategy: args.settings.placement_strategy.as_deref().map(PlacementStrategy::of_word).transpose()?,
         autolock: args.autolock,
-        external_cas: external_cas(&args.settings),
-        log_driver: log_driver(&args.settings),
+        external_cas: external_cas_from_flags(&args.settings),
+        log_driver: default_task_log_driver(&args.settings),
     };
     change.check()?;
     let new_key = context::block_on(async { Ok(node.engine().swarm().await?.change(change).await?) })?;
-    output::line("Swarm updated.")?;
+    output::print_line("Swarm updated.")?;
     if let Some(key) = new_key {
-        output::print(&lock::how_to_unlock(&key))?;
+        output::print(&lock::format_unlock_instructions(&key))?;
     }
     Ok(0)
 }

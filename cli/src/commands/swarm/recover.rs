@@ -8,22 +8,22 @@ use skep_engine::docker::swarm::InitRequest;
 use skep_engine::swarm::Role;
 use skep_engine::swarm::quorum::{Entry, Manager, Quorum};
 
-use super::{agent_program, how_to_join};
+use super::{agent_launch_settings, format_join_instructions};
 use crate::args::swarm::Recover;
 use crate::commands::container::prune::prompt_confirmation;
 use crate::context::{self, Node};
 use crate::format::{human, output, table};
 
-pub(super) fn recover(node: &Node, args: Recover) -> Result<i32> {
-    let program = agent_program(node)?;
+pub(super) fn recover_from_quorum_loss(node: &Node, args: Recover) -> Result<i32> {
+    let program = agent_launch_settings(node)?;
     let quorum = context::block_on(async { Ok(node.engine().quorum(&program).await?) })?;
     output::print(&format_managers(&quorum, Timestamp::now()))?;
     if !args.force {
-        quorum.require_lost()?;
+        quorum.require_quorum_lost()?;
     }
-    let warning = warning(&quorum);
+    let warning = format_recovery_warning(&quorum);
     if args.dry_run || args.force {
-        output::line(&warning)?;
+        output::print_line(&warning)?;
     }
     if args.dry_run {
         return Ok(0);
@@ -50,7 +50,10 @@ pub(super) fn recover(node: &Node, args: Recover) -> Result<i32> {
         node.engine().swarm_init(&request, &program).await?;
         Ok(node.engine().swarm().await?.join_info(Role::Manager, false).await?)
     })?;
-    output::print(&next_steps(&quorum, &how_to_join("manager", &to_join.token, &to_join.address)))?;
+    output::print(&format_rejoin_instructions(
+        &quorum,
+        &format_join_instructions("manager", &to_join.token, &to_join.address),
+    ))?;
     Ok(0)
 }
 
@@ -63,23 +66,23 @@ fn format_managers(quorum: &Quorum, now: Timestamp) -> String {
             None if manager.leads => "Leader",
             None => "Reachable",
         };
-        let newest = manager.newest.as_ref().map(|entry| format_newest_entry(entry, now)).unwrap_or_default();
+        let newest = manager.newest.as_ref().map(|entry| format_newest_raft_entry(entry, now)).unwrap_or_default();
         let error = manager.silence.clone().unwrap_or_default();
         vec![format!("{}{own}", manager.name), manager.address.clone(), status.to_owned(), newest, error]
     };
     let header = ["HOSTNAME", "ADDRESS", "MANAGER STATUS", "NEWEST ENTRY", "ERROR"].map(str::to_owned).to_vec();
     let rows: Vec<_> = std::iter::once(header).chain(quorum.managers().map(row)).collect();
-    let (answering, count, needed) = (quorum.answering(), quorum.count(), quorum.needed());
-    format!("{}\nManagers that answer: {answering} of {count} ({needed} needed)\n\n", table::aligned(&rows))
+    let (answering, count, needed) = (quorum.responding_count(), quorum.count(), quorum.majority_size());
+    format!("{}\nManagers that answer: {answering} of {count} ({needed} needed)\n\n", table::format_aligned_rows(&rows))
 }
 
-fn format_newest_entry(entry: &Entry, now: Timestamp) -> String {
-    let age = entry.changed_at.map(|then| format!(" ({})", human::ago(then, now)));
+fn format_newest_raft_entry(entry: &Entry, now: Timestamp) -> String {
+    let age = entry.changed_at.map(|then| format!(" ({})", human::format_time_ago(then, now)));
     format!("{}{}", entry.index, age.unwrap_or_default())
 }
 
 /// The warning shown before recovery, in Docker's style.
-fn warning(quorum: &Quorum) -> String {
+fn format_recovery_warning(quorum: &Quorum) -> String {
     let own = &quorum.own.name;
     let mut text = format!(
         "WARNING! This will make {own} the only manager of the swarm, with its current state:\n  - services, \
@@ -88,7 +91,7 @@ fn warning(quorum: &Quorum) -> String {
          that return would form a separate swarm\nIf the other managers are healthy and only {own} cannot reach \
          them, repair the network instead."
     );
-    if let Some(newer) = quorum.newer() {
+    if let Some(newer) = quorum.more_up_to_date_manager() {
         let index = newer.newest.as_ref().map_or(0, |entry| entry.index);
         text.push_str(&format!(
             "\n{} has a newer state (entry {index}): run \"skep swarm recover\" there instead.",
@@ -99,7 +102,7 @@ fn warning(quorum: &Quorum) -> String {
 }
 
 /// Instructions for adding managers again.
-fn next_steps(quorum: &Quorum, join: &str) -> String {
+fn format_rejoin_instructions(quorum: &Quorum, join: &str) -> String {
     let ids = |answers: bool| {
         let others = quorum.others.iter().filter(|manager| manager.silence.is_none() == answers);
         others.map(|manager| manager.node_id.as_str()).collect::<Vec<_>>().join(" ")

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use skep_engine::swarm::snapshot::{self, Restore};
 
-use super::{agent_program, print_init_result};
+use super::{agent_launch_settings, print_init_result};
 use crate::args::swarm::{Snapshot, SnapshotInspect, SnapshotRestore, SnapshotSave};
 use crate::context::{self, Node};
 use crate::format::output;
@@ -11,19 +11,19 @@ use crate::format::output;
 /// Runs a `swarm snapshot` subcommand.
 pub(super) fn dispatch(node: &Node, command: Snapshot) -> Result<i32> {
     match command {
-        Snapshot::Inspect(args) => inspect(&args),
-        Snapshot::Restore(args) => restore(node, args),
-        Snapshot::Save(args) => save(node, args),
+        Snapshot::Inspect(args) => inspect_snapshot(&args),
+        Snapshot::Restore(args) => restore_snapshot(node, args),
+        Snapshot::Save(args) => save_snapshot(node, args),
     }
 }
 
-fn inspect(args: &SnapshotInspect) -> Result<i32> {
+fn inspect_snapshot(args: &SnapshotInspect) -> Result<i32> {
     let description = snapshot::describe(&args.file, args.key.as_deref())?;
-    output::line(serde_json::to_string_pretty(&description)?)?;
+    output::print_line(serde_json::to_string_pretty(&description)?)?;
     Ok(0)
 }
 
-fn restore(node: &Node, args: SnapshotRestore) -> Result<i32> {
+fn restore_snapshot(node: &Node, args: SnapshotRestore) -> Result<i32> {
     let restore = Restore {
         key: args.key.unwrap_or_else(|| snapshot::key_path(&args.file)),
         file: args.file,
@@ -32,13 +32,13 @@ fn restore(node: &Node, args: SnapshotRestore) -> Result<i32> {
         advertise_addr: args.advertise_addr.unwrap_or_default(),
         data_path_addr: args.data_path_addr.unwrap_or_default(),
     };
-    let program = agent_program(node)?;
+    let program = agent_launch_settings(node)?;
     let founded = context::block_on(async { Ok(node.engine().swarm_restore(&restore, &program).await?) })?;
-    output::line("Restored the swarm. Run `skep swarm leave --force` on the other nodes, and join them again.")?;
+    output::print_line("Restored the swarm. Run `skep swarm leave --force` on the other nodes, and join them again.")?;
     print_init_result(&founded)
 }
 
-fn save(node: &Node, args: SnapshotSave) -> Result<i32> {
+fn save_snapshot(node: &Node, args: SnapshotSave) -> Result<i32> {
     let key = args.key.unwrap_or_else(|| snapshot::key_path(&args.file));
     context::block_on(async { Ok(node.engine().swarm().await?.save_snapshot(&args.file, &key).await?) })?;
     eprintln!(
@@ -47,6 +47,6 @@ fn save(node: &Node, args: SnapshotSave) -> Result<i32> {
         args.file.display(),
         key.display()
     );
-    output::line(args.file.display())?;
+    output::print_line(args.file.display())?;
     Ok(0)
 }

@@ -6,22 +6,22 @@ use skep_engine::docker;
 use skep_engine::swarm::tokens::{Token, TokenLimits};
 use skep_engine::swarm::{JoinInfo, Role};
 
-use super::how_to_join;
+use super::format_join_instructions;
 use crate::args::swarm::{JoinToken, ListTokens, RemoveTokens, TokenCommand};
 use crate::context::{self, Node};
 use crate::failure;
 use crate::format::human;
 use crate::format::output::{self, List};
 
-pub(super) fn join_token(node: &Node, args: &JoinToken) -> Result<i32> {
+pub(super) fn run_join_token_command(node: &Node, args: &JoinToken) -> Result<i32> {
     match &args.command {
-        Some(TokenCommand::Ls(args)) => list(node, args),
-        Some(TokenCommand::Rm(args)) => remove(node, args),
-        None => show(node, args),
+        Some(TokenCommand::Ls(args)) => list_limited_tokens(node, args),
+        Some(TokenCommand::Rm(args)) => remove_limited_tokens(node, args),
+        None => print_join_token(node, args),
     }
 }
 
-fn show(node: &Node, args: &JoinToken) -> Result<i32> {
+fn print_join_token(node: &Node, args: &JoinToken) -> Result<i32> {
     let word = args.role.as_deref().unwrap_or_default();
     let role = Role::of_word(word)?;
     let limits = TokenLimits { expires_ns: args.expires, uses: args.uses };
@@ -41,29 +41,29 @@ fn show(node: &Node, args: &JoinToken) -> Result<i32> {
         })
     })?;
     if args.quiet {
-        output::line(token)?;
+        output::print_line(token)?;
         return Ok(0);
     }
     if args.rotate {
         output::print(&format!("Successfully rotated {word} join token.\n\n"))?;
     }
-    output::print(&format!("{}\n", how_to_join(word, &token, &address)))?;
+    output::print(&format!("{}\n", format_join_instructions(word, &token, &address)))?;
     Ok(0)
 }
 
-fn list(node: &Node, args: &ListTokens) -> Result<i32> {
+fn list_limited_tokens(node: &Node, args: &ListTokens) -> Result<i32> {
     let tokens = context::block_on_current_thread(async { Ok(node.engine().swarm().await?.limited_tokens().await?) })?;
     let list = List {
         columns: &[("ID", "ID"), ("ROLE", "Role"), ("EXPIRES", "Expires"), ("USES LEFT", "UsesLeft")],
         more: &[("TOKEN", "Token")],
-        rows: tokens.iter().map(row).collect(),
+        rows: tokens.iter().map(token_table_row).collect(),
     };
     list.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
     Ok(0)
 }
 
-fn row(token: &Token) -> serde_json::Value {
-    let expires = token.expires_at.as_deref().and_then(docker::parse_json_time).map(human::local_time);
+fn token_table_row(token: &Token) -> serde_json::Value {
+    let expires = token.expires_at.as_deref().and_then(docker::parse_json_time).map(human::format_local_time);
     json!({
         "ID": token.id,
         "Role": token.role.word(),
@@ -73,7 +73,7 @@ fn row(token: &Token) -> serde_json::Value {
     })
 }
 
-fn remove(node: &Node, args: &RemoveTokens) -> Result<i32> {
+fn remove_limited_tokens(node: &Node, args: &RemoveTokens) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         failure::for_each_name_async(&args.ids, async |id| swarm.remove_limited_token(id).await).await

@@ -13,12 +13,12 @@ use crate::args::swarm::Upgrade;
 use crate::context::{self, Node};
 use crate::format::{output, table};
 
-pub(super) fn run(node: &Node, args: &Upgrade) -> Result<i32> {
+pub(super) fn upgrade_swarm(node: &Node, args: &Upgrade) -> Result<i32> {
     let release = Release::open(&args.from)?;
     let version = release.version();
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let lock = FileLock::attempt(&node.engine().roots().run_root.join("upgrade.lock"))?;
+        let lock = FileLock::try_exclusive(&node.engine().roots().run_root.join("upgrade.lock"))?;
         let _lock = lock.context("another `skep swarm upgrade` is running on this node")?;
         let plan = swarm.plan_upgrade(&release).await?;
         print_plan(&plan, version)?;
@@ -26,7 +26,7 @@ pub(super) fn run(node: &Node, args: &Upgrade) -> Result<i32> {
             plan.iter().filter(|step| matches!(step.action, Action::Install(_) | Action::Restart(_))).collect();
         if !args.dry_run && !due.is_empty() {
             save_snapshot(node, &swarm).await?;
-            upgrade(&swarm, &due, args, version).await?;
+            upgrade_nodes_in_batches(&swarm, &due, args, version).await?;
         }
         let skipped = plan.iter().filter(|step| matches!(step.action, Action::Skip(_)));
         let skipped: Vec<&str> = skipped.map(|step| step.hostname.as_str()).collect();
@@ -34,7 +34,7 @@ pub(super) fn run(node: &Node, args: &Upgrade) -> Result<i32> {
             bail!("cannot upgrade {}: the plan above gives the reason and the remedy", skipped.join(", "));
         }
         if !args.dry_run {
-            output::line(format!("All {} nodes run skep {version}.", plan.len()))?;
+            output::print_line(format!("All {} nodes run skep {version}.", plan.len()))?;
         }
         Ok(0)
     })
@@ -56,7 +56,7 @@ fn print_plan(plan: &[Step], version: &str) -> Result<()> {
         vec![step.hostname.clone(), role.to_owned(), step.version.clone(), action]
     };
     let header = ["HOSTNAME", "ROLE", "VERSION", "ACTION"].map(str::to_owned).to_vec();
-    output::print(&table::aligned(&std::iter::once(header).chain(plan.iter().map(row)).collect::<Vec<_>>()))
+    output::print(&table::format_aligned_rows(&std::iter::once(header).chain(plan.iter().map(row)).collect::<Vec<_>>()))
 }
 
 /// Each run has a file of its own: only the first is certain to be readable by the old version.
@@ -68,10 +68,10 @@ async fn save_snapshot(node: &Node, swarm: &Swarm) -> Result<()> {
         anyhow::Ok(swarm.save_snapshot(&path, &snapshot::key_path(&path)).await?)
     };
     save.await.context("cannot save a snapshot of the swarm; no node was changed")?;
-    output::line(format!("Saved a snapshot of the swarm: {}", path.display()))
+    output::print_line(format!("Saved a snapshot of the swarm: {}", path.display()))
 }
 
-async fn upgrade(swarm: &Swarm, due: &[&Step], args: &Upgrade, version: &str) -> Result<()> {
+async fn upgrade_nodes_in_batches(swarm: &Swarm, due: &[&Step], args: &Upgrade, version: &str) -> Result<()> {
     let limit = Duration::from_nanos(args.timeout.unsigned_abs());
     let (workers, managers) = due.split_at(due.partition_point(|step| step.rank == Rank::Worker));
     for batch in workers.chunks(args.parallelism.get()).chain(managers.chunks(1)) {
@@ -79,8 +79,10 @@ async fn upgrade(swarm: &Swarm, due: &[&Step], args: &Upgrade, version: &str) ->
         let mut failures = Vec::new();
         for (step, outcome) in batch.iter().zip(outcomes) {
             match outcome {
-                Ok(()) => output::line(format!("{}: runs {version}", step.hostname))?,
-                Err(error) => failures.push(format!("{}: {}", step.hostname, crate::failure::chain(&error.into()))),
+                Ok(()) => output::print_line(format!("{}: runs {version}", step.hostname))?,
+                Err(error) => {
+                    failures.push(format!("{}: {}", step.hostname, crate::failure::format_error_chain(&error.into())))
+                }
             }
         }
         if !failures.is_empty() {

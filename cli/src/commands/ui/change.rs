@@ -35,7 +35,7 @@ pub(super) struct Change {
 }
 
 /// The key bindings for operations in a view.
-pub(super) fn keys(view: View) -> &'static [(char, Operation)] {
+pub(super) fn operation_key_bindings(view: View) -> &'static [(char, Operation)] {
     match view {
         View::Services => &[
             ('c', Operation::Scale(0)),
@@ -67,7 +67,7 @@ impl Operation {
 impl Change {
     /// Describes the change, for the confirmation prompt and the result message.
     pub(super) fn describe(&self) -> String {
-        let (word, kind, name) = (self.deed.verb(), self.object.view.kind(), &self.object.name);
+        let (word, kind, name) = (self.deed.verb(), self.object.view.object_type_name(), &self.object.name);
         match self.deed {
             Operation::Scale(replicas) => format!("{word} {kind} {name} to {replicas}"),
             _ => format!("{word} {kind} {name}"),
@@ -93,7 +93,7 @@ impl Change {
             (_, Operation::RollBack) => drop(swarm.step_service(id, Step::RollBack).await?),
             (_, Operation::Restart) => {
                 let again = Edit { force: true, ..Edit::default() };
-                let registries = || PullOptions::for_environment(&context::environment());
+                let registries = || PullOptions::for_environment(&context::registry_environment());
                 swarm.edit_service(id, &again, registries, Pinning::default()).await?;
             }
             (_, Operation::Drain | Operation::Activate) => {

@@ -7,14 +7,14 @@ use ratatui::style::{Color, Modifier, Style};
 
 use super::change;
 use super::model::{LIST_CHROME_LINES, Model, Page, Prompt};
-use super::view::{Row, Text, Tone, Topic, View};
+use super::view::{Row, Text, TextViewKind, Tone, View};
 use crate::format::human::ellipsis;
 
 /// Spaces between columns.
 const GAP: usize = 2;
 
 /// Keys that mean the same everywhere.
-const KEYS: [(&str, &str); 10] = [
+const GLOBAL_KEY_HELP: [(&str, &str); 10] = [
     ("↑ ↓ j k", "select a row; PgUp, PgDn, Home and End jump further"),
     ("Tab ← → 1 2 3", "another list"),
     ("Enter", "open: tasks of a service, services of a stack"),
@@ -28,12 +28,12 @@ const KEYS: [(&str, &str); 10] = [
 ];
 
 /// Renders one frame.
-pub(super) fn draw(frame: &mut Frame<'_>, model: &Model) {
+pub(super) fn draw_frame(frame: &mut Frame<'_>, model: &Model) {
     let mut sheet = Canvas { area: frame.area(), buffer: frame.buffer_mut() };
     match (&model.asked, &model.text) {
-        (Prompt::Help, _) => help(&mut sheet, model),
+        (Prompt::Help, _) => draw_help_page(&mut sheet, model),
         (_, Some(text)) => draw_text(&mut sheet, text),
-        (_, None) => list(&mut sheet, model),
+        (_, None) => draw_list_page(&mut sheet, model),
     }
     draw_status_line(&mut sheet, model);
 }
@@ -54,7 +54,7 @@ impl Canvas<'_> {
     }
 
     /// Draws text at a position, and returns the column where it ends.
-    fn put(&mut self, x: usize, y: usize, text: &str, width: usize, style: Style) -> usize {
+    fn draw_text_at(&mut self, x: usize, y: usize, text: &str, width: usize, style: Style) -> usize {
         let (Ok(column), Ok(line)) = (u16::try_from(x), u16::try_from(y)) else { return x };
         if column >= self.area.width || line >= self.area.height {
             return x;
@@ -63,17 +63,17 @@ impl Canvas<'_> {
     }
 
     /// Puts a text on a whole line.
-    fn line(&mut self, y: usize, text: &str, style: Style) {
+    fn draw_full_line(&mut self, y: usize, text: &str, style: Style) {
         let width = self.width();
-        self.put(0, y, &format!("{text:width$}"), width, style);
+        self.draw_text_at(0, y, &format!("{text:width$}"), width, style);
     }
 }
 
-fn bold() -> Style {
+fn bold_style() -> Style {
     Style::new().add_modifier(Modifier::BOLD)
 }
 
-fn reversed() -> Style {
+fn reverse_video_style() -> Style {
     Style::new().add_modifier(Modifier::REVERSED)
 }
 
@@ -86,23 +86,23 @@ fn tone_style(tone: Tone) -> Style {
     }
 }
 
-fn list(sheet: &mut Canvas<'_>, model: &Model) {
+fn draw_list_page(sheet: &mut Canvas<'_>, model: &Model) {
     let page = &model.page;
     let mut x = 0;
-    for (index, view) in model.place.views().iter().enumerate() {
-        let style = if *view == page.view { reversed() } else { Style::new() };
-        x = sheet.put(x, 0, &format!(" {} {} ", index + 1, view.title()), usize::MAX, style);
+    for (index, view) in model.place.tab_views().iter().enumerate() {
+        let style = if *view == page.view { reverse_video_style() } else { Style::new() };
+        x = sheet.draw_text_at(x, 0, &format!(" {} {} ", index + 1, view.title()), usize::MAX, style);
     }
     let rows = page.visible_rows();
-    sheet.line(1, &title(page, rows.len(), &model.parent_status()), bold());
-    table(sheet, page.view, &rows, page.chosen);
+    sheet.draw_full_line(1, &format_page_title(page, rows.len(), &model.parent_status()), bold_style());
+    draw_table(sheet, page.view, &rows, page.chosen);
 }
 
 /// `Tasks of service web (3): updating: update in progress`
-fn title(page: &Page, count: usize, remark: &str) -> String {
+fn format_page_title(page: &Page, count: usize, remark: &str) -> String {
     let mut title = page.view.title().to_owned();
     if let Some(object) = &page.within {
-        title.push_str(&format!(" of {} {}", object.view.kind(), object.name));
+        title.push_str(&format!(" of {} {}", object.view.object_type_name(), object.name));
     }
     title.push_str(&format!(" ({count})"));
     if !page.filter.is_empty() {
@@ -114,17 +114,18 @@ fn title(page: &Page, count: usize, remark: &str) -> String {
     title
 }
 
-fn table(sheet: &mut Canvas<'_>, view: View, rows: &[&Row], chosen: usize) {
+fn draw_table(sheet: &mut Canvas<'_>, view: View, rows: &[&Row], chosen: usize) {
     let height = sheet.height().saturating_sub(LIST_CHROME_LINES);
-    let widths = widths(view.headers(), rows, sheet.width());
-    let headers = format_columns(view.headers().iter().copied(), &widths);
-    sheet.line(2, &headers, Style::new().add_modifier(Modifier::UNDERLINED));
+    let widths = fit_column_widths(view.column_headers(), rows, sheet.width());
+    let headers = format_columns(view.column_headers().iter().copied(), &widths);
+    sheet.draw_full_line(2, &headers, Style::new().add_modifier(Modifier::UNDERLINED));
     // Keep the selected row centred, except near the ends of the list.
     let first = chosen.saturating_sub(height / 2).min(rows.len().saturating_sub(height));
     for (index, row) in rows.iter().enumerate().skip(first).take(height) {
-        let style = if index == chosen { tone_style(row.tone).patch(reversed()) } else { tone_style(row.tone) };
+        let style =
+            if index == chosen { tone_style(row.tone).patch(reverse_video_style()) } else { tone_style(row.tone) };
         let cells = format_columns(row.cells.iter().map(String::as_str), &widths);
-        sheet.line(3 + index - first, &cells, style);
+        sheet.draw_full_line(3 + index - first, &cells, style);
     }
 }
 
@@ -135,7 +136,7 @@ fn format_columns<'a>(cells: impl Iterator<Item = &'a str>, widths: &[usize]) ->
 
 /// Column widths that fit the contents. If the total is too wide, the widest columns shrink, but not below their
 /// headers.
-fn widths(headers: &[&str], rows: &[&Row], most: usize) -> Vec<usize> {
+fn fit_column_widths(headers: &[&str], rows: &[&Row], most: usize) -> Vec<usize> {
     let mut widths: Vec<usize> = headers.iter().map(|header| header.chars().count()).collect();
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(&row.cells) {
@@ -155,26 +156,28 @@ fn widths(headers: &[&str], rows: &[&Row], most: usize) -> Vec<usize> {
 fn draw_text(sheet: &mut Canvas<'_>, text: &Text) {
     let shown = text.visible_lines();
     let height = sheet.height().saturating_sub(2);
-    let first = text.first(shown.len(), height);
-    let word = if text.topic == Topic::Logs { "Logs" } else { "All" };
+    let first = text.first_visible_line(shown.len(), height);
+    let word = if text.topic == TextViewKind::Logs { "Logs" } else { "All" };
     let filter = if text.filter.is_empty() { String::new() } else { format!(" with \"{}\"", text.filter) };
-    let (kind, name) = (text.object.view.kind(), &text.object.name);
+    let (kind, name) = (text.object.view.object_type_name(), &text.object.name);
     let place = format!("{}-{}/{}", first + 1, shown.len().min(first + height), shown.len());
-    sheet.line(0, &format!("{word} of {kind} {name}{filter} {place}"), reversed());
+    sheet.draw_full_line(0, &format!("{word} of {kind} {name}{filter} {place}"), reverse_video_style());
     for (index, line) in shown.iter().skip(first).take(height).enumerate() {
         let part: String = line.chars().skip(text.left).collect();
-        sheet.put(0, index + 1, &part, usize::MAX, Style::new());
+        sheet.draw_text_at(0, index + 1, &part, usize::MAX, Style::new());
     }
 }
 
-fn help(sheet: &mut Canvas<'_>, model: &Model) {
-    sheet.line(0, "Keys", reversed());
-    let changes = change::keys(model.page.view).iter().map(|(key, deed)| (key.to_string(), deed.verb().to_owned()));
+fn draw_help_page(sheet: &mut Canvas<'_>, model: &Model) {
+    sheet.draw_full_line(0, "Keys", reverse_video_style());
+    let changes = change::operation_key_bindings(model.page.view)
+        .iter()
+        .map(|(key, deed)| (key.to_string(), deed.verb().to_owned()));
     let own = changes.filter(|_| model.allows_changes).map(|(key, word)| (key, format!("{word}, after a question")));
-    let usual = KEYS.iter().map(|(key, meaning)| ((*key).to_owned(), (*meaning).to_owned()));
+    let usual = GLOBAL_KEY_HELP.iter().map(|(key, meaning)| ((*key).to_owned(), (*meaning).to_owned()));
     for (index, (key, meaning)) in usual.chain(own).enumerate() {
-        let x = sheet.put(1, index + 2, &format!("{key:15}"), usize::MAX, bold());
-        sheet.put(x, index + 2, &meaning, usize::MAX, Style::new());
+        let x = sheet.draw_text_at(1, index + 2, &format!("{key:15}"), usize::MAX, bold_style());
+        sheet.draw_text_at(x, index + 2, &meaning, usize::MAX, Style::new());
     }
 }
 
@@ -182,22 +185,22 @@ fn draw_status_line(sheet: &mut Canvas<'_>, model: &Model) {
     let (text, style) = match (&model.asked, &model.notice) {
         (Prompt::Filter, _) => {
             let filter = model.text.as_ref().map_or(&model.page.filter, |text| &text.filter);
-            (format!("/{filter}_"), bold())
+            (format!("/{filter}_"), bold_style())
         }
-        (Prompt::Count(object, typed), _) => (format!("How many tasks for {}? {typed}_", object.name), bold()),
-        (Prompt::Sure(change), _) => (format!("{}? (y/N)", change.describe()), bold()),
+        (Prompt::Count(object, typed), _) => (format!("How many tasks for {}? {typed}_", object.name), bold_style()),
+        (Prompt::Sure(change), _) => (format!("{}? (y/N)", change.describe()), bold_style()),
         (Prompt::Help, _) => ("any key: back".to_owned(), Style::new()),
-        (Prompt::Nothing, Some((how, said))) => (said.replace('\n', " "), tone_style(*how).patch(bold())),
+        (Prompt::Nothing, Some((how, said))) => (said.replace('\n', " "), tone_style(*how).patch(bold_style())),
         (Prompt::Nothing, None) => match &model.missing {
             Some(reason) => (reason.replace('\n', " "), tone_style(Tone::Bad)),
-            None => (hints(model), Style::new()),
+            None => (format_key_hints(model), Style::new()),
         },
     };
-    sheet.line(sheet.height().saturating_sub(1), &text, style);
+    sheet.draw_full_line(sheet.height().saturating_sub(1), &text, style);
 }
 
 /// The key hints for the current view.
-fn hints(model: &Model) -> String {
+fn format_key_hints(model: &Model) -> String {
     if model.text.is_some() {
         return "Esc back  / filter  ← → scroll  G end  ? help".to_owned();
     }
@@ -206,7 +209,7 @@ fn hints(model: &Model) -> String {
         hints.push("l logs");
         hints.extend(model.allows_changes.then_some("s shell"));
     }
-    let changes = change::keys(model.page.view).iter().filter(|_| model.allows_changes);
+    let changes = change::operation_key_bindings(model.page.view).iter().filter(|_| model.allows_changes);
     let changes = changes.map(|(key, deed)| format!("{key} {}", deed.verb()));
     hints.into_iter().map(str::to_owned).chain(changes).collect::<Vec<_>>().join("  ")
 }
@@ -217,7 +220,7 @@ mod tests {
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
-    use super::super::model::News;
+    use super::super::model::FeedUpdate;
     use super::super::model::tests::{press, swarm};
     use super::super::view::Scope;
     use super::*;
@@ -225,7 +228,7 @@ mod tests {
     /// The lines of a window, without the blanks at their ends.
     fn drawn(model: &Model, width: u16, height: u16) -> Vec<String> {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
-        terminal.draw(|frame| draw(frame, model)).unwrap();
+        terminal.draw(|frame| draw_frame(frame, model)).unwrap();
         let cells = terminal.backend().buffer().content();
         let line =
             |cells: &[ratatui::buffer::Cell]| cells.iter().map(ratatui::buffer::Cell::symbol).collect::<String>();
@@ -266,7 +269,7 @@ mod tests {
         press(&mut model, "nc12");
         assert_eq!(drawn(&model, 80, 24)[23], "How many tasks for api? 12_");
         press(&mut model, "\u{1b}");
-        model.apply_updates([News::Failed("the swarm has no leader".to_owned())]);
+        model.apply_updates([FeedUpdate::Failed("the swarm has no leader".to_owned())]);
         assert_eq!(drawn(&model, 80, 24)[23], "the swarm has no leader");
         press(&mut model, "?");
         let lines = drawn(&model, 80, 24);
@@ -282,15 +285,15 @@ mod tests {
         let mut model = swarm(false);
         press(&mut model, "l");
         let lines = (1..=100).map(|number| format!("line {number}")).collect();
-        model.apply_updates([News::Lines(model.subscription().opened, lines)]);
+        model.apply_updates([FeedUpdate::Lines(model.subscription().opened, lines)]);
         let shown = drawn(&model, 80, 24);
         assert_eq!((shown[0].as_str(), shown[22].as_str()), ("Logs of service api 79-100/100", "line 100"));
 
         let mut model = Model::new(Scope::Machine, false);
-        model.resize(24);
+        model.set_window_height(24);
         let volume =
             |number| skep_engine::docker::volume::Volume { name: format!("v{number:03}"), ..Default::default() };
-        model.apply_updates([News::Volumes((0..100).map(volume).collect())]);
+        model.apply_updates([FeedUpdate::Volumes((0..100).map(volume).collect())]);
         press(&mut model, "3");
         for (keys, expected) in [("", "v000"), ("G", "v099"), ("kkk", "v096"), ("g", "v000")] {
             press(&mut model, keys);

@@ -24,9 +24,9 @@ use skep_runtime::{LogOptions, StatsSample};
 use tokio::sync::{mpsc, watch};
 
 use super::change::Change;
-use super::model::{News, Wanted};
+use super::model::{FeedUpdate, Subscription};
 use super::snapshot::{Usage, Usages};
-use super::view::{Object, Scope, Topic, View, strip_control_sequences};
+use super::view::{Object, Scope, TextViewKind, View, strip_control_sequences};
 use crate::commands::container::stats;
 use crate::commands::{inspect, top};
 use crate::context::Node;
@@ -42,18 +42,18 @@ const RELOAD_DEBOUNCE: Duration = Duration::from_millis(200);
 /// How far back events are shown.
 const EVENT_HISTORY: SignedDuration = SignedDuration::from_hours(1);
 /// How many existing log lines are shown.
-const TAIL: u16 = 500;
+const LOG_TAIL_LINES: u16 = 500;
 /// Maximum batch of log lines or events.
 const BATCH_MAX: usize = 256;
 
 /// Sends updates to the UI thread, and wakes it through the socket that it polls.
 pub(super) struct UpdateSender {
-    pub news: mpsc::Sender<News>,
+    pub news: mpsc::Sender<FeedUpdate>,
     pub bell: UnixStream,
 }
 
 impl UpdateSender {
-    async fn send(&self, news: News) {
+    async fn send_update(&self, news: FeedUpdate) {
         // Both errors are harmless: the UI has quit, or the socket is full and a wakeup is already pending.
         self.news.send(news).await.ok();
         (&self.bell).write_all(&[0]).ok();
@@ -64,26 +64,29 @@ impl UpdateSender {
 pub(super) struct Feed {
     pub node: Node,
     pub place: Scope,
-    pub wanted: watch::Receiver<Wanted>,
+    pub wanted: watch::Receiver<Subscription>,
     pub teller: UpdateSender,
 }
 
 impl Feed {
     /// Fetches what the UI subscribes to. Never returns.
-    pub(super) async fn run(&self) {
+    pub(super) async fn fetch_subscribed_data(&self) {
         let told = Cell::new(Timestamp::now() - EVENT_HISTORY);
         let things = async {
             match self.place {
                 Scope::Swarm => {
-                    tokio::join!(self.retry_forever(|| self.overview()), self.retry_forever(|| self.events(&told)));
+                    tokio::join!(
+                        self.retry_forever(|| self.stream_swarm_overview()),
+                        self.retry_forever(|| self.stream_swarm_events(&told))
+                    );
                 }
-                Scope::Machine => self.retry_forever(|| self.watch_local(&told)).await,
+                Scope::Machine => self.retry_forever(|| self.watch_local_objects(&told)).await,
             }
         };
-        let usages = self.restart_on_change(|wanted| wanted.view, |view| self.usages(view));
+        let usages = self.restart_on_change(|wanted| wanted.view, |view| self.stream_resource_usage(view));
         let texts = self.restart_on_change(
             |wanted| (wanted.opened, wanted.text.clone()),
-            |(opened, text)| self.load_text(opened, text),
+            |(opened, text)| self.load_logs_or_inspect(opened, text),
         );
         tokio::join!(things, usages, texts);
     }
@@ -94,7 +97,7 @@ impl Feed {
         loop {
             let outcome = read().await;
             if let Some(error) = outcome.as_ref().err().filter(|_| has_failed) {
-                self.teller.send(News::Missing(failure::chain(error))).await;
+                self.teller.send_update(FeedUpdate::Missing(failure::format_error_chain(error))).await;
             }
             has_failed = outcome.is_err();
             tokio::time::sleep(RETRY_DELAY).await;
@@ -102,7 +105,7 @@ impl Feed {
     }
 
     /// Runs `read` for one part of the subscription, and restarts it when that part changes.
-    async fn restart_on_change<T: Clone + PartialEq>(&self, part: impl Fn(&Wanted) -> T, read: impl AsyncFn(T)) {
+    async fn restart_on_change<T: Clone + PartialEq>(&self, part: impl Fn(&Subscription) -> T, read: impl AsyncFn(T)) {
         let mut wanted = self.wanted.clone();
         loop {
             let now = part(&wanted.borrow_and_update());
@@ -131,23 +134,23 @@ impl Feed {
                 continue;
             }
             let news = match made {
-                Ok(()) => News::Done(format!("{}: done", change.describe())),
-                Err(error) => News::Failed(failure::chain(&error)),
+                Ok(()) => FeedUpdate::Done(format!("{}: done", change.describe())),
+                Err(error) => FeedUpdate::Failed(failure::format_error_chain(&error)),
             };
-            self.teller.send(news).await;
+            self.teller.send_update(news).await;
         }
         unheard
     }
 
-    async fn overview(&self) -> Result<()> {
+    async fn stream_swarm_overview(&self) -> Result<()> {
         let mut overviews = self.node.engine().swarm().await?.overview().await?;
         while let Some(overview) = overviews.next().await {
-            self.teller.send(News::Swarm(overview?)).await;
+            self.teller.send_update(FeedUpdate::Swarm(overview?)).await;
         }
         Ok(())
     }
 
-    async fn events(&self, told: &Cell<Timestamp>) -> Result<()> {
+    async fn stream_swarm_events(&self, told: &Cell<Timestamp>) -> Result<()> {
         let request = ReadEvents { since: Some(told.get()), ..ReadEvents::default() };
         let mut events = self.node.engine().swarm().await?.all_events(request).await?.ready_chunks(BATCH_MAX);
         while let Some(news) = events.next().await {
@@ -166,19 +169,19 @@ impl Feed {
         for news in news {
             match news? {
                 events::EventItem::Event(event) => happened.push(event),
-                events::EventItem::Notice(notice) => self.teller.send(News::Missing(notice)).await,
+                events::EventItem::Notice(notice) => self.teller.send_update(FeedUpdate::Missing(notice)).await,
             }
         }
         if let Some(last) = happened.last() {
             told.set(Timestamp::from_nanosecond(i128::from(last.time_nano) + 1)?);
         }
         let kinds = happened.iter().map(|event| event.kind.clone()).collect();
-        self.teller.send(News::Events(happened)).await;
+        self.teller.send_update(FeedUpdate::Events(happened)).await;
         Ok(kinds)
     }
 
     /// Loads the current local list, and reloads it on events of its object type.
-    async fn watch_local(&self, told: &Cell<Timestamp>) -> Result<()> {
+    async fn watch_local_objects(&self, told: &Cell<Timestamp>) -> Result<()> {
         let mut filters = Filters::default();
         filters.add("scope", "local");
         let request = ReadEvents { since: Some(told.get()), filters, ..ReadEvents::default() };
@@ -186,7 +189,7 @@ impl Feed {
         let mut wanted = self.wanted.clone();
         let mut view = wanted.borrow_and_update().view;
         loop {
-            self.list(view).await?;
+            self.load_local_list(view).await?;
             loop {
                 // Cancel safe: pending events stay in the stream.
                 tokio::select! {
@@ -196,7 +199,7 @@ impl Feed {
                     }
                     news = events.next() => {
                         let kinds = self.forward_events(news.context("the event stream has ended")?, told).await?;
-                        if kinds.iter().any(|kind| kind == view.kind()) {
+                        if kinds.iter().any(|kind| kind == view.object_type_name()) {
                             tokio::time::sleep(RELOAD_DEBOUNCE).await;
                             break;
                         }
@@ -206,26 +209,28 @@ impl Feed {
         }
     }
 
-    async fn list(&self, view: View) -> Result<()> {
+    async fn load_local_list(&self, view: View) -> Result<()> {
         let engine = self.node.engine().clone();
         let news = match view {
             View::Containers => {
                 let request = ListContainers { all: true, ..ListContainers::default() };
-                News::Containers(run_blocking(move || Ok(engine.list_containers(&request)?)).await?)
+                FeedUpdate::Containers(run_blocking(move || Ok(engine.list_containers(&request)?)).await?)
             }
-            View::Images => News::Images(run_blocking(move || Ok(engine.list_images(&ListImages::default())?)).await?),
+            View::Images => {
+                FeedUpdate::Images(run_blocking(move || Ok(engine.list_images(&ListImages::default())?)).await?)
+            }
             View::Volumes => {
-                News::Volumes(run_blocking(move || Ok(engine.list_volumes(&Filters::default())?)).await?.volumes)
+                FeedUpdate::Volumes(run_blocking(move || Ok(engine.list_volumes(&Filters::default())?)).await?.volumes)
             }
-            View::Networks => News::Networks(engine.list_networks(&ListNetworks::default()).await?.networks),
+            View::Networks => FeedUpdate::Networks(engine.list_networks(&ListNetworks::default()).await?.networks),
             View::Services | View::Tasks | View::Nodes | View::Stacks | View::Events => return Ok(()),
         };
-        self.teller.send(news).await;
+        self.teller.send_update(news).await;
         Ok(())
     }
 
     /// Streams resource usage for a view. Errors are ignored: the values then show as unknown.
-    async fn usages(&self, view: View) {
+    async fn stream_resource_usage(&self, view: View) {
         loop {
             let measured = match view {
                 View::Services => self.watch_swarm_usage(UsageOf::Services).await,
@@ -242,7 +247,7 @@ impl Feed {
         let mut looks = self.node.engine().swarm().await?.watch_usage(of, &[]).await?;
         let mut before = Usages::new();
         while let Some(sums) = looks.next().await {
-            let now = sums?.iter().map(|sum| (sum.id.clone(), Usage::from_row(&top::row(sum)))).collect();
+            let now = sums?.iter().map(|sum| (sum.id.clone(), Usage::from_row(&top::usage_table_row(sum)))).collect();
             self.send_usages_if_changed(&mut before, now).await;
         }
         Ok(())
@@ -261,7 +266,7 @@ impl Feed {
             let old = std::mem::replace(&mut samples, new.await?);
             let usage = |sample: &StatsSample| {
                 let old = old.iter().find(|old| old.id == sample.id)?;
-                Some((sample.id.clone(), Usage::from_row(&stats::row(sample, Some(old), false))))
+                Some((sample.id.clone(), Usage::from_row(&stats::stats_table_row(sample, Some(old), false))))
             };
             self.send_usages_if_changed(&mut before, samples.iter().filter_map(usage).collect()).await;
             tokio::time::sleep(USAGE_INTERVAL).await;
@@ -271,48 +276,49 @@ impl Feed {
     async fn send_usages_if_changed(&self, before: &mut Usages, now: Usages) {
         if *before != now {
             before.clone_from(&now);
-            self.teller.send(News::Usages(now)).await;
+            self.teller.send_update(FeedUpdate::Usages(now)).await;
         }
     }
 
-    async fn load_text(&self, opened: u64, text: Option<(Topic, Object)>) {
+    async fn load_logs_or_inspect(&self, opened: u64, text: Option<(TextViewKind, Object)>) {
         let Some((topic, object)) = text else { return };
         let outcome = match (topic, self.place) {
-            (Topic::Inspect, _) => self.inspect(opened, &object).await,
-            (Topic::Logs, Scope::Swarm) => self.task_logs(opened, &object).await,
-            (Topic::Logs, Scope::Machine) => self.logs(opened, &object).await,
+            (TextViewKind::Inspect, _) => self.load_inspect_json(opened, &object).await,
+            (TextViewKind::Logs, Scope::Swarm) => self.stream_task_logs(opened, &object).await,
+            (TextViewKind::Logs, Scope::Machine) => self.stream_container_logs(opened, &object).await,
         };
         let last = match outcome {
-            Err(error) => format!("-- {}", failure::chain(&error)),
-            Ok(()) if topic == Topic::Logs => "-- there is no more to come".to_owned(),
+            Err(error) => format!("-- {}", failure::format_error_chain(&error)),
+            Ok(()) if topic == TextViewKind::Logs => "-- there is no more to come".to_owned(),
             Ok(()) => return,
         };
-        self.teller.send(News::Lines(opened, vec![last])).await;
+        self.teller.send_update(FeedUpdate::Lines(opened, vec![last])).await;
     }
 
-    async fn inspect(&self, opened: u64, object: &Object) -> Result<()> {
-        let (node, kind, id) = (self.node.clone(), object.view.kind(), object.id.clone());
+    async fn load_inspect_json(&self, opened: u64, object: &Object) -> Result<()> {
+        let (node, kind, id) = (self.node.clone(), object.view.object_type_name(), object.id.clone());
         let found = run_blocking(move || inspect::find_object_of_kind(&node, &id, kind, false)).await?;
-        let lines = output::indented(&found)?.lines().map(str::to_owned).collect();
-        self.teller.send(News::Lines(opened, lines)).await;
+        let lines = output::to_indented_json(&found)?.lines().map(str::to_owned).collect();
+        self.teller.send_update(FeedUpdate::Lines(opened, lines)).await;
         Ok(())
     }
 
-    async fn logs(&self, opened: u64, object: &Object) -> Result<()> {
-        let options = LogOptions { follow: true, tail: Some(usize::from(TAIL)), ..LogOptions::default() };
+    async fn stream_container_logs(&self, opened: u64, object: &Object) -> Result<()> {
+        let options = LogOptions { follow: true, tail: Some(usize::from(LOG_TAIL_LINES)), ..LogOptions::default() };
         let mut entries = pin!(self.node.engine().logs(&object.id, options).await?.ready_chunks(BATCH_MAX));
         while let Some(entries) = entries.next().await {
             let lines =
                 entries.into_iter().map(|entry| Ok(strip_control_sequences(&entry?.line))).collect::<Result<_>>()?;
-            self.teller.send(News::Lines(opened, lines)).await;
+            self.teller.send_update(FeedUpdate::Lines(opened, lines)).await;
         }
         Ok(())
     }
 
     /// Streams a task's or a service's logs. A service's lines are prefixed with the task name.
-    async fn task_logs(&self, opened: u64, object: &Object) -> Result<()> {
+    async fn stream_task_logs(&self, opened: u64, object: &Object) -> Result<()> {
         let swarm = self.node.engine().swarm().await?;
-        let asked = ReadServiceLogs { follow: true, tail: Some(u64::from(TAIL)), ..ReadServiceLogs::default() };
+        let asked =
+            ReadServiceLogs { follow: true, tail: Some(u64::from(LOG_TAIL_LINES)), ..ReadServiceLogs::default() };
         let mut said = swarm.service_logs(&object.id, &asked).await?.ready_chunks(BATCH_MAX);
         let mut names = BTreeMap::new();
         while let Some(said) = said.next().await {
@@ -322,7 +328,7 @@ impl Feed {
                     ServiceLog::Line(line) if object.view == View::Services => {
                         format!(
                             "{} | {}",
-                            task_name(&swarm, object, &mut names, &line.task_id).await,
+                            resolve_task_name(&swarm, object, &mut names, &line.task_id).await,
                             strip_control_sequences(&line.line)
                         )
                     }
@@ -330,14 +336,19 @@ impl Feed {
                     ServiceLog::Notice(notice) => format!("-- {notice}"),
                 });
             }
-            self.teller.send(News::Lines(opened, lines)).await;
+            self.teller.send_update(FeedUpdate::Lines(opened, lines)).await;
         }
         Ok(())
     }
 }
 
 /// The cached name of a service's task, or its short ID if the task is gone.
-async fn task_name(swarm: &Swarm, service: &Object, names: &mut BTreeMap<String, String>, task: &str) -> String {
+async fn resolve_task_name(
+    swarm: &Swarm,
+    service: &Object,
+    names: &mut BTreeMap<String, String>,
+    task: &str,
+) -> String {
     if let Some(name) = names.get(task) {
         return name.clone();
     }

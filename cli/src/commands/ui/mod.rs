@@ -1,10 +1,10 @@
 //! `ui`: a live terminal UI for the swarm or this host's containers.
 //!
 //! ```text
-//! engine ─ Feed ─News→ Model ─ draw → Screen      Feed: async, reads what Wanted says
-//!            ↑           ↑ └─Wanted, Change─┐     Model: pure, one for each session
-//!            └───────────┼──────────────────┘     Desk: a thread that waits for keys and news
-//!                       keys
+//! engine → Feed ─FeedUpdate→ Model ─draw_frame→ Screen     Feed: async, reads what the Subscription names
+//!           ↑                 ↑ │                          Model: pure, one for each session
+//!           │              keys │                          UiThread: waits for keys and updates
+//!           └──Subscription─────┘
 //! ```
 //!
 //! Event-driven: nothing is fetched, computed or drawn except after a key press or a change.
@@ -27,7 +27,7 @@ use tokio::sync::{mpsc, watch};
 
 use self::change::Change;
 use self::feed::{Feed, UpdateSender};
-use self::model::{Action, Model, News, Wanted};
+use self::model::{Action, FeedUpdate, Model, Subscription};
 use self::view::{Object, Scope, Tone, View};
 use crate::args::system::Ui;
 use crate::context::{self, Node};
@@ -39,10 +39,10 @@ const UPDATES_MAX: usize = 64;
 /// Capacity of the queue of changes waiting behind a slow one.
 const CHANGES_MAX: usize = 16;
 /// Starts bash if the image has it, otherwise sh.
-const SHELL: &str = "command -v bash >/dev/null 2>&1 && exec bash; exec sh";
+const SHELL_SCRIPT: &str = "command -v bash >/dev/null 2>&1 && exec bash; exec sh";
 
 /// `ui`
-pub(super) fn run(node: &Node, args: &Ui) -> Result<i32> {
+pub(super) fn run_terminal_ui(node: &Node, args: &Ui) -> Result<i32> {
     if !stdin().is_terminal() || !stdout().is_terminal() {
         bail!("'skep ui' needs a terminal: without one, see 'skep service ps' and 'skep ps'");
     }
@@ -51,7 +51,7 @@ pub(super) fn run(node: &Node, args: &Ui) -> Result<i32> {
     context::block_on(async {
         // Cancel safe: it only reads.
         let (place, notice) = tokio::select! {
-            found = choose_scope(node, args.local) => found?,
+            found = choose_swarm_or_host(node, args.local) => found?,
             signal = signals.wait_for_termination() => return Ok(128 + signal),
         };
         let mut model = Model::new(place, args.allow_changes);
@@ -63,14 +63,14 @@ pub(super) fn run(node: &Node, args: &Ui) -> Result<i32> {
         bell.set_nonblocking(true)?;
         rung.set_nonblocking(true)?;
         let feed = Feed { node: node.clone(), place, wanted, teller: UpdateSender { news, bell } };
-        let desk = Desk { node: node.clone(), model, want, order, heard, rung };
+        let desk = UiThread { node: node.clone(), model, want, order, heard, rung };
         let held = Arc::clone(&signals);
         let sitting = tokio::task::spawn_blocking(move || desk.run_event_loop(held));
         let left = || feed.teller.news.closed();
         // Cancel safe: the UI has closed.
         let reading = async {
             tokio::select! {
-                () = feed.run() => {}
+                () = feed.fetch_subscribed_data() => {}
                 () = left() => {}
             }
         };
@@ -89,7 +89,7 @@ pub(super) fn run(node: &Node, args: &Ui) -> Result<i32> {
 }
 
 /// Whether to show the swarm or the host, and a notice if this node is in a swarm that it cannot show.
-async fn choose_scope(node: &Node, is_local: bool) -> Result<(Scope, Option<String>)> {
+async fn choose_swarm_or_host(node: &Node, is_local: bool) -> Result<(Scope, Option<String>)> {
     node.runtime()?;
     if is_local || !node.engine().is_in_swarm() {
         return Ok((Scope::Machine, None));
@@ -100,22 +100,22 @@ async fn choose_scope(node: &Node, is_local: bool) -> Result<(Scope, Option<Stri
         Ok(_) => {
             (Scope::Machine, Some("this node is a worker: run 'skep ui' on a manager to see the swarm".to_owned()))
         }
-        Err(error) => (Scope::Machine, Some(failure::chain(&error.into()))),
+        Err(error) => (Scope::Machine, Some(failure::format_error_chain(&error.into()))),
     })
 }
 
 /// The UI thread's state: the model, and the channels for subscriptions, changes and updates.
-struct Desk {
+struct UiThread {
     node: Node,
     model: Model,
-    want: watch::Sender<Wanted>,
+    want: watch::Sender<Subscription>,
     order: mpsc::Sender<Change>,
-    heard: mpsc::Receiver<News>,
+    heard: mpsc::Receiver<FeedUpdate>,
     /// Readable when updates are pending.
     rung: UnixStream,
 }
 
-impl Desk {
+impl UiThread {
     /// Runs the event loop until the user quits or a signal arrives. Returns the exit code.
     fn run_event_loop(mut self, signals: Arc<Signals>) -> Result<i32> {
         let is_coloured = std::env::var_os("NO_COLOR").is_none();
@@ -124,10 +124,12 @@ impl Desk {
         let mut is_new = true;
         loop {
             if is_new && screen.is_ready_to_draw() {
-                screen.draw(|frame| draw::draw(frame, &self.model)).context("cannot draw on the terminal")?;
+                screen
+                    .draw_frame(|frame| draw::draw_frame(frame, &self.model))
+                    .context("cannot draw on the terminal")?;
                 is_new = false;
             }
-            let presses = screen.wait(self.rung.as_fd()).context("cannot read from the terminal")?;
+            let presses = screen.wait_for_input(self.rung.as_fd()).context("cannot read from the terminal")?;
             is_new |= self.drain_updates() || !presses.is_empty();
             for press in presses {
                 if let Some(code) = self.handle_input(press, &mut screen) {
@@ -148,7 +150,7 @@ impl Desk {
         let mut rings = [0; UPDATES_MAX];
         while matches!((&self.rung).read(&mut rings), Ok(1..)) {}
         // At most this many were queued before the wakeups were drained; later ones wake the loop again.
-        let news: Vec<News> = std::iter::from_fn(|| self.heard.try_recv().ok()).take(UPDATES_MAX).collect();
+        let news: Vec<FeedUpdate> = std::iter::from_fn(|| self.heard.try_recv().ok()).take(UPDATES_MAX).collect();
         let has_heard = !news.is_empty();
         self.model.apply_updates(news);
         has_heard
@@ -164,11 +166,11 @@ impl Desk {
                 return None;
             }
         };
-        match self.model.press(key) {
+        match self.model.handle_key_press(key) {
             Some(Action::Quit) => return Some(0),
             Some(Action::Shell(object)) => {
-                if let Err(error) = self.shell(&object, screen) {
-                    self.model.notice = Some((Tone::Bad, failure::chain(&error)));
+                if let Err(error) = self.open_container_shell(&object, screen) {
+                    self.model.notice = Some((Tone::Bad, failure::format_error_chain(&error)));
                 }
                 self.fit_to_terminal();
             }
@@ -185,20 +187,20 @@ impl Desk {
     }
 
     fn fit_to_terminal(&mut self) {
-        if let Some((rows, _)) = terminal::size() {
-            self.model.resize(usize::from(rows));
+        if let Some((rows, _)) = terminal::terminal_size() {
+            self.model.set_window_height(usize::from(rows));
         }
     }
 
     /// Opens a shell in a child process, which gets the terminal and its signals as if started from a shell.
-    fn shell(&mut self, object: &Object, screen: &mut Screen) -> Result<()> {
+    fn open_container_shell(&mut self, object: &Object, screen: &mut Screen) -> Result<()> {
         let mut command = Command::new(context::current_binary()?);
-        command.args(self.node.flags());
+        command.args(self.node.child_process_flags());
         docker_host::force_local_target(&mut command);
         if object.view != View::Containers {
             command.arg("service");
         }
-        command.args(["exec", "-it", &object.id, "sh", "-c", SHELL]);
+        command.args(["exec", "-it", &object.id, "sh", "-c", SHELL_SCRIPT]);
         let lent = screen.run_child(&mut command).context("cannot start a shell")?;
         let said = lent.said.lines().rfind(|line| !line.trim().is_empty());
         if let Some(said) = said.filter(|_| !lent.status.success()) {

@@ -9,7 +9,7 @@ use skep_engine::swarm::overview::Overview;
 
 use super::change::{self, Change, Operation};
 use super::snapshot::{Snapshot, Usages};
-use super::view::{Object, Row, Scope, Text, Tone, Topic, View, matches};
+use super::view::{Object, Row, Scope, Text, TextViewKind, Tone, View, contains_ignoring_case};
 use crate::terminal::Key;
 
 /// Lines not available to a list's rows: tabs, title, headers and status line.
@@ -19,7 +19,7 @@ const SCROLL_STEP: usize = 20;
 
 /// An update from the feed.
 #[derive(Debug)]
-pub(super) enum News {
+pub(super) enum FeedUpdate {
     Swarm(Overview),
     Containers(Vec<Summary>),
     Images(Vec<Image>),
@@ -39,9 +39,9 @@ pub(super) enum News {
 
 /// The data that the feed must fetch for the current screen.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct Subscription {
     pub view: View,
-    pub text: Option<(Topic, Object)>,
+    pub text: Option<(TextViewKind, Object)>,
     /// The number of text views opened so far, so that reopening one reloads it.
     pub opened: u64,
 }
@@ -107,7 +107,7 @@ impl Page {
 
     /// The rows that match the filter.
     pub(super) fn visible_rows(&self) -> Vec<&Row> {
-        let has_it = |row: &&Row| row.cells.iter().any(|cell| matches(cell, &self.filter));
+        let has_it = |row: &&Row| row.cells.iter().any(|cell| contains_ignoring_case(cell, &self.filter));
         self.rows.iter().filter(has_it).collect()
     }
 
@@ -128,7 +128,7 @@ impl Page {
 
 impl Model {
     pub(super) fn new(place: Scope, allows_changes: bool) -> Self {
-        let first = place.views().first().copied().unwrap_or(View::Events);
+        let first = place.tab_views().first().copied().unwrap_or(View::Events);
         Self {
             place,
             allows_changes,
@@ -145,14 +145,14 @@ impl Model {
     }
 
     /// Sets the window height.
-    pub(super) fn resize(&mut self, height: usize) {
+    pub(super) fn set_window_height(&mut self, height: usize) {
         self.height = height;
     }
 
     /// The data that the current screen needs.
-    pub(super) fn subscription(&self) -> Wanted {
+    pub(super) fn subscription(&self) -> Subscription {
         let text = self.text.as_ref().map(|text| (text.topic, text.object.clone()));
-        Wanted { view: self.page.view, text, opened: self.opened }
+        Subscription { view: self.page.view, text, opened: self.opened }
     }
 
     /// The status of the current list's parent object.
@@ -161,7 +161,7 @@ impl Model {
     }
 
     /// Applies updates. Rows are rebuilt once per batch, as there may be thousands.
-    pub(super) fn apply_updates(&mut self, news: impl IntoIterator<Item = News>) {
+    pub(super) fn apply_updates(&mut self, news: impl IntoIterator<Item = FeedUpdate>) {
         let mut is_other = false;
         for news in news {
             is_other |= self.apply_update(news);
@@ -172,30 +172,30 @@ impl Model {
     }
 
     /// Applies one update, and returns whether the rows may have changed.
-    fn apply_update(&mut self, news: News) -> bool {
+    fn apply_update(&mut self, news: FeedUpdate) -> bool {
         match news {
-            News::Swarm(overview) => self.seen.apply_overview(overview),
-            News::Containers(containers) => self.seen.set_containers(containers),
-            News::Images(images) => self.seen.set_images(images),
-            News::Volumes(volumes) => self.seen.set_volumes(volumes),
-            News::Networks(networks) => self.seen.set_networks(networks),
-            News::Usages(usages) => self.seen.set_usages(usages),
-            News::Events(events) => self.seen.add_events(&events),
-            News::Lines(opened, lines) => {
+            FeedUpdate::Swarm(overview) => self.seen.apply_overview(overview),
+            FeedUpdate::Containers(containers) => self.seen.set_containers(containers),
+            FeedUpdate::Images(images) => self.seen.set_images(images),
+            FeedUpdate::Volumes(volumes) => self.seen.set_volumes(volumes),
+            FeedUpdate::Networks(networks) => self.seen.set_networks(networks),
+            FeedUpdate::Usages(usages) => self.seen.set_usages(usages),
+            FeedUpdate::Events(events) => self.seen.add_events(&events),
+            FeedUpdate::Lines(opened, lines) => {
                 if let Some(text) = self.text.as_mut().filter(|_| opened == self.opened) {
-                    text.append(lines);
+                    text.append_lines(lines);
                 }
                 return false;
             }
-            News::Done(said) => {
+            FeedUpdate::Done(said) => {
                 self.notice = Some((Tone::Usual, said));
                 return false;
             }
-            News::Failed(said) => {
+            FeedUpdate::Failed(said) => {
                 self.notice = Some((Tone::Bad, said));
                 return false;
             }
-            News::Missing(said) => {
+            FeedUpdate::Missing(said) => {
                 self.missing = Some(said);
                 return false;
             }
@@ -206,12 +206,12 @@ impl Model {
 
     /// Rebuilds the rows from the current state.
     fn rebuild_rows(&mut self) {
-        let rows = self.seen.rows(self.page.view, self.page.within.as_ref());
+        let rows = self.seen.rows_for_view(self.page.view, self.page.within.as_ref());
         self.page.preserve_selection(|page| page.rows = rows);
     }
 
     /// Handles a key press.
-    pub(super) fn press(&mut self, key: Key) -> Option<Action> {
+    pub(super) fn handle_key_press(&mut self, key: Key) -> Option<Action> {
         if key == Key::Ctrl('c') {
             return Some(Action::Quit);
         }
@@ -230,7 +230,9 @@ impl Model {
 
     fn handle_list_key(&mut self, key: Key) -> Option<Action> {
         let count = self.page.visible_rows().len();
-        if let Some(chosen) = navigate(key, self.page.chosen, self.height.saturating_sub(LIST_CHROME_LINES), count) {
+        if let Some(chosen) =
+            line_for_navigation_key(key, self.page.chosen, self.height.saturating_sub(LIST_CHROME_LINES), count)
+        {
             self.page.chosen = chosen;
             return None;
         }
@@ -246,14 +248,14 @@ impl Model {
                 }
             }
             Key::Tab | Key::Right => self.cycle_tab(1),
-            Key::BackTab | Key::Left => self.cycle_tab(self.place.views().len().saturating_sub(1)),
+            Key::BackTab | Key::Left => self.cycle_tab(self.place.tab_views().len().saturating_sub(1)),
             Key::Char(digit @ '1'..='9') => {
                 let index = digit.to_digit(10).and_then(|number| usize::try_from(number).ok()).unwrap_or_default();
-                self.show(index.saturating_sub(1));
+                self.show_tab(index.saturating_sub(1));
             }
-            Key::Enter => self.drill_down(),
-            Key::Char('i') => self.open(Topic::Inspect),
-            Key::Char('l') => self.open(Topic::Logs),
+            Key::Enter => self.open_selected_row(),
+            Key::Char('i') => self.open_text_view(TextViewKind::Inspect),
+            Key::Char('l') => self.open_text_view(TextViewKind::Logs),
             Key::Char('s') if self.page.view.has_processes() && !self.allows_changes => self.show_read_only_notice(),
             Key::Char('s') if self.page.view.has_processes() => return self.page.selected_object().map(Action::Shell),
             Key::Char(letter) => self.ask_for_change(letter),
@@ -264,21 +266,21 @@ impl Model {
 
     /// Moves `by` tabs forward, wrapping around.
     fn cycle_tab(&mut self, by: usize) {
-        let views = self.place.views();
+        let views = self.place.tab_views();
         let top = self.above.first().map_or(self.page.view, |page| page.view);
         let at = views.iter().position(|view| *view == top).unwrap_or_default();
-        self.show((at + by) % views.len().max(1));
+        self.show_tab((at + by) % views.len().max(1));
     }
 
-    fn show(&mut self, index: usize) {
-        if let Some(view) = self.place.views().get(index) {
+    fn show_tab(&mut self, index: usize) {
+        if let Some(view) = self.place.tab_views().get(index) {
             self.above.clear();
             self.page = Page::new(*view, None);
             self.rebuild_rows();
         }
     }
 
-    fn drill_down(&mut self) {
+    fn open_selected_row(&mut self) {
         let (below, object) = (self.page.view.child_view(), self.page.selected_object());
         // Of the networks only the swarm's have services.
         let of_network = self.page.view == View::Networks && self.place == Scope::Swarm;
@@ -288,15 +290,15 @@ impl Model {
                 self.above.push(above);
                 self.rebuild_rows();
             }
-            _ => self.open(Topic::Inspect),
+            _ => self.open_text_view(TextViewKind::Inspect),
         }
     }
 
-    fn open(&mut self, topic: Topic) {
+    fn open_text_view(&mut self, topic: TextViewKind) {
         let can_be = match topic {
-            Topic::Logs => self.page.view.has_processes(),
+            TextViewKind::Logs => self.page.view.has_processes(),
             // These have nothing to inspect.
-            Topic::Inspect => !matches!(self.page.view, View::Stacks | View::Events),
+            TextViewKind::Inspect => !matches!(self.page.view, View::Stacks | View::Events),
         };
         self.text = self.page.selected_object().filter(|_| can_be).map(|object| Text::new(topic, object));
         self.opened += 1;
@@ -310,7 +312,7 @@ impl Model {
     }
 
     fn ask_for_change(&mut self, letter: char) {
-        let meant = change::keys(self.page.view).iter().find(|(key, _)| *key == letter);
+        let meant = change::operation_key_bindings(self.page.view).iter().find(|(key, _)| *key == letter);
         let (Some((_, deed)), Some(object)) = (meant, self.page.selected_object()) else { return };
         self.asked = match deed {
             _ if !self.allows_changes => {
@@ -361,7 +363,7 @@ impl Model {
         let Some(text) = &mut self.text else { return };
         let count = text.visible_lines().len();
         let last = count.saturating_sub(height);
-        if let Some(to) = navigate(key, text.first(count, height), height, last + 1) {
+        if let Some(to) = line_for_navigation_key(key, text.first_visible_line(count, height), height, last + 1) {
             text.scroll_to(to, count, height);
             return;
         }
@@ -378,7 +380,7 @@ impl Model {
 }
 
 /// The line that a navigation key moves to, among `count` lines of which `height` are visible.
-fn navigate(key: Key, from: usize, height: usize, count: usize) -> Option<usize> {
+fn line_for_navigation_key(key: Key, from: usize, height: usize, count: usize) -> Option<usize> {
     let to = match key {
         Key::Up | Key::Char('k') => from.saturating_sub(1),
         Key::Down | Key::Char('j') => from.saturating_add(1),
@@ -401,7 +403,7 @@ pub(super) mod tests {
     /// A swarm with the services `api`, `db` and `web`, which has one task.
     pub(in super::super) fn swarm(allows_changes: bool) -> Model {
         let mut model = Model::new(Scope::Swarm, allows_changes);
-        model.resize(24);
+        model.set_window_height(24);
         let service = |name: &str| {
             let (id, name) = (format!("id-{name}"), name.to_owned());
             let image = "nginx:1.27".to_owned();
@@ -409,7 +411,7 @@ pub(super) mod tests {
         };
         let (id, service_id) = ("t1".to_owned(), "id-web".to_owned());
         let task = TaskLine { id, service: service_id, slot: 1, state: "running", ..TaskLine::default() };
-        model.apply_updates([News::Swarm(Overview {
+        model.apply_updates([FeedUpdate::Swarm(Overview {
             services: ["web", "api", "db"].map(service).into(),
             tasks: vec![TaskLine { desired: "running", ..task }],
             ..Overview::default()
@@ -423,7 +425,7 @@ pub(super) mod tests {
             '\u{1b}' => Key::Escape,
             character => Key::Char(character),
         };
-        keys.chars().fold(None, |_, character| model.press(key(character)))
+        keys.chars().fold(None, |_, character| model.handle_key_press(key(character)))
     }
 
     fn chosen(model: &Model) -> String {
@@ -436,11 +438,11 @@ pub(super) mod tests {
         press(&mut model, "j");
         assert_eq!(chosen(&model), "db");
         let gone = vec!["id-api".to_owned()];
-        model.apply_updates([News::Swarm(Overview { changes: true, gone, ..Overview::default() })]);
+        model.apply_updates([FeedUpdate::Swarm(Overview { changes: true, gone, ..Overview::default() })]);
         assert_eq!((chosen(&model).as_str(), model.page.chosen), ("db", 0));
         press(&mut model, "G");
         let gone = vec!["id-web".to_owned()];
-        model.apply_updates([News::Swarm(Overview { changes: true, gone, ..Overview::default() })]);
+        model.apply_updates([FeedUpdate::Swarm(Overview { changes: true, gone, ..Overview::default() })]);
         assert_eq!(chosen(&model), "db", "the last one that is left");
     }
 
@@ -451,12 +453,12 @@ pub(super) mod tests {
         assert_eq!((model.page.view, chosen(&model).as_str()), (View::Tasks, "web.1"));
         press(&mut model, "l");
         let wanted = model.subscription().text.unwrap();
-        assert_eq!((wanted.0, wanted.1.id.as_str()), (Topic::Logs, "t1"));
+        assert_eq!((wanted.0, wanted.1.id.as_str()), (TextViewKind::Logs, "t1"));
         press(&mut model, "\u{1b}\u{1b}");
         assert_eq!((model.page.view, chosen(&model).as_str()), (View::Services, "web"));
         press(&mut model, "3");
         assert_eq!((model.subscription().view, model.subscription().text), (View::Nodes, None));
-        model.press(Key::BackTab);
+        model.handle_key_press(Key::BackTab);
         assert_eq!(model.page.view, View::Tasks);
         model.allows_changes = false;
         assert_eq!(press(&mut model, "s"), None);
@@ -498,9 +500,9 @@ pub(super) mod tests {
         let before = model.subscription();
         press(&mut model, "ql");
         assert_ne!(model.subscription(), before, "the same log is read anew");
-        model.apply_updates([News::Lines(before.opened, vec!["late".to_owned()])]);
+        model.apply_updates([FeedUpdate::Lines(before.opened, vec!["late".to_owned()])]);
         assert!(model.text.as_ref().unwrap().visible_lines().is_empty());
-        model.apply_updates([News::Lines(model.subscription().opened, vec!["in time".to_owned()])]);
+        model.apply_updates([FeedUpdate::Lines(model.subscription().opened, vec!["in time".to_owned()])]);
         assert_eq!(model.text.as_ref().unwrap().visible_lines(), ["in time"]);
     }
 }

@@ -14,7 +14,7 @@ use skep_engine::swarm::overview::{NetworkLine, NodeLine, Overview, ServiceLine,
 use super::view::{Object, Row, Tone, View};
 use crate::commands::container::list as containers;
 use crate::commands::image::list as images;
-use crate::format::human::zone;
+use crate::format::human::local_time_zone;
 
 /// How many events are retained.
 const EVENTS_MAX: usize = 1000;
@@ -121,7 +121,7 @@ impl Snapshot {
     }
 
     /// The rows of a view, restricted to the children of `within` if given.
-    pub(super) fn rows(&self, view: View, within: Option<&Object>) -> Vec<Row> {
+    pub(super) fn rows_for_view(&self, view: View, within: Option<&Object>) -> Vec<Row> {
         match view {
             View::Services => self.service_rows(within),
             View::Tasks => self.task_rows(within),
@@ -129,9 +129,9 @@ impl Snapshot {
             View::Stacks => self.stack_rows(),
             View::Networks => self.network_rows(),
             View::Events => self.events.iter().cloned().collect(),
-            View::Containers => self.containers.iter().map(|container| self.container(container)).collect(),
-            View::Images => self.images.iter().filter_map(image).collect(),
-            View::Volumes => self.volumes.iter().map(volume).collect(),
+            View::Containers => self.containers.iter().map(|container| self.build_container_row(container)).collect(),
+            View::Images => self.images.iter().filter_map(build_image_row).collect(),
+            View::Volumes => self.volumes.iter().map(build_volume_row).collect(),
         }
     }
 
@@ -143,13 +143,13 @@ impl Snapshot {
         said.into_iter().filter(|said| !said.is_empty()).collect::<Vec<_>>().join(": ")
     }
 
-    fn usage(&self, id: &str) -> (String, &str) {
+    fn cpu_and_memory_cells(&self, id: &str) -> (String, &str) {
         let usage = self.usages.get(id);
         (format!("{:>7}", usage.map_or(UNKNOWN, |usage| &usage.cpu)), usage.map_or(UNKNOWN, |usage| &usage.memory))
     }
 
     /// The tasks of each service, by its id.
-    fn counts(&self) -> BTreeMap<&str, TaskCounts> {
+    fn task_counts_by_service(&self) -> BTreeMap<&str, TaskCounts> {
         let mut counts: BTreeMap<&str, TaskCounts> = BTreeMap::new();
         for task in self.tasks.values() {
             let count = counts.entry(&task.service).or_default();
@@ -167,14 +167,14 @@ impl Snapshot {
             Some(stack) => service.stack == stack.id,
             None => true,
         };
-        let counts = self.counts();
+        let counts = self.task_counts_by_service();
         let mut rows: Vec<Row> =
-            self.services.values().filter(is_meant).map(|one| self.service(one, &counts)).collect();
+            self.services.values().filter(is_meant).map(|one| self.build_service_row(one, &counts)).collect();
         rows.sort_by(|a, b| a.name.cmp(&b.name));
         rows
     }
 
-    fn service(&self, service: &ServiceLine, counts: &BTreeMap<&str, TaskCounts>) -> Row {
+    fn build_service_row(&self, service: &ServiceLine, counts: &BTreeMap<&str, TaskCounts>) -> Row {
         let count = counts.get(service.id.as_str()).copied().unwrap_or_default();
         let wanted = service.replicas.unwrap_or(count.wanted);
         let is_job = service.mode.contains("job") || service.mode == "cron";
@@ -190,7 +190,7 @@ impl Snapshot {
             _ => Tone::Usual,
         };
         let state = if service.trouble.is_empty() { service.update } else { &service.trouble };
-        let (cpu, memory) = self.usage(&service.id);
+        let (cpu, memory) = self.cpu_and_memory_cells(&service.id);
         // Drop the limit, which is only the nodes' total memory.
         let memory = format!("{:>8}", memory.split(" /").next().unwrap_or_default());
         let ports = service.ports.iter().map(|port| format!("{}->{}/{}", port.published, port.target, port.protocol));
@@ -227,10 +227,10 @@ impl Snapshot {
             let was = task.desired != "running";
             (name(&task.service), task.service.as_str(), task.slot, place(task), was, -task.since, task.id.as_str())
         });
-        tasks.into_iter().map(|task| self.task(task)).collect()
+        tasks.into_iter().map(|task| self.build_task_row(task)).collect()
     }
 
-    fn task(&self, task: &TaskLine) -> Row {
+    fn build_task_row(&self, task: &TaskLine) -> Row {
         let tone = match task.state {
             "running" if task.health == "unhealthy" => Tone::Bad,
             "running" => Tone::Usual,
@@ -262,7 +262,7 @@ impl Snapshot {
             };
             let role = if node.leads { "leader" } else { node.role };
             let tasks = running.get(node.id.as_str()).copied().unwrap_or_default().to_string();
-            let (cpu, memory) = self.usage(&node.id);
+            let (cpu, memory) = self.cpu_and_memory_cells(&node.id);
             let words = [node.state, node.availability, role, &tasks, &cpu, memory, &node.trouble];
             let cells = std::iter::once(node.name.as_str()).chain(words).map(str::to_owned).collect();
             Row { id: node.id.clone(), name: node.name.clone(), tone, cells }
@@ -273,7 +273,7 @@ impl Snapshot {
     }
 
     fn stack_rows(&self) -> Vec<Row> {
-        let counts = self.counts();
+        let counts = self.task_counts_by_service();
         let mut stacks: BTreeMap<&str, (u64, TaskCounts)> = BTreeMap::new();
         for service in self.services.values().filter(|service| !service.stack.is_empty()) {
             let count = counts.get(service.id.as_str()).copied().unwrap_or_default();
@@ -303,8 +303,8 @@ impl Snapshot {
         rows
     }
 
-    fn container(&self, container: &Summary) -> Row {
-        let shown = containers::row(container, Timestamp::UNIX_EPOCH, false);
+    fn build_container_row(&self, container: &Summary) -> Row {
+        let shown = containers::container_table_row(container, Timestamp::UNIX_EPOCH, false);
         let text = |field: &str| shown.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
         // The exit code or health, without the age, which would go stale.
         let more = container.status.split_once('(').and_then(|(_, rest)| rest.split(')').next());
@@ -317,14 +317,14 @@ impl Snapshot {
             "dead" => Tone::Bad,
             _ => Tone::Busy,
         };
-        let (cpu, memory) = self.usage(&container.id);
+        let (cpu, memory) = self.cpu_and_memory_cells(&container.id);
         let cells = vec![text("Names"), state, cpu, memory.to_owned(), text("Image"), text("Ports")];
         Row { id: container.id.clone(), name: text("Names"), tone, cells }
     }
 }
 
-fn image(image: &Image) -> Option<Row> {
-    let shown = images::first_row(image, false, Timestamp::UNIX_EPOCH)?;
+fn build_image_row(image: &Image) -> Option<Row> {
+    let shown = images::row_for_first_name(image, false, Timestamp::UNIX_EPOCH)?;
     let text = |field: &str| shown.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
     let name = format!("{}:{}", text("Repository"), text("Tag"));
     let created = Timestamp::from_second(image.created).map(format_time).unwrap_or_default();
@@ -332,7 +332,7 @@ fn image(image: &Image) -> Option<Row> {
     Some(Row { id: image.id.clone(), name, tone: Tone::Usual, cells })
 }
 
-fn volume(volume: &Volume) -> Row {
+fn build_volume_row(volume: &Volume) -> Row {
     let Volume { name, driver, mountpoint, .. } = volume.clone();
     Row { id: name.clone(), name: name.clone(), tone: Tone::Usual, cells: vec![name, driver, mountpoint] }
 }
@@ -351,7 +351,7 @@ fn event_row(number: u64, event: &Message) -> Row {
 
 /// An absolute time, as in `ls -l`: an age would need constant redrawing.
 fn format_time(time: Timestamp) -> String {
-    time.to_zoned(zone()).strftime("%b %e %H:%M:%S").to_string()
+    time.to_zoned(local_time_zone()).strftime("%b %e %H:%M:%S").to_string()
 }
 
 #[cfg(test)]
@@ -397,8 +397,8 @@ mod tests {
     #[test]
     fn a_change_leaves_what_it_does_not_name() {
         let mut seen = swarm();
-        assert_eq!(cells(&seen.rows(View::Services, None), 2), ["web 1/2", "zoo 0/0"]);
-        let tasks = seen.rows(View::Tasks, None);
+        assert_eq!(cells(&seen.rows_for_view(View::Services, None), 2), ["web 1/2", "zoo 0/0"]);
+        let tasks = seen.rows_for_view(View::Tasks, None);
         assert_eq!(
             cells(&tasks, 4),
             ["web.1 node1 running running", "web.1 node1 shutdown shutdown", "web.2 node1 preparing running"]
@@ -406,19 +406,21 @@ mod tests {
         assert_eq!(tasks.iter().map(|row| row.tone).collect::<Vec<_>>(), [Tone::Usual, Tone::Over, Tone::Busy]);
         let (gone, tasks) = (vec!["t0".to_owned(), "s0".to_owned()], vec![task("t2", 2, "running", "running")]);
         seen.apply_overview(Overview { changes: true, gone, tasks, ..Overview::default() });
-        assert_eq!(cells(&seen.rows(View::Services, None), 2), ["web 2/2"]);
-        assert_eq!(cells(&seen.rows(View::Stacks, None), 3), ["shop 1 2/2"]);
-        assert_eq!(cells(&seen.rows(View::Nodes, None), 5), ["node1 ready active worker 2"]);
+        assert_eq!(cells(&seen.rows_for_view(View::Services, None), 2), ["web 2/2"]);
+        assert_eq!(cells(&seen.rows_for_view(View::Stacks, None), 3), ["shop 1 2/2"]);
+        assert_eq!(cells(&seen.rows_for_view(View::Nodes, None), 5), ["node1 ready active worker 2"]);
         // Another leader tells all of it again.
         seen.apply_overview(Overview { nodes: vec![node()], ..Overview::default() });
-        assert!(seen.rows(View::Services, None).is_empty() && seen.rows(View::Nodes, None).len() == 1);
+        assert!(
+            seen.rows_for_view(View::Services, None).is_empty() && seen.rows_for_view(View::Nodes, None).len() == 1
+        );
     }
 
     #[test]
     fn what_belongs_to_an_object_is_shown_alone() {
         let seen = swarm();
         let within = |view, id: &str| Some(Object { view, id: id.to_owned(), name: String::new() });
-        let count = |view, object: Option<Object>| seen.rows(view, object.as_ref()).len();
+        let count = |view, object: Option<Object>| seen.rows_for_view(view, object.as_ref()).len();
         assert_eq!(count(View::Tasks, within(View::Services, "s1")), 3);
         assert_eq!(count(View::Tasks, within(View::Services, "s0")), 0);
         assert_eq!(count(View::Tasks, within(View::Nodes, "n1")), 3);
@@ -434,7 +436,7 @@ mod tests {
         seen.apply_overview(Overview { changes: true, services: vec![stuck], ..Overview::default() });
         let object = Object { view: View::Services, id: "s1".to_owned(), name: "web".to_owned() };
         assert_eq!(seen.service_status(Some(&object)), "paused: update paused due to failure");
-        let rows = seen.rows(View::Services, None);
+        let rows = seen.rows_for_view(View::Services, None);
         assert_eq!((cells(&rows, 3)[0].as_str(), rows[0].tone), ("web 1/1 paused", Tone::Bad));
     }
 
@@ -443,7 +445,7 @@ mod tests {
         let mut seen = swarm();
         let usage = Usage::from_row(&json!({"CPUPerc": "1.50%", "MemUsage": "64MiB / 1GiB"}));
         seen.set_usages([("s1".to_owned(), usage)].into());
-        let rows = seen.rows(View::Services, None);
+        let rows = seen.rows_for_view(View::Services, None);
         let used: Vec<&[String]> = rows.iter().map(|row| &row.cells[3..5]).collect();
         assert_eq!(used, [["  1.50%", "   64MiB"], ["     --", "      --"]]);
     }
@@ -454,12 +456,12 @@ mod tests {
         let (names, state) = (vec!["/web".to_owned()], "exited".to_owned());
         let status = "Exited (7) 5 seconds ago".to_owned();
         seen.set_containers(vec![Summary { names, state, status, ..Summary::default() }]);
-        assert_eq!(cells(&seen.rows(View::Containers, None), 2), ["web exited (7)"]);
+        assert_eq!(cells(&seen.rows_for_view(View::Containers, None), 2), ["web exited (7)"]);
         let mut event = Message { kind: "container".to_owned(), action: "die".to_owned(), ..Message::default() };
         event.actor.attributes =
             [("exitCode", "1"), ("name", "web.1")].map(|(a, b)| (a.to_owned(), b.to_owned())).into();
         seen.add_events(&vec![event; EVENTS_MAX + 1]);
-        let rows = seen.rows(View::Events, None);
+        let rows = seen.rows_for_view(View::Events, None);
         assert_eq!(
             (rows.len(), &rows[0].cells[1..]),
             (EVENTS_MAX, &["container", "die", "web.1", "exitCode=1"].map(str::to_owned)[..])

@@ -30,7 +30,7 @@ pub(super) enum Scope {
 
 impl Scope {
     /// Its tabs, in the order of their digit keys.
-    pub(super) fn views(self) -> &'static [View] {
+    pub(super) fn tab_views(self) -> &'static [View] {
         use View::{Containers, Events, Images, Networks, Nodes, Services, Stacks, Tasks, Volumes};
         match self {
             Self::Swarm => &[Services, Tasks, Nodes, Stacks, Networks, Events],
@@ -55,7 +55,7 @@ impl View {
     }
 
     /// The object type, as `inspect --type` names it.
-    pub(super) fn kind(self) -> &'static str {
+    pub(super) fn object_type_name(self) -> &'static str {
         match self {
             Self::Services => "service",
             Self::Tasks => "task",
@@ -69,7 +69,7 @@ impl View {
         }
     }
 
-    pub(super) fn headers(self) -> &'static [&'static str] {
+    pub(super) fn column_headers(self) -> &'static [&'static str] {
         match self {
             Self::Services => &["NAME", "TASKS", "UPDATE", "  CPU %", "  MEMORY", "IMAGE", "PORTS"],
             Self::Tasks => &["NAME", "NODE", "STATE", "DESIRED", "SINCE", "ERROR"],
@@ -128,7 +128,7 @@ pub(super) struct Object {
 
 /// What a text view shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Topic {
+pub(super) enum TextViewKind {
     Logs,
     Inspect,
 }
@@ -136,7 +136,7 @@ pub(super) enum Topic {
 /// A text that fills the screen.
 #[derive(Debug)]
 pub(super) struct Text {
-    pub topic: Topic,
+    pub topic: TextViewKind,
     pub object: Object,
     /// Only lines with this in them are shown.
     pub filter: String,
@@ -149,43 +149,43 @@ pub(super) struct Text {
 }
 
 impl Text {
-    pub(super) fn new(topic: Topic, object: Object) -> Self {
-        let top = (topic == Topic::Inspect).then_some(0);
+    pub(super) fn new(topic: TextViewKind, object: Object) -> Self {
+        let top = (topic == TextViewKind::Inspect).then_some(0);
         Self { topic, object, filter: String::new(), top, left: 0, lines: VecDeque::new(), bytes: 0 }
     }
 
     /// Appends lines, dropping the oldest beyond the limits.
-    pub(super) fn append(&mut self, lines: Vec<String>) {
+    pub(super) fn append_lines(&mut self, lines: Vec<String>) {
         self.bytes += lines.iter().map(String::len).sum::<usize>();
         self.lines.extend(lines);
         while self.lines.len() > LINES_MAX || self.bytes > BYTES_MAX {
             let Some(gone) = self.lines.pop_front() else { break };
             self.bytes -= gone.len();
-            let was_shown = usize::from(matches(&gone, &self.filter));
+            let was_shown = usize::from(contains_ignoring_case(&gone, &self.filter));
             self.top = self.top.map(|top| top.saturating_sub(was_shown));
         }
     }
 
     /// The lines that match the filter.
     pub(super) fn visible_lines(&self) -> Vec<&str> {
-        self.lines.iter().map(String::as_str).filter(|line| matches(line, &self.filter)).collect()
+        self.lines.iter().map(String::as_str).filter(|line| contains_ignoring_case(line, &self.filter)).collect()
     }
 
     /// The first visible line, for `count` lines on a screen of this height.
-    pub(super) fn first(&self, count: usize, height: usize) -> usize {
+    pub(super) fn first_visible_line(&self, count: usize, height: usize) -> usize {
         let last = count.saturating_sub(height);
         self.top.map_or(last, |top| top.min(last))
     }
 
     /// Scrolls to a line. Scrolling to the end of a log follows it.
     pub(super) fn scroll_to(&mut self, to: usize, count: usize, height: usize) {
-        let is_end = to >= count.saturating_sub(height) && self.topic == Topic::Logs;
+        let is_end = to >= count.saturating_sub(height) && self.topic == TextViewKind::Logs;
         self.top = (!is_end).then_some(to);
     }
 }
 
 /// Case-insensitive substring match.
-pub(super) fn matches(text: &str, part: &str) -> bool {
+pub(super) fn contains_ignoring_case(text: &str, part: &str) -> bool {
     part.is_empty() || text.to_lowercase().contains(&part.to_lowercase())
 }
 
@@ -222,28 +222,28 @@ mod tests {
 
     #[test]
     fn a_log_follows_its_end_until_somebody_looks_back() {
-        let mut text = Text::new(Topic::Logs, object());
-        text.append(lines(0..100));
-        assert_eq!(text.first(100, 10), 90);
+        let mut text = Text::new(TextViewKind::Logs, object());
+        text.append_lines(lines(0..100));
+        assert_eq!(text.first_visible_line(100, 10), 90);
         text.scroll_to(50, 100, 10);
-        text.append(lines(100..200));
-        assert_eq!(text.first(200, 10), 50);
+        text.append_lines(lines(100..200));
+        assert_eq!(text.first_visible_line(200, 10), 50);
         text.scroll_to(190, 200, 10);
-        text.append(lines(200..300));
-        assert_eq!(text.first(300, 10), 290);
+        text.append_lines(lines(200..300));
+        assert_eq!(text.first_visible_line(300, 10), 290);
         text.scroll_to(50, 300, 10);
-        text.append(lines(300..LINES_MAX + 20));
+        text.append_lines(lines(300..LINES_MAX + 20));
         assert_eq!((text.visible_lines().len(), text.visible_lines()[30]), (LINES_MAX, "line 50"));
-        assert_eq!(text.first(LINES_MAX, 10), 30, "the same line");
-        text.append(vec!["x".repeat(BYTES_MAX / 4); 5]);
+        assert_eq!(text.first_visible_line(LINES_MAX, 10), 30, "the same line");
+        text.append_lines(vec!["x".repeat(BYTES_MAX / 4); 5]);
         assert_eq!(text.visible_lines().len(), 4, "long ones leave room for few");
     }
 
     #[test]
     fn what_is_inspected_begins_at_its_beginning() {
-        let mut text = Text::new(Topic::Inspect, object());
-        text.append(lines(0..100));
-        assert_eq!(text.first(100, 10), 0);
+        let mut text = Text::new(TextViewKind::Inspect, object());
+        text.append_lines(lines(0..100));
+        assert_eq!(text.first_visible_line(100, 10), 0);
         text.filter = "LINE 9".to_owned();
         assert_eq!(text.visible_lines().len(), 11);
     }

@@ -11,7 +11,7 @@ use anyhow::{Result, bail};
 use jiff::Timestamp;
 use skep_engine::images::BuildProgress;
 
-use self::plain::Plain;
+use self::plain::PlainRenderer;
 use self::screen::Screen;
 use self::steps::Steps;
 
@@ -24,7 +24,7 @@ struct ProgressState {
 }
 
 enum Renderer {
-    Plain(Plain),
+    Plain(PlainRenderer),
     Screen(Screen),
     /// Raw JSON, one line per update.
     Raw,
@@ -43,13 +43,13 @@ impl BuildDisplay {
             ("rawjson", _) => Renderer::Raw,
             ("auto" | "tty", true) => Renderer::Screen(Screen::new()),
             ("tty", false) => bail!("--progress tty needs a terminal on the standard error"),
-            _ => Renderer::Plain(Plain::default()),
+            _ => Renderer::Plain(PlainRenderer::default()),
         };
         Ok(Self(Mutex::new(ProgressState { steps: Steps::default(), way })))
     }
 
     /// Records an update, to be shown at the next refresh.
-    pub(crate) fn record(&self, news: BuildProgress) {
+    pub(crate) fn record_update(&self, news: BuildProgress) {
         let mut shown = self.lock_state();
         if !matches!(shown.way, Renderer::Raw) {
             shown.steps.apply_update(news, Timestamp::now());
@@ -60,17 +60,17 @@ impl BuildDisplay {
 
     /// Shows the current state; call it periodically.
     pub(crate) fn refresh(&self) {
-        self.lock_state().show();
+        self.lock_state().render_progress();
     }
 
     /// Shows the final state, and the output of failed steps.
     pub(crate) fn finish(&self) {
         let mut shown = self.lock_state();
-        shown.show();
+        shown.render_progress();
         if let Renderer::Screen(screen) = &shown.way {
-            screen.finish(&shown.steps);
+            screen.print_final_state(&shown.steps);
         }
-        eprint!("{}", shown.steps.failures());
+        eprint!("{}", shown.steps.format_failed_steps());
     }
 
     fn lock_state(&self) -> MutexGuard<'_, ProgressState> {
@@ -79,10 +79,10 @@ impl BuildDisplay {
 }
 
 impl ProgressState {
-    fn show(&mut self) {
+    fn render_progress(&mut self) {
         match &mut self.way {
-            Renderer::Plain(plain) => eprint!("{}", plain.lines(&self.steps, Timestamp::now())),
-            Renderer::Screen(screen) => screen.draw(&self.steps),
+            Renderer::Plain(plain) => eprint!("{}", plain.render_new_lines(&self.steps, Timestamp::now())),
+            Renderer::Screen(screen) => screen.draw_steps(&self.steps),
             Renderer::Quiet | Renderer::Raw => {}
         }
     }

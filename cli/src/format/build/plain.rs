@@ -4,7 +4,7 @@
 use jiff::Timestamp;
 use skep_engine::images::StepCount;
 
-use super::steps::{End, Step, Steps, amount, seconds};
+use super::steps::{Step, StepOutcome, Steps, format_byte_progress, seconds};
 
 /// Seconds that the current step may be silent before other running steps are printed.
 const SILENCE_SECONDS_MAX: f64 = 5.0;
@@ -14,7 +14,7 @@ const COUNTER_INTERVAL_SECONDS: f64 = 5.0;
 
 /// Tracks what has been printed so far.
 #[derive(Debug, Default)]
-pub(super) struct Plain {
+pub(super) struct PlainRenderer {
     /// One entry per step.
     told: Vec<PrintedStep>,
     /// The last step number assigned.
@@ -33,21 +33,21 @@ struct PrintedStep {
 }
 
 impl PrintedStep {
-    fn counts<'a>(&self, step: &'a Step) -> Vec<&'a StepCount> {
+    fn counters_to_print<'a>(&self, step: &'a Step) -> Vec<&'a StepCount> {
         let last = |count: &StepCount| self.counts.iter().find(|told| told.name == count.name);
-        step.counts.iter().filter(|count| is_due(count, last(count))).collect()
+        step.counts.iter().filter(|count| should_print_counter(count, last(count))).collect()
     }
 
-    fn has_more(&self, step: &Step) -> bool {
+    fn has_unprinted_output(&self, step: &Step) -> bool {
         let is_news = self.number == 0
-            || step.end().is_some()
-            || step.lines().len() > self.lines
-            || !self.counts(step).is_empty();
+            || step.outcome().is_some()
+            || step.complete_output_lines().len() > self.lines
+            || !self.counters_to_print(step).is_empty();
         step.has_started() && !self.is_over && is_news
     }
 }
 
-fn is_due(count: &StepCount, last: Option<&StepCount>) -> bool {
+fn should_print_counter(count: &StepCount, last: Option<&StepCount>) -> bool {
     let Some(last) = last else { return true };
     let more = count.current.saturating_sub(last.current) as f64;
     let after = last.at.zip(count.at).map(|(last, now)| seconds(last, now)).unwrap_or_default();
@@ -55,22 +55,22 @@ fn is_due(count: &StepCount, last: Option<&StepCount>) -> bool {
     last.completed.is_none() && (count.completed.is_some() || (more > 0.0 && is_worth_it))
 }
 
-impl Plain {
+impl PlainRenderer {
     /// The new lines to print.
-    pub(super) fn lines(&mut self, steps: &Steps, now: Timestamp) -> String {
+    pub(super) fn render_new_lines(&mut self, steps: &Steps, now: Timestamp) -> String {
         self.told.resize_with(steps.all.len(), PrintedStep::default);
         let mut text = String::new();
-        while let Some(next) = self.next(steps, now) {
+        while let Some(next) = self.next_step_to_print(steps, now) {
             self.write_step(next, &steps.all[next], now, &mut text);
         }
         text
     }
 
     /// The next step to print: the current one, then finished ones, and others only if the current one is silent.
-    fn next(&self, steps: &Steps, now: Timestamp) -> Option<usize> {
-        let has_more = |at: &usize| self.told[*at].has_more(&steps.all[*at]);
+    fn next_step_to_print(&self, steps: &Steps, now: Timestamp) -> Option<usize> {
+        let has_more = |at: &usize| self.told[*at].has_unprinted_output(&steps.all[*at]);
         let current = self.current.map(|(at, _)| at).filter(has_more);
-        let ended = (0..steps.all.len()).filter(|at| steps.all[*at].end().is_some() && has_more(at));
+        let ended = (0..steps.all.len()).filter(|at| steps.all[*at].outcome().is_some() && has_more(at));
         let ended = ended.min_by_key(|at| steps.all[*at].told.completed);
         let is_free = self.current.is_none_or(|(_, last)| seconds(last, now) > SILENCE_SECONDS_MAX);
         current.or(ended).or_else(|| (0..steps.all.len()).find(has_more).filter(|_| is_free))
@@ -93,20 +93,22 @@ impl Plain {
         self.current = Some((at, now));
         let told = &mut self.told[at];
         let number = told.number;
-        let counts: Vec<StepCount> = told.counts(step).into_iter().cloned().collect();
+        let counts: Vec<StepCount> = told.counters_to_print(step).into_iter().cloned().collect();
         for count in counts {
             text.push_str(&format!("#{number} {}\n", format_counter(&count)));
             told.counts.retain(|known| known.name != count.name);
             told.counts.push(count);
         }
-        step.lines()[told.lines..].iter().for_each(|line| text.push_str(&format!("#{number} {line}\n")));
-        told.lines = step.lines().len();
-        if let Some(end) = step.end() {
+        step.complete_output_lines()[told.lines..]
+            .iter()
+            .for_each(|line| text.push_str(&format!("#{number} {line}\n")));
+        told.lines = step.complete_output_lines().len();
+        if let Some(end) = step.outcome() {
             let words = match end {
-                End::Done => format!("DONE {:.1}s", step.seconds(now)),
-                End::Cached => "CACHED".to_owned(),
-                End::Canceled => "CANCELED".to_owned(),
-                End::Failed => format!("ERROR: {}", step.told.error),
+                StepOutcome::Done => format!("DONE {:.1}s", step.seconds(now)),
+                StepOutcome::Cached => "CACHED".to_owned(),
+                StepOutcome::Canceled => "CANCELED".to_owned(),
+                StepOutcome::Failed => format!("ERROR: {}", step.told.error),
             };
             text.push_str(&format!("#{number} {words}\n"));
             told.is_over = true;
@@ -119,7 +121,7 @@ fn format_counter(count: &StepCount) -> String {
     let time = count.started.zip(count.completed.or(count.at)).map(|(began, end)| seconds(began, end));
     let time = time.filter(|time| *time > 0.01).map(|time| format!(" {time:.1}s")).unwrap_or_default();
     let done = if count.completed.is_some() { " done" } else { "" };
-    format!("{}{}{time}{done}", count.name, amount(count))
+    format!("{}{}{time}{done}", count.name, format_byte_progress(count))
 }
 
 #[cfg(test)]
@@ -131,10 +133,10 @@ mod tests {
 
     #[test]
     fn steps_that_go_on_together_are_told_one_after_the_other() {
-        let (mut all, mut plain) = (Steps::default(), Plain::default());
+        let (mut all, mut plain) = (Steps::default(), PlainRenderer::default());
         let mut hear = |news: BuildProgress, tenths: i64| {
             all.apply_update(news, at(tenths));
-            plain.lines(&all, at(tenths))
+            plain.render_new_lines(&all, at(tenths))
         };
         assert_eq!(hear(steps(vec![step("a", 0, None), step("b", 0, None)]), 0), "#1 step a\n");
         assert_eq!(hear(said("b", 1, "later\n"), 1), "");
@@ -149,7 +151,7 @@ mod tests {
 
     #[test]
     fn what_is_counted_is_told_when_it_is_worth_it() {
-        let (mut all, mut plain) = (Steps::default(), Plain::default());
+        let (mut all, mut plain) = (Steps::default(), PlainRenderer::default());
         all.apply_update(steps(vec![step("a", 0, None)]), at(0));
         let mut hear = |current: u64, tenths: i64, is_done: bool| {
             let count = StepCount {
@@ -162,7 +164,7 @@ mod tests {
                 completed: is_done.then(|| at(tenths)),
             };
             all.apply_update(BuildProgress { counts: vec![count], ..BuildProgress::default() }, at(tenths));
-            plain.lines(&all, at(tenths))
+            plain.render_new_lines(&all, at(tenths))
         };
         assert_eq!(hear(10, 1, false), "#1 step a\n#1 layer 10B / 1kB 0.1s\n");
         assert_eq!(hear(20, 2, false), "");

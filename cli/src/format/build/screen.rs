@@ -3,13 +3,13 @@
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use jiff::Timestamp;
 
-use super::steps::{End, Step, Steps, amount, seconds};
+use super::steps::{Step, StepOutcome, Steps, format_byte_progress, seconds};
 use crate::terminal;
 
 /// How many output lines of a step are shown.
 const LAST_LINES: usize = 6;
 /// The default size, if the terminal reports none.
-const SIZE: (u16, u16) = (24, 80);
+const DEFAULT_SIZE: (u16, u16) = (24, 80);
 
 /// The region of the terminal that is redrawn.
 #[derive(Debug)]
@@ -24,9 +24,9 @@ impl Screen {
         Self(bar)
     }
 
-    pub(super) fn draw(&self, steps: &Steps) {
-        let (rows, columns) = size();
-        let mut lines = lines(steps, steps.server_time(Timestamp::now()), columns);
+    pub(super) fn draw_steps(&self, steps: &Steps) {
+        let (rows, columns) = usable_terminal_size();
+        let mut lines = render_progress_lines(steps, steps.server_time(Timestamp::now()), columns);
         // Keep the heading and the last lines.
         let more = lines.len().saturating_sub(rows.saturating_sub(1).max(2));
         lines.drain(1..=more);
@@ -34,21 +34,24 @@ impl Screen {
     }
 
     /// Prints the complete final state.
-    pub(super) fn finish(&self, steps: &Steps) {
+    pub(super) fn print_final_state(&self, steps: &Steps) {
         self.0.finish_and_clear();
-        eprintln!("{}", lines(steps, steps.server_time(Timestamp::now()), size().1).join("\n"));
+        eprintln!(
+            "{}",
+            render_progress_lines(steps, steps.server_time(Timestamp::now()), usable_terminal_size().1).join("\n")
+        );
     }
 }
 
-fn size() -> (usize, usize) {
-    let (rows, columns) = terminal::size().unwrap_or(SIZE);
+fn usable_terminal_size() -> (usize, usize) {
+    let (rows, columns) = terminal::terminal_size().unwrap_or(DEFAULT_SIZE);
     // A line that is full may take a second one.
     (rows.into(), usize::from(columns).saturating_sub(1))
 }
 
-fn lines(steps: &Steps, now: Timestamp, columns: usize) -> Vec<String> {
+fn render_progress_lines(steps: &Steps, now: Timestamp, columns: usize) -> Vec<String> {
     let began = steps.all.iter().filter_map(|step| step.told.started).min().unwrap_or(now);
-    let ended = steps.all.iter().filter(|step| step.end().is_some()).count();
+    let ended = steps.all.iter().filter(|step| step.outcome().is_some()).count();
     let known = steps.all.len();
     let is_over = ended == known && known > 0;
     let finished = if is_over { " FINISHED" } else { "" };
@@ -60,25 +63,29 @@ fn lines(steps: &Steps, now: Timestamp, columns: usize) -> Vec<String> {
 }
 
 fn push_step_lines(step: &Step, now: Timestamp, columns: usize, lines: &mut Vec<String>) {
-    let state = match step.end() {
-        Some(End::Cached) => "CACHED ",
-        Some(End::Canceled) => "CANCELED ",
-        Some(End::Failed) => "ERROR ",
-        Some(End::Done) | None => "",
+    let state = match step.outcome() {
+        Some(StepOutcome::Cached) => "CACHED ",
+        Some(StepOutcome::Canceled) => "CANCELED ",
+        Some(StepOutcome::Failed) => "ERROR ",
+        Some(StepOutcome::Done) | None => "",
     };
-    lines.push(row(&format!(" => {state}{}", step.told.name), step.seconds(now), columns));
+    lines.push(format_row_with_time(&format!(" => {state}{}", step.told.name), step.seconds(now), columns));
     for count in &step.counts {
         let time = count.started.map(|began| seconds(began, count.completed.unwrap_or(now)).max(0.0));
-        lines.push(row(&format!(" => => {}{}", count.name, amount(count)), time.unwrap_or_default(), columns));
+        lines.push(format_row_with_time(
+            &format!(" => => {}{}", count.name, format_byte_progress(count)),
+            time.unwrap_or_default(),
+            columns,
+        ));
     }
-    if step.end().is_none() {
+    if step.outcome().is_none() {
         let last = &step.said[step.said.len().saturating_sub(LAST_LINES)..];
         lines.extend(last.iter().map(|line| sanitize_line(&format!(" => => # {line}"), columns)));
     }
 }
 
 /// As wide as the terminal, with the time at its end.
-fn row(text: &str, seconds: f64, columns: usize) -> String {
+fn format_row_with_time(text: &str, seconds: f64, columns: usize) -> String {
     let time = format!(" {seconds:.1}s");
     let room = columns.saturating_sub(time.len());
     format!("{:<room$}{time}", sanitize_line(text, room))
@@ -99,7 +106,7 @@ mod tests {
         let mut all = Steps::default();
         all.apply_update(steps(vec![step("a", 0, Some(12)), step("b", 10, None)]), at(0));
         all.apply_update(said("b", 11, "\u{1b}a word that is too long\n"), at(0));
-        let shown = lines(&all, at(15), 24);
+        let shown = render_progress_lines(&all, at(15), 24);
         let row = |text: &str, time: &str| format!("{text:<19} {time}");
         let expected = [
             "[+] Building 1.5s (1/2)".to_owned(),
@@ -109,6 +116,6 @@ mod tests {
         ];
         assert_eq!(shown, expected);
         all.apply_update(steps(vec![step("b", 10, Some(15))]), at(0));
-        assert!(lines(&all, at(15), 24)[0].ends_with("(2/2) FINISHED"));
+        assert!(render_progress_lines(&all, at(15), 24)[0].ends_with("(2/2) FINISHED"));
     }
 }

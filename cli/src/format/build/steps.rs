@@ -38,7 +38,7 @@ pub(super) struct Step {
 
 /// How a step has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum StepOutcome {
     Done,
     Cached,
     Canceled,
@@ -52,18 +52,18 @@ impl Steps {
             if let Some(started) = told.started {
                 self.ahead.get_or_insert_with(|| seconds(started, now));
             }
-            match self.find(&told.id) {
-                Some(step) => step.update(told),
+            match self.find_step_mut(&told.id) {
+                Some(step) => step.apply_step_status(told),
                 None => {
                     self.places.insert(told.id.clone(), self.all.len());
                     let mut step = Step::default();
-                    step.update(told);
+                    step.apply_step_status(told);
                     self.all.push(step);
                 }
             }
         }
         for count in news.counts {
-            if let Some(step) = self.find(&count.step) {
+            if let Some(step) = self.find_step_mut(&count.step) {
                 match step.counts.iter_mut().find(|known| known.name == count.name) {
                     Some(known) => *known = count,
                     None => step.counts.push(count),
@@ -71,12 +71,12 @@ impl Steps {
             }
         }
         for output in news.output {
-            if let Some(step) = self.find(&output.step) {
+            if let Some(step) = self.find_step_mut(&output.step) {
                 step.append_output(&output);
             }
         }
         for (step, warning) in news.warnings {
-            if let Some(step) = self.find(&step) {
+            if let Some(step) = self.find_step_mut(&step) {
                 step.is_open = false;
                 step.said.push(format!("WARN: {warning}"));
             }
@@ -84,7 +84,7 @@ impl Steps {
         self.place = news.place.or(self.place.take());
     }
 
-    fn find(&mut self, id: &str) -> Option<&mut Step> {
+    fn find_step_mut(&mut self, id: &str) -> Option<&mut Step> {
         self.all.get_mut(*self.places.get(id)?)
     }
 
@@ -95,9 +95,9 @@ impl Steps {
     }
 
     /// The last output of the failed steps, and the location in the Dockerfile.
-    pub(super) fn failures(&self) -> String {
+    pub(super) fn format_failed_steps(&self) -> String {
         let mut text = String::new();
-        for step in self.all.iter().filter(|step| step.end() == Some(End::Failed)) {
+        for step in self.all.iter().filter(|step| step.outcome() == Some(StepOutcome::Failed)) {
             text.push_str(&format!("------\n > {}:\n", step.told.name));
             let last = &step.said[step.said.len().saturating_sub(LAST_LINES)..];
             last.iter().for_each(|line| text.push_str(&format!("{line}\n")));
@@ -108,7 +108,7 @@ impl Steps {
 }
 
 impl Step {
-    fn update(&mut self, told: BuildStep) {
+    fn apply_step_status(&mut self, told: BuildStep) {
         if let Some(started) = told.started {
             self.spans.insert(started, told.completed);
         }
@@ -140,17 +140,17 @@ impl Step {
     }
 
     /// Its complete output lines.
-    pub(super) fn lines(&self) -> &[String] {
-        &self.said[..self.said.len() - usize::from(self.is_open && self.end().is_none())]
+    pub(super) fn complete_output_lines(&self) -> &[String] {
+        &self.said[..self.said.len() - usize::from(self.is_open && self.outcome().is_none())]
     }
 
-    pub(super) fn end(&self) -> Option<End> {
+    pub(super) fn outcome(&self) -> Option<StepOutcome> {
         self.told.completed?;
         Some(match &self.told {
-            told if told.error.ends_with(CANCELED) => End::Canceled,
-            told if !told.error.is_empty() => End::Failed,
-            told if told.is_cached => End::Cached,
-            _ => End::Done,
+            told if told.error.ends_with(CANCELED) => StepOutcome::Canceled,
+            told if !told.error.is_empty() => StepOutcome::Failed,
+            told if told.is_cached => StepOutcome::Cached,
+            _ => StepOutcome::Done,
         })
     }
 
@@ -166,7 +166,7 @@ pub(super) fn seconds(from: Timestamp, to: Timestamp) -> f64 {
 }
 
 /// ` 1.2MB / 3MB`, as far as it is known.
-pub(super) fn amount(count: &StepCount) -> String {
+pub(super) fn format_byte_progress(count: &StepCount) -> String {
     let size = |bytes: u64| human::size(bytes as f64, DIGITS);
     match (count.current, count.total) {
         (0, 0) => String::new(),
@@ -210,13 +210,13 @@ pub(super) mod tests {
         all.apply_update(steps(vec![step("a", 0, None)]), at(0));
         (0..12).for_each(|line| all.apply_update(said("a", line, &format!("{line}\n")), at(0)));
         all.apply_update(said("a", 20, "half a "), at(0));
-        assert_eq!(all.all[0].lines().len(), 12);
+        assert_eq!(all.all[0].complete_output_lines().len(), 12);
         all.apply_update(said("a", 20, "line"), at(0));
         let failed = BuildStep { error: "exit code: 1".to_owned(), ..step("a", 0, Some(21)) };
         let canceled = BuildStep { error: "x: context canceled".to_owned(), ..step("b", 0, Some(21)) };
         all.apply_update(steps(vec![failed, canceled]), at(0));
         all.apply_update(BuildProgress { place: Some("Dockerfile:3\n".to_owned()), ..BuildProgress::default() }, at(0));
-        let told = all.failures();
+        let told = all.format_failed_steps();
         assert!(told.starts_with("------\n > step a:\n0.300 3\n"), "{told}");
         assert!(told.ends_with("2.000 half a line\n------\nDockerfile:3\n") && !told.contains("step b"), "{told}");
     }

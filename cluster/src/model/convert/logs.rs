@@ -9,7 +9,7 @@ const STDOUT: u32 = 1;
 /// Of a number of lines: all.
 const ALL: i64 = -1;
 
-fn tail(lines: Option<u64>) -> i64 {
+fn tail_lines_to_proto(lines: Option<u64>) -> i64 {
     lines.map_or(ALL, |lines| i64::try_from(lines).unwrap_or(i64::MAX))
 }
 
@@ -60,7 +60,7 @@ impl From<BrokerRequest> for api::SubscriptionMessage {
                 id,
                 task_ids: task_ids.into_iter().map(String::from).collect(),
                 follow: options.follow,
-                tail: tail(options.tail),
+                tail: tail_lines_to_proto(options.tail),
                 since_ns: options.since_ns,
                 stdout: options.stdout,
                 stderr: options.stderr,
@@ -82,7 +82,7 @@ impl From<api::SubscriptionMessage> for BrokerRequest {
             return Self::Close { id: given.id };
         }
         if let Some(target) = given.tunnel {
-            return Self::Tunnel { id: given.id, task_id: target.r#ref.as_str().into(), end: target.into_end() };
+            return Self::Tunnel { id: given.id, task_id: target.r#ref.as_str().into(), end: target.into_tunnel_end() };
         }
         let options = LogOptions {
             follow: given.follow,

@@ -63,7 +63,7 @@ impl From<TunnelEnd> for End {
 
 impl api::TunnelTarget {
     /// What it leads to; `None` for what does not exist, or not in this release.
-    pub(crate) fn into_end(self) -> Option<TunnelEnd> {
+    pub(crate) fn into_tunnel_end(self) -> Option<TunnelEnd> {
         Some(match self.end? {
             End::Program(program) => TunnelEnd::Program(program.into()),
             End::Attach(api::TunnelAttach { stdin }) => TunnelEnd::Attach { stdin },

@@ -17,7 +17,7 @@ use super::ActiveNode;
 use crate::api::moves_client::MovesClient;
 use crate::api::moves_server::{Moves, MovesServer};
 use crate::api::{ManagerPeer, TellAddressRequest, TellAddressResponse};
-use crate::error::chain;
+use crate::error::format_error_chain;
 use crate::model::{NODE_PORT, Node, NodeId, NodeRole, NodeState};
 use crate::store::Store;
 use crate::transport;
@@ -51,7 +51,7 @@ impl ActiveNode {
             let calls = stream::iter(missed.clone()).map(|(node, at)| self.announce_address_to(node, at));
             told.extend(calls.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await.into_iter().flatten());
             before = missed;
-            self.clock().sleep(self.config.timing.scale(pause)).await;
+            self.clock().sleep(self.config.timing.scaled_millis(pause)).await;
         }
     }
 
@@ -69,8 +69,9 @@ impl ActiveNode {
     async fn announce_address_to(&self, node: NodeId, at: SocketAddr) -> Option<NodeId> {
         let (timing, request) = (self.config.timing, TellAddressRequest { addr: self.state().advertise_addr.clone() });
         let call = async {
-            let channel =
-                transport::channel_to_node(at, &node, &self.tls, timing).await.map_err(|error| chain(&error))?;
+            let channel = transport::channel_to_node(at, &node, &self.tls, timing)
+                .await
+                .map_err(|error| format_error_chain(&error))?;
             MovesClient::new(channel).tell_address(request).await.map_err(|status| transport::describe_status(&status))
         };
         match self.clock().timeout(timing.connect_timeout(), call).await.unwrap_or_else(|late| Err(late.to_string())) {
@@ -90,20 +91,24 @@ impl Moves for ActiveNode {
         request: Request<TellAddressRequest>,
     ) -> Result<Response<TellAddressResponse>, Status> {
         let caller = request.extensions().get::<transport::Peer>().and_then(|peer| peer.caller.as_ref());
-        let (known, addr) = (self.managers.known(), &request.get_ref().addr);
-        let managers = with_address(&known, caller, addr)?;
+        let (known, addr) = (self.managers.known_managers(), &request.get_ref().addr);
+        let managers = with_updated_manager_address(&known, caller, addr)?;
         if managers != known {
             tracing::info!(addr, "a manager has a new address");
             // The last message is followed again and again.
             self.session.send_modify(|last| last.iter_mut().for_each(|last| last.managers.clone_from(&managers)));
-            self.update_managers(managers).map_err(|error| Status::unavailable(chain(&error)))?;
+            self.update_managers(managers).map_err(|error| Status::unavailable(format_error_chain(&error)))?;
         }
         Ok(Response::new(TellAddressResponse {}))
     }
 }
 
 /// The `known` managers, of which the `caller` is at `addr`.
-fn with_address(known: &[ManagerPeer], caller: Option<&Caller>, addr: &str) -> Result<Vec<ManagerPeer>, Status> {
+fn with_updated_manager_address(
+    known: &[ManagerPeer],
+    caller: Option<&Caller>,
+    addr: &str,
+) -> Result<Vec<ManagerPeer>, Status> {
     let id = caller.filter(|caller| caller.role == NodeRole::Manager).map(|caller| caller.node_id.as_str());
     let mut managers = known.to_vec();
     let moved = managers.iter_mut().find(|manager| Some(manager.node_id.as_str()) == id);
@@ -126,7 +131,7 @@ mod tests {
         let told = |who: Option<(&str, NodeRole)>, addr| {
             let caller =
                 who.map(|(id, role)| Caller { node_id: id.into(), role, cluster_id: String::new(), addr: None });
-            with_address(&known, caller.as_ref(), addr).map_err(|status| status.code())
+            with_updated_manager_address(&known, caller.as_ref(), addr).map_err(|status| status.code())
         };
         let (manager, new) = (Some(("b", NodeRole::Manager)), "10.0.0.9:2377");
         assert_eq!(told(manager, new), Ok(vec![known[0].clone(), peer("b", new), known[2].clone()]));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::ActiveNode;
 use crate::api::SessionMessage;
 use crate::ca::{self, JoinParams, NodeKey};
-use crate::error::chain;
+use crate::error::format_error_chain;
 use crate::model::{NodeAuthority, NodeRole};
 use crate::node::NodeError;
 use crate::store::Store;
@@ -14,21 +14,21 @@ use crate::transport::ConnectionKind;
 
 impl ActiveNode {
     pub(super) async fn run_certificate_renewal(self: Arc<Self>) {
-        let mut credentials = self.tls.watch();
+        let mut credentials = self.tls.watch_credentials();
         // Asked for while no manager could answer.
         let mut at_once = false;
         loop {
             credentials.borrow_and_update();
             let due = match self
                 .files
-                .node_pem()
+                .read_node_certificate_pem()
                 .map_err(|e| e.to_string())
-                .and_then(|pem| ca::validity(&pem).map_err(|e| e.to_string()))
+                .and_then(|pem| ca::certificate_validity_period(&pem).map_err(|e| e.to_string()))
             {
-                Ok(validity) => ca::renewal_due(&validity, self.config.surroundings.chance.as_ref()),
+                Ok(validity) => ca::choose_renewal_time(&validity, self.config.surroundings.chance.as_ref()),
                 Err(reason) => {
                     tracing::error!(reason, "the node's certificate cannot be read");
-                    self.clock().now() + self.config.timing.scale(60_000)
+                    self.clock().now() + self.config.timing.scaled_millis(60_000)
                 }
             };
             let due = if at_once { self.clock().now() } else { due };
@@ -39,7 +39,7 @@ impl ActiveNode {
                 () = self.fresh_certificate.notified() => at_once = true,
                 () = self.clock().sleep_until(due) => {}
             }
-            let renewed = match self.self_issue_if_invalid().await {
+            let renewed = match self.self_issue_certificate_if_invalid().await {
                 Ok(true) => continue,
                 Ok(false) => self.renew_certificate().await,
                 Err(error) => Err(error),
@@ -47,11 +47,11 @@ impl ActiveNode {
             at_once &= renewed.is_err();
             self.publish_trust_status();
             if let Err(error) = renewed {
-                tracing::warn!(error = %chain(&error), "the certificate is not renewed yet");
+                tracing::warn!(error = %format_error_chain(&error), "the certificate is not renewed yet");
                 // Cancel safe: both arms only wait.
                 tokio::select! {
                     () = self.stop.cancelled() => return,
-                    () = self.clock().sleep(self.config.timing.scale(10_000)) => {}
+                    () = self.clock().sleep(self.config.timing.scaled_millis(10_000)) => {}
                 }
             }
         }
@@ -60,12 +60,12 @@ impl ActiveNode {
     /// Gets a new certificate with the role that the leader has noted, and takes it into use.
     pub(super) async fn renew_certificate(&self) -> Result<(), NodeError> {
         let key = NodeKey::generate()?;
-        let channel = self.managers.channel(ConnectionKind::Calls).await?;
+        let channel = self.managers.current_manager_channel(ConnectionKind::Calls).await?;
         let (addr, timing) = (self.managers.current_addr().unwrap_or_default(), self.config.timing);
         let asked = ca::request_certificate(channel, &addr, &key, JoinParams::default(), timing).await;
         let issued = asked.inspect_err(|_| self.managers.fail_over())?;
-        let (root, clock) = (self.files.root_pem()?, &self.config.surroundings.clock);
-        ca::check_issued(&root, &issued.chain_pem, key.key_pem.as_bytes(), &self.identity(), clock)?;
+        let (root, clock) = (self.files.read_root_ca_pem()?, &self.config.surroundings.clock);
+        ca::verify_issued_certificate(&root, &issued.chain_pem, key.key_pem.as_bytes(), &self.identity(), clock)?;
         self.install_certificate(&key, &issued.chain_pem)?;
         tracing::info!(role = issued.role.as_str_name(), "renewed the certificate");
         Ok(())
@@ -74,15 +74,17 @@ impl ActiveNode {
     /// Issues a new certificate locally if the current one is invalid and this node is a manager: it cannot call other
     /// managers, but has the root key in its state. Returns false if there was nothing to do. Other nodes with an
     /// expired certificate must rejoin, and authenticate with a token.
-    pub(super) async fn self_issue_if_invalid(&self) -> Result<bool, NodeError> {
+    pub(super) async fn self_issue_certificate_if_invalid(&self) -> Result<bool, NodeError> {
         let now = self.clock().now();
-        if self.role() != NodeRole::Manager || ca::validity(&self.files.node_pem()?)?.contains(&now) {
+        if self.role() != NodeRole::Manager
+            || ca::certificate_validity_period(&self.files.read_node_certificate_pem()?)?.contains(&now)
+        {
             return Ok(false);
         }
         let manager = self.manager.borrow().clone();
         let view = match manager {
             Some(manager) => manager.raft().view(),
-            None => Arc::new(self.view_on_disk()?),
+            None => Arc::new(self.load_state_from_raft_files()?),
         };
         let (key, chain) =
             ca::self_issue_certificate(&view, &self.identity().node_id, &self.external_ca_client(), now).await?;
@@ -95,11 +97,11 @@ impl ActiveNode {
     /// in the next session.
     pub(super) async fn apply_root_rotation(&self, message: &SessionMessage) -> Result<(), NodeError> {
         let roots = &message.root_ca_pem;
-        let has_news = !roots.is_empty() && *roots != self.files.root_pem()?;
+        let has_news = !roots.is_empty() && *roots != self.files.read_root_ca_pem()?;
         if has_news {
             // This node's own certificate is the first that others would refuse.
-            crate::transport::verify(roots, &self.files.node_pem()?, self.clock().now())?;
-            self.files.save_root(roots)?;
+            crate::transport::verify_pem_chain(roots, &self.files.read_node_certificate_pem()?, self.clock().now())?;
+            self.files.save_root_ca_pem(roots)?;
             self.reload_credentials()?;
             tracing::info!("updated the trusted root certificates to those of the swarm");
         }
@@ -125,9 +127,14 @@ impl ActiveNode {
     }
 
     fn read_trust_status(&self) -> NodeAuthority {
-        let read = || Ok::<_, NodeError>(ca::node_trust_status(&self.files.root_pem()?, &self.files.node_pem()?)?);
+        let read = || {
+            Ok::<_, NodeError>(ca::node_trust_status(
+                &self.files.read_root_ca_pem()?,
+                &self.files.read_node_certificate_pem()?,
+            )?)
+        };
         read().unwrap_or_else(|error| {
-            tracing::error!(error = chain(&error), "the node's certificates cannot be read");
+            tracing::error!(error = format_error_chain(&error), "the node's certificates cannot be read");
             NodeAuthority::default()
         })
     }
@@ -138,17 +145,17 @@ impl ActiveNode {
     }
 
     fn reload_credentials(&self) -> Result<(), NodeError> {
-        self.tls.replace(self.files.credentials(&self.config.surroundings.clock)?);
-        self.peers.forget_all();
+        self.tls.replace_credentials(self.files.load_tls_credentials(&self.config.surroundings.clock)?);
+        self.peers.drop_all_connections();
         Ok(())
     }
 
     pub(super) fn certificate_error(&self) -> Option<String> {
         let now = self.clock().now();
-        match self.files.node_pem().map_err(|error| chain(&error)) {
-            Ok(pem) => match ca::validity(&pem) {
+        match self.files.read_node_certificate_pem().map_err(|error| format_error_chain(&error)) {
+            Ok(pem) => match ca::certificate_validity_period(&pem) {
                 Ok(validity) => ca::validity_error(&validity, now),
-                Err(error) => Some(chain(&error)),
+                Err(error) => Some(format_error_chain(&error)),
             },
             Err(error) => Some(error),
         }

@@ -6,14 +6,14 @@ use prometheus_client::registry::Registry;
 
 use super::ActiveNode;
 use crate::api::LocalState;
-use crate::control::counts;
+use crate::control::count_service_tasks;
 use crate::metrics::{register_gauge, register_gauges};
 use crate::store::{Store, View};
 
 impl ActiveNode {
     /// Why the node is not fully operational; `None` if it is.
     pub(in crate::node) fn health_error(&self) -> Option<String> {
-        let info = self.info();
+        let info = self.swarm_info();
         if !info.error.is_empty() {
             return Some(info.error);
         }
@@ -41,19 +41,19 @@ impl ActiveNode {
         register_gauge(registry, log, raft.log_bytes() as u64);
         // Only the leader reports these, so they can be summed over all agents.
         if leadership.leading {
-            register_swarm(&raft.view(), registry);
+            register_swarm_metrics(&raft.view(), registry);
         }
     }
 }
 
-fn register_swarm(view: &View, registry: &mut Registry) {
+fn register_swarm_metrics(view: &View, registry: &mut Registry) {
     let tasks = view.tasks().values().map(|task| state_label(task.state().as_str_name(), "TASK_STATE_"));
     register_gauges(registry, ("skep_tasks", "Tasks of the swarm"), "state", count_occurrences(tasks));
     let nodes = view.nodes().values().map(|node| state_label(node.status.state.as_str_name(), "NODE_STATE_"));
     register_gauges(registry, ("skep_nodes", "Nodes of the swarm"), "state", count_occurrences(nodes));
     let (mut running, mut desired) = (Vec::new(), Vec::new());
     for service in view.services().values().filter(|service| !service.pending_delete) {
-        let counts = counts(view, service);
+        let counts = count_service_tasks(view, service);
         running.push((service.name().to_owned(), counts.running));
         desired.push((service.name().to_owned(), counts.desired));
     }
@@ -99,9 +99,9 @@ mod tests {
             create(Task { id: format!("t{number}").into(), service_id, status, ..Task::default() })
         });
         let (mut view, actions) = (View::default(), services.chain(tasks).collect());
-        view.apply(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
         let (mut registry, mut text) = (Registry::default(), String::new());
-        register_swarm(&view, &mut registry);
+        register_swarm_metrics(&view, &mut registry);
         encode(&mut text, &registry).unwrap();
         for line in [
             "skep_tasks{state=\"running\"} 990",

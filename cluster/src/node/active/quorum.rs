@@ -11,7 +11,7 @@ use crate::store::Store;
 
 impl ActiveNode {
     /// Queries every manager's Raft log position, this one first. `None` if this node is a worker.
-    pub(in crate::node) async fn quorum(&self) -> Option<Vec<ManagerPosition>> {
+    pub(in crate::node) async fn query_manager_log_positions(&self) -> Option<Vec<ManagerPosition>> {
         if self.role() != NodeRole::Manager {
             return None;
         }
@@ -21,13 +21,15 @@ impl ActiveNode {
         let (position, managers) = match &raft {
             Some(raft) => {
                 let voters = raft.members().into_iter().filter(|member| member.voter);
-                (Ok(raft.position()), voters.map(|m| ManagerPeer { node_id: m.node_id, addr: m.addr }).collect())
+                (Ok(raft.log_position()), voters.map(|m| ManagerPeer { node_id: m.node_id, addr: m.addr }).collect())
             }
-            None => (Err(format!("its manager does not run: {}", self.info().error)), self.managers.known()),
+            None => {
+                (Err(format!("its manager does not run: {}", self.swarm_info().error)), self.managers.known_managers())
+            }
         };
         let others = managers.into_iter().filter(|manager| manager.node_id != own.node_id);
         let asked = others.map(|manager| async move {
-            let position = self.position_of(&manager.addr).await;
+            let position = self.query_raft_log_position(&manager.addr).await;
             to_manager_position(manager, position)
         });
         let others = join_all(asked).await;
@@ -42,7 +44,7 @@ impl ActiveNode {
         Some(all)
     }
 
-    async fn position_of(&self, addr: &str) -> Result<PositionResponse, String> {
+    async fn query_raft_log_position(&self, addr: &str) -> Result<PositionResponse, String> {
         let asking = async {
             let channel = self.peers.channel(addr).map_err(|error| error.to_string())?;
             match RaftMembershipClient::new(channel).position(PositionRequest {}).await {

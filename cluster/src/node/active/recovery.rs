@@ -4,13 +4,13 @@ use std::sync::{Arc, PoisonError};
 
 use skep_common::ErrorKind;
 
-use super::{ActiveNode, KnownManager, get, set};
+use super::{ActiveNode, KnownManager, get_locked_string, set_locked_string};
 use crate::api::{InitRequest, InitResponse, StoreTransaction};
 use crate::ca;
-use crate::error::chain;
+use crate::error::format_error_chain;
 use crate::model::{Cluster, NodeAvailability, NodeRole};
 use crate::node::addresses::{self, AddressChange};
-use crate::node::setup::{Addresses, bind, parse_addresses};
+use crate::node::setup::{Addresses, bind_manager_port, parse_addresses};
 use crate::node::{NodeError, bootstrap};
 use crate::store::{View, create, update};
 
@@ -31,28 +31,28 @@ impl ActiveNode {
             ));
         }
         // The caller sets them afterwards, when it is too late to refuse.
-        bootstrap::check_settings(request)?;
+        bootstrap::check_swarm_settings(request)?;
         let addresses = self.requested_addresses(request)?;
         {
             // If this fails, the supervisor restarts the previous manager.
             let _replacing = self.replacing.lock().await;
             self.stop_manager().await;
-            let listener = bind(&addresses.listen).await?;
-            let view = self.recovery_state(request)?;
+            let listener = bind_manager_port(&addresses.listen).await?;
+            let view = self.build_recovery_state(request)?;
             let (id, key) = (self.identity().node_id, self.files.disk_key());
-            let first = bootstrap::recovery_transaction(&view, &id, &addresses.advertise, self.clock().now_ns());
-            self.files.reset_raft_log(|path| bootstrap::save(path, &key, &first))?;
+            let first = bootstrap::build_recovery_transaction(&view, &id, &addresses.advertise, self.clock().now_ns());
+            self.files.reset_raft_log(|path| bootstrap::save_bootstrap_transaction(path, &key, &first))?;
             let alone = KnownManager { node_id: id.to_string(), addr: addresses.advertise.clone() };
             self.switch_addresses(addresses, |managers| *managers = vec![alone])?;
             self.start_manager(Some(listener)).await?;
         }
-        self.wait_for_swarm().await
+        self.wait_for_swarm_init().await
     }
 
     /// What this manager knows, with itself in it, and locked if that is asked for.
-    fn recovery_state(&self, request: &InitRequest) -> Result<View, NodeError> {
+    fn build_recovery_state(&self, request: &InitRequest) -> Result<View, NodeError> {
         // Without a quorum it is unknown which of the last entries were committed: all are kept.
-        let mut view = self.view_on_disk()?;
+        let mut view = self.load_state_from_raft_files()?;
         let Some(mut cluster) = view.cluster().map(|cluster| Cluster::clone(cluster)) else {
             return Err(NodeError::refused(
                 ErrorKind::Conflict,
@@ -68,7 +68,7 @@ impl ActiveNode {
             actions.push(create(ca::new_node(&own, NodeAvailability::Active)));
         }
         let changes = StoreTransaction { actions, time_ns: self.clock().now_ns(), ..StoreTransaction::default() };
-        let changed = view.apply(&changes, view.version() + 1);
+        let changed = view.apply_transaction(&changes, view.version() + 1);
         changed.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
         Ok(view)
     }
@@ -98,23 +98,23 @@ impl ActiveNode {
             state.clone()
         };
         self.files.save_state(&state)?;
-        self.managers.set(state.peers());
+        self.managers.set_managers(state.manager_peers());
         self.worker.lock().unwrap_or_else(PoisonError::into_inner).cancel();
         Ok(())
     }
 
     /// Detects a change of the host's address and switches to the new one: until other nodes know it, they send to the
     /// old one.
-    pub(super) async fn watch_addresses(self: Arc<Self>) {
+    pub(super) async fn watch_host_address_changes(self: Arc<Self>) {
         let mut suspected = None;
         loop {
             let state = self.state().clone();
-            let found = addresses::detect_change(&state);
+            let found = addresses::detect_address_change(&state);
             let trouble = found.error_message();
-            if !trouble.is_empty() && trouble != get(&self.address_trouble) {
+            if !trouble.is_empty() && trouble != get_locked_string(&self.address_trouble) {
                 tracing::warn!(error = trouble, "the node waits for its address");
             }
-            set(&self.address_trouble, trouble);
+            set_locked_string(&self.address_trouble, trouble);
             let followed = match found {
                 AddressChange::Same | AddressChange::Lost(_) => {
                     suspected = None;
@@ -129,7 +129,7 @@ impl ActiveNode {
                 }
                 // Confirmed by two polls, since an address that is being reconfigured disappears briefly.
                 AddressChange::Moved(addresses) if suspected.as_ref() == Some(&addresses) => {
-                    self.move_to(addresses).await
+                    self.restart_with_new_addresses(addresses).await
                 }
                 AddressChange::Moved(addresses) => {
                     suspected = Some(addresses);
@@ -137,17 +137,17 @@ impl ActiveNode {
                 }
             };
             if let Err(error) = followed {
-                tracing::warn!(error = %chain(&error), "the machine's new address is not in use yet");
+                tracing::warn!(error = %format_error_chain(&error), "the machine's new address is not in use yet");
             }
             // Cancel safe: both arms only wait.
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = self.clock().sleep(self.config.timing.scale(ADDRESS_POLL_MS)) => {}
+                () = self.clock().sleep(self.config.timing.scaled_millis(ADDRESS_POLL_MS)) => {}
             }
         }
     }
 
-    async fn move_to(&self, addresses: Addresses) -> Result<(), NodeError> {
+    async fn restart_with_new_addresses(&self, addresses: Addresses) -> Result<(), NodeError> {
         tracing::info!(
             advertise = addresses.advertise,
             data_path = addresses.data_path,

@@ -17,7 +17,7 @@ use crate::api::{
     BinaryChunk, BinaryStatus, GetBinaryRequest, InstallBinaryResponse, ManagerPeer, RestartAgentRequest,
     RestartAgentResponse,
 };
-use crate::error::chain;
+use crate::error::format_error_chain;
 use crate::executor::{ExecutorError, Upgrader};
 use crate::model::{NODE_PORT, NodeRole};
 use crate::store::Store;
@@ -40,12 +40,15 @@ impl ActiveNode {
         let connected = self
             .clock()
             .timeout(timing.connect_timeout(), transport::channel_to_node(addr, &node.id, &self.tls, timing));
-        connected.await.map_err(|timeout| unreachable(timeout.to_string()))?.map_err(|error| unreachable(chain(&error)))
+        connected
+            .await
+            .map_err(|timeout| unreachable(timeout.to_string()))?
+            .map_err(|error| unreachable(format_error_chain(&error)))
     }
 
-    fn upgrader_for<T>(&self, request: &Request<T>) -> Result<Arc<dyn Upgrader>, Status> {
+    fn authorize_upgrade_request<T>(&self, request: &Request<T>) -> Result<Arc<dyn Upgrader>, Status> {
         let caller = request.extensions().get::<transport::Peer>().and_then(|peer| peer.caller.as_ref());
-        if !is_current_manager(&self.managers.known(), caller) {
+        if !is_current_manager(&self.managers.known_managers(), caller) {
             return Err(Status::permission_denied("this node does not know the caller as a manager"));
         }
         self.config.executor.upgrader().ok_or_else(|| Status::unimplemented("this agent cannot be upgraded remotely"))
@@ -55,7 +58,7 @@ impl ActiveNode {
 #[tonic::async_trait]
 impl Upgrade for ActiveNode {
     async fn get_binary(&self, request: Request<GetBinaryRequest>) -> Result<Response<BinaryStatus>, Status> {
-        let status = self.upgrader_for(&request)?.status().await.map_err(failed)?;
+        let status = self.authorize_upgrade_request(&request)?.status().await.map_err(executor_error_to_status)?;
         Ok(Response::new(BinaryStatus { is_connected: self.session.borrow().is_some(), ..status }))
     }
 
@@ -63,14 +66,14 @@ impl Upgrade for ActiveNode {
         &self,
         request: Request<Streaming<BinaryChunk>>,
     ) -> Result<Response<InstallBinaryResponse>, Status> {
-        let upgrader = self.upgrader_for(&request)?;
+        let upgrader = self.authorize_upgrade_request(&request)?;
         let mut chunks = request.into_inner();
         let first = chunks.message().await?.ok_or_else(|| Status::invalid_argument("the binary is empty"))?;
         // A broken stream ends early, and so fails the checksum.
         let rest =
             stream::unfold(chunks, |mut chunks| async move { Some((chunks.message().await.ok()??.data, chunks)) });
         let content = stream::iter([first.data]).chain(rest).map(Bytes::from).boxed();
-        upgrader.install(&first.sha256, content).await.map_err(failed)?;
+        upgrader.install(&first.sha256, content).await.map_err(executor_error_to_status)?;
         tracing::info!(sha256 = first.sha256, "a manager has replaced this node's binary");
         Ok(Response::new(InstallBinaryResponse {}))
     }
@@ -79,7 +82,7 @@ impl Upgrade for ActiveNode {
         &self,
         request: Request<RestartAgentRequest>,
     ) -> Result<Response<RestartAgentResponse>, Status> {
-        self.upgrader_for(&request)?.restart().await.map_err(failed)?;
+        self.authorize_upgrade_request(&request)?.restart().await.map_err(executor_error_to_status)?;
         tracing::info!("restarting the agent for an upgrade");
         Ok(Response::new(RestartAgentResponse {}))
     }
@@ -90,7 +93,7 @@ fn is_current_manager(managers: &[ManagerPeer], caller: Option<&Caller>) -> bool
     caller.is_some_and(|caller| managers.iter().any(|manager| caller.node_id == manager.node_id))
 }
 
-fn failed(error: ExecutorError) -> Status {
+fn executor_error_to_status(error: ExecutorError) -> Status {
     Status::failed_precondition(error.to_string())
 }
 

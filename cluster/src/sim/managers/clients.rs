@@ -24,7 +24,7 @@ use crate::api::{
     ServiceSpec, TaskSpec, UpdateServiceRequest, service_spec,
 };
 use crate::env::{Chance, Clock, SeededRng};
-use crate::error::{UNTOUCHED_METADATA, kind_of};
+use crate::error::{UNTOUCHED_METADATA, error_kind_of_status};
 use crate::transport::Caller;
 
 /// The label that tells what a call has made of a service. No two calls write the same.
@@ -209,7 +209,7 @@ enum Failure {
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        match kind_of(&status) {
+        match error_kind_of_status(&status) {
             ErrorKind::NotFound => Self::Missing,
             ErrorKind::Conflict => Self::Exists,
             ErrorKind::OutOfSequence => Self::Late,

@@ -116,7 +116,7 @@ impl Machine {
                     tracing::info!(%error, "does not start");
                 }
                 Err(error) => {
-                    let reason = crate::error::chain(&error);
+                    let reason = crate::error::format_error_chain(&error);
                     return self.shared.complain(format!("{} does not start again: {reason}", self.caller.node_id));
                 }
             }

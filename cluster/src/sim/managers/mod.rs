@@ -317,13 +317,14 @@ fn is_settled(running: &[Running]) -> bool {
     if others.iter().any(|view| view.version() != first.version()) {
         return false;
     }
-    let state = first.snapshot().encode_to_vec();
+    let state = first.to_snapshot().encode_to_vec();
     let has_its_tasks = |service: &Arc<crate::model::Service>| {
-        let wanted = first.tasks_of_service(&service.id).filter(|task| task.is_wanted()).count() as u64;
+        let wanted = first.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()).count() as u64;
         match &service.spec.mode {
             Mode::Replicated(replicas) if !service.pending_delete => wanted == *replicas,
             _ => wanted == 0,
         }
     };
-    others.iter().all(|view| view.snapshot().encode_to_vec() == state) && first.services().values().all(has_its_tasks)
+    others.iter().all(|view| view.to_snapshot().encode_to_vec() == state)
+        && first.services().values().all(has_its_tasks)
 }

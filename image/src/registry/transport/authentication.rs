@@ -45,7 +45,7 @@ impl Transport {
         let mut challenges = parse_challenges(response);
         if challenges.is_empty() && session.header.is_none() && !std::mem::replace(&mut session.has_pinged, true) {
             // Some registries hide private repositories from anonymous clients, and send their challenge only here.
-            let base = ScopedUrl { url: self.url("")?, reach: AddressScope::Anywhere };
+            let base = ScopedUrl { url: self.api_url("")?, reach: AddressScope::Anywhere };
             let ping = self.send_following_redirects(&Method::GET, &base, &HeaderMap::new(), None, None).await.ok();
             let ping = ping.filter(|ping| ping.url().origin() == base.url.origin());
             challenges = ping.as_ref().map(parse_challenges).unwrap_or_default();
@@ -58,7 +58,7 @@ impl Transport {
                 bearer_header(&self.fetch_token(server, service.as_deref(), scope.as_deref()).await?)
             }
             (_, Some(credentials)) if challenges.contains(&Challenge::Basic) && session.header.is_none() => {
-                sensitive_header(&format!("Basic {}", credentials.to_basic()))
+                sensitive_header(&format!("Basic {}", credentials.to_basic_auth()))
             }
             _ => None,
         };
@@ -78,7 +78,7 @@ impl Transport {
         if self.credentials.is_some() && url.scheme() == "http" && !self.is_insecure() {
             return Err(bad(format!("its token server {realm:?} would be sent the password unencrypted")));
         }
-        check_target_url(&self.url("")?, &url)
+        check_target_url(&self.api_url("")?, &url)
             .map_err(|reason| bad(format!("its token server {realm:?} is refused: {reason}")))?;
         Ok(url)
     }
@@ -109,7 +109,7 @@ impl Transport {
         let account = user.map(|user| ("account", user.username.as_str()));
         let scopes = scopes.into_iter().map(|scope| ("scope", scope));
         server.url.query_pairs_mut().extend_pairs(service.into_iter().chain(scopes).chain(account));
-        let basic = user.and_then(|user| sensitive_header(&format!("Basic {}", user.to_basic())));
+        let basic = user.and_then(|user| sensitive_header(&format!("Basic {}", user.to_basic_auth())));
         let response = self.send_following_redirects(&Method::GET, &server, &HeaderMap::new(), basic, None).await?;
         self.read_token(&Method::GET, response).await
     }
@@ -129,10 +129,10 @@ impl Transport {
         let body = RequestBody::bytes(form.query().unwrap_or_default().to_owned());
         let mut place = server.clone();
         for _ in 0..=super::REDIRECTS_MAX {
-            let request = self.client(&place).post(place.url.clone());
-            let request = body.attach(request.header(CONTENT_TYPE, "application/x-www-form-urlencoded"));
-            let response = self.send(request, "a token", None).await?;
-            match self.location(&response) {
+            let request = self.http_client_for(&place).post(place.url.clone());
+            let request = body.attach_to_request(request.header(CONTENT_TYPE, "application/x-www-form-urlencoded"));
+            let response = self.send_with_timeout(request, "a token", None).await?;
+            match self.location_header_url(&response) {
                 Ok(next) if response.status().is_redirection() && next.url.origin() == server.url.origin() => {
                     place = next
                 }
@@ -167,7 +167,7 @@ impl Transport {
 
 fn parse_challenges(response: &Response) -> Vec<Challenge> {
     let values = response.headers().get_all(WWW_AUTHENTICATE).iter().filter(|_| response.status() == 401);
-    challenge::parse(values.filter_map(|value| value.to_str().ok()))
+    challenge::parse_challenge_headers(values.filter_map(|value| value.to_str().ok()))
 }
 
 pub(super) fn bearer_header(token: &str) -> Option<HeaderValue> {

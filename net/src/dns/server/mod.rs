@@ -124,7 +124,7 @@ enum Origin {
 }
 
 impl Origin {
-    fn is_client(self, token: u64) -> bool {
+    fn is_tcp_client(self, token: u64) -> bool {
         matches!(self, Self::Tcp(client) if client == token)
     }
 
@@ -153,7 +153,7 @@ impl AsFd for UpstreamSocket {
 }
 
 impl AsFd for Server {
-    /// Readable when [`Server::run`] has something to do.
+    /// Readable when [`Server::process_ready_events`] has something to do.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.epoll.0.as_fd()
     }
@@ -185,16 +185,22 @@ impl Server {
             turns: RoundRobin::default(),
             silence: UpstreamHealth::default(),
         };
-        watch(&server.epoll, &server.udp, TOKEN_UDP, EpollFlags::EPOLLIN).map_err(failed("watch a socket"))?;
-        watch(&server.epoll, &server.listener, TOKEN_LISTENER, EpollFlags::EPOLLIN)
+        add_to_epoll(&server.epoll, &server.udp, TOKEN_UDP, EpollFlags::EPOLLIN).map_err(failed("watch a socket"))?;
+        add_to_epoll(&server.epoll, &server.listener, TOKEN_LISTENER, EpollFlags::EPOLLIN)
             .map_err(failed("watch a socket"))?;
         Ok(server)
     }
 
     /// Replaces the configuration. Queries in flight continue.
-    pub fn change(&mut self, config: Config) {
+    pub fn replace_config(&mut self, config: Config) {
         self.upstream = config.upstream;
         self.zones = Zones::new(config.record_files, config.links);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `replace_config`")]
+    pub fn change(&mut self, config: Config) {
+        self.replace_config(config)
     }
 
     /// The ports it listens on, in the container's network namespace.
@@ -205,71 +211,84 @@ impl Server {
         Ok(DnsPorts { udp: self.udp.local_addr()?.port(), tcp: self.listener.local_addr()?.port() })
     }
 
-    /// When [`Server::run`] has to be called even if nothing is readable.
-    pub fn deadline(&self) -> Option<Instant> {
+    /// When [`Server::process_ready_events`] has to be called even if nothing is readable.
+    pub fn next_deadline(&self) -> Option<Instant> {
         let forwards = self.forwards.values().map(|f| f.deadline);
         forwards.chain(self.clients.values().map(|c| c.deadline)).min()
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `next_deadline`")]
+    pub fn deadline(&self) -> Option<Instant> {
+        self.next_deadline()
+    }
+
     /// Handles what is ready and what has run out of time. Never blocks.
-    pub fn run(&mut self, now: Instant) {
-        self.zones.refresh();
+    pub fn process_ready_events(&mut self, now: Instant) {
+        self.zones.reload_if_changed();
         let mut events = [EpollEvent::empty(); BURST];
         let count = self.epoll.wait(&mut events, EpollTimeout::ZERO).unwrap_or(0);
         for event in &events[..count] {
             match event.data() {
                 TOKEN_UDP => self.on_udp_readable(now),
-                TOKEN_LISTENER => self.on_connections(now),
-                token if self.clients.contains_key(&token) => self.on_client(token, event.events(), now),
-                token => self.on_forward(token, now),
+                TOKEN_LISTENER => self.accept_tcp_clients(now),
+                token if self.clients.contains_key(&token) => self.handle_tcp_client_event(token, event.events(), now),
+                token => self.handle_upstream_response(token, now),
             }
         }
-        self.expire(now);
+        self.expire_clients_and_forwards(now);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `process_ready_events`")]
+    pub fn run(&mut self, now: Instant) {
+        self.process_ready_events(now)
     }
 
     fn on_udp_readable(&mut self, now: Instant) {
         let mut buffer = [0; 4096];
         for _ in 0..BURST {
             match self.udp.recv_from(&mut buffer) {
-                Ok((length, from)) => self.on_query(&buffer[..length], Origin::Udp(from), now),
+                Ok((length, from)) => self.handle_client_query(&buffer[..length], Origin::Udp(from), now),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(_) => break,
             }
         }
     }
 
-    fn on_query(&mut self, question: &[u8], origin: Origin, now: Instant) {
+    fn handle_client_query(&mut self, question: &[u8], origin: Origin, now: Instant) {
         // Containers that start together must not all begin with the same address of a service.
-        let turn =
-            self.turns.next(question, origin.transport(), || usize::try_from(random() >> 33).unwrap_or_default());
+        let turn = self
+            .turns
+            .next_rotation(question, origin.transport(), || usize::try_from(random_u64() >> 33).unwrap_or_default());
         match answer::handle_query(question, &self.zones, turn, origin.transport()) {
-            Outcome::Reply(bytes) => self.reply(origin, &bytes),
+            Outcome::Reply(bytes) => self.send_reply(origin, &bytes),
             Outcome::Drop => {}
-            Outcome::Forward(message, own) => self.forward(question, message, own, origin, now),
+            Outcome::Forward(message, own) => self.forward_query(question, message, own, origin, now),
         }
     }
 
-    fn reply(&mut self, origin: Origin, bytes: &[u8]) {
+    fn send_reply(&mut self, origin: Origin, bytes: &[u8]) {
         match origin {
             // A client that misses the response retries.
             Origin::Udp(to) => drop(self.udp.send_to(bytes, to)),
             Origin::Tcp(token) => match self.clients.get_mut(&token) {
                 // Reading from a backlogged client stops, but responses to earlier queries can still arrive.
                 Some(client) if client.stream.is_backlogged() => drop(self.clients.remove(&token)),
-                Some(client) => client.stream.queue(bytes),
+                Some(client) => client.stream.queue_message(bytes),
                 None => {}
             },
         }
     }
 
-    fn forward(&mut self, question: &[u8], message: Message, own: Option<Vec<u8>>, origin: Origin, now: Instant) {
-        let servers = self.silence.order_servers(self.upstream.servers(), question, now);
+    fn forward_query(&mut self, question: &[u8], message: Message, own: Option<Vec<u8>>, origin: Origin, now: Instant) {
+        let servers = self.silence.order_servers_by_health(self.upstream.servers(), question, now);
         if servers.is_empty() {
             // With forwarding disabled, unknown names do not exist. Otherwise the host may just have no name server
             // yet.
             let code = if self.upstream == Upstream::None { ResponseCode::NXDomain } else { ResponseCode::ServFail };
             let answer = own.unwrap_or_else(|| answer::error_response(&message, code, origin.transport()));
-            return self.reply(origin, &answer);
+            return self.send_reply(origin, &answer);
         }
         let mut servers: Vec<_> = std::iter::repeat_n(servers, ROUNDS).flatten().collect();
         servers.reverse();
@@ -283,7 +302,7 @@ impl Server {
         let PendingQuery { origin, question, message, mut servers, excuse, own } = inquiry;
         if self.forwards.len() < FORWARDS_MAX {
             while let Some(server) = servers.pop() {
-                let id = random() as u16;
+                let id = random_u64() as u16;
                 let asked = match self.upstream {
                     Upstream::Servers(_) => netns::in_namespace_of_socket(&self.udp, || {
                         send_upstream_query(server, &question, id, origin.transport())
@@ -291,12 +310,12 @@ impl Server {
                     _ => send_upstream_query(server, &question, id, origin.transport()),
                 };
                 let Ok(socket) = asked else { continue };
-                let token = self.take_token();
+                let token = self.allocate_epoll_token();
                 let interest = match &socket {
                     UpstreamSocket::Udp(_) => EpollFlags::EPOLLIN,
                     UpstreamSocket::Tcp(_) => EpollFlags::EPOLLIN | EpollFlags::EPOLLOUT,
                 };
-                if watch(&self.epoll, &socket, token, interest).is_err() {
+                if add_to_epoll(&self.epoll, &socket, token, interest).is_err() {
                     continue;
                 }
                 let deadline = now + TRY_TIMEOUT;
@@ -306,12 +325,12 @@ impl Server {
             }
         }
         let failure = || answer::error_response(&message, ResponseCode::ServFail, origin.transport());
-        self.reply(origin, &own.or(excuse).unwrap_or_else(failure));
+        self.send_reply(origin, &own.or(excuse).unwrap_or_else(failure));
     }
 
-    fn on_forward(&mut self, token: u64, now: Instant) {
+    fn handle_upstream_response(&mut self, token: u64, now: Instant) {
         let Some(forward) = self.forwards.get_mut(&token) else { return };
-        match forward.receive(&self.epoll, token) {
+        match forward.receive_upstream_response(&self.epoll, token) {
             Ok(None) => {}
             Ok(Some(mut bytes)) => {
                 self.silence.record_response(forward.server, &forward.inquiry.question);
@@ -320,7 +339,7 @@ impl Server {
                     let server = forward.server;
                     forward.inquiry.servers.retain(|other| *other != server);
                     forward.inquiry.excuse = Some(bytes);
-                    return self.retry(token, now);
+                    return self.retry_with_next_upstream(token, now);
                 }
                 if answer::is_nxdomain(&bytes)
                     && let Some(own) = forward.inquiry.own.take()
@@ -329,14 +348,14 @@ impl Server {
                 }
                 let origin = forward.inquiry.origin;
                 self.forwards.remove(&token);
-                self.reply(origin, &bytes);
+                self.send_reply(origin, &bytes);
                 self.resume_tcp_client(origin, now);
             }
-            Err(_) => self.retry(token, now),
+            Err(_) => self.retry_with_next_upstream(token, now),
         }
     }
 
-    fn retry(&mut self, token: u64, now: Instant) {
+    fn retry_with_next_upstream(&mut self, token: u64, now: Instant) {
         if let Some(forward) = self.forwards.remove(&token) {
             let origin = forward.inquiry.origin;
             self.try_next_upstream(forward.inquiry, now);
@@ -347,34 +366,34 @@ impl Server {
     /// Resumes serving a TCP client after an upstream response.
     fn resume_tcp_client(&mut self, origin: Origin, now: Instant) {
         if let Origin::Tcp(token) = origin {
-            self.serve(token, now);
+            self.serve_tcp_client(token, now);
         }
     }
 
-    fn on_connections(&mut self, now: Instant) {
+    fn accept_tcp_clients(&mut self, now: Instant) {
         while let Ok((socket, _)) = self.listener.accept() {
             if self.clients.len() >= CLIENTS_MAX || socket.set_nonblocking(true).is_err() {
                 continue;
             }
-            let token = self.take_token();
-            if watch(&self.epoll, &socket, token, EpollFlags::EPOLLIN).is_ok() {
+            let token = self.allocate_epoll_token();
+            if add_to_epoll(&self.epoll, &socket, token, EpollFlags::EPOLLIN).is_ok() {
                 self.clients.insert(token, Client { stream: Stream::new(socket), deadline: now + IDLE_TIMEOUT });
             }
         }
     }
 
-    fn on_client(&mut self, token: u64, ready: EpollFlags, now: Instant) {
+    fn handle_tcp_client_event(&mut self, token: u64, ready: EpollFlags, now: Instant) {
         let Some(client) = self.clients.get_mut(&token) else { return };
         let is_broken = ready.intersects(EpollFlags::EPOLLERR | EpollFlags::EPOLLHUP);
-        if is_broken || (ready.contains(EpollFlags::EPOLLIN) && client.stream.read().is_err()) {
+        if is_broken || (ready.contains(EpollFlags::EPOLLIN) && client.stream.read_into_buffer().is_err()) {
             self.clients.remove(&token);
             return;
         }
-        self.serve(token, now);
+        self.serve_tcp_client(token, now);
     }
 
     /// Flushes a TCP client's pending output and handles its queries, as long as it reads the responses.
-    fn serve(&mut self, token: u64, now: Instant) {
+    fn serve_tcp_client(&mut self, token: u64, now: Instant) {
         for _ in 0..BURST {
             let Some(client) = self.clients.get_mut(&token) else { return };
             match client.stream.flush() {
@@ -387,22 +406,22 @@ impl Server {
             }
             let Some(question) = client.stream.take_message() else { break };
             client.deadline = now + IDLE_TIMEOUT;
-            self.on_query(&question, Origin::Tcp(token), now);
+            self.handle_client_query(&question, Origin::Tcp(token), now);
         }
         let Some(client) = self.clients.get(&token) else { return };
         let (stream, mut interest) = (&client.stream, EpollFlags::empty());
         // Questions that are left over are taken up as soon as the client takes more answers.
-        let holds_question = stream.holds_message();
-        interest.set(EpollFlags::EPOLLOUT, stream.wants_write() || holds_question);
+        let holds_question = stream.has_complete_message();
+        interest.set(EpollFlags::EPOLLOUT, stream.has_pending_output() || holds_question);
         interest.set(EpollFlags::EPOLLIN, !stream.is_closed() && !stream.is_backlogged() && !holds_question);
         let is_over =
-            interest.is_empty() && !self.forwards.values().any(|forward| forward.inquiry.origin.is_client(token));
-        if is_over || rewatch(&self.epoll, stream.socket(), token, interest).is_err() {
+            interest.is_empty() && !self.forwards.values().any(|forward| forward.inquiry.origin.is_tcp_client(token));
+        if is_over || modify_epoll_interest(&self.epoll, stream.socket(), token, interest).is_err() {
             self.clients.remove(&token);
         }
     }
 
-    fn expire(&mut self, now: Instant) {
+    fn expire_clients_and_forwards(&mut self, now: Instant) {
         self.clients.retain(|_, client| client.deadline > now);
         let mut late = Vec::new();
         for (token, forward) in self.forwards.iter().filter(|(_, forward)| forward.deadline <= now) {
@@ -410,11 +429,11 @@ impl Server {
             late.push(*token);
         }
         for token in late {
-            self.retry(token, now);
+            self.retry_with_next_upstream(token, now);
         }
     }
 
-    fn take_token(&mut self) -> u64 {
+    fn allocate_epoll_token(&mut self) -> u64 {
         self.next_token += 1;
         self.next_token
     }
@@ -422,7 +441,7 @@ impl Server {
 
 impl Forward {
     /// The answer to this question, once it is there.
-    fn receive(&mut self, epoll: &Epoll, token: u64) -> io::Result<Option<Vec<u8>>> {
+    fn receive_upstream_response(&mut self, epoll: &Epoll, token: u64) -> io::Result<Option<Vec<u8>>> {
         let messages = match &mut self.socket {
             UpstreamSocket::Udp(socket) => {
                 let mut buffer = vec![0; usize::from(u16::MAX)];
@@ -440,10 +459,10 @@ impl Forward {
                     return Err(error);
                 }
                 stream.flush()?;
-                if !stream.wants_write() {
-                    rewatch(epoll, stream.socket(), token, EpollFlags::EPOLLIN)?;
+                if !stream.has_pending_output() {
+                    modify_epoll_interest(epoll, stream.socket(), token, EpollFlags::EPOLLIN)?;
                 }
-                stream.receive()?
+                stream.receive_messages()?
             }
         };
         Ok(messages.into_iter().find(|bytes| self.is_matching_response(bytes)))
@@ -490,22 +509,22 @@ fn send_upstream_query(
                 _ => {}
             }
             let mut stream = Stream::new(TcpStream::from(socket));
-            stream.queue(&bytes);
+            stream.queue_message(&bytes);
             Ok(UpstreamSocket::Tcp(stream))
         }
     }
 }
 
-fn watch(epoll: &Epoll, fd: impl AsFd, token: u64, interest: EpollFlags) -> io::Result<()> {
+fn add_to_epoll(epoll: &Epoll, fd: impl AsFd, token: u64, interest: EpollFlags) -> io::Result<()> {
     epoll.add(fd, EpollEvent::new(interest, token)).map_err(io::Error::from)
 }
 
-fn rewatch(epoll: &Epoll, fd: impl AsFd, token: u64, interest: EpollFlags) -> io::Result<()> {
+fn modify_epoll_interest(epoll: &Epoll, fd: impl AsFd, token: u64, interest: EpollFlags) -> io::Result<()> {
     epoll.modify(fd, &mut EpollEvent::new(interest, token)).map_err(io::Error::from)
 }
 
 /// Unpredictable to others: SipHash under a key that the kernel's random source gave.
-fn random() -> u64 {
+fn random_u64() -> u64 {
     RandomState::new().build_hasher().finish()
 }
 

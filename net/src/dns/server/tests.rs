@@ -33,10 +33,10 @@ fn start_with(upstream: Upstream, clock: impl Fn() -> Instant + Send + 'static) 
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("n.json");
     let mut file = RecordFile::new("app");
-    (0..200).for_each(|last| file.add("tasks.web", Ipv4Addr::new(10, 0, 2, last)));
-    file.add("web", Ipv4Addr::new(10, 0, 1, 2));
-    (0..2).for_each(|last| file.add("two", Ipv4Addr::new(10, 0, 2, last)));
-    file.add("example.com", Ipv4Addr::new(10, 0, 1, 2));
+    (0..200).for_each(|last| file.add_address("tasks.web", Ipv4Addr::new(10, 0, 2, last)));
+    file.add_address("web", Ipv4Addr::new(10, 0, 1, 2));
+    (0..2).for_each(|last| file.add_address("two", Ipv4Addr::new(10, 0, 2, last)));
+    file.add_address("example.com", Ipv4Addr::new(10, 0, 1, 2));
     records::store(&path, &file).unwrap();
     let (listener, udp) = sockets();
     let address = listener.local_addr().unwrap();
@@ -48,7 +48,7 @@ fn start_with(upstream: Upstream, clock: impl Fn() -> Instant + Send + 'static) 
         while !stop.load(Ordering::Relaxed) {
             let mut fds = [PollFd::new(server.as_fd(), PollFlags::POLLIN)];
             poll(&mut fds, 20_u16).unwrap();
-            server.run(clock());
+            server.process_ready_events(clock());
         }
     });
     Running { address, is_stopped, thread: Some(thread), _directory: directory }
@@ -107,7 +107,7 @@ fn ten_thousand_questions_are_all_answered_however_many_come_at_once() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("n.json");
     let mut file = RecordFile::new("app");
-    file.add("web", Ipv4Addr::new(10, 0, 1, 2));
+    file.add_address("web", Ipv4Addr::new(10, 0, 1, 2));
     records::store(&path, &file).unwrap();
     let (listener, udp) = sockets();
     let address = listener.local_addr().unwrap();
@@ -128,7 +128,7 @@ fn ten_thousand_questions_are_all_answered_however_many_come_at_once() {
         while answers < 500 {
             let mut either = [server.as_fd(), client.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
             assert!(poll(&mut either, 60_000_u16).unwrap() > 0, "{answers} answers in burst {burst}");
-            server.run(Instant::now());
+            server.process_ready_events(Instant::now());
             while client.recv(&mut buffer).is_ok() {
                 answers += 1;
             }
@@ -142,7 +142,7 @@ fn a_client_that_takes_no_answers_is_not_answered_without_end() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("n.json");
     let mut file = RecordFile::new("app");
-    (0..200).for_each(|last| file.add("tasks.web", Ipv4Addr::new(10, 0, 2, last)));
+    (0..200).for_each(|last| file.add_address("tasks.web", Ipv4Addr::new(10, 0, 2, last)));
     records::store(&path, &file).unwrap();
     let (listener, udp) = sockets();
     // Small, so that little of it waits in the kernel.
@@ -166,7 +166,7 @@ fn a_client_that_takes_no_answers_is_not_answered_without_end() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => refused += 1,
             Err(error) => panic!("{error}"),
         }
-        server.run(now);
+        server.process_ready_events(now);
         let held = server.clients.values().map(|client| client.stream.buffered_bytes()).max().unwrap_or_default();
         assert!(held < (OUTGOING_MAX + 3 * 65_536), "{held} octets wait after {asked} octets of questions");
     }
@@ -182,7 +182,7 @@ fn a_client_that_takes_no_answers_is_not_answered_without_end() {
             }
             Err(error) => assert_eq!(error.kind(), io::ErrorKind::WouldBlock),
         }
-        server.run(now);
+        server.process_ready_events(now);
     }
 }
 

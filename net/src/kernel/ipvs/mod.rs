@@ -60,47 +60,56 @@ const IP_VS_CONN_F_MASQ: u32 = 0;
 /// the kernel knows it by that name, as that of CentOS 8 does not.
 pub(crate) fn resolve_family_id(socket: &NetlinkSocket) -> io::Result<Option<u16>> {
     let mut request = Message::new(GENL_ID_CTRL, 0, &[CTRL_CMD_GETFAMILY, 2, 0, 0]);
-    request.string(CTRL_ATTR_FAMILY_NAME, IPVS_NAME);
-    match socket.query(request) {
-        Ok(payload) => Ok(Attributes::after(&payload, HEADER).get(CTRL_ATTR_FAMILY_ID).and_then(|id| id.u16())),
+    request.string_attribute(CTRL_ATTR_FAMILY_NAME, IPVS_NAME);
+    match socket.request_single_reply(request) {
+        Ok(payload) => {
+            Ok(Attributes::after_header(&payload, HEADER).get(CTRL_ATTR_FAMILY_ID).and_then(|id| id.u16_attribute()))
+        }
         Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => Ok(None),
         Err(failure) => Err(failure),
     }
 }
 
 /// The virtual services of the socket's namespace that are found by a mark.
-pub(crate) fn services(socket: &NetlinkSocket, family: u16) -> io::Result<(Services, BTreeMap<u32, Balance>)> {
+pub(crate) fn list_virtual_services(
+    socket: &NetlinkSocket,
+    family: u16,
+) -> io::Result<(Services, BTreeMap<u32, Balance>)> {
     let (mut services, mut balances) = (Services::new(), BTreeMap::new());
-    for payload in socket.dump(command(family, IPVS_CMD_GET_SERVICE))? {
-        let service = Attributes::after(&payload, HEADER).get(IPVS_CMD_ATTR_SERVICE).map(|service| service.nested());
+    for payload in socket.dump_all(new_ipvs_message(family, IPVS_CMD_GET_SERVICE))? {
+        let service =
+            Attributes::after_header(&payload, HEADER).get(IPVS_CMD_ATTR_SERVICE).map(|service| service.nested());
         let of = |attribute| service.and_then(|service| service.get(attribute));
-        let Some(mark) = of(IPVS_SVC_ATTR_FWMARK).and_then(|mark| mark.u32()) else { continue };
-        let scheduler = of(IPVS_SVC_ATTR_SCHED_NAME).map(|name| name.string()).unwrap_or_default();
-        let balance = BALANCES.into_iter().find(|balance| schedulers(*balance).contains(&scheduler.as_str()));
+        let Some(mark) = of(IPVS_SVC_ATTR_FWMARK).and_then(|mark| mark.u32_attribute()) else { continue };
+        let scheduler = of(IPVS_SVC_ATTR_SCHED_NAME).map(|name| name.string_attribute()).unwrap_or_default();
+        let balance = BALANCES.into_iter().find(|balance| scheduler_names(*balance).contains(&scheduler.as_str()));
         balances.extend(balance.map(|balance| (mark, balance)));
-        let mut request = command(family, IPVS_CMD_GET_DEST);
-        put_service(&mut request, mark, None);
-        let backends = socket.dump(request)?;
+        let mut request = new_ipvs_message(family, IPVS_CMD_GET_DEST);
+        put_service_attributes(&mut request, mark, None);
+        let backends = socket.dump_all(request)?;
         services.insert(mark, backends.iter().filter_map(|payload| parse_backend(payload)).collect());
     }
     Ok((services, balances))
 }
 
 fn parse_backend(payload: &[u8]) -> Option<(Ipv4Addr, u32)> {
-    let backend = Attributes::after(payload, HEADER).get(IPVS_CMD_ATTR_DEST)?.nested();
-    Some((backend.get(IPVS_DEST_ATTR_ADDR)?.ipv4()?, backend.get(IPVS_DEST_ATTR_WEIGHT)?.u32()?))
+    let backend = Attributes::after_header(payload, HEADER).get(IPVS_CMD_ATTR_DEST)?.nested();
+    Some((backend.get(IPVS_DEST_ATTR_ADDR)?.ipv4()?, backend.get(IPVS_DEST_ATTR_WEIGHT)?.u32_attribute()?))
 }
 
 /// Makes a virtual service without backends, to which connections go round robin; that it exists is fine.
 pub(crate) fn add_service(socket: &NetlinkSocket, family: u16, mark: u32) -> io::Result<()> {
-    let [scheduler, ..] = schedulers(Balance::RoundRobin);
-    ignore_errno(socket.request(service_message(family, IPVS_CMD_NEW_SERVICE, mark, scheduler)), nix::libc::EEXIST)
+    let [scheduler, ..] = scheduler_names(Balance::RoundRobin);
+    ignore_errno(
+        socket.request_with_ack(service_message(family, IPVS_CMD_NEW_SERVICE, mark, scheduler)),
+        nix::libc::EEXIST,
+    )
 }
 
 const BALANCES: [Balance; 2] = [Balance::RoundRobin, Balance::LeastConnections];
 
 /// The IPVS scheduler names for a balancing method: the preferred one and a fallback.
-fn schedulers(balance: Balance) -> [&'static str; 2] {
+fn scheduler_names(balance: Balance) -> [&'static str; 2] {
     match balance {
         // Source-hashed services are balanced by nftables rules.
         Balance::RoundRobin | Balance::Source => ["rr", "wrr"],
@@ -109,11 +118,11 @@ fn schedulers(balance: Balance) -> [&'static str; 2] {
 }
 
 /// Changes how the connections of a virtual service are spread.
-pub(crate) fn set_balance(socket: &NetlinkSocket, family: u16, mark: u32, balance: Balance) -> io::Result<()> {
-    let [wanted, other] = schedulers(balance);
-    match socket.request(service_message(family, IPVS_CMD_SET_SERVICE, mark, wanted)) {
+pub(crate) fn set_balancing_method(socket: &NetlinkSocket, family: u16, mark: u32, balance: Balance) -> io::Result<()> {
+    let [wanted, other] = scheduler_names(balance);
+    match socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, mark, wanted)) {
         Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => {
-            socket.request(service_message(family, IPVS_CMD_SET_SERVICE, mark, other))
+            socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, mark, other))
         }
         result => result,
     }
@@ -121,30 +130,30 @@ pub(crate) fn set_balance(socket: &NetlinkSocket, family: u16, mark: u32, balanc
 
 /// Lets idle TCP connections last as long as connection tracking does, not a quarter of an hour.
 pub(crate) fn extend_tcp_idle_timeout(socket: &NetlinkSocket, family: u16) -> io::Result<()> {
-    let mut request = command(family, IPVS_CMD_SET_CONFIG);
-    request.u32(IPVS_CMD_ATTR_TIMEOUT_TCP, IDLE_SECONDS);
-    socket.request(request)
+    let mut request = new_ipvs_message(family, IPVS_CMD_SET_CONFIG);
+    request.u32_attribute(IPVS_CMD_ATTR_TIMEOUT_TCP, IDLE_SECONDS);
+    socket.request_with_ack(request)
 }
 
 /// Removes a virtual service with its backends; that it is gone is fine.
 pub(crate) fn remove_service(socket: &NetlinkSocket, family: u16, mark: u32) -> io::Result<()> {
-    let mut request = command(family, IPVS_CMD_DEL_SERVICE);
-    put_service(&mut request, mark, None);
-    ignore_errno(socket.request(request), nix::libc::ESRCH)
+    let mut request = new_ipvs_message(family, IPVS_CMD_DEL_SERVICE);
+    put_service_attributes(&mut request, mark, None);
+    ignore_errno(socket.request_with_ack(request), nix::libc::ESRCH)
 }
 
 /// Sets a backend's weight, adding it if need be. With weight 0 it keeps its connections and gets
 /// no new ones.
-pub(crate) fn set_backend(
+pub(crate) fn set_backend_weight(
     socket: &NetlinkSocket,
     family: u16,
     mark: u32,
     backend: Ipv4Addr,
     weight: u32,
 ) -> io::Result<()> {
-    match socket.request(backend_message(family, IPVS_CMD_NEW_DEST, mark, backend, Some(weight))) {
+    match socket.request_with_ack(backend_message(family, IPVS_CMD_NEW_DEST, mark, backend, Some(weight))) {
         Err(failure) if errno(&failure) == Some(nix::libc::EEXIST) => {
-            socket.request(backend_message(family, IPVS_CMD_SET_DEST, mark, backend, Some(weight)))
+            socket.request_with_ack(backend_message(family, IPVS_CMD_SET_DEST, mark, backend, Some(weight)))
         }
         result => result,
     }
@@ -153,7 +162,7 @@ pub(crate) fn set_backend(
 /// Removes a backend; that it is gone is fine.
 pub(crate) fn remove_backend(socket: &NetlinkSocket, family: u16, mark: u32, backend: Ipv4Addr) -> io::Result<()> {
     let request = backend_message(family, IPVS_CMD_DEL_DEST, mark, backend, None);
-    ignore_errno(socket.request(request), nix::libc::ENOENT)
+    ignore_errno(socket.request_with_ack(request), nix::libc::ENOENT)
 }
 
 fn ignore_errno(result: io::Result<()>, tolerated: i32) -> io::Result<()> {
@@ -163,46 +172,46 @@ fn ignore_errno(result: io::Result<()>, tolerated: i32) -> io::Result<()> {
     }
 }
 
-fn command(family: u16, command: u8) -> Message {
+fn new_ipvs_message(family: u16, command: u8) -> Message {
     Message::new(family, 0, &[command, IPVS_VERSION, 0, 0])
 }
 
 fn service_message(family: u16, number: u8, mark: u32, scheduler: &str) -> Message {
-    let mut request = command(family, number);
-    put_service(&mut request, mark, Some(scheduler));
+    let mut request = new_ipvs_message(family, number);
+    put_service_attributes(&mut request, mark, Some(scheduler));
     request
 }
 
 /// With a scheduler, writes the full service definition; otherwise only its identifier.
-fn put_service(request: &mut Message, mark: u32, scheduler: Option<&str>) {
-    request.nest(IPVS_CMD_ATTR_SERVICE, |service| {
-        service.u16(IPVS_SVC_ATTR_AF, nix::libc::AF_INET as u16);
-        service.u32(IPVS_SVC_ATTR_FWMARK, mark);
+fn put_service_attributes(request: &mut Message, mark: u32, scheduler: Option<&str>) {
+    request.put_nested(IPVS_CMD_ATTR_SERVICE, |service| {
+        service.u16_attribute(IPVS_SVC_ATTR_AF, nix::libc::AF_INET as u16);
+        service.u32_attribute(IPVS_SVC_ATTR_FWMARK, mark);
         if let Some(scheduler) = scheduler {
-            service.string(IPVS_SVC_ATTR_SCHED_NAME, scheduler);
+            service.string_attribute(IPVS_SVC_ATTR_SCHED_NAME, scheduler);
             // struct ip_vs_flags: no flags, and all of them are meant.
-            service.bytes(IPVS_SVC_ATTR_FLAGS, &[[0; 4], [0xff; 4]].concat());
-            service.u32(IPVS_SVC_ATTR_TIMEOUT, 0);
-            service.u32(IPVS_SVC_ATTR_NETMASK, u32::MAX);
+            service.put_bytes(IPVS_SVC_ATTR_FLAGS, &[[0; 4], [0xff; 4]].concat());
+            service.u32_attribute(IPVS_SVC_ATTR_TIMEOUT, 0);
+            service.u32_attribute(IPVS_SVC_ATTR_NETMASK, u32::MAX);
         }
     });
 }
 
 fn backend_message(family: u16, number: u8, mark: u32, backend: Ipv4Addr, weight: Option<u32>) -> Message {
-    let mut request = command(family, number);
-    put_service(&mut request, mark, None);
-    request.nest(IPVS_CMD_ATTR_DEST, |dest| {
+    let mut request = new_ipvs_message(family, number);
+    put_service_attributes(&mut request, mark, None);
+    request.put_nested(IPVS_CMD_ATTR_DEST, |dest| {
         // union nf_inet_addr: 16 octets, IPv4 in the first four.
         let mut address = [0_u8; 16];
         address[..4].copy_from_slice(&backend.octets());
-        dest.u16(IPVS_DEST_ATTR_ADDR_FAMILY, nix::libc::AF_INET as u16);
-        dest.bytes(IPVS_DEST_ATTR_ADDR, &address);
-        dest.u16_be(IPVS_DEST_ATTR_PORT, 0);
+        dest.u16_attribute(IPVS_DEST_ATTR_ADDR_FAMILY, nix::libc::AF_INET as u16);
+        dest.put_bytes(IPVS_DEST_ATTR_ADDR, &address);
+        dest.put_u16_be(IPVS_DEST_ATTR_PORT, 0);
         if let Some(weight) = weight {
-            dest.u32(IPVS_DEST_ATTR_FWD_METHOD, IP_VS_CONN_F_MASQ);
-            dest.u32(IPVS_DEST_ATTR_WEIGHT, weight);
-            dest.u32(IPVS_DEST_ATTR_U_THRESH, 0);
-            dest.u32(IPVS_DEST_ATTR_L_THRESH, 0);
+            dest.u32_attribute(IPVS_DEST_ATTR_FWD_METHOD, IP_VS_CONN_F_MASQ);
+            dest.u32_attribute(IPVS_DEST_ATTR_WEIGHT, weight);
+            dest.u32_attribute(IPVS_DEST_ATTR_U_THRESH, 0);
+            dest.u32_attribute(IPVS_DEST_ATTR_L_THRESH, 0);
         }
     });
     request

@@ -61,7 +61,7 @@ impl NetlinkMonitor {
     ///
     /// # Errors
     /// Notifications were lost, so any namespace may have changed.
-    pub(crate) fn drain(&self) -> io::Result<ChangedNamespaces> {
+    pub(crate) fn drain_changed_namespaces(&self) -> io::Result<ChangedNamespaces> {
         Ok(ChangedNamespaces { routing: drain_nsids(&self.routing)?, rules: drain_nsids(&self.rules)? })
     }
 }
@@ -88,20 +88,21 @@ fn drain_nsids(socket: &OwnedFd) -> io::Result<BTreeSet<Option<i32>>> {
 
 /// A namespace's NSID in the namespace of a routing socket, if it has one. NSIDs of destroyed namespaces are reused.
 pub(crate) fn get_nsid(socket: &NetlinkSocket, namespace: BorrowedFd<'_>) -> io::Result<Option<i32>> {
-    let answer = socket.query(nsid_message(libc::RTM_GETNSID, namespace))?;
-    let number = Attributes::after(&answer, 1).get(NETNSA_NSID).and_then(|number| number.payload.try_into().ok());
+    let answer = socket.request_single_reply(nsid_message(libc::RTM_GETNSID, namespace))?;
+    let number =
+        Attributes::after_header(&answer, 1).get(NETNSA_NSID).and_then(|number| number.payload.try_into().ok());
     Ok(number.map(i32::from_ne_bytes).filter(|number| *number != NSID_NOT_ASSIGNED))
 }
 
 /// Assigns an NSID to a namespace.
 pub(crate) fn assign_nsid(socket: &NetlinkSocket, namespace: BorrowedFd<'_>) -> io::Result<()> {
     let mut request = nsid_message(libc::RTM_NEWNSID, namespace);
-    request.u32(NETNSA_NSID, NSID_NOT_ASSIGNED.cast_unsigned());
-    socket.request(request)
+    request.u32_attribute(NETNSA_NSID, NSID_NOT_ASSIGNED.cast_unsigned());
+    socket.request_with_ack(request)
 }
 
 fn nsid_message(kind: u16, namespace: BorrowedFd<'_>) -> Message {
     let mut message = Message::new(kind, 0, &[0]);
-    message.u32(NETNSA_FD, namespace.as_raw_fd().cast_unsigned());
+    message.u32_attribute(NETNSA_FD, namespace.as_raw_fd().cast_unsigned());
     message
 }

@@ -14,7 +14,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage as Packet;
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
-use super::route::{RouteSocket, address_family, all_routes};
+use super::route::{RouteSocket, address_family, list_all_table_routes};
 use crate::model::Family;
 
 /// Before the rules that programs make for themselves, of which the usual ones count down from 32765.
@@ -36,13 +36,13 @@ fn empty_rule(family: Family) -> RuleMessage {
 }
 
 /// The addresses, in one family, of the balancers that have a return route over a link.
-pub(crate) fn list(socket: &RouteSocket, family: Family, index: u32) -> io::Result<Vec<IpAddr>> {
+pub(crate) fn list_return_routes(socket: &RouteSocket, family: Family, index: u32) -> io::Result<Vec<IpAddr>> {
     let rule = |packet| if let Packet::NewRule(rule) = packet { rule_mark(&rule) } else { None };
-    let marked: BTreeSet<u32> = socket.list(&Packet::GetRule(empty_rule(family)), rule)?.into_iter().collect();
+    let marked: BTreeSet<u32> = socket.dump_objects(&Packet::GetRule(empty_rule(family)), rule)?.into_iter().collect();
     if marked.is_empty() {
         return Ok(Vec::new());
     }
-    all_routes(socket, family, |route| {
+    list_all_table_routes(socket, family, |route| {
         return_route_gateway(&route, index).filter(|entry| marked.contains(&mark_and_table_id(*entry)))
     })
 }
@@ -105,11 +105,11 @@ fn rule_message(entry: IpAddr) -> RuleMessage {
 }
 
 /// Adds the return route over a link to a balancer. The rule comes last, so that its table exists.
-pub(crate) fn add(socket: &RouteSocket, index: u32, entry: IpAddr) -> io::Result<()> {
-    socket.request(socket.handle.route().add(route_message(index, entry)).replace().execute())?;
+pub(crate) fn add_return_route(socket: &RouteSocket, index: u32, entry: IpAddr) -> io::Result<()> {
+    socket.execute_request(socket.handle.route().add(route_message(index, entry)).replace().execute())?;
     let mut request = socket.handle.rule().add();
     *request.message_mut() = rule_message(entry);
-    match socket.request(request.execute()) {
+    match socket.execute_request(request.execute()) {
         // The rule outlives a link and its route.
         Err(failure) if failure.raw_os_error() == Some(nix::libc::EEXIST) => Ok(()),
         result => result,
@@ -117,7 +117,7 @@ pub(crate) fn add(socket: &RouteSocket, index: u32, entry: IpAddr) -> io::Result
 }
 
 /// Removes it.
-pub(crate) fn remove(socket: &RouteSocket, index: u32, entry: IpAddr) -> io::Result<()> {
-    socket.request(socket.handle.rule().del(rule_message(entry)).execute())?;
-    socket.request(socket.handle.route().del(route_message(index, entry)).execute())
+pub(crate) fn remove_return_route(socket: &RouteSocket, index: u32, entry: IpAddr) -> io::Result<()> {
+    socket.execute_request(socket.handle.rule().del(rule_message(entry)).execute())?;
+    socket.execute_request(socket.handle.route().del(route_message(index, entry)).execute())
 }

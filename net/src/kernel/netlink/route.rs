@@ -80,7 +80,10 @@ impl RouteSocket {
         self.sent.get()
     }
 
-    pub(super) fn request(&self, request: impl Future<Output = Result<(), rtnetlink::Error>>) -> io::Result<()> {
+    pub(super) fn execute_request(
+        &self,
+        request: impl Future<Output = Result<(), rtnetlink::Error>>,
+    ) -> io::Result<()> {
         self.await_response(request)?.map_err(to_io_error)
     }
 
@@ -91,7 +94,7 @@ impl RouteSocket {
     }
 
     /// Dumps all objects of the kind that `question` requests; `part` extracts each from its message.
-    pub(super) fn list<T>(&self, question: &Packet, part: impl Fn(Packet) -> Option<T>) -> io::Result<Vec<T>> {
+    pub(super) fn dump_objects<T>(&self, question: &Packet, part: impl Fn(Packet) -> Option<T>) -> io::Result<Vec<T>> {
         for _ in 0..DUMP_ATTEMPTS {
             let mut request = NetlinkMessage::from(question.clone());
             request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
@@ -198,13 +201,13 @@ pub(crate) enum NewLink<'a> {
 }
 
 /// All links of the namespace.
-pub(crate) fn links(socket: &RouteSocket) -> io::Result<Vec<KernelLink>> {
+pub(crate) fn list_links(socket: &RouteSocket) -> io::Result<Vec<KernelLink>> {
     let link = |packet| if let Packet::NewLink(link) = packet { parse_link(link) } else { None };
-    socket.list(&Packet::GetLink(LinkMessage::default()), link)
+    socket.dump_objects(&Packet::GetLink(LinkMessage::default()), link)
 }
 
 /// The link of this name.
-pub(crate) fn link(socket: &RouteSocket, name: &str) -> io::Result<Option<KernelLink>> {
+pub(crate) fn get_link_by_name(socket: &RouteSocket, name: &str) -> io::Result<Option<KernelLink>> {
     get_one_link(socket, socket.handle.link().get().match_name(name))
 }
 
@@ -250,7 +253,7 @@ fn parse_link(message: LinkMessage) -> Option<KernelLink> {
             LinkAttribute::Mtu(mtu) => link.mtu = mtu,
             LinkAttribute::Controller(master) => link.master = Some(master),
             LinkAttribute::Link(peer) => link.peer = Some(peer),
-            LinkAttribute::LinkInfo(infos) => infos.into_iter().for_each(|info| parse_info(&mut link, info)),
+            LinkAttribute::LinkInfo(infos) => infos.into_iter().for_each(|info| parse_link_info(&mut link, info)),
             _ => {}
         }
     }
@@ -258,7 +261,7 @@ fn parse_link(message: LinkMessage) -> Option<KernelLink> {
     (!link.name.is_empty()).then_some(link)
 }
 
-fn parse_info(link: &mut KernelLink, info: LinkInfo) {
+fn parse_link_info(link: &mut KernelLink, info: LinkInfo) {
     match info {
         LinkInfo::Kind(kind) => link.kind = kind.to_string(),
         LinkInfo::Data(InfoData::Vxlan(data)) => {
@@ -361,7 +364,7 @@ pub(crate) fn add_link(
             if local.is_unspecified() { link.build() } else { link.local(*local).build() }
         }
     };
-    socket.request(socket.handle.link().add(message).execute())
+    socket.execute_request(socket.handle.link().add(message).execute())
 }
 
 fn with_mac_and_mtu<T>(
@@ -398,31 +401,33 @@ pub(crate) fn set_link(socket: &RouteSocket, index: u32, change: LinkChange) -> 
     if let Some(master) = change.master {
         link = link.controller(master);
     }
-    socket.request(socket.handle.link().change(link.build()).execute())
+    socket.execute_request(socket.handle.link().change(link.build()).execute())
 }
 
 /// Gives a link, which is down, another name.
 pub(crate) fn rename_link(socket: &RouteSocket, index: u32, name: &str) -> io::Result<()> {
     let link = LinkUnspec::new_with_index(index).name(name.to_owned());
-    socket.request(socket.handle.link().change(link.build()).execute())
+    socket.execute_request(socket.handle.link().change(link.build()).execute())
 }
 
 /// Moves a link into another namespace, where it has another name and is down.
 pub(crate) fn move_link(socket: &RouteSocket, index: u32, name: &str, namespace: BorrowedFd<'_>) -> io::Result<()> {
     let link = LinkUnspec::new_with_index(index).name(name).setns_by_fd(namespace.as_raw_fd());
-    socket.request(socket.handle.link().change(link.build()).execute())
+    socket.execute_request(socket.handle.link().change(link.build()).execute())
 }
 
 /// Sets how a bridge treats one of its ports.
-pub(crate) fn set_port(socket: &RouteSocket, index: u32, isolated: bool, hairpin: bool) -> io::Result<()> {
+pub(crate) fn set_bridge_port_flags(socket: &RouteSocket, index: u32, isolated: bool, hairpin: bool) -> io::Result<()> {
     let message = LinkBridgePort::new(index).isolated(isolated).hairpin(hairpin).build();
-    socket.request(socket.handle.link().set_port(message).execute())
+    socket.execute_request(socket.handle.link().set_port(message).execute())
 }
 
 /// Resets a bridge port to its defaults: forwarding, learning and flooding.
 pub(crate) fn unblock_bridge_port(socket: &RouteSocket, index: u32) -> io::Result<()> {
     let port = LinkBridgePort::new(index).learning(true).flood(true).bcast_flood(true).mcast_flood(true);
-    match socket.request(socket.handle.link().set_port(port.state(BridgePortState::Forwarding).build()).execute()) {
+    match socket
+        .execute_request(socket.handle.link().set_port(port.state(BridgePortState::Forwarding).build()).execute())
+    {
         // The rest is set. The state is up to a spanning tree, or comes with the carrier.
         Err(failure) if matches!(failure.raw_os_error(), Some(nix::libc::EBUSY | nix::libc::ENETDOWN)) => Ok(()),
         result => result,
@@ -431,11 +436,11 @@ pub(crate) fn unblock_bridge_port(socket: &RouteSocket, index: u32) -> io::Resul
 
 /// Removes a link.
 pub(crate) fn remove_link(socket: &RouteSocket, index: u32) -> io::Result<()> {
-    socket.request(socket.handle.link().del(index).execute())
+    socket.execute_request(socket.handle.link().del(index).execute())
 }
 
 /// Addresses of one family of the namespace, with the index of their link; of IPv6 without those that each link gives itself.
-pub(crate) fn addresses(socket: &RouteSocket, family: Family) -> io::Result<Vec<(u32, IpNet)>> {
+pub(crate) fn list_link_addresses(socket: &RouteSocket, family: Family) -> io::Result<Vec<(u32, IpNet)>> {
     list_addresses(socket, family, |header, address| {
         let is_own = matches!(address.addr(), IpAddr::V6(address) if address.is_unicast_link_local());
         (!is_own).then_some((header.index, address))
@@ -472,7 +477,7 @@ fn list_addresses<T>(
     };
     let mut question = AddressMessage::default();
     question.header.family = address_family(family);
-    socket.list(&Packet::GetAddress(question), parse)
+    socket.dump_objects(&Packet::GetAddress(question), parse)
 }
 
 /// What rtnetlink calls a family.
@@ -491,7 +496,7 @@ pub(crate) fn add_address(socket: &RouteSocket, index: u32, address: IpNet) -> i
         // unusable.
         request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
     }
-    socket.request(request.execute())
+    socket.execute_request(request.execute())
 }
 
 /// Removes an address.
@@ -501,16 +506,16 @@ pub(crate) fn remove_address(socket: &RouteSocket, index: u32, address: IpNet) -
     message.header.prefix_len = address.prefix_len();
     message.header.index = index;
     message.attributes.push(AddressAttribute::Local(address.addr()));
-    socket.request(socket.handle.address().del(message).execute())
+    socket.execute_request(socket.handle.address().del(message).execute())
 }
 
 /// The routes of one family in the main table that lead anywhere.
-pub(crate) fn routes(socket: &RouteSocket, family: Family) -> io::Result<Vec<KernelRoute>> {
-    all_routes(socket, family, |message| parse_route(message, family))
+pub(crate) fn list_main_table_routes(socket: &RouteSocket, family: Family) -> io::Result<Vec<KernelRoute>> {
+    list_all_table_routes(socket, family, |message| parse_route(message, family))
 }
 
 /// Dumps the routes of all tables, mapped through `say`.
-pub(super) fn all_routes<T>(
+pub(super) fn list_all_table_routes<T>(
     socket: &RouteSocket,
     family: Family,
     say: impl Fn(RouteMessage) -> Option<T>,
@@ -519,10 +524,9 @@ pub(super) fn all_routes<T>(
         Family::Ipv4 => RouteMessageBuilder::<Ipv4Addr>::new().build(),
         Family::Ipv6 => RouteMessageBuilder::<Ipv6Addr>::new().build(),
     };
-    socket.list(
-        &Packet::GetRoute(question),
-        |packet| if let Packet::NewRoute(route) = packet { say(route) } else { None },
-    )
+    socket.dump_objects(&Packet::GetRoute(question), |packet| {
+        if let Packet::NewRoute(route) = packet { say(route) } else { None }
+    })
 }
 
 fn parse_route(message: RouteMessage, family: Family) -> Option<KernelRoute> {
@@ -556,7 +560,7 @@ fn parse_route(message: RouteMessage, family: Family) -> Option<KernelRoute> {
 }
 
 /// Adds a route, or removes it.
-pub(crate) fn change_route(
+pub(crate) fn add_or_remove_route(
     socket: &RouteSocket,
     add: bool,
     destination: IpNet,
@@ -590,9 +594,9 @@ pub(crate) fn change_route(
     };
     let routes = socket.handle.route();
     if add {
-        socket.request(routes.add(message).replace().execute())
+        socket.execute_request(routes.add(message).replace().execute())
     } else {
-        socket.request(routes.del(message).execute())
+        socket.execute_request(routes.del(message).execute())
     }
 }
 
@@ -604,21 +608,29 @@ pub(crate) fn add_subnet_route(socket: &RouteSocket, index: u32, address: Ipv4Ne
         .pref_source(address.addr())
         .protocol(RouteProtocol::Kernel)
         .scope(rtnetlink::packet_route::route::RouteScope::Link);
-    socket.request(socket.handle.route().add(route.build()).replace().execute())
+    socket.execute_request(socket.handle.route().add(route.build()).replace().execute())
 }
 
 /// The permanent neighbours of a link in one family: address and MAC address.
-pub(crate) fn neighbours(socket: &RouteSocket, family: Family, index: u32) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
-    permanent_entries(socket, address_family(family), index)
+pub(crate) fn list_permanent_neighbours(
+    socket: &RouteSocket,
+    family: Family,
+    index: u32,
+) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
+    list_permanent_neighbour_entries(socket, address_family(family), index)
 }
 
 /// The permanent forwarding entries of a VXLAN link: MAC address and remote node.
 pub(crate) fn vxlan_fdb_entries(socket: &RouteSocket, index: u32) -> io::Result<Vec<([u8; 6], Ipv4Addr)>> {
-    let entries = permanent_entries(socket, AddressFamily::Bridge, index)?.into_iter();
+    let entries = list_permanent_neighbour_entries(socket, AddressFamily::Bridge, index)?.into_iter();
     Ok(entries.filter_map(|(node, mac)| if let IpAddr::V4(node) = node { Some((mac, node)) } else { None }).collect())
 }
 
-fn permanent_entries(socket: &RouteSocket, family: AddressFamily, link: u32) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
+fn list_permanent_neighbour_entries(
+    socket: &RouteSocket,
+    family: AddressFamily,
+    link: u32,
+) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
     let parse = |packet| {
         let Packet::NewNeighbour(message) = packet else { return None };
         let permanent = u16::from(NeighbourState::Permanent);
@@ -644,11 +656,11 @@ fn permanent_entries(socket: &RouteSocket, family: AddressFamily, link: u32) -> 
     };
     let mut question = NeighbourMessage::default();
     question.header.family = family;
-    socket.list(&Packet::GetNeighbour(question), parse)
+    socket.dump_objects(&Packet::GetNeighbour(question), parse)
 }
 
 /// Sets a permanent neighbour, or removes it.
-pub(crate) fn change_neighbour(
+pub(crate) fn set_or_remove_neighbour(
     socket: &RouteSocket,
     set: bool,
     index: u32,
@@ -662,11 +674,11 @@ pub(crate) fn change_neighbour(
         flags: NeighbourFlags::empty(),
         kind: RouteType::Unspec,
     };
-    change_entry(socket, set, header, address, mac)
+    change_neighbour_table_entry(socket, set, header, address, mac)
 }
 
 /// Sets a VXLAN link's forwarding entry, or removes it.
-pub(crate) fn change_forwarding(
+pub(crate) fn set_or_remove_fdb_entry(
     socket: &RouteSocket,
     set: bool,
     index: u32,
@@ -680,7 +692,7 @@ pub(crate) fn change_forwarding(
         flags: NeighbourFlags::Own,
         kind: RouteType::Unspec,
     };
-    change_entry(socket, set, header, node.into(), mac)
+    change_neighbour_table_entry(socket, set, header, node.into(), mac)
 }
 
 /// A static or permanent entry of a bridge's forwarding database (FDB).
@@ -709,7 +721,7 @@ pub(crate) fn static_fdb_entries(socket: &RouteSocket) -> io::Result<BTreeSet<St
     };
     let mut question = NeighbourMessage::default();
     question.header.family = AddressFamily::Bridge;
-    socket.list(&Packet::GetNeighbour(question), parse).map(BTreeSet::from_iter)
+    socket.dump_objects(&Packet::GetNeighbour(question), parse).map(BTreeSet::from_iter)
 }
 
 /// Makes a bridge forget that a MAC address is behind one of its ports.
@@ -728,13 +740,13 @@ fn delete_fdb_entry(socket: &RouteSocket, link: u32, whose: NeighbourFlags, mac:
     message.header.ifindex = link;
     message.header.flags = whose;
     message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
-    match socket.request(socket.handle.neighbours().del(message).execute()) {
+    match socket.execute_request(socket.handle.neighbours().del(message).execute()) {
         Err(failure) if failure.raw_os_error() == Some(nix::libc::ENOENT) => Ok(()),
         result => result,
     }
 }
 
-fn change_entry(
+fn change_neighbour_table_entry(
     socket: &RouteSocket,
     set: bool,
     header: NeighbourHeader,
@@ -753,12 +765,12 @@ fn change_entry(
         let message = request.message_mut();
         message.header = header;
         message.attributes = attributes;
-        socket.request(request.execute())
+        socket.execute_request(request.execute())
     } else {
         let mut message = NeighbourMessage::default();
         message.header = header;
         message.attributes = attributes;
-        socket.request(neighbours.del(message).execute())
+        socket.execute_request(neighbours.del(message).execute())
     }
 }
 
@@ -771,6 +783,6 @@ mod tests {
     fn nobody_waits_for_ever_for_an_answer() {
         let socket = RouteSocket::open().unwrap();
         socket.runtime.block_on(async { tokio::time::pause() });
-        assert_eq!(socket.request(std::future::pending()).unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(socket.execute_request(std::future::pending()).unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -69,25 +69,25 @@ impl NetlinkSocket {
     }
 
     /// Sends a request and waits until it was carried out.
-    pub(crate) fn request(&self, mut message: Message) -> io::Result<()> {
+    pub(crate) fn request_with_ack(&self, mut message: Message) -> io::Result<()> {
         message.add_flags(wire::NLM_F_REQUEST | NLM_F_ACK);
-        self.exchange(message, |_, _| {})
+        self.send_and_read_replies(message, |_, _| {})
     }
 
     /// Sends a request that is answered with one message, and returns its payload.
-    pub(crate) fn query(&self, mut message: Message) -> io::Result<Vec<u8>> {
+    pub(crate) fn request_single_reply(&self, mut message: Message) -> io::Result<Vec<u8>> {
         message.add_flags(wire::NLM_F_REQUEST | NLM_F_ACK);
         let mut answer = None;
-        self.exchange(message, |_, payload| answer = Some(payload.to_vec()))?;
+        self.send_and_read_replies(message, |_, payload| answer = Some(payload.to_vec()))?;
         answer.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
     }
 
     /// Asks for all objects of a kind; `each` gets their types and payloads.
-    pub(crate) fn dump(&self, mut message: Message) -> io::Result<Vec<Vec<u8>>> {
+    pub(crate) fn dump_all(&self, mut message: Message) -> io::Result<Vec<Vec<u8>>> {
         message.add_flags(wire::NLM_F_REQUEST | NLM_F_DUMP);
         for _ in 0..DUMP_ATTEMPTS {
             let (mut payloads, mut changed) = (Vec::new(), false);
-            self.exchange(message.clone(), |flags, payload| {
+            self.send_and_read_replies(message.clone(), |flags, payload| {
                 changed |= flags & NLM_F_DUMP_INTR != 0;
                 payloads.push(payload.to_vec());
             })?;
@@ -99,13 +99,18 @@ impl NetlinkSocket {
     }
 
     /// Streams a dump to `each`, for dumps too large to hold. Concurrent changes may be missed.
-    pub(crate) fn scan(&self, mut message: Message, mut each: impl FnMut(&[u8])) -> io::Result<()> {
+    pub(crate) fn stream_dump(&self, mut message: Message, mut each: impl FnMut(&[u8])) -> io::Result<()> {
         message.add_flags(wire::NLM_F_REQUEST | NLM_F_DUMP);
-        self.exchange(message, |_, payload| each(payload))
+        self.send_and_read_replies(message, |_, payload| each(payload))
     }
 
     /// Sends messages as one nftables transaction between `begin` and `end`.
-    pub(crate) fn batch(&self, begin: Message, messages: Vec<Message>, end: Message) -> Result<(), BatchError> {
+    pub(crate) fn send_nftables_batch(
+        &self,
+        begin: Message,
+        messages: Vec<Message>,
+        end: Message,
+    ) -> Result<(), BatchError> {
         let whole = |source| BatchError { index: None, source };
         let count = messages.len();
         let first = self.next_sequence();
@@ -118,11 +123,11 @@ impl NetlinkSocket {
         // The kernel takes the transaction as one datagram, and answers each of its messages.
         let _ = socket::setsockopt(&self.descriptor, sockopt::SndBufForce, &(datagram.len() * 2).max(1 << 20));
         let _ = socket::setsockopt(&self.descriptor, sockopt::RcvBufForce, &(count * 1024).max(1 << 20));
-        self.send(&datagram).map_err(whole)?;
+        self.send_datagram(&datagram).map_err(whole)?;
         let (mut answered, mut failure) = (0, None);
         while answered < count {
-            let datagram = self.receive().map_err(whole)?;
-            for received in wire::messages(&datagram).filter(|received| received.kind == NLMSG_ERROR) {
+            let datagram = self.receive_datagram().map_err(whole)?;
+            for received in wire::parse_datagram_messages(&datagram).filter(|received| received.kind == NLMSG_ERROR) {
                 let Some(index) = received.sequence.checked_sub(first).map(|offset| offset as usize) else { continue };
                 let result = parse_ack(received.flags, received.payload);
                 match (index, result) {
@@ -140,15 +145,15 @@ impl NetlinkSocket {
         failure.map_or(Ok(()), Err)
     }
 
-    fn exchange(&self, message: Message, mut each: impl FnMut(u16, &[u8])) -> io::Result<()> {
+    fn send_and_read_replies(&self, message: Message, mut each: impl FnMut(u16, &[u8])) -> io::Result<()> {
         let sequence = self.next_sequence();
-        self.send(&message.finish(sequence))?;
+        self.send_datagram(&message.finish(sequence))?;
         loop {
-            let datagram = self.receive()?;
-            for received in wire::messages(&datagram).filter(|received| received.sequence == sequence) {
+            let datagram = self.receive_datagram()?;
+            for received in wire::parse_datagram_messages(&datagram).filter(|received| received.sequence == sequence) {
                 match received.kind {
                     NLMSG_ERROR => return parse_ack(received.flags, received.payload),
-                    NLMSG_DONE => return parse_done(received.payload),
+                    NLMSG_DONE => return parse_done_message(received.payload),
                     _ => each(received.flags, received.payload),
                 }
             }
@@ -166,14 +171,14 @@ impl NetlinkSocket {
         next
     }
 
-    fn send(&self, datagram: &[u8]) -> io::Result<()> {
+    fn send_datagram(&self, datagram: &[u8]) -> io::Result<()> {
         let kernel = NetlinkAddr::new(0, 0);
         let sent =
             retry_on_eintr(|| socket::sendto(self.descriptor.as_raw_fd(), datagram, &kernel, MsgFlags::empty()))?;
         if sent == datagram.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
     }
 
-    fn receive(&self) -> io::Result<Vec<u8>> {
+    fn receive_datagram(&self) -> io::Result<Vec<u8>> {
         let descriptor = self.descriptor.as_raw_fd();
         let peek = MsgFlags::MSG_PEEK | MsgFlags::MSG_TRUNC;
         let length = retry_on_eintr(|| socket::recv(descriptor, &mut [0_u8; 0], peek))?;
@@ -210,14 +215,14 @@ fn retry_on_eintr(mut call: impl FnMut() -> nix::Result<usize>) -> io::Result<us
     }
 }
 
-fn parse_done(payload: &[u8]) -> io::Result<()> {
-    match error_number(payload) {
+fn parse_done_message(payload: &[u8]) -> io::Result<()> {
+    match errno_from_payload(payload) {
         0 => Ok(()),
         number => Err(io::Error::from_raw_os_error(number)),
     }
 }
 
-fn error_number(payload: &[u8]) -> i32 {
+fn errno_from_payload(payload: &[u8]) -> i32 {
     payload
         .get(..4)
         .and_then(|octets| octets.try_into().ok())
@@ -226,7 +231,7 @@ fn error_number(payload: &[u8]) -> i32 {
 
 /// An acknowledgement: the error number, and the kernel's reason in words where it gives one.
 fn parse_ack(flags: u16, payload: &[u8]) -> io::Result<()> {
-    let number = error_number(payload);
+    let number = errno_from_payload(payload);
     if number == 0 {
         return Ok(());
     }
@@ -237,8 +242,10 @@ fn parse_ack(flags: u16, payload: &[u8]) -> io::Result<()> {
     // The refused message is repeated whole unless capped, then the attributes follow.
     let request = payload.get(4..8).and_then(|octets| octets.try_into().ok()).map_or(0, u32::from_ne_bytes) as usize;
     let repeated = if flags & NLM_F_CAPPED == 0 { request } else { wire::HEADER_LENGTH };
-    match Attributes::after(payload, 4 + repeated).get(NLMSGERR_ATTR_MSG) {
-        Some(reason) => Err(io::Error::new(plain.kind(), ExtendedAckError { number, reason: reason.string() })),
+    match Attributes::after_header(payload, 4 + repeated).get(NLMSGERR_ATTR_MSG) {
+        Some(reason) => {
+            Err(io::Error::new(plain.kind(), ExtendedAckError { number, reason: reason.string_attribute() }))
+        }
         None => Err(plain),
     }
 }
@@ -273,7 +280,7 @@ mod tests {
     fn refusal(reason: &str) -> Vec<u8> {
         let mut request = Message::new(0, 0, &[]).finish(1);
         let mut words = Message::new(0, 0, &[]);
-        words.string(NLMSGERR_ATTR_MSG, reason);
+        words.string_attribute(NLMSGERR_ATTR_MSG, reason);
         request.extend(words.finish(1).split_off(wire::HEADER_LENGTH));
         [&(-nix::libc::EBUSY).to_ne_bytes()[..], &request].concat()
     }
@@ -285,7 +292,7 @@ mod tests {
         let patience = socket::getsockopt(&own.descriptor, sockopt::ReceiveTimeout).unwrap();
         assert_eq!(patience.num_seconds().unsigned_abs(), RESPONSE_TIMEOUT.as_secs());
         socket::setsockopt(&own.descriptor, sockopt::ReceiveTimeout, &TimeVal::milliseconds(10)).unwrap();
-        assert_eq!(own.dump(Message::new(NLMSG_NOOP, 0, &[])).unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(own.dump_all(Message::new(NLMSG_NOOP, 0, &[])).unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[test]
@@ -300,7 +307,7 @@ mod tests {
                 socket::send(kernel.as_raw_fd(), &datagram, MsgFlags::empty()).unwrap();
             }
             let own = NetlinkSocket { descriptor, sequence: Cell::new(0) };
-            own.dump(Message::new(18, 0, &[]))
+            own.dump_all(Message::new(18, 0, &[]))
         };
         assert_eq!(dump(2).unwrap(), [3_u32.to_be_bytes()]);
         assert_eq!(dump(DUMP_ATTEMPTS).unwrap_err().kind(), io::ErrorKind::Interrupted);
@@ -317,9 +324,9 @@ mod tests {
     fn hostile_refusals_are_refusals_or_none() {
         skep_test_support::fuzz_bytes::each(&[refusal("in use"), vec![0; 4]], |payload| {
             for flags in [0, NLM_F_ACK_TLVS, NLM_F_ACK_TLVS | NLM_F_CAPPED] {
-                assert_eq!(parse_ack(flags, payload).is_err(), error_number(payload) != 0);
+                assert_eq!(parse_ack(flags, payload).is_err(), errno_from_payload(payload) != 0);
             }
-            assert_eq!(parse_done(payload).is_err(), error_number(payload) != 0);
+            assert_eq!(parse_done_message(payload).is_err(), errno_from_payload(payload) != 0);
         });
     }
 }

@@ -32,7 +32,7 @@ impl Message {
         octets[6..8].copy_from_slice(&flags.to_ne_bytes());
         let mut message = Self { octets };
         message.octets.extend_from_slice(family_header);
-        message.pad();
+        message.pad_to_alignment();
         message
     }
 
@@ -44,45 +44,45 @@ impl Message {
         self
     }
 
-    pub(crate) fn bytes(&mut self, kind: u16, payload: &[u8]) {
+    pub(crate) fn put_bytes(&mut self, kind: u16, payload: &[u8]) {
         let length = u16::try_from(payload.len() + 4).unwrap_or(u16::MAX);
         self.octets.extend_from_slice(&length.to_ne_bytes());
         self.octets.extend_from_slice(&kind.to_ne_bytes());
         self.octets.extend_from_slice(payload);
-        self.pad();
+        self.pad_to_alignment();
     }
 
-    pub(crate) fn u16(&mut self, kind: u16, value: u16) {
-        self.bytes(kind, &value.to_ne_bytes());
+    pub(crate) fn u16_attribute(&mut self, kind: u16, value: u16) {
+        self.put_bytes(kind, &value.to_ne_bytes());
     }
 
-    pub(crate) fn u16_be(&mut self, kind: u16, value: u16) {
-        self.bytes(kind, &value.to_be_bytes());
+    pub(crate) fn put_u16_be(&mut self, kind: u16, value: u16) {
+        self.put_bytes(kind, &value.to_be_bytes());
     }
 
-    pub(crate) fn u32(&mut self, kind: u16, value: u32) {
-        self.bytes(kind, &value.to_ne_bytes());
+    pub(crate) fn u32_attribute(&mut self, kind: u16, value: u32) {
+        self.put_bytes(kind, &value.to_ne_bytes());
     }
 
-    pub(crate) fn u32_be(&mut self, kind: u16, value: u32) {
-        self.bytes(kind, &value.to_be_bytes());
+    pub(crate) fn u32_be_attribute(&mut self, kind: u16, value: u32) {
+        self.put_bytes(kind, &value.to_be_bytes());
     }
 
     /// Text with its final NUL.
-    pub(crate) fn string(&mut self, kind: u16, value: &str) {
+    pub(crate) fn string_attribute(&mut self, kind: u16, value: &str) {
         let mut octets = value.as_bytes().to_vec();
         octets.push(0);
-        self.bytes(kind, &octets);
+        self.put_bytes(kind, &octets);
     }
 
-    pub(crate) fn nest(&mut self, kind: u16, fill: impl FnOnce(&mut Self)) {
-        self.nest_plain(kind | NLA_F_NESTED, fill);
+    pub(crate) fn put_nested(&mut self, kind: u16, fill: impl FnOnce(&mut Self)) {
+        self.put_nested_without_flag(kind | NLA_F_NESTED, fill);
     }
 
     /// A nest without the flag, for the families that predate it.
-    pub(crate) fn nest_plain(&mut self, kind: u16, fill: impl FnOnce(&mut Self)) {
+    pub(crate) fn put_nested_without_flag(&mut self, kind: u16, fill: impl FnOnce(&mut Self)) {
         let start = self.octets.len();
-        self.bytes(kind, &[]);
+        self.put_bytes(kind, &[]);
         fill(self);
         let length = u16::try_from(self.octets.len() - start).unwrap_or(u16::MAX);
         self.octets[start..start + 2].copy_from_slice(&length.to_ne_bytes());
@@ -101,7 +101,7 @@ impl Message {
         self.octets
     }
 
-    fn pad(&mut self) {
+    fn pad_to_alignment(&mut self) {
         self.octets.resize(self.octets.len().next_multiple_of(4), 0);
     }
 }
@@ -116,7 +116,7 @@ pub(crate) struct Received<'a> {
 }
 
 /// The messages of one datagram.
-pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = Received<'_>> {
+pub(crate) fn parse_datagram_messages(mut datagram: &[u8]) -> impl Iterator<Item = Received<'_>> {
     std::iter::from_fn(move || {
         let header = datagram.get(..HEADER_LENGTH)?;
         let length = u32::from_ne_bytes([header[0], header[1], header[2], header[3]]) as usize;
@@ -145,7 +145,7 @@ pub(crate) struct Attribute<'a> {
 
 impl<'a> Attributes<'a> {
     /// The attributes behind a fixed header of `skip` octets.
-    pub(crate) fn after(payload: &'a [u8], skip: usize) -> Self {
+    pub(crate) fn after_header(payload: &'a [u8], skip: usize) -> Self {
         Self(payload.get(skip.next_multiple_of(4)..).unwrap_or(&[]))
     }
 
@@ -173,15 +173,15 @@ impl<'a> Attribute<'a> {
         Attributes(self.payload)
     }
 
-    pub(crate) fn u16(self) -> Option<u16> {
+    pub(crate) fn u16_attribute(self) -> Option<u16> {
         self.payload.get(..2)?.try_into().ok().map(u16::from_ne_bytes)
     }
 
-    pub(crate) fn u32(self) -> Option<u32> {
+    pub(crate) fn u32_attribute(self) -> Option<u32> {
         self.payload.get(..4)?.try_into().ok().map(u32::from_ne_bytes)
     }
 
-    pub(crate) fn u32_be(self) -> Option<u32> {
+    pub(crate) fn u32_be_attribute(self) -> Option<u32> {
         self.payload.get(..4)?.try_into().ok().map(u32::from_be_bytes)
     }
 
@@ -191,7 +191,7 @@ impl<'a> Attribute<'a> {
     }
 
     /// Text up to its NUL.
-    pub(crate) fn string(self) -> String {
+    pub(crate) fn string_attribute(self) -> String {
         let end = self.payload.iter().position(|octet| *octet == 0).unwrap_or(self.payload.len());
         String::from_utf8_lossy(&self.payload[..end]).into_owned()
     }
@@ -207,22 +207,22 @@ mod tests {
     #[test]
     fn attributes_are_padded_and_nests_measured() {
         let mut message = Message::new(16, NLM_F_REQUEST, &[7; 3]);
-        message.string(1, "eth0");
-        message.nest(2, |nest| nest.u16(3, 0x1234));
+        message.string_attribute(1, "eth0");
+        message.put_nested(2, |nest| nest.u16_attribute(3, 0x1234));
         let octets = message.finish(9);
         assert_eq!(octets.len(), HEADER_LENGTH + 4 + 12 + 12);
-        let received = messages(&octets).next().unwrap();
+        let received = parse_datagram_messages(&octets).next().unwrap();
         assert_eq!((received.kind, received.sequence), (16, 9));
-        let attributes = Attributes::after(received.payload, 3);
-        assert_eq!(attributes.get(1).unwrap().string(), "eth0");
-        assert_eq!(attributes.get(2).unwrap().nested().get(3).unwrap().u16(), Some(0x1234));
+        let attributes = Attributes::after_header(received.payload, 3);
+        assert_eq!(attributes.get(1).unwrap().string_attribute(), "eth0");
+        assert_eq!(attributes.get(2).unwrap().nested().get(3).unwrap().u16_attribute(), Some(0x1234));
     }
 
     proptest! {
         #[test]
         fn hostile_octets_end_the_iteration(octets in proptest::collection::vec(any::<u8>(), 0..200)) {
-            for received in messages(&octets) {
-                for attribute in Attributes::after(received.payload, 16) {
+            for received in parse_datagram_messages(&octets) {
+                for attribute in Attributes::after_header(received.payload, 16) {
                     for inner in attribute.nested() {
                         prop_assert!(inner.payload.len() <= octets.len());
                     }

@@ -14,12 +14,12 @@ use crate::model::ruleset::{Chain, Map, Ruleset, Value};
 
 /// Replaces `old` with `new` in the table with this digest; both may be excerpts of it. False if the whole table must
 /// be replaced: the kernel rejected the change, or a difference cannot be applied incrementally.
-pub(crate) fn apply_incremental(socket: &NetlinkSocket, digest: u64, old: &Ruleset, new: &Ruleset) -> bool {
+pub(crate) fn apply_ruleset_delta(socket: &NetlinkSocket, digest: u64, old: &Ruleset, new: &Ruleset) -> bool {
     let Some(messages) = delta_messages(digest, old, new) else { return false };
     let (begin, end) = encode::batch_delimiters();
     let messages =
         messages.into_iter().map(|message| message.with_address_family(encode::nfproto(new.layer))).collect();
-    match socket.batch(begin, messages, end) {
+    match socket.send_nftables_batch(begin, messages, end) {
         Ok(()) => true,
         Err(failure) => {
             tracing::debug!(error = %failure.source, message = failure.index, "incremental update failed; replacing the table");
@@ -52,9 +52,9 @@ impl<'a> Maps<'a> {
 
 /// The messages, in an order in which nothing is used that is not there; `None` where something is of another kind now.
 fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Message>> {
-    let (old_chains, new_chains) = (by_name(&old.chains), by_name(&new.chains));
+    let (old_chains, new_chains) = (chains_by_name(&old.chains), chains_by_name(&new.chains));
     let (old_maps, new_maps) = (Maps::new(old), Maps::new(new));
-    let (old_digest, new_digest) = (digest_chain(digest), digest_chain(new.digest_within(digest, old)));
+    let (old_digest, new_digest) = (digest_chain(digest), digest_chain(new.digest_after_replacing(digest, old)));
     let (old_time_outs, new_time_outs) = (old.idle_timeouts(), new.idle_timeouts());
     let come = new_time_outs.difference(&old_time_outs);
     let mut messages: Vec<Message> = come.map(|time_out| encode::add_timeout(TABLE, new.layer, *time_out)).collect();
@@ -74,7 +74,9 @@ fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Messa
         let own = new_maps.anonymous_maps_of(chain);
         messages.push(match old_chains.get(chain.name.as_str()) {
             Some(known) if known.base != chain.base => return None,
-            Some(known) if known.rules == chain.rules && is_same(&old_maps.anonymous_maps_of(known), &own) => continue,
+            Some(known) if known.rules == chain.rules && are_maps_equal(&old_maps.anonymous_maps_of(known), &own) => {
+                continue;
+            }
             Some(_) => encode::flush_chain(TABLE, &chain.name),
             None => encode::add_chain(TABLE, chain),
         });
@@ -105,11 +107,11 @@ fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Messa
     Some(messages)
 }
 
-fn by_name(chains: &[Chain]) -> BTreeMap<&str, &Chain> {
+fn chains_by_name(chains: &[Chain]) -> BTreeMap<&str, &Chain> {
     chains.iter().map(|chain| (chain.name.as_str(), chain)).collect()
 }
 
-fn is_same(old: &[(u32, &Map)], new: &[(u32, &Map)]) -> bool {
+fn are_maps_equal(old: &[(u32, &Map)], new: &[(u32, &Map)]) -> bool {
     old.iter().map(|(_, map)| map).eq(new.iter().map(|(_, map)| map))
 }
 

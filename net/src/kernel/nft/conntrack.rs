@@ -75,82 +75,82 @@ impl Connection {
 
 /// Deletes the entries for which `is_stale` holds, and returns their number. If all of them have the reply source
 /// `answered_by`, the kernel filters the dump (since Linux 5.8), which is much faster.
-pub(crate) fn delete_stale(
+pub(crate) fn delete_stale_connections(
     socket: &NetlinkSocket,
     answered_by: Option<Ipv4Addr>,
     is_stale: impl Fn(&Connection) -> bool,
 ) -> io::Result<usize> {
     // A dump scans one table for all namespaces, which takes ten milliseconds even when it is empty.
-    if count(socket) == Some(0) {
+    if count_tracked_connections(socket) == Some(0) {
         return Ok(0);
     }
     let mut stale = Vec::new();
     // A busy machine tracks half a million of them.
-    socket.scan(
-        answered_by.map_or_else(|| message(IPCTNL_MSG_CT_GET, AF_UNSPEC), dump_by_reply_source),
+    socket.stream_dump(
+        answered_by.map_or_else(|| new_conntrack_message(IPCTNL_MSG_CT_GET, AF_UNSPEC), dump_by_reply_source),
         |payload| {
-            let attributes = Attributes::after(payload, HEADER);
-            if !is_time_wait(attributes) && parse(attributes).is_some_and(|it| is_stale(&it)) {
+            let attributes = Attributes::after_header(payload, HEADER);
+            if !is_time_wait(attributes) && parse_connection(attributes).is_some_and(|it| is_stale(&it)) {
                 stale.push(payload.to_vec());
             }
         },
     )?;
     let mut forgotten = 0;
     for payload in stale {
-        let Some(original) = Attributes::after(&payload, HEADER).get(CTA_TUPLE_ORIG) else { continue };
-        let mut request = message(IPCTNL_MSG_CT_DELETE, payload.first().copied().unwrap_or(AF_UNSPEC));
-        request.nest(CTA_TUPLE_ORIG, |nest| {
+        let Some(original) = Attributes::after_header(&payload, HEADER).get(CTA_TUPLE_ORIG) else { continue };
+        let mut request = new_conntrack_message(IPCTNL_MSG_CT_DELETE, payload.first().copied().unwrap_or(AF_UNSPEC));
+        request.put_nested(CTA_TUPLE_ORIG, |nest| {
             for part in original.nested() {
                 if part.kind == CTA_TUPLE_ZONE {
-                    nest.bytes(part.kind, part.payload);
+                    nest.put_bytes(part.kind, part.payload);
                     continue;
                 }
-                nest.nest(part.kind, |inner| {
+                nest.put_nested(part.kind, |inner| {
                     for value in part.nested() {
-                        inner.bytes(value.kind, value.payload);
+                        inner.put_bytes(value.kind, value.payload);
                     }
                 });
             }
         });
         // One that ended by itself meanwhile is as good as forgotten.
-        forgotten += usize::from(socket.request(request).is_ok());
+        forgotten += usize::from(socket.request_with_ack(request).is_ok());
     }
     Ok(forgotten)
 }
 
 /// A dump request filtered by reply source. IPv4 only: many kernels invert the comparison for IPv6.
 fn dump_by_reply_source(answered_by: Ipv4Addr) -> Message {
-    let mut request = message(IPCTNL_MSG_CT_GET, AF_INET);
-    request.nest(CTA_TUPLE_REPLY, |tuple| {
-        tuple.nest(CTA_TUPLE_IP, |addresses| addresses.bytes(CTA_IP_V4_SRC, &answered_by.octets()));
+    let mut request = new_conntrack_message(IPCTNL_MSG_CT_GET, AF_INET);
+    request.put_nested(CTA_TUPLE_REPLY, |tuple| {
+        tuple.put_nested(CTA_TUPLE_IP, |addresses| addresses.put_bytes(CTA_IP_V4_SRC, &answered_by.octets()));
     });
-    request.nest(CTA_FILTER, |filter| {
-        filter.u32(CTA_FILTER_ORIG_FLAGS, 0);
-        filter.u32(CTA_FILTER_REPLY_FLAGS, BY_SOURCE);
+    request.put_nested(CTA_FILTER, |filter| {
+        filter.u32_attribute(CTA_FILTER_ORIG_FLAGS, 0);
+        filter.u32_attribute(CTA_FILTER_REPLY_FLAGS, BY_SOURCE);
     });
     request
 }
 
 /// The number of connections tracked in the socket's namespace, if the kernel reports it.
-fn count(socket: &NetlinkSocket) -> Option<u32> {
-    let told = socket.query(message(IPCTNL_MSG_CT_GET_STATS, AF_UNSPEC)).ok()?;
-    Attributes::after(&told, HEADER).get(CTA_STATS_GLOBAL_ENTRIES)?.u32_be()
+fn count_tracked_connections(socket: &NetlinkSocket) -> Option<u32> {
+    let told = socket.request_single_reply(new_conntrack_message(IPCTNL_MSG_CT_GET_STATS, AF_UNSPEC)).ok()?;
+    Attributes::after_header(&told, HEADER).get(CTA_STATS_GLOBAL_ENTRIES)?.u32_be_attribute()
 }
 
 /// With the header that every netfilter message has: first the address family, of which `AF_UNSPEC` is all.
-fn message(kind: u16, family: u8) -> Message {
+fn new_conntrack_message(kind: u16, family: u8) -> Message {
     Message::new(NFNL_SUBSYS_CTNETLINK << 8 | kind, 0, &[family, 0, 0, 0])
 }
 
 /// One of a connection's addresses, which has another number in each family.
-fn address(tuple: Attributes<'_>, ipv4: u16, ipv6: u16) -> Option<IpAddr> {
+fn parse_tuple_address(tuple: Attributes<'_>, ipv4: u16, ipv6: u16) -> Option<IpAddr> {
     let addresses = tuple.get(CTA_TUPLE_IP)?.nested();
     let ipv6 = || Some(IpAddr::from(<[u8; 16]>::try_from(addresses.get(ipv6)?.payload).ok()?));
     addresses.get(ipv4).and_then(|address| address.ipv4()).map(IpAddr::from).or_else(ipv6)
 }
 
 /// One of its ports, where its protocol has any.
-fn port(tuple: Attributes<'_>, which: u16) -> Option<u16> {
+fn parse_tuple_port(tuple: Attributes<'_>, which: u16) -> Option<u16> {
     tuple.get(CTA_TUPLE_PROTO)?.nested().get(which)?.payload.try_into().ok().map(u16::from_be_bytes)
 }
 
@@ -160,19 +160,19 @@ fn is_time_wait(attributes: Attributes<'_>) -> bool {
     tcp.and_then(|tcp| tcp.nested().get(CTA_PROTOINFO_TCP_STATE)).is_some_and(|state| state.payload == [TIME_WAIT])
 }
 
-fn parse(attributes: Attributes<'_>) -> Option<Connection> {
+fn parse_connection(attributes: Attributes<'_>) -> Option<Connection> {
     let original = attributes.get(CTA_TUPLE_ORIG)?.nested();
     let reply = attributes.get(CTA_TUPLE_REPLY)?.nested();
     let protocol = original.get(CTA_TUPLE_PROTO)?.nested();
     Some(Connection {
         protocol: *protocol.get(CTA_PROTO_NUM)?.payload.first()?,
-        source: address(original, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
-        answered_to: address(reply, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
-        destination: address(original, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
-        destination_port: port(original, CTA_PROTO_DST_PORT).unwrap_or(0),
-        answered_by: address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
-        answered_at_port: port(reply, CTA_PROTO_SRC_PORT).unwrap_or(0),
-        is_answered: attributes.get(CTA_STATUS)?.u32_be()? & SEEN_REPLY != 0,
+        source: parse_tuple_address(original, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+        answered_to: parse_tuple_address(reply, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+        destination: parse_tuple_address(original, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+        destination_port: parse_tuple_port(original, CTA_PROTO_DST_PORT).unwrap_or(0),
+        answered_by: parse_tuple_address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+        answered_at_port: parse_tuple_port(reply, CTA_PROTO_SRC_PORT).unwrap_or(0),
+        is_answered: attributes.get(CTA_STATUS)?.u32_be_attribute()? & SEEN_REPLY != 0,
     })
 }
 
@@ -187,25 +187,25 @@ mod tests {
 
     /// Somebody's connection to port 80 of 10.0.0.2, which 10.0.0.7 answers.
     fn connection(state: u8) -> Vec<u8> {
-        let mut message = message(0, AF_INET);
+        let mut message = new_conntrack_message(0, AF_INET);
         for (kind, from, to) in
             [(CTA_TUPLE_ORIG, [10_u8, 0, 0, 1], [10_u8, 0, 0, 2]), (CTA_TUPLE_REPLY, [10, 0, 0, 7], [10, 0, 0, 1])]
         {
-            message.nest(kind, |tuple| {
-                tuple.nest(CTA_TUPLE_IP, |addresses| {
-                    addresses.bytes(CTA_IP_V4_SRC, &from);
-                    addresses.bytes(CTA_IP_V4_DST, &to);
+            message.put_nested(kind, |tuple| {
+                tuple.put_nested(CTA_TUPLE_IP, |addresses| {
+                    addresses.put_bytes(CTA_IP_V4_SRC, &from);
+                    addresses.put_bytes(CTA_IP_V4_DST, &to);
                 });
-                tuple.nest(CTA_TUPLE_PROTO, |protocol| {
-                    protocol.bytes(CTA_PROTO_NUM, &[6]);
-                    protocol.u16_be(CTA_PROTO_SRC_PORT, 81);
-                    protocol.u16_be(CTA_PROTO_DST_PORT, 80);
+                tuple.put_nested(CTA_TUPLE_PROTO, |protocol| {
+                    protocol.put_bytes(CTA_PROTO_NUM, &[6]);
+                    protocol.put_u16_be(CTA_PROTO_SRC_PORT, 81);
+                    protocol.put_u16_be(CTA_PROTO_DST_PORT, 80);
                 });
             });
         }
-        message.u32_be(CTA_STATUS, SEEN_REPLY);
-        message.nest(CTA_PROTOINFO, |info| {
-            info.nest(CTA_PROTOINFO_TCP, |tcp| tcp.bytes(CTA_PROTOINFO_TCP_STATE, &[state]));
+        message.u32_be_attribute(CTA_STATUS, SEEN_REPLY);
+        message.put_nested(CTA_PROTOINFO, |info| {
+            info.put_nested(CTA_PROTOINFO_TCP, |tcp| tcp.put_bytes(CTA_PROTOINFO_TCP_STATE, &[state]));
         });
         message.finish(1).split_off(HEADER_LENGTH)
     }
@@ -222,16 +222,17 @@ mod tests {
             answered_at_port: 81,
             is_answered: true,
         };
-        assert_eq!(parse(Attributes::after(&connection(ESTABLISHED), HEADER)), Some(expected));
-        let ended = [ESTABLISHED, TIME_WAIT].map(|state| is_time_wait(Attributes::after(&connection(state), HEADER)));
+        assert_eq!(parse_connection(Attributes::after_header(&connection(ESTABLISHED), HEADER)), Some(expected));
+        let ended =
+            [ESTABLISHED, TIME_WAIT].map(|state| is_time_wait(Attributes::after_header(&connection(state), HEADER)));
         assert_eq!(ended, [false, true]);
     }
 
     #[test]
     fn hostile_connections_are_read_or_passed_over() {
         skep_test_support::fuzz_bytes::each(&[connection(ESTABLISHED)], |payload| {
-            let attributes = Attributes::after(payload, HEADER);
-            _ = (parse(attributes), is_time_wait(attributes));
+            let attributes = Attributes::after_header(payload, HEADER);
+            _ = (parse_connection(attributes), is_time_wait(attributes));
         });
     }
 }

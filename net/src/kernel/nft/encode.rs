@@ -9,7 +9,7 @@ use crate::kernel::netlink::Message;
 use crate::kernel::netlink::wire::{Attribute, Attributes};
 use crate::kernel::netlink::wire::{NLM_F_APPEND, NLM_F_CREATE};
 use crate::model::ruleset::{
-    Base, Chain, Data, Expression, IdleTimeout, Key, Map, Rule, TRANSPORT_HEADER, Value, Verdict, port_word,
+    Base, Chain, Data, Expression, IdleTimeout, Key, Map, Rule, TRANSPORT_HEADER, Value, Verdict, dnat_port_register,
 };
 use crate::model::{Family, Layer};
 
@@ -109,7 +109,7 @@ pub(super) fn nfproto(layer: Layer) -> u8 {
 
 /// An nftables message: type, and the header every netfilter message has. For IPv4, until it is said to be
 /// [`about`](Message::about) another family.
-pub(super) fn message(kind: u16, flags: u16) -> Message {
+pub(super) fn new_nft_message(kind: u16, flags: u16) -> Message {
     Message::new(NFNL_SUBSYS_NFTABLES << 8 | kind, flags, &[NFPROTO_IPV4, 0, 0, 0])
 }
 
@@ -132,51 +132,51 @@ pub(super) fn batch_delimiters() -> (Message, Message) {
 }
 
 pub(super) fn add_table(name: &str) -> Message {
-    let mut request = message(NFT_MSG_NEWTABLE, NLM_F_CREATE);
-    request.string(NFTA_TABLE_NAME, name);
+    let mut request = new_nft_message(NFT_MSG_NEWTABLE, NLM_F_CREATE);
+    request.string_attribute(NFTA_TABLE_NAME, name);
     request
 }
 
 pub(super) fn remove_table(name: &str) -> Message {
-    let mut request = message(NFT_MSG_DELTABLE, 0);
-    request.string(NFTA_TABLE_NAME, name);
+    let mut request = new_nft_message(NFT_MSG_DELTABLE, 0);
+    request.string_attribute(NFTA_TABLE_NAME, name);
     request
 }
 
 pub(super) fn add_chain(table: &str, chain: &Chain) -> Message {
-    let mut request = message(NFT_MSG_NEWCHAIN, NLM_F_CREATE);
-    request.string(NFTA_CHAIN_TABLE, table);
-    request.string(NFTA_CHAIN_NAME, &chain.name);
+    let mut request = new_nft_message(NFT_MSG_NEWCHAIN, NLM_F_CREATE);
+    request.string_attribute(NFTA_CHAIN_TABLE, table);
+    request.string_attribute(NFTA_CHAIN_NAME, &chain.name);
     if let Some(Base { kind, hook, priority }) = chain.base {
-        request.nest(NFTA_CHAIN_HOOK, |nest| {
-            nest.u32_be(NFTA_HOOK_HOOKNUM, hook as u32);
-            nest.bytes(NFTA_HOOK_PRIORITY, &priority.to_be_bytes());
+        request.put_nested(NFTA_CHAIN_HOOK, |nest| {
+            nest.u32_be_attribute(NFTA_HOOK_HOOKNUM, hook as u32);
+            nest.put_bytes(NFTA_HOOK_PRIORITY, &priority.to_be_bytes());
         });
-        request.u32_be(NFTA_CHAIN_POLICY, 1);
-        request.string(NFTA_CHAIN_TYPE, kind);
+        request.u32_be_attribute(NFTA_CHAIN_POLICY, 1);
+        request.string_attribute(NFTA_CHAIN_TYPE, kind);
     }
     request
 }
 
 pub(super) fn remove_chain(table: &str, name: &str) -> Message {
-    let mut request = message(NFT_MSG_DELCHAIN, 0);
-    request.string(NFTA_CHAIN_TABLE, table);
-    request.string(NFTA_CHAIN_NAME, name);
+    let mut request = new_nft_message(NFT_MSG_DELCHAIN, 0);
+    request.string_attribute(NFTA_CHAIN_TABLE, table);
+    request.string_attribute(NFTA_CHAIN_NAME, name);
     request
 }
 
 /// Removes all rules of a chain.
 pub(super) fn flush_chain(table: &str, name: &str) -> Message {
-    let mut request = message(NFT_MSG_DELRULE, 0);
-    request.string(NFTA_RULE_TABLE, table);
-    request.string(NFTA_RULE_CHAIN, name);
+    let mut request = new_nft_message(NFT_MSG_DELRULE, 0);
+    request.string_attribute(NFTA_RULE_TABLE, table);
+    request.string_attribute(NFTA_RULE_CHAIN, name);
     request
 }
 
 pub(super) fn remove_map(table: &str, name: &str) -> Message {
-    let mut request = message(NFT_MSG_DELSET, 0);
-    request.string(1, table);
-    request.string(2, name);
+    let mut request = new_nft_message(NFT_MSG_DELSET, 0);
+    request.string_attribute(1, table);
+    request.string_attribute(2, name);
     request
 }
 
@@ -188,11 +188,11 @@ pub(super) fn add_timeout(table: &str, layer: Layer, time_out: IdleTimeout) -> M
         PortProtocol::Sctp => &[],
     };
     let mut request = timeout_message(NFT_MSG_NEWOBJ, NLM_F_CREATE, table, time_out);
-    request.nest(NFTA_OBJ_DATA, |data| {
-        data.u16_be(NFTA_CT_TIMEOUT_L3PROTO, u16::from(nfproto(layer)));
-        data.bytes(NFTA_CT_TIMEOUT_L4PROTO, &[time_out.protocol.number()]);
-        data.nest(NFTA_CT_TIMEOUT_DATA, |seconds| {
-            states.iter().for_each(|state| seconds.u32_be(*state, time_out.seconds));
+    request.put_nested(NFTA_OBJ_DATA, |data| {
+        data.put_u16_be(NFTA_CT_TIMEOUT_L3PROTO, u16::from(nfproto(layer)));
+        data.put_bytes(NFTA_CT_TIMEOUT_L4PROTO, &[time_out.protocol.number()]);
+        data.put_nested(NFTA_CT_TIMEOUT_DATA, |seconds| {
+            states.iter().for_each(|state| seconds.u32_be_attribute(*state, time_out.seconds));
         });
     });
     request
@@ -204,39 +204,39 @@ pub(super) fn remove_timeout(table: &str, time_out: IdleTimeout) -> Message {
 }
 
 fn timeout_message(kind: u16, flags: u16, table: &str, time_out: IdleTimeout) -> Message {
-    let mut request = message(kind, flags);
-    request.string(NFTA_OBJ_TABLE, table);
-    request.string(NFTA_OBJ_NAME, &time_out.name());
-    request.u32_be(NFTA_OBJ_TYPE, NFT_OBJECT_CT_TIMEOUT);
+    let mut request = new_nft_message(kind, flags);
+    request.string_attribute(NFTA_OBJ_TABLE, table);
+    request.string_attribute(NFTA_OBJ_NAME, &time_out.name());
+    request.u32_be_attribute(NFTA_OBJ_TYPE, NFT_OBJECT_CT_TIMEOUT);
     request
 }
 
 /// A rule behind the others of a chain; `maps` are those of its table, numbered from 1.
 pub(super) fn add_rule(table: &str, chain: &str, rule: &Rule, maps: &[Map]) -> Message {
-    let mut request = message(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND);
-    request.string(NFTA_RULE_TABLE, table);
-    request.string(NFTA_RULE_CHAIN, chain);
+    let mut request = new_nft_message(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND);
+    request.string_attribute(NFTA_RULE_TABLE, table);
+    request.string_attribute(NFTA_RULE_CHAIN, chain);
     put_expressions(&mut request, rule, maps);
-    request.bytes(NFTA_RULE_USERDATA, &OWNER_TAG);
+    request.put_bytes(NFTA_RULE_USERDATA, &OWNER_TAG);
     request
 }
 
-fn kernel_name(map: &Map) -> &str {
+fn kernel_map_name(map: &Map) -> &str {
     if map.is_anonymous() { ANONYMOUS } else { &map.name }
 }
 
 /// A rule before all others of a chain, with a tag by which it is found again.
 pub(super) fn prepend_tagged_rule(table: &str, chain: &str, rule: &Rule, tag: &str) -> Message {
-    let mut request = message(NFT_MSG_NEWRULE, NLM_F_CREATE);
-    request.string(NFTA_RULE_TABLE, table);
-    request.string(NFTA_RULE_CHAIN, chain);
+    let mut request = new_nft_message(NFT_MSG_NEWRULE, NLM_F_CREATE);
+    request.string_attribute(NFTA_RULE_TABLE, table);
+    request.string_attribute(NFTA_RULE_CHAIN, chain);
     put_expressions(&mut request, rule, &[]);
-    request.bytes(NFTA_RULE_USERDATA, &user_data(tag));
+    request.put_bytes(NFTA_RULE_USERDATA, &encode_comment_userdata(tag));
     request
 }
 
 /// A comment as the nft tool writes and shows it: type 0, length, text with NUL.
-pub(super) fn user_data(comment: &str) -> Vec<u8> {
+pub(super) fn encode_comment_userdata(comment: &str) -> Vec<u8> {
     let length = u8::try_from(comment.len() + 1).unwrap_or(u8::MAX);
     let mut octets = vec![0, length];
     octets.extend_from_slice(comment.as_bytes());
@@ -244,7 +244,7 @@ pub(super) fn user_data(comment: &str) -> Vec<u8> {
     octets
 }
 
-fn key_type(key: Key) -> (u32, u32) {
+fn key_type_and_length(key: Key) -> (u32, u32) {
     match key {
         Key::Address => (7, 4),
         Key::Ipv6Address => (8, 16),
@@ -263,13 +263,13 @@ pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
         Key::Protocol => 1,
         Key::Port => 2,
         Key::Mac => 6,
-        other => key_type(*other).1,
+        other => key_type_and_length(*other).1,
     };
     let length = match map.key.as_slice() {
         [key] => alone(key),
-        keys => keys.iter().map(|key| key_type(*key).1).sum(),
+        keys => keys.iter().map(|key| key_type_and_length(*key).1).sum(),
     };
-    let kind = map.key.iter().fold(0, |kind, key| kind << 6 | key_type(*key).0);
+    let kind = map.key.iter().fold(0, |kind, key| kind << 6 | key_type_and_length(*key).0);
     let data = match map.data {
         Data::None => None,
         Data::Address => Some((7, 4)),
@@ -280,49 +280,49 @@ pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
         Data::Mark => Some((19, 4)),
         Data::Verdict => Some((NFT_DATA_VERDICT_TYPE, 0)),
     };
-    let mut request = message(NFT_MSG_NEWSET, NLM_F_CREATE);
+    let mut request = new_nft_message(NFT_MSG_NEWSET, NLM_F_CREATE);
     let anonymous = if map.is_anonymous() { NFT_SET_ANONYMOUS | NFT_SET_CONSTANT } else { 0 };
-    request.string(1, table);
-    request.string(2, kernel_name(map));
-    request.u32_be(3, anonymous | if data.is_some() { NFT_SET_MAP } else { 0 });
-    request.u32_be(4, kind);
-    request.u32_be(5, length);
+    request.string_attribute(1, table);
+    request.string_attribute(2, kernel_map_name(map));
+    request.u32_be_attribute(3, anonymous | if data.is_some() { NFT_SET_MAP } else { 0 });
+    request.u32_be_attribute(4, kind);
+    request.u32_be_attribute(5, length);
     if let Some((kind, length)) = data {
-        request.u32_be(6, kind);
-        request.u32_be(7, length);
+        request.u32_be_attribute(6, kind);
+        request.u32_be_attribute(7, length);
     }
-    request.u32_be(10, id);
+    request.u32_be_attribute(10, id);
     if matches!(map.key[..], [Key::Number | Key::Link | Key::Mark]) {
-        request.bytes(NFTA_SET_USERDATA, &HOST_ORDER);
+        request.put_bytes(NFTA_SET_USERDATA, &HOST_ORDER);
     }
     request
 }
 
 /// The elements of a map, in as many messages as their lengths (16 bits) need.
 pub(super) fn add_elements(table: &str, map: &Map, id: u32) -> Vec<Message> {
-    element_messages(&message(NFT_MSG_NEWSETELEM, NLM_F_CREATE), table, map, id, &map.elements)
+    element_messages(&new_nft_message(NFT_MSG_NEWSETELEM, NLM_F_CREATE), table, map, id, &map.elements)
 }
 
 /// Removes elements from a map, by their keys.
 pub(super) fn remove_elements(table: &str, map: &Map, id: u32, keys: Vec<Vec<u8>>) -> Vec<Message> {
     let keys: Vec<(Vec<u8>, Value)> = keys.into_iter().map(|key| (key, Value::None)).collect();
-    element_messages(&message(NFT_MSG_DELSETELEM, 0), table, map, id, &keys)
+    element_messages(&new_nft_message(NFT_MSG_DELSETELEM, 0), table, map, id, &keys)
 }
 
 fn element_messages(begin: &Message, table: &str, map: &Map, id: u32, all: &[(Vec<u8>, Value)]) -> Vec<Message> {
     let one = |elements: &[(Vec<u8>, Value)]| {
         let mut request = begin.clone();
-        request.string(1, table);
-        request.string(2, kernel_name(map));
-        request.u32_be(4, id);
-        request.nest(3, |list| {
+        request.string_attribute(1, table);
+        request.string_attribute(2, kernel_map_name(map));
+        request.u32_be_attribute(4, id);
+        request.put_nested(3, |list| {
             for (key, value) in elements {
-                list.nest(NFTA_LIST_ELEM, |element| {
-                    element.nest(1, |nest| nest.bytes(NFTA_DATA_VALUE, key));
+                list.put_nested(NFTA_LIST_ELEM, |element| {
+                    element.put_nested(1, |nest| nest.put_bytes(NFTA_DATA_VALUE, key));
                     match value {
                         Value::None => {}
-                        Value::Octets(octets) => element.nest(2, |nest| nest.bytes(NFTA_DATA_VALUE, octets)),
-                        Value::Verdict(verdict) => element.nest(2, |nest| put_verdict(nest, verdict)),
+                        Value::Octets(octets) => element.put_nested(2, |nest| nest.put_bytes(NFTA_DATA_VALUE, octets)),
+                        Value::Verdict(verdict) => element.put_nested(2, |nest| put_verdict(nest, verdict)),
                     }
                 });
             }
@@ -334,21 +334,21 @@ fn element_messages(begin: &Message, table: &str, map: &Map, id: u32, all: &[(Ve
 
 /// Asks for what a map holds.
 pub(super) fn list_elements(table: &str, map: &str) -> Message {
-    let mut request = message(NFT_MSG_GETSETELEM, 0);
-    request.string(1, table);
-    request.string(2, map);
+    let mut request = new_nft_message(NFT_MSG_GETSETELEM, 0);
+    request.string_attribute(1, table);
+    request.string_attribute(2, map);
     request
 }
 
 /// The elements in an answer: each key, and its value's octets (of a verdict: its number, and the chain).
-pub(super) fn read_elements(answer: Attributes<'_>) -> Vec<(Vec<u8>, Vec<u8>)> {
+pub(super) fn parse_map_elements(answer: Attributes<'_>) -> Vec<(Vec<u8>, Vec<u8>)> {
     let read = |element: Attributes<'_>| {
         let key = element.get(1)?.nested().get(NFTA_DATA_VALUE)?.payload.to_vec();
         let data = element.get(2).map(Attribute::nested);
         let value = data.and_then(|data| data.get(NFTA_DATA_VALUE)).map(|value| value.payload.to_vec());
         let verdict = data.and_then(|data| data.get(NFTA_DATA_VERDICT)).map(Attribute::nested).map(|verdict| {
             let code = verdict.get(NFTA_VERDICT_CODE).map(|code| code.payload.to_vec()).unwrap_or_default();
-            let chain = verdict.get(NFTA_VERDICT_CHAIN).map(Attribute::string).unwrap_or_default();
+            let chain = verdict.get(NFTA_VERDICT_CHAIN).map(Attribute::string_attribute).unwrap_or_default();
             [code, chain.into_bytes()].concat()
         });
         Some((key, value.or(verdict).unwrap_or_default()))
@@ -357,11 +357,11 @@ pub(super) fn read_elements(answer: Attributes<'_>) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 fn put_expressions(request: &mut Message, rule: &Rule, maps: &[Map]) {
-    request.nest(NFTA_RULE_EXPRESSIONS, |list| {
+    request.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
         for expression in rule {
-            list.nest(NFTA_LIST_ELEM, |element| {
-                element.string(NFTA_EXPR_NAME, expression_name(expression));
-                element.nest(NFTA_EXPR_DATA, |data| put_expression(data, expression, maps));
+            list.put_nested(NFTA_LIST_ELEM, |element| {
+                element.string_attribute(NFTA_EXPR_NAME, expression_name(expression));
+                element.put_nested(NFTA_EXPR_DATA, |data| put_expression(data, expression, maps));
             });
         }
     });
@@ -392,125 +392,129 @@ fn expression_name(expression: &Expression) -> &'static str {
 
 /// Base, offset, length, source, and `NFT_PAYLOAD_L4CSUM_PSEUDOHDR`: by that the kernel finds the checksum itself, and leaves a
 /// datagram without one so.
-fn put_port(data: &mut Message, offset: u32) {
+fn put_set_port_expression(data: &mut Message, offset: u32) {
     for (kind, value) in [(2, TRANSPORT_HEADER), (3, offset), (4, 2), (5, FIRST_WORD), (8, 1)] {
-        data.u32_be(kind, value);
+        data.u32_be_attribute(kind, value);
     }
 }
 
 fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
     match expression {
         Expression::Meta { key, word } | Expression::Conntrack { key, word } | Expression::Route { key, word } => {
-            data.u32_be(1, FIRST_WORD + word);
-            data.u32_be(2, *key);
+            data.u32_be_attribute(1, FIRST_WORD + word);
+            data.u32_be_attribute(2, *key);
         }
         Expression::SetMark { word } => {
-            data.u32_be(2, 3);
-            data.u32_be(3, FIRST_WORD + word);
+            data.u32_be_attribute(2, 3);
+            data.u32_be_attribute(3, FIRST_WORD + word);
         }
         Expression::SetConnectionMark { word } => {
-            data.u32_be(NFTA_CT_KEY, NFT_CT_MARK);
-            data.u32_be(NFTA_CT_SREG, FIRST_WORD + word);
+            data.u32_be_attribute(NFTA_CT_KEY, NFT_CT_MARK);
+            data.u32_be_attribute(NFTA_CT_SREG, FIRST_WORD + word);
         }
         Expression::SetZone { word } => {
-            data.u32_be(NFTA_CT_KEY, NFT_CT_ZONE);
-            data.bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
-            data.u32_be(NFTA_CT_SREG, FIRST_WORD + word);
+            data.u32_be_attribute(NFTA_CT_KEY, NFT_CT_ZONE);
+            data.put_bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
+            data.u32_be_attribute(NFTA_CT_SREG, FIRST_WORD + word);
         }
         Expression::SetTimeOut(time_out) => {
-            data.u32_be(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_CT_TIMEOUT);
-            data.string(NFTA_OBJREF_IMM_NAME, &time_out.name());
+            data.u32_be_attribute(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_CT_TIMEOUT);
+            data.string_attribute(NFTA_OBJREF_IMM_NAME, &time_out.name());
         }
         Expression::DestinationType { word } => {
-            data.u32_be(1, FIRST_WORD + word);
-            data.u32_be(2, 3);
-            data.u32_be(3, 2);
+            data.u32_be_attribute(1, FIRST_WORD + word);
+            data.u32_be_attribute(2, 3);
+            data.u32_be_attribute(3, 2);
         }
         Expression::Payload { base, offset, length, word } => {
             for (kind, value) in [(1, FIRST_WORD + word), (2, *base), (3, *offset), (4, *length)] {
-                data.u32_be(kind, value);
+                data.u32_be_attribute(kind, value);
             }
         }
-        Expression::SetPort { offset } => put_port(data, *offset),
+        Expression::SetPort { offset } => put_set_port_expression(data, *offset),
         Expression::Compare { equal, value } => {
-            data.u32_be(1, FIRST_WORD);
-            data.u32_be(2, u32::from(!equal));
-            data.nest(3, |nest| nest.bytes(NFTA_DATA_VALUE, value));
+            data.u32_be_attribute(1, FIRST_WORD);
+            data.u32_be_attribute(2, u32::from(!equal));
+            data.put_nested(3, |nest| nest.put_bytes(NFTA_DATA_VALUE, value));
         }
         Expression::Mask { mask } => {
-            data.u32_be(1, FIRST_WORD);
-            data.u32_be(2, FIRST_WORD);
-            data.u32_be(3, u32::try_from(mask.len()).unwrap_or(u32::MAX));
-            data.nest(4, |nest| nest.bytes(NFTA_DATA_VALUE, mask));
-            data.nest(5, |nest| nest.bytes(NFTA_DATA_VALUE, &vec![0; mask.len()]));
+            data.u32_be_attribute(1, FIRST_WORD);
+            data.u32_be_attribute(2, FIRST_WORD);
+            data.u32_be_attribute(3, u32::try_from(mask.len()).unwrap_or(u32::MAX));
+            data.put_nested(4, |nest| nest.put_bytes(NFTA_DATA_VALUE, mask));
+            data.put_nested(5, |nest| nest.put_bytes(NFTA_DATA_VALUE, &vec![0; mask.len()]));
         }
         Expression::Immediate { word, value } => {
-            data.u32_be(1, FIRST_WORD + word);
-            data.nest(2, |nest| nest.bytes(NFTA_DATA_VALUE, value));
+            data.u32_be_attribute(1, FIRST_WORD + word);
+            data.put_nested(2, |nest| nest.put_bytes(NFTA_DATA_VALUE, value));
         }
         Expression::NumberGenerator { modulus, offset } => {
-            data.u32_be(1, FIRST_WORD);
-            data.u32_be(2, *modulus);
-            data.u32_be(3, 0);
-            data.u32_be(4, *offset);
+            data.u32_be_attribute(1, FIRST_WORD);
+            data.u32_be_attribute(2, *modulus);
+            data.u32_be_attribute(3, 0);
+            data.u32_be_attribute(4, *offset);
         }
         Expression::Hash { words, modulus, offset } => {
             // Source, target, length, modulus, seed, offset. Without a seed the kernel takes another on each machine.
             for (kind, value) in [(1, FIRST_WORD), (2, FIRST_WORD), (3, 4 * words), (4, *modulus), (5, 1), (6, *offset)]
             {
-                data.u32_be(kind, value);
+                data.u32_be_attribute(kind, value);
             }
         }
-        Expression::InSet { set } => put_lookup(data, set, None, maps),
+        Expression::InSet { set } => put_lookup_expression(data, set, None, maps),
         Expression::NotInSet { set } => {
-            put_lookup(data, set, None, maps);
-            data.u32_be(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
+            put_lookup_expression(data, set, None, maps);
+            data.u32_be_attribute(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
         }
-        Expression::InMap { map } => put_lookup(data, map, Some(FIRST_WORD), maps),
-        Expression::PortInMap { map } => put_lookup(data, map, Some(FIRST_WORD + port_word(Family::Ipv6)), maps),
-        Expression::VerdictMap { map } => put_lookup(data, map, Some(0), maps),
-        Expression::Dnat { family, port } => put_nat(data, 1, *family, port.then(|| port_word(*family))),
+        Expression::InMap { map } => put_lookup_expression(data, map, Some(FIRST_WORD), maps),
+        Expression::PortInMap { map } => {
+            put_lookup_expression(data, map, Some(FIRST_WORD + dnat_port_register(Family::Ipv6)), maps)
+        }
+        Expression::VerdictMap { map } => put_lookup_expression(data, map, Some(0), maps),
+        Expression::Dnat { family, port } => {
+            put_nat_expression(data, 1, *family, port.then(|| dnat_port_register(*family)))
+        }
         Expression::Snat { family } => {
-            put_nat(data, 0, *family, None);
+            put_nat_expression(data, 0, *family, None);
             // Clients that begin at the same time would otherwise be given the same port, and one of them waits a second.
-            data.u32_be(NFTA_NAT_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY);
+            data.u32_be_attribute(NFTA_NAT_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY);
         }
         Expression::Masquerade => {}
         Expression::Verdict(verdict) => {
-            data.u32_be(1, 0);
-            data.nest(2, |nest| put_verdict(nest, verdict));
+            data.u32_be_attribute(1, 0);
+            data.put_nested(2, |nest| put_verdict(nest, verdict));
         }
     }
 }
 
-fn put_lookup(data: &mut Message, set: &str, target: Option<u32>, maps: &[Map]) {
+fn put_lookup_expression(data: &mut Message, set: &str, target: Option<u32>, maps: &[Map]) {
     let found = (1..).zip(maps).find(|(_, map)| map.name == set);
-    data.string(1, found.map_or(set, |(_, map)| kernel_name(map)));
-    data.u32_be(2, FIRST_WORD);
+    data.string_attribute(1, found.map_or(set, |(_, map)| kernel_map_name(map)));
+    data.u32_be_attribute(2, FIRST_WORD);
     if let Some(register) = target {
-        data.u32_be(3, register);
+        data.u32_be_attribute(3, register);
     }
     if let Some((id, _)) = found {
-        data.u32_be(4, id);
+        data.u32_be_attribute(4, id);
     }
 }
 
 /// To the address in word 0 on, and the port in another word.
-fn put_nat(data: &mut Message, kind: u32, family: Family, port: Option<u32>) {
-    data.u32_be(1, kind);
-    data.u32_be(2, u32::from(nfproto(family.into())));
-    data.u32_be(3, FIRST_WORD);
+fn put_nat_expression(data: &mut Message, kind: u32, family: Family, port: Option<u32>) {
+    data.u32_be_attribute(1, kind);
+    data.u32_be_attribute(2, u32::from(nfproto(family.into())));
+    data.u32_be_attribute(3, FIRST_WORD);
     if let Some(word) = port {
-        data.u32_be(5, FIRST_WORD + word);
+        data.u32_be_attribute(5, FIRST_WORD + word);
     }
 }
 
 fn put_verdict(data: &mut Message, verdict: &Verdict) {
-    let (code, chain) = verdict.parts();
-    data.nest(NFTA_DATA_VERDICT, |nest| {
-        nest.bytes(NFTA_VERDICT_CODE, &code.to_be_bytes());
+    let (code, chain) = verdict.code_and_chain();
+    data.put_nested(NFTA_DATA_VERDICT, |nest| {
+        nest.put_bytes(NFTA_VERDICT_CODE, &code.to_be_bytes());
         if !chain.is_empty() {
-            nest.string(NFTA_VERDICT_CHAIN, chain);
+            nest.string_attribute(NFTA_VERDICT_CHAIN, chain);
         }
     });
 }
@@ -531,9 +535,11 @@ mod tests {
         ];
         let sound: Vec<Vec<u8>> =
             add_elements("skep", &map, 1).into_iter().map(|it| it.finish(1).split_off(HEADER_LENGTH)).collect();
-        let read = read_elements(Attributes::after(&sound[0], HEADER));
+        let read = parse_map_elements(Attributes::after_header(&sound[0], HEADER));
         assert_eq!(read.iter().map(|(key, _)| key).collect::<Vec<_>>(), [&map.elements[0].0, &map.elements[1].0]);
-        skep_test_support::fuzz_bytes::each(&sound, |payload| drop(read_elements(Attributes::after(payload, HEADER))));
+        skep_test_support::fuzz_bytes::each(&sound, |payload| {
+            drop(parse_map_elements(Attributes::after_header(payload, HEADER)))
+        });
     }
 
     /// What `nft --debug=netlink` tells of `ct timeout idle-udp-600 { protocol udp; policy = { unreplied: 600, replied: 600 } }`.

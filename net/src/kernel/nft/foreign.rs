@@ -41,26 +41,27 @@ struct ForwardChain {
 }
 
 /// Reads the FORWARD chain of a family; all empty when there is none.
-fn forward_chain(socket: &NetlinkSocket, family: Family) -> io::Result<ForwardChain> {
+fn read_forward_chain(socket: &NetlinkSocket, family: Family) -> io::Result<ForwardChain> {
     let number = encode::nfproto(family.into());
-    let chains = socket.dump(encode::message(encode::NFT_MSG_GETCHAIN, 0).with_address_family(number))?;
+    let chains = socket.dump_all(encode::new_nft_message(encode::NFT_MSG_GETCHAIN, 0).with_address_family(number))?;
     let is_there = chains.iter().any(|payload| {
-        let attributes = Attributes::after(payload, HEADER);
-        let is = |kind, wanted| attributes.get(kind).is_some_and(|name| name.string() == wanted);
+        let attributes = Attributes::after_header(payload, HEADER);
+        let is = |kind, wanted| attributes.get(kind).is_some_and(|name| name.string_attribute() == wanted);
         is(NFTA_CHAIN_TABLE, TABLE) && is(NFTA_CHAIN_NAME, CHAIN) && payload.first() == Some(&number)
     });
     if !is_there {
         return Ok(ForwardChain::default());
     }
-    let drops = foreign_chains::blocking_chains(socket)?.iter().any(|barrier| barrier.is(family, TABLE, CHAIN));
-    let mut request = encode::message(encode::NFT_MSG_GETRULE, 0);
-    request.string(NFTA_RULE_TABLE, TABLE);
-    request.string(NFTA_RULE_CHAIN, CHAIN);
-    let rules = socket.dump(request.with_address_family(number))?;
+    let drops =
+        foreign_chains::find_blocking_chains(socket)?.iter().any(|barrier| barrier.matches_chain(family, TABLE, CHAIN));
+    let mut request = encode::new_nft_message(encode::NFT_MSG_GETRULE, 0);
+    request.string_attribute(NFTA_RULE_TABLE, TABLE);
+    request.string_attribute(NFTA_RULE_CHAIN, CHAIN);
+    let rules = socket.dump_all(request.with_address_family(number))?;
     let ours = rules.iter().filter_map(|payload| {
-        let attributes = Attributes::after(payload, HEADER);
-        let in_chain =
-            attributes.get(NFTA_RULE_TABLE)?.string() == TABLE && attributes.get(NFTA_RULE_CHAIN)?.string() == CHAIN;
+        let attributes = Attributes::after_header(payload, HEADER);
+        let in_chain = attributes.get(NFTA_RULE_TABLE)?.string_attribute() == TABLE
+            && attributes.get(NFTA_RULE_CHAIN)?.string_attribute() == CHAIN;
         let comment = attributes.get(NFTA_RULE_USERDATA)?.payload.get(2..)?;
         let comment = std::str::from_utf8(comment).ok()?.trim_end_matches('\0');
         let subject = comment.strip_prefix(TAG).filter(|_| in_chain)?.to_owned();
@@ -71,12 +72,12 @@ fn forward_chain(socket: &NetlinkSocket, family: Family) -> io::Result<ForwardCh
 
 /// Whether it is one of the two chains that [`sync_accept_rules`] adds rules to.
 pub(crate) fn is_forward_chain(barrier: &BlockingChain) -> bool {
-    [Family::Ipv4, Family::Ipv6].iter().any(|family| barrier.is(*family, TABLE, CHAIN))
+    [Family::Ipv4, Family::Ipv6].iter().any(|family| barrier.matches_chain(*family, TABLE, CHAIN))
 }
 
 /// Reconciles the tagged rules so that they accept the traffic of exactly these links.
 pub(crate) fn sync_accept_rules(socket: &NetlinkSocket, family: Family, links: &[String]) -> io::Result<()> {
-    let chain = forward_chain(socket, family)?;
+    let chain = read_forward_chain(socket, family)?;
     let wanted: Vec<String> = if chain.drops {
         links.iter().flat_map(|link| [format!("i:{link}"), format!("o:{link}")]).collect()
     } else {
@@ -84,19 +85,19 @@ pub(crate) fn sync_accept_rules(socket: &NetlinkSocket, family: Family, links: &
     };
     let mut messages = Vec::new();
     for rule in chain.ours.iter().filter(|rule| !wanted.contains(&rule.subject)) {
-        let mut request = encode::message(encode::NFT_MSG_DELRULE, 0);
-        request.string(NFTA_RULE_TABLE, TABLE);
-        request.string(NFTA_RULE_CHAIN, CHAIN);
-        request.bytes(NFTA_RULE_HANDLE, &rule.handle);
+        let mut request = encode::new_nft_message(encode::NFT_MSG_DELRULE, 0);
+        request.string_attribute(NFTA_RULE_TABLE, TABLE);
+        request.string_attribute(NFTA_RULE_CHAIN, CHAIN);
+        request.put_bytes(NFTA_RULE_HANDLE, &rule.handle);
         messages.push(request);
     }
     for subject in wanted.iter().filter(|subject| !chain.ours.iter().any(|rule| rule.subject == **subject)) {
         let rule = match subject.split_once(':') {
-            Some(("i", link)) => ruleset::incoming_link(link, true),
-            Some((_, link)) => ruleset::outgoing_link(link, true),
+            Some(("i", link)) => ruleset::match_incoming_link(link, true),
+            Some((_, link)) => ruleset::match_outgoing_link(link, true),
             None => continue,
         };
-        let rule = ruleset::rule([rule, ruleset::accept()]);
+        let rule = ruleset::concat_rule([rule, ruleset::accept_packet()]);
         messages.push(encode::prepend_tagged_rule(TABLE, CHAIN, &rule, &format!("{TAG}{subject}")));
     }
     if messages.is_empty() {
@@ -105,27 +106,27 @@ pub(crate) fn sync_accept_rules(socket: &NetlinkSocket, family: Family, links: &
     let (begin, end) = encode::batch_delimiters();
     let messages =
         messages.into_iter().map(|message| message.with_address_family(encode::nfproto(family.into()))).collect();
-    socket.batch(begin, messages, end).map_err(|failure| failure.source)
+    socket.send_nftables_batch(begin, messages, end).map_err(|failure| failure.source)
 }
 
 /// The links that no rule of this `inet` table mentions; empty if the table does not exist.
-pub(crate) fn unmentioned_links<'a>(
+pub(crate) fn links_absent_from_table<'a>(
     socket: &NetlinkSocket,
     table: &str,
     links: &'a [String],
 ) -> io::Result<Vec<&'a str>> {
     let mut request = encode::message_of_family(encode::NFT_MSG_GETTABLE, INET);
-    request.string(NFTA_TABLE_NAME, table);
-    match socket.query(request) {
+    request.string_attribute(NFTA_TABLE_NAME, table);
+    match socket.request_single_reply(request) {
         Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => return Ok(Vec::new()),
         outcome => drop(outcome?),
     }
     let mut request = encode::message_of_family(encode::NFT_MSG_GETRULE, INET);
-    request.string(NFTA_RULE_TABLE, table);
-    let mut rules = socket.dump(request)?;
+    request.string_attribute(NFTA_RULE_TABLE, table);
+    let mut rules = socket.dump_all(request)?;
     let is_of_table =
-        |attributes: Attributes<'_>| attributes.get(NFTA_RULE_TABLE).is_some_and(|it| it.string() == table);
-    rules.retain(|payload| is_of_table(Attributes::after(payload, HEADER)));
+        |attributes: Attributes<'_>| attributes.get(NFTA_RULE_TABLE).is_some_and(|it| it.string_attribute() == table);
+    rules.retain(|payload| is_of_table(Attributes::after_header(payload, HEADER)));
     let is_named = |link: &&str| {
         let name = ruleset::link_key(link);
         rules.iter().any(|rule| rule.windows(name.len()).any(|octets| octets == name))
@@ -134,10 +135,10 @@ pub(crate) fn unmentioned_links<'a>(
 }
 
 /// Names of all tables, of every family, to recognise firewall managers by.
-pub(crate) fn tables(socket: &NetlinkSocket) -> io::Result<Vec<String>> {
-    let payloads = socket.dump(encode::message_of_any_family(encode::NFT_MSG_GETTABLE))?;
+pub(crate) fn list_table_names(socket: &NetlinkSocket) -> io::Result<Vec<String>> {
+    let payloads = socket.dump_all(encode::message_of_any_family(encode::NFT_MSG_GETTABLE))?;
     Ok(payloads
         .iter()
-        .filter_map(|payload| Some(Attributes::after(payload, HEADER).get(NFTA_TABLE_NAME)?.string()))
+        .filter_map(|payload| Some(Attributes::after_header(payload, HEADER).get(NFTA_TABLE_NAME)?.string_attribute()))
         .collect())
 }

@@ -31,26 +31,27 @@ pub(crate) struct BlockingChain {
 
 impl BlockingChain {
     /// Whether it is the chain of that name of a table of that family.
-    pub(crate) fn is(&self, family: Family, table: &str, chain: &str) -> bool {
+    pub(crate) fn matches_chain(&self, family: Family, table: &str, chain: &str) -> bool {
         let family = if family == Family::Ipv4 { "ip" } else { "ip6" };
         (self.family, self.table.as_str(), self.chain.as_str()) == (family, table, chain)
     }
 }
 
 /// Every such chain that is not ours.
-pub(crate) fn blocking_chains(socket: &NetlinkSocket) -> io::Result<Vec<BlockingChain>> {
+pub(crate) fn find_blocking_chains(socket: &NetlinkSocket) -> io::Result<Vec<BlockingChain>> {
     let mut found = Vec::new();
-    for payload in socket.dump(encode::message_of_any_family(encode::NFT_MSG_GETCHAIN))? {
-        let attributes = Attributes::after(&payload, HEADER);
+    for payload in socket.dump_all(encode::message_of_any_family(encode::NFT_MSG_GETCHAIN))? {
+        let attributes = Attributes::after_header(&payload, HEADER);
         let number = payload.first().copied().unwrap_or_default();
-        let text = |kind| attributes.get(kind).map(|attribute| attribute.string()).unwrap_or_default();
+        let text = |kind| attributes.get(kind).map(|attribute| attribute.string_attribute()).unwrap_or_default();
         let Some((_, family)) = FAMILIES.iter().find(|(known, _)| *known == number) else { continue };
         let (table, chain) = (text(NFTA_CHAIN_TABLE), text(NFTA_CHAIN_NAME));
-        let hook = attributes.get(NFTA_CHAIN_HOOK).and_then(|hook| hook.nested().get(NFTA_HOOK_HOOKNUM)?.u32_be());
+        let hook =
+            attributes.get(NFTA_CHAIN_HOOK).and_then(|hook| hook.nested().get(NFTA_HOOK_HOOKNUM)?.u32_be_attribute());
         if hook != Some(Hook::Forward as u32) || (matches!(*family, "ip" | "ip6") && table == names::TABLE) {
             continue;
         }
-        let by_policy = attributes.get(NFTA_CHAIN_POLICY).and_then(|policy| policy.u32_be()) == Some(NF_DROP);
+        let by_policy = attributes.get(NFTA_CHAIN_POLICY).and_then(|policy| policy.u32_be_attribute()) == Some(NF_DROP);
         if by_policy || last_rule_drops_all(socket, number, &table, &chain)? {
             found.push(BlockingChain { family, table, chain, by_policy });
         }
@@ -60,12 +61,12 @@ pub(crate) fn blocking_chains(socket: &NetlinkSocket) -> io::Result<Vec<Blocking
 
 fn last_rule_drops_all(socket: &NetlinkSocket, family: u8, table: &str, chain: &str) -> io::Result<bool> {
     let mut request = encode::message_of_family(encode::NFT_MSG_GETRULE, family);
-    request.string(NFTA_RULE_TABLE, table);
-    request.string(NFTA_RULE_CHAIN, chain);
-    let rules = socket.dump(request)?;
+    request.string_attribute(NFTA_RULE_TABLE, table);
+    request.string_attribute(NFTA_RULE_CHAIN, chain);
+    let rules = socket.dump_all(request)?;
     // Some kernels ignore the filter and dump every chain.
-    let last = rules.iter().map(|payload| Attributes::after(payload, HEADER)).rfind(|attributes| {
-        let is = |kind, wanted| attributes.get(kind).is_some_and(|name| name.string() == wanted);
+    let last = rules.iter().map(|payload| Attributes::after_header(payload, HEADER)).rfind(|attributes| {
+        let is = |kind, wanted| attributes.get(kind).is_some_and(|name| name.string_attribute() == wanted);
         is(NFTA_RULE_TABLE, table) && is(NFTA_RULE_CHAIN, chain)
     });
     Ok(last.is_some_and(|rule| drops_unconditionally(rule).unwrap_or(false)))
@@ -77,14 +78,14 @@ fn drops_unconditionally(rule: Attributes<'_>) -> Option<bool> {
     for element in rule.get(NFTA_RULE_EXPRESSIONS)?.nested() {
         let expression = element.nested();
         let data = || expression.get(NFTA_EXPR_DATA).map(|data| data.nested());
-        ends = match expression.get(NFTA_EXPR_NAME)?.string().as_str() {
+        ends = match expression.get(NFTA_EXPR_NAME)?.string_attribute().as_str() {
             "counter" | "log" => false,
             "reject" => true,
             // As iptables writes it.
-            "target" => data()?.get(NFTA_TARGET_NAME)?.string() == "REJECT",
+            "target" => data()?.get(NFTA_TARGET_NAME)?.string_attribute() == "REJECT",
             "immediate" => {
                 let verdict = data()?.get(NFTA_IMMEDIATE_DATA)?.nested().get(NFTA_DATA_VERDICT)?.nested();
-                verdict.get(NFTA_VERDICT_CODE)?.u32_be() == Some(NF_DROP)
+                verdict.get(NFTA_VERDICT_CODE)?.u32_be_attribute() == Some(NF_DROP)
             }
             _ => return Some(false),
         };

@@ -4,7 +4,7 @@
 
 use crate::model::Family;
 use crate::model::ruleset::{
-    Expression, ICMPV6, LINK_HEADER, NETWORK_HEADER, Rule, TRANSPORT_HEADER, load_protocol, rule,
+    Expression, ICMPV6, LINK_HEADER, NETWORK_HEADER, Rule, TRANSPORT_HEADER, concat_rule, load_protocol,
 };
 
 const META_PROTOCOL: u32 = 1;
@@ -38,23 +38,23 @@ impl SourceField {
             Self::Ipv4 => match_meta_protocol(ETHERTYPE_IPV4),
             Self::Arp => match_meta_protocol(ETHERTYPE_ARP),
             Self::Ipv6 => match_meta_protocol(ETHERTYPE_IPV6),
-            Self::Advertisement => rule([
+            Self::Advertisement => concat_rule([
                 match_meta_protocol(ETHERTYPE_IPV6),
-                vec![load_protocol(0), equals(&[ICMPV6])],
-                vec![payload(TRANSPORT_HEADER, 0, 1, 0), equals(&[ADVERTISEMENT])],
+                vec![load_protocol(0), equals_expression(&[ICMPV6])],
+                vec![payload_expression(TRANSPORT_HEADER, 0, 1, 0), equals_expression(&[ADVERTISEMENT])],
             ]),
             Self::Mac => Vec::new(),
         }
     }
 
     /// Loads the address into `word` on.
-    pub(crate) fn load(self, word: u32) -> Expression {
+    pub(crate) fn load_address_expression(self, word: u32) -> Expression {
         match self {
-            Self::Ipv4 => payload(NETWORK_HEADER, 12, 4, word),
-            Self::Arp => payload(NETWORK_HEADER, 14, 4, word),
-            Self::Ipv6 => payload(NETWORK_HEADER, 8, 16, word),
-            Self::Advertisement => payload(TRANSPORT_HEADER, 8, 16, word),
-            Self::Mac => payload(LINK_HEADER, 6, 6, word),
+            Self::Ipv4 => payload_expression(NETWORK_HEADER, 12, 4, word),
+            Self::Arp => payload_expression(NETWORK_HEADER, 14, 4, word),
+            Self::Ipv6 => payload_expression(NETWORK_HEADER, 8, 16, word),
+            Self::Advertisement => payload_expression(TRANSPORT_HEADER, 8, 16, word),
+            Self::Mac => payload_expression(LINK_HEADER, 6, 6, word),
         }
     }
 
@@ -70,36 +70,37 @@ impl SourceField {
 
 /// Rules that match double-tagged frames. Their addresses are not at the offsets that rules check, and a receiver
 /// strips all tags that name no VLAN.
-pub(crate) fn double_tagged() -> impl Iterator<Item = Rule> {
-    let behind = |outer| ETHERTYPES_TAGGED.map(|inner| rule([match_ethertype(outer, 0), match_ethertype(inner, 1)]));
+pub(crate) fn match_double_vlan_tagged() -> impl Iterator<Item = Rule> {
+    let behind =
+        |outer| ETHERTYPES_TAGGED.map(|inner| concat_rule([match_ethertype(outer, 0), match_ethertype(inner, 1)]));
     ETHERTYPES_TAGGED.into_iter().flat_map(behind)
 }
 
 /// Matches frames with an IPv4 packet and no tag, which most are.
-pub(crate) fn plain_ipv4() -> Rule {
+pub(crate) fn match_untagged_ipv4() -> Rule {
     match_ethertype(ETHERTYPE_IPV4, 0)
 }
 
 /// Matches tagged frames, and all others except IPv4, ARP and, if `with_ipv6`, IPv6.
-pub(crate) fn other_ethertypes(with_ipv6: bool) -> Rule {
+pub(crate) fn match_other_ethertypes(with_ipv6: bool) -> Rule {
     let usual = [ETHERTYPE_IPV4, ETHERTYPE_ARP].into_iter().chain(with_ipv6.then_some(ETHERTYPE_IPV6));
     let differs = |kind: u16| Expression::Compare { equal: false, value: kind.to_be_bytes().to_vec() };
-    usual.flat_map(|kind| [payload(LINK_HEADER, 12, 2, 0), differs(kind)]).collect()
+    usual.flat_map(|kind| [payload_expression(LINK_HEADER, 12, 2, 0), differs(kind)]).collect()
 }
 
 /// Matches the EtherType after this many VLAN tags. The kernel's `meta protocol` is the type after one or two tags.
 fn match_ethertype(kind: u16, tags: u32) -> Rule {
-    vec![payload(LINK_HEADER, 12 + 4 * tags, 2, 0), equals(&kind.to_be_bytes())]
+    vec![payload_expression(LINK_HEADER, 12 + 4 * tags, 2, 0), equals_expression(&kind.to_be_bytes())]
 }
 
 fn match_meta_protocol(kind: u16) -> Rule {
-    vec![Expression::Meta { key: META_PROTOCOL, word: 0 }, equals(&kind.to_be_bytes())]
+    vec![Expression::Meta { key: META_PROTOCOL, word: 0 }, equals_expression(&kind.to_be_bytes())]
 }
 
-fn equals(value: &[u8]) -> Expression {
+fn equals_expression(value: &[u8]) -> Expression {
     Expression::Compare { equal: true, value: value.to_vec() }
 }
 
-fn payload(base: u32, offset: u32, length: u32, word: u32) -> Expression {
+fn payload_expression(base: u32, offset: u32, length: u32, word: u32) -> Expression {
     Expression::Payload { base, offset, length, word }
 }

@@ -34,23 +34,24 @@ pub(crate) struct TableError {
 
 /// The fingerprint of our table, whose maps should be those of `wanted`; `None` when there is none, or it is not one we
 /// finished.
-pub(crate) fn fingerprint(
+pub(crate) fn read_table_fingerprint(
     socket: &NetlinkSocket,
     layer: Layer,
     wanted: Option<&Ruleset>,
 ) -> io::Result<Option<Fingerprint>> {
     let family = encode::nfproto(layer);
-    let Some(flags) = flags(socket, family)? else { return Ok(None) };
-    let chains = chains(socket, family)?;
+    let Some(flags) = read_table_flags(socket, family)? else { return Ok(None) };
+    let chains = dump_chains(socket, family)?;
     let chains = filter_own_table(&chains, NFTA_CHAIN_TABLE);
     let digest = chains.iter().find_map(parse_digest_chain);
-    let mut request = encode::message(encode::NFT_MSG_GETRULE, 0);
-    request.string(NFTA_RULE_TABLE, TABLE);
-    let rules = socket.dump(request.with_address_family(family))?;
+    let mut request = encode::new_nft_message(encode::NFT_MSG_GETRULE, 0);
+    request.string_attribute(NFTA_RULE_TABLE, TABLE);
+    let rules = socket.dump_all(request.with_address_family(family))?;
     let rules = filter_own_table(&rules, NFTA_RULE_TABLE);
     // skep's chains have the policy accept.
-    let lets_through =
-        |chain: &Attributes<'_>| chain.get(NFTA_CHAIN_POLICY).is_none_or(|policy| policy.u32_be() == Some(NF_ACCEPT));
+    let lets_through = |chain: &Attributes<'_>| {
+        chain.get(NFTA_CHAIN_POLICY).is_none_or(|policy| policy.u32_be_attribute() == Some(NF_ACCEPT))
+    };
     let is_ours =
         |rule: &Attributes<'_>| rule.get(NFTA_RULE_USERDATA).is_some_and(|mark| mark.payload == encode::OWNER_TAG);
     let is_as_made = flags & DORMANT == 0 && chains.iter().all(lets_through) && rules.iter().all(is_ours);
@@ -65,65 +66,68 @@ pub(crate) fn fingerprint(
 }
 
 /// The digest recorded in the table, regardless of external changes; `None` if there is none.
-pub(crate) fn digest(socket: &NetlinkSocket, layer: Layer) -> io::Result<Option<u64>> {
-    Ok(filter_own_table(&chains(socket, encode::nfproto(layer))?, NFTA_CHAIN_TABLE).iter().find_map(parse_digest_chain))
+pub(crate) fn read_recorded_digest(socket: &NetlinkSocket, layer: Layer) -> io::Result<Option<u64>> {
+    Ok(filter_own_table(&dump_chains(socket, encode::nfproto(layer))?, NFTA_CHAIN_TABLE)
+        .iter()
+        .find_map(parse_digest_chain))
 }
 
-fn chains(socket: &NetlinkSocket, family: u8) -> io::Result<Vec<Vec<u8>>> {
-    socket.dump(encode::message(encode::NFT_MSG_GETCHAIN, 0).with_address_family(family))
+fn dump_chains(socket: &NetlinkSocket, family: u8) -> io::Result<Vec<Vec<u8>>> {
+    socket.dump_all(encode::new_nft_message(encode::NFT_MSG_GETCHAIN, 0).with_address_family(family))
 }
 
 fn parse_digest_chain(chain: &Attributes<'_>) -> Option<u64> {
-    let name = chain.get(NFTA_CHAIN_NAME)?.string();
+    let name = chain.get(NFTA_CHAIN_NAME)?.string_attribute();
     u64::from_str_radix(name.strip_prefix(DIGEST_PREFIX)?, 16).ok()
 }
 
 /// Filters a dump to skep's table by the attribute `of_table`, as the kernel may dump all tables.
 fn filter_own_table(payloads: &[Vec<u8>], of_table: u16) -> Vec<Attributes<'_>> {
-    let all = payloads.iter().map(|payload| Attributes::after(payload, HEADER));
-    all.filter(|attributes| attributes.get(of_table).is_some_and(|table| table.string() == TABLE)).collect()
+    let all = payloads.iter().map(|payload| Attributes::after_header(payload, HEADER));
+    all.filter(|attributes| attributes.get(of_table).is_some_and(|table| table.string_attribute() == TABLE)).collect()
 }
 
 /// The digest of a map's elements; 0 if the map does not exist.
 fn map_elements_digest(socket: &NetlinkSocket, family: u8, map: &str) -> io::Result<u64> {
-    let answers = match socket.dump(encode::list_elements(TABLE, map).with_address_family(family)) {
+    let answers = match socket.dump_all(encode::list_elements(TABLE, map).with_address_family(family)) {
         Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => return Ok(0),
         answers => answers?,
     };
-    let elements = answers.iter().flat_map(|payload| encode::read_elements(Attributes::after(payload, HEADER)));
+    let elements =
+        answers.iter().flat_map(|payload| encode::parse_map_elements(Attributes::after_header(payload, HEADER)));
     Ok(elements.fold(0, |sum, (key, value)| sum.wrapping_add(element_digest(map, &key, &value))))
 }
 
 /// Whether a chain of our table is there and has a rule.
-pub(crate) fn has_rules(socket: &NetlinkSocket, layer: Layer, chain: &str) -> io::Result<bool> {
-    let mut request = encode::message(encode::NFT_MSG_GETRULE, 0);
-    request.string(NFTA_RULE_TABLE, TABLE);
-    request.string(NFTA_RULE_CHAIN, chain);
-    let rules = socket.dump(request.with_address_family(encode::nfproto(layer)))?;
+pub(crate) fn chain_has_rules(socket: &NetlinkSocket, layer: Layer, chain: &str) -> io::Result<bool> {
+    let mut request = encode::new_nft_message(encode::NFT_MSG_GETRULE, 0);
+    request.string_attribute(NFTA_RULE_TABLE, TABLE);
+    request.string_attribute(NFTA_RULE_CHAIN, chain);
+    let rules = socket.dump_all(request.with_address_family(encode::nfproto(layer)))?;
     Ok(!filter_own_table(&rules, NFTA_RULE_TABLE).is_empty())
 }
 
 /// The ruleset generation, which changes with every transaction on any table in the socket's namespace.
-pub(crate) fn generation(socket: &NetlinkSocket) -> Option<u32> {
+pub(crate) fn read_ruleset_generation(socket: &NetlinkSocket) -> Option<u32> {
     const NFT_MSG_GETGEN: u16 = 16;
     const NFTA_GEN_ID: u16 = 1;
-    let answer = socket.query(encode::message_of_any_family(NFT_MSG_GETGEN)).ok()?;
-    Attributes::after(&answer, HEADER).get(NFTA_GEN_ID)?.u32_be()
+    let answer = socket.request_single_reply(encode::message_of_any_family(NFT_MSG_GETGEN)).ok()?;
+    Attributes::after_header(&answer, HEADER).get(NFTA_GEN_ID)?.u32_be_attribute()
 }
 
 /// Whether there is a table of ours for a layer.
 fn exists(socket: &NetlinkSocket, layer: Layer) -> io::Result<bool> {
-    Ok(flags(socket, encode::nfproto(layer))?.is_some())
+    Ok(read_table_flags(socket, encode::nfproto(layer))?.is_some())
 }
 
 /// The flags of our table; `None` when there is none.
-fn flags(socket: &NetlinkSocket, family: u8) -> io::Result<Option<u32>> {
-    let mut request = encode::message(encode::NFT_MSG_GETTABLE, 0);
-    request.string(NFTA_TABLE_NAME, TABLE);
-    match socket.query(request.with_address_family(family)) {
+fn read_table_flags(socket: &NetlinkSocket, family: u8) -> io::Result<Option<u32>> {
+    let mut request = encode::new_nft_message(encode::NFT_MSG_GETTABLE, 0);
+    request.string_attribute(NFTA_TABLE_NAME, TABLE);
+    match socket.request_single_reply(request.with_address_family(family)) {
         Ok(table) => {
-            let flags = Attributes::after(&table, HEADER).get(NFTA_TABLE_FLAGS);
-            Ok(Some(flags.and_then(|flags| flags.u32_be()).unwrap_or(0)))
+            let flags = Attributes::after_header(&table, HEADER).get(NFTA_TABLE_FLAGS);
+            Ok(Some(flags.and_then(|flags| flags.u32_be_attribute()).unwrap_or(0)))
         }
         Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => Ok(None),
         Err(failure) => Err(failure),
@@ -140,20 +144,25 @@ pub(crate) fn replace(socket: &NetlinkSocket, ruleset: &Ruleset) -> Result<(), T
         labels.push(label);
         messages.push(message);
     }
-    transact(socket, ruleset.layer, messages, &labels)
+    commit_transaction(socket, ruleset.layer, messages, &labels)
 }
 
 /// Removes our table for a layer; that there is none is fine.
 pub(crate) fn remove(socket: &NetlinkSocket, layer: Layer) -> Result<(), TableError> {
     // Adding first makes removing one that does not exist succeed.
     let messages = vec![encode::add_table(TABLE), encode::remove_table(TABLE)];
-    transact(socket, layer, messages, &["table".to_owned(), "removal of the table".to_owned()])
+    commit_transaction(socket, layer, messages, &["table".to_owned(), "removal of the table".to_owned()])
 }
 
-fn transact(socket: &NetlinkSocket, layer: Layer, messages: Vec<Message>, labels: &[String]) -> Result<(), TableError> {
+fn commit_transaction(
+    socket: &NetlinkSocket,
+    layer: Layer,
+    messages: Vec<Message>,
+    labels: &[String],
+) -> Result<(), TableError> {
     let (begin, end) = encode::batch_delimiters();
     let messages = messages.into_iter().map(|message| message.with_address_family(encode::nfproto(layer))).collect();
-    socket.batch(begin, messages, end).map_err(|BatchError { index, source }| TableError {
+    socket.send_nftables_batch(begin, messages, end).map_err(|BatchError { index, source }| TableError {
         detail: index.and_then(|index| labels.get(index)).cloned().unwrap_or_else(|| "transaction".to_owned()),
         source,
     })
@@ -161,7 +170,7 @@ fn transact(socket: &NetlinkSocket, layer: Layer, messages: Vec<Message>, labels
 
 /// The empty chain whose name identifies the table's content.
 pub(super) fn digest_chain(digest: u64) -> Chain {
-    Chain::plain(format!("{DIGEST_PREFIX}{digest:016x}"), Vec::new())
+    Chain::regular_chain(format!("{DIGEST_PREFIX}{digest:016x}"), Vec::new())
 }
 
 /// The messages, and what each is about. Removing a table that is not there would be refused.

@@ -32,10 +32,10 @@ pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
         remove_links(place, old, new, is_encrypted_tunnel, &mut ops);
     }
     for (place, old, new) in &pairs {
-        remove_traffic(place, old, new, &mut ops);
+        remove_stale_forwarding_state(place, old, new, &mut ops);
     }
     for (place, old, new) in &pairs {
-        replace_rules(place, old, new, &mut ops);
+        update_rules_before_links(place, old, new, &mut ops);
     }
     for (place, old, new) in &pairs {
         let goes = *place != &NetnsId::Host && !desired.places.contains_key(place);
@@ -44,7 +44,7 @@ pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
         remove_links(place, old, new, |link| !is_spared(link) && !is_encrypted_tunnel(link), &mut ops);
     }
     for (place, old, new) in &pairs {
-        set_defaults(place, old, new, &mut ops);
+        set_ipsec_and_early_sysctls(place, old, new, &mut ops);
     }
     for (place, old, new) in &pairs {
         add_links(place, old, new, desired, &mut ops);
@@ -53,7 +53,7 @@ pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
         configure_links(place, old, new, &mut ops);
     }
     for (place, old, new) in &pairs {
-        add_traffic(place, old, new, &mut ops);
+        bring_up_links_and_routes(place, old, new, &mut ops);
     }
     for place in observed.places.keys().filter(|place| !desired.places.contains_key(place)) {
         if let NetnsId::Named(name) = place {
@@ -64,12 +64,12 @@ pub(crate) fn diff(observed: &Plan, desired: &Plan) -> Vec<Op> {
 }
 
 /// Whether the link has to be recreated.
-fn needs_recreation(old: &Link, new: &Link) -> bool {
+fn link_needs_recreation(old: &Link, new: &Link) -> bool {
     old.kind != new.kind
 }
 
 /// Whether a link that stays, or comes, has to be changed.
-fn needs_update(old: &Link, new: &Link) -> bool {
+fn link_needs_update(old: &Link, new: &Link) -> bool {
     (new.mac.is_some() && old.mac != new.mac)
         || (new.mtu.is_some() && old.mtu != new.mtu)
         || (new.master.is_some() && old.master != new.master)
@@ -77,9 +77,9 @@ fn needs_update(old: &Link, new: &Link) -> bool {
 }
 
 /// Whether a link stays without being recreated. If it does not, the kernel removes what is attached to it.
-fn survives(name: &str, old: &NetnsState, new: &NetnsState) -> bool {
+fn link_is_kept(name: &str, old: &NetnsState, new: &NetnsState) -> bool {
     match (old.links.get(name), new.links.get(name)) {
-        (Some(old), Some(new)) => !needs_recreation(old, new),
+        (Some(old), Some(new)) => !link_needs_recreation(old, new),
         _ => false,
     }
 }
@@ -91,7 +91,7 @@ fn keeps_serving_backend(old: &BTreeMap<Ipv4Addr, u32>, new: &BTreeMap<Ipv4Addr,
         || new.iter().any(|(backend, weight)| *weight > 0 && old.get(backend).is_some_and(|weight| *weight > 0))
 }
 
-fn remove_traffic(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
+fn remove_stale_forwarding_state(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
     let at = || place.clone();
     for (mark, backends) in &old.services {
         let Some(wanted) = new.services.get(mark) else {
@@ -102,7 +102,7 @@ fn remove_traffic(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut
             remove_or_drain_backends(place, *mark, backends, wanted, ops);
         }
     }
-    let stays = |link: &String| survives(link, old, new);
+    let stays = |link: &String| link_is_kept(link, old, new);
     for ((link, address), mac) in &old.neighbours {
         if stays(link) && !new.neighbours.contains_key(&(link.clone(), *address)) {
             ops.push(Op::RemoveNeighbour { place: at(), link: link.clone(), address: *address, mac: *mac });
@@ -129,9 +129,9 @@ fn remove_traffic(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut
 /// Updates the rules of a namespace whose links stay: they may steer traffic away from removed objects, and depend on
 /// no new ones. Services handed to IPVS must exist there first, or clients that the rules served so far would be
 /// refused.
-fn replace_rules(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
-    set_services(place, old, new, |mark| service_comes_first(old, new, mark), ops);
-    set_firewalls(place, old, new, |layer| rules_come_first(old, new, layer), ops);
+fn update_rules_before_links(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
+    sync_virtual_services(place, old, new, |mark| service_precedes_link_changes(old, new, mark), ops);
+    set_firewalls(place, old, new, |layer| rules_precede_link_changes(old, new, layer), ops);
 }
 
 /// Brings the tables of the chosen layers to their rules, where they differ.
@@ -152,12 +152,12 @@ fn set_firewalls(
     }
 }
 
-fn rules_come_first(old: &NetnsState, new: &NetnsState, layer: Layer) -> bool {
-    old.table(layer).is_some() && new.links.keys().all(|link| survives(link, old, new))
+fn rules_precede_link_changes(old: &NetnsState, new: &NetnsState, layer: Layer) -> bool {
+    old.table(layer).is_some() && new.links.keys().all(|link| link_is_kept(link, old, new))
 }
 
-fn service_comes_first(old: &NetnsState, new: &NetnsState, mark: u32) -> bool {
-    !old.services.contains_key(&mark) && rules_come_first(old, new, Family::Ipv4.into())
+fn service_precedes_link_changes(old: &NetnsState, new: &NetnsState, mark: u32) -> bool {
+    !old.services.contains_key(&mark) && rules_precede_link_changes(old, new, Family::Ipv4.into())
 }
 
 /// Removes deleted backends and sets draining ones to weight 0.
@@ -193,7 +193,7 @@ fn remove_links(
     ops: &mut Vec<Op>,
 ) {
     for (name, link) in &old.links {
-        if chosen(link) && !survives(name, old, new) {
+        if chosen(link) && !link_is_kept(name, old, new) {
             ops.push(Op::RemoveLink { place: place.clone(), link: name.clone() });
         }
     }
@@ -201,7 +201,7 @@ fn remove_links(
 
 /// Sets the namespace's sysctls, which new links inherit, and the encryption that must exist before a tunnel carries
 /// traffic.
-fn set_defaults(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
+fn set_ipsec_and_early_sysctls(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
     let before = old.sealing.clone().unwrap_or_default();
     if let Some(sealing) = new.sealing.clone().filter(|sealing| !sealing.is_met_by(&before)) {
         ops.push(Op::SetSealing { place: place.clone(), sealing, before });
@@ -235,7 +235,7 @@ fn add_links(place: &NetnsId, old: &NetnsState, new: &NetnsState, desired: &Plan
     let mut links: Vec<(&String, &Link)> = new.links.iter().collect();
     links.sort_by_key(|(name, link)| (rank(link), *name));
     for (name, link) in links {
-        let fresh = !survives(name, old, new);
+        let fresh = !link_is_kept(name, old, new);
         let inner = matches!(link.kind, LinkKind::Veth { outer: false, .. });
         if fresh && !inner && link.kind != LinkKind::Loopback {
             let inner_mac = match &link.kind {
@@ -247,7 +247,7 @@ fn add_links(place: &NetnsId, old: &NetnsState, new: &NetnsState, desired: &Plan
             ops.push(Op::AddLink { place: place.clone(), name: name.clone(), link: link.clone(), inner_mac });
         }
         let change = match old.links.get(name).filter(|_| !fresh) {
-            Some(before) => needs_update(before, link),
+            Some(before) => link_needs_update(before, link),
             None => link.master.is_some(),
         };
         if change {
@@ -258,7 +258,7 @@ fn add_links(place: &NetnsId, old: &NetnsState, new: &NetnsState, desired: &Plan
 
 fn configure_links(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
     let at = || place.clone();
-    let kept = |link: &String| survives(link, old, new);
+    let kept = |link: &String| link_is_kept(link, old, new);
     // A recreated link has default sysctls, and they determine which addresses it may have.
     let differs = |name: &str, value: &String| {
         link_of_sysctl(name, new).is_some_and(|link| !kept(link) || old.sysctls.get(name) != Some(value))
@@ -279,13 +279,13 @@ fn configure_links(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mu
             ops.push(Op::SetForwarding { place: at(), link: link.clone(), mac: *mac, node: *node });
         }
     }
-    set_firewalls(place, old, new, |layer| !rules_come_first(old, new, layer), ops);
+    set_firewalls(place, old, new, |layer| !rules_precede_link_changes(old, new, layer), ops);
     set_sysctls(place, new, |name, value| needs_netfilter_module(name) && old.sysctls.get(name) != Some(value), ops);
 }
 
-fn add_traffic(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
+fn bring_up_links_and_routes(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Vec<Op>) {
     let at = || place.clone();
-    let kept = |link: &String| survives(link, old, new);
+    let kept = |link: &String| link_is_kept(link, old, new);
     for (name, link) in &new.links {
         let before = old.links.get(name).filter(|_| kept(name));
         if before.map_or(link.up, |before| before.up != link.up) {
@@ -302,11 +302,17 @@ fn add_traffic(place: &NetnsId, old: &NetnsState, new: &NetnsState, ops: &mut Ve
             ops.push(Op::AddWayBack { place: at(), way: way.clone() });
         }
     }
-    set_services(place, old, new, |mark| !service_comes_first(old, new, mark), ops);
+    sync_virtual_services(place, old, new, |mark| !service_precedes_link_changes(old, new, mark), ops);
 }
 
 /// Brings the chosen virtual services to their backends.
-fn set_services(place: &NetnsId, old: &NetnsState, new: &NetnsState, chosen: impl Fn(u32) -> bool, ops: &mut Vec<Op>) {
+fn sync_virtual_services(
+    place: &NetnsId,
+    old: &NetnsState,
+    new: &NetnsState,
+    chosen: impl Fn(u32) -> bool,
+    ops: &mut Vec<Op>,
+) {
     let at = || place.clone();
     for (mark, backends) in new.services.iter().filter(|(mark, _)| chosen(**mark)) {
         let before = old.services.get(mark);

@@ -169,7 +169,7 @@ impl Kernel for Model {
             }
             Op::AmendFirewall { place, before, ruleset, .. } => {
                 let table = table(self.0.places.get_mut(&place).unwrap(), ruleset.layer).as_mut().unwrap();
-                let digest = ruleset.digest_within(table.fingerprint.digest, &before);
+                let digest = ruleset.digest_after_replacing(table.fingerprint.digest, &before);
                 *table = Firewall::new(amended(table.ruleset.as_deref().unwrap().clone(), &before, &ruleset));
                 assert_eq!(table.fingerprint.digest, digest);
             }
@@ -261,7 +261,7 @@ fn plan_of(octets: &[u8]) -> Plan {
         }
         if next() % 2 > 0 {
             let mut ruleset = Ruleset::default();
-            ruleset.chains.push(Chain::plain(format!("c{}", next() % 3), Vec::new()));
+            ruleset.chains.push(Chain::regular_chain(format!("c{}", next() % 3), Vec::new()));
             space.firewall = Some(Firewall::new(ruleset.clone()));
             if next() % 2 > 0 {
                 space.firewall_ipv6 = Some(Firewall::new(Ruleset { layer: Family::Ipv6.into(), ..ruleset }));
@@ -410,7 +410,7 @@ fn ipvs_knows_a_service_before_rules_leave_it_its_clients() {
     let mut before = Plan::default();
     before.namespace_mut(&place).firewall = Some(Firewall::new(Ruleset::default()));
     let mut after = before.clone();
-    let chains = vec![Chain::plain("mark".to_owned(), Vec::new())];
+    let chains = vec![Chain::regular_chain("mark".to_owned(), Vec::new())];
     after.namespace_mut(&place).firewall = Some(Firewall::new(Ruleset { chains, ..Ruleset::default() }));
     after.namespace_mut(&place).services.insert(1, [(Ipv4Addr::LOCALHOST, 1)].into());
     let ops = diff(&before, &after);

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::load;
-use super::replace::replace_if_free;
+use super::replace::replace_unless_locked;
 
 /// How long ago a directory has to have changed for its stamp to tell that from the next change: file systems count in
 /// ticks of the kernel's clock, and give the number of an inode that is gone to a new one.
@@ -26,17 +26,17 @@ const MIN_STAMP_AGE_COARSE: Duration = Duration::from_millis(1100);
 
 /// What changes in a directory when a file of it comes, goes or is replaced, see [`replace`](super::replace).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Stamp {
+struct DirectoryStamp {
     device: u64,
     inode: u64,
     /// Seconds and nanoseconds since 1970.
     changed: (i64, i64),
 }
 
-impl Stamp {
+impl DirectoryStamp {
     /// `None` unless the next change would make it another. To be taken before the directory is read: what comes in between is
     /// read again.
-    fn read_stable(parent: impl AsFd, path: &Path) -> Option<Self> {
+    fn read_if_stable(parent: impl AsFd, path: &Path) -> Option<Self> {
         let found = fstatat(parent, path, AtFlags::empty()).ok()?;
         let stamp = Self { device: found.st_dev, inode: found.st_ino, changed: (found.st_ctime, found.st_ctime_nsec) };
         stamp.is_stable_at(now()).then_some(stamp)
@@ -60,8 +60,8 @@ fn boot_time() -> Duration {
     now().saturating_sub(clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default())
 }
 
-/// What is kept of each directory, and whether the next process finds it in a file: see [`Cache::leave`].
-type CacheEntries<T> = HashMap<OsString, (Stamp, Arc<T>, bool)>;
+/// What is kept of each directory, and whether the next process finds it in a file: see [`Cache::save_to_file`].
+type CacheEntries<T> = HashMap<OsString, (DirectoryStamp, Arc<T>, bool)>;
 
 /// That file: the release that wrote it, [`boot_time`] as it was then, and each directory with its stamp and what it holds.
 type SavedCache<T> = (String, Duration, Vec<(String, u64, u64, (i64, i64), T)>);
@@ -86,7 +86,7 @@ impl<T> Default for Cache<T> {
 impl<T> Cache<T> {
     /// Loads the cache that another process [saved](Self::leave) in a file, if this one is still empty. Returns whether
     /// it was empty.
-    pub fn take_over(&self, file: &Path) -> bool
+    pub fn load_from_file(&self, file: &Path) -> bool
     where
         T: DeserializeOwned,
     {
@@ -100,15 +100,24 @@ impl<T> Cache<T> {
             && at.abs_diff(boot_time()) < MIN_STAMP_AGE
         {
             known.extend(left.into_iter().map(|(directory, device, inode, changed, value)| {
-                (directory.into(), (Stamp { device, inode, changed }, Arc::new(value), true))
+                (directory.into(), (DirectoryStamp { device, inode, changed }, Arc::new(value), true))
             }));
         }
         true
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `load_from_file`")]
+    pub fn take_over(&self, file: &Path) -> bool
+    where
+        T: DeserializeOwned,
+    {
+        self.load_from_file(file)
+    }
+
     /// Saves the cache for the next process, in a file that does not survive a reboot, unless all of it is saved
     /// already. A failure only costs the next process time.
-    pub fn leave(&self, file: &Path)
+    pub fn save_to_file(&self, file: &Path)
     where
         T: Serialize,
     {
@@ -120,8 +129,17 @@ impl<T> Cache<T> {
             Some((directory.to_str()?, stamp.device, stamp.inode, stamp.changed, &**value))
         });
         if let Ok(text) = serde_json::to_vec(&(RELEASE, boot_time(), entries.collect::<Vec<_>>())) {
-            replace_if_free(file, &text).ok();
+            replace_unless_locked(file, &text).ok();
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `save_to_file`")]
+    pub fn leave(&self, file: &Path)
+    where
+        T: Serialize,
+    {
+        self.save_to_file(file)
     }
 
     /// What `read` gives for a directory, which has to be the only one that is asked for.
@@ -131,7 +149,13 @@ impl<T> Cache<T> {
     pub fn get<E>(&self, directory: &Path, read: impl Fn(&Path) -> Result<T, E>) -> Result<Arc<T>, E> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let mut before = std::mem::take(&mut *known);
-        reuse_or_read(&mut before, &mut known, directory.to_owned(), Stamp::read_stable(AT_FDCWD, directory), &read)
+        reuse_or_read(
+            &mut before,
+            &mut known,
+            directory.to_owned(),
+            DirectoryStamp::read_if_stable(AT_FDCWD, directory),
+            &read,
+        )
     }
 
     /// What `read` gives for a directory, one of those that are asked for. What is kept of one that is gone makes room for another
@@ -145,7 +169,13 @@ impl<T> Cache<T> {
         if before.is_empty() && known.len() == known.capacity() {
             known.retain(|directory, _| Path::new(directory).exists());
         }
-        reuse_or_read(&mut before, &mut known, directory.to_owned(), Stamp::read_stable(AT_FDCWD, directory), &read)
+        reuse_or_read(
+            &mut before,
+            &mut known,
+            directory.to_owned(),
+            DirectoryStamp::read_if_stable(AT_FDCWD, directory),
+            &read,
+        )
     }
 
     /// What `read` gives for each of these directories in `parent`, which have to be all that are asked for.
@@ -160,7 +190,7 @@ impl<T> Cache<T> {
         known.reserve(before.len());
         // To find a name in it takes half as long as to walk the whole path.
         let opened = File::open(parent).ok();
-        let stamp = |name: &String| Stamp::read_stable(opened.as_ref()?, name.as_ref());
+        let stamp = |name: &String| DirectoryStamp::read_if_stable(opened.as_ref()?, name.as_ref());
         names.iter().map(|name| reuse_or_read(&mut before, &mut known, parent.join(name), stamp(name), &read)).collect()
     }
 }
@@ -170,7 +200,7 @@ fn reuse_or_read<T, E>(
     before: &mut CacheEntries<T>,
     known: &mut CacheEntries<T>,
     directory: PathBuf,
-    stamp: Option<Stamp>,
+    stamp: Option<DirectoryStamp>,
     read: &impl Fn(&Path) -> Result<T, E>,
 ) -> Result<Arc<T>, E> {
     let same = before.remove(directory.as_os_str()).filter(|(read, ..)| Some(*read) == stamp);
@@ -212,9 +242,9 @@ mod tests {
             let found = cache.get_each(root.path(), &names, load_all::<u32>);
             assert_eq!(one, *found[number % 2].as_ref().unwrap());
             let next = Cache::default();
-            assert!(next.take_over(&file));
+            assert!(next.load_from_file(&file));
             let taken_over = next.get_each(root.path(), &names, load_all::<u32>);
-            next.leave(&file);
+            next.save_to_file(&file);
             for (directory, values) in directories.iter().cycle().zip(found.into_iter().chain(taken_over)) {
                 assert_eq!(*values.unwrap(), load_all::<u32>(directory).unwrap());
             }
@@ -230,10 +260,10 @@ mod tests {
         let reads = std::cell::Cell::new(0);
         let look = || {
             let cache = Cache::<u32>::default();
-            cache.take_over(&file);
+            cache.load_from_file(&file);
             let read = |_: &Path| Ok::<_, std::convert::Infallible>(reads.replace(reads.get() + 1));
             let value = *cache.get(&directory, read).unwrap();
-            cache.leave(&file);
+            cache.save_to_file(&file);
             value
         };
         assert_eq!([look(), look(), look()], [0; 3]);
@@ -257,7 +287,7 @@ mod tests {
     #[test]
     fn a_stamp_in_seconds_may_be_that_of_a_later_change() {
         let is_settled = |nanoseconds, age| {
-            let stamp = Stamp { device: 1, inode: 1, changed: (5, nanoseconds) };
+            let stamp = DirectoryStamp { device: 1, inode: 1, changed: (5, nanoseconds) };
             stamp.is_stable_at(Duration::from_secs(5) + Duration::from_millis(age))
         };
         assert_eq!([is_settled(1, 50), is_settled(1, 200)], [false, true]);

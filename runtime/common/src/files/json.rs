@@ -63,7 +63,7 @@ fn to_json_line<T: Serialize + ?Sized>(path: &Path, value: &T) -> Result<Vec<u8>
 /// # Errors
 /// The file cannot be read, or holds something else.
 pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LoadError> {
-    let text = match read(path) {
+    let text = match read_small_file(path) {
         Ok(text) => text,
         Err(failure) if failure.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(FileError::context("read", path)(source).into()),
@@ -75,7 +75,7 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LoadError> {
 }
 
 /// As [`fs::read`], in three system calls instead of five where the file is as small as most are: a list reads hundreds.
-fn read(path: &Path) -> io::Result<Vec<u8>> {
+fn read_small_file(path: &Path) -> io::Result<Vec<u8>> {
     const SMALL: usize = 4096;
     let mut file = File::open(path)?;
     let mut text = vec![0; SMALL];
@@ -94,14 +94,14 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 /// The directory or a file cannot be read, or a file holds something else.
 pub fn load_all<T: DeserializeOwned>(directory: &Path) -> Result<Vec<T>, LoadError> {
     let mut values = Vec::new();
-    for path in files_in(directory)? {
+    for path in list_json_files(directory)? {
         values.extend(load(&path)?);
     }
     Ok(values)
 }
 
 /// The files that [`load_all`] reads, in the order of their names.
-fn files_in(directory: &Path) -> Result<Vec<PathBuf>, FileError> {
+fn list_json_files(directory: &Path) -> Result<Vec<PathBuf>, FileError> {
     let failed = || FileError::context("read", directory);
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,

@@ -34,9 +34,9 @@ impl FileLock {
     /// The file cannot be opened, as where its directory is missing, or not be locked.
     pub fn exclusive(path: &Path) -> Result<Self, FileError> {
         loop {
-            let lock = Self { file: open(path, true)? };
+            let lock = Self { file: open_lock_file(path, true)? };
             lock.file.lock().map_err(FileError::context("lock", path))?;
-            if lock.is_at(path) {
+            if lock.is_current_file_at(path) {
                 return Ok(lock);
             }
         }
@@ -52,7 +52,7 @@ impl FileLock {
         patience: Duration,
         mut is_stuck: impl FnMut() -> bool,
     ) -> Result<Option<Self>, FileError> {
-        if let Some(lock) = Self::attempt(path)? {
+        if let Some(lock) = Self::try_exclusive(path)? {
             return Ok(Some(lock));
         }
         // Waiters in flock(2) are woken immediately and in order, so wait on a thread, which may be left blocked there.
@@ -76,7 +76,7 @@ impl FileLock {
     pub fn holder(path: &Path) -> Option<u32> {
         let file = fs::metadata(path).ok()?;
         let file = format!("{:02x}:{:02x}:{}", major(file.dev()), minor(file.dev()), file.ino());
-        (0..HOLDER_READ_ATTEMPTS).find_map(|_| holder_of(&file, &fs::read_to_string("/proc/locks").ok()?))
+        (0..HOLDER_READ_ATTEMPTS).find_map(|_| parse_lock_holder_pid(&file, &fs::read_to_string("/proc/locks").ok()?))
     }
 
     /// Takes a shared lock, waiting for an [exclusive](Self::exclusive) holder. Creates the file (mode 0600) if needed.
@@ -86,9 +86,9 @@ impl FileLock {
     pub fn shared(path: &Path) -> Result<Self, FileError> {
         loop {
             // Only for reading where it is there: the file system may be read-only or frozen.
-            let lock = Self { file: File::open(path).or_else(|_| open(path, true))? };
+            let lock = Self { file: File::open(path).or_else(|_| open_lock_file(path, true))? };
             lock.file.lock_shared().map_err(FileError::context("lock", path))?;
-            if lock.is_at(path) {
+            if lock.is_current_file_at(path) {
                 return Ok(lock);
             }
         }
@@ -98,13 +98,19 @@ impl FileLock {
     ///
     /// # Errors
     /// As [`FileLock::exclusive`].
-    pub fn attempt(path: &Path) -> Result<Option<Self>, FileError> {
+    pub fn try_exclusive(path: &Path) -> Result<Option<Self>, FileError> {
         loop {
-            match Self::attempt_on(open(path, true)?, path)? {
-                Some(lock) if !lock.is_at(path) => {}
+            match Self::try_lock_file(open_lock_file(path, true)?, path)? {
+                Some(lock) if !lock.is_current_file_at(path) => {}
                 outcome => return Ok(outcome),
             }
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `try_exclusive`")]
+    pub fn attempt(path: &Path) -> Result<Option<Self>, FileError> {
+        Self::try_exclusive(path)
     }
 
     /// Takes the lock unless it is held. A missing file is not created: it might appear in a directory that is being
@@ -113,8 +119,8 @@ impl FileLock {
     /// # Errors
     /// As [`FileLock::exclusive`]; [`FileError::is_not_found`] where there is no such file.
     pub fn attempt_existing(path: &Path) -> Result<Option<Self>, FileError> {
-        match Self::attempt_on(open(path, false)?, path)? {
-            Some(lock) if !lock.is_at(path) => {
+        match Self::try_lock_file(open_lock_file(path, false)?, path)? {
+            Some(lock) if !lock.is_current_file_at(path) => {
                 Err(FileError::context("open lock", path)(io::ErrorKind::NotFound.into()))
             }
             outcome => Ok(outcome),
@@ -139,7 +145,7 @@ impl FileLock {
     }
 
     /// Whether `path` still is the file that is locked: it may have been removed meanwhile.
-    pub(crate) fn is_at(&self, path: &Path) -> bool {
+    pub(crate) fn is_current_file_at(&self, path: &Path) -> bool {
         match (self.file.metadata(), fs::metadata(path)) {
             (Ok(held), Ok(named)) => (held.dev(), held.ino()) == (named.dev(), named.ino()),
             _ => false,
@@ -151,7 +157,7 @@ impl FileLock {
         &self.file
     }
 
-    fn attempt_on(file: File, path: &Path) -> Result<Option<Self>, FileError> {
+    fn try_lock_file(file: File, path: &Path) -> Result<Option<Self>, FileError> {
         match file.try_lock() {
             Ok(()) => Ok(Some(Self { file })),
             Err(TryLockError::WouldBlock) => Ok(None),
@@ -169,7 +175,7 @@ impl AsFd for FileLock {
 
 /// The holder of the lock on the file with that device and inode, from proc_locks(5). Waiters have an arrow before the
 /// lock type.
-fn holder_of(file: &str, locks: &str) -> Option<u32> {
+fn parse_lock_holder_pid(file: &str, locks: &str) -> Option<u32> {
     locks.lines().find_map(|line| {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         match words.as_slice() {
@@ -179,7 +185,7 @@ fn holder_of(file: &str, locks: &str) -> Option<u32> {
     })
 }
 
-fn open(path: &Path, create: bool) -> Result<File, FileError> {
+fn open_lock_file(path: &Path, create: bool) -> Result<File, FileError> {
     let options = || File::options().create(create).truncate(false).write(true).mode(0o600).open(path);
     options().map_err(FileError::context("open lock", path))
 }
@@ -203,13 +209,13 @@ mod tests {
         assert!(FileLock::attempt_existing(&path).unwrap_err().is_not_found());
         assert!(!path.exists());
         let held = FileLock::exclusive(&path).unwrap();
-        assert!(held.is_at(&path));
-        assert!(FileLock::attempt(&path).unwrap().is_none());
+        assert!(held.is_current_file_at(&path));
+        assert!(FileLock::try_exclusive(&path).unwrap().is_none());
         assert!(FileLock::attempt_existing(&path).unwrap().is_none());
         assert!(FileLock::existing_within(&path, Duration::from_millis(20)).unwrap().is_none());
         drop(held);
         takes_at_last(|| FileLock::attempt_existing(&path));
-        takes_at_last(|| FileLock::attempt(&path));
+        takes_at_last(|| FileLock::try_exclusive(&path));
         takes_at_last(|| FileLock::existing_within(&path, Duration::ZERO));
     }
 
@@ -236,7 +242,10 @@ mod tests {
         assert!(waiting.join().unwrap());
         let locks = "1: FLOCK  ADVISORY  WRITE 12 00:1a:7 0 EOF\n2: FLOCK  ADVISORY  WRITE 34 fe:00:7 0 EOF\n\
                      2: -> FLOCK  ADVISORY  WRITE 56 fe:00:8 0 EOF\n3: POSIX  ADVISORY  READ 78 fe:00:8 0 EOF\n";
-        assert_eq!((holder_of("fe:00:7", locks), holder_of("fe:00:8", locks)), (Some(34), None));
+        assert_eq!(
+            (parse_lock_holder_pid("fe:00:7", locks), parse_lock_holder_pid("fe:00:8", locks)),
+            (Some(34), None)
+        );
     }
 
     #[test]
@@ -244,9 +253,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lock");
         let (one, other) = (FileLock::shared(&path).unwrap(), FileLock::shared(&path).unwrap());
-        assert!(FileLock::attempt(&path).unwrap().is_none());
+        assert!(FileLock::try_exclusive(&path).unwrap().is_none());
         drop((one, other));
-        takes_at_last(|| FileLock::attempt(&path));
+        takes_at_last(|| FileLock::try_exclusive(&path));
     }
 
     #[test]
@@ -256,9 +265,9 @@ mod tests {
         let lock = FileLock::exclusive(&path).unwrap();
         let copy = lock.as_fd().try_clone_to_owned().unwrap();
         drop(lock);
-        assert!(FileLock::attempt(&path).unwrap().is_none());
+        assert!(FileLock::try_exclusive(&path).unwrap().is_none());
         drop(copy);
-        takes_at_last(|| FileLock::attempt(&path));
+        takes_at_last(|| FileLock::try_exclusive(&path));
     }
 
     #[test]
@@ -271,11 +280,11 @@ mod tests {
             std::thread::spawn(move || FileLock::exclusive(&path).unwrap())
         };
         fs::remove_file(&path).unwrap();
-        assert!(!held.is_at(&path));
+        assert!(!held.is_current_file_at(&path));
         drop(held);
         let taken = waiting.join().unwrap();
-        assert!(taken.is_at(&path));
-        assert!(FileLock::attempt(&path).unwrap().is_none());
+        assert!(taken.is_current_file_at(&path));
+        assert!(FileLock::try_exclusive(&path).unwrap().is_none());
     }
 
     #[test]
@@ -283,10 +292,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lock");
         fs::write(&path, []).unwrap();
-        let opened = open(&path, false).unwrap();
+        let opened = open_lock_file(&path, false).unwrap();
         fs::remove_file(&path).unwrap();
-        let orphan = FileLock::attempt_on(opened, &path).unwrap().unwrap();
-        assert!(!orphan.is_at(&path));
+        let orphan = FileLock::try_lock_file(opened, &path).unwrap().unwrap();
+        assert!(!orphan.is_current_file_at(&path));
         assert!(FileLock::attempt_existing(&path).unwrap_err().is_not_found());
     }
 }

@@ -33,21 +33,21 @@ pub enum Durability {
 /// # Errors
 /// The temporary file cannot be made, written or renamed. The old content is then still there.
 pub fn replace(path: &Path, content: &[u8], mode: u32, durability: Durability) -> Result<(), FileError> {
-    replace_in_place(path, mode, durability, |file| write_whole(file, path, content))
+    replace_reusing_temporary_file(path, mode, durability, |file| overwrite_file_content(file, path, content))
 }
 
 /// As [`replace`], owner-only and without fsync, but never waits: if another writer holds the lock, its content is used
 /// instead.
-pub(super) fn replace_if_free(path: &Path, content: &[u8]) -> Result<(), FileError> {
-    match FileLock::attempt(&temporary_path(path))? {
-        Some(guard) => {
-            replace_locked(&guard, path, 0o600, Durability::Volatile, |file| write_whole(file, path, content))
-        }
+pub(super) fn replace_unless_locked(path: &Path, content: &[u8]) -> Result<(), FileError> {
+    match FileLock::try_exclusive(&temporary_path(path))? {
+        Some(guard) => replace_locked(&guard, path, 0o600, Durability::Volatile, |file| {
+            overwrite_file_content(file, path, content)
+        }),
         None => Ok(()),
     }
 }
 
-fn write_whole(mut file: &File, path: &Path, content: &[u8]) -> Result<(), FileError> {
+fn overwrite_file_content(mut file: &File, path: &Path, content: &[u8]) -> Result<(), FileError> {
     // Not emptied before: what it holds already needs no other room. Nor cut without need: to give room back takes longer than
     // to write.
     let mut write = || {
@@ -76,7 +76,8 @@ pub fn replace_with_reserve(path: &Path, content: &[u8], mode: u32, durability: 
 /// many bytes. On a full disk there is none.
 pub fn reserve(path: &Path, length: usize) {
     // If the lock is held, its holder is writing the next content.
-    let (Ok(Some(next)), Ok(room)) = (FileLock::attempt(&temporary_path(path)), (length + BLOCK).try_into()) else {
+    let (Ok(Some(next)), Ok(room)) = (FileLock::try_exclusive(&temporary_path(path)), (length + BLOCK).try_into())
+    else {
         return;
     };
     // Beyond its end, so that it need not be cut when it is written.
@@ -98,7 +99,7 @@ pub fn replace_by<E: From<FileError>>(
     durability: Durability,
     write: impl FnOnce(&File) -> Result<(), E>,
 ) -> Result<(), E> {
-    replace_in_place(path, mode, durability, |file| {
+    replace_reusing_temporary_file(path, mode, durability, |file| {
         // A killed writer may have left something.
         file.set_len(0).map_err(FileError::context("write", path))?;
         write(file)
@@ -106,7 +107,7 @@ pub fn replace_by<E: From<FileError>>(
 }
 
 /// As [`replace_by`], but `write` is given the new file as the last writer has left it.
-fn replace_in_place<E: From<FileError>>(
+fn replace_reusing_temporary_file<E: From<FileError>>(
     path: &Path,
     mode: u32,
     durability: Durability,

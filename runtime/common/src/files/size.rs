@@ -35,7 +35,7 @@ pub fn directory_size(directory: &Path) -> DirectorySize {
         return DirectorySize::default();
     };
     let mut count = SizeCounter { device: status.st_dev, linked: HashSet::new(), size: DirectorySize::default() };
-    count.count_tree(&top, status.st_ino);
+    count.measure_directory_tree(&top, status.st_ino);
     count.size
 }
 
@@ -55,15 +55,15 @@ struct SizeCounter {
 }
 
 impl SizeCounter {
-    fn count_tree(&mut self, top: &OwnedFd, inode: u64) {
-        let mut levels = vec![Level { inode, waiting: self.count_entries(top.as_fd()) }];
+    fn measure_directory_tree(&mut self, top: &OwnedFd, inode: u64) {
+        let mut levels = vec![Level { inode, waiting: self.measure_directory_entries(top.as_fd()) }];
         // Below the top.
         let mut current: Option<OwnedFd> = None;
         while let Some(level) = levels.last_mut() {
             let here = current.as_ref().unwrap_or(top).as_fd();
             if let Some(name) = level.waiting.pop() {
-                if let Some((below, inode)) = self.enter(here, &name) {
-                    levels.push(Level { inode, waiting: self.count_entries(below.as_fd()) });
+                if let Some((below, inode)) = self.open_on_same_device(here, &name) {
+                    levels.push(Level { inode, waiting: self.measure_directory_entries(below.as_fd()) });
                     current = Some(below);
                 }
                 continue;
@@ -71,7 +71,7 @@ impl SizeCounter {
             levels.pop();
             current = match levels.as_slice() {
                 [] | [_] => None,
-                [.., parent] => match self.enter(here, c"..") {
+                [.., parent] => match self.open_on_same_device(here, c"..") {
                     Some((above, inode)) if inode == parent.inode => Some(above),
                     // Moved away under our feet.
                     _ => {
@@ -84,7 +84,7 @@ impl SizeCounter {
     }
 
     /// Opens a directory on the same file system, by its name in one.
-    fn enter(&self, directory: BorrowedFd<'_>, name: &CStr) -> Option<(OwnedFd, u64)> {
+    fn open_on_same_device(&self, directory: BorrowedFd<'_>, name: &CStr) -> Option<(OwnedFd, u64)> {
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let opened = openat(directory, name, flags, Mode::empty()).ok()?;
         let status = fstat(&opened).ok()?;
@@ -92,7 +92,7 @@ impl SizeCounter {
     }
 
     /// Counts the files in a directory. Returns the names of the directories in it.
-    fn count_entries(&mut self, directory: BorrowedFd<'_>) -> Vec<CString> {
+    fn measure_directory_entries(&mut self, directory: BorrowedFd<'_>) -> Vec<CString> {
         let mut directories = Vec::new();
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let Ok(mut listing) = Dir::openat(directory, c".", flags, Mode::empty()) else { return directories };
@@ -103,13 +103,13 @@ impl SizeCounter {
                 _ if status.st_dev != self.device => {}
                 SFlag::S_IFDIR if matches!(name.to_bytes(), b"." | b"..") => {}
                 SFlag::S_IFDIR => directories.push(name.to_owned()),
-                kind => self.count_file(&status, kind == SFlag::S_IFREG),
+                kind => self.add_file_size(&status, kind == SFlag::S_IFREG),
             }
         }
         directories
     }
 
-    fn count_file(&mut self, status: &FileStat, regular: bool) {
+    fn add_file_size(&mut self, status: &FileStat, regular: bool) {
         if status.st_nlink > 1 && !self.linked.insert(status.st_ino) {
             return;
         }

@@ -21,61 +21,61 @@ const WIDTH_MAX: usize = 1 << 16;
 const CHAINED_MAX: usize = 500;
 
 /// The library limits how deep it reads, but for these, of which enough overflow the stack.
-pub(super) fn check_depth(text: &str) -> Result<()> {
+pub(super) fn check_else_chain_depth(text: &str) -> Result<()> {
     let actions = text.split("{{").map(|action| action.trim_start_matches('-').trim_start());
     let others = actions.filter_map(|action| action.strip_prefix("else")).map(str::trim_start);
     if others.filter(|rest| rest.starts_with("if") || rest.starts_with("with")).count() > CHAINED_MAX {
-        return functions::fail(format!("it has more than {CHAINED_MAX} else if and else with clauses"));
+        return functions::execution_error(format!("it has more than {CHAINED_MAX} else if and else with clauses"));
     }
     Ok(())
 }
 
 /// Has a tree count what it does. Its lookups have to be calls already.
-pub(super) fn count_list(list: &mut ListNode) {
+pub(super) fn add_cost_counting_to_list(list: &mut ListNode) {
     // Loops and templates that do nothing take time, too.
     list.nodes.insert(0, Node::Text(TextNode { pos: list.pos, text: "".into() }));
     for node in &mut list.nodes {
         match node {
             Node::Text(text) => {
-                let (pos, pipe) = (text.pos, counted_pipe(Expr::String(text.pos, Arc::clone(&text.text))));
+                let (pos, pipe) = (text.pos, wrap_in_cost_counter(Expr::String(text.pos, Arc::clone(&text.text))));
                 *node = Node::Action(ActionNode { pos, pipe });
             }
-            Node::Action(action) => count_pipe(&mut action.pipe),
+            Node::Action(action) => add_cost_counting_to_pipe(&mut action.pipe),
             Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
-                count_pipe(&mut branch.pipe);
-                count_list(&mut branch.body);
-                branch.else_body.iter_mut().for_each(count_list);
+                add_cost_counting_to_pipe(&mut branch.pipe);
+                add_cost_counting_to_list(&mut branch.body);
+                branch.else_body.iter_mut().for_each(add_cost_counting_to_list);
             }
-            Node::Template(call) => call.pipe.iter_mut().for_each(count_pipe),
-            Node::List(list) => count_list(list),
+            Node::Template(call) => call.pipe.iter_mut().for_each(add_cost_counting_to_pipe),
+            Node::List(list) => add_cost_counting_to_list(list),
             Node::Define(_) | Node::Break(_) | Node::Continue(_) => {}
         }
     }
 }
 
-fn count_pipe(pipe: &mut PipeNode) {
+fn add_cost_counting_to_pipe(pipe: &mut PipeNode) {
     for mut command in std::mem::take(&mut pipe.commands) {
         // A lookup costs the same however large that is in which it looks.
         let looks = |name: &str| name.starts_with('.') || matches!(name, "index" | "len");
         let is_lookup = matches!(command.args.first(), Some(Expr::Identifier(_, name)) if looks(name.as_str()));
         for (index, argument) in command.args.iter_mut().enumerate() {
             if let Expr::Pipe(_, inner) = argument {
-                count_pipe(inner);
+                add_cost_counting_to_pipe(inner);
             } else if index > usize::from(is_lookup) {
-                *argument = Expr::Pipe(argument.pos(), counted_pipe(argument.clone()));
+                *argument = Expr::Pipe(argument.pos(), wrap_in_cost_counter(argument.clone()));
             }
         }
-        let after = count_command(command.pos);
+        let after = cost_counter_command(command.pos);
         pipe.commands.extend([command, after]);
     }
 }
 
-fn count_command(pos: Pos) -> CommandNode {
+fn cost_counter_command(pos: Pos) -> CommandNode {
     CommandNode { pos, args: vec![Expr::Identifier(pos, COUNT.into())] }
 }
 
-fn counted_pipe(expression: Expr) -> PipeNode {
-    let mut command = count_command(expression.pos());
+fn wrap_in_cost_counter(expression: Expr) -> PipeNode {
+    let mut command = cost_counter_command(expression.pos());
     command.args.push(expression);
     PipeNode { pos: command.pos, decl: Vec::new(), commands: vec![command], is_assign: false }
 }
@@ -85,34 +85,39 @@ pub(super) fn add_budget(template: Template, bytes: usize) -> Template {
     let spent = Arc::new(AtomicUsize::new(0));
     let spend = move |cost: usize| match cost <= bytes && spent.fetch_add(cost, Ordering::Relaxed) + cost <= bytes {
         true => Ok(()),
-        false => functions::fail(format!("{TOO_COSTLY}: more than {} steps or {bytes} bytes", bytes / STEP)),
+        false => functions::execution_error(format!("{TOO_COSTLY}: more than {} steps or {bytes} bytes", bytes / STEP)),
     };
     let (on_index, on_join, on_printf) = (spend.clone(), spend.clone(), spend.clone());
     template
         .func(COUNT, move |items| {
-            spend(STEP + total_weight(items))?;
+            spend(STEP + total_size_in_bytes(items))?;
             Ok(items.first().cloned().unwrap_or(Item::Nil))
         })
         .func("index", move |items| {
             // For a key that is missing, all others are looked at.
             if let [map @ Item::Map(_), ..] = items {
-                on_index(weight(map))?;
+                on_index(item_size_in_bytes(map))?;
             }
             functions::index(items)
         })
         .func("join", move |items| {
             if let [Item::List(words), separator, ..] = items {
-                on_join(words.len().saturating_mul(weight(separator)))?;
+                on_join(words.len().saturating_mul(item_size_in_bytes(separator)))?;
             }
             // In a service's templates, Docker has `join SEPARATOR WORD…`.
             if let [separator @ Item::String(_), words @ ..] = items {
-                on_join(words.iter().map(|word| weight(word).saturating_add(weight(separator))).sum())?;
+                on_join(
+                    words
+                        .iter()
+                        .map(|word| item_size_in_bytes(word).saturating_add(item_size_in_bytes(separator)))
+                        .sum(),
+                )?;
                 return functions::join(&[Item::List(words.iter().cloned().collect()), separator.clone()]);
             }
             functions::join(items)
         })
         .func("printf", move |items| {
-            on_printf(printf_growth(items))?;
+            on_printf(max_printf_output_growth(items))?;
             // Only a template can call the library's own.
             let arguments: Vec<String> = (0..items.len()).map(|at| format!("(index . {at})")).collect();
             let call = format!("{{{{printf {}}}}}", arguments.join(" "));
@@ -121,10 +126,10 @@ pub(super) fn add_budget(template: Template, bytes: usize) -> Template {
 }
 
 /// The most that `printf` adds by widths, and by taking arguments again.
-fn printf_growth(items: &[Item]) -> usize {
+fn max_printf_output_growth(items: &[Item]) -> usize {
     let [Item::String(format), arguments @ ..] = items else { return 0 };
     // With the format, in which the library looks for the end of each bracket.
-    let again = total_weight(items);
+    let again = total_size_in_bytes(items);
     let given = arguments.iter().filter_map(Item::as_int).map(i64::unsigned_abs).max().unwrap_or(0);
     let given = usize::try_from(given).unwrap_or(WIDTH_MAX);
     let of_verb = |rest: &str| {
@@ -137,15 +142,15 @@ fn printf_growth(items: &[Item]) -> usize {
     format.split('%').skip(1).map(of_verb).fold(0, usize::saturating_add)
 }
 
-fn total_weight(items: &[Item]) -> usize {
-    items.iter().map(weight).sum()
+fn total_size_in_bytes(items: &[Item]) -> usize {
+    items.iter().map(item_size_in_bytes).sum()
 }
 
-fn weight(item: &Item) -> usize {
+fn item_size_in_bytes(item: &Item) -> usize {
     let held: usize = match item {
         Item::String(text) => text.len(),
-        Item::List(items) => total_weight(items),
-        Item::Map(fields) => fields.iter().map(|(name, field)| name.len() + weight(field)).sum(),
+        Item::List(items) => total_size_in_bytes(items),
+        Item::Map(fields) => fields.iter().map(|(name, field)| name.len() + item_size_in_bytes(field)).sum(),
         _ => 0,
     };
     VALUE + held

@@ -65,9 +65,9 @@ impl Fields {
     }
 
     /// Gives the template the functions that were named in its trees.
-    pub(super) fn add(self, template: Template) -> Template {
+    pub(super) fn register_lookup_functions(self, template: Template) -> Template {
         self.sites.into_iter().enumerate().fold(template, |template, (index, site)| {
-            template.func(&site_function_name(index), move |arguments| site.find(arguments))
+            template.func(&lookup_function_name(index), move |arguments| site.resolve_field_path(arguments))
         })
     }
 
@@ -119,7 +119,7 @@ impl Fields {
             }
         }
         let Some(first) = command.args.first_mut() else { return Ok(()) };
-        if let Some(mut call) = self.lookup_call(first, used)? {
+        if let Some(mut call) = self.rewrite_lookup_as_call(first, used)? {
             call.extend(command.args.drain(1..));
             command.args = call;
         }
@@ -127,7 +127,7 @@ impl Fields {
     }
 
     fn rewrite_expression(&mut self, expression: &mut Expr, used: LookupUse) -> std::result::Result<(), String> {
-        if let Some(args) = self.lookup_call(expression, used)? {
+        if let Some(args) = self.rewrite_lookup_as_call(expression, used)? {
             let pos = expression.pos();
             let commands = vec![CommandNode { pos, args }];
             *expression = Expr::Pipe(pos, PipeNode { pos, decl: Vec::new(), commands, is_assign: false });
@@ -136,7 +136,7 @@ impl Fields {
     }
 
     /// The call in the place of a lookup: the function and what it looks in.
-    fn lookup_call(
+    fn rewrite_lookup_as_call(
         &mut self,
         expression: &mut Expr,
         used: LookupUse,
@@ -168,7 +168,7 @@ impl Fields {
         };
         let path: Vec<String> = path.iter().map(ToString::to_string).collect();
         let place = self.error_position(pos, &shown, &path);
-        let function = Expr::Identifier(pos, site_function_name(self.sites.len()).into());
+        let function = Expr::Identifier(pos, lookup_function_name(self.sites.len()).into());
         self.sites.push(LookupSite { data: self.data, used, place, path });
         Ok(Some(vec![function, receiver]))
     }
@@ -187,12 +187,12 @@ impl Fields {
 }
 
 /// No template can name it itself.
-fn site_function_name(index: usize) -> String {
+fn lookup_function_name(index: usize) -> String {
     format!(".{index}")
 }
 
 impl LookupSite {
-    fn find(&self, arguments: &[Item]) -> Result<Item> {
+    fn resolve_field_path(&self, arguments: &[Item]) -> Result<Item> {
         let [receiver, arguments @ ..] = arguments else { return Ok(Item::Nil) };
         let mut found = receiver.clone();
         let mut called = false;
@@ -200,14 +200,16 @@ impl LookupSite {
             let last = index + 1 == self.path.len();
             let field = match &found {
                 Item::Map(fields) => fields.get(name.as_str()),
-                Item::Nil => return self.fail(&format!("nil pointer evaluating interface {{}}.{name}")),
-                other => return self.fail(&format!("can't evaluate field {name} in type {}", other.type_name())),
+                Item::Nil => return self.fail_at_position(&format!("nil pointer evaluating interface {{}}.{name}")),
+                other => {
+                    return self.fail_at_position(&format!("can't evaluate field {name} in type {}", other.type_name()));
+                }
             };
             found = match field {
                 Some(Item::Function(method)) => {
                     called = last;
                     match method(if last { arguments } else { &[] }) {
-                        Err(gotmpl::TemplateError::Exec(words)) => return self.fail(&words),
+                        Err(gotmpl::TemplateError::Exec(words)) => return self.fail_at_position(&words),
                         result => result?,
                     }
                 }
@@ -221,10 +223,10 @@ impl LookupSite {
         match found {
             _ if !arguments.is_empty() && !called => {
                 let name = self.path.last().map_or("", String::as_str);
-                self.fail(&format!("{name} is not a method but has arguments"))
+                self.fail_at_position(&format!("{name} is not a method but has arguments"))
             }
             Item::Nil if self.used == LookupUse::Print => {
-                Ok(zero::printed_null(self.path.last().map_or("", String::as_str)))
+                Ok(zero::format_null_field(self.path.last().map_or("", String::as_str)))
             }
             Item::String(text) if self.used == LookupUse::Format && self.path == ["Spec", "Data"] => {
                 self.decode_config_data(&text)
@@ -237,12 +239,12 @@ impl LookupSite {
     fn decode_config_data(&self, encoded: &str) -> Result<Item> {
         match BASE64_STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok()) {
             Some(text) => Ok(Item::String(text.into())),
-            None => self.fail("the data is not UTF-8 text: use json to get it as base64"),
+            None => self.fail_at_position("the data is not UTF-8 text: use json to get it as base64"),
         }
     }
 
     fn missing_field_value(&self, map: &Item, name: &str, parent: Option<&str>, last: bool) -> Result<Item> {
-        let missing = || self.fail(&format!("map has no entry for key {name:?}"));
+        let missing = || self.fail_at_position(&format!("map has no entry for key {name:?}"));
         if self.data == Data::Headers {
             return Ok(Item::String("<no value>".into()));
         }
@@ -250,7 +252,7 @@ impl LookupSite {
             return missing();
         }
         if self.data == Data::Row {
-            return self.fail(&format!("can't evaluate field {name} in type interface {{}}"));
+            return self.fail_at_position(&format!("can't evaluate field {name} in type interface {{}}"));
         }
         if parent.is_some_and(|parent| MAPS.contains(&parent)) {
             return Ok(if self.used == LookupUse::Print { Item::String("<no value>".into()) } else { Item::Nil });
@@ -262,7 +264,7 @@ impl LookupSite {
         }
     }
 
-    fn fail<T>(&self, words: &str) -> Result<T> {
-        functions::fail(format!("{}: {words}", self.place))
+    fn fail_at_position<T>(&self, words: &str) -> Result<T> {
+        functions::execution_error(format!("{}: {words}", self.place))
     }
 }

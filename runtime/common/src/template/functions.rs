@@ -17,7 +17,7 @@ pub(super) const NAMES: [&str; 27] = [
 const PAD_MAX: i64 = 4096;
 
 /// Gives a template its functions.
-pub(super) fn add(template: Template, data: Data) -> Template {
+pub(super) fn register_template_functions(template: Template, data: Data) -> Template {
     let functions: [(&str, Function); 10] = [
         ("index", index),
         ("len", len),
@@ -31,39 +31,39 @@ pub(super) fn add(template: Template, data: Data) -> Template {
         ("truncate", truncate),
     ];
     functions.into_iter().fold(template, |template, (name, function)| match data {
-        Data::Headers if !matches!(name, "index" | "len" | "pad") => template.func(name, identity),
+        Data::Headers if !matches!(name, "index" | "len" | "pad") => template.func(name, return_first_argument),
         _ => template.func(name, function),
     })
 }
 
 /// The method that finds one label among all.
-pub(super) fn label(labels: Item) -> Item {
+pub(super) fn label_lookup_method(labels: Item) -> Item {
     Item::Function(std::sync::Arc::new(move |arguments| {
         let [Item::String(name)] = arguments else {
-            return fail(format!("wrong number of args for Label: want 1 got {}", arguments.len()));
+            return execution_error(format!("wrong number of args for Label: want 1 got {}", arguments.len()));
         };
         Ok(labels.field(name).cloned().unwrap_or_else(|| Item::String("".into())))
     }))
 }
 
 /// A function of one text.
-pub(super) fn lookup(lookup: Lookup) -> impl Fn(&[Item]) -> Result<Item> + Send + Sync {
+pub(super) fn wrap_lookup_function(lookup: Lookup) -> impl Fn(&[Item]) -> Result<Item> + Send + Sync {
     move |arguments| match arguments {
-        [Item::String(text)] => lookup(text).map(string).or_else(fail),
-        _ => fail(format!("wrong number or type of args: want 1 string, got {}", arguments.len())),
+        [Item::String(text)] => lookup(text).map(string_item).or_else(execution_error),
+        _ => execution_error(format!("wrong number or type of args: want 1 string, got {}", arguments.len())),
     }
 }
 
 /// The column's header of one label: the last part of its name.
-pub(super) fn label_header() -> Item {
+pub(super) fn label_header_method() -> Item {
     Item::Function(std::sync::Arc::new(|arguments| {
         let name = string_argument(arguments, 0)?;
-        Ok(string(name.rsplit('.').next().unwrap_or_default().replace(['-', '_'], " ")))
+        Ok(string_item(name.rsplit('.').next().unwrap_or_default().replace(['-', '_'], " ")))
     }))
 }
 
 /// Fails with these words.
-pub(super) fn fail<T>(words: String) -> Result<T> {
+pub(super) fn execution_error<T>(words: String) -> Result<T> {
     Err(TemplateError::Exec(words))
 }
 
@@ -83,32 +83,32 @@ fn item_to_json(item: &Item) -> Value {
     }
 }
 
-fn string(text: String) -> Item {
+fn string_item(text: String) -> Item {
     Item::String(text.into())
 }
 
-fn argument(items: &[Item], index: usize) -> Result<&Item> {
-    items.get(index).map_or_else(|| fail("too few arguments".to_owned()), Ok)
+fn required_argument(items: &[Item], index: usize) -> Result<&Item> {
+    items.get(index).map_or_else(|| execution_error("too few arguments".to_owned()), Ok)
 }
 
 fn string_argument(items: &[Item], index: usize) -> Result<String> {
-    argument(items, index).map(ToString::to_string)
+    required_argument(items, index).map(ToString::to_string)
 }
 
 fn number_argument(items: &[Item], index: usize) -> Result<usize> {
-    match argument(items, index)? {
+    match required_argument(items, index)? {
         Item::Int(number) if (0..=PAD_MAX).contains(number) => Ok(usize::try_from(*number).unwrap_or_default()),
-        other => fail(format!("expected a number from 0 to {PAD_MAX}, got {other}")),
+        other => execution_error(format!("expected a number from 0 to {PAD_MAX}, got {other}")),
     }
 }
 
-fn identity(items: &[Item]) -> Result<Item> {
-    argument(items, 0).cloned()
+fn return_first_argument(items: &[Item]) -> Result<Item> {
+    required_argument(items, 0).cloned()
 }
 
 /// Go knows the type of what a map does not have: of strings it is the empty one.
 pub(super) fn index(items: &[Item]) -> Result<Item> {
-    let mut found = argument(items, 0)?.clone();
+    let mut found = required_argument(items, 0)?.clone();
     for key in &items[1..] {
         found = match (&found, key) {
             (Item::Nil, Item::String(_)) => Item::String("".into()),
@@ -117,11 +117,13 @@ pub(super) fn index(items: &[Item]) -> Result<Item> {
                 None if fields.values().all(|field| matches!(field, Item::String(_))) => Item::String("".into()),
                 None => Item::Nil,
             },
-            (Item::Nil, Item::Int(at)) => return fail(format!("error calling index: index out of range: {at}")),
+            (Item::Nil, Item::Int(at)) => {
+                return execution_error(format!("error calling index: index out of range: {at}"));
+            }
             _ => match found.index(key) {
                 Ok(item) => item,
-                Err(TemplateError::Exec(words)) => return fail(format!("error calling index: {words}")),
-                Err(failure) => return fail(format!("error calling index: {failure}")),
+                Err(TemplateError::Exec(words)) => return execution_error(format!("error calling index: {words}")),
+                Err(failure) => return execution_error(format!("error calling index: {failure}")),
             },
         };
     }
@@ -129,44 +131,44 @@ pub(super) fn index(items: &[Item]) -> Result<Item> {
 }
 
 fn len(items: &[Item]) -> Result<Item> {
-    let length = match argument(items, 0)? {
+    let length = match required_argument(items, 0)? {
         Item::Nil => 0,
         other => match other.len() {
             Some(length) => length,
-            None => return fail(format!("error calling len: len of type {}", other.type_name())),
+            None => return execution_error(format!("error calling len: len of type {}", other.type_name())),
         },
     };
     Ok(Item::Int(i64::try_from(length).unwrap_or(i64::MAX)))
 }
 
 fn json(items: &[Item]) -> Result<Item> {
-    Ok(string(item_to_json(argument(items, 0)?).to_string()))
+    Ok(string_item(item_to_json(required_argument(items, 0)?).to_string()))
 }
 
 /// The words of a list with a text between them.
 pub(super) fn join(items: &[Item]) -> Result<Item> {
     let separator = string_argument(items, 1)?;
-    let Item::List(words) = argument(items, 0)? else {
+    let Item::List(words) = required_argument(items, 0)? else {
         return Ok(Item::String("".into()));
     };
     let words: Vec<String> = words.iter().map(ToString::to_string).collect();
-    Ok(string(words.join(&separator)))
+    Ok(string_item(words.join(&separator)))
 }
 
 fn split(items: &[Item]) -> Result<Item> {
     let (whole, separator) = (string_argument(items, 0)?, string_argument(items, 1)?);
     if separator.is_empty() {
-        return Ok(Item::List(whole.chars().map(|letter| string(letter.to_string())).collect()));
+        return Ok(Item::List(whole.chars().map(|letter| string_item(letter.to_string())).collect()));
     }
     Ok(Item::List(whole.split(&separator).map(|part| Item::String(part.into())).collect()))
 }
 
 fn lower(items: &[Item]) -> Result<Item> {
-    Ok(string(string_argument(items, 0)?.to_lowercase()))
+    Ok(string_item(string_argument(items, 0)?.to_lowercase()))
 }
 
 fn upper(items: &[Item]) -> Result<Item> {
-    Ok(string(string_argument(items, 0)?.to_uppercase()))
+    Ok(string_item(string_argument(items, 0)?.to_uppercase()))
 }
 
 fn title(items: &[Item]) -> Result<Item> {
@@ -180,19 +182,19 @@ fn title(items: &[Item]) -> Result<Item> {
         }
         start = character.is_whitespace();
     }
-    Ok(string(titled))
+    Ok(string_item(titled))
 }
 
 fn pad(items: &[Item]) -> Result<Item> {
     let whole = string_argument(items, 0)?;
     if whole.is_empty() {
-        return Ok(string(whole));
+        return Ok(string_item(whole));
     }
     let (before, after) = (number_argument(items, 1)?, number_argument(items, 2)?);
-    Ok(string(format!("{}{whole}{}", " ".repeat(before), " ".repeat(after))))
+    Ok(string_item(format!("{}{whole}{}", " ".repeat(before), " ".repeat(after))))
 }
 
 fn truncate(items: &[Item]) -> Result<Item> {
     let limit = number_argument(items, 1)?;
-    Ok(string(string_argument(items, 0)?.chars().take(limit).collect()))
+    Ok(string_item(string_argument(items, 0)?.chars().take(limit).collect()))
 }

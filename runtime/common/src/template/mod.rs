@@ -50,8 +50,14 @@ pub fn compile_verbatim(text: &str) -> Result<Compiled, String> {
 pub type Lookup = Box<dyn Fn(&str) -> Result<String, String> + Send + Sync>;
 
 /// As [`compile_verbatim`], of a file: it may cost more, and can call these, too.
-pub fn compile_with(text: &str, lookups: Vec<(&'static str, Lookup)>) -> Result<Compiled, String> {
+pub fn compile_with_lookups(text: &str, lookups: Vec<(&'static str, Lookup)>) -> Result<Compiled, String> {
     parse_template(text, Data::Object, lookups, Some(FILE_BYTES))
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `compile_with_lookups`")]
+pub fn compile_with(text: &str, lookups: Vec<(&'static str, Lookup)>) -> Result<Compiled, String> {
+    compile_with_lookups(text, lookups)
 }
 
 fn parse_template(
@@ -60,30 +66,30 @@ fn parse_template(
     lookups: Vec<(&'static str, Lookup)>,
     bytes: Option<usize>,
 ) -> Result<Compiled, String> {
-    budget::check_depth(text).map_err(|failure| error_message(&failure))?;
+    budget::check_else_chain_depth(text).map_err(|failure| error_message(&failure))?;
     let (mut tree, defines) = Parser::with_name(Some(""), text, "{{", "}}")
         .and_then(Parser::parse)
         .map_err(|failure| error_message(&failure))?;
     let names = lookups.iter().map(|(name, _)| *name).collect();
     let mut fields = fields::Fields::new(text, data, names);
     fields.rewrite_list(&mut tree)?;
-    let mut template = functions::add(Template::new(""), data);
+    let mut template = functions::register_template_functions(Template::new(""), data);
     for (name, lookup) in lookups {
-        template = template.func(name, functions::lookup(lookup));
+        template = template.func(name, functions::wrap_lookup_function(lookup));
     }
     if let Some(bytes) = bytes {
-        budget::count_list(&mut tree);
+        budget::add_cost_counting_to_list(&mut tree);
         template = budget::add_budget(template, bytes);
     }
     for mut define in defines {
         fields.rewrite_list(&mut define.body)?;
         if bytes.is_some() {
-            budget::count_list(&mut define.body);
+            budget::add_cost_counting_to_list(&mut define.body);
         }
         template = template.add_parse_tree(&define.name, define.body);
     }
     template = template.add_parse_tree("", tree);
-    Ok(Compiled(fields.add(template)))
+    Ok(Compiled(fields.register_lookup_functions(template)))
 }
 
 fn error_message(failure: &TemplateError) -> String {
@@ -109,7 +115,7 @@ impl Compiled {
         if let Item::Map(fields) = &mut data
             && let Some(label) = Arc::make_mut(fields).get_mut(METHOD)
         {
-            *label = functions::label(label.clone());
+            *label = functions::label_lookup_method(label.clone());
         }
         self.execute(&data)
     }
@@ -118,7 +124,7 @@ impl Compiled {
     pub fn render_headers(&self, headers: &Value) -> Result<String, String> {
         let mut data = json_to_item(headers);
         if let Item::Map(fields) = &mut data {
-            Arc::make_mut(fields).insert(METHOD.into(), functions::label_header());
+            Arc::make_mut(fields).insert(METHOD.into(), functions::label_header_method());
         }
         self.execute(&data)
     }

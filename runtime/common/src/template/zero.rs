@@ -135,7 +135,7 @@ const NULL_LISTS: [&str; 25] = [
 const NULL_MAPS: [&str; 5] = ["ExposedPorts", "LogOpts", "Options", "PortBindings", "Volumes"];
 
 /// How a field that is null is printed: Go knows whether it is one of no elements.
-pub(super) fn printed_null(name: &str) -> Item {
+pub(super) fn format_null_field(name: &str) -> Item {
     let text = match name {
         _ if LISTS.contains(&name) || NULL_LISTS.contains(&name) => "[]",
         _ if MAPS.contains(&name) || NULL_MAPS.contains(&name) => "map[]",

@@ -11,7 +11,7 @@ use nix::sys::stat::{Mode, SFlag, makedev, mknodat};
 use nix::unistd::{Gid, Uid, UnlinkatFlags, fchownat, symlinkat, unlinkat};
 
 use super::super::error::ProcessError;
-use super::super::mounts::find_target;
+use super::super::mounts::resolve_mount_target;
 use super::super::walk::{Links, Missing, Root, descriptor_path};
 use crate::kernel::pre_exec::setup_error;
 
@@ -59,7 +59,7 @@ pub(super) fn create_devices(root: &Root, wanted: &[Node], in_user_namespace: bo
 
 fn create_node(root: &Root, node: &Node) -> io::Result<()> {
     let (directory, name) = node.path.rsplit_once('/').ok_or(io::ErrorKind::InvalidInput)?;
-    let directory = root.walk(directory, Links::Follow, Missing::MakeDirectory)?;
+    let directory = root.resolve_path(directory, Links::Follow, Missing::MakeDirectory)?;
     let mode = Mode::from_bits_truncate(node.mode);
     match mknodat(&directory, name, node.kind, mode, makedev(node.major, node.minor)) {
         Ok(()) => {}
@@ -72,13 +72,13 @@ fn create_node(root: &Root, node: &Node) -> io::Result<()> {
 }
 
 fn bind_host_node(root: &Root, node: &Node) -> io::Result<()> {
-    let target = find_target(root, &node.path, Links::Follow, Missing::MakeFile)?;
+    let target = resolve_mount_target(root, &node.path, Links::Follow, Missing::MakeFile)?;
     let target = descriptor_path(&target);
     Ok(mount(Some(node.path.as_str()), target.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
 
 fn create_dev_symlinks(root: &Root) -> io::Result<()> {
-    let directory: OwnedFd = root.walk("/dev", Links::Follow, Missing::MakeDirectory)?;
+    let directory: OwnedFd = root.resolve_path("/dev", Links::Follow, Missing::MakeDirectory)?;
     match unlinkat(&directory, "ptmx", UnlinkatFlags::NoRemoveDir) {
         Ok(()) | Err(Errno::ENOENT) => {}
         Err(error) => return Err(error.into()),

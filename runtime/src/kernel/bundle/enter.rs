@@ -53,7 +53,7 @@ impl HostHandles {
                 joined.push((namespace.kind, namespace.name.clone(), opened(path)?));
             }
         }
-        let mounts = match bundle.namespace(CloneFlags::CLONE_NEWNS).map(|namespace| &namespace.path) {
+        let mounts = match bundle.find_namespace(CloneFlags::CLONE_NEWNS).map(|namespace| &namespace.path) {
             Some(None) => None,
             Some(Some(path)) => Some(opened(path)?),
             None => Some(opened(Path::new("/proc/self/ns/mnt"))?),
@@ -64,7 +64,7 @@ impl HostHandles {
             Some(copies) => copies,
             None => bundle.mounts.iter().map(copy).collect::<Result<_>>()?,
         };
-        let handles = cgroups.join_handles()?;
+        let handles = cgroups.open_join_handles()?;
         Ok(Self { cgroups, handles, joined, mounts, copies })
     }
 }
@@ -82,7 +82,7 @@ fn clone_bind_source(
     maps_ids: Option<bool>,
 ) -> Result<Option<OwnedFd>> {
     let MountSourceKind::Bind { source, ids } = what else { return Ok(None) };
-    if ids.is_none() && bundle.namespace(CloneFlags::CLONE_NEWUSER).is_none() {
+    if ids.is_none() && bundle.find_namespace(CloneFlags::CLONE_NEWUSER).is_none() {
         return Ok(None);
     }
     let path =
@@ -95,7 +95,7 @@ fn clone_bind_source(
     };
     if let Some(ids) = ids {
         let map = || -> io::Result<()> {
-            let users = ids.namespace()?;
+            let users = ids.open_user_namespace()?;
             mount_api::set_attributes(
                 tree.as_fd(),
                 maps_ids == Some(true),
@@ -109,22 +109,22 @@ fn clone_bind_source(
 }
 
 /// Joins and makes everything, and leaves the first process there. A child of the caller of [`super::launch`] runs it.
-pub(super) fn run(
+pub(super) fn enter_namespaces_and_fork_init(
     bundle: &Bundle,
     entry: &HostHandles,
     gate: &StartBarrier,
     channel: &OwnedFd,
 ) -> Result<(), ProcessError> {
     let failed = |what: String| move |error: nix::Error| setup_error(&what, error.desc());
-    cgroup::join(&entry.handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
+    cgroup::join_cgroups(&entry.handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
     // Here /proc is the host's still, and so are this process' rights.
     if let Some(score) = bundle.plan.oom_score_adj {
         inherited::set_oom_score(Some(score))?;
     }
-    pre_exec::raise_limits(&bundle.plan)?;
+    pre_exec::raise_hard_rlimits(&bundle.plan)?;
     // Moving into another namespace is refused to a process that shares this with others.
     unshare(CloneFlags::CLONE_FS).map_err(failed("unshare".to_owned()))?;
-    if bundle.namespace(CLONE_NEWTIME).is_some_and(|namespace| namespace.path.is_none()) {
+    if bundle.find_namespace(CLONE_NEWTIME).is_some_and(|namespace| namespace.path.is_none()) {
         unshare(CLONE_NEWTIME).map_err(failed("cannot create a time namespace".to_owned()))?;
         if !bundle.time_offsets.is_empty() {
             fs::write("/proc/self/timens_offsets", &bundle.time_offsets)
@@ -149,7 +149,7 @@ pub(super) fn run(
             Ok(())
         }
         Fork::Child => {
-            let error = first_process::run(bundle, entry, gate, channel);
+            let error = first_process::set_up_and_exec(bundle, entry, gate, channel);
             send_message(channel.as_fd(), &Message::Failed(error), None);
             sys::exit_now(1)
         }
@@ -158,7 +158,7 @@ pub(super) fn run(
 
 /// Makes a user namespace, if there is to be a new one, and becomes root in the one that this process is in then.
 fn enter_user_namespace(bundle: &Bundle, channel: &OwnedFd) -> Result<(), ProcessError> {
-    let Some(users) = bundle.namespace(CloneFlags::CLONE_NEWUSER) else { return Ok(()) };
+    let Some(users) = bundle.find_namespace(CloneFlags::CLONE_NEWUSER) else { return Ok(()) };
     if users.path.is_none() {
         unshare(CloneFlags::CLONE_NEWUSER)
             .map_err(|error| setup_error("cannot create a user namespace", error.desc()))?;

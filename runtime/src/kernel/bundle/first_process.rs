@@ -19,12 +19,17 @@ use super::hooks::{self, HookEnvironment};
 use super::start_barrier::StartBarrier;
 use super::tree::{self, RootfsBuilder};
 use super::{Bundle, devices};
-use crate::kernel::post_pivot::{make_read_only, mask, set_sysctl};
+use crate::kernel::post_pivot::{make_read_only, mask_paths, set_sysctl};
 use crate::kernel::pre_exec;
 use crate::kernel::pre_exec::setup_error;
 
 /// Sets up the container and executes its program. Returns only on failure.
-pub(super) fn run(bundle: &Bundle, entry: &HostHandles, gate: &StartBarrier, channel: &OwnedFd) -> ProcessError {
+pub(super) fn set_up_and_exec(
+    bundle: &Bundle,
+    entry: &HostHandles,
+    gate: &StartBarrier,
+    channel: &OwnedFd,
+) -> ProcessError {
     let environment = match set_up_container(bundle, entry, gate, channel) {
         Ok(environment) => environment,
         Err(error) => return error,
@@ -38,11 +43,11 @@ pub(super) fn run(bundle: &Bundle, entry: &HostHandles, gate: &StartBarrier, cha
             gate.report_exec();
             if bundle.init {
                 // By then, the channel may have the place of one of the gate's files.
-                let error = init::execute(&bundle.plan.arguments, &environment, channel.as_fd());
+                let error = init::exec_as_init(&bundle.plan.arguments, &environment, channel.as_fd());
                 send_message(channel.as_fd(), &Message::Failed(error), None);
                 sys::exit_now(1)
             }
-            pre_exec::execute(&bundle.plan.arguments, &environment)
+            pre_exec::exec_from_path(&bundle.plan.arguments, &environment)
         }
         Err(error) => error,
     };
@@ -59,7 +64,7 @@ fn set_up_container(
 ) -> Result<Vec<CString>, ProcessError> {
     setsid().map_err(|error| setup_error("setsid", error))?;
     if !bundle.keeps_keyring {
-        new_keyring(&bundle.id)?;
+        create_session_keyring(&bundle.id)?;
     }
     set_uts_names(bundle)?;
     // The modes of what is made here are those that are asked for.
@@ -71,14 +76,18 @@ fn set_up_container(
     let has_own_dev =
         |mount: &super::Mount| mount.target.trim_end_matches('/') == "/dev" && mount.options.bind.is_some();
     if !bundle.mounts.iter().any(has_own_dev) {
-        devices::create_devices(&tree.root, &bundle.devices, bundle.namespace(CloneFlags::CLONE_NEWUSER).is_some())?;
+        devices::create_devices(
+            &tree.root,
+            &bundle.devices,
+            bundle.find_namespace(CloneFlags::CLONE_NEWUSER).is_some(),
+        )?;
     }
     make_working_directory(&tree.root, &bundle.plan.working_directory)
         .map_err(|error| setup_error("cannot create the working directory", error))?;
     report_step_and_wait(channel.as_fd(), Step::Mounted)
         .map_err(|error| setup_error("the process creating the container has exited", error))?;
-    let state = bundle.state("created", getpid().as_raw());
-    hooks::run("createContainer", bundle.hooks.create_container().as_ref(), &state, &HookEnvironment::default())?;
+    let state = bundle.hook_state("created", getpid().as_raw());
+    hooks::run_hooks("createContainer", bundle.hooks.create_container().as_ref(), &state, &HookEnvironment::default())?;
     tree::enter_rootfs(bundle)?;
     let terminal = set_up_after_pivot(bundle, &tree.read_only_later, channel)?;
     // Its descriptors are about to be closed.
@@ -86,9 +95,9 @@ fn set_up_container(
     if let (Some(root), Some(namespace)) = (&bundle.shared_root, &entry.mounts) {
         tree::attach_to_shared_namespace(root, namespace)?;
     }
-    let identity = user::resolve(&bundle.plan.user)?;
-    let kept: [BorrowedFd<'_>; 2] = gate.files().map(AsFd::as_fd);
-    let environment = pre_exec::prepare(&bundle.plan, &identity, terminal, channel.as_fd(), &kept)?;
+    let identity = user::resolve_user(&bundle.plan.user)?;
+    let kept: [BorrowedFd<'_>; 2] = gate.fifo_descriptors().map(AsFd::as_fd);
+    let environment = pre_exec::set_up_process(&bundle.plan, &identity, terminal, channel.as_fd(), &kept)?;
     pre_exec::check_executable(&bundle.plan.arguments, &environment)?;
     Ok(environment)
 }
@@ -109,7 +118,7 @@ fn set_up_after_pivot(bundle: &Bundle, read_only: &[&str], channel: &OwnedFd) ->
         tree::remount_read_only("/")?;
     }
     bundle.read_only_paths.iter().try_for_each(|path| make_read_only(path))?;
-    mask(&bundle.masked_paths)?;
+    mask_paths(&bundle.masked_paths)?;
     Ok(terminal)
 }
 
@@ -128,12 +137,12 @@ fn wait_for_start(
 ) -> Result<Vec<CString>, ProcessError> {
     gate.wait().map_err(|error| setup_error("cannot wait to be started", error))?;
     let surroundings = HookEnvironment { directory: None, environment: Some(environment.clone()) };
-    let state = bundle.state("created", getpid().as_raw());
-    hooks::run("startContainer", bundle.hooks.start_container().as_ref(), &state, &surroundings)?;
+    let state = bundle.hook_state("created", getpid().as_raw());
+    hooks::run_hooks("startContainer", bundle.hooks.start_container().as_ref(), &state, &surroundings)?;
     Ok(environment)
 }
 
-fn new_keyring(id: &str) -> Result<(), ProcessError> {
+fn create_session_keyring(id: &str) -> Result<(), ProcessError> {
     let name = CString::new(format!("_ses.{id}")).unwrap_or_default();
     match join_new_keyring(Some(&name)) {
         // A kernel without keys keeps none for the caller either.

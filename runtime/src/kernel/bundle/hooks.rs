@@ -40,21 +40,21 @@ pub(crate) struct HookEnvironment {
 }
 
 /// Runs hooks, one after the other. The first that fails is the last.
-pub(crate) fn run(
+pub(crate) fn run_hooks(
     stage: &str,
     hooks: Option<&Vec<Hook>>,
     state: &State<'_>,
     surroundings: &HookEnvironment,
 ) -> Result<(), ProcessError> {
     for (index, hook) in hooks.into_iter().flatten().enumerate() {
-        run_one(hook, state, surroundings).map_err(|error| {
+        run_hook(hook, state, surroundings).map_err(|error| {
             setup_error(&format!("error running {stage} hook #{index} ({})", hook.path().display()), error)
         })?;
     }
     Ok(())
 }
 
-fn run_one(hook: &Hook, state: &State<'_>, surroundings: &HookEnvironment) -> io::Result<()> {
+fn run_hook(hook: &Hook, state: &State<'_>, surroundings: &HookEnvironment) -> io::Result<()> {
     let file = |name| memfd_create(name, MFdFlags::MFD_CLOEXEC).map(File::from);
     let (mut input, mut output) = (file(c"state")?, file(c"output")?);
     input.write_all(&serde_json::to_vec(state)?)?;
@@ -116,7 +116,7 @@ mod tests {
         };
         let arguments = ["sh", "-c", script].map(str::to_owned).to_vec();
         let hook = HookBuilder::default().path("/bin/sh").args(arguments).timeout(timeout).build().unwrap();
-        run("prestart", Some(&vec![hook]), &state, &HookEnvironment::default()).map_err(|error| error.message)
+        run_hooks("prestart", Some(&vec![hook]), &state, &HookEnvironment::default()).map_err(|error| error.message)
     }
 
     #[test]
@@ -130,6 +130,6 @@ mod tests {
     #[test]
     fn a_hook_whose_time_is_over_is_ended() {
         let error = run_script("sleep 600", 0).unwrap_err();
-        assert!(error.contains("no end after 0 seconds"), "{error}");
+        assert!(error.contains("timed out after 0 seconds"), "{error}");
     }
 }

@@ -50,7 +50,7 @@ impl Launched {
 
 impl Bundle {
     /// The state that is passed to its hooks.
-    pub(crate) fn state<'a>(&'a self, status: &'a str, pid: i32) -> State<'a> {
+    pub(crate) fn hook_state<'a>(&'a self, status: &'a str, pid: i32) -> State<'a> {
         State {
             oci_version: &self.version,
             id: &self.id,
@@ -71,18 +71,18 @@ fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
 ///
 /// # Errors
 /// What the container's processes or the hooks say. Nothing runs then; the cgroups are left to the caller.
-pub(crate) fn launch(bundle: &Bundle, gate: StartBarrier, provided: LaunchInputs) -> Result<Launched> {
+pub(crate) fn launch_container(bundle: &Bundle, gate: StartBarrier, provided: LaunchInputs) -> Result<Launched> {
     let LaunchInputs { streams, copies } = provided;
     let entry = HostHandles::open(bundle, copies)?;
-    let (channel, far_end) = status::pair().map_err(syscall_error("socketpair"))?;
+    let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
     // Nothing in a namespace that is joined may look into, or trace, the processes on their way in (CVE-2016-9962).
     nix::sys::prctl::set_dumpable(false).map_err(|error| syscall_error("prctl (dumpable)")(error.into()))?;
     let joiner = match sys::fork().map_err(syscall_error("fork"))? {
         Fork::Child => {
             // The first process has to see the end of this conversation.
             drop(channel);
-            let ran =
-                pre_exec::set_standard_streams(streams).and_then(|()| enter::run(bundle, &entry, &gate, &far_end));
+            let ran = pre_exec::set_standard_streams(streams)
+                .and_then(|()| enter::enter_namespaces_and_fork_init(bundle, &entry, &gate, &far_end));
             if let Err(error) = ran {
                 send_message(far_end.as_fd(), &Message::Failed(error), None);
             }
@@ -117,29 +117,29 @@ fn early_exit_error() -> KernelError {
 
 fn supervise_setup(bundle: &Bundle, joiner: i32, channel: &OwnedFd, report: &mut Report) -> Result<()> {
     if let Some(maps) = &bundle.users {
-        wait_for_step(channel, report, Step::Users)?;
+        wait_for_setup_step(channel, report, Step::Users)?;
         maps.write_for_process(joiner).map_err(syscall_error("write (the ids of the user namespace)"))?;
         status::resume_child(channel).map_err(syscall_error("sendmsg"))?;
     }
-    wait_for_step(channel, report, Step::Mounted)?;
+    wait_for_setup_step(channel, report, Step::Mounted)?;
     let pid = report.pid.ok_or_else(early_exit_error)?;
     if !bundle.links.is_empty() {
         skep_net::move_links(&bundle.links, Path::new(&format!("/proc/{pid}/ns/net")))
             .map_err(|error| KernelError::Reported(DisplayChain(&error).to_string()))?;
     }
-    let (state, hooks) = (bundle.state("created", pid), &bundle.hooks);
+    let (state, hooks) = (bundle.hook_state("created", pid), &bundle.hooks);
     let surroundings = HookEnvironment { directory: Some(bundle.directory.clone()), environment: None };
-    hooks::run("prestart", hooks.prestart().as_ref(), &state, &surroundings)?;
-    hooks::run("createRuntime", hooks.create_runtime().as_ref(), &state, &surroundings)?;
+    hooks::run_hooks("prestart", hooks.prestart().as_ref(), &state, &surroundings)?;
+    hooks::run_hooks("createRuntime", hooks.create_runtime().as_ref(), &state, &surroundings)?;
     status::resume_child(channel).map_err(syscall_error("sendmsg"))?;
     if let Some(agent) = &bundle.plan.agent {
         agent.send_notify_fd(channel, report)?;
     }
-    wait_for_step(channel, report, Step::Ready)
+    wait_for_setup_step(channel, report, Step::Ready)
 }
 
 /// Listens until the new process is there. Its number may come from another one, and later.
-fn wait_for_step(channel: &OwnedFd, report: &mut Report, step: Step) -> Result<()> {
+fn wait_for_setup_step(channel: &OwnedFd, report: &mut Report, step: Step) -> Result<()> {
     let is_there = |report: &Report| report.step == Some(step) && (step == Step::Users || report.pid.is_some());
     read_messages(channel, report, |report| report.failure.is_some() || is_there(report))
         .map_err(syscall_error("recvmsg"))?;

@@ -35,7 +35,7 @@ use oci_spec::runtime::Hooks;
 use super::config::CgroupPath;
 use super::pre_exec::Plan;
 pub(crate) use enter::CLONE_NEWTIME;
-pub(crate) use launch::{LaunchInputs, Launched, launch};
+pub(crate) use launch::{LaunchInputs, Launched, launch_container};
 
 /// A container, checked and resolved. Paths of the host are absolute.
 #[derive(Debug, Clone)]
@@ -117,7 +117,7 @@ pub(crate) enum MountSourceKind {
 
 impl Bundle {
     /// The namespace of a kind, if it is not the caller's.
-    pub(crate) fn namespace(&self, kind: CloneFlags) -> Option<&Namespace> {
+    pub(crate) fn find_namespace(&self, kind: CloneFlags) -> Option<&Namespace> {
         self.namespaces.iter().find(|namespace| namespace.kind == kind)
     }
 }

@@ -2,9 +2,9 @@
 
 use nix::mount::MsFlags;
 
-use super::super::filesystem::mount_options;
+use super::super::filesystem::parse_mount_options;
 
-/// Flags that mount(2) has and [`mount_options`] does not know.
+/// Flags that mount(2) has and [`parse_mount_options`] does not know.
 const MORE_FLAGS: [(&str, MsFlags, bool); 13] = [
     ("acl", MsFlags::MS_POSIXACL, true),
     ("noacl", MsFlags::MS_POSIXACL, false),
@@ -85,7 +85,7 @@ impl Options {
             data: String::new(),
         };
         let rest: Vec<&str> = words.iter().map(String::as_str).filter(|word| !options.parse_option(word)).collect();
-        let (flags, data) = mount_options(options.flags, &rest.join(","));
+        let (flags, data) = parse_mount_options(options.flags, &rest.join(","));
         Self { flags, data, ..options }
     }
 
@@ -105,7 +105,7 @@ impl Options {
     fn parse_flag(&mut self, word: &str) -> bool {
         if let Some((_, flag, set)) = MORE_FLAGS.iter().find(|(name, ..)| *name == word) {
             self.flags.set(*flag, *set);
-        } else if let Some(flags) = propagation(word) {
+        } else if let Some(flags) = parse_propagation_flags(word) {
             self.propagation.push(flags);
         } else if let Some((_, set, clear)) = RECURSIVE_ATTRS.iter().find(|(name, ..)| *name == word) {
             // A later one takes back an earlier one.
@@ -118,7 +118,7 @@ impl Options {
 }
 
 /// The mount flags of a propagation option.
-pub(crate) fn propagation(word: &str) -> Option<MsFlags> {
+pub(crate) fn parse_propagation_flags(word: &str) -> Option<MsFlags> {
     PROPAGATION.iter().find(|(name, _)| *name == word).map(|(_, flags)| *flags)
 }
 

@@ -43,7 +43,7 @@ impl StartBarrier {
     }
 
     /// The descriptors that have to stay open.
-    pub(super) fn files(&self) -> [&OwnedFd; 2] {
+    pub(super) fn fifo_descriptors(&self) -> [&OwnedFd; 2] {
         [&self.start, &self.outcome]
     }
 
@@ -66,7 +66,7 @@ impl StartBarrier {
 }
 
 /// Whether a process waits at the gate in this directory.
-pub(crate) fn is_waiting(directory: &Path) -> bool {
+pub(crate) fn is_init_process_waiting(directory: &Path) -> bool {
     open_start_fifo(directory).is_ok()
 }
 
@@ -79,7 +79,7 @@ fn open_start_fifo(directory: &Path) -> nix::Result<OwnedFd> {
 ///
 /// # Errors
 /// No process is waiting, or it exits before it executes the program.
-pub(crate) fn release(directory: &Path) -> io::Result<Option<ProcessError>> {
+pub(crate) fn release_barrier(directory: &Path) -> io::Result<Option<ProcessError>> {
     let start = open_start_fifo(directory)?;
     let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
     let outcome = open(&directory.join(OUTCOME), flags, Mode::empty())?;
@@ -105,24 +105,24 @@ mod tests {
     fn the_gate_is_shut_as_long_as_somebody_waits_and_tells_what_became_of_it() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        assert!(!is_waiting(path));
+        assert!(!is_init_process_waiting(path));
         for error in [None, Some(ProcessError { kind: ProcessErrorKind::Setup, message: "no".to_owned() })] {
             let gate = StartBarrier::create(path).unwrap();
-            assert!(is_waiting(path));
+            assert!(is_init_process_waiting(path));
             let said = error.clone();
             let waiting = std::thread::spawn(move || {
                 gate.wait().unwrap();
                 gate.report_exec();
                 said.iter().for_each(|error| gate.report_error(error));
             });
-            assert_eq!(release(path).unwrap(), error);
+            assert_eq!(release_barrier(path).unwrap(), error);
             waiting.join().unwrap();
-            assert!(!is_waiting(path));
-            assert!(release(path).is_err());
+            assert!(!is_init_process_waiting(path));
+            assert!(release_barrier(path).is_err());
         }
         let gate = StartBarrier::create(path).unwrap();
         let killed = std::thread::spawn(move || gate.wait().unwrap());
-        assert!(release(path).is_err());
+        assert!(release_barrier(path).is_err());
         killed.join().unwrap();
     }
 }

@@ -19,11 +19,11 @@ use nix::sys::stat::{Mode, SFlag, fstat};
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 use nix::unistd::{chdir, chroot, fchdir, pivot_root};
 
-use super::super::cgroup::{Paths, unescape};
+use super::super::cgroup::{Paths, unescape_mount_path};
 use super::super::copy_tree;
 use super::super::error::ProcessError;
-use super::super::mounts::{check_target, current_mount_flags, find_target, remount};
-use super::super::walk::{Links, Missing, Root, descriptor_path, kind_of};
+use super::super::mounts::{current_mount_flags, remount_with_flags, resolve_mount_target, validate_mount_target};
+use super::super::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 use super::{Bundle, Mount, MountSourceKind};
 use crate::kernel::post_pivot::mount_cgroups;
 use crate::kernel::pre_exec::setup_error;
@@ -56,19 +56,25 @@ pub(super) struct RootfsBuilder<'a> {
 
 type Result<T, E = ProcessError> = std::result::Result<T, E>;
 
-fn failed(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> ProcessError {
+fn mount_error(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> ProcessError {
     move |error| setup_error(&format!("error mounting {what}"), error)
 }
 
 /// mount(2), for what is no path of a container's.
-fn plain_mount(source: Option<&str>, target: &str, kind: Option<&str>, flags: MsFlags, data: &str) -> io::Result<()> {
+fn mount_trusted_path(
+    source: Option<&str>,
+    target: &str,
+    kind: Option<&str>,
+    flags: MsFlags,
+    data: &str,
+) -> io::Result<()> {
     Ok(mount(source, target, kind, flags, Some(data).filter(|data| !data.is_empty()))?)
 }
 
 impl<'a> RootfsBuilder<'a> {
     /// Makes the root of the bundle a mount of its own.
     pub(super) fn prepare_root(bundle: &'a Bundle) -> Result<Self> {
-        let (root, stage) = prepare_root(bundle).map_err(failed("the root file system"))?;
+        let (root, stage) = prepare_root(bundle).map_err(mount_error("the root file system"))?;
         Ok(Self { bundle, root, stage, made: 0, read_only_later: Vec::new() })
     }
 
@@ -82,7 +88,7 @@ impl<'a> RootfsBuilder<'a> {
                 _ => None,
             };
             let is_directory = match source.as_ref().or(copied) {
-                Some(source) => kind_of(&fstat(source)?) == SFlag::S_IFDIR,
+                Some(source) => file_type_of(&fstat(source)?) == SFlag::S_IFDIR,
                 None => true,
             };
             validate_mount(wanted, source.as_ref().or(copied))?;
@@ -91,27 +97,27 @@ impl<'a> RootfsBuilder<'a> {
             let stage = self.create_staging_point(is_directory)?;
             match (&wanted.what, copied, source) {
                 (MountSourceKind::Bind { .. }, Some(tree), _) => {
-                    mount_api::attach(tree.as_fd(), &CString::new(stage.as_str())?)?;
+                    mount_api::attach_detached_mount(tree.as_fd(), &CString::new(stage.as_str())?)?;
                 }
                 (MountSourceKind::Bind { .. }, None, Some(source)) => {
                     let mut flags = MsFlags::MS_BIND;
                     flags.set(MsFlags::MS_REC, wanted.options.bind == Some(true));
-                    plain_mount(Some(&descriptor_path(&source)), &stage, None, flags, "")?;
+                    mount_trusted_path(Some(&descriptor_path(&source)), &stage, None, flags, "")?;
                 }
                 (MountSourceKind::FileSystem { kind, source }, ..) => {
-                    self.new_file_system(wanted, (kind, source), &target, &stage)?
+                    self.mount_new_file_system(wanted, (kind, source), &target, &stage)?
                 }
                 _ => self.mount_own_cgroups(wanted, cgroups, &stage)?,
             }
             apply_mount_options(wanted, &stage)?;
-            plain_mount(Some(&stage), &descriptor_path(&target), None, MsFlags::MS_MOVE, "")
+            mount_trusted_path(Some(&stage), &descriptor_path(&target), None, MsFlags::MS_MOVE, "")
         };
         let what = match &wanted.what {
             MountSourceKind::Bind { source, .. } => source.display().to_string(),
             MountSourceKind::Cgroups => "cgroup".to_owned(),
             MountSourceKind::FileSystem { source, .. } => source.clone(),
         };
-        placed().map_err(failed(format!("{what:?} to rootfs at {:?}", wanted.target)))?;
+        placed().map_err(mount_error(format!("{what:?} to rootfs at {:?}", wanted.target)))?;
         self.made += 1;
         if is_tmpfs(&wanted.what) && wanted.options.flags.contains(MsFlags::MS_RDONLY) {
             self.read_only_later.push(&wanted.target);
@@ -129,7 +135,7 @@ impl<'a> RootfsBuilder<'a> {
         Ok(path)
     }
 
-    fn new_file_system(
+    fn mount_new_file_system(
         &self,
         wanted: &Mount,
         (kind, source): (&str, &str),
@@ -147,10 +153,10 @@ impl<'a> RootfsBuilder<'a> {
         if let Some(label) = self.bundle.mount_label.as_ref().filter(|_| !matches!(kind, "proc" | "sysfs")) {
             data = format!("{data}{}context={label:?}", if data.is_empty() { "" } else { "," });
         }
-        plain_mount(Some(source), stage, Some(kind), flags, &data)?;
+        mount_trusted_path(Some(source), stage, Some(kind), flags, &data)?;
         if wanted.options.copies_up {
             let stage = open(stage, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
-            copy_tree::copy(target.as_fd(), stage.as_fd())?;
+            copy_tree::copy_directory_tree(target.as_fd(), stage.as_fd())?;
         }
         Ok(())
     }
@@ -158,23 +164,23 @@ impl<'a> RootfsBuilder<'a> {
     /// The container's own cgroups: by a namespace of their own, or else directory by directory.
     fn mount_own_cgroups(&self, wanted: &Mount, cgroups: &Paths, stage: &str) -> io::Result<()> {
         let writable = !wanted.options.flags.contains(MsFlags::MS_RDONLY);
-        if cgroups.version() == 2 || self.bundle.namespace(CloneFlags::CLONE_NEWCGROUP).is_some() {
-            return mount_cgroups(stage, &cgroups.layout(), writable).map_err(io::Error::other);
+        if cgroups.version() == 2 || self.bundle.find_namespace(CloneFlags::CLONE_NEWCGROUP).is_some() {
+            return mount_cgroups(stage, &cgroups.container_mount_layout(), writable).map_err(io::Error::other);
         }
         let quiet = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-        plain_mount(Some("tmpfs"), stage, Some("tmpfs"), quiet, "mode=755,size=64k")?;
+        mount_trusted_path(Some("tmpfs"), stage, Some("tmpfs"), quiet, "mode=755,size=64k")?;
         let mut flags = quiet;
         flags.set(MsFlags::MS_RDONLY, !writable);
-        for (name, directory) in cgroups.legacy_directories() {
+        for (name, directory) in cgroups.v1_directories() {
             let path = format!("{stage}/{name}");
             fs::create_dir(&path)?;
-            plain_mount(directory.to_str(), &path, None, MsFlags::MS_BIND, "")?;
-            remount(&path, flags, false).map_err(io::Error::other)?;
+            mount_trusted_path(directory.to_str(), &path, None, MsFlags::MS_BIND, "")?;
+            remount_with_flags(&path, flags, false).map_err(io::Error::other)?;
             for controller in name.split(',').filter(|controller| *controller != name) {
                 std::os::unix::fs::symlink(&name, format!("{stage}/{controller}"))?;
             }
         }
-        if writable { Ok(()) } else { remount(stage, MsFlags::MS_RDONLY, false).map_err(io::Error::other) }
+        if writable { Ok(()) } else { remount_with_flags(stage, MsFlags::MS_RDONLY, false).map_err(io::Error::other) }
     }
 }
 
@@ -185,8 +191,11 @@ fn is_tmpfs(what: &MountSourceKind) -> bool {
 /// Walks to where a mount is to be. Only what is named there is mounted in /proc: no link leads anything else to it.
 fn open_mount_target(root: &Root, wanted: &Mount, missing: Missing) -> io::Result<OwnedFd> {
     let (target, links) = (&wanted.target, symlink_policy(wanted));
-    let found =
-        if is_in_proc(target) { root.walk(target, links, missing) } else { find_target(root, target, links, missing) };
+    let found = if is_allowed_proc_target(target) {
+        root.resolve_path(target, links, missing)
+    } else {
+        resolve_mount_target(root, target, links, missing)
+    };
     found.map_err(|error| match error.raw_os_error() {
         // In runc's words, for which others look.
         Some(libc::ELOOP) if links == Links::Refuse => {
@@ -200,21 +209,21 @@ fn open_mount_target(root: &Root, wanted: &Mount, missing: Missing) -> io::Resul
 fn symlink_policy(wanted: &Mount) -> Links {
     let is_kernels =
         matches!(&wanted.what, MountSourceKind::FileSystem { kind, .. } if matches!(kind.as_str(), "proc" | "sysfs"));
-    if is_kernels || is_proc(&wanted.target) { Links::Refuse } else { Links::Follow }
+    if is_kernels || is_proc_root(&wanted.target) { Links::Refuse } else { Links::Follow }
 }
 
-fn is_proc(target: &str) -> bool {
+fn is_proc_root(target: &str) -> bool {
     Path::new(target) == Path::new("/proc")
 }
 
 /// Whether a target is /proc, or what can be replaced below it.
-fn is_in_proc(target: &str) -> bool {
-    is_proc(target) || OVERRIDABLE_PROC_FILES.iter().any(|allowed| Path::new(target) == Path::new(allowed))
+fn is_allowed_proc_target(target: &str) -> bool {
+    is_proc_root(target) || OVERRIDABLE_PROC_FILES.iter().any(|allowed| Path::new(target) == Path::new(allowed))
 }
 
 /// Nothing takes the place of /proc but another /proc, and below it only what tells of the machine can be replaced.
 fn validate_mount(wanted: &Mount, source: Option<&OwnedFd>) -> io::Result<()> {
-    if is_proc(&wanted.target) {
+    if is_proc_root(&wanted.target) {
         let is_proc = match (&wanted.what, source) {
             (MountSourceKind::FileSystem { kind, .. }, _) => kind == "proc",
             (_, Some(source)) => fstatfs(source)?.filesystem_type() == PROC_SUPER_MAGIC,
@@ -222,55 +231,65 @@ fn validate_mount(wanted: &Mount, source: Option<&OwnedFd>) -> io::Result<()> {
         };
         return if is_proc { Ok(()) } else { Err(io::Error::other("only a proc file system can be mounted there")) };
     }
-    if is_in_proc(&wanted.target) { Ok(()) } else { check_target(&wanted.target).map_err(io::Error::other) }
+    if is_allowed_proc_target(&wanted.target) {
+        Ok(())
+    } else {
+        validate_mount_target(&wanted.target).map_err(io::Error::other)
+    }
 }
 
 /// Applies the flags, attributes and propagation that can only be set on an existing mount.
 fn apply_mount_options(wanted: &Mount, stage: &str) -> io::Result<()> {
     let options = &wanted.options;
     if matches!(wanted.what, MountSourceKind::Bind { .. }) && !options.flags.is_empty() {
-        remount(stage, options.flags, false).map_err(io::Error::other)?;
+        remount_with_flags(stage, options.flags, false).map_err(io::Error::other)?;
     }
     if options.below != (0, 0) {
         let mount = open(stage, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
         mount_api::set_attributes(mount.as_fd(), true, options.below, None)?;
     }
-    options.propagation.iter().try_for_each(|flags| plain_mount(None, stage, None, *flags, ""))
+    options.propagation.iter().try_for_each(|flags| mount_trusted_path(None, stage, None, *flags, ""))
 }
 
 /// The root, and the directory in which mounts wait.
 fn prepare_root(bundle: &Bundle) -> io::Result<(Root, OwnedFd)> {
     let rootfs = &bundle.rootfs;
     let path = rootfs.to_str().ok_or(io::ErrorKind::InvalidInput)?;
-    let change = |path: &str, flags: MsFlags| plain_mount(None, path, None, flags, "");
+    let change = |path: &str, flags: MsFlags| mount_trusted_path(None, path, None, flags, "");
     // What cannot be bound would not even be the new root: that comes once it is.
     let propagation = bundle.propagation.filter(|flags| !flags.contains(MsFlags::MS_UNBINDABLE));
     change("/", propagation.unwrap_or(MsFlags::MS_SLAVE | MsFlags::MS_REC))?;
-    if let Some(parent) = shared_mount_of(rootfs) {
+    if let Some(parent) = find_shared_parent_mount(rootfs) {
         // What is mounted here is not for the host, and the kernel wants it so for the new root.
         change(&parent, MsFlags::MS_PRIVATE)?;
     }
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let original = open(rootfs, flags, Mode::empty())?;
-    plain_mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), "mode=700")?;
+    mount_trusted_path(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), "mode=700")?;
     // Not to come along with what is bound.
     change(path, MsFlags::MS_UNBINDABLE)?;
     let base = open(rootfs, flags, Mode::empty())?;
     let below = |name: &str| format!("{}/{name}", descriptor_path(&base));
     fs::create_dir(below("root"))?;
     fs::create_dir(below("stage"))?;
-    plain_mount(Some(&descriptor_path(&original)), &below("root"), None, MsFlags::MS_BIND | MsFlags::MS_REC, "")?;
-    plain_mount(Some(&below("root")), path, None, MsFlags::MS_MOVE, "")?;
+    mount_trusted_path(
+        Some(&descriptor_path(&original)),
+        &below("root"),
+        None,
+        MsFlags::MS_BIND | MsFlags::MS_REC,
+        "",
+    )?;
+    mount_trusted_path(Some(&below("root")), path, None, MsFlags::MS_MOVE, "")?;
     Ok((Root::open(rootfs)?, open(below("stage").as_str(), flags, Mode::empty())?))
 }
 
 /// Where the file system is mounted that a path is on, if what is mounted there shows elsewhere, too.
-fn shared_mount_of(path: &Path) -> Option<String> {
+fn find_shared_parent_mount(path: &Path) -> Option<String> {
     let table = fs::read_to_string("/proc/thread-self/mountinfo").ok()?;
     let mounts = table.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split(' ').collect();
         let shared = fields.iter().skip(6).take_while(|field| **field != "-").any(|field| field.starts_with("shared:"));
-        Some((unescape(fields.get(4)?), shared))
+        Some((unescape_mount_path(fields.get(4)?), shared))
     });
     // Of several on top of each other, the last is the one that is seen.
     let (mount_point, shared) = mounts
@@ -281,8 +300,10 @@ fn shared_mount_of(path: &Path) -> Option<String> {
 
 /// Makes the bundle's root that of this process, and takes the host's files away.
 pub(super) fn enter_rootfs(bundle: &Bundle) -> Result<()> {
-    let entered = if bundle.no_pivot { move_root_and_chroot(&bundle.rootfs) } else { pivot_into(&bundle.rootfs) };
-    entered.and_then(|()| check_proc_self()).map_err(|error| setup_error("cannot enter the root file system", error))
+    let entered = if bundle.no_pivot { move_root_and_chroot(&bundle.rootfs) } else { pivot_root_into(&bundle.rootfs) };
+    entered
+        .and_then(|()| verify_proc_self_is_procfs())
+        .map_err(|error| setup_error("cannot enter the root file system", error))
 }
 
 /// Takes this process with its root, which is whole, into a mount namespace that is others', too. There it lies at `place`.
@@ -290,7 +311,7 @@ pub(super) fn attach_to_shared_namespace(place: &Path, namespace: &OwnedFd) -> R
     let move_over = || -> io::Result<()> {
         let root = mount_api::clone_tree(c"/", true)?;
         setns(namespace, CloneFlags::CLONE_NEWNS)?;
-        mount_api::attach(root.as_fd(), &CString::new(place.as_os_str().as_bytes())?)?;
+        mount_api::attach_detached_mount(root.as_fd(), &CString::new(place.as_os_str().as_bytes())?)?;
         chdir(place)?;
         chroot(".")?;
         Ok(chdir("/")?)
@@ -299,7 +320,7 @@ pub(super) fn attach_to_shared_namespace(place: &Path, namespace: &OwnedFd) -> R
 }
 
 /// A process finds its descriptors again by way of /proc/self, and one of the image's would lead it anywhere.
-fn check_proc_self() -> io::Result<()> {
+fn verify_proc_self_is_procfs() -> io::Result<()> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let Ok(found) = open("/proc/self", flags, Mode::empty()) else { return Ok(()) };
     match fstatfs(&found)?.filesystem_type() == PROC_SUPER_MAGIC {
@@ -308,14 +329,14 @@ fn check_proc_self() -> io::Result<()> {
     }
 }
 
-fn pivot_into(rootfs: &Path) -> io::Result<()> {
+fn pivot_root_into(rootfs: &Path) -> io::Result<()> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let (old, new) = (open("/", flags, Mode::empty())?, open(rootfs, flags, Mode::empty())?);
     fchdir(&new)?;
     // The old root comes to lie on top of the new one, from where it is taken away.
     pivot_root(".", ".")?;
     fchdir(&old)?;
-    plain_mount(None, ".", None, MsFlags::MS_SLAVE | MsFlags::MS_REC, "")?;
+    mount_trusted_path(None, ".", None, MsFlags::MS_SLAVE | MsFlags::MS_REC, "")?;
     umount2(".", MntFlags::MNT_DETACH)?;
     Ok(chdir("/")?)
 }
@@ -326,17 +347,17 @@ fn move_root_and_chroot(rootfs: &Path) -> io::Result<()> {
     let table = fs::read_to_string("/proc/thread-self/mountinfo")?;
     for line in table.lines() {
         let kind = line.split(" - ").nth(1).and_then(|rest| rest.split(' ').next());
-        let point = unescape(line.split(' ').nth(4).unwrap_or_default());
+        let point = unescape_mount_path(line.split(' ').nth(4).unwrap_or_default());
         if !matches!(kind, Some("proc" | "sysfs")) || Path::new(&point).starts_with(rootfs) {
             continue;
         }
-        plain_mount(None, &point, None, MsFlags::MS_SLAVE | MsFlags::MS_REC, "")?;
+        mount_trusted_path(None, &point, None, MsFlags::MS_SLAVE | MsFlags::MS_REC, "")?;
         if umount2(point.as_str(), MntFlags::MNT_DETACH).is_err() {
-            plain_mount(Some("tmpfs"), &point, Some("tmpfs"), MsFlags::empty(), "")?;
+            mount_trusted_path(Some("tmpfs"), &point, Some("tmpfs"), MsFlags::empty(), "")?;
         }
     }
     chdir(rootfs)?;
-    plain_mount(Some("."), "/", None, MsFlags::MS_MOVE, "")?;
+    mount_trusted_path(Some("."), "/", None, MsFlags::MS_MOVE, "")?;
     chroot(".")?;
     Ok(chdir("/")?)
 }
@@ -344,10 +365,10 @@ fn move_root_and_chroot(rootfs: &Path) -> io::Result<()> {
 /// Makes what is mounted at a path of this process' root read-only, or the root itself.
 pub(super) fn remount_read_only(path: &str) -> Result<()> {
     let forbid = || -> io::Result<()> {
-        let mounted = Root::open(Path::new("/"))?.walk(path, Links::Follow, Missing::Fail)?;
+        let mounted = Root::open(Path::new("/"))?.resolve_path(path, Links::Follow, Missing::Fail)?;
         let target = descriptor_path(&mounted);
         let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | current_mount_flags(&target);
-        plain_mount(None, &target, None, flags, "")
+        mount_trusted_path(None, &target, None, flags, "")
     };
     forbid().map_err(|error| setup_error(&format!("cannot make {path} read-only"), error))
 }

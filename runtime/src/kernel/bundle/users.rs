@@ -44,9 +44,9 @@ impl IdMaps {
 
 impl Ids {
     /// A user namespace with these ids.
-    pub(super) fn namespace(&self) -> io::Result<OwnedFd> {
+    pub(super) fn open_user_namespace(&self) -> io::Result<OwnedFd> {
         match self {
-            Self::Maps(maps) => new_namespace("user", Some(maps), || unshare(CloneFlags::CLONE_NEWUSER)),
+            Self::Maps(maps) => create_namespace_in_child("user", Some(maps), || unshare(CloneFlags::CLONE_NEWUSER)),
             Self::At(path) => Ok(open(path, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?),
         }
     }
@@ -60,12 +60,12 @@ fn format_id_map(ranges: &[Range]) -> String {
 /// are the ids of the user namespace that the process has made as well.
 ///
 /// The process only makes system calls, so that the caller may have any number of threads.
-pub(crate) fn new_namespace(
+pub(crate) fn create_namespace_in_child(
     name: &str,
     maps: Option<&IdMaps>,
     make: impl FnOnce() -> nix::Result<()>,
 ) -> io::Result<OwnedFd> {
-    let (channel, far_end) = status::pair()?;
+    let (channel, far_end) = status::create_status_channel()?;
     let pid = match sys::fork()? {
         Fork::Child => {
             drop(channel);

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::devices::device_node;
-use super::{Device, KernelError, Paths, Result, write};
+use super::devices::stat_device_node;
+use super::{Device, KernelError, Paths, Result, write_cgroup_file};
 use crate::kernel::config::{BlockLimit, BlockLimitKind};
 
 /// Version 2's file for weights, of all devices and of single ones.
@@ -11,44 +11,44 @@ const V2_WEIGHT_FILE: &str = "io.weight";
 const NO_WEIGHTS: &str = "the kernel does not support block I/O weights: discarded";
 
 /// Sets the weight of all block devices, and what is asked of single ones.
-pub(super) fn apply(
+pub(super) fn apply_block_io_limits(
     paths: &Paths,
     weight: Option<u16>,
     limits: &[BlockLimit],
     warnings: &mut Vec<String>,
 ) -> Result<()> {
     if let Some(weight) = weight {
-        set_weight(&directory(paths)?, weight.into(), None, warnings)?;
+        set_weight(&block_controller_directory(paths)?, weight.into(), None, warnings)?;
     }
-    limits
-        .iter()
-        .try_for_each(|limit| apply_to(paths, &device_number(&limit.device)?, (limit.kind, limit.value), warnings))
+    limits.iter().try_for_each(|limit| {
+        apply_device_limit(paths, &device_number(&limit.device)?, (limit.kind, limit.value), warnings)
+    })
 }
 
 /// Sets what is asked of the device with this number (`8:0`).
-pub(super) fn apply_to(
+pub(super) fn apply_device_limit(
     paths: &Paths,
     number: &str,
     (kind, value): (BlockLimitKind, u64),
     warnings: &mut Vec<String>,
 ) -> Result<()> {
-    let directory = directory(paths)?;
-    let Some((legacy, unified)) = throttle_names(kind) else {
+    let directory = block_controller_directory(paths)?;
+    let Some((legacy, unified)) = throttle_file_and_key(kind) else {
         return set_weight(&directory, value, Some(number), warnings);
     };
     match paths.version() {
-        1 => write(&directory.join(legacy), &format!("{number} {value}")),
-        _ if value == 0 => write(&directory.join("io.max"), &format!("{number} {unified}=max")),
-        _ => write(&directory.join("io.max"), &format!("{number} {unified}={value}")),
+        1 => write_cgroup_file(&directory.join(legacy), &format!("{number} {value}")),
+        _ if value == 0 => write_cgroup_file(&directory.join("io.max"), &format!("{number} {unified}=max")),
+        _ => write_cgroup_file(&directory.join("io.max"), &format!("{number} {unified}={value}")),
     }
 }
 
-fn directory(paths: &Paths) -> Result<PathBuf> {
-    paths.require(if paths.version() == 1 { "blkio" } else { "io" }, "a limit of block devices")
+fn block_controller_directory(paths: &Paths) -> Result<PathBuf> {
+    paths.require_controller_directory(if paths.version() == 1 { "blkio" } else { "io" }, "a limit of block devices")
 }
 
 fn set_weight(directory: &Path, weight: u64, device: Option<&str>, warnings: &mut Vec<String>) -> Result<()> {
-    let Some(file) = weight_file(directory, device.is_some()) else {
+    let Some(file) = find_weight_file(directory, device.is_some()) else {
         warnings.push(NO_WEIGHTS.to_owned());
         return Ok(());
     };
@@ -58,11 +58,11 @@ fn set_weight(directory: &Path, weight: u64, device: Option<&str>, warnings: &mu
         weight if file == V2_WEIGHT_FILE => to_v2_weight(weight).to_string(),
         weight => weight.to_string(),
     };
-    write(&directory.join(file), &format!("{device}{weight}"))
+    write_cgroup_file(&directory.join(file), &format!("{device}{weight}"))
 }
 
 /// The file of version 1, and the word of version 2; none for a weight.
-fn throttle_names(kind: BlockLimitKind) -> Option<(&'static str, &'static str)> {
+fn throttle_file_and_key(kind: BlockLimitKind) -> Option<(&'static str, &'static str)> {
     Some(match kind {
         BlockLimitKind::Weight => return None,
         BlockLimitKind::ReadBytes => ("blkio.throttle.read_bps_device", "rbps"),
@@ -73,7 +73,7 @@ fn throttle_names(kind: BlockLimitKind) -> Option<(&'static str, &'static str)> 
 }
 
 /// The file that this kernel has for weights.
-fn weight_file(directory: &Path, of_device: bool) -> Option<&'static str> {
+fn find_weight_file(directory: &Path, of_device: bool) -> Option<&'static str> {
     let legacy = match of_device {
         false => ["blkio.weight", "blkio.bfq.weight"],
         true => ["blkio.weight_device", "blkio.bfq.weight_device"],
@@ -88,7 +88,7 @@ pub(super) fn to_v2_weight(weight: u64) -> u64 {
 
 fn device_number(device: &Path) -> Result<String> {
     let device = Device { source: device.to_owned(), target: String::new(), permissions: String::new() };
-    let node = device_node(&device)?;
+    let node = stat_device_node(&device)?;
     match node.kind {
         'b' => Ok(format!("{}:{}", node.major, node.minor)),
         _ => Err(KernelError::Config(format!("{} is not a block device", device.source.display()))),

@@ -5,9 +5,9 @@ use std::os::fd::AsFd;
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::{Mode, SFlag, major, minor, stat};
 
-use super::{Device, KernelError, Paths, Result, cgroup_error, write, write_each};
+use super::{Device, KernelError, Paths, Result, cgroup_error, write_cgroup_file, write_values_separately};
 use crate::kernel::sys::bpf::{Instruction, attach_device_program, load_device_program};
-use crate::kernel::walk::kind_of;
+use crate::kernel::walk::file_type_of;
 
 /// What every container may use, as Docker has it: making nodes of any kind, and reading and
 /// writing null, zero, full, random, urandom, tty, console, ptmx and terminals.
@@ -72,7 +72,7 @@ impl Rule {
         has_same_access && self.kind == other.kind && meets(self.major, other.major) && meets(self.minor, other.minor)
     }
 
-    fn text(&self) -> String {
+    fn to_cgroup_line(&self) -> String {
         let number = |number: Option<u32>| number.map_or_else(|| "*".to_owned(), |n| n.to_string());
         format!("{} {}:{} {}", self.kind, number(self.major), number(self.minor), self.access)
     }
@@ -83,13 +83,13 @@ pub(crate) fn default_rules() -> Result<Vec<Rule>> {
     DEFAULT_RULES.into_iter().map(Rule::parse).collect()
 }
 
-fn rules(devices: &[Device], more: &[String]) -> Result<Vec<Rule>> {
+fn build_device_rules(devices: &[Device], more: &[String]) -> Result<Vec<Rule>> {
     let mut rules = default_rules()?;
     for text in more {
         rules.push(Rule::parse(text)?);
     }
     for device in devices {
-        let node = device_node(device)?;
+        let node = stat_device_node(device)?;
         rules.push(Rule {
             allow: true,
             kind: node.kind,
@@ -115,10 +115,10 @@ pub(crate) struct Node {
 }
 
 /// Looks at a device node of the host.
-pub(crate) fn device_node(device: &Device) -> Result<Node> {
+pub(crate) fn stat_device_node(device: &Device) -> Result<Node> {
     let status = stat(&device.source)
         .map_err(|error| KernelError::MountSource { path: device.source.clone(), source: error.into() })?;
-    let kind = match kind_of(&status) {
+    let kind = match file_type_of(&status) {
         SFlag::S_IFBLK => 'b',
         SFlag::S_IFCHR => 'c',
         _ => {
@@ -136,24 +136,24 @@ pub(crate) fn device_node(device: &Device) -> Result<Node> {
 }
 
 /// Allows the default devices and those given, and nothing else.
-pub(super) fn restrict(paths: &Paths, devices: &[Device], more: &[String]) -> Result<()> {
-    enforce(paths, &rules(devices, more)?)
+pub(super) fn restrict_to_devices(paths: &Paths, devices: &[Device], more: &[String]) -> Result<()> {
+    enforce_device_rules(paths, &build_device_rules(devices, more)?)
 }
 
 /// Allows what the rules allow, and nothing else.
-pub(super) fn enforce(paths: &Paths, rules: &[Rule]) -> Result<()> {
+pub(super) fn enforce_device_rules(paths: &Paths, rules: &[Rule]) -> Result<()> {
     if paths.version() == 1 {
-        let Some(directory) = paths.controller("devices") else {
+        let Some(directory) = paths.controller_directory("devices") else {
             return Ok(());
         };
         let list = V1DeviceList::from_rules(rules)?;
         let (allow, deny) = (directory.join("devices.allow"), directory.join("devices.deny"));
-        write(&deny, "a")?;
+        write_cgroup_file(&deny, "a")?;
         if list.allows_others {
-            write(&allow, "a")?;
+            write_cgroup_file(&allow, "a")?;
         }
         let file = if list.allows_others { deny } else { allow };
-        return write_each(&file, list.exceptions.iter().map(|rule| rule.text()));
+        return write_values_separately(&file, list.exceptions.iter().map(|rule| rule.to_cgroup_line()));
     }
     let unified = paths.hierarchies.iter().find(|hierarchy| hierarchy.unified);
     let directory = unified.map(|h| paths.directory(h)).ok_or(KernelError::NoCgroup)?;
@@ -195,8 +195,8 @@ impl V1DeviceList {
             if !rule.covers(exception) {
                 return Err(KernelError::Config(format!(
                     "cgroup v1 cannot exclude the device {:?} from {:?}: name the devices one by one",
-                    rule.text(),
-                    exception.text()
+                    rule.to_cgroup_line(),
+                    exception.to_cgroup_line()
                 )));
             }
             exception.access.retain(|letter| !rule.access.contains(letter));
@@ -224,7 +224,7 @@ const JUMP_EQUAL: u8 = 0x15;
 const JUMP_UNEQUAL: u8 = 0x55;
 const EXIT: u8 = 0x95;
 
-fn op(code: u8, destination: u8, source: u8, offset: i16, operand: i32) -> Instruction {
+fn bpf_instruction(code: u8, destination: u8, source: u8, offset: i16, operand: i32) -> Instruction {
     Instruction { code, registers: destination | (source << 4), offset, operand }
 }
 
@@ -232,18 +232,18 @@ fn op(code: u8, destination: u8, source: u8, offset: i16, operand: i32) -> Instr
 fn compile_bpf(rules: &[Rule]) -> Vec<Instruction> {
     let mut program = vec![
         // struct bpf_cgroup_dev_ctx: access and kind in one word, major, minor.
-        op(LOAD_WORD, KIND, CONTEXT, 0, 0),
-        op(COPY, ACCESS, KIND, 0, 0),
-        op(AND, KIND, 0, 0, 0xffff),
-        op(SHIFT_RIGHT, ACCESS, 0, 0, 16),
-        op(LOAD_WORD, MAJOR, CONTEXT, 4, 0),
-        op(LOAD_WORD, MINOR, CONTEXT, 8, 0),
+        bpf_instruction(LOAD_WORD, KIND, CONTEXT, 0, 0),
+        bpf_instruction(COPY, ACCESS, KIND, 0, 0),
+        bpf_instruction(AND, KIND, 0, 0, 0xffff),
+        bpf_instruction(SHIFT_RIGHT, ACCESS, 0, 0, 16),
+        bpf_instruction(LOAD_WORD, MAJOR, CONTEXT, 4, 0),
+        bpf_instruction(LOAD_WORD, MINOR, CONTEXT, 8, 0),
     ];
     for rule in rules.iter().rev() {
         let mut checks = Vec::new();
         match rule.kind {
-            'b' => checks.push(op(JUMP_UNEQUAL, KIND, 0, 0, 1)),
-            'c' => checks.push(op(JUMP_UNEQUAL, KIND, 0, 0, 2)),
+            'b' => checks.push(bpf_instruction(JUMP_UNEQUAL, KIND, 0, 0, 1)),
+            'c' => checks.push(bpf_instruction(JUMP_UNEQUAL, KIND, 0, 0, 2)),
             _ => {}
         }
         let named = [('m', 1), ('r', 2), ('w', 4)]
@@ -253,15 +253,15 @@ fn compile_bpf(rules: &[Rule]) -> Vec<Instruction> {
         if named != 7 {
             // Allowed is what asks for nothing else, denied what asks for any of it.
             let (bits, leave) = if rule.allow { (7 & !named, JUMP_UNEQUAL) } else { (named, JUMP_EQUAL) };
-            checks.push(op(COPY, CONTEXT, ACCESS, 0, 0));
-            checks.push(op(AND, CONTEXT, 0, 0, bits));
-            checks.push(op(leave, CONTEXT, 0, 0, 0));
+            checks.push(bpf_instruction(COPY, CONTEXT, ACCESS, 0, 0));
+            checks.push(bpf_instruction(AND, CONTEXT, 0, 0, bits));
+            checks.push(bpf_instruction(leave, CONTEXT, 0, 0, 0));
         }
         if let Some(major) = rule.major {
-            checks.push(op(JUMP_UNEQUAL, MAJOR, 0, 0, major as i32));
+            checks.push(bpf_instruction(JUMP_UNEQUAL, MAJOR, 0, 0, major as i32));
         }
         if let Some(minor) = rule.minor {
-            checks.push(op(JUMP_UNEQUAL, MINOR, 0, 0, minor as i32));
+            checks.push(bpf_instruction(JUMP_UNEQUAL, MINOR, 0, 0, minor as i32));
         }
         // Behind the checks: two instructions that decide. Then comes the next rule.
         let length = checks.len();
@@ -271,13 +271,13 @@ fn compile_bpf(rules: &[Rule]) -> Vec<Instruction> {
             }
         }
         program.extend(checks);
-        program.extend([op(SET, RESULT, 0, 0, rule.allow.into()), op(EXIT, 0, 0, 0, 0)]);
+        program.extend([bpf_instruction(SET, RESULT, 0, 0, rule.allow.into()), bpf_instruction(EXIT, 0, 0, 0, 0)]);
         if length == 0 {
             // It always decides, and the kernel refuses what cannot be reached.
             return program;
         }
     }
-    program.extend([op(SET, RESULT, 0, 0, 0), op(EXIT, 0, 0, 0, 0)]);
+    program.extend([bpf_instruction(SET, RESULT, 0, 0, 0), bpf_instruction(EXIT, 0, 0, 0, 0)]);
     program
 }
 
@@ -313,7 +313,7 @@ mod tests {
 
     #[test]
     fn the_program_decides_as_the_rules_say() {
-        let rules = rules(&[], &["b 8:* r".to_owned()]).unwrap();
+        let rules = build_device_rules(&[], &["b 8:* r".to_owned()]).unwrap();
         let (block, character) = (1, 2);
         let (make, read, write) = (1, 2, 4);
         assert!(allows(&rules, character, read | write, 1, 3));
@@ -349,7 +349,7 @@ mod tests {
         let (allow, deny) = (|text: &str| rule(true, text), |text: &str| rule(false, text));
         let left = |rules: &[Rule]| {
             let list = V1DeviceList::from_rules(rules).map_err(|error| error.to_string())?;
-            let exceptions: Vec<String> = list.exceptions.iter().map(Rule::text).collect();
+            let exceptions: Vec<String> = list.exceptions.iter().map(Rule::to_cgroup_line).collect();
             Ok::<_, String>((list.allows_others, exceptions.join(", ")))
         };
         let nothing = deny("a *:* rwm");
@@ -359,14 +359,14 @@ mod tests {
         assert_eq!(left(&many), Ok((true, "c 10:229 rwm".to_owned())));
         // The kernel would say yes, and leave it as it was.
         let error = left(&[allow("c *:* rwm"), deny("c 1:1 rwm")]).unwrap_err();
-        assert!(error.contains("\"c 1:1 rwm\" back from \"c *:* rwm\""), "{error}");
+        assert!(error.contains("\"c 1:1 rwm\" from \"c *:* rwm\""), "{error}");
         assert!(left(&[allow("c *:* m"), deny("c 1:1 rw"), deny("b 1:1 m")]).is_ok());
         assert_eq!(left(&default_rules().unwrap()).unwrap().1.split(", ").count(), DEFAULT_RULES.len());
     }
 
     #[test]
     fn rules_are_checked() {
-        assert_eq!(Rule::parse("c 1:* rw").unwrap().text(), "c 1:* rw");
+        assert_eq!(Rule::parse("c 1:* rw").unwrap().to_cgroup_line(), "c 1:* rw");
         for bad in ["", "x 1:1 r", "c 1 r", "c 1:1", "c 1:1 x", "c 1:1 r r", "c -1:1 r"] {
             assert!(Rule::parse(bad).is_err(), "{bad:?}");
         }

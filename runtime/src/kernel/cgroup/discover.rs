@@ -69,7 +69,7 @@ pub(crate) enum Layout {
 }
 
 impl Hierarchy {
-    pub(crate) fn legacy(&self) -> Option<LegacyHierarchy> {
+    pub(crate) fn to_v1_mount(&self) -> Option<LegacyHierarchy> {
         if self.unified {
             return None;
         }
@@ -87,11 +87,11 @@ pub(super) static CACHED_HIERARCHIES: OnceLock<Vec<Hierarchy>> = OnceLock::new()
 
 /// All hierarchies of this host; in rootless mode only the delegated part, which is often empty. May move this process
 /// into a delegated scope.
-pub(crate) fn hierarchies() -> Result<Vec<Hierarchy>> {
+pub(crate) fn discover_hierarchies() -> Result<Vec<Hierarchy>> {
     if let Some(known) = CACHED_HIERARCHIES.get() {
         return Ok(known.clone());
     }
-    let mut found = mounted()?;
+    let mut found = read_mounted_hierarchies()?;
     let own = || fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let is_users = in_user_namespace();
     if is_users {
@@ -115,7 +115,7 @@ pub(crate) fn hierarchies() -> Result<Vec<Hierarchy>> {
 }
 
 /// Those that this process sees.
-pub(super) fn mounted() -> Result<Vec<Hierarchy>> {
+pub(super) fn read_mounted_hierarchies() -> Result<Vec<Hierarchy>> {
     let table = Path::new("/proc/self/mountinfo");
     // One line for each that the kernel has.
     let all = fs::read_to_string("/proc/self/cgroup").map_or(usize::MAX, |own| own.lines().count());
@@ -129,7 +129,7 @@ fn rootless_hierarchies(found: Vec<Hierarchy>, own: impl Fn() -> String) -> Vec<
     /// A second caller finds the process already moved by the first.
     static MOVED: Mutex<()> = Mutex::new(());
     let _moved = MOVED.lock().unwrap_or_else(PoisonError::into_inner);
-    let part = |found| delegated(found, &own(), |procs| access(procs, AccessFlags::W_OK).is_ok());
+    let part = |found| find_delegated_subtree(found, &own(), |procs| access(procs, AccessFlags::W_OK).is_ok());
     let here = part(found.clone());
     if !here.is_empty() || !matches!(found.as_slice(), [Hierarchy { unified: true, .. }]) {
         return here;
@@ -145,7 +145,7 @@ fn rootless_hierarchies(found: Vec<Hierarchy>, own: impl Fn() -> String) -> Vec<
 
 /// The subtree delegated to a rootless user (systemd's `Delegate=`), if v2 is the only hierarchy. Its root is the
 /// topmost writable cgroup above this process's `own`: processes cannot be moved through cgroups of other users.
-fn delegated(mut found: Vec<Hierarchy>, own: &str, is_writable: impl Fn(&Path) -> bool) -> Vec<Hierarchy> {
+fn find_delegated_subtree(mut found: Vec<Hierarchy>, own: &str, is_writable: impl Fn(&Path) -> bool) -> Vec<Hierarchy> {
     let own = own.lines().find_map(|line| line.strip_prefix("0::/")).filter(|own| !own.contains(".."));
     let ([Hierarchy { unified: true, base, .. }], Some(own)) = (found.as_mut_slice(), own) else { return Vec::new() };
     let inner = base.join(own);
@@ -162,7 +162,7 @@ fn delegated(mut found: Vec<Hierarchy>, own: &str, is_writable: impl Fn(&Path) -
 fn read_hierarchies(table: impl BufRead, all: usize) -> io::Result<Vec<Hierarchy>> {
     let mut found: Vec<Hierarchy> = Vec::new();
     for line in table.split(b'\n') {
-        let Some(hierarchy) = parse(&String::from_utf8_lossy(&line?)) else { continue };
+        let Some(hierarchy) = parse_mountinfo_line(&String::from_utf8_lossy(&line?)) else { continue };
         let same = |other: &Hierarchy| {
             other.unified == hierarchy.unified
                 && other.controllers == hierarchy.controllers
@@ -179,11 +179,11 @@ fn read_hierarchies(table: impl BufRead, all: usize) -> io::Result<Vec<Hierarchy
 }
 
 /// The hierarchy that a line of proc_pid_mountinfo(5) is about.
-fn parse(line: &str) -> Option<Hierarchy> {
+fn parse_mountinfo_line(line: &str) -> Option<Hierarchy> {
     let (front, back) = line.split_once(" - ")?;
     let mut back = back.split(' ');
     let kind = back.next().filter(|kind| matches!(*kind, "cgroup" | "cgroup2"))?;
-    let base = PathBuf::from(unescape(front.split(' ').nth(4)?));
+    let base = PathBuf::from(unescape_mount_path(front.split(' ').nth(4)?));
     let options: Vec<&str> = back.nth(1).unwrap_or_default().split(',').collect();
     let known = V1_CONTROLLERS.iter().filter(|known| options.contains(known));
     base.starts_with(ROOT).then(|| Hierarchy {
@@ -197,7 +197,7 @@ fn parse(line: &str) -> Option<Hierarchy> {
 }
 
 /// Mount points are written with octal escapes for blanks.
-pub(crate) fn unescape(text: &str) -> String {
+pub(crate) fn unescape_mount_path(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&first, after)) = rest.split_first() {
@@ -249,7 +249,7 @@ mod tests {
     #[test]
     fn controllers_mounted_together_are_one_hierarchy() {
         let found = parse(LEGACY);
-        let inside: Vec<_> = found.iter().filter_map(Hierarchy::legacy).collect();
+        let inside: Vec<_> = found.iter().filter_map(Hierarchy::to_v1_mount).collect();
         let expected = |directory: &str, options: &str| LegacyHierarchy {
             directory: directory.to_owned(),
             options: options.to_owned(),
@@ -269,7 +269,7 @@ mod tests {
     fn a_user_has_what_was_handed_to_him_of_version_2() {
         let unified = "25 30 0:23 / /sys/fs/cgroup rw,nosuid - cgroup2 cgroup2 rw,nsdelegate\n";
         let top = |table: &str, own: &str, users: &str| {
-            let found = delegated(parse(table), own, |procs| procs.starts_with(users));
+            let found = find_delegated_subtree(parse(table), own, |procs| procs.starts_with(users));
             found.into_iter().next().map(|hierarchy| hierarchy.base)
         };
         let manager = "/sys/fs/cgroup/user.slice/user@7.service";
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn escapes_in_mount_points_are_undone() {
-        assert_eq!(unescape("/a\\040b\\134c"), "/a b\\c");
-        assert_eq!(unescape("/trailing\\04"), "/trailing\\04");
+        assert_eq!(unescape_mount_path("/a\\040b\\134c"), "/a b\\c");
+        assert_eq!(unescape_mount_path("/trailing\\04"), "/trailing\\04");
     }
 }

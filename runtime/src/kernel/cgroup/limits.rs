@@ -4,20 +4,20 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use super::{CgroupLimits, KernelError, Paths, Result, block, cgroup_error, realtime, write};
+use super::{CgroupLimits, KernelError, Paths, Result, block, cgroup_error, realtime, write_cgroup_file};
 
 /// Sets what is asked for. A controller that is missing is an error only then.
-pub(super) fn apply(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
-    realtime::apply(paths, limits.cpu_rt_runtime, limits.cpu_rt_period)?;
+pub(super) fn apply_resource_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
+    realtime::apply_realtime_bandwidth(paths, limits.cpu_rt_runtime, limits.cpu_rt_period)?;
     match paths.version() {
-        1 => apply_legacy(paths, limits, warnings)?,
-        _ => apply_unified(paths, limits, warnings)?,
+        1 => apply_v1_limits(paths, limits, warnings)?,
+        _ => apply_v2_limits(paths, limits, warnings)?,
     }
-    block::apply(paths, limits.blkio_weight, &limits.block_devices, warnings)
+    block::apply_block_io_limits(paths, limits.blkio_weight, &limits.block_devices, warnings)
 }
 
 /// Memory plus swap: as docker, twice the memory when only that is given.
-pub(super) fn memory_and_swap(limits: &CgroupLimits) -> Option<i64> {
+pub(super) fn memory_plus_swap_limit(limits: &CgroupLimits) -> Option<i64> {
     match (limits.memory_swap, limits.memory) {
         (Some(swap), _) if swap != 0 => Some(swap),
         (_, Some(memory)) if memory > 0 => Some(memory.saturating_mul(2)),
@@ -25,36 +25,36 @@ pub(super) fn memory_and_swap(limits: &CgroupLimits) -> Option<i64> {
     }
 }
 
-fn apply_legacy(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
+fn apply_v1_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
     let of_memory = [limits.memory, limits.memory_reservation, limits.memory_swappiness];
     if of_memory.iter().any(Option::is_some) || limits.oom_kill_disable {
-        apply_legacy_memory(&paths.require("memory", "a memory limit")?, limits, warnings)?;
+        apply_v1_memory_limits(&paths.require_controller_directory("memory", "a memory limit")?, limits, warnings)?;
     }
     if let Some(period) = limits.cpu_period {
-        let cpu = paths.require("cpu", "a CPU limit")?;
-        write(&cpu.join("cpu.cfs_period_us"), &period.to_string())?;
+        let cpu = paths.require_controller_directory("cpu", "a CPU limit")?;
+        write_cgroup_file(&cpu.join("cpu.cfs_period_us"), &period.to_string())?;
     }
     if let Some(quota) = limits.cpu_quota {
-        let cpu = paths.require("cpu", "a CPU limit")?;
-        write(&cpu.join("cpu.cfs_quota_us"), &quota.to_string())?;
+        let cpu = paths.require_controller_directory("cpu", "a CPU limit")?;
+        write_cgroup_file(&cpu.join("cpu.cfs_quota_us"), &quota.to_string())?;
     }
     if let Some(shares) = limits.cpu_shares {
-        let cpu = paths.require("cpu", "a CPU weight")?;
-        write(&cpu.join("cpu.shares"), &shares.to_string())?;
+        let cpu = paths.require_controller_directory("cpu", "a CPU weight")?;
+        write_cgroup_file(&cpu.join("cpu.shares"), &shares.to_string())?;
     }
     apply_cpuset(paths, limits)?;
     if let Some(pids) = limits.pids {
-        let directory = paths.require("pids", "a limit of processes")?;
-        write(&directory.join("pids.max"), &or_max(pids))?;
+        let directory = paths.require_controller_directory("pids", "a limit of processes")?;
+        write_cgroup_file(&directory.join("pids.max"), &format_limit_or_max(pids))?;
     }
     Ok(())
 }
 
-fn apply_legacy_memory(directory: &Path, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
+fn apply_v1_memory_limits(directory: &Path, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
     let limit = directory.join("memory.limit_in_bytes");
     let both = directory.join("memory.memsw.limit_in_bytes");
     if let Some(memory) = limits.memory {
-        let swap = memory_and_swap(limits).filter(|_| both.exists());
+        let swap = memory_plus_swap_limit(limits).filter(|_| both.exists());
         if swap.is_none() && limits.memory_swap.is_some_and(|swap| swap != 0 && swap != -1) {
             warnings.push("the kernel does not support swap limits: memory limited without swap".to_owned());
         }
@@ -64,44 +64,47 @@ fn apply_legacy_memory(directory: &Path, limits: &CgroupLimits, warnings: &mut V
             swap < 0 || swap as u64 > now
         });
         if let (Some(swap), true) = (swap, grows) {
-            write(&both, &swap.to_string())?;
+            write_cgroup_file(&both, &swap.to_string())?;
         }
-        write(&limit, &memory.to_string())?;
+        write_cgroup_file(&limit, &memory.to_string())?;
         if let (Some(swap), false) = (swap, grows) {
-            write(&both, &swap.to_string())?;
+            write_cgroup_file(&both, &swap.to_string())?;
         }
     }
     if let Some(reservation) = limits.memory_reservation {
-        write(&directory.join("memory.soft_limit_in_bytes"), &reservation.to_string())?;
+        write_cgroup_file(&directory.join("memory.soft_limit_in_bytes"), &reservation.to_string())?;
     }
     if let Some(swappiness) = limits.memory_swappiness {
-        write(&directory.join("memory.swappiness"), &swappiness.to_string())?;
+        write_cgroup_file(&directory.join("memory.swappiness"), &swappiness.to_string())?;
     }
     if limits.oom_kill_disable {
-        write(&directory.join("memory.oom_control"), "1")?;
+        write_cgroup_file(&directory.join("memory.oom_control"), "1")?;
     }
     Ok(())
 }
 
 fn apply_cpuset(paths: &Paths, limits: &CgroupLimits) -> Result<()> {
     if let Some(cpus) = &limits.cpuset_cpus {
-        write(&paths.require("cpuset", "a set of CPUs")?.join("cpuset.cpus"), cpus)?;
+        write_cgroup_file(&paths.require_controller_directory("cpuset", "a set of CPUs")?.join("cpuset.cpus"), cpus)?;
     }
     if let Some(nodes) = &limits.cpuset_mems {
-        write(&paths.require("cpuset", "a set of memory nodes")?.join("cpuset.mems"), nodes)?;
+        write_cgroup_file(
+            &paths.require_controller_directory("cpuset", "a set of memory nodes")?.join("cpuset.mems"),
+            nodes,
+        )?;
     }
     Ok(())
 }
 
-fn apply_unified(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
+fn apply_v2_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
     if let Some(memory) = limits.memory {
-        let directory = paths.require("memory", "a memory limit")?;
-        write(&directory.join("memory.max"), &or_max(memory))?;
+        let directory = paths.require_controller_directory("memory", "a memory limit")?;
+        write_cgroup_file(&directory.join("memory.max"), &format_limit_or_max(memory))?;
         let swap_file = directory.join("memory.swap.max");
-        match memory_and_swap(limits) {
+        match memory_plus_swap_limit(limits) {
             Some(both) if swap_file.exists() => {
                 let swap = if both < 0 { -1 } else { (both - memory).max(0) };
-                write(&swap_file, &or_max(swap))?;
+                write_cgroup_file(&swap_file, &format_limit_or_max(swap))?;
             }
             Some(_) if limits.memory_swap.is_some_and(|swap| swap > 0) => {
                 warnings.push("the kernel does not support swap limits: memory limited without swap".to_owned());
@@ -110,8 +113,8 @@ fn apply_unified(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String
         }
     }
     if let Some(reservation) = limits.memory_reservation {
-        let directory = paths.require("memory", "a memory reservation")?;
-        write(&directory.join("memory.low"), &or_max(reservation))?;
+        let directory = paths.require_controller_directory("memory", "a memory reservation")?;
+        write_cgroup_file(&directory.join("memory.low"), &format_limit_or_max(reservation))?;
     }
     let unknown =
         [("oom-kill-disable", limits.oom_kill_disable), ("memory-swappiness", limits.memory_swappiness.is_some())];
@@ -119,19 +122,19 @@ fn apply_unified(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String
         warnings.push(format!("cgroup version 2 does not support --{flag}: discarded"));
     }
     if limits.cpu_quota.is_some() || limits.cpu_period.is_some() {
-        let directory = paths.require("cpu", "a CPU limit")?;
-        let quota = limits.cpu_quota.map_or_else(|| "max".to_owned(), or_max);
+        let directory = paths.require_controller_directory("cpu", "a CPU limit")?;
+        let quota = limits.cpu_quota.map_or_else(|| "max".to_owned(), format_limit_or_max);
         let period = limits.cpu_period.unwrap_or(100_000);
-        write(&directory.join("cpu.max"), &format!("{quota} {period}"))?;
+        write_cgroup_file(&directory.join("cpu.max"), &format!("{quota} {period}"))?;
     }
     if let Some(shares) = limits.cpu_shares.filter(|shares| *shares > 0) {
-        let directory = paths.require("cpu", "a CPU weight")?;
-        write(&directory.join("cpu.weight"), &weight_of_shares(shares).to_string())?;
+        let directory = paths.require_controller_directory("cpu", "a CPU weight")?;
+        write_cgroup_file(&directory.join("cpu.weight"), &weight_of_shares(shares).to_string())?;
     }
     apply_cpuset(paths, limits)?;
     if let Some(pids) = limits.pids {
-        let directory = paths.require("pids", "a limit of processes")?;
-        write(&directory.join("pids.max"), &or_max(pids))?;
+        let directory = paths.require_controller_directory("pids", "a limit of processes")?;
+        write_cgroup_file(&directory.join("pids.max"), &format_limit_or_max(pids))?;
     }
     Ok(())
 }
@@ -144,7 +147,7 @@ pub(super) fn weight_of_shares(shares: u64) -> u64 {
     10_f64.powf(exponent).ceil().clamp(1.0, 10_000.0) as u64
 }
 
-fn or_max(value: i64) -> String {
+fn format_limit_or_max(value: i64) -> String {
     if value < 0 || value == i64::MAX { "max".to_owned() } else { value.to_string() }
 }
 
@@ -167,7 +170,7 @@ pub(super) fn inherit_cpuset(directory: &Path) -> Result<()> {
         if current.trim().is_empty() {
             let above = parent.join(file);
             let value = fs::read_to_string(&above).map_err(cgroup_error("read", &above))?;
-            write(&own, value.trim())?;
+            write_cgroup_file(&own, value.trim())?;
         }
     }
     Ok(())
@@ -193,20 +196,20 @@ pub(super) fn enable_subtree_controllers(directory: &Path, controllers: &[String
     if missing.is_empty() {
         return Ok(());
     }
-    match write(&file, &missing.join(" ")) {
-        Err(KernelError::Cgroup { source, .. }) if is_root && is_busy(&source) => {
-            move_to_leaf(directory)?;
-            write(&file, &missing.join(" "))
+    match write_cgroup_file(&file, &missing.join(" ")) {
+        Err(KernelError::Cgroup { source, .. }) if is_root && is_cgroup_busy_error(&source) => {
+            move_processes_to_leaf(directory)?;
+            write_cgroup_file(&file, &missing.join(" "))
         }
         other => other,
     }
 }
 
-fn is_busy(error: &io::Error) -> bool {
+fn is_cgroup_busy_error(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EBUSY | libc::EOPNOTSUPP))
 }
 
-fn move_to_leaf(directory: &Path) -> Result<()> {
+fn move_processes_to_leaf(directory: &Path) -> Result<()> {
     let leaf = directory.join("init");
     match fs::create_dir(&leaf) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
@@ -217,7 +220,7 @@ fn move_to_leaf(directory: &Path) -> Result<()> {
     let (from, to) = (directory.join("cgroup.procs"), leaf.join("cgroup.procs"));
     let list = fs::read_to_string(&from).map_err(cgroup_error("read", &from))?;
     for pid in list.lines() {
-        match write(&to, pid) {
+        match write_cgroup_file(&to, pid) {
             Err(KernelError::Cgroup { source, .. }) if source.raw_os_error() == Some(libc::ESRCH) => {}
             other => other?,
         }
@@ -241,8 +244,9 @@ mod tests {
 
     #[test]
     fn swap_follows_memory_as_in_docker() {
-        let of =
-            |memory, memory_swap| memory_and_swap(&CgroupLimits { memory, memory_swap, ..CgroupLimits::default() });
+        let of = |memory, memory_swap| {
+            memory_plus_swap_limit(&CgroupLimits { memory, memory_swap, ..CgroupLimits::default() })
+        };
         assert_eq!(of(Some(100), None), Some(200));
         assert_eq!(of(Some(100), Some(0)), Some(200));
         assert_eq!(of(Some(100), Some(-1)), Some(-1));

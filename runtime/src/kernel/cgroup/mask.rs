@@ -14,7 +14,9 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use skep_common::id_map::in_user_namespace;
 
-use super::discover::{CACHED_HIERARCHIES, Hierarchy, ROOT, hierarchies, mounted, unescape};
+use super::discover::{
+    CACHED_HIERARCHIES, Hierarchy, ROOT, discover_hierarchies, read_mounted_hierarchies, unescape_mount_path,
+};
 use super::{Result, cgroup_error};
 
 /// What libcontainer finds in the place of the hierarchies, until this is dropped.
@@ -38,9 +40,9 @@ impl CgroupMask {
     /// # Errors
     /// There are no cgroups, or nothing can be mounted.
     pub(crate) fn new(directory: &Path) -> Result<Self> {
-        let found = hierarchies()?;
+        let found = discover_hierarchies()?;
         // Where there is no version 2, every process of the machine would be said to be in one from its first mount on.
-        let cover = match in_user_namespace() || !found.iter().any(|it| it.unified) && !is_mounted_elsewhere() {
+        let cover = match in_user_namespace() || !found.iter().any(|it| it.unified) && !has_v1_mount_outside_root() {
             true => Self::in_private_namespace(found),
             false => Self::with_dummy_v2_path(directory),
         };
@@ -68,7 +70,7 @@ impl CgroupMask {
             return Ok(Self::Detour { path, is_mounted: false });
         }
         let own = File::open("/proc/self/ns/cgroup")?;
-        let cover = mount_version_2().map(|()| Self::Detour { path, is_mounted: true });
+        let cover = mount_cgroup2_read_only().map(|()| Self::Detour { path, is_mounted: true });
         setns(own, CloneFlags::CLONE_NEWCGROUP)?;
         Ok(cover?)
     }
@@ -96,18 +98,17 @@ impl Drop for CgroupMask {
 }
 
 /// Read-only, and from a cgroup namespace of its own: from the first one, a mount sets the options of the whole machine's.
-fn mount_version_2() -> nix::Result<()> {
+fn mount_cgroup2_read_only() -> nix::Result<()> {
     unshare(CloneFlags::CLONE_NEWCGROUP)?;
     mount(Some("cgroup2"), ROOT, Some("cgroup2"), MsFlags::MS_RDONLY, None::<&str>)
 }
 
 /// Whether a hierarchy of version 1 would still be in the table without all that is at their usual place.
-fn is_mounted_elsewhere() -> bool {
+fn has_v1_mount_outside_root() -> bool {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    table
-        .lines()
-        .filter_map(|line| line.split_once(" - cgroup "))
-        .any(|(mount, _)| mount.split(' ').nth(4).is_some_and(|path| !Path::new(&unescape(path)).starts_with(ROOT)))
+    table.lines().filter_map(|line| line.split_once(" - cgroup ")).any(|(mount, _)| {
+        mount.split(' ').nth(4).is_some_and(|path| !Path::new(&unescape_mount_path(path)).starts_with(ROOT))
+    })
 }
 
 /// Takes the hierarchies out of this mount namespace.
@@ -121,10 +122,10 @@ fn unmount_hierarchies(found: &[Hierarchy]) -> io::Result<()> {
     for Hierarchy { base, .. } in found.iter().filter(|it| it.base != Path::new(ROOT) && it.base.exists()) {
         unmount(base)?;
     }
-    Ok(match mounted().map_err(io::Error::other)?.iter().any(|left| !left.unified) {
+    Ok(match read_mounted_hierarchies().map_err(io::Error::other)?.iter().any(|left| !left.unified) {
         // In a user namespace the host's can only be covered, and libcontainer reads in the table that they are there. Where it
         // finds version 2, which cannot be written to, it leaves a user's processes where they are.
-        true => mount_version_2(),
+        true => mount_cgroup2_read_only(),
         false => mount(Some("tmpfs"), ROOT, Some("tmpfs"), MsFlags::MS_RDONLY, Some("size=0k,nr_inodes=2")),
     }?)
 }

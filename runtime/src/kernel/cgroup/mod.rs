@@ -36,8 +36,8 @@ use super::error::{KernelError, Result};
 use crate::error_chain::DisplayChain;
 
 pub(crate) use self::mask::CgroupMask;
-pub(crate) use devices::{Rule, default_rules, device_node};
-pub(crate) use discover::{Hierarchy, Layout, hierarchies, unescape};
+pub(crate) use devices::{Rule, default_rules, stat_device_node};
+pub(crate) use discover::{Hierarchy, Layout, discover_hierarchies, unescape_mount_path};
 pub use stats::{BlockTraffic, Stats, Usage};
 pub use systemd::leave_callers_unit;
 
@@ -70,7 +70,7 @@ impl SubCgroup {
         }
     }
 
-    fn is_in(&self, hierarchy: &Hierarchy) -> bool {
+    fn applies_to_hierarchy(&self, hierarchy: &Hierarchy) -> bool {
         let is_named = |own: &String| self.controllers.contains(own);
         self.controllers.is_empty() || hierarchy.controllers.iter().chain(&hierarchy.name).any(is_named)
     }
@@ -90,12 +90,12 @@ pub(crate) fn cgroup_error(action: &'static str, path: &Path) -> impl FnOnce(io:
     move |source| KernelError::Cgroup { action, path, source }
 }
 
-pub(crate) fn write(path: &Path, value: &str) -> Result<()> {
-    write_each(path, [value])
+pub(crate) fn write_cgroup_file(path: &Path, value: &str) -> Result<()> {
+    write_values_separately(path, [value])
 }
 
 /// The kernel takes one value by each write.
-fn write_each(path: &Path, values: impl IntoIterator<Item = impl AsRef<str>>) -> Result<()> {
+fn write_values_separately(path: &Path, values: impl IntoIterator<Item = impl AsRef<str>>) -> Result<()> {
     let written = fs::OpenOptions::new().write(true).open(path).and_then(|mut file| {
         values.into_iter().try_for_each(|value| io::Write::write_all(&mut file, value.as_ref().as_bytes()))
     });
@@ -104,7 +104,7 @@ fn write_each(path: &Path, values: impl IntoIterator<Item = impl AsRef<str>>) ->
 
 /// Whether containers get cgroups at all: in rootless mode they do not unless cgroups are delegated.
 pub fn are_available() -> bool {
-    hierarchies().is_ok_and(|found| !found.is_empty())
+    discover_hierarchies().is_ok_and(|found| !found.is_empty())
 }
 
 impl Paths {
@@ -113,7 +113,7 @@ impl Paths {
     /// # Errors
     /// No cgroup hierarchy is mounted, or the path tries to leave its hierarchy.
     pub fn find(path: &CgroupPath) -> Result<Self> {
-        Self::find_in(hierarchies()?, path)
+        Self::find_in_hierarchies(discover_hierarchies()?, path)
     }
 
     /// As [`Self::find`], for a running container. A rootless container started without delegated cgroups has none,
@@ -127,7 +127,7 @@ impl Paths {
     }
 
     /// As [`Self::find`], with the hierarchies already known.
-    pub(crate) fn find_in(hierarchies: Vec<Hierarchy>, path: &CgroupPath) -> Result<Self> {
+    pub(crate) fn find_in_hierarchies(hierarchies: Vec<Hierarchy>, path: &CgroupPath) -> Result<Self> {
         let parent: Vec<String> = path.parent.split('/').filter(|part| !part.is_empty()).map(str::to_owned).collect();
         let bad = |part: &str| part.is_empty() || part == "." || part == ".." || part.contains('/');
         if parent.iter().any(|part| bad(part)) || bad(&path.name) {
@@ -154,7 +154,7 @@ impl Paths {
     }
 
     /// The directory in which a controller is set, if the host has the controller.
-    pub(crate) fn controller(&self, name: &str) -> Option<PathBuf> {
+    pub(crate) fn controller_directory(&self, name: &str) -> Option<PathBuf> {
         self.hierarchy_of(name).map(|hierarchy| self.directory(hierarchy))
     }
 
@@ -164,8 +164,8 @@ impl Paths {
         self.hierarchies.iter().filter(|hierarchy| !hierarchy.optional).find(has)
     }
 
-    fn require(&self, name: &str, wanted: &'static str) -> Result<PathBuf> {
-        self.controller(name).ok_or_else(|| missing_controller_error(name, wanted))
+    fn require_controller_directory(&self, name: &str, wanted: &'static str) -> Result<PathBuf> {
+        self.controller_directory(name).ok_or_else(|| missing_controller_error(name, wanted))
     }
 
     /// Whether the container has no cgroups, as in rootless mode without delegation.
@@ -191,17 +191,17 @@ impl Paths {
         warnings: &mut Vec<String>,
     ) -> Result<()> {
         self.recreate()?;
-        self.limit(&resources.limits, warnings)?;
+        self.apply_limits(&resources.limits, warnings)?;
         // A rootless user can only access devices that the user already has access to, whatever is in /dev.
         if !privileged && !in_user_namespace() {
-            devices::restrict(self, device_list, &resources.device_rules)?;
+            devices::restrict_to_devices(self, device_list, &resources.device_rules)?;
         }
         Ok(())
     }
 
     /// Recreates the cgroups, without limits. Existing ones are removed and their processes killed.
     fn recreate(&self) -> Result<()> {
-        self.recreate_with(Self::remove)
+        self.recreate_using_remover(Self::kill_and_remove_cgroups)
     }
 
     /// The same, but never kills a process.
@@ -209,15 +209,15 @@ impl Paths {
     /// # Errors
     /// An existing cgroup has processes.
     pub(crate) fn recreate_if_unused(&self) -> Result<()> {
-        self.recreate_with(Self::remove_unused)
+        self.recreate_using_remover(Self::remove_cgroups_without_killing)
     }
 
-    fn recreate_with(&self, remove: fn(&Self) -> Result<()>) -> Result<()> {
+    fn recreate_using_remover(&self, remove: fn(&Self) -> Result<()>) -> Result<()> {
         for hierarchy in self.hierarchies.iter().filter(|hierarchy| !hierarchy.optional) {
             let fresh = self.make_directory(hierarchy)?;
             if !fresh {
                 remove(self)?;
-                return self.recreate_with(remove);
+                return self.recreate_using_remover(remove);
             }
         }
         Ok(())
@@ -236,8 +236,8 @@ impl Paths {
     }
 
     /// Sets the limits that are not `None`.
-    pub(crate) fn limit(&self, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
-        limits::apply(self, limits, warnings)
+    pub(crate) fn apply_limits(&self, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
+        limits::apply_resource_limits(self, limits, warnings)
     }
 
     /// Sets what the block device with this number (`8:0`) does for the container.
@@ -247,35 +247,41 @@ impl Paths {
         limit: (BlockLimitKind, u64),
         warnings: &mut Vec<String>,
     ) -> Result<()> {
-        block::apply_to(self, number, limit, warnings)
+        block::apply_device_limit(self, number, limit, warnings)
     }
 
     /// Lets the container use the devices that the rules allow, and no others.
     pub(crate) fn restrict_devices(&self, rules: &[Rule]) -> Result<()> {
-        devices::enforce(self, rules)
+        devices::enforce_device_rules(self, rules)
     }
 
     /// Writes into a file of a controller, which `wanted` needs: it has one name in version 1 and one in version 2, or none
     /// where the version cannot do it.
-    pub(crate) fn set(&self, controller: &str, files: &[String; 2], value: &str, wanted: &'static str) -> Result<()> {
+    pub(crate) fn write_controller_file(
+        &self,
+        controller: &str,
+        files: &[String; 2],
+        value: &str,
+        wanted: &'static str,
+    ) -> Result<()> {
         let hierarchy = self.hierarchy_of(controller).ok_or_else(|| missing_controller_error(controller, wanted))?;
         match &files[usize::from(hierarchy.unified)] {
             file if file.is_empty() => {
                 let version = if hierarchy.unified { 2 } else { 1 };
                 Err(KernelError::Config(format!("cgroups of version {version} do not support {wanted}")))
             }
-            file => write(&self.directory(hierarchy).join(file), value),
+            file => write_cgroup_file(&self.directory(hierarchy).join(file), value),
         }
     }
 
     /// The container's directory in each hierarchy of version 1, after the name by which containers know the hierarchy.
-    pub(crate) fn legacy_directories(&self) -> Vec<(String, PathBuf)> {
-        let legacy = self.hierarchies.iter().filter_map(|hierarchy| Some((hierarchy.legacy()?, hierarchy)));
+    pub(crate) fn v1_directories(&self) -> Vec<(String, PathBuf)> {
+        let legacy = self.hierarchies.iter().filter_map(|hierarchy| Some((hierarchy.to_v1_mount()?, hierarchy)));
         legacy.map(|(inside, hierarchy)| (inside.directory, self.directory(hierarchy))).collect()
     }
 
     /// Makes the cgroups that are not there yet. Of those that are, nothing is changed.
-    pub(crate) fn create_missing(&self) -> Result<()> {
+    pub(crate) fn create_missing_cgroups(&self) -> Result<()> {
         let mut hierarchies = self.hierarchies.iter().filter(|hierarchy| !hierarchy.optional);
         hierarchies.try_for_each(|hierarchy| self.make_directory(hierarchy).map(drop))
     }
@@ -305,20 +311,21 @@ impl Paths {
     ///
     /// In version 1 that is `tasks`: a thread moving itself needs none of the locks that make
     /// moving a whole process slow.
-    pub(crate) fn join_handles(&self) -> Result<Vec<OwnedFd>> {
-        self.join_handles_below(&[])
+    pub(crate) fn open_join_handles(&self) -> Result<Vec<OwnedFd>> {
+        self.open_sub_cgroup_join_handles(&[])
     }
 
     /// The same for the cgroups below the container's own that are named, the last one for a hierarchy.
-    pub(crate) fn join_handles_below(&self, below: &[SubCgroup]) -> Result<Vec<OwnedFd>> {
-        let unknown = |below: &&SubCgroup| !self.hierarchies.iter().any(|hierarchy| below.is_in(hierarchy));
+    pub(crate) fn open_sub_cgroup_join_handles(&self, below: &[SubCgroup]) -> Result<Vec<OwnedFd>> {
+        let unknown =
+            |below: &&SubCgroup| !self.hierarchies.iter().any(|hierarchy| below.applies_to_hierarchy(hierarchy));
         if let Some(unknown) = below.iter().find(unknown) {
             return Err(missing_controller_error(&unknown.controllers.join(","), "a cgroup below the container's"));
         }
         let mut handles = Vec::with_capacity(self.hierarchies.len());
         for hierarchy in &self.hierarchies {
             let file = if hierarchy.unified { "cgroup.procs" } else { "tasks" };
-            let inner = below.iter().rev().find(|below| below.is_in(hierarchy));
+            let inner = below.iter().rev().find(|below| below.applies_to_hierarchy(hierarchy));
             let path = self.directory(hierarchy).join(inner.map_or(Path::new(""), |below| &below.path)).join(file);
             match open(&path, OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty()) {
                 Ok(handle) => handles.push(handle),
@@ -332,7 +339,7 @@ impl Paths {
 
     /// Version 2: a handle to join the cgroup at this path from the root, if it is the container's
     /// or below it.
-    pub(crate) fn join_handle_at(&self, path: &Path) -> Option<OwnedFd> {
+    pub(crate) fn open_join_handle_at(&self, path: &Path) -> Option<OwnedFd> {
         let unified = self.hierarchies.iter().find(|hierarchy| hierarchy.unified)?;
         let directory = unified.base.join(path);
         let plain = path.components().all(|part| matches!(part, std::path::Component::Normal(_)));
@@ -344,11 +351,11 @@ impl Paths {
     }
 
     /// What is to be mounted inside the container.
-    pub(crate) fn layout(&self) -> Layout {
+    pub(crate) fn container_mount_layout(&self) -> Layout {
         if self.version == 2 {
             return Layout::Unified;
         }
-        Layout::Legacy(self.hierarchies.iter().filter_map(Hierarchy::legacy).collect())
+        Layout::Legacy(self.hierarchies.iter().filter_map(Hierarchy::to_v1_mount).collect())
     }
 
     /// Every process of the container, as this process sees them.
@@ -368,7 +375,7 @@ impl Paths {
     }
 
     /// Sends a signal to every process. See [`super::kill_all`].
-    pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
+    pub(crate) fn signal_all_processes(&self, signal: Signal) -> Result<()> {
         for pid in self.processes()? {
             match kill(Pid::from_raw(pid), signal) {
                 Ok(()) | Err(Errno::ESRCH) => {}
@@ -384,16 +391,16 @@ impl Paths {
     }
 
     /// Kills what is left and removes the cgroups. Nothing there is no error.
-    pub(crate) fn remove(&self) -> Result<()> {
-        self.remove_within(FREEZE_AND_KILL_TIMEOUT, || self.freeze_and_kill())
+    pub(crate) fn kill_and_remove_cgroups(&self) -> Result<()> {
+        self.remove_cgroups_with_timeout(FREEZE_AND_KILL_TIMEOUT, || self.freeze_and_kill())
     }
 
     /// Removes the cgroups.
     ///
     /// # Errors
     /// A cgroup still has processes.
-    pub(crate) fn remove_unused(&self) -> Result<()> {
-        self.remove_within(EXIT_GRACE, || Ok(()))
+    pub(crate) fn remove_cgroups_without_killing(&self) -> Result<()> {
+        self.remove_cgroups_with_timeout(EXIT_GRACE, || Ok(()))
     }
 
     /// Removes the cgroups unless they have processes or children, which are then another program's.
@@ -401,13 +408,13 @@ impl Paths {
         self.directories().for_each(|directory| drop(fs::remove_dir(directory)));
     }
 
-    fn remove_within(&self, patience: Duration, clear: impl Fn() -> Result<()>) -> Result<()> {
+    fn remove_cgroups_with_timeout(&self, patience: Duration, clear: impl Fn() -> Result<()>) -> Result<()> {
         let end = Instant::now() + patience;
         let mut left: Vec<PathBuf> = self.directories().filter(|path| path.exists()).collect();
         let mut pause = Duration::from_micros(200);
         loop {
             let mut failure = None;
-            left.retain(|directory| match remove_tree(directory) {
+            left.retain(|directory| match remove_cgroup_tree(directory) {
                 Ok(()) => false,
                 Err(error) => {
                     failure = Some(error);
@@ -431,7 +438,7 @@ impl Paths {
         if let Err(error) = self.set_frozen(true) {
             tracing::debug!(%error, "cannot freeze the processes before killing them");
         }
-        let killed = self.signal(Signal::SIGKILL);
+        let killed = self.signal_all_processes(Signal::SIGKILL);
         if let Err(error) = self.thaw() {
             tracing::debug!(%error, "cannot thaw the processes");
         }
@@ -473,16 +480,16 @@ impl Paths {
 
     /// Whether the processes are stopped by [`Self::freeze`].
     pub fn is_frozen(&self) -> bool {
-        let Ok((file, _)) = self.freezer() else {
+        let Ok((file, _)) = self.freezer_files() else {
             return false;
         };
         fs::read_to_string(file).is_ok_and(|state| matches!(state.trim(), "FROZEN" | "1"))
     }
 
     /// The file that is written, and the one that tells the result.
-    fn freezer(&self) -> Result<(PathBuf, PathBuf)> {
+    fn freezer_files(&self) -> Result<(PathBuf, PathBuf)> {
         if self.version == 1 {
-            let state = self.require("freezer", "pause")?.join("freezer.state");
+            let state = self.require_controller_directory("freezer", "pause")?.join("freezer.state");
             return Ok((state.clone(), state));
         }
         let unified = self.hierarchies.iter().find(|hierarchy| hierarchy.unified);
@@ -492,14 +499,14 @@ impl Paths {
     }
 
     fn set_frozen(&self, frozen: bool) -> Result<PathBuf> {
-        let (file, result) = self.freezer()?;
+        let (file, result) = self.freezer_files()?;
         let value = match (self.version, frozen) {
             (1, true) => "FROZEN",
             (1, false) => "THAWED",
             (_, true) => "1",
             (_, false) => "0",
         };
-        write(&file, value)?;
+        write_cgroup_file(&file, value)?;
         Ok(result)
     }
 
@@ -509,7 +516,7 @@ impl Paths {
     /// A controller is missing, or the kernel refuses a value.
     pub fn update(&self, limits: &CgroupLimits) -> Result<()> {
         let mut warnings = Vec::new();
-        self.limit(limits, &mut warnings)?;
+        self.apply_limits(limits, &mut warnings)?;
         for warning in warnings {
             tracing::warn!("{warning}");
         }
@@ -523,25 +530,25 @@ impl Paths {
 ///
 /// Where that cannot be done, it stays: whatever else is to be done there will say why.
 pub(crate) fn move_to_shim_cgroup(parent: &str, others: &[i32]) {
-    if let Ok(found) = hierarchies() {
+    if let Ok(found) = discover_hierarchies() {
         discover::CACHED_HIERARCHIES.get_or_init(|| found);
     }
     let moved = Paths::find(&CgroupPath { parent: parent.to_owned(), name: SHIMS.to_owned() }).and_then(|shims| {
-        let handles = shims.join_handles().or_else(|_| {
-            shims.create_missing()?;
-            shims.join_handles()
+        let handles = shims.open_join_handles().or_else(|_| {
+            shims.create_missing_cgroups()?;
+            shims.open_join_handles()
         })?;
-        join(&handles).map_err(cgroup_error("join", Path::new(SHIMS)))?;
+        join_cgroups(&handles).map_err(cgroup_error("join", Path::new(SHIMS)))?;
         Ok(handles)
     });
     match moved {
-        Ok(handles) => others.iter().for_each(|pid| move_process(&handles, *pid)),
+        Ok(handles) => others.iter().for_each(|pid| move_process_to_cgroups(&handles, *pid)),
         Err(error) => tracing::warn!(error = %DisplayChain(&error), "cannot leave the caller's cgroups"),
     }
 }
 
 /// Has another process join, too.
-fn move_process(handles: &[OwnedFd], pid: i32) {
+fn move_process_to_cgroups(handles: &[OwnedFd], pid: i32) {
     let number = pid.to_string();
     let joined = handles.iter().try_for_each(|handle| nix::unistd::write(handle, number.as_bytes()).map(drop));
     if let Err(errno) = joined {
@@ -549,8 +556,8 @@ fn move_process(handles: &[OwnedFd], pid: i32) {
     }
 }
 
-/// Joins, by handles from [`Paths::join_handles`]. The caller has a single thread.
-pub(crate) fn join(handles: &[impl AsFd]) -> io::Result<()> {
+/// Joins, by handles from [`Paths::open_join_handles`]. The caller has a single thread.
+pub(crate) fn join_cgroups(handles: &[impl AsFd]) -> io::Result<()> {
     for handle in handles {
         nix::unistd::write(handle, b"0")?;
     }
@@ -580,37 +587,37 @@ fn collect_processes(directory: &Path, found: &mut Vec<i32>) -> Result<()> {
     let path = directory.join("cgroup.procs");
     match fs::read_to_string(&path) {
         Ok(list) => found.extend(list.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0)),
-        Err(error) if is_gone(&error) => return Ok(()),
+        Err(error) if is_cgroup_removed_error(&error) => return Ok(()),
         // A cgroup of threads: its processes are listed above it.
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {}
         Err(error) => return Err(cgroup_error("read", &path)(error)),
     }
     match subdirectories(directory) {
         Ok(below) => below.iter().try_for_each(|path| collect_processes(path, found)),
-        Err(error) if is_gone(&error) => Ok(()),
+        Err(error) if is_cgroup_removed_error(&error) => Ok(()),
         Err(error) => Err(cgroup_error("read", directory)(error)),
     }
 }
 
-fn is_gone(error: &io::Error) -> bool {
+fn is_cgroup_removed_error(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ENODEV)
 }
 
 /// Removes a cgroup and those below it (made by the container itself), deepest first.
-fn remove_tree(directory: &Path) -> Result<()> {
+fn remove_cgroup_tree(directory: &Path) -> Result<()> {
     match fs::remove_dir(directory) {
         Ok(()) => return Ok(()),
-        Err(error) if is_gone(&error) => return Ok(()),
+        Err(error) if is_cgroup_removed_error(&error) => return Ok(()),
         Err(_) => {}
     }
     match subdirectories(directory) {
-        Ok(below) => below.iter().try_for_each(|path| remove_tree(path))?,
-        Err(error) if is_gone(&error) => return Ok(()),
+        Ok(below) => below.iter().try_for_each(|path| remove_cgroup_tree(path))?,
+        Err(error) if is_cgroup_removed_error(&error) => return Ok(()),
         Err(error) => return Err(cgroup_error("read", directory)(error)),
     }
     match fs::remove_dir(directory) {
         Ok(()) => Ok(()),
-        Err(error) if is_gone(&error) => Ok(()),
+        Err(error) if is_cgroup_removed_error(&error) => Ok(()),
         Err(error) => Err(cgroup_error("remove", directory)(error)),
     }
 }
@@ -636,7 +643,7 @@ mod tests {
         let child = std::process::Command::new("/bin/sleep").arg("600").spawn().unwrap();
         // Beside version 1, the unified hierarchy is left alone by processes that are in its root.
         for directory in paths.directories().filter(|directory| directory.exists()) {
-            write(&directory.join("cgroup.procs"), &child.id().to_string()).unwrap();
+            write_cgroup_file(&directory.join("cgroup.procs"), &child.id().to_string()).unwrap();
         }
         child
     }
@@ -670,9 +677,9 @@ mod tests {
         assert_eq!(stats.memory_limit, 128 << 20);
         assert_eq!(stats.pids_limit, u64::MAX);
         assert_eq!(paths.oom_kills(), 0);
-        paths.remove().unwrap();
+        paths.kill_and_remove_cgroups().unwrap();
         assert!(paths.directories().all(|directory| !directory.exists()));
-        paths.remove().unwrap();
+        paths.kill_and_remove_cgroups().unwrap();
         remove_parents(&paths);
     }
 
@@ -681,12 +688,12 @@ mod tests {
         let paths = fresh("along");
         paths.create(&Resources::default(), &[], true, &mut Vec::new()).unwrap();
         let mut child = std::process::Command::new("/bin/sleep").arg("600").spawn().unwrap();
-        move_process(&paths.join_handles().unwrap(), child.id() as i32);
+        move_process_to_cgroups(&paths.open_join_handles().unwrap(), child.id() as i32);
         let there = paths.processes().unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(there, [child.id() as i32]);
-        paths.remove().unwrap();
+        paths.kill_and_remove_cgroups().unwrap();
         remove_parents(&paths);
     }
 
@@ -706,7 +713,7 @@ mod tests {
         paths.create(&Resources::default(), &[], true, &mut Vec::new()).unwrap();
         assert!(!reaper.join().unwrap().success());
         assert!(paths.processes().unwrap().is_empty());
-        paths.remove().unwrap();
+        paths.kill_and_remove_cgroups().unwrap();
         remove_parents(&paths);
     }
 }

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use super::limits::read_number;
-use super::{KernelError, Paths, Result, subdirectories, write};
+use super::{KernelError, Paths, Result, subdirectories, write_cgroup_file};
 
 const RUNTIME: &str = "cpu.rt_runtime_us";
 const PERIOD: &str = "cpu.rt_period_us";
@@ -13,19 +13,19 @@ const PERIOD: &str = "cpu.rt_period_us";
 const SECOND: u64 = 1_000_000;
 
 /// Gives a container `runtime` microseconds of each `period`.
-pub(super) fn apply(paths: &Paths, runtime: Option<u64>, period: Option<u64>) -> Result<()> {
+pub(super) fn apply_realtime_bandwidth(paths: &Paths, runtime: Option<u64>, period: Option<u64>) -> Result<()> {
     if runtime.is_none() && period.is_none() {
         return Ok(());
     }
     let missing = || KernelError::Config("the kernel does not support CPU real-time scheduler".to_owned());
-    let own = paths.controller("cpu").filter(|own| own.join(RUNTIME).exists()).ok_or_else(missing)?;
+    let own = paths.controller_directory("cpu").filter(|own| own.join(RUNTIME).exists()).ok_or_else(missing)?;
     if let Some(period) = period {
-        write(&own.join(PERIOD), &period.to_string())?;
+        write_cgroup_file(&own.join(PERIOD), &period.to_string())?;
     }
     let Some(runtime) = runtime else { return Ok(()) };
     let ancestors = own.ancestors().skip(1).take(paths.parent.len()).map(Path::to_owned).collect::<Vec<_>>();
     raise_ancestor_runtime(&own, &ancestors, runtime * SECOND / period.unwrap_or(SECOND).max(1));
-    write(&own.join(RUNTIME), &runtime.to_string())
+    write_cgroup_file(&own.join(RUNTIME), &runtime.to_string())
 }
 
 /// Has each of our own cgroups above `own`, the nearest first, allow what its children need. Where the machine has no more, the
@@ -40,7 +40,7 @@ fn raise_ancestor_runtime(own: &Path, ancestors: &[PathBuf], runtime: u64) {
         below = ancestor;
     }
     for (file, wanted) in needed.into_iter().rev().filter(|(file, wanted)| read_number(file) < *wanted) {
-        if let Err(error) = write(&file, &wanted.to_string()) {
+        if let Err(error) = write_cgroup_file(&file, &wanted.to_string()) {
             tracing::debug!(%error, "cannot raise the real-time runtime of a parent cgroup");
         }
     }

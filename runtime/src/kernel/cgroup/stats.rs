@@ -93,19 +93,20 @@ impl Paths {
     /// The container has no cgroup (any more).
     pub fn stats(&self) -> Result<Stats> {
         self.check_has_cgroup()?;
-        Ok(if self.version() == 1 { self.legacy_stats() } else { self.unified_stats() })
+        Ok(if self.version() == 1 { self.read_v1_stats() } else { self.read_v2_stats() })
     }
 
     /// Reads what a container is measured by, for much less than all counters cost.
     ///
     /// # Errors
     /// As [`Self::stats`].
-    pub(crate) fn usage(&self) -> Result<Usage> {
+    pub(crate) fn read_resource_usage(&self) -> Result<Usage> {
         self.check_has_cgroup()?;
         let mut usage = Usage::default();
         let (memory, inactive) = match self.version() {
             1 => {
-                usage.cpu_ns = self.controller("cpuacct").map_or(0, |at| read_number(&at.join("cpuacct.usage")));
+                usage.cpu_ns =
+                    self.controller_directory("cpuacct").map_or(0, |at| read_number(&at.join("cpuacct.usage")));
                 ("memory.usage_in_bytes", "total_inactive_file")
             }
             _ => {
@@ -115,11 +116,11 @@ impl Paths {
                 ("memory.current", "inactive_file")
             }
         };
-        if let Some(directory) = self.controller("memory") {
+        if let Some(directory) = self.controller_directory("memory") {
             let inactive = read_keyed_value(&directory.join("memory.stat"), inactive);
             usage.memory_bytes = read_number(&directory.join(memory)).saturating_sub(inactive);
         }
-        for traffic in self.block_traffic() {
+        for traffic in self.read_block_io_stats() {
             *(if traffic.is_written { &mut usage.written_bytes } else { &mut usage.read_bytes }) += traffic.bytes;
         }
         Ok(usage)
@@ -140,10 +141,10 @@ impl Paths {
         self.hierarchies.iter().find(|hierarchy| hierarchy.unified).map(|hierarchy| self.directory(hierarchy))
     }
 
-    fn block_traffic(&self) -> Vec<BlockTraffic> {
+    fn read_block_io_stats(&self) -> Vec<BlockTraffic> {
         if self.version() != 1 {
-            let text = self.controller("io").and_then(|at| fs::read_to_string(at.join("io.stat")).ok());
-            return unified_blocks(&text.unwrap_or_default());
+            let text = self.controller_directory("io").and_then(|at| fs::read_to_string(at.join("io.stat")).ok());
+            return parse_v2_block_stats(&text.unwrap_or_default());
         }
         // BFQ counts only on the disks that it schedules, and has its file wherever it is loaded.
         let files = [
@@ -151,9 +152,9 @@ impl Paths {
             "blkio.throttle.io_service_bytes",
             "blkio.bfq.io_service_bytes_recursive",
         ];
-        let Some(directory) = self.controller("blkio") else { return Vec::new() };
+        let Some(directory) = self.controller_directory("blkio") else { return Vec::new() };
         let texts = files.iter().filter_map(|file| fs::read_to_string(directory.join(file)).ok());
-        texts.map(|text| legacy_blocks(&text)).find(|blocks| !blocks.is_empty()).unwrap_or_default()
+        texts.map(|text| parse_v1_block_stats(&text)).find(|blocks| !blocks.is_empty()).unwrap_or_default()
     }
 
     /// How many processes of the container were killed because memory ran out.
@@ -162,23 +163,23 @@ impl Paths {
             1 => "memory.oom_control",
             _ => "memory.events",
         };
-        self.controller("memory").map_or(0, |directory| read_keyed_value(&directory.join(file), "oom_kill"))
+        self.controller_directory("memory").map_or(0, |directory| read_keyed_value(&directory.join(file), "oom_kill"))
     }
 
-    fn legacy_stats(&self) -> Stats {
+    fn read_v1_stats(&self) -> Stats {
         let mut stats = Stats::default();
-        if let Some(directory) = self.controller("cpuacct") {
+        if let Some(directory) = self.controller_directory("cpuacct") {
             stats.cpu_usage_ns = read_number(&directory.join("cpuacct.usage"));
             stats.cpu_user_ns = read_number(&directory.join("cpuacct.usage_user"));
             stats.cpu_system_ns = read_number(&directory.join("cpuacct.usage_sys"));
         }
-        if let Some(directory) = self.controller("cpu") {
+        if let Some(directory) = self.controller_directory("cpu") {
             let text = fs::read_to_string(directory.join("cpu.stat")).unwrap_or_default();
-            stats.cpu_periods = keyed_value(&text, "nr_periods");
-            stats.cpu_throttled_periods = keyed_value(&text, "nr_throttled");
-            stats.cpu_throttled_ns = keyed_value(&text, "throttled_time");
+            stats.cpu_periods = parse_keyed_value(&text, "nr_periods");
+            stats.cpu_throttled_periods = parse_keyed_value(&text, "nr_throttled");
+            stats.cpu_throttled_ns = parse_keyed_value(&text, "throttled_time");
         }
-        if let Some(directory) = self.controller("memory") {
+        if let Some(directory) = self.controller_directory("memory") {
             stats.memory_usage = read_number(&directory.join("memory.usage_in_bytes"));
             stats.memory_max_usage = read_number(&directory.join("memory.max_usage_in_bytes"));
             stats.memory_failures = read_number(&directory.join("memory.failcnt"));
@@ -187,24 +188,24 @@ impl Paths {
             let limit = read_number(&directory.join("memory.limit_in_bytes"));
             stats.memory_limit = if limit > LEGACY_UNLIMITED { u64::MAX } else { limit };
         }
-        stats.blocks = self.block_traffic();
-        self.pids_stats(&mut stats);
+        stats.blocks = self.read_block_io_stats();
+        self.fill_pids_stats(&mut stats);
         stats
     }
 
-    fn unified_stats(&self) -> Stats {
+    fn read_v2_stats(&self) -> Stats {
         let mut stats = Stats::default();
         if let Some(directory) = self.unified_directory() {
             let text = fs::read_to_string(directory.join("cpu.stat")).unwrap_or_default();
-            let nanoseconds = |name: &str| keyed_value(&text, name).saturating_mul(1000);
+            let nanoseconds = |name: &str| parse_keyed_value(&text, name).saturating_mul(1000);
             stats.cpu_usage_ns = nanoseconds("usage_usec");
             stats.cpu_user_ns = nanoseconds("user_usec");
             stats.cpu_system_ns = nanoseconds("system_usec");
-            stats.cpu_periods = keyed_value(&text, "nr_periods");
-            stats.cpu_throttled_periods = keyed_value(&text, "nr_throttled");
+            stats.cpu_periods = parse_keyed_value(&text, "nr_periods");
+            stats.cpu_throttled_periods = parse_keyed_value(&text, "nr_throttled");
             stats.cpu_throttled_ns = nanoseconds("throttled_usec");
         }
-        if let Some(directory) = self.controller("memory") {
+        if let Some(directory) = self.controller_directory("memory") {
             stats.memory_usage = read_number(&directory.join("memory.current"));
             stats.memory_max_usage = read_number(&directory.join("memory.peak"));
             stats.memory_failures = read_keyed_value(&directory.join("memory.events"), "oom");
@@ -212,13 +213,13 @@ impl Paths {
             stats.memory_inactive_file = stats.memory_details.get("inactive_file").copied().unwrap_or(0);
             stats.memory_limit = read_number(&directory.join("memory.max"));
         }
-        stats.blocks = self.block_traffic();
-        self.pids_stats(&mut stats);
+        stats.blocks = self.read_block_io_stats();
+        self.fill_pids_stats(&mut stats);
         stats
     }
 
-    fn pids_stats(&self, stats: &mut Stats) {
-        if let Some(directory) = self.controller("pids") {
+    fn fill_pids_stats(&self, stats: &mut Stats) {
+        if let Some(directory) = self.controller_directory("pids") {
             stats.pids = read_number(&directory.join("pids.current"));
             stats.pids_limit = read_number(&directory.join("pids.max"));
         }
@@ -227,10 +228,10 @@ impl Paths {
 
 /// The number behind `key` in a file of `key number` lines.
 fn read_keyed_value(path: &Path, key: &str) -> u64 {
-    keyed_value(&fs::read_to_string(path).unwrap_or_default(), key)
+    parse_keyed_value(&fs::read_to_string(path).unwrap_or_default(), key)
 }
 
-fn keyed_value(text: &str, key: &str) -> u64 {
+fn parse_keyed_value(text: &str, key: &str) -> u64 {
     text.lines()
         .filter_map(|line| line.split_once(' '))
         .find(|(name, _)| *name == key)
@@ -252,7 +253,7 @@ fn parse_device_number(text: &str) -> Option<(u32, u32)> {
 }
 
 /// Lines of `8:0 Read 4096`; sums and other operations stand between them.
-fn legacy_blocks(text: &str) -> Vec<BlockTraffic> {
+fn parse_v1_block_stats(text: &str) -> Vec<BlockTraffic> {
     let traffic = |line: &str| {
         let mut words = line.split(' ');
         let (major, minor) = parse_device_number(words.next()?)?;
@@ -267,7 +268,7 @@ fn legacy_blocks(text: &str) -> Vec<BlockTraffic> {
 }
 
 /// Lines of `8:0 rbytes=4096 wbytes=0 rios=1 …`.
-fn unified_blocks(text: &str) -> Vec<BlockTraffic> {
+fn parse_v2_block_stats(text: &str) -> Vec<BlockTraffic> {
     let traffic = |line: &str| {
         let (number, counters) = line.split_once(' ')?;
         let (major, minor) = parse_device_number(number)?;
@@ -291,8 +292,8 @@ mod tests {
         let legacy =
             "8:0 Read 4096\n8:0 Write 7\n8:0 Sync 1\n8:0 Total 4103\n259:1 Read 1\n259:1 Write 0\nTotal 4104\n";
         let unified = "8:0 rbytes=4096 wbytes=7 rios=1 wios=1 dbytes=9 dios=1\n259:1 rbytes=1 wbytes=0\nodd\n";
-        assert_eq!(legacy_blocks(legacy), unified_blocks(unified));
-        let stats = Stats { blocks: unified_blocks(unified), ..Stats::default() };
+        assert_eq!(parse_v1_block_stats(legacy), parse_v2_block_stats(unified));
+        let stats = Stats { blocks: parse_v2_block_stats(unified), ..Stats::default() };
         assert_eq!((stats.block_read_bytes(), stats.block_write_bytes()), (4097, 7));
         assert_eq!(stats.blocks.len(), 4);
     }

@@ -22,7 +22,7 @@ pub(crate) use skep_common::dbus::{Property, Value};
 use skep_common::id_map::IdMap;
 
 use super::block::to_v2_weight;
-use super::limits::{memory_and_swap, weight_of_shares};
+use super::limits::{memory_plus_swap_limit, weight_of_shares};
 use super::{CgroupLimits, CgroupPath, KernelError, Result, Rule};
 use crate::kernel::sys::{self, Fork};
 use crate::kernel::{process, status};
@@ -78,12 +78,12 @@ impl Scope {
         if name.is_empty() || name.ends_with(".slice") || scope.name.contains('/') {
             return Err(KernelError::Config(format!("{text:?} is not a valid systemd scope name")));
         }
-        scope.path()?;
+        scope.cgroup_path()?;
         Ok(scope)
     }
 
     /// Its place below the root of each hierarchy: `a-b.slice` is in `a.slice`.
-    pub(crate) fn path(&self) -> Result<CgroupPath> {
+    pub(crate) fn cgroup_path(&self) -> Result<CgroupPath> {
         let bad = || KernelError::Config(format!("invalid slice name: {}", self.slice));
         let stem = self.slice.strip_suffix(".slice").ok_or_else(bad)?;
         let mut parent = String::new();
@@ -103,7 +103,7 @@ impl Scope {
     /// # Errors
     /// [`KernelError::NoSystemd`], or it refuses.
     pub(crate) fn start(&self, container: &str, properties: Vec<Property>) -> Result<ScopePlaceholder> {
-        let mut bus = connect().map_err(|failure| self.failed("start", failure))?;
+        let mut bus = connect_to_systemd().map_err(|failure| self.to_kernel_error("start", failure))?;
         let holder =
             ScopePlaceholder::new().map_err(|source| KernelError::System { call: "fork (for a scope)", source })?;
         let own = [
@@ -121,8 +121,8 @@ impl Scope {
             let mut body = Text::default();
             body.string(&self.name);
             body.string("replace");
-            body.properties(&properties);
-            body.nothing();
+            body.write_properties(&properties);
+            body.write_empty_struct_array();
             bus.call(&SYSTEMD, "StartTransientUnit", "ssa(sv)a(sa(sv))", body)
         };
         let started = match start() {
@@ -134,7 +134,7 @@ impl Scope {
             started => started,
         };
         let arrived = started.and_then(|()| wait_until_in_scope(&self.name, holder.pid, || Ok(())));
-        arrived.map_err(|failure| self.failed("start", failure))?;
+        arrived.map_err(|failure| self.to_kernel_error("start", failure))?;
         Ok(holder)
     }
 
@@ -142,20 +142,20 @@ impl Scope {
     ///
     /// # Errors
     /// As [`start`](Self::start).
-    pub(crate) fn update(&self, properties: &[Property]) -> Result<()> {
+    pub(crate) fn update_unit_properties(&self, properties: &[Property]) -> Result<()> {
         let tell = || {
             let mut body = Text::default();
             body.string(&self.name);
             // Not for after a reboot.
-            body.flag(true);
-            body.properties(properties);
-            connect()?.call(&SYSTEMD, "SetUnitProperties", "sba(sv)", body)
+            body.write_bool(true);
+            body.write_properties(properties);
+            connect_to_systemd()?.call(&SYSTEMD, "SetUnitProperties", "sba(sv)", body)
         };
-        tell().map_err(|failure| self.failed("update", failure))
+        tell().map_err(|failure| self.to_kernel_error("update", failure))
     }
 
     /// Stops the empty scope and makes systemd forget it.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn stop_and_reset_unit(&self) {
         self.call_cleanup_method("StopUnit", Some("replace"));
         self.call_cleanup_method("ResetFailedUnit", None);
     }
@@ -166,7 +166,7 @@ impl Scope {
             let mut body = Text::default();
             body.string(&self.name);
             mode.iter().for_each(|mode| body.string(mode));
-            connect()?.call(&SYSTEMD, method, if mode.is_some() { "ss" } else { "s" }, body)
+            connect_to_systemd()?.call(&SYSTEMD, method, if mode.is_some() { "ss" } else { "s" }, body)
         };
         match ask() {
             Err(Failure::Refused { head, .. }) if head.contains("NoSuchUnit") => {}
@@ -175,7 +175,7 @@ impl Scope {
         }
     }
 
-    fn failed(&self, action: &'static str, failure: Failure) -> KernelError {
+    fn to_kernel_error(&self, action: &'static str, failure: Failure) -> KernelError {
         match failure {
             Failure::Silence(source) => KernelError::NoSystemd(source),
             Failure::Refused { message, .. } => KernelError::Systemd { action, unit: self.name.clone(), message },
@@ -208,33 +208,37 @@ fn wait_until_in_scope(scope: &str, pid: Pid, mut check: impl FnMut() -> Result<
 pub(super) fn enter_users_scope() -> Result<(), Failure> {
     // The user is root in this namespace; systemd sees the outside uid.
     let user = IdMap::of_users().outside(geteuid().as_raw()).ok_or(io::Error::from(io::ErrorKind::NotFound))?;
-    enter_scope(Bus::connect_to(Path::new(&format!("/run/user/{user}/systemd/private")), user, SYSTEMD_TIMEOUT)?)
+    move_self_to_new_scope(Bus::connect_to(
+        Path::new(&format!("/run/user/{user}/systemd/private")),
+        user,
+        SYSTEMD_TIMEOUT,
+    )?)
 }
 
 /// Has the machine's systemd, if there is one, take this process out of the session or the service that it was started from: it
 /// would be killed at their end.
 pub fn leave_callers_unit() {
     if let Ok(bus) = Bus::connect_to(Path::new(PRIVATE_SOCKET), geteuid().as_raw(), SYSTEMD_TIMEOUT)
-        && let Err(failure) = enter_scope(bus)
+        && let Err(failure) = move_self_to_new_scope(bus)
     {
         tracing::warn!(%failure, "cannot leave the caller's systemd unit; this process may be killed with it");
     }
 }
 
 /// Asks for a scope of this process' own, and waits until it is there.
-fn enter_scope(mut bus: Bus) -> Result<(), Failure> {
-    let own = process::own_id();
+fn move_self_to_new_scope(mut bus: Bus) -> Result<(), Failure> {
+    let own = process::current_process_id();
     let name = format!("{DEFAULT_PREFIX}-{}-{}.scope", own.pid, own.start_time);
     let mut body = Text::default();
     body.string(&name);
     body.string("fail");
-    body.properties(&[
+    body.write_properties(&[
         ("Description", Value::Text("skep".to_owned())),
         ("PIDs", Value::Processes(vec![own.pid.unsigned_abs()])),
         // One that has failed is forgotten, which tells us.
         ("CollectMode", Value::Text("inactive-or-failed".to_owned())),
     ]);
-    body.nothing();
+    body.write_empty_struct_array();
     bus.call(&SYSTEMD, "StartTransientUnit", "ssa(sv)a(sa(sv))", body)?;
     wait_until_in_scope(&name, Pid::from_raw(own.pid), || {
         let mut body = Text::default();
@@ -244,7 +248,7 @@ fn enter_scope(mut bus: Bus) -> Result<(), Failure> {
 }
 
 /// Connects to systemd itself or, where that cannot be, to the bus.
-fn connect() -> Result<Bus, Failure> {
+fn connect_to_systemd() -> Result<Bus, Failure> {
     Bus::connect_to(Path::new(PRIVATE_SOCKET), geteuid().as_raw(), SYSTEMD_TIMEOUT).or_else(|error| {
         let error = io::Error::new(error.kind(), format!("{PRIVATE_SOCKET}: {error}"));
         Bus::connect(SYSTEMD_TIMEOUT).map_err(|_| error.into())
@@ -253,7 +257,7 @@ fn connect() -> Result<Bus, Failure> {
 
 impl ScopePlaceholder {
     fn new() -> io::Result<Self> {
-        let (channel, far_end) = status::pair()?;
+        let (channel, far_end) = status::create_status_channel()?;
         match sys::fork()? {
             Fork::Child => {
                 // Close the caller's descriptors, above all its locks, so that nothing waits on them. The channel
@@ -276,14 +280,14 @@ impl Drop for ScopePlaceholder {
 }
 
 /// The limits that systemd knows, in its words for this version of cgroups.
-pub(crate) fn limit_properties(version: u8, limits: &CgroupLimits) -> Vec<Property> {
+pub(crate) fn limits_to_unit_properties(version: u8, limits: &CgroupLimits) -> Vec<Property> {
     // No limit is the greatest number.
     let number = |value: i64| Value::Number(u64::try_from(value).unwrap_or(u64::MAX));
     let is_legacy = version == 1;
     let word = |legacy: &'static str, unified: &'static str| if is_legacy { legacy } else { unified };
     let shares = limits.cpu_shares.map(|shares| if is_legacy { shares } else { weight_of_shares(shares) });
     let block = limits.blkio_weight.map(u64::from).map(|weight| if is_legacy { weight } else { to_v2_weight(weight) });
-    let swap = memory_and_swap(limits).filter(|_| !is_legacy).zip(limits.memory);
+    let swap = memory_plus_swap_limit(limits).filter(|_| !is_legacy).zip(limits.memory);
     let swap = swap.map(|(both, memory)| if both < 0 { -1 } else { (both - memory).max(0) });
     let quota = limits.cpu_quota.map(|quota| quota_per_second(quota, limits.cpu_period.unwrap_or(100_000)));
     let given = [
@@ -311,7 +315,7 @@ fn quota_per_second(quota: i64, period: u64) -> u64 {
 
 /// The devices, which systemd would allow anew otherwise: of version 1 it manages them. In version 2 a program does, which is
 /// there as long as the cgroup is.
-pub(crate) fn device_properties(version: u8, rules: &[Rule]) -> Vec<Property> {
+pub(crate) fn device_rules_to_unit_properties(version: u8, rules: &[Rule]) -> Vec<Property> {
     let last_of_all = rules.iter().rposition(|rule| rule.kind == 'a');
     if version != 1 || last_of_all.is_some_and(|at| rules[at].allow) {
         return Vec::new();
@@ -348,7 +352,7 @@ mod tests {
     #[test]
     fn a_scope_is_named_and_placed_as_engines_expect() {
         let path = |text: &str| {
-            let CgroupPath { parent, name } = Scope::parse("box", text).unwrap().path().unwrap();
+            let CgroupPath { parent, name } = Scope::parse("box", text).unwrap().cgroup_path().unwrap();
             format!("{parent}/{name}")
         };
         assert_eq!(path("system.slice:prefix:name"), "/system.slice/prefix-name.scope");
@@ -377,7 +381,7 @@ mod tests {
         };
         let number = |name, value| (name, Value::Number(value));
         assert_eq!(
-            limit_properties(2, &limits),
+            limits_to_unit_properties(2, &limits),
             [
                 number("MemoryMax", 100),
                 number("MemorySwapMax", 50),
@@ -387,8 +391,8 @@ mod tests {
             ]
         );
         let legacy = [number("MemoryLimit", 100), number("TasksMax", u64::MAX), number("CPUShares", 1024)];
-        assert_eq!(limit_properties(1, &limits)[..3], legacy);
-        assert!(limit_properties(2, &CgroupLimits::default()).is_empty());
+        assert_eq!(limits_to_unit_properties(1, &limits)[..3], legacy);
+        assert!(limits_to_unit_properties(2, &CgroupLimits::default()).is_empty());
         assert_eq!([quota_per_second(1, 100_000), quota_per_second(-1, 100_000)], [10_000, u64::MAX]);
     }
 
@@ -403,9 +407,10 @@ mod tests {
         assert_eq!(name('b', None, None).as_deref(), Some("block-*"));
         assert_eq!(name('b', Some(136), None), None);
         let all = |allow| Rule { allow, ..rule('a', None, None) };
-        assert!(device_properties(1, &[rule('c', Some(1), Some(3)), all(true)]).is_empty());
-        assert!(device_properties(2, &[all(false)]).is_empty());
-        let strict = device_properties(1, &[rule('c', Some(1), Some(5)), all(false), rule('c', Some(1), Some(3))]);
+        assert!(device_rules_to_unit_properties(1, &[rule('c', Some(1), Some(3)), all(true)]).is_empty());
+        assert!(device_rules_to_unit_properties(2, &[all(false)]).is_empty());
+        let strict =
+            device_rules_to_unit_properties(1, &[rule('c', Some(1), Some(5)), all(false), rule('c', Some(1), Some(3))]);
         assert_eq!(strict[1].1, Value::Devices(vec![("/dev/char/1:3".to_owned(), "rw".to_owned())]));
     }
 }

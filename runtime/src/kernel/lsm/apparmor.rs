@@ -11,7 +11,7 @@ use crate::kernel::error::{KernelError, Result};
 /// The default profile. It has Docker's name and rules, so the first of skep and Docker to load it does so for both.
 pub const DEFAULT: &str = "docker-default";
 /// `docker-default` as the kernel reads it, in the oldest form that kernels with all of its rules know.
-static COMPILED: &[u8] = include_bytes!("docker-default.bin");
+static COMPILED_DEFAULT_PROFILE: &[u8] = include_bytes!("docker-default.bin");
 /// The module's directory in securityfs.
 const DIRECTORY: &str = "/sys/kernel/security/apparmor";
 
@@ -22,7 +22,7 @@ pub fn is_enabled() -> bool {
 }
 
 /// The profile to execute a container's programs with. The default one is loaded where the kernel does not have it yet.
-pub(super) fn profile(wanted: &AppArmor, warnings: &mut Vec<String>) -> Result<Option<String>> {
+pub(super) fn resolve_profile(wanted: &AppArmor, warnings: &mut Vec<String>) -> Result<Option<String>> {
     let named = match wanted {
         AppArmor::Unconfined => return Ok(None),
         AppArmor::Default => DEFAULT,
@@ -45,7 +45,7 @@ pub(super) fn profile(wanted: &AppArmor, warnings: &mut Vec<String>) -> Result<O
             _ => Ok(None),
         };
     }
-    if is_loaded(named) {
+    if is_profile_loaded(named) {
         return Ok(Some(named.to_owned()));
     }
     if named != DEFAULT {
@@ -69,11 +69,11 @@ pub(super) fn profile(wanted: &AppArmor, warnings: &mut Vec<String>) -> Result<O
 /// # Errors
 /// The kernel has no AppArmor, or refuses the profile.
 pub fn load_default() -> std::io::Result<()> {
-    fs::write(Path::new(DIRECTORY).join(".replace"), COMPILED)
+    fs::write(Path::new(DIRECTORY).join(".replace"), COMPILED_DEFAULT_PROFILE)
 }
 
 /// The kernel lists `NAME (MODE)` for each profile. Where it does not say, executing the program will.
-fn is_loaded(name: &str) -> bool {
+fn is_profile_loaded(name: &str) -> bool {
     let listed = fs::read_to_string(Path::new(DIRECTORY).join("profiles")).unwrap_or_default();
     listed.lines().any(|line| line.rsplit_once(" (").is_some_and(|(listed, _)| listed == name))
 }

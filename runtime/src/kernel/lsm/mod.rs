@@ -45,7 +45,7 @@ impl Confinement {
     /// # Errors
     /// The container asks for what this host does not have.
     pub(crate) fn for_container(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<Option<Self>> {
-        let by = match apparmor::profile(&config.apparmor, warnings)? {
+        let by = match apparmor::resolve_profile(&config.apparmor, warnings)? {
             Some(profile) => SecurityLabel::AppArmor(profile),
             None if !config.label.is_empty() => SecurityLabel::Selinux(config.label.clone()),
             None => return Ok(None),
@@ -63,28 +63,28 @@ impl Confinement {
         Ok(Self { processes: Rc::new(processes), by })
     }
 
-    /// The descriptor that [`enter`](Self::enter) needs.
+    /// The descriptor that [`apply_on_next_exec`](Self::enter) needs.
     pub(crate) fn proc_fd(&self) -> BorrowedFd<'_> {
         self.processes.as_fd()
     }
 
     /// Has the program confined that this process executes next, and the keys that it makes from now on.
-    pub(crate) fn enter(&self) -> io::Result<()> {
+    pub(crate) fn apply_on_next_exec(&self) -> io::Result<()> {
         match &self.by {
             SecurityLabel::AppArmor(profile) => {
                 let words = format!("exec {profile}");
-                match self.write_attribute(APPARMOR_EXEC_ATTR, &words) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_attribute(EXEC_ATTR, &words),
+                match self.write_proc_attr(APPARMOR_EXEC_ATTR, &words) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_proc_attr(EXEC_ATTR, &words),
                     said => said,
                 }
             }
             SecurityLabel::Selinux(label) => {
-                self.write_attribute(KEYCREATE_ATTR, label).and_then(|()| self.write_attribute(EXEC_ATTR, label))
+                self.write_proc_attr(KEYCREATE_ATTR, label).and_then(|()| self.write_proc_attr(EXEC_ATTR, label))
             }
         }
     }
 
-    fn write_attribute(&self, attribute: &str, words: &str) -> io::Result<()> {
+    fn write_proc_attr(&self, attribute: &str, words: &str) -> io::Result<()> {
         let file = openat(&self.processes, attribute, OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty())?;
         File::from(file).write_all(words.as_bytes())
     }

@@ -15,7 +15,7 @@ use nix::dir::Dir;
 use nix::fcntl::{AtFlags, OFlag, open, openat};
 use nix::sys::stat::{Mode, SFlag, fstatat};
 
-use crate::kernel::walk::{descriptor_path, kind_of};
+use crate::kernel::walk::{descriptor_path, file_type_of};
 
 /// The domain in which the policy expects a container runtime: that of a program whose file is labelled
 /// `container_runtime_exec_t`.
@@ -53,7 +53,7 @@ pub fn is_enabled() -> bool {
 }
 
 /// The labels of the container `id`; `None` where there are none, or it is to have none.
-pub(crate) fn labels(id: &str, options: &Options) -> Option<Labels> {
+pub(crate) fn container_labels(id: &str, options: &Options) -> Option<Labels> {
     if options.disable || !is_enabled() {
         return None;
     }
@@ -65,7 +65,7 @@ pub(crate) fn labels(id: &str, options: &Options) -> Option<Labels> {
 
 /// What files are called that all containers may use; `None` where containers have no labels.
 pub(crate) fn shared_label() -> Option<String> {
-    labels("", &Options::default()).map(|labels| labels.shared)
+    container_labels("", &Options::default()).map(|labels| labels.shared)
 }
 
 fn labels_from_contexts(contexts: &str, id: &str, options: &Options) -> Option<Labels> {
@@ -78,7 +78,7 @@ fn labels_from_contexts(contexts: &str, id: &str, options: &Options) -> Option<L
     let (mut process, mut files) = (context("process")?, context("file")?);
     let (shared, read_only) =
         (files.join(":"), context("ro_file").map_or_else(|| files.join(":"), |parts| parts.join(":")));
-    let level = format!("s0:{}", categories(id));
+    let level = format!("s0:{}", mcs_categories_for_id(id));
     (process[3], files[3]) = (level.clone(), level);
     for (part, value) in &options.parts {
         match part.as_str() {
@@ -93,7 +93,7 @@ fn labels_from_contexts(contexts: &str, id: &str, options: &Options) -> Option<L
 }
 
 /// Two categories that go with an id, which is random.
-fn categories(id: &str) -> String {
+fn mcs_categories_for_id(id: &str) -> String {
     let number = |from: usize| id.get(from..from + 4).and_then(|digits| u16::from_str_radix(digits, 16).ok());
     let one = number(0).unwrap_or(0) % CATEGORIES;
     let other = number(4).unwrap_or(1) % CATEGORIES;
@@ -105,7 +105,7 @@ fn categories(id: &str) -> String {
 ///
 /// # Errors
 /// The kernel refuses, or the directory is the system's own: with another label it would not start any more.
-pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
+pub(crate) fn relabel_recursively(path: &Path, label: &str) -> io::Result<()> {
     let path = fs::canonicalize(path)?;
     if is_system_path(&path) {
         return Err(io::Error::other(format!("SELinux relabeling of {} is not allowed", path.display())));
@@ -116,19 +116,19 @@ pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
         relabel_children(directory, device, label)?;
     }
     // The last one: where it has the label, all below it have.
-    set(&path, label)
+    set_file_label(&path, label)
 }
 
-/// As [`relabel`], of a directory that changes no more: once is enough.
+/// As [`relabel_recursively`], of a directory that changes no more: once is enough.
 ///
 /// # Errors
-/// As [`relabel`].
-pub(crate) fn relabel_once(path: &Path, label: &str) -> io::Result<()> {
-    if has_label(&fs::canonicalize(path)?, label)? { Ok(()) } else { relabel(path, label) }
+/// As [`relabel_recursively`].
+pub(crate) fn relabel_unless_labelled(path: &Path, label: &str) -> io::Result<()> {
+    if has_label(&fs::canonicalize(path)?, label)? { Ok(()) } else { relabel_recursively(path, label) }
 }
 
 /// Labels the directory alone: what is made in it has its type.
-pub(crate) fn set(path: &Path, label: &str) -> io::Result<()> {
+pub(crate) fn set_file_label(path: &Path, label: &str) -> io::Result<()> {
     if has_label(path, label)? { Ok(()) } else { xattr::set(path, ATTRIBUTE, label.as_bytes()) }
 }
 
@@ -150,8 +150,8 @@ fn relabel_children(directory: OwnedFd, device: libc::dev_t, label: &str) -> io:
             continue;
         }
         // Never through a link: the directory is open, and what is in it may change.
-        set(&Path::new(&descriptor_path(&own)).join(OsStr::from_bytes(name.to_bytes())), label)?;
-        if kind_of(&status) == SFlag::S_IFDIR {
+        set_file_label(&Path::new(&descriptor_path(&own)).join(OsStr::from_bytes(name.to_bytes())), label)?;
+        if file_type_of(&status) == SFlag::S_IFDIR {
             let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
             relabel_children(openat(&own, name, flags, Mode::empty())?, device, label)?;
         }
@@ -206,7 +206,7 @@ mod tests {
         std::os::unix::fs::symlink("/etc/passwd", inside.join("link")).unwrap();
         let alias = directory.path().join("alias");
         std::os::unix::fs::symlink("a", &alias).unwrap();
-        relabel_once(&alias, "u:r:t:s0").unwrap();
+        relabel_unless_labelled(&alias, "u:r:t:s0").unwrap();
         for path in ["a", "a/b", "a/b/file", "a/b/link"] {
             assert!(has_label(&directory.path().join(path), "u:r:t:s0").unwrap(), "{path}");
         }

@@ -36,7 +36,11 @@ impl Agent {
         let hand_over = || -> io::Result<()> {
             let asked_at = sys::duplicate_process_fd(pid, number)?;
             let agent = UnixStream::connect(&self.socket)?;
-            status::send(agent.as_fd(), self.state_for_pid(pid).to_string().as_bytes(), Some(asked_at.as_fd()))?;
+            status::send_with_fd(
+                agent.as_fd(),
+                self.state_for_pid(pid).to_string().as_bytes(),
+                Some(asked_at.as_fd()),
+            )?;
             status::resume_child(channel)
         };
         hand_over().map_err(|source| KernelError::File {

@@ -20,7 +20,7 @@ const INSTRUCTION_LEN: usize = 8;
 const FILE_LEN_MAX: u64 = (HASH_LEN + 4096 * INSTRUCTION_LEN) as u64;
 
 /// Name of the file for a profile and a set of capabilities on the running kernel.
-pub(super) fn key(profile: &str, capability_set: u64) -> String {
+pub(super) fn filter_cache_key(profile: &str, capability_set: u64) -> String {
     let release =
         nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default();
     let mut hash = Sha256::new();
@@ -34,7 +34,7 @@ pub(super) fn key(profile: &str, capability_set: u64) -> String {
 }
 
 /// The filter, if it is there and whole.
-pub(super) fn load(directory: &Path, key: &str) -> Option<Vec<FilterInstruction>> {
+pub(super) fn load_cached_filter(directory: &Path, key: &str) -> Option<Vec<FilterInstruction>> {
     let file = fs::OpenOptions::new()
         .read(true)
         .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
@@ -64,7 +64,7 @@ pub(super) fn load(directory: &Path, key: &str) -> Option<Vec<FilterInstruction>
 }
 
 /// Caches a filter. A failure is only logged.
-pub(super) fn store(directory: &Path, key: &str, program: &[FilterInstruction]) {
+pub(super) fn store_cached_filter(directory: &Path, key: &str, program: &[FilterInstruction]) {
     let mut body = Vec::with_capacity(program.len() * INSTRUCTION_LEN);
     for op in program {
         body.extend(op.code.to_le_bytes());
@@ -103,30 +103,30 @@ mod tests {
     #[test]
     fn what_was_kept_is_found_again_and_damage_is_noticed() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, key) = (directory.path().join("filters"), key("profile", 5));
-        assert_eq!(load(&path, &key), None);
-        store(&path, &key, &program());
-        assert_eq!(load(&path, &key), Some(program()));
+        let (path, key) = (directory.path().join("filters"), filter_cache_key("profile", 5));
+        assert_eq!(load_cached_filter(&path, &key), None);
+        store_cached_filter(&path, &key, &program());
+        assert_eq!(load_cached_filter(&path, &key), Some(program()));
         let file = path.join(&key);
         let whole = fs::read(&file).unwrap();
         for damage in 0..whole.len() {
             let mut broken = whole.clone();
             broken[damage] ^= 1;
             fs::write(&file, &broken).unwrap();
-            assert_eq!(load(&path, &key), None, "bit flipped in byte {damage}");
+            assert_eq!(load_cached_filter(&path, &key), None, "bit flipped in byte {damage}");
         }
         for length in [0, 10, 32, 40, whole.len() - 1] {
             fs::write(&file, &whole[..length]).unwrap();
-            assert_eq!(load(&path, &key), None, "cut off at {length}");
+            assert_eq!(load_cached_filter(&path, &key), None, "cut off at {length}");
         }
-        store(&path, &key, &program());
-        assert_eq!(load(&path, &key), Some(program()));
+        store_cached_filter(&path, &key, &program());
+        assert_eq!(load_cached_filter(&path, &key), Some(program()));
     }
 
     #[test]
     fn keys_differ_with_what_the_filter_depends_on() {
-        assert_ne!(key("a", 1), key("a", 2));
-        assert_ne!(key("a", 1), key("b", 1));
-        assert_eq!(key("a", 1), key("a", 1));
+        assert_ne!(filter_cache_key("a", 1), filter_cache_key("a", 2));
+        assert_ne!(filter_cache_key("a", 1), filter_cache_key("b", 1));
+        assert_eq!(filter_cache_key("a", 1), filter_cache_key("a", 1));
     }
 }

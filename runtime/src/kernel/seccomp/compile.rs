@@ -6,7 +6,7 @@
 //! ENOSYS, so that programs fall back to what they used before; the rest gets the profile's default.
 
 use super::super::error::Result;
-use super::invalid;
+use super::invalid_profile_error;
 use super::profile::{
     ACTION_ALLOW, ACTION_KILL_PROCESS, ACTION_LOG, ACTION_NOTIFY, Architecture, Argument, Comparison, Profile, Rule,
     errno_action,
@@ -41,7 +41,7 @@ const ARM_PRIVATE: u32 = 0xf_0000;
 
 type Program = Vec<FilterInstruction>;
 
-fn op(code: u16, jump_true: u8, jump_false: u8, operand: u32) -> FilterInstruction {
+fn bpf_instruction(code: u16, jump_true: u8, jump_false: u8, operand: u32) -> FilterInstruction {
     FilterInstruction { code, jump_true, jump_false, operand }
 }
 
@@ -58,19 +58,19 @@ fn parse_syscall_line(line: &str, architecture: Architecture) -> Option<(&str, u
 }
 
 /// Compiles for a container with these capabilities.
-pub(super) fn compile(profile: &Profile, capability_set: u64) -> Result<Program> {
-    let rules = profile.rules(capability_set)?;
+pub(super) fn compile_profile(profile: &Profile, capability_set: u64) -> Result<Program> {
+    let rules = profile.rules_for_capabilities(capability_set)?;
     let default = profile.default_action()?;
-    let mut program = vec![op(LOAD, 0, 0, ARCHITECTURE_OFFSET)];
+    let mut program = vec![bpf_instruction(LOAD, 0, 0, ARCHITECTURE_OFFSET)];
     for architecture in profile.architectures() {
         let section = compile_architecture(profile, &rules, default, architecture);
-        program.push(op(JUMP_EQUAL, 1, 0, architecture.audit_arch()));
-        program.push(op(JUMP, 0, 0, section.len() as u32));
+        program.push(bpf_instruction(JUMP_EQUAL, 1, 0, architecture.audit_arch()));
+        program.push(bpf_instruction(JUMP, 0, 0, section.len() as u32));
         program.extend(section);
     }
-    program.push(op(RETURN, 0, 0, ACTION_KILL_PROCESS));
+    program.push(bpf_instruction(RETURN, 0, 0, ACTION_KILL_PROCESS));
     if program.len() > INSTRUCTIONS_MAX {
-        return Err(invalid(format!(
+        return Err(invalid_profile_error(format!(
             "too many rules: {} instructions, the kernel takes {INSTRUCTIONS_MAX}",
             program.len()
         )));
@@ -95,7 +95,7 @@ fn compile_architecture(profile: &Profile, rules: &[Rule], default: u32, archite
     let mut known: Vec<(&str, u32)> =
         SYSCALL_TABLE.lines().filter_map(|line| parse_syscall_line(line, architecture)).collect();
     known.sort_by_key(|(_, number)| *number);
-    let names: std::collections::HashSet<&str> = profile.names().collect();
+    let names: std::collections::HashSet<&str> = profile.syscall_names().collect();
     let private = known.split_off(known.partition_point(|(_, number)| *number < ARM_PRIVATE));
     let newest = known.iter().rev().find(|(name, _)| names.contains(name)).map_or(0, |(_, number)| *number);
 
@@ -123,7 +123,7 @@ fn compile_architecture(profile: &Profile, rules: &[Rule], default: u32, archite
     if architecture == Architecture::X86_64 {
         add(X32, plain(errno_action(libc::ENOSYS)));
     }
-    let mut program = vec![op(LOAD, 0, 0, NUMBER_OFFSET)];
+    let mut program = vec![bpf_instruction(LOAD, 0, 0, NUMBER_OFFSET)];
     program.extend(compile_binary_search(&ranges));
     program
 }
@@ -156,8 +156,11 @@ fn compile_binary_search(ranges: &[(u32, Outcome)]) -> Program {
             let (left, right) = (compile_binary_search(left), compile_binary_search(right));
             // Jumps reach 255 instructions; the unconditional one reaches everywhere.
             let mut program = match u8::try_from(left.len()) {
-                Ok(length) => vec![op(JUMP_GREATER_OR_EQUAL, length, 0, pivot)],
-                Err(_) => vec![op(JUMP_GREATER_OR_EQUAL, 0, 1, pivot), op(JUMP, 0, 0, left.len() as u32)],
+                Ok(length) => vec![bpf_instruction(JUMP_GREATER_OR_EQUAL, length, 0, pivot)],
+                Err(_) => vec![
+                    bpf_instruction(JUMP_GREATER_OR_EQUAL, 0, 1, pivot),
+                    bpf_instruction(JUMP, 0, 0, left.len() as u32),
+                ],
             };
             program.extend(left);
             program.extend(right);
@@ -171,13 +174,13 @@ fn compile_outcome(outcome: &Outcome) -> Program {
     for (conditions, action) in &outcome.rules {
         program.extend(compile_rule(conditions, *action));
     }
-    program.push(op(RETURN, 0, 0, outcome.otherwise));
+    program.push(bpf_instruction(RETURN, 0, 0, outcome.otherwise));
     program
 }
 
 /// Returns the action if all conditions hold; falls through otherwise.
 fn compile_rule(conditions: &[Argument], action: u32) -> Program {
-    let mut program = vec![op(RETURN, 0, 0, action)];
+    let mut program = vec![bpf_instruction(RETURN, 0, 0, action)];
     for condition in conditions.iter().rev() {
         // What is behind this condition, to be skipped when it does not hold.
         let mut front = compile_condition(condition, program.len());
@@ -191,7 +194,7 @@ fn compile_rule(conditions: &[Argument], action: u32) -> Program {
 fn compile_condition(condition: &Argument, behind: usize) -> Program {
     let offset = ARGUMENTS_OFFSET + 8 * u32::from(condition.index);
     // Little-endian: the low half comes first.
-    let (low, high) = (op(LOAD, 0, 0, offset), op(LOAD, 0, 0, offset + 4));
+    let (low, high) = (bpf_instruction(LOAD, 0, 0, offset), bpf_instruction(LOAD, 0, 0, offset + 4));
     let (value, behind) = (condition.value, behind as u8);
     let (value_low, value_high) = (value as u32, (value >> 32) as u32);
     let greater = |code: u16, wanted: bool| {
@@ -201,26 +204,36 @@ fn compile_condition(condition: &Argument, behind: usize) -> Program {
         let to_false = |distance: u8| distance + when_false;
         vec![
             high,
-            op(JUMP_GREATER, to_true(3), 0, value_high),
-            op(JUMP_EQUAL, 0, to_false(2), value_high),
+            bpf_instruction(JUMP_GREATER, to_true(3), 0, value_high),
+            bpf_instruction(JUMP_EQUAL, 0, to_false(2), value_high),
             low,
-            op(code, to_true(0), to_false(0), value_low),
+            bpf_instruction(code, to_true(0), to_false(0), value_low),
         ]
     };
     match condition.op {
         Comparison::Equal => {
-            vec![high, op(JUMP_EQUAL, 0, 2 + behind, value_high), low, op(JUMP_EQUAL, 0, behind, value_low)]
+            vec![
+                high,
+                bpf_instruction(JUMP_EQUAL, 0, 2 + behind, value_high),
+                low,
+                bpf_instruction(JUMP_EQUAL, 0, behind, value_low),
+            ]
         }
-        Comparison::Unequal => vec![high, op(JUMP_EQUAL, 0, 2, value_high), low, op(JUMP_EQUAL, behind, 0, value_low)],
+        Comparison::Unequal => vec![
+            high,
+            bpf_instruction(JUMP_EQUAL, 0, 2, value_high),
+            low,
+            bpf_instruction(JUMP_EQUAL, behind, 0, value_low),
+        ],
         Comparison::MaskedEqual => {
             let wanted = condition.value_two;
             vec![
                 high,
-                op(AND, 0, 0, value_high),
-                op(JUMP_EQUAL, 0, 3 + behind, (wanted >> 32) as u32),
+                bpf_instruction(AND, 0, 0, value_high),
+                bpf_instruction(JUMP_EQUAL, 0, 3 + behind, (wanted >> 32) as u32),
                 low,
-                op(AND, 0, 0, value_low),
-                op(JUMP_EQUAL, 0, behind, wanted as u32),
+                bpf_instruction(AND, 0, 0, value_low),
+                bpf_instruction(JUMP_EQUAL, 0, behind, wanted as u32),
             ]
         }
         Comparison::Greater => greater(JUMP_GREATER, true),
@@ -281,7 +294,7 @@ mod tests {
     }
 
     fn outcome_of(text: &str, set: u64, architecture: Architecture, name: &str, first: u64) -> u32 {
-        let program = compile(&parse(text).unwrap(), set).unwrap();
+        let program = compile_profile(&parse(text).unwrap(), set).unwrap();
         let arguments = [first, 0, 0, 0, 0, 0];
         run(&program, architecture.audit_arch(), number(architecture, name), arguments)
     }
@@ -297,7 +310,7 @@ mod tests {
     /// The kernel translates each instruction at each start and exec.
     #[test]
     fn neighbours_with_one_outcome_are_one_range() {
-        let length = compile(&parse(super::super::DEFAULT_PROFILE).unwrap(), DEFAULT_SET).unwrap().len();
+        let length = compile_profile(&parse(super::super::DEFAULT_PROFILE).unwrap(), DEFAULT_SET).unwrap().len();
         assert!(length < 500, "{length} instructions");
     }
 
@@ -346,7 +359,7 @@ mod tests {
         assert_eq!(of_32_bit("mount"), denied);
         assert_eq!(of_32_bit("read"), ACTION_ALLOW);
         assert_eq!(of_32_bit("socketcall"), ACTION_ALLOW);
-        let program = compile(&parse(super::super::DEFAULT_PROFILE).unwrap(), DEFAULT_SET).unwrap();
+        let program = compile_profile(&parse(super::super::DEFAULT_PROFILE).unwrap(), DEFAULT_SET).unwrap();
         let native = Architecture::X86_64.audit_arch();
         for call in [X32, X32 | 165, u32::MAX] {
             assert_eq!(run(&program, native, call, [0; 6]), errno_action(libc::ENOSYS));
@@ -361,8 +374,12 @@ mod tests {
     fn programs_for_32_bit_arm_are_filtered_like_native_ones() {
         let allow = r#"{"names": ["read", "set_tls"], "action": "SCMP_ACT_ALLOW"}"#;
         let profile = parse(&format!(r#"{{"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [{allow}]}}"#)).unwrap();
-        let program =
-            compile_architecture(&profile, &profile.rules(0).unwrap(), errno_action(libc::EPERM), Architecture::Arm);
+        let program = compile_architecture(
+            &profile,
+            &profile.rules_for_capabilities(0).unwrap(),
+            errno_action(libc::EPERM),
+            Architecture::Arm,
+        );
         let of = |number| run(&program, Architecture::Arm.audit_arch(), number, [0; 6]);
         assert_eq!([of(3), of(ARM_PRIVATE + 5)], [ACTION_ALLOW; 2]);
         assert_eq!([of(2), of(ARM_PRIVATE + 2)], [errno_action(libc::EPERM); 2]);
@@ -379,7 +396,7 @@ mod tests {
 
     #[test]
     fn profiles_with_mistakes_are_refused_with_a_reason() {
-        let fails = |text: &str| match parse(text).and_then(|profile| compile(&profile, 0)) {
+        let fails = |text: &str| match parse(text).and_then(|profile| compile_profile(&profile, 0)) {
             Ok(_) => panic!("accepted: {text}"),
             Err(error) => error.to_string(),
         };
@@ -387,7 +404,7 @@ mod tests {
         assert!(fails(r#"{"defaultAction": "SCMP_ACT_FLY"}"#).contains("SCMP_ACT_FLY"));
         let argument = r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["read"],
             "action": "SCMP_ACT_ERRNO", "args": [{"index": 6, "value": 0, "op": "SCMP_CMP_EQ"}]}]}"#;
-        assert!(fails(argument).contains("argument 6"));
+        assert!(fails(argument).contains("argument index 6"));
     }
 
     #[test]

@@ -20,8 +20,10 @@ pub(crate) use agent::Agent;
 const DEFAULT_PROFILE: &str = include_str!("default.json");
 
 /// The default profile as an explicit profile, which also applies to a privileged container.
-pub(crate) fn builtin() -> Result<Seccomp> {
-    serde_json::from_str(DEFAULT_PROFILE).map(Seccomp::Profile).map_err(|error| invalid(error.to_string()))
+pub(crate) fn default_profile() -> Result<Seccomp> {
+    serde_json::from_str(DEFAULT_PROFILE)
+        .map(Seccomp::Profile)
+        .map_err(|error| invalid_profile_error(error.to_string()))
 }
 
 /// The filter for a process of a container. A privileged container has no default profile; otherwise privileges select the
@@ -35,24 +37,30 @@ pub(crate) fn container_filter(
         return Ok(None);
     }
     let all = ["ALL".to_owned()];
-    filter(&container.seccomp, if privileged { &all } else { &process.capabilities }, &container.filter_dir)
+    load_or_compile_filter(
+        &container.seccomp,
+        if privileged { &all } else { &process.capabilities },
+        &container.filter_dir,
+    )
 }
 
 /// The filter for a process with these capabilities; `None` is no filter.
-pub(crate) fn filter(
+pub(crate) fn load_or_compile_filter(
     wanted: &Seccomp,
     capability_names: &[String],
     directory: &Path,
 ) -> Result<Option<Vec<FilterInstruction>>> {
-    let program = filter_for_agent(wanted, capability_names, directory)?;
+    let program = build_filter_allowing_notify(wanted, capability_names, directory)?;
     if program.iter().flatten().any(compile::is_notify_return) {
-        return Err(invalid("SCMP_ACT_NOTIFY is only supported for OCI bundles, which specify a seccomp agent"));
+        return Err(invalid_profile_error(
+            "SCMP_ACT_NOTIFY is only supported for OCI bundles, which specify a seccomp agent",
+        ));
     }
     Ok(program)
 }
 
 /// The same, but allows `SCMP_ACT_NOTIFY` rules, which an [`Agent`] handles.
-pub(crate) fn filter_for_agent(
+pub(crate) fn build_filter_allowing_notify(
     wanted: &Seccomp,
     capability_names: &[String],
     directory: &Path,
@@ -67,19 +75,19 @@ pub(crate) fn filter_for_agent(
         if name.eq_ignore_ascii_case("ALL") {
             set = u64::MAX;
         } else {
-            set |= 1 << capabilities::number(name)?;
+            set |= 1 << capabilities::parse_capability_name(name)?;
         }
     }
-    let key = cache::key(&text, set);
-    if let Some(program) = cache::load(directory, &key) {
+    let key = cache::filter_cache_key(&text, set);
+    if let Some(program) = cache::load_cached_filter(directory, &key) {
         return Ok(Some(program));
     }
     let profile = profile::parse(&text)?;
-    let program = compile::compile(&profile, set)?;
-    cache::store(directory, &key, &program);
+    let program = compile::compile_profile(&profile, set)?;
+    cache::store_cached_filter(directory, &key, &program);
     Ok(Some(program))
 }
 
-fn invalid(problem: impl Into<String>) -> KernelError {
+fn invalid_profile_error(problem: impl Into<String>) -> KernelError {
     KernelError::SeccompProfile(problem.into())
 }

@@ -4,7 +4,7 @@ use serde::Deserialize;
 
 use super::super::capabilities;
 use super::super::error::Result;
-use super::invalid;
+use super::invalid_profile_error;
 
 /// A profile as it is written.
 #[derive(Debug, Clone, Deserialize)]
@@ -166,12 +166,12 @@ fn parse_action(name: &str, number: Option<u32>) -> Result<u32> {
         "SCMP_ACT_TRACE" => 0x7ff0_0000 | data,
         "SCMP_ACT_LOG" => ACTION_LOG,
         "SCMP_ACT_NOTIFY" => ACTION_NOTIFY,
-        other => return Err(invalid(format!("unknown action {other:?}"))),
+        other => return Err(invalid_profile_error(format!("unknown action {other:?}"))),
     })
 }
 
 pub(super) fn parse(text: &str) -> Result<Profile> {
-    serde_json::from_str(text).map_err(|error| invalid(error.to_string()))
+    serde_json::from_str(text).map_err(|error| invalid_profile_error(error.to_string()))
 }
 
 impl Profile {
@@ -201,20 +201,20 @@ impl Profile {
     }
 
     /// Every name the profile knows: what is newer than all of them does not exist for it.
-    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn syscall_names(&self) -> impl Iterator<Item = &str> {
         self.syscalls.iter().flatten().flat_map(SyscallRule::all_names)
     }
 
     /// The rules that hold for these capabilities (bit N is capability N).
-    pub(super) fn rules(&self, capability_set: u64) -> Result<Vec<Rule>> {
+    pub(super) fn rules_for_capabilities(&self, capability_set: u64) -> Result<Vec<Rule>> {
         let mut rules = Vec::new();
         for rule in self.syscalls.iter().flatten() {
-            if !rule.applies(capability_set)? {
+            if !rule.applies_to_container(capability_set)? {
                 continue;
             }
             let action = parse_action(&rule.action, rule.errno_ret)?;
             for name in rule.all_names() {
-                for conditions in rule.alternatives()? {
+                for conditions in rule.alternative_condition_sets()? {
                     rules.push(Rule { name: name.to_owned(), conditions, action });
                 }
             }
@@ -229,17 +229,17 @@ impl SyscallRule {
     }
 
     /// All conditions have to hold; but several on the same argument are alternatives.
-    fn alternatives(&self) -> Result<Vec<Vec<Argument>>> {
+    fn alternative_condition_sets(&self) -> Result<Vec<Vec<Argument>>> {
         let arguments = self.args.clone().unwrap_or_default();
         if let Some(wrong) = arguments.iter().find(|argument| argument.index > 5) {
-            return Err(invalid(format!("system call argument index {} is out of range", wrong.index)));
+            return Err(invalid_profile_error(format!("system call argument index {} is out of range", wrong.index)));
         }
         let repeated =
             arguments.iter().enumerate().any(|(at, one)| arguments[..at].iter().any(|other| other.index == one.index));
         Ok(if repeated { arguments.into_iter().map(|argument| vec![argument]).collect() } else { vec![arguments] })
     }
 
-    fn applies(&self, set: u64) -> Result<bool> {
+    fn applies_to_container(&self, set: u64) -> Result<bool> {
         let has_all = |names: &Option<Vec<String>>| has_capabilities(names, set, true);
         let has_any = |names: &Option<Vec<String>>| has_capabilities(names, set, false);
         let native = Architecture::native().go_name();
@@ -264,7 +264,7 @@ fn has_capabilities(names: &Option<Vec<String>>, set: u64, all: bool) -> Result<
     let mut any = false;
     for name in names.iter().flatten() {
         // An unknown capability counts as not held.
-        let held = capabilities::number(name).is_ok_and(|number| set & (1 << number) != 0);
+        let held = capabilities::parse_capability_name(name).is_ok_and(|number| set & (1 << number) != 0);
         if all && !held {
             return Ok(false);
         }
@@ -278,7 +278,7 @@ fn kernel_at_least(version: &str) -> Result<bool> {
         let mut numbers = text.split(|letter: char| !letter.is_ascii_digit());
         Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
     };
-    let wanted = parse(version).ok_or_else(|| invalid(format!("invalid kernel version {version:?}")))?;
+    let wanted = parse(version).ok_or_else(|| invalid_profile_error(format!("invalid kernel version {version:?}")))?;
     let release =
         nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default();
     Ok(parse(&release).is_none_or(|running| running >= wanted))

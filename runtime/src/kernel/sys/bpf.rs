@@ -5,7 +5,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
-use super::{check, own_fd};
+use super::{check_syscall_result, take_fd_ownership};
 
 /// One eBPF instruction.
 #[repr(C)]
@@ -51,8 +51,10 @@ pub(crate) fn load_device_program(program: &[Instruction]) -> io::Result<OwnedFd
     };
     // SAFETY: the attributes have the layout of the BPF_PROG_LOAD part of union bpf_attr, and
     // everything they point at outlives the call.
-    let fd = check(unsafe { libc::syscall(libc::SYS_bpf, PROG_LOAD, &raw const attributes, size_of::<Attributes>()) })?;
-    Ok(own_fd(fd as i32))
+    let fd = check_syscall_result(unsafe {
+        libc::syscall(libc::SYS_bpf, PROG_LOAD, &raw const attributes, size_of::<Attributes>())
+    })?;
+    Ok(take_fd_ownership(fd as i32))
 }
 
 /// Attaches a loaded program to the cgroup whose directory is given.
@@ -72,6 +74,8 @@ pub(crate) fn attach_device_program(program: &OwnedFd, cgroup: BorrowedFd<'_>) -
     };
     // SAFETY: the attributes have the layout of the BPF_PROG_ATTACH part of union bpf_attr and
     // outlive the call.
-    check(unsafe { libc::syscall(libc::SYS_bpf, PROG_ATTACH, &raw const attributes, size_of::<Attributes>()) })?;
+    check_syscall_result(unsafe {
+        libc::syscall(libc::SYS_bpf, PROG_ATTACH, &raw const attributes, size_of::<Attributes>())
+    })?;
     Ok(())
 }

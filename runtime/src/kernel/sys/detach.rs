@@ -15,7 +15,7 @@ use nix::sys::signal::{SigSet, SigmaskHow};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
 
-use super::check;
+use super::check_syscall_result;
 
 /// Of each of the two processes, in words of 16 bytes: stacks are aligned to those.
 const STACK_WORDS: usize = 4096;
@@ -48,7 +48,7 @@ struct Shared {
 
 /// Executes a program in a new session, with these standard streams, whose descriptors must be above 2. Returns after
 /// the exec; the caller does not have to reap the process.
-pub(crate) fn spawn(program: Program, streams: [BorrowedFd<'_>; 3]) -> io::Result<()> {
+pub(crate) fn spawn_detached(program: Program, streams: [BorrowedFd<'_>; 3]) -> io::Result<()> {
     let pointers = |texts: &[CString]| texts.iter().map(|text| text.as_ptr()).chain([null()]).collect();
     let mut stacks = Box::<[u128]>::new_uninit_slice(2 * STACK_WORDS);
     let bottom = stacks.as_mut_ptr();
@@ -63,7 +63,7 @@ pub(crate) fn spawn(program: Program, streams: [BorrowedFd<'_>; 3]) -> io::Resul
         stack: bottom.wrapping_add(STACK_WORDS).cast(),
         errno: AtomicI32::new(0),
     });
-    let ended = vfork_run(intermediate_main, bottom.wrapping_add(2 * STACK_WORDS).cast(), &shared).map(reap);
+    let ended = vfork_run(intermediate_main, bottom.wrapping_add(2 * STACK_WORDS).cast(), &shared).map(wait_for_child);
     mask.thread_set_mask()?;
     if matches!(ended?, Ok(WaitStatus::Signaled(..))) {
         // The new process may still be at work in them.
@@ -82,11 +82,11 @@ fn vfork_run(work: extern "C" fn(*mut c_void) -> c_int, stack: *mut c_void, shar
     // SAFETY: the stack is the child's alone. This thread stands still as long as the child uses it, `shared`, and what is local
     // to the thread (errno); the child writes to nothing else.
     let child = unsafe { libc::clone(work, stack, flags, std::ptr::from_ref(shared).cast_mut().cast()) };
-    check(child.into()).map(|_| Pid::from_raw(child))
+    check_syscall_result(child.into()).map(|_| Pid::from_raw(child))
 }
 
 /// There is nothing to wait for where the caller ignores SIGCHLD.
-fn reap(child: Pid) -> nix::Result<WaitStatus> {
+fn wait_for_child(child: Pid) -> nix::Result<WaitStatus> {
     loop {
         match waitpid(child, None) {
             Err(Errno::EINTR) => {}
@@ -98,35 +98,35 @@ fn reap(child: Pid) -> nix::Result<WaitStatus> {
 extern "C" fn intermediate_main(shared: *mut c_void) -> c_int {
     // SAFETY: it is the pointer passed to `vfork_run`, which outlives this process.
     let shared = unsafe { &*shared.cast::<Shared>() };
-    vfork_run(orphan_main, shared.stack, shared).map_or_else(|error| shared.fail(&error), |_| 0)
+    vfork_run(orphan_main, shared.stack, shared).map_or_else(|error| shared.record_exec_error(&error), |_| 0)
 }
 
 extern "C" fn orphan_main(shared: *mut c_void) -> c_int {
     // SAFETY: it is the pointer passed to `vfork_run`, which is valid until this process has executed its program or
     // exited.
     let shared = unsafe { &*shared.cast::<Shared>() };
-    shared.execute().map_or_else(|error| shared.fail(&error), |()| 0)
+    shared.set_up_and_exec().map_or_else(|error| shared.record_exec_error(&error), |()| 0)
 }
 
 impl Shared {
     /// Tells the caller why; the result is the exit code.
-    fn fail(&self, error: &io::Error) -> c_int {
+    fn record_exec_error(&self, error: &io::Error) -> c_int {
         self.errno.store(error.raw_os_error().unwrap_or(libc::EINVAL), Ordering::Relaxed);
         127
     }
 
     /// Returns only where that does not work.
-    fn execute(&self) -> io::Result<()> {
+    fn set_up_and_exec(&self) -> io::Result<()> {
         let path = &self.program.path;
         // SAFETY: setsid(2) takes nothing.
-        check(unsafe { libc::setsid() }.into())?;
+        check_syscall_result(unsafe { libc::setsid() }.into())?;
         for (standard, stream) in (0..).zip(self.streams) {
             // SAFETY: dup2(2) takes two integers, and this process has a table of descriptors of its own.
-            check(unsafe { libc::dup2(stream, standard) }.into())?;
+            check_syscall_result(unsafe { libc::dup2(stream, standard) }.into())?;
         }
         if let Some(flags) = self.program.sealed {
             // SAFETY: unshare(2) takes an integer.
-            check(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())?;
+            check_syscall_result(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())?;
             mount(c"none", c"/", libc::MS_REC | libc::MS_SLAVE)?;
             mount(path, path, libc::MS_BIND)?;
             mount(path, path, flags | libc::MS_BIND | libc::MS_REMOUNT | libc::MS_RDONLY | libc::MS_NOSUID)?;
@@ -134,7 +134,9 @@ impl Shared {
         reset_signal_handlers();
         self.mask.thread_set_mask()?;
         // SAFETY: both lists end with a null pointer, and point to strings that `self` holds.
-        check(unsafe { libc::execve(path.as_ptr(), self.arguments.as_ptr(), self.environment.as_ptr()) }.into())?;
+        check_syscall_result(
+            unsafe { libc::execve(path.as_ptr(), self.arguments.as_ptr(), self.environment.as_ptr()) }.into(),
+        )?;
         Ok(())
     }
 }
@@ -157,7 +159,7 @@ fn reset_signal_handlers() {
 fn mount(source: &CStr, target: &CStr, flags: libc::c_ulong) -> io::Result<()> {
     // SAFETY: both strings are NUL-terminated and outlive the call; type and data may be null with these flags.
     let result = unsafe { libc::mount(source.as_ptr(), target.as_ptr(), null(), flags, null()) };
-    check(result.into())?;
+    check_syscall_result(result.into())?;
     Ok(())
 }
 
@@ -174,7 +176,7 @@ mod tests {
         let arguments = [c"sh", c"-c", script].map(CStr::to_owned).to_vec();
         let program = Program { path: path.to_owned(), arguments, environment: vec![c"A=b".to_owned()], sealed: None };
         let (null, (reader, writer)) = (File::open("/dev/null")?, io::pipe()?);
-        spawn(program, [null.as_fd(), writer.as_fd(), writer.as_fd()])?;
+        spawn_detached(program, [null.as_fd(), writer.as_fd(), writer.as_fd()])?;
         drop(writer);
         io::read_to_string(reader)
     }

@@ -30,7 +30,7 @@ pub(crate) enum Fork {
     Child,
 }
 
-fn check(result: libc::c_long) -> io::Result<libc::c_long> {
+fn check_syscall_result(result: libc::c_long) -> io::Result<libc::c_long> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
@@ -39,7 +39,7 @@ fn check(result: libc::c_long) -> io::Result<libc::c_long> {
 pub(crate) fn fork() -> io::Result<Fork> {
     // SAFETY: the process is single-threaded (a rule of every caller), so no lock can be held by
     // a thread that does not exist in the child; or the child takes none.
-    match check(unsafe { libc::fork() }.into())? {
+    match check_syscall_result(unsafe { libc::fork() }.into())? {
         0 => Ok(Fork::Child),
         pid => Ok(Fork::Parent(pid as i32)),
     }
@@ -52,7 +52,7 @@ pub(crate) fn fork_sibling() -> io::Result<Fork> {
     // on a copy of this stack. The argument order of the last two differs between architectures,
     // both are zero. The process is single-threaded.
     let result = unsafe { libc::syscall(libc::SYS_clone, flags, 0usize, 0usize, 0usize, 0usize) };
-    match check(result)? {
+    match check_syscall_result(result)? {
         0 => Ok(Fork::Child),
         pid => Ok(Fork::Parent(pid as i32)),
     }
@@ -99,7 +99,7 @@ pub(crate) fn exit_now(code: i32) -> ! {
 /// kill(2) with any signal, real-time ones included.
 pub(crate) fn kill(pid: i32, signal: i32) -> io::Result<()> {
     // SAFETY: kill(2) takes two integers and touches no memory of this process.
-    check(unsafe { libc::kill(pid, signal) }.into())?;
+    check_syscall_result(unsafe { libc::kill(pid, signal) }.into())?;
     Ok(())
 }
 
@@ -109,7 +109,9 @@ pub(crate) fn kill(pid: i32, signal: i32) -> io::Result<()> {
 pub(crate) fn try_wait_child(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
     let mut status = 0;
     // SAFETY: waitpid(2) writes one int, which outlives the call.
-    let child = check(unsafe { libc::waitpid(pid.unwrap_or(-1), &raw mut status, libc::WNOHANG) }.into())? as i32;
+    let child =
+        check_syscall_result(unsafe { libc::waitpid(pid.unwrap_or(-1), &raw mut status, libc::WNOHANG) }.into())?
+            as i32;
     Ok((child > 0).then(|| (child, ExitStatus::from_raw(status))))
 }
 
@@ -117,7 +119,7 @@ pub(crate) fn try_wait_child(pid: Option<i32>) -> io::Result<Option<(i32, ExitSt
 pub(crate) fn set_close_on_exec_from(first: RawFd) -> io::Result<()> {
     const CLOSE_RANGE_CLOEXEC: libc::c_uint = 4;
     // SAFETY: close_range(2) with this flag changes descriptor flags only; no memory is passed.
-    let result = check(unsafe {
+    let result = check_syscall_result(unsafe {
         libc::syscall(libc::SYS_close_range, first as libc::c_uint, libc::c_uint::MAX, CLOSE_RANGE_CLOEXEC)
     });
     if result.is_ok() {
@@ -149,7 +151,7 @@ pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) -> io::Result<()> {
             let closed = unsafe { libc::syscall(libc::SYS_close_range, first, next - 1, 0) };
             if closed < 0 {
                 // Kernels before 5.9 do not know the call.
-                return close_listed(&kept);
+                return close_fds_via_proc(&kept);
             }
         }
         first = next.saturating_add(1);
@@ -157,7 +159,7 @@ pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) -> io::Result<()> {
     Ok(())
 }
 
-fn close_listed(kept: &[RawFd]) -> io::Result<()> {
+fn close_fds_via_proc(kept: &[RawFd]) -> io::Result<()> {
     let numbers = std::fs::read_dir("/proc/self/fd")?
         .map(|entry| Ok(entry?.file_name().to_str().and_then(|name| name.parse().ok())))
         .collect::<io::Result<Vec<Option<RawFd>>>>()?;
@@ -181,12 +183,12 @@ pub(crate) fn dup_onto(from: BorrowedFd<'_>, to: RawFd) -> io::Result<()> {
     if from.as_raw_fd() == to {
         // dup2 onto itself would leave close-on-exec set.
         // SAFETY: F_SETFD takes an integer.
-        check(unsafe { libc::fcntl(to, libc::F_SETFD, 0) }.into())?;
+        check_syscall_result(unsafe { libc::fcntl(to, libc::F_SETFD, 0) }.into())?;
         return Ok(());
     }
     // SAFETY: dup2(2) takes two integers; `to` is one of the standard streams, which no owner in
     // this program closes.
-    check(unsafe { libc::dup2(from.as_raw_fd(), to) }.into())?;
+    check_syscall_result(unsafe { libc::dup2(from.as_raw_fd(), to) }.into())?;
     Ok(())
 }
 
@@ -198,7 +200,7 @@ pub(crate) fn borrow_fd(fd: RawFd) -> BorrowedFd<'static> {
 }
 
 /// Takes over a descriptor received from the kernel.
-pub(crate) fn own_fd(fd: RawFd) -> OwnedFd {
+pub(crate) fn take_fd_ownership(fd: RawFd) -> OwnedFd {
     // SAFETY: callers pass numbers the kernel has just made for this process (SCM_RIGHTS,
     // bpf(2)), which nothing else owns.
     unsafe { OwnedFd::from_raw_fd(fd) }
@@ -239,34 +241,36 @@ pub(crate) fn reset_sigchld() {
 }
 
 /// Removes one capability from the bounding set.
-pub(crate) fn drop_bounding(capability: u32) -> io::Result<()> {
+pub(crate) fn drop_bounding_capability(capability: u32) -> io::Result<()> {
     // SAFETY: PR_CAPBSET_DROP takes integers.
-    check(unsafe { libc::prctl(libc::PR_CAPBSET_DROP, capability as libc::c_ulong, 0, 0, 0) }.into())?;
+    check_syscall_result(unsafe { libc::prctl(libc::PR_CAPBSET_DROP, capability as libc::c_ulong, 0, 0, 0) }.into())?;
     Ok(())
 }
 
 /// Whether a capability is in the bounding set; an error for one the kernel does not know.
-pub(crate) fn in_bounding(capability: u32) -> io::Result<bool> {
+pub(crate) fn has_bounding_capability(capability: u32) -> io::Result<bool> {
     // SAFETY: PR_CAPBSET_READ takes integers.
-    let result = check(unsafe { libc::prctl(libc::PR_CAPBSET_READ, capability as libc::c_ulong, 0, 0, 0) }.into())?;
+    let result = check_syscall_result(
+        unsafe { libc::prctl(libc::PR_CAPBSET_READ, capability as libc::c_ulong, 0, 0, 0) }.into(),
+    )?;
     Ok(result == 1)
 }
 
 /// Empties the ambient set.
-pub(crate) fn clear_ambient() -> io::Result<()> {
+pub(crate) fn clear_ambient_capabilities() -> io::Result<()> {
     let clear = libc::PR_CAP_AMBIENT_CLEAR_ALL as libc::c_ulong;
     // SAFETY: PR_CAP_AMBIENT takes integers.
     let result = unsafe { libc::prctl(libc::PR_CAP_AMBIENT, clear, 0, 0, 0) };
-    check(result.into())?;
+    check_syscall_result(result.into())?;
     Ok(())
 }
 
 /// Puts a capability, which has to be permitted and inheritable, into the ambient set.
-pub(crate) fn raise_ambient(capability: u32) -> io::Result<()> {
+pub(crate) fn raise_ambient_capability(capability: u32) -> io::Result<()> {
     let raise = libc::PR_CAP_AMBIENT_RAISE as libc::c_ulong;
     // SAFETY: PR_CAP_AMBIENT takes integers.
     let result = unsafe { libc::prctl(libc::PR_CAP_AMBIENT, raise, capability as libc::c_ulong, 0, 0) };
-    check(result.into())?;
+    check_syscall_result(result.into())?;
     Ok(())
 }
 
@@ -292,7 +296,7 @@ pub(crate) fn set_capabilities(effective: u64, permitted: u64, inheritable: u64)
     });
     // SAFETY: header and the two data words have the layout of capset(2), version 3, and outlive
     // the call.
-    check(unsafe { libc::syscall(libc::SYS_capset, &raw const header, data.as_ptr()) })?;
+    check_syscall_result(unsafe { libc::syscall(libc::SYS_capset, &raw const header, data.as_ptr()) })?;
     Ok(())
 }
 
@@ -303,10 +307,10 @@ pub(crate) fn set_user(uid: u32, gid: u32, groups: Option<&[u32]>) -> io::Result
     // integers.
     unsafe {
         if let Some(groups) = groups {
-            check(libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()))?;
+            check_syscall_result(libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()))?;
         }
-        check(libc::syscall(libc::SYS_setresgid, gid, gid, gid))?;
-        check(libc::syscall(libc::SYS_setresuid, uid, uid, uid))?;
+        check_syscall_result(libc::syscall(libc::SYS_setresgid, gid, gid, gid))?;
+        check_syscall_result(libc::syscall(libc::SYS_setresuid, uid, uid, uid))?;
     }
     Ok(())
 }
@@ -314,8 +318,8 @@ pub(crate) fn set_user(uid: u32, gid: u32, groups: Option<&[u32]>) -> io::Result
 /// The user namespace that another namespace belongs to, as of ioctl_ns(2).
 pub(crate) fn owning_user_namespace(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     // SAFETY: this request takes nothing beside the descriptor, and makes a new one.
-    let users = check(unsafe { libc::ioctl(namespace.as_raw_fd(), libc::NS_GET_USERNS) }.into())?;
-    Ok(own_fd(users as i32))
+    let users = check_syscall_result(unsafe { libc::ioctl(namespace.as_raw_fd(), libc::NS_GET_USERNS) }.into())?;
+    Ok(take_fd_ownership(users as i32))
 }
 
 /// Marks the subdirectories of this directory as unrelated, for block allocation: `FS_TOPDIR_FL` of ioctl_iflags(2).
@@ -323,11 +327,13 @@ pub(crate) fn set_topdir_flag(directory: BorrowedFd<'_>) -> io::Result<()> {
     const TOP: libc::c_int = 0x0002_0000;
     let mut flags: libc::c_int = 0;
     // SAFETY: the call writes one int, whatever its number says, which outlives it.
-    check(unsafe { libc::ioctl(directory.as_raw_fd(), libc::FS_IOC_GETFLAGS, &raw mut flags) }.into())?;
+    check_syscall_result(unsafe { libc::ioctl(directory.as_raw_fd(), libc::FS_IOC_GETFLAGS, &raw mut flags) }.into())?;
     if flags & TOP == 0 {
         flags |= TOP;
         // SAFETY: the call reads one int, which outlives it.
-        check(unsafe { libc::ioctl(directory.as_raw_fd(), libc::FS_IOC_SETFLAGS, &raw const flags) }.into())?;
+        check_syscall_result(
+            unsafe { libc::ioctl(directory.as_raw_fd(), libc::FS_IOC_SETFLAGS, &raw const flags) }.into(),
+        )?;
     }
     Ok(())
 }
@@ -335,7 +341,7 @@ pub(crate) fn set_topdir_flag(directory: BorrowedFd<'_>) -> io::Result<()> {
 /// setdomainname(2): the NIS domain name of this process' UTS namespace.
 pub(crate) fn set_domainname(name: &str) -> io::Result<()> {
     // SAFETY: the name outlives the call, and its length is its own.
-    check(unsafe { libc::setdomainname(name.as_ptr().cast(), name.len()) }.into())?;
+    check_syscall_result(unsafe { libc::setdomainname(name.as_ptr().cast(), name.len()) }.into())?;
     Ok(())
 }
 
@@ -349,7 +355,7 @@ pub(crate) fn set_loopback_up() -> io::Result<()> {
     // Sockets of every kind take it.
     let socket = UnixDatagram::unbound()?;
     // SAFETY: SIOCSIFFLAGS reads a struct ifreq, which outlives the call.
-    check(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &raw const request) }.into())?;
+    check_syscall_result(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &raw const request) }.into())?;
     Ok(())
 }
 
@@ -369,7 +375,7 @@ pub(crate) struct FilterInstruction {
 
 /// Loads a seccomp filter for this process and all it will execute. Returns the notification descriptor if
 /// `asks_others` is set. `more_flags` are `SECCOMP_FILTER_FLAG_…`.
-pub(crate) fn load_filter(
+pub(crate) fn install_seccomp_filter(
     program: &[FilterInstruction],
     asks_others: bool,
     more_flags: libc::c_ulong,
@@ -389,23 +395,24 @@ pub(crate) fn load_filter(
         // SAFETY: the structure has the layout of struct sock_fprog and points at `length`
         // instructions of the layout of struct sock_filter; both outlive the call.
         let result = unsafe { libc::syscall(libc::SYS_seccomp, SET_MODE_FILTER, flags, &raw const program) };
-        check(result)
+        check_syscall_result(result)
     };
     let flags = more_flags | if asks_others { FLAG_NEW_LISTENER } else { 0 };
     let loaded = match load(FLAG_SPEC_ALLOW | flags) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => load(flags)?,
         other => other?,
     };
-    Ok(asks_others.then(|| own_fd(loaded as i32)))
+    Ok(asks_others.then(|| take_fd_ownership(loaded as i32)))
 }
 
 /// Duplicates another process's descriptor with pidfd_getfd(2) (Linux 5.6 and later).
 pub(crate) fn duplicate_process_fd(pid: i32, number: RawFd) -> io::Result<OwnedFd> {
     // SAFETY: pidfd_open(2) takes integers, and makes a descriptor for this process.
-    let process = own_fd(check(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })? as i32);
+    let process =
+        take_fd_ownership(check_syscall_result(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })? as i32);
     // SAFETY: so does pidfd_getfd(2); `process` is open for the length of the call.
     let copy = unsafe { libc::syscall(libc::SYS_pidfd_getfd, process.as_raw_fd(), number, 0) };
-    Ok(own_fd(check(copy)? as i32))
+    Ok(take_fd_ownership(check_syscall_result(copy)? as i32))
 }
 
 /// execve(2). Returns only on failure.

@@ -5,7 +5,7 @@ use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
-use super::{check, own_fd};
+use super::{check_syscall_result, take_fd_ownership};
 
 /// Copies what is mounted at a path of the host, with all below it or without.
 pub(crate) fn clone_tree(source: &CStr, recursive: bool) -> io::Result<OwnedFd> {
@@ -14,12 +14,13 @@ pub(crate) fn clone_tree(source: &CStr, recursive: bool) -> io::Result<OwnedFd> 
         flags |= libc::AT_RECURSIVE as libc::c_uint;
     }
     // SAFETY: open_tree(2) reads a NUL-terminated path.
-    let tree = check(unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, source.as_ptr(), flags) })?;
-    Ok(own_fd(tree as i32))
+    let tree =
+        check_syscall_result(unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, source.as_ptr(), flags) })?;
+    Ok(take_fd_ownership(tree as i32))
 }
 
 /// Mounts what [`clone_tree`] has made.
-pub(crate) fn attach(tree: BorrowedFd<'_>, target: &CString) -> io::Result<()> {
+pub(crate) fn attach_detached_mount(tree: BorrowedFd<'_>, target: &CString) -> io::Result<()> {
     move_mount(tree.as_raw_fd(), (libc::AT_FDCWD, target.as_c_str()), libc::MOVE_MOUNT_F_EMPTY_PATH)
 }
 
@@ -27,7 +28,7 @@ const SET_GROUP: libc::c_uint =
     libc::MOVE_MOUNT_SET_GROUP | libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH;
 
 /// Whether this kernel has what [`join_peer_group`] does: since Linux 5.15.
-pub(crate) fn supports_set_group() -> bool {
+pub(crate) fn supports_peer_group_join() -> bool {
     // With two invalid descriptors, the kernel returns EBADF only after it has accepted the flags.
     move_mount(-1, (-1, c""), SET_GROUP).is_err_and(|error| error.raw_os_error() == Some(libc::EBADF))
 }
@@ -41,7 +42,7 @@ pub(crate) fn join_peer_group(mount: BorrowedFd<'_>, other: BorrowedFd<'_>) -> i
 fn move_mount(from: RawFd, (directory, path): (RawFd, &CStr), flags: libc::c_uint) -> io::Result<()> {
     // SAFETY: move_mount(2) reads two NUL-terminated paths.
     let moved = unsafe { libc::syscall(libc::SYS_move_mount, from, c"".as_ptr(), directory, path.as_ptr(), flags) };
-    check(moved)?;
+    check_syscall_result(moved)?;
     Ok(())
 }
 
@@ -74,6 +75,6 @@ pub(crate) fn set_attributes(
             size_of::<libc::mount_attr>(),
         )
     };
-    check(changed)?;
+    check_syscall_result(changed)?;
     Ok(())
 }

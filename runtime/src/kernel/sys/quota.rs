@@ -5,7 +5,7 @@ use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use super::check;
+use super::check_syscall_result;
 
 /// New files belong to the project of their directory.
 const PROJECT_INHERIT: u32 = 0x200;
@@ -58,12 +58,12 @@ fn quotactl<T>(call: QuotaCommand, device: &CStr, id: u32, data: &mut T) -> io::
     // in this file.
     let result =
         unsafe { libc::quotactl(command, device.as_ptr(), id as libc::c_int, std::ptr::from_mut(data).cast()) };
-    check(result.into())?;
+    check_syscall_result(result.into())?;
     Ok(())
 }
 
 /// Whether the file system on a block device keeps projects within their limits.
-pub(crate) fn is_enforced(device: &CStr) -> bool {
+pub(crate) fn is_project_quota_enforced(device: &CStr) -> bool {
     const COUNTED_AND_ENFORCED: u16 = 1 << 4 | 1 << 5;
     // `struct fs_quota_stat` is smaller; its second half-word has the flags.
     let mut state = [0u16; 64];
@@ -72,14 +72,14 @@ pub(crate) fn is_enforced(device: &CStr) -> bool {
 }
 
 /// Whether a project has limits or files.
-pub(crate) fn is_in_use(device: &CStr, project: u32) -> bool {
+pub(crate) fn is_project_in_use(device: &CStr, project: u32) -> bool {
     let mut quota = Quota::default();
     quotactl(QuotaCommand::GetQuota, device, project, &mut quota).is_ok()
         && [quota.space_hard, quota.space_soft, quota.space_used, quota.files_used] != [0; 4]
 }
 
 /// Sets how much a project may take; 0 is without limit.
-pub(crate) fn set_limit(device: &CStr, project: u32, bytes: u64) -> io::Result<()> {
+pub(crate) fn set_project_limit(device: &CStr, project: u32, bytes: u64) -> io::Result<()> {
     const VERSION: i8 = 1;
     const PROJECT_QUOTA_FLAG: i8 = 2;
     const SOFT_AND_HARD_BLOCK_LIMITS: u16 = 1 << 2 | 1 << 3;
@@ -97,8 +97,8 @@ pub(crate) fn set_limit(device: &CStr, project: u32, bytes: u64) -> io::Result<(
 }
 
 /// The project to which a directory gives its new files.
-pub(crate) fn project(directory: BorrowedFd<'_>) -> io::Result<Option<u32>> {
-    let attributes = attributes(directory)?;
+pub(crate) fn inherited_project_id(directory: BorrowedFd<'_>) -> io::Result<Option<u32>> {
+    let attributes = read_fsxattr(directory)?;
     Ok((attributes.flags & PROJECT_INHERIT != 0).then_some(attributes.project))
 }
 
@@ -106,20 +106,20 @@ pub(crate) fn project(directory: BorrowedFd<'_>) -> io::Result<Option<u32>> {
 pub(crate) fn set_project(directory: BorrowedFd<'_>, project: u32) -> io::Result<()> {
     // `FS_IOC_FSSETXATTR`
     const SET: libc::c_ulong = 0x401c_5820;
-    let mut attributes = attributes(directory)?;
+    let mut attributes = read_fsxattr(directory)?;
     attributes.flags |= PROJECT_INHERIT;
     attributes.project = project;
     // SAFETY: the call reads a struct fsxattr, which outlives it.
-    check(unsafe { libc::ioctl(directory.as_raw_fd(), SET, &raw const attributes) }.into())?;
+    check_syscall_result(unsafe { libc::ioctl(directory.as_raw_fd(), SET, &raw const attributes) }.into())?;
     Ok(())
 }
 
-fn attributes(file: BorrowedFd<'_>) -> io::Result<Attributes> {
+fn read_fsxattr(file: BorrowedFd<'_>) -> io::Result<Attributes> {
     // `FS_IOC_FSGETXATTR`
     const GET: libc::c_ulong = 0x801c_581f;
     let mut attributes = Attributes::default();
     // SAFETY: the call writes a struct fsxattr, which outlives it.
-    check(unsafe { libc::ioctl(file.as_raw_fd(), GET, &raw mut attributes) }.into())?;
+    check_syscall_result(unsafe { libc::ioctl(file.as_raw_fd(), GET, &raw mut attributes) }.into())?;
     Ok(attributes)
 }
 

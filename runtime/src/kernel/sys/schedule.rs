@@ -4,7 +4,7 @@
 use std::ffi::CStr;
 use std::io;
 
-use super::check;
+use super::check_syscall_result;
 
 /// How the scheduler treats a process, as of sched_setattr(2). Times are nanoseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(crate) fn set_scheduling(wanted: &Scheduling) -> io::Result<()> {
         sched_period: wanted.period,
     };
     // SAFETY: sched_setattr(2) reads a structure that says its own size and outlives the call.
-    check(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) })?;
+    check_syscall_result(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) })?;
     Ok(())
 }
 
@@ -41,14 +41,16 @@ pub(crate) fn set_scheduling(wanted: &Scheduling) -> io::Result<()> {
 pub(crate) fn set_io_priority(class: u32, priority: u32) -> io::Result<()> {
     const IOPRIO_WHO_PROCESS: i32 = 1;
     // SAFETY: ioprio_set(2) takes integers.
-    check(unsafe { libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, class << 13 | priority) })?;
+    check_syscall_result(unsafe {
+        libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, class << 13 | priority)
+    })?;
     Ok(())
 }
 
 /// Sets the execution domain: `PER_LINUX32` makes uname(2) tell of a 32-bit machine.
 pub(crate) fn set_personality(personality: u64) -> io::Result<()> {
     // SAFETY: personality(2) takes an integer.
-    check(unsafe { libc::personality(personality) }.into())?;
+    check_syscall_result(unsafe { libc::personality(personality) }.into())?;
     Ok(())
 }
 
@@ -66,7 +68,7 @@ pub(crate) fn set_memory_policy(wanted: &MemoryPolicy) -> io::Result<()> {
     // The kernel looks at one bit less than it is told.
     let bits = wanted.nodes.len() * 64 + 1;
     // SAFETY: the kernel reads as many bits as it is told but one, all of the vector.
-    check(unsafe { libc::syscall(libc::SYS_set_mempolicy, wanted.mode, wanted.nodes.as_ptr(), bits) })?;
+    check_syscall_result(unsafe { libc::syscall(libc::SYS_set_mempolicy, wanted.mode, wanted.nodes.as_ptr(), bits) })?;
     Ok(())
 }
 
@@ -81,7 +83,7 @@ pub(crate) const CPU_MASK_WORDS: usize = 128;
 /// Lets this process run on those processors whose bits are set, as far as its cgroup allows.
 pub(crate) fn set_cpu_affinity(set: &[u64]) -> io::Result<()> {
     // SAFETY: the kernel reads as many bytes as it is told, all of the slice; 0 is this process.
-    check(unsafe { libc::syscall(libc::SYS_sched_setaffinity, 0, size_of_val(set), set.as_ptr()) })?;
+    check_syscall_result(unsafe { libc::syscall(libc::SYS_sched_setaffinity, 0, size_of_val(set), set.as_ptr()) })?;
     Ok(())
 }
 
@@ -89,6 +91,6 @@ pub(crate) fn set_cpu_affinity(set: &[u64]) -> io::Result<()> {
 pub(crate) fn join_new_keyring(name: Option<&CStr>) -> io::Result<()> {
     let name = name.map_or(std::ptr::null(), CStr::as_ptr);
     // SAFETY: with this operation, keyctl(2) reads a NUL-terminated name, or nothing.
-    check(unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, name) })?;
+    check_syscall_result(unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, name) })?;
     Ok(())
 }

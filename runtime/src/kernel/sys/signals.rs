@@ -2,17 +2,17 @@
 
 use std::io;
 
-use super::check;
+use super::check_syscall_result;
 
 /// A set of signals as the kernel has it: all of them. It leaves out SIGKILL and SIGSTOP itself.
-static ALL: u64 = u64::MAX;
+static ALL_SIGNALS: u64 = u64::MAX;
 
 /// Blocks every signal until [`wait_for_signal`] takes it, including those that would be ignored.
 pub(crate) fn block_all() -> io::Result<()> {
     let none = std::ptr::null_mut::<u64>();
     // SAFETY: the kernel reads a set of 64 signals and writes nothing.
-    check(unsafe {
-        libc::syscall(libc::SYS_rt_sigprocmask, libc::SIG_SETMASK, &raw const ALL, none, size_of::<u64>())
+    check_syscall_result(unsafe {
+        libc::syscall(libc::SYS_rt_sigprocmask, libc::SIG_SETMASK, &raw const ALL_SIGNALS, none, size_of::<u64>())
     })?;
     Ok(())
 }
@@ -22,8 +22,9 @@ pub(crate) fn wait_for_signal() -> io::Result<i32> {
     let none = std::ptr::null_mut::<u64>();
     loop {
         // SAFETY: the kernel reads a set of 64 signals; with null pointers it tells nothing more, and waits without end.
-        let taken = unsafe { libc::syscall(libc::SYS_rt_sigtimedwait, &raw const ALL, none, none, size_of::<u64>()) };
-        match check(taken) {
+        let taken =
+            unsafe { libc::syscall(libc::SYS_rt_sigtimedwait, &raw const ALL_SIGNALS, none, none, size_of::<u64>()) };
+        match check_syscall_result(taken) {
             Ok(signal) => return Ok(signal as i32),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),

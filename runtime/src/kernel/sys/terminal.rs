@@ -3,13 +3,13 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
-use super::{check, own_fd};
+use super::{check_syscall_result, take_fd_ownership};
 
 /// Lets the slave of a new pseudo-terminal be opened.
-pub(crate) fn unlock(master: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn unlock_pty_slave(master: BorrowedFd<'_>) -> io::Result<()> {
     let locked: libc::c_int = 0;
     // SAFETY: TIOCSPTLCK reads one int, which outlives the call.
-    check(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCSPTLCK, &raw const locked) }.into())?;
+    check_syscall_result(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCSPTLCK, &raw const locked) }.into())?;
     Ok(())
 }
 
@@ -17,14 +17,14 @@ pub(crate) fn unlock(master: BorrowedFd<'_>) -> io::Result<()> {
 pub(crate) fn open_slave(master: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
     // SAFETY: TIOCGPTPEER takes an integer and touches no memory of this process.
-    let slave = check(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags) }.into())?;
-    Ok(own_fd(slave as i32))
+    let slave = check_syscall_result(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags) }.into())?;
+    Ok(take_fd_ownership(slave as i32))
 }
 
 /// Makes a terminal the controlling terminal. This process must be the session leader.
-pub(crate) fn make_controlling(terminal: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn set_controlling_terminal(terminal: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: TIOCSCTTY takes an integer.
-    check(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSCTTY, 0) }.into())?;
+    check_syscall_result(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSCTTY, 0) }.into())?;
     Ok(())
 }
 
@@ -32,6 +32,6 @@ pub(crate) fn make_controlling(terminal: BorrowedFd<'_>) -> io::Result<()> {
 pub(crate) fn set_size(terminal: BorrowedFd<'_>, rows: u16, columns: u16) -> io::Result<()> {
     let size = libc::winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
     // SAFETY: TIOCSWINSZ reads a struct winsize, which outlives the call.
-    check(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSWINSZ, &raw const size) }.into())?;
+    check_syscall_result(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSWINSZ, &raw const size) }.into())?;
     Ok(())
 }

@@ -42,7 +42,7 @@ fn dial_error(network: &str, place: &dyn std::fmt::Display) -> impl Fn(io::Error
 }
 
 impl Host {
-    fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
+    fn resolve_socket_addresses(&self) -> io::Result<Vec<SocketAddr>> {
         let found = match self.name.parse::<IpAddr>() {
             Ok(address) => vec![address],
             Err(_) => skep_image::resolve_blocking(&self.name).map_err(io::Error::other)?,
@@ -52,7 +52,7 @@ impl Host {
 
     fn connect_tcp(&self) -> io::Result<TcpStream> {
         let mut last = io::Error::from(io::ErrorKind::NotFound);
-        for address in self.addresses()? {
+        for address in self.resolve_socket_addresses()? {
             match TcpStream::connect_timeout(&address, IO_TIMEOUT) {
                 Ok(stream) => {
                     stream.set_write_timeout(Some(IO_TIMEOUT))?;
@@ -75,7 +75,7 @@ impl Connection {
     pub(super) fn open(address: &Address, tls: &Tls) -> io::Result<Self> {
         match address {
             Address::Udp(host) => {
-                let to = host.addresses()?.into_iter().next().ok_or(io::ErrorKind::NotFound)?;
+                let to = host.resolve_socket_addresses()?.into_iter().next().ok_or(io::ErrorKind::NotFound)?;
                 let any: IpAddr =
                     if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
                 // Not connected, so that a collector that is briefly down causes no error.
@@ -83,8 +83,8 @@ impl Connection {
             }
             Address::Tcp(host) => host.connect_tcp().map(Self::Tcp),
             Address::Tls(host) => connect_tls(host, tls).map_err(dial_error("tcp+tls", &host.name)),
-            Address::Unix(path) => Self::unix(path),
-            Address::Unixgram(path) => Self::datagrams(path),
+            Address::Unix(path) => Self::connect_unix_stream(path),
+            Address::Unixgram(path) => Self::connect_unix_datagram(path),
         }
     }
 
@@ -92,7 +92,7 @@ impl Connection {
     ///
     /// # Errors
     /// Nothing listens there.
-    pub(super) fn unix(path: &Path) -> io::Result<Self> {
+    pub(super) fn connect_unix_stream(path: &Path) -> io::Result<Self> {
         let stream = UnixStream::connect(path).map_err(dial_error("unix", &path.display()))?;
         stream.set_write_timeout(Some(IO_TIMEOUT))?;
         stream.set_read_timeout(Some(IO_TIMEOUT))?;
@@ -103,7 +103,7 @@ impl Connection {
     ///
     /// # Errors
     /// Nothing listens there.
-    pub(super) fn datagrams(path: &Path) -> io::Result<Self> {
+    pub(super) fn connect_unix_datagram(path: &Path) -> io::Result<Self> {
         let socket = UnixDatagram::unbound()?;
         socket.connect(path).map_err(dial_error("unixgram", &path.display()))?;
         socket.set_write_timeout(Some(IO_TIMEOUT))?;

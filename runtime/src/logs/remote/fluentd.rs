@@ -60,12 +60,12 @@ impl Fluentd {
         tag: String,
         attributes: BTreeMap<String, String>,
     ) -> Result<Self> {
-        let (new, old) = (options.flag("fluentd-async")?, options.flag("fluentd-async-connect")?);
+        let (new, old) = (options.take_bool("fluentd-async")?, options.take_bool("fluentd-async-connect")?);
         if new.is_some() && old.is_some() {
             let words = "conflicting options: cannot specify both 'fluentd-async' and 'fluentd-async-connect'";
             return Err(Error::InvalidConfig(words.to_owned()));
         }
-        let reconnect = options.milliseconds("fluentd-async-reconnect-interval")?.unwrap_or(0);
+        let reconnect = options.take_duration_ms("fluentd-async-reconnect-interval")?.unwrap_or(0);
         if reconnect != 0 && !(100..=10_000).contains(&reconnect) {
             let words = "invalid value for fluentd-async-reconnect-interval: it must be between 100ms and 10s";
             return Err(Error::InvalidConfig(words.to_owned()));
@@ -77,19 +77,19 @@ impl Fluentd {
             tag,
             record: own.into_iter().chain(attributes).collect(),
             is_async: new.or(old).unwrap_or(false),
-            buffer: options.size("fluentd-buffer-limit")?.unwrap_or(1 << 20),
-            retry_wait_ms: options.milliseconds("fluentd-retry-wait")?.unwrap_or(1000),
-            max_retries: options.number("fluentd-max-retries")?,
+            buffer: options.take_byte_size("fluentd-buffer-limit")?.unwrap_or(1 << 20),
+            retry_wait_ms: options.take_duration_ms("fluentd-retry-wait")?.unwrap_or(1000),
+            max_retries: options.take_integer("fluentd-max-retries")?,
             reconnect_ms: reconnect,
-            read_timeout_ms: options.milliseconds("fluentd-read-timeout")?.filter(|time| *time > 0),
-            write_timeout_ms: options.milliseconds("fluentd-write-timeout")?.filter(|time| *time > 0),
-            sub_second: options.flag("fluentd-sub-second-precision")?.unwrap_or(false),
-            request_ack: options.flag("fluentd-request-ack")?.unwrap_or(false),
+            read_timeout_ms: options.take_duration_ms("fluentd-read-timeout")?.filter(|time| *time > 0),
+            write_timeout_ms: options.take_duration_ms("fluentd-write-timeout")?.filter(|time| *time > 0),
+            sub_second: options.take_bool("fluentd-sub-second-precision")?.unwrap_or(false),
+            request_ack: options.take_bool("fluentd-request-ack")?.unwrap_or(false),
         })
     }
 
     /// The message, and what its confirmation will name.
-    fn encode(&self, message: &Message<'_>) -> io::Result<(Vec<u8>, Option<String>)> {
+    fn encode_forward_message(&self, message: &Message<'_>) -> io::Result<(Vec<u8>, Option<String>)> {
         let mut record: BTreeMap<&str, String> =
             [("source", message.stream.as_str().to_owned()), ("log", message.text.to_owned())].into();
         record.extend(self.record.iter().map(|(name, value)| (name.as_str(), value.clone())));
@@ -140,7 +140,7 @@ impl Driver for Fluentd {
     }
 
     fn send(&self, connection: &mut Connection, message: &Message<'_>) -> io::Result<()> {
-        let (packed, chunk) = self.encode(message)?;
+        let (packed, chunk) = self.encode_forward_message(message)?;
         connection.send(&packed)?;
         let Some(chunk) = chunk else { return Ok(()) };
         let (mut answer, mut length) = ([0; ACK_LEN_MAX], 0);
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn a_message_is_a_tag_a_time_and_a_record() {
         let fluentd = fluentd(&[("tag", "t"), ("labels", "tier")]);
-        let (packed, chunk) = fluentd.encode(&message("hello")).unwrap();
+        let (packed, chunk) = fluentd.encode_forward_message(&message("hello")).unwrap();
         let (tag, time, record, options): Packed<i64> = rmp_serde::from_slice(&packed).unwrap();
         assert_eq!((tag.as_str(), time, chunk, options.len()), ("t", 1_767_323_045, None, 0));
         let expected = [
@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn a_time_may_have_nanoseconds() {
         let fluentd = fluentd(&[("tag", "t"), ("fluentd-sub-second-precision", "true")]);
-        let (packed, _) = fluentd.encode(&message("hello")).unwrap();
+        let (packed, _) = fluentd.encode_forward_message(&message("hello")).unwrap();
         // An array of four, "t", and the type 0 with eight bytes.
         let expected =
             [&[0x94, 0xa1, b't', 0xd7, 0][..], &1_767_323_045_u32.to_be_bytes(), &678_901_234_u32.to_be_bytes()];

@@ -60,18 +60,18 @@ impl Gelf {
             return refuse("gelf-address is a required parameter");
         };
         let address = Address::parse("gelf-address", address, None)?;
-        let packing = options.parse_with("gelf-compression-type", |value| match value {
+        let packing = options.take_parsed("gelf-compression-type", |value| match value {
             "gzip" => Some(CompressionType::Gzip),
             "zlib" => Some(CompressionType::Zlib),
             "none" => Some(CompressionType::None),
             _ => None,
         })?;
-        let level = options.parse_with("gelf-compression-level", |value| match value.parse::<i32>().ok()? {
+        let level = options.take_parsed("gelf-compression-level", |value| match value.parse::<i32>().ok()? {
             -1 => Some(Compression::default().level()),
             level => u32::try_from(level).ok().filter(|level| *level <= 9),
         })?;
         let (attempts, delay) =
-            (options.number("gelf-tcp-max-reconnect")?, options.number("gelf-tcp-reconnect-delay")?);
+            (options.take_integer("gelf-tcp-max-reconnect")?, options.take_integer("gelf-tcp-reconnect-delay")?);
         match address {
             Address::Udp(_) if attempts.or(delay).is_some() => {
                 return refuse("\"gelf-tcp-max-reconnect\" and \"gelf-tcp-reconnect-delay\" are only valid for TCP");
@@ -87,7 +87,7 @@ impl Gelf {
             ("_container_name", subject.name.to_owned()),
             ("_image_id", subject.image_id.to_owned()),
             ("_image_name", subject.image.to_owned()),
-            ("_command", subject.command()),
+            ("_command", subject.command_line()),
             ("_tag", tag),
             ("_created", subject.created.to_string()),
         ];
@@ -104,7 +104,7 @@ impl Gelf {
         })
     }
 
-    fn json(&self, message: &Message<'_>) -> Vec<u8> {
+    fn encode_json(&self, message: &Message<'_>) -> Vec<u8> {
         let level = if message.stream == LogStream::Stderr { 3 } else { 6 };
         let own: [(&str, Value); 5] = [
             ("version", "1.1".into()),
@@ -137,7 +137,7 @@ impl Gelf {
 }
 
 /// A message as datagrams, each of which says what it is a part of.
-fn chunks(message: &[u8], id: [u8; 8]) -> Vec<Vec<u8>> {
+fn split_into_udp_chunks(message: &[u8], id: [u8; 8]) -> Vec<Vec<u8>> {
     if message.len() <= CHUNK {
         return vec![message.to_vec()];
     }
@@ -156,12 +156,12 @@ impl Driver for Gelf {
         if message.text.is_empty() {
             return Ok(());
         }
-        let mut json = self.json(message);
+        let mut json = self.encode_json(message);
         if let Address::Tcp(_) = self.address {
             json.push(0);
             return connection.send(&json);
         }
-        let datagrams = chunks(&self.compress(json)?, rand::random());
+        let datagrams = split_into_udp_chunks(&self.compress(json)?, rand::random());
         datagrams.iter().try_for_each(|datagram| connection.send(datagram))
     }
 
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn a_message_has_dockers_fields_however_it_is_packed() {
-        let expected = gelf(&[("env", "STAGE")]).json(&message("hello"));
+        let expected = gelf(&[("env", "STAGE")]).encode_json(&message("hello"));
         let said: Value = serde_json::from_slice(&expected).unwrap();
         assert_eq!(
             (&said["short_message"], &said["level"], &said["_STAGE"]),
@@ -210,9 +210,9 @@ mod tests {
 
     #[test]
     fn what_is_too_long_comes_in_parts() {
-        assert_eq!(chunks(b"short", [7; 8]), [b"short"]);
+        assert_eq!(split_into_udp_chunks(b"short", [7; 8]), [b"short"]);
         let long: Vec<u8> = (0..CHUNK * 2 + 5).map(|index| index as u8).collect();
-        let parts = chunks(&long, [7; 8]);
+        let parts = split_into_udp_chunks(&long, [7; 8]);
         assert_eq!(parts.len(), 3);
         for (index, part) in parts.iter().enumerate() {
             assert_eq!(part[..12], [0x1e, 0x0f, 7, 7, 7, 7, 7, 7, 7, 7, index as u8, 3]);

@@ -27,12 +27,12 @@ pub(crate) struct Journald {
 }
 
 /// Fields are named in capitals, digits and underscores, and begin with none of the latter.
-fn field_name(name: &str) -> String {
+fn sanitize_field_name(name: &str) -> String {
     let name = name.to_ascii_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
     name.trim_start_matches('_').to_owned()
 }
 
-fn push(datagram: &mut Vec<u8>, name: &str, value: &str) {
+fn append_field(datagram: &mut Vec<u8>, name: &str, value: &str) {
     datagram.extend_from_slice(name.as_bytes());
     if value.contains('\n') {
         datagram.push(b'\n');
@@ -55,24 +55,24 @@ impl Journald {
             ("SYSLOG_IDENTIFIER", &tag),
         ];
         let own = own.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let chosen = attributes.into_iter().map(|(name, value)| (field_name(&name), value));
+        let chosen = attributes.into_iter().map(|(name, value)| (sanitize_field_name(&name), value));
         Self { fields: own.into_iter().chain(chosen).filter(|(name, _)| !name.is_empty()).collect() }
     }
 
-    fn datagram(&self, message: &Message<'_>) -> Vec<u8> {
+    fn encode_datagram(&self, message: &Message<'_>) -> Vec<u8> {
         let mut datagram = Vec::new();
-        push(&mut datagram, "PRIORITY", if message.stream == LogStream::Stderr { "3" } else { "6" });
-        push(&mut datagram, "MESSAGE", message.text);
-        self.fields.iter().for_each(|(name, value)| push(&mut datagram, name, value));
-        push(&mut datagram, "SYSLOG_TIMESTAMP", &message.time.to_string());
-        push(&mut datagram, "CONTAINER_LOG_EPOCH", message.epoch);
-        push(&mut datagram, "CONTAINER_LOG_ORDINAL", &message.number.to_string());
+        append_field(&mut datagram, "PRIORITY", if message.stream == LogStream::Stderr { "3" } else { "6" });
+        append_field(&mut datagram, "MESSAGE", message.text);
+        self.fields.iter().for_each(|(name, value)| append_field(&mut datagram, name, value));
+        append_field(&mut datagram, "SYSLOG_TIMESTAMP", &message.time.to_string());
+        append_field(&mut datagram, "CONTAINER_LOG_EPOCH", message.epoch);
+        append_field(&mut datagram, "CONTAINER_LOG_ORDINAL", &message.number.to_string());
         if let Some(piece) = message.piece {
-            push(&mut datagram, "CONTAINER_PARTIAL_ID", piece.id);
-            push(&mut datagram, "CONTAINER_PARTIAL_ORDINAL", &piece.ordinal.to_string());
-            push(&mut datagram, "CONTAINER_PARTIAL_LAST", &piece.last.to_string());
+            append_field(&mut datagram, "CONTAINER_PARTIAL_ID", piece.id);
+            append_field(&mut datagram, "CONTAINER_PARTIAL_ORDINAL", &piece.ordinal.to_string());
+            append_field(&mut datagram, "CONTAINER_PARTIAL_LAST", &piece.last.to_string());
             if !piece.last {
-                push(&mut datagram, "CONTAINER_PARTIAL_MESSAGE", "true");
+                append_field(&mut datagram, "CONTAINER_PARTIAL_MESSAGE", "true");
             }
         }
         datagram
@@ -80,7 +80,7 @@ impl Journald {
 }
 
 /// Sends what no datagram holds as a file that cannot change any more.
-fn send_as_file(socket: &UnixDatagram, content: &[u8]) -> io::Result<()> {
+fn send_via_memfd(socket: &UnixDatagram, content: &[u8]) -> io::Result<()> {
     let file = memfd_create(c"skep-journal", MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING)?;
     let mut file = std::fs::File::from(file);
     file.write_all(content)?;
@@ -95,18 +95,18 @@ fn send_as_file(socket: &UnixDatagram, content: &[u8]) -> io::Result<()> {
 impl Driver for Journald {
     fn connect(&self) -> io::Result<Connection> {
         let absent = |_| io::Error::new(io::ErrorKind::NotFound, "journald is not enabled on this host");
-        Connection::datagrams(SOCKET.as_ref()).map_err(absent)
+        Connection::connect_unix_datagram(SOCKET.as_ref()).map_err(absent)
     }
 
     fn send(&self, connection: &mut Connection, message: &Message<'_>) -> io::Result<()> {
-        let datagram = self.datagram(message);
+        let datagram = self.encode_datagram(message);
         match (connection.send(&datagram), connection) {
             (Err(error), Connection::Datagrams(socket))
                 if [Errno::EMSGSIZE, Errno::ENOBUFS]
                     .map(|errno| Some(errno as i32))
                     .contains(&error.raw_os_error()) =>
             {
-                send_as_file(socket, &datagram)
+                send_via_memfd(socket, &datagram)
             }
             (sent, _) => sent,
         }
@@ -136,7 +136,7 @@ mod tests {
     fn fields_are_dockers() {
         let journald = journald(&[("labels", "com.x.team"), ("tag", "{{.Name}}")]);
         let piece = Some(PartialLine { id: "p", ordinal: 2, last: false });
-        let said = String::from_utf8(journald.datagram(&Message { piece, ..message("two") })).unwrap();
+        let said = String::from_utf8(journald.encode_datagram(&Message { piece, ..message("two") })).unwrap();
         let id = "0123456789abcdef".repeat(4);
         let expected = format!(
             "PRIORITY=6\nMESSAGE=two\nCOM_X_TEAM=a\nCONTAINER_ID=0123456789ab\nCONTAINER_ID_FULL={id}\nCONTAINER_NAME=web\n\
@@ -146,9 +146,9 @@ mod tests {
         );
         assert_eq!(said, expected);
         let mut datagram = Vec::new();
-        push(&mut datagram, "A", "b\nc");
+        append_field(&mut datagram, "A", "b\nc");
         assert_eq!(datagram, b"A\n\x03\0\0\0\0\0\0\0b\nc\n");
-        assert_eq!(field_name("__a-b.C1"), "A_B_C1");
+        assert_eq!(sanitize_field_name("__a-b.C1"), "A_B_C1");
     }
 
     #[test]
@@ -161,7 +161,7 @@ mod tests {
         let mut parts = [IoSliceMut::new(&mut part)];
         let received = recvmsg::<()>(far.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::empty()).unwrap();
         let Some(ControlMessageOwned::ScmRights(files)) = received.cmsgs().unwrap().next() else { unreachable!() };
-        let mut file = std::fs::File::from(crate::kernel::sys::own_fd(files[0]));
+        let mut file = std::fs::File::from(crate::kernel::sys::take_fd_ownership(files[0]));
         file.rewind().unwrap();
         let mut content = String::new();
         file.read_to_string(&mut content).unwrap();

@@ -62,8 +62,8 @@ impl Remote {
     /// # Errors
     /// There is no such driver, or an option is invalid.
     pub(super) fn from_options(driver: &str, options: &mut Options<'_>, subject: ContainerInfo<'_>) -> Result<Self> {
-        let attributes = attributes::take_attributes(options, subject.labels, subject.env)?;
-        let tag = subject.tag(options.take("tag").unwrap_or("{{.ID}}"))?;
+        let attributes = attributes::take_attribute_options(options, subject.labels, subject.env)?;
+        let tag = subject.render_log_tag(options.take("tag").unwrap_or("{{.ID}}"))?;
         Ok(match driver {
             "syslog" => Self::Syslog(syslog::Syslog::from_options(options, subject, tag)?),
             "journald" => Self::Journald(journald::Journald::new(subject, tag, attributes)),
@@ -147,7 +147,7 @@ impl Default for RetryPolicy {
 /// so the collector does not have to be reachable yet.
 pub(crate) fn main(roots: &Roots, id: &str, again: bool) -> i32 {
     let Ok(input) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return 125 };
-    let launch = Launch::load(&roots.container(id)).map_err(|error| DisplayChain(&error).to_string());
+    let launch = Launch::load(&roots.container_paths(id)).map_err(|error| DisplayChain(&error).to_string());
     match launch.and_then(|launch| open_outputs(launch, again)) {
         Ok((file, queue)) => {
             crate::kernel::trim_memory();
@@ -163,7 +163,7 @@ pub(crate) fn main(roots: &Roots, id: &str, again: bool) -> i32 {
 }
 
 fn open_outputs(launch: Launch, again: bool) -> Result<(Option<LogFile>, Option<Arc<Queue>>), String> {
-    let queue = launch.log.remote.clone().map(|remote| sender::spawn(remote, again)).transpose();
+    let queue = launch.log.remote.clone().map(|remote| sender::spawn_sender_thread(remote, again)).transpose();
     let queue = queue.map_err(|error| error.to_string())?;
     Ok((launch.log.file_settings().map(LogFile::new), queue))
 }
@@ -172,10 +172,10 @@ fn open_outputs(launch: Launch, again: bool) -> Result<(Option<LogFile>, Option<
 fn forward_entries(input: UnixStream, mut file: Option<LogFile>, queue: &Option<Arc<Queue>>) {
     let (mut input, mut line) = (BufReader::new(input), Vec::new());
     while input.read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
-        if let Some(entry) = entry::read(&line) {
+        if let Some(entry) = entry::parse_log_line(&line) {
             if let Some(file) = &mut file {
                 file.write(entry.time, entry.stream, &entry.line);
-                while file.blocked_on().is_some() {
+                while file.blocking_compressor_fd().is_some() {
                     file.resume_after_compression();
                 }
             }
@@ -201,7 +201,7 @@ mod tests {
         let all = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let mut options = Options::new(driver, &all);
         let remote = with_subject(|subject| Remote::from_options(driver, &mut options, subject))?;
-        options.finish().map(|()| remote)
+        options.reject_unknown_options().map(|()| remote)
     }
 
     /// The first message of a container.

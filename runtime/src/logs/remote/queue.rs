@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::logs::entry::LogEntry;
 
 /// What an entry needs of memory beside its text, bytes.
-const OVERHEAD: usize = 96;
+const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 /// Entries on their way from one thread to another.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub(super) struct QueuedEntry {
 }
 
 fn entry_size(entry: &LogEntry) -> usize {
-    entry.line.len() + OVERHEAD
+    entry.line.len() + ENTRY_OVERHEAD_BYTES
 }
 
 impl Queue {
@@ -52,12 +52,12 @@ impl Queue {
         Self { state: Mutex::default(), changed: Condvar::new(), room, patience }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn lock_state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits while `condition` holds, no longer than `patience`.
-    fn wait<'a>(
+    fn wait_while_with_timeout<'a>(
         &self,
         state: MutexGuard<'a, State>,
         patience: Duration,
@@ -70,10 +70,11 @@ impl Queue {
     pub(super) fn push(&self, entry: LogEntry) {
         let size = entry_size(&entry);
         let is_full = |state: &State| !state.entries.is_empty() && state.bytes + size > self.room;
-        let mut state = self.state();
+        let mut state = self.lock_state();
         while is_full(&state) && !state.down {
             let count = state.entries.len();
-            state = self.wait(state, self.patience, |state| state.entries.len() == count && !state.down);
+            state =
+                self.wait_while_with_timeout(state, self.patience, |state| state.entries.len() == count && !state.down);
             // A collector that is connected but stalled would block the container.
             state.down |= state.entries.len() == count;
         }
@@ -88,8 +89,8 @@ impl Queue {
     }
 
     /// The next entry, when there is one; `None` when there will be none any more.
-    pub(super) fn next(&self) -> Option<QueuedEntry> {
-        let state = self.state();
+    pub(super) fn pop_blocking(&self) -> Option<QueuedEntry> {
+        let state = self.lock_state();
         let idle = |state: &mut State| state.entries.is_empty() && !state.ended;
         let mut state = self.changed.wait_while(state, idle).unwrap_or_else(PoisonError::into_inner);
         let next = state.entries.pop_front()?;
@@ -99,37 +100,37 @@ impl Queue {
     }
 
     /// How many are missing after the last one.
-    pub(super) fn missing_at_end(&self) -> u64 {
-        self.state().lost
+    pub(super) fn trailing_dropped_count(&self) -> u64 {
+        self.lock_state().lost
     }
 
     /// Marks all entries as sent or dropped.
-    pub(super) fn mark_done(&self) {
-        self.state().done = true;
+    pub(super) fn mark_drained(&self) {
+        self.lock_state().done = true;
         self.changed.notify_all();
     }
 
     /// Marks the collector as up.
-    pub(super) fn mark_up(&self) {
-        self.state().down = false;
+    pub(super) fn mark_collector_up(&self) {
+        self.lock_state().down = false;
     }
 
     /// Marks the collector as down and waits for `delay`. Returns true, at once, if the queue is closed.
-    pub(super) fn mark_down_and_wait(&self, delay: Duration) -> bool {
-        let mut state = self.state();
+    pub(super) fn mark_collector_down_and_wait(&self, delay: Duration) -> bool {
+        let mut state = self.lock_state();
         state.down = true;
         self.changed.notify_all();
-        self.wait(state, delay, |state| !state.ended).ended
+        self.wait_while_with_timeout(state, delay, |state| !state.ended).ended
     }
 
     /// Whether no more come.
-    pub(super) fn has_ended(&self) -> bool {
-        self.state().ended
+    pub(super) fn is_closed(&self) -> bool {
+        self.lock_state().ended
     }
 
     /// Gives up all that waits, and `more` that were taken already.
     pub(super) fn drop_pending(&self, more: u64) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let waiting: u64 = state.entries.drain(..).map(|next| next.lost + 1).sum();
         state.lost += more + waiting;
         state.bytes = 0;
@@ -138,10 +139,10 @@ impl Queue {
 
     /// Closes the queue and waits until it is drained, at most for `patience`.
     pub(super) fn close_and_drain(&self, patience: Duration) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.ended = true;
         self.changed.notify_all();
-        drop(self.wait(state, patience, |state| !state.done));
+        drop(self.wait_while_with_timeout(state, patience, |state| !state.done));
     }
 }
 
@@ -154,7 +155,7 @@ mod tests {
 
     fn entry(text: &str) -> LogEntry {
         let line = format!("2026-01-02T03:04:05Z stdout F {text}\n");
-        crate::logs::entry::read(line.as_bytes()).unwrap()
+        crate::logs::entry::parse_log_line(line.as_bytes()).unwrap()
     }
 
     /// What is next, and how many are missing before it.
@@ -165,11 +166,11 @@ mod tests {
 
     #[test]
     fn who_brings_more_than_fits_waits_while_somebody_takes() {
-        let queue = Queue::new(2 * OVERHEAD, Duration::MAX);
+        let queue = Queue::new(2 * ENTRY_OVERHEAD_BYTES, Duration::MAX);
         thread::scope(|scope| {
             let brought = scope.spawn(|| (0..100).for_each(|number| queue.push(entry(&number.to_string()))));
             for number in 0..100 {
-                assert_eq!(text(queue.next()), (format!("{number}\n"), 0));
+                assert_eq!(text(queue.pop_blocking()), (format!("{number}\n"), 0));
             }
             brought.join().unwrap();
         });
@@ -177,36 +178,36 @@ mod tests {
 
     #[test]
     fn while_nobody_takes_nobody_waits_and_what_is_lost_is_counted() {
-        let queue = Queue::new(2 * OVERHEAD + 10, Duration::MAX);
-        assert!(!queue.mark_down_and_wait(Duration::ZERO));
+        let queue = Queue::new(2 * ENTRY_OVERHEAD_BYTES + 10, Duration::MAX);
+        assert!(!queue.mark_collector_down_and_wait(Duration::ZERO));
         ["a", "b", "c", "d"].into_iter().for_each(|text| queue.push(entry(text)));
-        queue.mark_up();
-        assert_eq!(text(queue.next()), ("a\n".to_owned(), 0));
+        queue.mark_collector_up();
+        assert_eq!(text(queue.pop_blocking()), ("a\n".to_owned(), 0));
         queue.push(entry("e"));
-        assert_eq!(text(queue.next()), ("b\n".to_owned(), 0));
-        assert_eq!(text(queue.next()), ("e\n".to_owned(), 2));
-        assert!(!queue.mark_down_and_wait(Duration::ZERO));
+        assert_eq!(text(queue.pop_blocking()), ("b\n".to_owned(), 0));
+        assert_eq!(text(queue.pop_blocking()), ("e\n".to_owned(), 2));
+        assert!(!queue.mark_collector_down_and_wait(Duration::ZERO));
         ["f", "g", "h"].into_iter().for_each(|text| queue.push(entry(text)));
-        assert_eq!(text(queue.next()), ("f\n".to_owned(), 0));
+        assert_eq!(text(queue.pop_blocking()), ("f\n".to_owned(), 0));
         queue.push(entry("i"));
         // "g", "h" and "i", and one that was taken.
         queue.drop_pending(1);
         queue.push(entry("j"));
-        assert_eq!(text(queue.next()), ("j\n".to_owned(), 4));
+        assert_eq!(text(queue.pop_blocking()), ("j\n".to_owned(), 4));
         queue.drop_pending(1);
         queue.close_and_drain(Duration::ZERO);
-        assert!(queue.has_ended() && queue.mark_down_and_wait(Duration::MAX));
-        assert_eq!((queue.next(), queue.missing_at_end()), (None, 1));
-        queue.mark_done();
+        assert!(queue.is_closed() && queue.mark_collector_down_and_wait(Duration::MAX));
+        assert_eq!((queue.pop_blocking(), queue.trailing_dropped_count()), (None, 1));
+        queue.mark_drained();
         queue.close_and_drain(Duration::MAX);
     }
 
     #[test]
     fn who_is_there_and_takes_nothing_is_not_waited_for() {
-        let queue = Queue::new(OVERHEAD, Duration::ZERO);
+        let queue = Queue::new(ENTRY_OVERHEAD_BYTES, Duration::ZERO);
         ["a", "b", "c"].into_iter().for_each(|text| queue.push(entry(text)));
-        assert_eq!(text(queue.next()), ("a\n".to_owned(), 0));
+        assert_eq!(text(queue.pop_blocking()), ("a\n".to_owned(), 0));
         queue.push(entry("d"));
-        assert_eq!(text(queue.next()), ("d\n".to_owned(), 2));
+        assert_eq!(text(queue.pop_blocking()), ("d\n".to_owned(), 2));
     }
 }

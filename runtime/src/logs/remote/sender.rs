@@ -35,7 +35,7 @@ struct Sender {
 ///
 /// # Errors
 /// The collector is unreachable, and the driver requires it at start.
-pub(super) fn spawn(remote: Remote, again: bool) -> io::Result<Arc<Queue>> {
+pub(super) fn spawn_sender_thread(remote: Remote, again: bool) -> io::Result<Arc<Queue>> {
     let driver = remote.driver();
     let patience = driver.patience();
     let connection = match again || patience.later {
@@ -45,7 +45,7 @@ pub(super) fn spawn(remote: Remote, again: bool) -> io::Result<Arc<Queue>> {
     let queue = Arc::new(Queue::new(patience.buffer, STALL_TIMEOUT));
     let epoch = skep_common::names::random_id();
     let sender = Sender { remote, queue: Arc::clone(&queue), connection, epoch, number: 0, lines: [None, None] };
-    std::thread::Builder::new().name("sender".to_owned()).spawn(move || sender.run())?;
+    std::thread::Builder::new().name("sender".to_owned()).spawn(move || sender.send_queued_entries())?;
     Ok(queue)
 }
 
@@ -55,22 +55,22 @@ fn backoff_delay(patience: &RetryPolicy, attempts: u32) -> Duration {
 }
 
 impl Sender {
-    fn run(mut self) {
-        while let Some(QueuedEntry { lost, entry }) = self.queue.next() {
+    fn send_queued_entries(mut self) {
+        while let Some(QueuedEntry { lost, entry }) = self.queue.pop_blocking() {
             if lost > 0 {
-                self.deliver(&LogEntry::missing(entry.time, lost, DROP_REASON), lost);
+                self.send_entry_with_retries(&LogEntry::dropped_lines_notice(entry.time, lost, DROP_REASON), lost);
             }
-            self.deliver(&entry, 1);
+            self.send_entry_with_retries(&entry, 1);
         }
-        let lost = self.queue.missing_at_end();
+        let lost = self.queue.trailing_dropped_count();
         if lost > 0 {
-            self.deliver(&LogEntry::missing(process::now(), lost, DROP_REASON), lost);
+            self.send_entry_with_retries(&LogEntry::dropped_lines_notice(process::now(), lost, DROP_REASON), lost);
         }
-        self.queue.mark_done();
+        self.queue.mark_drained();
     }
 
     /// Sends an entry, retrying as long as the policy allows. If it is dropped, it counts as `missing` lines.
-    fn deliver(&mut self, entry: &LogEntry, missing: u64) {
+    fn send_entry_with_retries(&mut self, entry: &LogEntry, missing: u64) {
         let piece = self.track_partial_line(entry.stream, entry.line.ends_with(b"\n"));
         let text = String::from_utf8_lossy(&entry.line);
         self.number += 1;
@@ -84,17 +84,17 @@ impl Sender {
                 epoch: &self.epoch,
                 number: self.number,
             };
-            match attempt_once(self.remote.driver(), &mut self.connection, &patience, &message) {
-                Ok(()) => return self.queue.mark_up(),
+            match connect_and_send_once(self.remote.driver(), &mut self.connection, &patience, &message) {
+                Ok(()) => return self.queue.mark_collector_up(),
                 Err(error) => tracing::debug!(%error, "not sent"),
             }
             self.connection = None;
-            let is_over = self.queue.has_ended() || patience.attempts.is_some_and(|most| attempt >= most);
+            let is_over = self.queue.is_closed() || patience.attempts.is_some_and(|most| attempt >= most);
             match attempt {
                 // The collector may just have restarted.
                 0 => {}
                 _ if is_over => return self.queue.drop_pending(missing),
-                _ => _ = self.queue.mark_down_and_wait(backoff_delay(&patience, attempt - 1)),
+                _ => _ = self.queue.mark_collector_down_and_wait(backoff_delay(&patience, attempt - 1)),
             }
         }
     }
@@ -114,7 +114,7 @@ impl Sender {
     }
 }
 
-fn attempt_once(
+fn connect_and_send_once(
     driver: &dyn Driver,
     connection: &mut Option<(Connection, Instant)>,
     patience: &RetryPolicy,
@@ -146,7 +146,8 @@ mod tests {
     fn what_is_missing_at_the_end_is_told() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("tcp://{}", listener.local_addr().unwrap());
-        let queue = spawn(remote("syslog", &[("syslog-address", address.as_str())]).unwrap(), false).unwrap();
+        let queue =
+            spawn_sender_thread(remote("syslog", &[("syslog-address", address.as_str())]).unwrap(), false).unwrap();
         queue.drop_pending(3);
         queue.close_and_drain(Duration::MAX);
         let mut said = String::new();

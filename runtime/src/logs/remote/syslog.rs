@@ -112,8 +112,9 @@ impl Driver for Syslog {
         if let Some(address) = &self.address {
             return Connection::open(address, &self.tls);
         }
-        let found = LOCAL_SOCKETS.iter().find_map(|path| Connection::datagrams(path.as_ref()).ok());
-        let found = found.or_else(|| LOCAL_SOCKETS.iter().find_map(|path| Connection::unix(path.as_ref()).ok()));
+        let found = LOCAL_SOCKETS.iter().find_map(|path| Connection::connect_unix_datagram(path.as_ref()).ok());
+        let found =
+            found.or_else(|| LOCAL_SOCKETS.iter().find_map(|path| Connection::connect_unix_stream(path.as_ref()).ok()));
         found.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "Unix syslog delivery error"))
     }
 

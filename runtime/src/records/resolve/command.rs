@@ -1,13 +1,13 @@
 //! Resolves a container's entrypoint and arguments from the user's and the image's.
 //!
-//! Called by [`super::resolve`].
+//! Called by [`super::merge_with_image_config`].
 
 use skep_image::ImageConfig;
 
 use crate::records::config::ContainerConfig;
 
 /// An entrypoint given by the user switches the image's arguments off, too.
-pub(super) fn command(config: &ContainerConfig, image: &ImageConfig) -> (Vec<String>, Vec<String>) {
+pub(super) fn resolve_entrypoint_and_cmd(config: &ContainerConfig, image: &ImageConfig) -> (Vec<String>, Vec<String>) {
     match &config.entrypoint {
         Some(entrypoint) => {
             let entrypoint = if entrypoint.concat().is_empty() { Vec::new() } else { entrypoint.clone() };
@@ -24,10 +24,10 @@ mod tests {
     use crate::error::Error;
     use crate::records::config::ContainerConfig;
     use crate::records::resolve::fixtures::{image, strings};
-    use crate::records::resolve::resolve;
+    use crate::records::resolve::merge_with_image_config;
 
     fn args(config: &ContainerConfig) -> Vec<String> {
-        let resolved = resolve(config, &image()).unwrap();
+        let resolved = merge_with_image_config(config, &image()).unwrap();
         resolved.entrypoint.into_iter().chain(resolved.cmd).collect()
     }
 
@@ -42,6 +42,6 @@ mod tests {
         assert_eq!(with(Some(&["/bin/x"]), &["y"]), ["/bin/x", "y"]);
         assert_eq!(with(Some(&[""]), &["sh"]), ["sh"]);
         let nothing = ContainerConfig { entrypoint: Some(strings(&[""])), ..Default::default() };
-        assert!(matches!(resolve(&nothing, &image()), Err(Error::NoCommand)));
+        assert!(matches!(merge_with_image_config(&nothing, &image()), Err(Error::NoCommand)));
     }
 }

@@ -1,6 +1,6 @@
 //! Environment variables: the user's, the image's, and the ones every container has.
 //!
-//! [`merge`] is part of what is written down ([`super::resolve`]); [`with_defaults`] is asked at
+//! [`merge_env_variables`] is part of what is written down ([`super::resolve`]); [`add_default_variables`] is asked at
 //! each start, as the host name can be another one by then.
 
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -10,7 +10,7 @@ fn variable_name(variable: &str) -> &str {
 }
 
 /// The user's variables, then others, the image's say, of other names. A name without value removes one of the others.
-pub(crate) fn merge(user: &[String], image: &[String]) -> Vec<String> {
+pub(crate) fn merge_env_variables(user: &[String], image: &[String]) -> Vec<String> {
     let mut merged: Vec<String> = Vec::with_capacity(user.len() + image.len());
     for (index, variable) in user.iter().enumerate() {
         let name = variable_name(variable);
@@ -28,7 +28,7 @@ pub(crate) fn merge(user: &[String], image: &[String]) -> Vec<String> {
 }
 
 /// `PATH`, `HOSTNAME` and for a terminal `TERM`, unless `given` has them; then `given`.
-pub(super) fn with_defaults(given: &[String], hostname: &str, terminal: bool) -> Vec<String> {
+pub(super) fn add_default_variables(given: &[String], hostname: &str, terminal: bool) -> Vec<String> {
     let mut env = vec![DEFAULT_PATH.to_owned(), format!("HOSTNAME={hostname}")];
     if terminal {
         env.push("TERM=xterm".to_owned());
@@ -41,20 +41,20 @@ pub(super) fn with_defaults(given: &[String], hostname: &str, terminal: bool) ->
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 mod tests {
-    use super::{DEFAULT_PATH, merge, with_defaults};
+    use super::{DEFAULT_PATH, add_default_variables, merge_env_variables};
     use crate::records::resolve::fixtures::{image, strings};
 
     #[test]
     fn the_users_environment_wins_and_a_bare_name_removes() {
         let user = strings(&["A=1", "A=2", "LANG", "B=3", "B"]);
-        assert_eq!(merge(&user, &image().env), ["A=2", "B=3", "PATH=/image"]);
+        assert_eq!(merge_env_variables(&user, &image().env), ["A=2", "B=3", "PATH=/image"]);
     }
 
     #[test]
     fn path_hostname_and_term_are_there_unless_given() {
-        assert_eq!(with_defaults(&[], "h", true), [DEFAULT_PATH, "HOSTNAME=h", "TERM=xterm"]);
-        assert_eq!(with_defaults(&[], "h", false), [DEFAULT_PATH, "HOSTNAME=h"]);
+        assert_eq!(add_default_variables(&[], "h", true), [DEFAULT_PATH, "HOSTNAME=h", "TERM=xterm"]);
+        assert_eq!(add_default_variables(&[], "h", false), [DEFAULT_PATH, "HOSTNAME=h"]);
         let given = image().env;
-        assert_eq!(with_defaults(&given, "h", true), ["HOSTNAME=h", "TERM=xterm", "PATH=/image", "LANG=C"]);
+        assert_eq!(add_default_variables(&given, "h", true), ["HOSTNAME=h", "TERM=xterm", "PATH=/image", "LANG=C"]);
     }
 }

@@ -1,6 +1,6 @@
 //! Resolves the health check: the user's fields override the image's, and Docker's defaults fill the rest.
 //!
-//! Called by [`super::resolve`].
+//! Called by [`super::merge_with_image_config`].
 
 use skep_common::HealthCheck;
 use skep_image::ImageConfig;
@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 ///
 /// # Errors
 /// [`Error::InvalidConfig`]: the test is of no known kind, or a time is too short.
-pub(super) fn health(user: Option<&HealthCheck>, image: &ImageConfig) -> Result<Option<HealthCheck>> {
+pub(super) fn resolve_health_check(user: Option<&HealthCheck>, image: &ImageConfig) -> Result<Option<HealthCheck>> {
     let from_image = image.healthcheck.clone();
     let mut check = match (user, from_image) {
         (Some(user), from_image) => {
@@ -60,7 +60,7 @@ mod tests {
 
     use crate::records::config::ContainerConfig;
     use crate::records::resolve::fixtures::{image, strings};
-    use crate::records::resolve::resolve;
+    use crate::records::resolve::merge_with_image_config;
 
     #[test]
     fn health_checks_merge_field_by_field() {
@@ -74,13 +74,15 @@ mod tests {
         };
         let user = HealthCheck { retries: 5, ..Default::default() };
         let config = ContainerConfig { health: Some(user), ..Default::default() };
-        let check = resolve(&config, &with_check).unwrap().health.unwrap();
+        let check = merge_with_image_config(&config, &with_check).unwrap().health.unwrap();
         assert_eq!((check.test[1].as_str(), check.interval_ns, check.retries), ("/probe", 7_000_000, 5));
         assert_eq!(check.timeout_ns, 30_000_000_000);
         let off = HealthCheck { test: strings(&["NONE"]), ..Default::default() };
         let config = ContainerConfig { health: Some(off), ..Default::default() };
-        assert_eq!(resolve(&config, &with_check).unwrap().health, None);
+        assert_eq!(merge_with_image_config(&config, &with_check).unwrap().health, None);
         let short = HealthCheck { test: strings(&["CMD", "x"]), interval_ns: 5, ..Default::default() };
-        assert!(resolve(&ContainerConfig { health: Some(short), ..Default::default() }, &image()).is_err());
+        assert!(
+            merge_with_image_config(&ContainerConfig { health: Some(short), ..Default::default() }, &image()).is_err()
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! Labels: the image's, then the user's over them.
 //!
-//! Called by [`super::resolve`].
+//! Called by [`super::merge_with_image_config`].
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,10 @@ use std::collections::BTreeMap;
 const RESERVED_LABELS: &str = "com.docker.swarm.";
 
 /// The image's labels without the reserved ones, and the user's.
-pub(super) fn labels(user: &BTreeMap<String, String>, image: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+pub(super) fn merge_labels(
+    user: &BTreeMap<String, String>,
+    image: &BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
     let mut labels = image.clone();
     // An image does not say whose task a container is.
     labels.retain(|name, _| !name.starts_with(RESERVED_LABELS));
@@ -21,7 +24,7 @@ pub(super) fn labels(user: &BTreeMap<String, String>, image: &BTreeMap<String, S
 mod tests {
     use crate::records::config::ContainerConfig;
     use crate::records::resolve::fixtures::image;
-    use crate::records::resolve::resolve;
+    use crate::records::resolve::merge_with_image_config;
 
     #[test]
     fn an_image_does_not_make_its_containers_tasks() {
@@ -29,8 +32,8 @@ mod tests {
         let mut image = image();
         image.labels.insert(task.clone(), "x".to_owned());
         let mut config = ContainerConfig::default();
-        assert!(!resolve(&config, &image).unwrap().labels.contains_key(&task));
+        assert!(!merge_with_image_config(&config, &image).unwrap().labels.contains_key(&task));
         config.labels.insert(task.clone(), "y".to_owned());
-        assert_eq!(resolve(&config, &image).unwrap().labels[&task], "y");
+        assert_eq!(merge_with_image_config(&config, &image).unwrap().labels[&task], "y");
     }
 }

@@ -17,7 +17,7 @@ const CPU_PERIOD: u64 = 100_000;
 ///
 /// # Errors
 /// A value is out of its range, or two contradict each other.
-pub(crate) fn resources(wanted: &Limits, device_rules: &[String], cpus: usize) -> Result<Resources> {
+pub(crate) fn resolve_resource_limits(wanted: &Limits, device_rules: &[String], cpus: usize) -> Result<Resources> {
     let invalid = |message: String| Err(Error::InvalidConfig(message));
     let refused = |error: limits::LimitError| Error::InvalidConfig(error.to_string());
     let asked = &wanted.cgroup;
@@ -75,7 +75,7 @@ pub(crate) fn storage_size_limit(options: &BTreeMap<String, String>) -> Result<O
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 mod tests {
-    use super::{resources, storage_size_limit};
+    use super::{resolve_resource_limits, storage_size_limit};
     use crate::kernel::CgroupLimits;
     use crate::records::config::Limits;
 
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn limits_are_checked_and_converted() {
         let limits = |nano_cpus: Option<i64>, cgroup: CgroupLimits| {
-            resources(&Limits { nano_cpus, cgroup }, &[], 2).map(|resources| resources.limits)
+            resolve_resource_limits(&Limits { nano_cpus, cgroup }, &[], 2).map(|resources| resources.limits)
         };
         let none = CgroupLimits::default();
         let memory = |bytes: i64| CgroupLimits { memory: Some(bytes), ..CgroupLimits::default() };

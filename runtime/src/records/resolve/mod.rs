@@ -2,9 +2,9 @@
 //! Pure.
 //!
 //! The rules are docker's, one group to a file, each tested where it stands. `create` asks in this
-//! order: [`resolve`] (`command`, `environment`, `labels`, `ports`, `health`), whose answer is
-//! written down. At each start the written is turned into what the kernel takes: [`process`]
-//! (again `environment`, and capabilities), [`security`], [`mounts`] and [`resources`]; `create` asks these too, so that what
+//! order: [`merge_with_image_config`] (`command`, `environment`, `labels`, `ports`, `health`), whose answer is
+//! written down. At each start the written is turned into what the kernel takes: [`build_main_process`]
+//! (again `environment`, and capabilities), [`parse_security_options`], [`to_kernel_mounts`] and [`resolve_resource_limits`]; `create` asks these too, so that what
 //! is wrong is refused at once.
 
 mod command;
@@ -20,11 +20,11 @@ mod security;
 use skep_common::signal;
 use skep_image::ImageConfig;
 
-pub(crate) use self::environment::merge as merge_variables;
-pub(crate) use self::limits::{resources, storage_size_limit};
-pub(crate) use self::mounts::mounts;
-pub(crate) use self::process::process;
-pub(crate) use self::security::security;
+pub(crate) use self::environment::merge_env_variables as merge_variables;
+pub(crate) use self::limits::{resolve_resource_limits, storage_size_limit};
+pub(crate) use self::mounts::to_kernel_mounts;
+pub(crate) use self::process::build_main_process;
+pub(crate) use self::security::parse_security_options;
 use crate::error::{Error, Result};
 use crate::records::config::{ContainerConfig, ResolvedConfig};
 
@@ -32,26 +32,26 @@ use crate::records::config::{ContainerConfig, ResolvedConfig};
 ///
 /// # Errors
 /// [`Error::NoCommand`], [`Error::InvalidSignal`], [`Error::InvalidConfig`].
-pub(crate) fn resolve(config: &ContainerConfig, image: &ImageConfig) -> Result<ResolvedConfig> {
-    let (entrypoint, cmd) = command::command(config, image);
+pub(crate) fn merge_with_image_config(config: &ContainerConfig, image: &ImageConfig) -> Result<ResolvedConfig> {
+    let (entrypoint, cmd) = command::resolve_entrypoint_and_cmd(config, image);
     if entrypoint.is_empty() && cmd.is_empty() {
         return Err(Error::NoCommand);
     }
     let stop_signal = config.stop_signal.clone().or_else(|| image.stop_signal.clone());
     let stop_signal = stop_signal.unwrap_or_else(|| "SIGTERM".to_owned());
     signal::parse(&stop_signal)?;
-    let exposed_ports = ports::exposed(config, image);
+    let exposed_ports = ports::collect_exposed_ports(config, image);
     Ok(ResolvedConfig {
         entrypoint,
         cmd,
-        env: environment::merge(&config.env, &image.env),
+        env: environment::merge_env_variables(&config.env, &image.env),
         working_dir: first_non_empty(config.working_dir.as_deref(), &image.working_dir).unwrap_or("/").to_owned(),
         user: first_non_empty(config.user.as_deref(), &image.user).unwrap_or_default().to_owned(),
-        labels: labels::labels(&config.labels, &image.labels),
+        labels: labels::merge_labels(&config.labels, &image.labels),
         stop_signal,
         stop_timeout: config.stop_timeout.unwrap_or(10),
-        health: health::health(config.health.as_ref(), image)?,
-        ports: ports::published(config, &exposed_ports),
+        health: health::resolve_health_check(config.health.as_ref(), image)?,
+        ports: ports::collect_published_ports(config, &exposed_ports),
         exposed_ports,
         own_ids: None,
     })
@@ -91,7 +91,7 @@ mod tests {
     use skep_image::ImageConfig;
 
     use super::fixtures::{image, strings};
-    use super::resolve;
+    use super::merge_with_image_config;
     use crate::error::Error;
     use crate::records::config::ContainerConfig;
 
@@ -99,15 +99,17 @@ mod tests {
     fn the_rest_of_the_image_fills_what_is_not_given() {
         let mut config = ContainerConfig::default();
         config.labels.insert("a".to_owned(), "user".to_owned());
-        let resolved = resolve(&config, &image()).unwrap();
+        let resolved = merge_with_image_config(&config, &image()).unwrap();
         assert_eq!((resolved.working_dir.as_str(), resolved.user.as_str()), ("/srv", "www"));
         assert_eq!((resolved.stop_signal.as_str(), resolved.stop_timeout), ("SIGQUIT", 10));
         assert_eq!((resolved.labels["a"].as_str(), resolved.labels["b"].as_str()), ("user", "image"));
         assert_eq!(
-            resolve(&config, &ImageConfig { cmd: strings(&["x"]), ..Default::default() }).unwrap().working_dir,
+            merge_with_image_config(&config, &ImageConfig { cmd: strings(&["x"]), ..Default::default() })
+                .unwrap()
+                .working_dir,
             "/"
         );
         let bad = ContainerConfig { stop_signal: Some("NOPE".to_owned()), ..Default::default() };
-        assert!(matches!(resolve(&bad, &image()), Err(Error::InvalidSignal(_))));
+        assert!(matches!(merge_with_image_config(&bad, &image()), Err(Error::InvalidSignal(_))));
     }
 }

@@ -13,7 +13,7 @@ use crate::records::config::{MountPoint, MountType};
 ///
 /// # Errors
 /// A propagation is unknown, or an image is gone.
-pub(crate) fn mounts(
+pub(crate) fn to_kernel_mounts(
     points: &[MountPoint],
     volume_data: impl Fn(&str) -> PathBuf,
     layers_of: impl Fn(&str) -> Result<Layers>,
@@ -75,14 +75,14 @@ mod tests {
     use std::collections::BTreeMap;
     use std::path::{Path, PathBuf};
 
-    use super::mounts;
+    use super::to_kernel_mounts;
     use crate::kernel::{Layers, MountKind, Propagation};
     use crate::records::config::{MountPoint, MountType};
 
     fn made(kind: MountType) -> crate::error::Result<MountKind> {
         let point = MountPoint { kind, target: "/t".to_owned(), read_only: true, anonymous: false };
         let layers = |id: &str| Ok(Layers { base: PathBuf::from("/layers"), names: vec![id.to_owned()] });
-        let made = mounts(&[point], |name| Path::new("/volumes").join(name), layers)?.remove(0);
+        let made = to_kernel_mounts(&[point], |name| Path::new("/volumes").join(name), layers)?.remove(0);
         assert_eq!((made.target.as_str(), made.read_only), ("/t", true));
         Ok(made.kind)
     }

@@ -1,6 +1,6 @@
 //! Exposed ports, and which of them are published.
 //!
-//! Called by [`super::resolve`].
+//! Called by [`super::merge_with_image_config`].
 
 use skep_common::port::parse_exposed;
 use skep_image::ImageConfig;
@@ -9,7 +9,7 @@ use skep_net::PortMapping;
 use crate::records::config::ContainerConfig;
 
 /// Ports (`80/tcp`) that the image or the user exposes or that are published, each once.
-pub(super) fn exposed(config: &ContainerConfig, image: &ImageConfig) -> Vec<String> {
+pub(super) fn collect_exposed_ports(config: &ContainerConfig, image: &ImageConfig) -> Vec<String> {
     let mut exposed_ports = image.exposed_ports.clone();
     exposed_ports.extend(config.exposed_ports.iter().cloned());
     exposed_ports.extend(config.ports.iter().map(|port| format!("{}/{}", port.container_port, port.protocol)));
@@ -19,7 +19,7 @@ pub(super) fn exposed(config: &ContainerConfig, image: &ImageConfig) -> Vec<Stri
 }
 
 /// The ports that the user publishes, with `-P` all of `exposed` besides.
-pub(super) fn published(config: &ContainerConfig, exposed: &[String]) -> Vec<PortMapping> {
+pub(super) fn collect_published_ports(config: &ContainerConfig, exposed: &[String]) -> Vec<PortMapping> {
     let mut ports = config.ports.clone();
     if config.publish_all {
         publish_exposed(&mut ports, exposed);
@@ -46,14 +46,14 @@ mod tests {
 
     use crate::records::config::ContainerConfig;
     use crate::records::resolve::fixtures::image;
-    use crate::records::resolve::resolve;
+    use crate::records::resolve::merge_with_image_config;
 
     #[test]
     fn publishing_all_adds_what_is_not_published() {
         let port =
             PortMapping { host_ip: None, host_port: Some(8080), container_port: 80, protocol: PortProtocol::Tcp };
         let config = ContainerConfig { publish_all: true, ports: vec![port], ..Default::default() };
-        let ports = resolve(&config, &image()).unwrap().ports;
+        let ports = merge_with_image_config(&config, &image()).unwrap().ports;
         assert_eq!(ports.len(), 2);
         assert_eq!((ports[1].container_port, ports[1].protocol, ports[1].host_port), (53, PortProtocol::Udp, None));
     }

@@ -11,14 +11,18 @@ use crate::records::config::{ContainerConfig, ResolvedConfig};
 ///
 /// # Errors
 /// A capability or security option is unknown.
-pub(crate) fn process(config: &ContainerConfig, resolved: &ResolvedConfig, hostname: &str) -> Result<Process> {
+pub(crate) fn build_main_process(
+    config: &ContainerConfig,
+    resolved: &ResolvedConfig,
+    hostname: &str,
+) -> Result<Process> {
     Ok(Process {
         args: resolved.entrypoint.iter().chain(&resolved.cmd).cloned().collect(),
-        env: environment::with_defaults(&resolved.env, hostname, config.tty),
+        env: environment::add_default_variables(&resolved.env, hostname, config.tty),
         cwd: resolved.working_dir.clone(),
         user: User { spec: resolved.user.clone(), additional_groups: config.group_add.clone() },
-        capabilities: security::capabilities(&config.cap_add, &config.cap_drop)?,
-        no_new_privileges: security::security(config)?.no_new_privileges,
+        capabilities: security::resolve_capabilities(&config.cap_add, &config.cap_drop)?,
+        no_new_privileges: security::parse_security_options(config)?.no_new_privileges,
         terminal: config.tty,
         terminal_size: config.terminal_size,
         rlimits: config.ulimits.clone(),
@@ -30,10 +34,10 @@ pub(crate) fn process(config: &ContainerConfig, resolved: &ResolvedConfig, hostn
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 mod tests {
-    use super::process;
+    use super::build_main_process;
     use crate::records::config::{ContainerConfig, Ulimit};
     use crate::records::resolve::fixtures::{image, strings};
-    use crate::records::resolve::resolve;
+    use crate::records::resolve::merge_with_image_config;
 
     #[test]
     fn rlimits_and_user_reach_the_process() {
@@ -43,7 +47,7 @@ mod tests {
             group_add: strings(&["audio"]),
             ..Default::default()
         };
-        let process = process(&config, &resolve(&config, &image()).unwrap(), "h").unwrap();
+        let process = build_main_process(&config, &merge_with_image_config(&config, &image()).unwrap(), "h").unwrap();
         assert_eq!((process.rlimits[0].soft, process.rlimits[0].hard), (10, 20));
         assert_eq!((process.user.spec.as_str(), process.user.additional_groups[0].as_str()), ("1000:1000", "audio"));
     }

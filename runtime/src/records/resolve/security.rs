@@ -11,7 +11,7 @@ use crate::records::config::ContainerConfig;
 ///
 /// # Errors
 /// A name is unknown.
-pub(super) fn capabilities(add: &[String], drop: &[String]) -> Result<Vec<String>> {
+pub(super) fn resolve_capabilities(add: &[String], drop: &[String]) -> Result<Vec<String>> {
     let mut every: Vec<String> = caps::all().iter().map(ToString::to_string).collect();
     every.sort();
     let normal = |field: &str, name: &String| {
@@ -70,7 +70,7 @@ impl ContainerConfig {
     /// Which files of the kernel are hidden from the container, and which it can only read.
     pub fn system_paths(&self) -> [Vec<String>; 2] {
         // No container is made with options that cannot be read.
-        security(self).unwrap_or_default().system_paths(self)
+        parse_security_options(self).unwrap_or_default().system_paths(self)
     }
 }
 
@@ -78,7 +78,7 @@ impl ContainerConfig {
 ///
 /// # Errors
 /// An option is unknown, or its value is not what it has to be.
-pub(crate) fn security(config: &ContainerConfig) -> Result<Security> {
+pub(crate) fn parse_security_options(config: &ContainerConfig) -> Result<Security> {
     let mut security = Security::default();
     for option in &config.security_opt {
         let invalid = || Error::InvalidConfig(format!("invalid --security-opt 2: {option:?}"));
@@ -98,12 +98,14 @@ pub(crate) fn security(config: &ContainerConfig) -> Result<Security> {
             ("writable-cgroups", "false") => security.writable_cgroups = false,
             ("apparmor", "unconfined") => security.apparmor = Some(AppArmor::Unconfined),
             ("apparmor", apparmor::DEFAULT) => security.apparmor = Some(AppArmor::Default),
-            ("apparmor", profile) if is_profile_name(profile) => {
+            ("apparmor", profile) if is_valid_apparmor_profile_name(profile) => {
                 security.apparmor = Some(AppArmor::Profile(profile.to_owned()));
             }
             ("label", "disable") => security.selinux.disable = true,
             ("label", part) => match part.split_once(':') {
-                Some((key @ ("user" | "role" | "type" | "level" | "filetype"), value)) if is_label_part(value) => {
+                Some((key @ ("user" | "role" | "type" | "level" | "filetype"), value))
+                    if is_valid_selinux_label_part(value) =>
+                {
                     security.selinux.parts.push((key.to_owned(), value.to_owned()));
                 }
                 _ => return Err(invalid()),
@@ -115,33 +117,33 @@ pub(crate) fn security(config: &ContainerConfig) -> Result<Security> {
 }
 
 /// It becomes a part of a mount's options, too.
-fn is_label_part(text: &str) -> bool {
+fn is_valid_selinux_label_part(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|letter| letter.is_ascii_alphanumeric() || "_-.,:".contains(letter))
 }
 
 /// The kernel reads names up to the end of a line, and `//&` as two profiles at once.
-fn is_profile_name(name: &str) -> bool {
+fn is_valid_apparmor_profile_name(name: &str) -> bool {
     !name.is_empty() && !name.starts_with('&') && !name.contains("//&") && !name.contains(char::is_control)
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 mod tests {
-    use super::{capabilities, security};
+    use super::{parse_security_options, resolve_capabilities};
     use crate::kernel::{AppArmor, Seccomp, default_masked_paths, default_read_only_paths};
     use crate::records::config::ContainerConfig;
     use crate::records::resolve::fixtures::strings;
 
     #[test]
     fn capabilities_are_added_and_taken() {
-        let default = capabilities(&[], &[]).unwrap();
+        let default = resolve_capabilities(&[], &[]).unwrap();
         assert_eq!(default.len(), 14);
-        let changed = capabilities(&strings(&["net_admin"]), &strings(&["CAP_CHOWN"])).unwrap();
+        let changed = resolve_capabilities(&strings(&["net_admin"]), &strings(&["CAP_CHOWN"])).unwrap();
         assert!(changed.contains(&"CAP_NET_ADMIN".to_owned()) && !changed.contains(&"CAP_CHOWN".to_owned()));
-        assert_eq!(capabilities(&strings(&["KILL"]), &strings(&["all"])).unwrap(), ["CAP_KILL"]);
-        let all = capabilities(&strings(&["ALL"]), &strings(&["SYS_ADMIN"])).unwrap();
+        assert_eq!(resolve_capabilities(&strings(&["KILL"]), &strings(&["all"])).unwrap(), ["CAP_KILL"]);
+        let all = resolve_capabilities(&strings(&["ALL"]), &strings(&["SYS_ADMIN"])).unwrap();
         assert!(all.len() > 30 && !all.contains(&"CAP_SYS_ADMIN".to_owned()));
-        let error = capabilities(&strings(&["nope"]), &[]).unwrap_err().to_string();
+        let error = resolve_capabilities(&strings(&["nope"]), &[]).unwrap_err().to_string();
         assert_eq!(error, "invalid CapAdd: unknown capability: \"CAP_NOPE\"");
     }
 
@@ -161,8 +163,9 @@ mod tests {
 
     #[test]
     fn security_options_are_read() {
-        let read =
-            |options: &[&str]| security(&ContainerConfig { security_opt: strings(options), ..Default::default() });
+        let read = |options: &[&str]| {
+            parse_security_options(&ContainerConfig { security_opt: strings(options), ..Default::default() })
+        };
         assert!(read(&["no-new-privileges"]).unwrap().no_new_privileges);
         assert!(!read(&["no-new-privileges=false"]).unwrap().no_new_privileges);
         assert_eq!(read(&["seccomp=unconfined"]).unwrap().seccomp, Some(Seccomp::Unconfined));

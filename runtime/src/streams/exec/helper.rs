@@ -50,13 +50,13 @@ pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
             helper.run_event_loop()
         }
         Err(failure) => {
-            control::send(&mut socket, kind::EXEC_FAILED, &failure).ok();
+            control::send_json_frame(&mut socket, kind::EXEC_FAILED, &failure).ok();
             1
         }
     }
 }
 
-fn other_start_error(error: &Error) -> ExecStartError {
+fn generic_start_error(error: &Error) -> ExecStartError {
     ExecStartError::Other(DisplayChain(error).to_string())
 }
 
@@ -73,8 +73,8 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
     shim_log::init(&roots.root);
     cgroup::move_to_shim_cgroup(&roots.cgroup_parent, &[]);
     let order: ExecRequest = control::read_chunked_json(socket, kind::EXEC_REQUEST)
-        .map_err(|source| other_start_error(&Error::system("receive the exec request")(source)))?;
-    let launch = Launch::load(&roots.container(id)).map_err(|error| other_start_error(&error))?;
+        .map_err(|source| generic_start_error(&Error::syscall_error("receive the exec request")(source)))?;
+    let launch = Launch::load(&roots.container_paths(id)).map_err(|error| generic_start_error(&error))?;
     let config = ExecConfig {
         container: &launch.container,
         init_pid: order.init.pid,
@@ -83,8 +83,8 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
         privileged: order.options.privileged || launch.container.privileged,
     };
     // Blocked before the program exists, so that its end cannot be missed.
-    let signals = create_signalfd().map_err(|error| other_start_error(&error))?;
-    let streams = |source| other_start_error(&Error::system("pipe2")(source));
+    let signals = create_signalfd().map_err(|error| generic_start_error(&error))?;
+    let streams = |source| generic_start_error(&Error::syscall_error("pipe2")(source));
     let (mut ends, stdio) = match order.detached && !order.options.tty {
         true => (HostStdio::default(), Stdio::Fds { stdin: None, stdout: None, stderr: None }),
         false => HostStdio::new(order.options.tty, order.options.stdin).map_err(streams)?,
@@ -92,7 +92,7 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
     let mut child = spawn(&config, stdio).map_err(failed)?;
     if let Some(master) = child.pty_master.take() {
         let opened = ends.set_terminal(master, order.options.stdin);
-        opened.map_err(|source| other_start_error(&Error::system("open the terminal")(source)))?;
+        opened.map_err(|source| generic_start_error(&Error::syscall_error("open the terminal")(source)))?;
     }
     let exec = order.options.id.clone().unwrap_or_else(skep_common::names::random_id);
     let told = ExecEvents { roots: roots.clone(), container: id.to_owned(), exec };
@@ -102,7 +102,7 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
     let start_time = kernel::start_time(child.pid).unwrap_or(0);
     let begun = ExecStarted { process: ProcessId { pid: child.pid, start_time }, warnings: child.warnings };
     // A client that is gone by now has left a program that runs.
-    control::send(socket, kind::EXEC_STARTED, &begun).ok();
+    control::send_json_frame(socket, kind::EXEC_STARTED, &begun).ok();
     if order.detached && !order.options.tty {
         return Ok(None);
     }
@@ -141,9 +141,9 @@ fn create_signalfd() -> Result<SignalFd> {
     let mut mask = SigSet::empty();
     mask.add(Signal::SIGCHLD);
     mask.add(Signal::SIGPIPE);
-    mask.thread_block().map_err(|errno| Error::system("block signals")(errno.into()))?;
+    mask.thread_block().map_err(|errno| Error::syscall_error("block signals")(errno.into()))?;
     SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
-        .map_err(|errno| Error::system("signalfd")(errno.into()))
+        .map_err(|errno| Error::syscall_error("signalfd")(errno.into()))
 }
 
 /// Writes the exec's events to the journal.
@@ -157,7 +157,11 @@ struct ExecEvents {
 impl ExecEvents {
     fn emit(&self, action: &str, more: &[(&str, &str)]) {
         let more: Vec<(&str, &str)> = more.iter().copied().chain([("execID", self.exec.as_str())]).collect();
-        Journal::new(&self.roots).container_from_disk(&self.roots.container(&self.container), action, &more);
+        Journal::new(&self.roots).record_container_event_from_disk(
+            &self.roots.container_paths(&self.container),
+            action,
+            &more,
+        );
     }
 }
 
@@ -196,20 +200,20 @@ impl Helper {
             for (source, events) in happened {
                 match source {
                     EventSource::Signals => self.on_signals(),
-                    EventSource::Client => self.on_client(events),
-                    EventSource::Input => self.ends.flush(),
-                    EventSource::Output(stream) => _ = self.forward_once(stream, &mut buffer),
+                    EventSource::Client => self.handle_client_frames(events),
+                    EventSource::Input => self.ends.flush_stdin(),
+                    EventSource::Output(stream) => _ = self.forward_one_output_read(stream, &mut buffer),
                 }
             }
-            if self.client.as_ref().is_some_and(FramedSocket::is_gone) {
+            if self.client.as_ref().is_some_and(FramedSocket::is_closed) {
                 self.client = None;
                 match self.hangs_up {
-                    true => self.ends.hang_up(),
-                    false => self.ends.end_input(),
+                    true => self.ends.close_all_streams(),
+                    false => self.ends.close_stdin_after_flush(),
                 }
             }
             if let Some(exit_code) = self.exit_code
-                && OUTPUTS.into_iter().all(|stream| self.drain_step(stream, &mut buffer))
+                && OUTPUTS.into_iter().all(|stream| self.drain_output_after_exit(stream, &mut buffer))
             {
                 self.send_exit_and_flush(exit_code);
                 return 0;
@@ -226,9 +230,9 @@ impl Helper {
             flags.set(PollFlags::POLLOUT, client.pending_bytes() > 0);
             watched.push((EventSource::Client, client.as_fd(), flags));
         }
-        watched.extend(self.ends.waiting_input().map(|fd| (EventSource::Input, fd, PollFlags::POLLOUT)));
+        watched.extend(self.ends.pending_stdin_fd().map(|fd| (EventSource::Input, fd, PollFlags::POLLOUT)));
         if !self.client_is_slow() {
-            let output = |stream| Some((EventSource::Output(stream), self.ends.output(stream)?, PollFlags::POLLIN));
+            let output = |stream| Some((EventSource::Output(stream), self.ends.output_fd(stream)?, PollFlags::POLLIN));
             watched.extend(OUTPUTS.into_iter().filter_map(output));
         }
         let mut fds: Vec<PollFd<'_>> = watched.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
@@ -255,7 +259,7 @@ impl Helper {
         if self.exit_code.is_some() {
             return;
         }
-        match process::reap(Some(self.program)) {
+        match process::try_reap_child(Some(self.program)) {
             Ok(None) => return,
             Ok(Some((_, exit_code))) => self.exit_code = Some(exit_code),
             Err(error) => {
@@ -266,7 +270,7 @@ impl Helper {
         self.told.emit("exec_die", &[("exitCode", &self.exit_code.unwrap_or_default().to_string())]);
     }
 
-    fn on_client(&mut self, events: PollFlags) {
+    fn handle_client_frames(&mut self, events: PollFlags) {
         let Some(client) = &mut self.client else { return };
         if events.contains(PollFlags::POLLOUT) {
             client.flush();
@@ -275,10 +279,10 @@ impl Helper {
             return;
         }
         let mut leaves = false;
-        for (frame, payload) in client.read() {
+        for (frame, payload) in client.read_frames() {
             match frame {
-                kind::STDIN if payload.is_empty() => self.ends.end_input(),
-                kind::STDIN => self.ends.write(&payload),
+                kind::STDIN if payload.is_empty() => self.ends.close_stdin_after_flush(),
+                kind::STDIN => self.ends.write_stdin(&payload),
                 kind::WINDOW => {
                     if let [a, b, c, d] = payload[..] {
                         self.ends.resize(u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])).ok();
@@ -296,8 +300,8 @@ impl Helper {
     }
 
     /// One read of one stream; the bytes that it gave, `None` when there is nothing now.
-    fn forward_once(&mut self, stream: LogStream, buffer: &mut [u8]) -> Option<usize> {
-        let count = self.ends.read(stream, buffer)?;
+    fn forward_one_output_read(&mut self, stream: LogStream, buffer: &mut [u8]) -> Option<usize> {
+        let count = self.ends.read_output(stream, buffer)?;
         let frame = match stream {
             LogStream::Stdout => kind::STDOUT,
             LogStream::Stderr => kind::STDERR,
@@ -309,14 +313,14 @@ impl Helper {
     }
 
     /// After the program's end: whether nothing is left of a stream. Reads on in it, if the client keeps up.
-    fn drain_step(&mut self, stream: LogStream, buffer: &mut [u8]) -> bool {
+    fn drain_output_after_exit(&mut self, stream: LogStream, buffer: &mut [u8]) -> bool {
         if self.left[stream as usize] == 0 {
             return true;
         }
         if self.client_is_slow() {
             return false;
         }
-        let read = self.forward_once(stream, buffer);
+        let read = self.forward_one_output_read(stream, buffer);
         let left = &mut self.left[stream as usize];
         *left = read.map_or(0, |count| left.saturating_sub(count));
         *left == 0
@@ -325,8 +329,8 @@ impl Helper {
     /// Tells the client how it ended, and waits until it has read everything or is gone.
     fn send_exit_and_flush(&mut self, exit_code: i32) {
         let Some(client) = &mut self.client else { return };
-        client.finish(kind::ENDED, &serde_json::to_vec(&Ended { exit_code }).unwrap_or_default());
-        while !client.is_gone() {
+        client.send_final_frame(kind::ENDED, &serde_json::to_vec(&Ended { exit_code }).unwrap_or_default());
+        while !client.is_closed() {
             let mut fds = [PollFd::new(client.as_fd(), PollFlags::POLLOUT)];
             poll(&mut fds, PollTimeout::NONE).ok();
             client.flush();
@@ -345,7 +349,7 @@ mod tests {
     fn another_user_keeps_the_groups_added_to_the_container() {
         let config = ContainerConfig { group_add: vec!["audio".to_owned(), "77".to_owned()], ..Default::default() };
         let resolved = ResolvedConfig { user: "web".to_owned(), ..Default::default() };
-        let first = resolve::process(&config, &resolved, "h").unwrap();
+        let first = resolve::build_main_process(&config, &resolved, "h").unwrap();
         let user = |spec: Option<&str>| {
             build_exec_process(&first, &ExecOptions { user: spec.map(str::to_owned), ..Default::default() }).user
         };

@@ -73,10 +73,16 @@ impl Runtime {
     ///
     /// # Errors
     /// [`Error::NotRunning`], [`Error::Paused`], [`Error::Restarting`].
-    pub fn ready_for_exec(&self, name_or_id: &str) -> Result<String> {
+    pub fn resolve_exec_target(&self, name_or_id: &str) -> Result<String> {
         let (record, state) = self.record(name_or_id)?;
-        Operation::Exec.require(state.status, &record.id)?;
+        Operation::Exec.check_allowed_in_status(state.status, &record.id)?;
         Ok(record.id)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `resolve_exec_target`")]
+    pub fn ready_for_exec(&self, name_or_id: &str) -> Result<String> {
+        self.resolve_exec_target(name_or_id)
     }
 
     fn start_exec_process(
@@ -86,18 +92,18 @@ impl Runtime {
         detached: bool,
     ) -> Result<(String, UnixStream, ExecStarted)> {
         let (record, state) = self.record(name_or_id)?;
-        Operation::Exec.require(state.status, &record.id)?;
+        Operation::Exec.check_allowed_in_status(state.status, &record.id)?;
         let init = state.init.ok_or_else(|| Error::NotRunning(record.id.clone()))?;
         let mut socket = self.spawn_exec_helper(&record.id)?;
         let order = ExecRequest { init, options, detached };
         let mut bytes = Vec::new();
         control::push_chunked_json(&mut bytes, kind::EXEC_REQUEST, &order);
-        let failed = Error::system("communicate with the exec helper");
+        let failed = Error::syscall_error("communicate with the exec helper");
         let answer = socket.write_all(&bytes).and_then(|()| control::read_frame(&mut socket)).map_err(failed)?;
         let failure = match answer {
             Some((kind::EXEC_STARTED, text)) => {
                 let begun = serde_json::from_slice(&text).map_err(io::Error::from);
-                return Ok((record.id, socket, begun.map_err(Error::system("read from the exec helper"))?));
+                return Ok((record.id, socket, begun.map_err(Error::syscall_error("read from the exec helper"))?));
             }
             Some((kind::EXEC_FAILED, text)) => {
                 serde_json::from_slice(&text).unwrap_or_else(|error| ExecStartError::Other(error.to_string()))
@@ -114,10 +120,10 @@ impl Runtime {
 
     /// Starts the process behind `exec`; the socket to it.
     fn spawn_exec_helper(&self, id: &str) -> Result<UnixStream> {
-        let (ours, theirs) = UnixStream::pair().map_err(Error::system("socketpair"))?;
-        let helper = Helper::sealed("skep-exec").map_err(|source| Error::Exec(Box::new(source)))?;
+        let (ours, theirs) = UnixStream::pair().map_err(Error::syscall_error("socketpair"))?;
+        let helper = Helper::new_hardened("skep-exec").map_err(|source| Error::Exec(Box::new(source)))?;
         let helper = helper.args(["__exec"]).args(self.roots().helper_arguments(id));
-        helper.start(Some(theirs.as_fd()), None).map_err(Error::system("start the exec helper"))?;
+        helper.spawn_detached(Some(theirs.as_fd()), None).map_err(Error::syscall_error("start the exec helper"))?;
         Ok(ours)
     }
 }

@@ -19,7 +19,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Lease, NETWORK_READY_TIMEOUT, aliases, find_swarm_endpoint, leased_address, leases_directory, wait_for_overlay,
+    Lease, NETWORK_READY_TIMEOUT, collect_dns_aliases, find_swarm_endpoint, leases_directory, parse_leased_address,
+    wait_for_overlay,
 };
 use crate::ErrorKind;
 use crate::blocking::run_blocking;
@@ -57,7 +58,7 @@ type AttachmentUpdate = (UpdateAttachmentRequest, SystemTime);
 
 /// Reconciles leases for the life of the agent. `stirred` is notified whenever containers may have been added or
 /// removed.
-pub(crate) async fn janitor(engine: Engine, runtime: Runtime, stirred: Arc<Notify>) {
+pub(crate) async fn run_lease_reconciler(engine: Engine, runtime: Runtime, stirred: Arc<Notify>) {
     let (mut changes, mut told, mut next) =
         (watch_container_changes(&runtime).await, BTreeMap::new(), Instant::now() + RESCAN_DELAY);
     loop {
@@ -136,7 +137,7 @@ async fn reconcile_leases(
             LeaseState::There(news) => {
                 // Without a response, it is unknown whether the managers have the old or the new state.
                 told.remove(&lease);
-                let answer = engine.agent().await?.update_attachment(news.0.clone()).await;
+                let answer = engine.connect_to_local_agent().await?.update_attachment(news.0.clone()).await;
                 answer.map(|_| drop(told.insert(lease, news))).map_err(Into::into)
             }
         };
@@ -155,7 +156,8 @@ async fn reacquire_lease(
     news: UpdateAttachmentRequest,
     had: Option<Ipv4Addr>,
 ) -> Result<()> {
-    let (client, container, network) = (engine.agent().await?, news.container_id.clone(), news.network_id.clone());
+    let (client, container, network) =
+        (engine.connect_to_local_agent().await?, news.container_id.clone(), news.network_id.clone());
     let request = |address: String| CreateAttachmentRequest {
         network_ref: network.clone(),
         node_id: String::new(),
@@ -179,7 +181,7 @@ async fn reacquire_lease(
         answer => answer?,
     };
     client.update_attachment(news).await?;
-    let address = leased_address(&answer)?;
+    let address = parse_leased_address(&answer)?;
     if address != had {
         wait_for_overlay(runtime.net(), &container, &network, address, None).await?;
         let runtime = runtime.clone();
@@ -224,7 +226,12 @@ fn scan_leases(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMa
                         container_id: record.id.clone(),
                         network_id: endpoint.network.clone(),
                         container_name: record.name.clone(),
-                        aliases: aliases(&record.id, &record.name, record.config.hostname.as_deref(), endpoint),
+                        aliases: collect_dns_aliases(
+                            &record.id,
+                            &record.name,
+                            record.config.hostname.as_deref(),
+                            endpoint,
+                        ),
                         resting: !state.status.is_active(),
                     };
                     let is_lent = |address: &Ipv4Addr| {

@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
-pub(crate) fn check_weight(weight: u16) -> Result<()> {
+pub(crate) fn validate_blkio_weight(weight: u16) -> Result<()> {
     match weight {
         0 | 10..=1000 => Ok(()),
         _ => Err(Error::bad_argument("range of blkio weight is from 10 to 1000")),
@@ -21,13 +21,13 @@ pub(crate) fn check_weight(weight: u16) -> Result<()> {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for an invalid weight.
-pub(crate) fn from_resources(resources: &Resources) -> Result<Vec<BlockLimit>> {
+pub(crate) fn parse_block_device_limits(resources: &Resources) -> Result<Vec<BlockLimit>> {
     let mut limits = Vec::new();
     for WeightDevice { path, weight } in resources.blkio_weight_device.iter().flatten().flatten() {
-        check_weight(*weight)?;
+        validate_blkio_weight(*weight)?;
         limits.push(BlockLimit { device: path.into(), kind: BlockLimitKind::Weight, value: (*weight).into() });
     }
-    for (kind, devices) in rates(resources) {
+    for (kind, devices) in throttle_lists_by_kind(resources) {
         let limit = |device: &ThrottleDevice| BlockLimit { device: (&device.path).into(), kind, value: device.rate };
         limits.extend(devices.iter().flatten().flatten().map(limit));
     }
@@ -37,11 +37,13 @@ pub(crate) fn from_resources(resources: &Resources) -> Result<Vec<BlockLimit>> {
 /// The kinds of limit that the request clears with an empty list.
 pub(crate) fn cleared_limit_kinds(resources: &Resources) -> Vec<BlockLimitKind> {
     let weights = resources.blkio_weight_device.iter().flatten().any(Vec::is_empty);
-    let rates = rates(resources).into_iter().filter(|(_, devices)| devices.iter().flatten().any(Vec::is_empty));
+    let rates = throttle_lists_by_kind(resources)
+        .into_iter()
+        .filter(|(_, devices)| devices.iter().flatten().any(Vec::is_empty));
     weights.then_some(BlockLimitKind::Weight).into_iter().chain(rates.map(|(kind, _)| kind)).collect()
 }
 
-fn rates(resources: &Resources) -> [(BlockLimitKind, &Maybe<Vec<ThrottleDevice>>); 4] {
+fn throttle_lists_by_kind(resources: &Resources) -> [(BlockLimitKind, &Maybe<Vec<ThrottleDevice>>); 4] {
     [
         (BlockLimitKind::ReadBytes, &resources.blkio_device_read_bps),
         (BlockLimitKind::WriteBytes, &resources.blkio_device_write_bps),
@@ -57,9 +59,9 @@ pub(crate) fn to_docker_resources(limits: &[BlockLimit]) -> Resources {
     let weights = of(BlockLimitKind::Weight)
         .map(|limit| WeightDevice { path: path(limit), weight: u16::try_from(limit.value).unwrap_or(u16::MAX) });
     let rates =
-        |kind| non_empty(of(kind).map(|limit| ThrottleDevice { path: path(limit), rate: limit.value }).collect());
+        |kind| omit_if_empty(of(kind).map(|limit| ThrottleDevice { path: path(limit), rate: limit.value }).collect());
     Resources {
-        blkio_weight_device: non_empty(weights.collect()),
+        blkio_weight_device: omit_if_empty(weights.collect()),
         blkio_device_read_bps: rates(BlockLimitKind::ReadBytes),
         blkio_device_write_bps: rates(BlockLimitKind::WriteBytes),
         blkio_device_read_iops: rates(BlockLimitKind::Reads),
@@ -68,7 +70,7 @@ pub(crate) fn to_docker_resources(limits: &[BlockLimit]) -> Resources {
     }
 }
 
-fn non_empty<T>(devices: Vec<T>) -> Maybe<Vec<T>> {
+fn omit_if_empty<T>(devices: Vec<T>) -> Maybe<Vec<T>> {
     (!devices.is_empty()).then_some(Some(devices))
 }
 
@@ -86,9 +88,9 @@ mod tests {
             blkio_device_write_iops: Some(Some(vec![disk(7)])),
             ..Resources::default()
         };
-        assert_eq!(to_docker_resources(&from_resources(&asked).unwrap()), asked);
+        assert_eq!(to_docker_resources(&parse_block_device_limits(&asked).unwrap()), asked);
         let light = Some(Some(vec![WeightDevice { path: "/dev/sda".to_owned(), weight: 5 }]));
-        assert!(from_resources(&Resources { blkio_weight_device: light, ..Resources::default() }).is_err());
+        assert!(parse_block_device_limits(&Resources { blkio_weight_device: light, ..Resources::default() }).is_err());
     }
 
     #[test]

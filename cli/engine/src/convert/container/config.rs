@@ -38,7 +38,7 @@ pub(crate) fn parse_create_request(net: &Net, name: Option<&str>, request: &Crea
     reject_unsupported_fields(&host)?;
     validate::validate_request(request)?;
     let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    let (network, endpoints) = networks::from_create_request(request)?;
+    let (network, endpoints) = networks::parse_network_mode_and_endpoints(request)?;
     let config = ContainerConfig {
         image: asked.image.clone(),
         name: name.map(|name| name.strip_prefix('/').unwrap_or(name).to_owned()),
@@ -57,36 +57,36 @@ pub(crate) fn parse_create_request(net: &Net, name: Option<&str>, request: &Crea
         attach_stdout: asked.attach_stdout,
         attach_stderr: asked.attach_stderr,
         labels: asked.labels.clone().unwrap_or_default(),
-        mounts: mounts::from_create_request(request)?,
+        mounts: mounts::parse_requested_mounts(request)?,
         ports: host
             .port_bindings
             .as_ref()
             .map_or_else(|| Ok(Vec::new()), |ports| ports::resolve_port_bindings(net, ports))?,
         exposed_ports: asked.exposed_ports.as_ref().map_or_else(|| Ok(Vec::new()), ports::expand_exposed_ports)?,
-        health: asked.healthcheck.as_ref().map(health_check),
+        health: asked.healthcheck.as_ref().map(to_runtime_health_check),
         stop_signal: asked.stop_signal.clone().filter(|signal| !signal.is_empty()),
         stop_timeout: asked.stop_timeout,
         network,
         endpoints,
-        ..from_host_config(host)?
+        ..parse_host_config(host)?
     };
     Ok(discard_unpublishable_ports(config))
 }
 
 /// The part of the request that says how the container runs on this machine.
-fn from_host_config(host: HostConfig) -> Result<ContainerConfig> {
+fn parse_host_config(host: HostConfig) -> Result<ContainerConfig> {
     let resources = &host.resources;
     let listed = |list: &Option<Option<Vec<String>>>| list.clone().flatten().unwrap_or_default();
-    let restart = restart_policy(&host.restart_policy)?;
+    let restart = parse_restart_policy(&host.restart_policy)?;
     if host.auto_remove && restart != RestartPolicy::No {
         return Err(Error::bad_argument("can't create 'AutoRemove' container with restart policy"));
     }
     Ok(ContainerConfig {
-        limits: limits::from_create_request(resources)?,
-        devices: resources.devices.iter().flatten().flatten().map(device).collect::<Result<_>>()?,
-        device_requests: resources.device_requests.iter().flatten().flatten().map(device_request).collect(),
+        limits: limits::parse_create_limits(resources)?,
+        devices: resources.devices.iter().flatten().flatten().map(parse_device_mapping).collect::<Result<_>>()?,
+        device_requests: resources.device_requests.iter().flatten().flatten().map(to_runtime_device_request).collect(),
         device_rules: listed(&resources.device_cgroup_rules),
-        ulimits: resources.ulimits.iter().flatten().flatten().map(ulimit).collect(),
+        ulimits: resources.ulimits.iter().flatten().flatten().map(to_runtime_ulimit).collect(),
         cgroup_parent: resources.cgroup_parent.clone().filter(|parent| !parent.is_empty()),
         volumes_from: listed(&host.volumes_from),
         publish_all: host.publish_all_ports,
@@ -96,15 +96,18 @@ fn from_host_config(host: HostConfig) -> Result<ContainerConfig> {
         cap_drop: listed(&host.cap_drop),
         privileged: host.privileged,
         read_only: host.readonly_rootfs,
-        security_opt: listed(&host.security_opt).iter().map(|text| security_option(text)).collect::<Result<_>>()?,
-        masked_paths: system_paths("MaskedPaths", &host.masked_paths)?,
-        read_only_paths: system_paths("ReadonlyPaths", &host.readonly_paths)?,
+        security_opt: listed(&host.security_opt)
+            .iter()
+            .map(|text| parse_security_option(text))
+            .collect::<Result<_>>()?,
+        masked_paths: validate_system_paths("MaskedPaths", &host.masked_paths)?,
+        read_only_paths: validate_system_paths("ReadonlyPaths", &host.readonly_paths)?,
         sysctls: host.sysctls.clone().unwrap_or_default(),
         extra_hosts: listed(&host.extra_hosts),
         dns: listed(&host.dns).iter().map(|text| parse_ip_address(text)).collect::<Result<_>>()?,
         dns_search: listed(&host.dns_search),
         dns_options: listed(&host.dns_options),
-        log: log_config(&host.log_config),
+        log: to_runtime_log_config(&host.log_config),
         init: host.init.flatten(),
         oom_score_adj: host.oom_score_adj,
         shm_size: host.shm_size.filter(|bytes| *bytes != 0).map(i64::unsigned_abs),
@@ -124,7 +127,7 @@ fn from_host_config(host: HostConfig) -> Result<ContainerConfig> {
 fn discard_unpublishable_ports(mut config: ContainerConfig) -> ParsedConfig {
     let mut warnings = Vec::new();
     if config.network != NetworkMode::Endpoints && !config.ports.is_empty() {
-        let mode = networks::mode_name(&config.network);
+        let mode = networks::network_mode_name(&config.network);
         warnings.push(format!("Published ports are discarded when using {mode} network mode"));
         config.ports.clear();
     }
@@ -150,7 +153,7 @@ fn reject_unsupported_fields(host: &HostConfig) -> Result<()> {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
-pub(crate) fn restart_policy(policy: &docker::RestartPolicy) -> Result<RestartPolicy> {
+pub(crate) fn parse_restart_policy(policy: &docker::RestartPolicy) -> Result<RestartPolicy> {
     let count = policy.maximum_retry_count;
     let policy = match policy.name.as_str() {
         "" | "no" => RestartPolicy::No,
@@ -170,7 +173,7 @@ pub(crate) fn restart_policy(policy: &docker::RestartPolicy) -> Result<RestartPo
     }
 }
 
-pub(crate) fn health_check(asked: &HealthConfig) -> HealthCheck {
+pub(crate) fn to_runtime_health_check(asked: &HealthConfig) -> HealthCheck {
     HealthCheck {
         test: asked.test.clone().unwrap_or_default(),
         interval_ns: asked.interval.unwrap_or(0),
@@ -185,7 +188,7 @@ pub(crate) fn health_check(asked: &HealthConfig) -> HealthCheck {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
-pub(crate) fn security_option(text: &str) -> Result<String> {
+pub(crate) fn parse_security_option(text: &str) -> Result<String> {
     let Some((key, value)) = text.split_once('=').or_else(|| text.split_once(':')) else {
         return match text {
             "no-new-privileges" => Ok(text.to_owned()),
@@ -208,7 +211,7 @@ pub(crate) fn security_option(text: &str) -> Result<String> {
 }
 
 /// Validates masked or read-only system paths. Docker's client sends `systempaths=unconfined` as two empty lists.
-fn system_paths(name: &str, asked: &Maybe<Vec<String>>) -> Result<Option<Vec<String>>> {
+fn validate_system_paths(name: &str, asked: &Maybe<Vec<String>>) -> Result<Option<Vec<String>>> {
     let paths = asked.clone().flatten();
     if let Some(path) = paths.iter().flatten().find(|path| !path.starts_with('/')) {
         return Err(Error::bad_argument(format!("invalid {name}: {path:?} is not an absolute path")));
@@ -216,7 +219,7 @@ fn system_paths(name: &str, asked: &Maybe<Vec<String>>) -> Result<Option<Vec<Str
     Ok(paths)
 }
 
-fn ulimit(limit: &docker::Ulimit) -> Ulimit {
+fn to_runtime_ulimit(limit: &docker::Ulimit) -> Ulimit {
     let number = |value: i64| u64::try_from(value).unwrap_or(u64::MAX);
     Ulimit { name: limit.name.clone(), soft: number(limit.soft), hard: number(limit.hard) }
 }
@@ -225,12 +228,12 @@ fn parse_ip_address(text: &str) -> Result<std::net::IpAddr> {
     text.trim().parse().map_err(|_| Error::bad_argument(format!("{text} is not an ip address")))
 }
 
-fn log_config(asked: &docker::LogConfig) -> LogConfig {
+fn to_runtime_log_config(asked: &docker::LogConfig) -> LogConfig {
     let driver = if asked.kind.is_empty() { LogConfig::default().driver } else { asked.kind.clone() };
     LogConfig { driver, options: asked.config.clone().unwrap_or_default() }
 }
 
-fn device_request(asked: &docker::DeviceRequest) -> DeviceRequest {
+fn to_runtime_device_request(asked: &docker::DeviceRequest) -> DeviceRequest {
     DeviceRequest {
         driver: asked.driver.clone(),
         count: asked.count,
@@ -244,7 +247,7 @@ fn device_request(asked: &docker::DeviceRequest) -> DeviceRequest {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
-pub(crate) fn device(asked: &docker::DeviceMapping) -> Result<Device> {
+pub(crate) fn parse_device_mapping(asked: &docker::DeviceMapping) -> Result<Device> {
     let source = &asked.path_on_host;
     if !source.starts_with('/') {
         return Err(Error::bad_argument(format!("{source} is not an absolute path")));
@@ -267,7 +270,7 @@ mod tests {
     fn read(host: &str) -> Result<ContainerConfig> {
         let host: HostConfig = serde_json::from_str(host).unwrap();
         reject_unsupported_fields(&host)?;
-        from_host_config(host)
+        parse_host_config(host)
     }
 
     #[test]

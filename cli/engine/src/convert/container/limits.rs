@@ -14,13 +14,13 @@ use crate::error::{Error, Result};
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for what cannot be, [`crate::ErrorKind::NotSupported`] for limits that skep does
 /// not have.
-pub(crate) fn from_create_request(resources: &Resources) -> Result<Limits> {
+pub(crate) fn parse_create_limits(resources: &Resources) -> Result<Limits> {
     reject_unsupported_limits(resources)?;
     validate_limits(resources)?;
     limits::check_cpus(resources.nano_cpus, processor_count())?;
-    let mut asked = to_limits(resources);
-    asked.cgroup.block_devices = block::from_resources(resources)?;
-    asked.cgroup.memory_swappiness = swappiness(resources);
+    let mut asked = to_runtime_limits(resources);
+    asked.cgroup.block_devices = block::parse_block_device_limits(resources)?;
+    asked.cgroup.memory_swappiness = requested_swappiness(resources);
     if asked.nano_cpus.is_some() && (asked.cgroup.cpu_quota.is_some() || asked.cgroup.cpu_period.is_some()) {
         return Err(Error::bad_argument("Conflicting options: Nano CPUs and CPU Period cannot both be set."));
     }
@@ -31,26 +31,26 @@ pub(crate) fn from_create_request(resources: &Resources) -> Result<Limits> {
 /// The limits that a container is to have from now on; those that are missing stay as they are.
 ///
 /// # Errors
-/// As [`from_create_request`].
-pub(crate) fn from_update_request(resources: &Resources) -> Result<Limits> {
+/// As [`parse_create_limits`].
+pub(crate) fn parse_update_limits(resources: &Resources) -> Result<Limits> {
     reject_unsupported_limits(resources)?;
     reject_if_set("DeviceRequests", &resources.device_requests)?;
-    reject_if_set("MemorySwappiness", &swappiness(resources))?;
+    reject_if_set("MemorySwappiness", &requested_swappiness(resources))?;
     reject_if_set("OomKillDisable", &resources.oom_kill_disable)?;
     validate_limits(resources)?;
     // A PID limit of zero removes the limit.
-    let mut limits = to_limits(resources);
+    let mut limits = to_runtime_limits(resources);
     limits.cgroup.pids = resources.pids_limit.flatten().map(|limit| if limit > 0 { limit } else { -1 });
-    limits.cgroup.block_devices = block::from_resources(resources)?;
+    limits.cgroup.block_devices = block::parse_block_device_limits(resources)?;
     Ok(limits)
 }
 
 /// Docker's client sends -1 for "unchanged".
-fn swappiness(resources: &Resources) -> Option<i64> {
+fn requested_swappiness(resources: &Resources) -> Option<i64> {
     resources.memory_swappiness.flatten().filter(|value| *value != -1)
 }
 
-fn to_limits(resources: &Resources) -> Limits {
+fn to_runtime_limits(resources: &Resources) -> Limits {
     let nonzero = |value: Option<i64>| value.filter(|value| *value != 0);
     let positive = |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok()).filter(|value| *value != 0);
     let text = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
@@ -87,8 +87,8 @@ fn validate_limits(resources: &Resources) -> Result<()> {
     if period.is_some_and(|period| period != 0 && runtime > period) {
         return Err(Error::bad_argument("cpu real-time runtime cannot be higher than cpu real-time period"));
     }
-    block::check_weight(resources.blkio_weight.unwrap_or(0))?;
-    limits::check_swappiness(swappiness(resources))?;
+    block::validate_blkio_weight(resources.blkio_weight.unwrap_or(0))?;
+    limits::check_swappiness(requested_swappiness(resources))?;
     limits::check_memory(resources.memory)?;
     limits::check_reservation(resources.memory, resources.memory_reservation)?;
     limits::check_cpuset_cpus(resources.cpuset_cpus.as_deref(), &limits::online("cpu"))?;
@@ -106,36 +106,36 @@ mod tests {
     #[test]
     fn nought_is_none_but_of_processes_that_are_changed() {
         let asked = Resources { memory: Some(0), pids_limit: Some(Some(0)), ..Resources::default() };
-        assert_eq!(from_create_request(&asked).unwrap(), Limits::default());
+        assert_eq!(parse_create_limits(&asked).unwrap(), Limits::default());
         let unlimited = CgroupLimits { pids: Some(-1), ..CgroupLimits::default() };
-        assert_eq!(from_update_request(&asked).unwrap(), Limits { nano_cpus: None, cgroup: unlimited });
+        assert_eq!(parse_update_limits(&asked).unwrap(), Limits { nano_cpus: None, cgroup: unlimited });
     }
 
     #[test]
     fn what_skep_does_not_have_is_refused_by_name() {
         let asked = Resources { kernel_memory_tcp: Some(1), ..Resources::default() };
-        assert_eq!(from_create_request(&asked).unwrap_err().to_string(), "KernelMemoryTCP is not supported: 1");
+        assert_eq!(parse_create_limits(&asked).unwrap_err().to_string(), "KernelMemoryTCP is not supported: 1");
         let asked = Resources { kernel_memory: Some(1), ..Resources::default() };
-        assert_eq!(from_create_request(&asked).unwrap(), Limits::default());
+        assert_eq!(parse_create_limits(&asked).unwrap(), Limits::default());
     }
 
     #[test]
     fn an_update_has_limits_of_devices_and_refuses_what_it_cannot_change() {
         let disk = ThrottleDevice { path: "/dev/sda".to_owned(), rate: 0 };
         let asked = Resources { blkio_device_read_bps: Some(Some(vec![disk])), ..Resources::default() };
-        let changed = from_update_request(&asked).unwrap().cgroup.block_devices;
+        let changed = parse_update_limits(&asked).unwrap().cgroup.block_devices;
         assert_eq!(changed, [BlockLimit { device: "/dev/sda".into(), kind: BlockLimitKind::ReadBytes, value: 0 }]);
         let asked = Resources { oom_kill_disable: Some(Some(true)), ..Resources::default() };
-        assert_eq!(from_update_request(&asked).unwrap_err().to_string(), "OomKillDisable is not supported: true");
+        assert_eq!(parse_update_limits(&asked).unwrap_err().to_string(), "OomKillDisable is not supported: true");
     }
 
     #[test]
     fn values_outside_of_their_range_are_refused() {
         let swappiness =
-            |value| from_create_request(&Resources { memory_swappiness: Some(Some(value)), ..Resources::default() });
+            |value| parse_create_limits(&Resources { memory_swappiness: Some(Some(value)), ..Resources::default() });
         assert_eq!(swappiness(-1).unwrap(), Limits::default());
         assert_eq!(swappiness(0).unwrap().cgroup.memory_swappiness, Some(0));
         assert!(swappiness(101).unwrap_err().to_string().contains("range is 0-100"));
-        assert!(from_create_request(&Resources { blkio_weight: Some(5), ..Resources::default() }).is_err());
+        assert!(parse_create_limits(&Resources { blkio_weight: Some(5), ..Resources::default() }).is_err());
     }
 }

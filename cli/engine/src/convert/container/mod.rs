@@ -16,6 +16,6 @@ pub(crate) fn to_go_set<'a>(items: impl IntoIterator<Item = &'a String>) -> Name
 }
 
 /// An empty list becomes `null`, as Go encodes a nil slice.
-pub(crate) fn or_null(items: &[String]) -> Option<Vec<String>> {
+pub(crate) fn none_if_empty(items: &[String]) -> Option<Vec<String>> {
     (!items.is_empty()).then(|| items.to_vec())
 }

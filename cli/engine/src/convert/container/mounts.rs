@@ -6,7 +6,7 @@ use skep_common::mount_point;
 use skep_common::names::check_volume_name;
 use skep_runtime::config::{MountPoint, MountSpec as RuntimeMount};
 
-use crate::convert::container::or_null;
+use crate::convert::container::none_if_empty;
 use crate::docker::create::{CreateRequest, HostConfig};
 use crate::docker::mount::Mount;
 use crate::docker::{Named, reject_if_set, reject_unknown_fields};
@@ -17,14 +17,14 @@ use crate::mount::{self, Kind, MountSpec, PROPAGATIONS};
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
-pub(crate) fn from_create_request(request: &CreateRequest) -> Result<Vec<RuntimeMount>> {
+pub(crate) fn parse_requested_mounts(request: &CreateRequest) -> Result<Vec<RuntimeMount>> {
     let mut specs = Vec::new();
     if let Some(host) = &request.host_config {
         for text in host.binds.iter().flatten().flatten() {
             specs.push(parse_bind(text).map_err(Error::bad_argument)?);
         }
         for asked in host.mounts.iter().flatten() {
-            specs.push(from_docker(asked)?);
+            specs.push(parse_docker_mount(asked)?);
         }
         for (target, options) in host.tmpfs.iter().flat_map(Named::iter) {
             specs.push(MountSpec::tmpfs(target, options));
@@ -35,8 +35,9 @@ pub(crate) fn from_create_request(request: &CreateRequest) -> Result<Vec<Runtime
             specs.push(MountSpec { target: target.to_owned(), ..MountSpec::default() });
         }
     }
-    let read =
-        |spec: &MountSpec| mount::check(spec).and_then(|()| mount::to_runtime(spec)).map_err(Error::bad_argument);
+    let read = |spec: &MountSpec| {
+        mount::validate_mount(spec).and_then(|()| mount::to_runtime_mount(spec)).map_err(Error::bad_argument)
+    };
     let mounts: Vec<RuntimeMount> = specs.iter().map(read).collect::<Result<_>>()?;
     match mount_point::duplicate(mounts.iter().map(|mount| mount.target.as_str())) {
         Some(target) => Err(Error::bad_argument(format!("Duplicate mount point: {target}"))),
@@ -48,7 +49,7 @@ pub(crate) fn from_create_request(request: &CreateRequest) -> Result<Vec<Runtime
 /// create another container. Anonymous volumes are in `Volumes`.
 pub(crate) fn to_host_config(mounts: &[RuntimeMount]) -> HostConfig {
     let (mut binds, mut others, mut tmpfs) = (Vec::new(), Vec::new(), Named::default());
-    for mut spec in mounts.iter().map(mount::from_runtime) {
+    for mut spec in mounts.iter().map(mount::from_runtime_mount) {
         if spec.kind == Kind::Tmpfs {
             if spec != MountSpec::tmpfs(&spec.target, &spec.tmpfs_options) {
                 spec.tmpfs_options = format!("ro,{}", spec.tmpfs_options).trim_end_matches(',').to_owned();
@@ -57,14 +58,14 @@ pub(crate) fn to_host_config(mounts: &[RuntimeMount]) -> HostConfig {
             continue;
         }
         // Docker's legacy binds behave this way implicitly.
-        match as_bind(&MountSpec { writable_below: false, ..spec.clone() }) {
+        match format_as_bind_string(&MountSpec { writable_below: false, ..spec.clone() }) {
             Some(text) if text == spec.target => {}
             Some(text) => binds.push(text),
             None => others.push(to_docker(&spec)),
         }
     }
     HostConfig {
-        binds: Some(or_null(&binds)),
+        binds: Some(none_if_empty(&binds)),
         mounts: (!others.is_empty()).then_some(others),
         tmpfs: (!tmpfs.is_empty()).then_some(tmpfs),
         ..HostConfig::default()
@@ -74,7 +75,7 @@ pub(crate) fn to_host_config(mounts: &[RuntimeMount]) -> HostConfig {
 /// A task container's mounts for `inspect`. Services have only `Mounts`, so clients look there.
 pub(crate) fn to_task_host_config(mounts: &[RuntimeMount]) -> HostConfig {
     let one = |given: &RuntimeMount| {
-        let spec = mount::from_runtime(given);
+        let spec = mount::from_runtime_mount(given);
         let option = |name: &str| spec.tmpfs_options.split(',').find_map(|option| option.strip_prefix(name));
         let tmpfs_size = option("size=").and_then(|size| size.parse().ok());
         let tmpfs_mode = option("mode=").and_then(|mode| u32::from_str_radix(mode, 8).ok());
@@ -91,7 +92,7 @@ pub(crate) fn anonymous_volume_targets(points: &[MountPoint], host: &HostConfig)
 }
 
 /// The `-v` syntax for a mount, if it can express it.
-pub fn as_bind(spec: &MountSpec) -> Option<String> {
+pub fn format_as_bind_string(spec: &MountSpec) -> Option<String> {
     let flags = [("ro", spec.read_only), ("nocopy", spec.no_copy)].into_iter();
     let flags = flags.filter_map(|(name, is_set)| is_set.then_some(name));
     let options: Vec<&str> = flags.chain([spec.relabel.as_str(), &spec.propagation]).collect();
@@ -99,6 +100,12 @@ pub fn as_bind(spec: &MountSpec) -> Option<String> {
     let parts = [spec.source.as_str(), &spec.target, &options].into_iter().filter(|part| !part.is_empty());
     let text = parts.collect::<Vec<_>>().join(":");
     (parse_bind(&text).as_ref() == Ok(spec)).then_some(text)
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `format_as_bind_string`")]
+pub fn as_bind(spec: &MountSpec) -> Option<String> {
+    format_as_bind_string(spec)
 }
 
 /// A mount as a request carries it.
@@ -114,22 +121,23 @@ pub fn to_docker(spec: &MountSpec) -> Mount {
     match spec.kind {
         Kind::Bind => {
             let options = BindOptions {
-                propagation: non_default(&spec.propagation),
+                propagation: none_if_default(&spec.propagation),
                 non_recursive: spec.not_recursive.then_some(true),
                 read_only_non_recursive: spec.writable_below.then_some(true),
                 read_only_force_recursive: spec.read_only_below.then_some(true),
                 create_mountpoint: spec.create_source.then_some(true),
                 ..BindOptions::default()
             };
-            mount.bind_options = non_default(&options);
+            mount.bind_options = none_if_default(&options);
         }
         Kind::Volume => {
-            let driver = Driver { name: non_default(&spec.volume_driver), options: non_default(&spec.volume_options) };
-            mount.volume_options = non_default(&VolumeOptions {
+            let driver =
+                Driver { name: none_if_default(&spec.volume_driver), options: none_if_default(&spec.volume_options) };
+            mount.volume_options = none_if_default(&VolumeOptions {
                 no_copy: spec.no_copy.then_some(true),
-                labels: non_default(&spec.volume_labels),
-                driver_config: non_default(&driver),
-                subpath: non_default(&spec.volume_subpath),
+                labels: none_if_default(&spec.volume_labels),
+                driver_config: none_if_default(&driver),
+                subpath: none_if_default(&spec.volume_subpath),
                 ..VolumeOptions::default()
             });
         }
@@ -146,7 +154,7 @@ pub fn to_docker(spec: &MountSpec) -> Mount {
 }
 
 /// `None` for the default, which Docker's client does not send.
-fn non_default<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
+fn none_if_default<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
     (*value != T::default()).then(|| value.clone())
 }
 
@@ -154,7 +162,7 @@ fn non_default<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
-pub(crate) fn from_docker(asked: &Mount) -> Result<MountSpec> {
+pub(crate) fn parse_docker_mount(asked: &Mount) -> Result<MountSpec> {
     let kind: Kind = asked.kind.parse().map_err(Error::bad_argument)?;
     reject_unknown_fields(&asked.other)?;
     let bind = asked.bind_options.clone().unwrap_or_default();
@@ -202,11 +210,11 @@ pub(crate) fn from_docker(asked: &Mount) -> Result<MountSpec> {
         image_subpath: image.subpath.unwrap_or_default(),
         tmpfs_size: memory.size_bytes.filter(|bytes| *bytes > 0),
         tmpfs_mode: memory.mode.filter(|mode| *mode > 0),
-        tmpfs_options: tmpfs_options(memory.options.as_deref().unwrap_or_default())?,
+        tmpfs_options: join_tmpfs_options(memory.options.as_deref().unwrap_or_default())?,
     })
 }
 
-fn tmpfs_options(options: &[Vec<String>]) -> Result<String> {
+fn join_tmpfs_options(options: &[Vec<String>]) -> Result<String> {
     if let Some(option) = options.iter().find(|option| !matches!(option.as_slice(), [_] | [_, _])) {
         let words = format!("invalid TmpfsOptions.Options: {option:?} must be a name, or a name and a value");
         return Err(Error::bad_argument(words));
@@ -240,7 +248,7 @@ pub fn parse_bind_with(text: &str, host_path: impl Fn(&str) -> String) -> Result
     let (source, target, options) = match *parts.as_slice() {
         [target] => ("", target, ""),
         [source, target] if target.starts_with('/') => (source, target, ""),
-        [target, options] if target.starts_with('/') && options.split(',').all(is_option) => ("", target, options),
+        [target, options] if target.starts_with('/') && options.split(',').all(is_bind_option) => ("", target, options),
         [source, target] => (source, target, ""),
         [source, target, options] => (source, target, options),
         _ => return Err(format!("invalid volume specification: '{text}'")),
@@ -292,7 +300,7 @@ pub fn bind_from(text: &str, host_path: impl Fn(&str) -> String) -> Result<Mount
     parse_bind_with(text, host_path)
 }
 
-fn is_option(text: &str) -> bool {
+fn is_bind_option(text: &str) -> bool {
     matches!(text, "ro" | "rw" | "z" | "Z" | "nocopy") || PROPAGATIONS.contains(&text)
 }
 
@@ -302,7 +310,7 @@ mod tests {
     use super::*;
 
     fn read(body: &str) -> Result<Vec<RuntimeMount>> {
-        from_create_request(&serde_json::from_str(body).unwrap())
+        parse_requested_mounts(&serde_json::from_str(body).unwrap())
     }
 
     #[test]
@@ -359,12 +367,12 @@ mod tests {
                 {"Type":"volume","Source":"sub","Target":"/s","VolumeOptions":{"Subpath":"a"}}],
             "Tmpfs":{"/t":"size=1m,ro","/u":""}}}"#;
         let asked: CreateRequest = serde_json::from_str(body).unwrap();
-        let mounts = from_create_request(&asked).unwrap();
+        let mounts = parse_requested_mounts(&asked).unwrap();
         let host = to_host_config(&mounts);
         let before = asked.host_config.clone().unwrap();
         assert_eq!((&host.binds, &host.tmpfs), (&before.binds, &before.tmpfs));
         assert_eq!(host.mounts.as_ref().map(Vec::len), Some(3));
-        assert_eq!(from_create_request(&CreateRequest { host_config: Some(host), ..asked }).unwrap(), mounts);
+        assert_eq!(parse_requested_mounts(&CreateRequest { host_config: Some(host), ..asked }).unwrap(), mounts);
         // `-v /a` is among the volumes, and what is only read in memory needs an option.
         let mut given =
             read(r#"{"Volumes":{"/a":{}},"HostConfig":{"Mounts":[{"Type":"tmpfs","Target":"/t"}]}}"#).unwrap();
@@ -395,7 +403,7 @@ mod tests {
             volume_driver: "local".to_owned(),
             ..MountSpec::default()
         };
-        assert_eq!(from_docker(&to_docker(&spec)).unwrap(), spec);
+        assert_eq!(parse_docker_mount(&to_docker(&spec)).unwrap(), spec);
         let spec = MountSpec {
             kind: Kind::Image,
             source: "busybox".to_owned(),
@@ -403,12 +411,12 @@ mod tests {
             image_subpath: "etc".to_owned(),
             ..MountSpec::default()
         };
-        assert_eq!(from_docker(&to_docker(&spec)).unwrap(), spec);
+        assert_eq!(parse_docker_mount(&to_docker(&spec)).unwrap(), spec);
         let bind = parse_bind("/h:/x:rslave").unwrap();
-        assert_eq!(from_docker(&to_docker(&bind)).unwrap(), bind);
+        assert_eq!(parse_docker_mount(&to_docker(&bind)).unwrap(), bind);
         for writable_below in [true, false] {
             let spec = MountSpec { read_only: true, writable_below, read_only_below: !writable_below, ..bind.clone() };
-            assert_eq!(from_docker(&to_docker(&spec)).unwrap(), spec);
+            assert_eq!(parse_docker_mount(&to_docker(&spec)).unwrap(), spec);
         }
     }
 
@@ -437,7 +445,7 @@ mod tests {
         assert_eq!(anonymous_volume_targets(&points, &host), ["/of-the-image"]);
         assert_eq!(host.mounts.as_ref().map(Vec::len), Some(3));
         assert_eq!(
-            from_create_request(&CreateRequest { host_config: Some(host), ..CreateRequest::default() }).unwrap(),
+            parse_requested_mounts(&CreateRequest { host_config: Some(host), ..CreateRequest::default() }).unwrap(),
             mounts
         );
     }

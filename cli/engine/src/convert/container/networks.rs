@@ -20,7 +20,7 @@ const SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
-pub(crate) fn from_create_request(request: &CreateRequest) -> Result<(NetworkMode, Vec<EndpointConfig>)> {
+pub(crate) fn parse_network_mode_and_endpoints(request: &CreateRequest) -> Result<(NetworkMode, Vec<EndpointConfig>)> {
     let mode = request.host_config.as_ref().map_or("", |host| host.network_mode.as_str());
     let none = Named::default();
     let asked = request.networking_config.as_ref().and_then(|config| config.endpoints_config.as_ref()).unwrap_or(&none);
@@ -30,7 +30,7 @@ pub(crate) fn from_create_request(request: &CreateRequest) -> Result<(NetworkMod
     let links = request.host_config.as_ref().and_then(|host| host.links.clone().flatten()).unwrap_or_default();
     let links = links.iter().map(|text| parse_link(text)).collect::<Result<Vec<Link>>>()?;
     if let Some(alone) = exclusive_network_mode(mode) {
-        reject_links(&alone, &links)?;
+        reject_links_with_shared_network(&alone, &links)?;
         // Docker ignores the endpoints of a container that shares another's network.
         if !matches!(alone, NetworkMode::Container(_)) && asked.names().any(|name| name != mode) {
             return Err(Error::bad_argument(
@@ -95,7 +95,7 @@ fn parse_link(text: &str) -> Result<Link> {
     Ok(Link { container: container.trim_start_matches('/').to_owned(), alias: alias.to_owned() })
 }
 
-fn reject_links(mode: &NetworkMode, links: &[Link]) -> Result<()> {
+fn reject_links_with_shared_network(mode: &NetworkMode, links: &[Link]) -> Result<()> {
     let name = match mode {
         NetworkMode::Host => "host type networking",
         NetworkMode::Container(_) => "container type network",
@@ -120,7 +120,7 @@ fn aliases_unsupported_error() -> Error {
 pub(crate) fn to_endpoint_config(name: &str, settings: &EndpointSettings) -> Result<EndpointConfig> {
     let network = if matches!(name, "" | "default") { DEFAULT_BRIDGE } else { name };
     reject_unknown_fields(&settings.other)?;
-    let (interface, sysctls) = interface_options(settings.driver_opts.clone().unwrap_or_default())?;
+    let (interface, sysctls) = parse_interface_options(settings.driver_opts.clone().unwrap_or_default())?;
     let addresses = settings.ipam_config.clone().unwrap_or_default();
     let aliases = settings.aliases.clone().unwrap_or_default();
     if network == DEFAULT_BRIDGE && !aliases.is_empty() {
@@ -142,7 +142,7 @@ pub(crate) fn to_endpoint_config(name: &str, settings: &EndpointSettings) -> Res
             .link_local_ips
             .iter()
             .flatten()
-            .map(|text| parse_link_local(text))
+            .map(|text| parse_link_local_address(text))
             .collect::<Result<_>>()?,
         interface,
         sysctls,
@@ -168,16 +168,16 @@ fn is_generated_mac(settings: &EndpointSettings) -> bool {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`]. Other options are ignored, as Docker's drivers do.
-pub(crate) fn interface_options(
+pub(crate) fn parse_interface_options(
     mut options: BTreeMap<String, String>,
 ) -> Result<(Option<String>, BTreeMap<String, String>)> {
     let interface = options.remove(INTERFACE_OPTION).filter(|name| !name.is_empty());
     let sysctls = options.remove(SYSCTLS_OPTION).filter(|text| !text.is_empty());
-    Ok((interface, sysctls.as_deref().map_or_else(|| Ok(BTreeMap::new()), interface_sysctls)?))
+    Ok((interface, sysctls.as_deref().map_or_else(|| Ok(BTreeMap::new()), parse_interface_sysctls)?))
 }
 
 /// Any other address could be another container's.
-fn parse_link_local(text: &str) -> Result<IpAddr> {
+fn parse_link_local_address(text: &str) -> Result<IpAddr> {
     match text.parse() {
         Ok(IpAddr::V4(address)) if address.is_link_local() => Ok(address.into()),
         Ok(IpAddr::V6(address)) if address.is_unicast_link_local() => Ok(address.into()),
@@ -185,7 +185,7 @@ fn parse_link_local(text: &str) -> Result<IpAddr> {
     }
 }
 
-fn interface_sysctls(text: &str) -> Result<BTreeMap<String, String>> {
+fn parse_interface_sysctls(text: &str) -> Result<BTreeMap<String, String>> {
     let read = |setting: &str| {
         let (name, value) = setting.split_once('=')?;
         let parts: Vec<&str> = name.split('.').collect();
@@ -201,7 +201,7 @@ fn interface_sysctls(text: &str) -> Result<BTreeMap<String, String>> {
 }
 
 /// The driver options requested for an endpoint, as `inspect` shows them.
-pub(crate) fn driver_options(asked: &EndpointConfig) -> Option<BTreeMap<String, String>> {
+pub(crate) fn to_docker_driver_options(asked: &EndpointConfig) -> Option<BTreeMap<String, String>> {
     if !asked.driver_options.is_empty() {
         return Some(asked.driver_options.clone());
     }
@@ -214,7 +214,7 @@ pub(crate) fn driver_options(asked: &EndpointConfig) -> Option<BTreeMap<String, 
 }
 
 /// The mode's name, for the warning about discarded ports.
-pub(crate) fn mode_name(mode: &NetworkMode) -> &'static str {
+pub(crate) fn network_mode_name(mode: &NetworkMode) -> &'static str {
     match mode {
         NetworkMode::Host => "host",
         NetworkMode::None => "none",
@@ -232,7 +232,7 @@ mod tests {
         let body = format!(
             r#"{{"HostConfig":{{"NetworkMode":"{mode}"}},"NetworkingConfig":{{"EndpointsConfig":{endpoints}}}}}"#
         );
-        let (mode, endpoints) = from_create_request(&serde_json::from_str(&body).unwrap())?;
+        let (mode, endpoints) = parse_network_mode_and_endpoints(&serde_json::from_str(&body).unwrap())?;
         Ok((mode, endpoints.into_iter().map(|endpoint| endpoint.network).collect()))
     }
 
@@ -254,7 +254,7 @@ mod tests {
             let links = r#"["db","/redis:/web/cache"]"#;
             let body =
                 format!(r#"{{"HostConfig":{{"NetworkMode":"{mode}","Links":{links}}},"NetworkingConfig":{networks}}}"#);
-            from_create_request(&serde_json::from_str(&body).unwrap())
+            parse_network_mode_and_endpoints(&serde_json::from_str(&body).unwrap())
         };
         let link = |container: &str, alias: &str| Link { container: container.to_owned(), alias: alias.to_owned() };
         for (mode, network) in [("default", "bridge"), ("app", "app")] {
@@ -279,8 +279,8 @@ mod tests {
         let read = to_endpoint_config("app", &settings).unwrap();
         assert_eq!((read.interface.as_deref(), read.link_local.len()), (Some("lan0"), 2));
         assert_eq!(read.sysctls["net.ipv4.conf.IFNAME.forwarding"], "1");
-        assert_eq!(driver_options(&read), settings.driver_opts);
-        assert_eq!(driver_options(&EndpointConfig::default()), None);
+        assert_eq!(to_docker_driver_options(&read), settings.driver_opts);
+        assert_eq!(to_docker_driver_options(&EndpointConfig::default()), None);
     }
 
     #[test]

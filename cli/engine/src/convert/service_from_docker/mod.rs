@@ -18,8 +18,8 @@ use super::enum_names::{EnumName, MASQUERADE};
 use super::{generic_resources, privileges};
 use crate::ErrorKind;
 use crate::convert::RUNTIME;
-use crate::convert::container::config::device;
-use crate::convert::container::mounts::from_docker;
+use crate::convert::container::config::parse_device_mapping;
+use crate::convert::container::mounts::parse_docker_mount;
 use crate::docker::create::{DeviceMapping, HealthConfig};
 use crate::docker::mount::{self as docker_mount, Driver};
 use crate::docker::{reject_if_set, reject_unknown_fields, service as docker};
@@ -46,7 +46,7 @@ fn parse_enum<T: EnumName>(given: Option<&str>, refused: impl FnOnce(&str) -> St
     }
 }
 
-fn invalid(what: &str) -> impl FnOnce(&str) -> String {
+fn invalid_value_message(what: &str) -> impl FnOnce(&str) -> String {
     move |word| format!("invalid {what}: {word:?}")
 }
 
@@ -247,9 +247,11 @@ pub(crate) fn to_proto_port(port: &docker::PortConfig) -> Result<PortConfig> {
         host_ip: port.host_ip.clone().unwrap_or_default(),
         ..PortConfig::default()
     };
-    wanted.set_protocol(parse_enum(port.protocol.as_deref(), invalid("PortConfig.Protocol"))?.unwrap_or_default());
+    wanted.set_protocol(
+        parse_enum(port.protocol.as_deref(), invalid_value_message("PortConfig.Protocol"))?.unwrap_or_default(),
+    );
     wanted.set_publish_mode(
-        parse_enum(port.publish_mode.as_deref(), invalid("PortConfig.PublishMode"))?.unwrap_or_default(),
+        parse_enum(port.publish_mode.as_deref(), invalid_value_message("PortConfig.PublishMode"))?.unwrap_or_default(),
     );
     wanted.masquerade = match port.source.as_deref() {
         None | Some("" | "client") => false,
@@ -382,11 +384,11 @@ fn merge_resources(requirements: &mut ResourceRequirements, given: &docker::Reso
             return Err(Error::bad_argument("--limit-pids cannot be negative"));
         }
         reject_if_present("GenericResources", given.generic_resources.as_ref())?;
-        merge_amounts(&mut requirements.limits, given);
+        merge_resource_amounts(&mut requirements.limits, given);
         set_if_some(&mut requirements.limit_pids, given.pids.as_ref());
     }
     if let Some(given) = &given.reservations {
-        merge_amounts(&mut requirements.reservations, given);
+        merge_resource_amounts(&mut requirements.reservations, given);
         if let Some(resources) = &given.generic_resources {
             requirements.reservations.get_or_insert_default().generic =
                 generic_resources::parse_reservations(resources)?;
@@ -401,7 +403,7 @@ fn merge_resources(requirements: &mut ResourceRequirements, given: &docker::Reso
     Ok(())
 }
 
-fn merge_amounts(amounts: &mut Option<Resources>, given: &docker::Amounts) {
+fn merge_resource_amounts(amounts: &mut Option<Resources>, given: &docker::Amounts) {
     // An empty object asks for nothing.
     if given.nano_cpus.is_some() || given.memory_bytes.is_some() {
         let amounts = amounts.get_or_insert_default();
@@ -530,7 +532,7 @@ pub(crate) fn to_proto_device(given: &DeviceMapping) -> Result<Device> {
     if is_cdi_device(name) {
         return Ok(Device { source: name.clone(), target: name.clone(), permissions: String::new() });
     }
-    let wanted = device(given)?;
+    let wanted = parse_device_mapping(given)?;
     let source = wanted.source.to_string_lossy().into_owned();
     Ok(Device { source, target: wanted.target, permissions: wanted.permissions })
 }
@@ -556,12 +558,12 @@ fn merge_health_check(check: &mut HealthCheck, given: &HealthConfig) {
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an invalid mount, [`ErrorKind::NotSupported`] for options that tasks do not support.
 pub(crate) fn to_proto_mount(given: &docker_mount::Mount) -> Result<Mount> {
-    let wanted = from_docker(given)?;
+    let wanted = parse_docker_mount(given)?;
     reject_if_set("BindOptions.NonRecursive", &wanted.not_recursive)?;
     reject_if_set("BindOptions.ReadOnlyNonRecursive", &wanted.writable_below)?;
     reject_if_set("TmpfsOptions.Options", &wanted.tmpfs_options)?;
-    mount::check(&wanted).map_err(Error::bad_argument)?;
-    Ok(mount::to_api(&wanted))
+    mount::validate_mount(&wanted).map_err(Error::bad_argument)?;
+    Ok(mount::to_proto_mount_spec(&wanted))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::convert::container::mounts::to_docker;
 use crate::convert::service_to_docker;
-use crate::mount::{Kind, MountSpec, from_api};
+use crate::mount::{Kind, MountSpec, from_proto_mount};
 
 fn read(body: Value) -> Result<ServiceSpec> {
     to_proto_spec(&serde_json::from_value(body).unwrap())
@@ -87,7 +87,7 @@ fn a_mount_reaches_its_node_as_it_was_asked_for() {
         ..MountSpec::default()
     };
     for spec in [spec, memory, bind, image] {
-        assert_eq!(from_api(&super::to_proto_mount(&to_docker(&spec)).unwrap()), spec);
+        assert_eq!(from_proto_mount(&super::to_proto_mount(&to_docker(&spec)).unwrap()), spec);
     }
 }
 
@@ -102,7 +102,7 @@ fn what_cannot_be_is_refused_by_name() {
     for (container, name) in [
         (json!({"Secrets": [{"SecretName": "x", "File": {"UID": "me"}}]}), "invalid uid of x"),
         (json!({"Configs": [{"ConfigName": "x", "Runtime": {}}]}), "for the runtime"),
-        (json!({"Privileges": {"CredentialSpec": {"Config": "x"}}}), "for containers of Windows"),
+        (json!({"Privileges": {"CredentialSpec": {"Config": "x"}}}), "only to Windows containers"),
         (json!({"Mounts": [{"Type": "npipe", "Target": "/x"}]}), "mount type unknown"),
         (json!({"Mounts": [{"Type": "volume", "Target": "/x", "ClusterOptions": {"A": 1}}]}), "ClusterOptions"),
         (json!({"Mounts": [{"Type": "volume", "Target": "/x", "ImageOptions": {"Subpath": "y"}}]}), "ImageOptions"),

@@ -13,7 +13,7 @@ use skep_common::id_map::IdMap;
 use skep_image::ImageId;
 use skep_runtime::Roots;
 
-use super::{BUILDAH, remove_or_warn};
+use super::{BUILDAH, remove_directory_or_warn};
 use crate::docker::usage::BuildCache;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -37,7 +37,7 @@ impl Engine {
     pub fn prune_builds(&self, filters: &Filters) -> Result<u64> {
         self.require_root()?;
         let cache = Cache::new(self.roots());
-        let is_meant = matches_prune_filters(filters, cache.used_at(), Timestamp::now())?;
+        let is_meant = matches_prune_filters(filters, cache.last_used_at(), Timestamp::now())?;
         let Some(_alone) = FileLock::attempt_existing(&cache.lock_path()).ok().flatten().filter(|_| is_meant) else {
             return Ok(0);
         };
@@ -47,7 +47,7 @@ impl Engine {
     }
 
     /// The whole build cache as one record.
-    pub(crate) fn build_cache(&self) -> Option<BuildCache> {
+    pub(crate) fn build_cache_usage(&self) -> Option<BuildCache> {
         let size = i64::try_from(Cache::new(self.roots()).size()).unwrap_or(i64::MAX);
         (size > 0).then(|| BuildCache { id: BUILDAH.to_owned(), kind: KIND.to_owned(), size, ..BuildCache::default() })
     }
@@ -74,29 +74,29 @@ impl Cache {
     }
 
     /// When the last build started. A cache without the marker file counts as very old.
-    fn used_at(&self) -> Timestamp {
+    fn last_used_at(&self) -> Timestamp {
         let written = fs::metadata(self.last_used_path()).and_then(|mark| mark.modified()).ok();
         written.and_then(|time| Timestamp::try_from(time).ok()).unwrap_or(Timestamp::UNIX_EPOCH)
     }
 
-    fn storage(&self) -> PathBuf {
+    fn storage_path(&self) -> PathBuf {
         self.directory.join("storage")
     }
 
     /// Takes a shared lock on the cache for one build.
     pub(super) fn lock_shared(&self) -> Result<FileLock> {
         make_directory(&self.directory)?;
-        if let Some(_alone) = FileLock::attempt(&self.lock_path())? {
-            self.clean_up();
+        if let Some(_alone) = FileLock::try_exclusive(&self.lock_path())? {
+            self.remove_stale_entries();
         }
         let lock = FileLock::shared(&self.lock_path())?;
         fs::write(self.last_used_path(), "\n").map_err(Error::file("write", &self.last_used_path()))?;
         Ok(lock)
     }
 
-    pub(super) fn buildah(&self) -> Command {
+    pub(super) fn new_buildah_command(&self) -> Command {
         let mut command = Command::new(BUILDAH);
-        command.arg("--root").arg(self.storage()).arg("--runroot").arg(&self.run);
+        command.arg("--root").arg(self.storage_path()).arg("--runroot").arg(&self.run);
         if let Some((user, group)) = rootless_ids() {
             // Otherwise buildah assumes that it is the host's root: it also runs rootless users in their own user
             // namespace.
@@ -108,8 +108,8 @@ impl Cache {
         command
     }
 
-    fn clean_up(&self) {
-        if !self.storage().exists() {
+    fn remove_stale_entries(&self) {
+        if !self.storage_path().exists() {
             return;
         }
         if self.is_under_disk_pressure() {
@@ -118,7 +118,7 @@ impl Cache {
         // Containers of builds that were killed.
         self.run_buildah(&["rm", "--all"]);
         let listed = self.run_buildah(&["images", "--noheading", "--format", "{{.Name}}:{{.Tag}}"]);
-        let names: Vec<&str> = mutable_names(&listed).collect();
+        let names: Vec<&str> = mutable_image_names(&listed).collect();
         if !names.is_empty() {
             self.run_buildah(&[&["rmi"][..], &names].concat());
         }
@@ -126,31 +126,31 @@ impl Cache {
 
     /// Runs buildah and returns its output. Failures are ignored.
     fn run_buildah(&self, words: &[&str]) -> String {
-        let told = self.buildah().args(words).stderr(Stdio::null()).output();
+        let told = self.new_buildah_command().args(words).stderr(Stdio::null()).output();
         told.map(|told| String::from_utf8_lossy(&told.stdout).into_owned()).unwrap_or_default()
     }
 
     fn is_under_disk_pressure(&self) -> bool {
         rustix::fs::statvfs(&self.directory).is_ok_and(|disk| {
             let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-            should_evict(bytes(disk.f_bavail), bytes(disk.f_blocks), || self.size())
+            should_evict_cache(bytes(disk.f_bavail), bytes(disk.f_blocks), || self.size())
         })
     }
 
     fn size(&self) -> u64 {
-        directory_size(&self.storage()).disk_bytes
+        directory_size(&self.storage_path()).disk_bytes
     }
 
     fn clear(&self) {
-        remove_or_warn(&self.storage());
-        remove_or_warn(&self.run);
+        remove_directory_or_warn(&self.storage_path());
+        remove_directory_or_warn(&self.run);
     }
 }
 
 /// Whether the filters match the build cache. To Docker it is one record: regular, not in use and shared with no image,
 /// so it is pruned even without `all`.
 fn matches_prune_filters(filters: &Filters, used_at: Timestamp, now: Timestamp) -> Result<bool> {
-    filters.accept(&FILTERS)?;
+    filters.reject_unknown_keys(&FILTERS)?;
     let ages = ["until", "unused-for"].into_iter().flat_map(|key| filters.values(key));
     let limits = ages.map(|text| parse_time_arg(text, now)).collect::<Result<Vec<_>>>()?;
     let [in_use, shared, private] = ["inuse", "shared", "private"].map(|key| filters.flag(key));
@@ -159,9 +159,9 @@ fn matches_prune_filters(filters: &Filters, used_at: Timestamp, now: Timestamp) 
         && shared? != Some(true)
         && private? != Some(false)
         && filters.names("id")?.has(BUILDAH)
-        && filters.any("type", |kind| kind == KIND)
-        && filters.any("parent", str::is_empty)
-        && filters.any("description", str::is_empty)
+        && filters.any_value_matches("type", |kind| kind == KIND)
+        && filters.any_value_matches("parent", str::is_empty)
+        && filters.any_value_matches("description", str::is_empty)
         && filters.matches_label_filters(&BTreeMap::new()))
 }
 
@@ -172,18 +172,18 @@ fn rootless_ids() -> Option<(u32, u32)> {
 }
 
 /// The name by which an image that was brought from here is known.
-pub(super) fn cached_base_name(id: &ImageId) -> String {
+pub(super) fn cached_base_image_name(id: &ImageId) -> String {
     format!("{BASE_IMAGE_PREFIX}/{}", id.0.hex())
 }
 
 /// The names in buildah's list that may mean another image by now, here or at their registry.
-fn mutable_names(listed: &str) -> impl Iterator<Item = &str> {
+fn mutable_image_names(listed: &str) -> impl Iterator<Item = &str> {
     listed.lines().filter(|name| !name.ends_with(":<none>") && !name.starts_with(BASE_IMAGE_PREFIX))
 }
 
 /// Whether to remove the cache because the disk is nearly full and the cache is larger than the free space. The size is
 /// slow to compute, so it is read only for a nearly full disk.
-fn should_evict(free: u64, whole: u64, size: impl FnOnce() -> u64) -> bool {
+fn should_evict_cache(free: u64, whole: u64, size: impl FnOnce() -> u64) -> bool {
     free < whole / 10 && size() > free
 }
 
@@ -225,15 +225,15 @@ mod tests {
 
     #[test]
     fn names_are_forgotten_and_ids_are_not() {
-        let kept = cached_base_name(&ImageId(Digest::of(b"{}")));
+        let kept = cached_base_image_name(&ImageId(Digest::of(b"{}")));
         let listed = format!("<none>:<none>\n{kept}:latest\ndocker.io/library/alpine:latest\nquay.io/x:<none>\n");
-        assert_eq!(mutable_names(&listed).collect::<Vec<_>>(), ["docker.io/library/alpine:latest"]);
+        assert_eq!(mutable_image_names(&listed).collect::<Vec<_>>(), ["docker.io/library/alpine:latest"]);
     }
 
     #[test]
     fn a_cache_leaves_room_on_a_full_disk() {
-        assert!(should_evict(9, 100, || 10));
-        assert!(!should_evict(9, 100, || 9));
-        assert!(!should_evict(10, 100, || unreachable!("nobody waits for it without need")));
+        assert!(should_evict_cache(9, 100, || 10));
+        assert!(!should_evict_cache(9, 100, || 9));
+        assert!(!should_evict_cache(10, 100, || unreachable!("nobody waits for it without need")));
     }
 }

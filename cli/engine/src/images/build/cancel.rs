@@ -13,7 +13,7 @@ use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
 /// Runs a program to its end. Once the other end of `wanted` is closed, it is killed with all that it has started.
-pub(super) fn run(command: &mut Command, wanted: Option<&OwnedFd>) -> io::Result<ExitStatus> {
+pub(super) fn run_cancellable_command(command: &mut Command, wanted: Option<&OwnedFd>) -> io::Result<ExitStatus> {
     let Some(wanted) = wanted else { return command.status() };
     let (over, running) = io::pipe()?;
     // What is killed is a group of its own.
@@ -53,11 +53,11 @@ mod tests {
     fn what_nobody_wants_any_more_ends_with_all_that_it_has_started() {
         let (wanted, wants) = io::pipe().unwrap();
         let wanted = OwnedFd::from(wanted);
-        assert!(run(&mut Command::new("true"), Some(&wanted)).unwrap().success());
+        assert!(run_cancellable_command(&mut Command::new("true"), Some(&wanted)).unwrap().success());
         let (mut output, input) = io::pipe().unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", "sleep 1000 & echo; wait"]).stdout(input);
-        let running = thread::spawn(move || run(&mut command, Some(&wanted)));
+        let running = thread::spawn(move || run_cancellable_command(&mut command, Some(&wanted)));
         output.read_exact(&mut [0]).unwrap();
         drop(wants);
         assert_eq!(running.join().unwrap().unwrap().signal(), Some(9));

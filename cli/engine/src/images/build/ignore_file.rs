@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::BuildImage;
 
 /// The patterns of the context's `.dockerignore` for `--ignorefile`, if they need rewriting and no other ignore file has priority.
-pub(super) fn normalised(request: &BuildImage) -> Option<String> {
+pub(super) fn normalised_ignore_patterns(request: &BuildImage) -> Option<String> {
     let context = Path::new(&request.context);
     let dockerfile = request.values("file").next().unwrap_or("Dockerfile");
     let own = [".dockerignore", ".containerignore"].map(|suffix| format!("{dockerfile}{suffix}"));
@@ -18,12 +18,12 @@ pub(super) fn normalised(request: &BuildImage) -> Option<String> {
     // A link in an uploaded context could point at a file of the host.
     path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
     let text = fs::read_to_string(path).ok()?;
-    let patterns = trimmed(&text);
+    let patterns = trim_patterns(&text);
     (!patterns.lines().eq(text.lines())).then_some(patterns)
 }
 
 /// Removes a byte order mark, and the spaces around a pattern and after its `!`.
-fn trimmed(text: &str) -> String {
+fn trim_patterns(text: &str) -> String {
     let lines = text.trim_start_matches('\u{feff}').lines().map(|line| match line.trim().strip_prefix('!') {
         Some(exception) => format!("!{}\n", exception.trim()),
         None => format!("{}\n", line.trim()),
@@ -35,6 +35,6 @@ fn trimmed(text: &str) -> String {
 mod tests {
     #[test]
     fn spaces_and_a_byte_order_mark_are_removed() {
-        assert_eq!(super::trimmed("\u{feff}a b\r\n c \n! d/e  \n"), "a b\nc\n!d/e\n");
+        assert_eq!(super::trim_patterns("\u{feff}a b\r\n c \n! d/e  \n"), "a b\nc\n!d/e\n");
     }
 }

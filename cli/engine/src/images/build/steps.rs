@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use skep_runtime::Roots;
 use skep_runtime::oci::Containers;
 
-use super::remove_or_warn;
+use super::remove_directory_or_warn;
 use crate::error::{Error, Result};
 
 /// What skep is called where it is an OCI runtime and nothing else.
@@ -38,7 +38,7 @@ impl StepContainers {
                 tracing::warn!(container.id = step.id, %error, "cannot delete a step container of a finished build");
             }
         }
-        remove_or_warn(&self.state);
+        remove_directory_or_warn(&self.state);
     }
 }
 

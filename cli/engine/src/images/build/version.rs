@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 pub(super) struct Version(pub(super) u32, pub(super) u32);
 
 impl Version {
-    pub(super) fn installed() -> Result<Self> {
+    pub(super) fn detect_installed() -> Result<Self> {
         let output = Command::new(BUILDAH).arg("--version").stdin(Stdio::null()).output();
         let text =
             output.as_ref().map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
@@ -37,7 +37,7 @@ impl Version {
     }
 
     /// Makes images and steps like Docker's: no label of buildah's, and Docker's default capabilities.
-    pub(super) fn docker_compatibility(self) -> &'static [&'static str] {
+    pub(super) fn docker_compatibility_flags(self) -> &'static [&'static str] {
         const FLAGS: [&str; 2] =
             ["--cap-add=CAP_AUDIT_WRITE,CAP_MKNOD,CAP_NET_RAW,CAP_SYS_CHROOT", "--identity-label=false"];
         if self >= Self(1, 25) { &FLAGS } else { &FLAGS[..1] }
@@ -56,6 +56,6 @@ mod tests {
         assert_eq!(flags(22), ["--pull=false", "--pull-always"]);
         assert_eq!(flags(28), ["--pull=false", "--pull=always"]);
         assert_eq!(flags(43), ["--pull=missing", "--pull=always"]);
-        assert!(!Version(1, 22).docker_compatibility().contains(&"--identity-label=false"));
+        assert!(!Version(1, 22).docker_compatibility_flags().contains(&"--identity-label=false"));
     }
 }

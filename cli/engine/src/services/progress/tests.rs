@@ -37,7 +37,7 @@ fn message(service: Service, tasks: Vec<Task>) -> WatchServiceResponse {
 
 fn seen(message: WatchServiceResponse) -> ServiceSnapshot {
     let mut seen = ServiceSnapshot::default();
-    seen.apply(message);
+    seen.apply_watch_message(message);
     seen
 }
 
@@ -48,7 +48,7 @@ struct Looks(Convergence, VecDeque<Event>);
 impl Looks {
     fn at(&mut self, message: &WatchServiceResponse, now: Instant) -> bool {
         self.1.clear();
-        self.0.step(&seen(message.clone()), now, &mut self.1).unwrap()
+        self.0.evaluate_snapshot(&seen(message.clone()), now, &mut self.1).unwrap()
     }
 }
 
@@ -81,12 +81,14 @@ fn nobody_waits_for_what_will_not_come() {
         }
         let (seen, mut convergence, start) =
             (seen(message(service, vec![task])), Convergence::default(), Instant::now());
-        assert!(!convergence.step(&seen, start, &mut VecDeque::new()).unwrap());
-        convergence.step(&seen, start + Duration::from_secs(5), &mut VecDeque::new()).map_err(|it| it.to_string())
+        assert!(!convergence.evaluate_snapshot(&seen, start, &mut VecDeque::new()).unwrap());
+        convergence
+            .evaluate_snapshot(&seen, start + Duration::from_secs(5), &mut VecDeque::new())
+            .map_err(|it| it.to_string())
     };
     assert_eq!(end(TaskState::Complete, ""), Ok(true));
     assert!(end(TaskState::Failed, "exit 3").unwrap_err().contains("does not restart it: exit 3"));
-    assert!(end(TaskState::Running, "not changed yet: too many").unwrap_err().contains("as it was: too many"));
+    assert!(end(TaskState::Running, "not changed yet: too many").unwrap_err().contains("old settings: too many"));
 }
 
 #[test]
@@ -98,11 +100,11 @@ fn what_is_told_in_parts_comes_to_the_same() {
     };
     let mut seen = seen(message(service(2), vec![task(1, TaskState::Running, 7), task(2, TaskState::Starting, 7)]));
     let states = |seen: &ServiceSnapshot| seen.tasks.values().map(|task| task.state()).collect::<Vec<_>>();
-    seen.apply(part(vec![task(2, TaskState::Running, 7)], &[]));
+    seen.apply_watch_message(part(vec![task(2, TaskState::Running, 7)], &[]));
     assert_eq!(states(&seen), [TaskState::Running; 2]);
-    seen.apply(part(vec![task(3, TaskState::Starting, 7)], &["t1"]));
+    seen.apply_watch_message(part(vec![task(3, TaskState::Starting, 7)], &["t1"]));
     assert_eq!(states(&seen), [TaskState::Running, TaskState::Starting]);
-    seen.apply(message(service(2), vec![]));
+    seen.apply_watch_message(message(service(2), vec![]));
     assert!(states(&seen).is_empty(), "an earlier release tells all each time");
 }
 
@@ -175,7 +177,9 @@ fn a_job_is_followed_until_it_is_done_or_has_failed_for_good() {
         let tasks = vec![of(4, 1, complete), of(4, 2, complete), last];
         let seen = seen(message(job.clone(), tasks));
         let mut events = VecDeque::new();
-        Convergence::default().step(&seen, Instant::now(), &mut events).map(|ended| (ended, events.pop_back()))
+        Convergence::default()
+            .evaluate_snapshot(&seen, Instant::now(), &mut events)
+            .map(|ended| (ended, events.pop_back()))
     };
     assert_eq!(end(of(4, 3, complete)).unwrap(), (true, Some(Event::JobComplete)));
     assert!(!end(of(4, 3, failed)).unwrap().0, "it will be made again");
@@ -194,7 +198,11 @@ fn a_paused_update_is_an_error() {
     let paused =
         UpdateStatus { state: UpdateState::Paused.into(), message: "why".to_owned(), ..UpdateStatus::default() };
     let service = Service { update_status: Some(paused), ..service(1) };
-    let step = Convergence::default().step(&seen(message(service, Vec::new())), Instant::now(), &mut VecDeque::new());
+    let step = Convergence::default().evaluate_snapshot(
+        &seen(message(service, Vec::new())),
+        Instant::now(),
+        &mut VecDeque::new(),
+    );
     assert_eq!(step.unwrap_err().to_string(), "service update paused: why");
 }
 
@@ -216,7 +224,7 @@ async fn the_stream_ends_when_the_service_has_converged() {
         ended: false,
     };
     let mut last = None;
-    while let Some(event) = follower.next().await {
+    while let Some(event) = follower.next_progress_event().await {
         last = Some(event.unwrap());
     }
     assert_eq!(last, Some(Event::Converged("s".to_owned())));
@@ -235,8 +243,8 @@ async fn a_manager_that_goes_away_is_an_error() {
         failure: None,
         ended: false,
     };
-    assert_eq!(follower.next().await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
-    assert!(follower.next().await.is_none());
+    assert_eq!(follower.next_progress_event().await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
+    assert!(follower.next_progress_event().await.is_none());
 }
 
 #[test]
@@ -252,8 +260,10 @@ fn nobody_waits_for_a_global_service_whose_nodes_are_all_paused() {
             told.tasks.push(Task { id: id.to_owned(), node_id: id.to_owned(), ..task(0, TaskState::Running, 3) });
         }
         let (seen, mut convergence, start) = (seen(told), Convergence::default(), Instant::now());
-        assert!(!convergence.step(&seen, start, &mut VecDeque::new()).unwrap());
-        convergence.step(&seen, start + Duration::from_secs(5), &mut VecDeque::new()).map_err(|it| it.to_string())
+        assert!(!convergence.evaluate_snapshot(&seen, start, &mut VecDeque::new()).unwrap());
+        convergence
+            .evaluate_snapshot(&seen, start + Duration::from_secs(5), &mut VecDeque::new())
+            .map_err(|it| it.to_string())
     };
     assert_eq!(end(NodeAvailability::Active), Ok(false));
     assert!(end(NodeAvailability::Pause).unwrap_err().contains("takes tasks again"));

@@ -17,42 +17,44 @@ use crate::format::build::BuildDisplay;
 use crate::parse::{build as parse, env};
 
 /// The variable with the BuildKit address, which Docker uses too.
-pub(super) const HOST: &str = "BUILDKIT_HOST";
+pub(super) const HOST_VARIABLE: &str = "BUILDKIT_HOST";
 /// `buildctl`'s `--tlsdir` and `--tlsservername`.
-const CERTIFICATES: &str = "BUILDKIT_TLSDIR";
-const SERVER_NAME: &str = "BUILDKIT_TLSSERVERNAME";
+const TLS_DIR_VARIABLE: &str = "BUILDKIT_TLSDIR";
+const TLS_SERVER_NAME_VARIABLE: &str = "BUILDKIT_TLSSERVERNAME";
 /// How often the progress display is redrawn.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// The exit code after Ctrl+C.
-const INTERRUPTED: i32 = 130;
+const INTERRUPTED_EXIT_CODE: i32 = 130;
 
 /// The BuildKit daemon that the environment configures, if any.
-pub(crate) fn server() -> Option<BuildKit> {
-    let variable = |name| env::process_variable(name).filter(|value| !value.is_empty());
+pub(crate) fn daemon_from_environment() -> Option<BuildKit> {
+    let variable = |name| env::read_process_variable(name).filter(|value| !value.is_empty());
     Some(BuildKit {
-        address: variable(HOST)?,
-        certificates: variable(CERTIFICATES).map(PathBuf::from),
-        server_name: variable(SERVER_NAME),
+        address: variable(HOST_VARIABLE)?,
+        certificates: variable(TLS_DIR_VARIABLE).map(PathBuf::from),
+        server_name: variable(TLS_SERVER_NAME_VARIABLE),
     })
 }
 
 /// Builds, and shows it in the way that `progress` names.
-pub(super) fn build(
+pub(super) fn build_with_buildkit(
     node: &Node,
     args: &Build,
     progress: &str,
     server: &BuildKit,
     mut request: BuildImage,
 ) -> Result<BuildResult> {
-    let (mut output, destination) = output(args)?;
+    let (mut output, destination) = resolve_exporter(args)?;
     for (name, text) in [("provenance", &args.provenance), ("sbom", &args.sbom)] {
-        let Some(attributes) = text.as_deref().and_then(parse::attestation) else { continue };
+        let Some(attributes) = text.as_deref().and_then(parse::parse_attestation_flag) else { continue };
         if output.kind == "docker" {
             bail!("--{name} is only stored with an image pushed to a registry: add --push, and leave out --load");
         }
         request.options.push((name.to_owned(), attributes));
     }
-    let work = |output, target| run_with_progress(node, progress, server, request, session(args, output, target)?);
+    let work = |output, target| {
+        run_with_progress(node, progress, server, request, create_build_session(args, output, target)?)
+    };
     let kind = output.kind.clone();
     match (kind.as_str(), destination) {
         ("docker", None) => work(output, BuildTarget::Images),
@@ -64,7 +66,7 @@ pub(super) fn build(
         (_, Some(path)) => {
             let path = Some(path.as_str()).filter(|path| *path != "-");
             let mut built = BuildResult::default();
-            archive::write(path, "save what was built", |file: &File| {
+            archive::write_to_file_or_stdout(path, "save what was built", |file: &File| {
                 built = work(output, BuildTarget::Archive(file.try_clone()?))?;
                 Ok(())
             })?;
@@ -75,10 +77,10 @@ pub(super) fn build(
 }
 
 /// The BuildKit exporter and its destination. An image to be both loaded and pushed is loaded first.
-fn output(args: &Build) -> Result<(BuildPlace, Option<String>)> {
+fn resolve_exporter(args: &Build) -> Result<(BuildPlace, Option<String>)> {
     let usual = if args.push && !args.load { "type=registry" } else { "type=docker" };
     let (mut output, destination) =
-        parse::output(args.output.as_deref().unwrap_or(usual)).map_err(|error| anyhow!(error))?;
+        parse::parse_output_flag(args.output.as_deref().unwrap_or(usual)).map_err(|error| anyhow!(error))?;
     let is_kept = output.kind == "docker" && destination.is_none();
     let goes_to_registry = output.kind == "image";
     for (flag, is_done) in [("load", !args.load || is_kept), ("push", !args.push || is_kept || goes_to_registry)] {
@@ -92,10 +94,10 @@ fn output(args: &Build) -> Result<(BuildPlace, Option<String>)> {
     Ok((output, destination))
 }
 
-fn session(args: &Build, output: BuildPlace, target: BuildTarget) -> Result<BuildSession> {
+fn create_build_session(args: &Build, output: BuildPlace, target: BuildTarget) -> Result<BuildSession> {
     let wrong = |error: String| anyhow!(error);
-    let secrets = args.secret.iter().map(|text| parse::secret(text, env::process_variable));
-    let agents = args.ssh.iter().map(|text| parse::ssh_agent(text, env::process_variable));
+    let secrets = args.secret.iter().map(|text| parse::parse_build_secret(text, env::read_process_variable));
+    let agents = args.ssh.iter().map(|text| parse::parse_ssh_agent(text, env::read_process_variable));
     let agents: Vec<(String, PathBuf)> = agents.collect::<Result<_, _>>().map_err(wrong)?;
     for (_, socket) in &agents {
         if !socket.metadata().is_ok_and(|found| found.file_type().is_socket()) {
@@ -103,7 +105,11 @@ fn session(args: &Build, output: BuildPlace, target: BuildTarget) -> Result<Buil
         }
     }
     let caches = |texts: &[String]| -> Result<Vec<BuildPlace>> {
-        let places = texts.iter().map(|text| parse::cache(text)).collect::<Result<Vec<_>, _>>().map_err(wrong)?;
+        let places = texts
+            .iter()
+            .map(|text| parse::parse_cache_locations(text))
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(wrong)?;
         Ok(places.into_iter().flatten().collect())
     };
     Ok(BuildSession {
@@ -128,7 +134,7 @@ fn run_with_progress(
 ) -> Result<BuildResult> {
     let progress = BuildDisplay::new(if request.quiet { "quiet" } else { progress })?;
     let built = context::block_on(async {
-        let hear = |news| progress.record(news);
+        let hear = |news| progress.record_update(news);
         let mut building = pin!(node.engine().build_with_buildkit(server, request, session, &hear));
         let mut interrupt = pin!(tokio::signal::ctrl_c());
         loop {
@@ -137,7 +143,7 @@ fn run_with_progress(
                 built = &mut building => return Ok(built?),
                 _ = &mut interrupt => {
                     let message = "the build was canceled".to_owned();
-                    return Err(Failure { message, code: INTERRUPTED }.into());
+                    return Err(Failure { message, code: INTERRUPTED_EXIT_CODE }.into());
                 }
                 () = tokio::time::sleep(REFRESH_INTERVAL) => progress.refresh(),
             }
@@ -159,8 +165,10 @@ mod tests {
     fn asked(flags: &str) -> Result<(String, bool)> {
         let words = format!("skep build {flags} .");
         let words: Vec<OsString> = words.split_whitespace().map(OsString::from).collect();
-        let Some(Command::Build(args)) = usage::parse(&words).unwrap().command else { bail!("not a build") };
-        let (output, _) = output(&args)?;
+        let Some(Command::Build(args)) = usage::parse_command_line(&words).unwrap().command else {
+            bail!("not a build")
+        };
+        let (output, _) = resolve_exporter(&args)?;
         Ok((output.kind, output.attributes.contains_key("push")))
     }
 
