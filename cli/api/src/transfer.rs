@@ -24,11 +24,11 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use crate::failure::{Failure, Result};
 
-/// Bytes that are passed on at once.
+/// Maximum size of one chunk.
 const CHUNK_SIZE: usize = 64 << 10;
-/// Pieces that wait for the client.
+/// Number of chunks queued for the client.
 const CHUNK_QUEUE_LEN: usize = 4;
-/// How long a client may send or take nothing in the middle of an archive: a thread waits for it.
+/// How long a client may stall in the middle of an archive while a thread waits for it.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Maximum number of concurrent archive transfers. Each holds a blocking thread for as long as its client likes, and a
@@ -60,15 +60,15 @@ pub(crate) struct ActivityGuard {
 
 impl ActivityGuard {
     fn for_request() -> Self {
-        Self::increment(|present| &mut present.guests)
+        Self::increment_activity_count(|present| &mut present.guests)
     }
 
-    /// A program in a container.
+    /// Counts an exec process as activity.
     pub(crate) fn for_exec() -> Self {
-        Self::increment(|present| &mut present.programs)
+        Self::increment_activity_count(|present| &mut present.programs)
     }
 
-    fn increment(count: fn(&mut ActivityCounts) -> &mut usize) -> Self {
+    fn increment_activity_count(count: fn(&mut ActivityCounts) -> &mut usize) -> Self {
         let present = PRESENT.try_with(watch::Sender::clone).ok();
         if let Some(present) = &present {
             present.send_modify(|present| *count(present) += 1);
@@ -103,7 +103,7 @@ pub(crate) async fn run_blocking<T: Send + 'static, E: Into<Failure> + Send + 's
 
 /// Streams what `work` writes as the response body. An error before the first byte becomes the response; a later one
 /// aborts it.
-pub(crate) async fn stream_response<E: Into<Failure> + Send + 'static>(
+pub(crate) async fn stream_blocking_response<E: Into<Failure> + Send + 'static>(
     content_type: &'static str,
     work: impl FnOnce(&mut (dyn Write + Send)) -> std::result::Result<(), E> + Send + 'static,
 ) -> Result<Response> {
@@ -126,7 +126,7 @@ async fn stream_response_with_timeout<E: Into<Failure> + Send + 'static>(
         done.and_then(|()| flushed.map_err(|error| Failure::bad_request(error.to_string())))
     });
     let Some(first) = pieces.recv().await else {
-        // The work ends with what went wrong, if anything did.
+        // The work wrote nothing; return its error, if any.
         working.await.unwrap_or_else(|_| Err(skep_engine::ErrorKind::Internal.into()))?;
         return Ok(response_with_type(content_type, Body::empty()));
     };
@@ -205,9 +205,10 @@ fn with_stall_timeout(bytes: BodyDataStream, patience: Duration) -> impl Stream<
     stream::unfold((bytes, patience), async |(mut bytes, patience)| {
         let piece = match timeout(patience, bytes.next()).await {
             Ok(piece) => piece?.map_err(io::Error::other),
-            Err(_) => {
-                Err(io::Error::new(io::ErrorKind::TimedOut, "the client has stopped in the middle of an archive"))
-            }
+            Err(_) => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "timed out reading the archive: the client stopped sending it",
+            )),
         };
         Some((piece, (bytes, patience)))
     })
@@ -215,7 +216,7 @@ fn with_stall_timeout(bytes: BodyDataStream, patience: Duration) -> impl Stream<
 
 /// Streams progress as one JSON object per line, as Docker does for pull, push and build. An error becomes the last
 /// line, since the status has already been sent.
-pub(crate) fn progress_response<T: Serialize>(
+pub(crate) fn stream_progress_response<T: Serialize>(
     steps: impl futures::Stream<Item = Result<T>> + Send + 'static,
 ) -> Response {
     let lines = steps.map(|step| {
@@ -238,7 +239,7 @@ pub(crate) fn progress_response<T: Serialize>(
 ///
 /// # Errors
 /// The first item is an error.
-pub(crate) async fn check_first_item<T: Send + 'static>(
+pub(crate) async fn propagate_first_stream_error<T: Send + 'static>(
     steps: impl futures::Stream<Item = Result<T>> + Send + 'static,
 ) -> Result<impl futures::Stream<Item = Result<T>> + Send + 'static> {
     let mut steps = Box::pin(steps);
@@ -264,20 +265,21 @@ mod tests {
             });
             Ok(())
         };
-        let answer = stream_response("application/x-tar", work).await.unwrap();
+        let answer = stream_blocking_response("application/x-tar", work).await.unwrap();
         assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), vec![7; 3 * CHUNK_SIZE]);
     }
 
     #[tokio::test]
     async fn an_error_before_the_first_byte_is_the_answer() {
         let refused =
-            stream_response("application/x-tar", |_: &mut (dyn Write + Send)| Err(Failure::bad_request("no"))).await;
+            stream_blocking_response("application/x-tar", |_: &mut (dyn Write + Send)| Err(Failure::bad_request("no")))
+                .await;
         assert_eq!(refused.unwrap_err().message(), "no");
         let cut_off = |output: &mut (dyn Write + Send)| {
             output.write_all(&vec![7; 2 * CHUNK_SIZE]).unwrap();
             Err(Failure::bad_request("no"))
         };
-        let answer = stream_response("application/x-tar", cut_off).await.unwrap();
+        let answer = stream_blocking_response("application/x-tar", cut_off).await.unwrap();
         assert!(answer.into_body().collect().await.is_err());
     }
 

@@ -16,11 +16,13 @@ use skep_base::error::{Error, chain_of};
 
 /// Bytes of one part; BuildKit takes up to 4 MB.
 const CHUNK_BYTES: usize = 128 << 10;
-/// Messages on their way into the answer.
+/// Number of messages queued for a response stream.
 const CHANNEL_CAPACITY: usize = 8;
 
 /// A response stream that `work` feeds for as long as the peer reads it.
-pub(crate) fn response_stream<T, F>(work: impl FnOnce(mpsc::Sender<T>) -> F) -> BoxStream<'static, Result<T, Status>>
+pub(crate) fn create_response_stream<T, F>(
+    work: impl FnOnce(mpsc::Sender<T>) -> F,
+) -> BoxStream<'static, Result<T, Status>>
 where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
@@ -31,7 +33,7 @@ where
 }
 
 /// The bytes that messages carry.
-pub(crate) fn stream_reader<T: 'static>(
+pub(crate) fn messages_to_byte_reader<T: 'static>(
     messages: Streaming<T>,
     data: fn(T) -> Vec<u8>,
 ) -> impl AsyncRead + Send + Unpin + 'static {
@@ -53,7 +55,7 @@ pub(crate) fn read_in_chunks(mut source: impl Read, mut give: impl FnMut(Vec<u8>
     }
 }
 
-/// How BuildKit is told of a failure here.
+/// Converts a local error to a gRPC status for BuildKit.
 pub(crate) fn to_grpc_status(error: &Error) -> Status {
     Status::aborted(chain_of(error))
 }

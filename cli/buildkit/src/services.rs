@@ -25,11 +25,11 @@ use futures::stream::{self, BoxStream};
 use skep_image::CredentialFiles;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::parts::{read_in_chunks, response_stream, to_grpc_status};
+use super::parts::{create_response_stream, read_in_chunks, to_grpc_status};
 use skep_base::blocking::run_blocking;
 use skep_base::error::Error;
 
-/// Where docker.io answers, and by which name BuildKit asks for its credentials.
+/// The host of docker.io, which BuildKit uses when it requests the credentials.
 const DOCKER_HUB: &str = "registry-1.docker.io";
 
 /// A secret that build steps can read and that is not stored in the image.
@@ -72,26 +72,26 @@ impl Auth for AuthService {
     }
 
     async fn fetch_token(&self, _: Request<FetchTokenRequest>) -> Result<Response<FetchTokenResponse>, Status> {
-        Err(tokens_unsupported())
+        Err(tokens_unsupported_status())
     }
 
     async fn get_token_authority(
         &self,
         _: Request<GetTokenAuthorityRequest>,
     ) -> Result<Response<GetTokenAuthorityResponse>, Status> {
-        Err(tokens_unsupported())
+        Err(tokens_unsupported_status())
     }
 
     async fn verify_token_authority(
         &self,
         _: Request<VerifyTokenAuthorityRequest>,
     ) -> Result<Response<VerifyTokenAuthorityResponse>, Status> {
-        Err(tokens_unsupported())
+        Err(tokens_unsupported_status())
     }
 }
 
 /// On this error, BuildKit falls back to requesting the credentials.
-fn tokens_unsupported() -> Status {
+fn tokens_unsupported_status() -> Status {
     Status::unimplemented("fetching tokens is not supported")
 }
 
@@ -109,7 +109,9 @@ impl Secrets for SecretService {
                 let read = run_blocking(move || fs::read(&path).map_err(Error::file("read", &path))).await;
                 read.map_err(|error| to_grpc_status(&error))?
             }
-            None => return Err(Status::not_found(format!("the build was given no secret {id:?}"))),
+            None => {
+                return Err(Status::not_found(format!("build secret {id:?} was not provided: pass it with --secret")));
+            }
         };
         Ok(Response::new(GetSecretResponse { data }))
     }
@@ -126,7 +128,7 @@ impl Upload for UploadService {
         let input = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         let input =
             input.ok_or_else(|| Status::not_found("no build context on standard input, or it was already sent"))?;
-        Ok(Response::new(response_stream(|sender| async move {
+        Ok(Response::new(create_response_stream(|sender| async move {
             let give = move |data| sender.blocking_send(BytesMessage { data }).is_ok();
             run_blocking(move || read_in_chunks(input, give).map_err(Error::Pipe))
                 .await

@@ -45,7 +45,7 @@ use tokio_util::sync::CancellationToken;
 use self::guard::Guard;
 use self::hub::Hub;
 
-/// What is served, and to whom.
+/// The dashboard's configuration.
 #[derive(Debug)]
 pub struct Dashboard {
     /// A manager.
@@ -56,7 +56,7 @@ pub struct Dashboard {
     pub token: Option<Token>,
 }
 
-/// What requests work on.
+/// State shared by the request handlers.
 #[derive(Clone)]
 struct AppState {
     engine: Engine,
@@ -79,32 +79,33 @@ pub async fn serve(
     let hub = Arc::new(Hub::new(engine.clone(), may_change));
     let served = AppState { engine, hub: Arc::clone(&hub), stopping: CancellationToken::new() };
     let stopping = served.stopping.clone();
-    // What pages follow would never end by itself.
+    // The pages' streams would never end by themselves.
     let stop = async {
         stop.await;
         stopping.cancel();
     };
-    let router = routes(served, may_change).layer(from_fn_with_state(Arc::new(Guard::new(token)), guard::check));
+    let router = routes(served, may_change)
+        .layer(from_fn_with_state(Arc::new(Guard::new(token)), guard::enforce_access_control));
     let mut serving = pin!(skep_api::serve_pages(router, vec![listening], terms, &run_root, stop));
-    // Cancel safe: the hub has no end, and serves nobody when the pages are gone.
+    // Cancel safe: the hub never returns, and is not needed once the server has stopped.
     tokio::select! {
         served = &mut serving => served,
-        () = hub.run() => Ok(()),
+        () = hub.watch_while_pages_open() => Ok(()),
     }
 }
 
 fn routes(served: AppState, may_change: bool) -> Router {
     Router::new()
-        .route("/feed", get(feed))
-        .route("/logs/{id}", get(logs::logs))
+        .route("/feed", get(stream_swarm_updates))
+        .route("/logs/{id}", get(logs::stream_service_or_task_logs))
         .merge(changes::routes(may_change))
         .fallback(assets::serve_asset)
         .with_state(served)
 }
 
 /// `GET /feed`: the swarm, then what changes of it.
-async fn feed(State(served): State<AppState>) -> Response {
-    sse_response(served.hub.subscribe(), served.stopping)
+async fn stream_swarm_updates(State(served): State<AppState>) -> Response {
+    sse_response(served.hub.subscribe_to_updates(), served.stopping)
 }
 
 /// A server-sent events response.
@@ -118,7 +119,7 @@ where
 }
 
 /// Encodes one server-sent event.
-fn sse_event(name: &str, said: &impl Serialize) -> Bytes {
+fn encode_sse_event(name: &str, said: &impl Serialize) -> Bytes {
     // JSON has no line breaks of its own.
     let said = serde_json::to_string(said).unwrap_or_default();
     format!("event: {name}\ndata: {said}\n\n").into()

@@ -3,7 +3,12 @@
 //! Whatever happens to the managers, there must be an order of all calls, each taking effect between its start and end,
 //! that explains every response. It prints the manager's number, from 1, for each acknowledged change; the tests use
 //! that to inject faults.
-#![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "this is a program, with a command line")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::print_stdout,
+    reason = "this example is a command-line program, so it \
+                         may read its arguments and print"
+)]
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -202,7 +207,7 @@ impl Client<'_> {
             What::Change => _ = swarm.update_blob(BlobKind::Config, name, &data, None).await?,
             What::Remove => swarm.remove_blob(BlobKind::Config, name).await?,
             What::Read => {
-                let data = swarm.blob(BlobKind::Config, name).await?.spec.data.unwrap_or_default();
+                let data = swarm.get_secret_or_config(BlobKind::Config, name).await?.spec.data.unwrap_or_default();
                 return Ok(Answer::Holds(String::from_utf8_lossy(&data.0).parse().ok()));
             }
         }

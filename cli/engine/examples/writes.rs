@@ -1,7 +1,12 @@
 //! A benchmark of swarm state writes per second through one agent's socket: `writes ROOT RUN_ROOT CLIENTS SECONDS
 //! [read]`. Each client creates configs in sequence, or creates one and reads it repeatedly. `make bench ONLY=writes`
 //! runs it in its own lab.
-#![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "this is a program, with a command line")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::print_stdout,
+    reason = "this example is a command-line program, so it \
+                         may read its arguments and print"
+)]
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -39,7 +44,7 @@ async fn ask(engine: &Engine, client: u32, end: Instant, reads: bool) -> Result<
     let (mut answered, mut id) = (0, None::<String>);
     while Instant::now() < end {
         match &id {
-            Some(id) if reads => drop(swarm.blob(BlobKind::Config, id).await?),
+            Some(id) if reads => drop(swarm.get_secret_or_config(BlobKind::Config, id).await?),
             _ => {
                 let name = Some(format!("{prefix}-{answered}"));
                 let spec = BlobSpec { name, data: Some(Data(b"bench".to_vec())), ..BlobSpec::default() };

@@ -10,13 +10,14 @@ use crate::error::Error;
 const PART_BYTES: usize = 1 << 20;
 
 impl ControlService {
-    /// All that was committed before the call, sealed with the caller's key: the swarm's own keys are in it.
+    /// Streams everything committed before the call, encrypted with the caller's key, as it includes the swarm's own
+    /// keys.
     pub(super) async fn save_snapshot(
         &self,
         request: SaveSnapshotRequest,
     ) -> Result<Stream<SaveSnapshotResponse>, Error> {
-        let view = self.read().await?;
-        let file = crate::backup::write(&view, &request.key, self.surroundings.clock.now_ns())?;
+        let view = self.read_linearizable_view().await?;
+        let file = crate::backup::encode_encrypted_snapshot(&view, &request.key, self.surroundings.clock.now_ns())?;
         let parts: Vec<_> =
             file.chunks(PART_BYTES).map(|data| Ok(SaveSnapshotResponse { data: data.to_vec() })).collect();
         Ok(futures::stream::iter(parts).boxed())

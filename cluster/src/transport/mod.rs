@@ -21,13 +21,15 @@ pub use address::address_towards;
 pub(crate) use address::{join_host_port, parse as parse_address};
 pub(crate) use codec::Protobuf;
 pub use identity::Caller;
-pub(crate) use identity::{IdentityError, identity_of, organizational_unit};
+pub(crate) use identity::{IdentityError, organizational_unit, parse_certificate_identity};
 pub(crate) use managers::Managers;
+#[allow(deprecated)]
+pub use peers::channel_with;
 pub(crate) use peers::{ConnectionKind, channel_to_node, manager_responds};
-pub use peers::{Peers, channel_with};
-pub(crate) use server::{ConnectionLiveness, Peer, listen, serve};
+pub use peers::{Peers, channel_with_tls_config};
+pub(crate) use server::{ConnectionLiveness, Peer, bind_node_listener, serve_grpc_over_tls};
 pub use tls::{Credentials, Tls, pinned_client};
-pub(crate) use tls::{bootstrap_client, external_client, is_signed_by, verify};
+pub(crate) use tls::{bootstrap_client_config, external_client_config, is_signed_by, verify_pem_chain};
 
 use std::net::SocketAddr;
 
@@ -50,7 +52,7 @@ fn set_low_latency(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
 }
 
-/// A failed call in one line: what the peer said, or why it could not be asked.
+/// Describes a failed call in one line: the peer's error, or why the peer was unreachable.
 pub(crate) fn describe_status(status: &tonic::Status) -> String {
     let mut reason = status.message().to_owned();
     let mut source = std::error::Error::source(status);
@@ -81,7 +83,7 @@ pub enum WireError {
         source: rustls_pki_types::pem::Error,
     },
     /// A certificate for which no trusted root vouches now.
-    #[error("the certificate is not one of a trusted root")]
+    #[error("the certificate is not signed by a trusted root CA")]
     Untrusted(#[source] rustls::Error),
     /// A certificate whose subject is not a node of a swarm.
     #[error("the certificate does not name a node of a swarm")]

@@ -24,7 +24,7 @@ pub struct PullOptions {
     pub registry_credentials: Option<Credentials>,
     /// Where images are fetched from.
     pub registries: Registries,
-    /// Where credentials are kept.
+    /// The files that store credentials.
     pub credential_files: CredentialFiles,
     /// What images may be pulled.
     pub policy: PolicyFiles,
@@ -68,13 +68,13 @@ impl PullOptions {
         })
     }
 
-    /// The places for a reference, with the credentials for each.
-    pub(crate) async fn repository(&self, reference: &Reference) -> Result<Repository, PullError> {
-        self.repository_at(reference, self.registries.endpoints(reference).map_err(PullError::Registries)?).await
+    /// The endpoints for a reference, with the credentials for each.
+    pub(crate) async fn repository_client(&self, reference: &Reference) -> Result<Repository, PullError> {
+        self.repository_client_at(reference, self.registries.endpoints(reference).map_err(PullError::Registries)?).await
     }
 
-    /// As [`PullOptions::repository`], but at these places.
-    pub(crate) async fn repository_at(
+    /// As [`PullOptions::repository_client`], but with these endpoints.
+    pub(crate) async fn repository_client_at(
         &self,
         reference: &Reference,
         endpoints: Vec<Endpoint>,
@@ -94,7 +94,7 @@ impl PullOptions {
             let credentials = match given.filter(|_| !endpoint.is_mirror) {
                 Some(given) => Some(given.clone()),
                 None => {
-                    let stored = self.stored_for_endpoint(endpoint).await?;
+                    let stored = self.stored_credentials_for_endpoint(endpoint).await?;
                     hint = stored.trouble.filter(|_| !endpoint.is_mirror);
                     stored.credentials
                 }
@@ -115,7 +115,7 @@ impl PullOptions {
     pub async fn stored_credentials(&self, reference: &Reference) -> Result<Option<Credentials>, PullError> {
         let endpoints = self.registries.endpoints(reference).map_err(PullError::Registries)?;
         let Some(endpoint) = endpoints.iter().find(|endpoint| !endpoint.is_mirror) else { return Ok(None) };
-        match self.stored_for_endpoint(endpoint).await? {
+        match self.stored_credentials_for_endpoint(endpoint).await? {
             StoredCredentials { credentials: None, trouble: Some(reason) } => {
                 let registry = endpoint.registry.clone();
                 Err(PullError::Credentials(AuthError::Withheld { registry, reason }))
@@ -125,10 +125,10 @@ impl PullOptions {
     }
 
     /// The stored credentials of an endpoint. Those of a name that was rewritten to it are not used.
-    async fn stored_for_endpoint(&self, endpoint: &Endpoint) -> Result<StoredCredentials, PullError> {
+    async fn stored_credentials_for_endpoint(&self, endpoint: &Endpoint) -> Result<StoredCredentials, PullError> {
         let (files, registry, repository) =
             (self.credential_files.clone(), endpoint.registry.clone(), endpoint.repository.clone());
-        // A program that keeps them may have to ask its user something.
+        // A credential helper may have to prompt the user.
         run_blocking(move || files.find(&registry, &repository)).await.map_err(PullError::Credentials)
     }
 }

@@ -68,11 +68,11 @@ pub enum RegistryError {
     Status {
         /// Name and port.
         host: String,
-        /// What was asked.
+        /// The request.
         request: String,
         /// The HTTP status.
         status: u16,
-        /// What it said, with a leading separator.
+        /// The registry's message, with a leading separator.
         detail: String,
     },
     /// The registry is rate limiting, and its retry delay is too long to wait for.
@@ -82,7 +82,7 @@ pub enum RegistryError {
     TooManyRequests {
         /// Name and port.
         host: String,
-        /// What it said, with a leading separator.
+        /// The registry's message, with a leading separator.
         detail: String,
         /// When to come back, in seconds.
         seconds: u64,
@@ -92,7 +92,7 @@ pub enum RegistryError {
     ManifestUnknown {
         /// As the user wrote it.
         reference: String,
-        /// What the registry said.
+        /// The registry's message.
         detail: String,
     },
     /// There is no such repository.
@@ -100,7 +100,7 @@ pub enum RegistryError {
     NameUnknown {
         /// As the user wrote it.
         name: String,
-        /// What the registry said.
+        /// The registry's message.
         detail: String,
     },
     /// The repository may not be read.
@@ -108,7 +108,7 @@ pub enum RegistryError {
     Denied {
         /// As the user wrote it.
         name: String,
-        /// What the registry said.
+        /// The registry's message.
         detail: String,
     },
     /// The repository may not be written.
@@ -116,7 +116,7 @@ pub enum RegistryError {
     PushDenied {
         /// As the user wrote it.
         name: String,
-        /// What the registry said.
+        /// The registry's message.
         detail: String,
     },
     /// User and password are wrong.
@@ -124,7 +124,7 @@ pub enum RegistryError {
     Unauthorized {
         /// Name and port.
         host: String,
-        /// What the registry said.
+        /// The registry's message.
         detail: String,
     },
     /// The registry redirects to a forbidden location.
@@ -261,7 +261,7 @@ impl RegistryError {
     }
 
     /// Ranks how informative the error is, to choose among the errors of several endpoints.
-    pub(super) fn specificity(&self) -> u8 {
+    pub(super) fn informativeness_rank(&self) -> u8 {
         match self {
             RegistryError::NotTls { .. } => 0,
             RegistryError::Refused { .. } | RegistryError::Unreachable { .. } => 1,
@@ -311,7 +311,7 @@ impl RegistryError {
     }
 
     /// From an error of the HTTP client.
-    pub(super) fn from_client(host: &str, error: &reqwest::Error) -> RegistryError {
+    pub(super) fn from_http_client_error(host: &str, error: &reqwest::Error) -> RegistryError {
         let host = host.to_owned();
         let mut reason = String::new();
         let mut cause: Option<&(dyn StdError + 'static)> = Some(error);
@@ -322,7 +322,7 @@ impl RegistryError {
                 return RegistryError::Refused { host };
             }
             if let Some(tls) = find_tls_error(current) {
-                return RegistryError::from_tls(host, tls);
+                return RegistryError::from_tls_error(host, tls);
             }
             reason = current.to_string();
             cause = current.source();
@@ -334,7 +334,7 @@ impl RegistryError {
         }
     }
 
-    fn from_tls(host: String, error: &rustls::Error) -> RegistryError {
+    fn from_tls_error(host: String, error: &rustls::Error) -> RegistryError {
         match error {
             rustls::Error::InvalidMessage(_) => RegistryError::NotTls { host },
             other => RegistryError::Certificate { host, reason: other.to_string() },

@@ -1,4 +1,4 @@
-//! `GET /containers/ID/stats`.
+//! Streams a container's resource usage to a client (`GET /containers/ID/stats`).
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use crate::json_stream::JsonStreamFormat;
 use crate::query::{Flag, Query};
 use crate::version::Version;
 
-/// Between two samples.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -31,7 +31,7 @@ pub(super) struct StatsParams {
     one_shot: Flag,
 }
 
-pub(super) async fn stats(
+pub(super) async fn stream_container_stats(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
@@ -41,8 +41,8 @@ pub(super) async fn stats(
     if goes_on && asked.one_shot.0 {
         return Err(Failure::bad_request("cannot have stream=true and one-shot=true"));
     }
-    let samples = node.engine.stats(&id, INTERVAL).await?;
-    // It ends with the container.
+    let samples = node.engine.stats(&id, SAMPLE_INTERVAL).await?;
+    // The stream ends when the container does.
     let told = samples.scan(None, |before: &mut Option<Stats>, sample| {
         let stats = sample.ok().map(|sample| to_docker_stats(sample, before.as_ref()));
         before.clone_from(&stats);

@@ -8,7 +8,7 @@ use skep_runtime::{ChangeKind, Owner, Placement};
 use crate::docker::container::{Change, PathStat};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::images::compressed::uncompressed;
+use crate::images::compressed::decompress_archive;
 use crate::time::rfc3339;
 
 impl Engine {
@@ -59,13 +59,13 @@ impl Engine {
                 Ok(())
             });
             let copying = copying.map_err(Error::Pipe)?;
-            let passed = uncompressed(archive).and_then(|mut archive| io::copy(&mut archive, &mut writer));
+            let passed = decompress_archive(archive).and_then(|mut archive| io::copy(&mut archive, &mut writer));
             drop(writer);
             let copied = copying.join().unwrap_or_else(|_| {
                 Err(skep_runtime::Error::System { call: "copy", source: io::ErrorKind::Interrupted.into() })
             });
             match passed {
-                // The other side gave up first, and says why.
+                // On a broken pipe the extracting thread failed first, and its error is the one to report.
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                     Err(Error::bad_argument(format!("cannot read the archive: {error}")))
                 }

@@ -25,7 +25,7 @@ use crate::time::rfc3339;
 /// How long to wait for the managers' past events before continuing without them.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Which events are asked for.
+/// Selects the events to read.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReadEvents {
@@ -39,7 +39,7 @@ pub struct ReadEvents {
 }
 
 impl ReadEvents {
-    /// Refuses what cannot be read.
+    /// Validates the time range and filters.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -114,7 +114,7 @@ impl Engine {
             EventItem::Event(event) => event.time_nano,
             EventItem::Notice(_) => 0,
         });
-        let there = stream::iter(swarm).flat_map(follow_with_notices);
+        let there = stream::iter(swarm).flat_map(stream_events_with_gap_notices);
         let coming = stream::select(here, request.take_until_deadline(there));
         Ok(request.filter_events(stream::iter(past.into_iter().map(Ok)).chain(coming)))
     }
@@ -135,7 +135,7 @@ impl Engine {
 
     /// The swarm's part, if this is a manager.
     async fn watch_swarm_events(&self, request: &ReadEvents) -> Result<Option<SwarmEventWatch>> {
-        if !self.is_in_swarm() || !request.filters.any("scope", |scope| scope == "swarm") {
+        if !self.is_in_swarm() || !request.filters.any_value_matches("scope", |scope| scope == "swarm") {
             return Ok(None);
         }
         let swarm = self.swarm().await?;
@@ -160,7 +160,7 @@ impl Swarm {
     /// # Errors
     /// As [`Self::service_events`].
     pub async fn node_events(&self, nodes: &[String], request: ReadEvents) -> Result<Events> {
-        let ids = self.node_refs(nodes).await?;
+        let ids = self.resolve_self_node_names(nodes).await?;
         self.events(EventScope::Nodes, &ids, request).await
     }
 
@@ -187,7 +187,7 @@ impl Swarm {
 }
 
 impl ReadEvents {
-    /// What the managers are asked for.
+    /// Builds the request to the managers.
     fn to_watch_request(&self, scope: EventScope, names: &[String]) -> WatchEventsRequest {
         let since = self.since.or(self.until.map(|_| Timestamp::UNIX_EPOCH));
         WatchEventsRequest {
@@ -198,7 +198,7 @@ impl ReadEvents {
         }
     }
 
-    /// What comes up to the moment at which all is to end.
+    /// Ends the stream at the `until` time.
     fn take_until_deadline<T>(&self, coming: impl Stream<Item = T> + Send + 'static) -> BoxStream<'static, T>
     where
         T: Send + 'static,
@@ -208,7 +208,7 @@ impl ReadEvents {
         coming.take_until(tokio::time::sleep(left)).boxed()
     }
 
-    /// Those events that are asked for.
+    /// Keeps the events that match the request.
     fn filter_events(self, all: impl Stream<Item = Result<EventItem>> + Send + 'static) -> Events {
         let until_ns = self.until.map(|until| i64::try_from(until.as_nanosecond().max(0)).unwrap_or(i64::MAX));
         let wants = move |news: &EventItem| match news {
@@ -226,7 +226,7 @@ fn missing_events_notice(error: &Error) -> EventItem {
 }
 
 /// Streams the swarm's events, with a notice for each gap, and resumes when there is a leader again.
-fn follow_with_notices(following: SwarmEventWatch) -> impl Stream<Item = Result<EventItem>> + Send {
+fn stream_events_with_gap_notices(following: SwarmEventWatch) -> impl Stream<Item = Result<EventItem>> + Send {
     stream::unfold(Some((following, false)), async |state| {
         let (mut following, mut is_told) = state?;
         loop {
