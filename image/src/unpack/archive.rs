@@ -257,7 +257,9 @@ impl<R: BufRead> Archive<R> {
                 (sparse.size_with_holes(size), Some(self.read_pax_sparse_runs(sparse, size)?))
             }
             (Some(_), _) => {
-                return Err(malformed_archive_error("sparse file records describe an entry that is not a regular file"));
+                return Err(malformed_archive_error(
+                    "sparse file records describe an entry that is not a regular file",
+                ));
             }
         };
         if size > FILE_BYTES_MAX {

@@ -202,7 +202,8 @@ impl LookupSite {
                 Item::Map(fields) => fields.get(name.as_str()),
                 Item::Nil => return self.fail_at_position(&format!("nil pointer evaluating interface {{}}.{name}")),
                 other => {
-                    return self.fail_at_position(&format!("can't evaluate field {name} in type {}", other.type_name()));
+                    return self
+                        .fail_at_position(&format!("can't evaluate field {name} in type {}", other.type_name()));
                 }
             };
             found = match field {

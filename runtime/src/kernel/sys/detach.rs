@@ -134,9 +134,8 @@ impl Shared {
         reset_signal_handlers();
         self.mask.thread_set_mask()?;
         // SAFETY: both lists end with a null pointer, and point to strings that `self` holds.
-        check_syscall_result(
-            unsafe { libc::execve(path.as_ptr(), self.arguments.as_ptr(), self.environment.as_ptr()) }.into(),
-        )?;
+        let result = unsafe { libc::execve(path.as_ptr(), self.arguments.as_ptr(), self.environment.as_ptr()) };
+        check_syscall_result(result.into())?;
         Ok(())
     }
 }

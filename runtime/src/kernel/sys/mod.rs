@@ -331,9 +331,8 @@ pub(crate) fn set_topdir_flag(directory: BorrowedFd<'_>) -> io::Result<()> {
     if flags & TOP == 0 {
         flags |= TOP;
         // SAFETY: the call reads one int, which outlives it.
-        check_syscall_result(
-            unsafe { libc::ioctl(directory.as_raw_fd(), libc::FS_IOC_SETFLAGS, &raw const flags) }.into(),
-        )?;
+        let result = unsafe { libc::ioctl(directory.as_raw_fd(), libc::FS_IOC_SETFLAGS, &raw const flags) };
+        check_syscall_result(result.into())?;
     }
     Ok(())
 }
