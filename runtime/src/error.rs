@@ -207,6 +207,17 @@ pub enum Error {
         /// Ids of containers.
         users: String,
     },
+    /// A move, backup or restore holds the volume, or has to wait for it.
+    #[error("volume {name} is {reason}")]
+    VolumeBusy {
+        /// The volume.
+        name: String,
+        /// What holds it, and what to do.
+        reason: String,
+    },
+    /// The state of a volume rules out the request, and waiting will not change that.
+    #[error("{0}")]
+    VolumeConflict(String),
     /// Not a volume's name.
     #[error("create {name}: {reason}", name = .0.0, reason = .0)]
     InvalidVolumeName(VolumeNameError),
@@ -291,6 +302,7 @@ impl Error {
             | Self::ShimHangs(_)
             | Self::Shim { .. }
             | Self::Busy(_)
+            | Self::VolumeBusy { .. }
             | Self::File { .. }
             | Self::SpawnShim { .. } => true,
             _ => false,
@@ -323,6 +335,7 @@ impl Error {
             | Self::StartPaused
             | Self::FilesMissing(_)
             | Self::TaskRunsOnce(_)
+            | Self::VolumeConflict(_)
             | Self::RestartWithAutoRemove
             | Self::Restarting(_) => ErrorKind::Conflict,
             // The archive's fault, or what is there does not fit it.
@@ -340,6 +353,7 @@ impl Error {
             Self::Copy { source, .. } if source.kind() == io::ErrorKind::ReadOnlyFilesystem => ErrorKind::Forbidden,
             Self::NamespaceUnavailable { .. } => ErrorKind::Internal,
             Self::VolumeInUse { .. } => ErrorKind::InUse,
+            Self::VolumeBusy { .. } => ErrorKind::Unavailable,
             Self::LogNotReadable | Self::NoUserNamespaces(_) | Self::ConfinedUserNamespaces(_) => {
                 ErrorKind::NotSupported
             }
@@ -455,6 +469,8 @@ mod tests {
             (copy(io::ErrorKind::StorageFull), ErrorKind::Internal, 125, false),
             (Error::LogNotReadable, ErrorKind::NotSupported, 125, false),
             (Error::VolumeInUse { name: c(), users: c() }, ErrorKind::InUse, 125, false),
+            (Error::VolumeBusy { name: c(), reason: c() }, ErrorKind::Unavailable, 125, true),
+            (Error::VolumeConflict(c()), ErrorKind::Conflict, 125, false),
             (Error::WillNotDie(c()), ErrorKind::Internal, 125, false),
             (no_network.into(), ErrorKind::NotFound, 125, false),
             (not_here.into(), ErrorKind::Unavailable, 125, true),

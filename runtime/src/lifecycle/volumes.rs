@@ -10,6 +10,9 @@
 //! Invariant: a container listed there when a volume is mounted stays listed until it is unmounted, so that recovery
 //! after a kill finds what is left.
 
+pub(crate) mod freeze;
+pub(crate) mod priority;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -26,7 +29,10 @@ use crate::runtime::Runtime;
 
 impl Runtime {
     /// Mounts what a container's volumes need, for as long as it is not [released](Self::release_volumes).
+    ///
+    /// Refuses locked volumes. The container's run directory must exist already: that is how a volume operation sees the start.
     pub(super) fn mount_volumes(&self, record: &ContainerRecord) -> Result<()> {
+        self.volumes().admit_container(record)?;
         for (volume, source) in self.volumes_with_own_mount(record)? {
             let users = self.roots().mounted_volumes_dir().join(&volume.name);
             files::make_directory(&users)?;
@@ -41,6 +47,8 @@ impl Runtime {
 
     /// The same for the calling thread alone, whose mount namespace ends with it.
     pub(crate) fn mount_volumes_for_thread(&self, record: &ContainerRecord) -> Result<()> {
+        files::make_directory(&self.container_paths(&record.id).run)?;
+        self.volumes().admit_container(record)?;
         for (volume, source) in self.volumes_with_own_mount(record)? {
             if !is_mount_point(&volume.mountpoint) {
                 source.mount(&volume.mountpoint)?;

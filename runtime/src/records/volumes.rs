@@ -6,11 +6,19 @@
 //! ROOT/volumes/.copy.lock          held while files are copied for a volume that is to be
 //! ROOT/volumes/.copy/              that volume, until it is whole
 //! ROOT/volumes/.gone-<id>/         a volume whose files are being removed
+//! ROOT/volumes/.operations/        moves, backups and restores: see `operation`
 //! ROOT/volumes/<name>/volume.json
 //! ROOT/volumes/<name>/_data/
 //! ```
 //! Where it has options, `_data` is where [something else](crate::lifecycle::volumes) is mounted.
-//! Invariant: a volume that a container's record names is not removed.
+//! Invariant: a volume that a container's record names is not removed, except by a move. That container never starts again.
+
+pub(crate) mod locks;
+mod move_source;
+pub(crate) mod operation;
+mod reserve;
+pub(crate) mod staging;
+pub(crate) mod users;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -192,6 +200,7 @@ impl Volumes {
             Err(Error::NoSuchVolume(_)) if force => return Ok(()),
             Err(error) => return Err(error),
         }
+        let _unpinned = self.claim_for_removal(name)?;
         let users = self.containers_using_volume(name)?;
         if !users.is_empty() {
             return Err(Error::VolumeInUse { name: name.to_owned(), users: users.join(", ") });
@@ -234,11 +243,16 @@ impl Volumes {
     /// # Errors
     /// The directory cannot be read, or a volume cannot be removed.
     pub fn prune(&self, wanted: impl Fn(&Volume) -> bool) -> Result<Vec<Volume>> {
+        self.remove_operation_leftovers();
         let _lock = self.lock()?;
         self.remove_incomplete_volumes();
         let mut removed = Vec::new();
         for volume in self.list()? {
             if wanted(&volume) && self.containers_using_volume(&volume.name)?.is_empty() {
+                let _unpinned = match self.claim_for_removal(&volume.name) {
+                    Err(Error::VolumeInUse { .. }) => continue,
+                    claimed => claimed?,
+                };
                 self.delete_volume_files(&volume.name)?;
                 removed.push(volume);
             }
@@ -281,7 +295,8 @@ impl Volumes {
             // The process that created it was killed before it wrote the record.
             quota::release_project_quota(&directory, &self.data(name));
         }
-        let made = self.create_data_directory(name).and_then(|()| self.apply_size_limit(name, options));
+        let made =
+            Self::create_data_directory(&directory).and_then(|()| Self::apply_size_limit(name, &directory, options));
         let made = made.and_then(|()| self.write_volume_record(name, labels, options, anonymous));
         if made.is_err() && is_new {
             quota::release_project_quota(&directory, &self.data(name));
@@ -290,10 +305,10 @@ impl Volumes {
         Ok((made?, true))
     }
 
-    fn create_data_directory(&self, name: &str) -> Result<()> {
-        let data = self.data(name);
+    fn create_data_directory(directory: &Path) -> Result<()> {
+        let data = directory.join("_data");
         fs::create_dir_all(&data).map_err(Error::file_error("create directory", &data))?;
-        set_mode(&self.directory().join(name), 0o701)?;
+        set_mode(directory, 0o701)?;
         set_mode(&data, 0o755)?;
         if let Some(label) = selinux::shared_label() {
             selinux::set_file_label(&data, &label).map_err(Error::file_error("label", &data))?;
@@ -302,9 +317,9 @@ impl Volumes {
     }
 
     /// Keeps a volume's own files within what its options give them.
-    fn apply_size_limit(&self, name: &str, options: &BTreeMap<String, String>) -> Result<()> {
+    fn apply_size_limit(name: &str, directory: &Path, options: &BTreeMap<String, String>) -> Result<()> {
         let Some(bytes) = volume_size_limit(options)? else { return Ok(()) };
-        match quota::set_size_quota(name, &self.directory().join(name), &[self.data(name)], bytes) {
+        match quota::set_size_quota(name, directory, &[directory.join("_data")], bytes) {
             Err(KernelError::NoQuotas) => Err(Error::InvalidConfig(
                 "quota size requested but no quota support: have --root on xfs mounted with 'pquota', or on ext4 with \
                  'prjquota' (a tmpfs takes its size with o=size=…)"
@@ -392,6 +407,9 @@ fn copy_directory(source: &Path, target: &Path) -> Result<()> {
     }
     nix::unistd::syncfs(&to).map_err(|error| Error::file_error("write", target)(error.into()))
 }
+
+#[cfg(test)]
+mod operation_tests;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

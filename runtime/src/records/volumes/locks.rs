@@ -1,0 +1,213 @@
+//! The locks that keep container starts and `volume rm` away from a volume during a move, backup or restore.
+//!
+//! | lock | is | ends | prevents |
+//! |---|---|---|---|
+//! | marker | a symbolic link to an operation ID, in the volume's directory | with the operation | removal; [`LOCKED`] also starts |
+//! | start gate | flock(2) on the volume's directory | with its process | starts, which wait |
+//! | pin | a shared flock(2) on volume.json | with its process | removal and replacement |
+//!
+//! A start creates the container's run directory and then passes the gate. An operation closes the gate and then looks for run
+//! directories. So at least one of them sees the other.
+
+use std::fs::{self, File, TryLockError};
+use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use skep_common::files::sync_directory;
+
+use super::Volumes;
+use super::operation::is_local_operation;
+use crate::error::{Error, Result};
+use crate::records::config::{ContainerRecord, MountType};
+use crate::records::volume_options::VolumeMountSource;
+
+/// Marks the source of a move.
+pub(super) const LOCKED: &str = "locked";
+/// Marks a volume that an operation has created. Until its task exists, nothing else protects it from a prune.
+pub(super) const INSTALLED: &str = "installed";
+/// Replaces [`INSTALLED`] when a container starts on the volume.
+pub(super) const USED: &str = "used";
+/// All markers. [`INSTALLED`] is read before [`USED`], so that a concurrent rename cannot hide both.
+pub(super) const MARKERS: [&str; 3] = [LOCKED, INSTALLED, USED];
+/// In a container's directory: a link to the name of a volume that was moved away.
+pub(super) const VOLUME_MOVED: &str = "volume-moved";
+
+/// How long a start waits at a closed gate. Shorter than the timeout for the container's lock, which it holds.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an operation waits for a gate or a pin.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+const BEING_READ: &str = "being backed up or exported: try again when that has ended";
+
+/// A lock that ends when it is dropped or its process dies.
+#[derive(Debug)]
+pub struct VolumeGuard(File);
+
+impl VolumeGuard {
+    /// Locks an existing file or directory with `try_lock`; `None` after `timeout`.
+    pub(super) fn acquire(
+        path: &Path,
+        try_lock: fn(&File) -> Result<(), TryLockError>,
+        timeout: Duration,
+    ) -> Result<Option<Self>> {
+        let deadline = Instant::now() + timeout;
+        let inode =
+            |status: std::io::Result<fs::Metadata>| status.map(|it| it.ino()).map_err(Error::file_error("lock", path));
+        loop {
+            let guard = Self(File::open(path).map_err(Error::file_error("open", path))?);
+            match try_lock(&guard.0) {
+                Ok(()) if inode(guard.0.metadata())? == inode(fs::metadata(path))? => return Ok(Some(guard)),
+                Err(TryLockError::Error(error)) => return Err(Error::file_error("lock", path)(error)),
+                _ if Instant::now() >= deadline => return Ok(None),
+                _ => std::thread::sleep(POLL_INTERVAL),
+            }
+        }
+    }
+}
+
+impl Drop for VolumeGuard {
+    fn drop(&mut self) {
+        // Closing is not enough while a child that another thread has forked has a copy of the descriptor.
+        self.0.unlock().ok();
+    }
+}
+
+pub(super) fn busy_error(name: &str, reason: impl Into<String>) -> Error {
+    Error::VolumeBusy { name: name.to_owned(), reason: reason.into() }
+}
+
+fn locked_reason(name: &str, operation: &str) -> String {
+    format!(
+        "locked by move or restore {operation}: wait for it or, if `skep volume ps` does not list it, run \
+         `skep volume unlock {name}`"
+    )
+}
+
+/// The value of a marker, if it exists.
+pub(super) fn read_marker(path: &Path) -> Result<Option<String>> {
+    match fs::read_link(path) {
+        Ok(value) => Ok(Some(value.to_string_lossy().into_owned())),
+        // `InvalidInput`: a file of the user's that is not a link.
+        Err(error)
+            if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidInput) =>
+        {
+            Ok(None)
+        }
+        Err(error) => Err(Error::file_error("read", path)(error)),
+    }
+}
+
+impl Volumes {
+    /// Creates a marker durably, unless it exists. A symbolic link gets its value atomically, and needs no data block.
+    pub(super) fn write_marker(&self, directory: &Path, marker: &str, value: &str) -> Result<()> {
+        let path = directory.join(marker);
+        self.with_reserve(|| match symlink(value, &path) {
+            Err(error) if !path.is_symlink() => Err(Error::file_error("create", &path)(error)),
+            _ => Ok(sync_directory(directory)?),
+        })
+    }
+
+    /// The swarm operation that has a marker on the volume.
+    pub(super) fn holder(&self, name: &str) -> Result<Option<String>> {
+        for marker in MARKERS {
+            let holder = read_marker(&self.directory().join(name).join(marker))?;
+            if holder.as_deref().is_some_and(|id| !is_local_operation(id)) {
+                return Ok(holder);
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) fn check_no_other_holder(&self, name: &str, operation: &str) -> Result<()> {
+        match self.holder(name)? {
+            Some(holder) if holder != operation => Err(busy_error(name, locked_reason(name, &holder))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Lets a container use its volumes, unless one is locked or was moved away.
+    pub(crate) fn admit_container(&self, record: &ContainerRecord) -> Result<()> {
+        let moved = self.runtime.container_paths(&record.id).directory.join(VOLUME_MOVED);
+        for point in &record.mounts {
+            let MountType::Volume { name, .. } = &point.kind else { continue };
+            let admitted = self.pass_start_gate(name);
+            // Read after the lock, because a move writes it before the lock goes.
+            if let Some(volume) = read_marker(&moved)? {
+                return Err(Error::VolumeConflict(format!(
+                    "volume {volume} was moved to another node after this container was created: remove the container"
+                )));
+            }
+            admitted?;
+        }
+        Ok(())
+    }
+
+    fn pass_start_gate(&self, name: &str) -> Result<()> {
+        self.get(name)?;
+        let directory = self.directory().join(name);
+        let _gate = VolumeGuard::acquire(&directory, File::try_lock_shared, START_TIMEOUT)?
+            .ok_or_else(|| busy_error(name, BEING_READ))?;
+        if let Some(operation) = read_marker(&directory.join(LOCKED))? {
+            return Err(busy_error(name, locked_reason(name, &operation)));
+        }
+        if read_marker(&directory.join(INSTALLED))?.is_none() {
+            return Ok(());
+        }
+        self.with_reserve(|| match fs::rename(directory.join(INSTALLED), directory.join(USED)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(Error::file_error("write to", &directory)(error)),
+            _ => Ok(sync_directory(&directory)?),
+        })
+    }
+
+    /// Makes starts of the volume's containers wait.
+    pub(crate) fn close_start_gate(&self, name: &str) -> Result<VolumeGuard> {
+        VolumeGuard::acquire(&self.directory().join(name), File::try_lock, OPERATION_TIMEOUT)?
+            .ok_or_else(|| busy_error(name, BEING_READ))
+    }
+
+    /// Keeps a volume from being removed or replaced while its files are read.
+    ///
+    /// # Errors
+    /// [`Error::NoSuchVolume`]; [`Error::VolumeConflict`] if it is backed by its own mount.
+    pub fn pin(&self, name: &str) -> Result<VolumeGuard> {
+        self.check_no_own_mount(name)?;
+        VolumeGuard::acquire(
+            &self.directory().join(name).join("volume.json"),
+            File::try_lock_shared,
+            OPERATION_TIMEOUT,
+        )?
+        .ok_or_else(|| busy_error(name, "being removed or replaced: try again"))
+    }
+
+    /// Fails if the volume is pinned, and keeps it from being pinned.
+    pub(super) fn exclude_pins(&self, name: &str) -> Result<Option<VolumeGuard>> {
+        match VolumeGuard::acquire(&self.directory().join(name).join("volume.json"), File::try_lock, Duration::ZERO) {
+            Ok(None) => Err(busy_error(name, BEING_READ)),
+            // NFS has no exclusive locks on read-only descriptors, and its volumes must stay removable.
+            Err(Error::File { source, .. }) if source.raw_os_error() == Some(libc::EBADF) => Ok(None),
+            guard => guard,
+        }
+    }
+
+    /// Fails with [`Error::VolumeInUse`] if the volume has a marker or a pin. The caller holds the lock of all volumes.
+    pub(super) fn claim_for_removal(&self, name: &str) -> Result<Option<VolumeGuard>> {
+        self.check_no_other_holder(name, "").and_then(|()| self.exclude_pins(name)).map_err(|error| match error {
+            Error::VolumeBusy { name, reason } => Error::VolumeInUse { name, users: reason },
+            other => other,
+        })
+    }
+
+    pub(super) fn check_no_own_mount(&self, name: &str) -> Result<()> {
+        match VolumeMountSource::from_options(&self.get(name)?.options)? {
+            None => Ok(()),
+            Some(source) => Err(Error::VolumeConflict(format!(
+                "volume {name} is a mount of {} (type {}), and skep only copies volumes that it stores itself: use the \
+                 tools of that storage",
+                source.device, source.kind
+            ))),
+        }
+    }
+}

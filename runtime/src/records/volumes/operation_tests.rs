@@ -1,0 +1,313 @@
+//! Tests of volume locks, staging volumes and tombstones, including the states that a kill leaves.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use nix::mount::{MsFlags, mount};
+use rustix::fs::{AtFlags, CWD, RenameFlags, Timespec, Timestamps, utimensat};
+use serde_json::json;
+use skep_common::names::random_id;
+use tempfile::TempDir;
+
+use super::Volumes;
+use super::operation::{OperationEnd, VolumeOperation, list_names};
+use crate::error::Error;
+use crate::files::{self, FileLock};
+use crate::kernel::filesystem::unshare_mounts;
+use crate::records::config::{ContainerRecord, TASK_LABEL};
+use crate::records::roots::Roots;
+use crate::runtime::Runtime;
+
+const REPLACED: &str = "data.replaced-abcdefgh";
+const MOVED: &str = "data.moved-abcdefgh";
+
+struct Node {
+    volumes: Volumes,
+    operation: VolumeOperation,
+    _directory: TempDir,
+}
+
+impl Node {
+    fn new() -> Self {
+        Self::in_directory(tempfile::tempdir().unwrap())
+    }
+
+    fn in_directory(directory: TempDir) -> Self {
+        let roots =
+            Roots { root: directory.path().join("root"), run_root: directory.path().join("run"), ..Roots::default() };
+        let volumes = Runtime::open_existing(roots).unwrap().volumes();
+        Self { operation: volumes.operation("abcdefghijkl").unwrap(), volumes, _directory: directory }
+    }
+
+    fn create_empty_volume(&self) {
+        self.volumes.create(Some("data"), &BTreeMap::new(), &BTreeMap::new()).unwrap();
+    }
+
+    fn with_old_volume(self) -> Self {
+        self.create_empty_volume();
+        fs::write(self.volumes.data("data").join("file"), "old").unwrap();
+        self
+    }
+
+    fn with_complete_copy(self) -> Self {
+        stage(&self.operation);
+        self
+    }
+
+    fn install(&self, replace: bool) -> Result<Option<String>, Error> {
+        self.operation.staging("data").unwrap().install(replace)
+    }
+
+    fn create_container(&self, is_task: bool) -> ContainerRecord {
+        let (id, labels) = (random_id(), if is_task { json!({TASK_LABEL: "task"}) } else { json!({}) });
+        let record = json!({
+            "version": 1, "id": id, "name": "db", "created": "2026-01-01T00:00:00Z", "image_id": "", "config": {},
+            "resolved": {"labels": labels}, "mounts": [{"type": "volume", "name": "data", "target": "/data"}],
+        });
+        let paths = self.volumes.runtime.container_paths(&id);
+        files::make_directory(&paths.directory).unwrap();
+        files::store_json(&paths.config_file(), &record).unwrap();
+        serde_json::from_value(record).unwrap()
+    }
+
+    /// Runs `check` while the container has passed the start gate but has no shim yet.
+    fn while_starting(&self, container: &ContainerRecord, check: impl FnOnce()) {
+        let paths = self.volumes.runtime.container_paths(&container.id);
+        let _lock = FileLock::exclusive(&paths.lock_file()).unwrap();
+        files::make_directory(&paths.run).unwrap();
+        self.volumes.admit_container(container).unwrap();
+        check();
+        fs::remove_dir(&paths.run).unwrap();
+    }
+
+    #[track_caller]
+    fn assert_volumes(&self, expected: &[(&str, &str)]) {
+        let read = |name: &str| fs::read_to_string(self.volumes.data(name).join("file")).unwrap_or_default();
+        let found: Vec<_> = self.volumes.list().unwrap().iter().map(|it| (it.name.clone(), read(&it.name))).collect();
+        assert_eq!(found.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect::<Vec<_>>(), expected);
+    }
+
+    /// Ends the operation twice, and checks that nothing is left of it.
+    #[track_caller]
+    fn end(&self, end: OperationEnd) {
+        assert_eq!(self.operation.end(end).unwrap(), self.operation.end(end).unwrap());
+        assert!(self.volumes.unfinished_operations().unwrap().is_empty());
+        let mut entries = fs::read_dir(self.volumes.directory()).unwrap();
+        assert!(!entries.any(|entry| entry.unwrap().file_name().to_string_lossy().starts_with(".gone")));
+    }
+}
+
+fn stage(operation: &VolumeOperation) {
+    let staging = operation.staging("data").unwrap();
+    staging.open(&BTreeMap::from([("team".to_owned(), "shop".to_owned())]), &BTreeMap::new()).unwrap();
+    fs::write(staging.data().join("file"), "new").unwrap();
+    staging.mark_complete().unwrap();
+}
+
+#[test]
+fn invalid_ids_and_names_are_refused() {
+    let node = Node::new();
+    for id in ["", "..", "a/b", "a.local", "a.ended", &"a".repeat(65)] {
+        node.volumes.operation(id).unwrap_err();
+    }
+    for name in ["", "..", "a/b", ".operations"] {
+        node.operation.staging(name).unwrap_err();
+        node.operation.lock(name).unwrap_err();
+    }
+}
+
+#[test]
+fn lock_waits_for_a_starting_task_and_then_refuses_starts() {
+    let node = Node::new().with_old_volume();
+    let task = node.create_container(true);
+    node.while_starting(&task, || {
+        assert!(matches!(node.operation.lock("data"), Err(Error::VolumeBusy { .. })));
+        assert!(matches!(node.volumes.exclude_writers("data"), Err(Error::VolumeBusy { .. })));
+        assert!(node.volumes.runtime.freeze_volume("data").unwrap().is_none());
+    });
+    node.operation.lock("data").unwrap();
+    node.operation.lock("data").unwrap();
+    assert!(matches!(node.volumes.admit_container(&task), Err(Error::VolumeBusy { .. })));
+    node.end(OperationEnd::Release);
+    node.volumes.admit_container(&task).unwrap();
+}
+
+#[test]
+fn mounts_and_volumes_of_other_containers_cannot_move() {
+    let node = Node::new().with_old_volume();
+    node.create_container(false);
+    let options: BTreeMap<_, _> = ["type", "device"].map(|key| (key.to_owned(), "tmpfs".to_owned())).into();
+    node.volumes.create(Some("memory"), &BTreeMap::new(), &options).unwrap();
+    for name in ["data", "memory"] {
+        assert!(matches!(node.operation.lock(name), Err(Error::VolumeConflict(_))));
+    }
+    assert!(matches!(node.volumes.pin("memory"), Err(Error::VolumeConflict(_))));
+}
+
+#[test]
+fn locked_installed_and_pinned_volumes_cannot_be_removed_or_replaced() {
+    let (locked, pinned) = (Node::new().with_old_volume(), Node::new().with_old_volume());
+    let installed = Node::new().with_complete_copy();
+    locked.operation.lock("data").unwrap();
+    installed.install(false).unwrap();
+    let pin = pinned.volumes.pin("data").unwrap();
+    for node in [&locked, &installed, &pinned] {
+        assert!(matches!(node.volumes.remove("data", true), Err(Error::VolumeInUse { .. })));
+        assert_eq!(node.volumes.prune(|_| true).unwrap(), []);
+        let other = node.volumes.operation("other").unwrap();
+        stage(&other);
+        assert!(matches!(other.staging("data").unwrap().install(true), Err(Error::VolumeBusy { .. })));
+        other.end(OperationEnd::DeleteSource).unwrap();
+    }
+    drop(pin);
+    for node in [locked, installed, pinned] {
+        node.volumes.unlock("data").unwrap();
+        node.volumes.remove("data", false).unwrap();
+    }
+}
+
+#[test]
+fn late_steps_change_nothing_after_an_unlock() {
+    let node = Node::new().with_old_volume().with_complete_copy();
+    node.operation.lock("data").unwrap();
+    node.volumes.unlock("data").unwrap();
+    assert!(matches!(node.operation.lock("data"), Err(Error::VolumeConflict(_))));
+    assert!(matches!(node.install(true), Err(Error::VolumeConflict(_))));
+    node.operation.staging("data").unwrap().open(&BTreeMap::new(), &BTreeMap::new()).unwrap_err();
+    node.end(OperationEnd::DeleteSource);
+    node.assert_volumes(&[("data", "old")]);
+}
+
+#[test]
+fn containers_of_a_moved_volume_never_start_on_a_new_one() {
+    for (end, left) in [(OperationEnd::DeleteSource, &[][..]), (OperationEnd::KeepSource, &[(MOVED, "old")][..])] {
+        let node = Node::new().with_old_volume();
+        let task = node.create_container(true);
+        node.operation.lock("data").unwrap();
+        node.end(end);
+        node.assert_volumes(left);
+        node.create_empty_volume();
+        node.end(end);
+        assert!(matches!(node.volumes.admit_container(&task), Err(Error::VolumeConflict(_))));
+        node.volumes.admit_container(&node.create_container(true)).unwrap();
+    }
+}
+
+#[test]
+fn interrupted_keep_source_renames_only_once() {
+    let node = Node::new().with_old_volume();
+    node.operation.lock("data").unwrap();
+    node.operation.keep_source("data").unwrap();
+    assert_eq!(node.operation.end(OperationEnd::KeepSource).unwrap(), [MOVED]);
+    node.volumes.remove(MOVED, false).unwrap();
+}
+
+#[test]
+fn staging_volume_is_hidden_and_installed_only_when_complete() {
+    let node = Node::new().with_complete_copy();
+    let staging = node.operation.staging("data").unwrap();
+    staging.open(&BTreeMap::new(), &BTreeMap::new()).unwrap();
+    assert!(matches!(node.install(false), Err(Error::VolumeBusy { .. })));
+    assert_eq!(node.volumes.prune(|_| true).unwrap(), []);
+    staging.mark_complete().unwrap();
+    assert_eq!((node.install(false).unwrap(), node.install(false).unwrap()), (None, None));
+    node.end(OperationEnd::Release);
+    node.end(OperationEnd::Discard);
+    node.assert_volumes(&[("data", "new")]);
+    assert_eq!(node.volumes.get("data").unwrap().labels["team"], "shop");
+}
+
+#[test]
+fn install_needs_replace_and_stopped_containers() {
+    let node = Node::new().with_old_volume().with_complete_copy();
+    assert!(matches!(node.install(false), Err(Error::VolumeConflict(_))));
+    for is_task in [true, false] {
+        node.while_starting(&node.create_container(is_task), || {
+            assert_eq!(node.install(true).unwrap_err().is_retryable(), is_task);
+        });
+    }
+    for _ in 0..2 {
+        assert_eq!(node.install(true).unwrap().as_deref(), Some(REPLACED));
+    }
+    node.assert_volumes(&[("data", "new"), (REPLACED, "old")]);
+}
+
+#[test]
+fn install_killed_after_the_exchange_loses_nothing() {
+    let [repeated, released, discarded] = [(); 3].map(|()| {
+        let node = Node::new().with_old_volume().with_complete_copy();
+        let (staged, target) = (node.operation.directory().join("data/volume"), node.volumes.directory().join("data"));
+        node.volumes.rename_directory(&staged, &target, RenameFlags::EXCHANGE).unwrap();
+        node
+    });
+    repeated.install(true).unwrap();
+    repeated.assert_volumes(&[("data", "new"), (REPLACED, "old")]);
+    released.end(OperationEnd::Release);
+    released.assert_volumes(&[("data", "new"), (REPLACED, "old")]);
+    discarded.end(OperationEnd::Discard);
+    discarded.assert_volumes(&[("data", "old")]);
+}
+
+#[test]
+fn discard_restores_the_previous_state() {
+    let empty = Node::new();
+    empty.create_empty_volume();
+    for (node, left) in
+        [(Node::new(), &[][..]), (empty, &[("data", "")][..]), (Node::new().with_old_volume(), &[("data", "old")][..])]
+    {
+        stage(&node.operation);
+        node.install(true).unwrap();
+        node.end(OperationEnd::Discard);
+        node.assert_volumes(left);
+    }
+}
+
+#[test]
+fn discard_keeps_a_volume_that_a_container_has_used() {
+    let node = Node::new().with_complete_copy();
+    node.install(false).unwrap();
+    node.volumes.admit_container(&node.create_container(true)).unwrap();
+    node.install(false).unwrap();
+    node.end(OperationEnd::Discard);
+    node.assert_volumes(&[("data", "new")]);
+}
+
+#[test]
+fn prune_removes_killed_local_operations_and_old_tombstones_only() {
+    let node = Node::new();
+    let directory = node.volumes.operations_directory();
+    let running = node.volumes.start_local_operation().unwrap();
+    stage(&running);
+    fs::create_dir_all(directory.join("killed.local/data/volume/_data/files")).unwrap();
+    for id in ["old", "recent"] {
+        node.volumes.operation(id).unwrap().end(OperationEnd::Release).unwrap();
+    }
+    let time = Timespec { tv_sec: 1, tv_nsec: 0 };
+    let times = Timestamps { last_access: time, last_modification: time };
+    utimensat(CWD, directory.join("old.ended"), &times, AtFlags::SYMLINK_NOFOLLOW).unwrap();
+    node.volumes.prune(|_| true).unwrap();
+    assert!(running.staging("data").unwrap().is_complete().unwrap());
+    drop(running);
+    assert_eq!(list_names(&directory).unwrap(), ["recent.ended"]);
+}
+
+#[test]
+fn source_is_locked_and_deleted_without_free_blocks_or_inodes() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_owned();
+    let test = std::thread::spawn(move || {
+        unshare_mounts().unwrap();
+        mount(Some("tmpfs"), &path, Some("tmpfs"), MsFlags::empty(), Some("size=16m,nr_inodes=200")).unwrap();
+        let node = Node::in_directory(tempfile::tempdir_in(&path).unwrap()).with_old_volume();
+        node.volumes.reserve_space();
+        let data = node.volumes.data("data");
+        fs::write(data.join("large"), vec![1_u8; 16 << 20]).unwrap_err();
+        assert!((0..200).any(|number| fs::write(data.join(number.to_string()), "").is_err()));
+        node.operation.lock("data").unwrap();
+        node.end(OperationEnd::DeleteSource);
+        node.assert_volumes(&[]);
+        node.operation.check_not_ended().unwrap_err();
+    });
+    test.join().unwrap();
+}

@@ -1,0 +1,72 @@
+//! Disk space that is set aside so that a volume can be locked, moved away and released on a full disk.
+//!
+//! The reserve of [`skep_common::files`] covers new content for one existing file. Operations create and rename directory entries.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, fstatvfs, renameat_with};
+use skep_common::files::sync_directory;
+
+use super::Volumes;
+use crate::error::{Error, Result};
+use crate::files;
+
+/// XFS wants several hundred KiB free to create an inode.
+const RESERVE_BYTES: u64 = 2 << 20;
+/// The reserve is freed in steps, because whatever filled the disk takes the excess.
+const STEP_BYTES: u64 = 128 << 10;
+
+impl Volumes {
+    /// Creates or refills the reserve, unless the disk is nearly full.
+    pub fn reserve_space(&self) {
+        let fill = || -> io::Result<()> {
+            files::make_directory(&self.operations_directory()).map_err(io::Error::other)?;
+            let file = File::options().create(true).truncate(false).write(true).open(self.reserve_file())?;
+            let disk = fstatvfs(&file)?;
+            if file.metadata()?.len() < RESERVE_BYTES && disk.f_bavail.saturating_mul(disk.f_frsize) > 4 * RESERVE_BYTES
+            {
+                fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES)?;
+            }
+            Ok(())
+        };
+        if let Err(error) = fill() {
+            tracing::debug!(%error, "cannot reserve disk space for volume operations");
+        }
+    }
+
+    /// Repeats `write` with more of the reserve freed, for as long as it fails for lack of space.
+    pub(super) fn with_reserve<T>(&self, write: impl Fn() -> Result<T>) -> Result<T> {
+        loop {
+            match write() {
+                Err(Error::File { source, .. })
+                    if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+                        && self.shrink_reserve().is_ok() => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Renames a directory from or to the volumes' directory, durably and also on a full disk.
+    pub(super) fn rename_directory(&self, from: &Path, to: &Path, flags: RenameFlags) -> Result<()> {
+        self.with_reserve(|| {
+            renameat_with(CWD, from, CWD, to, flags)
+                .map_err(|errno| Error::file_error("rename a volume to", to)(errno.into()))
+        })?;
+        Ok(sync_directory(&self.directory())?)
+    }
+
+    fn shrink_reserve(&self) -> io::Result<()> {
+        let file = File::options().write(true).open(self.reserve_file())?;
+        match file.metadata()?.len() {
+            // The disk may be out of inodes.
+            0 => fs::remove_file(self.reserve_file()),
+            length => file.set_len(length.saturating_sub(STEP_BYTES)).and_then(|()| file.sync_all()),
+        }
+    }
+
+    fn reserve_file(&self) -> PathBuf {
+        self.operations_directory().join(".reserve")
+    }
+}

@@ -1,0 +1,278 @@
+//! Staging volumes: copies that are filled where no container or prune sees them, and installed with one rename(2).
+//!
+//! ```text
+//! ROOT/volumes/.operations/<id>/<name>/
+//!   volume/      becomes ROOT/volumes/<name>; has the operation's `installed` marker from the start
+//!   state/       for the code that fills it
+//!   complete     marker: its files are exact and on disk
+//! ```
+//! An existing volume is exchanged with `volume/`, so its name never goes missing, and is then renamed to `NAME.replaced-ID`.
+//!
+//! Invariant: a `volume/` with a volume.json but without the marker is such a displaced volume. If it has files, it is never deleted.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::RenameFlags;
+use skep_common::files::sync_directory;
+use skep_common::names;
+
+use super::locks::{INSTALLED, USED, busy_error};
+use super::operation::{VolumeOperation, remove_volume_directory};
+use super::{VolumeRecord, Volumes, store_record};
+use crate::error::{Error, Result};
+use crate::files;
+use crate::kernel::selinux;
+use crate::records::volume_options::VolumeMountSource;
+
+const COMPLETE: &str = "complete";
+
+/// An operation's copy of one volume.
+#[derive(Debug)]
+pub struct StagingVolume<'a> {
+    operation: &'a VolumeOperation,
+    volumes: &'a Volumes,
+    name: &'a str,
+    directory: PathBuf,
+}
+
+impl VolumeOperation {
+    /// The staging volume for `name`. Nothing is written.
+    ///
+    /// # Errors
+    /// [`Error::InvalidVolumeName`].
+    pub fn staging<'a>(&'a self, name: &'a str) -> Result<StagingVolume<'a>> {
+        names::check_volume_name(name).map_err(Error::InvalidVolumeName)?;
+        Ok(StagingVolume { operation: self, volumes: &self.volumes, name, directory: self.directory().join(name) })
+    }
+}
+
+impl StagingVolume<'_> {
+    /// The directory of its files.
+    pub fn data(&self) -> PathBuf {
+        self.staged().join("_data")
+    }
+
+    /// A path for the caller's state about the files, which is removed with them.
+    pub fn state(&self) -> PathBuf {
+        self.directory.join("state")
+    }
+
+    /// Prepares it for writing, and marks it incomplete. Files from earlier calls stay.
+    ///
+    /// # Errors
+    /// The operation has ended, the options are invalid or not supported here, or a file cannot be written.
+    pub fn open(&self, labels: &BTreeMap<String, String>, options: &BTreeMap<String, String>) -> Result<()> {
+        self.operation.check_not_ended()?;
+        if VolumeMountSource::from_options(options)?.is_some() {
+            return Err(Error::InvalidConfig(format!("cannot copy volume {}: it has mount options", self.name)));
+        }
+        if self.exists()? {
+            files::remove_file(&self.directory.join(COMPLETE))?;
+            return Ok(sync_directory(&self.directory)?);
+        }
+        self.remove()?;
+        let staged = self.staged();
+        files::make_directory(&staged)?;
+        self.volumes.write_marker(&staged, INSTALLED, &self.operation.id)?;
+        // Project IDs for quotas are allocated under this lock.
+        let _lock = self.volumes.lock()?;
+        Volumes::create_data_directory(&staged)?;
+        Volumes::apply_size_limit(self.name, &staged, options)?;
+        store_record(&staged, &VolumeRecord::new(labels, options, false))
+    }
+
+    /// Allows [`Self::install`]. The caller has synced the files.
+    ///
+    /// # Errors
+    /// The files cannot be labelled for SELinux, or the marker cannot be written.
+    pub fn mark_complete(&self) -> Result<()> {
+        if let Some(label) = selinux::shared_label() {
+            let data = self.data();
+            selinux::relabel_recursively(&data, &label)
+                .and_then(|()| Ok(nix::unistd::syncfs(File::open(&data)?)?))
+                .map_err(Error::file_error("label", &data))?;
+        }
+        // A displaced volume must be reachable after a power cut.
+        for parent in [self.volumes.directory(), self.volumes.operations_directory(), self.operation.directory()] {
+            sync_directory(&parent)?;
+        }
+        self.volumes.write_marker(&self.directory, COMPLETE, &self.operation.id)
+    }
+
+    /// Whether it is ready to be installed.
+    ///
+    /// # Errors
+    /// A marker cannot be read.
+    pub fn is_complete(&self) -> Result<bool> {
+        Ok(self.exists()? && self.operation.has_marker(&self.directory, COMPLETE)?)
+    }
+
+    /// Whether it has become the volume.
+    ///
+    /// # Errors
+    /// A marker cannot be read.
+    pub fn is_installed(&self) -> Result<bool> {
+        Ok(self.operation.has_marker(&self.target(), INSTALLED)? || self.operation.has_marker(&self.target(), USED)?)
+    }
+
+    /// Fails if [`Self::install`] would refuse the existing volume even after its tasks have stopped.
+    ///
+    /// # Errors
+    /// [`Error::VolumeConflict`] if that has files and `replace` is false, is a mount, or has a running container that is not a task;
+    /// [`Error::VolumeBusy`] if another operation holds it.
+    pub fn check_installable(&self, replace: bool) -> Result<()> {
+        self.volumes.repair_users(self.name)?;
+        self.check_target(replace)
+    }
+
+    fn check_target(&self, replace: bool) -> Result<()> {
+        let (name, has_files) = (self.name, || has_files(&self.target()));
+        if self.volumes.load(name)?.is_none() {
+            return match has_files()? {
+                false => Ok(()),
+                true => Err(Error::VolumeConflict(format!(
+                    "{} exists but is not a volume: move it away, or adopt it as one (volume create {name})",
+                    self.target().display()
+                ))),
+            };
+        }
+        self.operation.check_renamable(name, &self.replaced_name())?;
+        if !replace && has_files()? {
+            return Err(Error::VolumeConflict(format!(
+                "volume {name} already exists and has files: remove it, or pass --replace to keep them as {name}.replaced-ID"
+            )));
+        }
+        self.volumes.check_stopped(name, |user| !user.record.is_task())
+    }
+
+    /// Makes it the volume, atomically and durably. Returns the name under which the previous volume's files were kept.
+    ///
+    /// # Errors
+    /// As [`Self::check_installable`]; [`Error::VolumeBusy`] if it is not complete, or while a task is running on the volume.
+    pub fn install(&self, replace: bool) -> Result<Option<String>> {
+        self.volumes.repair_users(self.name)?;
+        let _lock = self.volumes.lock()?;
+        self.operation.check_not_ended()?;
+        if self.is_installed()? {
+            // The previous call may have been killed before its sync.
+            sync_directory(&self.volumes.directory())?;
+        } else {
+            self.rename_into_place(replace)?;
+        }
+        self.keep_displaced_volume()?;
+        let replaced = self.replaced_name();
+        Ok(self.volumes.directory().join(&replaced).exists().then_some(replaced))
+    }
+
+    fn rename_into_place(&self, replace: bool) -> Result<()> {
+        if !self.is_complete()? {
+            return Err(busy_error(self.name, "not completely copied to this node yet"));
+        }
+        self.check_target(replace)?;
+        if self.target().exists() {
+            // Adopts the empty directory of a killed `volume create`.
+            self.volumes.get_or_create_volume(self.name, &BTreeMap::new(), &BTreeMap::new(), false)?;
+            let _unpinned = self.volumes.exclude_pins(self.name)?;
+            let _gate = self.volumes.close_start_gate(self.name)?;
+            self.volumes.check_stopped(self.name, |_| true)?;
+            self.volumes.rename_directory(&self.staged(), &self.target(), RenameFlags::EXCHANGE)?;
+        } else {
+            self.volumes.rename_directory(&self.staged(), &self.target(), RenameFlags::empty())?;
+        }
+        self.volumes.emit_create_event(self.name).map(drop)
+    }
+
+    /// Gives a displaced volume with files its new name. An empty one stays for [`Self::uninstall`].
+    fn keep_displaced_volume(&self) -> Result<()> {
+        if self.has_displaced_volume()? && has_files(&self.staged())? {
+            let replaced = self.replaced_name();
+            self.volumes.rename_directory(
+                &self.staged(),
+                &self.volumes.directory().join(&replaced),
+                RenameFlags::empty(),
+            )?;
+            self.volumes.emit_create_event(&replaced)?;
+        }
+        Ok(())
+    }
+
+    /// Undoes [`Self::install`], unless a container has used the volume. The caller holds the lock of all volumes.
+    pub(super) fn uninstall(&self) -> Result<()> {
+        let _unpinned = self.volumes.exclude_pins(self.name)?;
+        let _gate = self.volumes.close_start_gate(self.name)?;
+        if !self.operation.has_marker(&self.target(), INSTALLED)? {
+            return Ok(());
+        }
+        if self.has_displaced_volume()? {
+            return self.volumes.rename_directory(&self.staged(), &self.target(), RenameFlags::EXCHANGE);
+        }
+        let replaced = self.replaced_name();
+        let previous = self.volumes.directory().join(&replaced);
+        if !previous.exists() || !self.volumes.read_users(&replaced)?.is_empty() {
+            return self.operation.move_to_trash(self.name);
+        }
+        // After a kill between these two, the marker leads the next call to the copy under its new name.
+        self.volumes.rename_directory(&previous, &self.target(), RenameFlags::EXCHANGE)?;
+        self.operation.move_to_trash(&replaced)
+    }
+
+    /// Deletes the staged files.
+    ///
+    /// # Errors
+    /// A file cannot be removed.
+    pub fn remove(&self) -> Result<()> {
+        if self.has_record()? {
+            let _lock = self.volumes.lock()?;
+            self.keep_displaced_volume()?;
+            // The record goes first: a half-deleted copy must look neither complete nor displaced.
+            if self.has_record()? {
+                files::remove_file(&self.staged().join("volume.json"))?;
+                sync_directory(&self.staged())?;
+            }
+        }
+        remove_volume_directory(&self.staged())?;
+        files::remove_tree(&self.directory)
+    }
+
+    /// Whether it has been opened, and neither installed nor (partly) removed since.
+    ///
+    /// # Errors
+    /// A marker cannot be read.
+    pub fn exists(&self) -> Result<bool> {
+        Ok(self.has_record()? && self.operation.has_marker(&self.staged(), INSTALLED)?)
+    }
+
+    fn has_displaced_volume(&self) -> Result<bool> {
+        Ok(self.has_record()? && !self.operation.has_marker(&self.staged(), INSTALLED)?)
+    }
+
+    fn has_record(&self) -> Result<bool> {
+        let path = self.staged().join("volume.json");
+        path.try_exists().map_err(Error::file_error("read", &path))
+    }
+
+    fn staged(&self) -> PathBuf {
+        self.directory.join("volume")
+    }
+
+    fn target(&self) -> PathBuf {
+        self.volumes.directory().join(self.name)
+    }
+
+    fn replaced_name(&self) -> String {
+        format!("{}.replaced-{:.8}", self.name, self.operation.id)
+    }
+}
+
+/// Whether the volume in this directory has files.
+fn has_files(directory: &Path) -> Result<bool> {
+    let data = directory.join("_data");
+    match fs::read_dir(&data) {
+        Ok(mut entries) => Ok(entries.next().is_some()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(Error::file_error("read", data)(error)),
+    }
+}
