@@ -28,6 +28,10 @@ fn main() -> ExitCode {
         return to_process_exit_code(code);
     }
     let words: Vec<std::ffi::OsString> = std::env::args_os().collect();
+    if words.get(1).is_some_and(|word| word == skep_engine::volume_data::HELPER_COMMAND) {
+        let environment = context::registry_environment();
+        return to_process_exit_code(skep_engine::volume_data::run_helper(std::io::stdin(), environment));
+    }
     if let Some((name, words)) = commands::oci::detect_invocation(&words) {
         return to_process_exit_code(commands::oci::main(name, words));
     }

@@ -1,0 +1,43 @@
+//! The files of this host's volumes: export, import, backup and restore. Everything here blocks.
+//!
+//! The swarm's executor builds its steps from the same parts. Locks and staging volumes are the runtime's
+//! ([`skep_runtime::VolumeOperation`]); copying and the repository format are in `skep_volumes`.
+
+pub(crate) mod backup;
+mod clone;
+mod commands;
+mod helper;
+pub(crate) mod hooks;
+pub(crate) mod repository;
+pub(crate) mod restore;
+pub(crate) mod snapshots;
+pub(crate) mod swarm_state;
+
+use std::sync::atomic::Ordering;
+
+use skep_volumes::Progress;
+
+pub use commands::RepositoryFiles;
+pub use helper::{HELPER_COMMAND, run_helper};
+
+use crate::ErrorKind;
+use crate::error::{Error, Result};
+
+pub(crate) fn from_volumes_error(error: skep_volumes::Error) -> Error {
+    to_error(error.to_string(), error.is_retryable())
+}
+
+fn to_error(message: String, is_retryable: bool) -> Error {
+    Error::new(if is_retryable { ErrorKind::Unavailable } else { ErrorKind::Internal }, message)
+}
+
+fn check_not_cancelled(progress: &Progress) -> Result<()> {
+    match progress.cancelled.load(Ordering::Relaxed) {
+        true => Err(Error::new(ErrorKind::Unavailable, "the operation was cancelled")),
+        false => Ok(()),
+    }
+}
+
+pub(crate) fn thread_error(error: std::io::Error) -> Error {
+    Error::new(ErrorKind::Unavailable, format!("cannot start a thread: {error}"))
+}

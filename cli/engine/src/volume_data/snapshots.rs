@@ -1,0 +1,196 @@
+//! The tags of skep's snapshots in a repository, and the choice of a snapshot to restore.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use jiff::tz::Offset;
+use skep_cluster::api::{BackupPolicy, BackupSnapshot};
+use skep_volumes::Snapshot;
+
+use crate::error::{Error, Result};
+
+pub(super) const SKEP_TAG: &str = "skep";
+const SWARM_TAG: &str = "swarm";
+
+/// The path and the tags of a new snapshot.
+pub(crate) struct SnapshotIdentity {
+    pub(super) path: String,
+    /// Retention applies among the snapshots that have all of these.
+    pub(super) group_tags: Vec<String>,
+    /// Lets a repeated step find the snapshot. Local commands have none.
+    pub(super) operation_tag: Option<String>,
+}
+
+impl SnapshotIdentity {
+    pub(crate) fn for_volume(name: &str, series: &str, policy: &BackupPolicy, operation_id: &str) -> Self {
+        Self::new(
+            format!("/volumes/{name}"),
+            &[&format!("volume={name}"), &format!("series={series}")],
+            policy,
+            operation_id,
+        )
+    }
+
+    pub(super) fn for_swarm(policy: &BackupPolicy, operation_id: &str) -> Self {
+        Self::new("/swarm".to_owned(), &[SWARM_TAG], policy, operation_id)
+    }
+
+    fn new(path: String, tags: &[&str], policy: &BackupPolicy, operation_id: &str) -> Self {
+        let trigger = if policy.schedule.is_empty() { "manual" } else { "scheduled" };
+        let group_tags = [&[SKEP_TAG], tags, &[trigger]].concat().into_iter().map(str::to_owned).collect();
+        Self {
+            path,
+            group_tags,
+            operation_tag: (!operation_id.is_empty()).then(|| format!("operation={operation_id}")),
+        }
+    }
+}
+
+pub(super) fn has_tag(snapshot: &Snapshot, tag: &str) -> bool {
+    snapshot.tags.iter().any(|other| other == tag)
+}
+
+/// The value of the tag `KEY=VALUE`; empty if there is none.
+fn tag_value<'a>(snapshot: &'a Snapshot, key: &str) -> &'a str {
+    snapshot.tags.iter().find_map(|tag| tag.strip_prefix(key)?.strip_prefix('=')).unwrap_or_default()
+}
+
+pub(crate) fn to_api_snapshot(snapshot: &Snapshot) -> BackupSnapshot {
+    BackupSnapshot {
+        id: snapshot.id.clone(),
+        time_ns: i64::try_from(snapshot.time.as_nanosecond()).unwrap_or_default(),
+        volume: tag_value(snapshot, "volume").to_owned(),
+        hostname: snapshot.hostname.clone(),
+        bytes: snapshot.bytes,
+    }
+}
+
+/// Which snapshot to restore.
+#[derive(Default)]
+pub(crate) struct SnapshotQuery<'a> {
+    /// `None` for the swarm's state.
+    pub(crate) volume: Option<&'a str>,
+    /// "latest" or empty, an ID prefix, or a time or date (UTC without an offset) for the last snapshot up to then.
+    pub(crate) at: &'a str,
+    /// Empty for any.
+    pub(crate) host: &'a str,
+    /// Empty for any.
+    pub(crate) series: &'a str,
+}
+
+impl SnapshotQuery<'_> {
+    pub(super) fn select(&self, mut snapshots: Vec<Snapshot>) -> Result<Snapshot> {
+        snapshots.retain(|snapshot| {
+            self.volume
+                .map_or_else(|| has_tag(snapshot, SWARM_TAG), |name| has_tag(snapshot, &format!("volume={name}")))
+                && (self.host.is_empty() || snapshot.hostname == self.host)
+                && (self.series.is_empty() || tag_value(snapshot, "series") == self.series)
+        });
+        let at = self.at;
+        let condition = if matches!(at, "" | "latest") {
+            self.check_single_replica(&snapshots)?;
+            String::new()
+        } else if at.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            snapshots.retain(|snapshot| snapshot.id.starts_with(&at.to_ascii_lowercase()));
+            if snapshots.len() > 1 {
+                return Err(Error::bad_argument(format!("several snapshot IDs start with {at}: give more digits")));
+            }
+            format!(" with ID {at}")
+        } else {
+            let time = parse_time(at)?;
+            self.check_single_replica(&snapshots)?;
+            snapshots.retain(|snapshot| snapshot.time <= time);
+            format!(" before {time}")
+        };
+        snapshots.into_iter().max_by_key(|snapshot| snapshot.time).ok_or_else(|| {
+            Error::not_found(format!(
+                "no snapshot of {}{condition}: `skep backup ls` lists the snapshots",
+                self.describe()
+            ))
+        })
+    }
+
+    /// Refuses to guess among replicas whose volumes have the same name.
+    fn check_single_replica(&self, snapshots: &[Snapshot]) -> Result<()> {
+        let series = snapshots.iter().map(|snapshot| tag_value(snapshot, "series"));
+        let replicas: BTreeSet<_> = series.filter(|it| it.starts_with("slot-") || it.starts_with("node-")).collect();
+        if replicas.len() <= 1 || !self.host.is_empty() {
+            return Ok(());
+        }
+        let hosts: BTreeSet<_> = snapshots.iter().map(|snapshot| snapshot.hostname.as_str()).collect();
+        Err(Error::bad_argument(format!(
+            "{} has backups of several replicas, made on {}: choose one with --from HOSTNAME or --at ID",
+            self.describe(),
+            Vec::from_iter(hosts).join(", ")
+        )))
+    }
+
+    fn describe(&self) -> String {
+        let mut text = self.volume.map_or_else(|| "the swarm".to_owned(), |name| format!("volume {name}"));
+        for (label, value) in [("from host", self.host), ("in series", self.series)] {
+            if !value.is_empty() {
+                text = format!("{text} {label} {value}");
+            }
+        }
+        text
+    }
+}
+
+fn parse_time(text: &str) -> Result<Timestamp> {
+    text.parse::<Timestamp>().or_else(|_| Offset::UTC.to_timestamp(text.parse()?)).map_err(|_| {
+        Error::bad_argument(format!(
+            "invalid snapshot {text:?}: use \"latest\", a snapshot ID, or a time such as 2026-03-01T12:00:00Z"
+        ))
+    })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn select(query: SnapshotQuery<'_>) -> Result<String, String> {
+        let policy = BackupPolicy::default();
+        let volume = |name, series| SnapshotIdentity::for_volume(name, series, &policy, "");
+        let rows = [
+            ("aa01", "node1", volume("data", "slot-1")),
+            ("aa02", "node2", volume("data", "slot-1")),
+            ("bb03", "node1", volume("shard", "slot-1")),
+            ("bb04", "node2", volume("shard", "slot-2")),
+            ("cc05", "node1", SnapshotIdentity::for_swarm(&policy, "")),
+        ];
+        let snapshots = rows.map(|(id, host, identity)| Snapshot {
+            id: id.to_owned(),
+            time: format!("2026-03-{}T12:00:00Z", &id[2..]).parse().unwrap(),
+            hostname: host.to_owned(),
+            tags: identity.group_tags,
+            bytes: 0,
+        });
+        query.select(snapshots.into()).map(|snapshot| snapshot.id).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn snapshot_is_selected_by_id_or_time() {
+        let at = |at| select(SnapshotQuery { volume: Some("data"), at, ..SnapshotQuery::default() });
+        for (text, id) in
+            [("latest", "aa02"), ("AA01", "aa01"), ("2026-03-02", "aa01"), ("2026-03-02T13:00:00+01:00", "aa02")]
+        {
+            assert_eq!(at(text).unwrap(), id);
+        }
+        for (text, error) in
+            [("aa", "several"), ("bb03", "no snapshot"), ("2026-01-01", "no snapshot"), ("now", "invalid")]
+        {
+            assert!(at(text).unwrap_err().contains(error), "{text}");
+        }
+        assert_eq!(select(SnapshotQuery::default()).unwrap(), "cc05");
+    }
+
+    #[test]
+    fn one_of_several_replicas_must_be_named() {
+        let shard = |at, host, series| select(SnapshotQuery { volume: Some("shard"), at, host, series });
+        assert!(shard("latest", "", "").unwrap_err().contains("--from"));
+        for found in [shard("latest", "node1", ""), shard("latest", "", "slot-1"), shard("bb03", "", "")] {
+            assert_eq!(found.unwrap(), "bb03");
+        }
+    }
+}
