@@ -62,6 +62,9 @@ pub(crate) struct Launch {
     /// The published ports that do not forward IPv6 connections.
     #[serde(default)]
     pub(crate) ipv4_ports: Vec<HostPort>,
+    /// Names of the environment variables whose values only the shim has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) secret_env: Vec<String>,
 }
 
 impl Launch {

@@ -62,6 +62,7 @@ impl ControlService {
             let number = blob.versions.last().map_or(0, |last| last.number) + 1;
             blob.versions.push(BlobVersion { number, created_at_ns: now_ns, data: request.data.clone() });
             (blob.version, blob.on_change) = (number, on_change.clone());
+            check_env_references(view, &blob, &request.except_service_ids)?;
             Ok(activate_version(view, blob, true, &request.except_service_ids, now_ns))
         })
         .await
@@ -81,11 +82,23 @@ impl ControlService {
                 return Ok(reapply_version(view, blob, &[], now_ns));
             }
             (blob.version, blob.on_change) = (number, String::new());
+            check_env_references(view, &blob, &[])?;
             Ok(activate_version(view, blob, true, &[], now_ns))
         })
         .await
         .map(VersionResult::into)
     }
+}
+
+/// Refuses a version that a service could not start with, because it has the secret as an environment variable.
+fn check_env_references(view: &View, blob: &Blob, except: &[String]) -> Result<(), Error> {
+    let Err(reason) = blob.check_env_value(blob.version) else { return Ok(()) };
+    let user = view.services().values().find(|service| {
+        !service.pending_delete
+            && !except.iter().any(|id| id == service.id.as_str())
+            && service.spec.task.container.secrets.iter().any(|it| it.is_env && it.blob_id == blob.id.as_str())
+    });
+    user.map_or(Ok(()), |service| Err(Error::bad_argument(format!("service {}: {reason}", service.name()))))
 }
 
 /// The secret or config with other labels, if they are given: its name it keeps.
@@ -153,7 +166,8 @@ fn activate_version(view: &View, mut blob: Blob, is_new: bool, except: &[String]
         wanted.task.force_update += u64::from(has_other);
         for reference in pinned_references(&mut wanted.task.container, &blob.id) {
             has_other |= reference.version != blob.version;
-            (reference.version, reference.in_place) = (blob.version, is_in_place_on_change(&blob.on_change));
+            (reference.version, reference.in_place) =
+                (blob.version, !reference.is_env && is_in_place_on_change(&blob.on_change));
         }
         let is_excepted = except.iter().any(|id| id == stored.id.as_str());
         if !has_other || is_excepted {

@@ -1,4 +1,4 @@
-//! A secret or a config: bytes that the swarm keeps, and that tasks find as a file.
+//! A secret or a config: bytes that the swarm keeps, and that tasks find as a file or an environment variable.
 
 use std::fmt;
 
@@ -8,6 +8,8 @@ use super::{Annotations, AssignedBlob, BlobId, BlobKind, BlobReference, BlobVers
 
 /// Permissions are so many bits.
 const MODE_MAX: u32 = 0o7777;
+/// The largest secret that nodes pass as an environment variable.
+const ENV_BYTES_MAX: usize = 64 << 10;
 /// What a kernel mounts there itself hides everything below.
 const HIDDEN: [&str; 2] = ["/proc", "/sys"];
 
@@ -51,6 +53,20 @@ impl Blob {
         self.versions.iter().find(|version| version.number == number)
     }
 
+    /// Checks that a version can be the value of an environment variable. Nodes check a template once it is expanded.
+    pub(crate) fn check_env_value(&self, number: u64) -> Result<(), String> {
+        let version = self.version(number).filter(|_| self.template_driver.is_empty());
+        if version.is_none_or(|version| BlobReference::is_valid_env_value(&version.data)) {
+            return Ok(());
+        }
+        Err(format!(
+            "secret {} is used as an environment variable, so it must be UTF-8 text of at most {} KiB without NUL \
+             bytes: encode it, or mount it as a file",
+            self.name(),
+            ENV_BYTES_MAX >> 10
+        ))
+    }
+
     /// The assignment sent to a node for the referenced version, 0 being the current one; `None` if that version is no
     /// longer stored.
     pub(crate) fn to_node_assignment(&self, version: u64) -> Option<AssignedBlob> {
@@ -90,6 +106,11 @@ impl BlobKind {
 }
 
 impl BlobReference {
+    /// Whether a secret with this content can be passed as an environment variable.
+    pub fn is_valid_env_value(data: &[u8]) -> bool {
+        data.len() <= ENV_BYTES_MAX && !data.contains(&0) && str::from_utf8(data).is_ok()
+    }
+
     /// Whether its file changes while the task runs, whichever version comes.
     pub fn updates_in_running_task(&self) -> bool {
         !self.on_change.is_empty()
@@ -180,7 +201,11 @@ pub fn check_blob_references(container: &ContainerSpec) -> Result<(), BlobRefere
     let mut taken = std::collections::BTreeSet::new();
     for (kind, reference) in blob_references(container) {
         let (name, path) = (reference.name.clone(), reference.path(kind));
-        if let Some(reason) = invalid_target_reason(&reference.target, &path) {
+        let reason = match reference.is_env {
+            true => invalid_variable_reason(container, kind, reference),
+            false => invalid_target_reason(&reference.target, &path),
+        };
+        if let Some(reason) = reason {
             return Err(BlobReferenceError::Target { kind, target: reference.target.clone(), reason });
         }
         if reference.mode > MODE_MAX {
@@ -194,6 +219,27 @@ pub fn check_blob_references(container: &ContainerSpec) -> Result<(), BlobRefere
         }
     }
     Ok(())
+}
+
+fn invalid_variable_reason(
+    container: &ContainerSpec,
+    kind: BlobKind,
+    reference: &BlobReference,
+) -> Option<&'static str> {
+    let name = reference.target.as_str();
+    let is_identifier = name.starts_with(|first: char| !first.is_ascii_digit())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    if kind != BlobKind::Secret {
+        Some("only a secret can be an environment variable")
+    } else if !is_identifier || name.len() > 255 {
+        Some("set a target that is a variable name: up to 255 letters, digits and underscores, no digit first")
+    } else if container.env.iter().any(|variable| variable.split('=').next() == Some(name)) {
+        Some("the service's environment also sets this variable: remove one of them")
+    } else if reference.updates_in_running_task() {
+        Some("an environment variable cannot change in a running task: remove on-change")
+    } else {
+        None
+    }
 }
 
 fn invalid_target_reason(target: &str, path: &str) -> Option<&'static str> {
@@ -265,6 +311,26 @@ mod tests {
         }
         for bad in ["HUP", "signal=", "signal=LOUD", "None"] {
             assert!(matches!(check(bad), Err(BlobReferenceError::OnChange { .. })), "{bad}");
+        }
+    }
+
+    #[test]
+    fn environment_variables_are_validated() {
+        let check = |target: &str, on_change: &str| {
+            let secret = BlobReference { is_env: true, on_change: on_change.into(), ..reference("db", target) };
+            let container =
+                ContainerSpec { secrets: vec![secret], env: vec!["SET=1".into()], ..ContainerSpec::default() };
+            check_blob_references(&container).map_or_else(|error| error.to_string(), |()| "fine".into())
+        };
+        assert_eq!(check("DB_2", ""), "fine");
+        for target in ["", "2A", "A=B", "db-password", "/run/a"] {
+            assert!(check(target, "").contains("variable name"), "{target}");
+        }
+        assert!(check("SET", "").contains("also sets"));
+        assert!(check("DB", "none").contains("remove on-change"));
+        assert!(BlobReference::is_valid_env_value(&vec![b'a'; ENV_BYTES_MAX]));
+        for value in [vec![b'a', 0], vec![0xff], vec![b'a'; ENV_BYTES_MAX + 1]] {
+            assert!(!BlobReference::is_valid_env_value(&value));
         }
     }
 }

@@ -45,6 +45,14 @@ pub fn within_new_limit<'a>(
     adopted
 }
 
+impl TaskSpec {
+    /// A predicate for the nodes that the placement constraints admit. Constraints on other services admit every node.
+    pub fn constraint_filter(&self) -> impl Fn(&Node) -> bool + use<> {
+        let rules = constraints::parse_stored_constraints(&self.placement.constraints);
+        move |node| rules.iter().all(|rule| rule.matches(node))
+    }
+}
+
 /// Whether tasks that run as `before` says may have to be replaced for `wanted`, wherever they are.
 pub(crate) fn requires_replacement(before: &ServiceSpec, wanted: &ServiceSpec) -> bool {
     let mut task = Task { spec: before.task.clone(), ..Task::default() };
@@ -116,7 +124,7 @@ fn with_updated_secret_versions(service: &Service, task: &Task) -> Option<Task> 
     for new in wanted.secrets.iter().chain(&wanted.configs).filter(|new| new.in_place) {
         let container = &mut swapped.get_or_insert_with(|| task.clone()).spec.container;
         let own = container.secrets.iter_mut().chain(&mut container.configs);
-        own.filter(|own| own.blob_id == new.blob_id && !own.updates_in_running_task())
+        own.filter(|own| own.blob_id == new.blob_id && !own.updates_in_running_task() && !own.is_env)
             .for_each(|own| update_secret_version(own, new));
     }
     swapped.filter(|swapped| swapped != task)
@@ -165,7 +173,7 @@ fn spec_updated_in_place(wanted: &TaskSpec, task: &Task, node: Option<&Node>) ->
 
 /// Switches a file to the wanted version, if that is marked as in-place.
 fn update_secret_version(present: &mut BlobReference, wanted: &BlobReference) {
-    if wanted.in_place || wanted.version == present.version {
+    if wanted.in_place && !present.is_env || wanted.version == present.version {
         (present.version, present.in_place) = (wanted.version, wanted.in_place);
     }
 }

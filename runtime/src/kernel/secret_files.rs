@@ -59,6 +59,20 @@ impl ContentsMemfd {
         Self::new(&contents.0)
     }
 
+    /// Removes the last `count` entries and returns them.
+    ///
+    /// # Errors
+    /// As [`ContentsMemfd::read`], or there are fewer entries.
+    pub(crate) fn take_last(&mut self, count: usize) -> io::Result<Vec<Vec<u8>>> {
+        if count == 0 {
+            return Ok(Vec::new());
+        }
+        let kept = self.sizes.len().checked_sub(count).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let last = self.read()?.0.split_off(kept);
+        self.sizes.truncate(kept);
+        Ok(last)
+    }
+
     /// As another process has sent them.
     pub(crate) fn from_received(file: File, sizes: Vec<u64>) -> Self {
         Self { file, sizes }

@@ -54,7 +54,7 @@ const SHIM_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Start parameters that are never written to disk.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct StartOptions<'a> {
-    /// What its files in memory hold, in their order.
+    /// The contents of the container's `memory_files`, then the values of its `secret_env`.
     pub contents: &'a [Vec<u8>],
     /// It stops by itself after this time, as after [`Runtime::lease`].
     pub lease: Option<Duration>,
@@ -110,11 +110,14 @@ impl Runtime {
         }
         Operation::Start.check_allowed_in_status(status, name_or_id)?;
         let (record, state) = self.load_record_and_state(&id)?.ok_or_else(missing)?;
-        if record.config.memory_files.len() != contents.len() {
+        if record.config.memory_files.len() + record.config.secret_env.len() != contents.len() {
             return Err(Error::FilesMissing(name_or_id.to_owned()));
         }
         if record.is_task() && state.started_at.is_some() {
             return Err(Error::TaskRunsOnce(name_or_id.to_owned()));
+        }
+        for (name, value) in record.config.secret_env.iter().zip(&contents[record.config.memory_files.len()..]) {
+            validate_secret_variable(name, value)?;
         }
         let attach = attach.map(|attach| Attach { stdin: attach.stdin && record.config.stdin_open, ..attach });
         tracing::info!(container.id = %id, "starting");
@@ -141,12 +144,14 @@ impl Runtime {
 
     /// /// Undoes what is left, and records the failure in state.json. The lock is held.
     fn clean_up_failed_start(&self, record: &ContainerRecord, error: Error) -> Error {
+        let is_temporary = match &error {
+            Error::Network(cause) => matches!(**cause, skep_net::Error::OverlayNotHere { .. }),
+            other => matches!(other, Error::VolumeBusy { .. }) && record.is_task(),
+        };
         let error = match error {
             Error::Start { .. } => error,
-            // The overlay network will appear or come back: the task's starter retries.
-            Error::Network(ref cause)
-                if matches!(**cause, skep_net::Error::OverlayNotHere { .. }) && !record.config.auto_remove =>
-            {
+            // The overlay network will appear, or the volume will be unlocked: the task's starter retries.
+            _ if is_temporary && !record.config.auto_remove => {
                 if let Err(failure) = self.tear_down_container(&record.id, false) {
                     tracing::warn!(container.id = %record.id, error = %DisplayChain(&failure), "cannot fully clean up after a failed start");
                 }
@@ -354,6 +359,7 @@ impl Runtime {
             stop_signal: signal::parse(&resolved.stop_signal)?,
             stop_timeout: resolved.stop_timeout,
             health: resolved.health.clone(),
+            secret_env: config.secret_env.clone(),
             log: self.log_settings(record)?,
             dns: joined.has_dns_network().then(|| joined.dns_settings(self.net(), config)),
             resolv_conf: (!joined.has_dns_network()).then(|| self.build_resolv_conf(record, false)),
@@ -584,6 +590,18 @@ impl Runtime {
             pause = (pause * 2).min(Duration::from_millis(50));
         }
     }
+}
+
+/// The value must fit into one frame, in which `exec` gets it from the shim. The error does not show it.
+fn validate_secret_variable(name: &str, value: &[u8]) -> Result<()> {
+    if value.len() <= control::PAYLOAD_MAX && !value.contains(&0) && str::from_utf8(value).is_ok() {
+        return Ok(());
+    }
+    Err(Error::InvalidConfig(format!(
+        "the secret for the environment variable {name} must be UTF-8 text of at most {} KiB without NUL bytes: \
+         encode it, or mount it as a file",
+        control::PAYLOAD_MAX >> 10
+    )))
 }
 
 /// Reads a shim's report; a shim that is `lost` sends none. EOF cannot be relied on: the container's first process

@@ -66,6 +66,9 @@ pub struct ContainerConfig {
     pub mounts: Vec<MountSpec>,
     /// Files that are in memory only. What they hold comes with each start: [`Runtime::start_with`](crate::Runtime::start_with).
     pub memory_files: Vec<MemoryFile>,
+    /// Names of environment variables whose values are in memory only. The values come with each start, like those files.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secret_env: Vec<String>,
     /// `--volumes-from`: container, optionally `:ro`.
     pub volumes_from: Vec<String>,
     /// Which network.

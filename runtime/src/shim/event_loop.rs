@@ -154,7 +154,8 @@ impl Shim {
             return;
         }
         // Read anew each time: it is large, and rarely needed.
-        let Ok(launch) = Launch::load(&self.place.paths) else { return };
+        let Ok(mut launch) = Launch::load(&self.place.paths) else { return };
+        self.secret_env.apply_to(&mut launch.container.process);
         let result = prober.start_probe(&launch.container, life.init);
         self.trim_at = Some(now);
         if let Some(result) = result {

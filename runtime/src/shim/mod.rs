@@ -36,6 +36,7 @@ pub(crate) mod ports;
 mod prober;
 mod requests;
 mod run_state;
+mod secret_env;
 mod signals;
 mod start;
 mod start_request;
@@ -108,6 +109,7 @@ struct Shim {
     lease: Option<Lease>,
     /// The contents of the container's in-memory files, for every run.
     files: ContentsMemfd,
+    secret_env: secret_env::SecretEnv,
 }
 
 /// Runs a shim; the result is the process' exit code.
@@ -144,9 +146,10 @@ fn detach_from_starter(starter: &UnixStream) -> Result<()> {
 
 /// The shim's main function, once it has received its start request.
 fn supervise_container(given: StartInputs) -> Result<()> {
-    let StartInputs { place, mut starter, order, first_client, dns, files, lock } = given;
+    let StartInputs { place, mut starter, order, first_client, dns, mut files, lock } = given;
     let signals = signals::block_and_open_signalfd()?;
     let launch = Launch::load(&place.paths)?;
+    let secret_env = secret_env::SecretEnv::take_from(&mut files, &launch.secret_env)?;
     let presence = Presence::acquire(&place.roots.run_root)?;
     shim_log::init(&place.roots.root);
     cgroup::move_to_shim_cgroup(&place.roots.cgroup_parent, &rootless::keeper_and_network_pids(&place.roots));
@@ -181,6 +184,7 @@ fn supervise_container(given: StartInputs) -> Result<()> {
         _presence: presence,
         lease: order.lease_until_ms.map(Lease::expiring_at).transpose().map_err(Error::syscall_error("timerfd"))?,
         files,
+        secret_env,
         place,
         state: ContainerState { leased: order.lease_until_ms.is_some(), ..state },
         signals,

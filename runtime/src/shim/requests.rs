@@ -106,6 +106,9 @@ impl Shim {
             Request::Reload => Some(Launch::load(&self.place.paths).map(|launch| self.rules.policy = launch.restart)),
             Request::Names => Some(self.reload_dns().map(|ports| answer.extend(ports))),
             Request::Files { source, sizes, signals } => Some(self.replace_memory_files(source, sizes, signals)),
+            Request::SecretVariable { name } => {
+                Some(self.secret_env.value(name).map(|value| answer.extend(value.bytes())))
+            }
             Request::Lease { until_ms } => Some(self.set_lease(*until_ms)),
         };
         let client = self.clients.client_mut(index);

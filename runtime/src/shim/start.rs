@@ -63,6 +63,7 @@ impl Shim {
     pub(super) fn start_container_process(&mut self, mut launch: Launch) -> Result<Vec<String>> {
         require_namespace_owners_alive(&launch)?;
         self.output.log.start()?;
+        self.secret_env.apply_to(&mut launch.container.process);
         launch.container.contents =
             self.files.read().map_err(Error::syscall_error("read the contents of the in-memory files"))?;
         let (mut ends, stdio) = HostStdio::new(launch.container.process.terminal, launch.stdin_open)

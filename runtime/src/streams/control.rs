@@ -69,6 +69,8 @@ pub(crate) enum Request {
     },
     /// A signal; then `DONE`.
     Kill { signal: i32 },
+    /// `DONE` with the value of an environment variable that holds a secret.
+    SecretVariable { name: String },
     /// Freeze; then `DONE`.
     Pause,
     /// Thaw; then `DONE`.

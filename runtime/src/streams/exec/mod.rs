@@ -88,12 +88,18 @@ impl Runtime {
     fn start_exec_process(
         &self,
         name_or_id: &str,
-        options: ExecOptions,
+        mut options: ExecOptions,
         detached: bool,
     ) -> Result<(String, UnixStream, ExecStarted)> {
         let (record, state) = self.record(name_or_id)?;
         Operation::Exec.check_allowed_in_status(state.status, &record.id)?;
         let init = state.init.ok_or_else(|| Error::NotRunning(record.id.clone()))?;
+        for name in &record.config.secret_env {
+            if !options.env.iter().any(|variable| variable.split('=').next() == Some(name.as_str())) {
+                let value = self.query_shim(&record.id, &control::Request::SecretVariable { name: name.clone() })?;
+                options.env.push(format!("{name}={}", String::from_utf8_lossy(&value)));
+            }
+        }
         let mut socket = self.spawn_exec_helper(&record.id)?;
         let order = ExecRequest { init, options, detached };
         let mut bytes = Vec::new();
