@@ -2,6 +2,7 @@
 
 use skep_common::shell_words;
 
+use crate::extensions;
 use crate::location::{Error, Place, Result};
 use crate::node::{Map, MergeMark, Node, TreeSize, Value};
 use crate::short_syntax;
@@ -40,6 +41,7 @@ const SERVICE_NORMALIZERS: &[(&str, Normalizer)] = &[
     ("tmpfs", to_list),
     ("ulimits", normalize_ulimits),
     ("volumes", normalize_volumes),
+    (extensions::KEY, normalize_service_extensions),
 ];
 
 const BUILD_NORMALIZERS: &[(&str, Normalizer)] = &[
@@ -54,7 +56,8 @@ const BUILD_NORMALIZERS: &[(&str, Normalizer)] = &[
     ("ulimits", normalize_ulimits),
 ];
 
-const RESOURCE_NORMALIZERS: &[(&str, Normalizer)] = &[("labels", to_string_map)];
+const RESOURCE_NORMALIZERS: &[(&str, Normalizer)] =
+    &[("labels", to_string_map), (extensions::KEY, normalize_volume_extensions)];
 
 /// Expands all short syntax in a document.
 ///
@@ -129,6 +132,45 @@ fn normalize_fields(mut node: Node, changes: &[(&str, Normalizer)]) -> Result<No
 
 fn normalize_service(node: Node) -> Result<Node> {
     normalize_fields(node, SERVICE_NORMALIZERS)
+}
+
+fn normalize_service_extensions(node: Node) -> Result<Node> {
+    // As in `extends`, a string is the name of a service.
+    let services: Normalizer = |node| normalize_items(node, normalize_extends);
+    normalize_fields(node, &[("affinity", services), ("after", services), ("anti_affinity", services)])
+}
+
+/// A single backup stays a mapping until the files are merged, so that an override can change one of its keys.
+fn normalize_volume_extensions(node: Node) -> Result<Node> {
+    let backups: Normalizer = |node| match node.as_list() {
+        Some(_) => normalize_items(node, normalize_backup),
+        None => normalize_backup(node),
+    };
+    normalize_fields(node, &[("backup", backups)])
+}
+
+fn normalize_backup(node: Node) -> Result<Node> {
+    // A string is a shell command.
+    let hook: Normalizer = |node| match node.as_text() {
+        Some(text) => {
+            let words = ["/bin/sh", "-c", text].map(|word| Node::text(&node.place, word));
+            Ok(Node::new(&node.place, Value::List(words.into())))
+        }
+        None => Ok(node),
+    };
+    normalize_fields(node, &[("pre_hook", hook), ("post_hook", hook)])
+}
+
+/// Turns each single backup of a merged project into a list.
+pub(crate) fn wrap_single_backups(project: &mut Node) {
+    let volumes = project.as_map_mut().and_then(|top| top.get_mut("volumes")?.as_map_mut());
+    for volume in volumes.into_iter().flat_map(|volumes| &mut volumes.0) {
+        let backup =
+            volume.value.as_map_mut().and_then(|it| it.get_mut(extensions::KEY)?.as_map_mut()?.get_mut("backup"));
+        if let Some(backup) = backup.filter(|backup| backup.as_map().is_some()) {
+            backup.value = Value::List(vec![backup.clone()]);
+        }
+    }
 }
 
 /// `external` was once a mapping with the name in it.

@@ -85,7 +85,9 @@ impl Loader<'_> {
                 self.includes.open.pop();
                 own.set_default_build_contexts(&mut included);
                 if let Some(top) = included.as_map_mut() {
-                    top.0.retain(|entry| RESOURCES.contains(&entry.key.as_str()));
+                    // A misplaced `x-skep` stays, to be refused.
+                    top.0
+                        .retain(|entry| RESOURCES.contains(&entry.key.as_str()) || entry.key == crate::extensions::KEY);
                 }
                 self.includes.loaded.insert(key, included.clone());
                 included

@@ -18,6 +18,7 @@ mod canonical;
 mod dotenv;
 mod enums;
 mod extends;
+pub mod extensions;
 mod include;
 mod interpolate;
 mod load;

@@ -68,6 +68,7 @@ pub fn load(request: &Request<'_>) -> Result<Loaded> {
     let usual_name = environment.insert(PROJECT_NAME.to_owned(), name.clone());
     let mut tree = loader.load_and_merge_files(&request.files, &base, &environment)?;
     merge::finalize_merged_tree(&mut tree, &[]);
+    canonical::wrap_single_backups(&mut tree);
     loader.remove_obsolete_keys(&mut tree);
     let context = project::LoadContext { request, name, usual_name, environment };
     let project = Project::new(tree, context, &mut loader.warnings)?;

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use skep_common::mount_point;
 
+use crate::extensions;
 use crate::location::{Error, Result};
 use crate::node::{Map, MergeMark, Node, Value};
 
@@ -25,6 +26,8 @@ pub(crate) fn merge_with_override(below: Node, above: Node, path: &[&str]) -> Re
         (Value::Null, above) => above,
         (Value::Map(below), Value::Map(above)) if log_drivers_differ(path, &below, &above) => Value::Map(above),
         (Value::Map(below), Value::Map(above)) => Value::Map(merge_maps(below, above, path)?),
+        // A list of backups and a hook are replaced as a whole.
+        (_, above) if matches!(path, ["volumes", _, extensions::KEY, "backup", ..]) => above,
         (Value::List(mut below), Value::List(above)) => {
             below.extend(above);
             Value::List(below)
@@ -117,6 +120,9 @@ fn dedup_key_for_path(path: &[&str]) -> Option<DedupKeyFn> {
     let text = |item: &Node| item.as_text().unwrap_or_default().to_owned();
     Some(match path {
         ["networks", _, "ipam", "config"] => |item| item.text_at_key("subnet").to_owned(),
+        ["services", _, extensions::KEY, "affinity" | "after" | "anti_affinity"] => {
+            |item| item.text_at_key("service").to_owned()
+        }
         ["services", _, "ports"] => port_dedup_key,
         ["services", _, "volumes" | "devices"] => |item| {
             let target = item.text_at_key("target");

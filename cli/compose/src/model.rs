@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::extensions::{FileExtensions, PortExtensions, ServiceExtensions, VolumeExtensions};
 use crate::values::{Bytes, Cpus, FileMode, Microseconds, Nanoseconds};
 
 /// Texts by name.
@@ -122,6 +123,8 @@ pub struct Service {
     pub volumes: Vec<Mount>,
     pub volumes_from: Vec<String>,
     pub working_dir: Option<String>,
+    #[serde(rename = "x-skep")]
+    pub extensions: ServiceExtensions,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -188,6 +191,8 @@ pub struct FileMount {
     pub uid: Option<String>,
     pub gid: Option<String>,
     pub mode: Option<FileMode>,
+    #[serde(rename = "x-skep")]
+    pub extensions: FileExtensions,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -379,6 +384,8 @@ pub struct Port {
     pub published: Option<String>,
     pub protocol: Option<String>,
     pub app_protocol: Option<String>,
+    #[serde(rename = "x-skep")]
+    pub extensions: PortExtensions,
 }
 
 /// A command that runs in a container after it starts or before it stops.
@@ -485,6 +492,8 @@ pub struct Volume {
     pub driver_opts: Texts,
     pub external: bool,
     pub labels: Texts,
+    #[serde(rename = "x-skep")]
+    pub extensions: VolumeExtensions,
 }
 
 /// A secret or a config; `name` is what the engine calls it.

@@ -184,8 +184,11 @@ impl Node {
     /// The source position of the last key of a nested key path.
     pub(crate) fn position_of_key_path(&self, path: &[&str]) -> Option<&Place> {
         let (key, rest) = path.split_first()?;
-        let entry = self.as_map()?.entry(key)?;
-        if rest.is_empty() { Some(&entry.place) } else { entry.value.position_of_key_path(rest) }
+        let (place, value) = match self.as_list() {
+            Some(items) => items.get(key.parse::<usize>().ok()?).map(|item| (&item.place, item))?,
+            None => self.as_map()?.entry(key).map(|entry| (&entry.place, &entry.value))?,
+        };
+        if rest.is_empty() { Some(place) } else { value.position_of_key_path(rest) }
     }
 
     /// Its size with everything below it.

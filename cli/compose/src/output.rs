@@ -26,7 +26,17 @@ const VERBATIM_KEYS: [&str; 13] = [
 ];
 
 /// Keys for which `false` is meaningful and is printed.
-const KEEP_FALSE_KEYS: [&str; 6] = ["attach", "create_host_path", "enable_ipv4", "enable_ipv6", "init", "required"];
+const KEEP_FALSE_KEYS: [&str; 9] = [
+    "attach",
+    "create_host_path",
+    "enable_ipv4",
+    "enable_ipv6",
+    "init",
+    "rebalance",
+    "required",
+    "single",
+    "volume_affinity",
+];
 
 /// The project in long syntax, without unset values.
 pub(crate) fn project_to_json(project: &Project, tree: &Node) -> Result<Value> {

@@ -73,6 +73,9 @@ impl Project {
         }
         let Model { name: said, services, networks, volumes, secrets, configs, models } =
             read::deserialize_from_node(&tree)?;
+        if !request.is_raw {
+            crate::extensions::validate::validate_values(&tree)?;
+        }
         let usual_name = usual_name.into_iter().chain([said]).find(|name| !name.is_empty());
         let usual_name = usual_name.unwrap_or_else(|| project_name_from_directory(&request.directory));
         let profiles: Vec<&str> = match request.profiles.as_slice() {
@@ -115,7 +118,7 @@ impl Project {
         Ok(project)
     }
 
-    /// The source position of the key at `path`. Paths do not descend into lists.
+    /// The source position of the key at `path`. In a list, the key is an index.
     pub fn place(&self, path: &[&str]) -> Option<&Place> {
         match path {
             ["services", name, rest @ ..] if !rest.is_empty() => {

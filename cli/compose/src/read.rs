@@ -5,6 +5,7 @@ use serde::de::value::StrDeserializer;
 use serde::de::{DeserializeSeed, Deserializer, Error as _, IntoDeserializer, MapAccess, SeqAccess, Visitor};
 use serde::forward_to_deserialize_any;
 
+use crate::extensions::{self, validate};
 use crate::location::{Error, Result};
 use crate::node::{Entry, Node, Value};
 
@@ -122,10 +123,11 @@ impl<'de> Deserializer<'de> for &'de Node {
 
     fn deserialize_struct<V: Visitor<'de>>(
         self,
-        _: &'static str,
-        _: &'static [&'static str],
+        name: &'static str,
+        fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value> {
+        validate::validate_keys(name, fields, map_entries(self)?)?;
         visitor.visit_map(Entries { left: map_entries(self)?, current: None, is_open: true })
     }
 
@@ -179,7 +181,7 @@ fn map_entries(node: &Node) -> Result<&[Entry]> {
 struct Entries<'de> {
     left: &'de [Entry],
     current: Option<&'de Entry>,
-    /// The keys are defined by the specification, and `x-…` extension keys are skipped.
+    /// The keys are defined by the specification, and `x-…` keys other than `x-skep` are skipped.
     is_open: bool,
 }
 
@@ -188,7 +190,11 @@ impl<'de> MapAccess<'de> for Entries<'de> {
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>> {
         if self.is_open {
-            let extensions = self.left.iter().take_while(|entry| entry.key.starts_with("x-")).count();
+            let extensions = self
+                .left
+                .iter()
+                .take_while(|entry| entry.key.starts_with("x-") && entry.key != extensions::KEY)
+                .count();
             self.left = self.left.get(extensions..).unwrap_or_default();
         }
         let Some((first, rest)) = self.left.split_first() else { return Ok(None) };

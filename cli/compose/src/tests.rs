@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 mod compatibility;
+mod extensions;
 
 use std::collections::BTreeMap;
 use std::io;

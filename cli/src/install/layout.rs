@@ -143,6 +143,7 @@ impl Layout {
             file(&format!("lib/systemd/system/{name}"), unit.as_bytes());
         }
         file("lib/systemd/network/00-skep.network", include_bytes!("data/skep.network"));
+        file("share/skep/x-skep.schema.json", include_bytes!("../../../docs/reference/x-skep.schema.json"));
         file("lib/modules-load.d/skep.conf", kernel::MODULES.as_bytes());
         file("lib/sysctl.d/90-skep.conf", kernel::SYSCTLS.as_bytes());
         for name in ["skep"].into_iter().chain(docker.then_some("docker")) {

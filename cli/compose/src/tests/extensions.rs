@@ -1,0 +1,150 @@
+//! Tests of `x-skep`: errors, merging, output, and agreement with the JSON Schema.
+
+use serde_json::{Value, json};
+
+use super::{loaded, merged, project, refused, web};
+
+const SCHEMA: &str = include_str!("../../../../docs/reference/x-skep.schema.json");
+
+#[test]
+fn errors_have_a_line_and_a_suggestion() {
+    for (keys, expected) in [
+        ("x-skep:\n  volume_afinity: true", "did you mean 'volume_affinity'?"),
+        ("x-skep:\n  canary: 1", "did you mean 'update_canary'?"),
+        ("x-skep:\n  x-other: 1", "use one of affinity, "),
+        ("x-skep:\n  volume_on_drain: mvoe", "did you mean 'move'?"),
+        ("x-skep:\n  stop_drain: -1s", "must not be negative"),
+        ("x-skep:\n  cron: {overlap: forbid}", "missing field `schedule`"),
+        ("deploy:\n  x-skep: {single: true}", "directly below a service"),
+        ("build:\n  secrets: [{source: s, x-skep: {type: env}}]", "not allowed here"),
+        ("configs:\n  - {source: s, x-skep: {type: env}}", "always a file"),
+        ("secrets:\n  - {source: s, uid: '1', x-skep: {type: env}}", "uid applies to files"),
+    ] {
+        let error = refused(&web(keys));
+        assert!(error.starts_with("/p/compose.yaml:5: ") && error.contains(expected), "{error}");
+    }
+    for text in ["x-skep: {}", "networks: {a: {x-skep: {}}}", "secrets: {a: {x-skep: {}}}"] {
+        assert!(refused(text).contains("not allowed here"), "{text}");
+    }
+}
+
+#[test]
+fn anchors_variables_extends_and_includes_apply() {
+    let main = "include: [base.yaml]
+x-common: &common {update_canary: $A}
+services:
+  db:
+    extends: web
+    x-skep: {<<: *common, single: !reset null, affinity: [{service: web, weight: 2}]}
+";
+    let base = web("x-skep: {single: true, rebalance: true, affinity: web}");
+    let project = loaded(&[("/p/compose.yaml", main), ("/p/base.yaml", &base)], |_| {}).unwrap().project;
+    let db = &project.services["db"].extensions;
+    assert_eq!(db.keys(), ["affinity", "rebalance", "update_canary"]);
+    assert_eq!((db.update_canary, db.affinity.len(), db.affinity[0].weight), (Some(1), 1, Some(2)));
+}
+
+#[test]
+fn a_single_backup_is_merged_and_a_list_is_replaced() {
+    let file = |backup: &str| format!("volumes:\n  data:\n    x-skep:\n      backup: {backup}\n");
+    let over = |above: &str| {
+        merged(&file("{target: a, schedule: '@daily', pre_hook: old}"), &file(above)).volumes["data"]
+            .extensions
+            .backup
+            .clone()
+    };
+    let backup = over("{pre_hook: new}").remove(0);
+    assert_eq!(backup.target, "a");
+    assert_eq!(backup.pre_hook.unwrap(), ["/bin/sh", "-c", "new"]);
+    assert!(
+        matches!(&over("[{target: b, schedule: '@daily'}]")[..], [only] if only.target == "b" && only.pre_hook.is_none())
+    );
+}
+
+/// Values that a part of the schema accepts, and values that it rejects.
+fn samples(root: &Value, schema: &Value) -> (Vec<Value>, Vec<Value>) {
+    let list = |key: &str| schema[key].as_array().cloned().unwrap_or_default();
+    match schema["$ref"].as_str() {
+        Some("#/definitions/variable") => return (Vec::new(), Vec::new()),
+        Some(path) => return samples(root, root.pointer(&path[1..]).unwrap()),
+        None => {}
+    }
+    let (mut valid, mut invalid) = ([list("enum"), list("examples")].concat(), Vec::new());
+    for alternative in list("anyOf") {
+        let (accepted, rejected) = samples(root, &alternative);
+        valid.extend(accepted);
+        invalid.extend(rejected);
+    }
+    invalid.extend(schema.get("enum").or(schema.get("pattern")).map(|_| json!("nonsense")));
+    invalid.extend(schema.get("minLength").map(|_| json!("")));
+    for (bound, step) in [("minimum", -1), ("maximum", 1)] {
+        valid.extend(schema.get(bound).cloned());
+        invalid.extend(schema[bound].as_i64().map(|number| json!(number + step)));
+    }
+    match schema["type"].as_str() {
+        Some("string") if valid.is_empty() => (vec![json!("web")], invalid),
+        Some("boolean") => (vec![json!(true), json!(false)], vec![json!("nonsense")]),
+        Some("array") => {
+            let wrap = |items: Vec<Value>| items.into_iter().map(|item| json!([item])).collect::<Vec<_>>();
+            let (accepted, rejected) = samples(root, &schema["items"]);
+            (wrap(accepted), wrap(rejected))
+        }
+        Some("object") => {
+            let mut minimal = json!({});
+            for key in list("required").iter().filter_map(Value::as_str) {
+                minimal[key] = samples(root, &schema["properties"][key]).0.remove(0);
+                invalid.push(json!({}));
+            }
+            let with = |key: &str, value: Value| {
+                let mut object = minimal.clone();
+                object[key] = value;
+                object
+            };
+            assert_eq!(schema["additionalProperties"], false);
+            invalid.push(with("unknown", json!(1)));
+            for (key, property) in schema["properties"].as_object().unwrap() {
+                let (accepted, rejected) = samples(root, property);
+                assert!(!accepted.is_empty(), "{key}");
+                valid.extend(accepted.into_iter().map(|value| with(key, value)));
+                invalid.extend(rejected.into_iter().map(|value| with(key, value)));
+            }
+            (valid, invalid)
+        }
+        _ => (valid, invalid),
+    }
+}
+
+#[test]
+fn the_schema_and_the_parser_agree() {
+    let root: Value = serde_json::from_str(SCHEMA).unwrap();
+    let mut choices = Vec::new();
+    for definition in root["definitions"].as_object().unwrap().values() {
+        let Some(properties) = definition["properties"].as_object() else { continue };
+        choices.push(Vec::from_iter(properties.keys().cloned()).join(", "));
+        let enums = properties.values().filter_map(|property| property["anyOf"][0]["enum"].as_array());
+        choices.extend(enums.map(|words| Vec::from_iter(words.iter().filter_map(Value::as_str)).join(", ")));
+    }
+    let service = &root["properties"]["services"]["additionalProperties"];
+    let entry = |list: &str| &service["properties"][list]["items"];
+    for (schema, template) in [
+        (service, web("x-skep: VALUE")),
+        (entry("ports"), web("ports: [{target: 80, x-skep: VALUE}]")),
+        (entry("secrets"), web("secrets: [{source: s, x-skep: VALUE}]") + "secrets: {s: {content: a}}"),
+        (entry("configs"), web("configs: [{source: s, x-skep: VALUE}]") + "configs: {s: {content: a}}"),
+        (&root["properties"]["volumes"]["additionalProperties"], web("") + "volumes: {data: {x-skep: VALUE}}"),
+    ] {
+        let (valid, invalid) = samples(&root, &schema["properties"]["x-skep"]);
+        assert!(!valid.is_empty() && !invalid.is_empty(), "{template}");
+        for value in valid {
+            let first = project(&template.replace("VALUE", &value.to_string()));
+            let printed = project(&first.to_yaml().unwrap());
+            assert_eq!((first.services, first.volumes), (printed.services, printed.volumes), "{value}");
+        }
+        for value in invalid {
+            // The parser lists the keys or words that it knows, so the schema can lack none.
+            let error = refused(&template.replace("VALUE", &value.to_string()));
+            let known = error.split_once("use one of ").map(|(_, known)| known.to_owned());
+            assert!(known.is_none_or(|known| choices.contains(&known)), "{error}");
+        }
+    }
+}
