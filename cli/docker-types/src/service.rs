@@ -152,8 +152,54 @@ pub struct ServiceSpec {
     /// A slot's tasks stay on the node where its named volumes are; docker has no such thing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_affinity: Option<bool>,
+    /// A skep extension: whether its volumes `stay` on a node that is drained, or `move`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volume_on_drain: Option<String>,
+    /// A skep extension: the backup policies of its volumes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volume_backups: Option<Vec<VolumeBackup>>,
     #[serde(flatten, skip_deserializing)]
     pub other: Map<String, Value>,
+}
+
+/// How one of a service's volumes is backed up to one target.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeBackup {
+    pub volume: String,
+    pub target: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep: Option<BackupRetention>,
+    /// `pause`, `stop` or `none`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub consistency: Option<String>,
+    /// A program and its arguments.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pre_hook: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub post_hook: Option<Vec<String>>,
+}
+
+/// How many snapshots to keep, as for `restic forget`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupRetention {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hourly: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub daily: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub weekly: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub monthly: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub yearly: Option<u32>,
 }
 
 /// Another service, and what it has to be: `started`, `healthy` or `completed`.
@@ -411,6 +457,9 @@ pub struct FileReference {
     /// `signal=NAME` or `none` where the file changes while a task runs: skep's own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_change: Option<String>,
+    /// A skep extension: `env` if `File.Name` names an environment variable; `mount` by default.
+    #[serde(rename = "Type", skip_serializing_if = "Option::is_none")]
+    pub kind: Option<String>,
 }
 
 /// The path, owner and mode of such a file.

@@ -97,6 +97,9 @@ pub struct Orchestration {
     /// How nodes are chosen for tasks, `spread` or `binpack`; docker has no word for it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement_strategy: Option<String>,
+    /// A skep extension: replicated services with writable named volumes have volume affinity by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_volume_affinity: Option<bool>,
 }
 
 /// Raft settings.

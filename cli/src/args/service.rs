@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use skep_common::{duration, human, limits, shell_words};
 use skep_engine::docker::create::Ulimit;
-use skep_engine::docker::service::{Dependency, FileReference, PortConfig, Preference};
+use skep_engine::docker::service::{Dependency, FileReference, PortConfig, Preference, VolumeBackup};
 use skep_engine::mount::MountSpec;
 
 use super::container::{AttachFlags, CopyFlags, ExecFlags};
@@ -11,7 +11,7 @@ use super::update::Update;
 use super::{EventFlags, ListFlags, TaskListFlags, TopFlags};
 use crate::parse::health::HealthFlags;
 use crate::parse::network::{self, NetworkSpec};
-use crate::parse::{blob, env, mount, options, placement, port};
+use crate::parse::{blob, env, mount, options, placement, port, volume_backup};
 
 /// `service …`
 #[derive(Debug, Subcommand)]
@@ -152,7 +152,7 @@ pub(crate) struct Create {
     /// Publish a port as a node port
     #[arg(short, long, value_name = "port", value_parser = port::parse_service_ports)]
     pub publish: Vec<Ports>,
-    /// Specify secrets to expose to the service
+    /// Specify secrets to expose to the service, as files or as variables (NAME,type=env,target=VAR)
     #[arg(long, value_name = "secret", value_parser = blob::parse_secret_reference)]
     pub secret: Vec<FileReference>,
     /// Security Options
@@ -164,6 +164,9 @@ pub(crate) struct Create {
     /// Ulimit options
     #[arg(long, value_name = "ulimit", value_parser = options::parse_ulimit)]
     pub ulimit: Vec<Ulimit>,
+    /// Back up a volume on a schedule (e.g. "volume=data,target=offsite,schedule=0 3 * * *,keep-daily=7")
+    #[arg(long, value_name = "backup", value_parser = volume_backup::parse_volume_backup)]
+    pub volume_backup: Vec<VolumeBackup>,
     /// Image, command and arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "IMAGE")]
     pub words: Vec<String>,
@@ -335,9 +338,12 @@ pub(crate) struct Common {
     /// User namespace of the containers ("host", "auto" for a private ID range, "auto:size=NUMBER")
     #[arg(long, value_name = "string")]
     pub userns: Option<String>,
-    /// Keep each task on the node that holds its named volumes
+    /// Keep each task on the node that holds its named volumes (false overrides the swarm's default)
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub volume_affinity: Option<bool>,
+    /// What happens to a task's volumes when its node is drained ("stay", "move") (default "stay")
+    #[arg(long, value_name = "string")]
+    pub volume_on_drain: Option<String>,
     /// Send registry authentication details to swarm agents
     #[arg(long)]
     pub with_registry_auth: bool,

@@ -92,6 +92,9 @@ pub(crate) struct Settings {
     /// Validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub cert_expiry: Option<i64>,
+    /// Keep the tasks of replicated services on the nodes that hold their writable named volumes
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub default_volume_affinity: Option<bool>,
     /// Dispatcher heartbeat period (ns|us|ms|s|m|h) (default 5s)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub dispatcher_heartbeat: Option<i64>,
@@ -279,11 +282,13 @@ pub(crate) struct Recover {
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Snapshot {
+    /// Download a snapshot of the swarm from a backup repository
+    Fetch(super::backup::SnapshotFetch),
     /// Display the contents of a snapshot
     Inspect(SnapshotInspect),
     /// Create a new swarm from a snapshot
     Restore(SnapshotRestore),
-    /// Save a snapshot of the swarm's state to a file
+    /// Save a snapshot of the swarm's state to a file or a backup target
     Save(SnapshotSave),
 }
 
@@ -325,14 +330,17 @@ pub(crate) struct SnapshotRestore {
 
 /// `swarm snapshot save`
 #[derive(Debug, Args)]
-#[command(override_usage = "[OPTIONS] FILE")]
+#[command(override_usage = "[OPTIONS] [FILE]")]
 pub(crate) struct SnapshotSave {
     /// File to write the encryption key to (default: FILE.key)
     #[arg(long, value_name = "file")]
     pub key: Option<PathBuf>,
+    /// Backup target to save the snapshot to, instead of a file
+    #[arg(long, value_name = "string", conflicts_with_all = ["file", "key"])]
+    pub target: Option<String>,
     /// File to write the snapshot to
-    #[arg(value_name = "FILE")]
-    pub file: PathBuf,
+    #[arg(value_name = "FILE", required_unless_present = "target")]
+    pub file: Option<PathBuf>,
 }
 
 /// `swarm unlock`

@@ -3,12 +3,12 @@
 use clap::Args;
 use skep_common::shell_words;
 use skep_engine::docker::create::Ulimit;
-use skep_engine::docker::service::{FileReference, Preference};
+use skep_engine::docker::service::{FileReference, Preference, VolumeBackup};
 use skep_engine::mount::MountSpec;
 
 use super::service::{CommandArgs, Common, Ports};
 use crate::parse::network::{self, NetworkSpec};
-use crate::parse::{blob, env, mount, options, placement, port};
+use crate::parse::{blob, env, mount, options, placement, port, volume_backup};
 
 /// `service update`
 #[derive(Debug, Args)]
@@ -164,6 +164,12 @@ pub(crate) struct Update {
     /// Remove a ulimit option
     #[arg(long, value_name = "list")]
     pub ulimit_rm: Vec<String>,
+    /// Add or replace a volume's backup (e.g. "volume=data,target=offsite,schedule=0 3 * * *,keep-daily=7")
+    #[arg(long, value_name = "backup", value_parser = volume_backup::parse_volume_backup)]
+    pub volume_backup_add: Vec<VolumeBackup>,
+    /// Stop backing up a volume (VOLUME, or VOLUME:TARGET for one target)
+    #[arg(long, value_name = "list")]
+    pub volume_backup_rm: Vec<String>,
     /// The service
     #[arg(value_name = "SERVICE")]
     pub service: String,

@@ -5,6 +5,7 @@ use skep_engine::docker::service::{FileReference, FileTarget};
 use super::csv;
 
 /// One `--secret`: `NAME`, or `source=NAME[,target=FILE][,uid=…][,gid=…][,mode=…][,on-change=signal=HUP|none]`.
+/// With `type=env` or `type=mount`, the name may come first without `source=`, as in podman.
 pub(crate) fn parse_secret_reference(text: &str) -> Result<FileReference, String> {
     let (name, reference) = parse_reference(text, "secret")?;
     Ok(FileReference { secret_name: Some(name), ..reference })
@@ -19,17 +20,25 @@ pub(crate) fn parse_config_reference(text: &str) -> Result<FileReference, String
 fn parse_reference(text: &str, what: &str) -> Result<(String, FileReference), String> {
     let zero = || Some("0".to_owned());
     let mut file = FileTarget { name: None, uid: zero(), gid: zero(), mode: Some(0o444) };
-    let (mut name, mut on_change) = (String::new(), None);
+    let (mut name, mut on_change, mut kind) = (String::new(), None, None);
     let fields = csv::split_csv_fields(text)?;
+    let has_key = |key: &str| {
+        fields.iter().filter_map(|field| field.split_once('=')).any(|(other, _)| other.eq_ignore_ascii_case(key))
+    };
     match fields.as_slice() {
         [only] if !only.contains('=') => name.clone_from(only),
         fields => {
-            for field in fields {
+            for (index, field) in fields.iter().enumerate() {
+                if index == 0 && !field.contains('=') && has_key("type") {
+                    name.clone_from(field);
+                    continue;
+                }
                 let pair = field.split_once('=').filter(|(key, _)| !key.is_empty());
                 let (key, value) = pair.ok_or_else(|| format!("invalid field '{field}' must be a key=value pair"))?;
                 match key.to_ascii_lowercase().as_str() {
                     "source" | "src" => value.clone_into(&mut name),
                     "target" => file.name = Some(value.to_owned()),
+                    "type" => kind = Some(value.to_owned()),
                     "uid" => file.uid = Some(value.to_owned()),
                     "gid" => file.gid = Some(value.to_owned()),
                     "on-change" => on_change = Some(value.to_owned()),
@@ -42,8 +51,11 @@ fn parse_reference(text: &str, what: &str) -> Result<(String, FileReference), St
     if name.is_empty() {
         return Err("source is required".to_owned());
     }
+    if kind.as_deref() == Some("env") && ["uid", "gid", "mode"].into_iter().any(has_key) {
+        return Err("uid, gid and mode apply to files: remove them, or type=env".to_owned());
+    }
     file.name = file.name.filter(|target| !target.is_empty()).or_else(|| Some(name.clone()));
-    Ok((name, FileReference { file: Some(file), on_change, ..FileReference::default() }))
+    Ok((name, FileReference { file: Some(file), on_change, kind, ..FileReference::default() }))
 }
 
 /// As Go reads a number: octal with a leading zero, else decimal.
@@ -102,5 +114,13 @@ mod tests {
             (0o400, 0o400, 0)
         );
         assert!(parse_file_mode("0x").is_err() && parse_file_mode("+1").is_err());
+    }
+
+    #[test]
+    fn a_secret_can_be_an_environment_variable() {
+        let secret = parse_secret_reference("db,type=env,target=PASSWORD").unwrap();
+        assert_eq!(secret, parse_secret_reference("source=db,target=PASSWORD,type=env").unwrap());
+        assert_eq!(secret.kind.as_deref(), Some("env"));
+        assert!(parse_secret_reference("db,type=env,mode=0400").unwrap_err().contains("apply to files"));
     }
 }

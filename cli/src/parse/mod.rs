@@ -19,3 +19,4 @@ pub(crate) mod options;
 pub(crate) mod placement;
 pub(crate) mod port;
 pub(crate) mod ssh;
+pub(crate) mod volume_backup;

@@ -4,6 +4,7 @@
 //! definition are left alone. Images are pulled and containers are awaited concurrently.
 
 pub(crate) mod drift;
+mod extensions;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub(crate) mod hooks;

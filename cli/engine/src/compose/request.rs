@@ -89,6 +89,7 @@ pub(super) fn validate_service(project: &Project, key: &str, warnings: &mut Vec<
     shared::validate_common_keys(project, key, service, warnings)?;
     warn_ignored_keys(project, key, service, warnings);
     warn_swarm_only_keys(project, key, service, warnings);
+    warnings.extend(super::extensions::ignored_key_warnings(project, key, service));
     Ok(())
 }
 

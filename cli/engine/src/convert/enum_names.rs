@@ -2,8 +2,8 @@
 
 use crate::error::{Error, Result};
 use skep_cluster::api::{
-    Balance, DependencyCondition, EndpointMode, MountType, NodeAvailability, NodeRole, NodeState, Overlap,
-    PortProtocol, PublishMode, Reachability, RestartCondition, TaskState, UpdateFailureAction, UpdateOrder,
+    BackupConsistency, Balance, DependencyCondition, EndpointMode, MountType, NodeAvailability, NodeRole, NodeState,
+    Overlap, PortProtocol, PublishMode, Reachability, RestartCondition, TaskState, UpdateFailureAction, UpdateOrder,
     UpdateState,
 };
 
@@ -39,6 +39,11 @@ macro_rules! words {
 }
 
 words! {
+    BackupConsistency {
+        Pause => "pause",
+        Stop => "stop",
+        None => "none",
+    }
     TaskState {
         New => "new",
         Pending => "pending",

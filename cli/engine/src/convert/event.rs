@@ -105,6 +105,7 @@ fn task_change_to_events(event: &SwarmEvent, name: &str, before: Option<&Object>
         ("node", &now.node_name),
         ("task", &event.id),
         ("error", &now.err),
+        ("volumeWarning", &now.volume_warning),
     ] {
         if !value.is_empty() {
             said.insert(key.to_owned(), value.to_owned());

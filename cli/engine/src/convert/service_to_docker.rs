@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 use skep_cluster::api::{
-    Affinity, BlobKind, BlobReference, ContainerSpec, Dependency, Device, EndpointSpec, Hook, JobRun, KeptPort, Mount,
-    Network, PortConfig, Resources, RestartPolicy, Service, ServiceCounts, ServiceSpec, Task, TaskSpec, TaskState,
-    UpdateConfig, UpdateState, service_spec,
+    Affinity, BackupPolicy, BlobKind, BlobReference, ContainerSpec, Dependency, Device, EndpointSpec, Hook, JobRun,
+    KeptPort, Mount, Network, PortConfig, Resources, RestartPolicy, Service, ServiceCounts, ServiceSpec, Task,
+    TaskSpec, TaskState, UpdateConfig, UpdateState, service_spec,
 };
 use skep_cluster::model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS, RESTART_DELAY_MAX_DEFAULT_NS, Task as ModelTask};
 
 use super::enum_names::{EnumName, MASQUERADE};
 use super::{generic_resources, privileges};
 use crate::convert::RUNTIME;
-use crate::convert::request_form::restore_spec_as_requested;
+use crate::convert::request_form::{default_restart_policy, restore_spec_as_requested};
 use crate::docker::create::{DeviceMapping, HealthConfig};
 use crate::docker::mount::{self as docker_mount, Driver};
 use crate::docker::{Empty, service as docker, task as docker_task};
@@ -137,10 +137,15 @@ pub(crate) fn to_docker_spec(spec: Option<&ServiceSpec>) -> docker::ServiceSpec 
         None => docker::Mode::default(),
     };
     let endpoint = spec.endpoint.unwrap_or_default();
+    let mut task_template = to_docker_task_spec(&spec.task.unwrap_or_default());
+    if spec.schedule.is_some() {
+        // For a cron job, an omitted policy would read back as `none`.
+        task_template.restart_policy.get_or_insert_with(default_restart_policy);
+    }
     docker::ServiceSpec {
         name: Some(annotations.name),
         labels: Some(annotations.labels),
-        task_template: to_docker_task_spec(&spec.task.unwrap_or_default()),
+        task_template,
         mode,
         update_config: spec.update.as_ref().map(to_docker_update_config),
         rollback_config: spec.rollback.as_ref().map(to_docker_update_config),
@@ -165,9 +170,32 @@ pub(crate) fn to_docker_spec(spec: Option<&ServiceSpec>) -> docker::ServiceSpec 
         }),
         rebalance: spec.rebalance.then_some(true),
         rebalance_parallelism: spec.rebalance_parallelism.unless_empty(),
-        volume_affinity: spec.volume_affinity.then_some(true),
+        volume_affinity: (spec.volume_affinity || spec.no_volume_affinity).then_some(spec.volume_affinity),
+        volume_on_drain: spec.move_volumes_on_drain.then(|| "move".to_owned()),
+        volume_backups: spec.backups.iter().map(to_docker_backup).collect::<Vec<_>>().unless_empty(),
         after: spec.after.iter().map(to_docker_dependency).collect::<Vec<_>>().unless_empty(),
         other: Map::new(),
+    }
+}
+
+fn to_docker_backup(policy: &BackupPolicy) -> docker::VolumeBackup {
+    let keep = policy.keep.unwrap_or_default();
+    docker::VolumeBackup {
+        volume: policy.volume.clone(),
+        target: policy.target.clone(),
+        consistency: Some(policy.consistency().word().to_owned()),
+        schedule: policy.schedule.clone().unless_empty(),
+        time_zone: policy.time_zone.clone().unless_empty(),
+        pre_hook: policy.pre_hook.clone().unless_empty(),
+        post_hook: policy.post_hook.clone().unless_empty(),
+        keep: none_if_default(docker::BackupRetention {
+            last: keep.last.unless_empty(),
+            hourly: keep.hourly.unless_empty(),
+            daily: keep.daily.unless_empty(),
+            weekly: keep.weekly.unless_empty(),
+            monthly: keep.monthly.unless_empty(),
+            yearly: keep.yearly.unless_empty(),
+        }),
     }
 }
 
@@ -341,6 +369,7 @@ fn to_docker_file_references(kind: BlobKind, references: &[BlobReference]) -> Ve
             }),
             content_version: reference.version.unless_empty(),
             on_change: reference.on_change.clone().unless_empty(),
+            kind: reference.is_env.then(|| "env".to_owned()),
             ..docker::FileReference::default()
         };
         match kind {
@@ -523,6 +552,7 @@ pub(crate) fn to_docker_task(task: &Task) -> docker_task::Task {
             }),
             port_status: docker_task::PortStatus { ports: to_docker_ports(&bound.ports).unless_empty() },
             next_start: ModelTask::from(task.clone()).crash_loop_until_ns().map(format_time),
+            volume_warning: task.volume_warning.clone().unless_empty(),
             waits_for: task.waits_for.clone().unless_empty().or_else(|| task.waits_out.clone().unless_empty()),
         },
         generic_resources: task.assigned_resources.as_ref().and_then(generic_resources::to_docker_generic_resources),

@@ -53,7 +53,11 @@ pub(crate) fn container_config(
         stdin_open: container.open_stdin,
         labels: task_container_labels(task),
         mounts: build_mount_specs(container, &facts)?,
-        memory_files: blob_references(container).map(|(kind, reference)| to_memory_file(kind, reference)).collect(),
+        secret_env: container.secrets.iter().filter(|it| it.is_env).map(|it| it.target.clone()).collect(),
+        memory_files: blob_references(container)
+            .filter(|(_, reference)| !reference.is_env)
+            .map(|(kind, reference)| to_memory_file(kind, reference))
+            .collect(),
         network,
         endpoints,
         ports: host_mode_port_mappings(task),

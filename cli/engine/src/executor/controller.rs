@@ -205,7 +205,8 @@ impl Controller for TaskController {
     async fn start(&self, blobs: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError> {
         let begun = Instant::now();
         let contents = TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, blobs);
-        let contents = contents.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let (files, variables) = split_files_and_variables(&self.task, contents);
+        let contents = files.into_iter().chain(variables).collect::<Result<Vec<_>, _>>()?;
         let start = self.bind_work_to_container(move |machine, id| {
             let id = id.ok_or_else(|| {
                 ExecutorError::Fatal("cannot start the task: its container no longer exists".to_owned())
@@ -245,10 +246,11 @@ impl Controller for TaskController {
     async fn refresh(&self, blobs: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError> {
         // A file whose template is broken keeps what it has, and holds back no other: a password may have to change now.
         let mut broken = None;
-        let contents =
-            TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, blobs).into_iter();
-        let contents: Vec<_> = contents.map(|content| content.map_err(|error| broken = Some(error)).ok()).collect();
-        let references = blob_references(&self.task.spec.container).zip(blobs);
+        let contents = TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, blobs);
+        let (files, _) = split_files_and_variables(&self.task, contents);
+        let contents: Vec<_> =
+            files.into_iter().map(|content| content.map_err(|error| broken = Some(error)).ok()).collect();
+        let references = blob_references(&self.task.spec.container).zip(blobs).filter(|((_, it), _)| !it.is_env);
         let signals: Vec<_> =
             references.map(|((_, reference), new)| reference.reload_signal(new).map(str::to_owned)).collect();
         self.with_container(move |machine, id| {
@@ -355,6 +357,12 @@ impl Controller for TaskController {
     fn logs(&self, options: &LogOptions) -> BoxStream<'static, Result<LogLine, ExecutorError>> {
         logs::stream_task_logs(Arc::clone(&self.machine), Arc::clone(&self.task), options.clone())
     }
+}
+
+/// Splits values that are in the order of [`blob_references`] into those of files and those of environment variables.
+fn split_files_and_variables<T>(task: &Task, values: Vec<T>) -> (Vec<T>, Vec<T>) {
+    let mut references = blob_references(&task.spec.container);
+    values.into_iter().partition(|_| references.next().is_none_or(|(_, reference)| !reference.is_env))
 }
 
 /// A container that has ended needs no lease.

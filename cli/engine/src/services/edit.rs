@@ -101,6 +101,8 @@ pub struct Edit {
     pub configs: Change<String, docker::FileReference>,
     /// Services that come before it, by name.
     pub after: Change<String, docker::Dependency>,
+    /// Backup policies, by `VOLUME` or `VOLUME:TARGET`.
+    pub volume_backups: Change<String, docker::VolumeBackup>,
     /// How many tasks there are to be; of a job, in all.
     pub replicas: Option<u64>,
     /// How many tasks of a job run at a time.
@@ -182,6 +184,12 @@ impl Edit {
             self.after.added.iter().map(service_from_docker::to_proto_dependency).collect::<Result<Vec<_>>>()?;
         editor.remove_by_key("dependency", &mut spec.after, &self.after.removed, |key, old| old.service == key);
         upsert_in_place(&mut spec.after, after, |old, new| old.service == new.service);
+        let backups =
+            self.volume_backups.added.iter().map(service_from_docker::to_proto_backup).collect::<Result<_>>()?;
+        editor.remove_by_key("backup of", &mut spec.backups, &self.volume_backups.removed, |key, old| {
+            key == old.volume || key == format!("{}:{}", old.volume, old.target)
+        });
+        upsert_in_place(&mut spec.backups, backups, |old, new| old.volume == new.volume && old.target == new.target);
         if let Some(replicas) = self.replicas {
             match &mut spec.mode {
                 Some(service_spec::Mode::Replicated(mode)) => mode.replicas = replicas,
@@ -703,5 +711,23 @@ mod tests {
         edit.resolve_removed_ports(&mut asked, &[port(30000), port(30001)]).unwrap();
         Editor::default().edit_ports(&mut asked, &edit.ports).unwrap();
         assert_eq!(asked, [port(0)]);
+    }
+
+    #[test]
+    fn backups_are_identified_by_volume_and_target() {
+        let backup = |volume: &str, target: &str| docker::VolumeBackup {
+            volume: volume.to_owned(),
+            target: target.to_owned(),
+            ..Default::default()
+        };
+        let edit = |removed: &str, added| Edit {
+            volume_backups: Change { removed: words(removed), added },
+            ..Edit::default()
+        };
+        let mut spec = ServiceSpec::default();
+        let all = vec![backup("a", "x"), backup("a", "y"), backup("b", "x"), backup("b", "y"), backup("b", "y")];
+        edit("", all).apply_edit(&mut spec).unwrap();
+        assert_eq!(edit("a b:x c", Vec::new()).apply_edit(&mut spec).unwrap(), ["backup of c"]);
+        assert_eq!(spec.backups, [service_from_docker::to_proto_backup(&backup("b", "y")).unwrap()]);
     }
 }

@@ -12,8 +12,10 @@ pub mod logs;
 pub(crate) mod on_network;
 pub mod progress;
 mod replace;
+pub(crate) mod stack_keys;
 pub mod tasks;
 pub mod tunnels;
+mod volume_warnings;
 
 use crate::convert::RUNTIME;
 use crate::convert::service_from_docker;
@@ -175,6 +177,21 @@ impl Swarm {
     /// As [`Self::create_service`].
     pub async fn create_validated_service(
         &self,
+        spec: ValidatedSpec,
+        registries: &PullOptions,
+        pinning: Pinning,
+    ) -> Result<docker::CreateResponse> {
+        let warnings = self.volume_warnings_for_change(None, &spec.0).await?;
+        let mut created = self.create_without_volume_warnings(spec, registries, pinning).await?;
+        if !warnings.is_empty() {
+            created.warnings.get_or_insert_default().extend(warnings);
+        }
+        Ok(created)
+    }
+
+    /// [`Self::create_validated_service`] for a stack, whose plan already has the warnings about volumes.
+    pub(crate) async fn create_without_volume_warnings(
+        &self,
         ValidatedSpec(mut spec): ValidatedSpec,
         registries: &PullOptions,
         pinning: Pinning,
@@ -235,7 +252,7 @@ impl Swarm {
         Ok(service)
     }
 
-    async fn find_service(&self, name: &str) -> Result<Service> {
+    pub(crate) async fn find_service(&self, name: &str) -> Result<Service> {
         Ok(self.get_service(name).await?.service.unwrap_or_default())
     }
 
@@ -324,8 +341,10 @@ impl Swarm {
         } else if pinning.with_auth {
             warning = self.attach_and_verify_credentials(task, &registries()?).await?;
         }
+        let volumes = self.volume_warnings_for_change(Some(service), spec).await?;
         Ok(missing
             .into_iter()
+            .chain(volumes)
             .chain(turned_round)
             .chain(check::cpu_limit_warning(spec))
             .chain(unbalanced)

@@ -538,7 +538,11 @@ fn task_progress(place: &TaskSlot, task: &Task, nodes: &BTreeMap<NodeId, Node>) 
         node,
         state: on_its_way.then(|| task.state().word().to_owned()),
         step: task_state_to_step(task.state()),
-        error: if task.status.err.is_empty() { task.waits_for.clone() } else { task.status.err.clone() },
+        error: [&task.status.err, &task.waits_for, &task.volume_warning]
+            .into_iter()
+            .find(|text| !text.is_empty())
+            .cloned()
+            .unwrap_or_default(),
     }
 }
 

@@ -4,11 +4,11 @@
 //! back unchanged keeps its stored form, because `inspect` fills in defaults and storing them would replace the tasks
 //! needlessly.
 
-use skep_cluster::api::{ServiceSpec, UpdateServiceRequest};
+use skep_cluster::api::{Service, ServiceSpec, UpdateServiceRequest};
 use skep_image::PullOptions;
 
 use super::image::Pinning;
-use super::{Changed, check, copy_registry_auth, require_previous_spec, versioned_update_request};
+use super::{Changed, check, copy_registry_auth, require_previous_spec, stack_keys, versioned_update_request};
 use crate::client::Swarm;
 use crate::convert::{service_from_docker, service_to_docker};
 use crate::docker::service as docker;
@@ -32,7 +32,22 @@ impl Swarm {
         pinning: Pinning,
     ) -> Result<Changed> {
         let service = self.find_service(name).await?;
+        let (spec, mut warnings) = self.prepare_replacement(&service, asked, registries, pinning).await?;
+        warnings.extend(self.volume_warnings_for_change(Some(&service), &spec).await?);
+        self.submit_replacement(&service, version, spec).await?;
+        Ok(Changed { id: service.id, warnings })
+    }
+
+    /// The validated spec that replaces a service's, with its image pinned, and all warnings but those about volumes.
+    pub(crate) async fn prepare_replacement(
+        &self,
+        service: &Service,
+        asked: &docker::ServiceSpec,
+        registries: &PullOptions,
+        pinning: Pinning,
+    ) -> Result<(ServiceSpec, Vec<String>)> {
         let present = service.spec.clone().unwrap_or_default();
+        let name = present.annotations.as_ref().map_or("", |annotations| annotations.name.as_str());
         let mut effective = asked.clone();
         let mut warnings = super::drop_ignored_settings(&mut effective);
         let mut spec = merge_replacement_spec(&present, &effective)?;
@@ -40,7 +55,7 @@ impl Swarm {
         check::validate_service_spec(&spec)?;
         copy_registry_auth(
             &mut spec,
-            if pinning.with_previous_auth { require_previous_spec(&service, name)? } else { &present },
+            if pinning.with_previous_auth { require_previous_spec(service, name)? } else { &present },
         );
         let task = spec.task.get_or_insert_default();
         let unresolved = self.pin_service_image(task, registries, pinning).await?;
@@ -50,9 +65,14 @@ impl Swarm {
         let unbalanced = self.load_balancing_warning(&present, &spec).await?;
         warnings
             .extend(turned_round.into_iter().chain(check::cpu_limit_warning(&spec)).chain(unbalanced).chain(warning));
-        let request = UpdateServiceRequest { version, spec: Some(spec), ..versioned_update_request(&service) };
+        Ok((spec, warnings))
+    }
+
+    /// Stores a prepared spec, if the service still has `version`.
+    pub(crate) async fn submit_replacement(&self, service: &Service, version: u64, spec: ServiceSpec) -> Result<()> {
+        let request = UpdateServiceRequest { version, spec: Some(spec), ..versioned_update_request(service) };
         self.client().update_service(request).await?;
-        Ok(Changed { id: service.id, warnings })
+        Ok(())
     }
 
     /// Goes back to what the service was before its last change, if it is still the one that the caller has seen in
@@ -72,8 +92,9 @@ impl Swarm {
 
 /// The specification that results when a client writes back what it has read.
 pub(super) fn merge_replacement_spec(present: &ServiceSpec, asked: &docker::ServiceSpec) -> Result<ServiceSpec> {
-    let told = service_to_docker::to_docker_spec(Some(present));
     let mut asked = asked.clone();
+    let present = &stack_keys::reset_removed_keys(present, &mut asked);
+    let told = service_to_docker::to_docker_spec(Some(present));
     keep_extension_fields(&mut asked, &told);
     let mut spec = service_from_docker::to_proto_spec(&asked)?;
     keep_unchanged_parts(&mut spec, present, &told);
@@ -92,6 +113,7 @@ macro_rules! keep {
 /// Preserves skep's own fields, which Docker does not have.
 fn keep_extension_fields(asked: &mut docker::ServiceSpec, told: &docker::ServiceSpec) {
     keep!(asked, told, schedule autoscale rebalance rebalance_parallelism after volume_affinity);
+    keep!(asked, told, volume_on_drain volume_backups);
     keep_task_extension_fields(&mut asked.task_template, &told.task_template);
     let configs =
         [(&mut asked.update_config, &told.update_config), (&mut asked.rollback_config, &told.rollback_config)];
@@ -170,6 +192,11 @@ fn keep_secret_and_config_versions(
         if let Some(told) = told.iter().flatten().find(is_it) {
             keep!(file, told, content_version on_change);
         }
+        // A secret that is rotated by name remains an environment variable.
+        let target = |reference: &docker::FileReference| reference.file.as_ref().and_then(|it| it.name.clone());
+        if let Some(told) = told.iter().flatten().find(|told| told.kind.is_some() && target(told) == target(file)) {
+            keep!(file, told, kind);
+        }
     }
 }
 
@@ -219,11 +246,13 @@ mod tests {
     /// What docker's clients do not know.
     const UNKNOWN: &str = "Schedule Autoscale Rebalance After VolumeAffinity Single StopDrain Privileged PidMode \
                            UsernsMode ShmSize ContentVersion OnChange SwapBytes MemorySwappiness Canary HostIP Balance \
-                           Affinity PostStart PreStop VirtualAddress";
+                           Affinity PostStart PreStop VirtualAddress VolumeOnDrain VolumeBackups Type";
 
     fn present() -> ServiceSpec {
         let asked = json!({
             "Name": "web", "Labels": {"a": "b"}, "Rebalance": true, "After": [{"Service": "db"}],
+            "VolumeAffinity": false, "VolumeOnDrain": "move",
+            "VolumeBackups": [{"Volume": "data", "Target": "offsite", "Keep": {"Daily": 7}}],
             "Autoscale": {"MinReplicas": 2, "MaxReplicas": 5, "CpuPercent": 50},
             "Mode": {"Replicated": {"Replicas": 2}}, "UpdateConfig": {"Parallelism": 2, "Canary": 1},
             "TaskTemplate": {
@@ -235,6 +264,8 @@ mod tests {
                     "Secrets": [{
                         "SecretID": "s1", "SecretName": "db", "OnChange": "signal=HUP",
                         "File": {"Name": "db", "UID": "0", "GID": "0", "Mode": 292},
+                    }, {
+                        "SecretID": "s2", "SecretName": "key", "Type": "env", "File": {"Name": "KEY"},
                     }],
                 },
                 "Resources": {"Limits": {"MemoryBytes": 67_108_864}, "SwapBytes": 0, "MemorySwappiness": 10},

@@ -15,6 +15,7 @@ use crate::blobs::NewVersion;
 use crate::client::Swarm;
 use crate::docker::service::{Service, ServiceSpec};
 use crate::error::{Error, Result};
+use crate::services::ValidatedSpec;
 use crate::services::image::Pinning;
 
 /// How long the tasks of a stack that was removed may take to leave its networks.
@@ -166,13 +167,15 @@ impl Swarm {
         state.resolve_names_to_ids(&mut asked);
         let Some(planned) = planned else {
             tell(StepNotice::new("Creating", Kind::Service, &step.name));
-            let made = self.create_service(&asked, registries, pinning).await?;
+            let made = self.create_without_volume_warnings(ValidatedSpec::new(&asked)?, registries, pinning).await?;
             return Ok((Some(made.id), made.warnings.unwrap_or_default()));
         };
         tell(StepNotice::new("Updating", Kind::Service, &step.name));
         let version = expected_service_version(planned, state.services.get(&step.name));
-        let changed = self.update_service(&planned.id, version, &asked, registries, pinning).await?;
-        Ok((Some(changed.id), changed.warnings))
+        let service = self.find_service(&planned.id).await?;
+        let (spec, warnings) = self.prepare_replacement(&service, &asked, registries, pinning).await?;
+        self.submit_replacement(&service, version, spec).await?;
+        Ok((Some(service.id), warnings))
     }
 }
 

@@ -3,7 +3,7 @@
 use skep_cluster::model::PREDEFINED_NETWORKS;
 use skep_compose::{Project, Warning};
 
-use super::{NAMESPACE, addresses, spec};
+use super::{NAMESPACE, addresses, backups, extensions, spec};
 use crate::blobs::BlobKind;
 use crate::compose::shared::{invalid_project_error, read_secret_or_config_contents, to_network_request, with_labels};
 use crate::docker::blob::BlobSpec;
@@ -35,9 +35,13 @@ pub(super) fn build_desired_stack(project: &Project) -> Result<DesiredStack> {
     add_networks(project, &mut wanted);
     add_secrets_and_configs(project, &mut wanted)?;
     let references = spec::References::collect(project);
+    let mut backups = backups::backups_by_service(project)?;
     for key in project.services_in_dependency_order() {
         if let Some(service) = project.services.get(key) {
-            wanted.services.push(spec::to_service_spec(project, &references, key, service, &mut warnings)?);
+            let mut spec = spec::to_service_spec(project, &references, key, service, &mut warnings)?;
+            spec.volume_backups = backups.remove(key);
+            extensions::apply_extensions(project, key, service, &mut spec)?;
+            wanted.services.push(spec);
         }
     }
     wanted.warnings.extend(warnings.iter().map(Warning::to_string));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use skep_cluster::api::trial::Change;
-use skep_cluster::api::{RemoveServiceRequest, Trial, TryChangesRequest, UpdateBlobRequest};
+use skep_cluster::api::{BlobReference, RemoveServiceRequest, Trial, TryChangesRequest, UpdateBlobRequest};
 
 use super::plan::{DATA_FIELD, Plan, Step, StepRequest, config_content_as_json};
 use crate::blobs::{BlobKind, NewVersion};
@@ -109,8 +109,9 @@ fn step_to_change(changed: &BTreeMap<&str, (&str, &ServiceSpec)>, step: &Step) -
         StepRequest::Network(request) => Some(Change::CreateNetwork(networks::to_overlay_request(request)?)),
         StepRequest::Blob(kind, spec, None) => {
             let mut request = blobs::to_create_request(*kind, spec)?;
-            // Whether it is too long shows without what it holds.
+            // One byte stands for the content: none if it is too long, NUL if it cannot be an environment variable.
             let fits = (1..kind.bytes_max()).contains(&request.data.len());
+            request.data = vec![u8::from(BlobReference::is_valid_env_value(&request.data))].into();
             request.data.truncate(usize::from(fits));
             Some(Change::CreateBlob(request))
         }

@@ -14,10 +14,12 @@
 //! - **A plan has an index**, which changes when the stack or the file changes.
 
 mod addresses;
+mod backups;
 mod deploy;
 mod desired;
 mod devices;
 mod dry_run;
+mod extensions;
 mod file;
 mod names;
 mod order;
@@ -222,6 +224,13 @@ impl Swarm {
         let paths: BTreeSet<String> =
             prepared.wanted.services.iter().flat_map(|spec| self.engine().docker_path_warnings(spec)).collect();
         plan.warnings.extend(paths);
+        let mut deployed = Vec::new();
+        for spec in &prepared.wanted.services {
+            let current = spec.name.as_ref().and_then(|name| state.services.get(name));
+            deployed.push(current.map_or(spec, |current| plan.changed.get(&current.id).unwrap_or(&current.spec)));
+        }
+        let volumes = self.volume_warnings_for_specs(&deployed).await?;
+        plan.warnings.extend(volumes);
         Ok(plan)
     }
 }

@@ -85,6 +85,11 @@ impl<'a> References<'a> {
     }
 }
 
+/// Whether a service is deployed as a job.
+pub(super) fn is_job(project: &Project, references: &References<'_>, key: &str, service: &Service) -> bool {
+    to_service_mode(project, key, service, references.awaited.contains(key)).is_ok_and(|mode| mode.is_job())
+}
+
 /// What is asked of a service.
 ///
 /// # Errors
@@ -357,11 +362,11 @@ fn condition_name(condition: Condition) -> &'static str {
     }
 }
 
-/// The service's mode and task count. A service that others wait on to complete is a job by default.
+/// The service's mode and task count. A service with a schedule, or whose completion others await, is a job by default.
 fn to_service_mode(project: &Project, key: &str, service: &Service, is_awaited: bool) -> Result<Mode> {
     let count = desired_replica_count(service);
     let asked = service.deploy.as_ref().and_then(|deploy| deploy.mode.as_deref());
-    let usual = if is_awaited { "replicated-job" } else { "replicated" };
+    let usual = if is_awaited || service.extensions.cron.is_some() { "replicated-job" } else { "replicated" };
     match asked.unwrap_or(usual) {
         "replicated" => Ok(Mode { replicated: Some(Replicated { replicas: Some(count) }), ..Mode::default() }),
         "replicated-job" => {
@@ -559,7 +564,7 @@ fn to_port_config(port: &Port, published: Option<u32>) -> PortConfig {
         published_port: published,
         publish_mode: Some(port.mode.clone().unwrap_or_else(|| "ingress".to_owned())),
         host_ip: Some(port.host_ip.clone().unwrap_or_default()),
-        source: None,
+        source: port.extensions.source.clone(),
     }
 }
 

@@ -16,6 +16,7 @@ use crate::error::{Error, Result};
 use crate::networks::ListNetworks;
 use crate::services::ListServices;
 use crate::services::compare::PinnedImage;
+use crate::services::stack_keys;
 
 /// The swarm, as a stack sees it.
 #[derive(Debug, Default)]
@@ -76,9 +77,17 @@ impl State {
         let present = spec.name.as_ref().and_then(|name| self.services.get(name));
         // A file has no force-update counter, and a different value would force another update.
         spec.task_template.force_update = present.map(|it| it.spec.task_template.force_update).unwrap_or_default();
-        // Nor can a file express affinities.
+        let labels = present.and_then(|it| it.spec.labels.as_ref());
+        if stack_keys::listed_keys(labels).next().is_some() {
+            // An empty list resets the settings of all keys.
+            spec.labels.get_or_insert_default().entry(stack_keys::LABEL.to_owned()).or_default();
+        }
+        // Affinities from `service update` stay, unless the file has or had its own.
+        let keeps_affinities = !stack_keys::listed_keys(labels)
+            .chain(stack_keys::listed_keys(spec.labels.as_ref()))
+            .any(|key| matches!(key, "affinity" | "anti_affinity"));
         let preferences = present.and_then(|it| it.spec.task_template.placement.as_ref()?.preferences.as_ref());
-        for liked in preferences.into_iter().flatten().filter(|preference| preference.affinity.is_some()) {
+        for liked in preferences.into_iter().flatten().filter(|it| keeps_affinities && it.affinity.is_some()) {
             let own = spec.task_template.placement.get_or_insert_default().preferences.get_or_insert_default();
             if !own.contains(liked) {
                 own.push(liked.clone());

@@ -160,6 +160,7 @@ fn merge_cluster_spec(present: ClusterSpec, asked: &docker::SwarmSpec) -> Result
         node_cert_expiry_ns: ca_config.node_cert_expiry.unwrap_or(present.node_cert_expiry_ns),
         force_rotate: ca_config.force_rotate.filter(|number| *number != 0).unwrap_or(present.force_rotate),
         autolock: asked.encryption_config.auto_lock_managers,
+        default_volume_affinity: orchestration.default_volume_affinity.unwrap_or(present.default_volume_affinity),
         external_cas: root::to_proto_external_cas(
             ca_config.external_cas.as_deref().unwrap_or_default(),
             ca_config.signing_ca_cert.as_deref(),
@@ -211,6 +212,7 @@ fn to_docker_swarm_spec(spec: ClusterSpec) -> docker::SwarmSpec {
         orchestration: docker::Orchestration {
             task_history_retention_limit: spec.task_history_limit,
             placement_strategy: is_packed.then(|| "binpack".to_owned()),
+            default_volume_affinity: spec.default_volume_affinity.then_some(true),
         },
         task_defaults: docker::TaskDefaults {
             log_driver: spec.log_driver.map(|driver| Driver { name: Some(driver.name), options: Some(driver.options) }),
@@ -321,5 +323,15 @@ mod tests {
         let forced = merge_cluster_spec(present(), &read(json!({"CAConfig": {"ForceRotate": 3}}))).unwrap();
         let later = merge_cluster_spec(forced, &read(json!({"CAConfig": {"ForceRotate": 0}}))).unwrap();
         assert_eq!(to_docker_swarm_spec(later).ca_config.force_rotate, Some(3));
+    }
+
+    #[test]
+    fn default_volume_affinity_is_kept_unless_the_request_sets_it() {
+        let current = ClusterSpec { default_volume_affinity: true, ..ClusterSpec::default() };
+        let mut request = to_docker_swarm_spec(current.clone());
+        assert_eq!(request.orchestration.default_volume_affinity.take(), Some(true));
+        assert!(merge_cluster_spec(current.clone(), &request).unwrap().default_volume_affinity);
+        request.orchestration.default_volume_affinity = Some(false);
+        assert!(!merge_cluster_spec(current, &request).unwrap().default_volume_affinity);
     }
 }

@@ -67,6 +67,7 @@ pub(crate) fn service_edit_from_flags(args: &Update) -> Result<Edit> {
         secrets: Change { removed: args.secret_rm.clone(), added: args.secret_add.clone() },
         configs: Change { removed: args.config_rm.clone(), added: args.config_add.clone() },
         after: Change { removed: args.after_rm.clone(), added: args.common.after.clone() },
+        volume_backups: Change { removed: args.volume_backup_rm.clone(), added: args.volume_backup_add.clone() },
         replicas: args.common.replicas,
         max_concurrent: args.common.max_concurrent,
         unset_swap: args.common.memory_swap == Some(None),

@@ -10,7 +10,7 @@ use skep_engine::docker::mount::{Driver, Mount};
 use skep_engine::docker::network::Network;
 use skep_engine::docker::service::{
     Amounts, ConflictingPort, ContainerSpec, Dependency, FileReference, Mode, PortConfig, Ratio, ResourceRequirements,
-    RestartPolicy, Schedule, Service, TaskSpec, UpdateConfig,
+    RestartPolicy, Schedule, Service, TaskSpec, UpdateConfig, VolumeBackup,
 };
 use skep_engine::services::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 
@@ -82,8 +82,11 @@ fn write_service_details(text: &mut String, service: &Service, networks: &[Netwo
     if task.single == Some(true) {
         writeln!(text, " Single:\ttrue")?;
     }
-    if spec.volume_affinity == Some(true) {
-        writeln!(text, " Volume Affinity:\ttrue")?;
+    if let Some(is_on) = spec.volume_affinity {
+        writeln!(text, " Volume Affinity:\t{is_on}")?;
+    }
+    if let Some(action) = &spec.volume_on_drain {
+        writeln!(text, " Volume On Drain:\t{action}")?;
     }
     let moves = [("Rebalance", json!(spec.rebalance)), ("Rebalance Parallelism", json!(spec.rebalance_parallelism))];
     text.push_str(&format_settings(" ", &moves));
@@ -97,6 +100,7 @@ fn write_service_details(text: &mut String, service: &Service, networks: &[Netwo
     text.push_str(&format_extra_settings(&own, task));
     write_privileges(text, &own)?;
     write_mounts(text, own.mounts.as_deref().unwrap_or_default())?;
+    write_volume_backups(text, spec.volume_backups.as_deref().unwrap_or_default())?;
     write_file_references(text, "Configs", own.configs.as_deref().unwrap_or_default())?;
     write_file_references(text, "Secrets", own.secrets.as_deref().unwrap_or_default())?;
     write_log_driver(text, task.log_driver.as_ref())?;
@@ -403,6 +407,7 @@ fn write_file_references(text: &mut String, title: &str, files: &[FileReference]
         writeln!(text, " Target:\t{target}\n  Source:\t{source}")?;
         let own = file.file.clone().unwrap_or_default();
         let settings = [
+            ("Type", json!(file.kind)),
             ("UID", json!(own.uid.as_deref().filter(|id| *id != "0"))),
             ("GID", json!(own.gid.as_deref().filter(|id| *id != "0"))),
             ("Mode", json!(own.mode.filter(|mode| *mode != 0o444).map(|mode| format!("{mode:04o}")))),
@@ -433,6 +438,26 @@ fn write_mounts(text: &mut String, mounts: &[Mount]) -> std::fmt::Result {
             json!(mount.tmpfs_options),
         ];
         text.push_str(&format_settings("  ", &options.map(|options| ("Options", options))));
+    }
+    Ok(())
+}
+
+fn write_volume_backups(text: &mut String, backups: &[VolumeBackup]) -> std::fmt::Result {
+    if !backups.is_empty() {
+        writeln!(text, "Volume Backups:")?;
+    }
+    for backup in backups {
+        writeln!(text, " Volume:\t{}", backup.volume)?;
+        let settings = [
+            ("Target", json!(backup.target)),
+            ("Schedule", json!(backup.schedule)),
+            ("Time zone", json!(backup.time_zone)),
+            ("Keep", json!(backup.keep)),
+            ("Consistency", json!(backup.consistency)),
+            ("Pre hook", json!(backup.pre_hook.as_ref().map(|words| words.join(" ")))),
+            ("Post hook", json!(backup.post_hook.as_ref().map(|words| words.join(" ")))),
+        ];
+        text.push_str(&format_settings("  ", &settings));
     }
     Ok(())
 }
@@ -555,6 +580,7 @@ mod tests {
                 "secret" | "config" => two("source=a,uid=#"),
                 "placement-pref" => two("spread=node.labels.#"),
                 "ulimit" => two("nofile=#"),
+                "volume-backup" => two("volume=a,target=b,schedule=@daily,keep-daily=#"),
                 _ if flag.is_require_equals_set() || !flag.get_action().takes_values() => {
                     ["true", "false"].map(str::to_owned)
                 }

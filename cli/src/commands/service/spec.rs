@@ -67,6 +67,7 @@ pub(crate) fn service_spec_from_flags(args: &Create) -> Result<ServiceSpec> {
             ..EndpointSpec::default()
         }),
         after: Some(common_flags.after.clone()),
+        volume_backups: none_if_default(args.volume_backup.clone()),
         ..ServiceSpec::default()
     };
     apply_common_flags(&mut spec, common_flags)?;
@@ -157,6 +158,7 @@ pub(crate) fn apply_common_flags(spec: &mut ServiceSpec, flags: &Common) -> Resu
     spec.rebalance = flags.rebalance;
     spec.rebalance_parallelism = flags.rebalance_parallelism;
     spec.volume_affinity = flags.volume_affinity;
+    spec.volume_on_drain.clone_from(&flags.volume_on_drain);
     if flags.endpoint_mode.is_some() {
         spec.endpoint_spec.get_or_insert_default().mode.clone_from(&flags.endpoint_mode);
     }
@@ -341,6 +343,11 @@ mod tests {
             ("skep service create --mode cron --schedule @daily --overlap no x", "invalid overlap \"no\""),
             ("skep service create --schedule @daily x", "can only be used with cron mode"),
             ("skep service create --mode foo x", "Unknown mode: foo"),
+            ("skep service create --volume-on-drain go x", "use stay or move"),
+            ("skep service create --volume-backup volume=a,target=b,schedule=c,consistency=d x", "use pause, stop"),
+            ("skep service create --secret a,type=env,target=A -e A=1 x", "also sets this variable"),
+            ("skep service create --secret a,type=variable x", "use mount or env"),
+            ("skep service create --config a,type=env x", "only a secret can be"),
             ("skep service create --endpoint-mode dnsrr -p 80:80 x", "can't be used with dnsrr"),
             ("skep service create --constraint nonsense x", "nonsense"),
             ("skep service create --constraint node.hostname>=3 x", "compare a label"),

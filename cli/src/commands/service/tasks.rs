@@ -115,6 +115,11 @@ fn task_table_row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: boo
         .unwrap_or_else(|| "less than a second ago".to_owned());
     let reasons = [format_crash_loop_message(status, now), status.err.clone().or_else(|| status.waits_for.clone())];
     let error = reasons.into_iter().flatten().collect::<Vec<_>>().join(": ");
+    let error = match &status.volume_warning {
+        Some(warning) if error.is_empty() => warning.clone(),
+        Some(warning) => format!("{error}; {warning}"),
+        None => error,
+    };
     let error = match (error.as_str(), no_trunc) {
         ("", _) => String::new(),
         (error, true) => format!("\"{error}\""),

@@ -47,6 +47,7 @@ fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
         orchestration: Orchestration {
             task_history_retention_limit: args.settings.task_history_limit,
             placement_strategy: args.settings.placement_strategy.clone(),
+            default_volume_affinity: args.settings.default_volume_affinity,
         },
         task_defaults: TaskDefaults { log_driver: default_task_log_driver(&args.settings) },
         raft: Raft {

@@ -6,10 +6,10 @@
 
 use serde::Serialize;
 use skep_cluster::api::{
-    Affinity, Autoscale, BlobReference, ContainerSpec, Dependency, Device, EndpointSpec, GlobalJob, GlobalService,
-    HealthCheck, Hook, LogDriver, Mount, NetworkAttachmentSpec, Placement, Platform, PortConfig, PublishMode,
-    ReplicatedJob, ReplicatedService, ResourceRequirements, Resources, RestartCondition, RestartPolicy, Schedule,
-    ServiceSpec, TaskSpec, Ulimit, UpdateConfig, UpdateFailureAction, service_spec,
+    Affinity, Autoscale, BackupPolicy, BackupRetention, BlobReference, ContainerSpec, Dependency, Device, EndpointSpec,
+    GlobalJob, GlobalService, HealthCheck, Hook, LogDriver, Mount, NetworkAttachmentSpec, Placement, Platform,
+    PortConfig, PublishMode, ReplicatedJob, ReplicatedService, ResourceRequirements, Resources, RestartCondition,
+    RestartPolicy, Schedule, ServiceSpec, TaskSpec, Ulimit, UpdateConfig, UpdateFailureAction, service_spec,
 };
 use skep_common::limits;
 use skep_common::names::is_cdi_device;
@@ -118,11 +118,55 @@ pub(crate) fn merge_spec(spec: &mut ServiceSpec, given: &docker::ServiceSpec) ->
     }
     set_if_some(&mut spec.rebalance, given.rebalance.as_ref());
     set_if_some(&mut spec.rebalance_parallelism, given.rebalance_parallelism.as_ref());
-    set_if_some(&mut spec.volume_affinity, given.volume_affinity.as_ref());
+    merge_volume_settings(spec, given)?;
     if let Some(after) = &given.after {
         spec.after = after.iter().map(to_proto_dependency).collect::<Result<_>>()?;
     }
     merge_endpoint(spec.endpoint.get_or_insert_default(), &given.endpoint_spec.clone().unwrap_or_default())
+}
+
+fn merge_volume_settings(spec: &mut ServiceSpec, given: &docker::ServiceSpec) -> Result<()> {
+    if let Some(is_on) = given.volume_affinity {
+        (spec.volume_affinity, spec.no_volume_affinity) = (is_on, !is_on);
+    }
+    match given.volume_on_drain.as_deref() {
+        None => {}
+        Some(action @ ("" | "stay" | "move")) => spec.move_volumes_on_drain = action == "move",
+        Some(other) => return Err(Error::bad_argument(format!("invalid volume-on-drain {other:?}: use stay or move"))),
+    }
+    if let Some(backups) = &given.volume_backups {
+        spec.backups = backups.iter().map(to_proto_backup).collect::<Result<_>>()?;
+    }
+    Ok(())
+}
+
+/// Converts a backup policy. The managers validate its volume, target and schedule.
+///
+/// # Errors
+/// [`ErrorKind::BadArgument`] for an unknown consistency mode.
+pub(crate) fn to_proto_backup(given: &docker::VolumeBackup) -> Result<BackupPolicy> {
+    let mut policy = BackupPolicy {
+        volume: given.volume.clone(),
+        target: given.target.clone(),
+        schedule: given.schedule.clone().unwrap_or_default(),
+        time_zone: given.time_zone.clone().unwrap_or_default(),
+        pre_hook: given.pre_hook.clone().unwrap_or_default(),
+        post_hook: given.post_hook.clone().unwrap_or_default(),
+        keep: given.keep.as_ref().map(|keep| BackupRetention {
+            last: keep.last.unwrap_or_default(),
+            hourly: keep.hourly.unwrap_or_default(),
+            daily: keep.daily.unwrap_or_default(),
+            weekly: keep.weekly.unwrap_or_default(),
+            monthly: keep.monthly.unwrap_or_default(),
+            yearly: keep.yearly.unwrap_or_default(),
+        }),
+        ..BackupPolicy::default()
+    };
+    let consistency = parse_enum(given.consistency.as_deref(), |mode| {
+        format!("invalid backup consistency {mode:?}: use pause, stop or none")
+    })?;
+    policy.set_consistency(consistency.unwrap_or_default());
+    Ok(policy)
 }
 
 /// A service to wait for.
@@ -311,6 +355,11 @@ fn to_blob_reference(
             text.parse().map_err(|_| Error::bad_argument(format!("invalid {what} of {name}: {text:?} is not a number")))
         }
     };
+    let is_env = match given.kind.as_deref() {
+        None | Some("" | "mount") => false,
+        Some("env") => true,
+        Some(other) => return Err(Error::bad_argument(format!("invalid type {other:?} of {name}: use mount or env"))),
+    };
     Ok(BlobReference {
         blob_id: id.cloned().unwrap_or_default(),
         target: file.name.unwrap_or_else(|| name.clone()),
@@ -320,6 +369,7 @@ fn to_blob_reference(
         version: given.content_version.unwrap_or_default(),
         on_change: given.on_change.clone().unwrap_or_default(),
         in_place: false,
+        is_env,
         name,
     })
 }

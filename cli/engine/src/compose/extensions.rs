@@ -1,0 +1,62 @@
+//! Warnings for the `x-skep` keys, which have no effect on a single host.
+
+use skep_compose::extensions::KEY;
+use skep_compose::model::Service;
+use skep_compose::{Project, Warning};
+
+const IGNORED: &str = "ignored: it applies only in a swarm, see `skep stack deploy`";
+
+/// One warning for each key of a service, of its entries and of its volumes.
+pub(super) fn ignored_key_warnings(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    for field in service.extensions.keys() {
+        warnings.push(project.warning(&["services", key, KEY, &field], IGNORED));
+    }
+    if let Some(index) = service.ports.iter().position(|port| port.extensions.source.is_some()) {
+        warnings.push(project.warning(&["services", key, "ports", &index.to_string(), KEY, "source"], IGNORED));
+    }
+    for (list, entries) in [("secrets", &service.secrets), ("configs", &service.configs)] {
+        for (index, entry) in entries.iter().enumerate() {
+            let warning = |field: &str, text: &str| {
+                project.warning(&["services", key, list, &index.to_string(), KEY, field], text)
+            };
+            if entry.extensions.is_env() {
+                warnings.push(warning("type", "ignored: outside a swarm, the secret is mounted as a file"));
+            }
+            if entry.extensions.on_change.is_some() {
+                warnings.push(warning("on_change", IGNORED));
+            }
+        }
+    }
+    for name in service.volumes.iter().filter_map(|mount| mount.source.as_deref()) {
+        if project.volumes.get(name).is_some_and(|volume| !volume.extensions.backup.is_empty()) {
+            warnings.push(project.warning(&["volumes", name, KEY, "backup"], IGNORED));
+        }
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compose::fixture::project;
+
+    const FILE: &str = "services:
+  db:
+    image: i
+    x-skep: {single: true}
+    ports: [{target: 80, x-skep: {source: masquerade}}]
+    secrets: [{source: s, x-skep: {type: env}}]
+    volumes: ['data:/data']
+secrets: {s: {content: a}}
+volumes: {data: {x-skep: {backup: {target: t, schedule: '@daily'}}}}
+";
+
+    #[test]
+    fn each_ignored_key_gets_a_warning_with_its_line() {
+        let project = project(FILE);
+        let warnings = ignored_key_warnings(&project, "db", &project.services["db"]);
+        let lines: Vec<usize> = warnings.into_iter().filter_map(|warning| Some(warning.place?.line)).collect();
+        assert_eq!(lines, [4, 5, 6, 9]);
+    }
+}

@@ -1,0 +1,62 @@
+//! Tracks which of skep's own settings a stack file has made, so that removing a key from the file resets its setting.
+//!
+//! A request that omits such a setting keeps it: Docker's clients do not know it, and `service update` may have made
+//! it. So a deploy lists the file's `x-skep` keys in a label, and only the keys that leave this list are reset.
+
+use std::collections::BTreeMap;
+
+use skep_cluster::api::{Balance, ServiceSpec};
+use skep_cluster::model::RESTART_DELAY_MAX_DEFAULT_NS;
+
+use crate::docker::service as docker;
+
+/// The service label with the comma-separated keys. A request without it keeps it; an empty one removes it.
+pub(crate) const LABEL: &str = "skep.stack.keys";
+
+/// The keys that these labels list.
+pub(crate) fn listed_keys(labels: Option<&BTreeMap<String, String>>) -> impl Iterator<Item = &str> {
+    labels.and_then(|labels| labels.get(LABEL)).into_iter().flat_map(|keys| keys.split(','))
+}
+
+/// The current spec without the settings whose keys `request` no longer lists. Normalizes the request's label.
+pub(super) fn reset_removed_keys(current: &ServiceSpec, request: &mut docker::ServiceSpec) -> ServiceSpec {
+    let mut spec = current.clone();
+    let Some(before) = current.annotations.as_ref().and_then(|it| it.labels.get(LABEL)) else { return spec };
+    let labels = request.labels.get_or_insert_default();
+    let after = labels.entry(LABEL.to_owned()).or_insert_with(|| before.clone());
+    for key in before.split(',').filter(|key| !after.split(',').any(|kept| kept == *key)) {
+        reset_setting(&mut spec, key);
+    }
+    if after.is_empty() {
+        labels.remove(LABEL);
+    }
+    spec
+}
+
+fn reset_setting(spec: &mut ServiceSpec, key: &str) {
+    let (task, endpoint) = (spec.task.get_or_insert_default(), spec.endpoint.get_or_insert_default());
+    let container = task.container.get_or_insert_default();
+    match key {
+        "autoscale" => spec.autoscale = None,
+        "configs" => container.configs.iter_mut().for_each(|config| config.on_change.clear()),
+        "cron" => spec.schedule = None,
+        "endpoint_balance" => endpoint.set_balance(Balance::default()),
+        "endpoint_idle_timeout" => endpoint.idle_timeout_ns = 0,
+        "max_unavailable" => spec.update.iter_mut().for_each(|config| config.max_unavailable = None),
+        "ports" => endpoint.ports.iter_mut().for_each(|port| port.masquerade = false),
+        "rebalance" => spec.rebalance = false,
+        "rebalance_parallelism" => spec.rebalance_parallelism = 0,
+        "restart_max_delay" => task.restart.get_or_insert_default().delay_max_ns = Some(RESTART_DELAY_MAX_DEFAULT_NS),
+        "rollback_progress_deadline" => spec.rollback.iter_mut().for_each(|config| config.progress_deadline_ns = 0),
+        "secrets" => container.secrets.iter_mut().for_each(|it| (it.is_env, it.on_change) = (false, String::new())),
+        "single" => task.single = false,
+        "stop_drain" => task.stop_drain_ns = None,
+        "update_canary" => spec.update.iter_mut().for_each(|config| config.canary = 0),
+        "update_progress_deadline" => spec.update.iter_mut().for_each(|config| config.progress_deadline_ns = 0),
+        "volume_affinity" => (spec.volume_affinity, spec.no_volume_affinity) = (false, false),
+        "volume_backup" => spec.backups.clear(),
+        "volume_on_drain" => spec.move_volumes_on_drain = false,
+        // A deploy sends dependencies and affinities as whole lists.
+        _ => {}
+    }
+}

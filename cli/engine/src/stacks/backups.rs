@@ -1,0 +1,124 @@
+//! Converts `volumes.NAME.x-skep.backup` to backup policies, and chooses the service that each belongs to.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_compose::Project;
+use skep_compose::extensions::{Backup, KEY};
+
+use super::spec::{References, is_job};
+use crate::compose::shared::invalid_project_error;
+use crate::docker::service::{BackupRetention, VolumeBackup};
+use crate::error::Result;
+
+/// The services that mount a volume, each with whether it writes to it. Jobs cannot have backups, and are left out.
+type Users<'a> = BTreeMap<&'a str, bool>;
+
+/// The backup policies by service key.
+///
+/// # Errors
+/// [`crate::ErrorKind::BadArgument`], with the line of a backup that has no service or repeats a target.
+pub(super) fn backups_by_service(project: &Project) -> Result<BTreeMap<&str, Vec<VolumeBackup>>> {
+    let mut users = BTreeMap::<&str, Users<'_>>::new();
+    let references = References::collect(project);
+    let services = project.services.iter().chain(&project.inactive);
+    for (key, service) in services.filter(|(key, service)| !is_job(project, &references, key, service)) {
+        for mount in service.volumes.iter().filter(|mount| mount.r#type == "volume") {
+            let volume = users.entry(mount.source.as_deref().unwrap_or_default()).or_default();
+            *volume.entry(key).or_default() |= !mount.read_only;
+        }
+    }
+    let mut policies = BTreeMap::<&str, Vec<VolumeBackup>>::new();
+    for (key, volume) in &project.volumes {
+        let (users, mut targets) = (users.remove(key.as_str()).unwrap_or_default(), BTreeSet::new());
+        for (index, backup) in volume.extensions.backup.iter().enumerate() {
+            let invalid = |reason: String| {
+                invalid_project_error(project.key_error(&["volumes", key, KEY, "backup", &index.to_string()], reason))
+            };
+            let service = choose_service(project, backup, &users).map_err(invalid)?;
+            if !targets.insert((service, &backup.target)) {
+                return Err(invalid(format!("the volume already has a backup to {}: remove one", backup.target)));
+            }
+            policies.entry(service).or_default().push(to_policy(&volume.name, backup));
+        }
+    }
+    Ok(policies)
+}
+
+/// The result is a service of an inactive profile if it is named, or if only such services write to the volume.
+fn choose_service<'a>(project: &Project, backup: &'a Backup, users: &Users<'a>) -> Result<&'a str, String> {
+    if users.is_empty() {
+        return Err("no service other than a job mounts this volume: mount it, or remove its backup".to_owned());
+    }
+    let choose = |reason: &str| {
+        Err(format!("{reason}: set `service` to one of {}", Vec::from_iter(users.keys().copied()).join(", ")))
+    };
+    if let Some(service) = backup.service.as_deref() {
+        return if users.contains_key(service) {
+            Ok(service)
+        } else {
+            choose(&format!("service {service:?} is a job or does not mount this volume"))
+        };
+    }
+    let writers = users.iter().filter(|(_, writes)| **writes).map(|(key, _)| *key);
+    let (active, inactive): (Vec<&str>, Vec<&str>) = writers.partition(|key| project.services.contains_key(*key));
+    if active.len() > 1 && (backup.pre_hook.is_some() || backup.post_hook.is_some()) {
+        return choose("several services write to this volume, and the hooks run in one");
+    }
+    active.into_iter().chain(inactive).next().map_or_else(|| choose("no service writes to this volume"), Ok)
+}
+
+fn to_policy(volume: &str, backup: &Backup) -> VolumeBackup {
+    VolumeBackup {
+        volume: volume.to_owned(),
+        target: backup.target.clone(),
+        schedule: Some(backup.schedule.clone()),
+        time_zone: backup.time_zone.clone(),
+        consistency: backup.consistency.clone(),
+        pre_hook: backup.pre_hook.clone(),
+        post_hook: backup.post_hook.clone(),
+        keep: backup.keep.as_ref().map(|keep| BackupRetention {
+            last: keep.last,
+            hourly: keep.hourly,
+            daily: keep.daily,
+            weekly: keep.weekly,
+            monthly: keep.monthly,
+            yearly: keep.yearly,
+        }),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::compose::fixture::project;
+
+    const SERVICES: &str = "services:
+  a: {image: i, volumes: ['data:/d:ro']}
+  a-job: {image: i, volumes: ['data:/d'], deploy: {mode: replicated-job}}
+  b: {image: i, volumes: ['data:/d']}
+  c: {image: i, volumes: ['data:/d']}
+";
+
+    #[test]
+    fn a_backup_belongs_to_the_named_service_or_the_first_writer() {
+        let owner = |backup: &str| {
+            let backup = backup.replace("target: t", "target: t, schedule: '@daily'");
+            let project = project(&format!("{SERVICES}volumes:\n  data:\n    x-skep:\n      backup: {backup}\n"));
+            match backups_by_service(&project) {
+                Ok(mut all) => all.pop_first().map(|(key, list)| format!("{key} {}", list[0].volume)).unwrap(),
+                Err(error) => error.to_string(),
+            }
+        };
+        assert_eq!(owner("{target: t}"), "b app_data");
+        assert_eq!(owner("[{target: t, service: c, pre_hook: sync}]"), "c app_data");
+        for (backup, expected) in [
+            ("{target: t, pre_hook: sync}", "several services"),
+            ("{target: t, service: d}", "one of a, b, c"),
+            ("[{target: t}, {target: t}]", "already has"),
+        ] {
+            let error = owner(backup);
+            assert!(error.starts_with("/p/compose.yaml:9: ") && error.contains(expected), "{error}");
+        }
+    }
+}
