@@ -139,7 +139,7 @@ fn io_error_hint(source: &io::Error) -> &'static str {
     }
 }
 
-fn is_disk_full(source: &io::Error) -> bool {
+pub(super) fn is_disk_full(source: &io::Error) -> bool {
     matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 

@@ -19,7 +19,7 @@ use super::image::{Image, Layer};
 use super::remove::list_digest_named_entries;
 use crate::digest::Digest;
 
-const RECORD: &str = "layer.json";
+pub(super) const RECORD: &str = "layer.json";
 const LINK_DIGITS_MIN: usize = 12;
 
 /// The metadata stored next to an unpacked layer (`layer.json`).

@@ -26,6 +26,7 @@ mod blobs;
 mod error;
 mod image;
 mod index;
+mod last_use;
 mod layers;
 mod lease;
 mod remove;
@@ -80,6 +81,12 @@ impl ImageStore {
         Ok(ImageStore { root })
     }
 
+    /// The store's directory.
+    #[must_use]
+    pub fn directory(&self) -> &Path {
+        &self.root
+    }
+
     /// Finds an image by name, id, or the beginning of an id.
     ///
     /// # Errors
@@ -99,6 +106,7 @@ impl ImageStore {
         let _lock = self.lock_shared()?;
         let image = self.resolve_image_under_lock(name_or_id)?;
         let lock = FileLock::shared(&self.lease_path(&image.id))?;
+        self.record_use(&image.id);
         Ok((image, Lease { _lock: lock }))
     }
 
@@ -225,6 +233,7 @@ impl ImageStore {
         let _lock = self.lock_exclusive()?;
         let mut index = self.read_index()?;
         index.insert_image(id, record, names);
+        self.record_use(id);
         self.write_index(&index)
     }
 

@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use skep_common::files::FileLock;
+use jiff::Timestamp;
+use skep_common::files::{FileLock, remove_file, reserve};
 
-use super::error::{IoContext, StoreError};
+use super::error::{IoContext, StoreError, is_disk_full};
 use super::index::{Index, is_single_repository};
-use super::layers::diff_id_from_link_target;
-use super::{GcRoots, ImageStore, ImageUser, Removed, lease};
+use super::layers::{RECORD, diff_id_from_link_target};
+use super::{GcRoots, Image, ImageStore, ImageUser, Removed, lease};
 use crate::digest::{Digest, ImageId};
 use crate::reference::Reference;
 
@@ -114,6 +115,34 @@ impl ImageStore {
         self.prune_matching_images(all, is_meant, in_use)
     }
 
+    /// Removes an image with all its names, unless it is in use, its names have changed, or it was used after `last_used`.
+    /// On return, the file system reports the space as free.
+    ///
+    /// # Errors
+    /// As [`ImageStore::prune`].
+    pub fn remove_if_unchanged(
+        &self,
+        image: &Image,
+        last_used: Timestamp,
+        in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
+    ) -> Result<Vec<Removed>, StoreError> {
+        let removed = self.remove_and_collect_garbage(false, in_use, |store, removal| {
+            let names = removal.index.references_of_image(&image.id);
+            let is_unchanged = names.iter().eq(image.references.iter().chain(&image.repo_digests))
+                && store.last_used_at(&image.id) == Some(last_used);
+            if is_unchanged && removal.deletion_conflict(&image.id).is_none() {
+                names.iter().for_each(|name| removal.untag(name));
+                removal.delete(&image.id);
+            }
+            Ok(())
+        })?;
+        // btrfs frees blocks only when it commits.
+        if let Err(error) = self.sync_file_system() {
+            tracing::warn!(%error, "cannot sync the image store after a removal");
+        }
+        Ok(removed)
+    }
+
     fn remove_and_collect_garbage(
         &self,
         force: bool,
@@ -131,6 +160,10 @@ impl ImageStore {
         let rubbish = self.collect_garbage(&removal.index, &held, dead)?;
         drop(lock);
         rubbish.delete();
+        // On a full disk, there may have been no room to reserve for the next removal until now.
+        if let Ok(metadata) = fs::metadata(self.index_path()) {
+            reserve(&self.index_path(), usize::try_from(metadata.len()).unwrap_or_default());
+        }
         let layers = rubbish.layers.iter().map(|layer| Removed::Deleted(layer.to_string()));
         Ok(removal.done.into_iter().chain(layers).collect())
     }
@@ -187,13 +220,16 @@ impl ImageStore {
                 continue;
             }
             // Move it to an unowned work directory, so that a kill leaves garbage rather than half a layer.
-            let bin = tempfile::Builder::new()
-                .prefix("removed-")
-                .tempdir_in(self.work_directory())
-                .during("create a directory in", &self.work_directory())?
-                .keep();
-            fs::rename(&path, bin.join("layer")).during("remove", &path)?;
-            rubbish.trees.push(bin);
+            let bin = tempfile::Builder::new().prefix("removed-").tempdir_in(self.work_directory());
+            match bin.and_then(|bin| fs::rename(&path, bin.path().join("layer")).map(|()| bin.keep())) {
+                Ok(bin) => rubbish.trees.push(bin),
+                // There is no room even for a directory. Without its record, the rest does not count as a layer.
+                Err(error) if is_disk_full(&error) => {
+                    remove_file(&path.join(RECORD))?;
+                    lease::remove_tree(&path)?;
+                }
+                Err(error) => return Err(error).during("remove", &path),
+            }
             rubbish.layers.push(digest);
         }
         Ok(())

@@ -414,3 +414,32 @@ fn what_a_layer_was_unpacked_from_stays_as_long_as_the_layer() {
     fixture.remove("x", false).unwrap();
     assert!(!fixture.store.has_blob(&blob, 1));
 }
+
+#[test]
+fn a_conditional_removal_spares_an_image_that_was_tagged_or_used_meanwhile() {
+    let fixture = fixture();
+    let (store, id) = (&fixture.store, fixture.image(&["a"], &["x"]));
+    let observe = || (store.image(&id).unwrap(), store.last_used_at(&id).unwrap());
+    let remove = |(image, used): (Image, Timestamp)| store.remove_if_unchanged(&image, used, &|_| Vec::new()).unwrap();
+
+    let before = observe();
+    store.tag("x", &"y".parse().unwrap()).unwrap();
+    assert_eq!(remove(before), []);
+
+    let (before, checked) = (observe(), store.last_checked_at(&id));
+    // File times advance in ticks.
+    assert!((0..2000).any(|_| {
+        std::thread::sleep(std::time::Duration::from_millis(1));
+        store.mark_used("x").unwrap();
+        observe().1 > before.1
+    }));
+    assert_eq!((remove(before), store.last_checked_at(&id)), (vec![], checked));
+
+    let lease = store.resolve_pinned("x").unwrap();
+    assert_eq!(remove(observe()), []);
+    drop(lease);
+    let (image, used) = observe();
+    assert_eq!(store.remove_if_unchanged(&image, used, &user(false)).unwrap(), []);
+    assert!(remove(observe()).contains(&Removed::Deleted(id.to_string())));
+    assert_eq!((fixture.files("layers"), fixture.files("blobs/sha256")), (0, 0));
+}

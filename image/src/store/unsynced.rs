@@ -121,6 +121,7 @@ impl ImageStore {
         let mut index = self.read_unsynced_index()?.unwrap_or_default();
         index.images.extend(known.map(|known| (*id, known)));
         index.insert_image(id, record, names);
+        self.record_use(id);
         let fresh = UnsyncedIndex { boot, beside: FileStamp::from_path(&self.index_path()), index };
         store(&self.unsynced_index_path(), &fresh, Durability::Volatile)?;
         // Reserve space, or removal would fail on a full disk: it rewrites index.json with all these entries.
