@@ -271,6 +271,15 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
     pub fn prune_images(&self, request: &PruneImages) -> Result<PrunedImages> {
+        self.prune_images_except(request, None)
+    }
+
+    /// As [`Self::prune_images`], but keeps the images for which `is_spared` holds.
+    pub(crate) fn prune_images_except(
+        &self,
+        request: &PruneImages,
+        is_spared: Option<&dyn Fn(&Image) -> bool>,
+    ) -> Result<PrunedImages> {
         let all = request.all()?;
         let runtime = self.runtime()?;
         let now = Timestamp::now();
@@ -279,9 +288,11 @@ impl Engine {
         let is_meant = |image: &Image| {
             until.is_none_or(|until| image.created.is_some_and(|created| created < until))
                 && request.filters.matches_label_filters(&image.config.labels)
+                && !is_spared.is_some_and(|is_spared| is_spared(image))
         };
         // A damaged image has no metadata, so it is pruned only if no filter needs any.
-        let takes_any = ["until", "label", "label!"].iter().all(|key| request.filters.values(key).is_empty());
+        let takes_any = is_spared.is_none()
+            && ["until", "label", "label!"].iter().all(|key| request.filters.values(key).is_empty());
         let is_meant = |id: &ImageId| takes_any || known.iter().any(|image| image.id == *id && is_meant(image));
         let sizes: Vec<(String, u64)> = known.iter().map(|image| (image.id.to_string(), image.size)).collect();
         let removed = runtime.images().prune_matching_images(all, &is_meant, &|image| runtime.image_users(image))?;
@@ -328,7 +339,7 @@ pub(crate) async fn pull_and_log_event(
 }
 
 /// Writes `untag` and `delete` events for the `known` images to the journal.
-fn log_removal_events(runtime: &Runtime, known: &[Image], removed: &[Removed]) {
+pub(crate) fn log_removal_events(runtime: &Runtime, known: &[Image], removed: &[Removed]) {
     for removed in removed {
         let (action, image) = match removed {
             Removed::Untagged(name) => ("untag", known.iter().find(|image| has_reference(image, name))),

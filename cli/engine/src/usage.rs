@@ -2,7 +2,7 @@
 
 use crate::images::layer_usage::Layers;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::containers::ListContainers;
 use crate::docker::container::Summary;
@@ -67,7 +67,7 @@ impl Kind {
 }
 
 /// The sums of a kind; sizes in bytes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Totals {
     /// How many are in use.
@@ -81,6 +81,17 @@ pub struct Totals {
     /// What all of them take.
     #[serde(rename = "TotalSize")]
     pub size: i64,
+}
+
+impl std::iter::Sum for Totals {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), |sum, part| Self {
+            active: sum.active.saturating_add(part.active),
+            total: sum.total.saturating_add(part.total),
+            reclaimable: sum.reclaimable.saturating_add(part.reclaimable),
+            size: sum.size.saturating_add(part.size),
+        })
+    }
 }
 
 fn image_totals(usage: &DiskUsage) -> Totals {

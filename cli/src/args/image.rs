@@ -264,6 +264,9 @@ pub(crate) struct Prune {
     /// Remove all unused images, not just dangling ones
     #[arg(short, long)]
     pub all: bool,
+    /// Prune on every node of the swarm, keeping services' current and previous images
+    #[arg(long)]
+    pub all_nodes: bool,
     /// Provide filter values
     #[arg(long, value_name = "filter", value_parser = filter::parse_filter)]
     pub filter: Vec<Filter>,

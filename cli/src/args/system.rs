@@ -81,6 +81,9 @@ pub(crate) struct Check {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Df {
+    /// Show every node of the swarm
+    #[arg(long)]
+    pub all_nodes: bool,
     /// Format output using a custom template: 'table', 'table TEMPLATE', 'json', or a Go template
     #[arg(long, value_name = "string")]
     pub format: Option<String>,
@@ -96,6 +99,9 @@ pub(crate) struct Prune {
     /// Remove all unused images not just dangling ones
     #[arg(short, long)]
     pub all: bool,
+    /// Prune on every node of the swarm, keeping services' images and data
+    #[arg(long)]
+    pub all_nodes: bool,
     /// Provide filter values (e.g. "label=<key>=<value>")
     #[arg(long, value_name = "filter", value_parser = filter::parse_filter)]
     pub filter: Vec<Filter>,
@@ -169,6 +175,19 @@ pub(crate) struct Agent {
     /// File mode of the API's Unix socket (default: 0660)
     #[arg(long, value_name = "string", value_parser = listen::parse_socket_mode)]
     pub api_mode: Option<u32>,
+    /// Remove unused images when the disk is fuller than this, in bytes or inodes
+    #[arg(long, value_name = "percent", env = "SKEP_IMAGE_GC_HIGH", default_value = "85")]
+    pub image_gc_high: u8,
+    /// Stop removing images when the disk is this full
+    #[arg(long, value_name = "percent", env = "SKEP_IMAGE_GC_LOW", default_value = "80")]
+    pub image_gc_low: u8,
+    /// Keep images that were pulled or used within this time
+    #[arg(long, value_name = "duration", env = "SKEP_IMAGE_GC_MIN_AGE", default_value = "5m",
+          value_parser = duration::parse_positive_nanoseconds)]
+    pub image_gc_min_age: i64,
+    /// Never remove images automatically
+    #[arg(long, env = "SKEP_NO_IMAGE_GC", value_parser = clap::builder::BoolishValueParser::new())]
+    pub no_image_gc: bool,
     /// Log to this file instead of STDERR
     #[arg(long, value_name = "file")]
     pub log_file: Option<std::path::PathBuf>,

@@ -15,6 +15,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use skep_engine::maintenance::ImageGcPolicy;
 use skep_engine::swarm::serve::{AgentExit, AgentOptions};
 use skep_image::PullOptions;
 
@@ -27,6 +28,10 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(60);
 /// `agent`. `log` is dropped, which flushes it, before the agent exits or restarts.
 pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     node.engine().require_root()?;
+    let min_age = Duration::from_nanos(args.image_gc_min_age.unsigned_abs());
+    let image_gc = ImageGcPolicy::new(args.image_gc_high, args.image_gc_low, min_age)
+        .context("invalid --image-gc-low or --image-gc-high (SKEP_IMAGE_GC_LOW, SKEP_IMAGE_GC_HIGH)")?;
+    let image_gc = (!args.no_image_gc).then_some(image_gc);
     let binary = context::current_binary()?;
     // Leave the caller's session, so that closing the terminal does not kill the agent.
     nix::unistd::setsid().ok();
@@ -58,8 +63,9 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
             }
         }),
     };
-    let exit =
-        context::run_on_agent_runtime(async { Ok(node.engine().serve_swarm_from(serving, binary.clone()).await?) })?;
+    let exit = context::run_on_agent_runtime(async {
+        Ok(node.engine().serve_swarm_with_image_gc(serving, binary.clone(), image_gc).await?)
+    })?;
     drop(log);
     match exit {
         AgentExit::Stopped => Ok(0),

@@ -7,27 +7,74 @@ use skep_engine::docker::container::Summary;
 use skep_engine::docker::usage::DiskUsage;
 use skep_engine::usage::{Kind, Totals};
 
-use super::{container, image, volume};
+use super::{all_nodes, container, image, volume};
 use crate::args::system::Df;
-use crate::context::Node;
+use crate::context::{self, Node};
 use crate::format::human;
-use crate::format::output::{self, List, non_empty_format};
+use crate::format::output::{self, Column, List, non_empty_format};
+
+const NODE_COLUMN: Column = ("NODE", "Node");
+const SUMMARY_COLUMNS: [Column; 5] =
+    [("TYPE", "Type"), ("TOTAL", "TotalCount"), ("ACTIVE", "Active"), ("SIZE", "Size"), ("RECLAIMABLE", "Reclaimable")];
 
 /// `system df`
 pub(super) fn print_disk_usage(node: &Node, args: &Df) -> Result<i32> {
-    let usage = node.engine().disk_usage(&Kind::ALL)?;
     let format = non_empty_format(args.format.as_deref()).filter(|format| *format != "table");
+    if args.all_nodes {
+        return print_usage_of_all_nodes(node, args.verbose, format);
+    }
+    let usage = node.engine().disk_usage(&Kind::ALL)?;
     match (args.verbose, format) {
-        (false, _) => summary_table(&usage).print(format, None)?,
-        (true, None) => print_details(&usage)?,
+        (false, _) => {
+            let rows = Kind::ALL.map(|kind| summary_row(kind, kind.totals(&usage))).to_vec();
+            List { columns: &SUMMARY_COLUMNS, more: &[], rows }.print(format, None)?;
+        }
+        (true, None) => print_details(&[("", &usage)], &[])?,
         (true, Some(format)) => output::print_single_object(verbose_json(&usage), format)?,
     }
     Ok(0)
 }
 
+/// `system df --all-nodes`
+fn print_usage_of_all_nodes(node: &Node, verbose: bool, format: Option<&str>) -> Result<i32> {
+    let results =
+        context::block_on(async { Ok(node.engine().swarm().await?.disk_usage_of_all_nodes(verbose).await?) })?;
+    let (nodes, errors) = all_nodes::split_results(results);
+    let details: Vec<_> = nodes.iter().map(|(hostname, usage)| (hostname.as_str(), &usage.details)).collect();
+    match (verbose, format) {
+        (false, _) => {
+            let mut totals: Vec<_> = nodes.iter().map(|(hostname, usage)| (hostname.as_str(), usage.totals)).collect();
+            // A script that adds up the rows would count everything twice.
+            if format.is_none() {
+                let sums = std::array::from_fn(|kind| nodes.iter().map(|(_, usage)| usage.totals[kind]).sum());
+                totals.push(("(total)", sums));
+            }
+            let rows = totals.into_iter().flat_map(|(hostname, totals)| {
+                Kind::ALL
+                    .into_iter()
+                    .zip(totals)
+                    .map(move |(kind, totals)| with_node(summary_row(kind, totals), hostname))
+            });
+            let columns = [&[NODE_COLUMN][..], &SUMMARY_COLUMNS].concat();
+            List { columns: &columns, more: &[], rows: rows.collect() }.print(format, None)?;
+        }
+        (true, None) => print_details(&details, &[NODE_COLUMN])?,
+        (true, Some(format)) => {
+            for (hostname, usage) in details {
+                output::print_single_object(with_node(verbose_json(usage), hostname), format)?;
+            }
+        }
+    }
+    Ok(all_nodes::print_node_errors(&errors))
+}
+
+fn with_node(mut row: Value, hostname: &str) -> Value {
+    row[NODE_COLUMN.1] = hostname.into();
+    row
+}
+
 /// One line of the summary.
-fn summary_row(kind: Kind, usage: &DiskUsage) -> Value {
-    let Totals { active, total, reclaimable, size } = kind.totals(usage);
+fn summary_row(kind: Kind, Totals { active, total, reclaimable, size }: Totals) -> Value {
     let mut free = human::size(reclaimable as f64, 4);
     if size > 0 {
         free.push_str(&format!(" ({}%)", reclaimable.saturating_mul(100) / size));
@@ -44,20 +91,6 @@ fn summary_row(kind: Kind, usage: &DiskUsage) -> Value {
         "Size": human::size(size as f64, 4),
         "Reclaimable": free,
     })
-}
-
-fn summary_table(usage: &DiskUsage) -> List<'static> {
-    List {
-        columns: &[
-            ("TYPE", "Type"),
-            ("TOTAL", "TotalCount"),
-            ("ACTIVE", "Active"),
-            ("SIZE", "Size"),
-            ("RECLAIMABLE", "Reclaimable"),
-        ],
-        more: &[],
-        rows: Kind::ALL.map(|kind| summary_row(kind, usage)).to_vec(),
-    }
 }
 
 /// The rows of each kind, with all fields that templates can use.
@@ -79,8 +112,22 @@ fn without_image_size(container: &Summary) -> Summary {
     Summary { size_root_fs: None, ..container.clone() }
 }
 
-fn print_details(usage: &DiskUsage) -> Result<()> {
-    let [images, containers, volumes] = detail_rows_by_kind(usage, false);
+/// Prints a table for each kind, with the rows of all `nodes` and the `leading` columns first.
+fn print_details(nodes: &[(&str, &DiskUsage)], leading: &[Column]) -> Result<()> {
+    let mut tables: [Vec<Value>; 4] = Default::default();
+    for (hostname, usage) in nodes {
+        let caches = usage.build_cache.iter().map(|cache| {
+            let size = human::size(cache.size as f64, 4);
+            json!({ "ID": cache.id, "CacheType": cache.kind, "Size": size, "Shared": cache.shared })
+        });
+        let kinds = detail_rows_by_kind(usage, false).into_iter().chain([caches.collect()]);
+        for (table, rows) in tables.iter_mut().zip(kinds) {
+            table.extend(rows.into_iter().map(|row| with_node(row, hostname)));
+        }
+    }
+    let [images, containers, volumes, caches] = tables;
+    let print_table =
+        |columns: &[Column], rows| List { columns: &[leading, columns].concat(), more: &[], rows }.print(None, None);
     output::print("Images space usage:\n\n")?;
     let columns = &[
         ("REPOSITORY", "Repository"),
@@ -92,7 +139,7 @@ fn print_details(usage: &DiskUsage) -> Result<()> {
         ("UNIQUE SIZE", "UniqueSize"),
         ("CONTAINERS", "Containers"),
     ];
-    List { columns, more: &[], rows: images }.print(None, None)?;
+    print_table(columns, images)?;
     output::print("\nContainers space usage:\n\n")?;
     let columns = &[
         ("CONTAINER ID", "ID"),
@@ -104,11 +151,13 @@ fn print_details(usage: &DiskUsage) -> Result<()> {
         ("STATUS", "Status"),
         ("NAMES", "Names"),
     ];
-    List { columns, more: &[], rows: containers }.print(None, None)?;
+    print_table(columns, containers)?;
     output::print("\nLocal Volumes space usage:\n\n")?;
     let columns = &[("VOLUME NAME", "Name"), ("LINKS", "Links"), ("SIZE", "Size")];
-    List { columns, more: &[], rows: volumes }.print(None, None)?;
-    output::print(&format!("\nBuild cache usage: {}\n\n", human::size(Kind::BuildCache.totals(usage).size as f64, 4)))?;
+    print_table(columns, volumes)?;
+    let cache_size =
+        nodes.iter().flat_map(|(_, usage)| &usage.build_cache).map(|cache| cache.size).fold(0, i64::saturating_add);
+    output::print(&format!("\nBuild cache usage: {}\n\n", human::size(cache_size as f64, 4)))?;
     let columns = &[
         ("CACHE ID", "ID"),
         ("CACHE TYPE", "CacheType"),
@@ -118,11 +167,7 @@ fn print_details(usage: &DiskUsage) -> Result<()> {
         ("USAGE", "UsageCount"),
         ("SHARED", "Shared"),
     ];
-    let caches = usage.build_cache.iter().map(|cache| {
-        let size = human::size(cache.size as f64, 4);
-        json!({ "ID": cache.id, "CacheType": cache.kind, "Size": size, "Shared": cache.shared })
-    });
-    List { columns, more: &[], rows: caches.collect() }.print(None, None)
+    print_table(columns, caches)
 }
 
 /// All of it as one object, for a template.
@@ -155,7 +200,7 @@ mod tests {
             build_cache: vec![BuildCache { size: 2_000, ..BuildCache::default() }],
         };
         let lines = Kind::ALL.map(|kind| {
-            let row = summary_row(kind, &usage);
+            let row = summary_row(kind, kind.totals(&usage));
             ["TotalCount", "Active", "Size", "Reclaimable"].map(|field| row[field].as_str().unwrap_or("")).join(" ")
         });
         assert_eq!(lines, ["2 1 3kB 1kB (33%)", "3 2 40B 20B (50%)", "3 1 20B 15B (75%)", "1 0 2kB 2kB (100%)"]);

@@ -4,11 +4,12 @@ use anyhow::{Result, bail};
 use skep_engine::containers::PruneContainers;
 use skep_engine::filters::Filters;
 use skep_engine::images::PruneImages;
+use skep_engine::maintenance::PruneSelection;
 use skep_engine::networks::PruneNetworks;
 use skep_engine::volumes::PruneVolumes;
 
 use super::container::prune::{print_reclaimed_space, print_removed, prompt_confirmation};
-use super::{image, network};
+use super::{all_nodes, image, network};
 use crate::args::system::Prune;
 use crate::context::Node;
 use crate::parse::filter;
@@ -28,6 +29,16 @@ pub(super) fn prune_system(node: &Node, args: &Prune) -> Result<i32> {
     containers.check()?;
     if args.all {
         images.filters.set("dangling", "false");
+    }
+    if args.all_nodes {
+        let selection = PruneSelection {
+            containers: Some(containers.filters),
+            networks: Some(networks.filters),
+            volumes: args.volumes.then_some(volumes.filters),
+            images: Some(images.filters),
+            build_cache: should_prune_build_cache(&filters),
+        };
+        return all_nodes::prune(node, selection, &format_prune_warning(args, &filters), args.force);
     }
     if !args.force && !prompt_confirmation(&format_prune_warning(args, &filters))? {
         return Ok(0);
@@ -87,7 +98,7 @@ mod tests {
 
     #[test]
     fn says_what_goes_in_dockers_words() {
-        let mut args = Prune { all: false, filter: Vec::new(), force: false, volumes: false };
+        let mut args = Prune { all: false, all_nodes: false, filter: Vec::new(), force: false, volumes: false };
         let mut filters = Filters::default();
         let plain = "WARNING! This will remove:\n  - all stopped containers\n  \
                      - all networks not used by at least one container\n  - all dangling images\n  - unused build cache\n";

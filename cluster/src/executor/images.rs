@@ -32,6 +32,11 @@ pub trait ImagePeers: Send + Sync + 'static {
     async fn sources(&self, image: &str, _effort: Effort) -> ImageSources {
         ImageSources { peers: self.seek(image).await, unreachable: Vec::new() }
     }
+
+    /// Asks the leader for the images that services use or can be rolled back to. The answer is never cached.
+    async fn list_service_images(&self) -> Result<Vec<String>, ExecutorError> {
+        Err(ExecutorError::Fatal("this node cannot ask the leader which images services use".to_owned()))
+    }
 }
 
 /// How hard to try to reach the nodes that have an image.

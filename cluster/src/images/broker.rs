@@ -9,11 +9,13 @@ use super::locations::{IMAGES_MAX, ImageLocations};
 use super::pinned_image_digest;
 use crate::api::{
     AuthorizeImageRequest, AuthorizeImageResponse, ImagePlaces, ImageSource, ListImagesRequest, ListImagesResponse,
-    MountType, SeekImageRequest, SeekImageResponse, TellImagesRequest, TellImagesResponse, images_server,
+    MountType, SeekImageRequest, SeekImageResponse, ServiceImages, TellImagesRequest, TellImagesResponse,
+    images_server,
 };
 use crate::env::Clock;
 use crate::model::constraints::normalize_architecture;
 use crate::model::{ContainerSpec, Node, NodeId, NodeRole};
+use crate::raft::RaftNode;
 use crate::store::{Store, View};
 use crate::transport::Caller;
 
@@ -23,12 +25,32 @@ pub(crate) struct Broker {
     store: Arc<dyn Store>,
     clock: Arc<dyn Clock>,
     places: Arc<Mutex<ImageLocations>>,
+    /// `None` if the store is not replicated.
+    raft: Option<Arc<RaftNode>>,
 }
 
 impl Broker {
     /// Over the leader's store.
     pub(crate) fn new(store: Arc<dyn Store>, clock: Arc<dyn Clock>) -> Self {
-        Self { store, clock, places: Arc::default() }
+        Self { store, clock, places: Arc::default(), raft: None }
+    }
+
+    /// Confirms the leadership before each answer that lets a node remove images: a deposed leader may not know all services.
+    pub(crate) fn with_read_barrier(self, raft: Arc<RaftNode>) -> Self {
+        Self { raft: Some(raft), ..self }
+    }
+
+    /// The images that nodes must keep. They include every image that a node may be serving to another.
+    async fn list_service_images(&self) -> Result<ServiceImages, Status> {
+        if let Some(raft) = &self.raft {
+            raft.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        }
+        let view = self.store.view();
+        let specs = view.services().values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
+        let tasks = view.tasks().values().filter(|task| task.is_desired_to_run());
+        let containers = specs.map(|spec| &spec.task.container).chain(tasks.map(|task| &task.spec.container));
+        let names: BTreeSet<&String> = containers.flat_map(container_image_names).collect();
+        Ok(ServiceImages { names: names.into_iter().cloned().collect() })
     }
 
     /// The nodes that have reported having a task's image.
@@ -42,15 +64,24 @@ impl Broker {
     }
 }
 
-/// The digests of the images that a container is made of, or mounts.
-fn container_image_digests(container: &ContainerSpec) -> impl Iterator<Item = &str> {
+/// The images that a container is made of, or mounts.
+fn container_image_names(container: &ContainerSpec) -> impl Iterator<Item = &String> {
     let mounted = container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
-    mounted.map(|mount| &mount.source).chain([&container.image]).filter_map(|name| pinned_image_digest(name))
+    mounted.map(|mount| &mount.source).chain([&container.image])
 }
 
-/// Whether a node has a task that needs an image.
+/// The digests of those that are pinned.
+fn container_image_digests(container: &ContainerSpec) -> impl Iterator<Item = &str> {
+    container_image_names(container).filter_map(|name| pinned_image_digest(name))
+}
+
+/// Whether a node has a task that needs an image, or is receiving the volumes of one.
 fn node_needs_image(view: &View, node: &str, image: &str) -> bool {
+    let moves = view.operations().filter(|operation| operation.is_running() && operation.destination == node);
+    let arriving = moves.flat_map(|operation| view.tasks_using_volumes(&operation.volumes, &operation.source));
     view.tasks_of_node(node)
+        .map(AsRef::as_ref)
+        .chain(arriving)
         .any(|task| task.is_desired_to_run() && container_image_digests(&task.spec.container).any(|it| it == image))
 }
 
@@ -137,6 +168,10 @@ impl images_server::Images for Broker {
 
     async fn seek(&self, request: Request<SeekImageRequest>) -> Result<Response<SeekImageResponse>, Status> {
         let node = authenticated_caller(&request)?.node_id;
+        if request.get_ref().list_service_images {
+            let service_images = Some(self.list_service_images().await?);
+            return Ok(Response::new(SeekImageResponse { sources: Vec::new(), service_images }));
+        }
         let (view, image) = (self.store.view(), request.into_inner().image);
         if !node_needs_image(&view, &node, &image) {
             return Err(Status::permission_denied(format!("no task of node {node} needs image {image}")));
@@ -152,7 +187,8 @@ impl images_server::Images for Broker {
             let hostname = view.nodes().get(&id)?.hostname().to_owned();
             Some(ImageSource { addr: address_of(&id)?, hostname, node_id: id.into() })
         };
-        Ok(Response::new(SeekImageResponse { sources: found.into_iter().filter_map(source).collect() }))
+        let sources = found.into_iter().filter_map(source).collect();
+        Ok(Response::new(SeekImageResponse { sources, service_images: None }))
     }
 
     async fn authorize(
@@ -218,6 +254,10 @@ mod tests {
         TaskSpec { container: ContainerSpec { image: image.into(), ..ContainerSpec::default() }, ..TaskSpec::default() }
     }
 
+    fn seeking(image: &str) -> SeekImageRequest {
+        SeekImageRequest { image: image.into(), ..SeekImageRequest::default() }
+    }
+
     fn telling(images: &[&str]) -> TellImagesRequest {
         let images = images.iter().map(|image| (*image).to_owned()).collect();
         TellImagesRequest { images, ..TellImagesRequest::default() }
@@ -250,7 +290,7 @@ mod tests {
     async fn an_image_is_for_nodes_with_a_task_that_needs_it() {
         let broker = swarm().await;
         let seek = async |node: &str, image: &str| {
-            let found = broker.seek(from(node, SeekImageRequest { image: image.into() })).await;
+            let found = broker.seek(from(node, seeking(image))).await;
             found.map(|found| found.into_inner().sources.into_iter().map(|source| source.addr).collect::<Vec<_>>())
         };
         let told = telling(&["sha256:a", "sha256:b"]);
@@ -272,6 +312,21 @@ mod tests {
             ..ImagePlaces::default()
         };
         assert_eq!(listed, [expected]);
+    }
+
+    #[tokio::test]
+    async fn service_images_include_rollback_images_mounts_and_those_of_older_tasks() {
+        let broker = swarm().await;
+        let mut tools = Mount { source: "tools".into(), ..Mount::default() };
+        tools.set_type(MountType::Image);
+        let mut service = Service::clone(&broker.store.view().services()["s"]);
+        service.previous_spec = Some(ServiceSpec { task: needing("app:2"), ..ServiceSpec::default() });
+        service.spec.task = needing("app:3");
+        service.spec.task.container.mounts.push(tools);
+        broker.store.propose(vec![update(service)]).await.unwrap();
+        let request = SeekImageRequest { list_service_images: true, ..seeking("") };
+        let answer = broker.seek(from("n3", request)).await.unwrap().into_inner();
+        assert_eq!(answer.service_images.unwrap().names, ["app:1@sha256:a", "app:2", "app:3", "tools"]);
     }
 
     #[tokio::test]
@@ -352,7 +407,7 @@ mod tests {
         for node in ["n2", "n3"] {
             broker.tell(from(node, telling(&["sha256:a"]))).await.unwrap();
         }
-        let found = broker.seek(from("n1", SeekImageRequest { image: "sha256:a".into() })).await.unwrap().into_inner();
+        let found = broker.seek(from("n1", seeking("sha256:a"))).await.unwrap().into_inner();
         assert_eq!(found.sources.into_iter().map(|source| source.node_id).collect::<Vec<_>>(), ["n2"]);
     }
 

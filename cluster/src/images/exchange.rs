@@ -24,7 +24,7 @@ use crate::api::{
     TellImagesRequest,
 };
 use crate::env::Clock;
-use crate::executor::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};
+use crate::executor::{Effort, ExecutorError, ImagePeer, ImagePeers, ImageShelf, ImageSources};
 use crate::model::{NODE_PORT, NodeId};
 use crate::timing::Timing;
 use crate::transport;
@@ -228,7 +228,7 @@ impl Shared {
 
     /// Asks the leader which nodes have an image.
     async fn request_image_sources(&self, image: &str) -> Vec<ImageSource> {
-        let request = SeekImageRequest { image: image.to_owned() };
+        let request = SeekImageRequest { image: image.to_owned(), ..SeekImageRequest::default() };
         let found = async { self.call_with_timeout(self.connect_to_leader().await?.seek(request)).await }.await;
         // The leader now assumes that this node no longer has the image.
         *self.lock_last_image_report() = None;
@@ -247,6 +247,19 @@ impl Shared {
 impl ImagePeers for ImageExchange {
     async fn seek(&self, image: &str) -> Vec<Arc<dyn ImagePeer>> {
         self.sources(image, Effort::Quick).await.peers
+    }
+
+    async fn list_service_images(&self) -> Result<Vec<String>, ExecutorError> {
+        let request = SeekImageRequest { list_service_images: true, ..SeekImageRequest::default() };
+        let call = async { self.shared.connect_to_leader().await?.seek(request).await };
+        let reason = match self.shared.call_with_timeout(call).await.map(|answer| answer.service_images) {
+            Ok(Some(images)) => return Ok(images.names),
+            Err(status) if !matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => {
+                transport::describe_status(&status)
+            }
+            _ => "it refused the request; upgrade it if it runs an older version".to_owned(),
+        };
+        Err(ExecutorError::Temporary(format!("cannot ask the leader which images services use: {reason}")))
     }
 
     async fn sources(&self, image: &str, effort: Effort) -> ImageSources {

@@ -20,7 +20,9 @@ use skep_image::{
 use tokio::time::{Instant, sleep};
 
 use super::run_blocking_in_span;
-use crate::error::chain_of;
+use crate::ErrorKind;
+use crate::error::{Error, chain_of};
+use crate::maintenance::ServiceImages;
 
 /// The chunk size, chosen so that a chunk and its header fit in one frame.
 const CHUNK_BYTES: usize = 255 << 10;
@@ -85,6 +87,14 @@ impl ImageSharing {
     /// Sets the peers to pull from.
     pub(super) fn set_peers(&self, peers: Arc<dyn ImagePeers>) {
         *self.0.peers.write().unwrap_or_else(PoisonError::into_inner) = Some(peers);
+    }
+
+    /// Asks the leader which images services need.
+    pub(super) async fn fetch_service_images(&self) -> Result<ServiceImages, Error> {
+        let peers = self.0.peers.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let peers = peers.ok_or_else(|| Error::new(ErrorKind::NotInSwarm, "this node is not in a swarm"))?;
+        let names = peers.list_service_images().await;
+        Ok(ServiceImages::parse(&names.map_err(|error| Error::new(ErrorKind::Unavailable, error.to_string()))?))
     }
 
     /// Registers a pull, so that peers can wait for its blobs.

@@ -6,6 +6,7 @@
 
 mod controller;
 mod hooks;
+mod image_gc;
 mod images;
 mod limiter;
 mod listeners;
@@ -18,6 +19,7 @@ mod pull_tests;
 mod pulls;
 mod tunnel;
 pub(crate) mod upgrade;
+mod volumes;
 mod watch;
 
 use crate::convert::task_to_container::AssignedNetworkInfo;
@@ -51,6 +53,7 @@ use self::limiter::Limiter;
 use crate::VERSION;
 use crate::advertised::AdvertisedState;
 use crate::docker::swarm::Advertised;
+use crate::engine::Engine;
 use crate::error::chain_of;
 use crate::host::{hostname, load_balancer, memory_bytes};
 use crate::networks::VXLAN_OPTION;
@@ -75,6 +78,9 @@ const MAX_REMEMBERED_FAILURES: usize = 32;
 pub(crate) struct NodeExecutor {
     machine: Arc<ExecutorState>,
     upgrader: Option<Arc<dyn Upgrader>>,
+    /// Executes maintenance requests; `None` refuses them.
+    engine: Option<Engine>,
+    volumes: Arc<volumes::NodeVolumes>,
 }
 
 /// What all controllers share.
@@ -215,12 +221,28 @@ impl NodeExecutor {
             tried: Arc::default(),
             left: RwLock::default(),
         };
-        Ok(Self { machine: Arc::new(machine), upgrader: None })
+        let machine = Arc::new(machine);
+        Ok(Self {
+            volumes: Arc::new(volumes::NodeVolumes::new(Arc::clone(&machine))),
+            machine,
+            upgrader: None,
+            engine: None,
+        })
     }
 
     /// Lets managers upgrade the agent's binary.
     pub(crate) fn with_upgrader(self, upgrader: Option<Arc<dyn Upgrader>>) -> Self {
         Self { upgrader, ..self }
+    }
+
+    /// Lets managers read this node's disk usage and prune it.
+    pub(crate) fn with_maintenance(self, engine: Engine) -> Self {
+        Self { engine: Some(engine), ..self }
+    }
+
+    /// The image garbage collector, for the caller to run.
+    pub(crate) fn image_collector(&self) -> Arc<image_gc::ImageCollector> {
+        Arc::clone(&self.machine.pulls.collector)
     }
 
     /// To be notified when single containers have come or gone.
@@ -466,6 +488,17 @@ impl Executor for NodeExecutor {
         self.machine.pulls.sharing.set_peers(peers);
     }
 
+    fn volume_host(&self) -> Option<Arc<dyn skep_cluster::executor::VolumeHost>> {
+        Some(self.volumes.clone())
+    }
+
+    async fn maintain(&self, request: Vec<u8>) -> Result<Vec<u8>, ExecutorError> {
+        let refused = || ExecutorError::Fatal("this node does not support remote maintenance".to_owned());
+        let engine = self.engine.as_ref().ok_or_else(refused)?;
+        let answer = engine.maintain(&request, self.machine.pulls.sharing.fetch_service_images()).await;
+        answer.map_err(|error| ExecutorError::Fatal(chain_of(&error)))
+    }
+
     fn upgrader(&self) -> Option<Arc<dyn Upgrader>> {
         self.upgrader.clone()
     }
@@ -489,6 +522,7 @@ impl Executor for NodeExecutor {
     }
 
     async fn leave(&self) -> Result<(), ExecutorError> {
+        self.volumes.release_all().await;
         let machine = Arc::clone(&self.machine);
         run_blocking_in_span(move || {
             let mut left = machine.left.write().unwrap_or_else(PoisonError::into_inner);

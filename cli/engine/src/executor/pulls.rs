@@ -7,6 +7,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
@@ -18,11 +19,15 @@ use prometheus_client::registry::Registry;
 use skep_cluster::executor::{Effort, ExecutorError};
 use skep_cluster::traces::{TRACED, traced};
 use skep_common::ErrorKind;
-use skep_image::{Credentials, ImageId, NoProgress, Progress, PullError, PullOptions, Reference, pin_tag_to_digest};
+use skep_image::{
+    Credentials, ImageId, NoProgress, Progress, PullError, PullOptions, Reference, StoreError, UnpackError,
+    pin_tag_to_digest,
+};
 use skep_runtime::Runtime;
 use tokio::time::Instant;
 use tracing::field::Empty;
 
+use super::image_gc::ImageCollector;
 use super::images::ImageSharing;
 use super::run_blocking_in_span;
 use crate::error::chain_of;
@@ -117,13 +122,14 @@ impl PullMetrics {
 /// Pulls images for this host's tasks.
 pub(super) struct Pulls {
     runtime: Runtime,
-    registries: Registries,
+    registries: Arc<Registries>,
     look_ups: Mutex<HashMap<PullKey, PullSlot>>,
     pulled: PullMetrics,
     /// Whether a sync to disk is scheduled.
     settling: Arc<AtomicBool>,
     /// What nodes have of each other's images.
     pub(super) sharing: ImageSharing,
+    pub(super) collector: Arc<ImageCollector>,
 }
 
 impl Pulls {
@@ -131,7 +137,9 @@ impl Pulls {
     pub(super) fn new(runtime: Runtime, registries: Registries) -> Self {
         let sharing = ImageSharing::new(runtime.images().clone());
         let (pulled, settling) = (PullMetrics::default(), Arc::default());
-        let pulls = Self { runtime, registries, look_ups: Mutex::default(), pulled, settling, sharing };
+        let registries = Arc::new(registries);
+        let collector = Arc::new(ImageCollector::new(runtime.clone(), sharing.clone(), Arc::clone(&registries)));
+        let pulls = Self { runtime, registries, look_ups: Mutex::default(), pulled, settling, sharing, collector };
         // The last agent may have ended before it could.
         pulls.schedule_disk_sync();
         pulls
@@ -174,6 +182,7 @@ impl Pulls {
             return self.is_image_local(image).await?.then_some(()).ok_or_else(missing);
         }
         let reference: Reference = image.parse().map_err(|error| ExecutorError::Fatal(chain_of(&error)))?;
+        self.collector.remember_credentials(&reference, registry_auth);
         if reference.digest().is_some()
             && (self.is_image_local(image).await? || self.is_image_local_by_tag(&reference).await?)
         {
@@ -209,9 +218,10 @@ impl Pulls {
         self.pulled.clone()
     }
 
+    /// Also marks the image as used, so that it is not collected before its container exists.
     async fn is_image_local(&self, image: &str) -> Result<bool, ExecutorError> {
         let (images, image) = (self.runtime.images().clone(), image.to_owned());
-        run_blocking_in_span(move || Ok(images.resolve(&image).is_ok())).await
+        run_blocking_in_span(move || Ok(images.mark_used(&image).is_ok())).await
     }
 
     /// Whether the same image was loaded here under its tag, and has not been referred to by digest yet.
@@ -273,11 +283,38 @@ impl Pulls {
         options: &PullOptions,
         progress: &dyn Progress,
     ) -> Result<(), PullFailure> {
-        let pulled = images::pull_and_log_event(&self.runtime, reference, options, progress).await;
+        let pull = || images::pull_and_log_event(&self.runtime, reference, options, progress);
+        let mut removals = self.collector.removal_count();
+        let mut pulled = pull().await;
+        for policy in self.collector.policies_for_failed_pull() {
+            if !pulled.as_ref().is_err_and(is_disk_full) {
+                break;
+            }
+            if let Err(error) = self.collector.collect(policy).await {
+                tracing::warn!(error = chain_of(&error), "cannot remove unused images to make room for a pull");
+                break;
+            }
+            // Another collection may have made the room.
+            if removals != self.collector.removal_count() {
+                removals = self.collector.removal_count();
+                pulled = pull().await;
+            }
+        }
         if !options.neighbours.is_empty() {
             self.schedule_disk_sync();
         }
         pulled.map(|_| ()).map_err(|error| PullFailure::from_pull_error(&error))
+    }
+}
+
+fn is_disk_full(error: &PullError) -> bool {
+    match error {
+        PullError::Layer { source: UnpackError::DiskFull { .. }, .. } => true,
+        PullError::Store(StoreError::Io { source, .. })
+        | PullError::Layer { source: UnpackError::Write { source, .. }, .. } => {
+            matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        }
+        _ => false,
     }
 }
 
@@ -295,7 +332,7 @@ impl PullAttempt {
 
 #[cfg(test)]
 mod tests {
-    use skep_image::{Digest, ManifestError, UnpackError};
+    use skep_image::{Digest, ManifestError};
 
     use super::*;
 

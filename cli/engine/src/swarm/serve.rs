@@ -23,6 +23,7 @@ use crate::error::{Error, Result};
 use crate::executor::NodeExecutor;
 pub use crate::executor::Registries;
 use crate::executor::upgrade::AgentBinary;
+use crate::maintenance::ImageGcPolicy;
 use crate::swarm::log;
 use crate::swarm::metrics::{self, Metrics, MetricsAddress};
 
@@ -74,7 +75,7 @@ impl Engine {
     /// the metrics address is in use; this host's containers cannot be read or watched, or the node's files cannot be
     /// used.
     pub async fn serve_swarm(&self, serving: AgentOptions) -> Result<()> {
-        self.run_swarm_agent(serving, None).await
+        self.run_swarm_agent(serving, None, None).await
     }
 
     /// As [`Self::serve_swarm`], for an agent that was started from the file `binary`, which `swarm upgrade` may replace.
@@ -82,12 +83,30 @@ impl Engine {
     /// # Errors
     /// As [`Self::serve_swarm`].
     pub async fn serve_swarm_from(&self, serving: AgentOptions, binary: PathBuf) -> Result<AgentExit> {
+        self.serve_swarm_with_image_gc(serving, binary, None).await
+    }
+
+    /// As [`Self::serve_swarm_from`]. With a policy, the agent also removes unused images when the disk is nearly full.
+    ///
+    /// # Errors
+    /// As [`Self::serve_swarm`].
+    pub async fn serve_swarm_with_image_gc(
+        &self,
+        serving: AgentOptions,
+        binary: PathBuf,
+        image_gc: Option<ImageGcPolicy>,
+    ) -> Result<AgentExit> {
         let binary = Arc::new(AgentBinary::new(binary));
-        self.run_swarm_agent(serving, Some(binary.clone())).await?;
+        self.run_swarm_agent(serving, Some(binary.clone()), image_gc).await?;
         Ok(if binary.restart.is_cancelled() { AgentExit::Restart } else { AgentExit::Stopped })
     }
 
-    async fn run_swarm_agent(&self, serving: AgentOptions, binary: Option<Arc<AgentBinary>>) -> Result<()> {
+    async fn run_swarm_agent(
+        &self,
+        serving: AgentOptions,
+        binary: Option<Arc<AgentBinary>>,
+        image_gc: Option<ImageGcPolicy>,
+    ) -> Result<()> {
         // Refused now rather than in the log.
         AdvertisedState::default().apply_changes(&serving.advertised)?;
         let (scraped, measures) = match &serving.metrics {
@@ -107,7 +126,8 @@ impl Engine {
         .await?;
         let (pulled, stirred) = (executor.pull_metrics(), executor.container_change_notifier());
         let stop = binary.as_ref().map(|binary| binary.restart.child_token()).unwrap_or_default();
-        let executor = executor.with_upgrader(binary.map(|binary| binary as _));
+        let executor = executor.with_upgrader(binary.map(|binary| binary as _)).with_maintenance(self.clone());
+        let collector = executor.image_collector();
         let config = NodeConfig {
             root: self.roots().root.clone(),
             run_root: self.roots().run_root.clone(),
@@ -128,6 +148,9 @@ impl Engine {
         beside.spawn(start_waiting_containers(runtime.clone()));
         beside.spawn(repair_networks_periodically(self.clone()));
         beside.spawn(run_lease_reconciler(self.clone(), runtime, stirred));
+        if let Some(policy) = image_gc {
+            beside.spawn(collector.run(policy));
+        }
         if let Some(listener) = scraped {
             beside.spawn(metrics::serve_metrics_connections(
                 listener,

@@ -4,8 +4,10 @@ use std::io::Write;
 
 use anyhow::Result;
 use skep_engine::containers::PruneContainers;
+use skep_engine::maintenance::PruneSelection;
 
 use crate::args::Prune;
+use crate::commands::all_nodes;
 use crate::context::Node;
 use crate::format::{human, output};
 use crate::parse::filter;
@@ -14,7 +16,12 @@ use crate::parse::filter;
 pub(crate) fn prune_containers(node: &Node, args: &Prune) -> Result<i32> {
     let request = PruneContainers { filters: filter::to_filters(&args.filter) };
     request.check()?;
-    if !args.force && !prompt_confirmation("WARNING! This will remove all stopped containers.")? {
+    let warning = "WARNING! This will remove all stopped containers.";
+    if args.all_nodes {
+        let selection = PruneSelection { containers: Some(request.filters), ..PruneSelection::default() };
+        return all_nodes::prune(node, selection, warning, args.force);
+    }
+    if !args.force && !prompt_confirmation(warning)? {
         return Ok(0);
     }
     let pruned = node.engine().prune_containers(&request)?;

@@ -3,10 +3,12 @@
 use anyhow::Result;
 use skep_engine::docker::image::Deleted;
 use skep_engine::images::{PlatformChoice, PruneImages};
+use skep_engine::maintenance::PruneSelection;
 use skep_image::Reference;
 
 use super::require_single_platform;
 use crate::args::image::{Prune, Remove, Tag};
+use crate::commands::all_nodes;
 use crate::commands::container::prune::{print_reclaimed_space, print_removed, prompt_confirmation};
 use crate::context::Node;
 use crate::failure::for_each_name;
@@ -36,6 +38,10 @@ pub(crate) fn prune_images(node: &Node, args: &Prune) -> Result<i32> {
         true => "WARNING! This will remove all images without at least one container associated to them.",
         false => "WARNING! This will remove all dangling images.",
     };
+    if args.all_nodes {
+        let selection = PruneSelection { images: Some(request.filters), ..PruneSelection::default() };
+        return all_nodes::prune(node, selection, warning, args.force);
+    }
     if !args.force && !prompt_confirmation(warning)? {
         return Ok(0);
     }
@@ -45,13 +51,18 @@ pub(crate) fn prune_images(node: &Node, args: &Prune) -> Result<i32> {
 
 /// Prunes without prompting, prints the removed images, and returns the bytes reclaimed.
 pub(crate) fn prune_images_without_prompt(node: &Node, request: &PruneImages) -> Result<u64> {
+    let pruned = node.engine().prune_images(request)?;
+    print_removed("Deleted Images:", &format_pruned_images(&pruned.images_deleted))?;
+    Ok(pruned.space_reclaimed)
+}
+
+/// The lines of a prune report.
+pub(crate) fn format_pruned_images(removed: &[Deleted]) -> Vec<String> {
     let line = |removed: &Deleted| match removed {
         Deleted::Untagged(name) => format!("untagged: {name}"),
         Deleted::Deleted(id) => format!("deleted: {id}"),
     };
-    let pruned = node.engine().prune_images(request)?;
-    print_removed("Deleted Images:", &pruned.images_deleted.iter().map(line).collect::<Vec<_>>())?;
-    Ok(pruned.space_reclaimed)
+    removed.iter().map(line).collect()
 }
 
 /// `tag`

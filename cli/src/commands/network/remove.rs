@@ -2,10 +2,12 @@
 
 use anyhow::Result;
 use skep_engine::ErrorKind;
+use skep_engine::maintenance::PruneSelection;
 use skep_engine::networks::PruneNetworks;
 
 use crate::args::Prune;
 use crate::args::network::Remove;
+use crate::commands::all_nodes;
 use crate::commands::container::prune::{print_removed, prompt_confirmation};
 use crate::context::{self, Node};
 use crate::failure::{self, for_each_name};
@@ -33,9 +35,12 @@ fn remove_network(node: &Node, name: &str) -> Result<()> {
 pub(crate) fn prune_networks(node: &Node, args: &Prune) -> Result<i32> {
     let request = PruneNetworks { filters: filter::to_filters(&args.filter) };
     request.check()?;
-    if !args.force
-        && !prompt_confirmation("WARNING! This will remove all custom networks not used by at least one container.")?
-    {
+    let warning = "WARNING! This will remove all custom networks not used by at least one container.";
+    if args.all_nodes {
+        let selection = PruneSelection { networks: Some(request.filters), ..PruneSelection::default() };
+        return all_nodes::prune(node, selection, warning, args.force);
+    }
+    if !args.force && !prompt_confirmation(warning)? {
         return Ok(0);
     }
     prune_networks_without_prompt(node, &request).map(|()| 0)

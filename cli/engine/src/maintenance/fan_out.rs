@@ -1,0 +1,186 @@
+//! Sends a maintenance request from a manager to every node. One node's failure does not affect the others.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt};
+use serde::de::DeserializeOwned;
+use skep_cluster::api::{ListServicesRequest, ListVolumesRequest, ListVolumesResponse, MountType, VolumePhase};
+use skep_common::names::natural_order;
+use tokio::time::timeout;
+
+use super::messages::{NodeDiskUsage, PruneReport, PruneSelection, Request};
+use crate::ErrorKind;
+use crate::client::Swarm;
+use crate::docker::node::Node;
+use crate::docker::volume::Volume;
+use crate::error::{Error, Result};
+use crate::filters::Filters;
+use crate::nodes::ListNodes;
+
+/// How many nodes work at a time.
+const CONCURRENCY: usize = 32;
+/// How long a node may take. Both walk every file of its volumes and containers.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(120);
+const PRUNE_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// One node's answer.
+#[derive(Debug)]
+pub struct NodeResult<T> {
+    /// The node's ID.
+    pub node_id: String,
+    /// Its host name, or its ID if it has reported none.
+    pub hostname: String,
+    /// The error does not repeat the node's name.
+    pub result: Result<T>,
+}
+
+impl Swarm {
+    /// The disk usage of every node, by host name; with `verbose`, also that of each object.
+    ///
+    /// # Errors
+    /// The nodes cannot be listed, for example [`ErrorKind::NotAManager`].
+    pub async fn disk_usage_of_all_nodes(&self, verbose: bool) -> Result<Vec<NodeResult<NodeDiskUsage>>> {
+        let request = Request::DiskUsage { verbose };
+        self.for_each_node(|node_id| self.call_node(node_id, &request, USAGE_TIMEOUT)).await
+    }
+
+    /// The volumes of every node that match the filters of `volume ls`, with their sizes.
+    pub(crate) async fn volume_usage_of_all_nodes(&self, filters: &Filters) -> Result<Vec<NodeResult<Vec<Volume>>>> {
+        // A bad filter is one error, not one for each node.
+        filters.reject_unknown_keys(&["dangling", "driver", "label", "name"])?;
+        filters.flag("dangling")?;
+        filters.names("name")?;
+        let request = Request::VolumeUsage { filters: filters.clone() };
+        self.for_each_node(|node_id| self.call_node(node_id, &request, USAGE_TIMEOUT)).await
+    }
+
+    /// Prunes on every node. Keeps services' current and previous images, the volumes that hold their data, and volumes that
+    /// are being moved, backed up or restored.
+    ///
+    /// # Errors
+    /// A filter is invalid, or the nodes or services cannot be listed. Nothing was removed then.
+    pub async fn prune_all_nodes(&self, selection: PruneSelection) -> Result<Vec<NodeResult<PruneReport>>> {
+        let selection = &selection.normalize()?;
+        let mounted = &match selection.volumes {
+            Some(_) => self.list_mounted_volume_names().await?,
+            None => BTreeSet::new(),
+        };
+        self.for_each_node(|node_id| async move {
+            let mut spared_volumes = BTreeSet::new();
+            if selection.volumes.is_some() {
+                // For each node anew: its turn may come minutes after the first one's.
+                let state = self.client().list_volumes(ListVolumesRequest {}).await.map_err(|error| {
+                    Error::from(error).because("nothing was pruned: cannot ask the leader which volumes services use")
+                })?;
+                spared_volumes = volumes_to_spare(&state, mounted, &node_id);
+            }
+            let request = Request::Prune { selection: selection.clone(), spared_volumes };
+            self.call_node(node_id, &request, PRUNE_TIMEOUT).await
+        })
+        .await
+    }
+
+    async fn list_mounted_volume_names(&self) -> Result<BTreeSet<String>> {
+        let services = self.client().list_services(ListServicesRequest::default()).await?.services;
+        let containers = services.into_iter().filter_map(|service| service.spec?.task?.container);
+        let mounts = containers.flat_map(|container| container.mounts);
+        Ok(mounts.filter(|mount| mount.r#type() == MountType::Volume).map(|mount| mount.source).collect())
+    }
+
+    /// Runs `call` with the ID of each node that is not down.
+    async fn for_each_node<T, F>(&self, call: impl Fn(String) -> F) -> Result<Vec<NodeResult<T>>>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let mut calls = Vec::new();
+        for node in self.list_nodes(&ListNodes::default()).await? {
+            let answer = call(node.id.clone());
+            calls.push(await_unless_down(node, answer));
+        }
+        let mut results: Vec<NodeResult<T>> = stream::iter(calls).buffer_unordered(CONCURRENCY).collect().await;
+        results.sort_by(|a, b| natural_order(&a.hostname, &b.hostname).then_with(|| a.node_id.cmp(&b.node_id)));
+        Ok(results)
+    }
+
+    async fn call_node<T: DeserializeOwned>(&self, node_id: String, request: &Request, limit: Duration) -> Result<T> {
+        let malformed = |error| Error::new(ErrorKind::Internal, format!("malformed maintenance message: {error}"));
+        let request = serde_json::to_vec(request).map_err(malformed)?;
+        let answer = timeout(limit, self.client().maintain(&node_id, request)).await.map_err(|_| {
+            Error::new(ErrorKind::Timeout, format!("no answer within {} s; it may still be working", limit.as_secs()))
+        })?;
+        let answer = answer.map_err(|error| match error.kind() {
+            ErrorKind::NotSupported => {
+                Error::new(ErrorKind::NotSupported, "its version is too old: upgrade it, or run the command there")
+            }
+            ErrorKind::Unavailable => Error::from(error).because("cannot reach it on port 7946/tcp"),
+            _ => error.into(),
+        })?;
+        serde_json::from_slice(&answer).map_err(malformed)
+    }
+}
+
+async fn await_unless_down<T>(node: Node, answer: impl Future<Output = Result<T>>) -> NodeResult<T> {
+    let result = match node.status.state.as_deref() {
+        Some("down") => {
+            Err(Error::new(ErrorKind::Unavailable, "it is down: start it, or remove it with `skep node rm`"))
+        }
+        _ => answer.await,
+    };
+    let hostname = if node.hostname().is_empty() { node.id.clone() } else { node.hostname().to_owned() };
+    NodeResult { node_id: node.id, hostname, result }
+}
+
+/// The volumes that a prune must keep on a node. `mounted` has the names in services' mounts.
+fn volumes_to_spare(state: &ListVolumesResponse, mounted: &BTreeSet<String>, node_id: &str) -> BTreeSet<String> {
+    let used = state.volumes.iter().filter(|volume| !volume.users.is_empty()).filter_map(|volume| volume.copy.as_ref());
+    // The leader does not know where the data is of a service that has run no task since the upgrade: keep every copy.
+    let mut spared = mounted.clone();
+    for copy in used.clone() {
+        spared.remove(&copy.name);
+    }
+    spared.extend(used.filter(|copy| copy.node_id == node_id).map(|copy| copy.name.clone()));
+    for operation in &state.operations {
+        let has_ended = matches!(operation.phase(), VolumePhase::Complete | VolumePhase::Failed);
+        let is_here = operation.source == node_id || operation.destination == node_id;
+        if is_here && !(has_ended && operation.cleanup_nodes.is_empty()) {
+            spared.extend(operation.volumes.iter().cloned());
+        }
+    }
+    spared
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_cluster::api::{VolumeCopy, VolumeOperation, VolumeStatus, VolumeUser};
+
+    use super::*;
+
+    #[test]
+    fn volumes_of_slots_and_unfinished_operations_are_spared_on_their_nodes() {
+        let copy = |node: &str, users| VolumeStatus {
+            copy: Some(VolumeCopy { name: "data".into(), node_id: node.into(), ..VolumeCopy::default() }),
+            users: vec![VolumeUser::default(); users],
+        };
+        let operation = |name: &str, phase: VolumePhase, cleanups| VolumeOperation {
+            volumes: vec![name.into()],
+            source: "b".into(),
+            destination: "c".into(),
+            phase: phase.into(),
+            cleanup_nodes: vec!["b".to_owned(); cleanups],
+            ..VolumeOperation::default()
+        };
+        let state = ListVolumesResponse {
+            volumes: vec![copy("a", 1), copy("b", 0)],
+            operations: vec![
+                operation("moving", VolumePhase::Copying, 0),
+                operation("ending", VolumePhase::Failed, 1),
+                operation("moved", VolumePhase::Complete, 0),
+            ],
+            ..ListVolumesResponse::default()
+        };
+        let mounted = BTreeSet::from(["data".to_owned(), "unlocated".to_owned()]);
+        let spared = ["a", "b", "c"].map(|node| Vec::from_iter(volumes_to_spare(&state, &mounted, node)).join(" "));
+        assert_eq!(spared, ["data unlocated", "ending moving unlocated", "ending moving unlocated"]);
+    }
+}

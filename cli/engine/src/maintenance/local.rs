@@ -1,0 +1,137 @@
+//! Executes a manager's maintenance request on this node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_common::files::directory_size;
+use skep_runtime::Subject;
+
+use super::ServiceImages;
+use super::messages::{NodeDiskUsage, PruneReport, PruneSelection, Request};
+use crate::ErrorKind;
+use crate::blocking::run_blocking;
+use crate::containers::PruneContainers;
+use crate::docker::volume::Volume;
+use crate::engine::Engine;
+use crate::error::{Error, Result, chain_of};
+use crate::filters::Filters;
+use crate::images::PruneImages;
+use crate::networks::PruneNetworks;
+use crate::usage::Kind;
+use crate::volumes::{PruneVolumes, PrunedVolumes};
+
+impl Engine {
+    /// Answers a request. `service_images` is awaited only if images are pruned, and just before that.
+    pub(crate) async fn maintain(
+        &self,
+        request: &[u8],
+        service_images: impl Future<Output = Result<ServiceImages>>,
+    ) -> Result<Vec<u8>> {
+        let request = serde_json::from_slice(request).map_err(|error| {
+            Error::new(
+                ErrorKind::NotSupported,
+                format!("the node does not understand the request ({error}): upgrade it"),
+            )
+        })?;
+        let engine = self.clone();
+        let answer = match request {
+            Request::DiskUsage { verbose } => {
+                let usage = run_blocking(move || engine.disk_usage(&Kind::ALL)).await?;
+                let totals = Kind::ALL.map(|kind| kind.totals(&usage));
+                serde_json::to_vec(&NodeDiskUsage { totals, details: if verbose { usage } else { Default::default() } })
+            }
+            Request::VolumeUsage { filters } => {
+                serde_json::to_vec(&run_blocking(move || engine.measure_volumes(&filters)).await?)
+            }
+            Request::Prune { selection, spared_volumes } => {
+                serde_json::to_vec(&self.prune_selection(selection.normalize()?, spared_volumes, service_images).await)
+            }
+        };
+        answer.map_err(|error| Error::new(ErrorKind::Internal, format!("cannot encode the answer: {error}")))
+    }
+
+    fn measure_volumes(&self, filters: &Filters) -> Result<Vec<Volume>> {
+        let names: BTreeSet<String> =
+            self.list_volumes(filters)?.volumes.into_iter().map(|volume| volume.name).collect();
+        if names.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut volumes = self.disk_usage(&[Kind::Volume])?.volumes;
+        volumes.retain(|volume| names.contains(&volume.name));
+        Ok(volumes)
+    }
+
+    /// Containers go first, because they keep the other objects in use.
+    async fn prune_selection(
+        &self,
+        selection: PruneSelection,
+        spared_volumes: BTreeSet<String>,
+        service_images: impl Future<Output = Result<ServiceImages>>,
+    ) -> PruneReport {
+        let mut report = PruneReport::default();
+        if let Some(filters) = selection.containers {
+            let engine = self.clone();
+            let result = run_blocking(move || engine.prune_containers(&PruneContainers { filters })).await;
+            let pruned = report.record_error("containers", result);
+            report.containers = pruned.containers_deleted;
+            report.space_reclaimed += pruned.space_reclaimed;
+        }
+        if let Some(filters) = selection.networks {
+            let pruned = report.record_error("networks", self.prune_networks(&PruneNetworks { filters }).await);
+            report.networks = pruned.networks_deleted;
+            report.record_error("the swarm's networks", pruned.missing.map_or(Ok(()), Err));
+        }
+        if let Some(filters) = selection.volumes {
+            let (engine, request) = (self.clone(), PruneVolumes { filters });
+            let result = run_blocking(move || engine.prune_volumes_except(&request, &spared_volumes)).await;
+            let pruned = report.record_error("volumes", result);
+            report.volumes = pruned.volumes_deleted;
+            report.space_reclaimed += pruned.space_reclaimed;
+        }
+        if let Some(filters) = selection.images {
+            let (engine, spared) = (self.clone(), service_images.await);
+            let result = run_blocking(move || {
+                let spared = spared?;
+                engine.prune_images_except(&PruneImages { filters }, Some(&|image| spared.contains(image)))
+            });
+            let pruned = report.record_error("images", result.await);
+            report.images = pruned.images_deleted;
+            report.space_reclaimed += pruned.space_reclaimed;
+        }
+        if selection.build_cache {
+            let engine = self.clone();
+            let result = run_blocking(move || engine.prune_builds(&Filters::default())).await;
+            let reclaimed = report.record_error("the build cache", result);
+            report.space_reclaimed += reclaimed;
+        }
+        report
+    }
+
+    /// As [`Self::prune_volumes`], but keeps the volumes in `spared`, and any that are created meanwhile.
+    fn prune_volumes_except(&self, request: &PruneVolumes, spared: &BTreeSet<String>) -> Result<PrunedVolumes> {
+        let all = request.includes_named_volumes()?;
+        let runtime = self.runtime()?;
+        let is_selected = |volume: &skep_runtime::Volume| {
+            volume.options.is_empty()
+                && (all || volume.anonymous)
+                && request.filters.matches_label_filters(&volume.labels)
+                && !spared.contains(&volume.name)
+        };
+        let selected = runtime.volumes().list()?.into_iter().filter(is_selected);
+        let sizes: BTreeMap<String, u64> =
+            selected.map(|volume| (volume.name, directory_size(&volume.mountpoint).disk_bytes)).collect();
+        let removed = runtime.volumes().prune(|volume| is_selected(volume) && sizes.contains_key(&volume.name))?;
+        let space_reclaimed = removed.iter().filter_map(|volume| sizes.get(&volume.name)).sum();
+        runtime.journal().pruned(Subject::Volume, space_reclaimed);
+        Ok(PrunedVolumes { volumes_deleted: removed.into_iter().map(|volume| volume.name).collect(), space_reclaimed })
+    }
+}
+
+impl PruneReport {
+    /// The result of one step; empty if it failed, which is added to the errors.
+    fn record_error<T: Default>(&mut self, objects: &str, result: Result<T>) -> T {
+        result.unwrap_or_else(|error| {
+            self.errors.push(format!("cannot prune {objects}: {}", chain_of(&error)));
+            T::default()
+        })
+    }
+}

@@ -1,0 +1,126 @@
+//! The JSON that a manager and a node exchange for maintenance.
+//!
+//! Requests refuse unknown fields: a node must not delete while ignoring a restriction from a newer manager.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::containers::PruneContainers;
+use crate::docker::image::Deleted;
+use crate::docker::usage::DiskUsage;
+use crate::error::{Error, Result};
+use crate::filters::Filters;
+use crate::images::PruneImages;
+use crate::networks::PruneNetworks;
+use crate::time::parse_time_arg;
+use crate::usage::Totals;
+use crate::volumes::PruneVolumes;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub(super) enum Request {
+    /// Answered with a [`NodeDiskUsage`].
+    DiskUsage { verbose: bool },
+    /// Answered with the matching volumes and their sizes.
+    VolumeUsage { filters: Filters },
+    /// Answered with a [`PruneReport`].
+    Prune { selection: PruneSelection, spared_volumes: BTreeSet<String> },
+}
+
+/// The disk usage of one node.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct NodeDiskUsage {
+    /// In the order of [`crate::usage::Kind::ALL`].
+    pub totals: [Totals; 4],
+    /// Each object; empty unless details were requested.
+    pub details: DiskUsage,
+}
+
+/// What to prune: the filters for each kind of object, or `None` to leave that kind alone.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PruneSelection {
+    /// As in [`PruneContainers`].
+    pub containers: Option<Filters>,
+    /// As in [`PruneNetworks`].
+    pub networks: Option<Filters>,
+    /// As in [`PruneVolumes`].
+    pub volumes: Option<Filters>,
+    /// As in [`PruneImages`].
+    pub images: Option<Filters>,
+    /// Whether to clear the build cache.
+    pub build_cache: bool,
+}
+
+impl PruneSelection {
+    /// Validates all filters, and makes `until` absolute, so that it means the same time on every node.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::BadArgument`].
+    pub fn normalize(mut self) -> Result<Self> {
+        PruneContainers { filters: self.containers.clone().unwrap_or_default() }.check()?;
+        PruneNetworks { filters: self.networks.clone().unwrap_or_default() }.check()?;
+        PruneVolumes { filters: self.volumes.clone().unwrap_or_default() }.includes_named_volumes()?;
+        PruneImages { filters: self.images.clone().unwrap_or_default() }.all()?;
+        let now = Timestamp::now();
+        for filters in [&mut self.containers, &mut self.networks, &mut self.images].into_iter().flatten() {
+            for text in filters.take("until") {
+                let invalid =
+                    |_| Error::bad_argument(format!("invalid filter 'until={text}': use a time or a duration"));
+                filters.add("until", parse_time_arg(&text, now).map_err(invalid)?.to_string());
+            }
+        }
+        Ok(self)
+    }
+}
+
+/// What a prune removed on one node.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PruneReport {
+    /// Container IDs.
+    pub containers: Vec<String>,
+    /// Network names.
+    pub networks: Vec<String>,
+    /// Volume names.
+    pub volumes: Vec<String>,
+    /// Image names, images and layers.
+    pub images: Vec<Deleted>,
+    /// In bytes.
+    pub space_reclaimed: u64,
+    /// One for each kind of object that could not be pruned. The other kinds were.
+    pub errors: Vec<String>,
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_with_unknown_or_missing_parts_are_refused() {
+        let parses = |json: &str| serde_json::from_str::<Request>(json).is_ok();
+        assert!(parses(r#"{"prune": {"selection": {"images": {}}, "spared_volumes": []}}"#));
+        assert!(!parses(r#"{"prune": {"selection": {"dry_run": true}, "spared_volumes": []}}"#));
+        assert!(!parses(r#"{"prune": {"selection": {}, "spared_volumes": [], "dry_run": true}}"#));
+        assert!(!parses(r#"{"prune": {"selection": {}}}"#));
+        assert!(!parses(r#"{"defragment": {}}"#));
+    }
+
+    #[test]
+    fn filters_are_validated_and_until_becomes_absolute() {
+        let normalize = |key: &str, value: &str| {
+            let mut filters = Filters::default();
+            filters.add(key, value);
+            PruneSelection { images: Some(filters), ..PruneSelection::default() }.normalize()
+        };
+        for (key, value) in [("nope", "1"), ("until", "soon"), ("dangling", "maybe")] {
+            assert!(normalize(key, value).is_err(), "{key}={value}");
+        }
+        let once = normalize("until", "1h").unwrap();
+        assert!(once.images.as_ref().unwrap().values("until")[0].parse::<Timestamp>().is_ok());
+        assert_eq!(once.clone().normalize().unwrap().images, once.images);
+    }
+}
