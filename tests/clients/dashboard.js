@@ -14,11 +14,29 @@ async function main() {
     timeout: 60_000,
   });
   try {
-    await look(await browser.newPage());
+    await (process.argv[3] === "volumes" ? checkVolumes : look)(await browser.newPage());
   } finally {
     await browser.close();
   }
   console.log("ok");
+}
+
+// The service `db` has left its data on node1, and a backup has failed with markup in its error.
+async function checkVolumes(page) {
+  page.setDefaultTimeout(60_000);
+  const [errors, paths] = [[], []];
+  page.on("pageerror", (error) => errors.push(error.stack));
+  page.on("request", (request) => paths.push(new URL(request.url()).pathname));
+  const seen = (text) =>
+    page.waitForFunction((text) => document.querySelector("main").innerText.includes(text), {}, text);
+
+  await page.goto(address.href);
+  for (const text of ["backup failed", "<u>broken", "data elsewhere"]) await seen(text);
+  assert.ok(!paths.includes("/volumes"), "volumes are measured only for their own page");
+  await page.keyboard.press("7");
+  for (const text of ["never", "db.1", "node1", "<u>broken"]) await seen(text);
+  assert.strictEqual(await page.$("main u"), null);
+  assert.deepStrictEqual(errors, []);
 }
 
 async function look(page) {
@@ -38,9 +56,10 @@ async function look(page) {
   // Each view by its key, with what it is there for.
   for (const [key, title, text] of [
     ["3", "Nodes", "ready"],
-    ["4", "Stacks", "No stack"],
+    ["4", "Stacks", "No matching stacks"],
     ["5", "Networks", "ingress"],
     ["6", "Events", "web"],
+    ["7", "Volumes", "No matching volumes"],
   ]) {
     await page.keyboard.press(key);
     await page.waitForFunction((title) => document.title.startsWith(title), {}, title);

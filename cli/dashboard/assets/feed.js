@@ -14,6 +14,7 @@ export const swarm = {
   services: new Map(),
   tasks: new Map(),
   networks: new Map(),
+  operations: new Map(),
   loads: new Map(),
   /** Newest first. */
   events: [],
@@ -27,7 +28,7 @@ export const swarm = {
   trouble: "",
 };
 
-const KINDS = ["nodes", "services", "tasks", "networks", "loads"];
+const KINDS = ["nodes", "services", "tasks", "networks", "operations", "loads"];
 
 // The token goes out of the address, and stays with this page: cookies are sent to other ports of this host, too.
 const shown = new URLSearchParams(location.search).get("token");

@@ -230,5 +230,5 @@ export const taskColumns = (name, place) => [
   },
   place,
   { title: "Image", sort: (task) => task.image, say: (task) => task.image },
-  { title: "Error", kind: "wide", say: (task) => task.trouble },
+  { title: "Error", kind: "wide", say: (task) => task.trouble || task.volumeWarning },
 ];

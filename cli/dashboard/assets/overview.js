@@ -1,6 +1,6 @@
 // The whole swarm at a glance: how it stands, what changes, what is wrong, and which tasks run where.
 import { attribute, h, keyed, show, text } from "./dom.js";
-import { isAlive, isLost, isRunning, nodeName, standing, swarm, toneOf, total } from "./feed.js";
+import { isAlive, isLost, isRunning, nameOf, nodeName, standing, swarm, toneOf, total } from "./feed.js";
 import { eventList } from "./lists.js";
 import { bar, mark, set, squares } from "./parts.js";
 import { many, memory, number, processors } from "./words.js";
@@ -53,7 +53,7 @@ export function overview() {
     load();
     if (!changed || changed.events) events.update(swarm.events);
     // Most of the time nothing else moves.
-    if (changed && !["nodes", "services", "tasks", "gone"].some((kind) => changed[kind])) {
+    if (changed && !["nodes", "services", "tasks", "operations", "gone"].some((kind) => changed[kind])) {
       for (const { id } of changed.loads ?? []) places.kept.get(id)?.load(swarm.nodes.get(id));
       return;
     }
@@ -73,6 +73,8 @@ export function overview() {
     const lines = [
       ...nodes.flatMap(ofNode),
       ...services.filter((service) => !isWell(service)).map((service) => ofService(service, stands.get(service))),
+      ...[...swarm.operations.values()].filter((operation) => operation.isFailedBackup).map(ofFailedBackup),
+      ...tasks.filter((task) => task.volumeWarning && isRunning(task)).map(ofVolumeWarning),
     ];
     lines.sort((a, b) => ORDER[a.tone] - ORDER[b.tone]);
     keyed(
@@ -174,6 +176,16 @@ function ofService(service, { tone, word, reason, running, wanted, updated }) {
     whole: wanted,
     said,
   };
+}
+
+function ofFailedBackup({ id, volume, node, message }) {
+  const name = [volume || "swarm state", node].filter(Boolean).join(" on ");
+  return { id, name, address: "#/volumes", tone: "bad", word: "backup failed", reason: message };
+}
+
+function ofVolumeWarning(task) {
+  const address = `#/services/${task.service}`;
+  return { id: task.id, name: nameOf(task), address, tone: "warn", word: "data elsewhere", reason: task.volumeWarning };
 }
 
 function newsLine() {

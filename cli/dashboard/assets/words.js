@@ -8,6 +8,11 @@ export function memory(mebibytes) {
   return `${amount >= 100 || unit === 0 ? Math.round(amount) : amount.toFixed(1)} ${UNITS[unit]}`;
 }
 
+export function size(bytes) {
+  if (bytes < 1024) return `${bytes} B`;
+  return bytes < 2 ** 20 ? `${Math.round(bytes / 1024)} KiB` : memory(bytes / 2 ** 20);
+}
+
 /** Hundredths of a processor. */
 export function processors(hundredths) {
   return hundredths >= 1000 ? (hundredths / 100).toFixed(0) : (hundredths / 100).toFixed(2);
@@ -38,6 +43,12 @@ const CLOCK = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-dig
 
 export function clock(time) {
   return CLOCK.format(time);
+}
+
+const DATE_TIME = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "medium" });
+
+export function dateTime(time) {
+  return DATE_TIME.format(time);
 }
 
 function change(said, name) {

@@ -32,6 +32,7 @@ static ASSETS: &[Asset] = assets! {
     "/parts.js" SCRIPT "parts.js",
     "/screen.js" SCRIPT "screen.js",
     "/shell.js" SCRIPT "shell.js",
+    "/volumes.js" SCRIPT "volumes.js",
     "/words.js" SCRIPT "words.js",
 };
 

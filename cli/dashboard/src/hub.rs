@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::encode_sse_event;
 use crate::snapshot::{DashboardInfo, Snapshot, SwarmUpdate};
+use crate::volumes::poll_operations;
 
 /// How long changes are batched before they are sent to pages.
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -142,7 +143,7 @@ impl Hub {
         Ok(())
     }
 
-    /// The merged streams of objects, usage and events from the managers.
+    /// The merged streams of objects, usage, volume operations and events from the managers.
     async fn open_watch_streams(&self) -> Result<BoxStream<'static, Result<SwarmUpdate>>> {
         let swarm = self.engine.swarm().await?;
         // The others may go on without it.
@@ -150,11 +151,13 @@ impl Hub {
         let objects = swarm.overview().await?.map_ok(SwarmUpdate::Objects).chain(stream::once(ready(Err(lost))));
         let services = swarm.watch_usage(UsageOf::Services, &[]).await?.map_ok(SwarmUpdate::Usage);
         let nodes = swarm.watch_usage(UsageOf::Nodes, &[]).await?.map_ok(SwarmUpdate::Usage);
+        let operations = poll_operations(swarm.clone()).map(SwarmUpdate::Operations).map(Ok);
         let since = Timestamp::now().checked_sub(EVENT_HISTORY).ok();
         let request = ReadEvents { since, ..ReadEvents::default() };
         let events = stream::once(async move { swarm.all_events(request).await }).try_flatten();
         let events = events.map_ok(|happened| SwarmUpdate::Event(to_event_message(happened)));
-        Ok(stream::select_all([objects.boxed(), services.boxed(), nodes.boxed(), events.boxed()]).boxed())
+        Ok(stream::select_all([objects.boxed(), services.boxed(), nodes.boxed(), operations.boxed(), events.boxed()])
+            .boxed())
     }
 
     fn lock_snapshot(&self) -> MutexGuard<'_, Snapshot> {

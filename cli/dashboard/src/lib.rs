@@ -22,6 +22,7 @@ mod hub;
 mod logs;
 mod shell;
 mod snapshot;
+mod volumes;
 
 pub use certificate::{Certificate, CertificateError};
 pub use guard::Token;
@@ -98,6 +99,7 @@ fn routes(served: AppState, may_change: bool) -> Router {
     Router::new()
         .route("/feed", get(stream_swarm_updates))
         .route("/logs/{id}", get(logs::stream_service_or_task_logs))
+        .route("/volumes", get(volumes::list_volumes))
         .merge(changes::routes(may_change))
         .fallback(assets::serve_asset)
         .with_state(served)

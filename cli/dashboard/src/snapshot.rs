@@ -9,6 +9,7 @@ use skep_engine::swarm::overview::{NetworkLine, NodeLine, Overview, ServiceLine,
 use skep_engine::swarm::usage::TasksUsage;
 
 use crate::encode_sse_event;
+use crate::volumes::OperationLine;
 
 /// Number of past events sent to a newly opened page.
 const EVENTS_MAX: usize = 300;
@@ -19,6 +20,8 @@ pub(crate) enum SwarmUpdate {
     Objects(Overview),
     /// What the tasks of all services use, or those of all nodes.
     Usage(Vec<TasksUsage>),
+    /// All volume operations.
+    Operations(Vec<OperationLine>),
     /// Something happened.
     Event(Message),
 }
@@ -38,7 +41,7 @@ macro_rules! lines {
     )*};
 }
 
-lines! { NodeLine ServiceLine TaskLine NetworkLine Load }
+lines! { NodeLine ServiceLine TaskLine NetworkLine OperationLine Load }
 
 /// The combined usage of tasks, rounded to display precision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -86,6 +89,13 @@ impl<T: Line> Table<T> {
         }
     }
 
+    fn replace_rows(&mut self, lines: Vec<T>) {
+        let ids: BTreeSet<&str> = lines.iter().map(Line::id).collect();
+        let gone: Vec<String> = self.lines.keys().filter(|id| !ids.contains(id.as_str())).cloned().collect();
+        gone.iter().for_each(|id| self.remove_row(id));
+        self.upsert_rows(lines);
+    }
+
     fn all_rows(&self) -> Vec<&T> {
         self.lines.values().collect()
     }
@@ -112,6 +122,8 @@ struct PageUpdate<'a> {
     tasks: Vec<&'a TaskLine>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     networks: Vec<&'a NetworkLine>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    operations: Vec<&'a OperationLine>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     loads: Vec<&'a Load>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -142,6 +154,7 @@ pub(crate) struct Snapshot {
     services: Table<ServiceLine>,
     tasks: Table<TaskLine>,
     networks: Table<NetworkLine>,
+    operations: Table<OperationLine>,
     loads: Table<Load>,
     /// Oldest first.
     events: VecDeque<Message>,
@@ -168,6 +181,7 @@ impl Snapshot {
         match news {
             SwarmUpdate::Objects(overview) => self.apply_object_overview(overview),
             SwarmUpdate::Usage(usage) => self.loads.upsert_rows(usage.into_iter().map(Load::from)),
+            SwarmUpdate::Operations(operations) => self.operations.replace_rows(operations),
             SwarmUpdate::Event(event) => {
                 self.events.push_back(event);
                 self.events_untold += 1;
@@ -209,6 +223,7 @@ impl Snapshot {
             services: self.services.all_rows(),
             tasks: self.tasks.all_rows(),
             networks: self.networks.all_rows(),
+            operations: self.operations.all_rows(),
             loads: self.loads.all_rows(),
             events: self.events.iter().take(events_told).collect(),
             gone: Vec::new(),
@@ -233,6 +248,7 @@ impl Snapshot {
         self.services.untold.clear();
         self.tasks.untold.clear();
         self.networks.untold.clear();
+        self.operations.untold.clear();
         self.loads.untold.clear();
         said
     }
@@ -245,6 +261,7 @@ impl Snapshot {
             services: self.services.pending_changes(&mut gone),
             tasks: self.tasks.pending_changes(&mut gone),
             networks: self.networks.pending_changes(&mut gone),
+            operations: self.operations.pending_changes(&mut gone),
             // Loads are removed together with their service or node.
             loads: self.loads.pending_changes(&mut Vec::new()),
             events: self.events.iter().skip(self.events.len().saturating_sub(self.events_untold)).collect(),
@@ -319,6 +336,24 @@ mod tests {
         assert_eq!(read(picture.pending_changes()).1["loads"], json!([{"id": "n", "cpu": 50, "memoryMib": 7}]));
         picture.apply_swarm_update(usage(500_000_001, (7 << 20) + 4096));
         assert!(picture.pending_changes().is_none());
+    }
+
+    #[test]
+    fn polled_operations_are_sent_only_when_they_change() {
+        let poll = |operations: &[(&str, u64)]| {
+            let line =
+                |&(id, bytes): &(&str, u64)| OperationLine { id: id.to_owned(), bytes, ..OperationLine::default() };
+            SwarmUpdate::Operations(operations.iter().map(line).collect())
+        };
+        let mut snapshot = Snapshot::default();
+        snapshot.apply_swarm_update(poll(&[("a", 0), ("b", 0)]));
+        snapshot.apply_swarm_update(of_tasks(false, Vec::new(), &[]));
+        assert_eq!(ids(&read(snapshot.pending_changes()).1["operations"]), ["a", "b"]);
+        snapshot.apply_swarm_update(poll(&[("a", 0), ("b", 0)]));
+        assert!(snapshot.pending_changes().is_none());
+        snapshot.apply_swarm_update(poll(&[("b", 7)]));
+        let (_, update) = read(snapshot.pending_changes());
+        assert_eq!((&update["operations"][0]["bytes"], &update["gone"]), (&json!(7), &json!(["a"])));
     }
 
     #[test]

@@ -45,7 +45,7 @@ fn a_dashboard_shows_the_swarm_to_whom_it_should_and_changes_nothing_unasked() {
     assert!(place.starts_with("https://"), "{address}");
     let known = format!("Authorization: Bearer {token}");
     assert!(ask(node, &[&address]).1.contains("<title>skep</title>"));
-    for unknown in ["feed", "feed?token=wrong", "logs/web"] {
+    for unknown in ["feed", "feed?token=wrong", "logs/web", "volumes"] {
         let (status, said) = ask(node, &[&format!("{place}{unknown}")]);
         assert!(status == "401" && said.contains("skep dashboard"), "{status} {said}");
     }
@@ -106,9 +106,61 @@ fn whoever_has_the_socket_changes_the_swarm_where_that_was_asked_for() {
     serving.stop();
 }
 
+/// Two nodes. A backup of the service `db` has failed, and its task has gone to node2 without its data.
+fn with_volume_problems() -> Lab {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    let node = lab.node(1);
+    let run = |line: &str| node.skep(&line.split(' ').collect::<Vec<_>>()).ok();
+    run("node update --availability pause node2");
+    run("service create -d --name db --init --mount source=data,target=/data busybox sleep 1000");
+    wait_running(node, "db", 1);
+    run("node update --availability active node2");
+    run("service update -q --constraint-add node.hostname==node2 db");
+    let (password, repository) = (lab.directory().join("password"), lab.directory().join("repository"));
+    std::fs::write(&password, "secret").unwrap();
+    run(&format!("secret create password {}", password.display()));
+    run(&format!("backup target create local --url {} --password password", repository.display()));
+    node.skep(&["volume", "backup", "data", "--target", "local", "--pre-hook", "echo '<u>broken' >&2; exit 1"])
+        .fails(1);
+    lab
+}
+
+#[test]
+fn volumes_and_their_problems_are_served() {
+    let lab = with_volume_problems();
+    let node = lab.node(1);
+    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
+    let url = |path: &str| address.replace("?token=", &format!("{path}?token="));
+    for expected in ["\"isFailedBackup\":true", "\"volumeWarning\":"] {
+        let mut feed = Followed::start(node.namespace.command().args(["curl", "-skN", &url("feed")])).unwrap();
+        feed.until(expected);
+        feed.stop();
+    }
+    let (status, body) = ask(node, &[&url("volumes")]);
+    assert_eq!(status, "200", "{body}");
+    let answer: serde_json::Value = serde_json::from_str(&body).unwrap();
+    let volume = answer["Volumes"].as_array().unwrap().iter().find(|volume| volume["Node"] == "node2").unwrap();
+    assert!(volume["Name"] == "data" && volume["Slots"][0] == "db.1" && volume["Size"].is_u64(), "{body}");
+    assert_eq!(answer["Warnings"], serde_json::json!([]));
+    serving.stop();
+}
+
 /// Only in `make test-all`.
 mod extended {
     use super::*;
+
+    #[test]
+    fn a_browser_shows_volumes_and_their_problems() {
+        let lab = with_volume_problems();
+        let node = lab.node(1);
+        let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
+        let mut command = node.namespace.command();
+        command.arg("node").arg(script("dashboard.js")).args([&address, "volumes"]);
+        command.env("NODE_PATH", client("node/node_modules").unwrap()).env("HOME", &node.home);
+        assert!(finish(&mut command).ok().ends_with("ok"));
+        serving.stop();
+    }
 
     #[test]
     fn a_browser_follows_and_changes_the_swarm() {

@@ -138,6 +138,9 @@ pub struct TaskLine {
     pub health: &'static str,
     /// Why it failed or waits; empty where it does not.
     pub trouble: String,
+    /// Set if it started on another node than the one with its slot's data.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub volume_warning: String,
 }
 
 /// A network.
@@ -294,6 +297,7 @@ fn to_task_line(task: &Task) -> TaskLine {
             ContainerHealth::Unhealthy => "unhealthy",
         },
         trouble: first_non_empty([&status.err, &task.waits_for, &task.waits_out]),
+        volume_warning: task.volume_warning.clone(),
     }
 }
 

@@ -1,0 +1,76 @@
+//! The swarm's volumes, which a page requests, and the volume operations, which the hub polls for all pages.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use futures::{Stream, stream};
+use serde::Serialize;
+use skep_engine::error::chain_of;
+use skep_engine::filters::Filters;
+use skep_engine::swarm::Swarm;
+use skep_engine::swarm_volumes::{Operation, SwarmVolumes};
+use tokio::time::sleep;
+
+use crate::AppState;
+use crate::failure::Result;
+
+/// How often the leader is asked for the operations.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A move, backup or restore in the feed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct OperationLine {
+    pub(crate) id: String,
+    pub(crate) kind: String,
+    pub(crate) volume: String,
+    pub(crate) node: String,
+    pub(crate) destination: String,
+    pub(crate) state: String,
+    pub(crate) message: String,
+    pub(crate) bytes: u64,
+    /// Milliseconds since 1970.
+    pub(crate) time: i64,
+    pub(crate) is_failed_backup: bool,
+}
+
+impl From<Operation> for OperationLine {
+    fn from(operation: Operation) -> Self {
+        let Operation { id, kind, volume, node, destination, state, message, bytes, time, is_failed_backup, .. } =
+            operation;
+        Self {
+            id,
+            kind,
+            volume,
+            node,
+            destination,
+            state,
+            message,
+            bytes,
+            time: time.as_millisecond(),
+            is_failed_backup,
+        }
+    }
+}
+
+/// `GET /volumes`. Not part of the feed, because every node has to measure its volumes.
+pub(crate) async fn list_volumes(State(state): State<AppState>) -> Result<Json<SwarmVolumes>> {
+    Ok(Json(state.engine.swarm().await?.list_all_volumes(&Filters::default()).await?))
+}
+
+/// All operations, again and again. Failures are skipped: an older leader lacks the call, and the hub's watch reports a lost one.
+pub(crate) fn poll_operations(swarm: Swarm) -> impl Stream<Item = Vec<OperationLine>> {
+    stream::unfold((swarm, Duration::ZERO), |(swarm, delay)| async move {
+        sleep(delay).await;
+        loop {
+            match swarm.list_volume_operations().await {
+                Ok(operations) => {
+                    return Some((operations.into_iter().map(OperationLine::from).collect(), (swarm, POLL_INTERVAL)));
+                }
+                Err(error) => tracing::debug!(error = chain_of(&error), "cannot list the volume operations"),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    })
+}
