@@ -17,7 +17,7 @@ use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescri
 const EARLIER_RELEASES: [&str; 2] = ["tests/formats/first/wire", "tests/formats/second/wire"];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let files = ["proto/types.proto", "proto/control.proto", "proto/node.proto"];
+    let files = ["proto/types.proto", "proto/control.proto", "proto/node.proto", "proto/volumes.proto"];
     for file in files {
         println!("cargo:rerun-if-changed={file}");
     }
@@ -39,13 +39,18 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Secret payloads are shared rather than copied, and never printed (see the `Debug` impls in `src/api.rs`).
     let secret = ["BlobVersion", "AssignedBlob", "CreateBlobRequest", "UpdateBlobRequest"]
         .map(|name| format!(".skep.v1.{name}"));
-    let builder = tonic_prost_build::configure().btree_map(".").skip_debug(&secret).skip_debug([".skep.v1.NetworkKey"]);
+    let builder = tonic_prost_build::configure().btree_map(".").skip_debug(&secret).skip_debug([
+        ".skep.v1.NetworkKey",
+        ".skep.v1.RepositoryAccess",
+        ".skep.v1.VolumeStep",
+    ]);
     let builder = secret.iter().fold(builder, |builder, name| builder.bytes(format!("{name}.data")));
     // Layer data is large, so it is not copied.
-    let builder = builder.bytes(".skep.v1.LayerPart.data");
+    let builder = builder.bytes(".skep.v1.LayerPart.data").bytes(".skep.v1.TransferChunk.data");
     // Box these variants: each takes kilobytes, which would inflate every other variant, such as each of a network's
     // endpoints.
-    let large = ["Assignment.item.task", "Object.object.service", "Object.object.task"];
+    let large =
+        ["Assignment.item.task", "Object.object.service", "Object.object.task", "Object.object.volume_operation"];
     let builder = large.iter().fold(builder, |builder, field| builder.boxed(format!(".skep.v1.{field}")));
     builder.codec_path("crate::transport::Protobuf").compile_fds(descriptors)?;
     Ok(())

@@ -59,5 +59,7 @@ hide_data! {
     AssignedBlob { kind id version number name is_template }
     CreateBlobRequest { kind annotations template_driver }
     NetworkKey { number made_at_ns }
+    RepositoryAccess { url }
+    VolumeStep { action operation }
     UpdateBlobRequest { kind r#ref on_change annotations seen_version except_service_ids }
 }

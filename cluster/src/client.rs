@@ -1,6 +1,7 @@
 //! gRPC client for the local agent's services over its Unix socket, with this crate's error type.
 
 mod upgrade;
+mod volumes;
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -5,6 +5,7 @@
 
 mod images;
 mod upgrade;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use images::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};
 pub use upgrade::Upgrader;
+pub use volumes::{VolumeHost, VolumeSource};
 
 use crate::model::{
     AssignedBlob, ContainerStatus, LogLine, LogOptions, NetworkId, NetworkKey, NetworkReport, NetworkTables,
@@ -239,6 +241,16 @@ pub trait Executor: Send + Sync + 'static {
     /// The agent's binary; `None` if managers cannot upgrade it.
     fn upgrader(&self) -> Option<Arc<dyn Upgrader>> {
         None
+    }
+
+    /// The node's volumes; `None` if they cannot be moved or backed up.
+    fn volume_host(&self) -> Option<Arc<dyn VolumeHost>> {
+        None
+    }
+
+    /// Reports disk usage or prunes, for a manager. The request and the response are the engine's JSON.
+    async fn maintain(&self, _request: Vec<u8>) -> Result<Vec<u8>, ExecutorError> {
+        Err(ExecutorError::Fatal("this node does not support remote maintenance".to_owned()))
     }
 
     /// The addresses of a host that is no part of the swarm.

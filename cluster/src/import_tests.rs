@@ -10,7 +10,7 @@ const GROUND: [&str; 11] =
     ["api", "error", "id", "metrics", "model", "chunking", "streams", "env", "timing", "traces", "tunnel"];
 
 /// What each part may use beyond the ground and itself.
-const RULES: [(&str, &[&str]); 12] = [
+const RULES: [(&str, &[&str]); 13] = [
     ("api", &[]),
     ("model", &[]),
     ("store", &[]),
@@ -18,16 +18,17 @@ const RULES: [(&str, &[&str]); 12] = [
     ("orchestrator", &["reconciler", "store"]),
     ("allocator", &["reconciler", "store"]),
     ("scheduler", &["reconciler", "store"]),
+    ("volumes", &["orchestrator", "reconciler", "scheduler", "store"]),
     ("usage", &["store"]),
     ("dispatcher", &["store", "usage", "transport"]),
     ("logs", &["store", "transport"]),
-    ("images", &["executor", "store", "transport"]),
+    ("images", &["executor", "raft", "store", "transport"]),
     ("agent", &["executor", "store", "transport"]),
 ];
 
 /// The control API reaches what it asks or shows: the logs, what tasks use, the certificates, raft's membership, what the
 /// allocator would give to a service, and the form of a saved state.
-const CONTROL: [&str; 8] = ["allocator", "backup", "ca", "logs", "raft", "store", "usage", "transport"];
+const CONTROL: [&str; 9] = ["volumes", "allocator", "backup", "ca", "logs", "raft", "store", "usage", "transport"];
 
 fn sources(path: &Path, found: &mut Vec<PathBuf>) {
     if path.is_dir() {

@@ -12,6 +12,7 @@ use crate::reconciler::{ReconcileTiming, run_reconciler};
 use crate::scheduler::{HintSource, Rebalancer, Scheduler};
 use crate::store::{AllocationLock, Store};
 use crate::timing::Timing;
+use crate::volumes::VolumeReconciler;
 
 /// Runs the reconcilers until `cancel`; returns when all have stopped. `turn` is shared with the control API, `hearsay`
 /// with the services that receive the nodes' reports.
@@ -30,6 +31,7 @@ pub(crate) async fn run_leader(
         run_reconciler(Allocator::new(turn), store.clone(), surroundings.clone(), pace, cancel.clone()),
         run_reconciler(Scheduler::with_hints(hearsay), store.clone(), surroundings.clone(), pace, cancel.clone()),
         run_reconciler(Rebalancer, store.clone(), surroundings.clone(), pace, cancel.clone()),
+        run_reconciler(VolumeReconciler::default(), store.clone(), surroundings.clone(), pace, cancel.clone()),
         run_reconciler(Reaper::default(), store.clone(), surroundings.clone(), pace, cancel.clone()),
         run_reconciler(RootRotationReconciler, store.clone(), surroundings.clone(), pace, cancel.clone()),
     );

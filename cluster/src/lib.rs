@@ -40,6 +40,7 @@ pub mod traces;
 pub mod transport;
 pub mod tunnel;
 mod usage;
+mod volumes;
 
 pub use error::Error;
 

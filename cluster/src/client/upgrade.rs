@@ -53,7 +53,7 @@ impl Client {
     }
 }
 
-fn request_targeting_node<T>(node_id: &str, message: T) -> Result<Request<T>, Error> {
+pub(super) fn request_targeting_node<T>(node_id: &str, message: T) -> Result<Request<T>, Error> {
     let id = node_id.parse().map_err(|_| Error::bad_argument(format!("invalid node id {node_id:?}")))?;
     let mut request = Request::new(message);
     request.metadata_mut().insert(TARGET_NODE, id);

@@ -2,6 +2,7 @@
 //! call sees all that was committed before it.
 
 mod attachments;
+mod backups;
 mod container;
 mod converged;
 mod dependencies;
@@ -27,6 +28,7 @@ mod tunnels;
 mod updates;
 mod usage;
 mod versions;
+mod volumes;
 mod watch;
 
 use std::sync::Arc;
@@ -64,6 +66,7 @@ use crate::store::{AllocationLock, ProposeError, Store, View};
 use crate::streams::StreamTasks;
 use crate::timing::Timing;
 use crate::usage::UsageHub;
+use crate::volumes::driver::StepTransport;
 
 pub(crate) use self::idempotency::REQUEST_METADATA;
 #[cfg(test)]
@@ -80,6 +83,8 @@ pub(crate) struct ControlService {
     raft: Option<Arc<RaftNode>>,
     /// Absent under test.
     outside: Option<ExternalCaClient>,
+    /// Absent under test.
+    volume_steps: Option<Arc<dyn StepTransport>>,
     logs: LogBroker,
     looks: UsageHub,
     timing: Timing,
@@ -110,6 +115,7 @@ impl ControlService {
             store,
             raft,
             outside: None,
+            volume_steps: None,
             logs,
             looks: UsageHub::default(),
             timing,
@@ -126,6 +132,11 @@ impl ControlService {
     /// With a way to certificate authorities outside of the swarm.
     pub(crate) fn with_external_ca(self, outside: ExternalCaClient) -> Self {
         Self { outside: Some(outside), ..self }
+    }
+
+    /// With a way to reach backup repositories.
+    pub(crate) fn with_volume_steps(self, transport: Arc<dyn StepTransport>) -> Self {
+        Self { volume_steps: Some(transport), ..self }
     }
 
     /// Sets the registry through which nodes report their tasks' resource usage.

@@ -111,6 +111,7 @@ pub(super) fn check_service(view: &View, spec: &mut ServiceSpec, own: Option<&st
     check_job_spec(spec)?;
     check_single_requires_replicated(spec)?;
     check_volume_affinity(spec)?;
+    super::backups::check_volume_settings(view, spec)?;
     dependencies::resolve_dependencies(view, spec, own)?;
     check_autoscale(spec)?;
     check_update_config(spec.update.as_ref())?;
@@ -281,6 +282,9 @@ fn resolve_blob_references(view: &View, container: &mut ContainerSpec) -> Result
         if blob.to_node_assignment(reference.version).is_none() {
             let (name, version) = (blob.name(), reference.version);
             return Err(Error::conflict(format!("version {version} of {kind} {name} is no longer kept")));
+        }
+        if reference.is_env {
+            blob.check_env_value(reference.version).map_err(invalid_argument_error)?;
         }
         reference.blob_id = blob.id.to_string();
         blob.name().clone_into(&mut reference.name);

@@ -42,7 +42,7 @@ pub(super) fn with_new_spec(view: &View, stored: &Service, wanted: ServiceSpec, 
         _ => {}
     }
     // What is known of the volumes is for the way back: from here on it counts where the tasks have written since.
-    if wanted.volume_affinity && !present.volume_affinity {
+    if service.has_volume_affinity() && !stored.has_volume_affinity() {
         service.volume_nodes.clear();
     }
     // A number that the user names holds until the next measurement.
@@ -115,6 +115,9 @@ fn carry_service_settings_into_rollback(
     copy_if_changed(&mut back.rebalance_parallelism, &present.rebalance_parallelism, &wanted.rebalance_parallelism);
     copy_if_changed(&mut back.after, &present.after, &wanted.after);
     copy_if_changed(&mut back.volume_affinity, &present.volume_affinity, &wanted.volume_affinity);
+    copy_if_changed(&mut back.no_volume_affinity, &present.no_volume_affinity, &wanted.no_volume_affinity);
+    copy_if_changed(&mut back.move_volumes_on_drain, &present.move_volumes_on_drain, &wanted.move_volumes_on_drain);
+    copy_if_changed(&mut back.backups, &present.backups, &wanted.backups);
     copy_changed_ports(&mut back.endpoint.ports, &present.endpoint.ports, &wanted.endpoint.ports);
     let (had, has) = (&present.annotations.labels, &wanted.annotations.labels);
     let labels = &mut back.annotations.labels;

@@ -27,6 +27,14 @@ pub(crate) enum CalendarError {
     Zone(String),
 }
 
+impl Schedule {
+    /// Why these cron fields or this time zone ("": UTC) are invalid, if they are.
+    pub fn find_error(cron: &str, time_zone: &str) -> Option<String> {
+        let schedule = Self { cron: cron.to_owned(), time_zone: time_zone.to_owned(), ..Self::default() };
+        Calendar::new(&schedule).err().map(|error| error.to_string())
+    }
+}
+
 /// A parsed schedule.
 #[derive(Debug)]
 pub(crate) struct Calendar {

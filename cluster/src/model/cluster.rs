@@ -64,6 +64,8 @@ pub struct Cluster {
     pub level: u32,
     /// Of encrypted overlays, oldest first.
     pub network_keys: Vec<NetworkKey>,
+    /// The repositories that backups go to.
+    pub backup_targets: Vec<crate::api::BackupTarget>,
 }
 
 impl Cluster {

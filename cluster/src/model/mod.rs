@@ -28,6 +28,7 @@ mod task_diff;
 mod template;
 mod tunnel;
 mod update;
+mod volume;
 
 pub(crate) use self::secret::{Blob, RESTART, is_in_place_on_change};
 pub use self::secret::{BlobReferenceError, blob_references, check_blob_references};

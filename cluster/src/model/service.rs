@@ -163,6 +163,12 @@ pub struct ServiceSpec {
     pub volume_affinity: bool,
     /// How an Engine API client wrote this spec. It has no effect, and managers do not read it.
     pub request_form: String,
+    /// Volume affinity was turned off explicitly, so nothing implies it.
+    pub no_volume_affinity: bool,
+    /// Draining a node moves the volumes of its slots to another node.
+    pub move_volumes_on_drain: bool,
+    /// Scheduled backups of its volumes.
+    pub backups: Vec<crate::api::BackupPolicy>,
 }
 
 impl ServiceSpec {
@@ -222,6 +228,10 @@ pub struct Service {
     pub volume_nodes: BTreeMap<u64, String>,
     /// Those slots, the ones that were in use last first; empty while that is the order of their numbers.
     pub volume_order: Vec<u64>,
+    /// A copy of the swarm's setting, if the service has volumes that it applies to.
+    pub default_volume_affinity: bool,
+    /// A volume operation has stopped its tasks. It has volume affinity since.
+    pub pinned_by_operation: bool,
 }
 
 impl Service {
@@ -269,8 +279,19 @@ impl Service {
     }
 
     /// Whether its tasks have volumes to stay with, and are to.
-    pub(crate) fn has_volume_affinity(&self) -> bool {
-        self.spec.volume_affinity && self.spec.task.has_writable_local_volumes()
+    pub fn has_volume_affinity(&self) -> bool {
+        self.has_volume_affinity_with(&self.spec)
+    }
+
+    /// The same if the service had this spec.
+    pub fn has_volume_affinity_with(&self, spec: &ServiceSpec) -> bool {
+        if spec.volume_affinity {
+            return spec.task.has_writable_local_volumes();
+        }
+        let is_implied = self.default_volume_affinity || spec.move_volumes_on_drain || !spec.backups.is_empty();
+        !spec.no_volume_affinity
+            && matches!(spec.mode, Mode::Replicated(_))
+            && spec.task.data_mounts().any(|mount| self.pinned_by_operation || is_implied && !mount.read_only)
     }
 
     /// The node where the volumes of a slot are, if its tasks are to stay with them.

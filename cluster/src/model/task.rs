@@ -254,6 +254,8 @@ pub struct Task {
     pub single_since: u64,
     /// The swarm's when it was made, for where its specification names none.
     pub default_log_driver: Option<LogDriver>,
+    /// Set if the slot's data is on another node than the one this task was assigned to.
+    pub volume_warning: String,
 }
 
 impl Task {
@@ -456,6 +458,7 @@ impl Task {
             meta: _,
             waits_for: _,
             waits_out: _,
+            volume_warning: _,
             id,
             spec,
             spec_version,

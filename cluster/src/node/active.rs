@@ -7,6 +7,7 @@ mod metrics;
 mod quorum;
 mod recovery;
 mod upgrade;
+mod volumes;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -486,15 +487,17 @@ impl ActiveNode {
         }
     }
 
-    /// Serves the node port: images for other nodes, managers' new addresses and upgrades.
+    /// Serves the node port: images and volumes for other nodes, managers' new addresses and upgrades.
     async fn serve_node_port(self: &Arc<Self>, stop: CancellationToken) {
         let Some(shelf) = self.config.executor.shelf() else { return };
         let clock = self.config.surroundings.clock.clone();
         let exchange = ImageExchange::new(shelf, self.managers.clone(), self.tls.clone(), self.config.timing, clock);
         self.config.executor.meet(Arc::new(exchange.clone()));
         let addr = super::addresses::node_port_address(&self.state());
-        let services =
-            self.address_change_routes().add_service(api::upgrade_server::UpgradeServer::from_arc(Arc::clone(self)));
+        let services = self
+            .address_change_routes()
+            .add_service(api::upgrade_server::UpgradeServer::from_arc(Arc::clone(self)))
+            .add_service(api::node_volumes_server::NodeVolumesServer::from_arc(Arc::clone(self)));
         exchange.serve_and_report_images(&addr, services, self.session.subscribe(), stop).await;
     }
 

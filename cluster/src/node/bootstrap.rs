@@ -232,6 +232,8 @@ fn object_exists_in_view(view: &View, object: &object::Object) -> bool {
         object::Object::Network(o) => view.networks().contains_key(o.id.as_str()),
         object::Object::Attachment(o) => view.attachments().contains_key(o.id.as_str()),
         object::Object::Blob(o) => view.blobs().contains_key(o.id.as_str()),
+        object::Object::VolumeCopy(o) => view.volume_copies().contains_key(&o.id),
+        object::Object::VolumeOperation(o) => view.volume_operations().contains_key(&o.id),
     }
 }
 

@@ -427,7 +427,9 @@ enum ForwardFailure {
 impl ForwardFailure {
     /// Control API calls are idempotent: their outcomes are stored by request ID.
     fn is_safe_to_retry(&self, call: &IncomingCall) -> bool {
-        matches!(self, Self::Never) || call.path.starts_with("/skep.v1.Control/")
+        matches!(self, Self::Never)
+            || call.path.starts_with("/skep.v1.Control/")
+            || call.path.starts_with("/skep.v1.VolumeControl/")
     }
 
     fn into_status(self, why: Error) -> Status {
@@ -446,7 +448,9 @@ fn is_streaming_method(path: &str) -> bool {
 /// Whether a mutating request has fields from a later release, which would be dropped silently. Read-only requests and
 /// requests that nodes make themselves are not checked.
 fn uses_unknown_fields(path: &str, framed: &Bytes) -> bool {
-    match path.strip_prefix("/skep.v1.Control/").unwrap_or_default() {
+    match path.strip_prefix("/skep.v1.Control/").or(path.strip_prefix("/skep.v1.VolumeControl/")).unwrap_or_default() {
+        "PutBackupTarget" => has_unknown_fields::<api::PutBackupTargetRequest>(framed),
+        "StartOperation" => has_unknown_fields::<api::StartOperationRequest>(framed),
         "CreateBlob" => has_unknown_fields::<api::CreateBlobRequest>(framed),
         "CreateJoinToken" => has_unknown_fields::<api::CreateJoinTokenRequest>(framed),
         "CreateNetwork" => has_unknown_fields::<api::CreateNetworkRequest>(framed),

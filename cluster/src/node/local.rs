@@ -316,9 +316,11 @@ impl SocketRouter {
         }
         let attachment =
             ["/CreateAttachment", "/UpdateAttachment", "/RemoveAttachment"].iter().any(|call| path.ends_with(call));
-        let is_control = path.starts_with("/skep.v1.Control/") || path.starts_with("/skep.v1.Images/");
-        let is_upgrade = path.starts_with("/skep.v1.Upgrade/");
-        if !is_control && !is_upgrade {
+        let is_control = ["/skep.v1.Control/", "/skep.v1.VolumeControl/", "/skep.v1.Images/"]
+            .iter()
+            .any(|service| path.starts_with(service));
+        let is_for_other_node = path.starts_with("/skep.v1.Upgrade/") || path == "/skep.v1.NodeVolumes/Maintain";
+        if !is_control && !is_for_other_node {
             return Err(Status::unimplemented(format!("unknown method {path}")));
         }
         let active = match self.service.swarm_status().await {
@@ -327,7 +329,7 @@ impl SocketRouter {
             SwarmStatus::Damaged(reason) => return Err(error_status(ErrorKind::Internal, &reason)),
             SwarmStatus::Member(active) => active,
         };
-        if is_upgrade {
+        if is_for_other_node {
             let node =
                 request.headers().get(TARGET_NODE).and_then(|id| id.to_str().ok()).unwrap_or_default().to_owned();
             let answer = active.channel_to_node(&node).await?.oneshot(request).await;

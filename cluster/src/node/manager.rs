@@ -15,6 +15,7 @@ use super::NodeError;
 use super::bootstrap;
 use super::leader_proxy::LeaderProxy;
 use super::lock;
+use super::node_link::{GrpcStepTransport, NodeDialer};
 use super::roles;
 use super::state::{NodeFiles, State};
 use crate::api::ca_server::CaServer;
@@ -24,6 +25,7 @@ use crate::api::images_server::ImagesServer;
 use crate::api::log_broker_server::LogBrokerServer;
 use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::api::raft_membership_server::RaftMembershipServer;
+use crate::api::volume_control_server::VolumeControlServer;
 use crate::api::{JoinRaftRequest, StoreTransaction, object, store_action};
 use crate::ca::{CaService, ExternalCaClient};
 use crate::client::REQUEST_BYTES_MAX;
@@ -41,6 +43,7 @@ use crate::store::{LEVEL, ProposeError, Store};
 use crate::timing::Timing;
 use crate::transport;
 use crate::transport::{ConnectionKind, Managers, Peers, Tls};
+use crate::volumes::driver::Driver;
 
 /// A manager's dependencies and settings.
 #[derive(Clone)]
@@ -445,11 +448,18 @@ fn start_reconcilers(
     let dispatcher = Dispatcher::new(store.clone(), parts.timing, given(), stop.clone())
         .with_unreachability_check(port_reachability_check(port.clone()));
     let logs = LogBroker::new(store.clone(), given(), stop.clone());
+    let dialer = NodeDialer { tls: parts.tls.clone(), timing: parts.timing, clock: given().clock };
+    let volume_steps =
+        Arc::new(GrpcStepTransport { dialer, store: store.clone(), own_id: parts.state.node_id.clone() });
+    tasks.spawn(
+        Driver { store: store.clone(), transport: volume_steps.clone(), clock: given().clock }.run(stop.clone()),
+    );
     let control =
         ControlService::new(store.clone(), Some(raft.clone()), logs.clone(), parts.timing, given(), stop.clone())
             .with_external_ca(parts.outside.clone())
+            .with_volume_steps(volume_steps)
             .with_usage_watchers(dispatcher.usage_watchers());
-    let images = Broker::new(store.clone(), given().clock);
+    let images = Broker::new(store.clone(), given().clock).with_read_barrier(raft.clone());
     let hearsay = placement_hints(&images, &dispatcher);
     tasks.spawn(crate::leader::run_leader(
         store.clone(),
@@ -479,7 +489,8 @@ fn start_reconcilers(
         async move { dispatcher.run(fallen).await }
     });
     let ca = CaService::new(store, given(), parts.files.read_root_ca_pem().unwrap_or_default());
-    Routes::new(ControlServer::new(control).max_decoding_message_size(REQUEST_BYTES_MAX))
+    Routes::new(ControlServer::new(control.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(VolumeControlServer::new(control))
         .add_service(DispatcherServer::new(dispatcher).max_decoding_message_size(8 << 20))
         .add_service(LogBrokerServer::new(logs).max_decoding_message_size(8 << 20))
         .add_service(ImagesServer::new(images))

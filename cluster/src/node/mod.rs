@@ -15,6 +15,7 @@ mod leader_proxy;
 mod local;
 mod lock;
 mod manager;
+mod node_link;
 mod restore;
 mod roles;
 mod setup;

@@ -15,6 +15,7 @@ use crate::ca::{self, IssuedCertificate};
 use crate::model::{Node, NodeRole, NodeSpec};
 use crate::store::{View, create, update};
 use crate::transport::Caller;
+use crate::volumes::distrust_saved_volumes;
 
 /// Makes the files of the first manager.
 ///
@@ -53,7 +54,8 @@ pub(super) async fn restore_swarm_from_backup(
         }
         None => create(new),
     };
-    let joins = StoreTransaction { actions: vec![action], time_ns: now_ns, ..StoreTransaction::default() };
+    let actions = std::iter::once(action).chain(distrust_saved_volumes(&view, now_ns)).collect();
+    let joins = StoreTransaction { actions, time_ns: now_ns, ..StoreTransaction::default() };
     let joined = view.apply_transaction(&joins, view.version() + 1);
     joined.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
     let (key, chain_pem) =

@@ -43,7 +43,10 @@ pub(super) fn is_moving_off_drained_node(context: &Context<'_>, task: &Task) -> 
         && task.is_running_as_desired()
         && is_there()
         && restart_policy_allows_restart(task);
-    goes_on && (may_not_be_missing() || may_be_elsewhere())
+    goes_on
+        && (may_not_be_missing()
+            || may_be_elsewhere()
+            || service().is_some_and(|service| service.spec.move_volumes_on_drain))
 }
 
 fn constraints_allow_other_node(context: &Context<'_>, task: &Task) -> bool {
@@ -106,6 +109,10 @@ pub(super) fn move_off_drained_node(
     budget: &mut DisruptionBudget,
     ids: IdSource<'_>,
 ) -> Vec<StoreAction> {
+    if service.spec.move_volumes_on_drain {
+        // The move of its volumes replaces it.
+        return Vec::new();
+    }
     if task.spec.requires_stop_before_replacement() {
         if !budget.try_reserve_task_stop() {
             return set_stay_reason(task, if budget.allows_stops { "" } else { STAYS_NO_OVERLAP });

@@ -71,7 +71,8 @@ impl Reconciler for Orchestrator {
         self.leads_since_ns = self.leads_since_ns.min(now_ns);
         let news = self.reader.read_changes(view, now_ns);
         let crowded = self.over_capacity.recheck_node_capacity(view, news.as_ref().map(|news| &news.nodes));
-        let changed = news.map(|news| {
+        // The swarm's default volume affinity concerns every service.
+        let changed = news.filter(|news| !news.cluster).map(|news| {
             let mut changed = dirty_set::services_affected_by_nodes(view, &news.altered);
             changed.extend(news.services);
             changed.extend(crowded);
@@ -242,6 +243,21 @@ pub(crate) fn shutdown_task_action(task: &Task, now_ns: i64) -> StoreAction {
     let unassigned = task.state() < TaskState::Assigned;
     let ended = unassigned.then(|| task.with_later_state(TaskState::Shutdown, "shutdown", now_ns)).flatten();
     set_desired_state_action(ended.as_ref().unwrap_or(task), TaskState::Shutdown)
+}
+
+/// The actions that stop a task and create its replacement, whatever its restart policy says and without using a restart attempt.
+pub(crate) fn replace_task(
+    view: &View,
+    service: &Service,
+    task: &Task,
+    now_ns: i64,
+    ids: IdSource<'_>,
+) -> Vec<StoreAction> {
+    let over_capacity = &OverCapacity::default();
+    let context = Context { view, now_ns, leads_since_ns: now_ns, timing: Timing::default(), over_capacity };
+    let slot = slots::Slot { place: task.task_slot(), tasks: vec![task] };
+    let replacement = Task { failures: 0, ..restart::new_replacement_task(&context, service, &slot, task, ids) };
+    vec![shutdown_task_action(task, now_ns), task::create_task_action(replacement)]
 }
 
 /// The action that sets a task's desired state.

@@ -12,7 +12,13 @@ use crate::model::{Phase, Service, Task, TaskSlot};
 /// The service with corrected volume nodes, if the recorded ones are out of date. A removed node has no volumes.
 pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots: &[Slot<'_>]) -> Option<Service> {
     let known = &service.volume_nodes;
-    if !service.spec.volume_affinity {
+    let default_volume_affinity = service.spec.task.data_mounts().next().is_some()
+        && context.view.cluster().is_some_and(|cluster| cluster.spec.default_volume_affinity);
+    if default_volume_affinity != service.default_volume_affinity {
+        let volume_nodes = if service.has_volume_affinity() { known.clone() } else { BTreeMap::new() };
+        return Some(Service { default_volume_affinity, volume_nodes, ..service.clone() });
+    }
+    if !service.spec.volume_affinity && !service.has_volume_affinity() {
         let volume_nodes = volume_nodes_for_rollback(service, slots);
         return (volume_nodes != *known).then(|| Service { volume_nodes, ..service.clone() });
     }
@@ -63,7 +69,7 @@ fn tasks_that_wrote_volumes<'a>(slot: &Slot<'a>) -> impl Iterator<Item = &'a Tas
 /// The volume nodes to keep in case the change that turned affinity off is rolled back. Once that update is complete,
 /// volumes that a task has written since take precedence.
 fn volume_nodes_for_rollback(service: &Service, slots: &[Slot<'_>]) -> BTreeMap<u64, String> {
-    if !service.previous_spec.as_ref().is_some_and(|previous| previous.volume_affinity) {
+    if !service.previous_spec.as_ref().is_some_and(|previous| service.has_volume_affinity_with(previous)) {
         return BTreeMap::new();
     }
     let mut known = service.volume_nodes.clone();

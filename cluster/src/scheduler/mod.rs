@@ -11,6 +11,9 @@ mod nodes;
 mod rank;
 mod reasons;
 mod rebalance;
+mod volumes;
+
+pub(crate) use volumes::nodes_for_slots;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -253,13 +256,15 @@ impl<'a> SchedulingPass<'a> {
                 &mut self.decision,
             );
         };
-        if filter.reject_reason(info).is_some() {
+        if let Some(reason) = volumes::wait_reason(self.demands.view, task, &info.node) {
+            set_pending_reason(task, &reason, self.now_ns, &mut self.decision);
+        } else if filter.reject_reason(info).is_some() {
             let mut reason = explain_unschedulable(filter, [&*info]);
             if task.node_id.is_empty() && task.preferred_node.is_empty() {
                 reason = format!("its volumes are on {}: {reason}", info.node.hostname());
             }
             set_pending_reason(task, &reason, self.now_ns, &mut self.decision);
-        } else if let Some(assigned) = assign_task(task, info, self.now_ns) {
+        } else if let Some(assigned) = assign_task(self.demands.view, task, info, self.now_ns) {
             info.account_for_task(&assigned);
             self.taken.insert(info.node.id.clone());
             self.decision.push_action(update(assigned));
@@ -281,7 +286,12 @@ impl<'a> SchedulingPass<'a> {
                 set_pending_reason(task, reason, self.now_ns, &mut self.decision);
                 continue;
             };
-            let Some(assigned) = assign_task(task, info, self.now_ns) else { continue };
+            if let Some(reason) = volumes::wait_reason(self.demands.view, task, &info.node) {
+                queue.record_placement(info);
+                set_pending_reason(task, &reason, self.now_ns, &mut self.decision);
+                continue;
+            }
+            let Some(assigned) = assign_task(self.demands.view, task, info, self.now_ns) else { continue };
             info.account_for_task(&assigned);
             self.taken.insert(info.node.id.clone());
             queue.record_placement(info);
@@ -291,10 +301,14 @@ impl<'a> SchedulingPass<'a> {
 }
 
 /// The node on which it has to be. A node that was removed has taken its volumes along.
-fn required_node<'a>(view: &View, service: Option<&'a Service>, task: &'a Task) -> Option<&'a str> {
-    let chosen = [&task.node_id, &task.preferred_node].into_iter().map(NodeId::as_str).find(|node| !node.is_empty());
+fn required_node<'a>(view: &'a View, service: Option<&'a Service>, task: &'a Task) -> Option<&'a str> {
+    let given = |node: &'a NodeId| Some(node.as_str()).filter(|node| !node.is_empty());
     let of_volumes = || service?.node_holding_slot_volumes(task.slot).filter(|node| view.nodes().contains_key(*node));
-    chosen.or_else(of_volumes)
+    // The allocator may prefer the node of the previous task, from which the volumes have since moved.
+    given(&task.node_id)
+        .or_else(of_volumes)
+        .or_else(|| given(&task.preferred_node))
+        .or_else(|| volumes::node_with_existing_data(view, service?, task))
 }
 
 fn build_ranking_preferences(demands: &AffinityRules<'_>, task: &Task, merits: PlacementHints) -> RankingPreferences {
@@ -302,10 +316,17 @@ fn build_ranking_preferences(demands: &AffinityRules<'_>, task: &Task, merits: P
     RankingPreferences { pulls: demands.preferences_for(task), packed_by, merits }
 }
 
-fn assign_task(task: &Task, info: &NodeInfo, now_ns: i64) -> Option<Task> {
+fn assign_task(view: &View, task: &Task, info: &NodeInfo, now_ns: i64) -> Option<Task> {
     let task = task.with_later_state(TaskState::Assigned, "scheduler assigned task to node", now_ns)?;
     let assigned_resources = info.available.select_generic_resources(&task.spec.resources.reservations);
-    Some(Task { node_id: info.node.id.clone(), preferred_node: NodeId::default(), assigned_resources, ..task })
+    let volume_warning = volumes::data_left_behind_warning(view, &task, &info.node);
+    Some(Task {
+        node_id: info.node.id.clone(),
+        preferred_node: NodeId::default(),
+        assigned_resources,
+        volume_warning,
+        ..task
+    })
 }
 
 fn set_pending_reason(task: &Task, reason: &str, now_ns: i64, decision: &mut Decision) {

@@ -53,4 +53,6 @@ mod tunnels;
 #[cfg(test)]
 mod update;
 #[cfg(test)]
+mod volume_operations;
+#[cfg(test)]
 mod volumes;

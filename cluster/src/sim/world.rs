@@ -34,6 +34,7 @@ use crate::reconciler::Reconciler;
 use crate::scheduler::{Rebalancer, Scheduler};
 use crate::store::{MemoryStore, Store, TRANSACTION_ACTIONS_MAX, View, create, update};
 use crate::timing::Timing;
+use crate::volumes::VolumeReconciler;
 
 impl Brains {
     /// Of a manager that leads since then, nanoseconds since the epoch.
@@ -42,8 +43,15 @@ impl Brains {
     }
 
     /// In the order in which a task passes them.
-    pub(super) fn all(&mut self) -> [&mut dyn Reconciler; 5] {
-        [&mut self.orchestrator, &mut self.allocator, &mut self.scheduler, &mut self.rebalancer, &mut self.reaper]
+    pub(super) fn all(&mut self) -> [&mut dyn Reconciler; 6] {
+        [
+            &mut self.orchestrator,
+            &mut self.allocator,
+            &mut self.scheduler,
+            &mut self.rebalancer,
+            &mut self.reaper,
+            &mut self.volumes,
+        ]
     }
 }
 
@@ -126,6 +134,7 @@ pub(super) struct Brains {
     scheduler: Scheduler,
     rebalancer: Rebalancer,
     reaper: Reaper,
+    volumes: VolumeReconciler,
 }
 
 impl World {
@@ -359,7 +368,10 @@ impl World {
     }
 
     /// The store commits at once, so that no call has to wait.
-    fn asked<T>(&mut self, call: impl FnOnce(&ControlService) -> Option<Result<T, Status>>) -> Result<(), Status> {
+    pub(super) fn asked<T>(
+        &mut self,
+        call: impl FnOnce(&ControlService) -> Option<Result<T, Status>>,
+    ) -> Result<(), Status> {
         let answer = call(&self.control).unwrap_or_else(|| Err(Status::internal("the control API waits")));
         self.view = self.store.view();
         answer.map(drop)

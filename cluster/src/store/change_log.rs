@@ -72,6 +72,8 @@ pub(crate) enum ObjectId {
     Network(NetworkId),
     Attachment(AttachmentId),
     Blob(BlobId),
+    VolumeCopy(String),
+    VolumeOperation(String),
 }
 
 impl ObjectId {
@@ -92,6 +94,8 @@ impl ObjectId {
             ObjectKind::Network => Self::Network(id.into()),
             ObjectKind::Attachment => Self::Attachment(id.into()),
             ObjectKind::Blob => Self::Blob(id.into()),
+            ObjectKind::VolumeCopy => Self::VolumeCopy(id.into()),
+            ObjectKind::VolumeOperation => Self::VolumeOperation(id.into()),
             ObjectKind::Unspecified => return None,
         })
     }
@@ -108,6 +112,8 @@ pub(crate) struct ChangedObjects {
     pub(crate) networks: BTreeSet<NetworkId>,
     pub(crate) attachments: BTreeSet<AttachmentId>,
     pub(crate) blobs: BTreeSet<BlobId>,
+    /// Any volume copy or operation.
+    pub(crate) volumes: bool,
 }
 
 impl ChangedObjects {
@@ -115,6 +121,7 @@ impl ChangedObjects {
     pub(crate) fn all(view: &View) -> Self {
         Self {
             cluster: true,
+            volumes: true,
             nodes: view.nodes().keys().cloned().collect(),
             services: view.services().keys().cloned().collect(),
             tasks: view.tasks().keys().cloned().collect(),
@@ -135,6 +142,7 @@ impl ChangedObjects {
                 ObjectId::Network(id) => _ = all.networks.insert(id.clone()),
                 ObjectId::Attachment(id) => _ = all.attachments.insert(id.clone()),
                 ObjectId::Blob(id) => _ = all.blobs.insert(id.clone()),
+                ObjectId::VolumeCopy(_) | ObjectId::VolumeOperation(_) => all.volumes = true,
             }
         }
         all

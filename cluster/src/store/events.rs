@@ -34,7 +34,9 @@ impl EventSubject {
             }
             ObjectId::Blob(id) => view.blobs().get(id).filter(|it| it.kind != BlobKind::Login).cloned().map(Self::Blob),
             ObjectId::Task(id) => view.tasks().get(id).cloned().map(Self::Task),
-            ObjectId::Cluster | ObjectId::Attachment(_) => None,
+            ObjectId::Cluster | ObjectId::Attachment(_) | ObjectId::VolumeCopy(_) | ObjectId::VolumeOperation(_) => {
+                None
+            }
         }
     }
 
@@ -87,7 +89,9 @@ pub(super) fn event_for_change(
         ObjectId::Network(id) => id.to_string(),
         ObjectId::Blob(id) => id.to_string(),
         ObjectId::Task(id) => id.to_string(),
-        ObjectId::Cluster | ObjectId::Attachment(_) => return None,
+        ObjectId::Cluster | ObjectId::Attachment(_) | ObjectId::VolumeCopy(_) | ObjectId::VolumeOperation(_) => {
+            return None;
+        }
     };
     is_news.then(|| {
         let (before, now) = (before.map(EventSubject::event_attributes), now.map(EventSubject::event_attributes));
@@ -164,6 +168,7 @@ fn task_event_attributes(task: &Task) -> TaskFacts {
         state: task.state().into(),
         container: task.status.container.clone(),
         err: task.status.err.clone(),
+        volume_warning: task.volume_warning.clone(),
     }
 }
 

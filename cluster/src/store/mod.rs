@@ -11,6 +11,7 @@ mod reader;
 mod requests;
 mod schema_version;
 mod view;
+mod volumes;
 
 #[cfg(test)]
 pub(crate) use self::batch::TRANSACTION_BYTES_MAX;
@@ -26,6 +27,7 @@ pub(crate) use groups::{NodeGroup, ServiceGroup};
 pub(crate) use memory::MemoryStore;
 pub(crate) use reader::{ChangeReader, ViewChanges};
 pub(crate) use view::{ApplyError, Table, View};
+pub(crate) use volumes::{ServiceSlot, VOLUMES_SINCE};
 
 use std::sync::Arc;
 

@@ -25,6 +25,8 @@ pub(crate) struct ViewChanges {
     pub(crate) altered: BTreeSet<NodeId>,
     /// Networks that have changed.
     pub(crate) networks: BTreeSet<NetworkId>,
+    /// A volume copy or operation has changed.
+    pub(crate) volumes: bool,
 }
 
 impl ChangeReader {
@@ -35,11 +37,11 @@ impl ChangeReader {
         if now_ns < last_ns || view.version() < last.version() {
             return None;
         }
-        let ChangedObjects { cluster, nodes, services, tasks, networks, attachments, .. } =
+        let ChangedObjects { cluster, nodes, services, tasks, networks, attachments, volumes, .. } =
             view.objects_changed_since(last.version())?;
         let is_altered = |id: &&NodeId| !is_same_for_tasks(last.nodes().get(*id), view.nodes().get(*id));
         let altered = nodes.iter().filter(is_altered).cloned().collect();
-        let mut news = ViewChanges { cluster, services, nodes, altered, networks };
+        let mut news = ViewChanges { cluster, services, nodes, altered, networks, volumes };
         for id in &tasks {
             news.add_task_change(last.tasks().get(id), view.tasks().get(id));
         }

@@ -16,7 +16,7 @@ use crate::model::{Placement, Task, TaskSpec};
 include!(concat!(env!("OUT_DIR"), "/levels.rs"));
 
 /// Fields that no user asked for and that may be missing for a while, as if an earlier release were the leader.
-const OMITTABLE_FIELDS: [&str; 19] = [
+const OMITTABLE_FIELDS: [&str; 20] = [
     "StoreTransaction.request_id",
     "StoreTransaction.answer",
     "StoreTransaction.also",
@@ -36,6 +36,7 @@ const OMITTABLE_FIELDS: [&str; 19] = [
     "Task.waiting_since_ns",
     "Task.made_at_version",
     "Task.failures",
+    "ServiceSpec.no_volume_affinity",
 ];
 
 struct Message {

@@ -12,6 +12,7 @@ use super::groups::{NodeGroup, ServiceGroup};
 use super::names::NamedTable;
 use super::requests::CompletedRequests;
 use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
+use crate::api::{VolumeCopy, VolumeOperation};
 use crate::model::{
     Attachment, AttachmentId, Blob, BlobId, BlobReference, Cluster, ClusterId, ContainerSpec, MONITOR_DEFAULT_NS, Meta,
     Network, NetworkId, Node, NodeId, NodeState, PlacementStrategy, PortConfig, Resources, Service, ServiceId,
@@ -87,6 +88,8 @@ pub(crate) struct View {
     tasks: Table<TaskId, Task>,
     networks: NamedTable<NetworkId, Network>,
     attachments: Table<AttachmentId, Attachment>,
+    pub(super) volume_copies: Table<String, VolumeCopy>,
+    pub(super) volume_operations: Table<String, VolumeOperation>,
     blobs: NamedTable<BlobId, Blob>,
     requests: CompletedRequests,
     recent: ChangeLog<ObjectId>,
@@ -428,6 +431,8 @@ impl View {
             .chain(all(&self.tasks))
             .chain(all(self.networks.objects_by_id()))
             .chain(all(&self.attachments))
+            .chain(all(&self.volume_copies))
+            .chain(all(&self.volume_operations))
             .chain(all(self.blobs.objects_by_id()));
         StoreSnapshot {
             objects: objects.collect(),
@@ -466,6 +471,8 @@ impl View {
             ObjectId::Task(id) => to_proto(&self.tasks, id),
             ObjectId::Network(id) => to_proto(self.networks.objects_by_id(), id),
             ObjectId::Attachment(id) => to_proto(&self.attachments, id),
+            ObjectId::VolumeOperation(id) => to_proto(&self.volume_operations, id),
+            ObjectId::VolumeCopy(id) => to_proto(&self.volume_copies, id),
             ObjectId::Blob(id) => to_proto(self.blobs.objects_by_id(), id),
         }
     }
@@ -480,6 +487,10 @@ impl View {
             ObjectKind::Network => self.networks.objects_by_id().get(id).map(|found| found.meta.version),
             ObjectKind::Attachment => self.attachments.get(id).map(|found| found.meta.version),
             ObjectKind::Blob => self.blobs.objects_by_id().get(id).map(|found| found.meta.version),
+            ObjectKind::VolumeOperation => {
+                self.volume_operations.get(id).map(|found| found.meta.unwrap_or_default().version)
+            }
+            ObjectKind::VolumeCopy => self.volume_copies.get(id).map(|found| found.meta.unwrap_or_default().version),
             ObjectKind::Unspecified => None,
         }
     }
@@ -519,6 +530,8 @@ impl View {
             object::Object::Network(o) => &mut o.meta,
             object::Object::Attachment(o) => &mut o.meta,
             object::Object::Blob(o) => &mut o.meta,
+            object::Object::VolumeCopy(o) => &mut o.meta,
+            object::Object::VolumeOperation(o) => &mut o.meta,
         };
         let created_at_ns = meta.as_ref().map_or(0, |m| m.created_at_ns);
         *meta = Some(Meta {
@@ -539,6 +552,8 @@ impl View {
                 self.networks.upsert(object.id.clone(), object);
             }
             object::Object::Attachment(o) => put_object(&mut self.attachments, Attachment::from(o), |o| &o.id),
+            object::Object::VolumeCopy(o) => put_object(&mut self.volume_copies, o, |o| &o.id),
+            object::Object::VolumeOperation(o) => put_object(&mut self.volume_operations, *o, |o| &o.id),
             object::Object::Blob(o) => {
                 let object = Blob::from(o);
                 self.blobs.upsert(object.id.clone(), object);
@@ -581,6 +596,8 @@ impl View {
             }
             ObjectKind::Network => _ = self.networks.remove(id),
             ObjectKind::Attachment => _ = self.attachments.remove(id),
+            ObjectKind::VolumeCopy => _ = self.volume_copies.remove(id),
+            ObjectKind::VolumeOperation => _ = self.volume_operations.remove(id),
             ObjectKind::Blob => _ = self.blobs.remove(id),
             ObjectKind::Task => {
                 let before = self.tasks.remove(id);
@@ -659,6 +676,8 @@ fn kind_name(kind: ObjectKind) -> &'static str {
         ObjectKind::Network => "network",
         ObjectKind::Attachment => "attachment",
         ObjectKind::Blob => "blob",
+        ObjectKind::VolumeCopy => "volume",
+        ObjectKind::VolumeOperation => "volume operation",
         ObjectKind::Unspecified => "object",
     }
 }
@@ -673,6 +692,8 @@ pub(super) fn object_identity(object: &object::Object) -> (ObjectKind, &str, Opt
         object::Object::Network(o) => (ObjectKind::Network, &o.id, o.meta.as_ref()),
         object::Object::Attachment(o) => (ObjectKind::Attachment, &o.id, o.meta.as_ref()),
         object::Object::Blob(o) => (ObjectKind::Blob, &o.id, o.meta.as_ref()),
+        object::Object::VolumeCopy(o) => (ObjectKind::VolumeCopy, &o.id, o.meta.as_ref()),
+        object::Object::VolumeOperation(o) => (ObjectKind::VolumeOperation, &o.id, o.meta.as_ref()),
     }
 }
 

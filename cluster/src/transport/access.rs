@@ -52,8 +52,10 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
         }
         ("Images", "Tell" | "Seek" | "Authorize") => (Access::Node, HandledBy::Leader, Failover::Nobody),
         // By every node, at a port of its own.
-        ("Layers", "Fetch") => (Access::Node, HandledBy::Here, Failover::Nobody),
-        ("Moves", "TellAddress") | ("Upgrade", "GetBinary" | "InstallBinary" | "RestartAgent") => {
+        ("Layers", "Fetch") | ("NodeVolumes", "Transfer") => (Access::Node, HandledBy::Here, Failover::Nobody),
+        ("Moves", "TellAddress")
+        | ("NodeVolumes", "RunStep" | "Maintain")
+        | ("Upgrade", "GetBinary" | "InstallBinary" | "RestartAgent") => {
             (Access::Manager, HandledBy::Here, Failover::Nobody)
         }
         ("RaftMembership", "TakeOver" | "Position" | "Reach") => (Access::Manager, HandledBy::Here, Failover::Nobody),
@@ -64,7 +66,7 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
         | ("Control", "ListNodes" | "ListServices" | "ListTasks" | "ListNetworks" | "ListBlobs" | "ServiceLogs") => {
             (Access::Manager, HandledBy::Leader, Failover::AnyManager)
         }
-        ("RaftMembership", "JoinRaft" | "LeaveRaft") | ("Images", "List") | ("Control", _) => {
+        ("RaftMembership", "JoinRaft" | "LeaveRaft") | ("Images", "List") | ("Control" | "VolumeControl", _) => {
             (Access::Manager, HandledBy::Leader, Failover::Nobody)
         }
         _ => return None,
@@ -91,7 +93,8 @@ mod tests {
 
     #[test]
     fn every_method_of_the_protocol_has_a_rule_and_nothing_else_has() {
-        let descriptors = protox::compile(["proto/node.proto", "proto/control.proto"], ["proto"]).unwrap();
+        let descriptors =
+            protox::compile(["proto/node.proto", "proto/control.proto", "proto/volumes.proto"], ["proto"]).unwrap();
         let mut methods = 0;
         for service in descriptors.file.iter().flat_map(|file| &file.service) {
             for method in &service.method {

@@ -6,7 +6,7 @@ use super::{
     NetworkSpec, Node, NodeAttachment, NodeSpec, NodeStatus, PortConfig, PortStatus, ResourceRequirements,
     RestartPolicy, Schedule, Service, ServiceSpec, Task, TaskSpec, TaskStatus, UpdateConfig, UpdateStatus, VirtualIp,
 };
-use crate::api::{self, service_spec};
+use crate::api::{self, VolumeCopy, VolumeOperation, service_spec};
 
 /// Fields by how they are converted: `plain` ones are the same or convert by themselves, a `part` is a message that the
 /// model always has, a `kind` is an enumeration, `maybe` and `many` hold messages.
@@ -77,7 +77,8 @@ mirror! { Endpoint { plain: [], kind: [mode], many: [ports virtual_ips] } }
 mirror! { UpdateStatus { plain: [started_at_ns completed_at_ns message since_version promoted], kind: [state] } }
 mirror! { Schedule { plain: [cron time_zone history], kind: [overlap] } }
 mirror! { Service {
-    plain: [id spec_version previous_spec_version pending_delete allocation_error volume_nodes volume_order],
+    plain: [id spec_version previous_spec_version pending_delete allocation_error volume_nodes volume_order
+        default_volume_affinity pinned_by_operation],
     part: [meta spec],
     maybe: [previous_spec endpoint update_status job_status autoscale rebalance]
 }}
@@ -92,7 +93,7 @@ mirror! { NetworkAttachment { plain: [network_id address aliases] } }
 mirror! { Task {
     plain: [
         id spec_version service_id slot node_id restarts_ns not_before_ns waiting_since_ns made_at_version failures
-        job_iteration preferred_node waits_for waits_out single_since
+        job_iteration preferred_node waits_for waits_out single_since volume_warning
     ],
     part: [meta spec annotations service_annotations status endpoint],
     kind: [desired_state],
@@ -126,6 +127,7 @@ impl From<api::Cluster> for Cluster {
             limited_tokens: given.limited_tokens,
             level: given.level,
             network_keys: given.network_keys,
+            backup_targets: given.backup_targets,
         }
     }
 }
@@ -148,6 +150,7 @@ impl From<Cluster> for api::Cluster {
             limited_tokens: given.limited_tokens,
             level: given.level,
             network_keys: given.network_keys,
+            backup_targets: given.backup_targets,
         }
     }
 }
@@ -174,6 +177,9 @@ impl From<api::ServiceSpec> for ServiceSpec {
             after: given.after,
             volume_affinity: given.volume_affinity,
             request_form: given.request_form,
+            no_volume_affinity: given.no_volume_affinity,
+            move_volumes_on_drain: given.move_volumes_on_drain,
+            backups: given.backups,
         }
     }
 }
@@ -199,6 +205,9 @@ impl From<ServiceSpec> for api::ServiceSpec {
             after: given.after,
             volume_affinity: given.volume_affinity,
             request_form: given.request_form,
+            no_volume_affinity: given.no_volume_affinity,
+            move_volumes_on_drain: given.move_volumes_on_drain,
+            backups: given.backups,
         }
     }
 }
@@ -214,7 +223,7 @@ macro_rules! object {
     )*};
 }
 
-object! { Cluster Node Service Task Network Attachment Blob }
+object! { Cluster Node Service Task Network Attachment Blob VolumeCopy VolumeOperation }
 
 #[cfg(test)]
 mod tests {

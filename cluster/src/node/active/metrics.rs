@@ -2,13 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use skep_common::duration::SECOND_NS;
 
 use super::ActiveNode;
-use crate::api::LocalState;
+use crate::api::{LocalState, VolumePhase};
 use crate::control::count_service_tasks;
 use crate::metrics::{register_gauge, register_gauges};
 use crate::store::{Store, View};
+use crate::volumes::backup_health;
 
 impl ActiveNode {
     /// Why the node is not fully operational; `None` if it is.
@@ -42,6 +46,7 @@ impl ActiveNode {
         // Only the leader reports these, so they can be summed over all agents.
         if leadership.leading {
             register_swarm_metrics(&raft.view(), registry);
+            register_backup_metrics(&raft.view(), self.clock().now_ns(), registry);
         }
     }
 }
@@ -61,6 +66,23 @@ fn register_swarm_metrics(view: &View, registry: &mut Registry) {
     register_gauges(registry, (name, "Tasks of a service that run"), "service", running.into_iter());
     let name = "skep_service_tasks_desired";
     register_gauges(registry, (name, "Tasks of a service that should run"), "service", desired.into_iter());
+}
+
+fn register_backup_metrics(view: &View, now_ns: i64, registry: &mut Registry) {
+    let [age, failed]: [Family<[(&str, String); 3], Gauge>; 2] = Default::default();
+    for (latest, good_ns) in backup_health(view) {
+        let labels = [
+            ("volume", latest.volumes.concat()),
+            ("series", latest.series.escape_default().to_string()),
+            ("target", latest.target().to_owned()),
+        ];
+        failed.get_or_create(&labels).set((latest.phase() == VolumePhase::Failed).into());
+        if let Some(good_ns) = good_ns {
+            age.get_or_create(&labels).set(now_ns.saturating_sub(good_ns).max(0) / SECOND_NS);
+        }
+    }
+    registry.register("skep_volume_backup_age_seconds", "Time since the last successful backup started", age);
+    registry.register("skep_volume_backup_failed", "Whether the latest backup failed", failed);
 }
 
 /// What a state is called, without what all of its kind begin with.

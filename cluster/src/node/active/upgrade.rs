@@ -3,7 +3,6 @@
 //! Invariant: **only a current manager may replace a node's binary**. A manager's certificate is not enough, because it stays valid
 //! for a while after a demotion.
 
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,9 +16,9 @@ use crate::api::{
     BinaryChunk, BinaryStatus, GetBinaryRequest, InstallBinaryResponse, ManagerPeer, RestartAgentRequest,
     RestartAgentResponse,
 };
-use crate::error::format_error_chain;
 use crate::executor::{ExecutorError, Upgrader};
-use crate::model::{NODE_PORT, NodeRole};
+use crate::model::NodeRole;
+use crate::node::node_link::NodeDialer;
 use crate::store::Store;
 use crate::transport;
 use crate::transport::Caller;
@@ -32,25 +31,23 @@ impl ActiveNode {
     pub(in crate::node) async fn channel_to_node(&self, id: &str) -> Result<Channel, Status> {
         let view = self.manager.borrow().as_ref().map(|manager| manager.raft().view());
         let view = view.ok_or_else(|| Status::unavailable("this node is not a running manager"))?;
-        let node = view.nodes().get(id).ok_or_else(|| Status::not_found(format!("node {id} not found")))?;
-        let ip = node.data_path().and_then(|addr| addr.parse::<IpAddr>().ok());
-        let ip = ip.ok_or_else(|| Status::unavailable(format!("node {id} has not reported an address")))?;
-        let (addr, timing) = (SocketAddr::new(ip, NODE_PORT), self.config.timing);
-        let unreachable = |reason: String| Status::unavailable(format!("cannot connect to {addr}: {reason}"));
-        let connected = self
-            .clock()
-            .timeout(timing.connect_timeout(), transport::channel_to_node(addr, &node.id, &self.tls, timing));
-        connected
-            .await
-            .map_err(|timeout| unreachable(timeout.to_string()))?
-            .map_err(|error| unreachable(format_error_chain(&error)))
+        self.node_dialer().connect_by_id(&view, id).await
     }
 
-    fn authorize_upgrade_request<T>(&self, request: &Request<T>) -> Result<Arc<dyn Upgrader>, Status> {
+    pub(super) fn node_dialer(&self) -> NodeDialer {
+        NodeDialer { tls: self.tls.clone(), timing: self.config.timing, clock: self.config.surroundings.clock.clone() }
+    }
+
+    pub(super) fn require_current_manager<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let caller = request.extensions().get::<transport::Peer>().and_then(|peer| peer.caller.as_ref());
         if !is_current_manager(&self.managers.known_managers(), caller) {
             return Err(Status::permission_denied("this node does not know the caller as a manager"));
         }
+        Ok(())
+    }
+
+    fn authorize_upgrade_request<T>(&self, request: &Request<T>) -> Result<Arc<dyn Upgrader>, Status> {
+        self.require_current_manager(request)?;
         self.config.executor.upgrader().ok_or_else(|| Status::unimplemented("this agent cannot be upgraded remotely"))
     }
 }

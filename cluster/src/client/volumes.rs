@@ -1,0 +1,67 @@
+//! Calls about volumes and backups, through this manager's agent.
+
+use tonic::{Code, Response, Status};
+
+use super::upgrade::request_targeting_node;
+use super::{Client, MESSAGE_BYTES_MAX};
+use crate::api::node_volumes_client::NodeVolumesClient;
+use crate::api::volume_control_client::VolumeControlClient;
+use crate::api::{
+    BackupTargetRequest, BackupTargetResponse, CancelOperationResponse, ListBackupsResponse, ListVolumesRequest,
+    ListVolumesResponse, MaintenanceMessage, OperationRequest, PutBackupTargetRequest, StartOperationRequest,
+    StartOperationResponse, VolumeOperation,
+};
+use crate::error::Error;
+
+macro_rules! calls {
+    ($($(#[$doc:meta])* $method:ident($request:ident) -> $response:ident;)*) => {
+        impl Client {$(
+            $(#[$doc])*
+            ///
+            /// # Errors
+            /// The leader is unreachable, or refuses. The kind is `NotSupported` if its release has no such call.
+            pub async fn $method(&self, request: $request) -> Result<$response, Error> {
+                let mut client = VolumeControlClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                unwrap_response(client.$method(request).await, "a manager")
+            }
+        )*}
+    };
+}
+
+calls! {
+    /// The volumes that tasks have used, the operations on them, and the backup targets.
+    list_volumes(ListVolumesRequest) -> ListVolumesResponse;
+    /// Queues a move, backup or restore.
+    start_operation(StartOperationRequest) -> StartOperationResponse;
+    /// The current state of an operation.
+    get_operation(OperationRequest) -> VolumeOperation;
+    /// Cancels an operation, without waiting for it to end.
+    cancel_operation(OperationRequest) -> CancelOperationResponse;
+    /// Creates or replaces a backup target.
+    put_backup_target(PutBackupTargetRequest) -> BackupTargetResponse;
+    /// Removes a backup target. Its repository stays.
+    remove_backup_target(BackupTargetRequest) -> BackupTargetResponse;
+    /// The snapshots in a target's repository.
+    list_backups(BackupTargetRequest) -> ListBackupsResponse;
+}
+
+impl Client {
+    /// Calls [`Executor::maintain`](crate::executor::Executor::maintain) on a node.
+    ///
+    /// # Errors
+    /// The node is unreachable, or refuses.
+    pub async fn maintain(&self, node_id: &str, json: Vec<u8>) -> Result<Vec<u8>, Error> {
+        let mut client = NodeVolumesClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let response = client.maintain(request_targeting_node(node_id, MaintenanceMessage { json })?).await;
+        Ok(unwrap_response(response, "the node")?.json)
+    }
+}
+
+fn unwrap_response<T>(response: Result<Response<T>, Status>, server: &str) -> Result<T, Error> {
+    response.map(Response::into_inner).map_err(|status| match status.code() {
+        Code::Unimplemented => {
+            Error::not_supported(format!("{server} runs a release of skep that cannot do this: upgrade it"))
+        }
+        _ => status.into(),
+    })
+}

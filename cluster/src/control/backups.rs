@@ -1,0 +1,175 @@
+//! Control API for backup targets, and validation of services' volume settings.
+
+use std::sync::atomic::AtomicU64;
+
+use itertools::Itertools;
+use skep_common::ErrorKind;
+use skep_common::names::check_swarm_name;
+
+use super::ControlService;
+use crate::api::{
+    BackupConsistency, BackupPolicy, BackupTarget, BackupTargetRequest, BackupTargetResponse, BlobKind,
+    ListBackupsResponse, ObjectKind, PutBackupTargetRequest, VolumeAction, VolumeOperation, VolumeStep,
+    VolumeStepResult,
+};
+use crate::error::Error;
+use crate::model::calendar::Calendar;
+use crate::model::{Blob, Cluster, Mode, ServiceSpec};
+use crate::store::{View, remove, update};
+use crate::volumes::requests::find_target;
+use crate::volumes::steps::{LEADER, repository_access};
+
+impl ControlService {
+    pub(super) async fn put_backup_target(
+        &self,
+        request: PutBackupTargetRequest,
+    ) -> Result<BackupTargetResponse, Error> {
+        let target = request.target.unwrap_or_default();
+        super::spec::check_encoded_size("a backup target", &target)?;
+        let name = &target.name;
+        check_swarm_name(name)
+            .map_err(|error| Error::bad_argument(format!("invalid backup target name {name:?}: {error}")))?;
+        target.swarm_snapshots.iter().try_for_each(check_schedule)?;
+        let view = self.read_linearizable_view().await?;
+        let stored = find_target(&view, name).ok();
+        let access = repository_access(&view, &target)?;
+        if stored.is_none_or(|stored| request.replace && repository_access(&view, stored).ok() != Some(access)) {
+            self.run_repository_step(&target, VolumeAction::OpenRepository).await?;
+        }
+        self.decide_and_commit(|view| {
+            if request.replace {
+                find_target(view, name)?;
+            } else if find_target(view, name).is_ok() {
+                return Err(Error::conflict(format!(
+                    "backup target {name} already exists: use `skep backup target update`"
+                )));
+            }
+            repository_access(view, &target)?;
+            let mut cluster = cluster_without_target(view, name)?;
+            // A prune excludes the backups of its own target only.
+            if let Some(other) = cluster.backup_targets.iter().find(|other| other.url == target.url) {
+                return Err(Error::conflict(format!(
+                    "backup target {} already has this URL: use that one",
+                    other.name
+                )));
+            }
+            cluster.backup_targets.push(target.clone());
+            Ok((vec![update(cluster)], ()))
+        })
+        .await?;
+        Ok(BackupTargetResponse {})
+    }
+
+    pub(super) async fn remove_backup_target(
+        &self,
+        request: BackupTargetRequest,
+    ) -> Result<BackupTargetResponse, Error> {
+        let name = &request.name;
+        self.decide_and_commit(|view| {
+            find_target(view, name)?;
+            let services = view.services().values().filter(|service| !service.pending_delete);
+            let users = services.filter(|service| service.spec.backups.iter().any(|policy| policy.target == *name));
+            let users = users.map(|service| service.name()).join(", ");
+            if !users.is_empty() {
+                return Err(Error::in_use(format!(
+                    "backup target {name} is in use by {users}: use `service update --volume-backup-rm`"
+                )));
+            }
+            let open = || view.operations().filter(|operation| operation.target() == name && !operation.has_ended());
+            if open().any(VolumeOperation::is_running) {
+                return Err(Error::in_use(format!(
+                    "backup target {name} is in use by a running operation: see `skep volume ps`"
+                )));
+            }
+            let prunes = open().filter(|operation| operation.volumes.is_empty());
+            let removals = prunes.map(|operation| remove(ObjectKind::VolumeOperation, &operation.id));
+            Ok((removals.chain([update(cluster_without_target(view, name)?)]).collect(), ()))
+        })
+        .await?;
+        Ok(BackupTargetResponse {})
+    }
+
+    pub(super) async fn list_backups(&self, request: BackupTargetRequest) -> Result<ListBackupsResponse, Error> {
+        let target = find_target(&*self.read_linearizable_view().await?, &request.name)?.clone();
+        Ok(ListBackupsResponse {
+            snapshots: self.run_repository_step(&target, VolumeAction::ListSnapshots).await?.snapshots,
+        })
+    }
+
+    /// Runs a step on the leader's node. Clients cannot, because the control API never returns a secret's data.
+    async fn run_repository_step(
+        &self,
+        target: &BackupTarget,
+        action: VolumeAction,
+    ) -> Result<VolumeStepResult, Error> {
+        let transport =
+            self.volume_steps.as_ref().ok_or_else(|| Error::not_supported("this manager cannot reach repositories"))?;
+        let step = VolumeStep {
+            action: action.into(),
+            operation: Some(VolumeOperation { id: self.surroundings.chance.id(), ..VolumeOperation::default() }),
+            repository: Some(repository_access(&self.store.view(), target)?),
+            ..VolumeStep::default()
+        };
+        let result = transport.run_step(LEADER, step, &AtomicU64::new(0)).await;
+        if result.error.is_empty() { Ok(result) } else { Err(Error::new(ErrorKind::Conflict, result.error)) }
+    }
+}
+
+fn cluster_without_target(view: &View, name: &str) -> Result<Cluster, Error> {
+    let mut cluster = Cluster::clone(view.cluster().ok_or_else(|| Error::not_found("cluster not found"))?);
+    cluster.backup_targets.retain(|target| target.name != name);
+    Ok(cluster)
+}
+
+fn check_schedule(policy: &BackupPolicy) -> Result<(), Error> {
+    Calendar::new(&policy.cron_schedule())
+        .map(drop)
+        .map_err(|error| Error::bad_argument(format!("backup schedule: {error}")))
+}
+
+pub(super) fn check_not_used_by_targets(view: &View, blob: &Blob) -> Result<(), Error> {
+    let uses = |target: &&BackupTarget| {
+        [&target.password_secret, &target.credentials_secret].iter().any(|name| name.eq_ignore_ascii_case(blob.name()))
+    };
+    match view.backup_targets().iter().find(uses).filter(|_| blob.kind == BlobKind::Secret) {
+        Some(target) => {
+            Err(Error::in_use(format!("secret '{}' is in use by the backup target {}", blob.name(), target.name)))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Validates `--volume-on-drain` and `--volume-backup`.
+pub(super) fn check_volume_settings(view: &View, spec: &ServiceSpec) -> Result<(), Error> {
+    if spec.move_volumes_on_drain {
+        if !matches!(spec.mode, Mode::Replicated(_)) || spec.task.data_mounts().all(|mount| mount.read_only) {
+            return Err(Error::bad_argument(
+                "volume-on-drain move needs a replicated service with a writable, named, local volume",
+            ));
+        }
+        if spec.no_volume_affinity {
+            return Err(Error::bad_argument(
+                "volume-on-drain move needs volume affinity, which is turned off: turn it on",
+            ));
+        }
+    }
+    if !spec.backups.iter().map(|policy| (&policy.volume, &policy.target)).all_unique() {
+        return Err(Error::bad_argument("a volume can have only one backup schedule for each target"));
+    }
+    for policy in &spec.backups {
+        let refused =
+            |reason: &str| Err(Error::bad_argument(format!("cannot back up volume {}: {reason}", policy.volume)));
+        if spec.mode.is_job() {
+            return refused("the service is a job; add the backup to a service that keeps running");
+        }
+        if !spec.task.data_mounts().any(|mount| mount.source == policy.volume) {
+            return refused("the service does not mount a local volume of that name without a type or device option");
+        }
+        if spec.no_volume_affinity && policy.consistency() == BackupConsistency::Stop {
+            return refused("consistency stop needs volume affinity, which is turned off");
+        }
+        find_target(view, &policy.target)?;
+        check_schedule(policy)?;
+    }
+    Ok(())
+}

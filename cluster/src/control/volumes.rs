@@ -1,0 +1,142 @@
+//! The `VolumeControl` service: lists volumes, and starts and cancels operations on them.
+
+use std::sync::Arc;
+
+use itertools::Itertools;
+use tonic::{Request, Response, Status};
+
+use super::idempotency::IdempotencyKey;
+use super::{ControlService, refs};
+use crate::api::volume_control_server::VolumeControl;
+use crate::api::{
+    BackupTargetRequest, BackupTargetResponse, CancelOperationResponse, ListBackupsResponse, ListVolumesRequest,
+    ListVolumesResponse, OperationRequest, PutBackupTargetRequest, StartOperationRequest, StartOperationResponse,
+    VolumeCopy, VolumeOperation, VolumeOperationKind, VolumeStatus, VolumeUser,
+};
+use crate::error::Error;
+use crate::model::{Node, NodeState};
+use crate::store::{VOLUMES_SINCE, View, create, require_min_schema_level, update};
+use crate::volumes::requests::plan_operations;
+
+macro_rules! delegate {
+    ($($method:ident($request:ident) -> $response:ident;)*) => {
+        #[tonic::async_trait]
+        impl VolumeControl for ControlService {
+            $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
+                let key = IdempotencyKey::from_request(&request);
+                Ok(key.run_with_key(self.$method(request.into_inner())).await.map(Response::new)?)
+            })*
+        }
+    };
+}
+
+delegate! {
+    list_volumes(ListVolumesRequest) -> ListVolumesResponse;
+    start_operation(StartOperationRequest) -> StartOperationResponse;
+    get_operation(OperationRequest) -> VolumeOperation;
+    cancel_operation(OperationRequest) -> CancelOperationResponse;
+    put_backup_target(PutBackupTargetRequest) -> BackupTargetResponse;
+    remove_backup_target(BackupTargetRequest) -> BackupTargetResponse;
+    list_backups(BackupTargetRequest) -> ListBackupsResponse;
+}
+
+impl ControlService {
+    async fn list_volumes(&self, _: ListVolumesRequest) -> Result<ListVolumesResponse, Error> {
+        let view = self.read_linearizable_view().await?;
+        Ok(ListVolumesResponse {
+            volumes: view.volume_copies().values().map(|copy| volume_status(&view, copy)).collect(),
+            operations: view.operations().cloned().collect(),
+            targets: view.backup_targets().to_vec(),
+        })
+    }
+
+    async fn start_operation(&self, request: StartOperationRequest) -> Result<StartOperationResponse, Error> {
+        super::spec::check_encoded_size("a volume operation", &request)?;
+        if VolumeOperationKind::try_from(request.kind).is_err() {
+            return Err(Error::not_supported("the leader does not know this volume operation: upgrade it"));
+        }
+        let ids = self.decide_and_commit(|view| {
+            require_min_schema_level(view, VOLUMES_SINCE, "a volume operation")
+                .map_err(|error| Error::conflict(error.to_string()))?;
+            let node = |name: &str| (!name.is_empty()).then(|| resolve_current_node(view, name)).transpose();
+            let from = match request.kind() {
+                // It may name a host that is no longer a node.
+                VolumeOperationKind::Restore => node(&request.from).unwrap_or_default(),
+                _ => node(&request.from)?,
+            };
+            let to = node(&request.to)?;
+            let planned =
+                plan_operations(view, &request, (from.as_deref(), to.as_deref()), self.surroundings.clock.now_ns())?;
+            let with_id = |operation| {
+                let id = self.surroundings.chance.id();
+                (create(VolumeOperation { id: id.clone(), ..operation }), id)
+            };
+            Ok(planned.into_iter().map(with_id).unzip())
+        });
+        Ok(StartOperationResponse { ids: ids.await? })
+    }
+
+    async fn get_operation(&self, request: OperationRequest) -> Result<VolumeOperation, Error> {
+        resolve_operation(&*self.read_linearizable_view().await?, &request.r#ref).cloned()
+    }
+
+    async fn cancel_operation(&self, request: OperationRequest) -> Result<CancelOperationResponse, Error> {
+        let id = self.decide_and_commit(|view| {
+            let operation = resolve_operation(view, &request.r#ref)?;
+            let refusal = match () {
+                () if operation.has_ended() => "it has ended",
+                () if operation.is_installing_restore() => {
+                    "it is already replacing the volume; if its node is lost, run `skep node rm`"
+                }
+                () if operation.is_recurring() && !operation.is_running() => {
+                    "it has not started; remove its schedule instead"
+                }
+                () => {
+                    return Ok((
+                        vec![update(VolumeOperation { is_cancelled: true, ..operation.clone() })],
+                        operation.id.clone(),
+                    ));
+                }
+            };
+            Err(Error::conflict(format!("cannot cancel the {} {}: {refusal}", operation.kind_name(), operation.id)))
+        });
+        Ok(CancelOperationResponse { id: id.await? })
+    }
+}
+
+/// A host that has joined again has two nodes with its name. This finds the new one.
+fn resolve_current_node(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
+    refs::resolve_node(view, reference).or_else(|error| {
+        let ready =
+            view.nodes().values().filter(|node| node.hostname() == reference && node.status.state == NodeState::Ready);
+        ready.exactly_one().cloned().map_err(|_| error)
+    })
+}
+
+fn volume_status(view: &View, copy: &VolumeCopy) -> VolumeStatus {
+    let users = view.recorded_users(copy).into_iter().map(|(service, slot)| VolumeUser {
+        service: service.name().to_owned(),
+        slot,
+        has_affinity: service.has_volume_affinity(),
+        moves_on_drain: service.has_volume_affinity() && service.spec.move_volumes_on_drain,
+    });
+    VolumeStatus { users: users.collect(), copy: Some(copy.clone()) }
+}
+
+/// By ID, by the name of a volume that it is working on, or by a prefix of its ID.
+fn resolve_operation<'a>(view: &'a View, reference: &str) -> Result<&'a VolumeOperation, Error> {
+    if let Some(operation) = view.volume_operations().get(reference) {
+        return Ok(operation);
+    }
+    let is_active = |it: &&VolumeOperation| it.is_running() || !it.has_ended() && !it.is_recurring();
+    let mut found =
+        view.operations().filter(is_active).filter(|it| it.volumes.iter().any(|name| name == reference)).collect_vec();
+    if found.is_empty() && !reference.is_empty() && view.copies_of_volume(reference).next().is_none() {
+        found.extend(view.operations().filter(|operation| operation.id.starts_with(reference)));
+    }
+    match found[..] {
+        [operation] => Ok(operation),
+        [] => Err(Error::not_found(format!("no operation in progress matches {reference}: see `skep volume ps`"))),
+        _ => Err(Error::bad_argument(format!("several operations match {reference}: use an ID from `skep volume ps`"))),
+    }
+}

@@ -1,0 +1,45 @@
+//! The executor's interface for the node's side of volume moves, backups and restores.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use async_trait::async_trait;
+
+use super::{Duplex, ExecutorError};
+use crate::api::{VolumeStep, VolumeStepResult};
+
+/// A node's volumes.
+#[async_trait]
+pub trait VolumeHost: Send + Sync + 'static {
+    /// Runs one idempotent step, and counts the bytes that it has processed in `progress`. Dropping the future cancels the step.
+    ///
+    /// # Errors
+    /// [`ExecutorError::Temporary`] makes the leader repeat the steps of the phase. Any other error fails the operation.
+    async fn run_step(
+        &self,
+        step: VolumeStep,
+        source: Arc<dyn VolumeSource>,
+        progress: Arc<AtomicU64>,
+    ) -> Result<VolumeStepResult, ExecutorError>;
+
+    /// Starts sending a volume to the node `caller`. Dropping the stream ends the transfer.
+    ///
+    /// # Errors
+    /// This agent has not run an `Offer` step for that operation, volume and node, or the operation has ended here.
+    async fn open_transfer(
+        &self,
+        operation_id: &str,
+        volume: &str,
+        caller: &str,
+    ) -> Result<Box<dyn Duplex>, ExecutorError>;
+}
+
+/// The source node of a move.
+#[async_trait]
+pub trait VolumeSource: Send + Sync + 'static {
+    /// The other end of [`VolumeHost::open_transfer`] on that node. A broken connection reads as end of file.
+    ///
+    /// # Errors
+    /// The node is unreachable, or refuses.
+    async fn connect(&self, volume: &str) -> Result<Box<dyn Duplex>, ExecutorError>;
+}

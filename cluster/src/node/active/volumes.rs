@@ -1,0 +1,130 @@
+//! The `NodeVolumes` service of a node: passes managers' steps to the executor, and carries volume data between nodes.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::stream::{self, BoxStream, Stream, StreamExt};
+use futures::{FutureExt, future};
+use tokio::io::{AsyncRead, AsyncWriteExt};
+use tokio_util::io::{ReaderStream, StreamReader};
+use tonic::{Request, Response, Status, Streaming};
+
+use super::ActiveNode;
+use crate::api::node_volumes_client::NodeVolumesClient;
+use crate::api::node_volumes_server::NodeVolumes;
+use crate::api::{MaintenanceMessage, TransferChunk, VolumeStep, VolumeStepEvent, VolumeStepResult};
+use crate::executor::{Duplex, ExecutorError, VolumeHost, VolumeSource};
+use crate::node::node_link::NodeDialer;
+use crate::transport::{Peer, describe_status};
+
+/// With its header, a chunk fits into one HTTP/2 frame of a node connection.
+const CHUNK_BYTES: usize = 255 << 10;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+
+impl ActiveNode {
+    fn volume_host(&self) -> Result<Arc<dyn VolumeHost>, Status> {
+        self.config.executor.volume_host().ok_or_else(|| Status::unimplemented("this agent has no volumes"))
+    }
+}
+
+#[tonic::async_trait]
+impl NodeVolumes for ActiveNode {
+    type RunStepStream = BoxStream<'static, Result<VolumeStepEvent, Status>>;
+    type TransferStream = BoxStream<'static, Result<TransferChunk, Status>>;
+
+    async fn run_step(&self, request: Request<VolumeStep>) -> Result<Response<Self::RunStepStream>, Status> {
+        self.require_current_manager(&request)?;
+        let (host, step, dialer) = (self.volume_host()?, request.into_inner(), self.node_dialer());
+        let (operation, clock) = (step.operation.clone().unwrap_or_default(), dialer.clock.clone());
+        let source =
+            SourceNode { dialer, id: operation.source, addr: step.peer_addr.clone(), operation_id: operation.id };
+        let progress = Arc::new(AtomicU64::new(0));
+        let counter = progress.clone();
+        let work = async move {
+            host.run_step(step, Arc::new(source), counter).await.unwrap_or_else(|error| VolumeStepResult {
+                error: error.to_string(),
+                is_retryable: error.is_retryable(),
+                ..VolumeStepResult::default()
+            })
+        };
+        // The stream owns the step, so a manager that disconnects cancels it.
+        let events = stream::unfold(Some(work.boxed()), move |work| {
+            let (clock, progress) = (clock.clone(), progress.clone());
+            async move {
+                let mut work = work?;
+                let result = clock.timeout(PROGRESS_INTERVAL, &mut work).await.ok();
+                let rest = result.is_none().then_some(work);
+                Some((Ok(VolumeStepEvent { bytes: progress.load(Ordering::Relaxed), result }), rest))
+            }
+        });
+        Ok(Response::new(events.take_until(self.stop.clone().cancelled_owned()).boxed()))
+    }
+
+    async fn transfer(
+        &self,
+        request: Request<Streaming<TransferChunk>>,
+    ) -> Result<Response<Self::TransferStream>, Status> {
+        let caller = request.extensions().get::<Peer>().and_then(|peer| peer.caller.clone());
+        let caller = caller.ok_or_else(|| Status::unauthenticated("the caller has no certificate"))?;
+        let mut chunks = request.into_inner();
+        let first = chunks.message().await?.ok_or_else(|| Status::invalid_argument("the request names no volume"))?;
+        let opened = self.volume_host()?.open_transfer(&first.operation_id, &first.volume, &caller.node_id).await;
+        let (output, mut input) =
+            tokio::io::split(opened.map_err(|error| Status::failed_precondition(error.to_string()))?);
+        // A task of its own: the response is not polled while the peer's window is full.
+        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(async move {
+            tokio::io::copy(&mut chunk_reader(chunks), &mut input).await?;
+            input.shutdown().await
+        }));
+        Ok(Response::new(chunk_stream(output).map(Ok).take_until(self.stop.clone().cancelled_owned()).boxed()))
+    }
+
+    async fn maintain(&self, request: Request<MaintenanceMessage>) -> Result<Response<MaintenanceMessage>, Status> {
+        self.require_current_manager(&request)?;
+        let json = self.config.executor.maintain(request.into_inner().json).await;
+        Ok(Response::new(MaintenanceMessage {
+            json: json.map_err(|error| Status::failed_precondition(error.to_string()))?,
+        }))
+    }
+}
+
+struct SourceNode {
+    dialer: NodeDialer,
+    id: String,
+    addr: String,
+    operation_id: String,
+}
+
+#[tonic::async_trait]
+impl VolumeSource for SourceNode {
+    async fn connect(&self, volume: &str) -> Result<Box<dyn Duplex>, ExecutorError> {
+        let failed = |status| {
+            ExecutorError::Temporary(format!("cannot read from the source node: {}", describe_status(&status)))
+        };
+        let channel = self.dialer.connect(&self.id, &self.addr).await.map_err(failed)?;
+        let first = TransferChunk {
+            operation_id: self.operation_id.clone(),
+            volume: volume.to_owned(),
+            ..TransferChunk::default()
+        };
+        let (writer, reader) = tokio::io::duplex(CHUNK_BYTES);
+        let outgoing = stream::iter([first]).chain(chunk_stream(reader));
+        let incoming = NodeVolumesClient::new(channel).transfer(outgoing).await.map_err(failed)?.into_inner();
+        Ok(Box::new(tokio::io::join(chunk_reader(incoming), writer)))
+    }
+}
+
+/// An error ends the stream. The transfer's own protocol detects that.
+fn chunk_stream(reader: impl AsyncRead + Send + 'static) -> impl Stream<Item = TransferChunk> + Send {
+    let pieces = ReaderStream::with_capacity(reader, CHUNK_BYTES);
+    pieces.filter_map(|data| future::ready(data.ok().map(|data| TransferChunk { data, ..TransferChunk::default() })))
+}
+
+fn chunk_reader(chunks: Streaming<TransferChunk>) -> impl AsyncRead + Send + Unpin {
+    let pieces = stream::unfold(chunks, |mut chunks| async move {
+        Some((io::Result::Ok(chunks.message().await.ok()??.data), chunks))
+    });
+    StreamReader::new(pieces.fuse().boxed())
+}

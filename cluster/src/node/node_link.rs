@@ -1,0 +1,90 @@
+//! Connections to another node's port, and the leader's calls of volume steps over them.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use async_trait::async_trait;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::api::node_volumes_client::NodeVolumesClient;
+use crate::api::{VolumeStep, VolumeStepResult};
+use crate::env::Clock;
+use crate::error::format_error_chain;
+use crate::model::NODE_PORT;
+use crate::store::{Store, View};
+use crate::timing::Timing;
+use crate::transport::{self, Tls};
+use crate::volumes::driver::StepTransport;
+use crate::volumes::steps::LEADER;
+
+/// A list of snapshots is one message.
+const RESULT_BYTES_MAX: usize = 64 << 20;
+
+#[derive(Clone)]
+pub(super) struct NodeDialer {
+    pub tls: Arc<Tls>,
+    pub timing: Timing,
+    pub clock: Arc<dyn Clock>,
+}
+
+impl NodeDialer {
+    pub(super) async fn connect_by_id(&self, view: &View, id: &str) -> Result<Channel, Status> {
+        let node = view.node(id).ok_or_else(|| Status::not_found(format!("node {id} not found")))?;
+        self.connect(id, node.data_path().unwrap_or_default()).await
+    }
+
+    /// Accepts only the certificate of the node with this ID.
+    pub(super) async fn connect(&self, id: &str, ip: &str) -> Result<Channel, Status> {
+        let ip: IpAddr =
+            ip.parse().map_err(|_| Status::unavailable(format!("node {id} has not reported an address")))?;
+        let (addr, id) = (SocketAddr::new(ip, NODE_PORT), id.into());
+        let unreachable = |reason: String| Status::unavailable(format!("cannot connect to {addr}: {reason}"));
+        let connecting = transport::channel_to_node(addr, &id, &self.tls, self.timing);
+        let connected = self.clock.timeout(self.timing.connect_timeout(), connecting).await;
+        connected
+            .map_err(|timeout| unreachable(timeout.to_string()))?
+            .map_err(|error| unreachable(format_error_chain(&error)))
+    }
+}
+
+pub(super) struct GrpcStepTransport {
+    pub dialer: NodeDialer,
+    pub store: Arc<dyn Store>,
+    pub own_id: String,
+}
+
+impl GrpcStepTransport {
+    async fn call(&self, id: &str, step: VolumeStep, progress: &AtomicU64) -> Result<VolumeStepResult, Status> {
+        let channel = self.dialer.connect_by_id(&self.store.view(), id).await?;
+        let mut client = NodeVolumesClient::new(channel).max_decoding_message_size(RESULT_BYTES_MAX);
+        let mut events = client.run_step(step).await?.into_inner();
+        while let Some(event) = events.message().await? {
+            progress.fetch_max(event.bytes, Ordering::Relaxed);
+            if let Some(result) = event.result {
+                return Ok(result);
+            }
+        }
+        Err(Status::unavailable("the agent has stopped"))
+    }
+}
+
+#[async_trait]
+impl StepTransport for GrpcStepTransport {
+    async fn run_step(&self, node_id: &str, step: VolumeStep, progress: &AtomicU64) -> VolumeStepResult {
+        let id = if node_id == LEADER { &self.own_id } else { node_id };
+        let mut result = self.call(id, step, progress).await.unwrap_or_else(|status| {
+            let is_retryable = status.code() != Code::Unimplemented;
+            let error = match is_retryable {
+                true => transport::describe_status(&status),
+                false => "its release has no volume operations: upgrade it".to_owned(),
+            };
+            VolumeStepResult { error: format!("request failed: {error}"), is_retryable, ..VolumeStepResult::default() }
+        });
+        for text in [&mut result.error, &mut result.note].into_iter().filter(|text| !text.is_empty()) {
+            *text = format!("{}: {}", self.store.view().node_name(id), skep_common::human::ellipsis(text, 2000));
+        }
+        result
+    }
+}

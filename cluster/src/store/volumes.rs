@@ -1,0 +1,102 @@
+//! Queries about volumes: where their copies are, and which slots use them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Table, View};
+use crate::api::{BackupTarget, VolumeCopy, VolumeOperation};
+use crate::model::{Node, Service, Task};
+
+/// The schema level that introduced volume copies and operations.
+pub(crate) const VOLUMES_SINCE: u32 = 2;
+
+/// A service and one of its slots.
+pub(crate) type ServiceSlot<'a> = (&'a Service, u64);
+
+impl View {
+    pub(crate) fn volume_copies(&self) -> &Table<String, VolumeCopy> {
+        &self.volume_copies
+    }
+
+    pub(crate) fn volume_operations(&self) -> &Table<String, VolumeOperation> {
+        &self.volume_operations
+    }
+
+    pub(crate) fn operations(&self) -> impl Iterator<Item = &VolumeOperation> {
+        self.volume_operations.values().map(AsRef::as_ref)
+    }
+
+    pub(crate) fn node(&self, id: &str) -> Option<&Node> {
+        self.nodes().get(id).map(AsRef::as_ref)
+    }
+
+    /// A node's host name, or its ID if it was removed.
+    pub(crate) fn node_name<'a>(&'a self, id: &'a str) -> &'a str {
+        self.node(id).map_or(id, Node::hostname)
+    }
+
+    pub(crate) fn backup_targets(&self) -> &[BackupTarget] {
+        self.cluster().map_or(&[], |cluster| &cluster.backup_targets)
+    }
+
+    pub(crate) fn volume_copy(&self, name: &str, node: &str) -> Option<&VolumeCopy> {
+        self.volume_copies.get(&VolumeCopy::id_of(name, node)).map(AsRef::as_ref)
+    }
+
+    /// The copies of a volume on all nodes.
+    pub(crate) fn copies_of_volume<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a VolumeCopy> + use<'a> {
+        // IDs are NAME@NODE, and 'A' follows '@'.
+        self.volume_copies.range(format!("{name}@")..format!("{name}A")).map(|(_, copy)| copy.as_ref())
+    }
+
+    /// The tasks on a node, ended ones too, that mount any of these volumes.
+    pub(crate) fn tasks_using_volumes(&self, names: &[String], node: &str) -> Vec<&Task> {
+        let mounts = |task: &&Task| task.volume_names(self.node(node)).iter().any(|name| names.contains(name));
+        self.tasks_of_node(node).map(AsRef::as_ref).filter(mounts).collect()
+    }
+
+    /// The recorded slots of a copy whose services exist and still mount it.
+    pub(crate) fn recorded_users<'a>(&'a self, copy: &VolumeCopy) -> Vec<ServiceSlot<'a>> {
+        let node = self.node(&copy.node_id);
+        let user = |(name, slot)| {
+            let service: &Service = self.services_named(name).find(|service| !service.pending_delete)?;
+            let is_mounted = service.spec.task.data_mounts().any(|mount| mount.source == copy.name)
+                || service.sample_task(slot).volume_names(node).contains(&copy.name);
+            is_mounted.then_some((service, slot))
+        };
+        copy.parsed_slots().filter_map(user).collect()
+    }
+
+    /// The slots that have their data in these volumes on a node, recorded or not yet. Jobs have no such slots.
+    pub(crate) fn volume_users(&self, names: &[String], node: &str) -> Vec<ServiceSlot<'_>> {
+        let copies = names.iter().filter_map(|name| self.volume_copy(name, node));
+        let mut users: Vec<ServiceSlot<'_>> = copies.flat_map(|copy| self.recorded_users(copy)).collect();
+        for task in self.tasks_using_volumes(names, node).into_iter().filter(|task| task.is_desired_to_run()) {
+            users.extend(self.services().get(&task.service_id).map(|service| (service.as_ref(), task.slot)));
+        }
+        for service in self.services().values() {
+            for (slot, _) in service.volume_nodes.iter().filter(|(_, home)| *home == node) {
+                let mounted = service.sample_task(*slot).volume_names(self.node(node));
+                if service.has_volume_affinity() && mounted.iter().any(|name| names.contains(name)) {
+                    users.push((service, *slot));
+                }
+            }
+        }
+        let users = users.into_iter().filter(|(service, _)| !service.pending_delete && !service.spec.mode.is_job());
+        users.map(|user| ((user.0.name(), user.1), user)).collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+
+    /// These volumes and, transitively, the others that their users mount on the node. Sorted.
+    pub(crate) fn connected_volumes(&self, names: &[String], node: &str) -> Vec<String> {
+        let mut names = names.to_vec();
+        loop {
+            let users = self.volume_users(&names, node);
+            let mounted =
+                users.iter().flat_map(|(service, slot)| service.sample_task(*slot).volume_names(self.node(node)));
+            let all = Vec::from_iter(mounted.chain(names.clone()).collect::<BTreeSet<_>>());
+            if all == names {
+                return all;
+            }
+            names = all;
+        }
+    }
+}

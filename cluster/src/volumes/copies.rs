@@ -1,0 +1,96 @@
+//! Keeps the records of which node has which volume, and which slots last used each copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::api::{ObjectKind, StoreAction, VolumeCopy};
+use crate::model::{Node, Service, Task, TaskSlot};
+use crate::store::{View, create, remove, update};
+
+/// Changes to copies, collected so that each copy is written once.
+pub(super) struct CopyEdits<'a> {
+    view: &'a View,
+    edited: BTreeMap<String, VolumeCopy>,
+}
+
+impl<'a> CopyEdits<'a> {
+    pub(super) fn new(view: &'a View) -> Self {
+        Self { view, edited: BTreeMap::new() }
+    }
+
+    /// The copy on a node, which is created if there is none.
+    pub(super) fn on_node(&mut self, name: &str, node: &Node) -> &mut VolumeCopy {
+        let stored =
+            || self.view.volume_copy(name, &node.id).cloned().unwrap_or_else(|| VolumeCopy::on_node(name, node));
+        self.edited.entry(VolumeCopy::id_of(name, &node.id)).or_insert_with(stored)
+    }
+
+    pub(super) fn existing(&mut self, copy: &VolumeCopy) -> &mut VolumeCopy {
+        self.edited.entry(copy.id.clone()).or_insert_with(|| copy.clone())
+    }
+
+    pub(super) fn into_actions(self) -> impl Iterator<Item = StoreAction> {
+        self.edited.into_values().filter_map(move |mut copy| {
+            copy.slots.sort();
+            copy.slots.dedup();
+            match self.view.volume_copies().get(&copy.id) {
+                None => Some(create(copy)),
+                Some(stored) => (**stored != copy).then(|| update(copy)),
+            }
+        })
+    }
+}
+
+/// The units that bring the copies in line with the nodes, and with the tasks of these services.
+pub(super) fn reconcile_copies(view: &View, services: &[&Service]) -> Vec<Vec<StoreAction>> {
+    if let Some(unit) = view.volume_copies().values().find_map(|copy| follow_node_change(view, copy)) {
+        return vec![unit];
+    }
+    let mut edits = CopyEdits::new(view);
+    services.iter().for_each(|service| record_started_tasks(view, service, &mut edits));
+    edits.into_actions().map(|action| vec![action]).collect()
+}
+
+/// Hands a copy to its host's new node after a rejoin. Deletes that of a removed node once no slot misses it.
+fn follow_node_change(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>> {
+    let removal = || remove(ObjectKind::VolumeCopy, &copy.id);
+    if view.node(&copy.node_id).is_none() {
+        return view.recorded_users(copy).iter().all(|(_, slot)| *slot == 0).then(|| vec![removal()]);
+    }
+    let mut edits = CopyEdits::new(view);
+    let inherited = edits.on_node(&copy.name, view.find_rejoined_node(&copy.node_id)?);
+    inherited.slots.extend(copy.slots.iter().cloned());
+    // The host may have been reinstalled.
+    inherited.is_unconfirmed = true;
+    Some(edits.into_actions().chain([removal()]).collect())
+}
+
+/// Stopped tasks do not count: after a move, the last of them is on a node that no longer has the volume.
+fn record_started_tasks(view: &View, service: &Service, edits: &mut CopyEdits<'_>) {
+    let mut started: Vec<&Task> = view.tasks_of_service(&service.id).map(AsRef::as_ref).collect();
+    started.retain(|task| task.is_desired_to_run() && task.has_started());
+    started.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
+    let latest: BTreeMap<TaskSlot, &Task> = started.into_iter().map(|task| (task.task_slot(), task)).collect();
+    let mut names = BTreeSet::new();
+    let mut homes = BTreeMap::new();
+    for task in latest.values() {
+        let Some(node) = view.node_of(task).filter(|node| view.find_rejoined_node(&node.id).is_none()) else {
+            continue;
+        };
+        let slot = task.slot_name();
+        for name in task.volume_names(Some(node)) {
+            if !view.volume_copy(&name, &node.id).is_some_and(|copy| copy.slots.contains(&slot)) {
+                edits.on_node(&name, node).slots.push(slot.clone());
+            }
+            names.insert(name);
+        }
+        if task.slot != 0 {
+            homes.insert(slot, node.id.as_str());
+        }
+    }
+    for copy in names.iter().flat_map(|name| view.copies_of_volume(name)) {
+        let has_left = |slot: &String| homes.get(slot).is_some_and(|home| *home != copy.node_id);
+        if copy.slots.iter().any(has_left) {
+            edits.existing(copy).slots.retain(|slot| !has_left(slot));
+        }
+    }
+}

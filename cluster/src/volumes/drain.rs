@@ -1,0 +1,81 @@
+//! `--volume-on-drain move`: starts the moves of slots whose node is drained, one for each service at a time.
+
+use skep_common::duration::SECOND_NS;
+
+use super::requests::{plan_move, supports_volume_steps};
+use crate::api::{VolumeOperation, VolumeOperationKind, VolumePhase};
+use crate::model::{Node, NodeAvailability, Service, Task};
+use crate::reconciler::{Decision, IdSource};
+use crate::scheduler::nodes_for_slots;
+use crate::store::{View, create, update};
+
+const RETRY_DELAY_NS: i64 = 60 * SECOND_NS;
+
+/// Starts at most one move, because services may share volumes. Running tasks that stay get the reason.
+pub(super) fn move_off_drained_nodes(
+    view: &View,
+    services: &[&Service],
+    now_ns: i64,
+    ids: IdSource<'_>,
+    decision: &mut Decision,
+) {
+    for service in services.iter().filter(|service| service.spec.move_volumes_on_drain) {
+        for task in view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()) {
+            let home = service.node_holding_slot_volumes(task.slot).and_then(|node| view.node(node));
+            let Some(home) = home.filter(|node| node.spec.availability == NodeAvailability::Drain && !node.is_down())
+            else {
+                continue;
+            };
+            match plan_drain_move(view, service, task.slot, home, now_ns, decision) {
+                Ok(operation) => return decision.push_action(create(VolumeOperation { id: ids(), ..operation })),
+                Err(reason) => {
+                    let waits_out = format!("stays on its drained node: {reason}");
+                    if task.is_running_as_desired() && task.node_id == home.id && task.waits_out != waits_out {
+                        decision.push_action(update(Task { waits_out, ..Task::clone(task) }));
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The move of a slot, or why none starts now.
+fn plan_drain_move(
+    view: &View,
+    service: &Service,
+    slot: u64,
+    home: &Node,
+    now_ns: i64,
+    decision: &mut Decision,
+) -> Result<VolumeOperation, String> {
+    let names = view.connected_volumes(&service.sample_task(slot).volume_names(Some(home)), &home.id);
+    let moves = || view.operations().filter(|operation| operation.kind() == VolumeOperationKind::Move);
+    let own = || moves().filter(|operation| home.id == operation.source.as_str() && operation.has_any_volume(&names));
+    if let Some(running) = own().find(|operation| !operation.has_ended()) {
+        return Err(format!("its volumes are being copied to {}", view.node_name(&running.destination)));
+    }
+    let failure = own().max_by_key(|operation| operation.ended_ns).filter(|last| last.phase() == VolumePhase::Failed);
+    if let Some(failure) = failure.filter(|failure| now_ns < failure.ended_ns.saturating_add(RETRY_DELAY_NS)) {
+        decision.schedule_wakeup(failure.ended_ns.saturating_add(RETRY_DELAY_NS));
+        return Err(format!("the move of its volumes failed, and will be retried: {}", failure.error));
+    }
+    if moves().any(|operation| !operation.has_ended() && operation.service == service.name()) {
+        return Err("another slot of the service is moving".to_owned());
+    }
+    let is_candidate = |node: &Node| {
+        supports_volume_steps(node) && names.iter().all(|name| view.volume_copy(name, &node.id).is_none())
+    };
+    let mut nodes = nodes_for_slots(view, &view.volume_users(&names, &home.id), is_candidate, now_ns)
+        .map_err(|reason| format!("no node without a volume of the same name can run {reason}"))?;
+    // Prefer nodes on which this move has not failed, and then those to which less is moving.
+    nodes.sort_by_cached_key(|node| {
+        let goes_there = |operation: &&VolumeOperation| *node == operation.destination.as_str();
+        let last_failure_ns =
+            own().filter(goes_there).filter(|it| it.phase() == VolumePhase::Failed).map(|it| it.ended_ns).max();
+        (last_failure_ns, moves().filter(goes_there).filter(|it| !it.has_ended()).count())
+    });
+    let (to, name) =
+        nodes.first().and_then(|node| view.node(node)).zip(names.first()).ok_or("no node can take its volumes")?;
+    let operation = plan_move(view, name, &home.id, to, now_ns).map_err(|error| error.to_string())?;
+    Ok(VolumeOperation { is_for_drain: true, service: service.name().to_owned(), ..operation })
+}

@@ -1,0 +1,205 @@
+//! Runs on the leader: sends the pending steps of operations to their nodes, retries them, and stores progress and outcomes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::stream::{self, FuturesUnordered, StreamExt};
+use tokio_util::sync::CancellationToken;
+
+use super::requests::supports_volume_steps;
+use super::steps::{Job, build_step, pending_jobs, record_probe};
+use crate::api::{StoreAction, VolumeAction, VolumeCopy, VolumeOperation, VolumeStep, VolumeStepResult};
+use crate::env::Clock;
+use crate::model::NodeState;
+use crate::store::{Store, View, update};
+
+/// An operation fails once its steps have failed for this long without getting any further.
+const RETRY_LIMIT: Duration = Duration::from_secs(30);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(3);
+/// Each progress report is a Raft entry.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// Bounds the cost of scanning the operations while the store is busy.
+const SCAN_INTERVAL: Duration = Duration::from_millis(20);
+/// For unconfirmed copies. Those that no task uses are probed in every [`IDLE_PROBE_ROUNDS`]th round.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const IDLE_PROBE_ROUNDS: u32 = 30;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+const CONCURRENT_PROBES: usize = 16;
+
+/// How the leader reaches nodes.
+#[async_trait]
+pub(crate) trait StepTransport: Send + Sync + 'static {
+    /// Runs a step on a node, or on [`LEADER`](super::steps::LEADER). A lost connection is a retryable result.
+    async fn run_step(&self, node_id: &str, step: VolumeStep, progress: &AtomicU64) -> VolumeStepResult;
+}
+
+pub(crate) struct Driver {
+    pub store: Arc<dyn Store>,
+    pub transport: Arc<dyn StepTransport>,
+    pub clock: Arc<dyn Clock>,
+}
+
+impl Driver {
+    /// Runs until `stop`, which cancels the steps in progress.
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        stop.run_until_cancelled(futures::future::join(self.run_jobs(), self.probe_copies())).await;
+    }
+
+    async fn run_jobs(&self) {
+        let mut views = self.store.watch();
+        let mut running = BTreeMap::new();
+        let mut futures = FuturesUnordered::new();
+        loop {
+            views.mark_unchanged();
+            let jobs: Vec<Job> = self.store.view().operations().flat_map(pending_jobs).collect();
+            running.retain(|job, _| jobs.contains(job));
+            for job in jobs {
+                running.entry(job.clone()).or_insert_with(|| {
+                    let cancel = CancellationToken::new();
+                    futures.push(cancel.clone().run_until_cancelled_owned(self.run_job(job)));
+                    cancel.drop_guard()
+                });
+            }
+            let changed = async {
+                self.clock.sleep(SCAN_INTERVAL).await;
+                views.changed().await
+            };
+            // Cancel safe: the jobs stay in `futures`.
+            tokio::select! {
+                biased;
+                changed = changed => if changed.is_err() { return },
+                Some(_) = futures.next() => {}
+            }
+        }
+    }
+
+    async fn run_job(&self, job: Job) {
+        let (mut backoff, mut furthest, mut failing_since) = (BACKOFF_MIN, 0, None);
+        loop {
+            let Some(operation) = job.operation(&self.store.view()).cloned() else { return };
+            let (progress, began) = (AtomicU64::new(0), self.clock.instant());
+            // Cancel safe: a progress report may be lost.
+            let result = tokio::select! {
+                biased;
+                result = self.run_steps(&job, &operation, &progress) => result,
+                () = self.report_progress(&job, &progress) => return,
+            };
+            let (bytes, now) = (progress.into_inner(), self.clock.instant());
+            // A resumed transfer counts from zero.
+            if bytes > furthest || bytes > 0 && now.duration_since(began) > 2 * RETRY_LIMIT {
+                (furthest, failing_since) = (bytes, None);
+            }
+            let may_retry = operation.is_installing_restore()
+                || now.duration_since(*failing_since.get_or_insert(now)) < RETRY_LIMIT;
+            // Cleaning up is never given up: it unlocks the volume.
+            if result.error.is_empty() || !(operation.has_ended() || result.is_retryable && may_retry) {
+                return self.commit(|view| job.record_result(view, &result, bytes, self.clock.now_ns())).await;
+            }
+            if backoff == BACKOFF_MIN {
+                tracing::warn!(operation.id, error = result.error, "a volume step failed; retrying");
+            }
+            self.set_status(&job, |operation| operation.error.clone_from(&result.error)).await;
+            self.clock.sleep(backoff).await;
+            backoff = BACKOFF_MAX.min(backoff * 2);
+        }
+    }
+
+    /// The result of the first step that fails, or of the last.
+    async fn run_steps(&self, job: &Job, operation: &VolumeOperation, progress: &AtomicU64) -> VolumeStepResult {
+        let mut result = VolumeStepResult::default();
+        for (node, action) in &job.steps {
+            let step = build_step(&self.store.view(), operation, *action);
+            result = match step {
+                Ok(step) => self.transport.run_step(node, step, progress).await,
+                Err(error) => VolumeStepResult { error: error.to_string(), ..VolumeStepResult::default() },
+            };
+            if !result.error.is_empty() {
+                break;
+            }
+        }
+        result
+    }
+
+    async fn report_progress(&self, job: &Job, progress: &AtomicU64) {
+        loop {
+            self.clock.sleep(PROGRESS_INTERVAL).await;
+            let bytes = progress.load(Ordering::Relaxed);
+            if bytes > 0 {
+                self.set_status(job, |operation| (operation.bytes, operation.error) = (bytes, String::new())).await;
+            }
+        }
+    }
+
+    /// Changes what a running operation shows to users.
+    async fn set_status(&self, job: &Job, change: impl Fn(&mut VolumeOperation)) {
+        self.commit(|view| {
+            let stored = job.operation(view).filter(|operation| !operation.has_ended())?;
+            let mut changed = stored.clone();
+            change(&mut changed);
+            (changed != *stored).then(|| update(changed))
+        })
+        .await;
+    }
+
+    /// Commits a change, deciding it again after each failure.
+    async fn commit(&self, decide: impl Fn(&View) -> Option<StoreAction>) {
+        while let Some(action) = decide(&self.store.view()) {
+            let Err(error) = self.store.propose(vec![action]).await else { return };
+            tracing::debug!(%error, "cannot store the state of a volume operation; retrying");
+            self.clock.sleep(BACKOFF_MIN).await;
+        }
+    }
+
+    /// Confirms copies, and forgets those that users have removed.
+    async fn probe_copies(&self) {
+        for round in (1..=IDLE_PROBE_ROUNDS).cycle() {
+            self.clock.sleep(PROBE_INTERVAL).await;
+            let due = copies_to_probe(&self.store.view(), round == IDLE_PROBE_ROUNDS);
+            stream::iter(due)
+                .for_each_concurrent(CONCURRENT_PROBES, |(node, copies)| self.probe_node(node, copies))
+                .await;
+        }
+    }
+
+    async fn probe_node(&self, node: String, copies: Vec<VolumeCopy>) {
+        let mut volumes: Vec<String> = copies.iter().map(|copy| copy.name.clone()).collect();
+        // An older agent cannot be asked, and is taken to have them.
+        if self.store.view().node(&node).is_some_and(supports_volume_steps) {
+            let operation = Some(VolumeOperation { volumes, ..VolumeOperation::default() });
+            let step = VolumeStep { action: VolumeAction::Probe.into(), operation, ..VolumeStep::default() };
+            let progress = AtomicU64::new(0);
+            match self.clock.timeout(PROBE_TIMEOUT, self.transport.run_step(&node, step, &progress)).await {
+                Ok(result) if result.error.is_empty() => volumes = result.volumes,
+                other => return tracing::debug!(node, result = ?other, "cannot ask a node for its volumes"),
+            }
+        }
+        for copy in copies {
+            let actions = record_probe(&copy, volumes.contains(&copy.name));
+            if !actions.is_empty()
+                && let Err(error) = self.store.propose(actions).await
+            {
+                tracing::debug!(%error, volume = copy.id, "cannot store the result of a volume probe");
+            }
+        }
+    }
+}
+
+/// By node ID.
+fn copies_to_probe(view: &View, includes_idle: bool) -> BTreeMap<String, Vec<VolumeCopy>> {
+    let mut due: BTreeMap<String, Vec<VolumeCopy>> = BTreeMap::new();
+    for copy in view.volume_copies().values() {
+        let names = std::slice::from_ref(&copy.name);
+        let is_idle = || !view.tasks_using_volumes(names, &copy.node_id).iter().any(|task| task.is_desired_to_run());
+        if (copy.is_unconfirmed || includes_idle && is_idle())
+            && view.node(&copy.node_id).is_some_and(|node| node.status.state == NodeState::Ready)
+            && !view.operations().any(|operation| operation.holds_tasks() && operation.has_any_volume(names))
+        {
+            due.entry(copy.node_id.clone()).or_default().push(VolumeCopy::clone(copy));
+        }
+    }
+    due
+}

@@ -1,0 +1,99 @@
+//! The leader's side of volumes: records where they are, and runs moves, backups and restores.
+//!
+//! [`VolumeReconciler`] makes every decision, as a pure function of the store. The [`driver`] only has nodes execute the [`steps`] of
+//! each operation's current phase, and stores the outcome. `docs/design/volumes.md` has the phases and their invariants.
+
+mod copies;
+mod drain;
+pub(crate) mod driver;
+mod history;
+mod phases;
+mod recovery;
+pub(crate) mod requests;
+mod schedule;
+pub(crate) mod steps;
+mod tasks;
+
+use std::collections::BTreeSet;
+
+pub(crate) use self::history::backup_health;
+pub(crate) use self::recovery::distrust_saved_volumes;
+use crate::model::{Service, ServiceId};
+use crate::reconciler::{Decision, IdSource, Reconciler};
+use crate::store::{ChangeReader, VOLUMES_SINCE, View, schema_level};
+
+/// The reconciler of volume copies and operations.
+#[derive(Debug, Default)]
+pub(crate) struct VolumeReconciler {
+    reader: ChangeReader,
+    /// The services with data volumes.
+    stateful: BTreeSet<ServiceId>,
+    /// Those of them whose copies may be out of date.
+    dirty: BTreeSet<ServiceId>,
+    /// The scheduled operations are known to match the backup policies.
+    is_schedule_current: bool,
+}
+
+impl VolumeReconciler {
+    fn read_changes(&mut self, view: &View, now_ns: i64) {
+        let changed = match self.reader.read_changes(view, now_ns) {
+            Some(changes) if !changes.volumes && !changes.cluster && changes.altered.is_empty() => changes.services,
+            Some(changes) => {
+                self.is_schedule_current = false;
+                &changes.services | &self.stateful
+            }
+            None => {
+                self.is_schedule_current = false;
+                view.services().keys().chain(&self.stateful).cloned().collect()
+            }
+        };
+        for id in changed {
+            let service = view.services().get(&id).filter(|it| !it.pending_delete && !it.spec.mode.is_job());
+            if service.is_some_and(|service| service.spec.task.data_mounts().next().is_some()) {
+                self.dirty.insert(id.clone());
+                self.stateful.insert(id);
+                self.is_schedule_current = false;
+            } else if self.stateful.remove(&id) {
+                self.dirty.remove(&id);
+                self.is_schedule_current = false;
+            }
+        }
+    }
+}
+
+impl Reconciler for VolumeReconciler {
+    fn name(&self) -> &'static str {
+        "volumes"
+    }
+
+    /// Its parts may change the same objects, so each runs only once those before it have nothing to change.
+    fn decide(&mut self, view: &View, now_ns: i64, ids: IdSource<'_>) -> Decision {
+        self.read_changes(view, now_ns);
+        let mut decision = Decision::default();
+        if schema_level(view) < VOLUMES_SINCE {
+            return decision;
+        }
+        for operation in view.operations() {
+            phases::advance_operation(view, operation, now_ns, ids, &mut decision);
+            if !decision.changes.is_empty() {
+                return decision;
+            }
+        }
+        let services = |ids: &BTreeSet<ServiceId>| -> Vec<&Service> {
+            ids.iter().filter_map(|id| view.services().get(id)).map(AsRef::as_ref).collect()
+        };
+        decision.changes = copies::reconcile_copies(view, &services(&self.dirty));
+        if !decision.changes.is_empty() {
+            return decision;
+        }
+        self.dirty.clear();
+        let stateful = services(&self.stateful);
+        if !self.is_schedule_current {
+            schedule::reconcile_scheduled_backups(view, &stateful, now_ns, ids, &mut decision);
+            self.is_schedule_current = decision.changes.is_empty();
+        }
+        drain::move_off_drained_nodes(view, &stateful, now_ns, ids, &mut decision);
+        history::remove_old_operations(view, now_ns, &mut decision);
+        decision
+    }
+}

@@ -1,0 +1,228 @@
+//! The state machine of an operation: when it starts, advances and fails.
+
+use skep_common::duration::{self, SECOND_NS};
+
+use super::requests::check_tasks_can_stop;
+use super::schedule::plan_prune;
+use super::tasks::{self, Verdict};
+use crate::api::VolumeOperationKind::{Backup, Move, Prune, Restore};
+use crate::api::{BackupConsistency, StoreAction, VolumeOperation, VolumePhase};
+use crate::model::{NodeAvailability, Task};
+use crate::reconciler::{Decision, IdSource};
+use crate::store::{View, update};
+
+const TIMEOUT_DEFAULT_NS: i64 = 6 * 3600 * SECOND_NS;
+/// How long a node may be down, for example while its agent restarts, before its operations fail.
+const NODE_GRACE_NS: i64 = 30 * SECOND_NS;
+/// Backups that a node runs at the same time.
+const BACKUPS_PER_NODE: usize = 2;
+
+/// Adds the operation's next change to `decision`, or the time at which there may be one.
+pub(super) fn advance_operation(
+    view: &View,
+    operation: &VolumeOperation,
+    now_ns: i64,
+    ids: IdSource<'_>,
+    decision: &mut Decision,
+) {
+    if operation.has_ended() {
+        if operation.cleanup_nodes.iter().any(|node| view.node(node).is_none()) {
+            let mut operation = operation.clone();
+            operation.cleanup_nodes.retain(|node| view.node(node).is_some());
+            decision.push_action(update(operation));
+        }
+        return;
+    }
+    if let Some(error) = failure_reason(view, operation, now_ns, decision) {
+        return decision.push_action(update(failed(operation, error, now_ns)));
+    }
+    if operation.holds_tasks() {
+        decision.changes = tasks::stop_tasks(view, operation, now_ns, ids);
+        if !decision.changes.is_empty() {
+            return;
+        }
+    }
+    let unit = next_phase(view, operation, now_ns, ids, decision);
+    decision.changes.extend(unit);
+}
+
+fn next_phase(
+    view: &View,
+    operation: &VolumeOperation,
+    now_ns: i64,
+    ids: IdSource<'_>,
+    decision: &mut Decision,
+) -> Option<Vec<StoreAction>> {
+    let enter = |phase| vec![update(in_phase(operation, phase, now_ns))];
+    let wait = |error: String| {
+        (operation.error != error).then(|| vec![update(VolumeOperation { error, ..operation.clone() })])
+    };
+    let may_run = |task: &&Task| task.is_on_its_node() && operation.working_nodes().any(|node| task.node_id == node);
+    let live_tasks = || tasks::affected_tasks(view, operation).into_iter().filter(may_run);
+    match operation.phase() {
+        VolumePhase::Scheduled if now_ns < operation.due_ns => {
+            decision.schedule_wakeup(operation.due_ns);
+            None
+        }
+        VolumePhase::Scheduled => match queue_reason(view, operation) {
+            None => Some(vec![update(started(operation, now_ns))]),
+            Some(reason) => wait(reason),
+        },
+        VolumePhase::Stopping => live_tasks().next().is_none().then(|| enter(VolumePhase::Finalizing)),
+        VolumePhase::Verifying => verify_move(view, operation, now_ns, decision).map(|ended| vec![update(ended)]),
+        _ if !operation.is_phase_done => None,
+        // A job cannot be restarted, so the other tasks keep running until it has ended.
+        VolumePhase::Copying => match live_tasks().find(|task| task.job_iteration.is_some()) {
+            None => Some(enter(VolumePhase::Stopping)),
+            Some(job) => wait(format!("waits for the job {}, which uses the volume", job.service_annotations.name)),
+        },
+        VolumePhase::Finalizing if operation.kind() == Backup => Some(enter(VolumePhase::Uploading)),
+        VolumePhase::Finalizing => {
+            let mut unit = tasks::switch_to_destination(view, operation, view.node(&operation.destination)?);
+            let has_switched = operation.kind() == Move;
+            let phase = if has_switched { VolumePhase::Verifying } else { VolumePhase::Complete };
+            unit.push(update(VolumeOperation { has_switched, ..in_phase(operation, phase, now_ns) }));
+            Some(unit)
+        }
+        VolumePhase::Uploading => {
+            let mut unit = enter(VolumePhase::Complete);
+            unit.extend(plan_prune(view, operation, now_ns, ids));
+            Some(unit)
+        }
+        VolumePhase::Complete | VolumePhase::Failed => None,
+    }
+}
+
+fn in_phase(operation: &VolumeOperation, phase: VolumePhase, now_ns: i64) -> VolumeOperation {
+    let ended_ns = if phase >= VolumePhase::Complete { now_ns } else { 0 };
+    VolumeOperation { phase: phase.into(), is_phase_done: false, error: String::new(), ended_ns, ..operation.clone() }
+}
+
+/// The operation after a failure. A move that has switched stays switched, because the destination may have new writes.
+pub(super) fn failed(operation: &VolumeOperation, error: String, now_ns: i64) -> VolumeOperation {
+    let failed_while_finalizing = operation.phase() == VolumePhase::Finalizing && operation.kind() != Backup;
+    VolumeOperation {
+        error,
+        failed_while_finalizing,
+        keeps_source: operation.has_switched,
+        ..in_phase(operation, VolumePhase::Failed, now_ns)
+    }
+}
+
+/// Whether the operation has a phase in which the volume's tasks are stopped.
+pub(super) fn stops_tasks(operation: &VolumeOperation) -> bool {
+    let is_stop = operation.backup.as_ref().is_some_and(|policy| policy.consistency() == BackupConsistency::Stop);
+    matches!(operation.kind(), Move | Restore) || operation.kind() == Backup && is_stop
+}
+
+fn started(operation: &VolumeOperation, now_ns: i64) -> VolumeOperation {
+    let phase = if stops_tasks(operation) { VolumePhase::Copying } else { VolumePhase::Uploading };
+    let cleanup_nodes = operation.working_nodes().map(str::to_owned).collect();
+    VolumeOperation { started_ns: now_ns, cleanup_nodes, ..in_phase(operation, phase, now_ns) }
+}
+
+/// Why it has to wait for another operation: on the same copy of a volume, or because a prune needs the repository alone.
+fn queue_reason(view: &View, operation: &VolumeOperation) -> Option<String> {
+    let conflicts = |other: &VolumeOperation| {
+        let is_busy = |node: &str| other.cleanup_nodes.iter().any(|busy| busy == node);
+        let involves_prune = [operation.kind(), other.kind()].contains(&Prune);
+        operation.working_nodes().any(is_busy) && other.has_any_volume(&operation.volumes)
+            || other.is_running() && involves_prune && other.target() == operation.target()
+    };
+    let is_neighbour =
+        |other: &&VolumeOperation| other.is_running() && other.is_backup() && other.source == operation.source;
+    if let Some(other) = view.operations().find(|other| conflicts(other)) {
+        return Some(format!("waits for the {} {} to end and clean up", other.kind_name(), other.id));
+    }
+    let is_node_busy = operation.is_backup() && view.operations().filter(is_neighbour).count() >= BACKUPS_PER_NODE;
+    is_node_busy.then(|| "waits for other backups on its node".to_owned())
+}
+
+fn failure_reason(view: &View, operation: &VolumeOperation, now_ns: i64, decision: &mut Decision) -> Option<String> {
+    if operation.is_installing_restore() {
+        return view.node(&operation.destination).is_none().then(|| "the destination node was removed".to_owned());
+    }
+    // The snapshot is saved.
+    if operation.phase() == VolumePhase::Uploading && operation.is_phase_done {
+        return None;
+    }
+    if operation.is_cancelled {
+        return Some("cancelled".to_owned());
+    }
+    if !operation.is_running() && now_ns < operation.due_ns {
+        return None;
+    }
+    let mut has_passed = |time_ns: i64| {
+        if now_ns < time_ns {
+            decision.schedule_wakeup(time_ns);
+        }
+        now_ns >= time_ns
+    };
+    let timeout_ns = if operation.timeout_ns > 0 { operation.timeout_ns } else { TIMEOUT_DEFAULT_NS };
+    // A run that was missed while the swarm was down is made up, however late it is.
+    let is_waiting_or_running = operation.is_running() || !operation.error.is_empty();
+    let since_ns =
+        if operation.is_running() { operation.started_ns } else { operation.meta.unwrap_or_default().updated_at_ns };
+    if is_waiting_or_running && has_passed(since_ns.saturating_add(timeout_ns)) {
+        let cause = if operation.error.is_empty() { "raise --timeout" } else { &operation.error };
+        return Some(format!(
+            "timed out after {} while {}: {cause}",
+            duration::display(timeout_ns),
+            operation.phase_name()
+        ));
+    }
+    for id in operation.working_nodes().filter(|node| !operation.has_switched || *node == operation.destination) {
+        let Some(node) = view.node(id) else { return Some(format!("node {id} was removed")) };
+        // The stopped tasks could be running on the source instead.
+        let costs_downtime = operation.kind() == Move && operation.holds_tasks() && id == operation.destination;
+        if node.is_down() && (costs_downtime || has_passed(node.status.since_ns.saturating_add(NODE_GRACE_NS))) {
+            return Some(format!("node {} is down", node.hostname()));
+        }
+    }
+    (operation.is_running() && operation.phase() <= VolumePhase::Finalizing)
+        .then(|| changed_precondition(view, operation))?
+}
+
+/// What has changed since the request, so that the tasks could not start with their data afterwards.
+fn changed_precondition(view: &View, operation: &VolumeOperation) -> Option<String> {
+    if let Err(error) = check_tasks_can_stop(view, operation) {
+        return Some(error.to_string());
+    }
+    let source = view.node(&operation.source).filter(|node| operation.kind() == Restore && !node.is_down());
+    let has_volume = |name: &String| view.volume_copy(name, &operation.source).is_some_and(|copy| !copy.is_unconfirmed);
+    if let Some(node) = source.filter(|_| operation.volumes.iter().any(has_volume)) {
+        return Some(format!("node {} is back with the volume, whose data is newer than the backup", node.hostname()));
+    }
+    if operation.kind() != Move {
+        return None;
+    }
+    let (source, destination) = (view.node(&operation.source)?, view.node(&operation.destination)?);
+    if destination.spec.availability != NodeAvailability::Active {
+        return Some(format!("node {} is no longer active", destination.hostname()));
+    }
+    if operation.is_for_drain && !operation.holds_tasks() && source.spec.availability != NodeAvailability::Drain {
+        return Some(format!("cancelled: node {} is no longer drained", source.hostname()));
+    }
+    (view.connected_volumes(&operation.volumes, &operation.source) != operation.volumes)
+        .then(|| "a service mounts more volumes than when the move began: start it again".to_owned())
+}
+
+/// The ended move, once its tasks have proved the data or failed.
+fn verify_move(
+    view: &View,
+    operation: &VolumeOperation,
+    now_ns: i64,
+    decision: &mut Decision,
+) -> Option<VolumeOperation> {
+    let complete = || in_phase(operation, VolumePhase::Complete, now_ns);
+    match tasks::judge_moved_tasks(view, operation) {
+        Verdict::ProvedAt(time_ns) if now_ns < time_ns => {
+            decision.schedule_wakeup(time_ns);
+            None
+        }
+        Verdict::ProvedAt(_) => Some(complete()),
+        Verdict::Starting => None,
+        Verdict::Untested => Some(VolumeOperation { keeps_source: true, ..complete() }),
+        Verdict::Failed(error) => Some(failed(operation, error, now_ns)),
+    }
+}

@@ -1,0 +1,29 @@
+//! Adjusts a restored snapshot of the swarm, whose picture of the volumes may be out of date.
+
+use super::phases::failed;
+use crate::api::{ObjectKind, StoreAction, VolumeCopy, VolumeOperation};
+use crate::model::TaskState;
+use crate::store::{View, remove, update};
+
+/// Makes tasks wait until their nodes confirm the volumes, and ends the operations without deleting any copy.
+pub(crate) fn distrust_saved_volumes(view: &View, now_ns: i64) -> Vec<StoreAction> {
+    let unconfirmed = |copy: &VolumeCopy| update(VolumeCopy { is_unconfirmed: true, ..copy.clone() });
+    let mut actions: Vec<_> = view.volume_copies().values().map(|copy| unconfirmed(copy)).collect();
+    for operation in view.operations() {
+        let kept = |operation| update(VolumeOperation { keeps_source: true, ..operation });
+        if operation.has_ended() {
+            actions.push(kept(operation.clone()));
+        } else if operation.cleanup_nodes.is_empty() {
+            actions.push(remove(ObjectKind::VolumeOperation, &operation.id));
+        } else {
+            actions.push(kept(failed(operation, "the swarm was restored from a snapshot".to_owned(), now_ns)));
+        }
+    }
+    // These are past the scheduler, and would create their volumes on a reinstalled node.
+    let starting = view.tasks().values().filter(|task| {
+        let is_pinned = view.services().get(&task.service_id).is_some_and(|service| service.has_volume_affinity());
+        is_pinned && task.is_on_its_node() && task.state() < TaskState::Running
+    });
+    actions.extend(starting.map(|task| remove(ObjectKind::Task, task.id.as_str())));
+    actions
+}

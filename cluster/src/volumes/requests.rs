@@ -1,0 +1,299 @@
+//! Validates a request for a move, backup or restore, and resolves it to operations.
+
+use itertools::Itertools;
+use skep_common::names::check_volume_name;
+
+use super::phases::stops_tasks;
+use crate::api::{BackupPolicy, BackupTarget, StartOperationRequest, VolumeCopy, VolumeOperation, VolumeOperationKind};
+use crate::error::Error;
+use crate::model::{Node, NodeAvailability};
+use crate::scheduler::nodes_for_slots;
+use crate::store::{VOLUMES_SINCE, View};
+
+/// The switch changes the service and the pending task of each slot in one transaction.
+const SLOTS_MAX: usize = 40;
+
+/// The operations for a request, without IDs. `from` and `to` are the nodes that it names.
+///
+/// # Errors
+/// The request is ambiguous, or cannot succeed.
+pub(crate) fn plan_operations(
+    view: &View,
+    request: &StartOperationRequest,
+    (from, to): (Option<&Node>, Option<&Node>),
+    now_ns: i64,
+) -> Result<Vec<VolumeOperation>, Error> {
+    let backup = request.backup.clone().map(|policy| BackupPolicy { schedule: String::new(), ..policy });
+    let base = VolumeOperation {
+        kind: request.kind,
+        backup,
+        timeout_ns: request.timeout_ns,
+        due_ns: now_ns,
+        ..Default::default()
+    };
+    if request.kind() != VolumeOperationKind::Move {
+        find_target(view, base.target())?;
+    }
+    let volume = || valid_name(&request.volume);
+    let operations = match request.kind() {
+        VolumeOperationKind::Move => {
+            let to = to.ok_or_else(|| Error::bad_argument("a move needs a destination: pass --to NODE"))?;
+            let source = match from {
+                Some(node) => node.id.as_str(),
+                None => &only_copy(&located_copies(view, volume()?)?, "--from")?.node_id,
+            };
+            let planned = plan_move(view, volume()?, source, to, now_ns)?;
+            vec![VolumeOperation { replace: request.replace, timeout_ns: request.timeout_ns, ..planned }]
+        }
+        VolumeOperationKind::Backup => {
+            let name = volume()?;
+            let copies = match from {
+                Some(node) => {
+                    vec![view.volume_copy(name, &node.id).cloned().unwrap_or_else(|| VolumeCopy::on_node(name, node))]
+                }
+                None => located_copies(view, name)?.into_iter().cloned().collect(),
+            };
+            copies.iter().map(|copy| plan_backup(view, copy, request.inherit_consistency, base.clone())).collect()
+        }
+        VolumeOperationKind::Restore => {
+            let host = from.map_or(request.from.as_str(), Node::hostname);
+            let name = if request.restore_as.is_empty() { volume()? } else { valid_name(&request.restore_as)? };
+            vec![plan_restore(
+                view,
+                to,
+                VolumeOperation {
+                    volumes: vec![name.to_owned()],
+                    snapshot: request.snapshot.clone(),
+                    snapshot_volume: volume()?.to_owned(),
+                    snapshot_host: host.to_owned(),
+                    replace: true,
+                    ..base
+                },
+                now_ns,
+            )?]
+        }
+        VolumeOperationKind::SwarmBackup | VolumeOperationKind::Prune => vec![base],
+    };
+    operations.iter().try_for_each(|operation| check_operation(view, operation))?;
+    Ok(operations)
+}
+
+pub(crate) fn find_target<'a>(view: &'a View, name: &str) -> Result<&'a BackupTarget, Error> {
+    view.backup_targets().iter().find(|target| target.name == name).ok_or_else(|| {
+        Error::bad_argument(format!(
+            "backup target {name} not found: see `skep backup target ls` and `skep backup target create`"
+        ))
+    })
+}
+
+/// Whether a node's agent can execute volume steps.
+pub(super) fn supports_volume_steps(node: &Node) -> bool {
+    node.description.as_ref().is_some_and(|description| description.level >= VOLUMES_SINCE)
+}
+
+fn valid_name(name: &str) -> Result<&str, Error> {
+    check_volume_name(name).map(|()| name).map_err(|error| Error::bad_argument(error.to_string()))
+}
+
+/// The copies that services use or, if there is none, the others.
+fn relevant_copies<'a>(view: &'a View, name: &str) -> Vec<&'a VolumeCopy> {
+    let (unused, used): (Vec<_>, Vec<_>) =
+        view.copies_of_volume(name).partition(|copy| view.recorded_users(copy).is_empty());
+    if used.is_empty() { unused } else { used }
+}
+
+fn located_copies<'a>(view: &'a View, name: &str) -> Result<Vec<&'a VolumeCopy>, Error> {
+    let copies = Some(relevant_copies(view, name)).filter(|copies| !copies.is_empty());
+    copies.ok_or_else(|| Error::not_found(format!("no such volume: {name}: see `skep volume ls --all-nodes`")))
+}
+
+fn only_copy<'a>(copies: &[&'a VolumeCopy], flag: &str) -> Result<&'a VolumeCopy, Error> {
+    copies.iter().copied().exactly_one().map_err(|all| {
+        let nodes = all.map(|copy| &copy.hostname).sorted().join(", ");
+        Error::bad_argument(format!("the volume exists on several nodes ({nodes}): choose one with {flag}"))
+    })
+}
+
+pub(super) fn plan_move(
+    view: &View,
+    name: &str,
+    source: &str,
+    to: &Node,
+    now_ns: i64,
+) -> Result<VolumeOperation, Error> {
+    if to.id == source {
+        return Err(Error::conflict(format!("volume {name} is already on {}", to.hostname())));
+    }
+    if to.spec.availability != NodeAvailability::Active {
+        let node = to.hostname();
+        return Err(Error::conflict(format!(
+            "node {node} is not active: run `skep node update --availability active {node}`"
+        )));
+    }
+    let operation = VolumeOperation {
+        volumes: view.connected_volumes(&[name.to_owned()], source),
+        source: source.to_owned(),
+        destination: to.id.to_string(),
+        due_ns: now_ns,
+        ..VolumeOperation::default()
+    };
+    check_operation(view, &operation)?;
+    check_slots_fit(view, &operation, to, now_ns)?;
+    Ok(operation)
+}
+
+/// Checks that the source's slots can run on the destination, with the same volumes.
+fn check_slots_fit(view: &View, operation: &VolumeOperation, to: &Node, now_ns: i64) -> Result<(), Error> {
+    let source = &operation.source;
+    let mut users = view.volume_users(&view.connected_volumes(&operation.volumes, source), source);
+    users.retain(|(_, slot)| *slot != 0);
+    for task in users.iter().map(|(service, slot)| service.sample_task(*slot)) {
+        if task.volume_names(view.node(source)) != task.volume_names(Some(to)) {
+            let slot = task.slot_name();
+            return Err(Error::conflict(format!(
+                "the volume names of {slot} depend on its node: use `skep volume export` and `import`"
+            )));
+        }
+    }
+    let fitting = nodes_for_slots(view, &users, |node| node.id == to.id, now_ns);
+    fitting.map(drop).map_err(|reason| Error::conflict(format!("node {} cannot run {reason}", to.hostname())))
+}
+
+fn plan_backup(view: &View, copy: &VolumeCopy, inherits: bool, mut operation: VolumeOperation) -> VolumeOperation {
+    let users = view.recorded_users(copy);
+    let policy =
+        users.iter().find_map(|user| Some((user.0, super::schedule::policies_for_copy(view, *user, copy).pop()?)));
+    if let (true, Some((_, policy)), Some(own)) = (inherits, policy, &mut operation.backup) {
+        own.consistency = policy.consistency;
+        (own.pre_hook, own.post_hook) = (policy.pre_hook.clone(), policy.post_hook.clone());
+    }
+    let service = policy.map(|(service, _)| service).or(users.first().map(|user| user.0));
+    VolumeOperation {
+        volumes: vec![copy.name.clone()],
+        source: copy.node_id.clone(),
+        series: copy.series(),
+        service: service.map(|service| service.name().to_owned()).unwrap_or_default(),
+        ..operation
+    }
+}
+
+/// Fills in the nodes. Slots follow the restored volume only if their own copy is lost.
+fn plan_restore(
+    view: &View,
+    to: Option<&Node>,
+    mut operation: VolumeOperation,
+    now_ns: i64,
+) -> Result<VolumeOperation, Error> {
+    let mut copies = relevant_copies(view, &operation.snapshot_volume);
+    let has_replicas = copies.len() > 1;
+    let is_on_destination = |copy: &&VolumeCopy| to.is_some_and(|node| node.id == copy.node_id.as_str());
+    if has_replicas && !operation.snapshot_host.is_empty() {
+        copies.retain(|copy| copy.hostname == operation.snapshot_host);
+    } else if copies.iter().any(is_on_destination) {
+        copies.retain(is_on_destination);
+    }
+    let copy = if copies.is_empty() { None } else { Some(only_copy(&copies, "--from")?) };
+    let own_node = || view.node(&copy?.node_id).filter(|node| !node.is_down());
+    let only_node = || view.nodes().values().map(AsRef::as_ref).exactly_one().ok();
+    let to = to.or_else(own_node).or_else(only_node).ok_or_else(|| {
+        Error::bad_argument(format!("no running node has volume {}: choose one with --node", operation.snapshot_volume))
+    })?;
+    operation.destination = to.id.to_string();
+    let Some(copy) = copy.filter(|copy| !copy.slots.is_empty()) else { return Ok(operation) };
+    if has_replicas && operation.snapshot_host.is_empty() {
+        operation.series = copy.series();
+    }
+    if copy.node_id == operation.destination || !operation.volumes.contains(&copy.name) {
+        return Ok(operation);
+    }
+    if copy.is_unconfirmed || view.node(&copy.node_id).is_none_or(Node::is_down) {
+        let needed = view.connected_volumes(&operation.volumes, &copy.node_id);
+        if let Some(name) = needed.iter().find(|name| **name != copy.name && view.volume_copy(name, &to.id).is_some()) {
+            let node = to.hostname();
+            return Err(Error::conflict(format!(
+                "the task also needs volume {name}, and {node} has a different one: choose another node"
+            )));
+        }
+        operation.source.clone_from(&copy.node_id);
+        check_slots_fit(view, &operation, to, now_ns)?;
+    } else {
+        operation.note = format!("{} still uses the volume on {}", copy.slots.join(", "), copy.hostname);
+    }
+    Ok(operation)
+}
+
+fn check_operation(view: &View, operation: &VolumeOperation) -> Result<(), Error> {
+    for id in operation.working_nodes() {
+        let name = view.node_name(id);
+        let Some(node) = view.node(id).filter(|node| !node.is_down()) else {
+            return Err(Error::conflict(format!("node {name} is down or removed: see `skep node ls`")));
+        };
+        if !supports_volume_steps(node) {
+            return Err(Error::conflict(format!("node {name} runs a release without volume operations: upgrade it")));
+        }
+    }
+    let conflicts = |other: &&VolumeOperation| {
+        !other.has_ended()
+            && !other.is_backup()
+            && other.has_any_volume(&operation.volumes)
+            && other.nodes().any(|node| operation.nodes().contains(&node))
+    };
+    if let Some(other) = view.operations().find(conflicts) {
+        let (kind, volumes, id) = (other.kind_name(), other.volumes.join(", "), &other.id);
+        return Err(Error::conflict(format!(
+            "a {kind} of volume {volumes} is in progress: wait, or run `skep volume cancel {id}`"
+        )));
+    }
+    check_tasks_can_stop(view, operation)
+}
+
+/// Checks that the tasks that the operation stops will start again where their data is.
+pub(super) fn check_tasks_can_stop(view: &View, operation: &VolumeOperation) -> Result<(), Error> {
+    check_no_second_writer(view, operation)?;
+    for node in operation.nodes().filter(|_| stops_tasks(operation)) {
+        let users = view.volume_users(&operation.volumes, node);
+        let (volumes, leaves) = (operation.volumes.join(", "), node == operation.source && !operation.is_backup());
+        if users.len().max(operation.volumes.len()) > SLOTS_MAX {
+            return Err(Error::conflict(format!(
+                "more than {SLOTS_MAX} slots or volumes depend on {volumes} on one node"
+            )));
+        }
+        for (service, slot) in users {
+            let name = service.name();
+            if slot == 0 && leaves && operation.kind() == VolumeOperationKind::Move {
+                return Err(Error::conflict(format!(
+                    "the global service {name} uses volume {volumes}, and cannot move with it"
+                )));
+            }
+            if slot != 0 && service.spec.no_volume_affinity {
+                return Err(Error::conflict(format!(
+                    "service {name} has volume affinity turned off, so its task could restart without volume {volumes}: run \
+                     `skep service update --volume-affinity {name}`"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Two slots that write to separate copies must not end up on the same one.
+fn check_no_second_writer(view: &View, operation: &VolumeOperation) -> Result<(), Error> {
+    if operation.nodes().count() < 2 {
+        return Ok(());
+    }
+    let writers = |node: &str| {
+        let users = view.volume_users(&operation.volumes, node).into_iter();
+        let writing = users.filter(|(service, _)| service.spec.task.has_writable_local_volumes());
+        writing.map(|(service, slot)| format!("{}.{slot}", service.name())).collect_vec()
+    };
+    let (arriving, resident) = (writers(&operation.source), writers(&operation.destination));
+    match (arriving.iter().find(|slot| !resident.contains(slot)), resident.iter().find(|slot| !arriving.contains(slot)))
+    {
+        (Some(arriving), Some(resident)) => Err(Error::conflict(format!(
+            "another replica uses volume {} on {}, so {arriving} and {resident} would write to the same files: choose another node",
+            operation.volumes.join(", "),
+            view.node_name(&operation.destination)
+        ))),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,130 @@
+//! What an operation does to services and tasks: pins them, stops them, and switches them to the destination.
+
+use std::collections::BTreeMap;
+
+use super::copies::CopyEdits;
+use crate::api::{ObjectKind, StoreAction, VolumeOperation, VolumeOperationKind};
+use crate::model::{MONITOR_DEFAULT_NS, Node, NodeId, Service, ServiceId, Task, TaskState};
+use crate::orchestrator::{replace_task, shutdown_task_action};
+use crate::reconciler::IdSource;
+use crate::store::{ServiceSlot, View, remove, update};
+
+/// A moved slot that fails this often in a row fails the move.
+const FAILURES_MAX: u32 = 3;
+
+/// The tasks that mount the operation's volumes on its nodes.
+pub(super) fn affected_tasks<'a>(view: &'a View, operation: &VolumeOperation) -> Vec<&'a Task> {
+    operation.nodes().flat_map(|node| view.tasks_using_volumes(&operation.volumes, node)).collect()
+}
+
+/// Gives the slots volume affinity to these nodes.
+fn pin_slots<'a>(slots: impl Iterator<Item = (ServiceSlot<'a>, &'a str)>) -> Vec<StoreAction> {
+    let mut services: BTreeMap<&ServiceId, (&Service, Service)> = BTreeMap::new();
+    for ((stored, slot), node) in slots.filter(|((service, slot), _)| *slot != 0 && !service.spec.no_volume_affinity) {
+        let (_, service) = services.entry(&stored.id).or_insert_with(|| (stored, stored.clone()));
+        if !service.has_volume_affinity() {
+            service.volume_nodes.clear();
+        }
+        service.pinned_by_operation = true;
+        service.volume_nodes.insert(slot, node.to_owned());
+    }
+    services.into_values().filter(|(stored, service)| *stored != service).map(|(_, service)| update(service)).collect()
+}
+
+/// The next units that stop the operation's tasks; none once all are told to stop. The scheduler keeps their replacements pending.
+pub(super) fn stop_tasks(
+    view: &View,
+    operation: &VolumeOperation,
+    now_ns: i64,
+    ids: IdSource<'_>,
+) -> Vec<Vec<StoreAction>> {
+    // First, or a replacement could start on any other node.
+    let nodes = operation.nodes().filter(|node| view.node(node).is_some() && view.find_rejoined_node(node).is_none());
+    let users = |node| view.volume_users(&operation.volumes, node).into_iter().map(move |user| (user, node));
+    let pins = pin_slots(nodes.flat_map(users));
+    if !pins.is_empty() {
+        return vec![pins];
+    }
+    let mut units = BTreeMap::new();
+    for task in affected_tasks(view, operation) {
+        let Some(service) = view.services().get(&task.service_id).filter(|service| !service.pending_delete) else {
+            continue;
+        };
+        if !task.is_desired_to_run() || !task.is_on_its_node() || task.job_iteration.is_some() {
+            continue;
+        }
+        let is_sibling =
+            |other: &Task| other.id != task.id && other.is_desired_to_run() && other.task_slot() == task.task_slot();
+        let has_sibling = view.tasks_of_service(&service.id).any(|other| is_sibling(other));
+        units.entry((&service.id, task.task_slot())).or_insert_with(|| match has_sibling {
+            true => vec![shutdown_task_action(task, now_ns)],
+            false => replace_task(view, service, task, now_ns, ids),
+        });
+    }
+    units.into_values().collect()
+}
+
+/// The actions that give the source's slots to the destination. They belong in one transaction with the operation's next phase.
+pub(super) fn switch_to_destination(view: &View, operation: &VolumeOperation, destination: &Node) -> Vec<StoreAction> {
+    let names = view.connected_volumes(&operation.volumes, &operation.source);
+    let users = view.volume_users(&names, &operation.source);
+    let mut actions = pin_slots(users.iter().map(|user| (*user, destination.id.as_str())));
+    for (service, slot) in users.iter().filter(|(_, slot)| *slot != 0) {
+        // A new version also fails any assignment to the source that the scheduler has decided but not committed.
+        let pending = view.unassigned_tasks().filter(|task| task.service_id == service.id && task.slot == *slot);
+        actions.extend(pending.map(|task| update(Task { preferred_node: NodeId::default(), ..task.clone() })));
+    }
+    let mut edits = CopyEdits::new(view);
+    for name in &names {
+        let old = view.volume_copy(name, &operation.source);
+        let new = edits.on_node(name, destination);
+        new.slots.extend(old.iter().flat_map(|old| &old.slots).cloned());
+        // A restore brings one volume. The slot waits for its others.
+        new.is_unconfirmed = !operation.volumes.contains(name);
+        match old {
+            Some(old) if operation.kind() == VolumeOperationKind::Move => {
+                actions.push(remove(ObjectKind::VolumeCopy, &old.id))
+            }
+            Some(old) => edits.existing(old).slots.clear(),
+            None => {}
+        }
+    }
+    actions.extend(edits.into_actions());
+    actions
+}
+
+/// What the tasks on the destination of a move say about its data.
+pub(super) enum Verdict {
+    /// They run, and have outlasted their monitor at this time.
+    ProvedAt(i64),
+    Starting,
+    /// The services have no task to run.
+    Untested,
+    Failed(String),
+}
+
+pub(super) fn judge_moved_tasks(view: &View, operation: &VolumeOperation) -> Verdict {
+    let users = view.volume_users(&operation.volumes, &operation.destination);
+    let (mut proved_ns, mut is_starting) = (users.is_empty().then_some(i64::MIN), false);
+    for (service, slot) in users.into_iter().filter(|(_, slot)| *slot != 0) {
+        let tasks = view
+            .tasks_of_service(&service.id)
+            .filter(|task| task.slot == slot && task.desired_state < TaskState::Remove);
+        let Some(task) = tasks.max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key())) else { continue };
+        let is_there = task.node_id == operation.destination.as_str();
+        let has_failed = is_there && matches!(task.state(), TaskState::Failed | TaskState::Rejected);
+        if task.is_running_as_desired() && is_there {
+            let monitor_ns = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
+            proved_ns = proved_ns.max(Some(task.status.running_at_ns.saturating_add(monitor_ns)));
+        } else if task.failures >= FAILURES_MAX || has_failed && !task.is_desired_to_run() {
+            let (slot, node) = (task.slot_name(), view.node_name(&operation.destination));
+            return Verdict::Failed(format!(
+                "{slot} does not stay running on {node}: see `skep service ps {}`",
+                service.name()
+            ));
+        } else {
+            is_starting |= task.is_desired_to_run();
+        }
+    }
+    if is_starting { Verdict::Starting } else { proved_ns.map_or(Verdict::Untested, Verdict::ProvedAt) }
+}
