@@ -6,6 +6,7 @@
 // Doc comments here are the `--help` text, so their brackets are not links or HTML.
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, rustdoc::bare_urls)]
 
+pub(crate) mod backup;
 pub(crate) mod blob;
 pub(crate) mod block;
 pub(crate) mod build;
@@ -156,6 +157,9 @@ pub(crate) enum Command {
     /// Manage volumes
     #[command(subcommand, override_usage = "COMMAND")]
     Volume(volume::Command),
+    /// Manage backups
+    #[command(subcommand, override_usage = "COMMAND")]
+    Backup(backup::Command),
     /// Manage Swarm
     #[command(subcommand, override_usage = "COMMAND")]
     Swarm(swarm::Command),
@@ -328,6 +332,9 @@ pub(crate) struct TaskListFlags {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Prune {
+    /// Prune on every node of the swarm
+    #[arg(long)]
+    pub all_nodes: bool,
     /// Provide filter values (e.g. "until=<timestamp>")
     #[arg(long, value_name = "filter", value_parser = crate::parse::filter::parse_filter)]
     pub filter: Vec<crate::parse::filter::Filter>,

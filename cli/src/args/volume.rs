@@ -1,8 +1,12 @@
 //! Flags of `volume …`.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
+use skep_common::duration;
 
 use super::ListFlags;
+use super::backup::{Output, Repository, Retention};
 use crate::parse::env;
 use crate::parse::filter::{self, Filter};
 
@@ -10,18 +14,34 @@ use crate::parse::filter::{self, Filter};
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
+    /// Back up a volume
+    Backup(Backup),
+    /// Cancel a move, backup or restore, given its volume or its ID
+    Cancel(Names),
     /// Create a volume
     Create(Create),
+    /// Export a volume's files as a tar archive
+    Export(Export),
+    /// Create a volume from a tar archive
+    Import(Import),
     /// Display detailed information on one or more volumes
     Inspect(Inspect),
     /// List volumes
     #[command(visible_alias = "list")]
     Ls(List),
+    /// Move a volume, and the tasks that use it, to another node
+    Move(Move),
     /// Remove unused local volumes
     Prune(Prune),
+    /// List the swarm's moves, backups and restores
+    Ps(Output),
+    /// Restore a volume from a backup
+    Restore(Restore),
     /// Remove one or more volumes
     #[command(visible_alias = "remove")]
     Rm(Remove),
+    /// Unlock a volume whose move the swarm no longer knows
+    Unlock(Names),
 }
 
 /// `volume create`
@@ -46,6 +66,9 @@ pub(crate) struct Create {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct List {
+    /// List the volumes of every node, with size, service and last backup
+    #[arg(long)]
+    pub all_nodes: bool,
     /// Filter, format, quiet.
     #[command(flatten)]
     pub list: ListFlags,
@@ -82,10 +105,141 @@ pub(crate) struct Prune {
     /// Remove all unused volumes, not just anonymous ones
     #[arg(short, long)]
     pub all: bool,
+    /// Prune on every node of the swarm
+    #[arg(long)]
+    pub all_nodes: bool,
     /// Provide filter values (e.g. "label=<label>")
     #[arg(long, value_name = "filter", value_parser = filter::parse_filter)]
     pub filter: Vec<Filter>,
     /// Do not prompt for confirmation
     #[arg(short, long)]
     pub force: bool,
+}
+
+/// `volume export`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] VOLUME")]
+pub(crate) struct Export {
+    /// Write to a file, instead of STDOUT
+    #[arg(short, long, value_name = "string")]
+    pub output: Option<String>,
+    /// The volume
+    #[arg(value_name = "VOLUME")]
+    pub volume: String,
+}
+
+/// `volume import`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] VOLUME FILE|-")]
+pub(crate) struct Import {
+    /// If the volume has files, keep them under another name instead of refusing
+    #[arg(long)]
+    pub replace: bool,
+    /// The volume
+    #[arg(value_name = "VOLUME")]
+    pub volume: String,
+    /// The tar archive, or "-" for STDIN
+    #[arg(value_name = "FILE")]
+    pub file: PathBuf,
+}
+
+/// `volume cancel` and `volume unlock`
+#[derive(Debug, Args)]
+#[command(override_usage = "VOLUME [VOLUME...]")]
+pub(crate) struct Names {
+    /// The volumes
+    #[arg(required = true, value_name = "VOLUME")]
+    pub volumes: Vec<String>,
+}
+
+/// The flags of every operation that the managers run.
+#[derive(Debug, Default, Args)]
+pub(crate) struct OperationFlags {
+    /// Print the operation's ID and exit instead of waiting for it
+    #[arg(short, long)]
+    pub detach: bool,
+    /// Suppress progress output
+    #[arg(short, long)]
+    pub quiet: bool,
+    /// Fail the operation if it takes longer (default 6h)
+    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
+    pub timeout: Option<i64>,
+}
+
+/// `volume move`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] --to NODE VOLUME")]
+pub(crate) struct Move {
+    /// The destination node
+    #[arg(long, value_name = "string")]
+    pub to: String,
+    /// The source node, if several have the volume
+    #[arg(long, value_name = "string")]
+    pub from: Option<String>,
+    /// If the destination has this volume with files, keep them under another name instead of refusing
+    #[arg(long)]
+    pub replace: bool,
+    #[command(flatten)]
+    pub operation: OperationFlags,
+    /// The volume
+    #[arg(value_name = "VOLUME")]
+    pub volume: String,
+}
+
+/// `volume backup`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] VOLUME")]
+pub(crate) struct Backup {
+    /// The backup target
+    #[arg(long, value_name = "string", conflicts_with = "url")]
+    pub target: Option<String>,
+    /// Back up only the volume on this node
+    #[arg(long, visible_alias = "node", value_name = "string", conflicts_with = "url")]
+    pub from: Option<String>,
+    /// How to keep writers from changing the files: "pause", "stop" or "none" (default: the service's policy, or "pause")
+    #[arg(long, value_name = "string", value_parser = ["pause", "stop", "none"], hide_possible_values = true)]
+    pub consistency: Option<String>,
+    /// Shell command to run in the volume's container before the backup
+    #[arg(long, value_name = "string")]
+    pub pre_hook: Option<String>,
+    /// Shell command to run in the volume's container after the backup
+    #[arg(long, value_name = "string")]
+    pub post_hook: Option<String>,
+    #[command(flatten)]
+    pub retention: Retention,
+    #[command(flatten)]
+    pub repository: Repository,
+    #[command(flatten)]
+    pub operation: OperationFlags,
+    /// The volume
+    #[arg(value_name = "VOLUME")]
+    pub volume: String,
+}
+
+/// `volume restore`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] VOLUME")]
+pub(crate) struct Restore {
+    /// The backup target
+    #[arg(long, value_name = "string", conflicts_with = "url")]
+    pub target: Option<String>,
+    /// The snapshot: "latest", an ID, or a time for the last one before it
+    #[arg(long, value_name = "string", default_value = "latest")]
+    pub at: String,
+    /// The node to restore to (default: the one that has the volume)
+    #[arg(long, value_name = "string", conflicts_with = "url")]
+    pub node: Option<String>,
+    /// Use only the backups made on this host
+    #[arg(long, value_name = "string")]
+    pub from: Option<String>,
+    /// Restore to a volume of this name instead
+    #[arg(long = "as", value_name = "string")]
+    pub restore_as: Option<String>,
+    #[command(flatten)]
+    pub repository: Repository,
+    #[command(flatten)]
+    pub operation: OperationFlags,
+    /// The volume that was backed up
+    #[arg(value_name = "VOLUME")]
+    pub volume: String,
 }

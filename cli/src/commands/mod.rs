@@ -3,7 +3,9 @@
 //! A command returns its exit code, or an error which `main` prints.
 
 mod agent;
+mod all_nodes;
 mod api;
+mod backup;
 mod blob;
 mod builder;
 pub(crate) mod completion;
@@ -83,6 +85,7 @@ fn disable_core_dumps() {
 
 fn run_command(node: &Node, command: Command) -> Result<i32> {
     match command {
+        Command::Backup(command) => backup::dispatch(node, command),
         Command::Builder(command) => builder::dispatch(node, command),
         Command::Container(command) => container::dispatch(node, command),
         Command::Image(command) => image::dispatch(node, command),

@@ -10,6 +10,7 @@ use skep_engine::nodes::{ListNodes, NodeChange};
 use skep_engine::services::tasks::ListTasks;
 use skep_engine::swarm::Role;
 use skep_engine::swarm::root::tls_status;
+use skep_engine::swarm_volumes::NodeDeparture;
 
 use super::service::tasks::{self, capitalize};
 use super::{events, top};
@@ -194,7 +195,14 @@ fn update_node(node: &Node, args: &Update) -> Result<i32> {
     };
     change.check()?;
     context::block_on_current_thread(async {
-        Ok(node.engine().swarm().await?.change_node(&args.node, &change).await?)
+        let swarm = node.engine().swarm().await?;
+        let is_drain =
+            args.availability.as_ref().is_some_and(|availability| availability.eq_ignore_ascii_case("drain"));
+        let warnings =
+            if is_drain { swarm.data_left_on_node(&args.node, NodeDeparture::Drain).await? } else { Vec::new() };
+        swarm.change_node(&args.node, &change).await?;
+        warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+        Ok(())
     })?;
     output::print_line(&args.node)?;
     Ok(0)
@@ -218,7 +226,14 @@ fn set_node_roles(node: &Node, args: &Names, wanted: Role) -> Result<i32> {
 fn remove_nodes(node: &Node, args: &Remove) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        failure::for_each_name_async(&args.nodes, async |name| swarm.remove_node(name, args.force).await).await
+        failure::for_each_name_async(&args.nodes, async |name| {
+            let warnings = swarm.data_left_on_node(name, NodeDeparture::Removal).await?;
+            swarm
+                .remove_node(name, args.force)
+                .await
+                .map(|()| warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}")))
+        })
+        .await
     })
 }
 

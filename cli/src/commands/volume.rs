@@ -1,15 +1,20 @@
 //! `skep volume …`: creates, lists, inspects and removes volumes.
 
+mod archive;
+pub(super) mod operations;
+
 use anyhow::Result;
+use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_common::names::natural_order;
 use skep_engine::docker::volume::{CreateRequest, Volume};
+use skep_engine::swarm_volumes::NodeVolume;
 use skep_engine::volumes::PruneVolumes;
 
 use super::container::prune::{print_prune_report, prompt_confirmation};
 use super::inspect::print_objects;
 use crate::args::volume::{Command, Create, Inspect, List as ListFlags, Prune, Remove};
-use crate::context::Node;
+use crate::context::{self, Node};
 use crate::failure::for_each_name;
 use crate::format::human;
 use crate::format::output::{self, List};
@@ -18,8 +23,20 @@ use crate::parse::{env, filter};
 /// Runs a `volume` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
+        Command::Backup(args) => operations::back_up_volume(node, args),
+        Command::Cancel(args) => operations::cancel_operations(node, &args),
+        Command::Export(args) => archive::export_volume(node, &args),
+        Command::Import(args) => archive::import_volume(node, &args),
+        Command::Move(args) => operations::move_volume(node, args),
+        Command::Ps(args) => operations::list_operations(node, &args),
+        Command::Restore(args) => operations::restore_volume(node, args),
+        Command::Unlock(args) => for_each_name(&args.volumes, |name| {
+            node.engine().unlock_volume(name)?;
+            Ok(name.to_owned())
+        }),
         Command::Create(args) => create_volume(node, &args),
         Command::Inspect(args) => inspect_volumes(node, &args),
+        Command::Ls(args) if args.all_nodes => list_volumes_of_all_nodes(node, &args),
         Command::Ls(args) => list_volumes(node, &args),
         Command::Prune(args) => prune_volumes(node, &args),
         Command::Rm(args) => remove_volumes(node, &args),
@@ -87,6 +104,38 @@ pub(super) fn volume_table_row(volume: &Volume) -> Value {
     })
 }
 
+fn list_volumes_of_all_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
+    let filters = filter::to_filters(&args.list.filter);
+    let listed = context::block_on(async { Ok(node.engine().swarm().await?.list_all_volumes(&filters).await?) })?;
+    let now = Timestamp::now();
+    let row = |volume: &NodeVolume| {
+        json!({
+            "Node": volume.node,
+            "Name": volume.name,
+            "Size": volume.size.map_or_else(|| "N/A".to_owned(), |size| human::size(size as f64, 4)),
+            "Service": volume.slots.join(","),
+            "LastBackup": volume.last_backup.map_or_else(|| "never".to_owned(), |time| human::format_time_ago(time, now)),
+            "Problem": volume.problem.replace(char::is_control, " "),
+            "Label": volume.labels,
+        })
+    };
+    let list = List {
+        columns: &[
+            ("NODE", "Node"),
+            ("VOLUME NAME", "Name"),
+            ("SIZE", "Size"),
+            ("SERVICE", "Service"),
+            ("LAST BACKUP", "LastBackup"),
+            ("PROBLEM", "Problem"),
+        ],
+        more: &[],
+        rows: listed.volumes.iter().map(row).collect(),
+    };
+    list.print(args.list.format.as_deref(), args.list.quiet.then_some("Name"))?;
+    listed.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+    Ok(0)
+}
+
 fn remove_volumes(node: &Node, args: &Remove) -> Result<i32> {
     node.runtime()?;
     for_each_name(&args.volumes, |name| {
@@ -99,6 +148,9 @@ fn prune_volumes(node: &Node, args: &Prune) -> Result<i32> {
     let mut request = PruneVolumes { filters: filter::to_filters(&args.filter) };
     if args.all {
         request.filters.set("all", "true");
+    }
+    if args.all_nodes {
+        return super::all_nodes::prune_volumes(node, &request, args.force);
     }
     let warning = match request.includes_named_volumes()? {
         true => "WARNING! This will remove all local volumes not used by at least one container.",

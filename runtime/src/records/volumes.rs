@@ -341,7 +341,7 @@ impl Volumes {
         self.emit_create_event(name)
     }
 
-    /// /// Writes the `create` event of a volume whose record now exists.
+    /// Writes the `create` event of a volume whose record now exists.
     fn emit_create_event(&self, name: &str) -> Result<Volume> {
         self.runtime.journal().record_volume_event("create", name);
         self.get(name)

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_cluster::model::Schedule;
 use skep_compose::Project;
 use skep_compose::extensions::{Backup, KEY};
 
@@ -34,6 +35,11 @@ pub(super) fn backups_by_service(project: &Project) -> Result<BTreeMap<&str, Vec
             let invalid = |reason: String| {
                 invalid_project_error(project.key_error(&["volumes", key, KEY, "backup", &index.to_string()], reason))
             };
+            if let Some(reason) =
+                Schedule::find_error(&backup.schedule, backup.time_zone.as_deref().unwrap_or_default())
+            {
+                return Err(invalid(reason));
+            }
             let service = choose_service(project, backup, &users).map_err(invalid)?;
             if !targets.insert((service, &backup.target)) {
                 return Err(invalid(format!("the volume already has a backup to {}: remove one", backup.target)));

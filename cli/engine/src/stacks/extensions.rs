@@ -1,6 +1,6 @@
 //! Applies the `x-skep` keys of a Compose service to its swarm specification. No I/O.
 
-use skep_cluster::model::check_blob_references;
+use skep_cluster::model::{self, check_blob_references};
 use skep_common::suggest::closest_match;
 use skep_compose::Project;
 use skep_compose::extensions::{FileExtensions, KEY, ServiceExtensions};
@@ -23,6 +23,11 @@ pub(super) fn apply_extensions(project: &Project, key: &str, service: &Service, 
     let extensions = &service.extensions;
     if let Some((field, reason)) = find_conflict(service, spec) {
         return Err(invalid(&[KEY, field], reason));
+    }
+    if let Some(cron) = &extensions.cron
+        && let Some(reason) = model::Schedule::find_error(&cron.schedule, cron.time_zone.as_deref().unwrap_or_default())
+    {
+        return Err(invalid(&[KEY, "cron"], &reason));
     }
     apply_settings(extensions, spec);
     for (field, sign, affinities) in
@@ -256,6 +261,8 @@ volumes: {data: {x-skep: {VOLUME}}}
         for (text, line, expected) in [
             (file("SERVICE", "single: true, cron: {schedule: '@daily'}"), 4, "deploy.mode: replicated"),
             (file("SERVICE", "autoscale: {max: 2}"), 4, "set `cpu` or `memory`"),
+            (file("SERVICE", "cron: {schedule: nightly}"), 4, "invalid schedule"),
+            (file("VOLUME", "backup: {target: t, schedule: nightly}"), 12, "invalid schedule"),
             (file("SERVICE", "affinity: [bd]"), 4, "did you mean 'db'?"),
             (file("SECRET", "type: env, on_change: none"), 8, "remove on-change"),
             (file("SECRET", "type: env").replace("source: s", "source: s, target: SET"), 8, "also sets"),

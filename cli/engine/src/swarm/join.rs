@@ -95,6 +95,7 @@ impl Engine {
         let autolock = request.auto_lock_managers || request.spec.encryption_config.auto_lock_managers;
         let log_driver = settings::parse_default_log_driver(request.spec.task_defaults.log_driver.as_ref())?;
         let mut spec = ClusterSpec { autolock, external_cas, log_driver, ..to_cluster_spec(&request.spec) };
+        spec.default_volume_affinity = request.spec.orchestration.default_volume_affinity.unwrap_or_default();
         if let Some(strategy) = settings::parse_placement_strategy(&request.spec.orchestration)? {
             spec.set_placement_strategy(strategy);
         }
@@ -220,6 +221,7 @@ fn requested_settings_change(request: &docker::InitRequest) -> Result<SwarmChang
         snapshot_interval: raft.snapshot_interval.filter(|entries| *entries != 0),
         placement_strategy: orchestration.placement_strategy.as_deref().map(PlacementStrategy::of_word).transpose()?,
         autolock: None,
+        default_volume_affinity: orchestration.default_volume_affinity,
         external_cas: ca_config.external_cas.clone().filter(|authorities| !authorities.is_empty()),
         log_driver: task_defaults.log_driver.clone(),
     })

@@ -162,6 +162,7 @@ fn update_swarm(node: &Node, args: &Update) -> Result<i32> {
         snapshot_interval: args.settings.snapshot_interval,
         placement_strategy: args.settings.placement_strategy.as_deref().map(PlacementStrategy::of_word).transpose()?,
         autolock: args.autolock,
+        default_volume_affinity: args.settings.default_volume_affinity,
         external_cas: external_cas_from_flags(&args.settings),
         log_driver: default_task_log_driver(&args.settings),
     };

@@ -1,16 +1,20 @@
 //! `skep swarm snapshot …`: backs up, inspects and restores the swarm's state.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use skep_engine::swarm::snapshot::{self, Restore};
 
 use super::{agent_launch_settings, print_init_result};
+use crate::args::backup::SnapshotFetch;
 use crate::args::swarm::{Snapshot, SnapshotInspect, SnapshotRestore, SnapshotSave};
+use crate::commands::backup::repository_files;
+use crate::commands::volume::operations::back_up_swarm;
 use crate::context::{self, Node};
 use crate::format::output;
 
 /// Runs a `swarm snapshot` subcommand.
 pub(super) fn dispatch(node: &Node, command: Snapshot) -> Result<i32> {
     match command {
+        Snapshot::Fetch(args) => fetch_snapshot(node, &args),
         Snapshot::Inspect(args) => inspect_snapshot(&args),
         Snapshot::Restore(args) => restore_snapshot(node, args),
         Snapshot::Save(args) => save_snapshot(node, args),
@@ -39,14 +43,22 @@ fn restore_snapshot(node: &Node, args: SnapshotRestore) -> Result<i32> {
 }
 
 fn save_snapshot(node: &Node, args: SnapshotSave) -> Result<i32> {
-    let key = args.key.unwrap_or_else(|| snapshot::key_path(&args.file));
-    context::block_on(async { Ok(node.engine().swarm().await?.save_snapshot(&args.file, &key).await?) })?;
+    let Some(file) = args.file else { return back_up_swarm(node, args.target.unwrap_or_default()) };
+    let key = args.key.unwrap_or_else(|| snapshot::key_path(&file));
+    context::block_on(async { Ok(node.engine().swarm().await?.save_snapshot(&file, &key).await?) })?;
     eprintln!(
         "The snapshot is encrypted and contains the swarm's keys: anyone with both {} and {} has full control of the \
          swarm.",
-        args.file.display(),
+        file.display(),
         key.display()
     );
+    output::print_line(file.display())?;
+    Ok(0)
+}
+
+fn fetch_snapshot(node: &Node, args: &SnapshotFetch) -> Result<i32> {
+    let files = repository_files(&args.repository).context("name the repository with --url and --password-file")?;
+    node.engine().fetch_swarm_snapshot(&files, &args.at, &args.file, &snapshot::key_path(&args.file))?;
     output::print_line(args.file.display())?;
     Ok(0)
 }

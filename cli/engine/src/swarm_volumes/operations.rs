@@ -1,0 +1,177 @@
+//! Starts, follows and cancels moves, backups and restores.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+use serde::Serialize;
+use skep_cluster::api::{
+    ListNodesRequest, ListVolumesRequest, OperationRequest, StartOperationRequest, VolumeOperation, VolumePhase,
+};
+use skep_common::ErrorKind;
+
+use crate::client::Swarm;
+use crate::filters::Filters;
+use crate::reconnect::retry_request;
+use crate::time::timestamp;
+use crate::{Error, Result};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a client waits for the nodes to clean up after an operation has ended.
+const CLEANUP_WAIT: Duration = Duration::from_secs(10);
+
+/// A move, backup, restore or prune.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Operation {
+    /// Its ID.
+    pub id: String,
+    /// `move`, `backup`, `restore`, `swarm backup` or `prune`.
+    pub kind: String,
+    /// The names of its volumes, separated by commas.
+    pub volume: String,
+    /// Where the data comes from: a host name, or the backup target of a restore.
+    pub node: String,
+    /// Where it goes: a host name, or a backup target.
+    pub destination: String,
+    /// Its phase: `scheduled`, `copying`, `stopping`, `finalizing`, `verifying`, `uploading`, `complete` or `failed`.
+    pub state: String,
+    /// Its error and notes.
+    pub message: String,
+    /// Bytes processed.
+    pub bytes: u64,
+    /// When it is due, started or ended, depending on its state.
+    pub time: Timestamp,
+    /// The snapshot that it has saved or restored.
+    pub snapshot: String,
+    /// It is a backup that has failed, and has not run again since.
+    pub is_failed_backup: bool,
+}
+
+impl Swarm {
+    /// Queues a move, backup or restore. Returns the IDs: a backup has one operation for each replica's volume.
+    ///
+    /// # Errors
+    /// The managers refuse the request.
+    pub async fn start_volume_operation(&self, mut request: StartOperationRequest) -> Result<Vec<String>> {
+        let error = match self.client().start_operation(request.clone()).await {
+            Err(error) if error.kind() == ErrorKind::NotFound && request.from.is_empty() => error,
+            started => return Ok(started?.ids),
+        };
+        // The managers know only the volumes that tasks have used.
+        let mut filters = Filters::default();
+        filters.set("name", &request.volume);
+        let mut nodes = self.volume_usage_of_all_nodes(&filters).await?;
+        nodes.retain(|node| node.result.iter().flatten().any(|volume| volume.name == request.volume));
+        match nodes.as_slice() {
+            [] => return Err(error.into()),
+            [node] => request.from.clone_from(&node.node_id),
+            _ => {
+                let names = nodes.iter().map(|node| node.hostname.as_str()).collect::<Vec<_>>().join(", ");
+                return Err(Error::bad_argument(format!(
+                    "the volume exists on several nodes ({names}): choose one with --from"
+                )));
+            }
+        }
+        Ok(self.client().start_operation(request).await?.ids)
+    }
+
+    /// Waits for an operation to end, across leader changes. `report` gets each change before that.
+    ///
+    /// # Errors
+    /// The operation has failed, or the managers stay unreachable.
+    pub async fn wait_for_volume_operation(&self, id: &str, mut report: impl FnMut(&Operation)) -> Result<Operation> {
+        let hosts = self.hostnames_by_id().await?;
+        let (mut last, mut ended_at) = (Operation::default(), None);
+        let get = || self.client().get_operation(OperationRequest { r#ref: id.to_owned() });
+        loop {
+            let stored = match get().await {
+                Err(error) if error.is_retryable() => retry_request(error, get).await,
+                response => response,
+            };
+            let stored = stored
+                .map_err(|error| Error::from(error).because("the operation may still run: see `skep volume ps`"))?;
+            let operation = describe_operation(&stored, &hosts);
+            if !stored.has_ended() {
+                if operation != last {
+                    report(&operation);
+                    last = operation;
+                }
+            } else if stored.cleanup_nodes.is_empty()
+                || ended_at.get_or_insert_with(Instant::now).elapsed() > CLEANUP_WAIT
+            {
+                return match stored.phase() {
+                    VolumePhase::Complete => Ok(operation),
+                    _ => Err(Error::conflict(format!("the {} failed: {}", operation.kind, operation.message))),
+                };
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Cancels an operation, given its ID or its volume. Returns its ID.
+    ///
+    /// # Errors
+    /// There is none, or it can no longer be cancelled.
+    pub async fn cancel_volume_operation(&self, reference: &str) -> Result<String> {
+        Ok(self.client().cancel_operation(OperationRequest { r#ref: reference.to_owned() }).await?.id)
+    }
+
+    /// Scheduled, running and recent operations, the latest first.
+    ///
+    /// # Errors
+    /// The managers are unreachable.
+    pub async fn list_volume_operations(&self) -> Result<Vec<Operation>> {
+        let stored = self.client().list_volumes(ListVolumesRequest {}).await?.operations;
+        if stored.is_empty() {
+            return Ok(Vec::new());
+        }
+        let hosts = self.hostnames_by_id().await?;
+        let describe =
+            |it| Operation { is_failed_backup: is_latest_failure(it, &stored), ..describe_operation(it, &hosts) };
+        let mut operations: Vec<Operation> = stored.iter().map(describe).collect();
+        operations.sort_by_key(|operation| std::cmp::Reverse(operation.time));
+        Ok(operations)
+    }
+
+    async fn hostnames_by_id(&self) -> Result<BTreeMap<String, String>> {
+        let nodes = self.client().list_nodes(ListNodesRequest::default()).await?.nodes;
+        Ok(nodes.into_iter().filter_map(|node| Some((node.id, node.description?.hostname))).collect())
+    }
+}
+
+/// Whether it is a failed backup after which no other run of that backup has ended.
+pub(super) fn is_latest_failure(backup: &VolumeOperation, all: &[VolumeOperation]) -> bool {
+    backup.is_backup()
+        && backup.phase() == VolumePhase::Failed
+        && !all.iter().any(|other| other.history_key() == backup.history_key() && other.ended_ns > backup.ended_ns)
+}
+
+fn describe_operation(stored: &VolumeOperation, hosts: &BTreeMap<String, String>) -> Operation {
+    let host = |id: &String| hosts.get(id).unwrap_or(id).clone();
+    let (node, destination) = match stored.target() {
+        "" => (host(&stored.source), host(&stored.destination)),
+        target if stored.destination.is_empty() => (host(&stored.source), target.to_owned()),
+        target => (target.to_owned(), host(&stored.destination)),
+    };
+    let pending = stored
+        .cleanup_nodes
+        .iter()
+        .filter(|_| stored.has_ended())
+        .map(|id| format!("{} has yet to clean up", host(id)));
+    let mut messages: Vec<String> = [stored.error.clone(), stored.note.clone()].into_iter().chain(pending).collect();
+    messages.retain(|message| !message.is_empty());
+    Operation {
+        id: stored.id.clone(),
+        kind: stored.kind_name().to_owned(),
+        volume: stored.volumes.join(","),
+        node,
+        destination,
+        state: stored.phase_name(),
+        message: messages.join("; "),
+        bytes: stored.bytes,
+        time: [stored.ended_ns, stored.started_ns, stored.due_ns].into_iter().find_map(timestamp).unwrap_or_default(),
+        snapshot: stored.snapshot_id.clone(),
+        is_failed_backup: false,
+    }
+}

@@ -1,0 +1,67 @@
+//! Warns about the slots whose data is on a node that is drained or removed.
+
+use skep_cluster::api::{ListVolumesRequest, VolumeCopy, VolumeUser};
+use skep_common::ErrorKind;
+
+use crate::Result;
+use crate::client::Swarm;
+
+/// Why tasks leave a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeDeparture {
+    /// `node update --availability drain`.
+    Drain,
+    /// `node rm`.
+    Removal,
+}
+
+impl Swarm {
+    /// One warning for each slot and volume on the node. Call it before the change, which moves the slots.
+    ///
+    /// # Errors
+    /// The managers are unreachable.
+    pub async fn data_left_on_node(&self, node: &str, departure: NodeDeparture) -> Result<Vec<String>> {
+        let volumes = match self.client().list_volumes(ListVolumesRequest {}).await {
+            // Managers of 0.1.0 keep no records of volumes.
+            Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(Vec::new()),
+            listed => listed?.volumes,
+        };
+        // The change itself reports an unknown node, with Docker's message.
+        let Ok(node) = self.node(node).await else { return Ok(Vec::new()) };
+        let mut warnings = Vec::new();
+        for status in &volumes {
+            let Some(copy) = status.copy.as_ref().filter(|copy| copy.node_id == node.id) else { continue };
+            warnings.extend(status.users.iter().filter_map(|user| warning(copy, user, departure)));
+        }
+        Ok(warnings)
+    }
+}
+
+fn warning(
+    VolumeCopy { name, hostname, .. }: &VolumeCopy,
+    user: &VolumeUser,
+    departure: NodeDeparture,
+) -> Option<String> {
+    let consequence = match departure {
+        _ if user.slot == 0 => return None,
+        NodeDeparture::Removal => format!(
+            "Use `skep volume restore {name} --target TARGET --node NODE`, or `skep volume export {name}` on {hostname} and \
+             `skep volume import` on another node"
+        ),
+        NodeDeparture::Drain if user.moves_on_drain => return None,
+        NodeDeparture::Drain if user.has_affinity => {
+            format!(
+                "The task waits until the node is active, or until `skep volume move {name} --from {hostname} --to NODE`"
+            )
+        }
+        NodeDeparture::Drain => format!(
+            "The task starts on another node without it. `skep volume move {name} --from {hostname} --to NODE --replace` brings \
+             it there; `skep service update --volume-on-drain move {}` prevents this",
+            user.service
+        ),
+    };
+    Some(format!(
+        "the data of {}.{} is left behind in volume {name} on {hostname}. {consequence}.",
+        user.service, user.slot
+    ))
+}
