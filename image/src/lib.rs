@@ -82,12 +82,12 @@ pub use registry::addresses_of;
 #[allow(deprecated)]
 pub use registry::addresses_of_now;
 pub use registry::{
-    Credentials, RegistryError, RegistrySettings, Resolver, SearchResult, Timeouts, install_crypto_provider,
-    resolve_blocking, resolve_host_name, tls_client,
+    Credentials, RegistryError, RegistrySettings, Resolver, SearchResult, Timeouts, http_client,
+    install_crypto_provider, resolve_blocking, resolve_host_name, tls_client,
 };
 pub use save::{SaveError, SavedImage, save};
 pub use search::search;
 #[allow(deprecated)]
 pub use store::Edition;
 pub use store::{Image, ImageStore, ImageUser, IndexVersion, Layer, Lease, Removed, StoreError};
-pub use unpack::UnpackError;
+pub use unpack::{UnpackError, decompress};

@@ -6,6 +6,7 @@
 mod challenge;
 mod error;
 mod failover;
+mod http_client;
 mod outgoing;
 mod proxy;
 mod redirect;
@@ -17,6 +18,7 @@ mod transport;
 mod upload;
 
 pub use error::RegistryError;
+pub use http_client::http_client;
 #[allow(deprecated)]
 pub use resolver::addresses_of;
 #[allow(deprecated)]

@@ -19,10 +19,11 @@ use tokio::time::{sleep, timeout};
 
 use self::authentication::{Session, bearer_header};
 use super::error::{CONNECTING, RegistryError, is_retryable_status};
+use super::http_client::build_client;
 use super::outgoing::RequestBody;
 use super::proxy::Proxies;
 use super::redirect::check_redirect;
-use super::resolver::{AddressScope, Resolver};
+use super::resolver::AddressScope;
 use super::settings::{Credentials, RegistrySettings, Timeouts};
 use super::tls;
 use crate::digest::Digest;
@@ -497,18 +498,7 @@ impl Transport {
 
 impl Clients {
     fn new(tls: ClientConfig, proxies: &Proxies, settings: &RegistrySettings) -> Result<Clients, reqwest::Error> {
-        let client = |reach| {
-            let proxies = proxies.clone();
-            reqwest::Client::builder()
-                .proxy(reqwest::Proxy::custom(move |url| proxies.proxy_for_url(url)))
-                .tls_backend_preconfigured(tls.clone())
-                .dns_resolver(Resolver::with_scope(reach))
-                .connect_timeout(settings.timeouts.connect)
-                .redirect(reqwest::redirect::Policy::none())
-                .referer(false)
-                .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))
-                .build()
-        };
+        let client = |reach| build_client(tls.clone(), proxies.clone(), reach, settings);
         let (anywhere, machine, outside) =
             (client(AddressScope::Anywhere)?, client(AddressScope::Machine)?, client(AddressScope::Outside)?);
         Ok(Clients { anywhere, machine, outside })

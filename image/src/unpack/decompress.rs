@@ -52,7 +52,10 @@ pub(crate) enum Decoded {
 
 /// Returns the decompressed stream and whether the source was uncompressed. Apart from buffering, the source is not
 /// read past the end of the compressed data.
-pub(crate) fn decompress<'a>(source: impl Read + 'a) -> Result<(Box<dyn Read + 'a>, bool), UnpackError> {
+///
+/// # Errors
+/// Fails if the source cannot be read, or is compressed with something other than gzip or zstd.
+pub fn decompress<'a>(source: impl Read + 'a) -> Result<(Box<dyn Read + 'a>, bool), UnpackError> {
     let mut source = BufReader::with_capacity(COMPRESSED_BUFFER_BYTES, source);
     let mut start = Vec::with_capacity(6);
     source.by_ref().take(6).read_to_end(&mut start).map_err(UnpackError::Decompress)?;

@@ -22,9 +22,10 @@ mod sparse;
 mod tree;
 mod write;
 
+pub use decompress::decompress;
 pub use error::UnpackError;
 
-pub(crate) use decompress::{ChunkReader, Decoded, chunk_channel, decompress, decompress_into_channel};
+pub(crate) use decompress::{ChunkReader, Decoded, chunk_channel, decompress_into_channel};
 pub(crate) use files::{ArchiveFiles, ListedFile, is_archive};
 pub(crate) use write::unpack;
 

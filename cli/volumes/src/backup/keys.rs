@@ -1,0 +1,121 @@
+//! Unlocks a repository with a password, and creates one.
+//!
+//! Several nodes may create the same repository at once, and any may be killed. Each writes a key file and then the config, which
+//! only the first can. The others remove their key files, because restic tries only the first one that the password opens.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rustic_core::FileType;
+use rustic_core::repofile::{ConfigFile, KeyFile, MasterKey};
+
+use super::backend::Backend;
+use super::crypto::{Cipher, random_bytes, sha256};
+use super::store::{CONFIG, Store, object_name};
+use crate::error::{Error, Result};
+
+/// scrypt's N, r and p for new keys. They need 32 MiB, where rustic's defaults need 128 MiB.
+const SCRYPT_PARAMETERS: (u32, u32, u32) = (1 << 15, 8, 4);
+/// Key files are not authenticated, so their demands are limited.
+const SCRYPT_BYTES_MAX: u128 = 1 << 30;
+const SCRYPT_WORK_MAX: u128 = 1 << 26;
+
+/// A master key, and the name of the key file that holds it.
+pub(super) struct Key {
+    name: String,
+    pub(super) master: MasterKey,
+    pub(super) cipher: Cipher,
+}
+
+pub(super) fn unlock(store: &Arc<dyn Store>, password: &[u8], create: bool) -> Result<(Key, ConfigFile)> {
+    let (mut config, mut own_key) = (store.read(CONFIG, None)?, None);
+    if config.is_none() && create {
+        store.create()?;
+        let is_unused = store.list(FileType::Snapshot)?.is_empty() && store.list(FileType::Index)?.is_empty();
+        own_key = is_unused.then(|| initialize(store, password)).transpose()?;
+        config = Some(store.read(CONFIG, None)?.ok_or_else(|| store.damaged("its config file is missing"))?);
+    }
+    let config = config.ok_or_else(|| {
+        Error::new(format!(
+            "there is no backup repository at {}: check the URL, or make a first backup to create it",
+            store.url()
+        ))
+    })?;
+    let fits = |key: &Key| key.cipher.decrypt(&config).is_some();
+    if let Some(lost) = own_key.take_if(|key| !fits(key)) {
+        store.remove(&lost.name)?;
+    }
+    let key = match own_key {
+        Some(key) => key,
+        None => find_key(store.as_ref(), password, fits)??,
+    };
+    let parsed = key.cipher.decrypt(&config).and_then(|json| serde_json::from_slice(&json).ok());
+    Ok((key, parsed.ok_or_else(|| store.damaged("its config file is invalid"))?))
+}
+
+fn initialize(store: &Arc<dyn Store>, password: &[u8]) -> Result<Key> {
+    // An interrupted or concurrent creation may have left a key.
+    let key = find_key(store.as_ref(), password, |_| true)?.or_else(|_| write_new_key(store.as_ref(), password))?;
+    let config = Backend::new(store).generate_config(&key.master)?;
+    store.write(CONFIG, &[key.cipher.encrypt(&to_json(&config)?)?.into()])?;
+    Ok(key)
+}
+
+/// The outer error is the store's. The inner one says why no key fits.
+fn find_key(store: &dyn Store, password: &[u8], fits: impl Fn(&Key) -> bool) -> Result<Result<Key>> {
+    let listed = store.list(FileType::Key)?;
+    let mut damage = listed.is_empty().then(|| "it has no key file".to_owned());
+    for (id, _) in listed {
+        let name = object_name(FileType::Key, &id);
+        let Some(json) = store.read(&name, None)? else { continue };
+        let file = serde_json::from_slice::<KeyFile>(&json).ok().filter(|_| sha256(&json) == id);
+        let Some(decrypted) = file.and_then(|file| Some(derive_cipher(&file, password)?.decrypt(&file.data))) else {
+            damage = Some(format!("{name} is invalid"));
+            continue;
+        };
+        let Some(json) = decrypted else { continue };
+        let master = serde_json::from_slice(&json).ok();
+        match master.and_then(|master| Some(Key { name, cipher: Cipher::for_master_key(&master)?, master })) {
+            Some(key) if fits(&key) => return Ok(Ok(key)),
+            _ => damage = Some("its config file cannot be decrypted".to_owned()),
+        }
+    }
+    Ok(Err(match damage {
+        Some(reason) => store.damaged(&reason),
+        None => Error::new(format!(
+            "wrong password for the backup repository {}: use the password that it was created with",
+            store.url()
+        )),
+    }))
+}
+
+fn derive_cipher(file: &KeyFile, password: &[u8]) -> Option<Cipher> {
+    let [n, r, p] = [file.n, file.r, file.p].map(u128::from);
+    if file.kdf != "scrypt"
+        || !n.is_power_of_two()
+        || 128 * r * (n + p) > SCRYPT_BYTES_MAX
+        || n * r * p > SCRYPT_WORK_MAX
+    {
+        return None;
+    }
+    let (encrypt, k, r) = file.kdf_key(&password).ok()?.to_keys();
+    Cipher::new(&encrypt, &k, &r)
+}
+
+fn write_new_key(store: &dyn Store, password: &[u8]) -> Result<Key> {
+    let (master, (n, r, p), salt) = (MasterKey::new(), SCRYPT_PARAMETERS, random_bytes::<64>()?.to_vec());
+    let created = Some(jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC));
+    let mut file =
+        KeyFile { hostname: None, username: None, created, kdf: "scrypt".into(), n, r, p, data: Vec::new(), salt };
+    let ciphers = derive_cipher(&file, password).zip(Cipher::for_master_key(&master));
+    let (derived, cipher) = ciphers.ok_or_else(|| Error::new("cannot derive a key from the backup password"))?;
+    file.data = derived.encrypt(&to_json(&master)?)?;
+    let json = to_json(&file)?;
+    let name = object_name(FileType::Key, &sha256(&json));
+    store.write(&name, &[json])?;
+    Ok(Key { name, master, cipher })
+}
+
+fn to_json(value: &impl serde::Serialize) -> Result<Bytes> {
+    serde_json::to_vec(value).map(Bytes::from).map_err(|error| Error::io("encode a repository file", &error.into()))
+}

@@ -1,0 +1,85 @@
+//! Backups in restic repositories.
+//!
+//! rustic_core chunks, packs, indexes and prunes. The storage, the key files, the reading of the source and the restore are ours.
+
+mod backend;
+mod blobs;
+mod crypto;
+mod directory;
+mod keys;
+mod node;
+mod repository;
+mod restore;
+mod s3;
+mod s3_http;
+mod secrets;
+mod source;
+mod store;
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+pub use repository::Repository;
+
+/// Where a repository is, and the secrets that open it.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Access {
+    /// `s3:[http[s]://]HOST/BUCKET[/PREFIX]`, or an absolute directory.
+    pub url: String,
+    /// The content of a restic password file.
+    pub password: Vec<u8>,
+    /// The content of an environment file or an AWS credentials file. Empty for a directory, or for anonymous access.
+    pub credentials: Vec<u8>,
+}
+
+impl fmt::Debug for Access {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Access").finish_non_exhaustive()
+    }
+}
+
+/// A stored backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// 64 hexadecimal digits.
+    pub id: String,
+    /// When it was taken.
+    pub time: jiff::Timestamp,
+    /// The host that it was taken on.
+    pub hostname: String,
+    /// In sorted order.
+    pub tags: Vec<String>,
+    /// The total size of its files; 0 if the program that made it did not record that.
+    pub bytes: u64,
+}
+
+/// Describes the snapshot that a backup creates.
+#[derive(Debug, Clone)]
+pub struct NewSnapshot {
+    /// The path of the files in the snapshot, such as `/volumes/data`.
+    pub name: String,
+    /// The host that it is taken on.
+    pub hostname: String,
+    /// Its tags.
+    pub tags: Vec<String>,
+    /// When it is taken.
+    pub time: jiff::Timestamp,
+}
+
+/// Which snapshots to keep, as for `restic forget`. Each period keeps its latest snapshot, and periods without one do not count.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retention {
+    /// The number of latest snapshots.
+    pub last: u32,
+    /// The number of hours.
+    pub hourly: u32,
+    /// The number of days.
+    pub daily: u32,
+    /// The number of weeks.
+    pub weekly: u32,
+    /// The number of months.
+    pub monthly: u32,
+    /// The number of years.
+    pub yearly: u32,
+}

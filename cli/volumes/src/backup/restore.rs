@@ -1,0 +1,198 @@
+//! Restores a snapshot.
+//!
+//! One thread walks the trees and creates the entries. It sorts batches of the files' blobs by pack, so that one request serves many
+//! files. Workers download, verify and write them.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex};
+
+use rustic_core::repofile::{Node, SnapshotFile};
+use zstd::bulk::Decompressor;
+
+use super::blobs::{Blob, Blobs};
+use super::node::{to_attributes, to_special};
+use crate::Progress;
+use crate::error::{Context, Error, Result};
+use crate::tree::attributes::Attributes;
+use crate::tree::content::{set_size, write_sparse};
+use crate::tree::cursor::Cursor;
+use crate::tree::inode::{create_empty_root, open_root, sync_file_system};
+use crate::tree::mirror::Mirror;
+use crate::tree::path::TreePath;
+use crate::tree::walk::{HardLinks, Structure};
+
+const WORKERS: usize = 4;
+const BATCH_BLOBS: usize = 4096;
+/// The blobs that start in the same aligned range of this size are read with one request.
+const REQUEST_BYTES: u64 = 4 << 20;
+/// A longer run of unneeded bytes is worth another request.
+const GAP_BYTES_MAX: u64 = 512 << 10;
+
+/// A file that waits for content. The worker that writes the last part sets the attributes.
+struct PendingFile {
+    path: TreePath,
+    attributes: Attributes,
+    size: u64,
+    missing_parts: AtomicUsize,
+}
+
+/// A blob, and a place that it belongs in.
+#[derive(Clone)]
+struct Part {
+    blob: Blob,
+    file: Arc<PendingFile>,
+    offset: u64,
+}
+
+pub(super) fn restore(blobs: &Blobs<'_>, snapshot: &SnapshotFile, target: &Path, progress: &Progress) -> Result<()> {
+    let root = find_root(blobs, snapshot)?;
+    let mirror = Mirror::new(create_empty_root(target)?);
+    std::thread::scope(|scope| {
+        let (requests, queue) = sync_channel(WORKERS);
+        let queue = Arc::new(Mutex::new(queue));
+        // The queue closes when the last worker ends, which unblocks the planner.
+        for queue in vec![queue; WORKERS] {
+            let work = move || blobs.backend.guard(|| run_worker(blobs, &queue, target, progress));
+            if let Err(error) = std::thread::Builder::new().spawn_scoped(scope, work) {
+                blobs.backend.fail(Error::io("start a thread", &error));
+            }
+        }
+        let planner = Planner { blobs, mirror, links: HardLinks::default(), batch: Vec::new(), requests };
+        if let Err(error) = planner.run(root, progress) {
+            blobs.backend.fail(error);
+        }
+    });
+    blobs.backend.check_failure()?;
+    sync_file_system(target)
+}
+
+/// The node of the directory that was backed up.
+fn find_root(blobs: &Blobs<'_>, snapshot: &SnapshotFile) -> Result<Node> {
+    let unsuitable = || {
+        Error::new(format!(
+            "snapshot {} is not a backup of one directory by its absolute path: restore it with restic",
+            snapshot.id
+        ))
+    };
+    let [path] = snapshot.paths.iter().collect::<Vec<_>>()[..] else { return Err(unsuitable()) };
+    let mut node = Node { subtree: Some(snapshot.tree), ..Node::default() };
+    for name in path.split('/').filter(|name| !name.is_empty()) {
+        let children = blobs.read_tree(&*node.subtree.ok_or_else(unsuitable)?)?;
+        node = children.into_iter().find(|child| *child.name() == *name).ok_or_else(unsuitable)?;
+    }
+    if node.is_dir() { Ok(node) } else { Err(unsuitable()) }
+}
+
+struct Planner<'a> {
+    blobs: &'a Blobs<'a>,
+    mirror: Mirror,
+    links: HardLinks,
+    batch: Vec<Part>,
+    requests: SyncSender<Vec<Part>>,
+}
+
+impl Planner<'_> {
+    fn run(mut self, root: Node, progress: &Progress) -> Result<()> {
+        let mut stack = vec![(self.add_directory(&TreePath::default(), &root)?, TreePath::default())];
+        while let Some((children, parent)) = stack.last_mut() {
+            progress.check_cancelled()?;
+            self.blobs.backend.check_failure()?;
+            let Some(node) = children.next() else {
+                stack.pop();
+                continue;
+            };
+            let path = parent.clone().into_child(&node.name()).context("restore", parent)?;
+            if node.is_dir() {
+                stack.push((self.add_directory(&path, &node)?, path));
+            } else {
+                self.add_file(path, node)?;
+            }
+        }
+        self.send_batch()?;
+        self.mirror.finish()
+    }
+
+    fn add_directory(&mut self, path: &TreePath, node: &Node) -> Result<std::vec::IntoIter<Node>> {
+        let tree = node.subtree.ok_or_else(|| self.blobs.damaged("a directory has no tree"))?;
+        self.mirror.add_structure(path, Structure::Directory(to_attributes(&node.meta)))?;
+        Ok(self.blobs.read_tree(&tree)?.into_iter())
+    }
+
+    fn add_file(&mut self, path: TreePath, Node { node_type, meta, content, .. }: Node) -> Result<()> {
+        let attributes = to_attributes(&meta);
+        let links = if meta.inode == 0 { 1 } else { meta.links };
+        if let Some(first) = self.links.record((meta.device_id, meta.inode, meta.size, attributes.mtime), links, &path)
+        {
+            return self.mirror.add_structure(&path, Structure::HardLink(first));
+        }
+        if let Some(special) = to_special(&node_type) {
+            return self.mirror.add_structure(&path, Structure::Special(special, attributes));
+        }
+        let content = content.ok_or_else(|| self.blobs.damaged("a file has no list of blobs"))?;
+        let inode = self.mirror.add_file(&path)?;
+        if content.is_empty() {
+            return attributes.apply(&inode.handle).context("set the attributes of", &path);
+        }
+        // The node states a larger size if the file shrank during a live backup.
+        let size = content.iter().map(|id| Ok(self.blobs.find(id)?.content_length())).sum::<Result<u64>>()?;
+        let file = Arc::new(PendingFile { path, attributes, size, missing_parts: content.len().into() });
+        let mut offset = 0;
+        for id in content {
+            let blob = self.blobs.find(&id)?;
+            self.batch.push(Part { blob, file: Arc::clone(&file), offset });
+            offset += blob.content_length();
+            if self.batch.len() == BATCH_BLOBS {
+                self.send_batch()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn send_batch(&mut self) -> Result<()> {
+        self.batch.sort_by_key(|part| (part.blob.pack, part.blob.range_in_pack().start));
+        let share_request = |left: &Part, right: &Part| {
+            let (first, second) = (left.blob.range_in_pack(), right.blob.range_in_pack());
+            left.blob.pack == right.blob.pack
+                && first.start / REQUEST_BYTES == second.start / REQUEST_BYTES
+                && second.start <= first.end + GAP_BYTES_MAX
+        };
+        for parts in std::mem::take(&mut self.batch).chunk_by(share_request) {
+            self.requests.send(parts.to_vec()).map_err(|_| Error::new("the restore's workers have failed"))?;
+        }
+        Ok(())
+    }
+}
+
+fn run_worker(blobs: &Blobs<'_>, queue: &Mutex<Receiver<Vec<Part>>>, target: &Path, progress: &Progress) -> Result<()> {
+    let (mut cursor, mut decompressor) = (Cursor::new(open_root(target)?), Decompressor::default());
+    let next_request = || queue.lock().ok()?.recv().ok();
+    while let Some(parts) = next_request() {
+        blobs.backend.check_failure()?;
+        let start = parts[0].blob.range_in_pack().start;
+        let end = parts.iter().map(|part| part.blob.range_in_pack().end).fold(start, u64::max);
+        let stored = blobs.read_pack(parts[0].blob.pack, start..end, false)?;
+        for uses in parts.chunk_by(|left, right| left.blob.id == right.blob.id) {
+            let range = uses[0].blob.range_in_pack();
+            let stored = &stored[(range.start - start) as usize..(range.end - start) as usize];
+            let content = blobs.decode(&uses[0].blob, stored, &mut decompressor)?;
+            for part in uses {
+                progress.check_cancelled()?;
+                write_part(&mut cursor, part, &content).context("write", &part.file.path)?;
+                progress.add_bytes(content.len() as u64);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn write_part(cursor: &mut Cursor, part: &Part, content: &[u8]) -> std::io::Result<()> {
+    let file = cursor.open(&part.file.path)?.open_for_writing()?;
+    write_sparse(&file, part.offset, content, 0)?;
+    if part.file.missing_parts.fetch_sub(1, Ordering::AcqRel) == 1 {
+        set_size(&file, part.file.size)?;
+        part.file.attributes.apply(&file)?;
+    }
+    Ok(())
+}

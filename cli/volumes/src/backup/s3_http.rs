@@ -1,0 +1,206 @@
+//! Blocking HTTP requests to an S3 server, with timeouts and retries. URLs are presigned, so no error may contain one.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use reqwest::header::CONTENT_LENGTH;
+use reqwest::{Body, Client, Method, Url};
+use skep_image::{Environment, RegistrySettings};
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::time::timeout;
+
+use crate::error::{Error, Result};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(7);
+/// The longest time without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Longer, because the socket's buffer hides the progress of the last megabytes.
+const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// No attempt starts later than this after the first.
+const RETRY_PERIOD: Duration = Duration::from_secs(13);
+const BACKOFF_FIRST: Duration = Duration::from_millis(200);
+const BACKOFF_MAX: Duration = Duration::from_secs(3);
+const UPLOAD_CHUNK_BYTES: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
+/// A download that averages less counts as stalled.
+const BYTES_PER_SECOND_MIN: u64 = 1024;
+
+pub(super) struct Request<'a> {
+    pub(super) method: Method,
+    pub(super) url: Url,
+    pub(super) header: Option<(&'static str, String)>,
+    pub(super) body: &'a [Bytes],
+}
+
+impl Request<'_> {
+    pub(super) fn new(method: Method, url: Url) -> Self {
+        Self { method, url, header: None, body: &[] }
+    }
+}
+
+pub(super) struct Response {
+    pub(super) status: u16,
+    /// The bucket's region, if the server names it.
+    pub(super) region: Option<String>,
+    pub(super) body: Bytes,
+}
+
+impl Response {
+    pub(super) fn is_success(&self) -> bool {
+        (200..300).contains(&self.status)
+    }
+
+    /// A one-word element of an error document. Free text is never used, because servers echo the signed request in it.
+    pub(super) fn error_field(&self, name: &str) -> Option<&str> {
+        let document = str::from_utf8(self.body.get(..).filter(|_| !self.is_success())?).ok()?;
+        let (value, _) = document.split_once(&format!("<{name}>"))?.1.split_once('<')?;
+        (value.len() <= 64 && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')).then_some(value)
+    }
+
+    pub(super) fn code(&self) -> &str {
+        self.error_field("Code").unwrap_or_default()
+    }
+
+    pub(super) fn is_transient(&self) -> bool {
+        matches!(self.status, 408 | 429 | 500 | 502..=504)
+            || matches!(self.code(), "RequestTimeout" | "OperationAborted" | "ConditionalRequestConflict")
+    }
+}
+
+pub(super) struct HttpClient {
+    authority: String,
+    client: Client,
+    handle: Handle,
+    runtime: Option<Runtime>,
+    has_answered: AtomicBool,
+}
+
+impl HttpClient {
+    pub(super) fn new(authority: &str, environment: &Environment) -> Result<Self> {
+        let mut settings = RegistrySettings::for_environment(environment);
+        settings.timeouts.connect = CONNECT_TIMEOUT;
+        let client = skep_image::http_client(authority, &settings)
+            .map_err(|reason| Error::new(format!("cannot connect to the S3 server {authority}: {reason}")))?;
+        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("s3").enable_all().build();
+        let runtime = runtime.map_err(|error| Error::io("start the S3 client", &error))?;
+        let handle = runtime.handle().clone();
+        Ok(Self { authority: authority.to_owned(), client, handle, runtime: Some(runtime), has_answered: false.into() })
+    }
+
+    /// Returns the last response, whatever its status.
+    pub(super) fn send(&self, request: &Request<'_>) -> Result<Response> {
+        let (start, mut backoff) = (Instant::now(), BACKOFF_FIRST);
+        loop {
+            let result = self.handle.block_on(self.attempt(request));
+            // One stalled connection to a working server must not end a long backup.
+            let has_answered = self.has_answered.fetch_or(result.is_ok(), Ordering::Relaxed);
+            let has_time = start.elapsed() + backoff < RETRY_PERIOD || (has_answered && backoff == BACKOFF_FIRST);
+            if !has_time || !result.as_ref().map_or_else(Error::is_retryable, Response::is_transient) {
+                return result;
+            }
+            std::thread::sleep(backoff);
+            backoff = BACKOFF_MAX.min(backoff * 2);
+        }
+    }
+
+    async fn attempt(&self, request: &Request<'_>) -> Result<Response> {
+        let mut response = self.send_request(request).await?;
+        let (start, mut body) = (Instant::now(), Vec::new());
+        body.reserve(response.content_length().unwrap_or(0).min(16 << 20) as usize);
+        while let Some(chunk) = timeout(STALL_TIMEOUT, response.chunk())
+            .await
+            .map_err(|_| self.timed_out())?
+            .map_err(|error| self.failed(error))?
+        {
+            if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+                return Err(Error::new(format!("the S3 server {} sent a response larger than 1 GiB", self.authority)));
+            }
+            body.extend_from_slice(&chunk);
+            if start.elapsed() > STALL_TIMEOUT + Duration::from_secs(body.len() as u64 / BYTES_PER_SECOND_MIN) {
+                return Err(self.timed_out());
+            }
+        }
+        let region =
+            response.headers().get("x-amz-bucket-region").and_then(|value| value.to_str().ok()).map(str::to_owned);
+        Ok(Response { status: response.status().as_u16(), region, body: body.into() })
+    }
+
+    async fn send_request(&self, request: &Request<'_>) -> Result<reqwest::Response> {
+        let mut builder = self.client.request(request.method.clone(), request.url.clone());
+        if let Some((name, value)) = &request.header {
+            builder = builder.header(*name, value);
+        }
+        let has_advanced = Arc::new(AtomicBool::new(false));
+        if request.method == Method::PUT {
+            let length: usize = request.body.iter().map(Bytes::len).sum();
+            builder = builder.header(CONTENT_LENGTH, length).body(upload_body(request.body, Arc::clone(&has_advanced)));
+        }
+        let limit = if request.body.is_empty() { STALL_TIMEOUT } else { UPLOAD_STALL_TIMEOUT };
+        let (mut response, mut last_progress) = (std::pin::pin!(builder.send()), Instant::now());
+        while last_progress.elapsed() < limit {
+            if let Ok(result) = timeout(Duration::from_secs(1), &mut response).await {
+                return result.map_err(|error| self.failed(error));
+            }
+            if has_advanced.swap(false, Ordering::Relaxed) {
+                last_progress = Instant::now();
+            }
+        }
+        Err(self.timed_out())
+    }
+
+    fn timed_out(&self) -> Error {
+        self.unreachable("the request timed out")
+    }
+
+    fn unreachable(&self, cause: &str) -> Error {
+        Error::retryable(format!(
+            "cannot reach the S3 server {}: {cause}; check the URL, the network and the proxy settings",
+            self.authority
+        ))
+    }
+
+    fn failed(&self, error: reqwest::Error) -> Error {
+        if error.is_timeout() {
+            return self.timed_out();
+        }
+        let error = error.without_url();
+        let mut cause: &(dyn std::error::Error + 'static) = &error;
+        loop {
+            let io_error = cause.downcast_ref::<io::Error>();
+            // rustls reports a failed handshake in this way.
+            if error.is_connect() && io_error.is_some_and(|error| error.kind() == io::ErrorKind::InvalidData) {
+                return Error::new(format!(
+                    "TLS with the S3 server {} failed: {cause}; add its CA to the system's certificates, or use s3:http:// if it has no TLS",
+                    self.authority
+                ));
+            }
+            cause = match (io_error.and_then(io::Error::get_ref), cause.source()) {
+                (Some(inner), _) => inner,
+                (None, Some(source)) => source,
+                (None, None) => return self.unreachable(&cause.to_string()),
+            };
+        }
+    }
+}
+
+impl Drop for HttpClient {
+    fn drop(&mut self) {
+        // A plain drop would panic in an async caller.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// Streams the parts without copying them, and sets the flag whenever the connection takes a chunk.
+fn upload_body(parts: &[Bytes], has_advanced: Arc<AtomicBool>) -> Body {
+    let chunks: Vec<Bytes> =
+        parts.iter().flat_map(|part| part.chunks(UPLOAD_CHUNK_BYTES).map(|chunk| part.slice_ref(chunk))).collect();
+    Body::wrap_stream(futures::stream::iter(chunks.into_iter().map(move |chunk| {
+        has_advanced.store(true, Ordering::Relaxed);
+        io::Result::Ok(chunk)
+    })))
+}

@@ -1,0 +1,148 @@
+//! Parses password and credentials files. Errors never quote their content.
+
+use std::collections::BTreeMap;
+
+use rusty_s3::Credentials;
+
+use crate::error::{Error, Result};
+
+/// Reads a password file as restic does: a byte order mark selects the encoding, and surrounding white space is removed.
+pub(super) fn parse_password(file: &[u8]) -> Result<Vec<u8>> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>()).into_bytes()
+    };
+    let decoded = match file {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => rest.to_vec(),
+    };
+    // The password may be binary, so the text only measures the white space.
+    let text = String::from_utf8_lossy(&decoded);
+    if text.trim().is_empty() {
+        return Err(Error::new("the backup password is empty: create one with `openssl rand -hex 32`"));
+    }
+    let (leading, trailing) = (text.len() - text.trim_start().len(), text.len() - text.trim_end().len());
+    Ok(decoded[leading..decoded.len() - trailing].to_vec())
+}
+
+/// The content of a credentials file.
+#[derive(Default)]
+pub(super) struct Account {
+    pub(super) credentials: Option<Credentials>,
+    pub(super) region: Option<String>,
+}
+
+/// Reads an environment file, or the default or only profile of an AWS credentials file.
+pub(super) fn parse_credentials(file: &[u8]) -> Result<Account> {
+    if file.is_empty() {
+        return Ok(Account::default());
+    }
+    let mut profiles: BTreeMap<&str, BTreeMap<String, &str>> = BTreeMap::new();
+    let mut profile = "default";
+    for (index, line) in decode_utf8(file)?.lines().map(str::trim).enumerate() {
+        if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            profile = name.trim();
+        } else if !line.is_empty() && !line.starts_with(['#', ';']) {
+            let (name, value) =
+                parse_assignment(line).ok_or_else(|| invalid(&format!("line {} is not NAME=VALUE", index + 1)))?;
+            profiles.entry(profile).or_default().insert(name.to_ascii_uppercase(), value);
+        }
+    }
+    let values = match profiles.remove("default") {
+        Some(values) => values,
+        None if profiles.len() > 1 => return Err(invalid("there are several profiles; name one of them [default]")),
+        None => profiles.into_values().next().unwrap_or_default(),
+    };
+    let get = |name: &str| values.get(name).copied().filter(|value| !value.is_empty());
+    let require = |name| get(name).ok_or_else(|| invalid(&format!("{name} is missing; add a line {name}=VALUE")));
+    let (key, secret) = (require("AWS_ACCESS_KEY_ID")?, require("AWS_SECRET_ACCESS_KEY")?);
+    let credentials = match get("AWS_SESSION_TOKEN") {
+        Some(token) => Credentials::new_with_token(key, secret, token),
+        None => Credentials::new(key, secret),
+    };
+    let region = ["AWS_DEFAULT_REGION", "AWS_REGION", "REGION"].into_iter().find_map(get).map(str::to_owned);
+    Ok(Account { credentials: Some(credentials), region })
+}
+
+fn decode_utf8(file: &[u8]) -> Result<&str> {
+    let encoding = match (file, str::from_utf8(file)) {
+        ([0xff, 0xfe, 0, 0, ..] | [0, 0, ..] | [_, 0, 0, 0, ..], _) => "UTF-32",
+        ([0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..], _) => "UTF-16",
+        (_, Ok(text)) => return Ok(text.trim_start_matches('\u{feff}')),
+        (_, Err(_)) => "an encoding such as Latin-1",
+    };
+    Err(invalid(&format!("the file is in {encoding}; save it as UTF-8")))
+}
+
+fn parse_assignment(line: &str) -> Option<(&str, &str)> {
+    let line = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t'])).unwrap_or(line);
+    let (name, value) = line.split_once('=')?;
+    let value = value.trim();
+    let value = match value.chars().next() {
+        Some(quote @ ('"' | '\'')) => {
+            value[1..]
+                .split_once(quote)
+                .filter(|(_, rest)| rest.is_empty() || rest.trim_start().starts_with(['#', ';']))?
+                .0
+        }
+        _ => value.split(" #").next()?.trim_end(),
+    };
+    Some((name.trim(), value))
+}
+
+fn invalid(reason: &str) -> Error {
+    Error::new(format!("invalid S3 credentials: {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_are_read_as_by_restic() {
+        for file in [&b"a b"[..], b" a b\r\n", b"\xef\xbb\xbfa b\n", b"\xff\xfea\0 \0b\0\n\0", b"\xfe\xff\0a\0 \0b"] {
+            assert_eq!(parse_password(file).unwrap(), b"a b");
+        }
+        assert_eq!(parse_password(b"\n\x80\n\x81\xc2\xa0").unwrap(), b"\x80\n\x81");
+        assert!(parse_password(b" \n").is_err());
+    }
+
+    #[test]
+    fn credentials_are_read_from_both_formats() {
+        for file in [
+            "AWS_ACCESS_KEY_ID=k\nAWS_SECRET_ACCESS_KEY=s=#\nAWS_DEFAULT_REGION=r # comment",
+            "\u{feff}export AWS_ACCESS_KEY_ID=\"k\"\r\n# comment\r\nexport AWS_SECRET_ACCESS_KEY='s=#'\r\nAWS_REGION=r\r\n",
+            "[default]\naws_access_key_id = k\naws_secret_access_key = s=#\nregion = r\n[b]\naws_access_key_id = x",
+            "[only]\naws_access_key_id = k\naws_secret_access_key = s=#\nregion = r",
+        ] {
+            let Account { credentials, region } = parse_credentials(file.as_bytes()).unwrap();
+            let credentials = credentials.unwrap();
+            assert_eq!((credentials.key(), credentials.secret(), region.as_deref()), ("k", "s=#", Some("r")));
+        }
+    }
+
+    #[test]
+    fn invalid_credentials_are_explained_but_not_quoted() {
+        for (file, expected) in [
+            (&b"\xff\xfeA\0"[..], "UTF-16"),
+            (b"\xff\xfe\0\0", "UTF-32"),
+            (b"A=\xe9", "Latin-1"),
+            (b"\nhunter2", "line 2"),
+            (b"A=\"hunter2", "line 1"),
+            (b"AWS_ACCESS_KEY_ID=hunter2", "AWS_SECRET_ACCESS_KEY is missing"),
+            (b"[a]\nx=1\n[b]\nx=2", "several profiles"),
+        ] {
+            let message = parse_credentials(file).err().unwrap().to_string();
+            assert!(message.contains(expected) && !message.contains("hunter2"), "{message}");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn arbitrary_files_do_not_panic(bytes: Vec<u8>, text in "[\\[\\]='\"#é\u{a0} \na]{0,20}") {
+            for file in [&bytes, text.as_bytes()] {
+                let _ = (parse_password(file), parse_credentials(file));
+            }
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Copies, archives, backs up and restores the files of volumes. Every function blocks.
+//!
+//! | module | job |
+//! |---|---|
+//! | `tree` | reads and writes directory trees through file descriptors |
+//! | `sync` | incremental copies, to another node or on this one |
+//! | `archive` | tar export and import |
+//! | `backup` | restic repositories, in S3 or in a directory |
+//!
+//! Containers, peers, archives and repositories are untrusted. No symbolic link below a tree's root is followed, and only regular
+//! files and directories are opened for I/O. `/proc` must be mounted.
+//!
+//! Copies keep owners, modes, modification times, extended attributes (except the SELinux label), special files, hard links and
+//! holes. Pages of zeros become holes. Archives and backups leave out sockets.
+
+#![cfg_attr(test, allow(clippy::unwrap_used, clippy::panic))]
+
+mod archive;
+mod backup;
+mod error;
+mod frames;
+mod sync;
+mod tree;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+pub use archive::{export_tree, import_tree};
+pub use backup::{Access, NewSnapshot, Repository, Retention, Snapshot};
+pub use error::{Error, Result};
+pub use sync::{clone_tree, receive_tree, send_tree, supports_reflinks};
+
+/// Lets another thread watch and cancel an operation.
+#[derive(Debug, Clone, Default)]
+pub struct Progress {
+    /// The bytes of file content copied so far. Skipped content does not count.
+    pub bytes: Arc<AtomicU64>,
+    /// Set this to make the operation fail. It does not interrupt a blocked stream.
+    pub cancelled: Arc<AtomicBool>,
+}
+
+impl Progress {
+    fn add_bytes(&self, bytes: u64) {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    fn check_cancelled(&self) -> Result<()> {
+        if self.cancelled.load(Ordering::Relaxed) { Err(Error::new("the operation was cancelled")) } else { Ok(()) }
+    }
+}
+
+/// Whether the source has writers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum Pass {
+    /// Files may change or vanish.
+    Live,
+    /// There are no writers, and the result is exact. A file that changes while it is read is an error.
+    Final,
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,11 @@
+//! Incremental copies of a tree: over a stream, or on one host.
+
+mod clone;
+pub(crate) mod protocol;
+mod receive;
+mod send;
+mod state;
+
+pub use clone::{clone_tree, supports_reflinks};
+pub use receive::receive_tree;
+pub use send::send_tree;

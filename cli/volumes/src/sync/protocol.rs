@@ -1,0 +1,119 @@
+//! The messages of a transfer.
+//!
+//! 1. The receiver sends the protocol version and the pass.
+//! 2. The sender lists its tree. The receiver creates and removes entries, and notes the files whose stamps it does not know.
+//! 3. The receiver requests those files, with the hashes of the blocks that it has. The sender sends the blocks that differ.
+//!
+//! Requests come in batches, each after [`Reply::NeedRequests`]. Only one side writes at a time, so full buffers cannot deadlock.
+
+use std::io::{self, BufReader, BufWriter, Read, Write};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use crate::error::{Error, Result, printable};
+use crate::frames::{read_frame, write_frame};
+use crate::tree::attributes::Attributes;
+use crate::tree::content::is_zero;
+use crate::tree::path::TreePath;
+use crate::tree::stamp::Stamp;
+use crate::tree::walk::Structure;
+
+pub(crate) const VERSION: u32 = 1;
+/// The smallest size at which BLAKE3 reaches its full speed.
+pub(super) const BLOCK_BYTES: usize = 16 << 10;
+pub(super) const HASH_BYTES: usize = blake3::OUT_LEN;
+const BUFFER_BYTES: usize = 128 << 10;
+
+/// From the receiver.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Request {
+    File(TreePath),
+    /// The block hashes of one segment of that file. Offsets ascend, and segments without data are left out.
+    Segment {
+        offset: u64,
+        hashes: ByteBuf,
+    },
+    Done,
+}
+
+/// From the sender.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Reply {
+    Structure(TreePath, Structure),
+    File {
+        path: TreePath,
+        size: u64,
+        stamp: Stamp,
+    },
+    EndOfList,
+    NeedRequests,
+    /// Consecutive blocks of the oldest unanswered file.
+    Blocks {
+        offset: u64,
+        data: ByteBuf,
+    },
+    /// With a stamp if a later pass may rely on it.
+    EndOfFile {
+        size: u64,
+        attributes: Attributes,
+        stamp: Option<Stamp>,
+    },
+    Vanished,
+    Done,
+    Failed(String),
+}
+
+/// The concatenated hashes of the blocks of `data`. Zeros hash to zeros, so holes need no stored hash.
+pub(super) fn hash_blocks(data: &[u8]) -> Vec<u8> {
+    let hash = |block| if is_zero(block) { [0; HASH_BYTES] } else { blake3::hash(block).into() };
+    data.chunks(BLOCK_BYTES).map(hash).collect::<Vec<_>>().into_flattened()
+}
+
+/// The length of the hashes of this many bytes.
+pub(super) fn hashes_length(bytes: u64) -> u64 {
+    bytes.div_ceil(BLOCK_BYTES as u64) * HASH_BYTES as u64
+}
+
+/// The streams to and from the peer.
+pub(super) struct Connection<'a> {
+    input: BufReader<&'a mut dyn Read>,
+    output: BufWriter<&'a mut dyn Write>,
+}
+
+impl<'a> Connection<'a> {
+    pub(super) fn new(input: &'a mut dyn Read, output: &'a mut dyn Write) -> Self {
+        Self {
+            input: BufReader::with_capacity(BUFFER_BYTES, input),
+            output: BufWriter::with_capacity(BUFFER_BYTES, output),
+        }
+    }
+
+    pub(super) fn queue(&mut self, message: &impl Serialize) -> Result<()> {
+        write_frame(&mut self.output, message).map_err(stream_error)
+    }
+
+    pub(super) fn send(&mut self, message: &impl Serialize) -> Result<()> {
+        self.queue(message)?;
+        self.output.flush().map_err(stream_error)
+    }
+
+    pub(super) fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
+        read_frame(&mut self.input).map_err(stream_error)
+    }
+}
+
+fn stream_error(error: io::Error) -> Error {
+    match error.kind() {
+        io::ErrorKind::InvalidData => protocol_error(&printable(&error.to_string())),
+        io::ErrorKind::UnexpectedEof => Error::retryable("the connection to the other node closed during the transfer"),
+        _ => Error::retryable(format!("the connection to the other node was lost: {error}")),
+    }
+}
+
+pub(super) fn protocol_error(reason: &str) -> Error {
+    Error::new(format!(
+        "invalid message in the volume transfer: {reason}; check that both nodes run the same version of skep"
+    ))
+}

@@ -1,0 +1,124 @@
+//! The state directory: what earlier passes have copied. Losing any of it only costs time.
+//!
+//! | file | content |
+//! |---|---|
+//! | `unchanged`, `updated` | the records of the files that the last pass skipped and wrote, each in walk order |
+//! | `DEVICE-INODE.hashes` | the block hashes of a large target file; valid only while a record says so |
+//!
+//! A file's record is dropped before its content changes, and is published again only once that content is complete.
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{BufWriter, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Context, Error, Result};
+use crate::frames::{FrameReader, write_frame};
+use crate::tree::inode::{Inode, if_present, open_root};
+use crate::tree::path::TreePath;
+use crate::tree::stamp::Stamp;
+
+pub(super) const UNCHANGED: &str = "unchanged";
+pub(super) const UPDATED: &str = "updated";
+
+/// Says that one version of a target file is a copy of one version of a source file.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) path: TreePath,
+    pub(super) source: Option<Stamp>,
+    pub(super) target: Stamp,
+    pub(super) has_hashes: bool,
+}
+
+/// The locked state directory.
+pub(super) struct State {
+    pub(super) path: PathBuf,
+    directory: File,
+    /// The lists of the previous pass, each with its next record.
+    previous: Vec<(Option<Record>, FrameReader<Record>)>,
+}
+
+impl State {
+    pub(super) fn open(path: &Path) -> Result<Self> {
+        DirBuilder::new().recursive(true).mode(0o700).create(path).context("create", path)?;
+        let directory = open_root(path)?;
+        match directory.try_lock() {
+            Err(TryLockError::WouldBlock) => {
+                return Err(Error::retryable("another copy of this volume is still running"));
+            }
+            result => result.context("lock", path)?,
+        }
+        let mut previous = Vec::new();
+        for list in [path.join(UNCHANGED), path.join(UPDATED)] {
+            if let Some(mut reader) = if_present(File::open(&list)).context("open", &list)?.map(FrameReader::new) {
+                previous.push((reader.read().ok().flatten(), reader));
+            }
+        }
+        Ok(Self { path: path.to_owned(), directory, previous })
+    }
+
+    /// The record of a file, if the target still has that stamp. Paths must ascend. A damaged list ends early.
+    pub(super) fn find_record(&mut self, path: &TreePath, target: Stamp) -> Option<Record> {
+        for (next, reader) in &mut self.previous {
+            while let Some(record) = next.take_if(|record| record.path <= *path) {
+                *next = reader.read().ok().flatten();
+                if record.path == *path && record.target == target {
+                    return Some(record);
+                }
+            }
+        }
+        None
+    }
+
+    pub(super) fn create_list(&self, name: &str) -> Result<RecordList> {
+        let path = self.path.join(name).with_extension("new");
+        Ok(RecordList { output: BufWriter::new(File::create(&path).context("create", &path)?), path })
+    }
+
+    pub(super) fn remove_list(&self, name: &str) -> Result<()> {
+        let path = self.path.join(name);
+        if_present(fs::remove_file(&path)).map(drop).context("remove", &path)
+    }
+
+    pub(super) fn sync_directory(&self) -> Result<()> {
+        self.directory.sync_all().context("flush", &self.path)
+    }
+
+    pub(super) fn open_hashes(&self, target: &Inode) -> std::io::Result<File> {
+        let (device, inode) = target.id();
+        File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(self.path.join(format!("{device}-{inode}.hashes")))
+    }
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        // Closing is not enough while a child that another thread has forked shares the descriptor.
+        let _ = self.directory.unlock();
+    }
+}
+
+/// A list that is being written under a temporary name.
+pub(super) struct RecordList {
+    path: PathBuf,
+    output: BufWriter<File>,
+}
+
+impl RecordList {
+    pub(super) fn push(&mut self, record: &Record) -> Result<()> {
+        write_frame(&mut self.output, record).context("write", &self.path)
+    }
+
+    pub(super) fn publish(mut self) -> Result<()> {
+        self.output
+            .flush()
+            .and_then(|()| fs::rename(&self.path, self.path.with_extension("")))
+            .context("write", &self.path)
+    }
+}

@@ -1,0 +1,157 @@
+//! Makes a tree match a list of entries in walk order: keeps what fits, creates what is missing, and removes the rest.
+
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use rustix::fs::{self, AtFlags, Mode};
+
+use super::attributes::Attributes;
+use super::cursor::Cursor;
+use super::inode::{Inode, create_file, create_special, list_descending, open_directory, remove_all};
+use super::path::TreePath;
+use super::walk::Structure;
+use crate::error::{Context, Result, invalid_data};
+
+/// A directory whose entries are still arriving.
+struct Level {
+    path: TreePath,
+    directory: File,
+    attributes: Attributes,
+    /// Existing names that the list has not reached yet, in descending order.
+    unvisited: Vec<OsString>,
+}
+
+/// The target tree. It never changes the content of a regular file: the caller does.
+pub(crate) struct Mirror {
+    cursor: Cursor,
+    stack: Vec<Level>,
+    previous: Option<TreePath>,
+    /// Existing inodes with several names that an entry has kept. A second entry must not share one by accident.
+    claimed: HashSet<(u64, u64)>,
+}
+
+impl Mirror {
+    pub(crate) fn new(root: File) -> Self {
+        Self { cursor: Cursor::new(root), stack: Vec::new(), previous: None, claimed: HashSet::new() }
+    }
+
+    /// Returns the regular file at `path`, which is new and empty if there was none.
+    pub(crate) fn add_file(&mut self, path: &TreePath) -> Result<Inode> {
+        let existing = self.advance(path)?;
+        let kept = self.keep_if(path, existing, |mirror, inode| Ok(inode.status.is_file() && mirror.claim(inode)));
+        let create = || Inode::new(create_file(parent(&self.stack)?, path.name())?);
+        kept.and_then(|kept| kept.map_or_else(create, Ok)).context("create", path)
+    }
+
+    pub(crate) fn add_structure(&mut self, path: &TreePath, structure: Structure) -> Result<()> {
+        let existing = self.advance(path)?;
+        self.create_structure(path, structure, existing).context("create", path)
+    }
+
+    /// Completes the directories that are still open.
+    pub(crate) fn finish(mut self) -> Result<()> {
+        parent(&self.stack).context("create", Path::new(""))?;
+        self.close_levels(0)
+    }
+
+    fn create_structure(&mut self, path: &TreePath, structure: Structure, existing: Option<Inode>) -> io::Result<()> {
+        match structure {
+            Structure::Directory(attributes) => {
+                let (directory, unvisited) = match self.keep_if(path, existing, |_, inode| Ok(inode.status.is_dir()))? {
+                    Some(Inode { handle, .. }) => list_descending(&handle).map(|names| (handle, names))?,
+                    None => {
+                        fs::mkdirat(parent(&self.stack)?, path.name(), Mode::RWXU)?;
+                        (open_directory(parent(&self.stack)?, path.name())?, Vec::new())
+                    }
+                };
+                self.stack.push(Level { path: path.clone(), directory, attributes, unvisited });
+            }
+            Structure::Special(special, attributes) => {
+                let fits = |mirror: &mut Self, inode: &Inode| {
+                    Ok(inode.special()?.as_ref() == Some(&special) && mirror.claim(inode))
+                };
+                let inode = match self.keep_if(path, existing, fits)? {
+                    Some(inode) => inode,
+                    None => create_special(parent(&self.stack)?, path.name(), &special)?,
+                };
+                attributes.apply(&inode.handle)?;
+            }
+            Structure::HardLink(first) => {
+                if first >= *path {
+                    return Err(out_of_order());
+                }
+                if self
+                    .keep_if(path, existing, |mirror, inode| Ok(mirror.cursor.open(&first)?.id() == inode.id()))?
+                    .is_none()
+                {
+                    let from = self.cursor.open_parent(&first)?;
+                    fs::linkat(from, first.name(), parent(&self.stack)?, path.name(), AtFlags::empty())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn claim(&mut self, inode: &Inode) -> bool {
+        inode.status.nlink() == 1 || self.claimed.insert(inode.id())
+    }
+
+    /// Returns the existing entry if it fits, and otherwise removes it.
+    fn keep_if(
+        &mut self,
+        path: &TreePath,
+        existing: Option<Inode>,
+        fits: impl FnOnce(&mut Self, &Inode) -> io::Result<bool>,
+    ) -> io::Result<Option<Inode>> {
+        match existing {
+            Some(inode) if !fits(self, &inode)? => {
+                remove_all(parent(&self.stack)?, path.name(), path.depth()).map(|()| None)
+            }
+            existing => Ok(existing),
+        }
+    }
+
+    /// Removes the entries between the previous path and this one. Returns what exists at this one.
+    fn advance(&mut self, path: &TreePath) -> Result<Option<Inode>> {
+        if self.previous.replace(path.clone()).is_some_and(|previous| previous >= *path) {
+            return Err(out_of_order()).context("create", path);
+        }
+        if path.depth() == 0 {
+            return self.cursor.open(path).map(Some).context("open", path);
+        }
+        self.close_levels(path.depth())?;
+        let level = self.stack.last_mut().filter(|level| path.parent() == Some(&level.path));
+        let level = level.ok_or_else(out_of_order).context("create", path)?;
+        while let Some(name) = level.unvisited.pop_if(|name| name.as_os_str() <= path.name()) {
+            if name == path.name() {
+                return Inode::open(&level.directory, &name).map(Some).context("open", path);
+            }
+            remove_all(&level.directory, &name, path.depth()).context("remove", &level.path.join(&name))?;
+        }
+        Ok(None)
+    }
+
+    fn close_levels(&mut self, depth: usize) -> Result<()> {
+        while let Some(Level { path, directory, attributes, unvisited }) =
+            self.stack.pop_if(|level| level.path.depth() >= depth)
+        {
+            for name in unvisited {
+                remove_all(&directory, &name, path.depth() + 1).context("remove", &path.join(&name))?;
+            }
+            attributes.apply(&directory).context("set the attributes of", &path)?;
+        }
+        Ok(())
+    }
+}
+
+fn parent(stack: &[Level]) -> io::Result<&File> {
+    stack.last().map(|level| &level.directory).ok_or_else(out_of_order)
+}
+
+fn out_of_order() -> io::Error {
+    invalid_data("the list of files is out of order, repeats a name or lacks a directory")
+}

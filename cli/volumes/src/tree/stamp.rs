@@ -1,0 +1,90 @@
+//! Decides when an unchanged inode number, size, mtime and ctime prove that a file is unchanged.
+//!
+//! | a change that leaves the times alone | defence |
+//! |---|---|
+//! | a second write in the same clock tick | the ctime must be older than [`SETTLE_TIME`] |
+//! | a buffered write that set the times and is still copying | seeking for data (ext4, btrfs) or reading (XFS) waits for its lock |
+//! | direct I/O in flight | only [`SETTLE_TIME`] |
+//! | a store to a mapped page that is already dirty | a flush write-protects the page, so the next store sets the times |
+//! | the same on tmpfs, which never flushes | only known file systems are trusted |
+//! | a power loss that keeps new data and old times | stamps include the boot ID |
+
+use std::fs::{File, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use super::attributes::nanoseconds;
+use super::content::{SEGMENT_BYTES, next_data};
+use crate::error::{Context, Result};
+
+/// Longer than the coarsest tick, which is a second on ext4 with small inodes.
+pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// The magic numbers of ext4, XFS and btrfs.
+const TRUSTED_FILE_SYSTEMS: [i64; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
+
+/// A hash that identifies one version of one file.
+pub(crate) type Stamp = u128;
+
+/// Computes stamps during one pass.
+pub(crate) struct Stamper {
+    boot: blake3::Hash,
+    /// The device that was flushed as a whole, and the latest ctime that had settled before that.
+    flushed: Option<(u64, i128)>,
+}
+
+impl Stamper {
+    pub(crate) fn new() -> Result<Self> {
+        let path = Path::new("/proc/sys/kernel/random/boot_id");
+        Ok(Self { boot: blake3::hash(&std::fs::read(path).context("read", path)?), flushed: None })
+    }
+
+    pub(crate) fn stamp(&self, status: &Metadata) -> Stamp {
+        self.hash(
+            status,
+            [status.len().cast_signed(), status.mtime(), status.mtime_nsec(), status.ctime(), status.ctime_nsec()],
+        )
+    }
+
+    /// A stamp that a new hard link does not change.
+    pub(crate) fn stamp_without_ctime(&self, status: &Metadata) -> Stamp {
+        self.hash(status, [status.len().cast_signed(), status.mtime(), status.mtime_nsec(), 0, 0])
+    }
+
+    /// A nonzero inode number that is unique across devices and boots.
+    pub(crate) fn unique_inode_number(&self, status: &Metadata) -> u64 {
+        (self.hash(status, [0; 5]) as u64).max(1)
+    }
+
+    fn hash(&self, status: &Metadata, fields: [i64; 5]) -> Stamp {
+        let mut hasher = blake3::Hasher::new_keyed(self.boot.as_bytes());
+        hasher.update([status.dev(), status.ino()].map(u64::to_le_bytes).as_flattened());
+        let hash = hasher.update(fields.map(i64::to_le_bytes).as_flattened()).finalize();
+        Stamp::from_le_bytes(std::array::from_fn(|index| hash.as_bytes()[index]))
+    }
+
+    /// Returns the stamp if every change that a following read misses will alter it. Call it before reading content and attributes.
+    pub(crate) fn reliable_stamp(&mut self, file: &File, status: &Metadata) -> io::Result<Option<Stamp>> {
+        let settled = jiff::Timestamp::now().as_nanosecond() - SETTLE_TIME.as_nanos().cast_signed();
+        let ctime = nanoseconds(status.ctime(), status.ctime_nsec());
+        if ctime > settled || !TRUSTED_FILE_SYSTEMS.contains(&rustix::fs::fstatfs(file)?.f_type) {
+            return Ok(None);
+        }
+        let is_flushed = self.flushed.is_some_and(|(device, until)| device == status.dev() && ctime <= until);
+        if !is_flushed {
+            if self.flushed.is_none() {
+                // Each fdatasync would flush the disk's cache, even for a clean file.
+                rustix::fs::syncfs(file)?;
+                self.flushed = Some((status.dev(), settled));
+            } else if status.len() >= SEGMENT_BYTES {
+                file.sync_data()?;
+            } else {
+                // Reading it again is cheaper than flushing it.
+                return Ok(None);
+            }
+        }
+        next_data(file, 0, status.len())?;
+        Ok(Some(self.stamp(status)))
+    }
+}
