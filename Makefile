@@ -22,7 +22,7 @@ BUILD := $(CARGO) build --locked --release
 LINTED := env RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.ci/rustc"
 TEST := $(LINTED) $(CARGO) test --locked --workspace --profile quick
 TOOLS := .ci/with-tools
-SCRIPTS := .ci/* cli/packaging/{cargo-for,dist,install.sh,notices} cli/packaging/deb/*.{postinst,postrm,prerm} vagrant/provision.sh
+SCRIPTS := .ci/* cli/packaging/{cargo-for,dist,install.sh,notices} cli/packaging/deb/*.{postinst,postrm,prerm} vagrant/provision.sh tests/clients/database.sh
 # Where Debian keeps nft, ipvsadm and mkfs.ext4; a plain `su` leaves it out.
 export PATH := $(PATH):/usr/sbin:/sbin
 
@@ -97,7 +97,7 @@ check: ## format, lints of Rust and shell, documentation; changes nothing
 audit: ## security advisories and licences of the dependencies; needs cargo-deny and the internet
 	$(CARGO) deny check
 
-bench: deps-bench build ## against docker, podman, crun and runc; a part: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, swarm, writes, failures, changes (of the data plane), traffic, churn, api
+bench: deps-bench build ## against docker, podman, crun and runc; a part: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, swarm, writes, failures, changes (of the data plane), traffic, churn, api, volumes (MIB=1024)
 	$(CARGO) build --locked -p skep-tests --bin skep-bench
 	$(BUILD) -p skep-cli -p skep-engine --example writes
 	@# Apart: the tests of net want another tokio, with which all else would be compiled again.

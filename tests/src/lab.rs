@@ -517,6 +517,23 @@ impl Node {
         Ok(())
     }
 
+    /// As [`Self::reboot`], but also kills every process of the node's containers, without notice to their shims.
+    ///
+    /// # Errors
+    /// As [`Self::reboot`].
+    pub fn crash(&self) -> Result<()> {
+        self.reboot()?;
+        let below = format!("{}/", self.cgroup_parent);
+        crate::wait_until(Duration::from_secs(60), "all containers to be gone", || {
+            let is_alive_here =
+                |pid: &i32| words(*pid, "cgroup").concat().contains(&below) && !words(*pid, "cmdline").is_empty();
+            let left: Vec<i32> = sweep::pids().into_iter().filter(is_alive_here).collect();
+            left.iter().for_each(|pid| _ = kill(Pid::from_raw(*pid), Signal::SIGKILL));
+            left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+        });
+        Ok(())
+    }
+
     fn agent_log(&self) -> PathBuf {
         self.home.join("agent.log")
     }

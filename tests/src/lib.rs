@@ -9,6 +9,7 @@
 #![allow(clippy::panic, reason = "an expectation that does not hold is a failed test, and says so where it was made")]
 
 pub mod api;
+pub mod database;
 pub mod dns;
 pub mod dockerd;
 pub mod golden;
@@ -23,9 +24,11 @@ pub mod pty;
 pub mod registry;
 pub mod releases;
 pub mod rogue;
+pub mod s3;
 pub mod skep;
 pub mod swarm;
 pub mod sweep;
+pub mod volumes;
 pub mod wait;
 
 pub use lab::{Lab, Node};

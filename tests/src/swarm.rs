@@ -71,6 +71,20 @@ pub fn join(manager: &Node, node: &Node, role: &str) -> crate::Finished {
     node.skep(&["swarm", "join", "--token", &token, "--advertise-addr", &own, &there])
 }
 
+/// The leader, as `node1` sees it, once every node is ready and every manager reachable.
+///
+/// # Panics
+/// When two minutes (stretched on slow machines) pass without it.
+#[track_caller]
+pub fn wait_leader(lab: &Lab) -> &Node {
+    wait_until(Duration::from_secs(120), "a leader and all nodes", || {
+        let listed = lab.node(1).skep(&["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"]);
+        let is_whole = listed.stdout.lines().all(|line| line.contains(" Ready") && !line.contains("Unreachable"));
+        let name = listed.stdout.lines().find_map(|line| line.strip_suffix(" Ready Leader"));
+        lab.nodes.iter().find(|node| is_whole && Some(node.name.as_str()) == name).ok_or(listed.to_string())
+    })
+}
+
 /// The tasks of `service` as `service ps` lists them, newest first within a slot.
 ///
 /// # Panics

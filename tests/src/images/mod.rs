@@ -2,6 +2,7 @@
 //!
 //! [`tutorial::all`] are the four the tutorial speaks of; the hostile ones are put together by the tests.
 
+pub mod databases;
 pub mod layer;
 pub mod tutorial;
 

@@ -60,7 +60,7 @@ pub fn busybox(tag: &str, format: Format) -> Result<Image> {
     Image::build("library/busybox", tag, format, &layers, &config)
 }
 
-fn busybox_layer(tag: &str, hard: bool, packing: Packing) -> Result<Layer> {
+pub(super) fn busybox_layer(tag: &str, hard: bool, packing: Packing) -> Result<Layer> {
     let mut layer = LayerBuilder::default();
     for (path, mode) in [
         ("bin/", 0o755),

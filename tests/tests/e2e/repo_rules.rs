@@ -63,12 +63,14 @@ fn crates_use_only_what_is_below_them() {
         ("cli/base", &["skep-cluster", "skep-common", "skep-image", "skep-net", "skep-runtime"]),
         ("cli/docker-types", &["skep-base", "skep-cluster", "skep-common", "skep-image"]),
         ("cli/buildkit", &["skep-base", "skep-common", "skep-image", "skep-runtime"]),
+        ("cli/volumes", &["skep-common", "skep-image"]),
         ("tests/support", &[]),
         (
             "cli/engine",
             &[
                 "skep-base",
                 "skep-buildkit",
+                "skep-volumes",
                 "skep-docker-types",
                 "skep-cluster",
                 "skep-common",
@@ -119,7 +121,7 @@ const LAYERS: [(&str, &str); 3] = [
     (
         "cli/engine",
         "time host ports filters mount release reconnect engine agent client convert advertised blobs logins log_details volumes \
-         networks images streams containers usage info nodes services compose executor stacks swarm events migrate uninstall",
+         networks images streams containers volume_data usage info nodes services compose maintenance swarm_volumes executor stacks swarm events migrate uninstall",
     ),
 ];
 

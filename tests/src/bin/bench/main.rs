@@ -5,7 +5,7 @@
 //! machine meets them all. `SKEP_BENCH_ROUNDS` sets how many. A contender that cannot be started here is left out, and the
 //! reason is printed. For `containers`, `SKEP_BENCH_PEERS` names those that take part besides skep, parted by commas;
 //! `SKEP_BENCH_BEFORE` is the path of another skep, which then takes part as `before`. `SKEP_BENCH_MIB` is how large the
-//! images and files of `images` are. With the name of a part as its argument it measures that alone.
+//! images and files of `images` and `volumes` are. With the name of a part as its argument it measures that alone.
 #![allow(clippy::print_stdout, reason = "this is a program for people")]
 
 mod api;
@@ -21,6 +21,7 @@ mod peers;
 mod services;
 mod stacks;
 mod traffic;
+mod volumes;
 mod writes;
 
 use std::process::Command;
@@ -35,7 +36,7 @@ use contender::Contender;
 type Part = (&'static str, fn(usize) -> Result<()>, usize);
 
 /// What can be measured by itself: its name, who does it, and in how many rounds unless somebody says otherwise.
-const PARTS: [Part; 11] = [
+const PARTS: [Part; 12] = [
     ("containers", containers::measure, 15),
     ("images", images::measure, 5),
     ("peers", peers::measure, 5),
@@ -47,6 +48,7 @@ const PARTS: [Part; 11] = [
     ("traffic", traffic::measure, 5),
     ("churn", churn::measure, 3),
     ("api", api::measure, 9),
+    ("volumes", volumes::measure, 3),
 ];
 
 fn main() -> Result<()> {

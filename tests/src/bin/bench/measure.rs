@@ -90,6 +90,15 @@ pub(crate) fn peak(command: &mut Command) -> Result<u64> {
     }
 }
 
+/// The sum of the peak memory of a process and of its living descendants, in bytes.
+pub(crate) fn peak_of_tree(pid: u32) -> u64 {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let children: String =
+        threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();
+    let below: u64 = children.split_whitespace().filter_map(|child| child.parse().ok()).map(peak_of_tree).sum();
+    below + told(&format!("/proc/{pid}/status"), "VmHWM:")
+}
+
 /// What a file of the kernel tells of memory, in bytes; 0 for a process that is gone.
 fn told(file: &str, name: &str) -> u64 {
     let text = fs::read_to_string(file).unwrap_or_default();
@@ -157,11 +166,12 @@ pub(crate) struct Table {
 impl Table {
     /// An empty table with a column for each contender.
     pub(crate) fn new(contenders: &[Contender]) -> Self {
-        Self {
-            names: contenders.iter().map(|contender| contender.name).collect(),
-            measures: Vec::new(),
-            cells: BTreeMap::new(),
-        }
+        Self::with_columns(contenders.iter().map(|contender| contender.name).collect())
+    }
+
+    /// An empty table with these columns.
+    pub(crate) fn with_columns(names: Vec<&'static str>) -> Self {
+        Self { names, measures: Vec::new(), cells: BTreeMap::new() }
     }
 
     /// Another value, in milliseconds.
@@ -199,7 +209,8 @@ impl Table {
         }
     }
 
-    fn median(&self, measure: &'static str, name: &'static str) -> Option<f64> {
+    /// The median of one cell.
+    pub(crate) fn median(&self, measure: &'static str, name: &'static str) -> Option<f64> {
         self.cells.get(&(measure, name)).map(|values| median(values))
     }
 }
