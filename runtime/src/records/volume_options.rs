@@ -36,6 +36,10 @@ impl VolumeMountSource {
         }
         let value = |name: &str| options.get(name).cloned().unwrap_or_default();
         let source = Self { kind: value("type"), device: value("device"), options: value("o") };
+        // Compose files make NFS optional with variables that may all be unset. Docker requires only the keys.
+        if options.contains_key("type") && options.contains_key("device") && options.values().all(String::is_empty) {
+            return Ok(None);
+        }
         if source.device.is_empty() {
             return invalid("missing required option: \"device\"".to_owned());
         }
@@ -125,6 +129,13 @@ mod tests {
     fn source(options: &[(&str, &str)]) -> Result<Option<VolumeMountSource>, String> {
         let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         VolumeMountSource::from_options(&options).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn empty_values_make_a_plain_volume() {
+        assert_eq!(source(&[("type", ""), ("o", ""), ("device", "")]), Ok(None));
+        assert!(source(&[("type", "nfs"), ("device", "")]).is_err());
+        assert!(source(&[("o", "")]).is_err());
     }
 
     #[test]
