@@ -133,6 +133,10 @@ pub(crate) fn unknown_volume_option_warnings(document: &Node) -> Vec<Warning> {
             if !option.is_empty() && !KNOWN.split(' ').any(|known| known == option) {
                 let message = format!("volume {text}: the unknown option {option:?} is ignored");
                 warnings.push(Warning { place: Some(volume.place.clone()), message });
+            } else if option == "Z" && !text.starts_with(['.', '/', '~']) {
+                let message =
+                    format!("volume {text}: \"Z\" is ignored: only a bind mount gets a private SELinux label");
+                warnings.push(Warning { place: Some(volume.place.clone()), message });
             }
         }
     }

@@ -61,6 +61,13 @@ fn forms_that_compose_accepts_are_accepted() {
 
     let unknown = with(&[("/p/compose.yaml", &web("volumes: ['/a:/a:roz']"))]).unwrap();
     assert!(unknown.warnings[0].message.contains("\"roz\" is ignored"));
+    let private = with(&[(
+        "/p/compose.yaml",
+        "services: {web: {image: a, volumes: ['a:/a:Z', 'a:/b:z', '/c:/c:Z']}}\nvolumes: {a: {}}",
+    )])
+    .unwrap();
+    assert_eq!(private.warnings.len(), 1);
+    assert!(private.warnings[0].message.starts_with("volume a:/a:Z: \"Z\" is ignored"));
     let volumes = &merged(&web("volumes: ['/one:/data/']"), &web("volumes: ['/two:/data']")).services["web"].volumes;
     assert_eq!(volumes.iter().map(|it| it.source.as_deref()).collect::<Vec<_>>(), [Some("/two")]);
 }
