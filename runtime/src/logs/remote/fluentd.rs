@@ -120,9 +120,13 @@ impl Fluentd {
 fn parse_address(text: Option<&str>) -> Result<Address> {
     let text = text.unwrap_or("127.0.0.1");
     let invalid = || Error::InvalidConfig(format!("invalid fluentd-address {text}"));
-    let host = |place: &str| Host::parse(place, Some(PORT)).ok_or_else(invalid);
+    let host = |place: &str| {
+        let default_host = if place.rfind(':') == Some(0) { "127.0.0.1" } else { "" };
+        Host::parse(&format!("{default_host}{place}"), Some(PORT)).ok_or_else(invalid)
+    };
     match text.split_once("://") {
         None => host(text).map(Address::Tcp),
+        Some(("tcp", place)) if place.starts_with(':') => host(place).map(Address::Tcp),
         Some(("tls", place)) => host(place).map(Address::Tls),
         Some(_) => match Address::parse("fluentd-address", text, Some(PORT))? {
             address @ (Address::Tcp(_) | Address::Unix(_)) => Ok(address),
@@ -249,6 +253,9 @@ mod tests {
         let host = |name: &str, port| Address::Tcp(Host { name: name.to_owned(), port });
         assert_eq!(fluentd(&[]).address, host("127.0.0.1", 24224));
         assert_eq!(fluentd(&[("fluentd-address", "log:1")]).address, host("log", 1));
+        for address in [":24225", "tcp://:24225"] {
+            assert_eq!(fluentd(&[("fluentd-address", address)]).address, host("127.0.0.1", 24225));
+        }
         assert_eq!(
             fluentd(&[("fluentd-address", "tls://log")]).address,
             Address::Tls(Host { name: "log".to_owned(), port: 24224 })

@@ -119,6 +119,10 @@ impl Driver for Syslog {
     }
 
     fn send(&self, connection: &mut Connection, message: &Message<'_>) -> io::Result<()> {
+        // Docker skips empty lines.
+        if message.text.is_empty() {
+            return Ok(());
+        }
         connection.send(self.format_message(message, TimeZone::system(), std::process::id()).as_bytes())
     }
 }
@@ -133,6 +137,19 @@ mod tests {
     fn said(options: &[(&str, &str)]) -> String {
         let Ok(Remote::Syslog(syslog)) = remote("syslog", options) else { return String::new() };
         syslog.format_message(&message("hello"), TimeZone::UTC, 7)
+    }
+
+    #[test]
+    fn empty_lines_are_not_sent() {
+        let Ok(Remote::Syslog(syslog)) = remote("syslog", &[]) else { unreachable!() };
+        let (sender, receiver) = std::os::unix::net::UnixDatagram::pair().unwrap();
+        let mut connection = Connection::Datagrams(sender);
+        for text in ["", "hello"] {
+            syslog.send(&mut connection, &message(text)).unwrap();
+        }
+        let mut buffer = [0; 256];
+        let length = receiver.recv(&mut buffer).unwrap();
+        assert!(buffer[..length].ends_with(b": hello\n"));
     }
 
     #[test]
