@@ -60,6 +60,12 @@ impl BuildImage {
 
     /// The images that the Dockerfile names; none where it is not on this machine.
     pub fn base_images(&self) -> BTreeSet<String> {
+        let arguments: Vec<&str> = self.values("build-arg").collect();
+        self.read_dockerfile().map(|text| bases::parse_base_images(&text, &arguments)).unwrap_or_default()
+    }
+
+    /// The text of the Dockerfile, if it is a regular file on this machine.
+    pub fn read_dockerfile(&self) -> Option<String> {
         let context = Path::new(&self.context);
         let mut places: Vec<PathBuf> =
             self.values("file").flat_map(|file| [PathBuf::from(file), context.join(file)]).collect();
@@ -67,8 +73,6 @@ impl BuildImage {
             places.extend(["Containerfile", "Dockerfile"].map(|name| context.join(name)));
         }
         // A pipe can be read once, which is for buildah to do.
-        let text = places.iter().filter(|path| path.is_file()).find_map(|path| fs::read_to_string(path).ok());
-        let arguments: Vec<&str> = self.values("build-arg").collect();
-        text.map(|text| bases::parse_base_images(&text, &arguments)).unwrap_or_default()
+        places.iter().filter(|path| path.is_file()).find_map(|path| fs::read_to_string(path).ok())
     }
 }

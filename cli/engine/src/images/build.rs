@@ -9,6 +9,7 @@
 mod cache;
 mod cancel;
 mod ignore_file;
+mod instructions;
 mod logins;
 mod steps;
 mod version;
@@ -120,6 +121,7 @@ impl Engine {
                 format!("build steps cannot join the network {network}: use --network host and a published port");
             return Err(Error::new(ErrorKind::NotSupported, message));
         }
+        instructions::reject_unknown(request)?;
         place.logins = request.logins.as_deref().map(AuthFile::create).transpose()?;
         if !request.pull {
             request.base_images().iter().try_for_each(|name| place.import_base_image(runtime, name, request))?;
