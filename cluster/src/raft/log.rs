@@ -30,6 +30,7 @@ use super::snapshot::SnapshotFile;
 use super::{DiskKey, RaftError, RaftId, TypeConfig};
 use crate::api::{LogPosition, StoreTransaction};
 use crate::env::spawn_with_result_channel;
+use crate::store::View;
 
 /// Entries of so many bytes, before they are encoded, are one record when the log is rewritten.
 const REWRITE_BYTES_MAX: usize = 16 << 20;
@@ -158,6 +159,23 @@ impl Log {
         let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
         let time_ns = memory.entries.values().rev().find_map(proposal_time_ns).unwrap_or_default();
         Some(LogPosition { term: last.leader_id.term, leader: last.leader_id.node_id, index: last.index, time_ns })
+    }
+
+    /// Applies the entries that `view` lacks, committed or not, up to the first that this release cannot read.
+    pub(super) fn replay_onto(&self, view: &mut View) {
+        let pending: Vec<LogEntry> = {
+            let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
+            memory
+                .entries()
+                .filter(|entry| view.version_at_log_index(entry.log_id.index) > view.version())
+                .cloned()
+                .collect()
+        };
+        for entry in &pending {
+            if super::machine::apply_entry(view, entry).is_err() {
+                break;
+            }
+        }
     }
 
     /// Writes the whole file anew, sealed with the newest key. Blocking.

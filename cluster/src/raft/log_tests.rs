@@ -62,6 +62,19 @@ async fn written(path: &Path, count: u64) -> usize {
     begin
 }
 
+#[tokio::test]
+async fn uncommitted_entries_are_replayed_onto_a_view() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = open(&directory.path().join("log")).unwrap();
+    let task = crate::model::Task { id: "t".into(), ..Default::default() };
+    let transaction = StoreTransaction { actions: vec![crate::store::create(task)], ..Default::default() };
+    let payload = EntryPayload::Normal(Transaction(transaction.encode_to_vec().into()));
+    log.write_and_publish_record(Record::Append(vec![entry(0), Entry { payload, ..entry(1) }])).await.unwrap();
+    let mut view = View::default();
+    log.replay_onto(&mut view);
+    assert_eq!((view.tasks().len(), view.version()), (1, 1));
+}
+
 /// One entry, and behind it a record of many sectors. Where that begins.
 async fn written_long(path: &Path) -> usize {
     written(path, 1).await;

@@ -245,6 +245,13 @@ impl RaftNode {
         PositionResponse { leads: self.leadership.borrow().leading, newest: self.log.last_entry_position() }
     }
 
+    /// The state at the end of the log, including entries that may never commit. For display only.
+    pub(crate) fn uncommitted_view(&self) -> View {
+        let mut view = Arc::unwrap_or_clone(self.view());
+        self.log.replay_onto(&mut view);
+        view
+    }
+
     /// The members, by number.
     pub(crate) fn members(&self) -> Vec<Member> {
         members(&self.raft.metrics().borrow())

@@ -7,7 +7,6 @@ use super::ActiveNode;
 use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::api::{ManagerPeer, ManagerPosition, PositionRequest, PositionResponse};
 use crate::model::{Node, NodeRole};
-use crate::store::Store;
 
 impl ActiveNode {
     /// Queries every manager's Raft log position, this one first. `None` if this node is a worker.
@@ -35,7 +34,8 @@ impl ActiveNode {
         let others = join_all(asked).await;
         let mut all = vec![to_manager_position(own, position)];
         all.extend(others);
-        if let Some(view) = raft.map(|raft| raft.view()) {
+        // A manager that restarted without a quorum has applied nothing since its snapshot.
+        if let Some(view) = raft.map(|raft| raft.uncommitted_view()) {
             for manager in &mut all {
                 let node = view.nodes().get(manager.node_id.as_str());
                 manager.hostname = node.map(|node| Node::hostname(node).to_owned()).unwrap_or_default();
