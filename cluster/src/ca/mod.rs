@@ -71,7 +71,7 @@ pub enum CaError {
     /// An unlock key that is not one, or not the one with which the files were sealed. Docker's words.
     #[error(
         "swarm could not be unlocked: invalid key provided: run \"skep swarm unlock-key\" on a running manager to \
-         get the key"
+         get the key. A manager that was down during a key rotation needs the previous key"
     )]
     UnlockKey,
     /// A root certificate or key that the swarm cannot go over to.

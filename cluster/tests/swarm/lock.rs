@@ -77,6 +77,7 @@ async fn a_locked_manager_does_nothing_before_it_has_its_key() {
     for wrong in ["", &key[..20], &format!("SWMKEY-1-{}", &other[..43])] {
         let refused = unlock(&node, wrong).await.unwrap_err();
         assert!(refused.message().starts_with("swarm could not be unlocked: invalid key provided: "), "{wrong}");
+        assert!(refused.message().contains("needs the previous key"), "{wrong}");
         assert_eq!(refused.kind(), ErrorKind::BadArgument);
     }
     unlock(&node, &key).await.unwrap();
