@@ -60,7 +60,7 @@ pub(super) fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
     let placement = spec.task.as_ref().and_then(|task| task.placement.as_ref());
     let reason = match port {
         _ if spec.task.as_ref().is_some_and(|task| task.single) => "--single".to_owned(),
-        Some(port) => format!("host port {}, which a node has once", port.published_port),
+        Some(port) => format!("host port {}, which only one task per node can use", port.published_port),
         None if placement.is_some_and(|placement| placement.max_replicas_per_node > 0) => {
             "--replicas-max-per-node once all places on the nodes are taken".to_owned()
         }
@@ -151,7 +151,10 @@ mod tests {
         };
         assert_eq!(start_first_warning(&spec(update, port.clone())), None);
         update.set_order(UpdateOrder::StartFirst);
-        assert!(start_first_warning(&spec(update, port.clone())).is_some_and(|words| words.contains("host port 8080")));
+        assert!(
+            start_first_warning(&spec(update, port.clone()))
+                .is_some_and(|words| words.contains("host port 8080, which only one task"))
+        );
         let mut spec = spec(update, PortConfig { published_port: 0, ..port });
         assert_eq!(start_first_warning(&spec), None);
         spec.task.get_or_insert_default().placement.get_or_insert_default().max_replicas_per_node = 1;

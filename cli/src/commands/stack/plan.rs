@@ -134,17 +134,19 @@ fn format_plan_summary(plan: &Plan) -> String {
     let count = |action: Action| plan.steps.iter().filter(|step: &&Step| step.action == action).count();
     match plan.is_empty() {
         true if plan.stack.is_empty() => format!("Nothing changes: {} is as it would be.", plan.unchanged.join(", ")),
+        true if plan.unchanged.len() == 1 => "Nothing changes: 1 service is as its file says.".to_owned(),
         true => format!("Nothing changes: {} services are as their file says.", plan.unchanged.len()),
         false if plan.refusals() > 0 => {
             format!("Nothing will be done: the swarm will refuse {} of the steps.", plan.refusals())
         }
         false => format!(
-            "{} to create, {} to change in place, {} to change with new tasks, {} to remove; {} services stay as they are.",
+            "{} to create, {} to change in place, {} to change with new tasks, {} to remove; {} {}.",
             count(Action::Create),
             count(Action::Update),
             count(Action::Replace),
             count(Action::Remove),
-            plan.unchanged.len()
+            plan.unchanged.len(),
+            if plan.unchanged.len() == 1 { "service stays as it is" } else { "services stay as they are" }
         ),
     }
 }
@@ -154,6 +156,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn one_service_is_singular() {
+        let mut plan = Plan::default();
+        plan.stack.push_str("shop");
+        plan.unchanged.push("shop_web".to_owned());
+        assert_eq!(format_plan_summary(&plan), "Nothing changes: 1 service is as its file says.");
+    }
 
     #[test]
     fn it_is_said_how_tasks_are_replaced() {
