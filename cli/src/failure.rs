@@ -1,11 +1,16 @@
 //! Error messages and exit codes of failed commands.
 
 use std::fmt;
+use std::time::Duration;
 
 use skep_common::parallel;
 
+use crate::context::{self, Node};
+
 /// How many containers are processed concurrently.
 const CONCURRENCY: usize = 50;
+/// How long an error message waits for the swarm to supply a hint.
+const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An error with a custom message or exit code.
 #[derive(Debug)]
@@ -44,6 +49,27 @@ pub(crate) fn to_run_command_failure(command: &str, error: &anyhow::Error) -> an
     };
     let message = format!("skep: {}\n\nRun 'skep {command} --help' for more information", format_error_chain(error));
     Failure { message, code }.into()
+}
+
+/// Adds a line to "No such container" if this node is a manager and a service has that name.
+pub(crate) fn add_service_hint(node: &Node, error: anyhow::Error) -> anyhow::Error {
+    let name = match error.chain().find_map(as_runtime_error) {
+        Some(skep_runtime::Error::NoSuchContainer(name)) => Some(name.clone()),
+        _ => None,
+    };
+    let Some(name) = name.filter(|name| node.engine().is_in_swarm() && is_service(node, name)) else { return error };
+    let Failure { message, code } = to_printable_failure(&error);
+    let hint = format!("{name} is a service: use 'skep service', for example 'skep service logs {name}'");
+    Failure { message: format!("{message}\n{hint}"), code }.into()
+}
+
+fn is_service(node: &Node, name: &str) -> bool {
+    let look_up = async {
+        let swarm = node.engine().swarm().await?;
+        let service = swarm.service(name).await?;
+        anyhow::Ok(service.name() == name)
+    };
+    context::block_on_current_thread(async { tokio::time::timeout(HINT_TIMEOUT, look_up).await? }).unwrap_or(false)
 }
 
 /// The kind of the engine error in the chain, if any.

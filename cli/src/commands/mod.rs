@@ -38,7 +38,7 @@ use crate::args::container::Command as OfContainer;
 use crate::args::image::Command as OfImage;
 use crate::args::{Cli, Command, system, usage};
 use crate::context::Node;
-use crate::{defaults, docker_host, logging, rootless, traces};
+use crate::{defaults, docker_host, failure, logging, rootless, traces};
 
 /// Sets up logging and the node, and runs the parsed command.
 pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
@@ -69,7 +69,7 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
     }
     logging::init_stderr_logging(&level)?;
     defaults::fill_unset_flags(&mut command)?;
-    run_command(&node, command)
+    run_command(&node, command).map_err(|error| failure::add_service_hint(&node, error))
 }
 
 /// A panic aborts, and a core dump would put the secrets and keys in memory on the disk. Containers have limits of their own.

@@ -82,6 +82,7 @@ fn what_does_not_get_on_is_told() {
     let one = lab.node(1);
     swarm::form(&lab, 1);
     one.skep(&["service", "create", "-d", "--name", "loop", "--restart-delay", "4s", "busybox", "false"]).ok();
+    one.skep(&["logs", "loop"]).fails_saying(1, &["No such container: loop", "loop is a service"]);
     one.skep(&["service", "create", "-d", "--name", "web", "nginx"]).ok();
     wait_running(one, "web", 1);
     one.skep(&[
