@@ -355,7 +355,7 @@ fn check_request_size(method: &str, bytes: usize) -> Result<(), Error> {
         return Ok(());
     }
     Err(Error::bad_argument(format!(
-        "cannot {}: what is asked for has {bytes} bytes, and may have at most {REQUEST_BYTES_MAX}: keep what is large in an \
+        "cannot {}: the request has {bytes} bytes, and may have at most {REQUEST_BYTES_MAX}: put large data in an \
          image or a volume",
         method.replace('_', " ")
     )))

@@ -258,7 +258,10 @@ async fn submit_until_resolved(
     loop {
         match store.submit(transaction.clone()).await {
             Err(error @ ProposeError::NoQuorum) => {
-                tracing::warn!(error = format_error_chain(&error), "decision not committed yet")
+                tracing::warn!(
+                    error = format_error_chain(&error),
+                    "no quorum to commit the reconciler's changes; retrying"
+                )
             }
             settled => return settled,
         }
@@ -287,7 +290,7 @@ async fn commit_decision(
                 }
             }
             Err(ProposeError::Conflict(error)) => {
-                tracing::debug!(error = format_error_chain(&error), "deciding again");
+                tracing::debug!(error = format_error_chain(&error), "write conflict; reconciling again");
                 return CommitOutcome::Smaller;
             }
             Err(ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) if units > 1 => return CommitOutcome::Smaller,
@@ -300,7 +303,7 @@ async fn commit_decision(
                 );
             }
             Err(error @ (ProposeError::NoQuorum | ProposeError::NotLeader { .. } | ProposeError::Full(_))) => {
-                tracing::warn!(error = format_error_chain(&error), "decision not committed");
+                tracing::warn!(error = format_error_chain(&error), "cannot commit the reconciler's changes");
                 return CommitOutcome::Retry;
             }
             Err(error @ ProposeError::Stopped(_)) => {

@@ -12,9 +12,8 @@
 //!                   store            blobs, layers, names; shared by many processes
 //! ```
 //!
-//! This crate knows nothing of containers, networks or clusters, prints nothing, and starts no program but those that keep a
-//! user's credentials for docker.
-//! Everything from a registry is hostile until verified: sizes, digests, names inside archives.
+//! This crate knows nothing of containers, networks or clusters, prints nothing, and starts no program but Docker
+//! credential helpers. Everything from a registry is hostile until verified: sizes, digests, names inside archives.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 

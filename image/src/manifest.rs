@@ -1,8 +1,8 @@
 //! Manifests and indexes: which blobs an image is made of.
 //!
-//! OCI image specification, `manifest.md` and `image-index.md`, and Docker's schema 2 of the same shape,
-//! read with oci-client's types. A document that could be read as both is refused (CVE-2021-41190), as are the limits below exceeded.
-//! Called by the pull with bytes whose digest is already verified, and by the store with its own.
+//! OCI image specification, `manifest.md` and `image-index.md`, and Docker's schema 2 of the same shape, read with
+//! oci-client's types. A document that could be read as both is refused (CVE-2021-41190), as is one that exceeds the
+//! limits below. Called by the pull with bytes whose digest is already verified, and by the store with its own.
 
 use std::collections::BTreeMap;
 

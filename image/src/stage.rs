@@ -113,7 +113,7 @@ impl<R: Read> Read for LayerStream<R> {
                     self.consumed.store(self.received, Ordering::Relaxed);
                     return Ok(count);
                 }
-                Err(error) => (io::Error::other("the copy cannot be written"), StageError::Store(error)),
+                Err(error) => (io::Error::other("cannot write the layer's blob to disk"), StageError::Store(error)),
             },
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Err(error),
             Err(error) => (io::Error::new(error.kind(), error.to_string()), StageError::Read(error)),

@@ -122,7 +122,7 @@ pub enum Error {
         container: String,
     },
     /// An intent contradicts itself.
-    #[error("invalid network intent of {subject}: {reason}")]
+    #[error("invalid network configuration of {subject}: {reason}")]
     InvalidIntent {
         /// Sandbox, network or service the error is about.
         subject: String,
@@ -141,7 +141,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The overlay is not part of this node's applied intent.
-    #[error("overlay network {network} is not on this node: it appears when the node is given a task of it")]
+    #[error("overlay network {network} is not on this node: it appears when the node is assigned a task that uses it")]
     OverlayNotHere {
         /// The overlay's id.
         network: String,

@@ -3,28 +3,28 @@
 //! ```text
 //! ROOT/networks/<id>.json        definitions of bridge networks; survive a reboot
 //! ROOT/networks/.lock
-//! ROOT/networks/.checksums       there once something below the overlays was found to spoil checksums
+//! ROOT/networks/.checksums       marker: the underlay corrupts checksums
 //! RUN_ROOT/net/sandboxes/<id>.json   what each container asked for and got
-//! RUN_ROOT/net/known.json        what one list has read of them, for the next
-//! RUN_ROOT/net/landmarks.json    by what a command tells that nothing is damaged
+//! RUN_ROOT/net/known.json        cache of the sandbox records
+//! RUN_ROOT/net/landmarks.json    fingerprint for detecting external changes
 //! RUN_ROOT/net/node.json         the node intent applied last; node.amended: the endpoints that have changed since
-//! RUN_ROOT/net/brief.json        the same without endpoints and services, for who needs no more
-//! RUN_ROOT/net/outcomes.json     what has become of each of the swarm's networks, for who waits for one
+//! RUN_ROOT/net/brief.json        the same without endpoints and services
+//! RUN_ROOT/net/outcomes.json     setup result of each swarm network
 //! RUN_ROOT/net/forwarding        there while forwarding is switched on for containers; -ipv6: that of IPv6
-//! RUN_ROOT/net/unguarded         there once the kernel has refused rules for bridges
-//! RUN_ROOT/net/warned            there once somebody was told of what keeps containers' traffic back
-//! RUN_ROOT/net/untimed           there once it has refused time-outs of single services
+//! RUN_ROOT/net/unguarded         marker: the kernel rejected bridge rules
+//! RUN_ROOT/net/warned            marker: the user was warned about blocked container traffic
+//! RUN_ROOT/net/untimed           marker: the kernel rejected per-service timeouts
 //! RUN_ROOT/net/.lock             held over every change of sandboxes, node and kernel
 //! RUN_ROOT/net/.waiting          shared by those who wait for that lock
 //! RUN_ROOT/net/.leaving          held by the one container that may wait for it in order to leave its networks; .joining: to join
-//! RUN_ROOT/net/uplink.json       the program that leads an ordinary user's containers out; .uplink: its lock
+//! RUN_ROOT/net/uplink.json       the rootless uplink process (pasta or slirp4netns); .uplink: its lock
 //! RUN_ROOT/netns/<name>          bind-mounted network namespaces
 //! RUN_ROOT/dns/<network>.json    DNS records, read by the shims; <network>.amended: those that have changed since
 //! ```
 //!
-//! Invariants: a file is replaced by rename, never edited; it is written before the kernel is
-//! changed, so that after a kill at any instruction the next command finds what to repair. Only where a
-//! container's names are answered is written afterwards: that depends on what the kernel takes.
+//! Invariants: a file is replaced by rename, never edited; it is written before the kernel is changed, so that after a
+//! kill at any instruction the next command finds what to repair. Only a container's DNS redirect is recorded
+//! afterwards, because it depends on what the kernel accepts.
 
 use std::fs;
 use std::io;

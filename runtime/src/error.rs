@@ -92,12 +92,12 @@ pub enum Error {
     NotPaused(String),
     /// What its files in memory hold was not handed over.
     #[error(
-        "container {0} has secrets or configs of the swarm, which are on no disk: only its service can start it, with \
-         `skep service update --force`"
+        "container {0} has secrets or configs of the swarm, which are kept only in memory: only its service can \
+         start it, with `skep service update --force`"
     )]
     FilesMissing(String),
     /// A task's container that has run is to run again, beside the one that takes its place.
-    #[error("container {0} is a task of the swarm, which runs once: `skep service update --force` has it replaced")]
+    #[error("container {0} is a task of the swarm, which runs once: `skep service update --force` replaces it")]
     TaskRunsOnce(String),
     /// An update gives a restart policy to a container that has `--rm`.
     #[error("Restart policy cannot be updated because AutoRemove is enabled for the container")]

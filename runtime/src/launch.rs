@@ -117,7 +117,7 @@ pub(crate) struct DnsSettings {
     pub(crate) record_files: Vec<PathBuf>,
     /// Upstream servers for other names; none if this is empty and `host_servers` is false.
     pub(crate) servers: Vec<SocketAddr>,
-    /// /// Use the servers in the host's resolv.conf.
+    /// Use the servers in the host's resolv.conf.
     pub(crate) host_servers: bool,
     /// What other containers are called here, by these names, and everywhere.
     #[serde(default)]

@@ -4,13 +4,12 @@
 //! cli, swarm executor ──→ Runtime ── create ─→ files below ROOT and RUN_ROOT
 //!                            │                        ▲
 //!                            ├── start ─→ shim ───────┘ state.json, log
-//!                            │              │ └─ kernel: namespaces, mounts, cgroups, last mile
+//!                            │              │ └─ kernel: namespaces, mounts, cgroups, pre-exec setup
 //!                            └── stop, attach, wait … ─→ shim.sock
 //! ```
 //!
-//! There is no daemon: every method of [`Runtime`] works on the state on disk, under locks, and
-//! talks to the one shim of the container. See [`Roots`] for what is where, and `heal` for what
-//! happens after a kill.
+//! There is no daemon: every method of [`Runtime`] works on the state on disk, under locks, and talks to the one shim
+//! of the container. See [`Roots`] for the directory layout, and `lifecycle::recovery` for crash recovery.
 //!
 //! What `cli` and its engine use is exported at this level, in [`config`], in [`state`] and in [`rootless`]. [`kernel`]
 //! is public for callers that want a container without records or shim, such as its own tests.

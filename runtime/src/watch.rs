@@ -1,6 +1,6 @@
 //! Waiting for files of a container to change, by inotify(7).
 //!
-//! Used by readers of logs and of state. What is seen is a hint: the reader looks for itself.
+//! Used by readers of logs and of state. A notification is only a hint: the reader checks the file itself.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;

@@ -76,7 +76,7 @@ async fn connect_to_ssh_agent(socket: &Path) -> Result<UnixStream> {
 async fn read_agent_message(source: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let length = source.read_u32().await?;
     let size = usize::try_from(length).ok().filter(|size| *size <= MESSAGE_BYTES_MAX);
-    let size = size.ok_or_else(|| io::Error::other("a message of the ssh agent is too long"))?;
+    let size = size.ok_or_else(|| io::Error::other("an SSH agent message exceeds the size limit"))?;
     let mut message = length.to_be_bytes().to_vec();
     message.resize(message.len() + size, 0);
     source.read_exact(&mut message[size_of::<u32>()..]).await?;

@@ -28,7 +28,7 @@ pub enum CertificateError {
         source: std::io::Error,
     },
     /// None can be made for these names.
-    #[error("cannot make a certificate for {0}")]
+    #[error("cannot generate a TLS certificate for {0}")]
     Make(String, #[source] rcgen::Error),
 }
 

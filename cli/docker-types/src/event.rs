@@ -1,4 +1,4 @@
-//! Events: one object for each in the answer to `GET /events`.
+//! Docker API type for one event in the response of `GET /events`.
 
 use std::collections::BTreeMap;
 

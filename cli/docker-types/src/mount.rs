@@ -1,4 +1,4 @@
-//! A mount, as requests for containers and for services carry it alike.
+//! Docker API type for a mount, shared by container and service requests.
 
 use std::collections::BTreeMap;
 

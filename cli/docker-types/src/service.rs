@@ -1,7 +1,7 @@
 //! Services: `GET /services`, `GET /services/ID`, and the body of `POST /services/create` and `/services/ID/update`.
 //!
-//! What skep's swarm does not have (plugins) is read and written all the same; a request that
-//! asks for it is refused where it is turned into the swarm's own specification.
+//! Unsupported fields (plugins) are still deserialized and serialized. A request that sets them is rejected when it is
+//! converted to the swarm's specification.
 
 use std::collections::BTreeMap;
 

@@ -286,7 +286,7 @@ pub(crate) fn to_update_request(
 fn check_template(kind: BlobKind, data: &[u8]) -> Result<()> {
     let lookups = LOOKUPS.map(|name| (name, Box::new(|_: &str| Ok(String::new())) as Lookup));
     let text =
-        std::str::from_utf8(data).map_err(|_| Error::bad_argument(format!("a {kind} template has to be text")))?;
+        std::str::from_utf8(data).map_err(|_| Error::bad_argument(format!("a {kind} template must be UTF-8 text")))?;
     match (template::compile_with_lookups(text, lookups.into()), kind) {
         (Ok(_), _) => Ok(()),
         (Err(words), BlobKind::Config) => Err(Error::bad_argument(words)),

@@ -78,7 +78,7 @@ fn listen_tcp(address: SocketAddr, own: &str, args: &Dashboard) -> Result<Dashbo
         bail!("--group is for a unix socket: over TCP, the token controls access");
     }
     let listener = TcpListener::bind(address).with_context(|| format!("cannot listen on tcp://{address}"))?;
-    let reached = reachable_address(listener.local_addr().context("a socket has no address")?, own);
+    let reached = reachable_address(listener.local_addr().context("cannot get the listening socket's address")?, own);
     let shown = match (&args.tlscert, &args.tlskey) {
         (Some(certificate), Some(key)) => Some(Certificate::read(certificate, key)?),
         (None, None) if address.ip().is_loopback() => None,

@@ -11,7 +11,7 @@ use crate::model::{
 
 /// An incremental update does not match the current set; the session must be restarted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("assignments for set {expected} cannot be applied to set {present}")]
+#[error("assignment update is out of sequence: it applies to set {expected}, but this node has set {present}")]
 pub(crate) struct OutOfSequence {
     /// What the message applies to.
     pub expected: String,

@@ -41,7 +41,7 @@ const BUSY_LOOP_DELAY: Duration = Duration::from_millis(10);
 /// Status error of a single-instance task that was stopped because its lease expired.
 const LEASE_EXPIRED_MESSAGE: &str = "stopped: no manager was reachable, and another task may have taken its place";
 
-/// Status error of a task whose `run_post_start_hooks` hooks are still running. They have no timeout.
+/// Status error of a task whose `post_start` hooks are still running. They have no timeout.
 const HOOKS_PENDING_MESSAGE: &str = "its post_start hooks have not ended yet";
 
 /// What the managers want of a task.
@@ -259,7 +259,8 @@ impl TaskManager {
         }
         let telling = self.controller.lease(self.shared.lease.time_until_shim_deadline());
         let told = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, telling).await;
-        match told.unwrap_or_else(|_| Err(ExecutorError::Temporary("its shim does not answer".to_owned()))) {
+        match told.unwrap_or_else(|_| Err(ExecutorError::Temporary("the container's shim does not answer".to_owned())))
+        {
             Ok(()) => {
                 self.leased = Some(renewals);
                 if self.task.status.single_since != self.task.single_since {
@@ -400,7 +401,9 @@ impl TaskManager {
         }
         match outcome {
             Ok(()) => true,
-            Err(error) if error.is_retryable() => self.report_error_and_back_off("trying again", &error).await,
+            Err(error) if error.is_retryable() => {
+                self.report_error_and_back_off("task operation failed; retrying", &error).await
+            }
             // If the container has exited by itself, its exit status is reported instead.
             Err(_) if self.controller.observe().await.is_ok_and(|seen| !seen.running) => true,
             Err(error) => self.stop_container_and_fail_task(observed, "starting", error.to_string()).await,
@@ -455,7 +458,9 @@ impl TaskManager {
     ) -> bool {
         match outcome {
             Ok(()) => true,
-            Err(error) if error.is_retryable() => self.report_error_and_back_off("trying again", &error).await,
+            Err(error) if error.is_retryable() => {
+                self.report_error_and_back_off("task operation failed; retrying", &error).await
+            }
             Err(error) => {
                 let (state, message) = if self.state() < TaskState::Starting {
                     (TaskState::Rejected, "preparing")
@@ -503,7 +508,7 @@ impl TaskManager {
                 self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
                 true
             }
-            Err(error) => self.report_error_and_back_off("the container does not stop", &error).await,
+            Err(error) => self.report_error_and_back_off("cannot stop the container; retrying", &error).await,
         }
     }
 
@@ -543,7 +548,7 @@ impl TaskManager {
         err: String,
     ) -> bool {
         if let Err(error) = self.shut_down_container().await {
-            return self.report_error_and_back_off("the container does not stop", &error).await;
+            return self.report_error_and_back_off("cannot stop the container; retrying", &error).await;
         }
         let seen = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
         self.advance_task_state(&seen, TaskState::Failed, message, err);

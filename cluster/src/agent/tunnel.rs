@@ -31,7 +31,7 @@ pub(super) async fn open_tunnel_target(
     end: Option<&TunnelEnd>,
 ) -> Result<OpenedTunnel, TunnelOpenError> {
     match (container, end) {
-        (_, None) => Err(tunnel_open_error("the node runs a release that cannot do this: upgrade it")),
+        (_, None) => Err(tunnel_open_error("the node's skep release does not support this operation: upgrade it")),
         (_, Some(TunnelEnd::Examination { repair })) => {
             let found =
                 executor.examine_network(*repair).await.map_err(|error| tunnel_open_error(&error.to_string()))?;

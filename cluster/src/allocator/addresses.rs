@@ -1,8 +1,8 @@
 //! IP address allocation (IPAM): which addresses of each network are in use, and which comes next.
 //!
-//! **Invariant:** whatever else is given away, every node to which a task of the network may go still finds an address
-//! for its load balancer: without one, the task could never run there. Where that would cost a task the address of
-//! the one before it, it is sent to that one's node instead, or to another that has its balancer.
+//! **Invariant:** every node that may run a task of the network can still get an address for its load balancer, without
+//! which the task could not run there. If that would use up the address that a replacement task needs, the task goes to
+//! its predecessor's node, or to another that already has a load balancer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

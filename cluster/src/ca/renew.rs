@@ -81,7 +81,10 @@ pub(crate) fn verify_issued_certificate(
     let refused = |error: WireError| CaError::NotOurs(crate::error::format_error_chain(&error));
     let issued = Credentials::from_pem(root_pem, chain_pem, key_pem, clock).map_err(refused)?.identity;
     if (&issued.node_id, &issued.cluster_id) != (&own.node_id, &own.cluster_id) {
-        return Err(CaError::NotOurs(format!("it names node {} of swarm {}", issued.node_id, issued.cluster_id)));
+        return Err(CaError::NotOurs(format!(
+            "the certificate was issued to node {} of swarm {}",
+            issued.node_id, issued.cluster_id
+        )));
     }
     transport::verify_pem_chain(root_pem, chain_pem, clock.now()).map_err(refused)
 }

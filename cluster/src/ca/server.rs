@@ -216,10 +216,10 @@ pub(crate) async fn self_issue_certificate(
     now: SystemTime,
 ) -> Result<(NodeKey, Vec<u8>), CaError> {
     let refused = |reason: &str| CaError::Refused(Error::conflict(reason));
-    let cluster = view.cluster().ok_or_else(|| refused("this manager has never known the swarm's state"))?;
+    let cluster = view.cluster().ok_or_else(|| refused("this manager has no copy of the swarm's state"))?;
     let is_manager = view.nodes().get(node_id).is_some_and(|node| node.role == NodeRole::Manager);
     if !is_manager || cluster.blacklisted_nodes.contains_key(node_id) {
-        return Err(refused("this node is not a manager in the state that it knows"));
+        return Err(refused("this node is not a manager according to its copy of the swarm's state"));
     }
     let own =
         Caller { node_id: node_id.into(), role: NodeRole::Manager, cluster_id: cluster.id.to_string(), addr: None };

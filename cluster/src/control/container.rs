@@ -26,7 +26,7 @@ pub(super) fn validate_container_spec(container: &ContainerSpec) -> Result<(), E
     for device in container.devices.iter().filter(|device| !device.is_named()) {
         if !device.source.starts_with('/') {
             return invalid_argument_error(format!(
-                "{} is not an absolute path, nor a device's name, such as vendor.com/class=name",
+                "{} is not an absolute path or a CDI device name, such as vendor.com/class=name",
                 device.source
             ));
         }
@@ -35,7 +35,7 @@ pub(super) fn validate_container_spec(container: &ContainerSpec) -> Result<(), E
         }
         if device.permissions.is_empty() || !device.permissions.bytes().all(|byte| b"rwm".contains(&byte)) {
             return invalid_argument_error(format!(
-                "invalid device mode: {}: it is made of r, w and m",
+                "invalid device mode: {}: use a combination of r, w and m",
                 device.permissions
             ));
         }
@@ -89,7 +89,7 @@ pub(super) fn validate_service_networks(spec: &ServiceSpec) -> Result<(), Error>
         let name = &network.target;
         if !network.driver_opts.is_empty() && NETWORKS_WITHOUT_INTERFACE.contains(&name.as_str()) {
             return invalid_argument_error(format!(
-                "network {name}: no container has an interface of its own there: leave out driver-opt"
+                "network {name}: containers have no interface of their own on this network: leave out driver-opt"
             ));
         }
         check_virtual_address(network, spec.endpoint.mode)?;
@@ -105,7 +105,8 @@ pub(super) fn validate_service_networks(spec: &ServiceSpec) -> Result<(), Error>
     };
     if networks.len() > 1 {
         return invalid_argument_error(format!(
-            "conflicting options: cannot attach both user-defined and non-user-defined network-modes: {} goes with no other",
+            "conflicting options: cannot attach both user-defined and non-user-defined network-modes: {} must be \
+             the only network",
             alone.target
         ));
     }
@@ -203,6 +204,6 @@ mod tests {
         spec.task.networks = vec![attached];
         assert!(validate_service_networks(&spec).is_ok());
         spec.task.networks[0].target = "host".into();
-        assert!(validate_service_networks(&spec).unwrap_err().message().contains("interface of its own"));
+        assert!(validate_service_networks(&spec).unwrap_err().message().contains("interface of their own"));
     }
 }

@@ -28,7 +28,10 @@ pub(super) fn resolve_dependencies(view: &View, spec: &mut ServiceSpec, own: Opt
             return Err(Error::bad_argument(format!("service {name} cannot wait for itself")));
         }
         if !named.insert(before.service.clone()) {
-            return Err(Error::bad_argument(format!("service {name} is to wait for service {} twice", before.service)));
+            return Err(Error::bad_argument(format!(
+                "service {name} lists service {} as a dependency twice",
+                before.service
+            )));
         }
     }
     match find_dependency_cycle(view, &name, &spec.after) {
@@ -44,7 +47,7 @@ pub(super) fn resolve_dependencies(view: &View, spec: &mut ServiceSpec, own: Opt
 fn check_dependency(found: &Service, before: &mut Dependency) -> Result<(), Error> {
     if before.condition() == DependencyCondition::Completed && !found.spec.mode.is_job() {
         return Err(Error::bad_argument(format!(
-            "service {} is no job and never completes: wait until it is started or healthy",
+            "service {} is not a job and never completes: wait until it is started or healthy",
             found.name()
         )));
     }
@@ -112,7 +115,7 @@ mod tests {
         assert_eq!(check("web", &["gone"]), Ok(vec!["gone".into()]), "it was there once");
         assert_eq!(check("db", &["gone"]), Err("service gone not found".into()));
         assert_eq!(check("db", &["id-db"]), Err("service db cannot wait for itself".into()));
-        assert_eq!(check("web", &["db", "id-db"]), Err("service web is to wait for service db twice".into()));
+        assert_eq!(check("web", &["db", "id-db"]), Err("service web lists service db as a dependency twice".into()));
         let words = "service db cannot wait for service web: web waits for cache, cache waits for db";
         assert_eq!(check("db", &["web"]), Err(words.into()));
         // A new service of that name would close the circle, too.
@@ -124,7 +127,7 @@ mod tests {
         let view = view(&[("db", &[])]);
         let mut wanted = spec("web", &["db"]);
         wanted.after[0].set_condition(DependencyCondition::Completed);
-        assert!(settled(&view, wanted.clone()).unwrap_err().contains("is no job"));
+        assert!(settled(&view, wanted.clone()).unwrap_err().contains("is not a job"));
         let mut job = Service::clone(&view.services()["id-db"]);
         job.spec.mode = Mode::GlobalJob;
         let mut view = view;

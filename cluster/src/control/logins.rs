@@ -90,7 +90,7 @@ pub(super) fn update_registry_password(
     let mut logins =
         refs::list_secrets_or_configs(view, BlobKind::Login).filter(|login| is_meant(login.name())).peekable();
     if logins.peek().is_none() {
-        return Err(Error::not_found(format!("no service pulls as {name}")));
+        return Err(Error::not_found(format!("no service uses the registry credentials {name}")));
     }
     Ok(logins.filter_map(|login| with_new_credentials(Blob::clone(login), header, now_ns)).map(update).collect())
 }

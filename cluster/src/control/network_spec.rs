@@ -131,7 +131,7 @@ fn check_node_address_overlap(view: &View, config: &IpamConfig) -> Result<(), Er
     for node in view.nodes().values() {
         if let Some(address) = [&node.data_path_addr, &node.status.addr].into_iter().find(|address| is_in(address)) {
             return Err(Error::conflict(format!(
-                "invalid pool request: node {} has the address {address} in {subnet}: take another --subnet",
+                "invalid pool request: node {} has the address {address} in {subnet}: choose another --subnet",
                 node.hostname()
             )));
         }
@@ -145,8 +145,8 @@ fn check_node_route_overlap(view: &View, config: &IpamConfig) -> Result<(), Erro
     for node in view.nodes().values().filter(|node| !node.is_down()) {
         if let Some(route) = non_default_routes(node).find(|route| subnet::subnets_overlap(route, &subnet)) {
             return Err(Error::conflict(format!(
-                "invalid pool request: subnet {subnet} overlaps with {route}, which node {} reaches elsewhere: take another \
-                 --subnet",
+                "invalid pool request: subnet {subnet} overlaps with {route}, which node {} already has a route to: \
+                 choose another --subnet",
                 node.hostname()
             )));
         }
@@ -227,7 +227,7 @@ mod tests {
             check(&move |spec| drop(spec.driver_options.insert(name.clone(), value.clone())))
         };
         assert_eq!(option("encrypted", ""), Ok(()));
-        assert!(option("encrypted", "perhaps").unwrap_err().contains("say true or false"));
+        assert!(option("encrypted", "perhaps").unwrap_err().contains("use true or false"));
         let identifier = "com.docker.network.driver.overlay.vxlanid_list";
         assert_eq!(option(identifier, "4200"), Ok(()));
         for bad in ["", "0", "16777216", "4200,4201"] {

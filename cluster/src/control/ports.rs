@@ -82,7 +82,9 @@ fn check_reserved_ports(view: &View, ports: &[PortConfig], own: Option<&str>) ->
             continue;
         }
         let number = port.published_port;
-        return Err(Error::bad_argument(format!("port '{number}' is the swarm's own: {whose}. Publish another one")));
+        return Err(Error::bad_argument(format!(
+            "port '{number}' is reserved by the swarm: {whose}. Publish another one"
+        )));
     }
     Ok(())
 }
@@ -131,8 +133,9 @@ fn check_host_addresses(view: &View, ports: &[PortConfig]) -> Result<(), Error> 
     match ports.iter().find(is_ipv6).filter(|_| !has_ipv6) {
         None => Ok(()),
         Some(port) => Err(Error::bad_argument(format!(
-            "port '{}' cannot be published at {}: the routing mesh has no IPv6. Make its network anew (network rm ingress, then \
-             network create --driver overlay --ingress --ipv6 ingress), or publish with mode=host",
+            "port '{}' cannot be published at {}: the routing mesh has no IPv6. Recreate the ingress network \
+             (network rm ingress, then network create --driver overlay --ingress --ipv6 ingress), or publish with \
+             mode=host",
             port.published_port, port.host_ip
         ))),
     }

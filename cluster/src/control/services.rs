@@ -268,7 +268,8 @@ fn check_name_unused(view: &View, wanted: &ServiceSpec) -> Result<(), Error> {
     let name = &wanted.annotations.name;
     if view.services_named(name).any(|service| !service.pending_delete) {
         return Err(Error::conflict(format!(
-            "name conflicts with an existing object: service {name} already exists: take another name, or update that one"
+            "name conflicts with an existing object: service {name} already exists: choose another name, or update \
+             that one"
         )));
     }
     Ok(())

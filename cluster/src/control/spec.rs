@@ -73,8 +73,8 @@ fn check_service_spec_size(bytes: u64, spec: &ServiceSpec) -> Result<(), Error> 
         return Ok(());
     }
     Err(invalid_argument_error(format!(
-        "the specification has {bytes} bytes, and with {tasks} tasks may have at most {limit}: keep what is large in a \
-         config, and use that"
+        "the specification has {bytes} bytes, and with {tasks} tasks may have at most {limit}: put large data in a \
+         config"
     )))
 }
 
@@ -89,8 +89,8 @@ pub(super) fn check_encoded_size(what: &str, asked: &impl Message) -> Result<(),
         return Ok(());
     }
     Err(invalid_argument_error(format!(
-        "the labels and options of {what} have {bytes} bytes, and may have at most {SPEC_BYTES_MAX}: keep what is large in a \
-         config"
+        "the labels and options of {what} have {bytes} bytes, and may have at most {SPEC_BYTES_MAX}: put large data \
+         in a config"
     )))
 }
 
@@ -106,7 +106,7 @@ pub(super) fn check_service(view: &View, spec: &mut ServiceSpec, own: Option<&st
     if let Mode::Replicated(replicas) = spec.mode
         && replicas > REPLICAS_MAX
     {
-        return Err(invalid_argument_error(format!("{replicas} replicas are more than {REPLICAS_MAX}")));
+        return Err(invalid_argument_error(format!("{replicas} replicas exceed the limit of {REPLICAS_MAX}")));
     }
     check_job_spec(spec)?;
     check_single_requires_replicated(spec)?;
@@ -133,7 +133,7 @@ fn check_job_spec(spec: &ServiceSpec) -> Result<(), Error> {
         && job.total_completions > REPLICAS_MAX
     {
         return Err(invalid_argument_error(format!(
-            "{} completions are more than {REPLICAS_MAX}",
+            "{} completions exceed the limit of {REPLICAS_MAX}",
             job.total_completions
         )));
     }
@@ -382,7 +382,7 @@ fn check_endpoint(endpoint: &EndpointSpec) -> Result<(), Error> {
             let remedy =
                 if port.host_ip.is_empty() { "" } else { ": without an address, it is on all of both families" };
             return Err(invalid_argument_error(format!(
-                "EndpointSpec: duplicate published ports provided: {number} is there twice{remedy}"
+                "EndpointSpec: duplicate published ports provided: {number} is listed twice{remedy}"
             )));
         }
     }
@@ -475,7 +475,7 @@ mod tests {
         assert_eq!(check(&view, spec("other", vec![port(0, PublishMode::Ingress)])), Ok(()));
         let tunnels = PortConfig { protocol: PortProtocol::Udp, ..port(4789, PublishMode::Ingress) };
         for own in [tunnels, port(7946, PublishMode::Ingress)] {
-            let words = format!("port '{}' is the swarm's own", own.published_port);
+            let words = format!("port '{}' is reserved by the swarm", own.published_port);
             let refused = check(&view, spec("other", vec![own]));
             assert!(refused.is_err_and(|error| error.to_string().contains(&words)), "{words}");
         }

@@ -212,7 +212,7 @@ pub(super) fn abort_update(view: &View, stored: &Service, now_ns: i64) -> Result
         _ => {
             let name = stored.name();
             Err(Error::conflict(format!(
-                "service {name} has no update to abort: `service rollback` takes the last one back"
+                "service {name} has no update to abort: `service rollback` reverts the last one"
             )))
         }
     }
@@ -222,7 +222,7 @@ pub(super) fn abort_update(view: &View, stored: &Service, now_ns: i64) -> Result
 pub(super) fn start_rollback(view: &View, stored: &Service, now_ns: i64, message: &str) -> Result<Service, Error> {
     let Some(mut previous) = stored.previous_spec.clone() else {
         return Err(Error::conflict(format!(
-            "service {} does not have a previous spec: it was never updated, or its update was taken back",
+            "service {} does not have a previous spec: it was never updated, or its update was rolled back",
             stored.name()
         )));
     };

@@ -92,7 +92,7 @@ impl ControlService {
 fn with_new_labels(stored: &Blob, given: Option<&Annotations>) -> Result<Blob, Error> {
     let annotations = given.unwrap_or(&stored.annotations).clone();
     if annotations.name != stored.annotations.name {
-        return Err(Error::bad_argument(format!("a {} cannot be renamed: make another one", stored.kind)));
+        return Err(Error::bad_argument(format!("a {} cannot be renamed: create a new one", stored.kind)));
     }
     Ok(Blob { annotations, ..stored.clone() })
 }

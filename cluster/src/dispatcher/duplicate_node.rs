@@ -28,8 +28,8 @@ impl Shared {
         while let Some(addr) = self.conflicting_session_address(caller) {
             if clock.instant() >= deadline {
                 return Err(Status::already_exists(format!(
-                    "this node is in session from {addr}, too: on the machine that is a copy, stop the agent and delete its \
-                     swarm directory"
+                    "this node is also connected from {addr}: on the machine that is a copy, stop the agent and delete \
+                     its swarm directory"
                 )));
             }
             clock.sleep(timing.scaled_millis(POLL_INTERVAL_MS)).await;

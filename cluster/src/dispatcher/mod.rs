@@ -1,8 +1,8 @@
 //! The dispatcher is the leader's side of the worker protocol: sessions, heartbeats, sending assignments and receiving
 //! task statuses.
 //!
-//! One [`Dispatcher`] for each time that this manager leads; its streams end when it stops leading.
-//! **A node gets and reports its own tasks only:** who calls is what the certificate says ([`Caller`]).
+//! One [`Dispatcher`] for each time that this manager leads; its streams end when it stops leading. **A node gets and
+//! reports its own tasks only:** the caller is identified by its certificate ([`Caller`]).
 
 pub(crate) mod assignments;
 mod debounce;
@@ -205,7 +205,10 @@ impl Shared {
             }
         });
         if let Err(error) = doubted.await {
-            tracing::debug!(error = crate::error::format_error_chain(&error), "nodes not marked as unknown");
+            tracing::debug!(
+                error = crate::error::format_error_chain(&error),
+                "cannot set the status of nodes to unknown"
+            );
         }
         restarting
     }
@@ -259,7 +262,10 @@ impl Shared {
             }
         });
         if let Err(error) = doubted.await {
-            tracing::debug!(error = crate::error::format_error_chain(&error), "nodes not marked as unknown");
+            tracing::debug!(
+                error = crate::error::format_error_chain(&error),
+                "cannot set the status of nodes to unknown"
+            );
         }
     }
 
@@ -290,7 +296,10 @@ impl Shared {
             }
             // No quorum now; the next leader restarts the timeouts.
             Err(error) => {
-                tracing::warn!(error = crate::error::format_error_chain(&error), "nodes not marked as down");
+                tracing::warn!(
+                    error = crate::error::format_error_chain(&error),
+                    "cannot mark nodes that missed their heartbeats as down"
+                );
                 self.sessions.await_node_registration(expired.iter(), self.heartbeat_period());
             }
         }
@@ -411,7 +420,7 @@ fn truncate_oversized_task_status(report: api::TaskStatus) -> TaskStatus {
 
 fn authenticated_caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = request.extensions().get::<Caller>().cloned();
-    caller.ok_or_else(|| Status::unauthenticated("a certificate of the swarm is needed"))
+    caller.ok_or_else(|| Status::unauthenticated("a client certificate issued by this swarm is required"))
 }
 
 /// The node's own connection; an unknown one if a manager relays the call.
@@ -449,8 +458,8 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         self.shared.sessions.reset_rate_limit_on_change(&caller.node_id, cluster_version);
         if let Some(other) = self.shared.find_node_with_same_address(&request.data_path_addr, &caller.node_id) {
             return Err(Status::already_exists(format!(
-                "address {} is that of node {} ({}), and packets for one of the two would reach the other: join with another \
-                 --data-path-addr",
+                "address {} is already used by node {} ({}), and packets for one of the two would reach the other: \
+                 join with another --data-path-addr",
                 request.data_path_addr,
                 other.hostname(),
                 other.id
@@ -577,7 +586,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let reports = self.shared.validate_task_status_reports(&caller.node_id, updates)?;
         if !reports.is_empty() {
             let committed = self.shared.reports.enqueue_reports(reports);
-            let not_leading = || Status::unavailable("this manager no longer leads");
+            let not_leading = || Status::unavailable("this manager lost leadership");
             tokio::select! {
                 () = self.shared.stop.cancelled() => return Err(not_leading()),
                 outcome = committed => outcome.map_err(|_| not_leading())??,
@@ -590,8 +599,11 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let caller = authenticated_caller(&request)?;
         let AppliedRequest { session_id, set } = request.into_inner();
         let session = self.shared.sessions.get(&caller.node_id, &session_id)?;
-        let number =
-            set.parse().map_err(|_| Status::invalid_argument(format!("invalid assignment set number {set:?}")))?;
+        let number = set.parse().map_err(|_| {
+            Status::invalid_argument(format!(
+                "the node acknowledged its task assignments with a non-numeric sequence number: {set:?}"
+            ))
+        })?;
         session.progress.send_modify(|progress| progress.record_applied(number));
         Ok(Response::new(AppliedResponse {}))
     }

@@ -1,12 +1,12 @@
 //! The state that the leader distributes to its nodes, as one shared snapshot: the view, the swarm's managers and root
 //! certificates, and a table of endpoints and services for each network.
 //!
-//! This is the dispatcher's core. It has no clock and no stream, and its one lock only keeps an answer from being found twice
-//! (`Steps`), so that a simulated swarm can drive it as the leader does:
+//! This is the dispatcher's core. It has no clock and no stream, and its one lock only guards a cache (`DeltaCache`),
+//! so that a simulated swarm can drive it as the leader does:
 //!
 //! ```text
 //! let mut directory = Directory::new(view);            when this manager begins to lead
-//! let concerned = directory.advance(newer_view);       after commits: who has to be told something
+//! let affected = directory.advance_to_view(newer);     after commits: the nodes to notify
 //! let tables = directory.tables();                     a snapshot that all nodes share
 //! let parcel = sent.advance(&tables, node_id);         for each of them that is in session: what it is sent, if anything
 //! ```

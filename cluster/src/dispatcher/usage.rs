@@ -80,7 +80,10 @@ impl Shared {
                     // A concurrent change of the service wins; the next evaluation comes soon.
                     Ok(_) | Err(ProposeError::Conflict(_)) => {}
                     Err(error) => {
-                        tracing::warn!(service.id = %id, error = crate::error::format_error_chain(&error), "not scaled");
+                        tracing::warn!(
+                            service.id = %id, error = crate::error::format_error_chain(&error),
+                            "cannot commit the autoscaler's new replica count"
+                        );
                     }
                 }
             }

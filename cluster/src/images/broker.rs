@@ -104,7 +104,7 @@ fn locate_image(view: &View, places: &ImageLocations, sought: &str) -> Vec<Image
 
 fn authenticated_caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = request.extensions().get::<Caller>().cloned();
-    caller.ok_or_else(|| Status::unauthenticated("a certificate of the swarm is needed"))
+    caller.ok_or_else(|| Status::unauthenticated("a client certificate issued by this swarm is required"))
 }
 
 #[tonic::async_trait]
@@ -130,7 +130,7 @@ impl images_server::Images for Broker {
                     places.record_download_start(&caller.node_id, image, now);
                 }
             }
-            (true, _) => return Err(Status::invalid_argument("one image is offered at a time")),
+            (true, _) => return Err(Status::invalid_argument("an image offer must name exactly one image")),
         }
         Ok(Response::new(TellImagesResponse {}))
     }

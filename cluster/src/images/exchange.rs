@@ -282,7 +282,8 @@ impl Layers for ImageExchange {
 
     async fn fetch(&self, request: Request<FetchLayerRequest>) -> Result<Response<Self::FetchStream>, Status> {
         let caller = request.extensions().get::<transport::Peer>().and_then(|peer| peer.caller.clone());
-        let caller = caller.ok_or_else(|| Status::unauthenticated("a certificate of the swarm is needed"))?;
+        let caller =
+            caller.ok_or_else(|| Status::unauthenticated("a client certificate issued by this swarm is required"))?;
         let FetchLayerRequest { image, digest } = request.into_inner();
         let place = self.shared.sending.clone().try_acquire_owned();
         let place = place

@@ -1,8 +1,8 @@
 //! The leader's log broker: keeps one stream to each node, on which it sends log subscriptions and tunnel requests, and
 //! relays the results.
 //!
-//! A subscription is for some tasks on one node, as that node's agent listened when it was asked. When the agent goes
-//! or listens anew, the subscription is over: a reader that follows makes another, from the last line on that it has.
+//! A subscription covers some tasks on one node and is tied to that agent's current stream. It ends when the agent
+//! disconnects or reconnects; a following reader then resubscribes from its last line.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -160,7 +160,7 @@ impl Shared {
 
 fn authenticated_caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = request.extensions().get::<Caller>().cloned();
-    caller.ok_or_else(|| Status::unauthenticated("a certificate of the swarm is needed"))
+    caller.ok_or_else(|| Status::unauthenticated("a client certificate issued by this swarm is required"))
 }
 
 type MessageStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -191,7 +191,7 @@ impl api::log_broker_server::LogBroker for LogBroker {
                 () = cut.cancelled() => {}
                 () = stop.cancelled() => {
                     // A stream that is full or gone ends anyway.
-                    let _ = sender.try_send(Err(Status::aborted("this manager no longer leads")));
+                    let _ = sender.try_send(Err(Status::aborted("this manager lost leadership")));
                 }
             }
         });
@@ -246,7 +246,7 @@ impl LogBroker {
         let gone = || Status::cancelled("the log reader has disconnected");
         loop {
             let message = tokio::select! {
-                () = self.shared.stop.cancelled() => return Err(Status::aborted("this manager no longer leads")),
+                () = self.shared.stop.cancelled() => return Err(Status::aborted("this manager lost leadership")),
                 () = wait_for_reader_closed(unfinished.as_ref()) => return Err(gone()),
                 message = stream.message() => message?,
             };

@@ -1,7 +1,7 @@
 //! Root CA rotation state: which roots sign and are trusted, and which nodes have caught up.
 //!
-//! During a rotation the next root signs already, and every node trusts both. When each node has told that it does, and
-//! has a certificate of the next one, the present one goes.
+//! During a rotation the new root already signs, and every node trusts both. The old root is dropped once every node
+//! has confirmed that trust and has a certificate from the new one.
 
 use super::{Node, NodeAuthority};
 use crate::api::{RootCa, RootRotation};

@@ -1,8 +1,7 @@
 //! Cron schedules: computes when the five fields are next due, by the wall clock of a time zone.
 //!
-//! Zones are those of the machine (/usr/share/zoneinfo). Where the clocks are set forward, a time that is left out is due
-//! when they have been; where they are set back, a time that comes twice is due once. What is due every so many minutes
-//! or hours goes by the time that really passes.
+//! Zones come from the host's /usr/share/zoneinfo. A time skipped by a daylight saving change is due right after the
+//! change; a repeated time is due once. Intervals of minutes or hours follow elapsed time.
 
 use std::cmp::Ordering;
 

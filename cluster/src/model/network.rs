@@ -61,7 +61,7 @@ pub fn is_encrypted(driver_options: &BTreeMap<String, String>) -> Result<bool, S
         None | Some("false" | "0") => Ok(false),
         Some("" | "true" | "1") => Ok(true),
         Some(other) => {
-            Err(format!("invalid value {other:?} for --opt {ENCRYPTED}: leave it out, or say true or false"))
+            Err(format!("invalid value {other:?} for --opt {ENCRYPTED}: leave it out, or use true or false"))
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A secret or a config: bytes that the swarm keeps, and that tasks find as a file.
+//! A secret or a config: data stored by the swarm and mounted into tasks as a file.
 
 use std::fmt;
 

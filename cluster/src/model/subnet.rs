@@ -17,7 +17,7 @@ pub(crate) enum SubnetError {
     #[error("invalid subnet {0:?}: give an IPv4 network as ADDRESS/LENGTH")]
     Malformed(String),
     /// Its addresses mean something else.
-    #[error("subnet {0} is for loopback or multicast: take another one")]
+    #[error("subnet {0} is for loopback or multicast: choose another one")]
     Special(Ipv4Net),
     /// Too few addresses.
     #[error("subnet {0} is too small: at most /29")]
@@ -171,7 +171,7 @@ mod tests {
             (reserved("10.0.0.1"), "invalid aux-address \"10.0.0.1\""),
             (asked("10.0.0.0", "", ""), "invalid subnet \"10.0.0.0\": give an IPv4 network as ADDRESS/LENGTH"),
             (asked("fd00::/64", "", ""), "invalid subnet \"fd00::/64\": give an IPv4 network as ADDRESS/LENGTH"),
-            (asked("127.0.0.0/24", "", ""), "subnet 127.0.0.0/24 is for loopback or multicast: take another one"),
+            (asked("127.0.0.0/24", "", ""), "subnet 127.0.0.0/24 is for loopback or multicast: choose another one"),
             (asked("10.0.0.0/30", "", ""), "subnet 10.0.0.0/30 is too small: at most /29"),
             (asked("10.0.0.0/24", "10.0.1.1", ""), "gateway 10.0.1.1 is not in subnet 10.0.0.0/24"),
             (asked("10.0.0.0/24", "10.0.0.255", ""), "invalid gateway \"10.0.0.255\""),

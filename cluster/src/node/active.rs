@@ -327,7 +327,7 @@ impl ActiveNode {
                 return Err(NodeError::refused(ErrorKind::Conflict, manager_leave_error(manager.raft())));
             }
             if let Err(reason) = self.leave_raft(manager.raft()).await {
-                tracing::warn!(reason, "left without telling the other managers");
+                tracing::warn!(reason, "left the swarm without notifying the other managers");
                 let id = self.identity().node_id;
                 warnings.push(format!(
                     "the other managers do not know that this node left ({reason}): demote it there with \
@@ -580,7 +580,10 @@ impl ActiveNode {
                     delay = self.config.timing.scaled_millis(100);
                 }
                 Err(error) => {
-                    tracing::error!(error = %format_error_chain(&error), "the node cannot fulfil its role");
+                    tracing::error!(
+                        error = %format_error_chain(&error),
+                        "cannot run this node in its assigned swarm role; retrying"
+                    );
                     self.set_error(format_error_chain(&error));
                     delay = (delay * 2).min(self.config.timing.scaled_millis(30_000));
                 }

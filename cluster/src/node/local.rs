@@ -273,7 +273,10 @@ pub(super) fn serve_control_socket(
         };
         // Cancel safe: whatever is left undone ends with the process.
         tokio::select! {
-            result = serving => if let Err(error) = result { tracing::error!(%error, "the control socket is no longer served") },
+            result = serving => if let Err(error) = result { tracing::error!(
+                %error,
+                "the control socket server failed"
+            ) },
             () = ended => {}
         }
         let _ = std::fs::remove_file(&path);

@@ -139,8 +139,13 @@ impl Manager {
         let (parts, gate, stop) = (self.parts.clone(), self.gate.clone(), self.stop.clone());
         self.tasks.spawn(async move {
             let clock = parts.surroundings.clock;
-            if let Err(error) = transport::serve_grpc_over_tls(listener, parts.tls, parts.timing, clock, gate, stop).await {
-                tracing::error!(error = %crate::error::format_error_chain(&error), "the manager's port is no longer served");
+            if let Err(error) =
+                transport::serve_grpc_over_tls(listener, parts.tls, parts.timing, clock, gate, stop).await
+            {
+                tracing::error!(
+                    error = %crate::error::format_error_chain(&error),
+                    "the gRPC server on the manager's port stopped"
+                );
             }
         });
     }
@@ -353,7 +358,7 @@ async fn run_leadership_loop(
         // Cancel safe: both arms only wait.
         tokio::select! {
             () = stop.cancelled() => {}
-            _ = leadership.wait_for(|now| !now.leading) => tracing::info!("this manager no longer leads"),
+            _ = leadership.wait_for(|now| !now.leading) => tracing::info!("this manager lost leadership"),
         }
         routes.send_replace(None);
         term.cancel();

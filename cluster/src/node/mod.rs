@@ -303,7 +303,7 @@ impl Node {
             // Keep running: leaving the swarm needs an agent.
             Err(error @ NodeError::Damaged { .. }) => {
                 let reason = crate::error::format_error_chain(&error);
-                tracing::error!(error = reason, "this node takes no part in the swarm");
+                tracing::error!(error = reason, "this node's swarm state is damaged; it cannot take part in the swarm");
                 self.service.set_swarm_status(SwarmStatus::Damaged(reason.clone()));
                 Ok(SwarmStatus::Damaged(reason))
             }

@@ -1,7 +1,7 @@
 //! Rolling updates: which outdated slots are replaced now, and how the update as a whole stands.
 //!
-//! Nothing is remembered between calls. An *attempt* is a task that was made for the specification with which the update
-//! began, or for a later one (scaling makes another version, too); what became of the attempts says how many slots are busy, settled and failed.
+//! Stateless between calls. An *attempt* is a task created for the spec version that started the update, or a later one
+//! (scaling also creates a version). The attempts' states determine how many slots are in progress, done and failed.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Serialization of openraft's types, for the log and the network.
 //!
-//! As MessagePack, in which a transaction stays what it is. The first release knows JSON only, with transactions in base64:
-//! that is written for as long as a manager of that release may have to read it.
+//! The format is MessagePack, with transactions as raw bytes. The first release reads only JSON with base64
+//! transactions, so that is written while a manager of that release may have to read it.
 
 use std::io;
 use std::sync::Arc;

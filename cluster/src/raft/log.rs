@@ -1,4 +1,4 @@
-//! Storage of the Raft log and vote: in memory, and on [`lock_log_file`] as one append-only file of encrypted records. When most
+//! Storage of the Raft log and vote: in memory, and on disk as one append-only file of encrypted records. When most
 //! records are of purged entries, the file is compacted into a copy.
 //!
 //! What one call writes is one [`super::record`]: it counts wholly or not at all. A crash can only have torn the last record:

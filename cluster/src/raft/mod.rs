@@ -1,8 +1,8 @@
 //! Raft consensus between managers: the adapters that let openraft store its log on disk, apply it to the store's view,
 //! and reach the other managers. The state machine is [`crate::store::View::apply_transaction`] and nothing else.
 //!
-//! On disk, in `ROOT/swarm/raft/`, sealed with a key that only this node has:
-//! `log` (votes and entries, appended), `snapshot` (the whole state, replaced), `id` (this member's number).
+//! On disk, in `ROOT/swarm/raft/`, encrypted with a key that only this node has: `log` (votes and entries, appended),
+//! `snapshot` (the whole state, replaced), `id` (this member's number).
 //!
 //! **A Raft ID is never reused**: a manager that lost its disk joins under a new one.
 
@@ -88,7 +88,7 @@ pub enum RaftError {
         offset: u64,
     },
     /// There was a log, and there is none.
-    #[error("{path} is gone, and with it what this manager has agreed to: {REMEDY}")]
+    #[error("{path} is missing, so this manager has lost its raft log: {REMEDY}")]
     Missing {
         /// Which file.
         path: PathBuf,

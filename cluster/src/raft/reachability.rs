@@ -93,7 +93,7 @@ impl ReachabilityMonitor {
         );
         let Some(successor) = successor else { return false };
         if let Err(error) = raft.transfer_leadership_to(successor).await {
-            tracing::warn!(%error, "no other manager has taken over");
+            tracing::warn!(%error, "cannot transfer raft leadership to another manager");
         }
         true
     }

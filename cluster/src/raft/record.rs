@@ -1,7 +1,7 @@
 //! Framing of Raft log records, and telling a torn write from corruption.
 //!
-//! A record is `mark, length, sealed bytes`; its number in the file is part of the seal, so that records cannot be
-//! moved. Called by the log only.
+//! A record is `mark, length, ciphertext`; its position in the file is authenticated, so records cannot be reordered.
+//! Called by the log only.
 
 use openraft::{Entry, LogId, Vote};
 use serde::{Deserialize, Serialize};

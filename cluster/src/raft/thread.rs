@@ -24,7 +24,7 @@ impl WorkerThread {
     /// Queues `work`. If it cannot run, it is dropped, which a waiting caller notices.
     pub(super) fn submit(&self, work: Work) {
         if self.0.send(work).is_err() {
-            tracing::error!("the log's thread has ended");
+            tracing::error!("the raft log thread has exited");
         }
     }
 }

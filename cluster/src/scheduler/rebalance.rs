@@ -1,9 +1,8 @@
 //! Rebalances a service's running tasks across nodes, on request, or periodically if the service enables that.
 //!
-//! A task moves only if its node, without it, would still be a worse place than another; the one that stands worst goes
-//! first. So as few move as have to. What moves is only marked here: the orchestrator makes another task where it should
-//! be, and stops it when that one runs. A task is moved once for each request at most. A move lasts until the new task has run
-//! for as long as an update watches its own, and where a task fails no other is moved.
+//! To minimize moves, a task moves only if its node would rank below another even without it, worst node first. Tasks
+//! are only marked here: the orchestrator starts a replacement and stops the old task once that runs. A task moves at
+//! most once per request. A move completes after the update monitor period; if a task fails, no more are moved.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

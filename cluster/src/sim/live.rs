@@ -515,7 +515,11 @@ async fn two_nodes_with_one_address_are_not_let_in_while_the_first_answers() {
         sessions.push(clients[0].session(request.clone()).await.unwrap());
     }
     let refused = clients[1].session(request.clone()).await.unwrap_err();
-    assert!(refused.message().starts_with("address 10.0.0.1 is that of node web1 (first)"), "{}", refused.message());
+    assert!(
+        refused.message().starts_with("address 10.0.0.1 is already used by node web1 (first)"),
+        "{}",
+        refused.message()
+    );
     // The same machine may have joined anew: it has left, or nothing is heard of what it was.
     clients[0].sign_off(SignOffRequest {}).await.unwrap();
     clients[1].session(request).await.unwrap();

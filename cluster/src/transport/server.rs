@@ -358,7 +358,7 @@ async fn tls_handshake(
         Some(certificate) => {
             let mut caller = parse_certificate_identity(certificate).map_err(|error| error.to_string())?;
             if caller.cluster_id != credentials.identity.cluster_id {
-                return Err(format!("the certificate is of another swarm ({})", caller.cluster_id));
+                return Err(format!("the certificate belongs to another swarm ({})", caller.cluster_id));
             }
             caller.addr = Some(addr);
             Some(caller)
@@ -513,7 +513,7 @@ mod tests {
 
         let client = credentials(&root, "other", NODE_VALIDITY, now);
         let (said, _) = handshake(server(), async |stream| in_tls(stream, client).await).await;
-        assert_eq!(said, Err("the certificate is of another swarm (other)".into()));
+        assert_eq!(said, Err("the certificate belongs to another swarm (other)".into()));
     }
 
     #[tokio::test]

@@ -104,7 +104,7 @@ async fn what_is_too_large_is_refused_with_its_limit() {
     let spec = Some(NetworkSpec { driver_options, ..NetworkSpec::default() });
     let refused = manager.client().await.create_network(CreateNetworkRequest { spec }).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::BadArgument);
-    assert!(refused.message().starts_with("cannot create network: what is asked for has 9437"), "{refused}");
+    assert!(refused.message().starts_with("cannot create network: the request has 9437"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

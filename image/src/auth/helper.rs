@@ -86,7 +86,7 @@ impl CredentialHelper<'_> {
     fn find_executable(&self) -> io::Result<PathBuf> {
         // Nothing that leads to another directory.
         if !is_object_name(self.name) {
-            return Err(io::Error::other("this is not the name of a program"));
+            return Err(io::Error::other("invalid credential helper name"));
         }
         let is_program = |path: &PathBuf| {
             path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
@@ -171,7 +171,7 @@ exit 1
             ("broken", "docker-credential-broken cannot get credentials: exit status: 3: no keyring"),
             ("odd", "docker-credential-odd cannot get credentials: its output is not valid credentials JSON"),
             ("missing", "docker-credential-missing cannot get credentials: it is not in PATH"),
-            ("../kept", "docker-credential-../kept cannot get credentials: this is not the name of a program"),
+            ("../kept", "docker-credential-../kept cannot get credentials: invalid credential helper name"),
         ] {
             let said = chain_of(&helper(name).get_credentials("r.example").unwrap_err());
             assert!(said.starts_with(words), "{said}");

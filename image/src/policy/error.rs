@@ -10,7 +10,7 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 pub enum PolicyError {
     /// A file cannot be read.
-    #[error("cannot read {path}, which decides what may be pulled")]
+    #[error("cannot read the signature policy file {path}")]
     Read {
         /// The policy, a key, or a `registries.d` file.
         path: PathBuf,
@@ -71,8 +71,8 @@ pub enum PolicyError {
     },
     /// It has to be signed, but signature lookup is not enabled for its registry.
     #[error(
-        "{reference} has to be signed, but signatures are not looked for: write 'use-sigstore-attachments: true' for {place} \
-         into a file of /etc/containers/registries.d"
+        "{reference} must be signed, but signature lookup is disabled: write 'use-sigstore-attachments: true' for \
+         {place} into a file of /etc/containers/registries.d"
     )]
     NotLookedFor {
         /// As the user wrote it.

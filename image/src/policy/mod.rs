@@ -7,8 +7,8 @@
 //!                                                            key   who signed it
 //! ```
 //!
-//! Without a policy everything is accepted, as docker does; one that cannot be understood accepts nothing. Nothing here asks a
-//! registry: the pull does, and hands in what it was sent.
+//! Without a policy every image is accepted, as in Docker; an invalid policy rejects all. This module makes no registry
+//! requests: the pull fetches the signatures and passes them in.
 
 mod attachments;
 mod bundle;

@@ -116,7 +116,7 @@ impl Signer {
         }
         let signed = SignedClaims::parse(&signature.payload, digests)?;
         if !digests.iter().any(|digest| signed.digests.contains(&digest.to_string())) {
-            return Err(format!("its signature is that of {}", signed.digests.join(", ")));
+            return Err(format!("its signature is for another manifest, {}", signed.digests.join(", ")));
         }
         let usual = SignedIdentity::MatchRepoDigestOrExact {};
         match (&self.identity, signed.name) {
@@ -147,7 +147,7 @@ impl SignedClaims {
             true => {
                 Ok(SignedClaims { digests: vec![image.docker_manifest_digest], name: Some(identity.docker_reference) })
             }
-            false => Err(format!("its signature is a {kind:?}")),
+            false => Err(format!("its signature has the unsupported type {kind:?}")),
         }
     }
 }

@@ -52,7 +52,7 @@ pub enum PullError {
         offered: String,
     },
     /// An index leads to an index, too often.
-    #[error("{reference} is an index within an index within an index: more are not followed")]
+    #[error("{reference} has image indexes that are nested too deeply")]
     NestedTooDeep {
         /// As the user wrote it.
         reference: String,

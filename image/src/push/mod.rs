@@ -4,8 +4,8 @@
 //! image ─► manifest ─► for each blob, several at once: is it there? ─► mount it, or send it ─► the manifest, last
 //! ```
 //!
-//! A push that is given up or killed leaves blobs that the next one finds. The manifest goes out byte for byte as the
-//! image came, where all that it lists is here.
+//! An interrupted push leaves blobs that the next one reuses. The original manifest is sent byte for byte if all its
+//! blobs are in the store.
 
 mod compress;
 mod error;

@@ -26,7 +26,7 @@ pub(super) fn check_target_url(from: &Url, to: &Url) -> Result<(), &'static str>
         return Ok(());
     }
     if host_as_ip_address(to).is_some_and(resolver::is_cloud_metadata) {
-        return Err("it is an address of this machine's cloud");
+        return Err("it is a cloud metadata address");
     }
     if has_internal_host(to) && !has_internal_host(from) {
         return Err("it is an address of this machine");

@@ -81,7 +81,9 @@ impl Resolve for Resolver {
             let mut addresses = resolver.lookup_host(&name).await?;
             addresses.retain(|address| resolver.reach.allows_address(*address));
             if addresses.is_empty() {
-                return Err(format!("{name} is an address of this machine or of its cloud").into());
+                return Err(
+                    format!("{name} resolves to an address of this machine or to a cloud metadata address").into()
+                );
             }
             let addresses: Addrs = Box::new(addresses.into_iter().map(|address| SocketAddr::new(address, 0)));
             Ok(addresses)

@@ -449,7 +449,7 @@ impl Transport {
         pace.waited += began.elapsed();
         pace.bytes += piece.as_ref().map_or(0, |piece| piece.len() as u64);
         if piece.is_some() && pace.waited > stall && pace.bytes < pace.waited.as_secs() * BYTES_PER_SECOND_MIN {
-            return Err(self.timeout_error("more than a trickle", stall));
+            return Err(self.timeout_error("a transfer below the minimum speed", stall));
         }
         Ok(piece)
     }

@@ -49,7 +49,7 @@ pub enum StoreError {
         name: String,
     },
     /// The id prefix matches several images.
-    #[error("image id {prefix} is ambiguous: {count} images have ids beginning so, give more digits")]
+    #[error("image id {prefix} is ambiguous: {count} images have that prefix, give more digits")]
     AmbiguousId {
         /// What was asked for.
         prefix: String,

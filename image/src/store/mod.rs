@@ -4,13 +4,13 @@
 //! ROOT/images/
 //!   lock                      flock: exclusive to change anything below, shared to read index.json
 //!   index.json                images and names (see `index`), replaced as a whole
-//!   fresh.json                those that the disk need not have yet (see `fresh`)
+//!   fresh.json                images not yet synced to disk (see `unsynced`)
 //!   blobs/sha256/HEX          manifests, configurations, layers as they came: verified, immutable (and blobs/sha512)
 //!   layers/HEX/layer.json     one unpacked layer, by diff id: its size and its short name
 //!   layers/HEX/diff/          its tree, with whiteouts as overlayfs has them: immutable
 //!   l/SHORT -> ../layers/HEX/diff    so that a mount of 200 layers fits into one page of options
 //!   locks/HEX                 flock: held while a layer is fetched and unpacked
-//!   work/RANDOM/              unfinished files of one process and what it protects (see `work`)
+//!   work/RANDOM/              unfinished files of one process and what it protects (see `lease`)
 //! ```
 //!
 //! Invariants:

@@ -151,7 +151,7 @@ impl<R: BufRead> Archive<R> {
             self.reader.consume(available);
             read += available as u64;
             if read > bytes_max {
-                return Err(malformed_archive_error("data follows its end"));
+                return Err(malformed_archive_error("too much data follows the end-of-archive marker"));
             }
         }
     }
@@ -193,7 +193,7 @@ impl<R: BufRead> Archive<R> {
         if block.iter().all(|byte| *byte == 0) {
             return match self.read_tar_block()? {
                 Some(next) if next.iter().any(|byte| *byte != 0) => {
-                    Err(malformed_archive_error("an empty header is followed by more"))
+                    Err(malformed_archive_error("a zero block is followed by a non-zero block"))
                 }
                 _ => Ok(None),
             };
@@ -294,7 +294,9 @@ impl<R: BufRead> Archive<R> {
     /// The map of a GNU sparse file, and its size with holes.
     fn read_gnu_sparse_runs(&mut self, header: &Header, stored: u64) -> Result<(u64, Vec<(u64, u64)>), UnpackError> {
         let gnu = header.as_gnu().ok_or_else(|| malformed_archive_error("a sparse file has no GNU header"))?;
-        let size = gnu.real_size().map_err(|_| malformed_archive_error("a sparse file has no size"))?;
+        let size = gnu
+            .real_size()
+            .map_err(|_| malformed_archive_error("a GNU sparse file header has an invalid realsize field"))?;
         let mut runs = Vec::new();
         add_gnu_sparse_runs(&mut runs, &gnu.sparse)?;
         let mut extended = gnu.is_extended();
@@ -331,7 +333,7 @@ impl<R: BufRead> Archive<R> {
                 Ok(())
             })?;
             if block.len() < BLOCK {
-                return Err(malformed_archive_error("a sparse file ends in its map"));
+                return Err(malformed_archive_error("a sparse file's map is truncated"));
             }
             if let Some(runs) = reader.parse_map_block(&block)? {
                 return Ok(runs);
@@ -345,7 +347,7 @@ fn numeric_field_or_zero(field: &[u8], value: io::Result<u64>) -> Result<u64, Un
     if field.iter().all(|byte| matches!(byte, 0 | b' ')) {
         return Ok(0);
     }
-    value.map_err(|_| malformed_archive_error("a field is not a number"))
+    value.map_err(|_| malformed_archive_error("a numeric tar header field is invalid"))
 }
 
 fn set_extension_once<T>(slot: &mut Option<T>, value: T) -> Result<(), UnpackError> {

@@ -132,8 +132,13 @@ pub(super) fn validate_runs(runs: &Runs, size: u64, stored: u64) -> Result<(), U
     let mut total = 0_u64;
     for (offset, length) in runs {
         let next = offset.checked_add(*length).filter(|next| *offset >= end && *next <= size);
-        end = next.ok_or_else(|| malformed_archive_error("the parts of a sparse file are out of order"))?;
+        end =
+            next.ok_or_else(|| malformed_archive_error("a sparse file's extents are out of order or out of range"))?;
         total += length;
     }
-    if total == stored { Ok(()) } else { Err(malformed_archive_error("the parts of a sparse file do not add up")) }
+    if total == stored {
+        Ok(())
+    } else {
+        Err(malformed_archive_error("a sparse file's extents do not add up to its stored size"))
+    }
 }

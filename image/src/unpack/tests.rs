@@ -336,7 +336,7 @@ fn hostile_sparse_files_are_refused() {
         Builder::default().pax(&records).file("a", data)
     };
     let block = |text: &str| format!("{text}{}", "\0".repeat(512 - text.len()));
-    check_refused(in_data("1\n0\n3\nabc"), "ends in its map");
+    check_refused(in_data("1\n0\n3\nabc"), "map is truncated");
     check_refused(in_data(&block("4000000000\n")), "too many parts");
     check_refused(in_data(&block("-1\n")), "not numeric");
     check_refused(in_data(&"1".repeat(2048)), "not numeric");

@@ -73,7 +73,7 @@ impl Tree {
             if name == b".." {
                 let left = self.stack.pop().is_none();
                 if left {
-                    return Err(WalkError::Escape("a symbolic link on its way leads above the root".into()));
+                    return Err(WalkError::Escape("a symbolic link in its path leads above the root".into()));
                 }
                 continue;
             }
@@ -119,7 +119,7 @@ impl Tree {
             Err(errno) => return Err(errno.into()),
         };
         if links > LINKS_MAX {
-            return Err(WalkError::Escape("there are too many symbolic links on its way".into()));
+            return Err(WalkError::Escape("there are too many symbolic links in its path".into()));
         }
         if target.starts_with(b"/") {
             self.stack.clear();

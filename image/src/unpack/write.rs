@@ -127,7 +127,9 @@ fn rejected_entry_error(name: &[u8], reason: impl Into<String>) -> UnpackError {
 fn walk_error(name: &[u8], error: WalkError) -> UnpackError {
     match error {
         WalkError::Escape(reason) => escape_error(name, reason),
-        WalkError::NotDirectory(step) => rejected_entry_error(name, format!("{step:?} on its way is not a directory")),
+        WalkError::NotDirectory(step) => {
+            rejected_entry_error(name, format!("its path component {step:?} is not a directory"))
+        }
         WalkError::Missing => rejected_entry_error(name, "a directory on its way is missing"),
         WalkError::Io(source) => UnpackError::Write { operation: "walk to", entry: display_name(name), source },
     }
@@ -180,7 +182,7 @@ impl Writer {
             return Ok(());
         }
         if hidden.is_empty() || hidden == b"." || hidden == b".." {
-            return Err(escape_error(&entry.path, "it would remove what is not an entry of its directory"));
+            return Err(escape_error(&entry.path, "it is a whiteout for an empty name, '.' or '..'"));
         }
         let parent = self.walk_to_parent_directory(entry, parents)?;
         match fs::mknodat(parent, hidden, FileType::CharacterDevice, Mode::empty(), 0) {

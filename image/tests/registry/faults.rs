@@ -110,7 +110,7 @@ async fn a_token_server_that_fails_is_named() {
     registry.fault(|_, _| Some(challenge("Bearer realm=\"file:///etc/passwd\"")));
     assert!(refused(&registry).await.contains("is not an http or https URL"));
     registry.fault(|_, _| Some(challenge("Bearer realm=\"http://169.254.169.254/latest/api/token\"")));
-    assert!(refused(&registry).await.contains("is refused: it is an address of this machine's cloud"));
+    assert!(refused(&registry).await.contains("is refused: it is a cloud metadata address"));
     // A challenge without end.
     let realm = format!("http://{}/token", registry.address);
     registry.forget_seen();
@@ -326,7 +326,7 @@ async fn contradictory_manifests_are_refused() {
     for _ in 0..3 {
         nested = registry.manifest(OCI_INDEX, &json!({"schemaVersion": 2, "manifests": [entry(&nested)]}), &["latest"]);
     }
-    assert!(refused(&registry).await.contains("is an index within an index"));
+    assert!(refused(&registry).await.contains("indexes that are nested too deeply"));
 
     let elsewhere = [on(&image, "linux", "s390x"), on(&image, "windows", "amd64")];
     let foreign = json!({"schemaVersion": 2, "manifests": elsewhere});
@@ -414,7 +414,7 @@ async fn an_answer_that_trickles_is_given_up() {
     // Longer than this process may stand still, which is another reason.
     let mut options = options();
     options.settings.timeouts.stall = std::time::Duration::from_secs(6);
-    assert!(refused_with(&registry, &options).await.contains("more than a trickle"));
+    assert!(refused_with(&registry, &options).await.contains("below the minimum speed"));
 }
 
 #[tokio::test]

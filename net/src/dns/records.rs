@@ -1,9 +1,8 @@
 //! DNS record files: which names a network knows, one file per network.
 //!
-//! Written by `connect`, `disconnect` and `apply_node`, below RUN_ROOT/dns; read by each
-//! container's resolver. Invariants: replaced by rename, so a reader sees a whole file always; names
-//! are lower case; answers outlive every agent, since they are a file. Of a large one, what has changed is in a
-//! file beside it.
+//! Written by `connect`, `disconnect` and `apply_node`, below RUN_ROOT/dns; read by each container's resolver.
+//! Invariants: replaced by rename, so a reader sees a whole file always; names are lower case; answers outlive every
+//! agent, since they are a file. Changes to a large file go to a delta file next to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

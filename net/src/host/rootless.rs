@@ -1,10 +1,10 @@
 //! Rootless networking: a network namespace that stands in for the host's, which an unprivileged user cannot change.
 //!
-//! It is a namespace in which bridges, rules and forwarding are made as they are on the machine elsewhere. Out of it leads a
-//! program of the user's: pasta, or slirp4netns. What is published on the machine is passed on by [`crate::ports::userland_proxy`].
+//! Bridges, rules and forwarding are set up in it as on the host in rootful mode. pasta or slirp4netns provides
+//! outbound connectivity. Published ports are forwarded by [`crate::ports::userland_proxy`].
 //!
-//! Used by [`crate::Net`] for all that concerns the machine's own network. Invariant: the namespace is there without the program,
-//! too; one that has ended is followed by another when the next container is connected.
+//! Used by [`crate::Net`] for all that concerns the machine's own network. Invariant: the namespace outlives pasta or
+//! slirp4netns, which is restarted if necessary when the next container connects.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,8 +1,7 @@
 //! Validates, reads and writes the sysctls of a network namespace.
 //!
-//! Names come from users, and files are written as root: so a name is checked after it was translated, and the file is
-//! walked to below /proc/sys/net without following anything. Which namespace's settings they are is decided by the
-//! thread that asks.
+//! Names are user input and the files are written as root, so a name is validated after conversion to a path, and
+//! opened below /proc/sys/net without following symlinks. The calling thread's network namespace applies.
 
 use crate::model::sysctl_name::sysctl_name_to_path;
 use crate::model::sysctl_name::validated_path_components;

@@ -1,7 +1,7 @@
 //! IPsec for encrypted overlays (linux/xfrm.h): manages the kernel's security associations and policies between nodes.
 //!
-//! Used by observe and apply. Only what is marked as ours is looked at and changed: associations and templates by their
-//! request id, and of what is kept in by the mark that it is for. ESP in transport mode with AES-GCM (RFC 4106).
+//! Used by observe and apply. Only skep's own entries are read or changed: associations and templates are recognized by
+//! their reqid, and blocking policies by their mark. ESP in transport mode with AES-GCM (RFC 4106).
 //!
 //! There is no anti-replay window: after a node restarts and loses its sequence number, its packets would be dropped
 //! until the next key. A recorded packet can be replayed during the lifetime of a key, but not altered.

@@ -157,7 +157,7 @@ impl SandboxIntent {
                 return invalid(format!("network {} is listed twice", endpoint.network.id()));
             }
             if matches!(endpoint.network, NetworkRef::Overlay(_)) && endpoint.address.is_none() {
-                return invalid(format!("overlay {} comes without an address", endpoint.network.id()));
+                return invalid(format!("the endpoint on overlay {} has no IP address", endpoint.network.id()));
             }
         }
         let mut interfaces = self.endpoints.iter().filter_map(|endpoint| endpoint.interface.as_deref());
@@ -171,7 +171,7 @@ impl SandboxIntent {
             .chain(of_links)
             .find(|name| crate::model::sysctl_name::sysctl_name_to_path(name).is_none())
         {
-            return invalid(format!("sysctl {name:?} is not one of a network namespace (net.…)"));
+            return invalid(format!("sysctl {name:?} is not a network namespace sysctl (net.…)"));
         }
         if self.ports.iter().any(|port| port.container_port == 0 || port.host_port == Some(0)) {
             return invalid("port 0 cannot be published".to_owned());
@@ -510,7 +510,7 @@ impl NodeIntent {
                 return invalid_intent_error(&network.name, "the network is listed twice");
             }
             if !identifiers.insert(network.vni) {
-                return invalid_intent_error(&network.name, "its VXLAN identifier is another network's");
+                return invalid_intent_error(&network.name, "its VXLAN identifier is used by another network");
             }
         }
         if self.data_path_port == 0 {

@@ -1,4 +1,4 @@
-//! One step of the difference between the kernel and a plan.
+//! One kernel operation in the diff between the observed state and a plan.
 
 use crate::model::ids::MacAddress;
 use crate::model::intent::Balance;

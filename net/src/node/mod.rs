@@ -4,7 +4,7 @@
 //! the kernel and in no intent is found by name, so a killed call leaves nothing that the next does
 //! not see.
 //!
-//! There are three strategies, each a fallback for the one before: an [`PartialPlan`] for changed backends and services,
+//! There are three strategies, each a fallback for the one before: a [`PartialPlan`] for changed backends and services,
 //! without reading the kernel; a diff of the whole plan against the last one, reading only the namespaces that differ;
 //! and a full scan of everything but the containers that the [`ChangeTracker`] knows to be unchanged.
 

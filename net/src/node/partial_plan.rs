@@ -3,7 +3,7 @@
 //!
 //! One service's plan does not depend on another's. So the changed services are planned before and after, as if there
 //! were no others, and the diff of those two plans equals that of the full plans. Property (tested): its operations
-//! reach the full plan. For a larger change there is no excerpt, or it yields no operations.
+//! reach the full plan. For a larger change there is no partial plan, or it yields no operations.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

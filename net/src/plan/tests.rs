@@ -567,7 +567,7 @@ fn contradictions_are_refused() {
         assert_eq!(intent.validate_changes_since(Some(&node_intent())).unwrap_err().to_string(), refusal);
         refusal
     };
-    assert!(refused(&|intent| intent.networks[0].vni = 4097).contains("another network's"));
+    assert!(refused(&|intent| intent.networks[0].vni = 4097).contains("used by another network"));
     assert!(refused(&|intent| intent.networks[1].ingress = true).contains("two ingress networks"));
     let outside = |intent: &mut NodeIntent| intent.endpoints.insert(task("app", HERE.octets(), HERE, true));
     assert!(refused(&outside).contains("outside of its network's subnet"));

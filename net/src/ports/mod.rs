@@ -1,7 +1,7 @@
 //! Allocates host ports for published container ports and detects conflicts.
 //!
-//! Used by `connect`. Invariant: of two containers at most one has a host port on an address; what
-//! another program listens on is refused, since its connections would be taken away from it.
+//! Used by `connect`. Invariant: a host address and port belongs to at most one container. A port that another process
+//! listens on is rejected, since DNAT would divert its connections.
 
 pub(crate) mod ipv6_listeners;
 pub(crate) mod reservation;

@@ -49,7 +49,7 @@ pub(crate) fn execute_best_effort(kernel: &mut dyn Kernel, ops: &[Op]) -> Result
     for op in ops {
         tracing::debug!(?op, "apply");
         if let Err(failure) = kernel.execute(op) {
-            tracing::debug!(?op, %failure, "going on");
+            tracing::debug!(?op, %failure, "network operation failed; continuing with the rest");
             failures.push(failure);
         }
     }

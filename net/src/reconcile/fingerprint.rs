@@ -1,7 +1,7 @@
 //! A fingerprint of the host side of local container networks, with which a command cheaply detects external changes
 //! outside of a swarm.
 //!
-//! Written after the host's rules were compared with the plan, and read by `mend`. Invariant: it only decides whether
+//! Written after the host's rules were compared with the plan, and read by `repair`. Invariant: it only decides whether
 //! to compare. Repairs follow from the records, so an outdated fingerprint costs one comparison.
 
 use std::io::ErrorKind;

@@ -1,7 +1,7 @@
 //! Restores implicit kernel state that is in no plan but that other programs can remove: subnet routes, the forwarding
 //! state of bridge ports, and MAC learning.
 //!
-//! Used where everything is looked at. Containers' namespaces are left to them.
+//! Runs during full scans. Containers' namespaces are not touched.
 
 use std::collections::BTreeSet;
 

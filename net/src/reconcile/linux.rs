@@ -206,7 +206,7 @@ impl Linux {
     /// The index of a host link that is the parent of other links.
     fn parent_link_index(&mut self, link: &str) -> io::Result<u32> {
         let index = self.link_index(&NetnsId::Host, link).map_err(io::Error::other)?;
-        index.ok_or_else(|| io::Error::other(format!("link {link} of this machine is gone")))
+        index.ok_or_else(|| io::Error::other(format!("host interface {link} no longer exists")))
     }
 
     fn add_link(&mut self, place: &NetnsId, name: &str, link: &Link, inner_mac: Option<MacAddress>) -> Result<()> {
@@ -577,7 +577,7 @@ impl Linux {
         let digest = digest.map_or_else(|| table::read_recorded_digest(socket, ruleset.layer), |known| Ok(Some(known)));
         match digest.map_err(failed)? {
             Some(digest) if change::apply_ruleset_delta(socket, digest, before, ruleset) => Ok(()),
-            _ => Err(failed(std::io::Error::other("the table was changed externally"))),
+            _ => Err(failed(std::io::Error::other("the nftables table was changed externally"))),
         }
     }
 

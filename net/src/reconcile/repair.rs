@@ -35,7 +35,10 @@ impl Net {
             && self.host_network_may_be_damaged()
             && let Err(failure) = outside_async_runtime(|| self.restore_rules_in_current_netns())
         {
-            tracing::warn!(error = chain_of(&failure), "the networks of containers may be damaged");
+            tracing::warn!(
+                error = chain_of(&failure),
+                "cannot restore the firewall rules; container networking may be broken"
+            );
         }
     }
 

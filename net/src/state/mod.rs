@@ -1,7 +1,7 @@
 //! The network state stored on disk: networks, connected sandboxes and the node's intent.
 //!
-//! Read by every call of [`crate::Net`] under its lock, but for those that concern one container alone or take out its share
-//! only; plan reads nothing else. Each record has one writer: the call that holds the lock.
+//! Read by every call of [`crate::Net`] under its lock, except those that only concern or remove a single container;
+//! plan reads nothing else. Each record has one writer: the call that holds the lock.
 
 pub(crate) mod delta_file;
 pub(crate) mod options;

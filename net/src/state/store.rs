@@ -342,7 +342,7 @@ fn resolve_ipv4_subnet(
         None => find_free_subnet(existing, bridge, pools)?,
     };
     if subnet.network().is_loopback() || subnet.network().is_multicast() {
-        return Err(unfit(format!("{subnet} is for loopback or multicast: take another subnet")));
+        return Err(unfit(format!("{subnet} is for loopback or multicast: choose another subnet")));
     }
     let overlapping =
         existing.iter().find(|network| network.subnet.is_some_and(|other| ipam::subnets_overlap(&subnet, &other)));

@@ -1,6 +1,6 @@
 //! Go's durations, as docker reads and prints them: `300ms`, `1.5h`, `1m30s`.
 //!
-//! Not `humantime` or `jiff`: they read and print other texts, and a wrong one is refused in Go's words.
+//! Not `humantime` or `jiff`: their syntax differs, and parse errors must match Go's.
 
 use std::time::Duration;
 

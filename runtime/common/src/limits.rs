@@ -1,6 +1,6 @@
 //! Validates memory and CPU limits with Docker's rules and error messages.
 //!
-//! In all of them 0 and nothing are the same: no limit. Pure, but for [`online`].
+//! For every limit, 0 and unset both mean unlimited. Pure, except for [`online`].
 
 use std::fs;
 

@@ -1,7 +1,7 @@
 //! The only TLS verifier that skips certificate validation.
 //!
-//! Used where something else vouches for what comes over the connection, or a user said that nothing has to: a root
-//! certificate that is compared with a digest afterwards, a registry that is marked insecure.
+//! Used to download a root certificate that is then verified by its digest, and for registries that the user marked
+//! insecure.
 
 use std::sync::Arc;
 

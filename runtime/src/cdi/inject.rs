@@ -86,7 +86,7 @@ fn to_device_node(wanted: &spec::DeviceNode) -> Result<DeviceNode, String> {
         "" => None,
         "b" => Some('b'),
         "c" | "u" => Some('c'),
-        other => return Err(format!("device nodes of type {other:?}, as {} is, are not supported", wanted.path)),
+        other => return Err(format!("unsupported device node type {other:?} for {}: use b, c or u", wanted.path)),
     };
     let device = Device { source, target: wanted.path.clone(), permissions: String::new() };
     let found = stat_device_node(&device);
@@ -152,7 +152,7 @@ fn to_mount(wanted: &spec::Mount) -> Result<Mount, String> {
             noexec: has("noexec"),
             own_ids: false,
         },
-        other => return Err(format!("mounts of type {other:?}, as {} is, are not supported", wanted.container_path)),
+        other => return Err(format!("unsupported mount type {other:?} for {}", wanted.container_path)),
     };
     Ok(Mount { target: wanted.container_path.clone(), read_only: has("ro"), kind })
 }

@@ -1,11 +1,11 @@
 //! Devices that come with more than a device node: the Container Device Interface (CDI).
 //!
-//! Their vendors describe them in files (`spec`); [`Devices`] is what the files of this machine name. Whatever a container
-//! asks for ([`DeviceRequest`]) is looked up at each start, and what the files say is added to the container (`inject`).
+//! Vendors describe devices in spec files (`spec`), which [`Devices`] indexes. Each [`DeviceRequest`] is resolved at
+//! every start, and the device's edits are applied to the container (`inject`).
 //!
 //! Invariants:
-//! - **Nothing is left out in silence**: what skep cannot do for a device is refused by its name.
-//! - **A file that is damaged costs its own devices, and no others.**
+//! - **Nothing is silently ignored**: an unsupported edit is an error that names it.
+//! - **An invalid spec file affects only its own devices.**
 
 mod devices;
 mod inject;

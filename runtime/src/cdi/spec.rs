@@ -132,7 +132,7 @@ impl Spec {
         let (needed, by) = self.minimum_required_version();
         if version < needed {
             return Err(format!(
-                "{by} needs at least version {}.{}.0, and not {}",
+                "{by} needs at least version {}.{}.0, but cdiVersion is {}",
                 needed.0, needed.1, self.cdi_version
             ));
         }
@@ -143,7 +143,7 @@ impl Spec {
         for device in &self.devices {
             let name = self.qualified_device_name(device);
             if !names::is_cdi_device(&name) {
-                return Err(format!("{name:?} is not the name of a device, as vendor.com/class=name"));
+                return Err(format!("{name:?} is not a valid CDI device name: use vendor.com/class=name"));
             }
             if !seen.insert(&device.name) {
                 return Err(format!("{name} is defined more than once"));

@@ -4,8 +4,8 @@
 //! Called by `cli` for the containers of this machine and by the swarm's executor for those of its tasks; the other side
 //! of a copy is this machine's own files ([`pack_host_path`], [`unpack_to_host_path`]) or an archive on a standard stream.
 //!
-//! **What a container holds decides nothing outside of it.** Its files are reached by descriptors below its root, its links
-//! lead inside it, and an archive that came from it is unpacked below one directory, which none of its links leaves.
+//! **A container's contents cannot affect paths outside it.** Its files are opened by descriptor below its root, its
+//! symlinks resolve inside it, and an archive from it cannot escape the destination directory.
 
 mod changes;
 mod pack;
@@ -175,7 +175,12 @@ impl Runtime {
         let can_stand = matches!(state.status, Status::Running | Status::Paused);
         let held = (pause && can_stand).then(|| self.freeze_until_stream_closes(&record.id)).transpose();
         // As docker: what cannot stand still is packed as it goes.
-        let _held = held.inspect_err(|error| tracing::warn!(container.id = %record.id, %error, "not paused"));
+        let _held = held.inspect_err(|error| {
+            tracing::warn!(
+                container.id = %record.id, %error,
+                "cannot pause the container; archiving its files while it runs"
+            )
+        });
         pack()?;
         self.ensure_not_removed(&record.id)
     }

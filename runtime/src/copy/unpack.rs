@@ -137,7 +137,7 @@ fn resolve_copy_destination(root: &Root, path: &str, of_directory: bool, placeme
         match nix::fcntl::readlinkat(&parent, own.as_c_str()) {
             // What it leads to is what is replaced or made.
             Ok(link) => {
-                let link = link.into_string().map_err(|_| io::Error::other("a link to a name that is not UTF-8"))?;
+                let link = link.into_string().map_err(|_| io::Error::other("the link target is not UTF-8"))?;
                 named = SplitPath::from_link_target(&named.parent, &link);
                 path = named.path();
             }
@@ -175,7 +175,10 @@ fn path_components(name: &[u8]) -> io::Result<Vec<String>> {
         return Err(nesting_too_deep_error());
     }
     match steps.iter().any(|step| step == "..") {
-        true => Err(io::Error::new(io::ErrorKind::InvalidData, format!("{name:?} in the archive leads out of it"))),
+        true => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("archive entry {name:?} escapes the destination directory"),
+        )),
         false => Ok(steps),
     }
 }

@@ -86,7 +86,10 @@ pub(crate) fn resolve_available_capabilities(
         }
     }
     if !missing.is_empty() {
-        warnings.push(format!("this host does not have {} itself: the container runs without", missing.join(", ")));
+        warnings.push(format!(
+            "this host does not have {}: the container runs without these capabilities",
+            missing.join(", ")
+        ));
     }
     Ok(set)
 }

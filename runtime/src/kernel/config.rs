@@ -65,7 +65,7 @@ pub struct KernelConfig {
     /// What else confines its programs, where the kernel has AppArmor.
     #[serde(default)]
     pub apparmor: AppArmor,
-    /// /// The SELinux label of its processes; empty if they have no label of their own.
+    /// The SELinux label of its processes; empty if they have no label of their own.
     #[serde(default)]
     pub label: String,
     /// Devices beside the default ones.
@@ -88,7 +88,7 @@ pub struct KernelConfig {
     /// Limits.
     #[serde(default)]
     pub resources: Resources,
-    /// /// The container's path in every cgroup hierarchy.
+    /// The container's path in every cgroup hierarchy.
     pub cgroup: CgroupPath,
     /// Kernel parameters of the container's namespaces (`net.ipv4.ip_forward` → `1`).
     #[serde(default)]
@@ -115,7 +115,7 @@ pub struct Rootfs {
     /// flushed to the disk, which unmounting would otherwise wait for.
     #[serde(default)]
     pub volatile: bool,
-    /// /// The SELinux label of the container's files; empty if they have no label of their own.
+    /// The SELinux label of the container's files; empty if they have no label of their own.
     #[serde(default)]
     pub label: String,
 }
@@ -315,9 +315,9 @@ pub struct FileBind {
 pub struct MemoryFile {
     /// Absolute path inside the container; created when missing.
     pub target: String,
-    /// /// The owner's UID, as seen in the container.
+    /// The owner's UID, as seen in the container.
     pub uid: u32,
-    /// /// The owner's GID.
+    /// The owner's GID.
     pub gid: u32,
     /// Permissions.
     pub mode: u32,
@@ -393,9 +393,9 @@ pub struct DeviceNode {
     pub mode: u32,
     /// Any of `r`, `w` and `m` (mknod).
     pub permissions: String,
-    /// /// The owner's UID; `None` is the container's user.
+    /// The owner's UID; `None` is the container's user.
     pub uid: Option<u32>,
-    /// /// The owner's GID; `None` is that of the container's user.
+    /// The owner's GID; `None` is that of the container's user.
     pub gid: Option<u32>,
 }
 
@@ -506,7 +506,7 @@ pub struct Resources {
     pub device_rules: Vec<String>,
 }
 
-/// /// The container's path in every cgroup hierarchy: `PARENT/NAME`.
+/// The container's path in every cgroup hierarchy: `PARENT/NAME`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CgroupPath {
     /// Absolute, `/skep` by default.
@@ -556,7 +556,7 @@ pub fn default_masked_paths() -> Vec<String> {
     fixed.map(str::to_owned).into_iter().chain(thermal_throttle_paths(Path::new("/sys/devices/system/cpu"))).collect()
 }
 
-/// /// The thermal throttle directory of each CPU, which would reveal its load. Not every host has them.
+/// The thermal throttle directory of each CPU, which would reveal its load. Not every host has them.
 fn thermal_throttle_paths(processors: &Path) -> Vec<String> {
     let throttle = |processor: &str| processors.join(processor).join("thermal_throttle");
     if !throttle("cpu0").exists() {

@@ -246,7 +246,7 @@ fn build_with_libcontainer(
     builder.as_init(bundle).with_systemd(false).build().map_err(create)
 }
 
-/// /// Strips libcontainer's error about removing the dummy cgroup, see [`CgroupMask`]: skep does that cleanup itself.
+/// Strips libcontainer's error about removing the dummy cgroup, see [`CgroupMask`]: skep does that cleanup itself.
 fn strip_cleanup_error(error: LibcontainerError) -> Box<LibcontainerError> {
     let cause = error.to_string().split_once(". error during cleanup").map(|(cause, _)| cause.to_owned());
     Box::new(cause.map_or(error, LibcontainerError::Other))
@@ -388,7 +388,7 @@ impl InitExecutor {
                 send_message(sys::borrow_fd(self.channel), &Message::Terminal, Some(master.as_fd()));
                 Ok(slave)
             };
-            let slave = open().map_err(|error| setup_error("cannot make a terminal", error))?;
+            let slave = open().map_err(|error| setup_error("cannot allocate a pseudo-terminal", error))?;
             let _first = self.terminal.set(slave);
         }
         let identity = user::resolve_user(&self.plan.user)?;

@@ -1,14 +1,13 @@
 //! Safely copies a directory tree into a directory that a running container may be modifying concurrently.
 //!
-//! Called for volumes that are filled from an image or with the files of another engine's, and for file systems in memory that
-//! begin with what they hide. The container may plant, move and remove whatever it likes in the target at any moment.
-//! So no path is ever handed to the kernel: each entry is made by its name in a directory that is held open, never
-//! through a link, never over anything, and owner, mode, attributes and times are set on the descriptor of what was
-//! made. What is there already stays as it is; a directory that is there is filled.
+//! Used to populate volumes from an image or another engine, and for tmpfs copy-up. The container may plant, move and
+//! remove whatever it likes in the target at any moment. So no path is ever handed to the kernel: each entry is made by
+//! its name in a directory that is held open, never through a link, never over anything, and owner, mode, attributes
+//! and times are set on the descriptor of what was made. What is there already stays as it is; a directory that is
+//! there is filled.
 //!
-//! Copied are directories, regular files (their holes stay holes, their second names names of one file) and symbolic
-//! links, with owner, mode, times, access control lists, file capabilities and the user's extended attributes; nothing
-//! else is.
+//! Directories, regular files (preserving holes and hard links) and symbolic links are copied, with owner, mode, times,
+//! access control lists, file capabilities and the user's extended attributes; nothing else is.
 
 use std::collections::HashMap;
 use std::ffi::{CStr, CString, OsString};

@@ -13,7 +13,7 @@ pub type Result<T, E = KernelError> = std::result::Result<T, E>;
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
     /// The caller lacks the rights to make containers.
-    #[error("making containers needs root: run the command with sudo")]
+    #[error("creating containers needs root: run the command with sudo")]
     NotRoot,
     /// No cgroup file system was found.
     #[error(
@@ -163,7 +163,7 @@ pub enum KernelError {
     /// Nothing can be executed in a container that stands still.
     #[error("container {0} is paused, unpause the container before exec")]
     Paused(String),
-    /// /// A child process failed; this is its error message, causes included.
+    /// A child process failed; this is its error message, causes included.
     #[error("{0}")]
     Reported(String),
     /// A file could not be read or written.

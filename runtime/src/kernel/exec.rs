@@ -124,7 +124,7 @@ fn build_pre_exec_plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> R
     let cgroups = Paths::find(&container.cgroup)?;
     if cgroups.has_no_cgroups() && container.resources.limits != CgroupLimits::default() {
         // It was started by way of cgroups that this command does not reach, and would have no limits.
-        return Err(KernelError::NotDelegated { wanted: "a program in a container with limits" });
+        return Err(KernelError::NotDelegated { wanted: "exec in a container with resource limits" });
     }
     if cgroups.is_frozen() {
         // A process that joined would freeze too, and we would wait for it.
@@ -314,7 +314,9 @@ fn join_namespaces_and_fork(
         sys::set_user(0, 0, None).map_err(|error| setup_error("cannot become root in the user namespace", error))?;
     }
     if let Some(root) = &target.root {
-        fchdir(root).and_then(|()| chroot(".")).map_err(|error| setup_error("cannot enter the root", error.desc()))?;
+        fchdir(root)
+            .and_then(|()| chroot("."))
+            .map_err(|error| setup_error("cannot enter the container's root file system", error.desc()))?;
     }
     pre_exec::drop_host_privileges(plan)?;
     match sys::fork_sibling().map_err(|error| setup_error("clone", error))? {
@@ -345,7 +347,7 @@ fn set_up_and_exec(plan: &Plan, streams: Option<[OwnedFd; 3]>, channel: &OwnedFd
         // Whatever the caller had open stays out, of the user's look-up as well.
         let mut kept: Vec<BorrowedFd<'_>> = plan.lsm_proc_fd().into_iter().chain([channel.as_fd()]).collect();
         plan.preserved_fds().for_each(|file| kept.push(file));
-        sys::close_all_but(&kept).map_err(|error| setup_error("cannot close the caller's files", error))?;
+        sys::close_all_but(&kept).map_err(|error| setup_error("cannot close inherited file descriptors", error))?;
         let terminal = match plan.terminal {
             true => {
                 let (master, slave) = pty::open_pair(plan.terminal_size)

@@ -1,6 +1,6 @@
 //! Mounts and unmounts file systems as mount(8) does: by type, device and a list of options.
 //!
-//! Called for volumes that are elsewhere, in whichever mount namespace the calling thread has.
+//! Called for volumes backed by their own mount, such as NFS, in whichever mount namespace the calling thread has.
 
 use std::fs;
 use std::os::fd::AsFd;

@@ -7,7 +7,7 @@ use super::cgroup::Paths;
 use super::config::CgroupPath;
 use super::error::{KernelError, Result};
 
-/// /// Reports early what prevents this host from running containers in `cgroup`.
+/// Reports early what prevents this host from running containers in `cgroup`.
 ///
 /// # Errors
 /// Not root, no cgroup hierarchy (writable), or no overlayfs.

@@ -1,7 +1,7 @@
 //! Resets the state that a process inherits from the command that started it: limits, priorities, keyrings, open files.
 //!
-//! With a daemon it is the same for all containers. Here every container has what docker's have, which a service of systemd
-//! gives them: the same program behaves alike from a shell, a cron job and the swarm's agent.
+//! Docker's containers inherit this state from its systemd service. skep sets the same values, so a container behaves
+//! the same whether a shell, a cron job or the swarm agent starts it.
 
 use std::ffi::CStr;
 use std::fs::File;

@@ -1,8 +1,8 @@
 //! The container init for `--init`: PID 1, which starts the program, forwards every signal to it, reaps orphans, and
 //! exits with the program's status.
 //!
-//! It is this program, executed once more: [`exec_as_init`] is the end of the first process' last mile, [`main`] what comes after
-//! it. So it is confined as the program is, and nothing of the shim is left in its memory when the program starts.
+//! The init is this binary, re-executed: [`exec_as_init`] ends the pre-exec setup, and [`main`] runs after the exec. So
+//! it is confined as the program is, and nothing of the shim is left in its memory when the program starts.
 //!
 //! Invariants:
 //! - **No host file is mounted for it.** A process that may change mounts in the container could make it writable. PID
@@ -31,21 +31,21 @@ const CHANNEL: RawFd = 3;
 /// Makes this process the init of a program. Returns only the reason why it did not work.
 pub(super) fn exec_as_init(program: &[CString], environment: &[CString], channel: BorrowedFd<'_>) -> ProcessError {
     if let Err(error) = sys::dup_onto(channel, CHANNEL) {
-        return setup_error("cannot start the init", error);
+        return setup_error("cannot start the container's init process", error);
     }
     let own = [NAME, "--"].into_iter().filter_map(|word| CString::new(word).ok());
     let arguments: Vec<CString> = own.chain(program.iter().cloned()).collect();
     let error = sys::execve(&CString::from(c"/proc/self/exe"), &arguments, environment);
     match error.kind() {
         io::ErrorKind::PermissionDenied => setup_error(
-            "cannot start the init",
+            "cannot start the container's init process",
             "skep's own file has to be executable for the container's user: chmod a+rx",
         ),
-        _ => setup_error("cannot start the init", error),
+        _ => setup_error("cannot start the container's init process", error),
     }
 }
 
-/// /// The init's entry point; returns its exit code. `words` are the arguments that [`exec_as_init`] put after its name.
+/// The init's entry point; returns its exit code. `words` are the arguments that [`exec_as_init`] put after its name.
 pub(crate) fn main(words: impl Iterator<Item = OsString>) -> i32 {
     // It was executed by way of a link, whose name it has.
     nix::sys::prctl::set_name(c"docker-init").ok();

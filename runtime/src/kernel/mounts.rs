@@ -401,7 +401,7 @@ impl MountStagingDir {
 
     fn remove_staging_dir(&self) {
         if let Err(error) = std::fs::remove_dir(&self.path) {
-            tracing::warn!(%error, "cannot remove the mount stage");
+            tracing::warn!(%error, "cannot remove the mount staging directory");
         }
     }
 
@@ -461,7 +461,7 @@ impl MountStagingDir {
         Ok(files)
     }
 
-    /// /// Binds the source in the staging directory and sets its flags.
+    /// Binds the source in the staging directory and sets its flags.
     fn bind_into_staging_dir(&self, wanted: &Mount, source: &Path, index: usize) -> Result<(PathBuf, SFlag)> {
         let MountKind::Bind { subpath, propagation, recursive, writable_below, nosuid, nodev, noexec, .. } =
             &wanted.kind
@@ -503,7 +503,7 @@ impl MountStagingDir {
             _ => std::fs::remove_file(path),
         };
         if let Err(error) = removed {
-            tracing::warn!(%error, path = %path.display(), "cannot remove a mount stage");
+            tracing::warn!(%error, path = %path.display(), "cannot remove a mount staging directory");
         }
     }
 }

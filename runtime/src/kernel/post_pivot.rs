@@ -53,7 +53,7 @@ pub(crate) struct PostPivotConfig {
     pub(crate) device_nodes: Vec<DeviceNode>,
     /// What SELinux calls the container's files.
     pub(crate) label: String,
-    /// /// Peer groups to join once everything is mounted: see [`super::propagation::join_peer_groups`].
+    /// Peer groups to join once everything is mounted: see [`super::propagation::join_peer_groups`].
     pub(crate) peers: Vec<Peer>,
 }
 

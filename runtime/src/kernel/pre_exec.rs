@@ -29,7 +29,7 @@ use super::{inherited, init};
 use crate::kernel::sys::schedule::{self, MemoryPolicy, Scheduling};
 use crate::kernel::sys::{self, FilterInstruction};
 
-/// /// The search path used when the environment has no PATH.
+/// The search path used when the environment has no PATH.
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Everything about the process that can be decided outside the container.
@@ -277,7 +277,9 @@ pub(crate) fn set_up_process(
     kept: &[BorrowedFd<'_>],
 ) -> Result<Vec<CString>, ProcessError> {
     if let Some(confinement) = &plan.confinement {
-        confinement.apply_on_next_exec().map_err(|error| setup_error("cannot confine the program", error))?;
+        confinement
+            .apply_on_next_exec()
+            .map_err(|error| setup_error("cannot apply the AppArmor profile or SELinux label", error))?;
     }
     if let Some(terminal) = terminal {
         attach_terminal(&terminal).map_err(|error| setup_error("cannot set up the terminal", error))?;
@@ -290,7 +292,7 @@ pub(crate) fn set_up_process(
     }
     sys::close_all_but(&kept)
         .and_then(|()| plan.preserved_fds().try_for_each(|file| sys::dup_onto(file, file.as_raw_fd())))
-        .map_err(|error| setup_error("cannot close the caller's files", error))?;
+        .map_err(|error| setup_error("cannot close inherited file descriptors", error))?;
     // Only now: without close_range(2) it takes one more descriptor to close the others, which may be more than the limit allows.
     if plan.forgets_starter {
         inherited::reset_inherited_state()?;
@@ -419,7 +421,7 @@ fn enter_working_directory(directory: &str) -> Result<(), ProcessError> {
     }
 }
 
-/// /// The errno description without Rust's "(os error N)".
+/// The errno description without Rust's "(os error N)".
 pub(crate) fn errno_text(error: io::Error) -> String {
     let text = error.to_string();
     let words = text.split(" (os error").next().unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Shared mount propagation from a container to the host: `-v /a:/b:rshared`.
 //!
-//! //! The process that creates a container has left the peer groups of the host's mounts (see [`super::harden`]), and
+//! The process that creates a container has left the peer groups of the host's mounts (see [`super::harden`]), and
 //! new mounts cannot rejoin them. So [`find_host_peers`] locates the host's mount through a process in the original mount
 //! namespace, and [`join_peer_groups`] adds the container's mount to its peer group once everything is mounted: earlier submounts
 //! stay private to the container.

@@ -110,7 +110,7 @@ impl MemoryFiles {
         if files.len() != contents.0.len() {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "the number of contents does not match the number of files",
+                "the number of secret and config payloads does not match the number of files",
             ));
         }
         for (index, (file, content)) in files.iter().zip(&contents.0).enumerate() {

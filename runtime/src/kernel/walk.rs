@@ -191,7 +191,7 @@ fn read_link(directory: BorrowedFd<'_>, name: &str) -> io::Result<String> {
     target.into_string().map_err(|_| io::Error::from(io::ErrorKind::InvalidData))
 }
 
-/// /// The file type in a stat result, such as `S_IFDIR`.
+/// The file type in a stat result, such as `S_IFDIR`.
 pub(crate) fn file_type_of(status: &FileStat) -> SFlag {
     SFlag::from_bits_truncate(status.st_mode) & SFlag::S_IFMT
 }

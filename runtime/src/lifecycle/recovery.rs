@@ -49,7 +49,7 @@ pub(crate) struct ContainerScan {
 }
 
 impl Runtime {
-    /// /// Repairs what killed commands and shims left behind: containers, networks, directories.
+    /// Repairs what killed commands and shims left behind: containers, networks, directories.
     ///
     /// # Errors
     /// The state cannot be read. What cannot be healed is logged.
@@ -142,7 +142,10 @@ impl Runtime {
     fn repair_and_load_summary(&self, id: &str) -> Option<ContainerSummary> {
         let healed = self.repair_container(id);
         if let Err(error) = &healed {
-            tracing::warn!(container.id = %id, error = %DisplayChain(error), "not healed");
+            tracing::warn!(
+                container.id = %id, error = %DisplayChain(error),
+                "cannot repair the container's state after a crash"
+            );
         }
         let record = match files::load_json::<ContainerRecord>(&self.container_paths(id).config_file()) {
             Ok(record) => record?,
@@ -330,7 +333,7 @@ impl Runtime {
         }
     }
 
-    /// /// Repairs one container, and restarts it if its restart policy requires that; returns whether it did.
+    /// Repairs one container, and restarts it if its restart policy requires that; returns whether it did.
     pub(crate) fn repair_and_restart_container(&self, id: &str, lock: FileLock) -> Result<bool> {
         let resumes = self.repair_locked_container(id)?;
         drop(lock);
@@ -401,7 +404,7 @@ impl Runtime {
         }
     }
 
-    /// /// Repairs one container. The caller holds its lock. Returns whether its restart policy requires a restart.
+    /// Repairs one container. The caller holds its lock. Returns whether its restart policy requires a restart.
     pub(crate) fn repair_locked_container(&self, id: &str) -> Result<bool> {
         if !self.container_needs_repair(id)? {
             return Ok(false);

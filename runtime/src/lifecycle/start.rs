@@ -139,7 +139,7 @@ impl Runtime {
         }
     }
 
-    /// /// Undoes what is left, and records the failure in state.json. The lock is held.
+    /// Undoes what is left, and records the failure in state.json. The lock is held.
     fn clean_up_failed_start(&self, record: &ContainerRecord, error: Error) -> Error {
         let error = match error {
             Error::Start { .. } => error,

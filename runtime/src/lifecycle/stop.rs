@@ -378,7 +378,7 @@ impl Runtime {
         self.query_shim(id, request).map(drop)
     }
 
-    /// /// The same, for a request whose response has a payload.
+    /// The same, for a request whose response has a payload.
     pub(crate) fn query_shim(&self, id: &str, request: &Request) -> Result<Vec<u8>> {
         self.read_shim_response(id, &mut self.send_shim_request(id, request)?)
     }
@@ -410,7 +410,7 @@ impl Runtime {
         }
     }
 
-    /// /// Waits for a container's exit, which the shim reports or crash recovery detects.
+    /// Waits for a container's exit, which the shim reports or crash recovery detects.
     pub(crate) fn wait_for_container_exit(
         &self,
         id: &str,

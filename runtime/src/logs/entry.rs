@@ -1,7 +1,7 @@
 //! Encodes and parses log entries. Pure.
 //!
-//! Two forms, each a line of text, so that a damaged one costs itself only: docker's JSON, and the shorter one that
-//! Kubernetes' runtimes write (`TIME stdout F text`; `P` where the line goes on). A reader takes both.
+//! There are two formats, both line-based so that corruption loses only one entry: docker's JSON, and the shorter one
+//! that Kubernetes' runtimes write (`TIME stdout F text`; `P` where the line goes on). A reader takes both.
 
 use std::collections::BTreeMap;
 use std::io::Write;

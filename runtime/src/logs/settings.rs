@@ -19,9 +19,9 @@ use crate::records::roots::ContainerPaths;
 /// The log drivers there are, as `info` names them.
 pub const LOG_DRIVERS: [&str; 6] = ["fluentd", "gelf", "journald", "json-file", "local", "syslog"];
 
-/// /// The default size at which a file is rotated, in bytes.
+/// The default size at which a file is rotated, in bytes.
 const DEFAULT_MAX_SIZE: u64 = 20 << 20;
-/// /// The default number of files.
+/// The default number of files.
 const DEFAULT_MAX_FILES: u32 = 5;
 /// Bytes that may wait with `mode=non-blocking`.
 const DEFAULT_BUFFER_SIZE: u64 = 1 << 20;
@@ -122,7 +122,7 @@ pub(crate) fn validate_log_config(config: &ContainerConfig) -> Result<()> {
 /// Resolves the log settings of an existing container; `path` comes from [`readable_log_path`].
 ///
 /// # Errors
-/// /// There is no such log driver, or its destination address is missing.
+/// There is no such log driver, or its destination address is missing.
 pub(crate) fn resolve_log_settings(
     config: &LogConfig,
     path: Option<PathBuf>,

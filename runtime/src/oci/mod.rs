@@ -6,8 +6,7 @@
 //!        ─→ exec, kill, pause, update, delete …
 //! ```
 //!
-//! Nothing of skep stays with such a container: no shim, no record beside ROOT/ID, no network of ours. `record.rs` says
-//! what is where.
+//! These containers have no shim, no skep network and no state outside ROOT/ID. `record.rs` describes the layout.
 //!
 //! Invariants:
 //! - **A kill at any instruction leaves what `delete --force` removes**, and what the next `create` of that id replaces where it

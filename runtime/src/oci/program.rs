@@ -34,7 +34,7 @@ pub(super) struct ProcessContext<'a> {
     pub(super) state: &'a State<'a>,
 }
 
-/// /// Validates and converts; what this host cannot provide is reported in `warnings`.
+/// Validates and converts; what this host cannot provide is reported in `warnings`.
 pub(super) fn build_pre_exec_plan(
     wanted: &Wanted,
     around: ProcessContext<'_>,

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `lock` | held by the process that changes the container |
 //! | `state.json` | [`Record`]: written before anything is made, and again once the first process is there |
-//! | `start`, `outcome` | the gate at which the first process waits (`kernel/bundle/gate.rs`) |
+//! | `start`, `outcome` | the start barrier at which the first process waits (`kernel/bundle/start_barrier.rs`) |
 //! | `root/` | its root file system, where that is mounted in a namespace that others are in |
 //!
 //! The rest is read from the kernel each time: whether the first process is alive, waiting at the start barrier, or

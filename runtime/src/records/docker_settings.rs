@@ -8,7 +8,7 @@ use skep_net::Pool;
 
 use crate::runtime::Runtime;
 
-/// /// The setting that lists the address pools from which subnets are allocated.
+/// The setting that lists the address pools from which subnets are allocated.
 const POOLS_KEY: &str = "default-address-pools";
 
 /// Ignored settings that affect containers and images, each group after a hint on how to set it in skep. The rest only

@@ -19,19 +19,19 @@
 //! RUN_ROOT/                        lost at a reboot
 //!   containers/<id>/
 //!     launch.json                  the KernelConfig in force: what exec, restart and clean-up work from
-//!     health.json                  what each health check says; state.json has it whenever the conclusion is another
+//!     health.json                  latest health check results; copied to state.json when the status changes
 //!     shim.sock                    control socket of the shim, mode 0600
 //!     rootfs/ bundle/ state/       mount point and libcontainer's own files
-//!   volumes/<name>/                who uses a volume that is elsewhere: see crate::lifecycle::volumes
+//!   volumes/<name>/                users of a mounted volume: see crate::lifecycle::volumes
 //!   ended/<id>                     what a shim could not write to state.json at its end, until that is healed
 //!   filters/                       compiled seccomp filters
-//!   ahead/                         who waits for a container to be started: see crate::streams::early_attach
+//!   ahead/                         clients attached before the start: see crate::streams::early_attach
 //!   events/                        see crate::events
 //!   netns/ net/ dns/               skep_net::Net
-//!   keeper.{json,lock,making}      of an ordinary user: see crate::rootless
-//!   known.json                     what one list has read of the containers, for the next
+//!   keeper.{json,lock,making}      rootless mode: see crate::rootless
+//!   known.json                     cache for container listings
 //!   boot_id                        boot for which `recover` has been done
-//!   waiting.json                   containers that it left, for want of a network of the swarm
+//!   waiting.json                   containers whose recovery waits for a swarm network
 //!   recover.json                   boot and ids of what `recover` is starting
 //! ```
 

@@ -24,7 +24,7 @@ pub(super) fn keeper_lock_path(run_root: &Path) -> PathBuf {
     run_root.join("keeper.lock")
 }
 
-/// /// The file that records the keeper's process ID.
+/// The file that records the keeper's process ID.
 fn record_path(run_root: &Path) -> PathBuf {
     run_root.join("keeper.json")
 }
@@ -55,7 +55,7 @@ pub(super) fn open_keeper_namespaces(roots: &Roots) -> Result<Option<Namespaces>
 
 /// Starts one in the namespaces of this process, and waits until it is on record.
 pub(super) fn spawn_keeper_process(roots: &Roots) -> Result<()> {
-    let failed = Error::syscall_error("start the keeper of the user's namespaces");
+    let failed = Error::syscall_error("start the process that holds the rootless namespaces");
     let begun = || -> io::Result<()> {
         let (mut reader, writer) = io::pipe()?;
         let keeper = Helper::new("skep-keeper").args(["__keeper"]).args([&roots.root, &roots.run_root]);
@@ -63,7 +63,9 @@ pub(super) fn spawn_keeper_process(roots: &Roots) -> Result<()> {
         // The keeper is the only writer then.
         drop(writer);
         match reader.read(&mut [0])? {
-            0 => Err(io::Error::other("it exited: see shims.log")),
+            0 => {
+                Err(io::Error::other("the process exited during startup: see shims.log in the data directory (--root)"))
+            }
             _ => Ok(()),
         }
     };
@@ -78,7 +80,7 @@ pub(crate) fn main(roots: &Roots) -> i32 {
         // The directory is gone with the user's session.
         Err(Error::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => 0,
         Err(error) => {
-            tracing::error!(error = %DisplayChain(&error), "the keeper of the user's namespaces failed");
+            tracing::error!(error = %DisplayChain(&error), "the process that holds the rootless namespaces failed");
             1
         }
     }

@@ -7,8 +7,8 @@
 //!    └─ shims stay there, each with a share of the lock ────────┘ has a share any more
 //! ```
 //!
-//! Called by `cli` before anything else is done, while it has one thread. The network stays the machine's: images are pulled,
-//! and names asked for, as by any program of the user's; what containers have of it is [`skep_net`]'s.
+//! Called by `cli` before anything else is done, while it has one thread. The command stays in the host's network
+//! namespace for pulls and DNS lookups; [`skep_net`] sets up container networking.
 //!
 //! Invariants:
 //! - **All containers below one run root are in the same two namespaces**: otherwise commands could not enter them.

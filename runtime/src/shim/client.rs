@@ -1,7 +1,7 @@
 //! One client connection to the shim's control socket.
 //!
-//! Invariants: nothing here blocks; what waits to be sent is bounded. The client a container was
-//! started for slows the container down when it does not read; any other one is cut off.
+//! Invariants: nothing here blocks; the send buffer is bounded. The client that started the container applies
+//! backpressure if it does not read; any other slow client is disconnected.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};

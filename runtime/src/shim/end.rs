@@ -97,7 +97,7 @@ impl Shim {
             .tear_down_container(&place.id, self.rules.auto_remove && !is_restart)
     }
 
-    /// /// Sends the exit code to all clients, and waits briefly for them to read it.
+    /// Sends the exit code to all clients, and waits briefly for them to read it.
     pub(super) fn notify_clients_of_exit(&mut self) {
         self.clients.accept_pending();
         let payload = serde_json::to_vec(&Ended { exit_code: self.state.exit_code }).unwrap_or_default();

@@ -212,7 +212,7 @@ impl LogProcess {
         self.why = why;
     }
 
-    /// /// Writes a notice of the dropped lines, if there are any.
+    /// Writes a notice of the dropped lines, if there are any.
     fn report_lost_lines(&mut self) {
         if self.lost > 0 {
             let missing = LogEntry::dropped_lines_notice(process::now(), self.lost, self.why);

@@ -5,19 +5,19 @@
 //!
 //! | phase | what happens | file |
 //! |---|---|---|
-//! | alone | nothing left of its starter's | this one |
-//! | ordered | order and descriptors from the starter | `order` |
-//! | named | state.json names the shim; only then the container's lock is let go | this one |
-//! | begun | container made and started, now and at every restart; report to the starter | `begin`, `life` |
-//! | minded | one poll(2), one handler for each thing that can happen | `minder` |
-//! | – output | to the log, or to who keeps it, and to the clients | `output`, `log` |
+//! | detach | drops the state inherited from the starter | this one |
+//! | request | start request and descriptors from the starter | `start_request` |
+//! | register | state.json names the shim; only then the container's lock is released | this one |
+//! | start | container created and started, now and at every restart; report to the starter | `start`, `run_state` |
+//! | supervise | one poll(2), one handler for each event source | `event_loop` |
+//! | – output | to the log file or log process, and to the clients | `output`, `log` |
 //! | – clients | attach, wait, stop, kill, pause, resize | `clients`, `client`, `requests` |
-//! | – signals | ends of children, the end of the machine | `signals` |
-//! | – lease | the end of the time that it was given | `lease` |
-//! | – ports | held on the machine, or listened at for an ordinary user | `ports` |
+//! | – signals | child exits, host shutdown | `signals` |
+//! | – lease | lease expiry | `lease` |
+//! | – ports | reserved on the host, or proxied in rootless mode | `ports` |
 //! | – health | probes and what they conclude | `prober`, `health` |
-//! | ended | the exit on record; another life, or none | `end`, `restart` |
-//! | torn down | everything given back, farewell to the clients, gone | `end` |
+//! | exit | records the exit and applies the restart policy | `end` |
+//! | teardown | releases resources, notifies clients and exits | `end` |
 //!
 //! Invariants: single-threaded; never blocks on a client or on the log collector; the only writer of state.json while
 //! it lives, and of the log unless a log process is; holds nothing that is not needed until the end.
@@ -85,7 +85,7 @@ struct ShimContext {
 struct Shim {
     place: ShimContext,
     rules: SupervisionSettings,
-    /// /// The current or pending contents of state.json.
+    /// The current or pending contents of state.json.
     state: ContainerState,
     phase: Phase,
     backoff: Backoff,

@@ -17,7 +17,7 @@ const READ_SIZE: usize = 16 << 10;
 /// Passes output on.
 pub(super) struct Output {
     pub(super) log: Log,
-    /// /// Empty until the container writes output.
+    /// Empty until the container writes output.
     buffer: Vec<u8>,
 }
 

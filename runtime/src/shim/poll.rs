@@ -21,7 +21,7 @@ pub(super) enum EventSource {
     Input,
     /// A health check has written something.
     Probe,
-    /// /// A query to the DNS server.
+    /// A query to the DNS server.
     Dns,
     /// The process has ended that listens at the published ports.
     Ports,
@@ -29,7 +29,7 @@ pub(super) enum EventSource {
     Door,
     /// The container's lease has expired.
     Lease,
-    /// /// A client has sent data, can receive again, or has disconnected.
+    /// A client has sent data, can receive again, or has disconnected.
     Client(usize),
 }
 

@@ -30,7 +30,7 @@ impl Shim {
         }
     }
 
-    /// /// A client has sent data or has disconnected.
+    /// A client has sent data or has disconnected.
     pub(super) fn handle_client_frames(&mut self, index: usize) {
         let had_stdin = self.clients.client_mut(index).wants_stdin();
         for (frame, payload) in self.clients.client_mut(index).read() {
@@ -175,7 +175,7 @@ impl Shim {
         };
         // Also when one of the files could not be written: the others have changed.
         wanted.into_iter().for_each(|signal| self.signal_container(signal));
-        replaced.map_err(Error::syscall_error("write to a file in memory"))
+        replaced.map_err(Error::syscall_error("write a secret or config to tmpfs"))
     }
 
     fn close_container_stdin(&mut self) {

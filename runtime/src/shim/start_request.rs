@@ -51,7 +51,7 @@ pub(super) fn receive_start_request(roots: Roots, id: String, starter: UnixStrea
     Ok(StartInputs { place: ShimContext { roots, paths, id, mounts }, starter, order, first_client, dns, files, lock })
 }
 
-/// /// Reports the outcome to the starter. It may have been killed: the container keeps running.
+/// Reports the outcome to the starter. It may have been killed: the container keeps running.
 pub(super) fn send_start_report(starter: &mut UnixStream, report: &StartReport) {
     let mut text = serde_json::to_vec(report).unwrap_or_default();
     text.push(b'\n');

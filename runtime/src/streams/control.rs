@@ -128,7 +128,7 @@ pub(crate) struct Ended {
     pub(crate) exit_code: i32,
 }
 
-/// /// The report that a shim sends to its starter, once, as one line of JSON.
+/// The report that a shim sends to its starter, once, as one line of JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum StartReport {

@@ -1,7 +1,7 @@
 //! A non-blocking socket that sends and receives frames.
 //!
-//! Held by the shim for each of its clients, and by the process behind `exec` for its only one. How much may wait to be
-//! sent is its holder's business.
+//! Held by the shim for each of its clients, and by the `exec` helper for its single client. The caller must bound the
+//! send buffer.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};

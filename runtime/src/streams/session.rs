@@ -28,7 +28,7 @@ pub struct Session {
     warnings: Vec<String>,
 }
 
-/// /// The process at the other end of a session.
+/// The process at the other end of a session.
 #[derive(Debug, Clone)]
 pub struct Peer(PeerKind);
 

@@ -176,7 +176,7 @@ fn pids_in_same_namespace(first: i32) -> Vec<i32> {
     numbers.filter(|pid| namespace(pid) == own).filter_map(|pid| pid.parse().ok()).collect()
 }
 
-/// /// The contents of /proc/PID/net/dev: the counters of the interfaces that a process sees.
+/// The contents of /proc/PID/net/dev: the counters of the interfaces that a process sees.
 fn read_net_dev(process: ProcessId) -> String {
     fs::read_to_string(format!("/proc/{}/net/dev", process.pid)).unwrap_or_default()
 }

@@ -84,7 +84,7 @@ fn what_a_device_needs_and_cannot_have_is_named(node: &Node) {
         ("outside", "deviceNodes: [{path: /etc/passwd, hostPath: /dev/null}]", "\"/etc/passwd\" is not below /dev"),
         ("up", "mounts: [{hostPath: /, containerPath: /a/../../b}]", "contains \"..\""),
         ("proc", "mounts: [{hostPath: /, containerPath: /proc/1}]", "is below /proc"),
-        ("nfs", "mounts: [{hostPath: /, containerPath: /a, type: nfs}]", "mounts of type \"nfs\""),
+        ("nfs", "mounts: [{hostPath: /, containerPath: /a, type: nfs}]", "mount type \"nfs\""),
         ("option", "mounts: [{hostPath: /, containerPath: /a, options: [odd]}]", "the mount option \"odd\""),
     ];
     let devices = edits.map(|(name, text, _)| format!("- {{name: {name}, containerEdits: {{{text}}}}}\n"));

@@ -476,7 +476,7 @@ fn the_narrowest_way_between_nodes_counts_for_all() {
     assert_eq!(one.skep(&["network", "inspect", "--format", subnet, "app"]).ok(), "10.0.2.0/24");
     let own = format!("{}/29", one.address);
     let create = ["network", "create", "-d", "overlay", "--subnet", &own, "lan"];
-    one.skep(&create).fails_saying(1, &["has the address 10.99.", "take another --subnet"]);
+    one.skep(&create).fails_saying(1, &["has the address 10.99.", "choose another --subnet"]);
     one.skep(&["network", "create", "-d", "overlay", "--subnet", "10.0.1.0/24", "far"])
         .fails_saying(1, &["overlaps with 10.0.0.0/23, which node node1 reaches elsewhere"]);
 

@@ -278,7 +278,7 @@ fn limits_are_kept_where_cgroups_are_the_users_and_refused_elsewhere() {
     me.skep(&["exec", "box", "true"]).ok();
     // From elsewhere, the kernel lets nobody into that cgroup, unless the user's systemd does.
     me.cgroup = None;
-    me.skep(&["exec", "box", "true"]).fails_saying(1, &["a container with limits", "systemctl --user"]);
+    me.skep(&["exec", "box", "true"]).fails_saying(1, &["a container with resource limits", "systemctl --user"]);
     let runtime_directory = PathBuf::from(format!("/run/user/{}", me.id));
     serve_scopes(&runtime_directory.join("systemd"), me.id, own);
     me.skep(&["exec", "box", "true"]).ok();

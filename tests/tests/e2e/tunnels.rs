@@ -95,7 +95,7 @@ fn a_manager_leads_into_tasks_on_other_nodes() {
     let sleeping = one.spawn(&["service", "exec", "box", "sleep", "999"]).unwrap();
     wait_program(three, "box", "sleep 999", true);
     three.partition().unwrap();
-    sleeping.finish(Duration::from_secs(30)).unwrap().fails_saying(1, &["the program was lost"]);
+    sleeping.finish(Duration::from_secs(30)).unwrap().fails_saying(1, &["lost the connection to the process"]);
     three.heal().unwrap();
 }
 

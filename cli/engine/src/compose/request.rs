@@ -253,7 +253,7 @@ impl ServiceResolver<'_> {
     fn first_container_id(&self, field: &str, service: &str) -> Result<&str> {
         let found = self.present.get(service).and_then(|containers| containers.first());
         found.map(|container| container.id.as_str()).ok_or_else(|| {
-            let words = format!("service {service} has no container to refer to");
+            let words = format!("service {service} is referenced, but has no container");
             invalid_project_error(self.project.key_error(&["services", self.key, field], words))
         })
     }

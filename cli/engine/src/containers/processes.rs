@@ -119,7 +119,7 @@ fn parse_ps_options(options: &[String]) -> Result<Vec<Column>> {
                 }
                 _ => {
                     return Err(Error::bad_argument(format!(
-                        "option {word} of ps is not supported: there are aux, -ef, and -o with names of columns"
+                        "ps option {word} is not supported: use aux, -ef, or -o with column names"
                     )));
                 }
             }
@@ -135,7 +135,7 @@ fn parse_column_spec(text: &str) -> Result<Column> {
     let Some((known, cell)) = find_column(name) else {
         let names: Vec<&str> = COLUMNS.iter().flat_map(|(names, ..)| names.iter().copied()).collect();
         let names = names.join(", ");
-        return Err(Error::bad_argument(format!("column {name:?} of ps is not supported: there are {names}")));
+        return Err(Error::bad_argument(format!("ps column {name:?} is not supported: use one of {names}")));
     };
     Ok((title.map_or(known, str::to_owned), cell))
 }
@@ -238,8 +238,8 @@ mod tests {
         }
         assert_eq!(titles("-o pid=ID,comm="), "ID ");
         assert!(titles("-o").contains("needs the names"));
-        assert!(titles("-o pid,wchan").starts_with("column \"wchan\" of ps is not supported: there are %cpu, "));
-        assert!(titles("--sort=pid").starts_with("option --sort=pid of ps is not supported"));
+        assert!(titles("-o pid,wchan").starts_with("ps column \"wchan\" is not supported: use one of %cpu, "));
+        assert!(titles("--sort=pid").starts_with("ps option --sort=pid is not supported"));
         assert!(titles("axf").starts_with("option axf"));
     }
 

@@ -71,7 +71,9 @@ impl Engine {
                     pruned.containers_deleted.push(container.id);
                 }
                 // It was started or removed concurrently.
-                Err(error) => tracing::warn!(container = container.id, %error, "not removed"),
+                Err(error) => {
+                    tracing::warn!(container = container.id, %error, "cannot prune the container; skipping it")
+                }
             }
         }
         runtime.journal().pruned(Subject::Container, pruned.space_reclaimed);

@@ -59,7 +59,7 @@ fn to_seccomp_option(seccomp: &Seccomp) -> Result<Option<String>> {
         ("custom", Some(Data(profile))) => {
             parse_security_option(&format!("seccomp={}", String::from_utf8_lossy(profile))).map(Some)
         }
-        ("custom", None) => Err(Error::bad_argument("the Seccomp mode custom takes a profile")),
+        ("custom", None) => Err(Error::bad_argument("the Seccomp mode custom requires a profile")),
         ("" | "default" | "unconfined", Some(_)) => {
             Err(Error::bad_argument("a Seccomp profile is for the mode custom only"))
         }
@@ -160,7 +160,7 @@ mod tests {
                 "CredentialSpec is not supported: it applies only to Windows containers",
             ),
             (json!({"Landlock": {"Mode": "x"}}), "Landlock is not supported"),
-            (json!({"Seccomp": {"Mode": "custom"}}), "takes a profile"),
+            (json!({"Seccomp": {"Mode": "custom"}}), "requires a profile"),
             (json!({"Seccomp": {"Mode": "custom", "Profile": "ew=="}}), "Decoding seccomp profile failed"),
             (json!({"Seccomp": {"Mode": "strict"}}), "invalid Seccomp mode \"strict\""),
             (json!({"AppArmor": {"Mode": "strict"}}), "invalid AppArmor mode \"strict\""),

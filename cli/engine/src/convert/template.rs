@@ -26,7 +26,7 @@ impl TemplateContext {
 
     fn render(&self, template: &Compiled) -> Result<String, String> {
         if self.made.load(Ordering::Relaxed) > MADE_BYTES_MAX {
-            return Err(format!("the task's templates make more than {MADE_BYTES_MAX} bytes together"));
+            return Err(format!("the task's templates expand to more than {MADE_BYTES_MAX} bytes in total"));
         }
         let text = template.render(&self.named)?;
         self.made.fetch_add(text.len(), Ordering::Relaxed);

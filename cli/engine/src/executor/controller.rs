@@ -94,7 +94,7 @@ impl TaskController {
         }
     }
 
-    /// Runs the `run_pre_stop_if_running` hooks of a running container. Returns the seconds left for it to exit; `None` means its own
+    /// Runs the `pre_stop` hooks of a running container. Returns the seconds left for it to exit; `None` means its own
     /// grace period.
     async fn run_pre_stop_if_running(&self) -> Result<Option<i64>, ExecutorError> {
         let container = &self.task.spec.container;

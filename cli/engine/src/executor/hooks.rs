@@ -1,8 +1,8 @@
-//! Runs a service's `run_post_start_hooks` and `run_pre_stop_hooks` hooks in its tasks' containers.
+//! Runs a service's `post_start` and `pre_stop` hooks in its tasks' containers.
 //!
 //! Progress is recorded in the container's directory, because the agent may restart. **No hook runs twice**: the
-//! outcome of a hook that was running when the agent exited is unknown. After an interrupted `run_post_start_hooks` the task
-//! fails and its replacement starts over; after an interrupted `run_pre_stop_hooks` the container is stopped.
+//! outcome of a hook that was running when the agent exited is unknown. After an interrupted `post_start` the task
+//! fails and its replacement starts over; after an interrupted `pre_stop` the container is stopped.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -19,10 +19,10 @@ use crate::compose::hooks::exec_lifecycle_hooks;
 use crate::convert::task_to_container::stop_grace_period_seconds;
 use crate::error::chain_of;
 
-/// The marker file with the `run_post_start_hooks` failure reason; empty once the hooks have succeeded.
+/// The marker file with the `post_start` failure reason; empty once the hooks have succeeded.
 const POST_START: &str = "post-start";
 
-/// The marker file that exists once the `run_pre_stop_hooks` hooks have started.
+/// The marker file that exists once the `pre_stop` hooks have started.
 const PRE_STOP: &str = "pre-stop";
 
 /// A container that exits kills its hooks, and its exit is reported only after theirs. This delay keeps the hooks from
@@ -31,13 +31,13 @@ const EXIT_REPORT_DELAY: Duration = Duration::from_millis(200);
 
 const INTERRUPTED: &str = "the agent ended while a post_start hook ran";
 
-/// Whether the `run_post_start_hooks` hooks have yet to succeed in the container with this directory.
+/// Whether the `post_start` hooks have yet to succeed in the container with this directory.
 pub(super) fn is_post_start_pending(directory: &Path, container: &ContainerSpec) -> bool {
     let have_done_well = || fs::metadata(directory.join(POST_START)).is_ok_and(|reason| reason.len() == 0);
     !container.post_start.is_empty() && !have_done_well()
 }
 
-/// Runs the `run_post_start_hooks` hooks, or returns their recorded outcome.
+/// Runs the `post_start` hooks, or returns their recorded outcome.
 pub(super) async fn run_post_start_hooks(
     machine: &ExecutorState,
     id: &str,
@@ -62,7 +62,7 @@ pub(super) async fn run_post_start_hooks(
     outcome
 }
 
-/// Runs the `run_pre_stop_hooks` hooks; none can prevent the stop. Returns the seconds left of the grace period.
+/// Runs the `pre_stop` hooks; none can prevent the stop. Returns the seconds left of the grace period.
 pub(super) async fn run_pre_stop_hooks(machine: &ExecutorState, id: &str, container: &ContainerSpec) -> i64 {
     let grace = stop_grace_period_seconds(container);
     match create_marker_if_absent(machine.container_directory(id).join(PRE_STOP), "").await {

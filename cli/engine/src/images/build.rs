@@ -131,7 +131,7 @@ impl Engine {
         place.export_image_archive(&id, &archive, request.tags.first())?;
         let file = File::open(&archive).map_err(Error::file("open", &archive))?;
         let loaded = self.load_images(&LoadImages::default(), file, &NoProgress)?;
-        let image = loaded.first().ok_or_else(|| Error::new(ErrorKind::Internal, "buildah has built no image"))?;
+        let image = loaded.first().ok_or_else(|| Error::new(ErrorKind::Internal, "buildah produced no image"))?;
         for tag in request.tags.iter().skip(1) {
             runtime.images().tag(&image.id.to_string(), tag)?;
         }

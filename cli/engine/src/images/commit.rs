@@ -231,7 +231,7 @@ fn add_diff_layer(runtime: &Runtime, id: &str, pause: bool, draft: &mut Draft) -
                 added
             }
             Ok(packed) => packed.map_err(Error::from).and(added),
-            Err(_) => Err(Error::Pipe(io::Error::other("the packing thread ended early"))),
+            Err(_) => Err(Error::Pipe(io::Error::other("the thread that writes the layer archive exited early"))),
         }
     })
 }

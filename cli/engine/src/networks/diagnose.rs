@@ -102,7 +102,8 @@ impl Swarm {
         let (carried, text) = tokio::join!(tunnel.relay_bytes(far), reading);
         carried?;
         let text = text.map_err(|error| Error::new(ErrorKind::Unavailable, error.to_string()))?;
-        serde_json::from_slice(&text).map_err(|error| Error::new(ErrorKind::Internal, format!("its answer: {error}")))
+        serde_json::from_slice(&text)
+            .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot parse the node's diagnostics: {error}")))
     }
 }
 

@@ -181,6 +181,6 @@ impl FarEnd for RemoteTaskEnd {
         let broken = self.broken.lock().unwrap_or_else(PoisonError::into_inner);
         let reason =
             broken.recv().unwrap_or_else(|_| "the process that supervised it on its node was killed".to_owned());
-        Err(skep_runtime::Error::Refused(format!("the program was lost: {reason}")))
+        Err(skep_runtime::Error::Refused(format!("lost the connection to the process: {reason}")))
     }
 }

@@ -1,4 +1,4 @@
-//! A container of which there are the records only: this very process stands for its shim.
+//! Test fixture: a container that exists only as records, with the test process standing in for its shim.
 #![allow(clippy::unwrap_used)]
 
 use std::path::PathBuf;

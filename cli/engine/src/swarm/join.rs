@@ -116,7 +116,8 @@ impl Engine {
             // A new leader may be writing to the swarm's object itself.
             if swarm.change(change.clone()).await.is_err() {
                 swarm.change(change).await.map_err(|error| {
-                    let words = "this node is now the only manager, but the settings are left to \"skep swarm update\"";
+                    let words = "this node is now the only manager, but the settings were not applied (use \"skep \
+                         swarm update\")";
                     Error::new(error.kind(), format!("{words}: {error}"))
                 })?;
             }

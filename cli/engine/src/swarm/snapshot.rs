@@ -81,7 +81,7 @@ impl Swarm {
     /// What the manager says, and if one of the files cannot be written: then a former state and its key are as they were.
     pub async fn save_snapshot(&self, path: &Path, key_path: &Path) -> Result<Description> {
         if canonical_path(path) == canonical_path(key_path) {
-            return Err(Error::bad_argument("the key needs a file of its own"));
+            return Err(Error::bad_argument("the snapshot and its key must be saved to different files"));
         }
         let (key, is_new) = match key_path.exists() {
             true => (read_file(key_path)?, false),

@@ -59,7 +59,7 @@ impl Agent {
                 child.try_wait().map_err(|failure| internal_error("cannot wait for the agent", &failure))?
             {
                 let words = read_last_log_lines(&log, said_before);
-                return Err(unavailable_error(format!("the swarm agent ended at once ({status}): {words}")));
+                return Err(unavailable_error(format!("the swarm agent exited during startup ({status}): {words}")));
             }
             if Instant::now() > deadline {
                 terminate_agent_process(&mut child).await;
@@ -92,7 +92,7 @@ fn spawn_agent_process(engine: &Engine, agent: &AgentProgram, log: &Path) -> Res
     let roots = engine.roots();
     if let Some(directory) = log.parent() {
         std::fs::create_dir_all(directory)
-            .map_err(|failure| internal_error(&format!("cannot make {}", directory.display()), &failure))?;
+            .map_err(|failure| internal_error(&format!("cannot create {}", directory.display()), &failure))?;
     }
     // Capture the process's own output too, such as a panic message.
     let output = File::options()

@@ -47,7 +47,7 @@ impl ActiveNode {
             at_once &= renewed.is_err();
             self.publish_trust_status();
             if let Err(error) = renewed {
-                tracing::warn!(error = %format_error_chain(&error), "the certificate is not renewed yet");
+                tracing::warn!(error = %format_error_chain(&error), "cannot renew the node's certificate yet");
                 // Cancel safe: both arms only wait.
                 tokio::select! {
                     () = self.stop.cancelled() => return,

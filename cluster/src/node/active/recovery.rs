@@ -56,7 +56,8 @@ impl ActiveNode {
         let Some(mut cluster) = view.cluster().map(|cluster| Cluster::clone(cluster)) else {
             return Err(NodeError::refused(
                 ErrorKind::Conflict,
-                "this manager has never known the swarm's state: run it on another one, or leave and found a new swarm",
+                "this manager has no copy of the swarm's state: run this on another manager, or leave and create a \
+                 new swarm",
             ));
         };
         if request.spec.as_ref().is_some_and(|spec| spec.autolock) && !cluster.spec.autolock {
@@ -112,7 +113,7 @@ impl ActiveNode {
             let found = addresses::detect_address_change(&state);
             let trouble = found.error_message();
             if !trouble.is_empty() && trouble != get_locked_string(&self.address_trouble) {
-                tracing::warn!(error = trouble, "the node waits for its address");
+                tracing::warn!(error = trouble, "the node's swarm address is missing on this host; waiting for it");
             }
             set_locked_string(&self.address_trouble, trouble);
             let followed = match found {
@@ -137,7 +138,7 @@ impl ActiveNode {
                 }
             };
             if let Err(error) = followed {
-                tracing::warn!(error = %format_error_chain(&error), "the machine's new address is not in use yet");
+                tracing::warn!(error = %format_error_chain(&error), "cannot switch to the host's new IP address yet");
             }
             // Cancel safe: both arms only wait.
             tokio::select! {

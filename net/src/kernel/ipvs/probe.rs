@@ -14,7 +14,9 @@ use crate::kernel::sysctl;
 pub(crate) fn is_usable() -> bool {
     static KNOWN: OnceLock<bool> = OnceLock::new();
     *KNOWN.get_or_init(|| {
-        probe_ipvs().inspect_err(|failure| tracing::warn!(%failure, "IPVS is not used")).unwrap_or(false)
+        probe_ipvs()
+            .inspect_err(|failure| tracing::warn!(%failure, "the IPVS probe failed; using nftables for load balancing"))
+            .unwrap_or(false)
     })
 }
 

@@ -1,8 +1,8 @@
 //! Links, addresses, routes, neighbours and bridge forwarding entries (linux/rtnetlink.h), through rtnetlink.
 //!
-//! Used by observe and apply. Each function is one request and its answer; nothing is decided here.
-//! Callers block: a socket has a small event loop of its own, which runs only while an answer is awaited. A list during
-//! which something changed is asked for again, which rtnetlink itself does not do.
+//! Used by observe and apply. Each function is one request and its answer; nothing is decided here. Callers block: a
+//! socket has a small event loop of its own, which runs only while an answer is awaited. A dump interrupted by a
+//! concurrent change is retried, which rtnetlink itself does not do.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;

@@ -1,9 +1,9 @@
 //! nftables over netlink: manages skep's table, with one transaction per change.
 //!
 //! `ruleset` has the types that plans are made of, `encode` turns them into messages, `table` reads and replaces
-//! tables, `change` updates them incrementally, `claims` matches source addresses for anti-spoofing, `conntrack`
-//! deletes stale connections, `barrier` finds other programs' chains that block forwarding, and `foreign` adds accept
-//! rules to the one where that is possible.
+//! tables, `change` updates them incrementally, `source_match` matches source addresses for anti-spoofing, `conntrack`
+//! deletes stale connections, `foreign_chains` finds other programs' chains that block forwarding, and `foreign` adds
+//! accept rules to the one where that is possible.
 
 pub(crate) mod change;
 pub(crate) mod conntrack;

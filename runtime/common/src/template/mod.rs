@@ -1,4 +1,4 @@
-//! Go's text/template, as `--format` takes it. The only module that knows which crate does it.
+//! Go's text/template, for `--format`. The only module that depends on the template crate.
 
 mod budget;
 mod fields;

@@ -135,7 +135,7 @@ fn wait_for_start(
     gate: &StartBarrier,
     environment: Vec<CString>,
 ) -> Result<Vec<CString>, ProcessError> {
-    gate.wait().map_err(|error| setup_error("cannot wait to be started", error))?;
+    gate.wait().map_err(|error| setup_error("cannot wait on the start FIFO for the OCI start command", error))?;
     let surroundings = HookEnvironment { directory: None, environment: Some(environment.clone()) };
     let state = bundle.hook_state("created", getpid().as_raw());
     hooks::run_hooks("startContainer", bundle.hooks.start_container().as_ref(), &state, &surroundings)?;

@@ -112,7 +112,7 @@ pub(crate) fn launch_container(bundle: &Bundle, gate: StartBarrier, provided: La
 
 /// The error for an init process that died without a report, for example by an OOM kill.
 fn early_exit_error() -> KernelError {
-    KernelError::Reported("the container's first process has ended before it was ready".to_owned())
+    KernelError::Reported("the container's init process exited before it was ready".to_owned())
 }
 
 fn supervise_setup(bundle: &Bundle, joiner: i32, channel: &OwnedFd, report: &mut Report) -> Result<()> {

@@ -2,14 +2,14 @@
 //! same as for every other container: cgroups, the pre-exec setup and the seccomp filter.
 //!
 //! ```text
-//! caller ──fork─→ joins cgroups, joins and makes namespaces ──fork─→ first process: mounts, pivot, last mile, waits
+//! caller ──fork─→ joins cgroups, joins and makes namespaces ──fork─→ first process: mounts, pivot, pre-exec, waits
 //!    ▲                     │ ids of a new user namespace                  │ hooks of the host         │ on record │
 //!    └─────────────────────┴──────────────────────────────────────────────┴───────────────────────────┘           ▼
 //!                                                                                       gate ←─ `start`, any process
 //! ```
 //!
-//! libcontainer is not asked here: it mounts by system calls that Linux has since 5.12 only, and runs the hooks of a container
-//! whose mounts are ours before they are there.
+//! libcontainer is not used here: its mount calls need Linux 5.12, and it would run hooks before skep's own mounts
+//! exist.
 //!
 //! Invariants:
 //! - **The first process ends by itself** when its caller is killed before the container is on record.

@@ -1,8 +1,8 @@
 //! The start barrier: a container's init process waits here between `create` and `start`, and reports the result of its
 //! exec.
 //!
-//! Two FIFOs, which the first process has open until its program runs, so that the kernel tells whether it waits: no file says
-//! so that a kill could leave behind. Reading and writing is all that the process does there, as its filter is loaded already.
+//! The init process holds two FIFOs open until its exec, so the kernel shows whether it is waiting and a kill leaves no
+//! stale marker. It only reads and writes here, because its seccomp filter is already loaded.
 
 use std::fs::File;
 use std::io::{self, Read};

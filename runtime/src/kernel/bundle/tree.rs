@@ -1,9 +1,8 @@
 //! Sets up the root file system and mounts of an OCI bundle, in the listed order. Runs in the container's init process,
 //! in its namespaces, while the host's files are still reachable.
 //!
-//! The root lies where the bundle has it, so that hooks find it there, on top of a file system in memory that only this process
-//! reaches. Each mount is made in that one, gets its flags there, and is moved onto its target as a whole: so no path inside
-//! the container is looked up twice.
+//! The rootfs stays at the bundle's path, where hooks expect it, on top of a private tmpfs. Each mount is staged in
+//! that tmpfs, gets its flags there, and is moved onto its target, so no path inside the container is resolved twice.
 
 use std::ffi::CString;
 use std::fs;

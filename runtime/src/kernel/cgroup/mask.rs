@@ -1,8 +1,8 @@
 //! Hides the host's cgroup hierarchies from libcontainer: skep creates and joins cgroups itself, and libcontainer has
 //! no option to skip them.
 //!
-//! Done once the container's mounts are made, among which may be the hierarchies. The mount namespace has to be this process'
-//! own, and the process to have one thread.
+//! Runs after the container's mounts are set up, since they may include the hierarchies. The process must be
+//! single-threaded and have its own mount namespace.
 
 use std::fs::{self, File};
 use std::io;

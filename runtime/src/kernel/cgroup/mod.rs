@@ -5,7 +5,7 @@
 //! hierarchy here. Hierarchies without a controller (`name=systemd`, hybrid `unified`) are joined as well, since tools
 //! that watch them would otherwise count the container as part of its caller.
 //!
-//! While libcontainer makes a container, the shim has the host's hierarchies covered (`cover`).
+//! While libcontainer creates a container, the shim hides the host's hierarchies from it (`mask`).
 
 mod block;
 mod devices;

@@ -1,6 +1,6 @@
 //! Real-time CPU bandwidth in cgroup v1 (Documentation/scheduler/sched-rt-group.rst of the kernel).
 //!
-//! A cgroup has none until it is given some, and can only have what its parent has, beside what the parent's other children have.
+//! A new cgroup has no real-time budget, and the budgets of siblings together cannot exceed their parent's.
 
 use std::path::{Path, PathBuf};
 

@@ -1,7 +1,7 @@
 //! The systemd cgroup driver (`oci --systemd-cgroup`): each container is a transient scope in a slice.
 //!
-//! systemd makes the scope's cgroup and knows its limits, so that they outlast a `systemctl daemon-reload`. What it has no word
-//! for is set in the files of the same cgroup, as for every other container.
+//! systemd makes the scope's cgroup and knows its limits, so that they outlast a `systemctl daemon-reload`. Limits
+//! without a systemd property are written to the files of the same cgroup, as for every other container.
 //!
 //! Scopes are also requested from a rootless user's systemd, for the process that creates that user's cgroups, and from
 //! the system's, for an agent started by a command.

@@ -40,7 +40,8 @@ pub(super) fn resolve_profile(wanted: &AppArmor, warnings: &mut Vec<String>) -> 
         // The machine's profiles are root's.
         return match wanted {
             AppArmor::Profile(name) => Err(KernelError::Config(format!(
-                "only root can confine a container by an AppArmor profile, as {name:?}: leave it out, or run skep as root"
+                "only root can confine a container with the AppArmor profile {name:?}: leave it out, or run skep as \
+                 root"
             ))),
             _ => Ok(None),
         };
@@ -57,8 +58,10 @@ pub(super) fn resolve_profile(wanted: &AppArmor, warnings: &mut Vec<String>) -> 
         Ok(()) => Ok(Some(DEFAULT.to_owned())),
         // This host is itself a confined container that may not load profiles.
         Err(error) => {
-            warnings
-                .push(format!("the AppArmor profile {DEFAULT} cannot be loaded ({error}): the container runs without"));
+            warnings.push(format!(
+                "the AppArmor profile {DEFAULT} cannot be loaded ({error}): the container runs without AppArmor \
+                     confinement"
+            ));
             Ok(None)
         }
     }

@@ -15,11 +15,11 @@ use nix::sys::stat::Mode;
 use super::config::KernelConfig;
 use super::error::{KernelError, Result};
 
-/// /// The file below /proc in which a process sets the confinement of its next exec.
+/// The file below /proc in which a process sets the confinement of its next exec.
 const EXEC_ATTR: &str = "self/attr/exec";
 /// The same for AppArmor since Linux 5.8, where a kernel may have several modules of this kind.
 const APPARMOR_EXEC_ATTR: &str = "self/attr/apparmor/exec";
-/// /// The file in which it sets the label of the keys that it creates.
+/// The file in which it sets the label of the keys that it creates.
 const KEYCREATE_ATTR: &str = "self/attr/keycreate";
 
 /// What confines a program that is about to be executed.

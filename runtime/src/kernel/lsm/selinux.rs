@@ -1,8 +1,8 @@
 //! SELinux labelling, as on Red Hat systems: a container's processes and files have their own types, and each container
 //! has different categories, so that none can access another's files.
 //!
-//! Which types there are is for the policy to say (package `container-selinux`), and it speaks of programs that run
-//! containers in one domain: unless skep is in it, containers are labelled as any other program would be.
+//! The policy (package `container-selinux`) defines the types, for runtimes in the container runtime domain. If skep
+//! runs outside that domain, containers are labelled like any other process.
 
 use std::ffi::OsStr;
 use std::fs::{self, read_to_string};

@@ -1,9 +1,9 @@
 //! Compiles seccomp rules to a classic BPF program.
 //!
-//! One section for each architecture the kernel may see, so that a 32-bit system call cannot
-//! bypass the filter of the 64-bit ones. In a section, ranges of numbers with the same outcome
-//! are found by binary search. Calls newer than everything in a profile that forbids what it does not name answer
-//! ENOSYS, so that programs fall back to what they used before; the rest gets the profile's default.
+//! One section for each architecture the kernel may see, so that a 32-bit system call cannot bypass the filter of the
+//! 64-bit ones. In a section, ranges of numbers with the same outcome are found by binary search. With a default-deny
+//! profile, system calls newer than any it lists return ENOSYS, so that programs fall back to older ones; the rest gets
+//! the profile's default.
 
 use super::super::error::Result;
 use super::invalid_profile_error;
@@ -71,7 +71,7 @@ pub(super) fn compile_profile(profile: &Profile, capability_set: u64) -> Result<
     program.push(bpf_instruction(RETURN, 0, 0, ACTION_KILL_PROCESS));
     if program.len() > INSTRUCTIONS_MAX {
         return Err(invalid_profile_error(format!(
-            "too many rules: {} instructions, the kernel takes {INSTRUCTIONS_MAX}",
+            "too many rules: {} instructions, the kernel's limit is {INSTRUCTIONS_MAX}",
             program.len()
         )));
     }

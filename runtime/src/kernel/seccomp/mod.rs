@@ -1,7 +1,7 @@
 //! Seccomp filters: Docker's default profile, or a custom one in Docker's JSON format.
 //!
-//! A filter depends on the profile and on the container's capabilities only, so it is compiled
-//! once for each combination and kept below the live state.
+//! A filter depends on the profile and on the container's capabilities only, so it is compiled once for each
+//! combination and cached in the run root.
 
 mod agent;
 mod cache;

@@ -1,11 +1,10 @@
 //! Merges a container's configuration with its image's for storing, and converts the stored result to kernel settings.
 //! Pure.
 //!
-//! The rules are docker's, one group to a file, each tested where it stands. `create` asks in this
-//! order: [`merge_with_image_config`] (`command`, `environment`, `labels`, `ports`, `health`), whose answer is
-//! written down. At each start the written is turned into what the kernel takes: [`build_main_process`]
-//! (again `environment`, and capabilities), [`parse_security_options`], [`to_kernel_mounts`] and [`resolve_resource_limits`]; `create` asks these too, so that what
-//! is wrong is refused at once.
+//! The rules are Docker's, one group per file. `create` first calls [`merge_with_image_config`] (`command`,
+//! `environment`, `labels`, `ports`, `health`), whose result is stored. Each start converts it to kernel settings:
+//! [`build_main_process`] (again `environment`, and capabilities), [`parse_security_options`], [`to_kernel_mounts`] and
+//! [`resolve_resource_limits`]; `create` calls these too, to reject invalid settings early.
 
 mod command;
 mod environment;

@@ -1,6 +1,6 @@
 //! Builds the description of a container's first process from its configuration.
 //!
-//! Called by `create` (to check) and at each start; what `exec` runs later is made from its answer.
+//! Called by `create` (to check) and at each start; `exec` processes are derived from the result.
 
 use super::{environment, security};
 use crate::error::Result;

@@ -292,7 +292,7 @@ pub(crate) fn to_proto_config(given: &docker::FileReference) -> Result<BlobRefer
     if given.runtime.as_ref().is_some_and(|runtime| !runtime.is_null()) {
         return Err(Error::new(
             ErrorKind::NotSupported,
-            "a config for the runtime instead of the container is not supported",
+            "a config with a Runtime target is not supported: use a File target",
         ));
     }
     to_blob_reference(given, given.config_id.as_ref(), given.config_name.as_ref())

@@ -101,7 +101,7 @@ fn one_task_unless_told_otherwise() {
 fn what_cannot_be_is_refused_by_name() {
     for (container, name) in [
         (json!({"Secrets": [{"SecretName": "x", "File": {"UID": "me"}}]}), "invalid uid of x"),
-        (json!({"Configs": [{"ConfigName": "x", "Runtime": {}}]}), "for the runtime"),
+        (json!({"Configs": [{"ConfigName": "x", "Runtime": {}}]}), "a Runtime target"),
         (json!({"Privileges": {"CredentialSpec": {"Config": "x"}}}), "only to Windows containers"),
         (json!({"Mounts": [{"Type": "npipe", "Target": "/x"}]}), "mount type unknown"),
         (json!({"Mounts": [{"Type": "volume", "Target": "/x", "ClusterOptions": {"A": 1}}]}), "ClusterOptions"),
