@@ -183,6 +183,13 @@ fn bad_requests_about_a_running_container_get_dockers_status() {
         let (actual, answer) = call(&api, method, &format!("/containers/{id}/{path}"), &body);
         assert!(actual == status && answer.to_string().contains(message), "{method} {path}: {actual} {answer}");
     }
+
+    api.docker(&["run", "-d", "--name", "ended", "busybox", "sleep", "1000"]).ok();
+    let (_, exec) = call(&api, "POST", "/containers/ended/exec", &json!({"Cmd": ["sh"], "Tty": true}));
+    api.docker(&["stop", "-t", "0", "ended"]).ok();
+    let resize = format!("/exec/{}/resize?h=24&w=80", exec["Id"].as_str().unwrap());
+    let (status, answer) = call(&api, "POST", &resize, &Value::Null);
+    assert!(status == 409 && answer.to_string().contains("is not running"), "{status} {answer}");
 }
 
 #[test]

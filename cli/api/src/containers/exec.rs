@@ -115,12 +115,16 @@ fn stream_exec_output(
 
 /// `POST /exec/ID/resize`
 pub(super) async fn resize_exec_terminal(
+    State(node): State<Node>,
     Extension(execs): Extension<Execs>,
     Path(id): Path<String>,
     Query(size): Query<ResizeParams>,
 ) -> Result<StatusCode> {
     let (rows, columns) = size.parse_terminal_size()?;
-    execs.find_exec(&id)?.resize_terminal(rows, columns).await;
+    let exec = execs.find_exec(&id)?;
+    let container = exec.container.clone();
+    run_blocking(move || node.engine.check_ready_for_exec(&container)).await?;
+    exec.resize_terminal(rows, columns).await;
     Ok(StatusCode::OK)
 }
 
