@@ -42,7 +42,7 @@ fn usage_json_for_api_version(usage: &DiskUsage, kinds: &[Kind], version: Versio
     let mut told = Map::new();
     for kind in Kind::ALL.into_iter().filter(|kind| kinds.contains(kind)) {
         let mut sums = to_json_value(&kind.totals(usage));
-        if is_verbose {
+        if is_verbose && things[kind.field()].as_array().is_some_and(|items| !items.is_empty()) {
             sums["Items"] = things[kind.field()].take();
         }
         told.insert(totals_field_name(kind).to_owned(), sums);
@@ -85,6 +85,12 @@ mod tests {
         let told = usage_json_for_api_version(&DiskUsage::default(), &[Kind::Volume], Version(51), false);
         assert_eq!((&told["Volumes"], &told["Images"], &told["BuildCache"]), (&json!([]), &Value::Null, &Value::Null));
         assert_eq!(told.get("VolumeUsage"), None);
+    }
+
+    #[test]
+    fn an_empty_list_of_items_is_omitted() {
+        let usage = usage_json_for_api_version(&DiskUsage::default(), &[Kind::Volume], Version(52), true);
+        assert_eq!(usage["VolumeUsage"], json!({"ActiveCount": 0, "TotalCount": 0, "Reclaimable": 0, "TotalSize": 0}));
     }
 
     #[test]
