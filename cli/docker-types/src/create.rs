@@ -236,7 +236,17 @@ pub struct LogConfig {
 #[serde(rename_all = "PascalCase", default)]
 pub struct RestartPolicy {
     pub name: String,
+    #[serde(deserialize_with = "deserialize_retry_count")]
     pub maximum_retry_count: u32,
+}
+
+/// The count is signed in Docker, which has a message of its own for a negative one.
+fn deserialize_retry_count<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
+    let count = i64::deserialize(deserializer)?;
+    if count < 0 {
+        return Err(serde::de::Error::custom("invalid restart policy: maximum retry count cannot be negative"));
+    }
+    Ok(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
 /// Where a port is published.

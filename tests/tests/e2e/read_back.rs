@@ -130,6 +130,8 @@ fn requests_are_validated_where_docker_validates_them() {
         (json!({"PidMode": "invalid"}), "invalid PID mode"),
         (json!({"UTSMode": "invalid"}), "invalid UTS mode"),
         (json!({"PidMode": "container:absent"}), "No such container"),
+        (json!({"PortBindings": {"http/tcp": [{}]}}), "invalid port 'http'"),
+        (json!({"RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": -1}}), "cannot be negative"),
         (json!({"CpuShares": -1}), "invalid CPU shares"),
         (json!({"Annotations": {"": "a"}}), "invalid Annotations"),
         (json!({"Binds": ["aa:/x:ro,rw"]}), "invalid mode"),

@@ -47,6 +47,7 @@ fn what_cannot_be_read_is_refused_with_a_reason() {
         ("", "invalid JSON"),
         ("{", "invalid JSON"),
         ("[1]", "invalid JSON"),
+        ("{}", "config cannot be empty"),
         ("{x", "invalid character 'x' looking for beginning of object key string"),
         ("{} x", "unexpected content after JSON"),
         (r#"{"Image": 7}"#, "invalid JSON"),

@@ -31,6 +31,9 @@ pub(super) async fn create_container(
     Query(asked): Query<CreateParams>,
     Body(body): Body<CreateRequest>,
 ) -> Result<(StatusCode, Json<CreateResponse>)> {
+    if body == CreateRequest::default() {
+        return Err(Failure::bad_request("config cannot be empty in order to create a container"));
+    }
     let given = |text: String| (!text.is_empty()).then_some(text);
     let (name, platform) = (given(asked.name), given(asked.platform));
     let mut request = CreateContainer { name, platform, body, ..CreateContainer::default() };

@@ -35,6 +35,13 @@ fn validate_host_config(host: &HostConfig) -> Result<(), String> {
     if matches!(host.network_mode.as_str(), "container" | "container:") {
         return Err("invalid network mode: invalid container format container:<name|id>".to_owned());
     }
+    for key in host.port_bindings.iter().flat_map(|ports| ports.names()) {
+        let port = key.split('/').next().unwrap_or_default();
+        if !port.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-') {
+            // Docker finds this while it decodes the body.
+            return Err(format!("invalid JSON: invalid port '{port}': invalid syntax"));
+        }
+    }
     if host.shm_size.is_some_and(|bytes| bytes < 0) {
         return Err("SHM size can not be less than 0".to_owned());
     }
