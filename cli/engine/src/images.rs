@@ -85,9 +85,18 @@ impl PlatformChoice {
     pub fn read(text: Option<&str>) -> Result<Self> {
         let read = |text: &str| {
             let host = Platform::host();
-            // Docker's clients may name only the operating system, or only this machine's architecture.
+            let os = text.split('/').next().unwrap_or_default();
+            if !os.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte)) {
+                return Err(Error::bad_argument(format!(
+                    "invalid platform {text:?}: {os:?} is an invalid OS component"
+                )));
+            }
+            // Docker's clients may name only the operating system, or only the architecture.
             let text = match text {
-                "linux" | "windows" => format!("{text}/{}", host.architecture),
+                "linux" | "windows" | "darwin" | "macos" | "freebsd" => format!("{text}/{}", host.architecture),
+                "amd64" | "x86_64" | "arm64" | "aarch64" | "arm" | "386" | "ppc64le" | "riscv64" | "s390x" => {
+                    format!("{}/{text}", host.os)
+                }
                 _ if skep_common::to_go_architecture(text) == host.architecture => format!("{}/{text}", host.os),
                 _ => text.to_owned(),
             };
@@ -427,6 +436,15 @@ fn to_docker_config(config: &ImageConfig) -> docker::Config {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_platform_may_be_an_operating_system_or_an_architecture_alone() {
+        let read = |text: &str| PlatformChoice::read(Some(text)).map(|choice| choice.0.unwrap());
+        assert_eq!(read("s390x").unwrap().to_string(), "linux/s390x");
+        assert_eq!(read("freebsd").unwrap().os, "freebsd");
+        assert!(read("abacus").unwrap_err().to_string().contains("unknown operating system or architecture"));
+        assert!(read("my os/amd64").unwrap_err().to_string().contains("invalid OS component"));
+    }
 
     #[test]
     fn a_damaged_image_goes_unless_something_is_asked_of_it() {
