@@ -1,4 +1,4 @@
-//! A secret or a config: bytes that the swarm keeps, and that tasks find as a file or an environment variable.
+//! A secret or a config: data that the swarm stores, and gives to tasks as a file or an environment variable.
 
 use std::fmt;
 

@@ -142,7 +142,7 @@ impl Runtime {
         }
     }
 
-    /// /// Undoes what is left, and records the failure in state.json. The lock is held.
+    /// Undoes what is left, and records the failure in state.json. The lock is held.
     fn clean_up_failed_start(&self, record: &ContainerRecord, error: Error) -> Error {
         let is_temporary = match &error {
             Error::Network(cause) => matches!(**cause, skep_net::Error::OverlayNotHere { .. }),

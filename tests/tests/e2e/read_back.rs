@@ -130,6 +130,8 @@ fn requests_are_validated_where_docker_validates_them() {
         (json!({"PidMode": "invalid"}), "invalid PID mode"),
         (json!({"UTSMode": "invalid"}), "invalid UTS mode"),
         (json!({"PidMode": "container:absent"}), "No such container"),
+        (json!({"PortBindings": {"http/tcp": [{}]}}), "invalid port 'http'"),
+        (json!({"RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": -1}}), "cannot be negative"),
         (json!({"CpuShares": -1}), "invalid CPU shares"),
         (json!({"Annotations": {"": "a"}}), "invalid Annotations"),
         (json!({"Binds": ["aa:/x:ro,rw"]}), "invalid mode"),
@@ -183,6 +185,13 @@ fn bad_requests_about_a_running_container_get_dockers_status() {
         let (actual, answer) = call(&api, method, &format!("/containers/{id}/{path}"), &body);
         assert!(actual == status && answer.to_string().contains(message), "{method} {path}: {actual} {answer}");
     }
+
+    api.docker(&["run", "-d", "--name", "ended", "busybox", "sleep", "1000"]).ok();
+    let (_, exec) = call(&api, "POST", "/containers/ended/exec", &json!({"Cmd": ["sh"], "Tty": true}));
+    api.docker(&["stop", "-t", "0", "ended"]).ok();
+    let resize = format!("/exec/{}/resize?h=24&w=80", exec["Id"].as_str().unwrap());
+    let (status, answer) = call(&api, "POST", &resize, &Value::Null);
+    assert!(status == 409 && answer.to_string().contains("is not running"), "{status} {answer}");
 }
 
 #[test]

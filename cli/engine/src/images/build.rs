@@ -9,6 +9,7 @@
 mod cache;
 mod cancel;
 mod ignore_file;
+mod instructions;
 mod logins;
 mod steps;
 mod version;
@@ -120,6 +121,7 @@ impl Engine {
                 format!("build steps cannot join the network {network}: use --network host and a published port");
             return Err(Error::new(ErrorKind::NotSupported, message));
         }
+        instructions::reject_unknown(request)?;
         place.logins = request.logins.as_deref().map(AuthFile::create).transpose()?;
         if !request.pull {
             request.base_images().iter().try_for_each(|name| place.import_base_image(runtime, name, request))?;
@@ -129,7 +131,7 @@ impl Engine {
         place.export_image_archive(&id, &archive, request.tags.first())?;
         let file = File::open(&archive).map_err(Error::file("open", &archive))?;
         let loaded = self.load_images(&LoadImages::default(), file, &NoProgress)?;
-        let image = loaded.first().ok_or_else(|| Error::new(ErrorKind::Internal, "buildah has built no image"))?;
+        let image = loaded.first().ok_or_else(|| Error::new(ErrorKind::Internal, "buildah produced no image"))?;
         for tag in request.tags.iter().skip(1) {
             runtime.images().tag(&image.id.to_string(), tag)?;
         }
