@@ -87,7 +87,7 @@ fn as_runtime_error<'a>(cause: &'a (dyn std::error::Error + 'static)) -> Option<
     }
 }
 
-/// What to print about an error.
+/// Converts an error to the failure to print.
 pub(crate) fn to_printable_failure(error: &anyhow::Error) -> Failure {
     match error.downcast_ref::<Failure>() {
         Some(failure) => Failure { message: failure.message.clone(), code: failure.code },

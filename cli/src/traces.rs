@@ -31,7 +31,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::context;
 
-/// What traces are sent as.
+/// The protocol for exporting traces.
 const PROTOCOL: &str = "http/protobuf";
 /// The span field with the task ID.
 const TASK: &str = "task.id";

@@ -7,12 +7,13 @@ tonic::include_proto!("skep.v1");
 /// An [`AssignmentsMessage`] that has nothing but changes, encoded. Not `Arc<[u8]>`, whose memory a `Weak` would hold.
 pub(crate) type EncodedChanges = std::sync::Arc<Vec<u8>>;
 
-/// An [`AssignmentsMessage`] whose last changes are encoded already. To protobuf, messages in a row are one, with their lists joined.
+/// An [`AssignmentsMessage`] whose trailing changes are already encoded. Protobuf merges concatenated messages,
+/// appending their repeated fields.
 #[derive(Debug, Default)]
 pub struct SplicedAssignments {
     /// On the receiving side, the whole message.
     pub(crate) message: AssignmentsMessage,
-    /// What other nodes are sent, too.
+    /// Encoded changes that are also sent to other nodes.
     pub(crate) shared: Vec<EncodedChanges>,
 }
 
@@ -43,7 +44,7 @@ impl prost::Message for SplicedAssignments {
     }
 }
 
-/// Shows everything but the data, wherever such a message is printed with what holds it.
+/// Omits the data wherever such a message is printed, including inside another message.
 macro_rules! hide_data {
     ($($name:ident { $($field:ident)* })*) => {$(
         impl std::fmt::Debug for $name {

@@ -23,7 +23,7 @@ pub struct Description {
     /// The swarm.
     #[serde(rename = "ClusterID")]
     pub cluster_id: String,
-    /// Of the state; greater than that of every earlier one.
+    /// The state's version; greater than that of every earlier state.
     pub version: u64,
     /// When it was saved, nanoseconds since the epoch.
     pub saved_at_ns: i64,
@@ -37,7 +37,7 @@ pub struct Description {
     pub networks: usize,
     /// Number of tasks, including ended ones.
     pub tasks: usize,
-    /// Of the sealed state, in hexadecimal digits.
+    /// The SHA-256 of the encrypted state, in hexadecimal.
     #[serde(rename = "SHA256")]
     pub sha256: String,
 }
@@ -59,7 +59,7 @@ pub fn new_key() -> Vec<u8> {
     DiskKey::generate().to_vec()
 }
 
-/// The content of a file with this state.
+/// Encodes this state as an encrypted snapshot file.
 ///
 /// # Errors
 /// If the key is invalid.
@@ -101,10 +101,10 @@ fn split_and_verify(file: &[u8]) -> Result<(Description, &[u8]), Error> {
     Ok((description, sealed))
 }
 
-/// What the file holds. With its key also whether this can be used.
+/// Describes a snapshot file. With its key, also verifies that it is usable.
 ///
 /// # Errors
-/// If it is damaged, or not sealed with the key, or a newer release has written it.
+/// If the file is corrupt, is not encrypted with this key, or was written by a newer release.
 pub fn describe(file: &[u8], key: Option<&[u8]>) -> Result<Description, Error> {
     if let Some(key) = key {
         decrypt_snapshot(file, key)?;

@@ -11,20 +11,20 @@ use crate::api::{ListTasksResponse, Task, WatchServiceResponse, WatchSwarmRespon
 use crate::error::Error;
 use crate::model;
 
-/// A part has so many bytes of tasks at most, but for the last task in it.
+/// The maximum bytes of tasks in a chunk, not counting its last task.
 const PART_BYTES: usize = 4 << 20;
 
 type ResponseStream<T> = BoxStream<'static, Result<T, Error>>;
 
 /// A response whose tasks may continue in further chunks.
 pub(crate) trait Chunked: Default + Send + 'static {
-    /// Those that it has.
+    /// The tasks in this response.
     fn tasks(&mut self) -> &mut Vec<Task>;
 
-    /// Whether there are further ones.
+    /// Whether more chunks follow.
     fn more(&mut self) -> &mut bool;
 
-    /// Takes up the next part.
+    /// Appends the next chunk.
     fn add(&mut self, mut next: Self) {
         self.tasks().append(next.tasks());
         *self.more() = *next.more();

@@ -49,12 +49,12 @@ use crate::tunnel::{self, OpenError, Tunnel};
 /// Metadata with the id of the node to which a manager's agent forwards a call of the `Upgrade` service.
 pub(crate) const TARGET_NODE: &str = "skep-node";
 
-/// Only tasks come in parts: any other list is one answer, with up to two specifications for each service.
+/// Only tasks are chunked: any other list is a single response, with up to two specifications per service.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
 /// The largest request that the managers take.
 pub(crate) const REQUEST_BYTES_MAX: usize = 8 << 20;
 
-/// Answers that go on until the agent ends them, or the stream is dropped.
+/// A response stream that lasts until the agent ends it or it is dropped.
 pub type Answers<T> = BoxStream<'static, Result<T, Error>>;
 
 /// Why the agent cannot be reached.
@@ -71,7 +71,7 @@ pub enum ClientError {
     Connect {
         /// The socket.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The connection broke.
@@ -80,7 +80,7 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// Of what kind it is.
+    /// The error kind.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::NotRunning => ErrorKind::NotInSwarm,
@@ -105,7 +105,8 @@ impl Client {
     /// Connects to the socket at [`crate::node::socket_path`].
     ///
     /// # Errors
-    /// [`ClientError::NotRunning`] where no agent listens, the others where one should and cannot be reached.
+    /// [`ClientError::NotRunning`] if no agent is listening; another variant if an agent should be there but is
+    /// unreachable.
     pub async fn connect(socket: &Path) -> Result<Self, ClientError> {
         // The first connection is made here, which tells apart what tonic reports as one.
         let mut first = match UnixStream::connect(socket).await {
@@ -140,7 +141,7 @@ impl Client {
         ControlClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Which node has which image.
+    /// Client for the service that tracks which nodes have which images.
     fn images_client(&self) -> ImagesClient<Channel> {
         ImagesClient::new(self.channel.clone())
     }
@@ -148,33 +149,33 @@ impl Client {
     /// A service with its tasks, now and at every change.
     ///
     /// # Errors
-    /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
+    /// The manager rejects the request; the stream ends with [`ErrorKind::NoQuorum`] on a leader change.
     pub async fn watch_service(&self, request: WatchServiceRequest) -> Result<Answers<WatchServiceResponse>, Error> {
         let request = WatchServiceRequest { parts: true, ..request };
         into_response_stream(self.control_api_client().watch_service(request).await).map(chunking::reassemble_responses)
     }
 
-    /// All nodes, services, tasks and networks, then what changes of them.
+    /// Streams all nodes, services, tasks and networks, then their changes.
     ///
     /// # Errors
-    /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
+    /// The manager rejects the request; the stream ends with [`ErrorKind::NoQuorum`] on a leader change.
     pub async fn watch_swarm(&self) -> Result<Answers<WatchSwarmResponse>, Error> {
         into_response_stream(self.control_api_client().watch_swarm(WatchSwarmRequest { parts: true }).await)
             .map(chunking::reassemble_responses)
     }
 
-    /// What happens in the swarm.
+    /// Streams swarm events.
     ///
     /// # Errors
-    /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
+    /// The manager rejects the request; the stream ends with [`ErrorKind::NoQuorum`] on a leader change.
     pub async fn watch_events(&self, request: WatchEventsRequest) -> Result<Answers<WatchEventsResponse>, Error> {
         into_response_stream(self.control_api_client().watch_events(request).await)
     }
 
-    /// What the tasks of services or of nodes use, every two seconds.
+    /// Streams task resource usage by service or node, every two seconds.
     ///
     /// # Errors
-    /// What the manager refuses; the stream ends with [`ErrorKind::NoQuorum`] when another manager leads.
+    /// The manager rejects the request; the stream ends with [`ErrorKind::NoQuorum`] on a leader change.
     pub async fn watch_usage(&self, request: WatchUsageRequest) -> Result<Answers<WatchUsageResponse>, Error> {
         into_response_stream(self.control_api_client().watch_usage(request).await)
     }
@@ -182,7 +183,7 @@ impl Client {
     /// Streams, in chunks, a snapshot file from which the swarm can be restored.
     ///
     /// # Errors
-    /// What the manager refuses; the stream ends with an error where a part is missing.
+    /// The manager rejects the request; the stream ends with an error if a chunk is missing.
     pub async fn save_snapshot(&self, request: SaveSnapshotRequest) -> Result<Answers<SaveSnapshotResponse>, Error> {
         into_response_stream(self.control_api_client().save_snapshot(request).await)
     }
@@ -211,7 +212,7 @@ impl Client {
     /// The output of a service or a task.
     ///
     /// # Errors
-    /// What the manager refuses; the stream ends with [`ErrorKind::Unavailable`] where a node's part is missing.
+    /// The manager rejects the request; the stream ends with [`ErrorKind::Unavailable`] if a node's logs are missing.
     pub async fn service_logs(&self, request: ServiceLogsRequest) -> Result<Answers<ServiceLogsResponse>, Error> {
         into_response_stream(self.control_api_client().service_logs(request).await)
     }
@@ -224,7 +225,8 @@ macro_rules! calls {
                 $(#[$doc])*
                 ///
                 /// # Errors
-                /// What the agent or the manager refuses; [`ErrorKind::Unavailable`] when the agent ends meanwhile.
+                /// The agent or manager rejects the request; [`ErrorKind::Unavailable`] if the agent exits during the
+                /// call.
                 pub async fn $method(&self, request: $request) -> Result<$response, Error> {
                     check_request_size(stringify!($method), request.encoded_len())?;
                     self.$service().$method(request).await.map(Response::into_inner).map_err(Error::from)
@@ -235,23 +237,23 @@ macro_rules! calls {
 }
 
 calls! {
-    /// What the node is in its swarm.
+    /// This node's swarm membership.
     local_node_client info(InfoRequest) -> InfoResponse;
-    /// Makes a swarm.
+    /// Creates a swarm.
     local_node_client init(InitRequest) -> InitResponse;
-    /// Joins one.
+    /// Joins a swarm.
     local_node_client join(JoinRequest) -> JoinResponse;
-    /// Leaves it.
+    /// Leaves the swarm.
     local_node_client leave(LeaveRequest) -> LeaveResponse;
-    /// Opens the keys of a locked manager.
+    /// Decrypts the keys of a locked manager.
     local_node_client unlock(UnlockRequest) -> UnlockResponse;
-    /// Which managers there are, and how much each of them knows.
+    /// The managers, and how up to date each one is.
     local_node_client quorum(QuorumRequest) -> QuorumResponse;
     /// The swarm's settings, and its join tokens.
     control_api_client get_cluster(GetClusterRequest) -> GetClusterResponse;
-    /// Changes them.
+    /// Updates the swarm's settings.
     control_api_client update_cluster(UpdateClusterRequest) -> UpdateClusterResponse;
-    /// What opens the managers' keys after a restart.
+    /// The key that unlocks managers after a restart.
     control_api_client get_unlock_key(GetUnlockKeyRequest) -> GetUnlockKeyResponse;
     /// Makes a join token with limits.
     control_api_client create_join_token(CreateJoinTokenRequest) -> CreateJoinTokenResponse;
@@ -290,19 +292,19 @@ calls! {
     control_api_client remove_network(RemoveNetworkRequest) -> RemoveNetworkResponse;
     /// Creates a secret or a config.
     control_api_client create_blob(CreateBlobRequest) -> CreateBlobResponse;
-    /// All secrets, or all configs, without what they hold.
+    /// All secrets or all configs, without their contents.
     control_api_client list_blobs(ListBlobsRequest) -> ListBlobsResponse;
-    /// One of them, by id, name or the beginning of an id; a config with what it holds.
+    /// A secret or config by ID, name or ID prefix. A config includes its content.
     control_api_client get_blob(GetBlobRequest) -> GetBlobResponse;
-    /// Removes one that no service uses.
+    /// Removes a secret or config that no service uses.
     control_api_client remove_blob(RemoveBlobRequest) -> RemoveBlobResponse;
-    /// Gives a secret or a config a new version, and the services that use it.
+    /// Creates a new version of a secret or config, and updates the services that use it.
     control_api_client update_blob(UpdateBlobRequest) -> SetBlobVersionResponse;
     /// Makes a retained version current again.
     control_api_client roll_back_blob(RollBackBlobRequest) -> SetBlobVersionResponse;
-    /// Takes an address on a network for a single container of this node.
+    /// Allocates an address on a network for a standalone container on this node.
     control_api_client create_attachment(CreateAttachmentRequest) -> CreateAttachmentResponse;
-    /// Gives it back.
+    /// Updates a standalone container's network attachment.
     control_api_client update_attachment(UpdateAttachmentRequest) -> UpdateAttachmentResponse;
     control_api_client remove_attachment(RemoveAttachmentRequest) -> RemoveAttachmentResponse;
 }
@@ -311,7 +313,7 @@ impl Client {
     /// Tasks, of some services or nodes or of all.
     ///
     /// # Errors
-    /// What the manager refuses; [`ErrorKind::Unavailable`] when the agent ends meanwhile.
+    /// The manager rejects the request; [`ErrorKind::Unavailable`] if the agent exits during the call.
     pub async fn list_tasks(&self, request: ListTasksRequest) -> Result<ListTasksResponse, Error> {
         let mut answer = ListTasksResponse { more: true, ..ListTasksResponse::default() };
         while answer.more {
@@ -325,13 +327,13 @@ impl Client {
     /// The images of services, and which nodes have them.
     ///
     /// # Errors
-    /// What the manager refuses; [`ErrorKind::Unavailable`] when the agent ends meanwhile.
+    /// The manager rejects the request; [`ErrorKind::Unavailable`] if the agent exits during the call.
     pub async fn list_images(&self) -> Result<Vec<ImagePlaces>, Error> {
         Ok(self.images_client().list(ListImagesRequest::default()).await?.into_inner().images)
     }
 
-    /// Which nodes have an image that no registry gives, by its whole name: with a digest that one, with a tag an answer for
-    /// each image that goes by it. A leader of an earlier release knows of none.
+    /// Finds the nodes that have an image that no registry provides, by its full reference. A digest matches one image;
+    /// a tag returns a result for each image with that tag. A leader of an earlier release returns none.
     ///
     /// # Errors
     /// As [`Client::list_images`].
@@ -339,7 +341,7 @@ impl Client {
         Ok(self.images_client().list(ListImagesRequest { sought: name }).await?.into_inner().found)
     }
 
-    /// Has the other nodes find an image here, by the digest of its manifest.
+    /// Advertises a local image to the other nodes, by its manifest digest.
     ///
     /// # Errors
     /// As [`Client::list_images`].

@@ -16,12 +16,12 @@ use tokio::sync::oneshot;
 
 use crate::metrics::AgentMetrics;
 
-/// So long at most after the wall clock was set, or the machine has woken, [`Clock::sleep_until`] notices.
+/// The maximum delay before [`Clock::sleep_until`] notices a wall clock change or a resume from suspend.
 const WALL_CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The wall clock, which may be set, and the monotonic clock.
 pub trait Clock: Debug + Send + Sync + 'static {
-    /// What the wall clock shows.
+    /// The current wall clock time.
     fn now(&self) -> SystemTime;
 
     /// The current monotonic time.
@@ -30,8 +30,8 @@ pub trait Clock: Debug + Send + Sync + 'static {
     /// Returns when `duration` has passed.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
 
-    /// Returns when the wall clock shows `time` or later, also where it was set forward or the machine was asleep
-    /// meanwhile: then a little later.
+    /// Sleeps until the wall clock reaches `time`. Returns slightly late if the clock was set forward or the host was
+    /// suspended meanwhile.
     fn sleep_until(&self, time: SystemTime) -> BoxFuture<'static, ()>;
 
     /// The wall clock in nanoseconds since the Unix epoch; 0 if it is set before that.
@@ -40,7 +40,7 @@ pub trait Clock: Debug + Send + Sync + 'static {
     }
 }
 
-/// What was waited for took longer than it may.
+/// A timeout expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("deadline has elapsed")]
 pub(crate) struct Elapsed;
@@ -49,7 +49,7 @@ impl dyn Clock {
     /// Runs `work` with a timeout, and drops it if `limit` expires.
     ///
     /// # Errors
-    /// If it takes longer.
+    /// If the timeout expires.
     pub(crate) async fn timeout<W: Future>(&self, limit: Duration, work: W) -> Result<W::Output, Elapsed> {
         let late = self.sleep(limit);
         // Biased: work that finished in time counts, even if it is polled only after the deadline.
@@ -71,7 +71,7 @@ pub trait Chance: Debug + Send + Sync + 'static {
         crate::id::generate_id(|| self.number())
     }
 
-    /// Some value of `range`, each as likely as any other.
+    /// A uniformly distributed value in `range`.
     fn within(&self, range: Range<f64>) -> f64 {
         // As many bits as a double has.
         #[allow(clippy::cast_precision_loss)]
@@ -80,7 +80,7 @@ pub trait Chance: Debug + Send + Sync + 'static {
     }
 }
 
-/// Something to be done that blocks or takes long.
+/// Blocking or long-running work.
 pub type Work = Box<dyn FnOnce() + Send>;
 
 /// Runs blocking work outside the async threads.
@@ -118,7 +118,7 @@ pub struct AgentEnv {
 pub type Surroundings = AgentEnv;
 
 impl AgentEnv {
-    /// The system's own.
+    /// The real system environment.
     pub fn system() -> Self {
         let (clock, chance, threads) = (Arc::new(SystemClock), Arc::new(SystemRng), Arc::new(SystemThreads));
         Self { clock, chance, threads, measures: AgentMetrics::default() }
@@ -127,7 +127,7 @@ impl AgentEnv {
     /// Runs slow `work` in the caller's span without blocking an async thread.
     ///
     /// # Errors
-    /// If it did not come to its end: the runtime ends.
+    /// If the work did not complete because the runtime is shutting down.
     pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -136,7 +136,7 @@ impl AgentEnv {
         spawn_with_result_channel(move || span.in_scope(work), |work| self.threads.begin(work)).await
     }
 
-    /// Those of a simulation.
+    /// A simulated environment.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn simulated(clock: Arc<dyn Clock>, chance: Arc<dyn Chance>) -> Self {
         Self { clock, chance, threads: Arc::new(InlineThreads), measures: AgentMetrics::default() }
@@ -243,7 +243,7 @@ mod by_hand {
         passed: Duration,
     }
 
-    /// A clock that stands until a test turns it. Clones are the same clock.
+    /// A clock that only moves when a test advances it. Clones share the time.
     #[derive(Debug, Clone)]
     pub(crate) struct ManualClock {
         hands: Arc<watch::Sender<ManualTime>>,
@@ -251,7 +251,7 @@ mod by_hand {
     }
 
     impl ManualClock {
-        /// Stands at so many nanoseconds since the epoch.
+        /// Creates a clock stopped at this many nanoseconds since the epoch.
         #[expect(
             clippy::disallowed_methods,
             reason = "an Instant can only be created from the system clock; only \

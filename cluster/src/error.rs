@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 pub(crate) const KIND_METADATA: &str = "skep-error-kind";
 /// The metadata entry that marks an error after which nothing can have changed, so a proxy may resend the request.
 pub(crate) const UNTOUCHED_METADATA: &str = "skep-untouched";
-/// Docker's words for a lost quorum, and the way out.
+/// Docker's message for a lost quorum, and how to recover.
 pub(crate) const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. \
                                     Make sure more than half of the managers are online. If they are lost for good, run \
                                     \"skep swarm recover\" on one that is left.";
@@ -27,7 +27,7 @@ pub struct Error {
 }
 
 impl Error {
-    /// An error of this kind, with the words that a user is shown.
+    /// Creates an error with this kind and user-facing message.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), untouched: false }
     }
@@ -37,7 +37,7 @@ impl Error {
         Self { untouched: true, ..self }
     }
 
-    /// Of what kind it is.
+    /// The error kind.
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
@@ -123,7 +123,7 @@ pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// A status with another code than the kind's own.
+/// A gRPC status with a code other than the kind's default.
 pub(crate) fn status_with_kind(code: Code, kind: ErrorKind, message: impl Into<String>) -> Status {
     let mut metadata = MetadataMap::new();
     metadata.insert(KIND_METADATA, MetadataValue::from_static(kind.name()));
@@ -153,7 +153,7 @@ fn is_local_connection_error(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }
 
-/// The code with which a kind is sent.
+/// The gRPC code for an error kind.
 fn grpc_code_for_kind(kind: ErrorKind) -> Code {
     match kind {
         ErrorKind::NotFound => Code::NotFound,

@@ -31,7 +31,7 @@ pub enum ExecutorError {
     /// Trying again may help (registry slow, network not there yet): the task stays in its state.
     #[error("{0}")]
     Temporary(String),
-    /// It will not help: the task is REJECTED (before it was started) or FAILED.
+    /// A retry will not help: the task is REJECTED (before it was started) or FAILED.
     #[error("{0}")]
     Fatal(String),
 }
@@ -43,29 +43,29 @@ impl ExecutorError {
     }
 }
 
-/// All that this node has to carry of the swarm's networks. Always the whole of it: what is not in it goes.
+/// This node's desired swarm network state. Always complete: anything omitted is removed.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeNetwork {
     /// This node.
     pub node_id: NodeId,
     /// Address to which the other nodes send VXLAN to us.
     pub data_path_addr: String,
-    /// What it carries.
+    /// The node's network tables.
     pub tables: NetworkTables,
-    /// Of encrypted overlays, oldest first: it sends with the last but one, and understands all. None: it does not know them
-    /// now, and goes on with those that it had. **They are written to no disk.**
+    /// The keys of encrypted overlays, oldest first: the node encrypts with the second newest and decrypts with all. If
+    /// empty, they are currently unknown and the node keeps its previous ones. **Never written to disk.**
     pub keys: Vec<NetworkKey>,
 }
 
-/// How far a node's networks are made as described.
+/// The result of configuring a node's networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkConfigResult {
-    /// The networks that are not there, by id, and why: they are tried again. All others are there, or never will be,
-    /// which a task is told when it wants to join.
+    /// The networks that are not set up, by ID, with the reason; they are retried. All others are set up or have failed
+    /// permanently, which is reported to a task that tries to join.
     pub missing: BTreeMap<NetworkId, String>,
     /// Why something has to be tried again: a network that is missing, or one that could not be changed.
     pub trouble: Option<String>,
-    /// So much was not as described, and had to be made, changed or removed.
+    /// The number of items that had to be created, changed or removed.
     pub changes: usize,
 }
 
@@ -104,20 +104,20 @@ pub struct ContainerObservation {
 #[deprecated(since = "0.2.0", note = "use `ContainerObservation`")]
 pub type Observed = ContainerObservation;
 
-/// What a task's container uses.
+/// The resource usage of a task's container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Time for which it has used processors since it was started, nanoseconds.
+    /// CPU time since it started, in nanoseconds.
     pub cpu_ns: u64,
-    /// Memory that could not be taken from it, bytes.
+    /// Unreclaimable memory, in bytes.
     pub memory_bytes: u64,
-    /// What came over its networks since it was started.
+    /// Network bytes received since it started.
     pub received_bytes: u64,
-    /// What went out.
+    /// Network bytes sent.
     pub sent_bytes: u64,
-    /// What it has read from disks since it was started.
+    /// Bytes read from disk since it started.
     pub read_bytes: u64,
-    /// What it has written to them.
+    /// Bytes written to disk.
     pub written_bytes: u64,
 }
 
@@ -134,7 +134,7 @@ impl Usage {
         }
     }
 
-    /// What two use together.
+    /// The sum of two usages.
     pub(crate) fn saturating_sum(&self, other: &Self) -> Self {
         Self {
             cpu_ns: self.cpu_ns.saturating_add(other.cpu_ns),
@@ -147,7 +147,7 @@ impl Usage {
     }
 }
 
-/// Bytes in both directions, each of which ends by itself.
+/// A bidirectional byte stream whose directions close independently.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
@@ -155,15 +155,15 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 /// The opened target of a tunnel in a container. Dropping it closes the stream and hangs up on a process that was
 /// started for it.
 pub struct OpenedTunnel {
-    /// What is sent there and comes from there.
+    /// The byte stream to and from the target.
     pub stream: Box<dyn Duplex>,
-    /// The program at its end, where there is one.
+    /// The attached process, if any.
     pub program: Option<Arc<dyn Attended>>,
     /// The program has a terminal.
     pub terminal: bool,
-    /// It reads what is sent.
+    /// The process accepts input.
     pub takes_input: bool,
-    /// What the user should know about the start.
+    /// Warnings from starting the process.
     pub warnings: Vec<String>,
 }
 
@@ -174,15 +174,15 @@ pub type Opened = OpenedTunnel;
 /// A process in a container with a client attached.
 #[async_trait]
 pub trait Attended: Send + Sync {
-    /// Sends it a signal. One that has ended does not need it.
+    /// Sends the process a signal; does nothing if it has exited.
     async fn signal(&self, number: i32);
 }
 
-/// Why something in a container cannot be opened.
+/// Why a tunnel into a container cannot be opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct TunnelOpenError {
-    /// In docker's words.
+    /// The message, in Docker's wording.
     pub message: String,
     /// Docker's exit code.
     pub exit_code: i32,
@@ -192,16 +192,16 @@ pub struct TunnelOpenError {
 #[deprecated(since = "0.2.0", note = "use `TunnelOpenError`")]
 pub type CannotOpen = TunnelOpenError;
 
-/// One machine, as the agent uses it.
+/// The agent's interface to its host.
 #[async_trait]
 pub trait Executor: Send + Sync + 'static {
     /// Describes the node to the managers; overlay packets arrive at `data_path_addr`.
     async fn describe(&self, data_path_addr: &str) -> Result<NodeDescription, ExecutorError>;
 
-    /// Makes the data plane as described. Called again with every change, never concurrently. Idempotent. Every ten seconds it
-    /// is called with the same once more, and is to put right what others have changed.
+    /// Reconciles the data plane with the description. Idempotent; called on every change, never concurrently. Also
+    /// called every ten seconds with the same state, to repair outside changes.
     ///
-    /// A network that cannot be made stops no other: it is told in the result. An error concerns all of them.
+    /// A network that fails does not block the others, and is reported in the result. An error applies to all networks.
     async fn configure_network(&self, network: &NodeNetwork) -> Result<NetworkConfigResult, ExecutorError>;
 
     /// Problems with the swarm's networks on this host. May change at any time; sent with the next heartbeat.
@@ -209,7 +209,7 @@ pub trait Executor: Send + Sync + 'static {
         NetworkReport::default()
     }
 
-    /// Returns when that report has news that should not wait for the next heartbeat. Cancel safe.
+    /// Returns when the network report has changes that should not wait for the next heartbeat. Cancel safe.
     async fn network_news(&self) {
         std::future::pending().await
     }
@@ -222,7 +222,7 @@ pub trait Executor: Send + Sync + 'static {
     /// The handle of a task's container, whether or not it exists yet.
     fn controller(&self, task: &Arc<Task>) -> Arc<dyn Controller>;
 
-    /// What the containers of these tasks use, but for those that do not run.
+    /// The resource usage of these tasks' containers, omitting those that are not running.
     async fn usage(&self, _tasks: Vec<Arc<Task>>) -> Vec<(Arc<Task>, Usage)> {
         Vec::new()
     }
@@ -230,7 +230,7 @@ pub trait Executor: Send + Sync + 'static {
     /// Ids of the tasks whose containers are on this machine, in whatever state: an agent that starts adopts or removes them.
     async fn present_tasks(&self) -> Result<Vec<TaskId>, ExecutorError>;
 
-    /// What the other nodes may have of this machine's images; `None`: nothing.
+    /// The images that this host shares with other nodes; `None` if it shares none.
     fn shelf(&self) -> Option<Arc<dyn ImageShelf>> {
         None
     }
@@ -253,10 +253,10 @@ pub trait Executor: Send + Sync + 'static {
         Err(ExecutorError::Fatal("this node does not support remote maintenance".to_owned()))
     }
 
-    /// The addresses of a host that is no part of the swarm.
+    /// Resolves the name of a host outside the swarm.
     async fn look_up(&self, name: &str) -> Result<Vec<IpAddr>, ExecutorError>;
 
-    /// What is wrong with the machine's network, as JSON; with `repair`, what is not as it should be is put right.
+    /// Diagnoses the host's networking and returns the findings as JSON. With `repair`, also fixes them.
     async fn examine_network(&self, _repair: bool) -> Result<Vec<u8>, ExecutorError> {
         Ok(b"[]".to_vec())
     }
@@ -271,18 +271,18 @@ pub trait Executor: Send + Sync + 'static {
 /// One task's container. Every method is idempotent, and may be called by a new agent for a container that an earlier one made.
 #[async_trait]
 pub trait Controller: Send + Sync {
-    /// Pulls the image, makes volumes and the container. `registry_auth` is docker's `X-Registry-Auth`, or empty: **that is
-    /// written to no disk.**
+    /// Pulls the image, and creates volumes and the container. `registry_auth` is Docker's `X-Registry-Auth`, or empty;
+    /// **it is never written to disk.**
     async fn prepare(&self, registry_auth: &str) -> Result<(), ExecutorError>;
 
-    /// Brings the container to what can be changed of it while it runs, as `task` has it now: limits, published ports of
-    /// the routing mesh, and no lease where it needs none any more. Nothing where there is no container, or where it has all of that.
-    /// The ports need the mesh's network to have been configured.
+    /// Updates the running container in place to match `task`: limits, routing mesh ports, and removal of a lease that
+    /// is no longer needed. Does nothing if the container is missing or up to date. The ports require the ingress
+    /// network to be configured.
     async fn adjust(&self, task: &Task) -> Result<(), ExecutorError>;
 
-    /// Starts the container; returns when its process runs (healthy or not). It is handed what its secrets and configs
-    /// hold, in the order of [`blob_references`](crate::model::blob_references): **that is written to no disk.**
-    /// With a `lease` it stops by itself as after [`Controller::lease`].
+    /// Starts the container; returns when its process is running, healthy or not. Takes the contents of its secrets and
+    /// configs in the order of [`blob_references`](crate::model::blob_references); **they are never written to disk.**
+    /// With a `lease`, it stops by itself as after [`Controller::lease`].
     async fn start(&self, blobs: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError>;
 
     /// Runs the service's `post_start` hooks in the started container. **No hook runs twice**, even under another
@@ -294,14 +294,14 @@ pub trait Controller: Send + Sync {
     /// Makes the running container stop after `left`, even without the agent, unless the lease is renewed.
     async fn lease(&self, left: Duration) -> Result<(), ExecutorError>;
 
-    /// Changes what the files of a running container hold, in the same order, and sends its program the signal of each that
-    /// is not as it was. Asked for twice, nothing more happens.
+    /// Updates a running container's secret and config files, given in the same order as for `start`, and sends its
+    /// process the signal of each one that changed. Idempotent.
     async fn refresh(&self, blobs: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError>;
 
-    /// How the container stands now.
+    /// The container's current state.
     async fn observe(&self) -> Result<ContainerObservation, ExecutorError>;
 
-    /// How many connections others have to the container's servers; 0 if it does not run.
+    /// The number of inbound connections to the container; 0 if it is not running.
     async fn connections(&self) -> Result<usize, ExecutorError> {
         Ok(0)
     }

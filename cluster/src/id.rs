@@ -3,7 +3,7 @@
 const ALPHABET: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 const LENGTH: usize = 25;
 
-/// An identifier (about 129 bits) of one number for each character.
+/// Generates an ID (about 129 bits), calling `number` once per character.
 pub(crate) fn generate_id(mut number: impl FnMut() -> u64) -> String {
     let count = ALPHABET.len() as u64;
     (0..LENGTH)

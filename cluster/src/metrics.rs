@@ -26,9 +26,9 @@ const LATENCIES: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25
 /// What the containers of a service use on this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ServiceUsage {
-    /// How many run.
+    /// Number of running containers.
     pub containers: u64,
-    /// Memory: of those. All else: also of those that are gone.
+    /// Memory covers running containers only; the other values include containers that are gone.
     pub used: Usage,
 }
 
@@ -59,7 +59,7 @@ impl Default for AgentMetrics {
     }
 }
 
-/// How long something takes.
+/// Creates a latency histogram.
 fn latency_histogram() -> Histogram {
     Histogram::new(LATENCIES)
 }
@@ -81,7 +81,7 @@ impl AgentMetrics {
         self.decisions.get_or_create(&[("brain", brain.to_owned())]).observe(took.as_secs_f64());
     }
 
-    /// A transaction was committed, and is applied here.
+    /// Records the latency of a transaction that was committed and applied locally.
     pub(crate) fn record_commit_latency(&self, took: Duration) {
         self.commits.observe(took.as_secs_f64());
     }
@@ -97,7 +97,7 @@ impl AgentMetrics {
         self.containers.is_some()
     }
 
-    /// What they use now, by service.
+    /// Sets the current container resource usage, by service.
     pub(crate) fn set_service_usage(&self, services: BTreeMap<String, ServiceUsage>) {
         if let Some(known) = &self.containers {
             *known.lock().unwrap_or_else(PoisonError::into_inner) = services;

@@ -23,33 +23,33 @@ use crate::store::{
     batch_into_transactions,
 };
 
-/// A wall clock that gains this much between two decisions has been set.
+/// A wall clock gain of this much between two decisions counts as a clock jump.
 const CLOCK_JUMP_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// How often per debounce period to check for another commit, so that thousands of commits a second do not each wake
 /// the loop.
 const POLLS_PER_DEBOUNCE: u32 = 5;
 
-/// Source of ids for new objects; random in production, counted under test.
+/// Source of IDs for new objects: random in production, sequential in tests.
 pub(crate) type IdSource<'a> = &'a mut dyn FnMut() -> String;
 
 /// The changes that a reconciler wants, and when to call it again if nothing changes before.
 #[derive(Debug, Default)]
 pub(crate) struct Decision {
-    /// Units that are each applied wholly or not at all, none longer than [`TRANSACTION_ACTIONS_MAX`].
+    /// Groups of actions, each applied atomically and no longer than [`TRANSACTION_ACTIONS_MAX`].
     pub changes: Vec<Vec<StoreAction>>,
     /// Nanoseconds since the epoch; `None`: only when something changes.
     pub wake_at: Option<i64>,
 }
 
 impl Decision {
-    /// Adds what was decided of another part.
+    /// Merges another decision into this one.
     pub(crate) fn merge_decision(&mut self, other: Self) {
         self.changes.extend(other.changes);
         other.wake_at.into_iter().for_each(|time_ns| self.schedule_wakeup(time_ns));
     }
 
-    /// Adds a unit of one action.
+    /// Adds a group with a single action.
     pub(crate) fn push_action(&mut self, action: StoreAction) {
         self.changes.push(vec![action]);
     }
@@ -62,13 +62,13 @@ impl Decision {
 
 /// Reconciles one aspect of the swarm.
 pub(crate) trait Reconciler: Send + 'static {
-    /// For the log.
+    /// The reconciler's name in log messages.
     fn name(&self) -> &'static str;
 
-    /// The changes that `view` calls for at `now_ns`. Without effect on anything; the same for the same input but for new ids.
+    /// The changes that `view` requires at `now_ns`. Free of side effects, and deterministic except for new IDs.
     fn decide(&mut self, view: &View, now_ns: i64, ids: IdSource<'_>) -> Decision;
 
-    /// The wall clock is ahead of the time that has passed since the last decision: it was set, or the machine has slept.
+    /// Called when the wall clock has jumped forward since the last decision: it was set, or the host was suspended.
     fn clock_was_set(&mut self, _now_ns: i64) {}
 
     /// A lock held from deciding until the decision is committed, if others allocate the same resources.
@@ -82,11 +82,11 @@ pub(crate) trait Reconciler: Send + 'static {
 pub(crate) struct ReconcileTiming {
     /// Quiet time after a commit before deciding.
     pub debounce: Duration,
-    /// Decide at the latest so long after the first commit.
+    /// Maximum delay between the first commit and the decision.
     pub debounce_max: Duration,
-    /// So many changes after a pause, or a change of a service, are decided without waiting for others.
+    /// Up to this many changes after an idle period, or a service change, bypass the debounce.
     pub at_once: usize,
-    /// What counts as a pause.
+    /// Minimum length of such an idle period.
     pub pause: Duration,
     /// Pause after a conflict.
     pub again: Duration,
@@ -235,7 +235,7 @@ enum CommitOutcome {
     Stop,
 }
 
-/// The tasks that are made or changed, with the state that they get.
+/// The tasks that the actions create or update, with their new states.
 fn task_states_in_actions(actions: &[StoreAction]) -> Vec<(String, api::TaskState)> {
     let task = |action: &StoreAction| match action.action.as_ref()? {
         store_action::Action::Create(Object { object: Some(object::Object::Task(task)) })

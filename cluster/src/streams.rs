@@ -19,7 +19,7 @@ pub(crate) struct StreamTasks {
 }
 
 impl StreamTasks {
-    /// None yet.
+    /// Creates an empty set.
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         Self { running: Mutex::default(), clock }
     }

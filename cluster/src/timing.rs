@@ -7,7 +7,7 @@ use std::time::Duration;
 /// would otherwise each wake it.
 pub(crate) const STORE_POLL_MIN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// All time limits of the wire and of raft, derived from one factor.
+/// All transport and Raft timeouts, derived from one scale factor.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Timing {
     factor: f64,
@@ -15,7 +15,7 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Limits multiplied by `factor`; what is not a positive number counts as 1.
+    /// Timeouts multiplied by `factor`; anything but a positive number counts as 1.
     pub fn scaled(factor: f64) -> Self {
         Self { factor: if factor.is_finite() && factor > 0.0 { factor } else { 1.0 }, has_large_frames: false }
     }
@@ -31,7 +31,8 @@ impl Timing {
         self.scaled_millis(400)
     }
 
-    /// How long a follower has to answer the leader, which a busy machine or a slow disk needs more of than a network does.
+    /// How long a follower has to respond to the leader. Busy hosts and slow disks matter more here than network
+    /// latency.
     pub(crate) fn follower_response_timeout(self) -> Duration {
         self.scaled_millis(1000)
     }
@@ -42,8 +43,8 @@ impl Timing {
         self.scaled_millis(1300)
     }
 
-    /// How long a leader may be silent before another is elected. One that is known to be dead is followed when its lease
-    /// is over.
+    /// How long a leader may be silent before another is elected. A leader known to be dead is replaced when its lease
+    /// expires.
     pub(crate) fn leader_silence_timeout(self) -> Duration {
         self.scaled_millis(3000)
     }
@@ -73,8 +74,8 @@ impl Timing {
         self.scaled_millis(if self.has_large_frames { 20_000 } else { 2500 })
     }
 
-    /// How long a node whose session broke has to register again, before its tasks are started elsewhere. Nodes notice
-    /// the loss of the manager that passes their session on up to [`Timing::keepalive_interval`] after the leader does.
+    /// How long a node whose session broke has to register again before its tasks are rescheduled. Nodes notice the
+    /// loss of the manager that proxies their session up to [`Timing::keepalive_interval`] after the leader does.
     pub(crate) fn node_reconnect_timeout(self) -> Duration {
         self.scaled_millis(1500)
     }
@@ -85,7 +86,7 @@ impl Timing {
         self.scaled_millis(20_000)
     }
 
-    /// A node that no leader has answered for this long stops the tasks of which there may be only one.
+    /// A node without a leader's response for this long stops its `--single` tasks.
     pub(crate) fn self_fence_timeout(self) -> Duration {
         self.scaled_millis(15_000)
     }
@@ -96,27 +97,27 @@ impl Timing {
         self.self_fence_timeout() + self.quorum_loss_timeout() + self.scaled_millis(10_000)
     }
 
-    /// Limit of a TCP connect and of a TLS handshake.
+    /// Timeout for a TCP connect and for a TLS handshake.
     pub(crate) fn connect_timeout(self) -> Duration {
         self.scaled_millis(5000)
     }
 
-    /// A port at which a new connection is not answered within this time counts as closed. One lost packet is sent again in it.
+    /// A port that does not answer a new connection within this time counts as closed. Allows for one retransmission.
     pub(crate) fn reachability_timeout(self) -> Duration {
         self.scaled_millis(1500)
     }
 
-    /// Limit of a small request between nodes.
+    /// Timeout for a small request between nodes.
     pub(crate) fn request_timeout(self) -> Duration {
         self.scaled_millis(10_000)
     }
 
-    /// The same for one of so many bytes, on a link that leaves it 200 kbit/s.
+    /// Timeout for a request of this many bytes, assuming 200 kbit/s.
     pub(crate) fn transfer_timeout(self, bytes: usize) -> Duration {
         self.request_timeout() + self.scaled_millis(bytes as u64 / 25)
     }
 
-    /// How long a connection without a certificate may last: enough to get one, a leader being elected meanwhile.
+    /// Maximum lifetime of a connection without a certificate: enough to obtain one, even across a leader election.
     pub(crate) fn anonymous_connection_timeout(self) -> Duration {
         self.scaled_millis(60_000)
     }
@@ -131,12 +132,12 @@ impl Timing {
         self.scaled_millis(15_000)
     }
 
-    /// How the limits are stretched, in percent of the usual ones.
+    /// The timeout scale, in percent of the defaults.
     pub(crate) fn scale_percent(self) -> u64 {
         self.scale_ms(100)
     }
 
-    /// What is set elsewhere, scaled.
+    /// Scales a duration defined elsewhere.
     pub(crate) fn scale_duration(self, duration: Duration) -> Duration {
         duration.mul_f64(self.factor)
     }

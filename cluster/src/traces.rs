@@ -7,10 +7,10 @@ use std::fmt::Display;
 
 use tracing::{Instrument, Span};
 
-/// The target of what is traced.
+/// The `tracing` target of traced spans.
 pub const TRACED: &str = "skep_cluster::traced";
 
-/// Does something in a span, which has a field `error` for why it failed.
+/// Runs `work` in a span and records a failure in the span's `error` field.
 ///
 /// # Errors
 /// The error of `work`.

@@ -21,20 +21,20 @@ use crate::api::tunnel_part::Part;
 use crate::api::{TunnelFailed, TunnelOpened, TunnelPart};
 use crate::error::Error;
 
-/// What one side may have sent beyond what the other has taken, bytes. Part of the protocol.
+/// The flow control window: maximum unacknowledged bytes per direction. Part of the protocol.
 const WINDOW: usize = 1 << 20;
 /// Bytes of one read.
 const READ_SIZE: usize = 32 << 10;
-/// Parts on their way into the call.
+/// Capacity of the outgoing message queue.
 pub(crate) const SEND_QUEUE_DEPTH: usize = 8;
 
-/// Why there is no tunnel.
+/// Why a tunnel could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The task's node cannot do it, or the container cannot.
+    /// The task's node or container could not fulfil the request.
     #[error("{message}")]
     Refused {
-        /// In docker's words.
+        /// The error message, worded as in Docker.
         message: String,
         /// Docker's exit code: 126 or 127 for a program that cannot be run or is not there.
         exit_code: i32,
@@ -44,9 +44,9 @@ pub enum OpenError {
     Swarm(#[from] Error),
 }
 
-/// A tunnel to the container of a task, seen from the client. Dropped, it is cut.
+/// The client side of a tunnel to a task's container. Dropping it closes the tunnel.
 pub struct Tunnel {
-    /// What is at its other end.
+    /// Information about the remote end.
     pub opened: TunnelOpened,
     pub(crate) parts: BoxStream<'static, Result<TunnelPart, Status>>,
     pub(crate) sender: mpsc::Sender<TunnelPart>,
@@ -63,10 +63,10 @@ impl std::fmt::Debug for Tunnel {
 pub struct Signals(mpsc::WeakSender<TunnelPart>);
 
 impl Signals {
-    /// Sends one, by its number, ahead of all data. A program that has ended does not need it.
+    /// Sends a signal by number, ahead of all data. Has no effect if the process has exited.
     ///
     /// # Panics
-    /// Within an async runtime: it blocks until the signal is on its way.
+    /// If called within an async runtime, because it blocks until the signal is queued.
     pub fn send(&self, number: i32) {
         if let Some(sender) = self.0.upgrade() {
             // The tunnel has ended.
@@ -76,7 +76,7 @@ impl Signals {
 }
 
 impl Tunnel {
-    /// The way for signals, while the tunnel is carried.
+    /// A handle for sending signals while the tunnel is relaying.
     pub fn signals(&self) -> Signals {
         Signals(self.sender.downgrade())
     }
@@ -110,7 +110,7 @@ impl Tunnel {
     }
 }
 
-/// A part of a tunnel as it is sent.
+/// Wraps a payload in a tunnel message.
 pub(crate) fn tunnel_message(part: Part) -> TunnelPart {
     TunnelPart { part: Some(part) }
 }
@@ -120,7 +120,7 @@ pub(crate) fn tunnel_message(part: Part) -> TunnelPart {
 /// `patience` completes.
 ///
 /// # Errors
-/// The other side went before that.
+/// The other side disconnected before both directions had ended.
 pub(crate) async fn relay_bytes<F: Future<Output = ()> + Send>(
     io: impl AsyncRead + AsyncWrite + Send,
     mut parts: impl Stream<Item = Result<TunnelPart, Status>> + Unpin + Send,
@@ -169,13 +169,13 @@ async fn relay_both_ways<F: Future<Output = ()> + Send>(
     Ok(())
 }
 
-/// What is on its way in both directions, bytes.
+/// Flow control state for both directions, in bytes.
 struct Window {
-    /// What the other side has room for.
+    /// Bytes that the other side can still accept.
     credit: Semaphore,
-    /// Sent, and not taken there yet.
+    /// Bytes sent but not yet acknowledged.
     lent: AtomicUsize,
-    /// Received, and not taken here yet.
+    /// Bytes received but not yet consumed.
     waiting: AtomicUsize,
 }
 
@@ -184,7 +184,7 @@ impl Window {
         Self { credit: Semaphore::new(WINDOW), lent: AtomicUsize::new(0), waiting: AtomicUsize::new(0) }
     }
 
-    /// The other side has taken so many; more than it was sent do not count.
+    /// Handles an acknowledgement of this many bytes, capped at the amount sent.
     fn acknowledge_bytes(&self, count: u64) {
         let count = usize::try_from(count).unwrap_or(usize::MAX).min(self.lent.load(Ordering::Relaxed));
         self.lent.fetch_sub(count, Ordering::Relaxed);
@@ -192,7 +192,7 @@ impl Window {
     }
 }
 
-/// Sends what is read here, as far as the other side has room for it. An empty part is the end.
+/// Sends local input as the flow control window allows. An empty chunk marks EOF.
 async fn send(mut reader: impl AsyncRead + Unpin, sender: &mpsc::Sender<TunnelPart>, window: &Window) {
     let mut buffer = vec![0; READ_SIZE];
     while let Ok(permits) = window.credit.acquire_many(READ_SIZE as u32).await {
@@ -240,7 +240,7 @@ async fn write_remote_data(
     let _ = writer.shutdown().await;
 }
 
-/// Takes what comes from the other side to its end.
+/// Receives the other side's messages until its stream ends.
 async fn receive_messages<F: Future<Output = ()> + Send>(
     parts: &mut (impl Stream<Item = Result<TunnelPart, Status>> + Unpin + Send),
     queue: mpsc::UnboundedSender<Vec<u8>>,

@@ -10,7 +10,7 @@ use crate::api::TaskUsage;
 use crate::model::{NodeId, TaskId};
 use crate::store::View;
 
-/// What tasks use, by node.
+/// Task resource usage, by node.
 pub(crate) type UsageByNode = BTreeMap<NodeId, BTreeMap<TaskId, TaskUsage>>;
 
 /// Connects subscribers with the reporting nodes. Clones share it.

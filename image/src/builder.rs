@@ -19,7 +19,7 @@ use crate::reference::Reference;
 use crate::stage::{LayerStream, stage};
 use crate::store::{GcRoots, ImageRecord, ImageStore, WorkDir};
 
-/// An image that is being made.
+/// An image under construction.
 #[derive(Debug)]
 pub struct Draft {
     store: ImageStore,
@@ -49,11 +49,11 @@ impl Draft {
         Ok(Draft { store: store.clone(), work, held, diff_ids })
     }
 
-    /// Puts a layer on top: a tar archive, plain or compressed with gzip or zstd, with whiteouts as images have them
-    /// (`.wh.NAME`, `.wh..wh..opq`). It is unpacked while it is read, and kept as it comes. Returns its diff id.
+    /// Adds a layer from a tar archive (plain, gzip or zstd) with OCI whiteouts (`.wh.NAME`, `.wh..wh..opq`). It is
+    /// unpacked while being read and also stored unmodified. Returns its diff ID.
     ///
     /// # Errors
-    /// The archive cannot be read, or is refused as one from a registry would be; the store cannot be written.
+    /// The archive is unreadable or fails the checks applied to pulled layers, or the store cannot be written.
     pub fn add_layer(&mut self, archive: impl Read) -> Result<Digest, LoadError> {
         let number = self.diff_ids.len();
         let [copy, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
@@ -68,7 +68,7 @@ impl Draft {
         Ok(staged.diff_id)
     }
 
-    /// Enters the image under the given names, of which those that another image has are taken from it.
+    /// Stores the image under the given names, moving any that belong to another image.
     ///
     /// `configuration` is the document of the OCI image specification (`config.md`) with docker's additions; its
     /// `rootfs` is filled in here. [`ImageStore::configuration`] has that of the base.

@@ -24,7 +24,7 @@ pub enum ConfigError {
     Malformed {
         /// The document's digest.
         digest: Digest,
-        /// Where it departs from the format.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
@@ -39,7 +39,7 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    /// What kind of failure this is. No configuration becomes usable by asking for it again.
+    /// The error kind. Config errors are never retryable.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -126,7 +126,7 @@ impl ConfigDocument {
         })
     }
 
-    /// What it says that the image is made for.
+    /// The platform that the config declares.
     pub(crate) fn platform(&self) -> Platform {
         Platform { os: self.os.clone(), architecture: self.architecture.clone(), variant: self.variant.clone() }
     }

@@ -16,7 +16,7 @@ pub enum DigestError {
     /// There is no `algorithm:` in front.
     #[error("invalid checksum digest format: {text:?} (expected sha256:<64 hexadecimal digits>)")]
     Format {
-        /// What was given.
+        /// The input text.
         text: String,
     },
     /// The algorithm is not one of those supported.
@@ -25,16 +25,16 @@ pub enum DigestError {
         /// The name before the colon.
         algorithm: String,
     },
-    /// The hexadecimal part is not as long as the algorithm makes it.
+    /// The hexadecimal part has the wrong length for the algorithm.
     #[error("invalid checksum digest length: {text:?} has {digits} digits, {algorithm} has {expected}")]
     Length {
-        /// What was given.
+        /// The input text.
         text: String,
         /// How many characters follow the colon.
         digits: usize,
-        /// The name before it.
+        /// The algorithm name.
         algorithm: &'static str,
-        /// How many there have to be.
+        /// The required number of digits.
         expected: usize,
     },
 }
@@ -64,7 +64,7 @@ impl Algorithm {
         }
     }
 
-    /// Of a digest, in bytes.
+    /// The digest length in bytes.
     fn length_in_bytes(self) -> usize {
         match self {
             Algorithm::Sha256 => 32,
@@ -77,7 +77,7 @@ impl Algorithm {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest {
     algorithm: Algorithm,
-    /// What the algorithm does not fill is zero.
+    /// The digest bytes, zero-padded for shorter algorithms.
     bytes: [u8; 64],
 }
 
@@ -189,12 +189,12 @@ pub(crate) struct Hasher {
 }
 
 impl Hasher {
-    /// For sha256.
+    /// Creates a sha256 hasher.
     pub(crate) fn new() -> Hasher {
         Hasher::with_algorithm(Algorithm::Sha256)
     }
 
-    /// For what is compared with a digest.
+    /// Creates a hasher with the same algorithm as the given digest.
     pub(crate) fn with_algorithm_of(digest: &Digest) -> Hasher {
         Hasher::with_algorithm(digest.algorithm)
     }
@@ -229,7 +229,7 @@ impl Hasher {
 pub struct ImageId(pub Digest);
 
 impl ImageId {
-    /// The one that a text spells out wholly, with or without `sha256:`. No registry knows an image by it.
+    /// Parses a full image ID, with or without `sha256:`. Registries do not identify images by it.
     #[must_use]
     pub fn from_full_id(text: &str) -> Option<ImageId> {
         Digest::from_hex(text.strip_prefix("sha256:").unwrap_or(text)).map(ImageId)

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use crate::registries::{Endpoint, Scheme};
 use crate::registry::{RegistryError, RegistrySettings, Throughput, Transport};
 
-/// How many pieces of the network's size wait to be read.
+/// Maximum number of downloaded chunks queued for the reader.
 const QUEUED_CHUNKS_MAX: usize = 16;
 
 /// Calls `take` on a blocking thread with a reader of `url` (`http` or `https`), and returns its result.

@@ -27,14 +27,14 @@ pub struct Environment {
     pub policy_file: Option<PathBuf>,
     /// `SSL_CERT_FILE`: the certificate authorities to trust in place of the system's.
     pub certificate_bundle: Option<PathBuf>,
-    /// `PATH`: where the programs are that keep credentials for docker. What depends on the current directory is left out.
+    /// `PATH`: the directories searched for Docker credential helpers, excluding relative ones.
     pub program_directories: Vec<PathBuf>,
     /// Numeric id of the user.
     pub user_id: u32,
 }
 
 impl Environment {
-    /// Asks `variable` for each variable.
+    /// Reads each environment variable through `variable`.
     pub fn new(variable: impl Fn(&str) -> Option<OsString>, user_id: u32) -> Environment {
         let path = |name: &str| variable(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         Environment {
@@ -51,7 +51,7 @@ impl Environment {
         }
     }
 
-    /// Docker's own file, if the environment says where: the one that `login` writes.
+    /// The path of Docker's `config.json`, which `login` writes, if the environment determines it.
     #[must_use]
     pub fn docker_config_file(&self) -> Option<PathBuf> {
         let directory = self.docker_config.clone().or_else(|| Some(self.home.as_ref()?.join(".docker")))?;

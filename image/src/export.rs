@@ -19,7 +19,7 @@ use crate::store::{Image, ImageStore, IoContext, StoreError};
 
 const LAYER_ZSTD_MEDIA_TYPE: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
 
-/// The manifest with which an image leaves this machine.
+/// A summary of the manifest with which an image is exported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ManifestSummary {
     /// Its digest.
@@ -28,7 +28,7 @@ pub struct ManifestSummary {
     pub media_type: String,
     /// Its own size, in bytes.
     pub size: u64,
-    /// The size of all that is sent, in bytes: layers as they are kept, mostly compressed.
+    /// Total exported size in bytes, counting layers as stored (usually compressed).
     pub content: u64,
 }
 
@@ -72,7 +72,7 @@ impl ExportManifest {
         ExportManifest::from_stored_layers(store, image)
     }
 
-    /// A manifest of the layers as they are kept here.
+    /// Generates a manifest for the layers as stored locally.
     pub(crate) fn from_stored_layers(store: &ImageStore, image: &Image) -> Result<ExportManifest, StoreError> {
         let id = &image.id;
         let mut layers = Vec::with_capacity(image.layers.len());
@@ -102,7 +102,7 @@ impl ExportManifest {
         ExportManifest { digest: Digest::of(&bytes), media_type: OCI_IMAGE_MEDIA_TYPE.into(), bytes, config, layers }
     }
 
-    /// The manifest as it came, if all it lists is here.
+    /// The original manifest, if all blobs that it lists are stored locally.
     fn load_original_manifest(
         store: &ImageStore,
         id: &ImageId,
@@ -120,7 +120,7 @@ impl ExportManifest {
     }
 }
 
-/// A manifest need not say what it is; its configuration's type does then, and an index has none.
+/// Detects a manifest's media type. If it declares none, its config's type decides; an index has no config.
 pub(crate) fn detect_manifest_media_type(manifest: &[u8], config: Option<&Descriptor>) -> String {
     let stated = serde_json::from_slice::<Value>(manifest).ok();
     match (stated.as_ref().and_then(|manifest| manifest.get("mediaType")?.as_str()), config) {
@@ -140,7 +140,7 @@ pub(crate) fn is_uncompressed(layer: &Descriptor) -> bool {
     layer.media_type.ends_with(".tar")
 }
 
-/// A layer's blob, by what it begins with; `None` if it is not here.
+/// A layer blob's descriptor, with the media type detected from its first bytes; `None` if the blob is missing.
 fn layer_descriptor(store: &ImageStore, blob: Digest) -> Result<Option<Descriptor>, StoreError> {
     let Some(mut file) = store.open_blob(&blob)? else { return Ok(None) };
     let path = store.blob_path(&blob);

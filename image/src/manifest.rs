@@ -23,7 +23,7 @@ use crate::platform::Platform;
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 4 << 20;
 /// Images of more layers are refused: their names must fit in the one page of a mount's options.
 pub const LAYERS_MAX: usize = 200;
-/// How often an index may lead to an index.
+/// Maximum nesting depth of indexes.
 pub(crate) const INDEX_DEPTH_MAX: usize = 3;
 
 /// The media types of manifests that are asked for.
@@ -38,11 +38,11 @@ pub enum ManifestError {
     Malformed {
         /// The document's digest.
         digest: Digest,
-        /// Where it departs from the format.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
-    /// It lists both layers and manifests, or says to be one and is the other.
+    /// The document lists both layers and manifests, or its media type contradicts its content.
     #[error("manifest {digest} is ambiguous: {reason}")]
     Ambiguous {
         /// The document's digest.
@@ -90,7 +90,7 @@ pub enum ManifestError {
 }
 
 impl ManifestError {
-    /// What kind of failure this is. No manifest becomes usable by asking for it again.
+    /// The error kind. Manifest errors are never retryable.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -111,13 +111,13 @@ pub(crate) struct Descriptor {
     pub(crate) digest: Digest,
     /// In bytes.
     pub(crate) size: u64,
-    /// Of an index's entries.
+    /// The platform, for index entries.
     pub(crate) platform: Option<Platform>,
-    /// In a file, the names of an index's entries are among them.
+    /// Annotations. In an archive, they include the image names of index entries.
     pub(crate) annotations: BTreeMap<String, String>,
 }
 
-/// A manifest, by what it lists.
+/// An image manifest or an index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Manifest {
     Image(ImageManifest),
@@ -131,7 +131,7 @@ pub(crate) struct ImageManifest {
     pub(crate) layers: Vec<Descriptor>,
 }
 
-/// What tells the kinds of documents apart.
+/// The fields that distinguish the kinds of manifest.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct ManifestProbe {
@@ -183,7 +183,7 @@ fn parse_json<T: DeserializeOwned>(digest: Digest, bytes: &[u8]) -> Result<T, Ma
     serde_json::from_slice(bytes).map_err(|source| ManifestError::Malformed { digest, source })
 }
 
-/// Of an image that is only a configuration: programs in Go write a list of nothing as null.
+/// Parses the manifest of an image without layers: Go encodes an empty list as null.
 fn parse_layerless_manifest(digest: Digest, bytes: &[u8]) -> Result<OciImageManifest, ManifestError> {
     let mut fields: serde_json::Map<String, Value> = parse_json(digest, bytes)?;
     if let Some(layers @ Value::Null) = fields.get_mut("layers") {
@@ -199,7 +199,7 @@ pub(crate) fn index_entry_platforms(entries: Vec<Descriptor>) -> Vec<Platform> {
 }
 
 impl Descriptor {
-    /// Of a blob that is here.
+    /// Creates a descriptor for a local blob.
     pub(crate) fn for_local_blob(media_type: &str, digest: Digest, size: u64) -> Descriptor {
         let (platform, annotations) = (None, BTreeMap::new());
         Descriptor { media_type: media_type.to_owned(), digest, size, platform, annotations }

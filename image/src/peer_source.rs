@@ -81,15 +81,16 @@ pub fn made_for(store: &ImageStore, image: &Image, digest: &Digest) -> Result<Ve
 pub struct OwnImage {
     /// The local image id.
     pub id: ImageId,
-    /// Without a digest.
+    /// The tag reference, without a digest.
     pub tag: Reference,
-    /// To which [`pin_tag_to_digest`] pins the tag.
+    /// The digest to which [`pin_tag_to_digest`] pins the tag.
     pub digest: Digest,
     /// The platforms it supports.
     pub platforms: Vec<Platform>,
 }
 
-/// The images that were loaded or built here. Changes nothing: one that was not [`pin_tag_to_digest`]ned yet is not known by its digest.
+/// Lists the images that were loaded or built locally. Read-only: an image cannot be looked up by digest until
+/// [`pin_tag_to_digest`] is called.
 ///
 /// # Errors
 /// If the list of images cannot be read.
@@ -110,7 +111,7 @@ pub fn own_images(store: &ImageStore) -> Result<Vec<OwnImage>, StoreError> {
     list_local_only_images(store)
 }
 
-/// The digest by which an image is known under the name that a tag has.
+/// The image's repo digest in the tag's repository.
 fn repo_digest_for(image: &Image, tag: &Reference) -> Option<Digest> {
     image.repo_digests.iter().find(|known| known.name() == tag.name())?.digest().copied()
 }

@@ -15,7 +15,7 @@ use thiserror::Error;
     "invalid platform {text:?}: unknown operating system or architecture; expected OS/ARCHITECTURE or OS/ARCHITECTURE/VARIANT, such as linux/amd64"
 )]
 pub struct PlatformError {
-    /// What was given.
+    /// The input text.
     pub text: String,
 }
 
@@ -30,10 +30,10 @@ impl PlatformError {
 /// An operating system and a CPU architecture.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Platform {
-    /// Operating system, in Go's words: `linux`.
+    /// The operating system as a GOOS name: `linux`.
     #[serde(default)]
     pub os: String,
-    /// Architecture, in Go's words: `amd64`, `arm64`.
+    /// The architecture as a GOARCH name: `amd64`, `arm64`.
     #[serde(default)]
     pub architecture: String,
     /// Which generation of the architecture: `v8`, `v7`; on amd64 `v1` to `v4`.
@@ -71,7 +71,7 @@ impl Platform {
         (offered <= wanted).then_some(offered)
     }
 
-    /// Whether an image made for `offered` runs here. One that does not say what it is made for is taken at its word.
+    /// Whether an image built for `offered` runs here. An image that declares no architecture is accepted.
     #[must_use]
     pub fn can_run_image_for(&self, offered: &Platform) -> bool {
         offered.architecture.is_empty() || self.compatibility_score(offered).is_some()
@@ -83,7 +83,7 @@ impl Platform {
         self.can_run_image_for(offered)
     }
 
-    /// The position of the best of the offered platforms; the first of equals.
+    /// The index of the best offered platform; the first wins a tie.
     pub(crate) fn choose_best_match<'a>(&self, offered: impl Iterator<Item = Option<&'a Platform>>) -> Option<usize> {
         let mut best: Option<(usize, u32)> = None;
         let mut unlabelled = Vec::new();

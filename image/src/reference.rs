@@ -27,7 +27,7 @@ pub enum ReferenceError {
     /// It does not follow the grammar.
     #[error("invalid reference format: {text:?}: {reason}")]
     Format {
-        /// What was given.
+        /// The input text.
         text: String,
         /// Which rule it breaks.
         reason: &'static str,
@@ -41,7 +41,7 @@ pub enum ReferenceError {
     /// The repository name is 64 hexadecimal digits, which would read as an image id.
     #[error("invalid repository name ({name}), cannot specify 64-byte hexadecimal strings")]
     LooksLikeId {
-        /// What was given.
+        /// The input text.
         name: String,
     },
     /// The repository name is longer than registries accept.
@@ -55,7 +55,7 @@ pub enum ReferenceError {
     /// What follows the `@` is not a digest.
     #[error("invalid reference format: {text:?}")]
     Digest {
-        /// What was given.
+        /// The input text.
         text: String,
         /// What is wrong with the digest.
         #[source]
@@ -154,14 +154,14 @@ impl Reference {
         suffix
     }
 
-    /// What a text means that names a repository and nothing in it: neither a tag nor a digest.
+    /// Parses a bare repository name, with neither tag nor digest.
     #[must_use]
     pub fn repository(text: &str) -> Option<Reference> {
         let last = text.rsplit('/').next()?;
         text.parse().ok().filter(|_| !last.contains([':', '@']))
     }
 
-    /// The same repository with another tag; `None` if that is no tag.
+    /// The same repository with another tag; `None` if the tag is invalid.
     #[must_use]
     pub fn tagged(&self, tag: &str) -> Option<Reference> {
         check_tag(tag, tag).ok()?;
@@ -237,7 +237,7 @@ fn looks_like_id(text: &str) -> bool {
     text.len() == 64 && Digest::from_hex(text).is_some()
 }
 
-/// Splits the domain from the rest, and fills in what docker fills in.
+/// Splits the domain from the rest and applies Docker's defaults.
 fn split_domain(name: &str) -> (String, String) {
     let (domain, remainder) = match name.split_once('/') {
         Some((first, rest))

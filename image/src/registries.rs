@@ -20,7 +20,7 @@ use crate::reference::{DEFAULT_DOMAIN, Reference};
 
 const SYSTEM_FILE: &str = "/etc/containers/registries.conf";
 const SYSTEM_DIRECTORY: &str = "/etc/containers/registries.conf.d";
-/// Where docker.io answers.
+/// The API host of docker.io.
 pub(crate) const DOCKER_HUB: &str = "registry-1.docker.io";
 
 /// Why the configuration of registries cannot be used.
@@ -31,7 +31,7 @@ pub enum RegistriesError {
     Read {
         /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
@@ -40,7 +40,7 @@ pub enum RegistriesError {
     Malformed {
         /// The file.
         path: PathBuf,
-        /// Where it departs from the format.
+        /// The parse error.
         #[source]
         source: Box<toml::de::Error>,
     },
@@ -80,7 +80,7 @@ pub enum Scheme {
     Https,
     /// No TLS.
     Http,
-    /// TLS with whatever certificate.
+    /// TLS without certificate verification.
     HttpsUnverified,
 }
 
@@ -89,7 +89,7 @@ pub enum Scheme {
 pub struct Endpoint {
     /// Name and port that are connected to, followed by the base path if a mirror's URL has one.
     pub host: String,
-    /// The registry's name, as credentials are kept for it.
+    /// The registry name under which credentials are stored.
     pub registry: String,
     /// The repository there.
     pub repository: String,
@@ -185,7 +185,7 @@ impl RegistriesError {
 }
 
 impl Registries {
-    /// Reads the configuration of this machine, or what a user's environment names in its place. No files are no entries.
+    /// Loads the host's configuration, or the override in the user's environment. Missing files yield no entries.
     ///
     /// # Errors
     /// If a file cannot be read or understood.
@@ -269,8 +269,8 @@ impl Registries {
         self.add_entries_from_text(path, text)
     }
 
-    /// Where a registry itself answers, for logging in: no mirrors and no rewriting, so that a password goes
-    /// to the registry that the user named. It is insecure if any entry says so of that place.
+    /// A registry's endpoints for login, without mirrors or rewriting, so that the password goes to the registry that
+    /// the user named. It is insecure if any entry marks that location so.
     #[must_use]
     pub(crate) fn login_endpoints(&self, registry: &str) -> Vec<Endpoint> {
         let is_it = |place: &str| place.split('/').next() == Some(registry);
@@ -372,7 +372,8 @@ fn matched_prefix_length(prefix: &str, reference: &Reference) -> Option<usize> {
     complete.then_some(prefix.len())
 }
 
-/// The endpoints of one place: an insecure one is tried with unverified TLS first, so that passwords are encrypted if possible.
+/// The endpoints of one location. An insecure one is tried with unverified TLS first, so that passwords are encrypted
+/// if possible.
 fn endpoints_for_location(location: &str, insecure: bool, is_mirror: bool) -> Vec<Endpoint> {
     let (registry, repository) = location.split_once('/').unwrap_or((location, ""));
     let host = if registry == DEFAULT_DOMAIN { DOCKER_HUB } else { registry };

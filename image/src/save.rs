@@ -123,7 +123,7 @@ pub fn save(store: &ImageStore, images: &[SavedImage], output: impl Write) -> Re
     archive.finish()
 }
 
-/// One entry for each name, or one without any.
+/// One index entry per name, or a single unnamed entry.
 fn oci_index_entries(portable: &ExportManifest, names: &[Reference]) -> Vec<Value> {
     let entry = json!({"mediaType": portable.media_type, "digest": portable.digest, "size": portable.bytes.len()});
     if names.is_empty() {

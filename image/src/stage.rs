@@ -25,7 +25,7 @@ use crate::unpack::{ChunkReader, Decoded, UnpackError, chunk_channel, decompress
 /// An [`LayerStream::with_eager_writeback`] copy starts writeback every this many bytes.
 const WRITEBACK_BYTES: u64 = 8 << 20;
 
-/// Why a stream did not become a layer.
+/// Why a stream could not be staged as a layer.
 #[derive(Debug)]
 pub(crate) enum StageError {
     /// The stream cannot be read.
@@ -36,7 +36,7 @@ pub(crate) enum StageError {
     WrongDigest { expected: Digest, actual: Digest },
     /// The archive was refused or could not be written.
     Unpack(UnpackError),
-    /// The archive is not what the image's configuration says.
+    /// The archive's diff ID does not match the image config.
     WrongDiffId { expected: Digest, actual: Digest },
     /// A thread ended unexpectedly.
     Interrupted,
@@ -126,11 +126,11 @@ impl<R: Read> Read for LayerStream<R> {
 /// An unpacked layer that is not yet installed in the store.
 #[derive(Debug)]
 pub(crate) struct StagedLayer {
-    /// The digest of the stream as it came.
+    /// The digest of the stream as received.
     pub(crate) blob: Digest,
-    /// The digest of the archive in it.
+    /// The digest of the uncompressed archive.
     pub(crate) diff_id: Digest,
-    /// Of the files, in bytes.
+    /// Total size of the files, in bytes.
     size: u64,
     directory: PathBuf,
     copy: Option<PathBuf>,

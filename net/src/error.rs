@@ -79,7 +79,7 @@ pub enum Error {
     InvalidSubnet {
         /// The network's name.
         network: String,
-        /// What does not fit.
+        /// The inconsistency.
         reason: String,
     },
     /// The network's options are invalid.
@@ -87,7 +87,7 @@ pub enum Error {
     InvalidOption {
         /// The network's name.
         network: String,
-        /// What does not fit.
+        /// Why the options are invalid.
         reason: String,
     },
     /// Every default pool overlaps something.
@@ -108,7 +108,7 @@ pub enum Error {
         address: IpAddr,
         /// The network's name.
         network: String,
-        /// Why not.
+        /// Why the address is unavailable.
         reason: String,
     },
     /// The MAC address asked for is another container's.
@@ -167,11 +167,11 @@ pub enum Error {
         port: u16,
         /// Protocol of the port.
         protocol: PortProtocol,
-        /// The refused bind.
+        /// The `bind` error.
         #[source]
         source: io::Error,
     },
-    /// The port is one of those that only root has.
+    /// The port is privileged.
     #[error(
         "cannot publish port {port}: ports below net.ipv4.ip_unprivileged_port_start (1024) need root: choose a \
          higher one, or run skep as root"
@@ -179,11 +179,11 @@ pub enum Error {
     PortPrivileged {
         /// Port asked for.
         port: u16,
-        /// The refused bind.
+        /// The `bind` error.
         #[source]
         source: io::Error,
     },
-    /// An ordinary user publishes a port of SCTP.
+    /// SCTP ports cannot be published in rootless mode.
     #[error("cannot publish port {port}/sctp: rootless mode supports only tcp and udp; run skep as root")]
     SctpPublished {
         /// Port in the container.
@@ -208,7 +208,7 @@ pub enum Error {
     HostAddressMissing {
         /// Address asked for.
         host_ip: IpAddr,
-        /// The refused bind.
+        /// The `bind` error.
         #[source]
         source: io::Error,
     },
@@ -224,7 +224,7 @@ pub enum Error {
          resume it (kill -CONT) or kill it, and try again"
     )]
     Busy {
-        /// "process 12".
+        /// The lock holder, such as "process 12".
         holder: String,
         /// How long it was waited for.
         seconds: u64,
@@ -235,14 +235,14 @@ pub enum Error {
         /// Its id.
         id: String,
     },
-    /// The kernel cannot make such links.
+    /// The kernel does not support this link type.
     #[error(
         "kernel has no {kind}: run `modprobe {kind}` (or install the kernel's extra modules package) and try again"
     )]
     NoSuchLinks {
-        /// The kernel's name of them, and of the module.
+        /// The link type, which is also the kernel module's name.
         kind: &'static str,
-        /// The refusal.
+        /// The kernel's error.
         #[source]
         source: io::Error,
     },
@@ -256,11 +256,11 @@ pub enum Error {
         port: u16,
         /// A description of the port's owner.
         owner: String,
-        /// The refusal.
+        /// The kernel's error.
         #[source]
         source: io::Error,
     },
-    /// Another program has a tunnel with the overlay's identifier.
+    /// Another program's tunnel uses the overlay's VNI.
     #[error(
         "VXLAN identifier {vni} is taken on this machine by {owner}: the managers give the network another one, \
          unless it was created with --opt com.docker.network.driver.overlay.vxlanid_list; in that case remove the \
@@ -271,7 +271,7 @@ pub enum Error {
         vni: u32,
         /// A description of the identifier's owner.
         owner: String,
-        /// The refusal.
+        /// The kernel's error.
         #[source]
         source: io::Error,
     },
@@ -284,7 +284,7 @@ pub enum Error {
         place: String,
         /// Which message of the batch was refused.
         detail: String,
-        /// The refusal.
+        /// The kernel's error.
         #[source]
         source: io::Error,
     },
@@ -295,7 +295,7 @@ pub enum Error {
         operation: String,
         /// The namespace.
         place: String,
-        /// The refusal.
+        /// The kernel's error.
         #[source]
         source: io::Error,
     },
@@ -306,7 +306,7 @@ pub enum Error {
         what: &'static str,
         /// The namespace.
         place: String,
-        /// The refusal.
+        /// The kernel's error.
         #[source]
         source: io::Error,
     },
@@ -315,7 +315,7 @@ pub enum Error {
     Socket {
         /// The namespace.
         place: String,
-        /// The refusal.
+        /// The kernel's error.
         #[source]
         source: io::Error,
     },
@@ -326,7 +326,7 @@ pub enum Error {
         operation: &'static str,
         /// Its file.
         path: PathBuf,
-        /// The refusal.
+        /// The kernel's error.
         #[source]
         source: io::Error,
     },
@@ -336,10 +336,10 @@ pub enum Error {
         /// The namespace's file.
         path: PathBuf,
     },
-    /// The process or the machine has as many as it may.
+    /// The process or host has reached its thread limit.
     #[error("cannot start a thread")]
     NoThread(#[source] io::Error),
-    /// A kernel setting could not be written.
+    /// A sysctl could not be written.
     #[error("cannot set sysctl {name}={value} in {place}")]
     Sysctl {
         /// Path below /proc/sys, with slashes.
@@ -348,23 +348,23 @@ pub enum Error {
         value: String,
         /// The namespace.
         place: String,
-        /// The refusal.
+        /// The kernel's error.
         #[source]
         source: io::Error,
     },
     /// A state file could not be read, written, locked or removed.
     #[error(transparent)]
     File(#[from] FileError),
-    /// A state file does not hold what it should.
+    /// A state file is malformed.
     #[error("damaged state file {path}", path = path.display())]
     ParseState {
         /// The file.
         path: PathBuf,
-        /// Where it is damaged.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
-    /// Tearing down went on to the end, but not everything could be removed.
+    /// Teardown ran to completion, but not everything could be removed.
     #[error("{count} of the network's objects could not be removed; first failure: {first}")]
     Teardown {
         /// How many operations failed.

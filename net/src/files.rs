@@ -51,7 +51,7 @@ pub(crate) enum Queue {
     Leaving,
 }
 
-/// The two roots below which everything of this crate is kept.
+/// The two root directories for all of this crate's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetPaths {
     /// Survives a reboot (default /var/lib/skep).
@@ -61,7 +61,7 @@ pub struct NetPaths {
 }
 
 impl NetPaths {
-    /// Both roots.
+    /// Creates the paths from the two root directories.
     pub fn new(root: impl Into<PathBuf>, run_root: impl Into<PathBuf>) -> Self {
         Self { root: root.into(), run_root: run_root.into() }
     }
@@ -144,7 +144,8 @@ impl NetPaths {
         self.run_root.join("net/outcomes.json")
     }
 
-    /// There while forwarding is switched on for containers. Names the settings by which links did so before, one a line.
+    /// Marker file that exists while IP forwarding is enabled for containers. Lists the per-link forwarding sysctls
+    /// that were already on, one per line.
     pub(crate) fn ip_forwarding_marker(&self, family: Family) -> PathBuf {
         self.run_root.join(match family {
             Family::Ipv4 => "net/forwarding",
@@ -152,12 +153,12 @@ impl NetPaths {
         })
     }
 
-    /// There once the kernel has refused rules for bridges.
+    /// Marker file created once the kernel has rejected bridge rules.
     pub(crate) fn no_bridge_rules_marker(&self) -> PathBuf {
         self.run_root.join("net/unguarded")
     }
 
-    /// There once the kernel has refused time-outs of single services.
+    /// Marker file created once the kernel has rejected per-service timeouts.
     pub(crate) fn no_service_timeouts_marker(&self) -> PathBuf {
         self.run_root.join("net/untimed")
     }
@@ -167,7 +168,8 @@ impl NetPaths {
         self.run_root.join("net/warned")
     }
 
-    /// There once something below the overlays was found to spoil checksums: that is the machine's, and outlives a reboot.
+    /// Marker file created once the underlay was found to corrupt checksums. That is a property of the host, so it
+    /// persists across reboots.
     pub(crate) fn bad_checksums_marker(&self) -> PathBuf {
         self.networks_directory().join(".checksums")
     }
@@ -292,7 +294,7 @@ fn create_parent_directory(path: &Path) -> Result<()> {
     Ok(fs::create_dir_all(parent).map_err(FileError::context("create directory", parent))?)
 }
 
-/// Names of what is in a directory, in order. No directory: nothing.
+/// A directory's entry names, sorted; empty if it does not exist.
 pub(crate) fn list_directory(directory: &Path) -> Result<Vec<String>> {
     let failed = || FileError::context("read", directory);
     let entries = match fs::read_dir(directory) {

@@ -18,7 +18,7 @@ pub enum Error {
     /// No container has this name or id.
     #[error("No such container: {0}")]
     NoSuchContainer(String),
-    /// More than one id begins so.
+    /// More than one ID has this prefix.
     #[error("multiple IDs found with provided prefix: {0}")]
     AmbiguousId(String),
     /// The name is taken.
@@ -35,7 +35,7 @@ pub enum Error {
     /// The name has characters that are not allowed.
     #[error("Invalid container name ({0}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed")]
     InvalidName(String),
-    /// What was asked for contradicts itself or cannot be had.
+    /// The configuration is contradictory or cannot be satisfied.
     #[error("{0}")]
     InvalidConfig(String),
     /// Neither the user nor the image says what to run.
@@ -90,7 +90,7 @@ pub enum Error {
     /// It is not paused.
     #[error("Container {0} is not paused")]
     NotPaused(String),
-    /// What its files in memory hold was not handed over.
+    /// The contents of the container's in-memory secrets or configs were not supplied.
     #[error(
         "container {0} has secrets or configs of the swarm, which are kept only in memory: only its service can \
          start it, with `skep service update --force`"
@@ -113,7 +113,7 @@ pub enum Error {
     Start {
         /// Its name.
         name: String,
-        /// Why, in docker's words.
+        /// The reason, in Docker's wording.
         message: String,
         /// Docker's exit code: 125, 126 or 127.
         exit_code: i32,
@@ -138,7 +138,7 @@ pub enum Error {
     Shim {
         /// The container.
         id: String,
-        /// The socket's answer.
+        /// The socket error.
         #[source]
         source: io::Error,
     },
@@ -151,9 +151,9 @@ pub enum Error {
     /// A shim could not be started.
     #[error("cannot start a shim from {path}")]
     SpawnShim {
-        /// This program.
+        /// The path of this executable.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -176,9 +176,9 @@ pub enum Error {
     /// There is nothing to copy from there, or no directory to copy to.
     #[error("Could not find the file {path} in container {container}")]
     NoSuchPath {
-        /// As it was asked for.
+        /// The requested path.
         path: String,
-        /// As it was asked for.
+        /// The container, as named in the request.
         container: String,
     },
     /// Files could not be copied.
@@ -243,16 +243,16 @@ pub enum Error {
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
-    /// A file of ours does not hold what it should.
+    /// One of skep's files has invalid content.
     #[error("damaged file {path}: remove the container with `skep rm -f`", path = path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// Where it is damaged.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
@@ -261,7 +261,7 @@ pub enum Error {
     System {
         /// The call and what it was for.
         call: &'static str,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -311,8 +311,8 @@ impl Error {
 
     /// What kind of failure this is: what to branch on.
     ///
-    /// A kind that is retryable is one of an error that [is](Self::is_retryable). An error may be retryable though its
-    /// kind is not: a file that could not be written is this machine's own fault, and may be written a moment later.
+    /// A retryable kind implies that the error [is](Self::is_retryable) retryable, but not vice versa: a failed file
+    /// write is an internal error, yet may succeed a moment later.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::NoSuchContainer(_) | Self::NoSuchVolume(_) | Self::NoSuchPath { .. } => ErrorKind::NotFound,

@@ -32,7 +32,7 @@ pub(crate) fn make_directory(path: &Path) -> Result<()> {
     Ok(common::make_directory(path)?)
 }
 
-/// Makes a directory and its parents as everyone expects them, whatever the user's umask is.
+/// Creates a world-readable directory and its parents, regardless of the umask.
 pub(crate) fn make_world_readable_directory(path: &Path) -> Result<()> {
     Ok(common::make_directory_for_all(path)?)
 }
@@ -42,12 +42,12 @@ pub(crate) fn store_json<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     Ok(common::store(path, value, Durability::Durable)?)
 }
 
-/// As [`store_json`], but not safe from a power cut: for what a reboot makes worthless, and for what is written again soon.
+/// As [`store_json`], but without fsync: for data that a reboot invalidates or that is rewritten soon.
 pub(crate) fn store_json_without_sync<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     Ok(common::store(path, value, Durability::Volatile)?)
 }
 
-/// As [`store_json`], also while the disk is full: for what is known only once.
+/// As [`store_json`], but works on a full disk: for data that cannot be obtained again.
 pub(crate) fn store_json_with_reserve<T: Serialize>(path: &Path, value: &T, durability: Durability) -> Result<()> {
     Ok(common::store_with_reserve(path, value, durability)?)
 }
@@ -72,7 +72,7 @@ pub(crate) fn remove_tree(path: &Path) -> Result<()> {
     Ok(common::remove_tree(path)?)
 }
 
-/// Removes a file that is replaced as a whole, and what a writer that was killed left beside it.
+/// Removes an atomically replaced file, and any temporary file left by a killed writer.
 pub(crate) fn remove_file_and_temporary(path: &Path) -> Result<()> {
     Ok(common::remove_replaced(path)?)
 }

@@ -10,20 +10,20 @@ use crate::error::{Error, Result};
 /// The longest a follower waits before polling again: a killed shim changes no file.
 pub const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// What there is to be read.
+/// The result of a non-blocking read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Read<T> {
     /// The next entry.
     Entry(T),
     /// None now, more may come.
     Pending,
-    /// None any more.
+    /// The end of the stream.
     End,
 }
 
-/// What is read in order, and may still grow.
+/// A sequence of entries that may grow while it is read.
 pub trait Follow {
-    /// What it is read as.
+    /// The entry type.
     type Entry;
 
     /// The next entry, without waiting for one. After [`Read::Pending`], ask again when the descriptor of
@@ -41,12 +41,12 @@ pub trait Follow {
     /// Readable when there may be more to read; `None` if the caller has to poll.
     fn changes(&self) -> Option<BorrowedFd<'_>>;
 
-    /// How long to wait at most before the next look.
+    /// The maximum time to wait before polling again.
     fn patience(&self) -> Duration {
         LOOK_AGAIN
     }
 
-    /// The next entry; blocks until there is one, or none any more.
+    /// Blocks until the next entry or the end of the stream.
     ///
     /// # Errors
     /// As [`Follow::try_next`].

@@ -23,10 +23,10 @@ use crate::records::roots::ContainerPaths;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Launch {
     pub(crate) version: u32,
-    /// For the kernel.
+    /// The kernel-level configuration.
     #[serde(alias = "sandbox")]
     pub(crate) container: KernelConfig,
-    /// Processes whose namespaces the container joins, by their numbers.
+    /// The processes whose namespaces the container joins by PID.
     #[serde(default)]
     pub(crate) joined: Vec<ProcessId>,
     pub(crate) restart: RestartPolicy,
@@ -49,7 +49,7 @@ pub(crate) struct Launch {
     #[serde(default)]
     pub(crate) health: Option<HealthCheck>,
     pub(crate) log: LogSettings,
-    /// The name server at 127.0.0.11, for networks whose containers have names.
+    /// The DNS server at 127.0.0.11, for networks that resolve container names.
     #[serde(default)]
     pub(crate) dns: Option<DnsSettings>,
     /// The resolv.conf it was given without the embedded DNS server: the host's file may have changed by the time it
@@ -68,7 +68,7 @@ pub(crate) struct Launch {
 }
 
 impl Launch {
-    /// Reads the launch in force.
+    /// Reads the current launch configuration.
     ///
     /// # Errors
     /// There is none, or it is damaged.
@@ -77,7 +77,8 @@ impl Launch {
             .ok_or_else(|| Error::file_error("read", paths.launch_file())(io::ErrorKind::NotFound.into()))
     }
 
-    /// Reads the launch in force, in the format of whichever release started the container. `None` if it is not started.
+    /// Reads the current launch configuration, in the format of whichever release started the container. `None` if it
+    /// is not started.
     ///
     /// # Errors
     /// The file is damaged.
@@ -113,7 +114,7 @@ impl Launch {
     }
 }
 
-/// What the container's name server answers from.
+/// The data sources of the container's DNS server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DnsSettings {
     /// Record files of its networks.
@@ -122,7 +123,7 @@ pub(crate) struct DnsSettings {
     pub(crate) servers: Vec<SocketAddr>,
     /// Use the servers in the host's resolv.conf.
     pub(crate) host_servers: bool,
-    /// What other containers are called here, by these names, and everywhere.
+    /// Maps this container's link aliases to the other containers' real names.
     #[serde(default)]
     pub(crate) links: BTreeMap<String, String>,
 }

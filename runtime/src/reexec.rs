@@ -23,8 +23,8 @@ use crate::{rootless, shim};
 
 /// Runs a hidden command, if the arguments of this process name one; the result is the exit code.
 ///
-/// Has to be the first thing in `main`: a shim forks, so it may not have started a thread. What the caller has open
-/// above the standard streams is not for any process that this one starts, from here on.
+/// Must be called first in `main`: a shim forks, so no thread may have been started. From here on, child processes do
+/// not inherit the caller's descriptors above the standard streams.
 #[expect(
     clippy::disallowed_methods,
     reason = "hidden commands are arguments of this process, before any other is read"

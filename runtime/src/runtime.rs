@@ -64,8 +64,8 @@ impl RuntimeCache {
 }
 
 impl Runtime {
-    /// Opens a node's state, making directories as needed. After a reboot, containers that are to
-    /// run always are started again.
+    /// Opens a node's state, creating directories as needed. After a reboot, starts the containers whose restart policy
+    /// requires it.
     ///
     /// # Errors
     /// A directory cannot be made, or belongs to another user.
@@ -96,7 +96,7 @@ impl Runtime {
         Ok(Self { roots, images, net, known: Arc::default() })
     }
 
-    /// Balances the swarm's services in this way, whatever the kernel offers; `None` takes what is best there.
+    /// Forces this load balancer for swarm services; `None` picks the best that the kernel supports.
     #[must_use]
     pub fn with_load_balancer(mut self, chosen: Option<Backend>) -> Self {
         self.net = self.net.with_load_balancer(chosen);
@@ -118,7 +118,7 @@ impl Runtime {
         &self.net
     }
 
-    /// The devices of this machine that have a name of the Container Device Interface; read anew each time.
+    /// The host's CDI devices, re-read on every call.
     pub fn devices(&self) -> Devices {
         Devices::load(&self.roots.device_directories())
     }
@@ -156,7 +156,7 @@ impl Runtime {
         }
     }
 
-    /// What is on disk about a container, after healing what a kill left.
+    /// A container's stored record, after crash recovery.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`], [`Error::AmbiguousId`].
@@ -179,8 +179,7 @@ impl Runtime {
         }
     }
 
-    /// The containers that were given this label: its value, and the container's id. What their images say does not
-    /// count.
+    /// The label value and ID of each container that was given this label. Image labels are ignored.
     ///
     /// # Errors
     /// The containers cannot be read.
@@ -282,7 +281,7 @@ impl Runtime {
         self.container_paths(id).directory.is_dir().then(|| id.to_owned())
     }
 
-    /// Whether a container has no other name than this one, as far as it is known.
+    /// Whether this is the container's current name; true if its record cannot be read.
     fn is_current_name(&self, id: &str, name: &str) -> bool {
         match files::load_json::<ContainerRecord>(&self.container_paths(id).config_file()) {
             Ok(Some(record)) => record.name == name,
@@ -319,7 +318,7 @@ impl Runtime {
         symlink(id, &path).map_err(Error::file_error("reserve name", &path))
     }
 
-    /// Gives a name back, if it is the container's.
+    /// Releases a name, if this container holds it.
     pub(crate) fn release_name(&self, name: &str, id: &str) -> Result<()> {
         let _lock = FileLock::exclusive(&self.roots.name_reservations_dir().join(".lock"))?;
         let path = self.roots.name_reservations_dir().join(name);

@@ -14,7 +14,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::kernel::process;
 
-/// Bytes from which on the file is kept as `shims.log.old`, and a new one begun.
+/// The size in bytes at which the file is rotated to `shims.log.old`.
 const ROTATE_SIZE: u64 = 1 << 20;
 
 /// Sends this process's warnings and errors to the file from now on. If it cannot be opened, they are lost.
@@ -30,7 +30,7 @@ pub(crate) fn init(root: &Path) {
 /// A tracing subscriber that writes events and ignores spans, which would take a quarter of a shim's memory.
 struct FileSubscriber {
     file: File,
-    /// Copies of this process go into containers, where its descriptors are closed and their numbers given to others.
+    /// The owning process. Its forks enter containers, where its descriptors are closed and their numbers reused.
     owner: u32,
 }
 

@@ -33,7 +33,7 @@ impl Failure {
         &self.message
     }
 
-    /// The same failure with another status: docker has some that do not follow from the kind.
+    /// The same failure with another status: some of Docker's statuses do not follow from the error kind.
     #[must_use]
     pub(crate) fn with_status(self, status: StatusCode) -> Self {
         Self { status, ..self }

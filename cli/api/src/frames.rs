@@ -33,7 +33,7 @@ impl Framing {
         if terminal { Self::Raw } else { Self::Multiplexed }
     }
 
-    /// The type of such a stream. Before version 1.42, there was one for both.
+    /// The stream's content type. Before API 1.42, both framings had the same one.
     pub(crate) fn content_type(self, version: Version) -> &'static str {
         match self {
             Self::Multiplexed if version >= Version(42) => "application/vnd.docker.multiplexed-stream",

@@ -7,7 +7,7 @@ use serde::Serialize;
 /// The record separator that starts each object of a JSON sequence (RFC 7464).
 const SEPARATOR: u8 = 0x1e;
 
-/// The type of such a stream.
+/// The content type of a JSON stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct JsonStreamFormat(&'static str);
 

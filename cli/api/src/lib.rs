@@ -57,7 +57,7 @@ pub struct Node {
     pub builds: BuildRelay,
 }
 
-/// Every route, without the version before it.
+/// All routes, without the version prefix.
 fn build_api_router(node: Node) -> Router {
     Router::new()
         .merge(system::routes())

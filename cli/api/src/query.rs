@@ -49,11 +49,11 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     }
 }
 
-/// Every parameter in its order.
+/// All query parameters, in order.
 pub(crate) struct QueryPairs(Vec<(String, String)>);
 
 impl QueryPairs {
-    /// The values of a name.
+    /// The values of one parameter.
     pub(crate) fn of(&self, name: &str) -> Vec<String> {
         self.0.iter().filter(|(other, _)| other == name).map(|(_, value)| value.clone()).collect()
     }
@@ -70,7 +70,7 @@ impl<S: Send + Sync> FromRequestParts<S> for QueryPairs {
 /// `filters`: JSON within a parameter.
 ///
 /// # Errors
-/// It cannot be read.
+/// The filters cannot be parsed.
 pub(crate) fn parse_filters(text: Option<&str>) -> Result<Filters> {
     match text {
         None | Some("") => Ok(Filters::default()),

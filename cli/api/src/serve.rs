@@ -62,7 +62,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// An address or socket to listen on.
 #[derive(Debug)]
 pub enum Listening {
-    /// A unix socket, made here.
+    /// A Unix socket that the server creates.
     Unix(PathBuf),
     /// TCP.
     Tcp(SocketAddr),
@@ -109,7 +109,7 @@ pub enum ServeError {
     Listen {
         /// The socket.
         place: String,
-        /// Why not.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
@@ -124,7 +124,7 @@ pub enum ServeError {
     Certificate {
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// Why the file is unusable.
         reason: String,
     },
 }
@@ -451,7 +451,7 @@ pub(crate) mod tests {
         server.present.subscribe().wait_for(|present| present.guests == 0).await.unwrap();
     }
 
-    /// docker-py reads the head through a buffer, and all else past it.
+    /// docker-py reads the response headers through a buffer, and bypasses the buffer for the rest.
     #[tokio::test]
     async fn what_a_program_says_at_once_does_not_come_with_the_head() {
         async fn say(request: Request<Body>) -> Result<Response<Body>, Failure> {

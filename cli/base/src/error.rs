@@ -77,7 +77,7 @@ pub enum Error {
     /// A file of the engine's own could not be used.
     #[error("cannot {action} {path}")]
     File {
-        /// What was tried.
+        /// The attempted action.
         action: &'static str,
         /// The file.
         path: PathBuf,
@@ -90,7 +90,7 @@ pub enum Error {
     Because {
         /// What failed.
         message: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: Box<Error>,
     },
@@ -198,7 +198,7 @@ impl Error {
         self.kind().http_status()
     }
 
-    /// The exit code of a command that failed so, `run`, `create`, `start -a` and `exec`: 125, 126, 127 or 1.
+    /// The exit code of `run`, `create`, `start -a` and `exec` for this error: 125, 126, 127 or 1.
     pub fn exit_code(&self) -> i32 {
         match self {
             Self::Runtime(error) => error.exit_code(),

@@ -46,7 +46,7 @@ pub(crate) fn parse_base_images(dockerfile: &str, arguments: &[&str]) -> BTreeSe
     images
 }
 
-/// A word with its variables replaced; `None` where one is not known.
+/// Expands the variables in a word; `None` if one is undefined.
 fn expand_variables(word: &str, variables: &BTreeMap<String, String>) -> Option<String> {
     let mut text = String::new();
     let mut rest = word;

@@ -22,7 +22,7 @@ const NON_REGULAR_MODE_BITS: u32 = 1 << 31 | 1 << 27 | 1 << 26 | 1 << 25;
 /// A source of files that BuildKit may request.
 #[derive(Debug, Clone)]
 pub(crate) enum Directory {
-    /// On this machine.
+    /// A directory on this host.
     Here(PathBuf),
     /// In memory: file contents by name.
     Made(BTreeMap<String, Vec<u8>>),
@@ -91,7 +91,7 @@ impl FileFilter {
 struct DirectoryWalker<'a> {
     root: &'a Path,
     wanted: &'a FileFilter,
-    /// The directories on the way that are sent only if something in them is.
+    /// Parent directories, which are sent only if something in them is.
     above: Vec<(String, Metadata)>,
     /// The first path seen for each hard-linked file.
     names: HashMap<(u64, u64), String>,
@@ -199,7 +199,7 @@ fn derive_mtime_from_content(content: &[u8]) -> i64 {
     saturating_i64(hasher.finish() >> 4)
 }
 
-/// A mode as Go has it, which BuildKit is written in: its own bits for whatever is not a permission.
+/// Converts a mode to Go's `FileMode`, which BuildKit uses. Its non-permission bits differ from the kernel's.
 fn to_go_file_mode(mode: u32) -> u32 {
     let kind = match FileType::from_raw_mode(mode) {
         FileType::Directory => 1 << 31,

@@ -25,9 +25,9 @@ use skep_base::error::{Error, Result};
 pub enum BuildTarget {
     /// The local image store.
     Images,
-    /// Into a file, as the archive that it is.
+    /// Written to a file as an archive.
     Archive(File),
-    /// Its files, into a directory.
+    /// Extracted into a directory.
     Directory(PathBuf),
     /// Handled by BuildKit itself: pushed to a registry, or discarded.
     Elsewhere,
@@ -38,7 +38,7 @@ pub enum BuildTarget {
 pub(crate) struct ExportReceiver {
     loader: Arc<dyn ImageLoader>,
     target: Mutex<BuildTarget>,
-    /// What an image may be called here, whatever BuildKit calls it.
+    /// The allowed local names of the image, whatever BuildKit calls it.
     names: Vec<Reference>,
     image: Mutex<Option<ImageId>>,
 }
@@ -76,7 +76,7 @@ impl ExportReceiver {
     }
 }
 
-/// [`ExportReceiver`], as BuildKit calls it.
+/// The gRPC service through which BuildKit calls [`ExportReceiver`].
 pub(crate) struct ExportService(pub Arc<ExportReceiver>);
 
 #[tonic::async_trait]

@@ -60,7 +60,7 @@ impl FileSync for FileSyncService {
     }
 }
 
-/// Takes each request as soon as it comes, so that few wait in the connection: the number of a file, or `None` for the end.
+/// Reads requests as they arrive, so that few queue up in the connection. Each is a file index, or `None` for the end.
 async fn receive_file_requests(
     mut requests: impl Stream<Item = Result<Packet, Status>> + Unpin,
     hearing: mpsc::Sender<Option<u32>>,
@@ -135,7 +135,7 @@ struct SyncParams {
     directory: String,
     only: Vec<String>,
     left_out: Vec<String>,
-    /// Files, with whatever links to them lead to.
+    /// Paths to send together with their symlink targets.
     followed: Vec<String>,
 }
 

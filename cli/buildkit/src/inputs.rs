@@ -11,12 +11,12 @@ use super::directory::Directory;
 use crate::BuildImage;
 use skep_base::error::{Error, Result};
 
-/// What BuildKit calls the directory of files, and that of the Dockerfile.
+/// BuildKit's names for the context directory and the Dockerfile's directory.
 const CONTEXT: &str = "context";
 const DOCKERFILE: &str = "dockerfile";
-/// What stands for the standard input.
+/// The argument that means stdin.
 const STDIN_ARG: &str = "-";
-/// Where BuildKit finds what the session sends as one piece.
+/// The URL from which BuildKit fetches a context that the session uploads as one stream.
 const UPLOAD: &str = "http://buildkit-session/context";
 /// Offsets and magic numbers of tar, gzip, bzip2, xz and zstd.
 const ARCHIVE_MAGICS: [(usize, &[u8]); 5] =
@@ -35,7 +35,7 @@ pub(crate) struct BuildInputs {
 }
 
 impl BuildInputs {
-    /// `input` is what `-` stands for.
+    /// `input` is read for the argument `-`.
     pub(crate) fn from_request(request: &BuildImage, input: Box<dyn Read + Send>) -> Result<Self> {
         let mut inputs = Self::default();
         let file = request.values("file").last();
@@ -74,7 +74,7 @@ impl BuildInputs {
         self.attributes.push((name.into(), value.into()));
     }
 
-    /// An archive of files, or a Dockerfile that needs none.
+    /// Stdin is a context archive, or a Dockerfile without a context.
     fn use_stdin_context(&mut self, mut input: Box<dyn Read + Send>, file: Option<&str>) -> Result<()> {
         let mut start = Vec::new();
         input.by_ref().take(HEADER_BYTES).read_to_end(&mut start).map_err(Error::Pipe)?;
@@ -153,7 +153,7 @@ impl BuildInputs {
     }
 }
 
-/// Whether BuildKit fetches it: addresses of files and of repositories, and images.
+/// Whether BuildKit fetches the context itself: a file URL, a repository URL or an image.
 fn is_remote_context(place: &str) -> bool {
     place.contains("://") || ["git@", "github.com/", "target:"].iter().any(|beginning| place.starts_with(beginning))
 }

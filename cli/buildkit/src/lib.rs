@@ -60,22 +60,23 @@ use skep_base::blocking::run_blocking;
 use skep_base::error::{Error, Result, chain_of};
 use skep_common::ErrorKind;
 
-/// As BuildKit's own client has it.
+/// The same limit as in BuildKit's own client.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// An error includes the Dockerfile it refers to, and a file request includes all its patterns.
 const HEADER_BYTES_MAX: u32 = 4 << 20;
-/// BuildKit asks for each file in a message of a few bytes. How many of those may wait in a connection goes by its window.
+/// BuildKit requests each file in a message of a few bytes. The window size limits how many can be queued on a
+/// connection.
 const HTTP2_WINDOW_SIZE: u32 = 1 << 30;
 /// How long to wait for remaining progress after a build has ended.
 const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The inputs and outputs of a build besides the Dockerfile and Docker's flags.
 pub struct BuildSession {
-    /// What `-` stands for.
+    /// The input to read for the argument `-`.
     pub input: Box<dyn Read + Send>,
     /// Build secrets, by id.
     pub secrets: BTreeMap<String, BuildSecret>,
-    /// The sockets of the ssh agents that steps may use, likewise.
+    /// The SSH agent sockets that steps may use, by ID.
     pub agents: BTreeMap<String, PathBuf>,
     /// Registry credentials.
     pub credentials: CredentialFiles,
@@ -85,7 +86,7 @@ pub struct BuildSession {
     pub cache_to: Vec<BuildPlace>,
     /// The BuildKit exporter for the result.
     pub output: BuildPlace,
-    /// Where it goes.
+    /// The result's destination.
     pub target: BuildTarget,
 }
 
@@ -111,8 +112,8 @@ impl BuildKit {
     /// Builds an image with BuildKit and reports progress to `told`. Dropping the future cancels the build.
     ///
     /// # Errors
-    /// [`ErrorKind::Unavailable`] if BuildKit cannot be reached or is lost, [`ErrorKind::BadArgument`] for a flag that it does
-    /// not have, and that the build failed.
+    /// [`ErrorKind::Unavailable`] if BuildKit is unreachable or disconnects, [`ErrorKind::BadArgument`] for a flag that
+    /// it does not support; the build fails.
     pub async fn build(
         &self,
         loader: impl ImageLoader,

@@ -14,7 +14,7 @@ use tonic::{Status, Streaming};
 
 use skep_base::error::{Error, chain_of};
 
-/// Bytes of one part; BuildKit takes up to 4 MB.
+/// The chunk size in bytes; BuildKit accepts up to 4 MB.
 const CHUNK_BYTES: usize = 128 << 10;
 /// Number of messages queued for a response stream.
 const CHANNEL_CAPACITY: usize = 8;
@@ -32,7 +32,7 @@ where
     stream::select(ReceiverStream::new(receiver).map(Ok), failure).boxed()
 }
 
-/// The bytes that messages carry.
+/// A reader over the payloads of a message stream.
 pub(crate) fn messages_to_byte_reader<T: 'static>(
     messages: Streaming<T>,
     data: fn(T) -> Vec<u8>,

@@ -22,7 +22,7 @@ struct Pattern {
 }
 
 impl Patterns {
-    /// Reads them; one that begins with `!` is an exception to those before it.
+    /// Parses patterns; one that starts with `!` is an exception to earlier ones.
     ///
     /// # Errors
     /// A pattern is invalid.
@@ -68,7 +68,7 @@ impl Pattern {
     }
 }
 
-/// A path from the top of what is sent, without `.`, `..` and doubled slashes.
+/// Normalizes a path relative to the transfer root, removing `.`, `..` and repeated slashes.
 pub(crate) fn clean_path(path: &str) -> String {
     normalised(path).trim_start_matches('/').to_owned()
 }
@@ -103,7 +103,7 @@ fn to_regex(pattern: &str) -> String {
     text + "(?:/.*)?$"
 }
 
-/// The rest of `[a-z]`, in which nothing else has a meaning.
+/// Parses the rest of a class such as `[a-z]`, escaping other regex syntax.
 fn parse_char_class(characters: &mut Peekable<Chars<'_>>) -> String {
     let inside: String = characters.take_while(|character| *character != ']').collect();
     format!("[{}]", inside.replace('[', "\\[").replace('&', "\\&").replace('~', "\\~"))

@@ -39,7 +39,7 @@ pub type BuildNews = BuildProgress;
 pub struct BuildStep {
     /// Its unique id.
     pub id: String,
-    /// As the Dockerfile has it.
+    /// Its name, as written in the Dockerfile.
     pub name: String,
     /// The steps that it depends on.
     pub inputs: Vec<String>,
@@ -53,14 +53,14 @@ pub struct BuildStep {
     pub error: String,
 }
 
-/// Something that a step counts.
+/// A progress counter of a step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StepCount {
     /// The step.
     pub step: String,
     /// What is counted.
     pub name: String,
-    /// How much there is by now.
+    /// The current count.
     pub current: u64,
     /// The expected total; 0 if unknown.
     pub total: u64,
@@ -77,11 +77,11 @@ pub struct StepCount {
 pub struct StepOutput {
     /// The step.
     pub step: String,
-    /// When.
+    /// When it was written.
     pub at: Option<Timestamp>,
     /// The descriptor that it was written to.
     pub stream: i64,
-    /// What: not always whole lines.
+    /// The output; not always whole lines.
     pub text: Vec<u8>,
 }
 
@@ -204,7 +204,7 @@ struct Position {
     line: usize,
 }
 
-/// The lines of the Dockerfile that a failure is about, if it says so.
+/// The Dockerfile lines that an error refers to, if it has a source location.
 pub(crate) fn dockerfile_excerpt_for_error(failure: &Status) -> Option<String> {
     let details = google::rpc::Status::decode(failure.details()).ok()?.details;
     // The last one is the innermost.
@@ -212,7 +212,7 @@ pub(crate) fn dockerfile_excerpt_for_error(failure: &Status) -> Option<String> {
     sources.find_map(|detail| format_dockerfile_excerpt(&serde_json::from_slice(&detail.value).ok()?))
 }
 
-/// The lines with some around them, as docker shows them.
+/// Formats the lines with surrounding context, as Docker does.
 fn format_dockerfile_excerpt(source: &Source) -> Option<String> {
     const AROUND: usize = 2;
     let text = STANDARD.decode(&source.info.data).ok()?;

@@ -14,7 +14,7 @@ use crate::bases;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BuildImage {
-    /// A directory, an address, or `-` for the standard input.
+    /// The build context: a directory, a URL, or `-` for stdin.
     pub context: String,
     /// Docker's flags with their values.
     pub options: Vec<(String, String)>,
@@ -30,7 +30,7 @@ pub struct BuildImage {
     pub quiet: bool,
     /// Registry credentials in containers-auth.json(5) format, used instead of the caller's own files.
     pub logins: Option<String>,
-    /// `skep`, which makes the containers of the steps as an OCI runtime. Without it, buildah looks for another.
+    /// The `skep` binary, used as the OCI runtime for build steps. If unset, buildah looks for another runtime.
     pub runtime: Option<PathBuf>,
 }
 
@@ -58,7 +58,7 @@ impl BuildImage {
         self.options.iter().filter(move |(name, _)| name == option).map(|(_, value)| value.as_str())
     }
 
-    /// The images that the Dockerfile names; none where it is not on this machine.
+    /// The images that the Dockerfile names; empty if the Dockerfile is not on this host.
     pub fn base_images(&self) -> BTreeSet<String> {
         let arguments: Vec<&str> = self.values("build-arg").collect();
         self.read_dockerfile().map(|text| bases::parse_base_images(&text, &arguments)).unwrap_or_default()

@@ -80,7 +80,7 @@ impl BuildKit {
     }
 }
 
-/// The first of the files that is there.
+/// Reads the first of these files that exists.
 fn read_first_existing_file(directory: &Path, names: [&str; 2]) -> Result<Option<Vec<u8>>> {
     for path in names.map(|name| directory.join(name)) {
         match fs::read(&path) {

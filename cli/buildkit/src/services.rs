@@ -37,7 +37,7 @@ const DOCKER_HUB: &str = "registry-1.docker.io";
 pub enum BuildSecret {
     /// A literal value.
     Value(Vec<u8>),
-    /// What is in a file when it is needed.
+    /// A file, read on demand.
     File(PathBuf),
 }
 

@@ -19,9 +19,9 @@ use super::attributes::parse_exported_image_names;
 const MOBY_EXPORTER: &str = "moby";
 /// The exporter used instead. Docker's archive format cannot hold several platforms or build provenance.
 const OCI_EXPORTER: &str = "oci";
-/// The fields of `SolveRequest` that say what becomes of the results.
+/// The fields of `SolveRequest` that configure exporters.
 const EXPORTER_FIELDS: [u32; 3] = [3, 4, 13];
-/// What clients take for an image's id, the former first.
+/// The response keys that clients use as the image ID, in order of preference.
 const CONFIG_DIGEST: &str = "containerimage.config.digest";
 const DIGEST: &str = "containerimage.digest";
 

@@ -62,7 +62,7 @@ const RESOURCE_NORMALIZERS: &[(&str, Normalizer)] =
 /// Expands all short syntax in a document.
 ///
 /// # Errors
-/// A short form that cannot be read.
+/// Short syntax is invalid.
 pub(crate) fn normalize_document(document: &mut Node) -> Result<()> {
     let Some(top) = document.as_map_mut() else { return Err(document.type_error("a mapping")) };
     for entry in &mut top.0 {
@@ -173,7 +173,7 @@ pub(crate) fn wrap_single_backups(project: &mut Node) {
     }
 }
 
-/// `external` was once a mapping with the name in it.
+/// Handles the legacy form of `external`, a mapping that holds the name.
 fn normalize_resource(node: Node) -> Result<Node> {
     let mut node = normalize_fields(node, RESOURCE_NORMALIZERS)?;
     if let Some(map) = node.as_map_mut()
@@ -197,7 +197,7 @@ fn to_list(node: Node) -> Result<Node> {
     }
 }
 
-/// `NAME=VALUE` as a mapping; a name alone has the value of `alone`.
+/// Converts `NAME=VALUE` items to a mapping; `alone` supplies the value for a bare name.
 fn pairs_to_map(node: Node, alone: fn(&Place) -> Node) -> Result<Node> {
     let place = node.place.clone();
     let node = match node.value {
@@ -323,7 +323,7 @@ fn normalize_ports(node: Node) -> Result<Node> {
     Ok(Node::new(&place, Value::List(ports)))
 }
 
-/// Both limits are the same where there is one number.
+/// A single number sets both the soft and the hard limit.
 fn normalize_ulimits(node: Node) -> Result<Node> {
     normalize_values(node, |limit| match limit.as_text() {
         Some(number) => Ok(Node::string_map(&limit.place, [("soft", number), ("hard", number)])),
@@ -331,7 +331,7 @@ fn normalize_ulimits(node: Node) -> Result<Node> {
     })
 }
 
-/// `NAME=ADDRESS`, of which a name may have several.
+/// `NAME=ADDRESS` entries; a name may have several addresses.
 fn normalize_extra_hosts(node: Node) -> Result<Node> {
     let place = node.place.clone();
     let mut lines = Vec::new();

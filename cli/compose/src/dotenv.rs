@@ -127,7 +127,7 @@ fn parse_variable_assignment<'a>(
     Ok((name.to_owned(), Some(value)))
 }
 
-/// What is between quotes, which may be written within them after a `\`, and what comes after.
+/// Splits into the quoted text, in which `\` escapes a quote, and the remainder.
 fn split_at_closing_quote(text: &str, quote: char) -> Option<(String, &str)> {
     let (mut inner, mut is_escaped) = (String::new(), false);
     for (index, character) in text.char_indices() {

@@ -6,7 +6,7 @@ use crate::node::{Node, Value};
 const ORDERS: &[&str] = &["start-first", "stop-first"];
 const FAILURE_ACTIONS: &[&str] = &["continue", "pause", "rollback"];
 
-/// Paths below a service; lists are entered.
+/// The allowed values, by key path within a service. Paths descend into lists.
 const ENUMS: &[(&str, &[&str])] = &[
     ("cgroup", &["host", "private"]),
     ("deploy.endpoint_mode", &["vip", "dnsrr"]),

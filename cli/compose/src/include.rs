@@ -18,7 +18,7 @@ const DEPTH_MAX: usize = 100;
 pub(crate) struct Includes {
     /// The files of the includes that are being loaded, outermost first.
     open: Vec<Vec<PathBuf>>,
-    /// By files, project directory and variables.
+    /// Loaded includes, keyed by files, project directory and variables.
     loaded: BTreeMap<(Vec<PathBuf>, PathBuf, Environment), Node>,
 }
 

@@ -25,7 +25,7 @@ impl<'a> Interpolation<'a> {
         Self { environment, missing: BTreeSet::new(), is_discreet: false, expanded: 0 }
     }
 
-    /// For texts that may be passwords.
+    /// Omits the input from errors, for strings that may be passwords.
     pub(crate) fn with_redacted_errors(environment: &'a Environment) -> Self {
         Self { is_discreet: true, ..Self::new(environment) }
     }
@@ -153,7 +153,7 @@ fn unset_variable_warning(place: &Place, name: &str) -> Warning {
     Warning { place: Some(place.clone()), message }
 }
 
-/// How much of a text is the name of a variable.
+/// The length of the variable name at the start of a string.
 fn variable_name_length(text: &str) -> usize {
     if text.starts_with(|first: char| first.is_ascii_digit()) {
         return 0;
@@ -161,7 +161,7 @@ fn variable_name_length(text: &str) -> usize {
     text.find(|character: char| !character.is_ascii_alphanumeric() && character != '_').unwrap_or(text.len())
 }
 
-/// Where the brace closes that was opened before `text`. Others that belong to no variable count if they come in pairs.
+/// Finds the `}` that matches the brace opened before `text`. Braces that belong to no variable count only if balanced.
 fn find_closing_brace(text: &str) -> Option<usize> {
     let found = |all_count: bool| {
         let (mut open, mut before) = (0, ' ');

@@ -50,7 +50,7 @@ pub struct Request<'a> {
 pub struct Loaded {
     /// The project.
     pub project: Project,
-    /// In the order of the lines, each once.
+    /// Warnings in line order, deduplicated.
     pub warnings: Vec<Warning>,
 }
 
@@ -80,7 +80,7 @@ pub fn load(request: &Request<'_>) -> Result<Loaded> {
 /// Reads a file that a project names.
 ///
 /// # Errors
-/// It cannot be read: in Go's words.
+/// The file cannot be read; the message uses Go's wording.
 pub(crate) fn read_file(request: &Request<'_>, path: &Path) -> Result<String> {
     (request.read)(path).map_err(|failure| file_open_error(path, &failure))
 }

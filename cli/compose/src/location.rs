@@ -30,9 +30,9 @@ impl fmt::Display for Place {
 /// A problem that does not prevent the file from being used.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Warning {
-    /// Where it is written.
+    /// The source position.
     pub place: Option<Place>,
-    /// What.
+    /// The warning text.
     pub message: String,
 }
 
@@ -49,7 +49,7 @@ impl fmt::Display for Warning {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error {
     place: Option<Place>,
-    /// The keys that lead to it, innermost first.
+    /// The key path of the error, innermost first.
     path: Vec<String>,
     message: String,
 }

@@ -9,9 +9,9 @@ use serde_json::Value;
 use crate::extensions::{FileExtensions, PortExtensions, ServiceExtensions, VolumeExtensions};
 use crate::values::{Bytes, Cpus, FileMode, Microseconds, Nanoseconds};
 
-/// Texts by name.
+/// Strings by name.
 pub type Texts = BTreeMap<String, String>;
-/// Variables by name; without a value it is not set.
+/// Variables by name; one without a value is unset.
 pub type Variables = BTreeMap<String, Option<String>>;
 
 /// The top-level keys that remain after the files are merged.
@@ -358,7 +358,7 @@ pub struct Logging {
     pub options: Texts,
 }
 
-/// How a service is on a network.
+/// A service's attachment to a network.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Attachment {
@@ -380,7 +380,7 @@ pub struct Port {
     pub mode: Option<String>,
     pub host_ip: Option<String>,
     pub target: u16,
-    /// A port or a range of them, of which one is taken.
+    /// The host port, or a range from which one is chosen.
     pub published: Option<String>,
     pub protocol: Option<String>,
     pub app_protocol: Option<String>,

@@ -2,7 +2,7 @@
 
 use crate::location::{Error, Place};
 
-/// One value, with all below it.
+/// A value and its children.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Node {
     pub(crate) value: Value,
@@ -10,7 +10,7 @@ pub(crate) struct Node {
     pub(crate) mark: MergeMark,
 }
 
-/// What a value does to the one that it is merged over.
+/// How a value is merged with an earlier one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum MergeMark {
     /// It is merged.
@@ -26,7 +26,7 @@ pub(crate) enum MergeMark {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TreeSize {
     pub(crate) values: usize,
-    /// Of keys and texts.
+    /// Total bytes of keys and scalars.
     pub(crate) bytes: usize,
     pub(crate) depth: usize,
 }
@@ -37,7 +37,7 @@ const VALUES_MAX: usize = 1_000_000;
 pub(crate) const BYTES_MAX: usize = 64 << 20;
 
 impl TreeSize {
-    /// Adds to a running total, and refuses one that no project needs.
+    /// Adds to a running total, and fails if it exceeds the size limits.
     pub(crate) fn add_within_limits(&mut self, more: TreeSize, place: &Place) -> Result<(), Error> {
         (self.values, self.bytes) = (self.values + more.values, self.bytes + more.bytes);
         if self.values > VALUES_MAX {
@@ -114,7 +114,7 @@ impl Map {
         Some(self.0.remove(index).value)
     }
 
-    /// Sets a value, in place of the one that is there.
+    /// Sets a value, replacing any existing one.
     pub(crate) fn set(&mut self, key: &str, value: Node) {
         match self.get_mut(key) {
             Some(present) => *present = value,
@@ -132,7 +132,7 @@ impl Node {
         Self::new(place, Value::Text(text.into()))
     }
 
-    /// A map of these texts; those that are empty are left out.
+    /// A map of these strings, omitting empty ones.
     pub(crate) fn string_map<const N: usize>(place: &Place, fields: [(&str, &str); N]) -> Self {
         let given = fields.into_iter().filter(|(_, text)| !text.is_empty());
         let entry = |(key, text): (&str, &str)| Entry {
@@ -171,12 +171,12 @@ impl Node {
         }
     }
 
-    /// The value of a key, of a map.
+    /// The value of a key, if this node is a map.
     pub(crate) fn get(&self, key: &str) -> Option<&Node> {
         self.as_map()?.get(key)
     }
 
-    /// The text of a key, or nothing.
+    /// The string at a key, or an empty string.
     pub(crate) fn text_at_key(&self, key: &str) -> &str {
         self.get(key).and_then(Node::as_text).unwrap_or_default()
     }
@@ -206,7 +206,7 @@ impl Node {
         }
     }
 
-    /// What it is, in a word.
+    /// The name of the value's type.
     pub(crate) fn describe_value_type(&self) -> &'static str {
         match &self.value {
             Value::Null => "nothing",

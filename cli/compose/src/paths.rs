@@ -12,7 +12,7 @@ pub(crate) struct PathBase {
 }
 
 impl PathBase {
-    /// A path of a file, absolute.
+    /// Makes a file path absolute.
     pub(crate) fn to_absolute_path(&self, path: &str) -> PathBuf {
         let home =
             path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')).zip(self.home.as_ref());

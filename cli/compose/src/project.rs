@@ -14,14 +14,14 @@ pub const DEFAULT_NETWORK: &str = "default";
 /// The variable that selects profiles when the request names none.
 const PROFILES: &str = "COMPOSE_PROFILES";
 
-/// Services, and what they need.
+/// A Compose project: services and their resources.
 #[derive(Debug, Clone)]
 pub struct Project {
-    /// What it is called.
+    /// The project name.
     pub name: String,
     /// The name from the variables, files or directory, ignoring an explicit name. A stack has its own name.
     pub usual_name: String,
-    /// Where it is.
+    /// The project directory.
     pub directory: PathBuf,
     /// Its files, as given in the request.
     pub files: Vec<PathBuf>,
@@ -29,7 +29,7 @@ pub struct Project {
     pub services: BTreeMap<String, Service>,
     /// Services whose profiles are not enabled.
     pub inactive: BTreeMap<String, Service>,
-    /// Networks, by the names that the files have for them.
+    /// Networks, by their keys in the Compose files.
     pub networks: BTreeMap<String, Network>,
     /// Volumes.
     pub volumes: BTreeMap<String, Volume>,
@@ -60,7 +60,7 @@ pub enum Source {
 pub(crate) struct LoadContext<'a> {
     pub(crate) request: &'a Request<'a>,
     pub(crate) name: String,
-    /// As the variables have it.
+    /// The project name that the variables specify.
     pub(crate) usual_name: Option<String>,
     pub(crate) environment: Environment,
 }
@@ -144,7 +144,7 @@ impl Project {
         Warning { place: self.place(path).cloned(), message: format!("{}: {words}", path.join(".")) }
     }
 
-    /// The services' names, those first on which others depend.
+    /// The service names, dependencies first.
     pub fn services_in_dependency_order(&self) -> Vec<&str> {
         // Cycles were rejected when the project was loaded.
         order::topological_sort(&self.dependency_graph()).unwrap_or_default()
@@ -156,7 +156,7 @@ impl Project {
         self.services_in_dependency_order()
     }
 
-    /// The services that are named and those on which they depend, all of them for no name, in their order.
+    /// The named services and their dependencies, in dependency order; all services if none is named.
     ///
     /// # Errors
     /// There is no such service.
@@ -226,7 +226,7 @@ impl Project {
         self.secret_or_config_source(kind, key, blob)
     }
 
-    /// The whole of it as one file, with everything in its long form.
+    /// The whole project as one YAML file, in long syntax.
     ///
     /// # Errors
     /// It cannot be written as YAML.
@@ -386,7 +386,7 @@ pub(crate) fn normalize_project_name(name: &str) -> String {
     name.trim_start_matches(['-', '_']).to_owned()
 }
 
-/// Whether a project can be called so on one machine.
+/// Whether the name is valid for a single-host project.
 pub fn is_valid_project_name(name: &str) -> bool {
     name.chars().all(is_project_name_char) && !name.starts_with(['-', '_']) && !name.is_empty()
 }

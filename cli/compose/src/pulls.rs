@@ -6,16 +6,16 @@ use crate::model::Service;
 
 const DAY: u64 = 24 * 60 * 60;
 
-/// What `pull_policy` says.
+/// The value of `pull_policy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImagePolicy {
-    /// Each time.
+    /// Always pull.
     Always,
     /// When the image is missing locally.
     Missing,
-    /// Not at all.
+    /// Never pull.
     Never,
-    /// Not at all: it is built.
+    /// Build the image instead of pulling it.
     Build,
     /// When the registry was last checked longer ago than this.
     After(Duration),
@@ -63,7 +63,7 @@ impl ImagePolicy {
     }
 }
 
-/// `1w2d`: Go's durations know neither weeks nor days.
+/// Parses intervals such as `1w2d`; Go's durations have no weeks or days.
 fn parse_refresh_interval(text: &str) -> Option<Duration> {
     let (mut seconds, mut rest) = (0_u64, text);
     while !rest.is_empty() {

@@ -9,7 +9,7 @@ use crate::extensions::{self, validate};
 use crate::location::{Error, Result};
 use crate::node::{Entry, Node, Value};
 
-/// Reads a value of a type.
+/// Deserializes a value from a node.
 ///
 /// # Errors
 /// The node has the wrong type or an unknown key.

@@ -5,7 +5,7 @@ use skep_common::port::{parse_range, split_protocol};
 use crate::location::{Error, Place, Result, Warning};
 use crate::node::{Map, Node, Value};
 
-/// `[[HOST:]PUBLISHED:]TARGET[/PROTOCOL]`, of which each may be a range: a port for each.
+/// Expands `[[HOST:]PUBLISHED:]TARGET[/PROTOCOL]`, whose ports may be ranges, to one entry per port.
 ///
 /// # Errors
 /// The port specification is invalid.
@@ -29,7 +29,7 @@ pub(crate) fn expand_ports(place: &Place, text: &str) -> Result<Vec<Node>> {
     Ok(pair_host_and_container_ports(published, target, invalid)?.into_iter().map(port).collect())
 }
 
-/// A port in the long syntax whose `target` is a range: one like it for each.
+/// Expands a long-syntax port whose `target` is a range to one entry per port.
 ///
 /// # Errors
 /// The range is invalid.

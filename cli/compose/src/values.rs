@@ -22,7 +22,7 @@ pub struct Microseconds(pub i64);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Cpus(pub i64);
 
-/// Permissions, from `0440`, or from the number that this is.
+/// Permission bits, parsed from `0440` or its decimal value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FileMode(pub u32);
 

@@ -24,7 +24,7 @@ const MERGE: &str = "<<";
 /// The documents of a file.
 ///
 /// # Errors
-/// It is not YAML, or larger than any project.
+/// The file is not valid YAML, or exceeds the size limits.
 pub(crate) fn parse_documents(file: &Arc<str>, text: &str) -> Result<Vec<Node>> {
     let text = repair_indentation(text.strip_prefix('\u{feff}').unwrap_or(text));
     let mut reader =
@@ -89,7 +89,7 @@ fn repair_indentation(text: &str) -> String {
     text
 }
 
-/// How many lines end between the quote that comes first and the one that closes it, if one does.
+/// The number of newlines between the first quote and its closing quote, if there is one.
 fn count_newlines_in_quotes(text: impl Iterator<Item = char>) -> Option<usize> {
     let mut text = text.peekable();
     let (quote, mut breaks) = (text.next()?, 0);

@@ -40,7 +40,7 @@ fn find_asset(path: &str) -> Option<&'static Asset> {
     ASSETS.iter().find(|(there, ..)| *there == path)
 }
 
-/// Whether there is a file at this address.
+/// Whether a static file exists at this URL path.
 pub(crate) fn is_asset_path(path: &str) -> bool {
     find_asset(path).is_some()
 }

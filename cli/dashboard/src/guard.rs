@@ -40,7 +40,7 @@ impl Token {
         Self(URL_SAFE_NO_PAD.encode(rand::random::<[u8; 24]>()))
     }
 
-    /// As it stands in an address.
+    /// The token as it appears in a URL.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -109,7 +109,7 @@ impl Guard {
     }
 }
 
-/// Whether a `Host` is the browser's own machine.
+/// Whether a `Host` header names a loopback host.
 fn is_loopback_host(host: &str) -> bool {
     let port = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
     let name = port.map_or(host, |(name, _)| name);

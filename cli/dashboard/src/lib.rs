@@ -49,7 +49,7 @@ use self::hub::Hub;
 /// The dashboard's configuration.
 #[derive(Debug)]
 pub struct Dashboard {
-    /// A manager.
+    /// The engine of a manager node.
     pub engine: Engine,
     /// Pages may change the swarm, and run programs in its containers.
     pub may_change: bool,
@@ -105,7 +105,7 @@ fn routes(served: AppState, may_change: bool) -> Router {
         .with_state(served)
 }
 
-/// `GET /feed`: the swarm, then what changes of it.
+/// `GET /feed`: a snapshot of the swarm, then its changes.
 async fn stream_swarm_updates(State(served): State<AppState>) -> Response {
     sse_response(served.hub.subscribe_to_updates(), served.stopping)
 }

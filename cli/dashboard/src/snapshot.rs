@@ -14,15 +14,15 @@ use crate::volumes::OperationLine;
 /// Number of past events sent to a newly opened page.
 const EVENTS_MAX: usize = 300;
 
-/// What comes from the managers.
+/// An update from the managers.
 pub(crate) enum SwarmUpdate {
-    /// Of all objects.
+    /// An update from the watch on all objects.
     Objects(Overview),
-    /// What the tasks of all services use, or those of all nodes.
+    /// The resource usage of tasks, for all services or for all nodes.
     Usage(Vec<TasksUsage>),
     /// All volume operations.
     Operations(Vec<OperationLine>),
-    /// Something happened.
+    /// A swarm event.
     Event(Message),
 }
 
@@ -47,7 +47,7 @@ lines! { NodeLine ServiceLine TaskLine NetworkLine OperationLine Load }
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Load {
-    /// Of the service or the node.
+    /// The service or node ID.
     id: String,
     /// Hundredths of a CPU.
     cpu: u64,
@@ -132,13 +132,13 @@ struct PageUpdate<'a> {
     gone: Vec<String>,
 }
 
-/// What a page has to know of the dashboard itself.
+/// Information about the dashboard itself, sent to pages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct DashboardInfo {
     /// The manager's host name.
     pub(crate) manager: String,
-    /// Of its skep.
+    /// The manager's skep version.
     pub(crate) version: &'static str,
     pub(crate) may_change: bool,
 }
@@ -162,12 +162,12 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Nothing is known yet.
+    /// Creates an empty snapshot.
     pub(crate) fn new(about: DashboardInfo) -> Self {
         Self { about, ..Self::default() }
     }
 
-    /// Forgets all that it knows.
+    /// Clears the snapshot.
     pub(crate) fn reset(&mut self) {
         *self = Self::new(std::mem::take(&mut self.about));
     }

@@ -44,7 +44,7 @@ pub struct ContentVersion {
 }
 
 impl Blob {
-    /// As the user calls it.
+    /// The user-assigned name.
     pub fn name(&self) -> &str {
         self.spec.name.as_deref().unwrap_or_default()
     }
@@ -68,7 +68,7 @@ pub struct BlobSpec {
     pub other: Map<String, Value>,
 }
 
-/// What it holds: base64 in JSON, and never shown otherwise.
+/// The content: base64 in JSON, and never shown otherwise.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Data(pub Vec<u8>);
 

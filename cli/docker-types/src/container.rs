@@ -218,7 +218,7 @@ pub struct Top {
     pub processes: Vec<Vec<String>>,
 }
 
-/// What is at a path of a container, as the header of `/containers/ID/archive` says it.
+/// The metadata of a container path, as in the response header of `/containers/ID/archive`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PathStat {

@@ -154,7 +154,7 @@ pub struct HostConfig {
     pub other: Map<String, Value>,
 }
 
-/// Its limits.
+/// A container's resource limits.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Resources {
@@ -222,7 +222,7 @@ pub struct Resources {
     pub io_maximum_bandwidth: Option<i64>,
 }
 
-/// Where its output goes.
+/// A container's logging configuration.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct LogConfig {
@@ -231,7 +231,7 @@ pub struct LogConfig {
     pub config: Option<BTreeMap<String, String>>,
 }
 
-/// When it is started again.
+/// A container's restart policy.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RestartPolicy {
@@ -282,7 +282,7 @@ pub struct ThrottleDevice {
     pub rate: u64,
 }
 
-/// Devices by name, or graphics cards by number; -1 is all.
+/// A request for devices by name, or GPUs by count; -1 means all.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DeviceRequest {
@@ -294,7 +294,7 @@ pub struct DeviceRequest {
     pub options: Option<BTreeMap<String, String>>,
 }
 
-/// A limit of its processes; -1 is none. A service has its fields in another order, docker's.
+/// A ulimit; -1 means unlimited. A service's ulimit orders its fields differently, as in Docker.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Ulimit {

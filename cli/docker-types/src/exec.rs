@@ -62,7 +62,7 @@ pub struct ExecInspect {
     pub pid: i32,
 }
 
-/// The program.
+/// The exec process's configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProcessConfig {

@@ -101,7 +101,7 @@ pub struct RootFs {
     pub layers: Vec<String>,
 }
 
-/// What this machine knows of it.
+/// Host-local image metadata.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Metadata {
@@ -119,7 +119,7 @@ pub struct Descriptor {
     pub size: Option<u64>,
 }
 
-/// A manifest of an image, and what is here of it.
+/// An image manifest and its local availability.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Manifest {
@@ -151,7 +151,7 @@ pub struct ImageData {
     pub size: UnpackedSize,
 }
 
-/// Bytes.
+/// The unpacked size in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct UnpackedSize {
@@ -168,7 +168,7 @@ pub struct Platform {
     pub variant: Option<String>,
 }
 
-/// What a registry has of an image.
+/// A registry's information about an image.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Distribution {
@@ -210,7 +210,7 @@ pub struct HistoryItem {
 /// One step of a removal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Deleted {
-    /// A name that no longer is one of the image.
+    /// A name that was removed from the image.
     Untagged(String),
     /// An image or a layer that is gone.
     Deleted(String),

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use super::swarm::ClusterInfo;
 use super::{Maybe, maybe};
 
-/// Facts of the machine, and of its part in a swarm.
+/// Information about the host and its swarm membership.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Info {
@@ -155,7 +155,7 @@ pub struct SwarmInfo {
     pub managers: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_leader: Option<bool>,
-    /// How a manager's swarm chooses nodes for tasks: skep's own.
+    /// A skep extension: the swarm's task placement strategy, reported by managers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement_strategy: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -171,7 +171,7 @@ pub struct Peer {
     pub addr: String,
 }
 
-/// This program.
+/// Version information about skep.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Version {
@@ -201,7 +201,7 @@ pub struct Named {
     pub name: String,
 }
 
-/// A part of it that has a version of its own.
+/// A separately versioned component.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Component {

@@ -102,7 +102,7 @@ impl<'de> IntoDeserializer<'de, Error> for Lenient {
     }
 }
 
-/// An object that several types read, one after the other: a structure takes the fields that it has, and a map what is left.
+/// An object that several types deserialize in turn: a struct consumes its own fields, and a map the rest.
 pub(crate) struct Fields(Map<String, Value>);
 
 impl Fields {
@@ -158,7 +158,8 @@ pub(crate) fn shared<'de, D: Deserializer<'de>, T>(
 /// Implements serde for types with flattened parts, which are read in the given order. Serde's own flattening would
 /// handle neither `null` nor field names as Docker does.
 ///
-/// Such a type is its own `remote` to serde, which leaves the traits to this, and its parts are skipped where it is read.
+/// Each type names itself as serde's `remote`, so that this macro can implement the traits, and skips its parts when
+/// deserializing.
 macro_rules! with_parts {
     ($($kind:ident: $($part:ident)+;)+) => {$(
         impl serde::Serialize for $kind {

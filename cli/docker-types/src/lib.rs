@@ -42,7 +42,7 @@ use serde_json::Value;
 use self::json::Lenient;
 use skep_base::error::{Error, Result};
 
-/// The version of docker's API whose answers these are.
+/// The Docker API version that these types describe.
 pub const API_VERSION: &str = "1.50";
 
 /// Go's zero time, which Docker writes for an unset time.
@@ -82,11 +82,11 @@ pub(crate) fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option
     }
 }
 
-/// The value of a key of Go's sets: `{}`.
+/// The value in a Go map that is used as a set: `{}`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Empty {}
 
-/// Values by name, in the order in which they came: users find their ports and networks as they wrote them.
+/// A map in insertion order, so that users see their ports and networks as they wrote them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Named<V>(pub Vec<(String, V)>);
 
@@ -97,7 +97,7 @@ impl<V> Default for Named<V> {
 }
 
 impl<V> Named<V> {
-    /// Whether there is none.
+    /// Whether the map is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

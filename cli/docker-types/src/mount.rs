@@ -41,7 +41,7 @@ pub struct Mount {
     pub other: Map<String, Value>,
 }
 
-/// How a directory of the host is mounted.
+/// Bind mount options.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, remote = "Self")]
 pub struct BindOptions {
@@ -59,7 +59,7 @@ pub struct BindOptions {
     pub other: Map<String, Value>,
 }
 
-/// How a volume is mounted, or made.
+/// Options for mounting or creating a volume.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, remote = "Self")]
 pub struct VolumeOptions {
@@ -85,7 +85,7 @@ pub struct ImageOptions {
     pub other: Map<String, Value>,
 }
 
-/// A file system in memory; the size in bytes.
+/// Tmpfs options; the size is in bytes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, remote = "Self")]
 pub struct TmpfsOptions {
@@ -93,7 +93,7 @@ pub struct TmpfsOptions {
     pub size_bytes: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mode: Option<u32>,
-    /// Of mount(8): a word, or a word and its value.
+    /// mount(8) options: each is a name, or a name and a value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub options: Option<Vec<Vec<String>>>,
     #[serde(flatten, skip_deserializing)]

@@ -89,7 +89,7 @@ pub struct NetworkContainer {
     pub ipv6_address: String,
 }
 
-/// Another node that carries it.
+/// Another node that participates in the network.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Peer {

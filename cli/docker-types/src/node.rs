@@ -12,7 +12,7 @@ with_parts! {
     NodeSpec: other;
 }
 
-/// A machine of the swarm.
+/// A swarm node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Node {
@@ -29,7 +29,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// As its machine calls it; empty before it first registered.
+    /// The node's hostname; empty until it first registers.
     pub fn hostname(&self) -> &str {
         self.description.hostname.as_deref().unwrap_or_default()
     }
@@ -92,7 +92,7 @@ pub struct EngineDescription {
     pub plugins: Option<Vec<Plugin>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub load_balancer: Option<String>,
-    /// Devices that have a name there: skep's own.
+    /// A skep extension: the node's named devices.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub devices: Option<Vec<String>>,
 }
@@ -107,7 +107,7 @@ pub struct Plugin {
     pub name: Option<String>,
 }
 
-/// The authority of its certificate.
+/// The CA that issued a node's certificate.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TlsInfo {

@@ -49,7 +49,7 @@ pub struct Seccomp {
     pub profile: Option<Data>,
 }
 
-/// Whether AppArmor confines them: `default` or `disabled`.
+/// The AppArmor mode: `default` or `disabled`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AppArmor {

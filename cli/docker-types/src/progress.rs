@@ -23,7 +23,7 @@ pub struct Line {
     pub aux: Option<Value>,
 }
 
-/// How many bytes of how many; empty where nothing is counted.
+/// Current and total bytes; empty if nothing is counted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Detail {

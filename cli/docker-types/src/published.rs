@@ -15,7 +15,7 @@ const NOT_READ: [(&str, &str, &str); 2] = [
     ("POST /volumes/create", "ClusterVolumeSpec", "Container Storage Interface volumes are not supported"),
 ];
 
-/// A body or a part of one, the names of our fields, and those that docker publishes.
+/// A request body or part of one, skep's field names for it, and Docker's published field names.
 type Body = (&'static str, Vec<String>, &'static str);
 
 /// Asks a type for the names of its fields.

@@ -60,7 +60,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// As the user calls it.
+    /// The user-assigned name.
     pub fn name(&self) -> &str {
         self.spec.name.as_deref().unwrap_or_default()
     }
@@ -75,7 +75,7 @@ pub struct ServiceStatus {
     pub completed_tasks: u64,
 }
 
-/// How often a job was started, and when it was last.
+/// How many times a job was started, and when it last was.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct JobStatus {
@@ -89,7 +89,7 @@ pub struct JobStatus {
     pub runs: Option<Vec<JobRun>>,
 }
 
-/// What became of one run.
+/// The outcome of one job run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct JobRun {
@@ -137,19 +137,19 @@ pub struct ServiceSpec {
     // Scheduled jobs are a skep extension.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Schedule>,
-    /// Its number of tasks follows its load; docker has no such thing.
+    /// A skep extension: scales the number of tasks with the load.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub autoscale: Option<Autoscale>,
-    /// Its tasks are moved from time to time to where new ones would go; docker has no such thing.
+    /// A skep extension: periodically moves tasks to the nodes where new ones would be scheduled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<bool>,
     /// How many tasks are moved at the same time; defaults to one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebalance_parallelism: Option<u64>,
-    /// Its tasks are started after these; docker has no such thing.
+    /// A skep extension: the services that its tasks wait for before starting.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub after: Option<Vec<Dependency>>,
-    /// A slot's tasks stay on the node where its named volumes are; docker has no such thing.
+    /// A skep extension: keeps a slot's tasks on the node that has its named volumes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_affinity: Option<bool>,
     /// A skep extension: whether its volumes `stay` on a node that is drained, or `move`.
@@ -202,7 +202,7 @@ pub struct BackupRetention {
     pub yearly: Option<u32>,
 }
 
-/// Another service, and what it has to be: `started`, `healthy` or `completed`.
+/// A service dependency and its required state: `started`, `healthy` or `completed`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Dependency {
@@ -212,7 +212,7 @@ pub struct Dependency {
 }
 
 impl ServiceSpec {
-    /// The mode in a word, as lists show it.
+    /// The mode's name, as shown in lists.
     pub fn mode_word(&self) -> &'static str {
         match (&self.schedule, &self.mode) {
             (Some(_), _) => "cron",
@@ -252,7 +252,7 @@ pub struct Autoscale {
     pub memory_percent: Option<u32>,
 }
 
-/// How many tasks the load calls for, and how much it was when they were counted.
+/// The replica count that the autoscaler chose, and the load at that time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AutoscaleStatus {
@@ -263,7 +263,7 @@ pub struct AutoscaleStatus {
     pub memory_percent: u32,
 }
 
-/// How many tasks there are; one of them is set.
+/// The service mode; one field is set.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Mode {
@@ -278,13 +278,13 @@ pub struct Mode {
 }
 
 impl Mode {
-    /// Whether the tasks are to end.
+    /// Whether the tasks run to completion.
     pub fn is_job(&self) -> bool {
         self.replicated_job.is_some() || self.global_job.is_some()
     }
 }
 
-/// So many tasks.
+/// Replicated mode: a given number of tasks.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Replicated {
@@ -292,7 +292,7 @@ pub struct Replicated {
     pub replicas: Option<u64>,
 }
 
-/// So many tasks that run to their end, and so many at a time.
+/// A replicated job: the number of completions and the maximum concurrency.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ReplicatedJob {
@@ -302,7 +302,7 @@ pub struct ReplicatedJob {
     pub total_completions: Option<u64>,
 }
 
-/// What each task does.
+/// The specification of each task.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, remote = "Self")]
 pub struct TaskSpec {
@@ -328,7 +328,7 @@ pub struct TaskSpec {
     /// A skep extension: at most one task runs per slot, even if its node has lost contact with the managers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub single: Option<bool>,
-    /// For how long a task that is to stop keeps its connections at most, nanoseconds; docker has no such thing.
+    /// A skep extension: the maximum time to drain a stopping task's connections, in nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_drain: Option<i64>,
     #[serde(flatten, skip_deserializing)]
@@ -435,7 +435,7 @@ pub struct Hook {
     pub privileged: bool,
 }
 
-/// A secret or a config that tasks find as a file: which of the two, its fields say.
+/// A secret or config that is mounted in tasks as a file; the fields that are set determine which.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FileReference {
@@ -451,10 +451,10 @@ pub struct FileReference {
     pub config_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config_name: Option<String>,
-    /// The version that tasks get: skep's own.
+    /// A skep extension: the content version that tasks get.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_version: Option<u64>,
-    /// `signal=NAME` or `none` where the file changes while a task runs: skep's own.
+    /// A skep extension: `signal=NAME` or `none`, if the file is updated while a task runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_change: Option<String>,
     /// A skep extension: `env` if `File.Name` names an environment variable; `mount` by default.
@@ -476,7 +476,7 @@ pub struct FileTarget {
     pub mode: Option<u32>,
 }
 
-/// How names are looked up.
+/// DNS resolver settings.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DnsConfig {
@@ -558,7 +558,7 @@ pub struct DiscreteResource {
     pub value: Option<i64>,
 }
 
-/// When a task is made again; times in nanoseconds.
+/// A task's restart policy; times in nanoseconds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RestartPolicy {
@@ -589,7 +589,7 @@ pub struct Placement {
     pub platforms: Option<Vec<Platform>>,
 }
 
-/// How nodes are chosen among those that will do.
+/// A placement preference among eligible nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Preference {
@@ -599,7 +599,7 @@ pub struct Preference {
     pub affinity: Option<Affinity>,
 }
 
-/// Beside the tasks of another service, or with a weight below 0 away from them; docker has no such thing.
+/// A skep extension: affinity to another service's tasks, or anti-affinity if the weight is negative.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Affinity {
@@ -607,14 +607,14 @@ pub struct Affinity {
     pub weight: i64,
 }
 
-/// Evenly over the values of a label.
+/// Spreads tasks evenly over the values of a label.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Spread {
     pub spread_descriptor: String,
 }
 
-/// An architecture and a system.
+/// An architecture and an operating system.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Platform {
@@ -624,7 +624,7 @@ pub struct Platform {
     pub os: Option<String>,
 }
 
-/// A network to be on.
+/// A network to attach to.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkAttachmentConfig {
@@ -634,12 +634,12 @@ pub struct NetworkAttachmentConfig {
     pub aliases: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub driver_opts: Option<BTreeMap<String, String>>,
-    /// The IPv4 address at which the service is reached there, any if it is empty: skep's own.
+    /// A skep extension: the service's virtual IPv4 address on this network; allocated automatically if empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub virtual_address: Option<String>,
 }
 
-/// How an update goes; times in nanoseconds.
+/// Rolling update settings; times in nanoseconds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct UpdateConfig {
@@ -655,13 +655,13 @@ pub struct UpdateConfig {
     pub max_failure_ratio: Option<Ratio>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub order: Option<String>,
-    /// skep's own: a task that gets no further for so long has failed; 0 waits without end.
+    /// A skep extension: a task that makes no progress for this long has failed; 0 means no deadline.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress_deadline: Option<i64>,
-    /// skep's own: after so many tasks the update waits to be promoted.
+    /// A skep extension: the number of tasks after which the update waits to be promoted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub canary: Option<u64>,
-    /// skep's own: so many tasks may be missing at a time while nodes are drained.
+    /// A skep extension: how many tasks may be unavailable at once while nodes are drained.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_unavailable: Option<u64>,
 }
@@ -709,10 +709,10 @@ impl Ratio {
 pub struct EndpointSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mode: Option<String>,
-    /// Which task a new connection goes to, where not one after the other: `least-connections` or `source`.
+    /// The load balancing method, if not round robin: `least-connections` or `source`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub balance: Option<String>,
-    /// How long a connection without traffic keeps its task, nanoseconds; docker has no such thing.
+    /// A skep extension: how long an idle connection stays mapped to its task, in nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_timeout: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -733,10 +733,10 @@ pub struct PortConfig {
     pub published_port: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub publish_mode: Option<String>,
-    /// The one address of the nodes at which it is published.
+    /// The single node address on which the port is published.
     #[serde(rename = "HostIP", skip_serializing_if = "Option::is_none")]
     pub host_ip: Option<String>,
-    /// `masquerade`: clients appear to come from the node that they came in by, as they do with docker.
+    /// `masquerade`: clients appear to come from the ingress node, as in Docker.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
 }

@@ -75,7 +75,7 @@ pub struct Blocks {
     pub sectors_recursive: Option<Vec<BlockEntry>>,
 }
 
-/// What went one way from or to a device.
+/// A device's I/O counter for one direction.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BlockEntry {
@@ -101,7 +101,7 @@ pub struct CpuStats {
 #[deprecated(since = "0.2.0", note = "use `CpuStats`")]
 pub type Processors = CpuStats;
 
-/// The container's own part.
+/// The container's own CPU usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CpuUsage {
@@ -114,7 +114,7 @@ pub struct CpuUsage {
 #[deprecated(since = "0.2.0", note = "use `CpuUsage`")]
 pub type ProcessorTime = CpuUsage;
 
-/// How often its limit was reached.
+/// CPU throttling counters.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Throttling {

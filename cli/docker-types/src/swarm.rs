@@ -94,7 +94,7 @@ pub struct SwarmSpec {
 pub struct Orchestration {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub task_history_retention_limit: Option<i64>,
-    /// How nodes are chosen for tasks, `spread` or `binpack`; docker has no word for it.
+    /// A skep extension: the task placement strategy, `spread` or `binpack`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement_strategy: Option<String>,
     /// A skep extension: replicated services with writable named volumes have volume affinity by default.

@@ -40,7 +40,7 @@ pub struct Task {
 }
 
 impl Task {
-    /// Its name within a service: `web.1`, or of a global one `web.NODE`.
+    /// The task's name: `web.1`, or `web.NODE` in a global service.
     pub fn name_in(&self, service: &str) -> String {
         match self.slot.unwrap_or_default() {
             0 => format!("{service}.{}", self.node_id.as_deref().unwrap_or_default()),

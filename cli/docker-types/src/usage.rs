@@ -9,7 +9,7 @@ use super::{container, image, volume};
 #[serde(rename_all = "PascalCase", default)]
 pub struct DiskUsage {
     pub layers_size: i64,
-    /// The part of that which belongs to images that containers use.
+    /// The part of the total layer size that belongs to images used by containers.
     #[serde(skip)]
     pub used_layers_size: i64,
     pub images: Vec<image::Summary>,

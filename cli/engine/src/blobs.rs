@@ -25,7 +25,7 @@ use crate::time::{rfc3339, timestamp};
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListBlobs {
-    /// `id`, `label`, `name`, `names` (whole ones).
+    /// `id`, `label`, `name`, `names` (exact match).
     pub filters: Filters,
 }
 
@@ -65,11 +65,11 @@ impl From<SetBlobVersionResponse> for NewVersion {
 /// A retained content version.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UsedVersion {
-    /// Which.
+    /// The version.
     pub version: ContentVersion,
-    /// New tasks get it.
+    /// Whether this is the version that new tasks get.
     pub is_in_force: bool,
-    /// Names of the services that have it.
+    /// Names of the services that use this version.
     pub services: Vec<String>,
 }
 
@@ -83,7 +83,7 @@ impl Swarm {
         Ok(self.client().create_blob(to_create_request(kind, spec)?).await?.id)
     }
 
-    /// One secret or config, by id, name, or the beginning of an id.
+    /// Gets a secret or config by ID, name or ID prefix.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
@@ -166,8 +166,8 @@ impl Swarm {
     /// Rolls the content back to `version`, or to the one before the current version.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], also for a version that is no longer kept; [`crate::ErrorKind::Conflict`] where
-    /// there is none before.
+    /// [`crate::ErrorKind::NotFound`], also for a version that is no longer retained; [`crate::ErrorKind::Conflict`] if
+    /// there is no previous version.
     pub async fn roll_back_blob(&self, kind: BlobKind, name: &str, version: Option<u64>) -> Result<NewVersion> {
         let version = version.unwrap_or_default();
         let request = RollBackBlobRequest { kind: kind.into(), r#ref: name.to_owned(), version };
@@ -212,7 +212,7 @@ impl Swarm {
         self.list_content_versions(kind, name).await
     }
 
-    /// Removes one that no service uses.
+    /// Removes a secret or config that no service uses.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::InUse`] with the services' names.

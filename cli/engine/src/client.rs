@@ -23,7 +23,7 @@ impl Swarm {
         &self.client
     }
 
-    /// The swarm itself.
+    /// Fetches the cluster object.
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
@@ -49,7 +49,7 @@ pub(crate) fn replace_not_found_message(error: skep_cluster::Error, missing: imp
     }
 }
 
-/// What a node is in its swarm.
+/// A node's swarm role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -60,7 +60,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// Docker's word.
+    /// Docker's name for the role.
     pub fn word(self) -> &'static str {
         match self {
             Self::Worker => "worker",
@@ -68,10 +68,10 @@ impl Role {
         }
     }
 
-    /// The role of a word.
+    /// Parses a role name.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`] for a word that is none.
+    /// [`ErrorKind::BadArgument`] for an unknown role.
     pub fn of_word(word: &str) -> Result<Self> {
         match word {
             "worker" => Ok(Self::Worker),

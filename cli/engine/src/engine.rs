@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 /// The minimum interval between checks of the containers' firewall rules: one command gets the runtime many times.
 const RULE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One node, as its users see it. Cheap to make and to clone; holds nothing open.
+/// The user-facing API of one node. Cheap to create and clone; holds nothing open.
 #[derive(Debug, Clone)]
 pub struct Engine {
     roots: Roots,
@@ -22,12 +22,12 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// The node whose state is below `roots`. Touches nothing yet.
+    /// Creates an engine whose state is under `roots`. Does no I/O yet.
     pub fn new(roots: Roots) -> Self {
         Self { roots, runtime: Arc::default(), looked: Arc::default(), load_balancer: None }
     }
 
-    /// Balances the swarm's services in this way, whatever the kernel offers; `None` takes what is best there.
+    /// Forces this load balancer for swarm services, regardless of kernel support; `None` selects the best available.
     #[must_use]
     pub fn with_load_balancer(mut self, chosen: Option<Backend>) -> Self {
         self.load_balancer = chosen;

@@ -17,17 +17,17 @@ use crate::error::{Error, Result};
 pub struct Filters(BTreeMap<String, Vec<String>>);
 
 impl Filters {
-    /// Adds one.
+    /// Adds a filter.
     pub fn add(&mut self, key: impl Into<String>, value: impl Into<String>) {
         self.0.entry(key.into()).or_default().push(value.into());
     }
 
-    /// Has this value for a key, and no other.
+    /// Replaces all values of a key with this one.
     pub fn set(&mut self, key: impl Into<String>, value: impl Into<String>) {
         self.0.insert(key.into(), vec![value.into()]);
     }
 
-    /// Refuses keys that the request does not know.
+    /// Rejects filter keys that the request does not support.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -44,7 +44,7 @@ impl Filters {
         self.reject_unknown_keys(known)
     }
 
-    /// Whether no filter has this key, or one of those that have holds.
+    /// Whether any value of this key matches; true if the key has no filter.
     pub fn any_value_matches(&self, key: &str, holds: impl Fn(&str) -> bool) -> bool {
         self.0.get(key).is_none_or(|values| values.iter().any(|value| holds(value)))
     }
@@ -60,7 +60,7 @@ impl Filters {
         self.0.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// The values given for a key, which is then no filter any more.
+    /// Removes a key's filter and returns its values.
     pub fn take(&mut self, key: &str) -> Vec<String> {
         self.0.remove(key).unwrap_or_default()
     }
@@ -79,14 +79,14 @@ impl Filters {
         self.all_labels_match(key, labels)
     }
 
-    /// Whether `label` holds for these labels and `label!`, if it is given, does not.
+    /// Whether the labels match the `label` filter and do not match `label!`, if given.
     pub(crate) fn matches_label_filters(&self, labels: &BTreeMap<String, String>) -> bool {
         self.all_labels_match("label", labels)
             && (self.values("label!").is_empty() || !self.all_labels_match("label!", labels))
     }
 
-    /// The names that a key lets through: the very name, or what a regular expression matches, as docker has it. Every
-    /// list of named objects uses it.
+    /// The name matcher for a key: an exact name or a regular expression, as in Docker. Every list of named objects
+    /// uses it.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] when a value is not a regular expression.
@@ -109,7 +109,7 @@ impl Filters {
             .transpose()
     }
 
-    /// Refuses values of a key that are not among those that exist.
+    /// Rejects values of a key that are not in the allowed set.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -123,7 +123,7 @@ impl Filters {
         self.validate_values(key, possible)
     }
 
-    /// Refuses values of a key that cannot be read.
+    /// Rejects values of a key that cannot be parsed.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -154,7 +154,7 @@ pub fn boolean(text: &str) -> Option<bool> {
     parse_go_bool(text)
 }
 
-/// What [`Filters::names`] lets through.
+/// The name matcher that [`Filters::names`] returns.
 #[derive(Debug, Clone)]
 pub struct Names(Option<Vec<(String, Regex)>>);
 

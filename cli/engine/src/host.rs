@@ -29,8 +29,7 @@ fn os_release_value(key: &str) -> Option<String> {
     text.lines().find_map(|line| line.strip_prefix(key)).map(|value| value.trim_matches('"').to_owned())
 }
 
-/// Whether the memory of containers can be limited together with their swap. Kernels with version 1 only do it when told to
-/// at boot.
+/// Whether memory and swap can be limited together. With cgroup v1, that must be enabled at boot.
 pub(crate) fn supports_swap_limit() -> bool {
     cgroup_version() == "2" || std::path::Path::new("/sys/fs/cgroup/memory/memory.memsw.limit_in_bytes").exists()
 }

@@ -44,15 +44,15 @@ pub use skep_buildkit::{
     StepCount, StepOutput,
 };
 
-/// When the image of a container that is to be made is pulled.
+/// When to pull the image for a new container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum PullPolicy {
-    /// Whether it is here or not.
+    /// Always pull.
     Always,
-    /// When it is not here.
+    /// Pull if the image is not local.
     #[default]
     Missing,
-    /// Not at all.
+    /// Never pull.
     Never,
 }
 
@@ -78,7 +78,7 @@ impl PullPolicy {
 pub struct PlatformChoice(Option<Platform>);
 
 impl PlatformChoice {
-    /// From `OS[/ARCHITECTURE[/VARIANT]]`; nothing leaves the choice open.
+    /// Parses `OS[/ARCHITECTURE[/VARIANT]]`; without a value, no platform is required.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -141,7 +141,7 @@ impl PlatformChoice {
         }
     }
 
-    /// The options of a pull of an image for it.
+    /// Applies this platform to pull options.
     pub fn apply(&self, options: &mut PullOptions) {
         if let Some(platform) = &self.0 {
             options.platform = platform.clone();
@@ -153,7 +153,7 @@ impl PlatformChoice {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PruneImages {
-    /// `dangling`: without it, or with yes, those without a name. `until`, `label`, `label!`.
+    /// `dangling` (if unset or true, only untagged images), `until`, `label`, `label!`.
     pub filters: Filters,
 }
 
@@ -163,7 +163,7 @@ pub struct PruneImages {
 pub struct PrunedImages {
     /// Names, images and layers.
     pub images_deleted: Vec<docker::Deleted>,
-    /// Bytes that are free again.
+    /// Bytes reclaimed.
     pub space_reclaimed: u64,
 }
 
@@ -182,7 +182,7 @@ impl Engine {
     /// Whether the local image can be used for a container without a pull.
     ///
     /// # Errors
-    /// It never can: with [`PullPolicy::Never`], the image is not here or for another platform.
+    /// The policy is [`PullPolicy::Never`], and the image is missing or for another platform.
     pub fn has_image(&self, name: &str, platform: &PlatformChoice, policy: PullPolicy) -> Result<bool> {
         if policy == PullPolicy::Always {
             return Ok(false);
@@ -216,7 +216,7 @@ impl Engine {
         }))
     }
 
-    /// Pulls an image; `progress` hears of every step.
+    /// Pulls an image and reports each step to `progress`.
     ///
     /// # Errors
     /// A registry error, or the image cannot be stored; [`crate::ErrorKind::Unavailable`] if a retry may succeed.
@@ -260,7 +260,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Removes a name of an image; with the last one, the image.
+    /// Untags an image, and removes it if that was its last name.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], also for an image that is for another platform, [`crate::ErrorKind::Conflict`] for

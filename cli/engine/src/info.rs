@@ -40,7 +40,7 @@ impl Engine {
         Ok(info)
     }
 
-    /// The facts of this machine alone. Blocks.
+    /// System information for this host only. Blocks.
     ///
     /// # Errors
     /// As [`Engine::info`].
@@ -93,7 +93,7 @@ impl Engine {
         })
     }
 
-    /// This node's part in a swarm.
+    /// This node's swarm membership.
     pub async fn swarm_info(&self) -> SwarmInfo {
         if !self.is_in_swarm() {
             return inactive_swarm_info();
@@ -108,7 +108,7 @@ impl Engine {
     }
 }
 
-/// What this program is, and what it runs on.
+/// Version and platform information.
 pub fn version() -> Version {
     let kernel =
         nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default();
@@ -123,7 +123,7 @@ pub fn version() -> Version {
     }
 }
 
-/// What confines containers on this machine, in docker's words.
+/// This host's container security options, in Docker's format.
 fn security_options(runtime: &Runtime) -> Vec<String> {
     let modules = [
         ("name=apparmor", apparmor::is_enabled() && !in_user_namespace()),
@@ -142,7 +142,7 @@ fn collect_host_warnings(runtime: &Runtime, devices: &Devices) -> Vec<String> {
     findings.chain(problems).chain(runtime.ignored_docker_settings()).collect()
 }
 
-/// What is compiled in, under docker's names for it.
+/// The built-in plugins, under Docker's names.
 pub(crate) fn builtin_plugins() -> Map<String, Value> {
     let network = ["bridge", "host", "ipvlan", "macvlan", "null", "overlay"];
     let listed = [("Volume", json!(["local"])), ("Network", json!(network)), ("Authorization", Value::Null)];

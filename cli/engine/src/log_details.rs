@@ -11,7 +11,7 @@ use crate::client::Swarm;
 use crate::convert::task_to_container;
 use crate::error::Result;
 
-/// By name.
+/// Log attributes by name.
 pub type LogDetails = BTreeMap<String, String>;
 
 /// The prefix of a line. It ends in a space even if there are no details.
@@ -25,7 +25,7 @@ pub fn escaped(details: &LogDetails) -> LogDetails {
     details.iter().map(|(name, value)| (url_query_escape(name), url_query_escape(value))).collect()
 }
 
-/// As Go writes what is part of a query.
+/// Escapes a URL query component as Go does.
 fn url_query_escape(text: &str) -> String {
     let escaped = text.bytes().map(|byte| match byte {
         b' ' => "+".to_owned(),

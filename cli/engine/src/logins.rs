@@ -59,11 +59,11 @@ pub fn kept_login(server: Option<&str>, environment: &Environment) -> Result<Opt
     stored_login(server, environment)
 }
 
-/// Checks a user and a password with a registry, and keeps them.
+/// Verifies a username and password with a registry, and stores them.
 ///
 /// # Errors
-/// [`crate::ErrorKind::Unauthenticated`] if the registry refuses them; `registries.conf` cannot be understood, or the
-/// file of credentials not be written; the program that it names does not keep them.
+/// [`crate::ErrorKind::Unauthenticated`] if the registry rejects them; `registries.conf` is invalid, the credentials
+/// file cannot be written, or its credential helper fails to store them.
 pub async fn login(request: &Login, environment: &Environment) -> Result<LoggedIn> {
     let options = LoginOptions::for_environment(environment).map_err(PullError::Registries)?;
     let done = skep_image::login(request.server.as_deref(), &request.username, &request.password, &options).await?;
@@ -81,8 +81,8 @@ pub async fn check_login(request: &Login, environment: &Environment) -> Result<S
 }
 
 impl Swarm {
-    /// Has the services that pull with an account use another password from now on, without new tasks. False if there are
-    /// none. `server` is the registry as docker names it.
+    /// Updates the password of the services that pull with this account, without replacing tasks. Returns false if
+    /// there are none. `server` is the registry as Docker names it.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`], [`crate::ErrorKind::NoQuorum`].
@@ -104,10 +104,10 @@ impl Swarm {
     }
 }
 
-/// Forgets the credentials for a registry; none: docker.io.
+/// Removes the credentials for a registry (default: docker.io).
 ///
 /// # Errors
-/// There is no home directory, the file of credentials cannot be read or written, or the program that it names fails.
+/// There is no home directory, the credentials file cannot be read or written, or its credential helper fails.
 pub fn logout(server: Option<&str>, environment: &Environment) -> Result<LoggedOut> {
     let file = environment.docker_config_file().ok_or(AuthError::NoHome)?;
     let done = skep_image::logout(server, &file, &environment.program_directories)?;

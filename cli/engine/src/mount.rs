@@ -18,14 +18,14 @@ pub enum Kind {
     /// A named or anonymous volume.
     #[default]
     Volume,
-    /// What an image has.
+    /// An image's filesystem.
     Image,
     /// A file system in memory.
     Tmpfs,
 }
 
 impl Kind {
-    /// As `--mount type=` has it.
+    /// The name used in `--mount type=`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Bind => "bind",
@@ -39,7 +39,7 @@ impl Kind {
 impl FromStr for Kind {
     type Err = String;
 
-    /// In whatever case, as docker's client reads it.
+    /// Case-insensitive, as in Docker's client.
     fn from_str(name: &str) -> Result<Self, String> {
         let mut kinds = [Self::Bind, Self::Volume, Self::Image, Self::Tmpfs].into_iter();
         let found = kinds.find(|kind| kind.name().eq_ignore_ascii_case(name));
@@ -63,13 +63,13 @@ pub struct MountSpec {
     pub read_only: bool,
     /// `z` or `Z`: SELinux relabelling of the host files; empty for none.
     pub relabel: String,
-    /// `rprivate` and its kin; empty for docker's default.
+    /// The propagation mode, such as `rprivate`; empty for Docker's default.
     pub propagation: String,
     /// A missing host directory is made (always with `-v`).
     pub create_source: bool,
-    /// Mounts below the source stay behind.
+    /// Submounts of the source are not included.
     pub not_recursive: bool,
-    /// Mounts below the source may be written to although this one may not.
+    /// Submounts stay writable although this mount is read-only.
     pub writable_below: bool,
     /// Submounts must be read-only, which is skep's default.
     pub read_only_below: bool,
@@ -83,7 +83,7 @@ pub struct MountSpec {
     pub volume_options: BTreeMap<String, String>,
     /// Directory of the volume to mount instead of all of it.
     pub volume_subpath: String,
-    /// What of the image to mount instead of all of it.
+    /// The path in the image to mount instead of its root.
     pub image_subpath: String,
     /// Size of a tmpfs, bytes.
     pub tmpfs_size: Option<i64>,
@@ -94,7 +94,7 @@ pub struct MountSpec {
 }
 
 impl MountSpec {
-    /// A file system in memory at `target`, with mount options as tmpfs(5) has them.
+    /// A tmpfs mount at `target`, with tmpfs(5) options.
     pub fn tmpfs(target: &str, options: &str) -> Self {
         Self {
             kind: Kind::Tmpfs,
@@ -106,10 +106,10 @@ impl MountSpec {
     }
 }
 
-/// Checks what docker's engine checks of a mount.
+/// Validates a mount as Docker's engine does.
 ///
 /// # Errors
-/// Docker's words.
+/// Docker's error message.
 pub fn validate_mount(mount: &MountSpec) -> Result<(), String> {
     let invalid = |reason: &str| Err(format!("invalid mount config for type \"{}\": {reason}", mount.kind.name()));
     let requires = |how: &str, other: &str| {
@@ -151,7 +151,7 @@ pub fn check(mount: &MountSpec) -> Result<(), String> {
 /// Accepts only the `local` volume driver.
 ///
 /// # Errors
-/// What to use in another's place.
+/// Another driver is named; the message suggests an alternative.
 pub(crate) fn validate_volume_driver(name: &str) -> Result<(), String> {
     match name {
         "" | "local" => Ok(()),
@@ -162,7 +162,7 @@ pub(crate) fn validate_volume_driver(name: &str) -> Result<(), String> {
     }
 }
 
-/// The mount as a service's specification has it.
+/// Converts the mount to its form in a service specification.
 pub(crate) fn to_proto_mount_spec(mount: &MountSpec) -> ApiMount {
     let kind = match mount.kind {
         Kind::Bind => MountType::Bind,
@@ -188,7 +188,7 @@ pub(crate) fn to_proto_mount_spec(mount: &MountSpec) -> ApiMount {
     }
 }
 
-/// And back, on the node that makes the container.
+/// Converts a service's mount back, on the node that creates the container.
 pub(crate) fn from_proto_mount(mount: &ApiMount) -> MountSpec {
     MountSpec {
         kind: match mount.r#type() {
@@ -214,10 +214,10 @@ pub(crate) fn from_proto_mount(mount: &ApiMount) -> MountSpec {
     }
 }
 
-/// The mount as the runtime has it.
+/// Converts the mount to the runtime's type.
 ///
 /// # Errors
-/// It needs what skep's volumes do not have; in the user's words.
+/// The mount needs a feature that skep's volumes lack; the message uses the user's terms.
 pub(crate) fn to_runtime_mount(spec: &MountSpec) -> Result<RuntimeMount, String> {
     let kind = match spec.kind {
         Kind::Bind => RuntimeMountType::Bind {

@@ -68,8 +68,8 @@ impl Engine {
     /// Makes a network: an overlay in the swarm, a bridge on this machine. Returns its id.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::Conflict`] for a name that is taken, and
-    /// for an overlay what the swarm says.
+    /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::Conflict`] for a name that is taken, or
+    /// the swarm's error for an overlay.
     pub async fn create_network(&self, request: &CreateRequest) -> Result<String> {
         self.reject_duplicate_network_name(request).await?;
         let (engine, asked) = (self.clone(), request.clone());
@@ -142,16 +142,16 @@ impl Engine {
     /// Makes an overlay in the swarm. Returns its id.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`], or what the swarm says.
+    /// [`ErrorKind::BadArgument`], or the swarm's error.
     pub async fn create_overlay(&self, request: &CreateRequest) -> Result<String> {
         let asked = to_overlay_request(request)?;
         Ok(self.connect_to_local_agent().await?.create_network(asked).await?.network.unwrap_or_default().id)
     }
 
-    /// One network: what this machine has of it, and what the swarm knows.
+    /// Inspects a network, combining local and swarm state.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], or the swarm cannot be asked about one that this machine does not carry.
+    /// [`ErrorKind::NotFound`], or the network is not on this host and the swarm cannot be queried.
     pub async fn inspect_network(&self, name: &str) -> Result<Network> {
         let (engine, asked) = (self.clone(), name.to_owned());
         match run_blocking(move || engine.inspect_network_blocking(&asked)).await? {
@@ -185,7 +185,7 @@ impl Engine {
         self.inspect_network_blocking(name)
     }
 
-    /// A network of the swarm: what the swarm knows, or else what this machine carries of it.
+    /// Inspects a swarm network from the swarm's state, or else from this host's.
     ///
     /// # Errors
     /// As [`Self::inspect_network`].
@@ -207,7 +207,8 @@ impl Engine {
     /// or swarm network with that id prefix.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] where ids of both begin with it, or the swarm cannot be asked.
+    /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] if the prefix matches both a local and a swarm network, or
+    /// the swarm cannot be queried.
     pub(crate) async fn resolve_network(&self, name: &str) -> Result<ResolvedNetwork> {
         let local = self.local_network_view_async(name).await?.filter(is_local_scope);
         match (self.get_swarm_network(name.to_owned()).await, local) {
@@ -286,13 +287,13 @@ pub(crate) fn to_overlay_request(request: &CreateRequest) -> Result<CreateNetwor
     Ok(CreateNetworkRequest { spec: Some(spec) })
 }
 
-/// Whose network a name stands for.
+/// The local or swarm network that a name resolves to.
 pub(crate) enum ResolvedNetwork {
     Machines(Box<NetworkView>),
     Swarms(Box<GetNetworkResponse>),
 }
 
-/// Whether it is this machine's alone, and not its part of one of the swarm's.
+/// Whether the network is local, as opposed to this host's part of a swarm network.
 fn is_local_scope(view: &NetworkView) -> bool {
     view.definition.as_ref().is_some_and(|network| !network.is_swarms)
 }
@@ -330,14 +331,14 @@ fn reject_unsupported_options(request: &CreateRequest) -> Result<()> {
     reject_if_set("IPAM.Driver", &Some(ipam.driver.as_str()).filter(|driver| *driver != "default"))
 }
 
-/// The addresses that a network is to have.
+/// A network's requested address pools.
 #[derive(Default)]
 struct Pools {
     ipv4: Vec<Ipv4Pool>,
     ipv6: Option<Ipv6Pool>,
 }
 
-/// A subnet, and what was asked for in it.
+/// A subnet and its requested settings.
 struct Ipv4Pool {
     subnet: Ipv4Net,
     gateway: Option<Ipv4Addr>,
@@ -379,7 +380,7 @@ fn parse_address_pools(request: &CreateRequest) -> Result<Pools> {
     Ok(pools)
 }
 
-/// Of a bridge, in docker's words; the other drivers have several there.
+/// The error for too many subnets. Only the bridge message is Docker's: its other drivers support several.
 fn multiple_subnets_error(driver: &str) -> Error {
     match driver {
         "" | "bridge" => Error::forbidden("bridge driver doesn't support multiple subnets"),
@@ -426,14 +427,14 @@ fn parse_optional_field<T: FromStr>(what: &str, text: &Option<String>) -> Result
     non_empty(text).map(|text| text.parse().map_err(|_| invalid_value_error(what, &text))).transpose()
 }
 
-/// The addresses of others, by what they are called.
+/// Parses auxiliary addresses, keyed by name.
 fn parse_aux_addresses<T: FromStr>(config: &IpamPool) -> Result<BTreeMap<String, T>> {
     let all = config.auxiliary_addresses.iter().flatten();
     all.map(|(name, text)| Ok((name.clone(), text.parse().map_err(|_| invalid_value_error("aux-address", text))?)))
         .collect()
 }
 
-/// The network whose settings it is to have.
+/// The network to take the configuration from.
 fn config_source_network(request: &CreateRequest) -> Option<String> {
     request.config_from.as_ref()?.as_ref().map(|source| source.network.clone()).filter(|name| !name.is_empty())
 }

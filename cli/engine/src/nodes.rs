@@ -22,7 +22,7 @@ use crate::time::{rfc3339, timestamp};
 /// How often an update is attempted if it conflicts with concurrent updates.
 const UPDATE_ATTEMPTS_MAX: usize = 6;
 
-/// Which nodes are asked for.
+/// Selects the nodes to list.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListNodes {
@@ -66,9 +66,9 @@ pub struct NodeChange {
     pub availability: Option<String>,
     /// `worker` or `manager`.
     pub role: Option<String>,
-    /// Labels that it is to have.
+    /// Labels to set.
     pub labels_added: BTreeMap<String, String>,
-    /// Keys of labels that it has and is not to have.
+    /// Keys of existing labels to remove.
     pub labels_removed: Vec<String>,
 }
 
@@ -120,7 +120,7 @@ impl Swarm {
         Ok(to_docker_node(&found.node.unwrap_or_default(), &self.root_ca().await?))
     }
 
-    /// Names of nodes as the managers know them: `self` is this one.
+    /// Resolves node names for the managers: `self` means this node.
     ///
     /// # Errors
     /// The agent does not answer.
@@ -132,7 +132,7 @@ impl Swarm {
         Ok(refs)
     }
 
-    /// The nodes that are asked for, by host name.
+    /// Lists the matching nodes, sorted by hostname.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] for a filter that cannot be read, [`ErrorKind::NotAManager`].
@@ -160,7 +160,7 @@ impl Swarm {
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`], also for a label to be removed, [`ErrorKind::BadArgument`],
-    /// [`ErrorKind::OutOfSequence`] if others are faster every time.
+    /// [`ErrorKind::OutOfSequence`] if every attempt conflicts with a concurrent update.
     pub async fn change_node(&self, name: &str, change: &NodeChange) -> Result<()> {
         let mut attempt = 0;
         loop {
@@ -187,10 +187,10 @@ impl Swarm {
         Ok(true)
     }
 
-    /// Forgets a node.
+    /// Removes a node from the swarm.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], and what the managers say of one that is there.
+    /// [`ErrorKind::NotFound`], or the managers reject the removal.
     pub async fn remove_node(&self, name: &str, force: bool) -> Result<()> {
         let request = RemoveNodeRequest { r#ref: name.to_owned(), force };
         self.client().remove_node(request).await?;
@@ -250,7 +250,7 @@ fn to_docker_node(node: &Node, root: &RootCa) -> docker::Node {
     }
 }
 
-/// What every node has compiled in.
+/// The plugins built into every node.
 fn builtin_node_plugins() -> Vec<docker::Plugin> {
     let all = crate::info::builtin_plugins();
     let plugins = ["Log", "Network", "Volume"].into_iter().flat_map(|kind| {

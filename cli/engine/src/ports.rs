@@ -3,7 +3,7 @@
 use skep_cluster::api::PortProtocol as ApiProtocol;
 use skep_net::PortProtocol;
 
-/// The protocol as the swarm has it.
+/// Converts a protocol to the swarm's type.
 pub(crate) fn to_api_protocol(protocol: PortProtocol) -> ApiProtocol {
     match protocol {
         PortProtocol::Tcp => ApiProtocol::Tcp,
@@ -12,7 +12,7 @@ pub(crate) fn to_api_protocol(protocol: PortProtocol) -> ApiProtocol {
     }
 }
 
-/// The protocol as `net` has it.
+/// Converts a protocol to the `net` crate's type.
 pub(crate) fn to_net_protocol(protocol: ApiProtocol) -> PortProtocol {
     match protocol {
         ApiProtocol::Tcp => PortProtocol::Tcp,

@@ -11,7 +11,7 @@ use skep_image::Digest;
 use crate::error::{Error, Result};
 
 const CHECKSUMS: &str = "SHA256SUMS";
-/// Far above the size of a release, and what a damaged archive can make this process allocate.
+/// Far above the size of a release; limits the memory that a corrupt archive can make this process allocate.
 pub(crate) const BINARY_BYTES_MAX: u64 = 512 << 20;
 
 /// The tarballs of one version.

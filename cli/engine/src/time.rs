@@ -11,7 +11,7 @@ pub fn timestamp(nanoseconds: i64) -> Option<Timestamp> {
     (nanoseconds != 0).then(|| Timestamp::from_nanosecond(nanoseconds.into()).ok()).flatten()
 }
 
-/// As docker's JSON has it: nanoseconds, in UTC; never is the year 1.
+/// Formats a time as in Docker's JSON: UTC with nanoseconds. An unset time is year 1.
 pub fn rfc3339(time: Option<Timestamp>) -> String {
     match time {
         Some(time) => format!("{time:.9}"),
@@ -22,7 +22,7 @@ pub fn rfc3339(time: Option<Timestamp>) -> String {
 /// Parses a date, seconds since 1970, or a duration before now.
 ///
 /// # Errors
-/// It is none of these; in docker's words.
+/// The value has none of these formats; the message is Docker's.
 pub fn parse_time_arg(text: &str, now: Timestamp) -> Result<Timestamp> {
     let invalid =
         || Error::bad_argument(format!("invalid value for \"since\": {text:?} is neither a time nor a duration"));
@@ -48,8 +48,9 @@ pub fn moment(text: &str, now: Timestamp) -> Result<Timestamp> {
     parse_time_arg(text, now)
 }
 
-/// Seconds as nanoseconds. Clients name the moment of a line that they have by all of its nine digits.
-/// For the whole log, Telegraf and Dozzle name Go's zero time: seconds below 0, from which the fraction counts forwards.
+/// Parses Unix seconds to nanoseconds. Clients identify a line that they already have by all nine fractional digits.
+/// For the whole log, Telegraf and Dozzle send Go's zero time: negative seconds, from which the fraction counts
+/// forwards.
 fn parse_unix_time(text: &str) -> Option<i128> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());

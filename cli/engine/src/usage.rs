@@ -28,7 +28,7 @@ impl Kind {
     /// Every kind.
     pub const ALL: [Self; 4] = [Self::Image, Self::Container, Self::Volume, Self::BuildCache];
 
-    /// The kind with docker's word for it.
+    /// Parses Docker's name for a kind.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -52,7 +52,7 @@ impl Kind {
         }
     }
 
-    /// What those of this kind take together.
+    /// The total disk usage of this kind.
     pub fn totals(self, usage: &DiskUsage) -> Totals {
         match self {
             Self::Image => image_totals(usage),
@@ -78,7 +78,7 @@ pub struct Totals {
     pub total: usize,
     /// The bytes that removing the unused ones would free.
     pub reclaimable: i64,
-    /// What all of them take.
+    /// Their total size.
     #[serde(rename = "TotalSize")]
     pub size: i64,
 }
@@ -130,7 +130,7 @@ fn volume_totals(usage: &DiskUsage) -> Totals {
 }
 
 impl Engine {
-    /// What each thing of these kinds takes of the disk.
+    /// The disk usage of each object of these kinds.
     ///
     /// # Errors
     /// One of them cannot be read.

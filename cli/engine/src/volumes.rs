@@ -28,7 +28,7 @@ pub struct PruneVolumes {
 pub struct PrunedVolumes {
     /// Names.
     pub volumes_deleted: Vec<String>,
-    /// Bytes that are free again.
+    /// Bytes reclaimed.
     pub space_reclaimed: u64,
 }
 
@@ -50,10 +50,10 @@ impl PruneVolumes {
 }
 
 impl Engine {
-    /// Makes a volume, or finds the one there is.
+    /// Creates a volume, or returns the existing one.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a name that is none, [`crate::ErrorKind::NotFound`] for a driver.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid name, [`crate::ErrorKind::NotFound`] for an unknown driver.
     pub fn create_volume(&self, request: &docker::CreateRequest) -> Result<docker::Volume> {
         validate_volume_driver(request.driver.as_deref().unwrap_or_default()).map_err(Error::not_found)?;
         reject_unknown_fields(&request.other)?;
@@ -98,7 +98,7 @@ impl Engine {
         Ok(docker::List { volumes, warnings: None })
     }
 
-    /// Volumes, by name, with how much is in each and how many of all `containers` use it.
+    /// Lists volumes by name, each with its size and the number of `containers` that use it.
     ///
     /// # Errors
     /// They cannot be read.
@@ -117,7 +117,7 @@ impl Engine {
         Ok(self.runtime()?.volumes().list()?.iter().map(usage).collect())
     }
 
-    /// Removes a volume; with `force` one that is not there is no error.
+    /// Removes a volume; with `force`, a missing one is not an error.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::InUse`].

@@ -170,7 +170,7 @@ fn print_details(nodes: &[(&str, &DiskUsage)], leading: &[Column]) -> Result<()>
     print_table(columns, caches)
 }
 
-/// All of it as one object, for a template.
+/// All disk usage as one object, for a template.
 fn verbose_json(usage: &DiskUsage) -> Value {
     let [images, containers, volumes] = detail_rows_by_kind(usage, true)
         .map(|rows| rows.into_iter().map(output::strip_template_method_field).collect::<Vec<_>>());

@@ -75,7 +75,7 @@ fn info_json(info: &docker::Info) -> Result<Value> {
     Ok(facts)
 }
 
-/// The fields that are named first, the others after them.
+/// Orders the listed fields first, then the others.
 fn order_fields(object: Value, order: &[&str]) -> Value {
     let Value::Object(mut fields) = object else { return object };
     let first: Vec<_> = order.iter().filter_map(|name| fields.shift_remove_entry(*name)).collect();

@@ -14,8 +14,8 @@ pub(crate) fn format_time_ago(then: Timestamp, now: Timestamp) -> String {
     format!("{} ago", duration(now.as_second() - then.as_second()))
 }
 
-/// The time zone of `TZ`, or of this machine. The latter is read from where localtime(5) has it: to find its name, too, some
-/// twenty directories would be listed.
+/// The time zone of `TZ`, or else the host's. The host's is read directly from localtime(5): finding its name too would
+/// list some twenty directories.
 pub(crate) fn local_time_zone() -> TimeZone {
     static ZONE: OnceLock<TimeZone> = OnceLock::new();
     if std::env::var_os("TZ").is_some() {
@@ -35,7 +35,7 @@ pub(crate) fn format_io_pair(first: u64, second: u64) -> String {
     format!("{} / {}", size(first as f64, 3), size(second as f64, 3))
 }
 
-/// A text in quotes as Go's `strconv.Quote` has it: nothing in it can act on a terminal.
+/// Quotes a string like Go's `strconv.Quote`, so that it cannot control a terminal.
 pub(crate) fn quote_like_go(text: &str) -> String {
     let mut quoted = String::from("\"");
     for character in text.chars() {

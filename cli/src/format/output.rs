@@ -9,7 +9,7 @@ use super::table;
 /// A column of a list: its header and the field that fills it.
 pub(crate) type Column = (&'static str, &'static str);
 
-/// The field of a row that a column of the default table shows and no template knows.
+/// A row field that the default table shows but templates cannot access.
 const TABLE_ONLY: &str = "IDAndSelf";
 
 /// A list: columns shown by default, and rows as JSON objects of strings.

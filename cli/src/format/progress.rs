@@ -17,7 +17,7 @@ pub(crate) struct PullProgress {
 #[derive(Default)]
 struct Layer {
     bar: Option<ProgressBar>,
-    /// The last plain line, so that none comes twice.
+    /// The last plain line printed, to suppress duplicates.
     said: String,
 }
 

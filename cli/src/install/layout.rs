@@ -169,7 +169,7 @@ impl Layout {
         Ok(entries)
     }
 
-    /// A file with this content stays, so that a repeated installation asks for no restart.
+    /// Leaves an identical file untouched, so that reinstalling does not call for a restart.
     fn write_file_if_changed(&self, path: &Path, content: &[u8], mode: u32, durability: Durability) -> Result<()> {
         let path = self.path_under_root(path);
         if fs::read(&path).is_ok_and(|old| old == content) {

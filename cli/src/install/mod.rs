@@ -17,7 +17,7 @@ mod tool;
 /// The directory of the operator's settings and of the record of the installation.
 pub(crate) const SETTINGS_DIRECTORY: &str = "/etc/skep";
 
-/// Reports a step without which skep still works in part, so that it does not fail a package's installation.
+/// Only warns if a non-essential step fails, so that a package's installation still succeeds.
 pub(crate) fn warn_if_step_failed(action: &str, outcome: anyhow::Result<()>) {
     if let Err(error) = outcome {
         eprintln!("WARNING: cannot {action}: {}", crate::failure::format_error_chain(&error));

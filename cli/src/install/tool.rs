@@ -32,7 +32,7 @@ impl Tool {
         Ok(stdout.trim().to_owned())
     }
 
-    /// For questions that it answers by its exit code.
+    /// Runs the tool and returns whether it exited successfully.
     pub(super) fn exits_successfully(&self, arguments: &[&str]) -> bool {
         self.run_and_capture_output(arguments).is_ok_and(|output| output.status.success())
     }

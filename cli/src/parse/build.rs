@@ -70,7 +70,7 @@ pub(crate) fn parse_cache_locations(text: &str) -> Result<Vec<BuildPlace>, Strin
     }
 }
 
-/// Like `cache`, for buildah, which keeps caches in repositories with one tag per step.
+/// Like `parse_cache_locations`, for buildah, which keeps caches in repositories with one tag per step.
 pub(crate) fn parse_cache_repositories(text: &str) -> Result<Vec<String>, String> {
     let repository = |place: BuildPlace| {
         let name = place.attributes.get("ref").filter(|_| place.kind == "registry");

@@ -10,7 +10,7 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
-    /// Whether one asks for the label that the other one excludes.
+    /// Whether one filter requires a label that the other excludes.
     pub(crate) fn contradicts(&self, other: &Self) -> bool {
         let keys = [self.key.as_str(), other.key.as_str()];
         self.value == other.value && (keys == ["label", "label!"] || keys == ["label!", "label"])

@@ -95,9 +95,9 @@ struct Console {
     screen: Sink,
     /// Input that the process has not read yet.
     typed: Vec<u8>,
-    /// The program may still print.
+    /// The process may still produce output.
     prints: bool,
-    /// Something may still be typed.
+    /// The user's input is still open.
     reads: bool,
 }
 

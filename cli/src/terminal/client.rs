@@ -38,7 +38,7 @@ pub(crate) struct Options {
 pub(crate) enum Forward {
     /// Always.
     Always,
-    /// Unless its terminal is raw: a window that is closed ends the client, not a container that ran before.
+    /// Unless the terminal is raw: closing the window ends the client, not a container that was already running.
     UnlessRaw,
     /// Never.
     Never,

@@ -15,7 +15,7 @@ pub(crate) enum Key {
     Enter,
     Escape,
     Tab,
-    /// Together with Shift.
+    /// Shift-Tab.
     BackTab,
     Backspace,
     Up,
@@ -73,7 +73,7 @@ fn decode_key(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
     Some((key, 1))
 }
 
-/// What follows an escape.
+/// Decodes the bytes after an escape byte.
 fn decode_escape_sequence(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
     match bytes.split_first()? {
         (b'[', rest) => {

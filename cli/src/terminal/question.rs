@@ -38,7 +38,7 @@ pub(crate) fn prompt_for_line(question: &str, is_secret: bool) -> io::Result<Str
     }
 }
 
-/// Without a buffer, which would keep what is typed ahead for a later question.
+/// Reads unbuffered, because a buffer would swallow input typed ahead for a later prompt.
 fn read_line(terminal: impl AsFd) -> io::Result<String> {
     let mut line = vec![0; LINE_BYTES_MAX];
     let length = rustix::io::read(terminal, line.as_mut_slice())?;

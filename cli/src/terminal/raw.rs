@@ -23,7 +23,7 @@ impl RawTerminal {
         Ok(Some(terminal))
     }
 
-    /// Raw (again).
+    /// Enters or re-enters raw mode.
     pub(super) fn make_raw(&self) -> io::Result<()> {
         let mut raw = self.before.clone();
         raw.make_raw();

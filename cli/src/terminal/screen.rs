@@ -36,7 +36,7 @@ const READ_SIZE: usize = 1024;
 /// Maximum bytes kept of a child's stderr.
 const STDERR_BYTES_MAX: u64 = 4096;
 
-/// What comes from the user.
+/// A user input event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InputEvent {
     /// A key.
@@ -69,7 +69,7 @@ impl Screen {
     /// Takes the terminal of the standard input and output.
     ///
     /// # Errors
-    /// There is none.
+    /// There is no terminal.
     pub(crate) fn open(signals: Arc<Signals>, is_coloured: bool) -> io::Result<Self> {
         let sink = Sink::new(io::stdout().as_fd())?;
         let raw = Arc::new(RawTerminal::enter_raw_mode(io::stdin().as_fd())?.ok_or(io::ErrorKind::NotConnected)?);

@@ -55,7 +55,7 @@ impl Sink {
         self.waiting.len()
     }
 
-    /// The descriptor to wait for, if anything waits.
+    /// The descriptor to poll, if output is pending.
     pub(super) fn fd_awaiting_writability(&self) -> Option<BorrowedFd<'_>> {
         (!self.waiting.is_empty()).then_some(match &self.way {
             WriteMode::Reopened(file) | WriteMode::Plain(file) => file.as_fd(),

@@ -13,9 +13,9 @@ use crate::model::{
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("assignment update is out of sequence: it applies to set {expected}, but this node has set {present}")]
 pub(crate) struct OutOfSequence {
-    /// What the message applies to.
+    /// The assignment set that the update applies to.
     pub expected: String,
-    /// What this node has.
+    /// The assignment set that this node has.
     pub present: String,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct Assigned {
 }
 
 impl Assigned {
-    /// The set as remembered on disk.
+    /// Restores the set that was stored on disk.
     pub(crate) fn from_stored(tasks: Vec<Task>, tables: NetworkTables) -> Self {
         let tasks = tasks.into_iter().map(|task| Assignment::Task(Arc::new(task)));
         let all = tasks.chain(tables.networks.into_iter().map(|network| Assignment::Network(Arc::new(network))));
@@ -40,7 +40,7 @@ impl Assigned {
         Self { set, endpoints: tables.endpoints, services: tables.services, ..Self::default() }
     }
 
-    /// Applies what the leader sent.
+    /// Applies an assignment batch from the leader.
     ///
     /// # Errors
     /// If it is an incremental update for a different set than the current one.

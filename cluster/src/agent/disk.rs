@@ -27,7 +27,8 @@ use crate::timing::Timing;
 
 /// Writes that keep failing for this many milliseconds (before scaling) are reported to the leader.
 const WRITE_FAILURE_MS: u64 = 10_000;
-/// So is a write that hangs for this many. It is longer because a disk is also slow while an image is unpacked.
+/// A write that hangs for this many milliseconds is reported too. The limit is longer because a disk is also slow while
+/// an image is unpacked.
 const WRITE_HANG_MS: u64 = 60_000;
 /// Roughly the space needed to create a container.
 const PROBE_BYTES: usize = 64 << 10;
@@ -44,7 +45,7 @@ pub(super) struct WorkerStateDir {
     writer: Option<JoinHandle<()>>,
 }
 
-/// The newest content of each file that is yet to be written; so it never holds more than there are files.
+/// The latest pending content of each file, so the queue holds at most one entry per file.
 #[derive(Debug, Default)]
 struct Queue {
     state: Mutex<State>,
@@ -66,7 +67,7 @@ struct State {
     noticed: Option<Instant>,
 }
 
-/// What is to be in a file.
+/// The content to write to a file.
 #[derive(Debug)]
 enum Content {
     Bytes(Vec<u8>),
@@ -179,7 +180,7 @@ impl WorkerStateDir {
         self.queue.lock().is_doubted = true;
     }
 
-    /// All remembered tasks. A file that cannot be read is dropped: the managers know the task too.
+    /// All stored tasks. An unreadable file is dropped: the managers know the task too.
     ///
     /// # Errors
     /// If the directory cannot be read, or an unreadable file cannot be removed.
@@ -206,7 +207,7 @@ impl WorkerStateDir {
         Ok(tasks)
     }
 
-    /// The remembered tables, if there are any.
+    /// The stored network tables, if any.
     ///
     /// # Errors
     /// If the file is there and cannot be read.

@@ -138,7 +138,7 @@ impl Agent {
         Self { config }
     }
 
-    /// Works until `stop`. Containers go on; the next agent takes them over. Fails if its directory is unusable.
+    /// Runs until `stop`. Containers keep running, and the next agent adopts them. Fails if its directory is unusable.
     ///
     /// # Errors
     /// If the worker's directory cannot be used.

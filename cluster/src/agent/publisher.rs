@@ -34,7 +34,7 @@ struct Publisher {
     managers: Arc<dyn ManagerLink>,
     executor: Arc<dyn Executor>,
     tasks: LocalTasks,
-    /// Every tunnel has a receiver.
+    /// Each open tunnel holds a receiver.
     tunnels: watch::Sender<()>,
     node_id: NodeId,
     clock: Arc<dyn Clock>,

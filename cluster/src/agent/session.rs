@@ -54,7 +54,7 @@ const REPORT_MAX: usize = 200;
 /// Why a session ended.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SessionError {
-    /// There is no way to a manager.
+    /// No manager is reachable.
     #[error(transparent)]
     Connect(#[from] super::ConnectError),
     /// A manager refused, or the connection broke.
@@ -66,13 +66,13 @@ pub(super) enum SessionError {
     /// The stream ended.
     #[error("the manager ended the session")]
     Ended,
-    /// Increments were lost.
+    /// Incremental assignment updates were lost.
     #[error(transparent)]
     OutOfSequence(#[from] super::assigned::OutOfSequence),
     /// The node description differs from the registered one: register again.
     #[error("the node's description has changed")]
     Described,
-    /// Another manager is to pass the session on.
+    /// Another manager should relay the session.
     #[error("another manager serves this node now")]
     Moves,
 }
@@ -110,7 +110,7 @@ async fn call_with_timeout_ms<T>(
     }
 }
 
-/// Runs until something fails. `registered` is called once the leader has taken the node in.
+/// Runs until something fails. `registered` is called once the leader has registered the node.
 pub(super) async fn run_leader_session(
     config: &AgentConfig,
     worker: &mut Worker,

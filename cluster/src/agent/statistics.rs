@@ -30,7 +30,7 @@ pub(super) async fn sample_service_usage_periodically(
     }
 }
 
-/// Adds up what containers have used, so that a service's part does not shrink when one of them goes.
+/// Accumulates container usage, so that a service's totals do not drop when a container is removed.
 #[derive(Debug, Default)]
 struct UsageTotals {
     /// `None` before the first sample.
@@ -39,7 +39,7 @@ struct UsageTotals {
 }
 
 impl UsageTotals {
-    /// What the services use, by name, with what was found of their containers now.
+    /// Adds the latest container samples and returns the usage by service name.
     fn add_sample(&mut self, found: &[(Arc<Task>, Usage)]) -> BTreeMap<String, ServiceUsage> {
         let last = self.last.take();
         let mut services: BTreeMap<String, ServiceUsage> = BTreeMap::new();

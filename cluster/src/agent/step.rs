@@ -3,36 +3,36 @@
 use crate::executor::ContainerObservation;
 use crate::model::{ContainerStatus, PortStatus, Task, TaskState, TaskStatus};
 
-/// One step.
+/// The next action for a task.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Action {
     /// The task has reached a new state.
     Advance(TaskStatus),
-    /// Get image and container.
+    /// Pull the image and create the container.
     Prepare,
     /// Start the container.
     Start,
     /// Run the service's `post_start` hooks in the container.
     PostStart,
-    /// Stop the container, then look again; `drain` when it may have connections.
+    /// Stop the container, then observe it again; `drain` if it may have connections.
     Stop {
-        /// It served until now.
+        /// The task was serving traffic until now.
         drain: bool,
     },
-    /// Stop it because it is unhealthy, then it has FAILED.
+    /// Stop the unhealthy container, then mark the task FAILED.
     StopUnhealthy,
-    /// Nothing until the container or the assignment changes.
+    /// Wait until the container or the assignment changes.
     Wait,
-    /// Nothing until this node carries the task's networks.
+    /// Wait until the task's networks are set up on this node.
     WaitNetwork,
-    /// It is over.
+    /// The task is finished.
     Done,
 }
 
 /// The status message of a running task whose container is paused.
 const PAUSED: &str = "paused";
 
-/// Decides the next step of `task` (its status: what this node reached).
+/// Decides the next action for `task`, whose status is the one reached on this node.
 pub(crate) fn decide_next_action(
     task: &Task,
     observed: &ContainerObservation,
@@ -96,7 +96,7 @@ pub(crate) fn decide_next_action(
     }
 }
 
-/// The end of a container that ended by itself.
+/// The action for a container that exited on its own.
 fn action_after_container_exit(task: &Task, observed: &ContainerObservation, now_ns: i64) -> Action {
     let code = observed.container.exit_code;
     let (state, message, err) = match (&observed.error, code) {
@@ -108,7 +108,7 @@ fn action_after_container_exit(task: &Task, observed: &ContainerObservation, now
     advanced_task_status(task, observed, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
 }
 
-/// The status in a later state, with what is seen of the container; `None` if the state would not be later.
+/// The status advanced to a later state, with the observed container details; `None` if the state is not later.
 pub(crate) fn advanced_task_status(
     task: &Task,
     observed: &ContainerObservation,

@@ -29,13 +29,13 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 /// Longest time between two polls of a container, in case a change notification is missed.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// An unhealthy task is stopped even if no manager takes the report that it will be.
+/// An unhealthy task is stopped after this timeout even if no manager acknowledges that it is draining.
 const DRAIN_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A shim that does not answer must not keep its task from being stopped.
 const LEASE_UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An executor that claims a change which cannot be seen must not make this a busy loop.
+/// Prevents a busy loop if the executor signals a change that cannot be observed.
 const BUSY_LOOP_DELAY: Duration = Duration::from_millis(10);
 
 /// Status error of a single-instance task that was stopped because its lease expired.
@@ -44,12 +44,12 @@ const LEASE_EXPIRED_MESSAGE: &str = "stopped: no manager was reachable, and anot
 /// Status error of a task whose `post_start` hooks are still running. They have no timeout.
 const HOOKS_PENDING_MESSAGE: &str = "its post_start hooks have not ended yet";
 
-/// What the managers want of a task.
+/// The desired state of a task, as set by the managers.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum DesiredTask {
     /// As assigned.
     Assigned(Arc<Task>),
-    /// No longer assigned: its container goes.
+    /// No longer assigned: its container must be removed.
     Removed,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Shared {
     pub reporter: Reporter,
     /// Networks that are ready.
     pub carried: watch::Receiver<DataPlaneStatus>,
-    /// Secrets and configs that are here.
+    /// The secrets and configs received by this node.
     pub blobs: watch::Receiver<SecretCache>,
     /// Tracks when a task stops receiving new connections.
     pub drains: TaskDrainer,
@@ -77,12 +77,12 @@ pub(super) struct TaskManager {
     wanted: watch::Receiver<DesiredTask>,
     controller: Arc<dyn Controller>,
     shared: Arc<Shared>,
-    /// Secrets and configs that are here.
+    /// The secrets and configs received by this node.
     blobs: watch::Receiver<SecretCache>,
-    /// The versions that the running container has of them; `None` where that is not known.
+    /// The secret and config versions in the running container; `None` if unknown.
     given: Option<Vec<u64>>,
     retry: Duration,
-    /// This agent has had its container started.
+    /// This agent started the task's container.
     was_started: bool,
     /// The container's updatable settings match the assignment.
     adjusted: bool,
@@ -100,7 +100,7 @@ pub(super) struct TaskManager {
 }
 
 impl TaskManager {
-    /// For `task`, of which the status is what this node reached before, or what the managers know.
+    /// Creates the manager for `task`, whose status is the one this node reached earlier or the one the managers know.
     pub(super) fn new(
         task: Task,
         wanted: watch::Receiver<DesiredTask>,
@@ -246,7 +246,7 @@ impl TaskManager {
         }
     }
 
-    /// How long it may run while no leader answers; `None`: for ever.
+    /// How long the task may run without a response from a leader; `None` means no limit.
     fn remaining_lease_time(&self) -> Option<Duration> {
         self.task.spec.single.then(|| self.shared.lease.time_until_expiry())
     }
@@ -315,7 +315,7 @@ impl TaskManager {
         }
     }
 
-    /// Goes on to a later state, with what is seen of the container.
+    /// Advances the task to a later state, with the observed container details.
     fn advance_task_state(&mut self, seen: &ContainerObservation, state: TaskState, message: &str, err: String) {
         if let Some(status) = advanced_task_status(&self.task, seen, state, message, err, self.shared.clock.now_ns()) {
             self.set_status(status);
@@ -337,7 +337,7 @@ impl TaskManager {
         self.shared.reporter.queue_task_status(&self.task.id, status);
     }
 
-    /// A pull may last: it is given up when the task is no longer wanted.
+    /// A pull can be slow, so it is cancelled if the task should no longer run.
     async fn prepare_image_and_container(&mut self, observed: &ContainerObservation) -> bool {
         let found = self.blobs.borrow_and_update().registry_credentials_for(&self.task.spec.container);
         let registry_auth = match found {
@@ -358,7 +358,7 @@ impl TaskManager {
         self.handle_executor_result(outcome, observed).await
     }
 
-    /// The container is handed its secrets and configs, which are nowhere but in the memory of this node.
+    /// Passes the container its secrets and configs, which this node holds only in memory.
     async fn start_container(&mut self, observed: &ContainerObservation) -> bool {
         let found = self.blobs.borrow_and_update().mounted_by_container(&self.task.spec.container);
         let blobs = match found {
@@ -374,7 +374,7 @@ impl TaskManager {
         self.handle_executor_result(outcome, observed).await
     }
 
-    /// The task has failed where one of its hooks has. They are given up when it is no longer wanted, or may run no longer.
+    /// A failed hook fails the task. Hooks are cancelled if the task should no longer run, or is no longer allowed to.
     async fn run_post_start_hooks(&mut self, observed: &ContainerObservation) -> bool {
         let controller = self.controller.clone();
         let span = tracing::info_span!(target: TRACED, "post_start", error = Empty);
@@ -419,12 +419,12 @@ impl TaskManager {
         }
     }
 
-    /// Whether it finds secrets or configs as files, which may change while it runs.
+    /// Whether the task mounts secrets or configs, which may change while it runs.
     fn mounts_secrets_or_configs(&self) -> bool {
         blob_references(&self.task.spec.container).next().is_some()
     }
 
-    /// Hands the running container what is new of its secrets and configs, where its service wants that.
+    /// Updates the running container's secrets and configs, if its service requests that.
     async fn refresh_secrets(&mut self) -> Result<(), ExecutorError> {
         if !self.mounts_secrets_or_configs() {
             return Ok(());
@@ -450,7 +450,7 @@ impl TaskManager {
         Ok(())
     }
 
-    /// Goes on after success, ends the task after a fatal failure, and tries again after another.
+    /// Continues on success, ends the task on a fatal error, and retries on any other.
     async fn handle_executor_result(
         &mut self,
         outcome: Result<(), ExecutorError>,
@@ -571,7 +571,7 @@ impl TaskManager {
         self.shared.drains.wait_until_unrouted(&self.task.id).await;
     }
 
-    /// New connections go elsewhere first, then those that it has may end.
+    /// Stops routing new connections to the task, then lets existing ones finish.
     async fn drain_connections(&self) {
         if self.has_host_ports()
             && let Err(error) = self.controller.close_ports().await

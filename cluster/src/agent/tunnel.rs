@@ -21,7 +21,7 @@ use crate::tunnel::{self, SEND_QUEUE_DEPTH, tunnel_message};
 /// How long a process has to read the remaining input of a disconnected client.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Opens what a tunnel leads to. `container` is `None` if the task is not here.
+/// Opens a tunnel's target. `container` is `None` if the task is not on this node.
 ///
 /// # Errors
 /// It cannot be opened, or is not known to this release.

@@ -31,7 +31,7 @@ pub(crate) struct LocalTasks(Arc<Mutex<Local>>);
 #[derive(Debug, Default)]
 struct Local {
     assigned: BTreeMap<TaskId, Arc<Task>>,
-    /// No longer assigned, and yet to be removed by their managers.
+    /// Tasks that are no longer assigned, and that their task managers have yet to remove.
     leaving: BTreeSet<TaskId>,
 }
 
@@ -71,7 +71,7 @@ struct Managed {
     task: AbortHandle,
 }
 
-/// The node's work. Stopping it leaves the containers.
+/// Runs the node's tasks. Stopping it leaves the containers running.
 pub(super) struct Worker {
     config: AgentConfig,
     assigned: Assigned,
@@ -79,7 +79,7 @@ pub(super) struct Worker {
     running: JoinSet<()>,
     shared: Arc<Shared>,
     network: watch::Sender<Option<network::DesiredNetwork>>,
-    /// The set of assignments that is here.
+    /// The node's current assignment set.
     set: Option<AssignmentSetId>,
     blobs: watch::Sender<SecretCache>,
     local: LocalTasks,
@@ -202,7 +202,7 @@ impl Worker {
     /// New assignments of this session.
     ///
     /// # Errors
-    /// If it is an increment on another set than the one that is here.
+    /// If it is an incremental update for a set other than the current one.
     pub(super) fn apply_assignment_batch(&mut self, session_id: &str, batch: Batch) -> Result<(), OutOfSequence> {
         let complete = batch.complete;
         let set = AssignmentSetId { session_id: session_id.to_owned(), name: batch.results_in.clone() };
@@ -303,7 +303,7 @@ async fn remove_orphan_containers(config: AgentConfig, local: LocalTasks, stop: 
     }
 }
 
-/// Tries all of them; the error of the last that could not be removed.
+/// Tries to remove every orphan container, and returns the last error.
 async fn try_remove_orphan_containers(executor: &dyn Executor, local: &LocalTasks) -> Result<(), ExecutorError> {
     let mut outcome = Ok(());
     for id in executor.present_tasks().await? {

@@ -18,7 +18,7 @@ use crate::store::{NodeGroup, ServiceGroup, View};
 #[derive(Debug)]
 pub(crate) struct AddressSpaces {
     view: View,
-    /// Those of the view, some perhaps allocated just now.
+    /// The view's networks, including any that were just allocated.
     networks: BTreeMap<NetworkId, Arc<Network>>,
     read: BTreeMap<NetworkId, AddressSpace>,
 }
@@ -29,9 +29,9 @@ pub(crate) struct AddressCache(BTreeMap<NetworkId, AddressSpace>);
 
 #[derive(Debug)]
 struct AddressSpace {
-    /// Addresses are given out of the first that has any left.
+    /// Addresses are allocated from the first subnet that has any free.
     parts: Vec<SubnetPool>,
-    /// Tasks that have an address, and whose node may have to get one yet.
+    /// The number of tasks that have an address and whose node may still need one.
     unplaced: usize,
     /// Nodes that may get tasks and have no address.
     bare_nodes: usize,
@@ -46,9 +46,9 @@ struct SubnetPool {
     used: BTreeSet<u32>,
     /// Addresses requested by standalone containers: others get them last.
     asked: BTreeSet<u32>,
-    /// Free ones between `first` and `last`.
+    /// The number of free addresses between `first` and `last`.
     left: usize,
-    /// Given most recently.
+    /// The most recently allocated address.
     cursor: u32,
     cursor_time: i64,
 }
@@ -59,18 +59,18 @@ fn is_task_awaiting_node(task: &Task) -> bool {
     task.state() == TaskState::Pending && task.node_id.is_empty()
 }
 
-/// The address without prefix length, if it is one.
+/// Parses an address, dropping its prefix length; `None` if it is invalid.
 pub(crate) fn parse_address_without_prefix(address: &str) -> Option<Ipv4Addr> {
     address.split('/').next()?.parse().ok()
 }
 
 impl AddressSpaces {
-    /// Those of `view`; `networks` are the networks of the view, some perhaps allocated just now.
+    /// The address spaces of `view`; `networks` are its networks, including any that were just allocated.
     pub(crate) fn new(view: &View, networks: BTreeMap<NetworkId, Arc<Network>>) -> Self {
         Self { view: view.clone(), networks, read: BTreeMap::new() }
     }
 
-    /// Exchanges the spaces that were read with those of the cache.
+    /// Swaps the loaded address spaces with the cache's.
     pub(super) fn swap_with_cache(&mut self, cache: &mut AddressCache) {
         std::mem::swap(&mut self.read, &mut cache.0);
     }
@@ -84,12 +84,12 @@ impl AddressSpaces {
                 .is_some_and(|network| network.ipam.iter().any(|ipam| subnet_of(ipam).is_some()))
     }
 
-    /// Whether each node gives out addresses of its own there: the swarm's are empty.
+    /// Whether each node allocates its own addresses on the network; the swarm's addresses for it are empty.
     pub(crate) fn is_node_local(&self, network: &str) -> bool {
         self.networks.get(network).is_some_and(|network| !network.is_overlay())
     }
 
-    /// With all uses that are committed, and those of this call.
+    /// Loads an address space with all committed allocations and those of this call.
     fn load_address_space(&mut self, network: &str) -> Option<&mut AddressSpace> {
         if !self.read.contains_key(network) {
             let network = self.networks.get(network)?;
@@ -98,8 +98,7 @@ impl AddressSpaces {
         self.read.get_mut(network)
     }
 
-    /// Takes the next free address for a service or a single container, with prefix length; the error tells the user
-    /// what is missing.
+    /// Allocates the next free address, with prefix length, for a service or standalone container.
     ///
     /// # Errors
     /// A user-facing message, if there is no such network or it is full.
@@ -115,7 +114,7 @@ impl AddressSpaces {
         self.allocate_for_unscheduled_task(network, |space| (space.unplaced + 1).min(space.bare_nodes))
     }
 
-    /// Takes the next free address for a task that goes to the node where the one before it has given one up.
+    /// Allocates the next free address for a task that goes to the node where its predecessor released one.
     ///
     /// # Errors
     /// As [`AddressSpaces::allocate_address`].
@@ -124,7 +123,8 @@ impl AddressSpaces {
         self.allocate_for_unscheduled_task(network, |_| usize::from(is_bare))
     }
 
-    /// Whether there are nodes without an address, and too few for so many more tasks if they went there.
+    /// Whether some nodes have no address, and too few are free for `tasks` more tasks if they were placed on those
+    /// nodes.
     pub(crate) fn is_low_on_addresses(&mut self, network: &str, tasks: usize) -> bool {
         let Some(space) = self.load_address_space(network) else { return false };
         space.bare_nodes > 0 && space.free_address_count() < tasks + (space.unplaced + tasks).min(space.bare_nodes)
@@ -142,7 +142,7 @@ impl AddressSpaces {
         Ok(taken)
     }
 
-    /// Takes the next free address for a node's load balancer: what the others left for it.
+    /// Allocates the next free address for a node's load balancer, from the reserve that other allocations leave.
     ///
     /// # Errors
     /// As [`AddressSpaces::allocate_address`].
@@ -154,7 +154,7 @@ impl AddressSpaces {
         Ok(taken)
     }
 
-    /// The next free address, if so many others are left besides.
+    /// Allocates the next free address, provided that the given reserve stays free.
     fn allocate_address_leaving_reserve(
         &mut self,
         network: &str,
@@ -178,7 +178,7 @@ impl AddressSpaces {
         ))
     }
 
-    /// Takes a certain address.
+    /// Allocates a specific address.
     ///
     /// # Errors
     /// A user-facing message, if the address is outside the network or in use.
@@ -205,7 +205,7 @@ impl AddressSpaces {
         Ok(format!("{wanted}/{}", part.subnet.prefix_len()))
     }
 
-    /// The same for a service, which may also have the auxiliary address that bears its name.
+    /// Allocates a specific address for a service, which may also use the auxiliary address reserved under its name.
     ///
     /// # Errors
     /// As [`AddressSpaces::allocate_requested_address`].
@@ -236,7 +236,7 @@ impl AddressSpaces {
         }
     }
 
-    /// Gives a task's address back that was taken just now.
+    /// Releases a task address that was just allocated.
     pub(crate) fn free_task_address(&mut self, network: &str, address: &str) {
         self.release_uncommitted_address(network, address);
         if let Some(space) = self.load_address_space(network) {
@@ -254,7 +254,7 @@ fn subnet_of(ipam: &IpamConfig) -> Option<Ipv4Net> {
 }
 
 impl AddressSpace {
-    /// The network's space with all uses in `view`.
+    /// The network's address space with all allocations in `view`.
     fn from_committed_state(view: &View, network: &Network) -> Option<Self> {
         let parts: Vec<SubnetPool> = network.ipam.iter().filter_map(SubnetPool::new).collect();
         (!parts.is_empty()).then_some(())?;

@@ -12,10 +12,10 @@ use crate::store::{View, ViewChanges, update};
 /// Tracks the services that need another allocation pass; the others are fully allocated.
 #[derive(Debug, Default)]
 pub(super) struct EndpointAllocator {
-    /// Where something was given or missing last time.
+    /// Services whose allocation changed or failed in the last pass.
     open: BTreeSet<ServiceId>,
     ingress: Option<NetworkId>,
-    /// What was found of those that were looked at this time.
+    /// The results for the services examined in this pass.
     found: BTreeMap<ServiceId, Result<Endpoint, String>>,
 }
 
@@ -75,7 +75,7 @@ impl EndpointAllocator {
         live_services(view).filter(is_concerned).collect()
     }
 
-    /// What a service has, or why it has not all that it needs; `None` if it is to go.
+    /// A service's endpoint or allocation error; `None` if it is being deleted.
     pub(super) fn service_endpoint_or_error(&self, view: &View, id: &ServiceId) -> Option<Result<Endpoint, String>> {
         let committed = || view.services().get(id).filter(|service| !service.pending_delete)?.endpoint.clone().map(Ok);
         self.found.get(id).cloned().or_else(committed)
@@ -92,7 +92,7 @@ fn services_holding_ports<'a>(view: &'a View, asking: &[&Service]) -> impl Itera
     asks.then(|| live_services(view)).into_iter().flatten()
 }
 
-/// What one service would get now; `None` while a network of it has no subnet yet.
+/// The endpoint that a service would be allocated now; `None` while one of its networks has no subnet.
 ///
 /// # Errors
 /// A user-facing message that names what cannot be allocated.
@@ -117,7 +117,7 @@ pub(crate) fn preview_endpoint(
     endpoint.map(Some)
 }
 
-/// The networks that a service has given up, where it has an address and tasks that its update has not reached.
+/// Networks removed from a service's spec on which it still has a virtual IP and tasks that are not yet updated.
 fn networks_being_left<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a NetworkId> {
     let is_plain = |id: &NetworkId| view.networks().get(id).is_some_and(|it| !it.spec.ingress && !it.pending_delete);
     let serves = |id: &NetworkId| {

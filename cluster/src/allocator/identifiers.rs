@@ -8,7 +8,7 @@ use crate::store::{NodeGroup, View};
 
 const VNI_MIN: u32 = 4096;
 const VNI_MAX: u32 = (1 << 24) - 1;
-/// Steps become no longer than two to the power of this.
+/// The base-2 logarithm of the largest step between VNIs.
 const STEP_MAX: usize = 12;
 /// A node that reports more foreign VNIs than this shares its host with another skep node, which would take the next
 /// ones too.
@@ -30,7 +30,7 @@ fn has_user_chosen_vni(network: &Network) -> bool {
     parse_vxlan_id_option(&network.spec.driver_options) == Ok(Some(network.vni))
 }
 
-/// Gives identifiers out, one after the other, so that a freed one rests before it is used again.
+/// Allocates VNIs sequentially, so that a freed one is not reused at once.
 pub(super) struct VniAllocator<'a> {
     used: BTreeMap<u32, &'a str>,
     foreign: BTreeSet<u32>,
@@ -38,7 +38,7 @@ pub(super) struct VniAllocator<'a> {
 }
 
 impl<'a> VniAllocator<'a> {
-    /// Goes on behind what these networks have.
+    /// Resumes allocation after the VNIs of these networks.
     pub(super) fn new(networks: &'a [Arc<Network>], foreign: BTreeSet<u32>) -> Self {
         let given = || networks.iter().filter(|network| network.vni != 0);
         let last =
@@ -50,7 +50,7 @@ impl<'a> VniAllocator<'a> {
         }
     }
 
-    /// The one that the user chose for a network, or the next.
+    /// Allocates the VNI that the user chose for a network, or else the next one.
     pub(super) fn allocate_network_vni(&mut self, network: &'a Network) -> Result<u32, String> {
         let Some(chosen) = parse_vxlan_id_option(&network.spec.driver_options)? else {
             return self.allocate_next_free_vni(network);

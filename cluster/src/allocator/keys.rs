@@ -12,12 +12,13 @@ use crate::model::{Cluster, NetworkKey};
 use crate::reconciler::{Decision, IdSource};
 use crate::store::{View, update};
 
-/// ESP counts packets in 32 bits (RFC 4303, section 2.2), and a key ends with them: that is a million each second.
+/// ESP sequence numbers have 32 bits (RFC 4303, section 2.2), and a key expires when they run out. This period allows a
+/// million packets per second.
 const ROTATION_PERIOD: Duration = Duration::from_secs(3600);
 /// Number of keys retained, so that traffic from a node without a manager can be decrypted for at least two periods.
 const RETAINED_KEYS: usize = 4;
 
-/// Makes the keys that are due.
+/// Generates new network keys when they are due.
 pub(super) fn rotate_network_keys(view: &View, now_ns: i64, ids: IdSource<'_>, decision: &mut Decision) {
     let Some(cluster) = view.cluster() else { return };
     if !view.networks().values().any(|network| network.is_encrypted()) {

@@ -18,16 +18,16 @@ const SUBNET_SIZE_DEFAULT: u8 = 24;
 const INGRESS_SIZE: u8 = 16;
 /// Addresses budgeted per node: one for its load balancer, the rest for its tasks on average.
 const ADDRESSES_PER_NODE: usize = 4;
-/// No subnet that is larger than the usual one takes more of a pool than one part in two to the power of this.
+/// A subnet larger than the default takes at most `1 / 2^POOL_SHARE` of a pool.
 const POOL_SHARE: u8 = 4;
 
-/// All networks that are to stay.
+/// All networks that are not being deleted.
 pub(super) fn live_networks(view: &View) -> BTreeMap<NetworkId, Arc<Network>> {
     let networks = view.networks().values().filter(|n| !n.pending_delete || !n.ipam.is_empty());
     networks.map(|n| (n.id.clone(), n.clone())).collect()
 }
 
-/// The network of the routing mesh, if it has its subnet and is to stay.
+/// The ingress network, if it has its subnet and is not being deleted.
 pub(super) fn ingress_network(networks: &BTreeMap<NetworkId, Arc<Network>>) -> Option<NetworkId> {
     networks.values().find(|n| n.spec.ingress && !n.pending_delete && !n.ipam.is_empty()).map(|n| n.id.clone())
 }
@@ -98,14 +98,14 @@ fn choose_subnets(view: &View, network: &Network, taken: &UsedSubnets<'_>) -> Re
     checked.map_err(|error| error.to_string())
 }
 
-/// Length of the prefix within which others are likely to be neighbours of a node, behind the same router: clouds give out
-/// networks of this size.
+/// The prefix length within which hosts are likely to be behind the same router as a node: clouds allocate networks of
+/// this size.
 const NODE_VICINITY_PREFIX_LEN: u8 = 16;
 
 /// Address ranges that must not be allocated.
 #[derive(Default)]
 struct UsedSubnets<'a> {
-    /// By networks.
+    /// The subnets that networks use.
     subnets: Vec<(Ipv4Net, &'a str)>,
     /// Also the nodes' own addresses: containers on an overlay that contains one could not reach that node.
     needed: AddressRanges,
@@ -156,7 +156,7 @@ fn find_free_subnet(view: &View, taken: &UsedSubnets<'_>, ingress: bool) -> Resu
     free.ok_or_else(|| "all default address pools are used up: remove networks or give a --subnet".into())
 }
 
-/// Length of the prefix that leaves room for so many nodes.
+/// The prefix length that fits this many nodes.
 fn prefix_len_for_nodes(nodes: usize) -> u8 {
     let addresses = nodes.saturating_mul(ADDRESSES_PER_NODE).next_power_of_two();
     32_u8.saturating_sub(u8::try_from(addresses.ilog2()).unwrap_or(u8::MAX))

@@ -11,13 +11,14 @@ use crate::store::{View, ViewChanges, update};
 /// Tracks the nodes that need another allocation pass; the others have exactly the addresses that they need.
 #[derive(Debug, Default)]
 pub(super) struct NodeAddressAllocator {
-    /// Where an address was given or missing last time.
+    /// Nodes whose addresses changed or could not be allocated in the last pass.
     open: BTreeSet<NodeId>,
     everywhere: Vec<NetworkId>,
 }
 
 impl NodeAddressAllocator {
-    /// All nodes that have ever registered are on the networks that are `everywhere`; on others those with a task or a container of it.
+    /// Every node that has ever registered joins the networks in `everywhere`. It joins other networks only if it has a
+    /// task or container on them.
     pub(super) fn allocate_balancer_addresses(
         &mut self,
         view: &View,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use ipnet::Ipv4Net;
 
-/// The first of each range, and what follows its last. No two of them touch.
+/// Half-open address ranges. No two overlap or are adjacent.
 #[derive(Debug, Default, Clone)]
 pub(super) struct AddressRanges(BTreeMap<u64, u64>);
 
@@ -20,7 +20,7 @@ impl AddressRanges {
         self.0.insert(first, end);
     }
 
-    /// The first free part of the pool that has a prefix of this length, or the last one.
+    /// The pool's first, or optionally last, free subnet with this prefix length.
     pub(super) fn find_free_subnet(&self, pool: &Ipv4Net, size: u8, is_last: bool) -> Option<Ipv4Net> {
         let (first, end) = subnet_address_bounds(pool);
         let size = size.max(pool.prefix_len());
@@ -35,7 +35,7 @@ impl AddressRanges {
         Ipv4Net::new(u32::try_from(at).ok()?.into(), size).ok()
     }
 
-    /// The last range that begins there or before.
+    /// The last range that starts at or before this address.
     fn last_range_starting_by(&self, address: u64) -> Option<(u64, u64)> {
         self.0.range(..=address).next_back().map(|(first, end)| (*first, *end))
     }

@@ -15,12 +15,12 @@ type Port = (PortProtocol, u32);
 #[derive(Debug)]
 pub(crate) struct PortAllocator<'a> {
     owners: BTreeMap<Port, (ServiceId, String)>,
-    /// Those that tasks have on their own nodes, where the mesh would take their clients.
+    /// Tasks' host-mode ports, whose traffic the routing mesh would intercept.
     of_hosts: BTreeSet<Port>,
     view: &'a View,
 }
 
-/// The committed ports that are as the specification asks.
+/// The committed ports that match the specification.
 fn matching_allocated_ports(spec: &PortConfig, service: &Service) -> impl Iterator<Item = u32> {
     let ports = service.allocated_ports().iter().filter(|p| p.is_ingress() && p.published_port != 0);
     let same = move |p: &&PortConfig| {
@@ -31,7 +31,7 @@ fn matching_allocated_ports(spec: &PortConfig, service: &Service) -> impl Iterat
 }
 
 impl<'a> PortAllocator<'a> {
-    /// What `services` (without those to be deleted) hold already.
+    /// Starts with the ports that `services` already hold, ignoring services that are being deleted.
     pub(crate) fn new<'s>(view: &'a View, services: impl Iterator<Item = &'s Service>) -> Self {
         let mut ports = Self { owners: BTreeMap::new(), of_hosts: BTreeSet::new(), view };
         for service in services {
@@ -47,7 +47,7 @@ impl<'a> PortAllocator<'a> {
         ports
     }
 
-    /// The service's ports with every number filled in; or why one cannot be had.
+    /// The service's ports with all published numbers allocated, or why one is unavailable.
     ///
     /// # Errors
     /// A user-facing message, if a port is in use or none is left.

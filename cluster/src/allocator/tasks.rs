@@ -62,7 +62,8 @@ pub(super) fn allocate_new_tasks(
     }
 }
 
-/// The networks whose addresses may not do for these tasks and the balancers of the nodes that they would be spread over.
+/// The networks that may have too few addresses for these tasks and the load balancers of the nodes that they would be
+/// spread over.
 fn networks_low_on_addresses(
     tasks: &[&Task],
     ingress: Option<&NetworkId>,
@@ -82,7 +83,7 @@ fn networks_low_on_addresses(
 /// For each slot, a task that was given addresses: one that still has them, else the last that ran, else the last.
 type Predecessors<'a> = BTreeMap<(ServiceId, TaskSlot), &'a Task>;
 
-/// Those of the services of `tasks`.
+/// Finds the slot predecessors in the services of `tasks`.
 fn find_slot_predecessors<'a>(view: &'a View, tasks: &[&Task]) -> Predecessors<'a> {
     let services: BTreeSet<_> = tasks.iter().map(|task| &task.service_id).collect();
     let all = services.into_iter().flat_map(|service| view.tasks_of_service(service));
@@ -101,8 +102,8 @@ fn has_task_ended(task: &Task) -> bool {
     task.state() > TaskState::Running
 }
 
-/// The node of the task `before`, if `task` may follow it there: it then needs no more addresses than that one has given up.
-/// Else another that has its balancers, as the scheduler will look for one when it refuses the first.
+/// The node of `before`, if `task` may run there: it then needs only the addresses that `before` released. Otherwise
+/// another node that already has the load balancers, as the scheduler looks for one after rejecting the first.
 fn node_for_replacement_task<'a>(view: &'a View, task: &Task, before: &Task) -> Option<&'a Node> {
     let node = view.node_of(before).filter(|_| has_task_ended(before) && !before.has_completed())?;
     let of_volumes = view.services().get(&task.service_id)?.node_holding_slot_volumes(task.slot);
@@ -121,7 +122,8 @@ fn node_for_replacement_task<'a>(view: &'a View, task: &Task, before: &Task) -> 
     view.nodes().values().map(|other| &**other).find(|other| before.has_load_balancers_on(other) && takes(other))
 }
 
-/// All its addresses, or none. `follows` is the task before it, and the node that is its [`node_for_replacement_task`].
+/// Allocates all of a task's addresses, or none. `follows` is its predecessor and the node from
+/// [`node_for_replacement_task`].
 fn allocate_task_addresses(
     task: &Task,
     follows: Option<(&Task, &Node)>,

@@ -26,17 +26,17 @@ use crate::transport;
 use crate::transport::{Caller, Tls, https};
 
 const HTTPS_PORT: u16 = 443;
-/// cfssl's profile with which another root is certified; swarmkit's name for it.
+/// The cfssl profile for cross-signing another root, named as in swarmkit.
 const ROOT_PROFILE: &str = "CA";
-/// An authority (RFC 5280, 4.2.1.9) that certifies nodes and no other authorities, DER in hexadecimal digits.
+/// Basic constraints (RFC 5280, 4.2.1.9) for a CA that signs nodes but no other CAs, as hexadecimal DER.
 const CA_BASIC_CONSTRAINTS: [(&str, &str); 1] = [("2.5.29.19", "30060101ff020100")];
 
-/// How a manager reaches them.
+/// A manager's client for external CAs.
 #[derive(Clone)]
 pub(crate) struct ExternalCaClient {
     /// The client's TLS identity; `None` before it has a certificate.
     pub tls: Option<Arc<Tls>>,
-    /// Looks their names up.
+    /// Resolves the CAs' hostnames.
     pub machine: Arc<dyn Executor>,
     pub timing: Timing,
     pub clock: Arc<dyn Clock>,
@@ -91,7 +91,7 @@ struct SignError {
 }
 
 impl SignRequest {
-    /// For a certificate of `node`.
+    /// A request to sign a certificate for `node`.
     pub(super) fn for_node(csr: &str, node: &Caller) -> Self {
         let unit = transport::organizational_unit(node.role).to_owned();
         let names = BTreeMap::from([("OU", unit), ("O", node.cluster_id.clone())]);
@@ -104,7 +104,7 @@ impl SignRequest {
         }
     }
 
-    /// For a certificate of another root, whose name is in the request.
+    /// A request to cross-sign another root, whose name is in the CSR.
     pub(super) fn for_root(csr: &str) -> Self {
         let extensions = CA_BASIC_CONSTRAINTS.map(|(id, value)| Extension { id, critical: true, value });
         Self {
@@ -144,7 +144,7 @@ pub(crate) fn fill_in_ca_certs(spec: &mut ClusterSpec, present: &RootCa) {
     }
 }
 
-/// Those that sign with the key of `root`, by their URLs.
+/// The URLs of the external CAs that sign with the key of `root`.
 pub(crate) fn external_ca_urls<'a>(spec: &'a ClusterSpec, root: &RootCa) -> Vec<&'a str> {
     let is_its = |authority: &&ExternalCa| {
         root_certificate_digest(&authority.ca_cert).is_ok_and(|digest| digest == root.cert_digest)
@@ -153,8 +153,8 @@ pub(crate) fn external_ca_urls<'a>(spec: &'a ClusterSpec, root: &RootCa) -> Vec<
 }
 
 impl ExternalCaClient {
-    /// Has one of the authorities at `urls` sign for a node, the first that does. They have the key of `root`, and answer
-    /// with a certificate of one in `trusted_pem`.
+    /// Requests a node certificate from the CAs at `urls` until one signs it. They hold the key of `root`, and their
+    /// TLS certificates must chain to `trusted_pem`.
     ///
     /// # Errors
     /// The failure of each CA.
@@ -170,7 +170,7 @@ impl ExternalCaClient {
         self.sign_with_first_working_ca(urls, trusted_pem, &SignRequest::for_node(csr, node), check).await
     }
 
-    /// Has one of them certify another root.
+    /// Requests a cross-signature for another root from one of the external CAs.
     ///
     /// # Errors
     /// As [`Self::sign_node_certificate`].
@@ -232,7 +232,7 @@ impl ExternalCaClient {
     }
 }
 
-/// The certificate in an answer.
+/// Extracts the certificate from a response.
 fn parse_sign_response(status: StatusCode, body: &[u8]) -> Result<String, String> {
     let answer = serde_json::from_slice::<SignResponse>(body);
     let said = |answer: &SignResponse| answer.errors.iter().map(|error| error.message.clone()).collect::<Vec<_>>();

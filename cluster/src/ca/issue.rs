@@ -21,7 +21,7 @@ use crate::transport::Caller;
 const ROOT_NAME: &str = "swarm-ca";
 /// How long a new root is valid.
 pub(crate) const ROOT_VALIDITY: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
-/// Clocks of nodes differ.
+/// Certificates are backdated by this much to allow for clock skew between nodes.
 const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// A root certificate with its key, PEM.
@@ -36,7 +36,7 @@ pub struct RootKey {
 /// A new root: EC P-256, valid for 20 years.
 ///
 /// # Errors
-/// If the library cannot make it.
+/// If the library cannot generate it.
 pub fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
     let error = |source| CaError::Make { what: "the root certificate", source };
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(error)?;
@@ -57,7 +57,7 @@ pub fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
 /// signs.
 ///
 /// # Errors
-/// If one of them is not what it should be, or has a name that cannot be written again letter by letter.
+/// If either root is invalid, or has a name that cannot be re-encoded exactly.
 pub(super) fn cross_sign_root(next_pem: &[u8], present: &RootKey, now: SystemTime) -> Result<String, CaError> {
     let given = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
     let error = |source| CaError::Make { what: "the cross-signed certificate", source };
@@ -115,7 +115,7 @@ fn parse_subject_name(root_pem: &[u8]) -> Result<DistinguishedName, CaError> {
 /// Signs the public key of a request for `node`; all the rest of the request is ignored. PEM.
 ///
 /// # Errors
-/// If the request or the root is not what it should be.
+/// If the CSR or the root is invalid.
 pub fn sign_node(
     root: &RootKey,
     request_pem: &str,
@@ -143,7 +143,7 @@ pub fn sign_node(
     Ok(certificate.pem())
 }
 
-/// What a node's certificate is valid for, beside its subject.
+/// The subject alternative names of a node's certificate.
 pub(super) fn subject_alt_names(node: &Caller) -> Vec<String> {
     let unit = |role| crate::transport::organizational_unit(role).to_owned();
     let manager = (node.role == NodeRole::Manager).then(|| unit(NodeRole::Manager));

@@ -47,40 +47,40 @@ pub enum CaError {
     /// Making a key, a request or a certificate failed.
     #[error("cannot create {what}")]
     Make {
-        /// Which.
+        /// The item that could not be generated.
         what: &'static str,
-        /// What the library says.
+        /// The library's error.
         #[source]
         source: rcgen::Error,
     },
     /// A certificate that cannot be read.
     #[error("{what} is not a valid certificate")]
     Malformed {
-        /// Which.
+        /// The item that is malformed.
         what: &'static str,
     },
-    /// A token that is not one, or one that the swarm does not know.
+    /// The join token is malformed or unknown to the swarm.
     #[error("invalid join token: run \"skep swarm join-token\" on a manager to get the current one")]
     Token,
-    /// A token whose time is over.
+    /// The join token has expired.
     #[error("the join token has expired: run \"skep swarm join-token\" on a manager to get another")]
     TokenExpired,
-    /// A token that was for fewer nodes.
+    /// The join token has no uses left.
     #[error("the join token has reached its use limit: run \"skep swarm join-token\" on a manager to get another")]
     TokenUsedUp,
-    /// An unlock key that is not one, or not the one with which the files were sealed. Docker's words.
+    /// The unlock key is malformed, or is not the one that encrypted the files. The message is Docker's.
     #[error(
         "swarm could not be unlocked: invalid key provided: run \"skep swarm unlock-key\" on a running manager to \
          get the key. A manager that was down during a key rotation needs the previous key"
     )]
     UnlockKey,
-    /// A root certificate or key that the swarm cannot go over to.
+    /// A root certificate or key that the swarm cannot rotate to.
     #[error("the swarm cannot use this root certificate and key: {0}")]
     GivenRoot(String),
-    /// No authority outside of the swarm has signed.
+    /// No external CA signed the request.
     #[error("no external certificate authority has signed: {0}")]
     External(String),
-    /// The root's key is nowhere.
+    /// The root CA's key is unavailable.
     #[error(
         "the managers do not have the key of the swarm's root certificate, and no external certificate authority is named \
          that has it: name one with \"skep swarm update --external-ca\""
@@ -104,11 +104,11 @@ pub enum CaError {
          set the clocks of both machines right"
     )]
     Clock {
-        /// Begin of its validity.
+        /// The start of its validity period.
         from: String,
         /// End of its validity.
         until: String,
-        /// The time here.
+        /// This node's current time.
         now: String,
     },
     /// The manager refused.
@@ -128,7 +128,7 @@ pub enum CaError {
 }
 
 impl CaError {
-    /// Of what kind it is.
+    /// The error kind.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Make { .. } | Self::Malformed { .. } | Self::NotOurs(_) => ErrorKind::Internal,

@@ -15,7 +15,7 @@ use crate::env::{Chance, Clock};
 use crate::transport;
 use crate::transport::{Caller, Credentials, WireError};
 
-/// From when to when the first certificate of a chain (PEM) is valid.
+/// The validity period of the first certificate in a chain (PEM).
 ///
 /// # Errors
 /// If it is not a certificate.
@@ -69,7 +69,7 @@ pub(crate) fn check_certificate_valid_now(chain_pem: &[u8], now: SystemTime) -> 
 /// does not replace a working one.
 ///
 /// # Errors
-/// If it is another node's, no root in `root_pem` vouches for it, or it is not valid at `now`.
+/// If it is another node's, does not chain to a root in `root_pem`, or is not valid at `now`.
 pub(crate) fn verify_issued_certificate(
     root_pem: &[u8],
     chain_pem: &[u8],
@@ -94,7 +94,7 @@ fn format_rfc3339(time: SystemTime) -> String {
     time.ok().and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_default()
 }
 
-/// From when on a certificate with this validity is to be renewed.
+/// When to start renewing a certificate with this validity period.
 pub(crate) fn choose_renewal_time(validity: &Range<SystemTime>, chance: &dyn Chance) -> SystemTime {
     let whole = validity.end.duration_since(validity.start).unwrap_or_default();
     validity.start + whole.mul_f64(chance.within(0.5..0.8))

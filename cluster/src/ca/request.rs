@@ -18,7 +18,7 @@ use crate::model::{NodeAvailability, NodeRole};
 use crate::timing::Timing;
 use crate::transport::{bootstrap_client_config, channel_with_tls_config};
 
-/// A node's key and the request that goes with it, PEM.
+/// A node's key and its CSR, in PEM.
 pub struct NodeKey {
     /// PKCS #8.
     pub key_pem: String,
@@ -30,7 +30,7 @@ impl NodeKey {
     /// A new EC P-256 key.
     ///
     /// # Errors
-    /// If the library cannot make it.
+    /// If the library cannot generate it.
     pub fn generate() -> Result<Self, CaError> {
         let error = |source| CaError::Make { what: "the node's key", source };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(error)?;
@@ -41,7 +41,7 @@ impl NodeKey {
     }
 }
 
-/// What a manager answered to a request.
+/// A manager's response to a certificate request.
 #[derive(Debug, Clone)]
 pub(crate) struct IssuedCertificate {
     /// The id of this node.
@@ -75,7 +75,7 @@ pub(crate) async fn fetch_root_certificate(
     Ok(root)
 }
 
-/// What a node brings to get its first certificate.
+/// The parameters that a node sends to get its first certificate.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct JoinParams {
     /// The join token.

@@ -20,7 +20,7 @@ use crate::store::{View, update};
 use crate::transport;
 use crate::transport::Caller;
 
-/// An authority with this root, and tokens for it.
+/// A CA with this root, and join tokens for it.
 ///
 /// # Errors
 /// If the certificate cannot be read.
@@ -56,16 +56,16 @@ pub(crate) fn requested_root_ca(asked: &RotateRoot, now: SystemTime) -> Result<R
 /// What external CAs have signed for a root rotation. They are called before the rotation is committed.
 #[derive(Debug, Default)]
 pub(crate) struct ExternalSignatures {
-    /// A certificate of no node, signed with the next root's key.
+    /// A test certificate that belongs to no node, signed with the next root's key.
     trial: Option<String>,
-    /// The next root's certificate as the present one signs it, and the digest of that one.
+    /// The next root's certificate cross-signed by the current root, and the current root's digest.
     next: Option<(String, String)>,
 }
 
 /// Requests the signatures that only external CAs can provide when `next` replaces the cluster's root.
 ///
 /// # Errors
-/// If none has signed, or there is none.
+/// If no external CA signed, or none is configured.
 pub(crate) async fn request_external_signatures(
     cluster: &Cluster,
     next: &RootCa,
@@ -105,7 +105,7 @@ pub(crate) async fn request_external_signatures(
     Ok(ExternalSignatures { trial, next })
 }
 
-/// The swarm's authority while `next` takes the place of its root. Asking for the present root ends a rotation.
+/// The swarm's CA state during a rotation to `next`. Requesting the current root ends a rotation.
 ///
 /// # Errors
 /// If a certificate signed by `next` would be rejected by a node that trusts only one of the two roots.
@@ -157,7 +157,7 @@ fn verify_rotation(root: &RootCa, certified: &ExternalSignatures, now: SystemTim
 /// next one.
 ///
 /// # Errors
-/// If the request or the root is not what it should be.
+/// If the CSR or the root is invalid.
 pub(super) fn sign_node_certificate_chain(
     root: &RootCa,
     csr: &str,
@@ -168,7 +168,7 @@ pub(super) fn sign_node_certificate_chain(
     Ok(append_cross_signed_certificate(&sign_node(&to_root_key(root.signer())?, csr, node, validity, now)?, root))
 }
 
-/// The chain of a certificate that the root which signs now has signed (PEM).
+/// Builds the chain (PEM) for a certificate issued by the current signing root.
 pub(super) fn append_cross_signed_certificate(signed: &str, root: &RootCa) -> String {
     let cross_signed = root.rotation.as_ref().map(|rotation| String::from_utf8_lossy(&rotation.cross_signed_pem));
     format!("{}\n{}", signed.trim_end(), cross_signed.unwrap_or_default())
@@ -199,15 +199,15 @@ pub(crate) fn node_trust_status(root_pem: &[u8], chain_pem: &[u8]) -> Result<Nod
     Ok(standing)
 }
 
-/// Subject and public key of a root certificate (PEM), DER: what docker tells of a certificate's issuer.
+/// The subject and public key (DER) of a root certificate (PEM), which Docker reports as a certificate's issuer.
 pub fn name_and_key(root_pem: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     let der = CertificateDer::from_pem_slice(root_pem).ok()?;
     let (_, root) = X509Certificate::from_der(&der).ok()?;
     Some((root.subject().as_raw().to_vec(), root.public_key().raw.to_vec()))
 }
 
-/// Until when the rotation waits for a node that has not followed, in nanoseconds since the epoch. An absent node must
-/// rejoin once its certificate has expired, whatever the root is.
+/// The deadline for a node that has not rotated yet, in nanoseconds since the epoch. An absent node must rejoin once
+/// its certificate has expired, whatever the root is.
 fn node_rotation_deadline_ns(cluster: &Cluster, node: &Node) -> i64 {
     if node.has_registered() && !node.is_down() {
         return i64::MAX;
@@ -216,7 +216,7 @@ fn node_rotation_deadline_ns(cluster: &Cluster, node: &Node) -> i64 {
     away_since_ns.saturating_add(nanoseconds(super::longest_certificate_validity(cluster)))
 }
 
-/// Drops the former root once no node needs it. Decides again from the state alone, so that a new leader goes on.
+/// Drops the old root once no node needs it. Decides from stored state only, so that a new leader can resume.
 pub(crate) struct RootRotationReconciler;
 
 impl Reconciler for RootRotationReconciler {

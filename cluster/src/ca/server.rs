@@ -19,7 +19,7 @@ use crate::model::{Cluster, Node, NodeAvailability, NodeRole, NodeSpec, NodeStat
 use crate::store::{ProposeError, Store, View, create, update};
 use crate::transport::{Caller, LogThrottle, Peer};
 
-/// First certificates within [`RATE_WINDOW`]; a flood of joins would fill the log with nodes.
+/// Maximum number of initial certificates per [`RATE_WINDOW`]; a flood of joins would fill the log with nodes.
 const RATE_MAX: usize = 200;
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Attempts to admit a node when concurrent writes conflict.
@@ -43,7 +43,7 @@ impl CaService {
         Self { store, surroundings, root, outside: None, recent: Mutex::default(), complaints }
     }
 
-    /// With a way to authorities outside of the swarm.
+    /// Sets the client for external CAs.
     pub(crate) fn with_external_ca(self, outside: ExternalCaClient) -> Self {
         Self { outside: Some(outside), ..self }
     }
@@ -208,7 +208,7 @@ async fn sign_node_csr(
 /// state does. If the key is external, the external CA is called.
 ///
 /// # Errors
-/// If the state has no authority, or not this node as a manager.
+/// If the state has no root CA, or does not list this node as a manager.
 pub(crate) async fn self_issue_certificate(
     view: &View,
     node_id: &str,
@@ -229,18 +229,18 @@ pub(crate) async fn self_issue_certificate(
     Ok((key, chain.into_bytes()))
 }
 
-/// The authority of a new swarm with its tokens.
+/// Generates a new swarm's root CA and join tokens.
 pub(crate) fn generate_root_ca(now: SystemTime) -> Result<crate::api::RootCa, CaError> {
     rotation::root_ca_from_key(new_root(now)?)
 }
 
-/// The time (seconds since the epoch) until which a removed node's certificate must be refused: as long as one may be valid
-/// that was ever issued, and as long again, as the clock of a leader may be ahead when the list is cleared.
+/// Until when (seconds since the epoch) a removed node's certificate must be rejected: twice the longest validity ever
+/// issued, because a leader's clock may be ahead when the list is pruned.
 pub(crate) fn certificate_blacklist_expiry(cluster: &Cluster, now_ns: i64) -> i64 {
     now_ns.saturating_add(duration::nanoseconds(longest_certificate_validity(cluster) * 2)) / duration::SECOND_NS
 }
 
-/// The longest life that any certificate of the swarm can have.
+/// The longest validity that any of the swarm's certificates can have.
 pub(crate) fn longest_certificate_validity(cluster: &Cluster) -> Duration {
     // External CAs choose their own validity.
     let outside = if cluster.spec.external_cas.is_empty() { Duration::ZERO } else { super::ROOT_VALIDITY };

@@ -14,7 +14,7 @@ const FORMAT: &str = "1";
 const DIGEST_LENGTH: usize = 50;
 const SECRET_LENGTH: usize = 25;
 
-/// What a node needs to join: how to know the swarm's root certificate, and the secret of a role.
+/// A join token: the digest of the swarm's root certificate, and the secret for a role.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct JoinToken {
     /// Digest of the root certificate.
@@ -24,7 +24,7 @@ pub(crate) struct JoinToken {
 }
 
 impl JoinToken {
-    /// Takes a token apart.
+    /// Parses a token.
     ///
     /// # Errors
     /// If it is not a token.
@@ -44,7 +44,7 @@ impl JoinToken {
         Ok(Self { digest: (*digest).to_owned(), secret: (*secret).to_owned() })
     }
 
-    /// Whether both are the same, in a time that tells nothing about where they differ.
+    /// Compares two tokens in constant time.
     pub(crate) fn equals_in_constant_time(&self, other: &str) -> bool {
         let (a, b) = (self.to_string(), other);
         a.len() == b.len() && a.bytes().zip(b.bytes()).fold(0, |difference, (x, y)| difference | (x ^ y)) == 0
@@ -63,7 +63,7 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-/// The digest of a root certificate (PEM), as it stands in tokens.
+/// The digest of a root certificate (PEM), as used in tokens.
 ///
 /// # Errors
 /// If it is not PEM.

@@ -8,7 +8,8 @@ use crate::model::{Cluster, LimitedToken, NodeRole};
 pub(super) struct Admission {
     /// The role that it grants.
     pub role: NodeRole,
-    /// The swarm with one use less, where uses are counted: to be committed together with the node.
+    /// The cluster object with the token's remaining uses decremented, if they are limited. Must be committed together
+    /// with the node.
     pub spent: Option<Cluster>,
 }
 

@@ -11,12 +11,12 @@ use super::CaError;
 const PREFIX: &str = "SWMKEY-1-";
 const KEY_BYTES: usize = 32;
 
-/// What a locked manager needs before it can use its own files.
+/// The key that a locked manager needs to decrypt its files.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct UnlockKey([u8; KEY_BYTES]);
 
 impl UnlockKey {
-    /// A new one.
+    /// Generates a new key.
     pub(crate) fn generate() -> Self {
         let mut bytes = [0; KEY_BYTES];
         rand::rng().fill_bytes(&mut bytes);

@@ -14,7 +14,7 @@ use crate::model::{Attachment, Network, NodeState};
 use crate::store::{View, create, remove, update};
 use crate::transport::Caller;
 
-/// Docker's words where no address came in time.
+/// Docker's message for an address allocation that timed out.
 const TIMED_OUT: &str = "attaching to network failed, make sure your network options are correct and check manager \
                          logs: context deadline exceeded";
 

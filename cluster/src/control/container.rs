@@ -8,9 +8,9 @@ use crate::model::{ContainerSpec, EndpointMode, NetworkAttachmentSpec, PREDEFINE
 
 /// Networks on which a container has no interface of its own.
 const NETWORKS_WITHOUT_INTERFACE: [&str; 2] = ["host", "none"];
-/// Each is an interface in every one of its containers, and a tunnel on their nodes.
+/// Maximum networks per service: each adds an interface to every container, and a tunnel on their nodes.
 const NETWORKS_MAX: usize = 100;
-/// Each is stored with every task, and waited for.
+/// Maximum number of hooks: each is stored with every task, and waited for.
 const HOOKS_MAX: usize = 100;
 const OOM_SCORES: std::ops::RangeInclusive<i64> = -1000..=1000;
 
@@ -21,7 +21,7 @@ fn invalid_argument_error<T>(text: impl Into<String>) -> Result<T, Error> {
 /// Checks the modes, the devices and the sizes of a container.
 ///
 /// # Errors
-/// What is wrong with it, in docker's words where it has any.
+/// The validation error, in Docker's wording where there is one.
 pub(super) fn validate_container_spec(container: &ContainerSpec) -> Result<(), Error> {
     for device in container.devices.iter().filter(|device| !device.is_named()) {
         if !device.source.starts_with('/') {
@@ -72,10 +72,10 @@ pub(super) fn validate_container_spec(container: &ContainerSpec) -> Result<(), E
     Ok(())
 }
 
-/// Checks that the networks, as the user names them, go together, and with the ports of the routing mesh.
+/// Checks that the networks, as the user named them, are compatible with each other and with the routing mesh ports.
 ///
 /// # Errors
-/// Which of them do not.
+/// The error names what is incompatible.
 pub(super) fn validate_service_networks(spec: &ServiceSpec) -> Result<(), Error> {
     let networks = &spec.task.networks;
     if networks.len() > NETWORKS_MAX {

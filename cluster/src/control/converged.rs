@@ -57,7 +57,7 @@ impl ConvergenceTracker {
     }
 }
 
-/// When the change started whose first event this is: a running task was created earlier.
+/// The start time of the change whose first event this is; a running task was created before the event.
 fn change_start_time_ns(view: &View, event: &SwarmEvent) -> i64 {
     let task = view.tasks().get(event.id.as_str()).filter(|task| task.state() <= TaskState::Running);
     task.map_or(event.time_ns, |task| task.meta.created_at_ns)

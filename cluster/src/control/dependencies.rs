@@ -55,7 +55,7 @@ fn check_dependency(found: &Service, before: &mut Dependency) -> Result<(), Erro
     Ok(())
 }
 
-/// The way from one of these services back to `name`, if one of them waits for it in the end.
+/// The dependency path from one of these services back to `name`, if any depends on it transitively.
 fn find_dependency_cycle<'a>(view: &'a View, name: &'a str, after: &'a [Dependency]) -> Option<Vec<&'a str>> {
     let awaited_by = |name: &'a str| {
         let service = view.services_named(name).find(|service| !service.pending_delete);

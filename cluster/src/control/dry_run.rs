@@ -11,7 +11,7 @@ use crate::api::{SetBlobVersionResponse, Trial, TryChangesRequest, TryChangesRes
 use crate::error::Error;
 use crate::store::{AllocationLock, MemoryStore, View};
 
-/// More than any plan has.
+/// Maximum number of changes in a dry run; more than any plan has.
 const TRIALS_MAX: usize = 10_000;
 
 impl ControlService {

@@ -20,7 +20,7 @@ use crate::store::{ChangeLog, ProposeError, View, reconstruct_task_events};
 /// Responses buffered for a slow reader. A reader that falls behind the retained events gets a notice.
 const QUEUE: usize = 4;
 
-/// Events of one answer.
+/// Maximum number of events per response.
 const EVENTS_PER_RESPONSE_MAX: usize = 1_000;
 
 const EVENTS_LOST_NOTICE: &str = "the managers do not remember all that has happened meanwhile";
@@ -102,7 +102,7 @@ impl EventBatch {
 /// Selects the requested events. Pure.
 struct EventFilter {
     scope: EventScope,
-    /// Ids of services or nodes, as the scope is; empty: all.
+    /// Service or node IDs, depending on the scope; empty means all.
     ids: BTreeSet<String>,
 }
 
@@ -183,8 +183,8 @@ impl EventFilter {
         EventBatch { events, notice }
     }
 
-    /// What has happened from a moment on, in nanoseconds since the epoch: the events that are remembered, and what the
-    /// tasks that are kept say of the time before.
+    /// The events since a time in nanoseconds since the epoch: the retained events, plus earlier ones derived from
+    /// retained tasks.
     fn events_since(&self, view: &View, since_ns: i64) -> Vec<SwarmEvent> {
         let mut events: Vec<SwarmEvent> = self.event_logs(view).flat_map(ChangeLog::all).cloned().collect();
         if self.scope != EventScope::Objects {
@@ -197,7 +197,7 @@ impl EventFilter {
         sort_and_name_nodes(view, events)
     }
 
-    /// Where to look for events.
+    /// The event logs to search.
     fn event_logs<'a>(&self, view: &'a View) -> impl Iterator<Item = &'a ChangeLog<SwarmEvent>> + use<'a> {
         let of_tasks = Some(view.task_events()).filter(|_| self.scope != EventScope::Objects);
         std::iter::once(view.events()).chain(of_tasks)

@@ -17,9 +17,9 @@ use crate::api::{Object, RequestDone, StoreAction, StoreTransaction, object};
 use crate::error::Error;
 use crate::store::{ObjectId, ProposeError, View, check_actions_fit_level};
 
-/// How often a change is decided again when something else changed the same object.
+/// How often a change is attempted if it conflicts with concurrent writes to the same object.
 const ATTEMPTS: usize = 20;
-/// So many refusals are remembered.
+/// Maximum number of remembered rejections.
 const REJECTIONS_MAX: usize = 200;
 /// A batch of this size accepts no more writers. A larger change is committed alone.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -82,18 +82,18 @@ struct WriteBatch {
 /// State shared by the calls that wait for a batch.
 struct BatchWaiters {
     outcome: OnceLock<Result<u64, ProposeError>>,
-    /// They may give out addresses and ports.
+    /// Whether the calls may allocate addresses and ports.
     gives: bool,
     /// Held until their allocations are submitted or abandoned.
     turn: Mutex<Option<OwnedMutexGuard<()>>>,
 }
 
-/// What a call needs for its decision.
+/// The state and locks that a call needs for its decision.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WriteScope<'a> {
     /// The secrets and configs of this name.
     BlobsCalled(&'a str),
-    /// Anything of the state.
+    /// Any part of the state.
     State,
     /// Any state, and the allocation lock.
     Turn,
@@ -111,7 +111,7 @@ impl WriteScope<'_> {
     }
 }
 
-/// What a call comes to on one state.
+/// A call's outcome for one view of the state.
 enum Decision<T> {
     Answer(Result<T, Error>),
     Change(Vec<StoreAction>, T),
@@ -337,7 +337,8 @@ impl ControlService {
         }
     }
 
-    /// Submits, and keeps in `unsettled` what may be committed later, also where the caller hangs up meanwhile.
+    /// Submits a transaction, keeping it in `unsettled` while it may still be committed, even if the caller
+    /// disconnects.
     async fn submit_transaction(
         &self,
         unsettled: &mut Option<StoreTransaction>,
@@ -364,8 +365,8 @@ impl ControlService {
 }
 
 impl WriteBatch {
-    /// Whether a call may join with what it has decided. One that changes nothing must not answer by what is not
-    /// committed yet.
+    /// Whether a call's decision may join the batch. A call that changes nothing must not respond based on uncommitted
+    /// state.
     fn can_accept_decision<T>(&self, decision: &Decision<T>) -> bool {
         if self.transaction.actions.is_empty() {
             return true;

@@ -33,7 +33,7 @@ impl IdempotencyKey {
     }
 }
 
-/// The name of the next change; "" where the call has none.
+/// The idempotency key of the next change; "" if the call has none.
 pub(super) fn next_idempotency_key() -> String {
     let next = |call: &IdempotencyKey| {
         let number = call.changes.fetch_add(1, Ordering::Relaxed);
@@ -42,12 +42,12 @@ pub(super) fn next_idempotency_key() -> String {
     CALL.try_with(next).ok().flatten().unwrap_or_default()
 }
 
-/// An answer, as it is remembered.
+/// Encodes a response for storage.
 pub(super) fn encode_response(answer: &impl Serialize) -> String {
     serde_json::to_string(answer).unwrap_or_default()
 }
 
-/// [`encode_response`] by this release or another; `None` if it cannot be read.
+/// Decodes the output of [`encode_response`] from any release; `None` if it cannot be decoded.
 pub(super) fn decode_response<T: DeserializeOwned>(answer: &str) -> Option<T> {
     serde_json::from_str(answer).ok()
 }

@@ -11,10 +11,10 @@ use crate::error::Error;
 use crate::model::{Annotations, Blob, BlobKind, BlobVersion, ContainerSpec, Phase, Service, ServiceSpec, Task};
 use crate::store::{View, create, remove, update};
 
-/// Names of users that only say what kind of token the password is, and that several accounts at a registry have side by side.
+/// Usernames that only indicate the password's token type, and that several accounts at a registry share.
 const TOKEN_USERNAMES: [&str; 5] = ["", "_json_key", "_json_key_base64", "gitlab-ci-token", "x-access-token"];
 
-/// What is read of docker's `X-Registry-Auth`.
+/// The fields that are read from Docker's `X-Registry-Auth`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Account {
@@ -23,8 +23,8 @@ struct Account {
     refused: bool,
 }
 
-/// Puts the credentials that came with a specification where they are kept. `id` names a new object, `now_ns` is in
-/// nanoseconds since the epoch.
+/// Stores the registry credentials that came with a specification. `id` is for a new object; `now_ns` is in nanoseconds
+/// since the epoch.
 ///
 /// # Errors
 /// If the credentials cannot be read.
@@ -60,7 +60,7 @@ pub(super) fn store_credentials(
     Ok(login.map(|login| if known.is_some() { update(login) } else { create(login) }))
 }
 
-/// The credentials with another password, unless they have that.
+/// The credentials with a new password, unless it is unchanged.
 fn with_new_credentials(mut login: Blob, header: &[u8], now_ns: i64) -> Option<Blob> {
     if login.version(login.version).is_some_and(|present| present.data == header) {
         return None;
@@ -71,8 +71,8 @@ fn with_new_credentials(mut login: Blob, header: &[u8], now_ns: i64) -> Option<B
     Some(login)
 }
 
-/// Gives another password to the account `ACCOUNT@REGISTRY`, and to the services that have one of their own as the registry had
-/// refused it.
+/// Updates the password of `ACCOUNT@REGISTRY`, and of the per-service copies that were stored because the registry had
+/// rejected them.
 ///
 /// # Errors
 /// If no service pulls with that account.
@@ -133,7 +133,7 @@ fn registry_account_name(header: &str, spec: &ServiceSpec) -> Result<String, Err
     Ok(format!("{account}@{}", registry_host(&spec.task.container.image)))
 }
 
-/// Where an image comes from.
+/// An image's registry host.
 fn registry_host(image: &str) -> &str {
     let is_host = |host: &&str| host.contains(['.', ':']) || *host == "localhost";
     image.split_once('/').map(|(host, _)| host).filter(is_host).unwrap_or("docker.io")

@@ -129,7 +129,7 @@ impl ControlService {
         }
     }
 
-    /// With a way to certificate authorities outside of the swarm.
+    /// Sets the client for external CAs.
     pub(crate) fn with_external_ca(self, outside: ExternalCaClient) -> Self {
         Self { outside: Some(outside), ..self }
     }

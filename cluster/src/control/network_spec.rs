@@ -11,7 +11,7 @@ use crate::model::subnet::{self, SubnetError};
 use crate::model::{IpamConfig, Network, NetworkSpec, Node, PREDEFINED_NETWORKS, is_encrypted, parse_vxlan_id_option};
 use crate::store::{View, require_min_schema_level};
 
-/// IPv4's smallest, and the largest that a link can have.
+/// The minimum IPv4 MTU, and the maximum link MTU.
 const MTU_MIN: u32 = 68;
 const MTU_MAX: u32 = 65535;
 /// The state schema version from which managers support several subnets per overlay.
@@ -20,7 +20,7 @@ const SEVERAL_SUBNETS_SINCE: u32 = 1;
 /// Checks a network's spec.
 ///
 /// # Errors
-/// What is wrong with it, in docker's words.
+/// The validation error, in Docker's wording.
 pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), Error> {
     check_name(&spec.annotations)?;
     if spec.driver.is_empty() {

@@ -145,7 +145,7 @@ fn is_task_live(task: &Task) -> bool {
     task.state() <= TaskState::Running
 }
 
-/// The mesh's network that is being removed, while nodes carry it for tasks that are being stopped.
+/// The ingress network that is being removed, while nodes still have it for stopping tasks.
 fn ingress_being_removed(view: &View) -> Option<&Arc<Network>> {
     let answers = |task: &Task| view.node_of(task).is_some_and(|node| !node.is_down());
     let mut going = view.networks().values().filter(|network| network.spec.ingress && network.pending_delete);

@@ -52,8 +52,9 @@ impl ControlService {
     }
 }
 
-/// The ports by which the nodes reach each other are theirs: published, they would lead into the mesh on every node, and in host
-/// mode no task could start. One that the service has in host mode, or may go back to, stays: it may run where the port is free.
+/// Rejects the ports that nodes use to reach each other: published, they would be forwarded into the mesh on every
+/// node, and in host mode no task could start. A host-mode port that the service has, or may roll back to, is allowed:
+/// it may run where the port is free.
 fn check_reserved_ports(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
     let of_managers = |port: &PortConfig| {
         let managers = view.nodes().values().filter_map(|node| node.manager_status.as_ref());
@@ -105,8 +106,8 @@ fn overlaps_swarm_listen_address(view: &View, port: &PortConfig) -> bool {
     })
 }
 
-/// The mesh would take its clients away from a program of a node that listens there. A port that the service has already stays:
-/// such a node is left out.
+/// Rejects a port on which a node's process listens, as the mesh would intercept its traffic. A port that the service
+/// already has is allowed: such a node is skipped.
 fn check_host_port_conflicts(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
     let stored = own.and_then(|id| view.services().get(id));
     let is_new = |port: &&PortConfig| stored.is_none_or(|service| !service.ports().any(|had| had.is_same_port(port)));
@@ -125,7 +126,7 @@ fn check_host_port_conflicts(view: &View, ports: &[PortConfig], own: Option<&str
     Ok(())
 }
 
-/// The mesh is entered over IPv6 where its own network has that.
+/// The routing mesh accepts IPv6 traffic only if the ingress network has IPv6.
 fn check_host_addresses(view: &View, ports: &[PortConfig]) -> Result<(), Error> {
     let mut networks = view.networks().values().filter(|network| network.spec.ingress && !network.pending_delete);
     let has_ipv6 = networks.any(|network| !network.spec.ipv6_subnet.is_empty());

@@ -73,12 +73,12 @@ pub(super) fn list_secrets_or_configs(view: &View, kind: BlobKind) -> impl Itera
     view.blobs().values().filter(move |blob| blob.kind == kind)
 }
 
-/// The one of that name.
+/// The secret or config with this name.
 pub(super) fn blob_by_name<'a>(view: &'a View, kind: BlobKind, name: &str) -> Option<&'a Arc<Blob>> {
     view.blobs_named(name).find(|blob| blob.kind == kind)
 }
 
-/// What a service refers to: by its whole id, or by its name where no id is given.
+/// Resolves a service's secret or config reference by full ID, or by name if no ID is given.
 ///
 /// # Errors
 /// If there is none.

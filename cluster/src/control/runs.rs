@@ -6,7 +6,7 @@ use crate::api::JobRun;
 use crate::model::{Service, Task, TaskState};
 use crate::store::View;
 
-/// The runs that are kept, newest first; none of a service without a schedule.
+/// The retained runs, newest first; empty for a service without a schedule.
 pub(crate) fn list_job_runs(view: &View, service: &Service) -> Vec<JobRun> {
     if service.spec.schedule.is_none() {
         return Vec::new();

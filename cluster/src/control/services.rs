@@ -275,7 +275,7 @@ fn check_name_unused(view: &View, wanted: &ServiceSpec) -> Result<(), Error> {
     Ok(())
 }
 
-/// A run that is forced would end the one that is under way.
+/// Enforces `--overlap forbid`: a forced run would end the one in progress.
 fn check_job_overlap_policy(view: &View, service: &Service) -> Result<(), Error> {
     let is_forbidden = service.spec.schedule.as_ref().is_some_and(|schedule| schedule.overlap == Overlap::Forbid);
     if is_forbidden && view.has_job_run_in_progress(service) {

@@ -6,7 +6,7 @@ use super::{ControlService, Stream};
 use crate::api::{SaveSnapshotRequest, SaveSnapshotResponse};
 use crate::error::Error;
 
-/// In one message.
+/// Bytes per message.
 const PART_BYTES: usize = 1 << 20;
 
 impl ControlService {

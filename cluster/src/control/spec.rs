@@ -22,11 +22,11 @@ use crate::store::View;
 const REPLICAS_MAX: u64 = 100_000;
 /// The smallest CPU limit or reservation, as in swarmkit. Nodes round a limit up to the kernel's minimum.
 const NANO_CPUS_MIN: i64 = 1_000_000;
-/// An affinity is worth so many tasks at most.
+/// The maximum weight of an affinity, in units of tasks.
 const AFFINITY_MAX: i64 = 1000;
-/// What the copies of one service's tasks may take of each manager's memory, in bytes.
+/// The bytes of each manager's memory that the per-task copies of one service's spec may use.
 const COPIES_BYTES_MAX: u64 = 1 << 30;
-/// What an idle connection may be given, in nanoseconds. Kernels count in so few bits that more could come out as less.
+/// The allowed range of a connection's idle timeout, in nanoseconds. A larger value could overflow in the kernel.
 const IDLE_TIMEOUT_NS: RangeInclusive<i64> = 1_000_000_000..=30 * 24 * 3600 * 1_000_000_000;
 
 /// A `BadArgument` error.
@@ -34,18 +34,18 @@ pub(super) fn invalid_argument_error(text: impl Into<String>) -> Error {
     Error::bad_argument(text)
 }
 
-/// A name as DNS knows it: letters, digits, and between them `-` and `_`.
+/// Validates a DNS-style name: letters and digits, with `-` and `_` between them.
 ///
 /// # Errors
-/// If it is not one, in docker's words.
+/// If the name is invalid; the message is Docker's.
 pub(super) fn check_name(annotations: &Annotations) -> Result<(), Error> {
     names::check_swarm_name(&annotations.name).map_err(|error| invalid_argument_error(error.to_string()))
 }
 
-/// A service's spec as it was asked for; an older state may have gaps that a new one must not have.
+/// Parses a requested service spec. Older stored specs may lack fields that a new one must have.
 ///
 /// # Errors
-/// If a part is missing or unknown, or all of it is too much.
+/// If a field is missing or unknown, or the spec is too large.
 pub(super) fn parse_service_spec(asked: api::ServiceSpec) -> Result<ServiceSpec, Error> {
     check_name(asked.annotations.as_ref().unwrap_or(&Annotations::default()))?;
     if asked.task.as_ref().is_none_or(|task| task.container.is_none()) {
@@ -98,7 +98,7 @@ pub(super) fn check_encoded_size(what: &str, asked: &impl Message) -> Result<(),
 /// on an update.
 ///
 /// # Errors
-/// What is wrong with it, in docker's words.
+/// The validation error, in Docker's wording.
 pub(super) fn check_service(view: &View, spec: &mut ServiceSpec, own: Option<&str>) -> Result<(), Error> {
     check_name(&spec.annotations)?;
     container::validate_service_networks(spec)?;

@@ -88,7 +88,7 @@ impl ControlService {
         Ok(UpdateClusterResponse { cluster: view.cluster().map(|cluster| without_keys(cluster).into()) })
     }
 
-    /// What authorities outside of the swarm have to sign before the root can be replaced.
+    /// Fetches the signatures that external CAs must provide before the root can be rotated.
     async fn fetch_external_ca_signatures(
         &self,
         spec: Option<&ClusterSpec>,
@@ -108,7 +108,7 @@ fn ca_error_to_api(error: CaError) -> Error {
     Error::new(error.kind(), format_error_chain(&error))
 }
 
-/// Gives the swarm an unlock key or takes it away, as its settings say.
+/// Creates or removes the swarm's unlock key, according to its settings.
 fn update_unlock_key(cluster: &mut Cluster, rotate: bool, new: &UnlockKey) -> Result<(), Error> {
     if rotate && !cluster.spec.autolock {
         return Err(Error::conflict(

@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::model::{Cluster, LimitedToken};
 use crate::store::{View, update};
 
-/// They are in the one object that every change of the swarm's settings writes.
+/// Tokens are limited because they are stored in the cluster object, which every settings change rewrites.
 const TOKENS_MAX: usize = 500;
 
 impl ControlService {

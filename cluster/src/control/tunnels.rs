@@ -37,8 +37,8 @@ impl ControlService {
     }
 }
 
-/// The task that is meant by SERVICE, SERVICE.SLOT, SERVICE.NODE (of a global one), or as a task is named. Of several that
-/// run, the one in the lowest slot.
+/// Resolves SERVICE, SERVICE.SLOT, SERVICE.NODE (for a global service) or a task reference. Among several running
+/// tasks, picks the lowest slot.
 fn resolve_running_task(view: &View, reference: &str) -> Result<Arc<Task>, Error> {
     let unfound = |error: &Error| error.kind() == ErrorKind::NotFound;
     let candidates = match refs::resolve_service(view, reference) {

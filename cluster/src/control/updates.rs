@@ -12,7 +12,7 @@ use crate::model::{
 };
 use crate::store::View;
 
-/// The service with another specification, which was checked; `now_ns` is in nanoseconds since the epoch.
+/// The service with a new, already validated specification; `now_ns` is in nanoseconds since the epoch.
 pub(super) fn with_new_spec(view: &View, stored: &Service, wanted: ServiceSpec, now_ns: i64) -> Service {
     let has_failed = view.has_failed_update(stored, now_ns);
     let mut service = Service { spec: wanted, spec_version: view.version() + 1, ..stored.clone() };

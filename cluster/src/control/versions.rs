@@ -17,7 +17,7 @@ use crate::model::{
 };
 use crate::store::{View, update};
 
-/// How many versions are kept. Older ones that a task has, or that a service goes back to when it is rolled back, are kept beside them.
+/// How many versions are retained. Older ones are kept in addition if a task or a service's rollback spec uses them.
 const VERSIONS_MAX: usize = 5;
 
 impl ControlService {
@@ -101,7 +101,7 @@ fn check_env_references(view: &View, blob: &Blob, except: &[String]) -> Result<(
     user.map_or(Ok(()), |service| Err(Error::bad_argument(format!("service {}: {reason}", service.name()))))
 }
 
-/// The secret or config with other labels, if they are given: its name it keeps.
+/// The secret or config with new labels, if any are given. Its name is unchanged.
 fn with_new_labels(stored: &Blob, given: Option<&Annotations>) -> Result<Blob, Error> {
     let annotations = given.unwrap_or(&stored.annotations).clone();
     if annotations.name != stored.annotations.name {
@@ -152,8 +152,7 @@ fn reapply_version(view: &View, blob: Blob, except: &[String], now_ns: i64) -> V
         .unwrap_or(nothing)
 }
 
-/// Gives the version that is in force now to every service that has another one: an update as any other, which can be
-/// paused, and rolled back.
+/// Moves every service on another version to the current one, as a normal update that can be paused and rolled back.
 fn activate_version(view: &View, mut blob: Blob, is_new: bool, except: &[String], now_ns: i64) -> VersionChange {
     let mut answer = VersionResult { version: blob.version, service_ids: Vec::new() };
     let mut actions = Vec::new();
@@ -207,18 +206,18 @@ fn reports_template_errors(view: &View, service: &Service, blob: &Blob) -> bool 
     is_at_rest && counts.running > 0 && counts.running == counts.desired
 }
 
-/// Whether a container has the version in force, whichever that is.
+/// Whether a container follows the current version instead of pinning one.
 fn tracks_current_version(container: &ContainerSpec, id: &str) -> bool {
     blob_references(container).any(|(_, reference)| reference.blob_id == id && reference.updates_in_running_task())
 }
 
-/// The references by which a container keeps the version that it has.
+/// A container's references that are pinned to a version.
 fn pinned_references<'a>(container: &'a mut ContainerSpec, id: &'a str) -> impl Iterator<Item = &'a mut BlobReference> {
     let all = container.secrets.iter_mut().chain(&mut container.configs);
     all.filter(move |reference| reference.blob_id == id && !reference.updates_in_running_task())
 }
 
-/// The versions that a service or one of its tasks has, or that it may go back to.
+/// The versions that a service or its tasks use, or that it may roll back to.
 fn versions_in_use(view: &View, service: &Service, id: &str) -> BTreeSet<u64> {
     let specs = service.previous_spec.iter().chain([&service.spec]);
     let references = specs.flat_map(|spec| blob_references(&spec.task.container)).map(|(_, reference)| reference);

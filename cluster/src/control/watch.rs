@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::model::{Node, NodeId, Service, ServiceId, Task, TaskId};
 use crate::store::{ProposeError, View};
 
-/// Changes that a slow reader has not taken yet; the newest state comes after them.
+/// Number of changes buffered for a slow reader; the newest state follows them.
 const QUEUE: usize = 4;
 
 impl ControlService {
@@ -81,7 +81,7 @@ fn full_snapshot(view: &View, id: &ServiceId) -> WatchServiceResponse {
     build_watch_response(view, id, tasks, node_ids)
 }
 
-/// What differs from an older state; `None` if nothing does that concerns the service.
+/// The changes since an older state; `None` if none concerns the service.
 fn service_changes_since(before: &View, view: &View, id: &ServiceId) -> Option<WatchServiceResponse> {
     let Some(changed) = view.objects_changed_since(before.version()) else { return Some(full_snapshot(view, id)) };
     let of_service = |view: &View, task: &TaskId| view.tasks().get(task).filter(|task| task.service_id == *id).cloned();

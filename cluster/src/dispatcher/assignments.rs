@@ -8,20 +8,20 @@ use super::tables::{Table, Tables};
 use crate::api::{EncodedChanges, SplicedAssignments};
 use crate::model::{Assignment, AssignmentKey, Assignments, Batch, Change, NetworkId};
 
-/// What secrets and configs hold is sent in parts of about so many bytes: a message has its limit.
+/// Secret and config contents are sent in chunks of about this many bytes, because message size is limited.
 const BLOB_BYTES_MAX: usize = 16 << 20;
 
 /// One message to a node.
 #[derive(Debug)]
 pub(crate) struct AssignmentUpdate {
-    /// With the changes that are for this node alone.
+    /// The changes specific to this node.
     pub(super) batch: Batch,
-    /// Those of its networks' tables, which follow.
+    /// The changes to its networks' tables, sent after the batch.
     shared: Vec<EncodedChanges>,
 }
 
 impl AssignmentUpdate {
-    /// Whether it says what the node's networks are like.
+    /// Whether the update affects the node's networks.
     pub(super) fn affects_networks(&self) -> bool {
         self.batch.complete || !self.shared.is_empty() || self.batch.changes.iter().any(Change::affects_networks)
     }
@@ -40,18 +40,18 @@ pub(crate) struct SentAssignments {
     own: Assignments,
     /// The version at which they were computed; 0 forces a recomputation.
     looked_at: u64,
-    /// Of the networks that it carries, as it knows them.
+    /// The tables of the node's networks, as last sent to it.
     tables: BTreeMap<NetworkId, Table>,
     /// Changes in its last message, cached for other nodes that get the same ones.
     shared: Vec<EncodedChanges>,
-    /// The number of the set that it knows.
+    /// The sequence number of the node's assignment set.
     pub(crate) sequence: u64,
-    /// There was more than a message may hold.
+    /// The last update did not fit in one message.
     pub(crate) has_more: bool,
 }
 
 impl SentAssignments {
-    /// Nothing was sent yet: the next is the complete set.
+    /// Whether nothing was sent yet, so that the next update is the complete set.
     pub(crate) fn is_empty(&self) -> bool {
         self.sequence == 0
     }
@@ -96,7 +96,8 @@ impl SentAssignments {
         changes
     }
 
-    /// What is new in them. What goes with the networks that the node has left is added to `changes`.
+    /// Returns the changes to the network tables. Removals for networks that the node has left are appended to
+    /// `changes`.
     fn diff_network_tables(
         &mut self,
         tables: BTreeMap<NetworkId, Table>,

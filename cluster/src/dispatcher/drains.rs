@@ -27,7 +27,8 @@ pub(super) struct ApplyProgress {
     acknowledges: bool,
     /// The tables version up to which everything has been sent.
     told: u64,
-    /// What it has yet to apply, in order: the version behind which a part begins, and the part's number.
+    /// The sets that the node has yet to apply, in order: the tables version sent before each set, and the set's
+    /// number.
     pending: VecDeque<(u64, u64)>,
     /// A wait for the node timed out, and it has applied nothing since.
     hangs: bool,
@@ -52,7 +53,7 @@ impl ApplyProgress {
         self.told = version;
     }
 
-    /// It has applied this set, and all before.
+    /// Records that the node has applied this set and all earlier ones.
     pub(super) fn record_applied(&mut self, part: u64) {
         self.hangs = false;
         while self.pending.front().is_some_and(|(_, first)| *first <= part) {

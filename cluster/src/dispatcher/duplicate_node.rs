@@ -10,7 +10,8 @@ use crate::transport::Caller;
 
 /// Session poll interval in milliseconds before scaling: a small part of the time a node has to reconnect.
 const POLL_INTERVAL_MS: u64 = 100;
-/// Beyond the time in which a dead connection is found, and within that which an agent waits for its answer; likewise.
+/// A margin, in milliseconds before scaling, beyond the time to detect a dead connection but within the agent's
+/// response timeout.
 const MARGIN_MS: u64 = 500;
 
 impl Shared {
@@ -18,7 +19,7 @@ impl Shared {
     /// might retry only after it has been marked down.
     ///
     /// # Errors
-    /// If that session outlasts any whose connection is dead.
+    /// If that session lasts longer than one with a dead connection could.
     pub(super) async fn reject_duplicate_node(&self, caller: &Caller) -> Result<(), Status> {
         let (clock, timing) = (&self.surroundings.clock, self.timing);
         let deadline = clock.instant()

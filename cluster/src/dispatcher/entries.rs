@@ -11,7 +11,7 @@ use crate::model::{
 };
 use crate::store::{ChangedObjects, View};
 
-/// A longer template gives its tasks no names: it is read anew for each.
+/// A longer template yields no names for its tasks, because it is parsed again for each task.
 const TEMPLATE_BYTES_MAX: usize = 4096;
 /// The longest DNS name (RFC 1035).
 const NAME_BYTES_MAX: usize = 253;
@@ -38,12 +38,12 @@ pub(super) fn node_reachability<'a>(view: &'a View, node: &str) -> Option<(&'a s
     Some((node.data_path()?, !node.is_down()))
 }
 
-/// What a node calls itself.
+/// The name that a node reports.
 pub(super) fn node_name<'a>(view: &'a View, node: &str) -> Option<&'a str> {
     Some(view.nodes().get(node)?.hostname())
 }
 
-/// A task's host name, as its node makes it of the template. `None` where that cannot be expanded.
+/// A task's hostname, expanded from the template as its node does. `None` if expansion fails.
 fn task_hostname(view: &View, task: &Task) -> Option<String> {
     let text = &task.spec.container.hostname;
     if text.is_empty() {
@@ -74,7 +74,7 @@ impl EntriesBuilder<'_> {
         self.all.insert(assignment.key(), assignment);
     }
 
-    /// A node that never registered, or with an address of another kind, has none where its endpoints could be reached.
+    /// Skips an endpoint whose node has no usable address: it never registered, or its address is of another kind.
     fn add_endpoint(&mut self, endpoint: NetworkEndpoint) {
         if let Some((node_addr, _)) = node_reachability(self.view, &endpoint.node_id) {
             let node_addr = node_addr.to_owned();

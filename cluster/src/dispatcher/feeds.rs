@@ -15,7 +15,7 @@ use super::tables::{AffectedNodes, ClusterSettings, Directory, Tables};
 use crate::api::{self, SessionMessage, SplicedAssignments};
 use crate::model::{Assignment, AssignmentKey, Batch, Change, Node, NodeId};
 
-/// What a node was sent is compared with what is now so often, though nothing concerns it.
+/// How often a node's sent assignments are compared with the current state, even if no change affects it.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum concurrent full syncs: a complete set may be as large as a network, and other work must continue.
 pub(super) const FULL_SYNCS_MAX: usize = 2;
@@ -82,11 +82,11 @@ async fn wait_for_stream_end<T>(session: &Session, sender: &Sender<T>) {
 
 /// What was last sent to a node about itself and the swarm.
 struct SessionSnapshot {
-    /// In the store.
+    /// The node's object in the store.
     object: Arc<Node>,
     node: api::Node,
     common: Arc<ClusterSettings>,
-    /// It carries an encrypted overlay.
+    /// Whether the node is on an encrypted overlay.
     encrypts: bool,
     /// A client is watching task resource usage.
     is_looked_at: bool,
@@ -135,7 +135,7 @@ impl SessionSnapshot {
     }
 }
 
-/// Feeds a session stream: once the tables are those of `version`, and whenever something in the message changes.
+/// Sends session messages: once the tables reach `version`, and whenever the message changes.
 pub(super) async fn stream_session_messages(
     shared: &Shared,
     node_id: &NodeId,

@@ -66,7 +66,7 @@ const STREAM_DEPTH: usize = 4;
 /// The state schema version from which managers support node network reports.
 const REPORTS_SINCE: u32 = 1;
 
-/// Finds out whether nodes are silent because this manager could not be called.
+/// Checks whether nodes are silent because this manager was unreachable.
 pub(crate) type UnreachabilityCheck = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// The service; cheap to clone.
@@ -129,7 +129,7 @@ impl Dispatcher {
         self.shared.looks.clone()
     }
 
-    /// How busy the nodes are, in quarters of their processors.
+    /// The nodes' CPU loads, in quarters of their CPUs.
     pub(crate) fn node_cpu_loads(&self) -> Arc<BTreeMap<NodeId, u32>> {
         self.shared.loads.snapshot()
     }
@@ -342,7 +342,8 @@ impl Shared {
         }
     }
 
-    /// Notes that a manager's agent stops to start again, if another may lead meanwhile. The agent does not wait for it.
+    /// Records that a manager's agent is restarting, if another manager may become leader meanwhile. The agent does not
+    /// wait for this.
     async fn record_agent_restart(&self, id: &NodeId) {
         let view = self.store.view();
         let is_other_manager = |node: &Arc<Node>| node.id != *id && node.manager_status.is_some();
@@ -369,7 +370,7 @@ impl Shared {
         }
     }
 
-    /// What of a node's reports is to be committed: a task that was removed meanwhile needs none.
+    /// Selects the node's reports to commit, skipping tasks that have been removed.
     ///
     /// # Errors
     /// If one of the tasks is another node's.

@@ -16,7 +16,7 @@ struct Request {
     answer: oneshot::Sender<Result<(), ProposeError>>,
 }
 
-/// Changes that wait until those before them are committed.
+/// Node changes queued until earlier ones are committed.
 #[derive(Default)]
 pub(super) struct NodeChanges {
     /// `None` once the commit loop has stopped.
@@ -29,7 +29,7 @@ fn not_leader_error() -> ProposeError {
 }
 
 impl NodeChanges {
-    /// None yet.
+    /// Creates an empty queue.
     pub(super) fn new() -> Self {
         Self { waiting: Mutex::new(Some(Vec::new())), arrived: Notify::new() }
     }
@@ -38,7 +38,8 @@ impl NodeChanges {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes those of the nodes that there are, until it is committed. `change` may be called several times.
+    /// Applies `change` to those of the nodes that exist, and waits for the commit. `change` may be called several
+    /// times.
     ///
     /// # Errors
     /// If this manager cannot commit now.
@@ -53,7 +54,7 @@ impl NodeChanges {
         committed.await.unwrap_or_else(|_| Err(not_leader_error()))
     }
 
-    /// Commits what comes, for as long as it is polled.
+    /// Commits queued changes for as long as it is polled.
     pub(super) async fn run_commit_loop(&self, store: &dyn Store) {
         loop {
             let requests = self.lock().as_mut().map(std::mem::take).unwrap_or_default();
@@ -76,7 +77,7 @@ impl NodeChanges {
     }
 }
 
-/// Commits all that can be; why the rest could not, by node.
+/// Commits as many changes as possible; returns the errors of the rest, by node.
 async fn commit_node_changes(store: &dyn Store, requests: &[Request]) -> BTreeMap<NodeId, ProposeError> {
     let mut left: BTreeMap<&NodeId, Vec<&Change>> = BTreeMap::new();
     for request in requests {

@@ -16,9 +16,9 @@ use crate::model::NodeId;
 use crate::timing::Timing;
 use crate::transport::ConnectionLiveness;
 
-/// So many missed periods make a node DOWN.
+/// The number of missed heartbeat periods after which a node is DOWN.
 const MISSED_HEARTBEATS_MAX: u32 = 3;
-/// So many after a change of the leader.
+/// The number of heartbeat periods that may be missed after a leader change.
 const MISSED_BY_NEW_LEADER: u32 = 6;
 /// Up to half of all nodes, and always one, may be declared dead at once. If more are silent, this manager's own
 /// network may be at fault: nodes are then marked down only after as long as a new leader would wait, at most one in
@@ -37,20 +37,20 @@ const RATE_WINDOW: Duration = Duration::from_secs(8);
 /// A node's session.
 #[derive(Debug, Clone)]
 pub(super) struct Session {
-    /// Names it in the node's calls.
+    /// The session ID that the node sends in its calls.
     pub id: String,
     /// Ends its streams.
     pub ended: CancellationToken,
-    /// Signals them that there is something new for the node.
+    /// Notifies the session's streams of updates for the node.
     pub news: watch::Sender<()>,
     /// How much of what was sent the node has applied.
     pub progress: watch::Sender<ApplyProgress>,
-    /// How new the parts of the state could be that its registration wrote.
+    /// The state schema version that the node's registration could write.
     pub level: u32,
 }
 
 impl Session {
-    /// In which its streams are fed: their requests have long been answered.
+    /// The tracing span for the session's streams, which outlive their requests.
     pub(super) fn span(&self, node: &NodeId) -> tracing::Span {
         tracing::info_span!("session", node.id = %node, session.id = self.id)
     }
@@ -60,9 +60,9 @@ impl Session {
 #[derive(Debug, Clone, Copy)]
 struct LastHeartbeat {
     at: Instant,
-    /// Between two heartbeats.
+    /// The heartbeat period.
     period: Duration,
-    /// So many may be missed.
+    /// How many heartbeats may be missed.
     missed: u32,
 }
 
@@ -72,12 +72,12 @@ impl LastHeartbeat {
         self.at + self.period * self.missed
     }
 
-    /// The same where it is one of many that are silent.
+    /// The expiry time if the node is one of many silent ones.
     fn mass_failure_deadline(self) -> Instant {
         self.at + self.period * MISSED_BY_NEW_LEADER
     }
 
-    /// Whether the next should have come by now.
+    /// Whether the next heartbeat is overdue.
     fn is_late(self, now: Instant) -> bool {
         now > self.at + self.period * 3 / 2
     }
@@ -88,25 +88,26 @@ struct Entry {
     session: Option<Session>,
     /// `None` if no heartbeat is expected.
     sign: Option<LastHeartbeat>,
-    /// Its connection broke: it is believed to be alive until then.
+    /// After the node's connection broke, the time until which it is presumed alive.
     lost: Option<Instant>,
-    /// The connection by which it came. If it was closed, its agent has ended, and its machine was reached until then.
+    /// The connection on which the node registered. If it was closed, the agent has exited, and the host was reachable
+    /// until then.
     line: ConnectionLiveness,
-    /// From where it has registered. The store knows that later, or never.
+    /// The source address of its registration. The store gets it later, if at all.
     from: Option<IpAddr>,
     /// Since when it has timed out without being marked down, because too many others are silent.
     doubted: Option<Instant>,
-    /// When it was given up, for as long as that counts.
+    /// When the node was declared down, while that still counts as recent.
     given_up: Option<Instant>,
     /// Its agent announced a restart.
     returns: bool,
     registrations: VecDeque<Instant>,
-    /// Under which those were made.
+    /// The cluster object's version at the time of the counted registrations.
     cluster_version: u64,
 }
 
 impl Entry {
-    /// Whether it is there, waited for, or was given up just now.
+    /// Whether the node has a session, is expected, or was just declared down.
     fn is_tracked(&self) -> bool {
         self.session.is_some() || self.sign.is_some() || self.given_up.is_some()
     }
@@ -116,7 +117,7 @@ impl Entry {
         [self.sign.map(LastHeartbeat::expiry_time), self.lost].into_iter().flatten().min()
     }
 
-    /// `quiet`: a connection that works has not been so for this long.
+    /// `quiet` is the longest that a working connection stays idle.
     fn has_missed_heartbeats(&self, now: Instant, quiet: Duration) -> bool {
         let heard = || self.line.last_activity().filter(|_| self.session.is_some());
         let is_quiet = || heard().is_some_and(|last| now.saturating_duration_since(last) > quiet);
@@ -144,17 +145,18 @@ impl Entry {
 /// Counts of silent nodes.
 #[derive(Debug, Clone, Copy)]
 struct SilentNodeCounts {
-    /// Of so many.
+    /// The total number of tracked nodes.
     known: usize,
     silent: usize,
-    /// Those of them that have not closed their connection before.
+    /// The silent nodes that did not close their connection first.
     vanished: usize,
-    /// There are enough other managers: were this one cut off, they would follow another, and it could commit nothing.
+    /// There are enough other managers that, if this one were partitioned, they would elect another leader and it could
+    /// commit nothing.
     managers_answer: bool,
 }
 
 impl SilentNodeCounts {
-    /// Whether it is the nodes that are gone, and not this manager's own network.
+    /// Whether the nodes have failed, as opposed to this manager's own network.
     fn indicates_node_failure(self) -> bool {
         let half = (self.known / 2).max(1);
         self.silent <= half || self.silent <= SMALL_FAILURE_MAX && (self.vanished <= half || self.managers_answer)
@@ -164,11 +166,11 @@ impl SilentNodeCounts {
 /// The nodes whose heartbeats have timed out.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ExpiredNodes {
-    /// Their sessions are ended.
+    /// Nodes declared down, whose sessions are ended.
     pub given_up: Vec<NodeId>,
     /// Not marked down, since so many are silent that this manager may be the one cut off. Each is listed once.
     pub doubted: Vec<NodeId>,
-    /// When the next one's time is over.
+    /// The next heartbeat deadline.
     pub next: Option<Instant>,
 }
 
@@ -186,7 +188,7 @@ fn invalid_session_error() -> Status {
 }
 
 impl Sessions {
-    /// None yet.
+    /// Creates an empty session table.
     pub(super) fn new(surroundings: AgentEnv, timing: Timing) -> Self {
         let turned = Mutex::new(surroundings.clock.instant());
         Self { surroundings, timing, nodes: Mutex::default(), turned }
@@ -196,7 +198,7 @@ impl Sessions {
         self.surroundings.clock.instant()
     }
 
-    /// A connection that works is not without a byte for this long: each end asks for a sign of life after half of it.
+    /// The longest that a working connection stays idle: each end sends a keepalive after half this time.
     fn idle_timeout(&self) -> Duration {
         self.timing.keepalive_interval() * 2
     }
@@ -205,7 +207,7 @@ impl Sessions {
         work(&mut self.nodes.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// A new session for the node; an older one of it ends.
+    /// Creates a session for the node, ending its previous one.
     ///
     /// # Errors
     /// If the node registers too often.
@@ -248,8 +250,8 @@ impl Sessions {
         })
     }
 
-    /// The node's registrations before this version of the cluster object do not count against the next: each step to another root
-    /// has it register again, and waits for that.
+    /// Resets the node's registration rate limit when the cluster object's version changes: each step of a root
+    /// rotation makes the node register again, and waits for that.
     pub(super) fn reset_rate_limit_on_change(&self, node: &NodeId, cluster_version: u64) {
         self.with_entries(|nodes| {
             let entry = nodes.entry(node.clone()).or_default();
@@ -262,7 +264,7 @@ impl Sessions {
     /// The node's session, if `id` names it.
     ///
     /// # Errors
-    /// If it does not: the node has to register again.
+    /// If `id` is not the node's session: the node has to register again.
     pub(super) fn get(&self, node: &NodeId, id: &str) -> Result<Session, Status> {
         self.with_entries(|nodes| nodes.get(node).and_then(|e| e.session.clone()))
             .filter(|s| s.id == id)
@@ -274,7 +276,7 @@ impl Sessions {
         self.with_entries(|nodes| nodes.get(node).and_then(|entry| entry.session.clone()))
     }
 
-    /// The node is alive; `returns` if it stops to start again. Returns its session.
+    /// Records a heartbeat; `returns` means that the agent is restarting. Returns the node's session.
     ///
     /// # Errors
     /// If the session is not the node's: it has to register again.
@@ -294,7 +296,7 @@ impl Sessions {
         })
     }
 
-    /// The node's connection broke, or was closed by it: it has `patience` to register again.
+    /// Records that the node's connection broke or was closed by it. The node must register again within `patience`.
     pub(super) fn mark_disconnected(&self, node: &NodeId, session: &str, patience: Duration) {
         let until = self.now() + patience;
         self.with_entries(|nodes| {
@@ -307,7 +309,7 @@ impl Sessions {
         });
     }
 
-    /// Gives nodes that are not yet in session with a new leader time to come.
+    /// Gives nodes a grace period to register with a new leader.
     pub(super) fn await_node_registration<'a>(&self, ids: impl Iterator<Item = &'a NodeId>, period: Duration) {
         let sign = Some(LastHeartbeat { at: self.now(), period, missed: MISSED_BY_NEW_LEADER });
         self.with_entries(|nodes| {
@@ -347,8 +349,8 @@ impl Sessions {
         }
     }
 
-    /// Gives up the nodes whose time is over, unless too many are silent at once. `period` is that of the heartbeats now;
-    /// `managers_answer`, if what becomes of it can only be committed while other managers are in touch.
+    /// Expires the nodes that have timed out, unless too many are silent at once. `period` is the current heartbeat
+    /// period; `managers_answer` means that the result can only be committed while other managers are reachable.
     pub(super) fn expire_timed_out_nodes(&self, period: Duration, managers_answer: bool) -> ExpiredNodes {
         self.compensate_for_process_stall();
         let (now, quiet) = (self.now(), self.idle_timeout());
@@ -399,7 +401,7 @@ impl Sessions {
         })
     }
 
-    /// Signals those of the nodes that are in session that there is something new for them.
+    /// Notifies the affected nodes' sessions of updates.
     pub(super) fn notify_affected_sessions(&self, concerned: &AffectedNodes) {
         let wake = |entry: &Entry| entry.session.iter().for_each(|session| session.news.send_replace(()));
         self.with_entries(|nodes| match concerned {
@@ -422,7 +424,7 @@ impl Sessions {
         self.with_entries(|nodes| nodes.get(node).is_some_and(|entry| entry.doubted.is_some()))
     }
 
-    /// Whether the node was heard of lately, or has its time to come to a new leader.
+    /// Whether the node was heard from recently, or is within its grace period after a leader change.
     pub(super) fn is_node_alive(&self, node: &NodeId) -> bool {
         let (now, quiet) = (self.now(), self.idle_timeout());
         self.with_entries(|nodes| {
@@ -430,7 +432,7 @@ impl Sessions {
         })
     }
 
-    /// The node has just registered `from` there.
+    /// Records the source address of the node's new registration.
     pub(super) fn set_source_address(&self, node: &NodeId, from: Option<IpAddr>) {
         self.with_entries(|nodes| {
             if let Some(entry) = nodes.get_mut(node) {
@@ -439,7 +441,7 @@ impl Sessions {
         });
     }
 
-    /// Whether the node is in a session that is not `from` there, and of which nothing says that it is over.
+    /// Whether the node has an apparently live session from an address other than `from`.
     pub(super) fn has_session_elsewhere(&self, node: &NodeId, from: IpAddr) -> bool {
         let stays = |entry: &Entry| entry.session.is_some() && !entry.returns && entry.from != Some(from);
         self.is_node_alive(node) && self.with_entries(|nodes| nodes.get(node).is_some_and(stays))

@@ -17,7 +17,7 @@ const BATCH: usize = 200;
 #[derive(Debug, Default)]
 pub(crate) struct TaskStatusQueue {
     waiting: Mutex<Waiting>,
-    /// Signals that there are some.
+    /// Signals that reports are pending.
     pub arrived: Notify,
 }
 

@@ -36,7 +36,7 @@ const RECENT_MIN: usize = 1 << 12;
 /// The endpoints and services of one network. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Table {
-    /// Of the view that changed it last.
+    /// The version of the view that last changed the table.
     version: u64,
     entries: OrdMap<Key, Assignment>,
     recent: ChangeLog<Key>,
@@ -72,7 +72,7 @@ impl Table {
         Self { version, entries: OrdMap::new(), recent: ChangeLog::starting_after(version), steps: Arc::default() }
     }
 
-    /// Sets what the key names, or removes it; whether that differs from before.
+    /// Sets or removes an entry; returns whether it changed.
     fn set_or_remove_entry(&mut self, key: &Key, entry: Option<&Assignment>) -> bool {
         match (self.entries.get(key), entry) {
             (None, None) => false,
@@ -122,19 +122,19 @@ pub(crate) struct ClusterSettings {
     pub(crate) managers: Vec<ManagerPeer>,
     /// The roots to trust.
     pub(crate) root_ca_pem: Vec<u8>,
-    /// UDP port of VXLAN; 0: the usual one.
+    /// The VXLAN UDP port; 0 means the default.
     pub(crate) data_path_port: u32,
     /// Digest of the root that signs now.
     pub(crate) signer: String,
     /// Every node's tasks can route replies to routing mesh clients, so source addresses are preserved.
     pub(crate) keeps_source: bool,
-    /// Octets of a packet that gets from every node to every other; 0: not known.
+    /// The underlay MTU between all nodes, in bytes; 0 if unknown.
     pub(crate) underlay_mtu: u32,
-    /// Every node has the address that the others know it by.
+    /// No node is behind NAT: each has the address that the others know it by.
     pub(crate) untranslated: bool,
     /// There is one node.
     pub(crate) is_alone: bool,
-    /// Of encrypted overlays, for the nodes that carry one.
+    /// The keys of encrypted overlays, for the nodes that are on one.
     pub(crate) network_keys: Vec<NetworkKey>,
 }
 
@@ -170,7 +170,7 @@ pub(crate) struct Tables {
     by_network: OrdMap<NetworkId, Table>,
     /// The version in which each node's own assignments last changed.
     own: OrdMap<NodeId, u64>,
-    /// Nodes that are not there were changed in this version or before.
+    /// Nodes missing from `own` last changed in this version or earlier.
     begun: u64,
 }
 
@@ -213,7 +213,7 @@ impl Tables {
         all
     }
 
-    /// Brings the tables to what the changed objects say now; the networks on which that differs.
+    /// Updates the tables from the changed objects; returns the networks whose tables changed.
     fn update_tables(&mut self, before: &View, changed: &ChangedObjects) -> BTreeSet<NetworkId> {
         let version = self.view.version();
         let (old, new) = (build_network_entries(before, changed), build_network_entries(&self.view, changed));
@@ -255,7 +255,7 @@ impl Tables {
 pub(crate) enum AffectedNodes {
     /// Every node.
     All,
-    /// These; some may be gone, or not in session.
+    /// These nodes; some may be removed or have no session.
     Nodes(BTreeSet<NodeId>),
 }
 
@@ -263,12 +263,12 @@ pub(crate) enum AffectedNodes {
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
     tables: Tables,
-    /// The tasks that find a secret or a config as a file.
+    /// The tasks that mount each secret or config.
     users: BTreeMap<BlobId, BTreeSet<TaskId>>,
 }
 
 impl Directory {
-    /// Everything that `view` says.
+    /// Builds the tables and index from `view`.
     pub(crate) fn new(view: Arc<View>) -> Self {
         let mut directory = Self::default();
         let everything = ChangedObjects::all(&view);
@@ -344,12 +344,12 @@ impl Directory {
     }
 }
 
-/// Whether a node may have tasks whose answers to a client of another node would not find back to it.
+/// Whether a node may have tasks whose replies would not be routed back to a client that came in through another node.
 fn requires_source_nat(node: &Node) -> bool {
     !node.is_down() && node.description.as_ref().is_some_and(|description| !description.keeps_source)
 }
 
-/// Whether a node may send from another address than it is known by: it finds no link that has that one.
+/// Whether a node may be behind NAT: none of its interfaces has the address that it is known by.
 fn is_behind_nat(node: &Node) -> bool {
     node.description.as_ref().is_some_and(|description| description.underlay_mtu == 0)
 }
@@ -404,14 +404,15 @@ fn tasks_to_resend<'a>(
     before.into_iter().chain(after).filter(placed)
 }
 
-/// The secrets and configs of a task, and what its image is pulled with: ids and versions.
+/// The IDs and versions of a task's secrets, configs and registry credentials.
 fn secret_and_config_references(task: &Task) -> impl Iterator<Item = (&str, u64)> {
     let container = &task.spec.container;
     let login = Some((container.registry_login.as_str(), 0)).filter(|(id, _)| !id.is_empty());
     blob_references(container).map(|(_, reference)| (reference.blob_id.as_str(), reference.version)).chain(login)
 }
 
-/// Those of them that it may yet need: its files while it may be started, and the last until its image is there.
+/// The references that a task may still need: secrets and configs while it may be started, and registry credentials
+/// until its image is pulled.
 fn needed_secret_references(task: &Task) -> impl Iterator<Item = (&str, u64)> {
     let may_start = task.is_on_its_node() && task.is_desired_to_run();
     let is_pulled = task.state() >= TaskState::Ready;

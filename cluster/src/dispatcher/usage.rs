@@ -33,8 +33,8 @@ impl Usages {
     }
 }
 
-/// How busy each node was when it was heard of last, in quarters of its processors. Reading it copies nothing: that is done for
-/// every service that has tasks to place.
+/// Each node's last reported CPU load, in quarters of its CPUs. Reads copy nothing, because one is made for every
+/// service with tasks to schedule.
 #[derive(Debug, Default)]
 pub(super) struct Loads(Mutex<Arc<BTreeMap<NodeId, u32>>>);
 
@@ -64,7 +64,7 @@ pub(super) fn autoscaled_task_ids(view: &View, node: &NodeId) -> Vec<String> {
 }
 
 impl Shared {
-    /// Gives services that follow their load as many tasks as it calls for, until this manager no longer leads.
+    /// Scales autoscaled services to their load, until this manager loses leadership.
     pub(super) async fn run_autoscaler(&self) {
         loop {
             let pause: Duration = self.heartbeat_period() * HEARTBEATS_PER_EVALUATION;

@@ -11,14 +11,14 @@ use futures::stream::BoxStream;
 use super::ExecutorError;
 use crate::api::TellImagesRequest;
 
-/// What other nodes may have of a machine's images.
+/// The local images that this node can serve to other nodes.
 #[async_trait]
 pub trait ImageShelf: Send + Sync + 'static {
-    /// What the leader is to know of the images that are here.
+    /// The local images to report to the leader.
     async fn images(&self) -> TellImagesRequest;
 
-    /// A manifest, a configuration or a layer of an image. While the image is being pulled it is waited for, and an empty
-    /// piece says now and then that the pull gets on.
+    /// Streams a manifest, config or layer of an image. If the image is still being pulled, waits for it and sends
+    /// occasional empty chunks to signal progress.
     fn part(&self, image: &str, digest: &str) -> BoxStream<'static, Result<Bytes, ExecutorError>>;
 }
 

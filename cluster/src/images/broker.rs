@@ -19,7 +19,8 @@ use crate::raft::RaftNode;
 use crate::store::{Store, View};
 use crate::transport::Caller;
 
-/// The service `Images`; cheap to clone. One for each time that this manager leads: the nodes tell each leader anew.
+/// The `Images` gRPC service; cheap to clone. Created each time this manager becomes leader: nodes report again to
+/// every new leader.
 #[derive(Clone)]
 pub(crate) struct Broker {
     store: Arc<dyn Store>,
@@ -30,7 +31,7 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
-    /// Over the leader's store.
+    /// Creates a broker backed by the leader's store.
     pub(crate) fn new(store: Arc<dyn Store>, clock: Arc<dyn Clock>) -> Self {
         Self { store, clock, places: Arc::default(), raft: None }
     }
@@ -85,7 +86,7 @@ fn node_needs_image(view: &View, node: &str, image: &str) -> bool {
         .any(|task| task.is_desired_to_run() && container_image_digests(&task.spec.container).any(|it| it == image))
 }
 
-/// Of more images than are remembered, those come first that services have, or would be rolled back to.
+/// If there are more images than can be tracked, sorts first those that services use or would roll back to.
 fn sort_used_images_first(view: &View, mut told: TellImagesRequest) -> TellImagesRequest {
     if told.images.len().max(told.tagged.len()) > IMAGES_MAX {
         let specs = view.services().values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
@@ -96,12 +97,12 @@ fn sort_used_images_first(view: &View, mut told: TellImagesRequest) -> TellImage
     told
 }
 
-/// Where a node is reached by the others; `None` while it is down.
+/// The address at which other nodes reach a node; `None` while it is down.
 fn reachable_node_address(node: &Node) -> Option<&str> {
     node.data_path().filter(|_| !node.is_down())
 }
 
-/// Whether two nodes take the same of an image that is made for several platforms, as far as is known.
+/// Whether two nodes select the same variant of a multi-platform image, as far as is known.
 fn have_same_platform(one: &Node, other: &Node) -> bool {
     let (Some(one), Some(other)) = (one.platform(), other.platform()) else { return true };
     one.os.eq_ignore_ascii_case(&other.os)

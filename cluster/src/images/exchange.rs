@@ -30,7 +30,7 @@ use crate::timing::Timing;
 use crate::transport;
 use crate::transport::{ConnectionKind, Managers, Tls};
 
-/// So many parts are sent at the same time.
+/// Maximum number of concurrent blob uploads.
 const UPLOADS_MAX: usize = 64;
 /// How often the local images are polled for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -44,7 +44,7 @@ const CONNECT_TIMEOUT_MS: u64 = 2000;
 const RETRY_MS: u64 = 10_000;
 const RETRY_PAUSE_MS: u64 = 500;
 
-/// What a node needs for it. Cheap to clone.
+/// A node's state for exchanging images with peers. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ImageExchange {
     shared: Arc<Shared>,
@@ -64,7 +64,7 @@ struct Shared {
 }
 
 impl ImageExchange {
-    /// For the images of `shelf`, with this node's certificate.
+    /// Creates an exchange for the images in `shelf`, using this node's certificate.
     pub(crate) fn new(
         shelf: Arc<dyn ImageShelf>,
         managers: Arc<Managers>,
@@ -143,7 +143,7 @@ impl ImageExchange {
     }
 }
 
-/// Returns when it is time to look again: for a node that was alone, as soon as another has joined.
+/// Waits until the next poll is due. In a single-node swarm, returns as soon as another node joins.
 async fn wait_for_next_poll(clock: &Arc<dyn Clock>, session: &mut watch::Receiver<Option<SessionMessage>>) {
     let has_company = |now: &Option<SessionMessage>| now.as_ref().is_some_and(|now| !now.is_alone);
     if has_company(&session.borrow()) {
@@ -154,7 +154,7 @@ async fn wait_for_next_poll(clock: &Arc<dyn Clock>, session: &mut watch::Receive
     }
 }
 
-/// Tries until it works: a machine that boots may get its address after this.
+/// Retries until the bind succeeds: a booting host may not have its address yet.
 async fn bind_with_retry(addr: SocketAddr, clock: &dyn Clock) -> TcpListener {
     let mut is_told = false;
     loop {
@@ -177,7 +177,7 @@ impl Shared {
         Ok(ImagesClient::new(channel.map_err(|error| Status::unavailable(error.to_string()))?))
     }
 
-    /// What the leader answers, if it does so in time.
+    /// The leader's response, if it arrives before the timeout.
     async fn call_with_timeout<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
         let answer = self.clock.timeout(self.timing.connect_timeout(), call).await;
         answer.map_err(|_| Status::deadline_exceeded("the manager did not answer in time"))?.map(Response::into_inner)

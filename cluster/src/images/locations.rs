@@ -9,11 +9,12 @@ use super::pinned_image_digest;
 use crate::api::ImagePlaces;
 use crate::model::{NodeId, Platform};
 
-/// So many images of one node are remembered: the first that it names.
+/// Maximum number of images tracked per node; the first ones reported are kept.
 pub(super) const IMAGES_MAX: usize = 500;
-/// So many nodes are named to one that looks for an image.
+/// Maximum number of sources returned to a node that requests an image.
 const SOURCES_MAX: usize = 3;
-/// A node serves so many others before the next is asked: so each has its share, and no long row waits for another.
+/// Downloaders assigned to one source before the next is used. This spreads the load and avoids long chains of waiting
+/// nodes.
 const DOWNLOADERS_PER_SOURCE: usize = 3;
 /// A download that started this long ago has finished or been abandoned.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(900);
@@ -22,11 +23,11 @@ const DIGEST_LENGTH_MAX: usize = 200;
 /// Reported tagged images with a larger encoding are ignored.
 const TAGGED_BYTES_MAX: usize = 2000;
 
-/// Nodes and images. Images are known by the digests of their manifests, or of their indexes.
+/// Tracks which nodes have which images. Images are identified by manifest or index digest.
 #[derive(Debug, Default)]
 pub(super) struct ImageLocations {
     here: BTreeMap<NodeId, BTreeSet<String>>,
-    /// Those of them that go by a tag there which no registry is known to have had.
+    /// Per node, the images with a tag that no registry is known to have had.
     tagged: BTreeMap<NodeId, Vec<ImagePlaces>>,
     /// By image: the nodes that are fetching it, in order of arrival.
     coming: BTreeMap<String, Vec<Download>>,
@@ -41,7 +42,7 @@ struct Download {
 }
 
 impl ImageLocations {
-    /// A node has these images and no other.
+    /// Replaces the set of images recorded for a node.
     pub(super) fn set_images(&mut self, node: &NodeId, images: impl Iterator<Item = String>) {
         let images = images.filter(|image| image.len() <= DIGEST_LENGTH_MAX).take(IMAGES_MAX);
         let images: BTreeSet<String> = images.collect();
@@ -60,7 +61,7 @@ impl ImageLocations {
         self.tagged.insert(node.clone(), tagged);
     }
 
-    /// What a node has of an image, by a tag or by its digest: the digest, and what the node says that it is made for.
+    /// Looks up an image on a node by tag or digest. Returns the digest and the platforms that the node reported.
     pub(super) fn find_image_on_node<'a>(&'a self, node: &NodeId, name: &'a str) -> Option<(&'a str, &'a [Platform])> {
         let by_digest = pinned_image_digest(name);
         let is_it = |image: &&ImagePlaces| match by_digest {

@@ -19,8 +19,8 @@ mod peer;
 pub(crate) use broker::Broker;
 pub(crate) use exchange::ImageExchange;
 
-/// The digest to which a task's image is pinned. One that is not means another image at any time, and is no business of the
-/// other nodes'.
+/// The digest to which a task's image is pinned. An unpinned reference can resolve to a different image at any time, so
+/// it is not shared between nodes.
 fn pinned_image_digest(image: &str) -> Option<&str> {
     image.rsplit_once('@').map(|(_, digest)| digest)
 }

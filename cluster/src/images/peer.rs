@@ -18,17 +18,17 @@ use crate::executor::ImagePeer;
 use crate::model::NodeId;
 use crate::transport;
 
-/// A node that the leader has named for one image, connected.
+/// A connection to a node that the leader returned as a source for one image.
 #[derive(Debug, Clone)]
 pub(super) struct Peer {
     pub(super) node: NodeId,
-    /// By the digest of its manifest.
+    /// The image's manifest digest.
     pub(super) image: String,
     pub(super) channel: Channel,
     pub(super) clock: Arc<dyn Clock>,
     /// Idle timeout.
     pub(super) patience: Duration,
-    /// Bytes of all parts together: they take turns on one connection.
+    /// Total bytes received for all blobs, which are multiplexed on one connection.
     pub(super) received: Arc<AtomicUsize>,
 }
 

@@ -36,9 +36,9 @@ pub(super) type NodeSender = mpsc::Sender<Result<SubscriptionMessage, Status>>;
 #[derive(Clone)]
 pub(super) struct Listener {
     pub(super) sender: NodeSender,
-    /// Ends its stream, and with it all that its agent sends.
+    /// Cancels the listener's stream, which ends everything that its agent sends.
     pub(super) cut: CancellationToken,
-    /// Tells it from the node's earlier ones.
+    /// Distinguishes this listener from the node's earlier ones.
     pub(super) number: u64,
 }
 
@@ -55,9 +55,9 @@ pub(super) struct Shared {
     streams: StreamTasks,
     nodes: Mutex<BTreeMap<NodeId, Listener>>,
     listeners: AtomicU64,
-    /// By subscription.
+    /// Readers by subscription ID.
     readers: Mutex<BTreeMap<String, mpsc::Sender<SubscriptionEvent>>>,
-    /// By order.
+    /// Pending tunnels by request ID.
     tunnels: Mutex<BTreeMap<String, PendingTunnel>>,
 }
 
@@ -78,18 +78,18 @@ impl LogBroker {
         }
     }
 
-    /// Waits for `stop`, and then until nothing is read or fed any more.
+    /// Waits for `stop`, then for all reader and publisher streams to end.
     pub(crate) async fn wait_for_shutdown(&self) {
         self.shared.stop.cancelled().await;
         self.shared.streams.wait_or_abort_all().await;
     }
 
-    /// The output of a service or a task (by id): what there is in order of time, and, when it is followed, what comes.
-    /// Ends when all have sent what they have; when it is followed, when the reader drops it or the service is gone. `last`
-    /// is the time of the last line of each task that the reader has from an earlier leader.
+    /// Streams the logs of a service or task (by ID): existing lines in time order, then new ones if following. Ends
+    /// when all nodes have sent their lines or, if following, when the reader drops the stream or the service is
+    /// removed. `last` has, per task, the timestamp of the last line received from a previous leader.
     ///
     /// # Errors
-    /// If there is no such service or task; an item, where a node's part is missing.
+    /// If there is no such service or task. The stream yields an error item if a node's logs are missing.
     pub(crate) fn service_logs(
         &self,
         target: &str,
@@ -111,17 +111,17 @@ impl LogBroker {
         self.shared.lock_node_listeners().get(node).map(|listener| listener.sender.clone())
     }
 
-    /// Clients whose tunnel the node has yet to open, by order.
+    /// Clients whose tunnel the node has yet to open, by request ID.
     pub(super) fn pending_tunnels(&self) -> MutexGuard<'_, BTreeMap<String, PendingTunnel>> {
         self.shared.tunnels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A name for an order.
+    /// Generates a request ID.
     pub(super) fn new_id(&self) -> String {
         self.shared.surroundings.chance.id()
     }
 
-    /// What a user calls a node.
+    /// The node's user-facing name.
     pub(super) fn node_display_name(&self, node: &NodeId) -> String {
         self.shared.node_display_name(node)
     }
@@ -131,26 +131,26 @@ impl LogBroker {
         self.shared.stop.clone()
     }
 
-    /// The time.
+    /// The broker's clock.
     pub(super) fn clock(&self) -> &Arc<dyn Clock> {
         &self.shared.surroundings.clock
     }
 }
 
 impl Shared {
-    /// What a user calls a node.
+    /// The node's user-facing name.
     pub(super) fn node_display_name(&self, node: &NodeId) -> String {
         let view = self.store.view();
         let hostname = view.nodes().get(node).map(|node| node.hostname()).filter(|name| !name.is_empty());
         hostname.unwrap_or(node.as_str()).to_owned()
     }
 
-    /// Agents that listen.
+    /// Locks the map of listening agents.
     pub(super) fn lock_node_listeners(&self) -> MutexGuard<'_, BTreeMap<NodeId, Listener>> {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where the news of each subscription goes.
+    /// Locks the map of event channels by subscription.
     pub(super) fn lock_subscription_readers(
         &self,
     ) -> MutexGuard<'_, BTreeMap<String, mpsc::Sender<SubscriptionEvent>>> {
@@ -222,7 +222,7 @@ impl api::log_broker_server::LogBroker for LogBroker {
     }
 }
 
-/// Returns when the reader of what is being sent is gone.
+/// Waits until the subscription's reader has disconnected.
 async fn wait_for_reader_closed(reader: Option<&mpsc::Sender<SubscriptionEvent>>) {
     match reader {
         Some(reader) => reader.closed().await,
@@ -231,7 +231,7 @@ async fn wait_for_reader_closed(reader: Option<&mpsc::Sender<SubscriptionEvent>>
 }
 
 impl LogBroker {
-    /// Subscriptions that are read.
+    /// The number of subscriptions that have a reader.
     #[cfg(test)]
     pub(crate) fn subscription_count(&self) -> usize {
         self.shared.lock_subscription_readers().len()

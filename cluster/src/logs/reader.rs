@@ -18,7 +18,8 @@ use crate::error::Error;
 use crate::model::{BrokerRequest, LogOptions, NodeId, TaskId, TaskLine, TaskState};
 use crate::store::View;
 
-/// Messages on their way to a reader, and from each node; the nodes wait when it is slow.
+/// Capacity, in messages, of the channels to a reader and from each node. A slow reader applies backpressure to the
+/// nodes.
 pub(super) const DEPTH: usize = 16;
 /// How often to check that subscribed nodes are still connected.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for a node to connect.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Lines that go out at once.
+/// Maximum number of lines per batch.
 const BATCH: usize = 512;
 
 /// An item of the log stream.
@@ -42,12 +43,12 @@ type Output = mpsc::Sender<Result<LogOutput, Error>>;
 /// The output of a service.
 pub(crate) type Lines = BoxStream<'static, Result<LogOutput, Error>>;
 
-/// What becomes of a subscription.
+/// An event on a subscription.
 pub(super) enum SubscriptionEvent {
     Lines(Vec<TaskLine>),
-    /// All was sent; the error, if something could not be read.
+    /// The node has finished sending. Carries the error if some logs could not be read.
     Done(String),
-    /// The node no longer sends, and has not said why.
+    /// The node stopped sending without giving a reason.
     Broken,
 }
 
@@ -56,12 +57,12 @@ struct Subscription {
     node: NodeId,
     listener: u64,
     task_ids: Vec<TaskId>,
-    /// Of these, those that did not run yet when the node was asked: it may have had nothing to read.
+    /// The tasks that were not yet running when subscribed to: the node may have had no logs to read.
     early: Vec<TaskId>,
     news: mpsc::Receiver<SubscriptionEvent>,
-    /// Lines that wait for older ones of others.
+    /// Lines buffered until older lines from other subscriptions have been sent.
     waiting: VecDeque<TaskLine>,
-    /// Nothing more comes.
+    /// The subscription has ended.
     over: bool,
 }
 
@@ -75,7 +76,7 @@ pub(super) struct Reader {
     live: bool,
     /// Tasks that may have logged before the reader started: `tail` applies only to these.
     earlier: BTreeSet<TaskId>,
-    /// Tasks whose node was asked.
+    /// Tasks that have been subscribed to.
     asked: BTreeSet<TaskId>,
     /// Until then, wait for a node that is not connected: it reconnects shortly after it or its manager has restarted.
     patient_until: Instant,
@@ -85,17 +86,17 @@ pub(super) struct Reader {
     early: Vec<TaskId>,
     /// When the next poll is due.
     look_at: Instant,
-    /// By subscription.
+    /// Open subscriptions by ID.
     open: BTreeMap<String, Subscription>,
     /// Time of the last line of each task.
     last: BTreeMap<TaskId, i64>,
-    /// Why something is missing, by node.
+    /// Why logs are missing, by node.
     missing: BTreeMap<NodeId, String>,
-    /// Of these, what a reader that follows has yet to hear.
+    /// Missing-log notices not yet sent to a following reader.
     notices: Vec<String>,
 }
 
-/// The next news of a subscription whose lines do not wait for others.
+/// The next event from any subscription that has no buffered lines.
 async fn next_event(open: &mut BTreeMap<String, Subscription>) -> (String, SubscriptionEvent) {
     // Cancel safe: what is received is returned at once.
     poll_fn(|cx| {
@@ -177,7 +178,7 @@ impl Reader {
         }
     }
 
-    /// Asks the nodes of tasks that were not asked for yet; true if what was asked for no longer exists.
+    /// Subscribes to tasks that have no subscription yet. Returns true if the target no longer exists.
     fn subscribe_new_tasks(&mut self, view: &View) -> bool {
         let target = self.target.as_str();
         let single = view.tasks().get(target);
@@ -211,7 +212,7 @@ impl Reader {
         gone
     }
 
-    /// Asks one node, from the line after `last` on if there was one; false if it does not listen.
+    /// Subscribes to one node, resuming after `last` if set. Returns false if the node is not listening.
     fn subscribe_to_node(
         &mut self,
         view: &View,
@@ -260,7 +261,7 @@ impl Reader {
         }
     }
 
-    /// What is to be passed on now.
+    /// Takes the output that is ready to send.
     fn take_output(&mut self) -> Option<LogOutput> {
         if let Some(notice) = self.notices.pop() {
             return Some(LogOutput::Notice(notice));

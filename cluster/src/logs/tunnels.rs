@@ -29,7 +29,7 @@ const LEADER_CHANGED: &str = "the swarm has another leader now: run the command 
 /// What one side of a tunnel sends.
 pub(crate) type Parts = BoxStream<'static, Result<TunnelPart, Status>>;
 
-/// A client that waits for the node's call.
+/// A client waiting for the node to call back.
 pub(super) struct PendingTunnel {
     node: NodeId,
     /// What the client sends.
@@ -37,7 +37,7 @@ pub(super) struct PendingTunnel {
     called: oneshot::Sender<Parts>,
 }
 
-/// Forgets a client that waits no longer.
+/// Removes the pending tunnel when its client stops waiting.
 struct PendingTunnelGuard<'a> {
     broker: &'a LogBroker,
     id: String,
@@ -50,10 +50,10 @@ impl Drop for PendingTunnelGuard<'_> {
 }
 
 impl LogBroker {
-    /// Has `node` open its end of a tunnel, and joins it with the client that sends `parts`. Returns what comes from there.
+    /// Asks `node` to open its end of a tunnel and connects it to the client stream `parts`. Returns the node's stream.
     ///
     /// # Errors
-    /// [`ErrorKind::Unavailable`]: the node does not listen or does not call.
+    /// [`ErrorKind::Unavailable`]: the node is not listening or does not call back.
     pub(crate) async fn open_tunnel(
         &self,
         node: &NodeId,
@@ -125,7 +125,7 @@ impl LogBroker {
         Ok(client.parts)
     }
 
-    /// A node answers an order for a tunnel with something else: it does not know what one is.
+    /// Fails a tunnel whose node sent another kind of response because it does not support tunnels.
     pub(super) fn fail_unsupported_tunnel(&self, node: &NodeId, id: &str) {
         let mut waiting = self.pending_tunnels();
         if waiting.get(id).is_some_and(|client| client.node == *node) {
@@ -134,7 +134,7 @@ impl LogBroker {
     }
 }
 
-/// What comes until this manager no longer leads, and then why it ends.
+/// Forwards the stream until this manager loses leadership, then ends it with the reason.
 fn stream_until_leadership_lost(parts: Parts, stop: CancellationToken) -> Parts {
     let stopped = stop.clone();
     let last = futures::stream::once(async move { stopped.is_cancelled() })

@@ -8,57 +8,57 @@ use skep_common::keyed_map::{Keyed, KeyedSet};
 
 use super::{AssignedBlob, Balance, BlobId, NetworkId, NodeId, PortConfig, ServiceId, Task, TaskId};
 
-/// A network that a node has to carry.
+/// A network that a node must set up.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AssignedNetwork {
-    /// Which.
+    /// The network ID.
     pub id: NetworkId,
-    /// As the user calls it.
+    /// The network name.
     pub name: String,
-    /// With prefix length.
+    /// The subnet in CIDR notation.
     pub subnet: String,
-    /// The containers' way out; without prefix length.
+    /// The containers' gateway address, without prefix length.
     pub gateway: String,
     /// VXLAN id.
     pub vni: u32,
-    /// It is the network of the routing mesh.
+    /// Whether this is the ingress (routing mesh) network.
     pub ingress: bool,
-    /// Without a way to the outside.
+    /// Whether the network has no external connectivity.
     pub internal: bool,
-    /// For the driver.
+    /// Network driver options.
     pub driver_options: BTreeMap<String, String>,
-    /// Of the node's own load balancer, without prefix length.
+    /// The address of the node's load balancer, without prefix length.
     pub lb_address: String,
-    /// "" for an overlay; else it works within the node.
+    /// "" for an overlay; otherwise a node-local driver.
     pub driver: String,
-    /// The node's network whose settings it has then.
+    /// For a node-local driver, the node's network from which the configuration is taken.
     pub config_from: String,
-    /// "" without IPv6.
+    /// The IPv6 subnet; "" if IPv6 is disabled.
     pub ipv6_subnet: String,
-    /// Further subnets: of each the gateway, with prefix length.
+    /// Additional subnets, each as its gateway address with prefix length.
     pub more_subnets: Vec<String>,
 }
 
 /// An address on a network, and its owner.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkEndpoint {
-    /// Where.
+    /// The network that the endpoint is on.
     pub network_id: NetworkId,
-    /// Without prefix length.
+    /// The IP address, without prefix length.
     pub address: String,
-    /// Whose machine it is on.
+    /// The node that hosts the endpoint.
     pub node_id: NodeId,
-    /// Where that machine takes VXLAN.
+    /// That node's VXLAN (data path) address.
     pub node_addr: String,
-    /// Empty for load balancers and for single containers.
+    /// Empty for load balancers and standalone containers.
     pub service_id: ServiceId,
-    /// Empty for load balancers and for single containers.
+    /// Empty for load balancers and standalone containers.
     pub task_id: TaskId,
-    /// It takes part in load balancing and in the service's names.
+    /// Whether the endpoint is included in load balancing and the service's DNS records.
     pub serving: bool,
-    /// It answers, but new connections go elsewhere.
+    /// The endpoint still responds, but receives no new connections.
     pub draining: bool,
-    /// Names of this endpoint alone: the container's, and the aliases of a single container.
+    /// DNS names specific to this endpoint: the container name and a standalone container's aliases.
     pub names: Vec<String>,
 }
 
@@ -73,21 +73,21 @@ impl Keyed for NetworkEndpoint {
 /// A service's name, virtual IP and ports on one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkService {
-    /// Where.
+    /// The network ID.
     pub network_id: NetworkId,
-    /// Which.
+    /// The service ID.
     pub service_id: ServiceId,
-    /// As the user calls it.
+    /// The service name.
     pub name: String,
-    /// Its virtual address; "" where its name is answered for by its tasks' own.
+    /// The virtual IP; "" if the name resolves to the tasks' addresses.
     pub vip: String,
-    /// Further names.
+    /// Additional DNS names.
     pub aliases: Vec<String>,
-    /// Those of the routing mesh, on the network of the routing mesh.
+    /// Routing mesh ports; set only on the ingress network.
     pub ports: Vec<PortConfig>,
-    /// Which of its tasks a new connection goes to.
+    /// How new connections are balanced across tasks.
     pub balance: Balance,
-    /// How long a connection without traffic keeps its task; 0: for as long as the kernel knows it.
+    /// How long an idle connection stays bound to its task; 0: as long as the kernel tracks it.
     pub idle_timeout_ns: i64,
 }
 
@@ -99,16 +99,16 @@ impl Keyed for NetworkService {
     }
 }
 
-/// All that a node has to carry of the swarm's networks.
+/// All swarm network state that a node must apply.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NetworkTables {
     /// UDP port of VXLAN.
     pub data_path_port: u32,
     /// Routing mesh clients keep their source addresses: every node's tasks can route replies to them.
     pub keeps_source: bool,
-    /// Octets of a packet that gets from every node to every other; 0: not known.
+    /// The underlay MTU between all nodes, in bytes; 0 if unknown.
     pub underlay_mtu: u32,
-    /// Every node has the address that the others know it by.
+    /// No node is behind NAT: each has the address by which the others know it.
     pub untranslated: bool,
     /// Networks that have a task, a container or (ingress) a published port here.
     pub networks: Vec<AssignedNetwork>,
@@ -121,19 +121,19 @@ pub struct NetworkTables {
 /// One entry. Shared: the leader sends most of them to many nodes, and remembers for each what it sent.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Assignment {
-    /// To run.
+    /// A task to run.
     Task(Arc<Task>),
-    /// To carry.
+    /// A network to set up.
     Network(Arc<AssignedNetwork>),
-    /// To know.
+    /// An endpoint on one of the node's networks.
     Endpoint(Arc<NetworkEndpoint>),
-    /// To know.
+    /// A service on one of the node's networks.
     Service(Arc<NetworkService>),
-    /// To hand to tasks.
+    /// A secret or config for the node's tasks.
     Blob(Arc<AssignedBlob>),
 }
 
-/// Identifies an assignment within a node's set. What networks are like comes first, then what runs.
+/// Identifies an assignment within a node's set. Network state sorts before workloads.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum AssignmentKey {
     /// By id.
@@ -149,7 +149,7 @@ pub(crate) enum AssignmentKey {
 }
 
 impl Assignment {
-    /// What identifies it.
+    /// The key that identifies this assignment.
     pub(crate) fn key(&self) -> AssignmentKey {
         match self {
             Self::Task(task) => AssignmentKey::Task(task.id.clone()),
@@ -160,7 +160,7 @@ impl Assignment {
         }
     }
 
-    /// Whether it tells the node the same.
+    /// Whether both assignments are equivalent for the node.
     pub(crate) fn has_same_content(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Task(one), Self::Task(other)) => {
@@ -179,17 +179,17 @@ impl Assignment {
 /// A node's assignments.
 pub(crate) type Assignments = BTreeMap<AssignmentKey, Assignment>;
 
-/// From one set of a node to the next.
+/// A change to a node's assignment set.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Change {
-    /// It is new, or differs.
+    /// An assignment was added or changed.
     Put(Assignment),
-    /// It is gone.
+    /// An assignment was removed.
     Remove(AssignmentKey),
 }
 
 impl Change {
-    /// Whether it is about what the node's networks are like, and not about what runs there.
+    /// Whether the change concerns the node's network state rather than its workloads.
     pub(crate) fn affects_networks(&self) -> bool {
         match self {
             Self::Put(assignment) => !matches!(assignment, Assignment::Task(_) | Assignment::Blob(_)),
@@ -198,15 +198,15 @@ impl Change {
     }
 }
 
-/// What is sent to a node at once.
+/// A batch of assignment changes sent to a node.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Batch {
-    /// It is the whole set; what is not in it goes.
+    /// The batch is the full set; assignments missing from it are removed.
     pub complete: bool,
-    /// The set on which it fits, if it is not complete.
+    /// For an incremental batch, the set that it applies to.
     pub applies_to: String,
     /// The set that results.
     pub results_in: String,
-    /// What differs.
+    /// The assignment changes.
     pub changes: Vec<Change>,
 }

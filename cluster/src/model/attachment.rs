@@ -5,25 +5,26 @@ use super::{AttachmentId, Meta, NetworkId, NodeId};
 /// A container that `skep run --network` joins to an attachable network. It is given an address on overlays only.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Attachment {
-    /// Which.
+    /// The attachment ID.
     pub id: AttachmentId,
-    /// What the system keeps of every object.
+    /// Common object metadata.
     pub meta: Meta,
-    /// Where.
+    /// The network to attach to.
     pub network_id: NetworkId,
-    /// The container's machine.
+    /// The container's node.
     pub node_id: NodeId,
     /// The container.
     pub container_id: String,
-    /// As its user calls it.
+    /// The container name.
     pub container_name: String,
-    /// Further names on the network.
+    /// Network aliases.
     pub aliases: Vec<String>,
-    /// Once allocated with prefix length; before it without, if a certain one was asked for.
+    /// The allocated address with prefix length. Before allocation, the requested address (if any) without prefix
+    /// length.
     pub address: String,
     /// Why no address could be given ("" when one could or none was tried yet).
     pub allocation_error: String,
-    /// Its container does not run: it keeps its address, and no name leads there.
+    /// The container is not running: it keeps its address, but no name resolves to it.
     pub resting: bool,
 }
 

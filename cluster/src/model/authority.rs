@@ -7,17 +7,17 @@ use super::{Node, NodeAuthority};
 use crate::api::{RootCa, RootRotation};
 
 impl RootCa {
-    /// The authority that signs now.
+    /// The CA that currently signs certificates.
     pub fn signer(&self) -> &Self {
         self.next().unwrap_or(self)
     }
 
-    /// The one that is to follow, if there is one.
+    /// The CA being rotated to, if any.
     pub fn next(&self) -> Option<&Self> {
         self.rotation.as_ref()?.next.as_deref()
     }
 
-    /// Whether no manager can sign: the key is somewhere else, or nowhere.
+    /// Whether no manager can sign, because the key is external or missing.
     pub(crate) fn has_no_key(&self) -> bool {
         let signer = self.signer();
         signer.key_pem.is_empty() && !signer.cert_pem.is_empty()
@@ -44,7 +44,7 @@ impl RootCa {
         self.desired_node_authority()
     }
 
-    /// The same without what only managers may know.
+    /// A copy without the secrets that only managers may see.
     pub(crate) fn without_keys(mut self) -> Self {
         self.key_pem.clear();
         if let Some(next) = self.rotation.as_mut().and_then(|rotation| rotation.next.as_mut()) {
@@ -54,7 +54,7 @@ impl RootCa {
         self
     }
 
-    /// The same with a root that is to follow. One that was to follow before is forgotten.
+    /// A copy with a new root to rotate to, replacing any pending one.
     pub(crate) fn with_next_root(self, next: Self, cross_signed_pem: Vec<u8>) -> Self {
         Self { rotation: Some(Box::new(RootRotation { next: Some(Box::new(next)), cross_signed_pem })), ..self }
     }

@@ -5,23 +5,23 @@ use skep_common::duration::SECOND_NS;
 
 use super::{Autoscale, AutoscaleStatus, Service, Task};
 
-/// Between two changes upwards: the new tasks have to take their share of the load first.
+/// Cooldown between scale-ups, so that new tasks can take their share of the load first.
 const UP_PAUSE_NS: i64 = 30 * SECOND_NS;
-/// So long fewer tasks would have done before some go.
+/// How long fewer tasks must have been sufficient before scaling down.
 const DOWN_AFTER_NS: i64 = 300 * SECOND_NS;
-/// The part of the wanted load by which it may be missed: one in so many.
+/// The load may deviate from its target by `1 / TOLERANCE` of the target.
 const TOLERANCE: u64 = 10;
-/// A change of the load by less, in percent of what a task may use, is not worth remembering.
+/// Smaller load changes, in percent of a task's allowance, are not stored.
 const MIN_CHANGE_PERCENT: u32 = 5;
-/// What a task may use that has neither a limit nor a reservation, in billionths of a processor.
+/// CPU allowance of a task with neither a limit nor a reservation, in nano-CPUs.
 const NANO_CPUS_DEFAULT: i64 = 1_000_000_000;
 
-/// What a task uses, or several on average, in percent of what it may.
+/// A task's resource usage, or the average of several, in percent of its allowance.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Load {
-    /// Of its processors.
+    /// CPU utilization.
     pub cpu_percent: u32,
-    /// Of its memory.
+    /// Memory utilization.
     pub memory_percent: u32,
 }
 
@@ -31,7 +31,7 @@ fn percent(used: u64, allowed: i64) -> u32 {
 }
 
 impl Load {
-    /// Of a task that uses so many billionths of a processor, and so many bytes.
+    /// Computes a task's load from its usage in nano-CPUs and bytes.
     pub(crate) fn from_usage(task: &Task, nano_cpus: u64, memory_bytes: u64) -> Self {
         let resources = &task.spec.resources;
         let allowed = |limit: i64, reserved: i64| if limit > 0 { limit } else { reserved };
@@ -43,7 +43,7 @@ impl Load {
         }
     }
 
-    /// Of several tasks; `None` of none.
+    /// The average load of several tasks; `None` if there are none.
     pub(crate) fn average(loads: &[Self]) -> Option<Self> {
         let mean = |part: fn(&Self) -> u32| {
             let sum: u64 = loads.iter().map(|load| u64::from(part(load))).sum();
@@ -56,7 +56,7 @@ impl Load {
     }
 }
 
-/// How many tasks `load` calls for, where so many have it now.
+/// The number of tasks that `load` requires, given the number now running.
 fn replicas_for_load(limits: &Autoscale, load: Load, running: u64) -> u64 {
     let needed = |load: u32, target: u32| {
         let (load, target) = (u64::from(load), u64::from(target));

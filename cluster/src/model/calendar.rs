@@ -42,7 +42,7 @@ pub(crate) struct Calendar {
 }
 
 impl Calendar {
-    /// Reads a schedule, and its time zone from this machine.
+    /// Parses a schedule and loads its time zone from the host.
     ///
     /// # Errors
     /// [`CalendarError`].
@@ -67,21 +67,21 @@ impl Calendar {
         }
     }
 
-    /// When it is due next after a time, both in nanoseconds since the epoch; `None`: never.
+    /// The next run after the given time, both in nanoseconds since the epoch; `None` if there is none.
     pub(crate) fn next_run_after(&self, time_ns: i64) -> Option<i64> {
         let start = Timestamp::from_nanosecond(time_ns.into()).ok()?.to_zoned(self.zone.clone());
         let next = self.cron.find_next_occurrence(&CronTime(start), false).ok()?;
         i64::try_from(next.0.timestamp().as_nanosecond()).ok()
     }
 
-    /// The time (nanoseconds since the epoch) as its time zone has it.
+    /// Formats a time (nanoseconds since the epoch) in the schedule's time zone.
     pub(crate) fn format_time(&self, time_ns: i64) -> String {
         let moment = Timestamp::from_nanosecond(time_ns.into()).unwrap_or_default().to_zoned(self.zone.clone());
         moment.strftime("%Y-%m-%d %H:%M %Z").to_string()
     }
 }
 
-/// A time in a zone, as the library that knows cron wants to ask it.
+/// A zoned time, adapted to the cron library's interface.
 #[derive(Debug, Clone)]
 struct CronTime(Zoned);
 

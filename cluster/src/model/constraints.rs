@@ -10,23 +10,23 @@ use ipnet::IpNet;
 
 use super::{Node, NodeRole, Service};
 
-/// Why a constraint cannot be understood.
+/// Why a constraint cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConstraintError {
-    /// No known comparison.
+    /// The constraint has no known operator.
     #[error(
         "invalid constraint '{0}': use KEY==VALUE or KEY!=VALUE, KEY in (VALUE, ...) or KEY notin (VALUE, ...), or for a label that is a number KEY>=NUMBER (also >, <=, <)"
     )]
     Operator(String),
-    /// Not a key that nodes have.
+    /// The key is not a node attribute.
     #[error(
         "invalid constraint '{0}': the key must be node.id, node.hostname, node.ip, node.role, node.platform.os, node.platform.arch, node.labels.NAME, engine.labels.NAME or service"
     )]
     Key(String),
-    /// The value is empty or has characters that no value has.
+    /// The value is empty or contains invalid characters.
     #[error("invalid constraint '{0}': the value may have letters, digits and -_.:/*, and must not be empty")]
     Value(String),
-    /// Only labels are numbers, and only numbers are more or less.
+    /// Ordering operators apply only to labels and numeric values.
     #[error(
         "invalid constraint '{0}': >, >=, < and <= can only compare a label of the node or its engine with a \
              number"
@@ -37,7 +37,7 @@ pub enum ConstraintError {
     Address(String),
 }
 
-/// Why tasks cannot be spread over something.
+/// An invalid `spread` placement preference.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid placement preference 'spread={0}': tasks are spread over node.id, node.hostname, node.labels.NAME or engine.labels.NAME"
@@ -67,7 +67,7 @@ enum Comparison {
     AtMost,
 }
 
-/// The longer ones first: `>` begins `>=`, too.
+/// Operators, longest first, because `>` is a prefix of `>=`.
 const SYMBOLS: [(&str, Comparison); 6] = [
     ("==", Comparison::Is(true)),
     ("!=", Comparison::Is(false)),
@@ -79,10 +79,10 @@ const SYMBOLS: [(&str, Comparison); 6] = [
 
 #[derive(Debug, Clone, PartialEq)]
 enum ConstraintPredicate {
-    /// Whether it has to be one of the values, or none.
+    /// The attribute must match one of the values, or none of them, depending on the flag.
     OneOf(bool, Vec<String>),
     Number(Comparison, f64),
-    /// What an older release stored and this one cannot read.
+    /// A constraint stored by an older release that this one cannot parse.
     Never,
 }
 
@@ -94,15 +94,15 @@ pub struct Constraint {
     test: ConstraintPredicate,
 }
 
-/// Reads all constraints, or tells what is wrong with the first bad one.
+/// Parses all constraints.
 ///
 /// # Errors
-/// The first that is not one.
+/// The error for the first invalid constraint.
 pub fn parse(constraints: &[String]) -> Result<Vec<Constraint>, ConstraintError> {
     constraints.iter().map(|text| parse_constraint(text)).collect()
 }
 
-/// As [`parse`], of a specification that was accepted before: no node meets what cannot be read.
+/// As [`parse`], for a previously accepted spec: an unparsable constraint matches no node.
 pub(crate) fn parse_stored_constraints(constraints: &[String]) -> Vec<Constraint> {
     let unread = |text: &String| Constraint { text: text.clone(), key: Key::Id, test: ConstraintPredicate::Never };
     constraints.iter().map(|text| parse_constraint(text).unwrap_or_else(|_| unread(text))).collect()
@@ -133,7 +133,7 @@ fn parse_constraint(text: &str) -> Result<Constraint, ConstraintError> {
     Ok(Constraint { text: text.trim().to_owned(), key, test })
 }
 
-/// Key, comparison and value.
+/// Splits a constraint into key, operator and value.
 fn split_at_operator(text: &str) -> Option<(&str, Comparison, &str)> {
     if let Some(at) = text.find(['=', '!', '<', '>']) {
         let (key, rest) = text.split_at(at);
@@ -172,17 +172,17 @@ fn parse_key(key: &str) -> Option<Key> {
     })
 }
 
-/// An address is the network of itself.
+/// Parses a subnet; a bare address is treated as a single-host subnet.
 fn parse_address_or_subnet(text: &str) -> Option<IpNet> {
     text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
 }
 
-/// One name for what kernels, Go and images call differently.
+/// Normalizes the architecture names used by kernels, Go and images.
 pub(crate) fn normalize_architecture(name: &str) -> String {
     skep_common::to_go_architecture(&name.to_lowercase()).to_owned()
 }
 
-/// Whether a text is as the pattern says, in which `*` stands for anything.
+/// Whether the text matches a pattern in which `*` is a wildcard.
 fn matches_glob(pattern: &str, text: &str) -> bool {
     let (pattern, text) = (pattern.to_lowercase(), text.to_lowercase());
     let mut parts = pattern.split('*');
@@ -204,8 +204,8 @@ impl Constraint {
         &self.text
     }
 
-    /// Whether the node meets it. What is not known of the node counts as empty. What is asked of its tasks is not
-    /// looked at: see [`Constraint::service_affinity`].
+    /// Whether the node satisfies the constraint. Unknown attributes count as empty. Constraints on its tasks are
+    /// ignored: see [`Constraint::service_affinity`].
     pub(crate) fn matches(&self, node: &Node) -> bool {
         match &self.test {
             ConstraintPredicate::Never => false,
@@ -254,13 +254,13 @@ impl Constraint {
         }
     }
 
-    /// Whether it speaks of a node's tasks, and not of the node.
+    /// Whether the constraint refers to a node's tasks rather than the node itself.
     pub(crate) fn is_service_constraint(&self) -> bool {
         self.key == Key::Service
     }
 
-    /// Of a constraint on the services that a node has tasks of: whether it speaks of this one, and whether one of those
-    /// that it speaks of has to be there, or none may.
+    /// For a service constraint: whether it matches `service`, and whether it is an affinity (true) or an anti-affinity
+    /// (false).
     pub(crate) fn service_affinity(&self, service: &Service) -> Option<(bool, bool)> {
         match &self.test {
             ConstraintPredicate::OneOf(wanted, names) if self.key == Key::Service => {
@@ -271,15 +271,15 @@ impl Constraint {
     }
 }
 
-/// Whether a service is meant by a name (in which `*` stands for anything) or an id.
+/// Whether a service matches a name (with `*` wildcards) or an ID.
 pub(crate) fn matches_service(service: &Service, name: &str) -> bool {
     service.id == *name || matches_glob(name, service.name())
 }
 
-/// Refuses what tasks cannot be spread over.
+/// Validates a spread descriptor.
 ///
 /// # Errors
-/// Nodes have no such value.
+/// The descriptor is not a node attribute.
 pub fn check_spread(spread: &[String]) -> Result<(), SpreadError> {
     match spread.iter().find(|level| node_spread_attribute(&Node::default(), level).is_none()) {
         Some(unknown) => Err(SpreadError(unknown.clone())),

@@ -15,7 +15,7 @@ macro_rules! ids {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// As it is written.
+            /// The ID as a string.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -92,18 +92,18 @@ macro_rules! ids {
 }
 
 ids! {
-    /// Of the swarm.
+    /// The ID of the swarm.
     ClusterId
-    /// Of a node. Empty in a task that has none yet.
+    /// A node ID. Empty in an unassigned task.
     NodeId
-    /// Of a service.
+    /// A service ID.
     ServiceId
-    /// Of a task.
+    /// A task ID.
     TaskId
-    /// Of a network, or the name of a predefined one.
+    /// A network ID, or the name of a predefined network.
     NetworkId
-    /// Of an address lent to a single container.
+    /// The ID of a standalone container's network attachment.
     AttachmentId
-    /// Of a secret or a config.
+    /// A secret or config ID.
     BlobId
 }

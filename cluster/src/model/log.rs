@@ -11,25 +11,25 @@ pub enum LogStream {
     Stderr,
 }
 
-/// A line of a container.
+/// A container log line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogLine {
     /// When it was printed, nanoseconds since the epoch (the node's clock).
     pub timestamp_ns: i64,
-    /// Where to.
+    /// The stream that it was written to.
     pub stream: LogStream,
-    /// What, with the end of the line; without, it is only part of a line.
+    /// The content, including the newline; without one it is a partial line.
     pub data: Vec<u8>,
 }
 
-/// A line, and whose it is.
+/// A log line and its source task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TaskLine {
     /// The task's service.
     pub service_id: ServiceId,
     /// The task whose container wrote it.
     pub task_id: TaskId,
-    /// Where that is.
+    /// The task's node.
     pub node_id: NodeId,
     /// The line.
     pub line: LogLine,
@@ -38,9 +38,9 @@ pub(crate) struct TaskLine {
 /// What part of a container's output is asked for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogOptions {
-    /// Go on with what comes, until the container ends.
+    /// Keep streaming new output until the container exits.
     pub follow: bool,
-    /// The last so many lines; `None` for all.
+    /// Number of lines from the end; `None` for all.
     pub tail: Option<u64>,
     /// Nothing before this time (ns since the epoch); 0 for all.
     pub since_ns: i64,
@@ -53,38 +53,38 @@ pub struct LogOptions {
 /// A request from the log broker to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum BrokerRequest {
-    /// To send the output of some of its tasks.
+    /// Send the logs of some of the node's tasks.
     Read {
-        /// Names the order in what the node answers.
+        /// The request ID, echoed in the node's responses.
         id: String,
-        /// Whose.
+        /// The tasks whose logs to send.
         task_ids: Vec<TaskId>,
-        /// Which part of it.
+        /// Selects which logs to send.
         options: LogOptions,
     },
     /// Stop sending: the reader has disconnected.
     Close {
-        /// The order's.
+        /// The ID of the request to close.
         id: String,
     },
-    /// To call, and carry bytes to and from the container of one of its tasks.
+    /// Call back and open a tunnel to the container of one of the node's tasks.
     Tunnel {
-        /// Names the order in the call.
+        /// The request ID, echoed in the callback.
         id: String,
-        /// Whose.
+        /// The target task.
         task_id: TaskId,
-        /// What in it; `None` for what this release does not know.
+        /// The target in the container; `None` if unknown to this release.
         end: Option<TunnelEnd>,
     },
 }
 
-/// What a node answers.
+/// A node's response to a log request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LogBatch {
-    /// The order's.
+    /// The request ID.
     pub id: String,
     /// Some lines.
     pub lines: Vec<TaskLine>,
-    /// These are the last: all was sent, or why something could not be read ("" if all was).
+    /// Set on the final batch: "" on success, otherwise why some logs could not be read.
     pub end: Option<String>,
 }

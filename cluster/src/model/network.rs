@@ -4,58 +4,58 @@ use std::collections::BTreeMap;
 
 use super::{Annotations, IpamConfig, Meta, NetworkId};
 
-/// Networks that every machine has by itself. They are no objects of the swarm, which gives no addresses on them.
+/// Networks built into every host. They are not swarm objects, and the swarm allocates no addresses on them.
 pub const PREDEFINED_NETWORKS: [&str; 3] = ["host", "bridge", "none"];
 
-/// What the user wants.
+/// The desired configuration of a network.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NetworkSpec {
     /// Name and labels.
     pub annotations: Annotations,
-    /// "overlay", or "" for the same; another one works within each node.
+    /// "overlay" or "" for an overlay; any other driver is node-local.
     pub driver: String,
-    /// For the driver.
+    /// Network driver options.
     pub driver_options: BTreeMap<String, String>,
-    /// Without a way to the outside.
+    /// Whether the network has no external connectivity.
     pub internal: bool,
-    /// Single containers may join it.
+    /// Whether standalone containers may attach.
     pub attachable: bool,
-    /// It is the network of the routing mesh.
+    /// Whether this is the ingress (routing mesh) network.
     pub ingress: bool,
     /// The subnets asked for.
     pub ipam: Vec<IpamConfig>,
-    /// Without an overlay: the network of each node whose settings it has there.
+    /// For a node-local driver, the network on each node from which the configuration is taken.
     pub config_from: String,
-    /// With IPv6, too: its subnet, in which each address ends with the IPv4 address; "" without.
+    /// The IPv6 subnet, in which each address ends with the IPv4 address; "" if IPv6 is disabled.
     pub ipv6_subnet: String,
 }
 
 /// A network.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Network {
-    /// Which.
+    /// The network ID.
     pub id: NetworkId,
-    /// What the system keeps of every object.
+    /// Common object metadata.
     pub meta: Meta,
-    /// What the user wants.
+    /// The desired configuration.
     pub spec: NetworkSpec,
     /// The subnets that the allocator gave.
     pub ipam: Vec<IpamConfig>,
-    /// VXLAN id that the allocator gave; 0 before.
+    /// The allocated VXLAN ID; 0 until allocated.
     pub vni: u32,
     /// `network rm` was requested: the network is deleted when its last user is gone.
     pub pending_delete: bool,
-    /// Why the allocator could not give it what it needs ("" when it could).
+    /// Why allocation failed; "" if it succeeded.
     pub allocation_error: String,
 }
 
-/// The option that has an overlay's packets encrypted between the nodes.
+/// The driver option that encrypts an overlay's traffic between nodes.
 const ENCRYPTED: &str = "encrypted";
 
 /// Whether an overlay with these driver options is encrypted: the option needs no value.
 ///
 /// # Errors
-/// Its value says neither yes nor no.
+/// The option's value is not a boolean.
 pub fn is_encrypted(driver_options: &BTreeMap<String, String>) -> Result<bool, String> {
     match driver_options.get(ENCRYPTED).map(|value| value.to_ascii_lowercase()).as_deref() {
         None | Some("false" | "0") => Ok(false),
@@ -66,13 +66,13 @@ pub fn is_encrypted(driver_options: &BTreeMap<String, String>) -> Result<bool, S
     }
 }
 
-/// The option by which the user chooses an overlay's VXLAN identifier, as docker calls it.
+/// Docker's driver option for choosing an overlay's VXLAN ID.
 const VXLAN_IDENTIFIERS: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
-/// The VXLAN identifier that is chosen by these driver options of an overlay, if one is.
+/// The VXLAN ID set in an overlay's driver options, if any.
 ///
 /// # Errors
-/// It is none.
+/// The value is not a valid VXLAN ID.
 pub(crate) fn parse_vxlan_id_option(driver_options: &BTreeMap<String, String>) -> Result<Option<u32>, String> {
     let Some(text) = driver_options.get(VXLAN_IDENTIFIERS) else { return Ok(None) };
     let chosen = text.parse().ok().filter(|vni| (1..1 << 24).contains(vni));
@@ -87,12 +87,12 @@ impl Network {
         is_encrypted(&self.spec.driver_options) == Ok(true)
     }
 
-    /// As the user calls it; its id if it has no name.
+    /// The network's name, or its ID if it has none.
     pub(crate) fn name(&self) -> &str {
         if self.spec.annotations.name.is_empty() { &self.id } else { &self.spec.annotations.name }
     }
 
-    /// Whether the swarm gives out its addresses.
+    /// Whether this is an overlay, whose addresses the swarm allocates.
     pub(crate) fn is_overlay(&self) -> bool {
         self.spec.driver.is_empty() || self.spec.driver == "overlay"
     }

@@ -18,8 +18,8 @@ impl KeyType for EspKeyLength {
 }
 
 impl NetworkKey {
-    /// The key of one direction between two nodes. No two directions share one: AES-GCM breaks where a key meets the same
-    /// counter twice.
+    /// Derives the key for one direction between two nodes. Each direction has its own: reusing a counter with the same
+    /// key breaks AES-GCM.
     pub fn derive_esp_key(&self, from: Ipv4Addr, to: Ipv4Addr) -> [u8; ESP_KEY_LENGTH] {
         let mut seal = [0; ESP_KEY_LENGTH];
         let secret = Salt::new(HKDF_SHA256, b"skep encrypted overlay").extract(self.secret.as_bytes());

@@ -7,23 +7,23 @@ use super::{
     NodeId, NodeRole, NodeState, Platform, PortProtocol, Resources,
 };
 
-/// What the user wants.
+/// The desired configuration of a node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeSpec {
     /// Labels.
     pub annotations: Annotations,
-    /// [`Node::role`] follows.
+    /// The desired role; [`Node::role`] converges to it.
     pub desired_role: NodeRole,
-    /// What it may be used for.
+    /// The node's availability for scheduling.
     pub availability: NodeAvailability,
 }
 
-/// Whether it is alive, as far as the leader knows.
+/// A node's liveness, as seen by the leader.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeStatus {
-    /// In a word.
+    /// The node's state.
     pub state: NodeState,
-    /// Why.
+    /// The reason for the state.
     pub message: String,
     /// Address from which it reached the manager; empty if it never did.
     pub addr: String,
@@ -34,20 +34,20 @@ pub struct NodeStatus {
 /// The address of a node's load balancer on a network.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeAttachment {
-    /// Where.
+    /// The network ID.
     pub network_id: NetworkId,
-    /// With prefix length.
+    /// The address, with prefix length.
     pub address: String,
 }
 
 /// A node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Node {
-    /// Which.
+    /// The node ID.
     pub id: NodeId,
-    /// What the system keeps of every object.
+    /// Common object metadata.
     pub meta: Meta,
-    /// What the user wants.
+    /// The desired configuration.
     pub spec: NodeSpec,
     /// Its self-description; `None` before it first registered.
     pub description: Option<NodeDescription>,
@@ -55,7 +55,7 @@ pub struct Node {
     pub status: NodeStatus,
     /// The role that its certificate grants now.
     pub role: NodeRole,
-    /// Of a member of raft.
+    /// Set if the node is a Raft member.
     pub manager_status: Option<ManagerStatus>,
     /// Its load balancer's addresses.
     pub attachments: Vec<NodeAttachment>,
@@ -63,12 +63,12 @@ pub struct Node {
     pub data_path_addr: String,
     /// The signer of its certificate and its trusted roots; `None` until it reports them.
     pub authority: Option<NodeAuthority>,
-    /// What is in the way of the swarm's networks there; `None` if nothing ever was.
+    /// Problems that affect swarm networks on this node; `None` if there never were any.
     pub network_report: Option<NetworkReport>,
 }
 
 impl Node {
-    /// What is shown of one that has left.
+    /// The status message of a node that has left the swarm.
     pub(crate) const LEFT_MESSAGE: &str = "the node left the swarm";
     /// Prefix of the status message of a node that cannot write to its disk. It is stored, and other releases match on
     /// it.
@@ -93,12 +93,12 @@ impl Node {
         if told.is_empty() { told } else { format!("{}{told}", Self::DISK_ERROR_PREFIX) }
     }
 
-    /// Whether its disk is full, read-only or hangs: what runs there may well go on, but nothing starts.
+    /// Whether the node's disk is full, read-only or hung. Running tasks may continue, but none can start.
     pub(crate) fn has_disk_error(&self) -> bool {
         self.status.message.starts_with(Self::DISK_ERROR_PREFIX)
     }
 
-    /// As its machine calls it; empty before it first registered.
+    /// The node's hostname; empty until it first registers.
     pub fn hostname(&self) -> &str {
         self.description.as_ref().map_or("", |description| &description.hostname)
     }
@@ -108,7 +108,7 @@ impl Node {
         self.description.is_some() || self.status.since_ns != 0
     }
 
-    /// Whether new tasks may go there.
+    /// Whether new tasks may be scheduled on the node.
     pub fn may_take_tasks(&self) -> bool {
         self.status.state == NodeState::Ready
             && self.spec.availability == NodeAvailability::Active
@@ -120,7 +120,7 @@ impl Node {
         !self.is_down() && self.spec.availability != NodeAvailability::Drain
     }
 
-    /// Whether it is known not to answer.
+    /// Whether the node is known to be down.
     pub fn is_down(&self) -> bool {
         self.status.state == NodeState::Down
     }
@@ -130,12 +130,12 @@ impl Node {
         self.is_down() && self.status.message == Self::LEFT_MESSAGE
     }
 
-    /// What its machine has; `None` before it first registered.
+    /// The host's resources; `None` until the node first registers.
     pub(crate) fn resources(&self) -> Option<&Resources> {
         self.description.as_ref()?.resources.as_ref()
     }
 
-    /// What its machine is; `None` before it first registered.
+    /// The host's platform; `None` until the node first registers.
     pub(crate) fn platform(&self) -> Option<&Platform> {
         self.description.as_ref()?.platform.as_ref()
     }
@@ -145,18 +145,19 @@ impl Node {
         self.description.as_ref().is_some_and(|description| description.devices.iter().any(|device| device == name))
     }
 
-    /// Whether that is known already.
+    /// Whether `report` equals the stored network report.
     pub(crate) fn has_same_network_report(&self, report: &NetworkReport) -> bool {
         self.network_report.as_ref().map_or(*report == NetworkReport::default(), |known| known == report)
     }
 
-    /// Whether a program of its machine listens there for others: the node keeps such a port out of the routing mesh.
+    /// Whether a host process listens on this port for external clients. The node excludes such ports from the routing
+    /// mesh.
     pub(crate) fn has_host_listener_on_port(&self, protocol: PortProtocol, port: u32) -> bool {
         let mut listened = self.network_report.iter().flat_map(|report| &report.listened);
         listened.any(|listened| (listened.protocol(), listened.port) == (protocol, port))
     }
 
-    /// Whether it should carry a network and does not.
+    /// Whether the node has failed to set up an assigned network.
     pub(crate) fn has_network_failure(&self, network: &str) -> bool {
         self.network_report.as_ref().is_some_and(|report| report.failures.contains_key(network))
     }
@@ -166,12 +167,13 @@ impl Node {
         self.spec.annotations.labels.get(name).map(String::as_str)
     }
 
-    /// The value of a label that its machine names.
+    /// The value of an engine label reported by the host.
     pub(crate) fn engine_label(&self, name: &str) -> Option<&str> {
         self.description.as_ref()?.engine_labels.get(name).map(String::as_str)
     }
 
-    /// Its address for people, if it calls `from` there. A manager that calls itself over the loopback has the one that it advertises.
+    /// The address to display for a node that connects from `from`. For a manager that connects to itself over
+    /// loopback, its advertised address.
     pub(crate) fn display_address(&self, from: IpAddr) -> IpAddr {
         let advertised = self.manager_status.as_ref().and_then(|status| status.addr.parse::<SocketAddr>().ok());
         advertised.map(|addr| addr.ip()).filter(|ip| from.is_loopback() && !ip.is_loopback()).unwrap_or(from)

@@ -8,24 +8,24 @@ use skep_common::names;
 use super::{Device, ResourceUnits, Resources, Task};
 
 impl Device {
-    /// Whether it is asked for by the name that it has on its node, and not by a path there.
+    /// Whether the device is requested by name rather than by host path.
     pub fn is_named(&self) -> bool {
         names::is_cdi_device(&self.source)
     }
 }
 
-/// One kind of what a machine has.
+/// A kind of host resource.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ResourceKind {
-    /// In billionths.
+    /// CPU, in nano-CPUs.
     Cpus,
-    /// In bytes.
+    /// Memory, in bytes.
     Memory,
-    /// By the name of the kind.
+    /// A generic resource, by kind name.
     Generic(String),
 }
 
-/// What is free on a node; below 0 where more was reserved than it has.
+/// A node's free resources; negative if overcommitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct FreeResources {
     nano_cpus: i64,
@@ -34,7 +34,7 @@ pub(crate) struct FreeResources {
     named: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// What a reservation asks for, kind by kind.
+/// The amount of each resource kind in a reservation.
 fn requested_amounts(reserved: &Resources) -> impl Iterator<Item = (ResourceKind, i64)> + '_ {
     let machine = [(ResourceKind::Cpus, reserved.nano_cpus), (ResourceKind::Memory, reserved.memory_bytes)];
     let generic = reserved.generic.iter().map(|(kind, count)| (ResourceKind::Generic(kind.clone()), *count));
@@ -42,7 +42,7 @@ fn requested_amounts(reserved: &Resources) -> impl Iterator<Item = (ResourceKind
 }
 
 impl FreeResources {
-    /// All that a node has.
+    /// Starts with all of a node's resources free.
     pub(crate) fn from_total(total: &Resources) -> Self {
         let names = |units: &ResourceUnits| units.names.iter().cloned().collect();
         Self {
@@ -65,7 +65,7 @@ impl FreeResources {
         }
     }
 
-    /// The kinds of which there is less than a reservation asks for, each with what it asks for.
+    /// The resource kinds that are insufficient for a reservation, each with the requested amount.
     pub(crate) fn find_resource_shortages<'a>(
         &'a self,
         reserved: &'a Resources,
@@ -85,7 +85,7 @@ impl FreeResources {
         requested_amounts(reserved).map(taken).max().unwrap_or(0)
     }
 
-    /// Whether the node still has what the task reserves, and the very units that it was given.
+    /// Whether the node still has the resources that the task reserves, including the specific units assigned to it.
     pub(crate) fn has_room_for(&self, task: &Task) -> bool {
         let reserved = &task.spec.resources.reservations;
         let machine = reserved.nano_cpus <= self.nano_cpus && reserved.memory_bytes <= self.memory_bytes;
@@ -99,7 +99,7 @@ impl FreeResources {
         machine && given.generic.iter().all(counted) && given.named.iter().all(named)
     }
 
-    /// Counts a task that is there, or will be.
+    /// Deducts the reservation of a task that is or will be on the node.
     pub(crate) fn reserve_for_task(&mut self, task: &Task) {
         let reserved = &task.spec.resources.reservations;
         self.nano_cpus -= reserved.nano_cpus;

@@ -6,35 +6,35 @@ use skep_common::{mount_point, signal};
 
 use super::{Annotations, AssignedBlob, BlobId, BlobKind, BlobReference, BlobVersion, ContainerSpec, Meta};
 
-/// Permissions are so many bits.
+/// The largest valid file mode.
 const MODE_MAX: u32 = 0o7777;
 /// The largest secret that nodes pass as an environment variable.
 const ENV_BYTES_MAX: usize = 64 << 10;
-/// What a kernel mounts there itself hides everything below.
+/// Kernel file systems are mounted at these paths and hide any file below them.
 const HIDDEN: [&str; 2] = ["/proc", "/sys"];
 
 /// A secret or a config.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Blob {
-    /// Which.
+    /// The secret or config ID.
     pub id: BlobId,
-    /// What the system keeps of every object.
+    /// Common object metadata.
     pub meta: Meta,
     /// Secret, config or registry login, which determines whether the data may be read.
     pub kind: BlobKind,
     /// Name and labels.
     pub annotations: Annotations,
-    /// What makes each task's own text of it; "" where all have the same bytes.
+    /// The template driver that renders the content per task; "" if it is not templated.
     pub template_driver: String,
-    /// By number. A version never changes.
+    /// The versions, ordered by number. Each is immutable.
     pub versions: Vec<BlobVersion>,
-    /// The number of the version in force.
+    /// The current version number.
     pub version: u64,
     /// How running tasks were notified of that version, as [`BlobReference::on_change`]; "": as their services specify.
     pub on_change: String,
 }
 
-/// `on_change` of a change after which tasks are replaced, whatever their services say.
+/// The `on_change` value that replaces tasks regardless of their services' settings.
 pub(crate) const RESTART: &str = "restart";
 
 /// Whether this `on_change` value updates a running task in place.
@@ -43,7 +43,7 @@ pub(crate) fn is_in_place_on_change(on_change: &str) -> bool {
 }
 
 impl Blob {
-    /// As the user calls it.
+    /// The name of the secret or config.
     pub(crate) fn name(&self) -> &str {
         &self.annotations.name
     }
@@ -96,7 +96,7 @@ impl fmt::Display for BlobKind {
 }
 
 impl BlobKind {
-    /// What one holds is shorter than this, in bytes.
+    /// Exclusive upper limit on the data size, in bytes.
     pub fn bytes_max(self) -> usize {
         match self {
             Self::Secret | Self::Login => 500 << 10,
@@ -111,7 +111,7 @@ impl BlobReference {
         data.len() <= ENV_BYTES_MAX && !data.contains(&0) && str::from_utf8(data).is_ok()
     }
 
-    /// Whether its file changes while the task runs, whichever version comes.
+    /// Whether the file is updated in the running task for every new version.
     pub fn updates_in_running_task(&self) -> bool {
         !self.on_change.is_empty()
     }
@@ -144,59 +144,59 @@ impl BlobReference {
     }
 }
 
-/// All that a container finds as files: its secrets, then its configs.
+/// A container's secret references, followed by its config references.
 pub fn blob_references(container: &ContainerSpec) -> impl Iterator<Item = (BlobKind, &BlobReference)> {
     let secrets = container.secrets.iter().map(|reference| (BlobKind::Secret, reference));
     secrets.chain(container.configs.iter().map(|reference| (BlobKind::Config, reference)))
 }
 
-/// Why a container cannot have a file.
+/// Why a secret or config reference is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BlobReferenceError {
-    /// Another one is there already.
+    /// Another reference has the same target path.
     #[error("duplicate {kind} target for {name} not allowed")]
     Duplicate {
-        /// What it holds.
+        /// Secret or config.
         kind: BlobKind,
         /// Its name.
         name: String,
     },
-    /// There can be no file.
+    /// The target path is invalid.
     #[error("invalid {kind} target {target:?}: {reason}")]
     Target {
-        /// What it holds.
+        /// Secret or config.
         kind: BlobKind,
-        /// As it was asked for.
+        /// The requested target path.
         target: String,
         /// What is wrong with it.
         reason: &'static str,
     },
-    /// There is no such thing to be done.
+    /// The `on_change` action is unknown.
     #[error("invalid on-change of {kind} {name}: {on_change:?}: use signal=NAME, such as signal=HUP, or none")]
     OnChange {
-        /// What it holds.
+        /// Secret or config.
         kind: BlobKind,
         /// Its name.
         name: String,
-        /// As it was asked for.
+        /// The requested action.
         on_change: String,
     },
-    /// There are no such permissions.
+    /// The file mode is invalid.
     #[error("invalid mode of {kind} {name}: {mode:#o} is more than {MODE_MAX:#o}")]
     Mode {
-        /// What it holds.
+        /// Secret or config.
         kind: BlobKind,
         /// Its name.
         name: String,
-        /// As it was asked for.
+        /// The requested mode.
         mode: u32,
     },
 }
 
-/// Checks where a container is to find its secrets and configs.
+/// Validates a container's secret and config references.
 ///
 /// # Errors
-/// Why one of them cannot be there.
+/// Why a reference is invalid.
 pub fn check_blob_references(container: &ContainerSpec) -> Result<(), BlobReferenceError> {
     let mut taken = std::collections::BTreeSet::new();
     for (kind, reference) in blob_references(container) {

@@ -8,24 +8,24 @@ use super::{
     UpdateState, blob_references,
 };
 
-/// Longest specification of a service, in bytes: it is in the log with every change, and each task has a copy.
+/// Maximum size of a service spec, in bytes: every change writes it to the Raft log, and each task has a copy.
 pub const SPEC_BYTES_MAX: u64 = 512 << 10;
 
-/// How many tasks.
+/// The service mode, which determines the number of tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// So many, anywhere.
+    /// A given number of tasks, on any nodes.
     Replicated(u64),
     /// One on every node.
     Global,
-    /// So many that run to their end, anywhere.
+    /// A given number of tasks that run to completion, on any nodes.
     ReplicatedJob(ReplicatedJob),
-    /// One on every node that runs to its end.
+    /// One task per node that runs to completion.
     GlobalJob,
 }
 
 impl Mode {
-    /// Whether its tasks are to end.
+    /// Whether tasks run to completion.
     pub fn is_job(&self) -> bool {
         matches!(self, Self::ReplicatedJob(_) | Self::GlobalJob)
     }
@@ -40,24 +40,24 @@ impl Default for Mode {
 /// A published port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortConfig {
-    /// As the user calls it.
+    /// The port's name.
     pub name: String,
-    /// Of the traffic.
+    /// The transport protocol.
     pub protocol: PortProtocol,
-    /// In the container.
+    /// The port in the container.
     pub target_port: u32,
-    /// Outside; 0: chosen by the system.
+    /// The published port; 0: assigned automatically.
     pub published_port: u32,
     /// Through the routing mesh, or on the task's node alone.
     pub publish_mode: PublishMode,
-    /// Clients appear to come from the node that they came in by.
+    /// Source NAT: clients appear to come from the node that received the connection.
     pub masquerade: bool,
-    /// The one address of the nodes at which it is; "": all.
+    /// The host address on which the port is published; "": all.
     pub host_ip: String,
 }
 
 impl PortConfig {
-    /// Whether both are published under one number, at whatever address and in whatever mode.
+    /// Whether both have the same published port, regardless of address and publish mode.
     pub(crate) fn is_same_port(&self, other: &Self) -> bool {
         (self.published_port, self.protocol) == (other.published_port, other.protocol)
     }
@@ -71,44 +71,44 @@ impl PortConfig {
 /// How a service is to be reached.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct EndpointSpec {
-    /// How its name is answered for.
+    /// How the service name is resolved.
     pub mode: EndpointMode,
-    /// Ports of both kinds.
+    /// Ingress and host-mode ports.
     pub ports: Vec<PortConfig>,
-    /// Which of its tasks a new connection goes to.
+    /// How new connections are balanced across tasks.
     pub balance: Balance,
-    /// How long a connection without traffic keeps its task; 0: for as long as the nodes' kernels know it.
+    /// How long an idle connection stays bound to its task; 0: as long as the nodes' kernels track it.
     pub idle_timeout_ns: i64,
 }
 
 impl EndpointSpec {
-    /// The certain ports of its node that each task is to occupy: (protocol, port).
+    /// The fixed host ports that each task binds: (protocol, port).
     pub(crate) fn host_ports(&self) -> impl Iterator<Item = (PortProtocol, u32)> + '_ {
         host_ports(&self.ports)
     }
 }
 
-/// Those of the ports that are certain ones of a node: (protocol, port).
+/// The fixed host ports among these ports: (protocol, port).
 pub(super) fn host_ports(ports: &[PortConfig]) -> impl Iterator<Item = (PortProtocol, u32)> + '_ {
     let of_node = |port: &&PortConfig| port.publish_mode == PublishMode::Host && port.published_port != 0;
     ports.iter().filter(of_node).map(|port| (port.protocol, port.published_port))
 }
 
-/// A service's own address on a network.
+/// A service's virtual IP on a network.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct VirtualIp {
-    /// Where.
+    /// The network ID.
     pub network_id: NetworkId,
-    /// With prefix length.
+    /// The address, with prefix length.
     pub address: String,
 }
 
-/// What the allocator gave a service.
+/// The ports and virtual IPs allocated to a service.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Endpoint {
-    /// How its name is answered for.
+    /// How the service name is resolved.
     pub mode: EndpointMode,
-    /// As asked for, with the published ports filled in.
+    /// The requested ports, with published port numbers filled in.
     pub ports: Vec<PortConfig>,
     /// One on each network that needs it.
     pub virtual_ips: Vec<VirtualIp>,
@@ -121,27 +121,27 @@ impl Endpoint {
     }
 }
 
-/// When the clock starts a job.
+/// A job's cron schedule.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Schedule {
     /// Minute, hour, day of month, month, day of week.
     pub cron: String,
-    /// A name of the IANA; "": UTC.
+    /// An IANA time zone name; "": UTC.
     pub time_zone: String,
     /// What happens to a run when the next is due.
     pub overlap: Overlap,
-    /// Runs that are kept beside the last; `None`: as many as tasks of a slot.
+    /// Number of runs retained in addition to the latest; `None`: the per-slot task history limit.
     pub history: Option<u64>,
 }
 
-/// What the user wants.
+/// The desired configuration of a service.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServiceSpec {
     /// Name and labels.
     pub annotations: Annotations,
-    /// What each task is.
+    /// The task template.
     pub task: TaskSpec,
-    /// How many of them.
+    /// The service mode and task count.
     pub mode: Mode,
     /// The update configuration; `None` if unspecified.
     pub update: Option<UpdateConfig>,
@@ -149,15 +149,15 @@ pub struct ServiceSpec {
     pub rollback: Option<UpdateConfig>,
     /// How it is to be reached.
     pub endpoint: EndpointSpec,
-    /// Of a replicated job that the clock starts.
+    /// The cron schedule of a replicated job.
     pub schedule: Option<Schedule>,
-    /// Within what limits its number of tasks follows its load; `None`: not at all.
+    /// Autoscaling limits; `None` disables autoscaling.
     pub autoscale: Option<Autoscale>,
-    /// Its tasks are moved from time to time to where new ones would go.
+    /// Periodically move tasks to the nodes where new ones would be scheduled.
     pub rebalance: bool,
-    /// So many of them at the same time; 0: one.
+    /// How many tasks are rebalanced at a time; 0 means one.
     pub rebalance_parallelism: u64,
-    /// Its tasks are started after these.
+    /// Dependencies that must be met before its tasks start.
     pub after: Vec<Dependency>,
     /// A slot's tasks stay on the node where its named volumes are.
     pub volume_affinity: bool,
@@ -178,55 +178,55 @@ impl ServiceSpec {
     }
 }
 
-/// How the last update went.
+/// The status of the last update.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UpdateStatus {
-    /// In a word.
+    /// The update's state.
     pub state: UpdateState,
     /// Nanoseconds since the epoch (leader's clock).
     pub started_at_ns: i64,
     /// Nanoseconds since the epoch (leader's clock); 0 while it goes on.
     pub completed_at_ns: i64,
-    /// Why.
+    /// The reason for the state.
     pub message: String,
-    /// Tasks made for this or a later version of the specification are the update's; 0 where an older release began it.
+    /// Tasks created for this or a later spec version belong to the update; 0 if an older release started it.
     pub since_version: u64,
-    /// There is no canary to wait for any more.
+    /// The update no longer waits for canary promotion.
     pub promoted: bool,
 }
 
 /// A service.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Service {
-    /// Which.
+    /// The service ID.
     pub id: ServiceId,
-    /// What the system keeps of every object.
+    /// Common object metadata.
     pub meta: Meta,
-    /// What the user wants.
+    /// The desired configuration.
     pub spec: ServiceSpec,
     /// Raft index at which the specification was last changed.
     pub spec_version: u64,
-    /// What the user wanted before.
+    /// The previous spec.
     pub previous_spec: Option<ServiceSpec>,
-    /// Raft index of that.
+    /// Raft index of the previous spec.
     pub previous_spec_version: u64,
-    /// What the allocator gave it; `None` before.
+    /// The allocated ports and virtual IPs; `None` until allocated.
     pub endpoint: Option<Endpoint>,
     /// How the last update went; `None` if there was none.
     pub update_status: Option<UpdateStatus>,
     /// `service rm` was requested: its tasks stop, then it is deleted.
     pub pending_delete: bool,
-    /// Why the allocator could not give it what it needs ("" when it could).
+    /// Why allocation failed; "" if it succeeded.
     pub allocation_error: String,
     /// How often a job was started, and when; `None` for other services.
     pub job_status: Option<JobStatus>,
     /// How many tasks its load calls for; `None` before it was measured.
     pub autoscale: Option<AutoscaleStatus>,
-    /// The last request to even out where its tasks run.
+    /// The last rebalance request.
     pub rebalance: Option<Rebalance>,
-    /// Where the volumes of its slots are, if its tasks are to stay with them: ids of nodes.
+    /// With volume affinity, the ID of the node that holds each slot's volumes.
     pub volume_nodes: BTreeMap<u64, String>,
-    /// Those slots, the ones that were in use last first; empty while that is the order of their numbers.
+    /// The slots in `volume_nodes`, most recently used first; empty while that equals numeric order.
     pub volume_order: Vec<u64>,
     /// A copy of the swarm's setting, if the service has volumes that it applies to.
     pub default_volume_affinity: bool,
@@ -235,7 +235,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// As the user calls it.
+    /// The service name.
     pub(crate) fn name(&self) -> &str {
         &self.spec.annotations.name
     }
@@ -256,24 +256,24 @@ impl Service {
             .chain([&self.spec])
     }
 
-    /// Whether its tasks join the network, or may again before its update is through.
+    /// Whether its tasks attach to the network, or may again before its update completes.
     pub(crate) fn needs_network(&self, network_id: &str) -> bool {
         self.specs_in_use().flat_map(|spec| &spec.task.networks).any(|network| network.target == *network_id)
     }
 
-    /// The same of the routing mesh.
+    /// As `needs_network`, for the ingress network.
     pub(crate) fn needs_ingress_network(&self) -> bool {
         self.specs_in_use().flat_map(|spec| &spec.endpoint.ports).any(PortConfig::is_ingress)
     }
 
-    /// Whether its tasks need the secret or config, or will if its update is taken back.
+    /// Whether its tasks need the secret or config, or will if its update is rolled back.
     pub(crate) fn uses_secret_or_config(&self, id: &str) -> bool {
         let previous = self.previous_spec.iter().filter(|_| self.phase() != Phase::Idle);
         let mut containers = previous.chain([&self.spec]).map(|spec| &spec.task.container);
         containers.any(|container| blob_references(container).any(|(_, reference)| reference.blob_id == id))
     }
 
-    /// Whether its tasks pull with these registry credentials, or will if its update is taken back.
+    /// Whether its tasks pull with these registry credentials, or will if its update is rolled back.
     pub(crate) fn uses_registry_login(&self, id: &str) -> bool {
         self.previous_spec.iter().chain([&self.spec]).any(|spec| spec.task.container.registry_login == id)
     }
@@ -294,12 +294,12 @@ impl Service {
             && spec.task.data_mounts().any(|mount| self.pinned_by_operation || is_implied && !mount.read_only)
     }
 
-    /// The node where the volumes of a slot are, if its tasks are to stay with them.
+    /// The node that holds a slot's volumes, if volume affinity applies.
     pub(crate) fn node_holding_slot_volumes(&self, slot: u64) -> Option<&str> {
         self.volume_nodes.get(&slot).map(String::as_str).filter(|_| self.has_volume_affinity())
     }
 
-    /// Of a job that was started: the iteration of which tasks are wanted now.
+    /// The current iteration, if this is a job that has been started.
     pub fn job_iteration(&self) -> Option<u64> {
         let status = self.job_status.filter(|status| status.last_execution_ns != 0)?;
         self.spec.mode.is_job().then_some(status.iteration)
@@ -315,7 +315,7 @@ impl Service {
         }
     }
 
-    /// Whether a job's earlier iterations go on beside the present one.
+    /// Whether a job's earlier iterations keep running alongside the current one.
     pub(crate) fn allows_overlapping_runs(&self) -> bool {
         self.spec.schedule.as_ref().is_some_and(|schedule| schedule.overlap == Overlap::Allow)
     }
@@ -325,35 +325,34 @@ impl Service {
         self.spec.endpoint.ports.iter().filter(|port| port.is_ingress())
     }
 
-    /// Ports that it was given; none before.
+    /// The allocated ports; empty until allocated.
     pub(crate) fn allocated_ports(&self) -> &[PortConfig] {
         self.endpoint.as_ref().map_or(&[], |endpoint| &endpoint.ports)
     }
 
-    /// The ports asked for and those that were given.
+    /// The requested and the allocated ports.
     pub(crate) fn ports(&self) -> impl Iterator<Item = &PortConfig> {
         self.spec.endpoint.ports.iter().chain(self.allocated_ports())
     }
 
-    /// Which of its ports keeps another service from having `port`. Both may have one in host mode: the scheduler keeps them on
-    /// different nodes.
+    /// This service's port that conflicts with another service's `port`. Two host-mode ports do not conflict: the
+    /// scheduler keeps them on different nodes.
     pub(crate) fn conflicting_port(&self, port: &PortConfig) -> Option<&PortConfig> {
         let is_in_the_way = |own: &&PortConfig| own.is_same_port(port) && (own.is_ingress() || port.is_ingress());
         self.ports().find(is_in_the_way).filter(|_| port.published_port != 0 && !self.pending_delete)
     }
 
-    /// Virtual addresses that it was given; none before.
+    /// The allocated virtual IPs; empty until allocated.
     pub(crate) fn virtual_ips(&self) -> &[VirtualIp] {
         self.endpoint.as_ref().map_or(&[], |endpoint| &endpoint.virtual_ips)
     }
 
-    /// How its last update stands.
+    /// The state of its last update.
     pub(crate) fn update_state(&self) -> UpdateState {
         self.update_status.as_ref().map_or(UpdateState::Unknown, |status| status.state)
     }
 
-    /// The first version of the specification of which the tasks are its update's. Versions, not moments: clocks of
-    /// different leaders disagree.
+    /// The first spec version whose tasks belong to the update. Timestamps are not used because leaders' clocks differ.
     pub(crate) fn update_start_spec_version(&self) -> u64 {
         let since = self.update_status.as_ref().map_or(0, |status| status.since_version);
         if since == 0 { self.spec_version } else { since }

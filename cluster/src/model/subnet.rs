@@ -7,10 +7,10 @@ use ipnet::Ipv4Net;
 
 use super::IpamConfig;
 
-/// Longest prefix of an overlay: fewer addresses do not do for gateway, balancers and tasks.
+/// Maximum prefix length of an overlay: a smaller subnet cannot hold the gateway, load balancers and tasks.
 const PREFIX_MAX: u8 = 29;
 
-/// Why a subnet cannot be had.
+/// Why a subnet cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SubnetError {
     /// Not an IPv4 network.
@@ -22,40 +22,40 @@ pub(crate) enum SubnetError {
     /// Too few addresses.
     #[error("subnet {0} is too small: at most /29")]
     TooSmall(Ipv4Net),
-    /// A gateway or a range which is none, or without a subnet.
+    /// A gateway or IP range is malformed or has no subnet.
     #[error("invalid {what} {text:?}")]
     Part {
-        /// What it should be.
+        /// Which setting: gateway or range.
         what: &'static str,
-        /// As it was given.
+        /// The supplied value.
         text: String,
     },
-    /// A gateway or a range elsewhere.
+    /// A gateway or IP range is outside the subnet.
     #[error("{what} {text} is not in subnet {subnet}")]
     Outside {
-        /// What it should be.
+        /// Which setting: gateway or range.
         what: &'static str,
-        /// As it was given.
+        /// The supplied value.
         text: String,
-        /// Where it should be.
+        /// The subnet that must contain it.
         subnet: Ipv4Net,
     },
     /// A gateway or a range needs a subnet.
     #[error("no matching subnet for {what} {text}")]
     NoSubnet {
-        /// What was given.
+        /// Which setting: gateway or range.
         what: &'static str,
-        /// As it was given.
+        /// The supplied value.
         text: String,
     },
-    /// Another network has addresses of it.
+    /// The subnet overlaps another network's.
     #[error("subnet {subnet} overlaps with {other} of network {network}")]
     Taken {
-        /// What was asked for.
+        /// The requested subnet.
         subnet: Ipv4Net,
-        /// What is there.
+        /// The existing subnet.
         other: Ipv4Net,
-        /// Its name.
+        /// The other network's name.
         network: String,
     },
 }
@@ -73,10 +73,11 @@ pub(crate) fn subnets_with_network_names<'a>(
     networks.flat_map(|(ipam, name)| ipam.iter().filter_map(parsed).map(move |subnet| (subnet, name))).collect()
 }
 
-/// `asked` with its subnet in the usual form and a gateway; its subnet may be empty only where nothing depends on it.
+/// Returns `asked` with a normalized subnet and a gateway. The subnet may be empty only if no other setting depends on
+/// it.
 ///
 /// # Errors
-/// If it is not a subnet, not one that can be used, or overlaps with a taken one.
+/// If the subnet is malformed, unusable, or overlaps one in use.
 pub(crate) fn validate_subnet(asked: &IpamConfig, taken: &[(Ipv4Net, &str)]) -> Result<IpamConfig, SubnetError> {
     if asked.subnet.is_empty() {
         let parts = [("gateway", &asked.gateway), ("range", &asked.range)];

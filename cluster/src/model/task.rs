@@ -12,24 +12,24 @@ use super::{
 };
 use crate::api::MountType;
 
-/// Delay before a replacement runs, where the policy names none.
+/// Default restart delay.
 pub const RESTART_DELAY_DEFAULT_NS: i64 = 5 * SECOND_NS;
-/// To what that delay grows, where a new service names no limit.
+/// Default restart backoff limit for new services.
 pub const RESTART_DELAY_MAX_DEFAULT_NS: i64 = 60 * SECOND_NS;
-/// A task that ran for so long before it failed is not one of a row of failures.
+/// A task that ran this long before failing resets the count of consecutive failures.
 const HEALTHY_AFTER_NS: i64 = 30 * SECOND_NS;
-/// Time between the stop signal and the end by force, where the specification names none.
+/// Default grace period between the stop signal and the forced kill.
 pub const GRACE_DEFAULT_NS: i64 = 10 * SECOND_NS;
 
-/// For how long a task that is to stop keeps its connections, unless its service says.
+/// Default connection drain timeout of a stopping task.
 const STOP_DRAIN_DEFAULT_NS: i64 = 5 * SECOND_NS;
 
 /// The slot that a task fills in its service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TaskSlot {
-    /// Of a replicated service or job: the slot, from 1.
+    /// The slot number in a replicated service or job, starting at 1.
     Slot(u64),
-    /// Of a global service: the node.
+    /// The node, for a global service.
     Node(NodeId),
 }
 
@@ -37,33 +37,33 @@ pub enum TaskSlot {
 #[deprecated(since = "0.2.0", note = "use `TaskSlot`")]
 pub type Place = TaskSlot;
 
-/// What a task may use, and what is kept free for it.
+/// A task's resource limits and reservations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ResourceRequirements {
-    /// At most.
+    /// Resource limits.
     pub limits: Resources,
-    /// At least.
+    /// Reserved resources.
     pub reservations: Resources,
-    /// Processes at most; 0: no limit.
+    /// Maximum number of processes; 0: no limit.
     pub limit_pids: i64,
-    /// Swap beside the memory; -1: without limit; `None`: as much as the limit of memory.
+    /// Swap in addition to memory; -1: unlimited; `None`: equal to the memory limit.
     pub swap_bytes: Option<i64>,
-    /// How readily memory is swapped, 0 to 100; `None`: as the node has it.
+    /// Swappiness, 0 to 100; `None`: the node's setting.
     pub memory_swappiness: Option<i64>,
 }
 
-/// When a task that ended is made again.
+/// When a task that has ended is replaced.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RestartPolicy {
-    /// After which ends.
+    /// Which exits trigger a restart.
     pub condition: RestartCondition,
     /// Nanoseconds before the new one runs; `None`: `RESTART_DELAY_DEFAULT_NS`.
     pub delay_ns: Option<i64>,
     /// 0: without limit.
     pub max_attempts: u64,
-    /// Nanoseconds in which attempts count; 0: the whole life of the service.
+    /// The window in which attempts are counted, in nanoseconds; 0: the service's lifetime.
     pub window_ns: i64,
-    /// Nanoseconds up to which the delay doubles with every failure in a row; `None`: it stays as it is.
+    /// Backoff limit in nanoseconds: the delay doubles with each consecutive failure. `None`: constant delay.
     pub delay_max_ns: Option<i64>,
 }
 
@@ -79,42 +79,42 @@ impl RestartPolicy {
 /// A network that a task is to join.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NetworkAttachmentSpec {
-    /// Which; in what a user asks for it may be a name.
+    /// The network ID; in a user request it may be a name.
     pub target: NetworkId,
-    /// Further names on it.
+    /// Network aliases.
     pub aliases: Vec<String>,
-    /// For the network's driver.
+    /// Network driver options.
     pub driver_opts: BTreeMap<String, String>,
-    /// The IPv4 address at which the service is reached there; empty: any.
+    /// The service's requested virtual IPv4 address on the network; empty: any.
     pub virtual_address: String,
 }
 
-/// What a task is.
+/// The specification of a task.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct TaskSpec {
-    /// What runs; the swarm only passes it on.
+    /// The container spec, which the swarm only passes through.
     pub container: ContainerSpec,
-    /// What it may use.
+    /// Resource limits and reservations.
     pub resources: ResourceRequirements,
     /// The restart policy; `None` if unspecified.
     pub restart: Option<RestartPolicy>,
-    /// Where it may go.
+    /// Placement constraints and preferences.
     pub placement: Placement,
     /// Networks to join.
     pub networks: Vec<NetworkAttachmentSpec>,
-    /// What keeps its output; `None`: the node's own.
+    /// The log driver; `None`: the node's default.
     pub log_driver: Option<LogDriver>,
     /// Counter of `service update --force`.
     pub force_update: u64,
     /// At most one task runs per slot: a node that loses its managers stops it before another is started elsewhere.
     pub single: bool,
-    /// For how long a task that is to stop keeps its connections at most; `None`: `STOP_DRAIN_DEFAULT_NS`.
+    /// Connection drain timeout of a stopping task; `None`: `STOP_DRAIN_DEFAULT_NS`.
     pub stop_drain_ns: Option<i64>,
 }
 
 impl TaskSpec {
-    /// Whether it writes to volumes or directories that others may have, too: where they lie is not known here, and two
-    /// of its tasks at once might write to the same files.
+    /// Whether the task writes to volumes or directories that may be shared. Their backing storage is unknown here, so
+    /// two concurrent tasks might write to the same files.
     fn writes_shared_mounts(&self) -> bool {
         let is_shared = |mount: &Mount| {
             matches!(mount.r#type(), MountType::Bind | MountType::Volume)
@@ -124,12 +124,12 @@ impl TaskSpec {
         self.container.mounts.iter().any(is_shared)
     }
 
-    /// Whether one of its tasks has to be stopped before another is started in its place, also where that is elsewhere.
+    /// Whether a task must stop before its replacement starts, even on another node.
     pub(crate) fn requires_stop_before_replacement(&self) -> bool {
         self.single || self.writes_shared_mounts()
     }
 
-    /// Whether it writes to volumes that its node keeps after it.
+    /// Whether the task writes to node-local volumes that outlive it.
     pub(crate) fn has_writable_local_volumes(&self) -> bool {
         let is_kept = |mount: &Mount| {
             mount.r#type() == MountType::Volume
@@ -140,33 +140,33 @@ impl TaskSpec {
         self.container.mounts.iter().any(is_kept)
     }
 
-    /// When a task is made again.
+    /// The effective restart policy.
     pub(crate) fn restart_policy(&self) -> RestartPolicy {
         self.restart.unwrap_or_default()
     }
 
-    /// For how many nanoseconds a task that is to stop keeps its connections at most.
+    /// Connection drain timeout of a stopping task, in nanoseconds.
     pub(crate) fn connection_drain_timeout_ns(&self) -> i64 {
         self.stop_drain_ns.unwrap_or(STOP_DRAIN_DEFAULT_NS).max(0)
     }
 
-    /// Nanoseconds between the stop signal and the end by force.
+    /// Nanoseconds between the stop signal and the forced kill.
     pub(crate) fn stop_grace_period_ns(&self) -> i64 {
         self.container.stop_grace_period_ns.unwrap_or(GRACE_DEFAULT_NS)
     }
 }
 
-/// Ports of its node as a task bound them.
+/// The host ports that a task has bound.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PortStatus {
-    /// Of host mode.
+    /// Host-mode ports.
     pub ports: Vec<PortConfig>,
 }
 
-/// How a task stands.
+/// The observed status of a task.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct TaskStatus {
-    /// It only grows.
+    /// The task's state, which only moves forward.
     pub state: TaskState,
     /// When that state was reached, in nanoseconds since the epoch (the reporter's clock).
     pub timestamp_ns: i64,
@@ -182,7 +182,7 @@ pub struct TaskStatus {
     pub applied_at_ns: i64,
     /// When it ran first (leader's clock); 0 if it never did.
     pub running_at_ns: i64,
-    /// Still in its state, but about to be stopped by its node: new connections go elsewhere.
+    /// The node is about to stop the task: its state is unchanged, but it receives no new connections.
     pub draining: bool,
     /// The task's own `single_since`, once its node would stop it on lease expiry.
     pub single_since: u64,
@@ -191,38 +191,39 @@ pub struct TaskStatus {
 /// One network of a task, with the address that it was given.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NetworkAttachment {
-    /// Which.
+    /// The network ID.
     pub network_id: NetworkId,
-    /// With prefix length; "" on a predefined network.
+    /// The address with prefix length; "" on a predefined network.
     pub address: String,
-    /// Further names on it.
+    /// Network aliases.
     pub aliases: Vec<String>,
 }
 
 /// One run of a container in a slot of its service.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Task {
-    /// Which.
+    /// The task ID.
     pub id: TaskId,
-    /// What the system keeps of every object.
+    /// Common object metadata.
     pub meta: Meta,
-    /// A copy: a later update of the service changes of it what can be changed under a container that runs, and no more.
+    /// A copy of the service's task spec. Later service updates modify only the settings that can change on a running
+    /// container.
     pub spec: TaskSpec,
     /// `spec_version` of the service from which the copy was taken.
     pub spec_version: u64,
-    /// Whose it is.
+    /// The task's service.
     pub service_id: ServiceId,
     /// 1..n for replicated services and jobs; 0 for global ones, whose slot is the node.
     pub slot: u64,
-    /// Where it is; empty before it was placed.
+    /// The assigned node; empty until scheduled.
     pub node_id: NodeId,
     /// Its container's name.
     pub annotations: Annotations,
-    /// A copy of the service's.
+    /// A copy of the service's annotations.
     pub service_annotations: Annotations,
-    /// How it stands.
+    /// The observed status.
     pub status: TaskStatus,
-    /// How it should.
+    /// The desired state.
     pub desired_state: TaskState,
     /// Its addresses.
     pub networks: Vec<NetworkAttachment>,
@@ -232,34 +233,34 @@ pub struct Task {
     pub restarts_ns: Vec<i64>,
     /// Not to be made RUNNING before this time (nanoseconds since the epoch), 0 when at once.
     pub not_before_ns: i64,
-    /// What it was given of its node's generic resources; `None` when it reserves none, or was not placed yet.
+    /// The generic resources assigned on its node; `None` if it reserves none or is not scheduled yet.
     pub assigned_resources: Option<Resources>,
-    /// Since when it waits to be made RUNNING (nanoseconds since the epoch), 0 when since it was made.
+    /// When it started waiting to be set to RUNNING (nanoseconds since the epoch); 0: at creation.
     pub waiting_since_ns: i64,
-    /// Raft index of the state for which it was made; 0 where an older release made it.
+    /// Raft index of the state for which it was created; 0 if an older release created it.
     pub made_at_version: u64,
     /// Consecutive failures in its slot before this task.
     pub failures: u32,
-    /// Of a job: the iteration to which it belongs.
+    /// The job iteration that the task belongs to, if any.
     pub job_iteration: Option<u64>,
-    /// The node that it should be on; empty: any. One that runs elsewhere is replaced there, and stopped after that.
+    /// The preferred node; empty: any. A task running elsewhere gets a replacement on that node and is then stopped.
     pub preferred_node: NodeId,
     /// Describes the dependency that it waits for; "" once that is met. It is not made RUNNING before.
     pub waits_for: String,
     /// Describes why its predecessor may still run; "" if it does not. It is not made RUNNING before. For a running
     /// task: why it does not leave its drained node.
     pub waits_out: String,
-    /// `spec_version` of the service that made it the only one of its place while it was on its node already; 0: it always
-    /// was.
+    /// The service's `spec_version` that enabled `single` after the task was already on its node; 0: enabled from the
+    /// start.
     pub single_since: u64,
-    /// The swarm's when it was made, for where its specification names none.
+    /// The swarm's default log driver at task creation, used if the spec sets none.
     pub default_log_driver: Option<LogDriver>,
     /// Set if the slot's data is on another node than the one this task was assigned to.
     pub volume_warning: String,
 }
 
 impl Task {
-    /// What keeps its output; `None`: the node's own.
+    /// The effective log driver; `None`: the node's default.
     pub fn log_driver(&self) -> Option<&LogDriver> {
         self.spec.log_driver.as_ref().or(self.default_log_driver.as_ref())
     }
@@ -286,7 +287,7 @@ impl Task {
         self.creation_order_key()
     }
 
-    /// Since when it waits to be made RUNNING, in nanoseconds since the epoch.
+    /// When it started waiting to be set to RUNNING, in nanoseconds since the epoch.
     pub(crate) fn waits_since_ns(&self) -> i64 {
         if self.waiting_since_ns == 0 { self.meta.created_at_ns } else { self.waiting_since_ns }
     }
@@ -326,8 +327,8 @@ impl Task {
         }
     }
 
-    /// When it is started, in nanoseconds since the epoch, if its place is in a crash loop; if it has failed before that,
-    /// when the next is made.
+    /// If its slot is in a crash loop, when the backoff ends, in nanoseconds since the epoch. The task starts then, or
+    /// is replaced if it has already failed.
     pub fn crash_loop_until_ns(&self) -> Option<i64> {
         let waits = self.desired_state == TaskState::Ready && self.not_before_ns != 0;
         (waits && self.consecutive_failure_count() > 1).then_some(self.not_before_ns)
@@ -344,7 +345,7 @@ impl Task {
         self.status.state
     }
 
-    /// Whether it was made to end, and did so well.
+    /// Whether this is a job task that completed successfully.
     pub fn has_completed(&self) -> bool {
         self.job_iteration.is_some() && self.state() == TaskState::Complete
     }
@@ -365,9 +366,8 @@ impl Task {
         !self.node_id.is_empty() && !self.preferred_node.is_empty() && self.preferred_node != self.node_id
     }
 
-    /// Whether a service's tasks are failing, so that a rebalance requested at this time (nanoseconds since the epoch)
-    /// moves no more: a task created since has exited, or one has exited without a replacement, or one waits to replace
-    /// a failed task.
+    /// Whether a rebalance requested at this time (nanoseconds since the epoch) must stop because tasks are failing: a
+    /// task created since has exited, one has exited without a replacement, or one waits to replace a failed task.
     pub fn should_stop_rebalance<'a>(tasks: impl IntoIterator<Item = &'a Self>, requested_at_ns: i64) -> bool {
         let tasks: Vec<&Self> = tasks.into_iter().filter(|task| task.desired_state < TaskState::Remove).collect();
         let filled: BTreeSet<TaskSlot> =
@@ -398,7 +398,7 @@ impl Task {
         self.status.running_at_ns != 0 || ran(self.state())
     }
 
-    /// Whether skep or the machine ended it, so that its end says nothing about its program.
+    /// Whether skep or the host ended the task, so that its exit says nothing about the workload.
     pub(crate) fn was_ended_by_platform(&self) -> bool {
         matches!(self.state(), TaskState::Shutdown | TaskState::Orphaned)
             || [MACHINE_WENT_DOWN, LEASE_EXPIRED].iter().any(|reason| self.status.err.ends_with(reason))
@@ -409,12 +409,12 @@ impl Task {
         self.has_started() && self.job_iteration.is_none()
     }
 
-    /// Whether its container runs, and its health check has yet to say how it is.
+    /// Whether its container is running but has no health check result yet.
     pub(crate) fn awaits_first_health_check(&self) -> bool {
         self.state() == TaskState::Starting && self.status.container.as_ref().is_some_and(|it| it.pid != 0)
     }
 
-    /// Whether it is its node's business: assigned to it, and not over.
+    /// Whether the task is assigned to its node and has not ended.
     pub fn is_on_its_node(&self) -> bool {
         (TaskState::Assigned..=TaskState::Running).contains(&self.state())
     }
@@ -445,7 +445,7 @@ impl Task {
         &self.annotations.name
     }
 
-    /// The certain ports of its node that it occupies: (protocol, port).
+    /// The fixed host ports that it occupies: (protocol, port).
     pub(crate) fn host_ports(&self) -> impl Iterator<Item = (PortProtocol, u32)> + '_ {
         host_ports(&self.endpoint.ports)
     }
@@ -489,20 +489,20 @@ impl Task {
         )
     }
 
-    /// The task in a later state; `None` if that would not be later.
+    /// The task advanced to the given state; `None` unless that state is later.
     pub(crate) fn with_later_state(&self, state: TaskState, message: &str, now_ns: i64) -> Option<Self> {
         Some(Self { status: self.status.with_later_state(state, message, now_ns)?, ..self.clone() })
     }
 }
 
 impl TaskStatus {
-    /// Of a task that was just made.
+    /// The status of a newly created task.
     pub(crate) fn created(now_ns: i64) -> Self {
         Self { timestamp_ns: now_ns, applied_at_ns: now_ns, message: "created".into(), ..Self::default() }
     }
 
-    /// The status in a later state, without an error; `None` if that would not be later: a state never goes back.
-    /// What is known of the container stays. `now_ns` is in nanoseconds since the epoch.
+    /// The status advanced to the given state, with no error and the container status preserved; `None` unless that
+    /// state is later. `now_ns` is in nanoseconds since the epoch.
     pub(crate) fn with_later_state(&self, state: TaskState, message: &str, now_ns: i64) -> Option<Self> {
         if state <= self.state {
             return None;

@@ -19,8 +19,8 @@ pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
         && !(endpoint_matches(&service.spec.endpoint, task) && spec_matches(&service.spec.task, task, node))
 }
 
-/// The tasks that differ from the service only by a limit of replicas per node which their node keeps, with that limit. They need
-/// not be replaced. `tasks` are the service's tasks that are meant to run.
+/// The tasks that differ from the service only in `max_replicas_per_node` and whose node is within the new limit,
+/// updated with that limit. They need not be replaced. `tasks` are the service's tasks that are desired to run.
 pub fn within_new_limit<'a>(
     service: &Service,
     tasks: &[&Task],
@@ -53,7 +53,7 @@ impl TaskSpec {
     }
 }
 
-/// Whether tasks that run as `before` says may have to be replaced for `wanted`, wherever they are.
+/// Whether changing the spec from `before` to `wanted` may require replacing tasks, regardless of their nodes.
 pub(crate) fn requires_replacement(before: &ServiceSpec, wanted: &ServiceSpec) -> bool {
     let mut task = Task { spec: before.task.clone(), ..Task::default() };
     task.status.state = TaskState::Running;
@@ -118,7 +118,8 @@ fn with_new_ports(service: &Service, task: &Task, node: Option<&Node>) -> Option
         .then(|| Task { endpoint: Endpoint { ports, ..task.endpoint.clone() }, ..task.clone() })
 }
 
-/// A secret or a config that is swapped in place does not wait for an update, which may have put it elsewhere among the others.
+/// Applies in-place secret and config versions without waiting for the rolling update. References are matched by ID,
+/// since the update may have reordered them.
 fn with_updated_secret_versions(service: &Service, task: &Task) -> Option<Task> {
     let (wanted, mut swapped) = (&service.spec.task.container, None);
     for new in wanted.secrets.iter().chain(&wanted.configs).filter(|new| new.in_place) {
@@ -198,7 +199,7 @@ fn endpoint_matches(wanted: &EndpointSpec, task: &Task) -> bool {
         && (mesh.is_empty() || is_on_ingress_network(task) || ports_match(&mesh, &of(ports, true)))
 }
 
-/// Whether the ports are those that were asked for, with numbers where any would do.
+/// Whether the allocated ports match the requested ones; an unspecified published port matches any number.
 pub(crate) fn ports_match(wanted: &[PortConfig], present: &[PortConfig]) -> bool {
     let fits = |want: &PortConfig, have: &PortConfig| {
         (want.published_port == 0 || want.published_port == have.published_port)

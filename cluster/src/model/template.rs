@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::Task;
 
 impl Task {
-    /// What its templates can name on a node with this host name and architecture.
+    /// The values available to the task's templates on a node with this hostname and architecture.
     pub fn template_facts(&self, hostname: &str, architecture: &str) -> Value {
         let service = &self.service_annotations;
         let slot = if self.slot == 0 { self.node_id.to_string() } else { self.slot.to_string() };

@@ -1,35 +1,35 @@
 //! Tunnel targets. A tunnel carries bytes between a client at a manager and a task's container on any node, or the node
 //! itself.
 
-/// Something that bytes are sent to and come from: in a container, unless it says otherwise.
+/// The target of a tunnel; inside a container unless noted otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TunnelEnd {
-    /// Another program, which is started for it.
+    /// A new process started for the tunnel (exec).
     Program(TunnelProgram),
-    /// The container's own program.
+    /// The container's main process.
     Attach {
-        /// Its standard input, too.
+        /// Also attach stdin.
         stdin: bool,
     },
-    /// A TCP port, as the container's programs see it.
+    /// A TCP port, as seen from inside the container.
     Port(u16),
-    /// Files, of which an archive comes (tar), the one at the path first.
+    /// Copies files out as a tar archive whose first entry is the given path.
     CopyOut {
-        /// In the container.
+        /// The source path in the container.
         path: String,
-        /// A symbolic link there stands for what it leads to.
+        /// Follow a symbolic link at that path.
         follow_link: bool,
     },
-    /// Files that are made of an archive. It is over when all are there.
+    /// Extracts an archive. The tunnel ends when all files are written.
     CopyIn {
-        /// In the container.
+        /// The destination path in the container.
         path: String,
-        /// The path is a directory, into which all goes; otherwise the first entry is what the path is to be.
+        /// The path is a directory to extract into; otherwise the first entry is extracted as the path itself.
         within: bool,
     },
-    /// What is wrong with the node's network, as JSON.
+    /// The node's network diagnostics, as JSON.
     Examination {
-        /// What is not as it should be is put right.
+        /// Also repair the problems found.
         repair: bool,
     },
 }
@@ -39,20 +39,20 @@ pub enum TunnelEnd {
 pub struct TunnelProgram {
     /// Program and arguments.
     pub args: Vec<String>,
-    /// More of the environment: `NAME=value`.
+    /// Additional environment variables: `NAME=value`.
     pub env: Vec<String>,
     /// `user[:group]`; `None` for the container's.
     pub user: Option<String>,
-    /// `None` for the container's.
+    /// The working directory; `None`: the container's.
     pub working_dir: Option<String>,
-    /// It gets a terminal.
+    /// Allocate a TTY.
     pub tty: bool,
     /// Rows and columns of the terminal, as far as they are known.
     pub terminal_size: Option<(u16, u16)>,
-    /// It reads what is sent.
+    /// Attach stdin to the tunnel.
     pub stdin: bool,
-    /// Every capability and no filter.
+    /// Run with all capabilities and no seccomp filter.
     pub privileged: bool,
-    /// It is left alone once it runs.
+    /// Detach once the process has started.
     pub detached: bool,
 }

@@ -4,42 +4,42 @@ use skep_common::duration::SECOND_NS;
 
 use super::{Node, NodeAvailability, Service, TaskSlot, UpdateFailureAction, UpdateOrder, UpdateState};
 
-/// How long a new task is watched for failure, where the configuration says nothing.
+/// Default period for which a new task is monitored for failure.
 pub const MONITOR_DEFAULT_NS: i64 = 5 * SECOND_NS;
 
 /// How the tasks of a service are replaced.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct UpdateConfig {
-    /// So many at a time; 0: all at once.
+    /// Number of tasks updated at a time; 0: all at once.
     pub parallelism: u64,
-    /// Nanoseconds between two.
+    /// Delay between task updates, in nanoseconds.
     pub delay_ns: i64,
     /// What happens after a failure.
     pub failure_action: UpdateFailureAction,
     /// Nanoseconds for which a new task is watched; `None`: [`MONITOR_DEFAULT_NS`].
     pub monitor_ns: Option<i64>,
-    /// Part of the tasks that may fail (0 to 1).
+    /// Fraction of tasks that may fail (0 to 1).
     pub max_failure_ratio: f32,
-    /// Which comes first, the new task or the end of the old one.
+    /// Whether the new task starts before or after the old one stops.
     pub order: UpdateOrder,
-    /// Nanoseconds after which a new task has failed that gets no further; 0: it is waited for without end.
+    /// Nanoseconds without progress after which a new task counts as failed; 0: no deadline.
     pub progress_deadline_ns: i64,
-    /// After so many tasks the update waits to be promoted; 0: it does not.
+    /// Number of tasks updated before the update waits for promotion; 0: no canary.
     pub canary: u64,
-    /// So many tasks may be missing at a time while nodes are drained; `None`: one.
+    /// Maximum number of unavailable tasks while nodes are drained; `None`: one.
     pub max_unavailable: Option<u64>,
 }
 
 /// What the update of a service is doing.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Phase {
-    /// Nothing.
+    /// No update is in progress.
     Idle,
-    /// Replacing tasks, forwards or back.
+    /// Replacing tasks, in an update or a rollback.
     Active {
-        /// As configured for this direction.
+        /// The update or rollback configuration, whichever applies.
         config: UpdateConfig,
-        /// Back to the previous specification.
+        /// Whether this is a rollback to the previous spec.
         rollback: bool,
     },
     /// Stopped after failures until the user changes the service, or after its canary until it is promoted or aborted.
@@ -61,7 +61,7 @@ impl Phase {
     }
 }
 
-/// What an update says while it goes on.
+/// The status message of an update in progress.
 pub(crate) const UPDATE_IN_PROGRESS: &str = "update in progress";
 
 impl Service {
@@ -80,7 +80,7 @@ impl Service {
         }
     }
 
-    /// How many slots are the canary of the update that is under way or waits; `None` where it is not one, or promoted.
+    /// The number of canary slots in the active or waiting update; `None` if it has no canary or was promoted.
     pub(crate) fn unpromoted_canary_count(&self) -> Option<usize> {
         let is_on = matches!(self.update_state(), UpdateState::Updating | UpdateState::Canary);
         let promoted = self.update_status.as_ref().is_some_and(|status| status.promoted);
@@ -108,7 +108,7 @@ impl Service {
         self.update_skips_slot(place, node)
     }
 
-    /// Whether tasks that an update has not reached yet come back as they were.
+    /// Whether tasks that the update has not reached yet restart with their old spec.
     pub(crate) fn is_rollout_paused_or_canary(&self) -> bool {
         self.phase() == Phase::Paused || self.unpromoted_canary_count().is_some()
     }

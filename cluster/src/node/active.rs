@@ -53,7 +53,7 @@ pub(super) struct ActiveNode {
     managers: Arc<Managers>,
     manager: watch::Sender<Option<Arc<Manager>>>,
     session: watch::Sender<Option<SessionMessage>>,
-    /// Whose certificate this node has, as the leader is to know it.
+    /// The signer of this node's certificate, to report to the leader.
     authority: watch::Sender<NodeAuthority>,
     /// Why the worker has been without a session for some time.
     session_trouble: watch::Sender<Option<String>>,
@@ -61,13 +61,13 @@ pub(super) struct ActiveNode {
     disk_trouble: watch::Sender<String>,
     /// Why the node cannot fulfil its role.
     error: Mutex<String>,
-    /// Why it runs no tasks.
+    /// Why the worker cannot run tasks.
     worker_error: Mutex<String>,
-    /// Why the others do not reach it.
+    /// Why other nodes cannot reach this one.
     address_trouble: Mutex<String>,
     /// Held while the manager is being replaced by hand.
     replacing: tokio::sync::Mutex<()>,
-    /// Ends the present worker; another takes its place.
+    /// Cancels the current worker, which is then restarted.
     worker: Mutex<CancellationToken>,
     /// Signals that the certificate's key was stored unencrypted and must be replaced.
     fresh_certificate: Arc<Notify>,
@@ -76,10 +76,10 @@ pub(super) struct ActiveNode {
 }
 
 impl ActiveNode {
-    /// Reads the node's files and starts what belongs to its role.
+    /// Loads the node's files and starts the components for its role.
     ///
     /// # Errors
-    /// If the node's files cannot be read. A manager that cannot run is no error here: the worker's part goes on.
+    /// If the node's files cannot be read. A manager that fails to start is not an error: the worker keeps running.
     pub(super) async fn start(
         config: &NodeConfig,
         files: NodeFiles,
@@ -146,7 +146,7 @@ impl ActiveNode {
         self.manager.borrow().as_ref().map(|manager| manager.leader_proxy())
     }
 
-    /// What keeps it from being the manager that its certificate says it is.
+    /// Why the node is not running as a manager although it has a manager certificate.
     pub(super) fn manager_error(&self) -> Option<String> {
         let reason = Some(get_locked_string(&self.error))
             .filter(|error| !error.is_empty() && self.role() == NodeRole::Manager)?;
@@ -164,7 +164,7 @@ impl ActiveNode {
         (self.managers.current_addr()? != self.state().advertise_addr).then_some(words)
     }
 
-    /// Who this node is.
+    /// This node's identity.
     pub(super) fn identity(&self) -> Caller {
         self.tls.current_credentials().identity.clone()
     }
@@ -231,7 +231,7 @@ impl ActiveNode {
         info
     }
 
-    /// Answers an init or a join once the node has become what was asked for.
+    /// Responds to an init or join request once the node is ready in the requested role.
     pub(super) async fn respond_when_ready(self: Arc<Self>, answer: StartResponder) {
         match answer {
             StartResponder::Init(answer) => answer.send(self.wait_for_swarm_init().await),
@@ -305,8 +305,8 @@ impl ActiveNode {
         Ok(JoinResponse { node_id: identity.node_id.into(), role: identity.role.into() })
     }
 
-    /// Takes the node out of the swarm. A manager only with `force`; it tells the others if it can. Returns what is
-    /// left for the user to do.
+    /// Leaves the swarm, notifying the other nodes if possible. A manager requires `force`. Returns any remaining
+    /// manual steps for the user.
     ///
     /// # Errors
     /// If a manager would leave without `force`, or files cannot be removed: then [`ActiveNode::is_stopped`], and the node is
@@ -410,7 +410,7 @@ impl ActiveNode {
         let _ = self.clock().timeout(timing.leader_wait_timeout(), through).await;
     }
 
-    /// Whether the leader has this node as a worker, or is about to.
+    /// Whether the leader has demoted this node to a worker, or is about to.
     async fn is_demoted(&self) -> bool {
         let Ok(channel) = self.managers.current_manager_channel(ConnectionKind::Calls).await else { return false };
         let mut request = tonic::Request::new(api::GetNodeRequest { r#ref: self.identity().node_id.into() });
@@ -477,7 +477,7 @@ impl ActiveNode {
         self.tasks.spawn(self.clone().supervise_worker());
     }
 
-    /// Runs the worker, and again after a while if it cannot run: a disk that is full today may not be tomorrow.
+    /// Runs the worker and retries after a delay if it fails, since causes such as a full disk may be temporary.
     async fn supervise_worker(self: Arc<Self>) {
         while !self.stop.is_cancelled() {
             let stop = self.stop.child_token();
@@ -639,7 +639,7 @@ impl ActiveNode {
         changed.map_or(Ok(()), |state| self.files.save_state(&state))
     }
 
-    /// Makes the manager run or not run, as the certificate says; starts it again when it has failed.
+    /// Starts or stops the manager to match the certificate's role, and restarts it after a failure.
     async fn supervise_manager(&self) -> Result<(), NodeError> {
         let _replacing = self.replacing.lock().await;
         let manager = self.manager.borrow().clone();
@@ -675,14 +675,14 @@ impl ActiveNode {
         }
     }
 
-    /// Removes what only a manager has.
+    /// Removes the manager-only state.
     fn remove_raft_state(&self) -> Result<(), NodeError> {
         super::bootstrap::remove_bootstrap_file(&self.files.bootstrap_path())?;
         remove_dir(&self.files.raft_dir())?;
         self.files.keys().reset_to_unlocked_key()
     }
 
-    /// What this manager's files tell of the swarm, while raft does not run on them.
+    /// Loads the swarm state from this manager's Raft files while Raft is not running.
     fn load_state_from_raft_files(&self) -> Result<View, NodeError> {
         let key = self.files.disk_key();
         let view = match self.files.raft_dir() {

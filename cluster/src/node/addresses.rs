@@ -9,17 +9,17 @@ use crate::transport::{address_towards, join_host_port};
 /// Destination for finding the host's outbound address when no other manager is known (RFC 5737: unassigned, and
 /// nothing is sent).
 const ROUTE_PROBE_ADDR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
-/// So many addresses of a machine are remembered: some get another every day.
+/// Maximum number of other host addresses stored: some hosts get a new one every day.
 const OTHER_ADDRESSES_MAX: usize = 8;
 
-/// What has changed.
+/// How the host's addresses have changed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum AddressChange {
     /// Nothing.
     Same,
-    /// Only what is known of the addresses, and of those beside them.
+    /// Only the local-address flags or the list of the host's other addresses changed.
     Seen(LocalAddressFlags, Vec<IpAddr>),
-    /// The machine has others.
+    /// The host has moved to new addresses.
     Moved(Addresses),
     /// This address is gone, and the route to the other nodes uses an address that the host already had alongside it.
     Lost(IpAddr),
@@ -46,7 +46,7 @@ pub(super) fn detect_address_change(state: &State) -> AddressChange {
     compare_with_host_addresses(state, is_local_address, outward, to_world)
 }
 
-/// Only that there is no such address says that it is gone.
+/// Whether the host has this address. Only `EADDRNOTAVAIL` from `bind` counts as absent.
 fn is_local_address(ip: IpAddr) -> bool {
     match UdpSocket::bind((ip, 0)) {
         Err(error) => error.kind() != std::io::ErrorKind::AddrNotAvailable,
@@ -54,8 +54,8 @@ fn is_local_address(ip: IpAddr) -> bool {
     }
 }
 
-/// Where the node listens for other nodes: at its data path address, or where a manager would if the machine has never had that one,
-/// as in a cloud that translates public addresses.
+/// The listen address of the node port: the data path address, or the manager listen address if the host never had the
+/// former, as behind cloud NAT.
 pub(super) fn node_port_address(state: &State) -> String {
     let is_translated = !state.own.data_path && !state.data_path_addr.parse::<IpAddr>().is_ok_and(is_local_address);
     match state.listen_addr.parse::<SocketAddr>() {
@@ -76,7 +76,7 @@ pub(super) fn hairpin_nat_bypass_address(state: &State) -> Option<(SocketAddr, S
     (!state.own.advertise && !is_local_address(advertise.ip())).then_some((advertise, listen))
 }
 
-/// `outward` is the address from which the machine reaches the others now, `to_world` that of its default route.
+/// `outward` is the host's current source address towards other nodes, `to_world` that of its default route.
 fn compare_with_host_addresses(
     state: &State,
     is_own: impl Fn(IpAddr) -> bool,

@@ -29,16 +29,16 @@ const RAFT: &str = "/skep.v1.Raft";
 pub(super) struct IncomingCall {
     pub path: String,
     pub place: HandledBy,
-    /// Whose request it is.
+    /// The original caller.
     pub caller: Option<Caller>,
-    /// Another manager has passed it on.
+    /// Whether another manager forwarded the request.
     pub passed_on: bool,
     access: Access,
     peer: Peer,
 }
 
 impl IncomingCall {
-    /// Reads it from a request's head.
+    /// Extracts the method and caller from the request head.
     ///
     /// # Errors
     /// If the method does not exist, or a non-manager sets the caller header.
@@ -64,7 +64,7 @@ impl IncomingCall {
     /// Authorizes the call by its certificates. A removed node is rejected, however stale the local state is.
     ///
     /// # Errors
-    /// Why it may not.
+    /// Why the call is denied.
     pub(super) fn authorize_by_certificate(&self, raft: &RaftNode) -> Result<(), Status> {
         let view = raft.view();
         for node in [&self.peer.caller, &self.caller].into_iter().flatten() {
@@ -84,7 +84,7 @@ impl IncomingCall {
     /// Authorizes the call against the complete state. A demoted manager's certificate stays valid for a while.
     ///
     /// # Errors
-    /// Why it may not.
+    /// Why the call is denied.
     pub(super) fn authorize_by_current_role(&self, view: &View) -> Result<(), Status> {
         for node in [&self.peer.caller, &self.caller].into_iter().flatten() {
             if !view.nodes().contains_key(node.node_id.as_str()) {
@@ -114,7 +114,7 @@ impl IncomingCall {
         error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, words)
     }
 
-    /// Where a request without a certificate came in. `None` if another manager has let it in.
+    /// The source IP of a request without a certificate; `None` if another manager forwarded it.
     pub(super) fn unauthenticated_source_ip(&self) -> Option<IpAddr> {
         (!self.passed_on).then(|| self.peer.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip()))
     }

@@ -27,7 +27,7 @@ const DEFAULT_POOL: &str = "10.0.0.0/8";
 const DEFAULT_SUBNET_SIZE: u32 = 24;
 pub(super) const DEFAULT_SNAPSHOT_INTERVAL: u64 = 10_000;
 
-/// Refuses settings that no swarm can have.
+/// Validates swarm settings.
 ///
 /// # Errors
 /// The invalid setting.
@@ -39,7 +39,7 @@ pub(super) fn check_swarm_settings(request: &InitRequest) -> Result<(), NodeErro
     spec.external_cas.iter().try_for_each(ca::validate_external_ca).map_err(refused)
 }
 
-/// Cluster, first node and ingress network.
+/// Builds the transaction that creates the cluster, the first node and the ingress network.
 ///
 /// # Errors
 /// The invalid part of the request.
@@ -99,7 +99,7 @@ pub(super) fn build_bootstrap_transaction(
     Ok(StoreTransaction { actions, time_ns: surroundings.clock.now_ns(), ..Default::default() })
 }
 
-/// The swarm's settings with defaults where nothing was asked for.
+/// The swarm's settings with defaults for unset fields.
 fn with_cluster_spec_defaults(mut spec: ClusterSpec) -> ClusterSpec {
     let annotations = spec.annotations.get_or_insert_default();
     if annotations.name.is_empty() {
@@ -146,7 +146,7 @@ fn check_address_pools(pools: &[String]) -> Result<Vec<String>, NodeError> {
     Ok(pools.to_vec())
 }
 
-/// Writes the transaction, sealed: it holds the root's key.
+/// Writes the transaction encrypted, because it contains the root CA key.
 ///
 /// # Errors
 /// If the file cannot be written.
@@ -164,7 +164,7 @@ pub(super) fn save_bootstrap_transaction(
 /// The transaction, if it is still to be committed.
 ///
 /// # Errors
-/// If the file is there, and cannot be read or opened with the key.
+/// If the file exists but cannot be read or decrypted.
 pub(super) fn load_bootstrap_transaction(path: &Path, key: &DiskKey) -> Result<Option<StoreTransaction>, NodeError> {
     let sealed = match std::fs::read(path) {
         Ok(sealed) => sealed,
@@ -188,10 +188,10 @@ pub(super) fn remove_bootstrap_file(path: &Path) -> Result<(), NodeError> {
     }
 }
 
-/// The state of which these are the first objects.
+/// Builds a view from the bootstrap objects.
 ///
 /// # Errors
-/// If they contradict each other: the file is not what was written.
+/// If the objects are inconsistent, which means the file is corrupt.
 pub(super) fn view_from_transaction(first: &StoreTransaction) -> Result<View, ApplyError> {
     let mut view = View::default();
     view.raise_version_base(first.version_base);
@@ -199,8 +199,8 @@ pub(super) fn view_from_transaction(first: &StoreTransaction) -> Result<View, Ap
     Ok(view)
 }
 
-/// What of the first objects is not in the store yet, in transactions that the log can hold. The cluster is last: once
-/// it is there, all are.
+/// The bootstrap objects not yet in the store, split into transactions that fit the log. The cluster object comes last,
+/// so its presence marks completion.
 pub(super) fn uncommitted_transactions(view: &View, first: StoreTransaction) -> Vec<StoreTransaction> {
     if view.cluster().is_some() {
         return Vec::new();
@@ -237,7 +237,7 @@ fn object_exists_in_view(view: &View, object: &object::Object) -> bool {
     }
 }
 
-/// All that a surviving manager knows, as the first transaction of a swarm with this manager alone.
+/// Converts a surviving manager's state into the bootstrap transaction of a single-manager swarm.
 pub(super) fn build_recovery_transaction(view: &View, node_id: &str, addr: &str, now_ns: i64) -> StoreTransaction {
     let objects = view.to_snapshot().objects.into_iter().filter_map(|object| object.object);
     let actions = objects

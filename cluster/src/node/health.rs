@@ -10,7 +10,7 @@ use super::local::SwarmStatus;
 pub struct Vitals(pub(super) watch::Sender<Option<SwarmStatus>>);
 
 impl Vitals {
-    /// Waits until the agent answers at its socket, whatever the node is.
+    /// Waits until the agent serves its socket, regardless of swarm membership.
     pub async fn wait_until_started(&self) {
         let mut standing = self.0.subscribe();
         // The sender is this one's own.

@@ -23,16 +23,16 @@ const VERSION: u32 = 1;
 /// Size of a file that holds only a raw key, on a node that was never locked.
 const PLAIN_BYTES: usize = 32;
 
-/// The file, where it is more than a key.
+/// The key file's format when it holds more than a raw key.
 #[derive(Debug, Serialize, Deserialize)]
 struct KeyFile {
-    /// Of this format.
+    /// The file format version.
     version: u32,
     /// [`Autolock::version`].
     lock: u64,
-    /// Whether `keys` is sealed by the unlock key.
+    /// Whether `keys` is encrypted with the unlock key.
     sealed: bool,
-    /// Base 64.
+    /// The keys, base64-encoded.
     keys: String,
 }
 
@@ -76,8 +76,8 @@ impl Keys {
     /// Loads the keys from the file.
     ///
     /// # Errors
-    /// [`NodeError::Locked`] if they are sealed and no key is given, [`CaError::UnlockKey`] if it is not the one; or the
-    /// file cannot be read, or is damaged.
+    /// [`NodeError::Locked`] if the keys are encrypted and no unlock key is given, [`CaError::UnlockKey`] if it is
+    /// wrong; or the file is unreadable or corrupt.
     pub(super) fn open(path: PathBuf, unlock: Option<&UnlockKey>) -> Result<Self, NodeError> {
         let written = std::fs::read(&path).map_err(file_error("read", &path))?;
         if written.len() == PLAIN_BYTES {
@@ -132,7 +132,7 @@ impl Keys {
     /// be re-encrypted: a fresh key is added, and [`DiskKey::has_older_keys`] holds until [`Keys::drop_older_keys`].
     ///
     /// # Errors
-    /// If the file cannot be written. All is as before then.
+    /// If the file cannot be written. Nothing changes in that case.
     pub(super) fn set_autolock(&self, lock: Autolock) -> Result<(), NodeError> {
         let mut bytes = self.disk.bytes();
         if lock.key.is_some() && !self.is_autolock_enabled() {
@@ -158,7 +158,7 @@ impl Keys {
         self.write_key_file(&self.disk.bytes(), Autolock { version: 0, ..self.autolock_setting() })
     }
 
-    /// A fresh key in the clear, for a node that is no manager any more and has nothing that is sealed.
+    /// Switches to a new plaintext key, for a node that is no longer a manager and has no encrypted files.
     ///
     /// # Errors
     /// As [`Keys::set_autolock`].

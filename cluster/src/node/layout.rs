@@ -9,7 +9,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::NodeError;
 
-/// An agent that was killed has its lock for as long as the kernel takes its memory back.
+/// How long to wait for the lock: a killed agent holds it until the kernel has freed its memory.
 const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `RUN_ROOT/swarm/control.sock`: where the agent listens.
@@ -34,12 +34,12 @@ impl Layout {
         Self { root: root.to_owned(), run_root: run_root.to_owned() }
     }
 
-    /// The node's state, once it is in a swarm.
+    /// The state directory of a node that is in a swarm.
     pub(super) fn swarm_dir(&self) -> PathBuf {
         self.root.join("swarm")
     }
 
-    /// The state while it is being made.
+    /// The directory in which new state is staged.
     pub(super) fn staging_dir(&self) -> PathBuf {
         self.root.join("swarm.new")
     }
@@ -117,7 +117,7 @@ impl Layout {
     }
 }
 
-/// Attaches what was tried, and where, to an error of the system.
+/// Adds the operation and path to an I/O error.
 pub(super) fn file_error<'a>(
     action: &'static str,
     path: &'a Path,
@@ -146,7 +146,7 @@ pub(super) fn write_private_file(path: &Path, content: &[u8]) -> Result<(), Node
     }
 }
 
-/// Removes a directory with all in it; that it is not there is no error.
+/// Removes a directory recursively; a missing directory is not an error.
 ///
 /// # Errors
 /// If something in it cannot be removed.

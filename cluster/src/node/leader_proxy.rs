@@ -36,9 +36,9 @@ use crate::traces::TRACED;
 use crate::transport::access::HandledBy;
 use crate::transport::{ConnectionKind, EvictingLimiter, LogThrottle, Peer, Peers, manager_responds};
 
-/// What gRPC puts before a message.
+/// Size of the gRPC message frame header.
 const PREFIX_BYTES: usize = 5;
-/// The largest request of one message, with what gRPC puts before it.
+/// Maximum size of a unary request, including the gRPC frame header.
 const REQUEST_BYTES_MAX: usize = client::REQUEST_BYTES_MAX + PREFIX_BYTES;
 /// The largest request of a node without a certificate.
 const ANONYMOUS_BYTES_MAX: usize = 64 << 10;
@@ -46,7 +46,7 @@ const ANONYMOUS_BYTES_MAX: usize = 64 << 10;
 const ANONYMOUS_MAX: usize = 256;
 /// Header with the Raft term in which a request was forwarded.
 const TERM_METADATA: &str = "skep-term";
-/// Bytes to and from a container.
+/// The gRPC method that opens a tunnel to a container.
 const OPEN_TUNNEL: &str = "/skep.v1.Control/OpenTunnel";
 const OLD_LEADER_MESSAGE: &str = "The swarm's leader runs an earlier release of skep, which does not support this request. \
                          Try again when every manager is upgraded.";
@@ -63,9 +63,9 @@ struct Inner {
     timing: Timing,
     clock: Arc<dyn Clock>,
     chance: Arc<dyn Chance>,
-    /// Answered by every manager.
+    /// Routes served by every manager.
     here: Routes,
-    /// Answered while this manager leads; `None` while it does not, or not yet.
+    /// Routes served only by the leader; `None` while this manager is not, or not yet, leading.
     leading: watch::Receiver<Option<Routes>>,
     leadership: watch::Receiver<Leadership>,
     anonymous: EvictingLimiter,
@@ -74,7 +74,7 @@ struct Inner {
 
 enum Leader {
     Here(Routes),
-    /// At this address, in this term.
+    /// A remote leader, with its address and term.
     There(String, u64),
 }
 
@@ -197,7 +197,7 @@ impl Inner {
         }
     }
 
-    /// Answers as the leader, if the caller is still what the certificate says.
+    /// Handles the request as leader, if the caller still has the role in its certificate.
     async fn handle_as_leader(
         &self,
         routes: Routes,
@@ -313,7 +313,7 @@ impl Inner {
         collected.map(Collected::to_bytes).map_err(|error| Status::resource_exhausted(error.to_string()))
     }
 
-    /// Waits for a leader. A request that was passed on already is answered here or not at all.
+    /// Waits for a leader. An already forwarded request is never forwarded again.
     async fn wait_for_leader(&self, only_here: bool, deadline: Instant) -> Result<Leader, Status> {
         let (mut leading, mut leadership) = (self.leading.clone(), self.leadership.clone());
         let wait = async {
@@ -416,7 +416,7 @@ fn clear_safe_to_resend_marker(mut status: Status, touched: bool) -> Status {
     status
 }
 
-/// A request that was passed on without getting an answer.
+/// A forwarded request that got no response.
 enum ForwardFailure {
     /// It was not delivered.
     Never,
@@ -440,7 +440,7 @@ impl ForwardFailure {
     }
 }
 
-/// Calls whose requests go on for as long as the caller likes: the nodes' own, which try again by themselves, and tunnels.
+/// Whether the method has an unbounded request stream: node RPCs, which do their own retries, and tunnels.
 fn is_streaming_method(path: &str) -> bool {
     path.starts_with("/skep.v1.Dispatcher/") || path.starts_with("/skep.v1.LogBroker/") || path == OPEN_TUNNEL
 }
@@ -478,7 +478,7 @@ fn has_unknown_fields<M: Message + Default>(framed: &Bytes) -> bool {
     M::decode(message).is_ok_and(|known| known.encoded_len() < length)
 }
 
-/// By which connection a call is passed on.
+/// The kind of connection over which a method is forwarded.
 pub(super) fn connection_kind_for_method(path: &str) -> ConnectionKind {
     let read_by_somebody = ["/skep.v1.Control/ServiceLogs", "/skep.v1.Control/WatchEvents"].contains(&path);
     if read_by_somebody || matches!(path, OPEN_TUNNEL | "/skep.v1.LogBroker/ServeTunnel") {
@@ -488,7 +488,7 @@ pub(super) fn connection_kind_for_method(path: &str) -> ConnectionKind {
     if is_output { ConnectionKind::Output } else { ConnectionKind::Calls }
 }
 
-/// Whether nothing of a request can have been sent: there is no connection, or it was closed before.
+/// Whether the request was definitely not sent: the connection was missing or already closed.
 fn failed_before_sending(error: &tonic::transport::Error) -> bool {
     let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
     let mut causes = causes.map(|cause| (cause.is::<tonic::ConnectError>(), cause.downcast_ref::<hyper::Error>()));
@@ -501,7 +501,7 @@ fn is_unknown_method(answer: &HeaderMap) -> bool {
     !answer.contains_key(KIND_METADATA) && Status::from_header_map(answer).is_some_and(is_unimplemented)
 }
 
-/// Whether a manager answers that it has found no majority for a request.
+/// Whether the response reports that the manager has no quorum.
 pub(super) fn is_no_quorum_response(answer: &HeaderMap) -> bool {
     answer.get(KIND_METADATA).is_some_and(|kind| kind.as_bytes() == ErrorKind::NoQuorum.name().as_bytes())
 }

@@ -54,7 +54,7 @@ type ReplySender<T> = oneshot::Sender<Result<T, Status>>;
 #[derive(Clone)]
 pub(super) struct Responder<T> {
     waiting: Arc<Mutex<Option<ReplySender<T>>>>,
-    /// Of the request.
+    /// The request's tracing span.
     span: tracing::Span,
 }
 
@@ -131,18 +131,18 @@ impl Command {
 /// This node's swarm membership status.
 #[derive(Clone, Default)]
 pub(super) enum SwarmStatus {
-    /// It is in none.
+    /// The node is not in a swarm.
     #[default]
     Outside,
     /// It is an autolocked manager that has not been unlocked since its agent started.
     Locked,
-    /// It is in one, and its files cannot be used: why.
+    /// The node is in a swarm, but its files are unusable for the given reason.
     Damaged(String),
-    /// It takes part.
+    /// The node is an active member.
     Member(Arc<ActiveNode>),
 }
 
-/// The service `Local`, and the way to the manager's services. Clones share everything.
+/// The `Local` gRPC service, which also routes to the manager's services. Clones share their state.
 #[derive(Clone)]
 pub(super) struct LocalService {
     commands: mpsc::Sender<Command>,
@@ -229,7 +229,7 @@ impl Local for LocalService {
     }
 }
 
-/// A manager that is being demoted may hear of it from the leader before it knows itself.
+/// Rewrites the leader's rejection of a manager that does not yet know that it is being demoted.
 fn rewrite_not_manager_error(response: HttpResponse<Body>) -> Result<HttpResponse<Body>, Status> {
     match Status::from_header_map(response.headers()) {
         Some(status) if error_kind_of_status(&status) == ErrorKind::NotAManager => {

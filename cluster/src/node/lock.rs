@@ -90,7 +90,7 @@ async fn sync_autolock(
     Ok(())
 }
 
-/// Each step leaves files that the key file opens.
+/// Re-encrypts the node's files. After every step they can still be decrypted with the key file.
 fn reencrypt_node_files(raft: &RaftNode, files: &NodeFiles, wanted: Option<Autolock>) -> Result<(), NodeError> {
     if let Some(lock) = wanted {
         files.keys().set_autolock(lock)?;

@@ -57,11 +57,11 @@ pub(super) struct ManagerDeps {
     pub outside: ExternalCaClient,
     pub timing: Timing,
     pub surroundings: AgentEnv,
-    /// Where raft's files are.
+    /// The file system that holds the Raft files.
     pub disk: Arc<dyn FileSystem>,
-    /// Entries between two of its snapshots, until the swarm's own setting is known.
+    /// Log entries between snapshots, until the swarm's setting is known.
     pub snapshot_interval: u64,
-    /// Asks for a certificate with a key that was never in the clear.
+    /// Requests a certificate whose key was never stored in plaintext.
     pub fresh_certificate: Arc<Notify>,
 }
 
@@ -79,16 +79,16 @@ pub(super) struct Manager {
 /// Whether this manager takes part in raft.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Membership {
-    /// Not yet: it is being added.
+    /// The manager is still being added.
     Joining(String),
-    /// It votes.
+    /// The manager is a voter.
     Member,
     /// Its Raft ID was removed while it was down: it must rejoin as a new member.
     Removed,
 }
 
 impl Manager {
-    /// Starts raft, and leads where that is won.
+    /// Starts Raft, and acts as leader whenever elected.
     ///
     /// # Errors
     /// If the manager's files cannot be used, or raft does not start.
@@ -163,7 +163,7 @@ impl Manager {
         self.gate.clone()
     }
 
-    /// Whether it takes part yet.
+    /// Watches this manager's Raft membership status.
     pub(super) fn watch_raft_membership(&self) -> watch::Receiver<Membership> {
         self.membership.subscribe()
     }
@@ -173,8 +173,8 @@ impl Manager {
         self.unannounced.borrow().clone()
     }
 
-    /// Asks the leader again where it does not name this member as the node's: what raft itself has on disk here may be
-    /// from before the node was demoted and promoted again.
+    /// Asks the leader again if its record of the node does not list this Raft member: the local Raft files may predate
+    /// a demotion and re-promotion.
     pub(super) async fn verify_raft_membership(&self, named: Option<&ManagerStatus>) {
         let doubtful = named.is_none_or(|status| status.raft_id != self.raft.id());
         if !doubtful || *self.membership.borrow() != Membership::Member {
@@ -423,7 +423,7 @@ fn port_reachability_check(port: Arc<ReachabilityMonitor>) -> UnreachabilityChec
     })
 }
 
-/// The node of the leader whom this member has followed last, if it was not heard of within the time that a worker has to come back.
+/// The node of the previous leader, if it has been silent for longer than a worker is given to reconnect.
 async fn find_unreachable_previous_leader(
     raft: Arc<RaftNode>,
     parts: ManagerDeps,

@@ -51,18 +51,19 @@ use layout::Layout;
 use local::{Command, LocalService, SwarmStatus};
 use state::NodeFiles;
 
-/// What the agent of a machine needs.
+/// The configuration of a host's agent.
 #[derive(Clone)]
 pub struct NodeConfig {
-    /// What survives a reboot; the node's state is in its `swarm/`.
+    /// The persistent data directory; the node's state is in its `swarm/`.
     pub root: PathBuf,
-    /// Sockets and pid files, in its `swarm/`.
+    /// The runtime directory; sockets and pid files are in its `swarm/`.
     pub run_root: PathBuf,
-    /// The machine.
+    /// Runs tasks on the host.
     pub executor: Arc<dyn Executor>,
-    /// End if no swarm is made or joined within 15 seconds, so that an interrupted `swarm init` leaves nothing behind.
+    /// Exit if no swarm is created or joined within 15 seconds, so that an interrupted `swarm init` leaves nothing
+    /// behind.
     pub idle_exit: bool,
-    /// Go on after leaving a swarm, for the next one.
+    /// Keep running after leaving a swarm, ready for the next one.
     pub stays: bool,
     /// Time limits.
     pub timing: Timing,
@@ -80,36 +81,36 @@ impl NodeConfig {
     }
 }
 
-/// Why the agent ended, or did not do what it was asked for.
+/// Why the agent exited or a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// Another agent works on the same root.
+    /// Another agent is using the same root directory.
     #[error("another agent is running for {root}{}", .pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default())]
     Running {
         /// The root.
         root: PathBuf,
-        /// Its process, if known.
+        /// The other agent's PID, if known.
         pid: Option<i32>,
     },
     /// A file of the node could not be read or written.
     #[error("cannot {action} {path}")]
     File {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// A file of the node is not what was written.
+    /// One of the node's files is corrupt.
     #[error("{path} is damaged: {reason}; leave the swarm with --force and join it again")]
     Damaged {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
         /// What is wrong.
         reason: String,
     },
-    /// A manager's keys are sealed (`--autolock`). Docker's words.
+    /// The manager's keys are encrypted (`--autolock`). The message matches Docker's.
     #[error(
         "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"skep swarm unlock\" to unlock it."
     )]
@@ -117,24 +118,24 @@ pub enum NodeError {
     /// The raft member cannot run.
     #[error(transparent)]
     Raft(#[from] crate::raft::RaftError),
-    /// Certificates.
+    /// A certificate error.
     #[error(transparent)]
     Ca(#[from] crate::ca::CaError),
-    /// Connections.
+    /// A transport error.
     #[error(transparent)]
     Wire(#[from] crate::transport::WireError),
     /// The unix socket cannot be served.
     #[error("cannot serve the control socket")]
     Socket(#[source] tonic::transport::Error),
-    /// The machine cannot describe itself or be cleared.
+    /// The executor failed to describe or clean up the host.
     #[error(transparent)]
     Executor(#[from] crate::executor::ExecutorError),
-    /// The state of the node does not allow it.
+    /// The request is not allowed in the node's current state.
     #[error("{reason}")]
     Refused {
-        /// Of what kind that is.
+        /// The error kind.
         kind: ErrorKind,
-        /// What does not allow it.
+        /// Why the request was rejected.
         reason: String,
     },
 }
@@ -150,7 +151,7 @@ impl NodeError {
         Self::Refused { kind, reason: reason.into() }
     }
 
-    /// Of what kind it is.
+    /// The error kind.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Refused { kind, .. } => *kind,
@@ -170,7 +171,7 @@ impl NodeError {
 /// swarm. Containers stay.
 ///
 /// # Errors
-/// If another agent has the root, or the node's files or the socket cannot be used.
+/// If another agent holds the root directory, or the node's files or the socket cannot be used.
 pub async fn run(config: NodeConfig) -> Result<(), NodeError> {
     run_until_signal(config, CancellationToken::new()).await
 }
@@ -236,7 +237,7 @@ struct Node {
 enum Transition {
     Stay,
     Activate(Box<setup::PendingActivation>),
-    /// It has stopped, and is still a member.
+    /// The node has stopped but is still a swarm member.
     Resume,
     Become(SwarmStatus),
     Left,
@@ -379,7 +380,7 @@ impl Node {
         }
     }
 
-    /// Returns what is left for the user to do.
+    /// Leaves the swarm. Returns any remaining manual steps for the user.
     async fn leave_swarm(&self, force: bool, standing: &SwarmStatus) -> Result<Option<String>, NodeError> {
         match standing {
             SwarmStatus::Outside => Err(not_in_swarm_error()),

@@ -17,7 +17,7 @@ use crate::store::{View, create, update};
 use crate::transport::Caller;
 use crate::volumes::distrust_saved_volumes;
 
-/// Makes the files of the first manager.
+/// Creates the first manager's files from a backup.
 ///
 /// # Errors
 /// If the backup cannot be used or a file cannot be created. No partial state remains.

@@ -13,7 +13,7 @@ use crate::raft::RaftNode;
 use crate::store::{ProposeError, Store, update};
 use crate::timing::{STORE_POLL_MIN_INTERVAL, Timing};
 
-/// Works until `stop`.
+/// Reconciles node roles until `stop`.
 pub(super) async fn run_role_reconciler(
     raft: Arc<RaftNode>,
     timing: Timing,

@@ -19,7 +19,7 @@ use crate::model::{NodeRole, is_usable_data_path_address};
 use crate::transport;
 use crate::transport::{Caller, WireError};
 
-/// Addresses of a node, in the form in which they are kept.
+/// A node's addresses in their stored form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Addresses {
     pub listen: String,
@@ -27,7 +27,7 @@ pub(super) struct Addresses {
     pub data_path: String,
 }
 
-/// The files are in place.
+/// The result of creating a node's files.
 pub(super) struct SetupOutcome {
     /// For a manager: bound before anything was written.
     pub listener: Option<TcpListener>,
@@ -39,7 +39,7 @@ pub(super) struct PendingActivation {
     pub answer: StartResponder,
 }
 
-/// Docker's words for a second init or join.
+/// Docker's error message for a second init or join.
 pub(super) fn already_in_swarm_error() -> NodeError {
     NodeError::refused(
         ErrorKind::Conflict,
@@ -47,7 +47,7 @@ pub(super) fn already_in_swarm_error() -> NodeError {
     )
 }
 
-/// Makes the files of the first manager of a new swarm.
+/// Creates the files of a new swarm's first manager.
 ///
 /// # Errors
 /// If the request is invalid or a file cannot be created. No partial state remains.
@@ -99,10 +99,10 @@ pub(super) async fn create_first_manager_state(
     Ok(SetupOutcome { listener: Some(listener) })
 }
 
-/// Obtains a certificate from one of the given managers and makes the files.
+/// Obtains a certificate from one of the given managers and creates the node's files.
 ///
 /// # Errors
-/// If no manager answers, or one refuses. Nothing is left of it here.
+/// If no manager responds, or one rejects the request. No local state remains.
 pub(super) async fn create_joining_node_state(
     config: &NodeConfig,
     layout: &Layout,
@@ -187,7 +187,7 @@ fn fill_default_addresses(mut addresses: Addresses, remote: &str) -> Result<Addr
 /// Parses the addresses that the user gave and derives the missing ones. An empty string means unset.
 ///
 /// # Errors
-/// If one of them is no address, or cannot be used for what it is meant for.
+/// If an address is malformed or unsuitable for its purpose.
 pub(super) fn parse_addresses(listen: &str, advertise: &str, data_path: &str) -> Result<Addresses, NodeError> {
     let mut listen = transport::parse_address(if listen.is_empty() { "0.0.0.0" } else { listen }, DEFAULT_PORT)?;
     let advertise = match advertise {
@@ -207,7 +207,7 @@ pub(super) fn parse_addresses(listen: &str, advertise: &str, data_path: &str) ->
     Ok(Addresses { listen: listen.to_string(), advertise, data_path })
 }
 
-/// VXLAN between the nodes is IPv4; unspecified as long as the node does not know its address.
+/// Validates the data path address: VXLAN between nodes uses IPv4. It is unspecified until the node knows its address.
 fn check_data_path_address(addr: &str) -> Result<(), NodeError> {
     match addr.parse::<IpAddr>() {
         Ok(ip) if !ip.is_unspecified() && !is_usable_data_path_address(addr) => Err(NodeError::refused(
@@ -225,13 +225,13 @@ fn ip_of_socket_addr(addr: &str) -> String {
 /// Opens the manager's port.
 ///
 /// # Errors
-/// If the address is none, or cannot be listened on.
+/// If the address is malformed or cannot be bound.
 pub(super) async fn bind_manager_port(listen: &str) -> Result<TcpListener, NodeError> {
     let addr = transport::parse_address(listen, DEFAULT_PORT)?;
     transport::bind_node_listener(addr).await.map_err(|source| NodeError::Wire(WireError::Listen { addr, source }))
 }
 
-/// Makes the node's directory with what `write` puts there.
+/// Creates the node's state directory, populated by `write`.
 ///
 /// # Errors
 /// If `write` or the rename fails. No partial state remains.

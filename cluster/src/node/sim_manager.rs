@@ -22,12 +22,12 @@ use crate::store::create;
 use crate::timing::Timing;
 use crate::transport::{Caller, Managers, Peer, Peers, Tls};
 
-/// What a manager finds on its machine whenever it is started.
+/// A simulated manager's host state, which persists across restarts.
 #[derive(Clone)]
 pub(crate) struct SimManagerHost {
-    /// For the files that [`bootstrap_managers`] has written.
+    /// The directory with the files written by [`bootstrap_managers`].
     pub dir: PathBuf,
-    /// For raft's.
+    /// The file system for the Raft files.
     pub disk: Arc<dyn FileSystem>,
     pub peers: Arc<Peers>,
     pub executor: Arc<dyn Executor>,
@@ -36,7 +36,7 @@ pub(crate) struct SimManagerHost {
     pub snapshot_interval: u64,
 }
 
-/// Writes the files of a new swarm's managers. The first of them founds it, the others ask it to be added.
+/// Writes the files of a new swarm's managers. The first creates the swarm and the others join through it.
 ///
 /// # Errors
 /// If a certificate cannot be made, or a file not be written.
@@ -81,7 +81,7 @@ pub(crate) fn bootstrap_managers(
 pub(crate) struct SimManager(Arc<Manager>);
 
 impl SimManager {
-    /// Starts it on its machine.
+    /// Starts the manager on its simulated host.
     ///
     /// # Errors
     /// If its files cannot be used.

@@ -23,7 +23,7 @@ const VERSION: u32 = 1;
 /// `state.json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct State {
-    /// Of this format.
+    /// The file format version.
     pub version: u32,
     pub node_id: String,
     pub cluster_id: String,
@@ -45,7 +45,7 @@ pub(super) struct State {
     /// The HOST:PORT addresses through which a worker joined and that no manager advertises, such as a load balancer's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub detours: Vec<String>,
-    /// Others have known it as a manager at another address, and some may still.
+    /// This manager previously advertised another address, which some nodes may still use.
     #[serde(default)]
     pub has_moved: bool,
 }
@@ -86,7 +86,7 @@ impl State {
         }
     }
 
-    /// Takes other addresses, also in the list of managers if this node is one.
+    /// Updates the node's addresses, including its entry in the manager list if it has one.
     pub(super) fn set_addresses(&mut self, addresses: super::setup::Addresses) {
         for manager in &mut self.managers {
             if manager.node_id == self.node_id || manager.addr == self.advertise_addr {
@@ -106,11 +106,11 @@ impl State {
     }
 }
 
-/// How a sealed `node.pem` begins.
+/// The magic prefix of an encrypted `node.pem`.
 const ENCRYPTED_PEM_MAGIC: &[u8] = b"skep sealed 1\n";
 const CERTIFICATE_CONTEXT: &[u8] = b"node.pem 1";
 
-/// The directory with these files, and the keys of those that are sealed. Clones share them.
+/// The node's state directory and the keys for its encrypted files. Clones share them.
 #[derive(Debug, Clone)]
 pub(super) struct NodeFiles {
     dir: PathBuf,
@@ -120,10 +120,11 @@ pub(super) struct NodeFiles {
 }
 
 impl NodeFiles {
-    /// Those of a node that is in a swarm.
+    /// Opens the files of a node that is in a swarm.
     ///
     /// # Errors
-    /// [`NodeError::Locked`] if a manager's keys are sealed and `unlock` is not given; another key; or they cannot be read.
+    /// [`NodeError::Locked`] if a manager's keys are encrypted and `unlock` is not given; also if the key is wrong or
+    /// the files cannot be read.
     pub(super) fn open(dir: PathBuf, unlock: Option<&UnlockKey>) -> Result<Self, NodeError> {
         let path = dir.join("certificates/raft.key");
         let keys = match Keys::open(path.clone(), unlock) {
@@ -139,7 +140,7 @@ impl NodeFiles {
         Ok(Self { dir, keys: Arc::new(keys), replacing: Arc::default() })
     }
 
-    /// The files of a new member; `state.json` comes last.
+    /// Creates a new member's files, writing `state.json` last.
     ///
     /// # Errors
     /// If one of the files cannot be written.
@@ -276,7 +277,7 @@ impl NodeFiles {
         write_private_file(&path, &[ENCRYPTED_PEM_MAGIC, &sealed].concat())
     }
 
-    /// Whether nothing is left to be done for a change of the lock.
+    /// Whether the last autolock change has been fully applied.
     ///
     /// # Errors
     /// If the certificate cannot be read.
@@ -295,7 +296,7 @@ impl NodeFiles {
         std::fs::read(&path).map_err(file_error("read", &path))
     }
 
-    /// Other roots that this node is to trust.
+    /// Replaces the root certificates that this node trusts.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -320,7 +321,7 @@ impl NodeFiles {
     }
 
     /// # Errors
-    /// If the files cannot be read, or are not what they should be.
+    /// If the files are unreadable or invalid.
     pub(super) fn load_tls_credentials(&self, clock: &Arc<dyn Clock>) -> Result<Credentials, NodeError> {
         let node = self.read_node_certificate_pem()?;
         Credentials::from_pem(&self.read_root_ca_pem()?, &node, &node, clock).map_err(|error| NodeError::Damaged {
@@ -332,7 +333,7 @@ impl NodeFiles {
         })
     }
 
-    /// What seals the raft files.
+    /// The key that encrypts the Raft files.
     pub(super) fn disk_key(&self) -> Arc<DiskKey> {
         self.keys.disk_encryption_key()
     }
@@ -346,7 +347,7 @@ fn is_worker_certificate(pem: &[u8]) -> bool {
         .is_some_and(|node| !node.is_manager())
 }
 
-/// What to ask for at the first certificate.
+/// The availability to request with the node's first certificate.
 pub(super) fn parse_availability(value: i32) -> NodeAvailability {
     NodeAvailability::try_from(value).unwrap_or_default()
 }

@@ -39,7 +39,8 @@ impl OverCapacity {
     }
 }
 
-/// The oldest stay. A global task that waits for its node takes nothing of it yet.
+/// The tasks that no longer fit; the oldest are kept. A global task still waiting for its node uses none of its
+/// resources.
 fn tasks_over_capacity(view: &View, node: &NodeId) -> BTreeMap<TaskId, ServiceId> {
     let mut evicted = BTreeMap::new();
     let Some(total) = view.nodes().get(node).and_then(|node| node.resources()) else { return evicted };

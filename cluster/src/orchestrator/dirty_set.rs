@@ -13,7 +13,7 @@ use crate::store::{ServiceGroup, View};
 pub(super) struct DirtySet {
     /// Services with proposed changes. The next pass shows whether they were committed.
     open: BTreeSet<ServiceId>,
-    /// When it is time, nanoseconds since the epoch.
+    /// When each service is next due, in nanoseconds since the epoch.
     due_ns: BTreeMap<ServiceId, i64>,
     by_time: BTreeSet<(i64, ServiceId)>,
 }
@@ -51,7 +51,7 @@ impl DirtySet {
         }
     }
 
-    /// When it is time for the next, nanoseconds since the epoch.
+    /// When the next service is due, in nanoseconds since the epoch.
     pub(super) fn next_due_ns(&self) -> Option<i64> {
         self.by_time.first().map(|(at, _)| *at)
     }

@@ -13,10 +13,10 @@ use crate::model::{Node, NodeAvailability, Service, Task, TaskState, constraints
 use crate::reconciler::IdSource;
 use crate::store::update;
 
-/// Tasks of a service that may be missing while nodes are drained, where it does not say.
+/// Default number of a service's tasks that may be unavailable while nodes are drained.
 const MAX_UNAVAILABLE_DEFAULT: u64 = 1;
 
-/// Why a task stays for good.
+/// The reason shown for a task that can never move off its drained node.
 const STAYS_NO_OVERLAP: &str =
     "stays on its drained node: it may not run twice, and with --max-unavailable 0 not be missing";
 const STAYS_REPLACEMENTS_FAILED: &str =
@@ -28,7 +28,7 @@ fn is_node_drained(node: &Node) -> bool {
     node.spec.availability == NodeAvailability::Drain
 }
 
-/// Whether the task runs on a node that is being drained, and is to run on elsewhere.
+/// Whether the task runs on a draining node and must move to another.
 pub(super) fn is_moving_off_drained_node(context: &Context<'_>, task: &Task) -> bool {
     let nodes = context.view.nodes();
     let is_there = || nodes.get(&task.node_id).is_some_and(|node| !node.is_down() && is_node_drained(node));
@@ -59,7 +59,7 @@ fn max_unavailable(service: &Service) -> u64 {
     service.spec.update.and_then(|config| config.max_unavailable).unwrap_or(MAX_UNAVAILABLE_DEFAULT)
 }
 
-/// Whether a task that has not ended cannot be left where it is until another one runs.
+/// Whether a live task must be evicted without waiting for its replacement to run.
 pub(super) fn must_evict_task_now(context: &Context<'_>, task: &Task) -> bool {
     eviction_reason(context, task).is_some() && !is_moving_off_drained_node(context, task)
 }
@@ -76,7 +76,7 @@ pub(super) struct DisruptionBudget {
 }
 
 impl DisruptionBudget {
-    /// Of a service with these slots, and `vacant` ones that are yet to be filled.
+    /// The budget for a service with these slots and `vacant` unfilled ones.
     pub(super) fn for_service(context: &Context<'_>, service: &Service, slots: &[Slot<'_>], vacant: usize) -> Self {
         let allowed = usize::try_from(max_unavailable(service)).unwrap_or(usize::MAX);
         let moving =

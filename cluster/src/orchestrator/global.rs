@@ -6,7 +6,7 @@ use super::slots::Slot;
 use super::{Context, Plan, replicated, restart, shutdown_task_action};
 use crate::model::{Node, Service, TaskSlot, TaskState, constraints};
 
-/// Keeps a task on each node that may have one, and adds those that should.
+/// Keeps the task on each eligible node and adds slots for nodes that need one.
 pub(crate) fn plan_global_slots<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
     let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
     let meets = |node: &Node| rules.iter().all(|rule| rule.matches(node));
@@ -45,7 +45,7 @@ pub(super) fn constraints_allow_slot(context: &Context<'_>, service: &Service, p
     context.view.nodes().get(id).is_some_and(|node| rules.iter().all(|rule| rule.matches(node)))
 }
 
-/// A task is there, or one ended by itself and its policy wants no other.
+/// Whether the slot has a task, or its task exited and the restart policy allows no replacement.
 pub(super) fn is_slot_filled(slot: &Slot<'_>) -> bool {
     slot.active_tasks().next().is_some()
         || slot.tasks.last().is_some_and(|last| {

@@ -100,23 +100,23 @@ impl Reconciler for Orchestrator {
     }
 }
 
-/// What all the decisions of one call share.
+/// Inputs shared by all decisions of one reconciliation pass.
 #[derive(Debug)]
 pub(crate) struct Context<'a> {
     /// The committed state.
     pub view: &'a View,
     /// Nanoseconds since the epoch.
     pub now_ns: i64,
-    /// Since when this manager leads, and its clock was not set; nanoseconds since the epoch.
+    /// When this manager became leader or its clock last jumped, in nanoseconds since the epoch.
     pub leads_since_ns: i64,
     /// The swarm's timeouts and intervals.
     pub timing: Timing,
-    /// Tasks for whose reservations their nodes have become too small.
+    /// Tasks whose reservations no longer fit on their nodes.
     pub over_capacity: &'a OverCapacity,
 }
 
 impl<'a> Context<'a> {
-    /// A service that is not being removed.
+    /// Finds a service by name, ignoring those being removed.
     fn service_named(&self, name: &str) -> Option<&'a Service> {
         self.view.services_named(name).find(|service| !service.pending_delete).map(AsRef::as_ref)
     }
@@ -227,18 +227,18 @@ fn clamp_future_timestamps(
     any
 }
 
-/// Which slots a service should have, against those it has.
+/// The difference between a service's desired and existing slots.
 #[derive(Debug, Default)]
 pub(crate) struct Plan<'a> {
     /// Slots that stay.
     pub kept: Vec<slots::Slot<'a>>,
     /// Slots that need a new task.
     pub create: Vec<TaskSlot>,
-    /// Units that end the tasks of slots that go.
+    /// Atomic action groups that stop the tasks of removed slots.
     pub stop: Vec<Vec<StoreAction>>,
 }
 
-/// The action that ends a task. One that has no node yet is over at once, and gives its addresses back.
+/// The action that shuts down a task. An unassigned task ends immediately and releases its addresses.
 pub(crate) fn shutdown_task_action(task: &Task, now_ns: i64) -> StoreAction {
     let unassigned = task.state() < TaskState::Assigned;
     let ended = unassigned.then(|| task.with_later_state(TaskState::Shutdown, "shutdown", now_ns)).flatten();

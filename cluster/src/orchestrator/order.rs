@@ -14,7 +14,7 @@ use crate::model::{
     UpdateState, UpdateStatus, constraints,
 };
 
-/// How every reason begins.
+/// The prefix of every dependency wait reason.
 const WAIT_REASON_PREFIX: &str = "waits for service";
 
 /// The unmet dependency of a service, computed lazily.
@@ -26,12 +26,12 @@ pub(super) struct StartOrder<'a> {
 }
 
 impl<'a> StartOrder<'a> {
-    /// Of one service.
+    /// Creates the start order for one service.
     pub(super) fn for_service(context: &'a Context<'a>, service: &'a Service) -> Self {
         Self { context, service, reason: OnceCell::new() }
     }
 
-    /// Which service has to come first, in words; `None`: none.
+    /// Describes the service that must start first, if any.
     pub(super) fn dependency_wait_reason(&self) -> Option<&str> {
         let after = &self.service.spec.after;
         self.reason
@@ -39,7 +39,7 @@ impl<'a> StartOrder<'a> {
             .as_deref()
     }
 
-    /// A new task, which waits if its service does.
+    /// Makes a new task wait if its service has an unmet dependency.
     pub(super) fn hold_task_for_dependencies(&self, task: Task) -> Task {
         match self.dependency_wait_reason() {
             Some(reason) => Task { waits_for: reason.to_owned(), desired_state: TaskState::Ready, ..task },
@@ -96,8 +96,8 @@ fn unmet_dependency_reason(context: &Context<'_>, dependent: &Service, before: &
     (!is_met).then(|| format!("{WAIT_REASON_PREFIX} {name} to {what}"))
 }
 
-/// Whether the update of `dependent` follows one of `service` that was not through when it began, as in one deploy. Then the old tasks
-/// of `service` do not meet the condition.
+/// Whether the update of `dependent` began while an update of `service` was unfinished, as in a single deploy. The old
+/// tasks of `service` then do not meet the condition.
 fn is_updated_in_same_deploy(service: &Service, dependent: &Service) -> bool {
     let is_unfinished = match service.phase() {
         Phase::Idle => service.update_status.is_none(),

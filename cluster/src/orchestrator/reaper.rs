@@ -13,7 +13,7 @@ use crate::model::{Cluster, HISTORY_DEFAULT, Node, Service, ServiceId, Task, Tas
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{ChangeReader, NodeGroup, View, remove, update};
 
-/// After so long without its node, a task is given up.
+/// A task is orphaned after its node has been unavailable this long.
 pub(crate) const ORPHAN_AFTER_NS: i64 = 24 * 3600 * SECOND_NS;
 
 /// A node that has not connected this long after it was admitted had its `join` interrupted. If it connects later, it
@@ -118,7 +118,7 @@ fn reap_service(view: &View, id: &ServiceId, now_ns: i64) -> Decision {
     decision
 }
 
-/// It was asked to be removed and has no container that could run.
+/// Whether the task is marked for removal and has no container that could be running.
 fn is_task_removable(task: &Task) -> bool {
     task.desired_state == TaskState::Remove && (task.state() < TaskState::Assigned || task.state() > TaskState::Running)
 }
@@ -148,7 +148,7 @@ fn orphan_task_if_node_lost(view: &View, task: &Task, now_ns: i64, decision: &mu
     Some(orphan)
 }
 
-/// The oldest tasks beyond the limit of their slot; never one that may run or stands for its slot.
+/// The oldest tasks beyond their slot's history limit, excluding any that may be running or is the slot's current task.
 fn tasks_beyond_history_limit<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64) -> Vec<&'a Task> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let mut slots = service_slots(view, service);

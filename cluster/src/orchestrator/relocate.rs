@@ -9,7 +9,7 @@ use crate::model::{NodeId, Phase, Service, Task, TaskSlot, TaskState};
 use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 
-/// The changes of a slot whose `newest` task is not lost, if it is moving: `older` are the other active ones.
+/// Plans the changes for a moving slot whose `newest` task is not lost. `older` are its other active tasks.
 pub(super) fn plan_task_move(
     context: &Context<'_>,
     service: &Service,

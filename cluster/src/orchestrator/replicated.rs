@@ -10,7 +10,7 @@ use crate::model::constraints::node_spread_attribute;
 use crate::model::{Service, Task, TaskSlot, TaskState};
 use crate::store::View;
 
-/// Keeps as many of the slots as a service with `replicas` in its specification has now, or adds what is missing.
+/// Keeps or adds slots to reach the effective replica count, given `replicas` from the spec.
 pub(crate) fn plan_replicated_slots<'a>(
     context: &Context<'_>,
     service: &Service,
@@ -48,14 +48,14 @@ pub(crate) fn plan_replicated_slots<'a>(
     Plan { create, stop: removed.iter().flat_map(remove_slot_tasks).collect(), kept }
 }
 
-/// Units that remove all tasks of the slot, its history included.
+/// Atomic action groups that remove all of the slot's tasks, including its history.
 pub(crate) fn remove_slot_tasks(slot: &Slot<'_>) -> Vec<Vec<StoreAction>> {
     slot.tasks.iter().map(|task| vec![set_desired_state_action(task, TaskState::Remove)]).collect()
 }
 
-/// Indices of the slots, first to go first: what does not run, then what the scheduler would have placed last. That is in the
-/// branches of the spread preferences with most of the service, and on the nodes with most of it, or where tasks are packed on the
-/// emptiest.
+/// Slot indices in removal order: slots that are not running, then those the scheduler would have placed last. These
+/// are in the spread branches and on the nodes with the most tasks of the service or, with bin packing, on the emptiest
+/// nodes.
 fn slot_removal_order(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec<usize> {
     let (mut staying, idle): (Vec<usize>, Vec<usize>) =
         (0..slots.len()).partition(|&index| slots[index].has_running_task());

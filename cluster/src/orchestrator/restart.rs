@@ -22,7 +22,7 @@ use crate::model::{
 use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 
-/// Why a task is not as its service says.
+/// The reason shown for a task whose update is deferred.
 const UPDATE_DEFERRED_REASON: &str = "is updated when its node takes tasks again";
 
 /// Restarts of the slot that count against the policy's limit at the time when `task` ended. What back-off has added to the delays is
@@ -89,11 +89,11 @@ pub(crate) fn eviction_reason(context: &Context<'_>, task: &Task) -> Option<&'st
 /// Results of the service-level planning that concern one slot.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SlotInputs<'a> {
-    /// The update has chosen it.
+    /// The rolling update has selected this slot for replacement.
     pub replace: bool,
-    /// A former task of it is being stopped, which may take so many nanoseconds.
+    /// If a previous task of the slot is stopping, how long that may take, in nanoseconds.
     pub stopping_ns: Option<i64>,
-    /// For what its new tasks wait.
+    /// The dependencies that new tasks wait for.
     pub order: &'a StartOrder<'a>,
     /// An earlier task that must end first, for a `--single` service.
     pub occupant: Option<&'a Occupant>,
@@ -176,7 +176,7 @@ pub(super) fn reconcile_slot(
     drain::set_stay_reason(newest, if is_left_behind { UPDATE_DEFERRED_REASON } else { "" })
 }
 
-/// Ends the tasks of a slot that are all lost, and makes the next if the restart policy wants one.
+/// Shuts down a slot's tasks when all are lost, and creates a replacement if the restart policy allows.
 fn restart_lost_tasks(
     context: &Context<'_>,
     service: &Service,
@@ -217,7 +217,7 @@ fn needs_old_spec_replacement(context: &Context<'_>, service: &Service, task: &T
     service.phase() == Phase::Paused && is_old(task) && is_updates() && goes() && restart_policy_allows_restart(task)
 }
 
-/// Whether a task that runs needs no `successor` after all: its node is drained no more, say.
+/// Whether a running task no longer needs its `successor`, for example because its node is no longer drained.
 fn can_cancel_replacement(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
     let is_as_good = !context.view.is_task_outdated(service, task)
         || task.spec == successor.spec && service.is_rollout_paused_or_canary();
@@ -300,8 +300,8 @@ fn replace_slot_task_for_update(
     unit
 }
 
-/// The task that comes after `old` in its slot: after a delay if that failed, and not before whatever else may run there
-/// has stopped.
+/// Creates the replacement for `old`. It starts after a delay if `old` failed, and only once the slot's other tasks
+/// have stopped.
 pub(super) fn new_replacement_task(
     context: &Context<'_>,
     service: &Service,

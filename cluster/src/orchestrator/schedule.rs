@@ -12,12 +12,12 @@ use crate::store::update;
 
 /// The most that a run may start late, for example after a leader failure. Beyond that it is missed.
 const START_DEADLINE_NS: i64 = 300 * SECOND_NS;
-/// The clocks of two managers that are further apart are not both right.
+/// A larger skew between two managers' clocks means that one of them is wrong.
 const CLOCK_ERROR_MAX_NS: i64 = 3600 * SECOND_NS;
 /// Pause before this leader tries again to read its time zones.
 const RETRY_NS: i64 = 60 * SECOND_NS;
 
-/// Starts the run of a scheduled service that is due; false: none is.
+/// Starts a scheduled service's due run. Returns false if none is due.
 pub(crate) fn start_due_run(
     context: &Context<'_>,
     service: &Service,
@@ -70,17 +70,17 @@ pub(crate) fn start_due_run(
     true
 }
 
-/// What a schedule asks for at a time.
+/// The runs of a schedule that are due at a given time.
 #[derive(Debug, PartialEq, Eq)]
 struct DueRuns {
-    /// The run to start, by the time at which it was due.
+    /// The scheduled time of the run to start.
     run: Option<i64>,
-    /// The first that is still to come.
+    /// The next scheduled time in the future.
     next: i64,
 }
 
 impl DueRuns {
-    /// `first` is the first time that was not looked at yet.
+    /// `first` is the earliest scheduled time not yet processed.
     fn compute(calendar: &Calendar, first: Option<i64>, now_ns: i64) -> Self {
         let in_time = now_ns - START_DEADLINE_NS;
         let mut next = first.filter(|first| *first > in_time).or_else(|| calendar.next_run_after(in_time));
@@ -111,7 +111,7 @@ fn create_missed_run_task(
     task::create_task_action(trace)
 }
 
-/// A task that got no node before the next run was due.
+/// Marks as missed a task that was still unassigned when the next run was due.
 pub(crate) fn mark_task_missed(task: &Task, now_ns: i64) -> StoreAction {
     let mut missed = task.with_later_state(TaskState::Missed, "missed", now_ns).unwrap_or_else(|| task.clone());
     let reason = if task.status.err.is_empty() { "no suitable node" } else { &task.status.err };

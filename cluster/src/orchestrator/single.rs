@@ -20,7 +20,8 @@ const ORPHAN_RETENTION_NS: i64 = 3600 * SECOND_NS;
 /// A former task of a slot that may still run.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Occupant {
-    /// After that it surely does not, nanoseconds since the epoch; [`i64::MAX`]: its node will say.
+    /// When the task is certain to have stopped, in nanoseconds since the epoch; [`i64::MAX`]: wait for its node's
+    /// report.
     pub until_ns: i64,
     /// Why the next task waits; empty if the node is reachable.
     pub reason: String,

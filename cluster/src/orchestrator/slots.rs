@@ -16,10 +16,10 @@ const STOP_MARGIN_NS: i64 = 35 * SECOND_NS;
 /// The tasks, living and dead, of one slot.
 #[derive(Debug, Clone)]
 pub(crate) struct Slot<'a> {
-    /// Which.
+    /// The slot's identifier.
     pub place: TaskSlot,
-    /// Oldest first, but for one: of several that are meant to run, those that are as the service wants them come last.
-    /// Never empty; without those that are to be removed.
+    /// Oldest first, except that among tasks desired to run, those matching the service spec come last. Never empty;
+    /// excludes tasks marked for removal.
     pub tasks: Vec<&'a Task>,
 }
 
@@ -29,12 +29,12 @@ impl<'a> Slot<'a> {
         self.tasks.iter().copied().filter(|t| t.is_desired_to_run())
     }
 
-    /// The task that stands for the slot: the last active one, else the newest.
+    /// The slot's current task: the last active one, otherwise the newest.
     pub(crate) fn current_task(&self) -> Option<&'a Task> {
         self.active_tasks().next_back().or_else(|| self.tasks.last().copied())
     }
 
-    /// The tasks of each of a job's iterations, the earliest first; before them those of none.
+    /// Groups the tasks by job iteration, earliest first, preceded by tasks without an iteration.
     pub(crate) fn split_by_iteration(self) -> Vec<Self> {
         let mut iterations: BTreeMap<Option<u64>, Vec<&'a Task>> = BTreeMap::new();
         for task in self.tasks {
@@ -43,20 +43,21 @@ impl<'a> Slot<'a> {
         iterations.into_values().map(|tasks| Self { place: self.place.clone(), tasks }).collect()
     }
 
-    /// Whether no node takes its task, and it has no room to return to: it never ran, or ran on a node that takes no tasks now.
+    /// Whether no node accepts the slot's task and it has no capacity to reclaim: it never ran, or ran on a node that
+    /// now accepts no tasks.
     pub(crate) fn is_unschedulable(&self, view: &View) -> bool {
         let is_refused = |task: &Task| task.state() == TaskState::Pending && !task.status.err.is_empty();
         let last_node = self.tasks.iter().rfind(|task| task.has_started()).and_then(|task| view.node_of(task));
         self.current_task().is_some_and(is_refused) && last_node.is_none_or(|node| !node.may_take_tasks())
     }
 
-    /// Whether some task of it runs and is meant to.
+    /// Whether the slot has a task that is running and desired to run.
     pub(crate) fn has_running_task(&self) -> bool {
         self.active_tasks().any(|t| t.state() == TaskState::Running)
     }
 }
 
-/// The slots of a service in the order of their places.
+/// A service's slots, sorted by slot identifier.
 pub(crate) fn service_slots<'a>(view: &'a View, service: &Service) -> Vec<Slot<'a>> {
     let mut slots: BTreeMap<TaskSlot, Vec<&'a Task>> = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|t| t.desired_state < TaskState::Remove) {
@@ -81,8 +82,8 @@ pub(crate) fn task_may_still_run(view: &View, task: &Task) -> bool {
     task.is_on_its_node() && view.nodes().get(&task.node_id).is_some_and(|node| !node.is_down())
 }
 
-/// Places of the service in which a task is being stopped, with the nanoseconds that this may take; the tasks of slots
-/// that were scaled away, and may be wanted again, are among them.
+/// The service's slots that have a stopping task, with the nanoseconds that the stop may take. Includes scaled-down
+/// slots, which may be needed again.
 pub(crate) fn stopping_slots(view: &View, service: &Service) -> BTreeMap<TaskSlot, i64> {
     let mut places = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|t| !t.is_desired_to_run() && task_may_still_run(view, t)) {

@@ -20,7 +20,7 @@ use crate::store::View;
 /// How the status message of an automatic rollback begins. Its cause follows.
 const ROLLED_BACK: &str = "update rolled back ";
 
-/// The slots to replace now, or else the service with its update in another phase.
+/// Returns the slots to replace now, or the service with its update moved to another phase.
 pub(crate) fn plan_rolling_update(
     context: &Context<'_>,
     service: &Service,
@@ -109,7 +109,7 @@ struct SlotProgress<'a> {
     is_doubted: bool,
     /// First attempt that ended too soon.
     failure: Option<&'a Task>,
-    /// It counts against the update's parallelism; until when, if known.
+    /// Set if the slot counts against the update's parallelism, with the end time if known.
     busy: Option<Option<i64>>,
     /// When the slot's monitoring period ends; `None` while its task is not running yet.
     settled_at: Option<i64>,
@@ -176,7 +176,8 @@ impl<'a> SlotProgress<'a> {
     }
 }
 
-/// Whether the head of a slot has failed, or follows one that has and has not run for `monitor` yet; until when, if that is known.
+/// Whether the slot's current task has failed, or replaces a failed one and has not yet run for `monitor`. Includes the
+/// deadline if known.
 fn failure_monitoring_deadline(slot: &Slot<'_>, task: &Task, monitor: i64, now_ns: i64) -> Option<Option<i64>> {
     let until = task.is_running_as_desired().then(|| task.status.running_at_ns.saturating_add(monitor));
     // Other limits begin the count of failures anew.
@@ -187,14 +188,14 @@ fn failure_monitoring_deadline(slot: &Slot<'_>, task: &Task, monitor: i64, now_n
     (task.is_desired_to_run() && has_failed && until.is_none_or(|until| until > now_ns)).then_some(until)
 }
 
-/// It ended by itself, before or within `monitor` after it ran.
+/// Whether the task ended on its own before running, or within `monitor` of starting.
 fn failed_within_monitor_period(task: &Task, monitor: i64) -> bool {
     matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
         && !task.was_ended_by_platform()
         && (task.status.running_at_ns == 0 || task.applied_at_ns() - task.status.running_at_ns <= monitor)
 }
 
-/// When it has failed if it gets no further, in nanoseconds since the epoch.
+/// When the task counts as failed unless it makes progress, in nanoseconds since the epoch.
 pub(super) fn task_progress_deadline_ns(task: &Task, config: &UpdateConfig) -> Option<i64> {
     let limited = config.progress_deadline_ns > 0;
     task.last_progress_ns().filter(|_| limited).map(|since| since.saturating_add(config.progress_deadline_ns))
@@ -370,7 +371,7 @@ fn has_same_requirements(service: &Service, task: &Task) -> bool {
         && task.host_ports().eq(service.spec.endpoint.host_ports())
 }
 
-/// The service with its update waiting, once the canary has stood the test.
+/// The service with its update paused, once the canary has passed monitoring.
 fn pause_after_canary_succeeds(
     context: &Context<'_>,
     service: &Service,
@@ -386,7 +387,7 @@ fn pause_after_canary_succeeds(
     with_awaiting_promotion_status(service, canary().count(), progress.len())
 }
 
-/// The service as it waits for promotion with so many of its slots updated, unless it says so already.
+/// The service marked as awaiting promotion with this many slots updated, unless it already has that status.
 fn with_awaiting_promotion_status(service: &Service, updated: usize, slots: usize) -> Option<Service> {
     let message = format!("{updated} of {slots} tasks updated: promote or abort");
     let before = service.update_status.clone().unwrap_or_default();
@@ -394,7 +395,7 @@ fn with_awaiting_promotion_status(service: &Service, updated: usize, slots: usiz
     (status != service.update_status).then(|| Service { update_status: status, ..service.clone() })
 }
 
-/// Ends the update when every slot is replaced and has stood the test.
+/// Completes the update when every slot is replaced and has passed monitoring.
 fn finish_update(
     context: &Context<'_>,
     service: &Service,

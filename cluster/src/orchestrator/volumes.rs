@@ -42,13 +42,13 @@ pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots:
     Some(Service { volume_nodes, ..service.clone() })
 }
 
-/// The slots that have volumes, those that were in use last first: what the others have is out of date.
+/// The slots that have volumes, most recently used first, since the others hold stale data.
 pub(super) fn volume_slots_by_recency(service: &Service) -> impl Iterator<Item = u64> {
     let known = &service.volume_nodes;
     service.volume_order.iter().filter(move |slot| known.contains_key(*slot)).chain(known.keys()).copied().unique()
 }
 
-/// The service with the slots of `plan` ahead of those that are given up, unless it has them there.
+/// The service with the slots of `plan` ordered before the dropped ones, unless they already are.
 pub(super) fn sync_volume_order(service: &Service, plan: &Plan<'_>) -> Option<Service> {
     let mut volume_order: Vec<u64> = volume_slots_by_recency(service).collect();
     if !volume_order.is_empty() {

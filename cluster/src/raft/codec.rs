@@ -18,13 +18,13 @@ pub(super) enum Codec {
 }
 
 impl Codec {
-    /// What a manager that knows this level of the swarm's state can read.
+    /// The encoding readable by a manager that supports this state schema version.
     pub(super) fn for_schema_version(level: u32) -> Self {
         if level > 0 { Self::Packed } else { Self::Json }
     }
 
     /// # Errors
-    /// If the value cannot be written in this form.
+    /// If the value cannot be encoded.
     pub(super) fn encode<T: Serialize>(self, value: &T) -> Result<Vec<u8>, io::Error> {
         match self {
             Self::Json => Ok(serde_json::to_vec(value)?),
@@ -33,10 +33,10 @@ impl Codec {
     }
 }
 
-/// Reads what was written in either form.
+/// Decodes data in either encoding.
 ///
 /// # Errors
-/// If it was not, or is something else.
+/// If the data is in neither encoding or has a different type.
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, io::Error> {
     // For a struct or enum variant, JSON starts with an ASCII byte and MessagePack does not.
     match bytes.first() {

@@ -17,32 +17,32 @@ use super::{DiskKey, RaftError};
 pub(super) const HEADER: &[u8; 8] = b"SKEPLOG1";
 /// Space reserved for Raft's own writes: votes, and a new leader's first entry.
 const RESERVED_BYTES: u64 = 256 << 10;
-/// Room is made in steps of so many bytes.
+/// Space is preallocated in steps of this many bytes.
 const PREALLOCATION_STEP: u64 = 1 << 20;
-/// So many zeros behind the records show that none of them was cut off: no record begins with them.
+/// This many zero bytes after the records prove that none was truncated: no record starts with them.
 const MIN_ZERO_TAIL: usize = 64;
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// What a file's records come to.
+/// The result of parsing a log file.
 pub(super) struct LogContents {
     pub memory: InMemoryLog,
-    /// Up to here it can be read.
+    /// Length of the readable prefix.
     pub length: usize,
-    /// So many records.
+    /// The number of records.
     pub number: u64,
-    /// The last of them, as it is written.
+    /// The last record, in its on-disk form.
     pub last: Vec<u8>,
-    /// What lies behind them.
+    /// What follows the last record.
     pub end: TailState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TailState {
-    /// Nothing, or room.
+    /// Nothing, or preallocated space.
     Clean,
-    /// What a crash has left of a record.
+    /// A partial record left by a crash.
     Torn,
-    /// What no crash can have done.
+    /// Corruption that a crash cannot explain.
     Damaged,
 }
 
@@ -71,7 +71,7 @@ pub(super) fn parse_log_contents(content: &[u8], key: &DiskKey) -> LogContents {
 /// Reads the file at `path`; `None` if there is none.
 ///
 /// # Errors
-/// If it cannot be read, is damaged, or is gone or shorter than it has been.
+/// If the file is unreadable or corrupt, or has been deleted or truncated.
 pub(super) fn load_log_file(
     files: &dyn FileSystem,
     path: &Path,
@@ -121,28 +121,28 @@ pub(super) struct LogFile {
     key: Arc<DiskKey>,
     agreed: AgreedSchemaVersion,
     file: Box<dyn OpenFile>,
-    /// Up to here there are records, and behind them zeros.
+    /// End offset of the records; zeros follow.
     length: u64,
     /// Length of the file, including the zeros.
     filled: u64,
-    /// The same, as it was last written down beside the file.
+    /// The file length last stored in the sidecar file.
     noted: u64,
     /// Number of the next record.
     number: u64,
-    /// Records appended since a copy of the file was begun.
+    /// Records appended since compaction began.
     missed: Option<Vec<Record>>,
     /// Size of the largest entry that did not fit and still does not.
     lacking: Option<u64>,
-    /// Behind the records there may be something else than zeros, in memory or on the disk.
+    /// Non-zero data may follow the records, in memory or on disk.
     soiled: bool,
-    /// A power cut may still bring back the file that had this name before.
+    /// The rename is not durable yet: a power failure could restore the previous file.
     unnamed: bool,
     /// No further writes are allowed.
     closed: bool,
 }
 
 impl LogFile {
-    /// Opens the file at `path`, or makes it.
+    /// Opens or creates the file at `path`.
     ///
     /// # Errors
     /// If it cannot be read or written, or is damaged.
@@ -185,7 +185,7 @@ impl LogFile {
         ))
     }
 
-    /// A file in which there is nothing yet.
+    /// Wraps an empty file.
     fn from_empty_file(
         files: Arc<dyn FileSystem>,
         path: &Path,
@@ -212,10 +212,10 @@ impl LogFile {
         }
     }
 
-    /// A new file with these records. It is on the disk when this returns, but for its name.
+    /// Creates a file with these records. Its content is synced on return, but its directory entry is not.
     ///
     /// # Errors
-    /// If it cannot be written. Nothing is left of it.
+    /// If the file cannot be written. No partial file remains.
     pub(super) fn create(
         files: Arc<dyn FileSystem>,
         path: &Path,
@@ -242,7 +242,7 @@ impl LogFile {
     /// Writes one more record; it is on the disk when this returns.
     ///
     /// # Errors
-    /// If it is not. The file is then as before, or will be before anything else is written.
+    /// If the record cannot be persisted. The file is then unchanged, or is restored before the next write.
     pub(super) fn append(&mut self, record: &Record) -> Result<(), io::Error> {
         self.check_open()?;
         self.finish_pending_file_repairs()?;
@@ -277,7 +277,7 @@ impl LogFile {
     /// file that a power cut could lose.
     ///
     /// # Errors
-    /// If it still cannot be.
+    /// If the repair fails again.
     fn finish_pending_file_repairs(&mut self) -> Result<(), io::Error> {
         if self.unnamed {
             self.files.sync_directory(self.path.parent().unwrap_or(Path::new("/"))).map_err(|error| error.source)?;
@@ -290,8 +290,8 @@ impl LogFile {
         Ok(())
     }
 
-    /// Whatever reached the disk is not acknowledged: it must not be taken for a record, nor for what damage has left of one
-    /// when the next is torn. The room stays, if it can.
+    /// Erases unacknowledged data, so that it is not mistaken for a record, or for corruption if the next write is
+    /// torn. Preallocated space is kept if possible.
     fn erase_tail(&mut self) -> Result<(), io::Error> {
         // Overwrite in place: on a full disk, another process would take any space that is freed.
         let zeros = |at: &u64| &ZEROS[..usize::try_from(self.filled - at).unwrap_or(usize::MAX).min(ZEROS.len())];
@@ -308,10 +308,10 @@ impl LogFile {
         self.file.sync()
     }
 
-    /// Makes sure that an entry of so many bytes fits in the file, and more behind it.
+    /// Preallocates space for an entry of this many bytes, plus a reserve.
     ///
     /// # Errors
-    /// If there is no room.
+    /// If the disk is full.
     pub(super) fn reserve_space(&mut self, bytes: u64) -> Result<(), io::Error> {
         let made = self.preallocate_for_entry(bytes);
         if made.as_ref().is_err_and(is_disk_full) {
@@ -322,17 +322,17 @@ impl LogFile {
         made
     }
 
-    /// Whether there has been no room for an entry since it was asked for.
+    /// Whether an earlier space reservation is still unsatisfied.
     pub(super) fn is_out_of_space(&self) -> bool {
         self.lacking.is_some()
     }
 
-    /// Whether an entry of so many bytes fits, and nothing waits for room.
+    /// Whether an entry of this many bytes fits and nothing is waiting for space.
     pub(super) fn has_space_for(&self, bytes: u64) -> bool {
         !self.is_out_of_space() && self.filled >= self.required_file_length(bytes)
     }
 
-    /// How long the file has to be for an entry of so many bytes, which may have to be written as base64.
+    /// The file length needed for an entry of this many bytes, allowing for base64 encoding.
     fn required_file_length(&self, bytes: u64) -> u64 {
         self.length + 2 * bytes + RESERVED_BYTES
     }
@@ -364,7 +364,7 @@ impl LogFile {
         self.length > 4 * needed + PREALLOCATION_STEP
     }
 
-    /// A copy is being made, of what is here now. One at a time.
+    /// Marks the start of a compaction of the current contents. Only one may run at a time.
     ///
     /// # Errors
     /// If the log is closed.
@@ -383,7 +383,7 @@ impl LogFile {
         self.closed = true;
     }
 
-    /// The copy takes the file's place, with what was appended meanwhile.
+    /// Replaces the file with the compacted copy, adding the records appended meanwhile.
     ///
     /// # Errors
     /// If the copy could not be made or completed. The old file is then still there.
@@ -405,7 +405,7 @@ impl LogFile {
     }
 }
 
-/// Where a copy of the file at `path` is made.
+/// The temporary path for compacting the file at `path`.
 pub(super) fn compaction_temp_path(path: &Path) -> PathBuf {
     path.with_extension("new")
 }

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::files::FileSystem;
 use crate::env::Clock;
 
-/// How often it is tried again.
+/// Retry interval while the disk is full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Tracks which of a member's files lack disk space. Clones share it.
@@ -23,10 +23,10 @@ pub(super) struct DiskSpace {
     files: Arc<dyn FileSystem>,
     clock: Arc<dyn Clock>,
     lacking: Arc<Mutex<BTreeSet<(PathBuf, SpaceNeed)>>>,
-    /// Since when raft waits for each file.
+    /// When Raft started waiting for each file.
     begun: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
     closing: CancellationToken,
-    /// Why it is closed, if that is for a failure.
+    /// The error, if waits were cancelled because of a failure.
     failure: Arc<OnceLock<String>>,
 }
 
@@ -34,12 +34,12 @@ pub(super) struct DiskSpace {
 enum SpaceNeed {
     /// A write is waiting for space.
     Now,
-    /// What is written next would lack it.
+    /// The next write would run out of space.
     Next,
 }
 
 impl DiskSpace {
-    /// Nothing is lacking yet.
+    /// Creates a tracker with no files short of space.
     pub(super) fn new(files: Arc<dyn FileSystem>, clock: Arc<dyn Clock>) -> Self {
         Self {
             files,
@@ -51,12 +51,12 @@ impl DiskSpace {
         }
     }
 
-    /// The disk whose room it is.
+    /// The file system being tracked.
     pub(super) fn files(&self) -> Arc<dyn FileSystem> {
         self.files.clone()
     }
 
-    /// Has `work` done on the file at `path`; where there is no room, again until there is.
+    /// Runs `work` on the file at `path`, retrying while the disk is full.
     ///
     /// # Errors
     /// If it fails for another reason, or the member is stopped meanwhile.
@@ -71,7 +71,8 @@ impl DiskSpace {
         done
     }
 
-    /// The same where raft goes on meanwhile: however long it takes, it is no [`Self::stalled_write_error`].
+    /// As `retry_write_while_disk_full`, for writes that do not block Raft: they never cause a
+    /// [`Self::stalled_write_error`].
     ///
     /// # Errors
     /// As [`Self::retry_write_while_disk_full`].
@@ -98,7 +99,7 @@ impl DiskSpace {
         }
     }
 
-    /// Whether there is room for what the file at `path` is to take next.
+    /// Records whether there is space for the next write to `path`.
     pub(super) fn record_free_space(&self, path: &Path, found: bool) {
         self.set_space_available(path, SpaceNeed::Next, found);
     }
@@ -118,7 +119,7 @@ impl DiskSpace {
         lacking.first().map(|(path, _)| disk_full_message(path))
     }
 
-    /// In words, why a write has not ended within `limit`, if there is such a one.
+    /// The error message, if a write has been pending for longer than `limit`.
     pub(super) fn stalled_write_error(&self, limit: Duration) -> Option<String> {
         let (now, begun) = (self.clock.instant(), self.begun.lock().unwrap_or_else(PoisonError::into_inner));
         let (path, _) = begun.iter().find(|(_, since)| now.saturating_duration_since(**since) >= limit)?;
@@ -135,7 +136,7 @@ impl DiskSpace {
         self.closing.cancel();
     }
 
-    /// The same, because what they wait for has failed.
+    /// Cancels all waits because the awaited operation has failed.
     pub(super) fn cancel_waits_with_error(&self, reason: String) {
         self.failure.get_or_init(|| reason);
         self.cancel_space_waits();
@@ -152,7 +153,7 @@ pub(super) fn disk_full_message(path: &Path) -> String {
     format!("no space left on device at {}", path.display())
 }
 
-/// Whether it is for want of room that something was not written.
+/// Whether a write failed for lack of disk space.
 pub(super) fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

@@ -24,12 +24,12 @@ use super::types::{Node, RaftId, TypeConfig};
 use crate::env::{AgentEnv, Clock};
 use crate::timing::Timing;
 
-/// What a [`PreVote`] shows of another member, also where only one of the two can call the other.
+/// What a [`PreVote`] reveals about another member, even with one-way connectivity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PreVoteSignal {
-    /// It has asked: so it runs, and hears of no leader.
+    /// The member requested a pre-vote, so it is running and has no leader contact.
     Asks,
-    /// It has answered that it leads.
+    /// The member responded that it is the leader.
     Leads,
 }
 
@@ -42,7 +42,7 @@ pub(super) struct LeaderContact {
 }
 
 impl LeaderContact {
-    /// Just now: a member that starts gives the leader time to find it.
+    /// Sets the last contact to now, so that the leader has time to reach a starting member.
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
         Self { at: Arc::new(Mutex::new(clock.instant())), signs: Arc::default(), clock }
     }
@@ -55,7 +55,7 @@ impl LeaderContact {
         self.signs.lock().unwrap_or_else(PoisonError::into_inner).insert((sign, member), self.clock.instant());
     }
 
-    /// Whether `member` has given that sign within `limit`.
+    /// Whether `member` has sent that signal within `limit`.
     pub(super) fn has_recent_signal(&self, sign: PreVoteSignal, member: RaftId, limit: Duration) -> bool {
         let at = self.signs.lock().unwrap_or_else(PoisonError::into_inner).get(&(sign, member)).copied();
         at.is_some_and(|at| self.clock.instant().saturating_duration_since(at) < limit)
@@ -73,7 +73,7 @@ pub(super) struct PreVote {
     pub last_log_id: Option<LogId<RaftId>>,
 }
 
-/// One member's part in elections. Clones share it.
+/// A member's election state. Clones share it.
 #[derive(Clone)]
 pub(super) struct Elections {
     pub raft: Raft<TypeConfig>,
@@ -81,7 +81,7 @@ pub(super) struct Elections {
     pub contact: LeaderContact,
     pub network: Network,
     pub leadership: watch::Receiver<Leadership>,
-    /// Another member is about to lead: this one keeps silent.
+    /// A leadership transfer is in progress, so this member stays silent.
     pub handing_over: watch::Receiver<bool>,
     pub timing: Timing,
     pub surroundings: AgentEnv,
@@ -131,14 +131,14 @@ impl Elections {
         join_all(asked).await.contains(&PreVoteResponse::Leads)
     }
 
-    /// Leads, follows or stands, until openraft stops.
+    /// Drives heartbeats and elections until openraft stops.
     pub(super) async fn run_election_timer(self) {
         while let Ok(pause) = self.heartbeat_or_start_election().await {
             self.surroundings.clock.sleep(pause).await;
         }
     }
 
-    /// Does what is due; returns how long nothing will be.
+    /// Sends a heartbeat or starts an election if due. Returns the time until the next check.
     async fn heartbeat_or_start_election(&self) -> Result<Duration, Fatal<RaftId>> {
         let now = self.raft.metrics().borrow().clone();
         let membership = now.membership_config.membership();

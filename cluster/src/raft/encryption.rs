@@ -6,16 +6,16 @@ use rand::Rng;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
 const KEY_BYTES: usize = 32;
-/// By so many bytes sealed data is longer: the nonce and the tag.
+/// Bytes added by encryption: the nonce and the tag.
 pub(super) const ENCRYPTION_OVERHEAD: usize = NONCE_LEN + 16;
 
-/// Why something could not be sealed or opened.
+/// Why encryption or decryption failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EncryptionError {
     /// A key does not have 32 bytes.
     #[error("the key of the raft log is damaged")]
     Key,
-    /// The data was not sealed with this key for this place, or has been changed.
+    /// The data was encrypted with another key or context, or has been modified.
     #[error("the data is damaged or was not written by this node")]
     Open,
 }
@@ -27,7 +27,7 @@ pub(crate) struct DiskKey {
 }
 
 struct KeyRing {
-    /// Of all keys, one behind the other.
+    /// All keys, concatenated.
     bytes: Vec<u8>,
     keys: Vec<LessSafeKey>,
 }
@@ -58,10 +58,10 @@ impl DiskKey {
         bytes
     }
 
-    /// The keys made of the bytes in their file, the newest first.
+    /// Builds the keys from the key file's bytes, newest first.
     ///
     /// # Errors
-    /// If they have another length than one or more keys.
+    /// If the length is not a positive multiple of the key size.
     pub(crate) fn new(bytes: &[u8]) -> Result<Self, EncryptionError> {
         Ok(Self { ring: RwLock::new(KeyRing::new(bytes)?) })
     }
@@ -70,7 +70,7 @@ impl DiskKey {
         self.ring.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What [`DiskKey::new`] makes the same keys of.
+    /// The serialized keys, as accepted by [`DiskKey::new`].
     pub(crate) fn bytes(&self) -> Vec<u8> {
         self.read_key_ring().bytes.clone()
     }
@@ -80,12 +80,12 @@ impl DiskKey {
         self.read_key_ring().bytes[..KEY_BYTES].to_vec()
     }
 
-    /// Whether there may be files yet that an older key has sealed.
+    /// Whether some files may still be encrypted with an older key.
     pub(crate) fn has_older_keys(&self) -> bool {
         self.read_key_ring().keys.len() > 1
     }
 
-    /// Takes other keys into use wherever this one is held.
+    /// Replaces the keys for all holders of this value.
     ///
     /// # Errors
     /// As [`DiskKey::new`]; nothing is changed then.
@@ -98,7 +98,7 @@ impl DiskKey {
     /// Encrypts `plain` with `context` as associated data, which decryption needs again.
     ///
     /// # Errors
-    /// If it is too long to be sealed.
+    /// If the data is too long to encrypt.
     pub(crate) fn encrypt(&self, context: &[u8], mut plain: Vec<u8>) -> Result<Vec<u8>, EncryptionError> {
         let mut nonce = [0; NONCE_LEN];
         rand::rng().fill_bytes(&mut nonce);
@@ -110,7 +110,7 @@ impl DiskKey {
         Ok(sealed)
     }
 
-    /// Opens what [`DiskKey::encrypt`] made.
+    /// Decrypts the output of [`DiskKey::encrypt`].
     ///
     /// # Errors
     /// If it was not encrypted with these keys and this `context`, or has been modified.

@@ -24,13 +24,13 @@ pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
         self.begin(work);
     }
 
-    /// Makes a directory with all above it.
+    /// Creates a directory and its parents.
     ///
     /// # Errors
     /// If it cannot be made.
     fn make_directory(&self, path: &Path) -> io::Result<()>;
 
-    /// What is in a directory.
+    /// Lists a directory.
     ///
     /// # Errors
     /// If it cannot be read.
@@ -42,7 +42,7 @@ pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
     /// If it cannot be synced.
     fn sync_directory(&self, path: &Path) -> Result<(), FileError>;
 
-    /// A whole file.
+    /// Reads a whole file.
     ///
     /// # Errors
     /// If it cannot be read.
@@ -85,16 +85,16 @@ pub(crate) trait OpenFile: Debug + Send + Sync {
     /// Its length.
     ///
     /// # Errors
-    /// If it cannot be measured.
+    /// If the length cannot be determined.
     fn length(&self) -> io::Result<u64>;
 
-    /// Cuts it, or adds zeros.
+    /// Truncates the file or extends it with zeros.
     ///
     /// # Errors
     /// If it cannot be done.
     fn set_length(&self, length: u64) -> io::Result<()>;
 
-    /// Writes what there is room for; returns how much that is.
+    /// Writes as much as fits; returns the number of bytes written.
     ///
     /// # Errors
     /// If nothing can be written.
@@ -109,7 +109,7 @@ pub(crate) trait OpenFile: Debug + Send + Sync {
     /// Returns when everything is on the disk.
     ///
     /// # Errors
-    /// If that is not certain.
+    /// If durability cannot be confirmed.
     fn sync(&self) -> io::Result<()>;
 }
 
@@ -200,7 +200,7 @@ impl OpenFile for File {
 /// Runs `work` with [`FileSystem::begin`] and returns its result.
 ///
 /// # Errors
-/// If it did not come to its end.
+/// If `work` did not run to completion.
 pub(super) async fn run_blocking<T: Send + 'static>(
     files: &dyn FileSystem,
     work: impl FnOnce() -> T + Send + 'static,
@@ -208,10 +208,10 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     spawn_with_result_channel(work, |work| files.begin(work)).await.map_err(io::Error::other)
 }
 
-/// The same by [`FileSystem::begin_in_turn`].
+/// Runs `work` with [`FileSystem::begin_in_turn`] and returns its result.
 ///
 /// # Errors
-/// If it did not come to its end.
+/// If `work` did not run to completion.
 pub(super) async fn run_on_log_thread<T: Send + 'static>(
     files: &dyn FileSystem,
     work: impl FnOnce() -> T + Send + 'static,
@@ -225,7 +225,7 @@ impl From<FileError> for RaftError {
     }
 }
 
-/// Of the same kind, so that a full disk is still known as one.
+/// Preserves the error kind, so that a full disk is still recognized.
 impl From<RaftError> for std::io::Error {
     fn from(error: RaftError) -> Self {
         match &error {
@@ -235,7 +235,7 @@ impl From<RaftError> for std::io::Error {
     }
 }
 
-/// Attaches what was tried, and where, to an error of the system.
+/// Adds the operation and path to an I/O error.
 pub(super) fn file_error<'a>(
     action: &'static str,
     path: &'a Path,

@@ -32,9 +32,9 @@ use crate::api::{LogPosition, StoreTransaction};
 use crate::env::spawn_with_result_channel;
 use crate::store::View;
 
-/// Entries of so many bytes, before they are encoded, are one record when the log is rewritten.
+/// Maximum entry bytes per record, before encoding, when the log is rewritten.
 const REWRITE_BYTES_MAX: usize = 16 << 20;
-/// What one replication request carries at most, before it is encoded, unless that is a single entry.
+/// Maximum bytes per replication request, before encoding; a single entry may exceed it.
 const READ_BYTES_MAX: usize = 256 << 10;
 
 type Failure = StorageError<RaftId>;
@@ -49,7 +49,7 @@ pub(super) struct Log {
     copying: Arc<Mutex<()>>,
     room: DiskSpace,
     agreed: AgreedSchemaVersion,
-    /// Up to which entry the snapshot on the disk reaches, if there is one.
+    /// The last entry covered by the on-disk snapshot, if any.
     snapshot: Option<watch::Receiver<Option<LogId<RaftId>>>>,
     tip: watch::Sender<LogProgress>,
     /// The ID of the member that owns the log.
@@ -57,14 +57,14 @@ pub(super) struct Log {
     ahead: Arc<Mutex<Option<PendingWrite>>>,
 }
 
-/// How far the log has come since it was opened.
+/// The log's progress since it was opened.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct LogProgress {
     /// The last entry that can be read.
     pub appended: Option<LogId<RaftId>>,
-    /// The index from which on entries may not be on the disk.
+    /// The first index that may not be synced to disk.
     pub unsynced: Option<u64>,
-    /// The last entry for which no other member is waited for any more.
+    /// The last entry that needs no further acknowledgement from other members.
     pub accepted: Option<LogId<RaftId>>,
 }
 
@@ -88,15 +88,15 @@ pub(super) struct InMemoryLog {
     vote: Option<Vote<RaftId>>,
     purged: Option<LogId<RaftId>>,
     entries: BTreeMap<u64, LogEntry>,
-    /// Of all entries together, before they are encoded.
+    /// Total size of all entries, before encoding.
     bytes: usize,
 }
 
 impl Log {
-    /// Opens or makes the log at `path`.
+    /// Opens or creates the log at `path`.
     ///
     /// # Errors
-    /// If the file cannot be read or written, or is damaged where a crash cannot have done it.
+    /// If the file cannot be read or written, or has corruption that a crash cannot explain.
     pub(super) fn open(
         path: &Path,
         key: Arc<DiskKey>,
@@ -128,7 +128,7 @@ impl Log {
         Self { member: Some(member), ..self }
     }
 
-    /// Signals how far it has come.
+    /// Watches the log's progress.
     pub(super) fn watch_progress(&self) -> watch::Receiver<LogProgress> {
         self.tip.subscribe()
     }
@@ -147,13 +147,13 @@ impl Log {
         }
     }
 
-    /// The newest entry there is or was.
+    /// The ID of the newest entry, even if it has been purged.
     pub(super) fn last_log_id(&self) -> Option<LogId<RaftId>> {
         let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
         memory.entries.values().next_back().map(|entry| entry.log_id).or(memory.purged)
     }
 
-    /// The same, and from when the newest change up to it is.
+    /// The newest entry's ID and the time of the latest state change up to it.
     pub(super) fn last_entry_position(&self) -> Option<LogPosition> {
         let last = self.last_log_id()?;
         let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
@@ -178,7 +178,7 @@ impl Log {
         }
     }
 
-    /// Writes the whole file anew, sealed with the newest key. Blocking.
+    /// Rewrites the whole file, encrypted with the newest key. Blocking.
     ///
     /// # Errors
     /// If it cannot be written. The older one is then still there.
@@ -186,15 +186,15 @@ impl Log {
         self.compact()
     }
 
-    /// Writes the record, then shows it to readers. Blocking work happens outside of the async threads. Where the disk is
-    /// full it waits for room.
+    /// Writes the record, then makes it visible to readers. Blocking work runs outside the async threads. Waits for
+    /// space if the disk is full.
     async fn write_and_publish_record(&self, record: Record) -> Result<(), std::io::Error> {
         self.finish_pending_write().await?;
         let record = Arc::new(record);
         self.complete_write(&record, self.start_write(&record)).await
     }
 
-    /// Shows the entries to readers, and begins to write them.
+    /// Makes the entries visible to readers and starts writing them.
     async fn append_unsynced(&self, entries: Vec<LogEntry>) -> Result<(), std::io::Error> {
         self.finish_pending_write().await?;
         self.tip.send_modify(|tip| tip.unsynced = entries.first().map(|entry| entry.log_id.index));
@@ -205,7 +205,7 @@ impl Log {
         Ok(())
     }
 
-    /// Returns when the disk has all that readers see. After a failure it never will.
+    /// Waits until everything visible to readers is on disk. A failure is permanent.
     async fn finish_pending_write(&self) -> Result<(), std::io::Error> {
         let ahead = self.ahead.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(PendingWrite { record, written }) = ahead {
@@ -242,7 +242,7 @@ impl Log {
         spawn_with_result_channel(put, |work| self.room.files().begin_in_turn(work))
     }
 
-    /// Waits for the `first` attempt, and makes others while the disk is full.
+    /// Waits for the `first` attempt, then retries while the disk is full.
     async fn complete_write(&self, record: &Arc<Record>, first: WriteAttempt) -> Result<(), std::io::Error> {
         let mut first = Some(first);
         let attempt = || {
@@ -257,12 +257,12 @@ impl Log {
         self.memory.write().unwrap_or_else(PoisonError::into_inner).apply_record(record.clone());
     }
 
-    /// Whether there is room for a transaction of so many bytes; false where that is not known at once.
+    /// Whether a transaction of this many bytes fits; false if that cannot be determined immediately.
     pub(super) fn has_space_for(&self, bytes: usize) -> bool {
         self.disk.try_lock().is_ok_and(|disk| disk.has_space_for(bytes as u64))
     }
 
-    /// Makes sure that a transaction of so many bytes can be written.
+    /// Reserves space for a transaction of this many bytes.
     ///
     /// # Errors
     /// If the disk is full.
@@ -277,7 +277,7 @@ impl Log {
         files::run_on_log_thread(self.room.files().as_ref(), make).await?
     }
 
-    /// Copies the file without what is gone, while others write. Blocking.
+    /// Rewrites the file without removed entries, concurrently with other writers. Blocking.
     fn compact(&self) -> Result<(), RaftError> {
         let _one_at_a_time = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
         let (records, key) = {
@@ -303,7 +303,7 @@ impl Log {
         self.memory.read().unwrap_or_else(PoisonError::into_inner).bytes
     }
 
-    /// Of those that follow the entry at `index`.
+    /// Total bytes of the entries after `index`.
     pub(super) fn entry_bytes_after_index(&self, index: u64) -> usize {
         let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
         memory.entries.range(index + 1..).map(|(_, entry)| payload_size(entry)).sum()
@@ -323,7 +323,7 @@ impl Log {
         memory.entries.values().rev().find(beyond).map(|entry| entry.log_id.index)
     }
 
-    /// Returns when nothing is written any more: another may open the file.
+    /// Waits until all writes have ended, so that another instance can open the file.
     pub(super) async fn close(&self) {
         self.room.cancel_space_waits();
         // A write that raft has not waited for holds the lock as long as the disk likes.
@@ -341,12 +341,12 @@ impl Log {
 }
 
 impl InMemoryLog {
-    /// All that are kept, in order.
+    /// All retained entries, in order.
     pub(super) fn entries(&self) -> impl Iterator<Item = &LogEntry> {
         self.entries.values()
     }
 
-    /// What is known after one more record.
+    /// Applies one record to the in-memory state.
     pub(super) fn apply_record(&mut self, record: Record) {
         match record {
             Record::Vote(vote) => self.vote = Some(vote),
@@ -370,7 +370,7 @@ impl InMemoryLog {
         }
     }
 
-    /// All that is known, in records whose entries have `limit` bytes together, or are a single one.
+    /// The whole state as records, each with at most `limit` bytes of entries or a single entry.
     fn to_compacted_records(&self, limit: usize) -> Vec<Record> {
         let purge = self.purged.map(Record::Purge);
         let vote = self.vote.map(Record::Vote);
@@ -400,7 +400,7 @@ fn payload_size(entry: &LogEntry) -> usize {
     }
 }
 
-/// When a leader proposed it, if it is a change of the state.
+/// When the leader proposed the entry, if it is a state change.
 fn proposal_time_ns(entry: &LogEntry) -> Option<i64> {
     match &entry.payload {
         EntryPayload::Normal(transaction) => Some(StoreTransaction::decode(transaction.0.clone()).ok()?.time_ns),
@@ -479,7 +479,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         }
     }
 
-    /// openraft applies nothing before this returns. What is committed is not saved: a leader tells it again.
+    /// openraft applies nothing before this returns. The commit index is not persisted: the leader sends it again.
     async fn save_committed(&mut self, committed: Option<LogId<RaftId>>) -> Result<(), Failure> {
         self.tip.send_modify(|tip| tip.accepted = committed);
         if self.tip.borrow().has_synced(committed) {

@@ -23,7 +23,7 @@ use crate::store::{ApplyError, View};
 
 type Failure = StorageError<RaftId>;
 
-/// Owner of the newest view.
+/// The Raft state machine, which owns the latest view.
 #[derive(Debug)]
 pub(super) struct StateMachine {
     views: watch::Sender<Arc<View>>,
@@ -40,7 +40,7 @@ impl StateMachine {
     /// Begins with the snapshot in `file`; the log is applied again from there on.
     ///
     /// # Errors
-    /// If the snapshot is not one.
+    /// If the snapshot is invalid.
     pub(super) fn new(
         file: SnapshotFile,
         path: &Path,
@@ -73,7 +73,7 @@ impl StateMachine {
         self.views.subscribe()
     }
 
-    /// Where its snapshots are.
+    /// The snapshot file.
     pub(super) fn snapshot_file(&self) -> Arc<SnapshotFile> {
         self.file.clone()
     }
@@ -132,10 +132,10 @@ impl StateMachine {
 )]
 pub(crate) struct UnknownFieldsError;
 
-/// Reads all of a message or nothing.
+/// Decodes a message, rejecting unknown fields.
 ///
 /// # Errors
-/// If it has parts that this release does not know, or is none.
+/// If the message is malformed or has fields unknown to this release.
 pub(crate) fn decode_rejecting_unknown_fields<M: Message + Default>(bytes: &[u8]) -> Result<M, UnknownFieldsError> {
     let message = M::decode(bytes).map_err(|_| UnknownFieldsError)?;
     // A field that is not known is left out when the message is written again.
@@ -153,7 +153,7 @@ pub(super) fn view_from_snapshot(stored: &StoredSnapshot, path: &Path) -> Result
         .map_err(|error| RaftError::Newer { path: path.to_owned(), reason: error.to_string() })
 }
 
-/// Applies one entry; what does not fit on the view changes nothing.
+/// Applies one entry. An entry that conflicts with the view changes nothing.
 ///
 /// # Errors
 /// If a newer release has written it. The view is as before.
@@ -252,7 +252,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Writes a snapshot of the view at which it was made.
+/// Writes a snapshot of the view captured when the builder was created.
 #[derive(Debug)]
 pub(super) struct ViewSnapshotBuilder {
     view: Arc<View>,
@@ -284,7 +284,7 @@ impl RaftSnapshotBuilder<TypeConfig> for ViewSnapshotBuilder {
     }
 }
 
-/// As many as the swarm has set.
+/// The number of snapshots to keep, from the swarm's settings.
 fn snapshots_to_keep(view: &View) -> u64 {
     view.cluster().map_or(0, |cluster| cluster.spec.max_snapshots)
 }

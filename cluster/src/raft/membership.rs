@@ -32,7 +32,7 @@ pub(crate) enum MembershipError {
     /// This member does not lead.
     #[error("this manager is not the leader")]
     NotLeader,
-    /// Another change, or a majority, took too long.
+    /// Timed out waiting for another membership change or for a quorum.
     #[error("the managers did not agree in time: {0}")]
     Timeout(String),
     /// The new manager cannot be reached.
@@ -43,15 +43,15 @@ pub(crate) enum MembershipError {
         /// How it failed.
         reason: String,
     },
-    /// Its release does not know all of the swarm's state.
+    /// The manager's release does not support the swarm's state schema.
     #[error(
         "the swarm's state has parts that the release of skep on this node does not know: upgrade it and try again"
     )]
     Outdated,
-    /// The number has been in use before, in this raft or in one that it has replaced.
+    /// The Raft ID was used before, in this Raft cluster or one that it replaced.
     #[error("this manager's raft id was removed from the swarm: delete its swarm directory and join it again")]
     Removed,
-    /// Two machines are the same member.
+    /// Two hosts claim to be the same member.
     #[error(
         "this manager still answers at {0}: if this machine is a copy, stop its agent and delete its swarm directory"
     )]
@@ -62,12 +62,12 @@ pub(crate) enum MembershipError {
     /// The change was made in raft, but not in the store.
     #[error(transparent)]
     Store(#[from] ProposeError),
-    /// openraft refuses.
+    /// openraft rejected the change.
     #[error("raft: {0}")]
     Core(String),
 }
 
-/// While it lives, a leader sends no heartbeats and writes nothing.
+/// While this guard exists, the leader sends no heartbeats and writes nothing.
 struct HandoverGuard<'a>(&'a RaftNode);
 
 impl<'a> HandoverGuard<'a> {
@@ -86,16 +86,16 @@ impl Drop for HandoverGuard<'_> {
 }
 
 impl RaftNode {
-    /// Adds a manager: as a learner, then, once it has caught up, as a voter. One that is there already and has another
-    /// address is reached there from now on.
+    /// Adds a manager as a learner, then promotes it to voter once it has caught up. For an existing member, updates
+    /// its address.
     ///
     /// # Errors
-    /// Why it was not added, or not wholly.
+    /// Why adding the member failed, possibly partway.
     pub(crate) async fn add_member(&self, raft_id: RaftId, node: Node) -> Result<(), MembershipError> {
         self.add_member_with_schema_version(raft_id, node, LEVEL).await
     }
 
-    /// The same for one that knows this level of the swarm's state.
+    /// As `add_member`, for a manager that supports this state schema version.
     pub(super) async fn add_member_with_schema_version(
         &self,
         raft_id: RaftId,
@@ -141,7 +141,7 @@ impl RaftNode {
     /// Removes all members of a node. Does nothing if it has none.
     ///
     /// # Errors
-    /// Why it was not removed, or not wholly.
+    /// Why the removal failed, possibly partway.
     pub(crate) async fn remove_node(&self, node_id: &str) -> Result<(), MembershipError> {
         let _one_at_a_time = self.changing.lock().await;
         for member in self.members().into_iter().filter(|member| member.node_id == node_id) {
@@ -186,7 +186,7 @@ impl RaftNode {
         .await
     }
 
-    /// Raises the level when the last manager has been upgraded, until `stop`.
+    /// Raises the schema version once the last manager has been upgraded. Runs until `stop`.
     pub(crate) async fn run_schema_version_upgrade(&self, stop: &CancellationToken) {
         while self.level() < LEVEL {
             // Cancel safe: both arms only wait.
@@ -203,8 +203,8 @@ impl RaftNode {
         }
     }
 
-    /// Gives the leadership to the voter with most of the log, of those that have been heard of lately. The present lease has to
-    /// run out first, so it takes a second or two.
+    /// Transfers leadership to the most up-to-date voter that has responded recently. The current lease must expire
+    /// first, so this takes a second or two.
     ///
     /// # Errors
     /// If no voter can take over, or the transfer times out.
@@ -219,13 +219,13 @@ impl RaftNode {
         self.transfer_leadership_to(self.most_up_to_date_member(others).ok_or(MembershipError::Last)?).await
     }
 
-    /// Which of them has most of this leader's log.
+    /// The candidate that has replicated the most of this leader's log.
     pub(super) fn most_up_to_date_member<'a>(&self, members: impl Iterator<Item = &'a Member>) -> Option<&'a Member> {
         let matched = self.raft.metrics().borrow().replication.clone().unwrap_or_default();
         members.max_by_key(|member| matched.get(&member.raft_id).copied())
     }
 
-    /// Gives the leadership to that one. Cancel safe.
+    /// Transfers leadership to the given member. Cancel safe.
     pub(super) async fn transfer_leadership_to(&self, successor: &Member) -> Result<(), MembershipError> {
         let _silence = HandoverGuard::new(self);
         let timing = self.settings.timing;
@@ -252,8 +252,9 @@ impl RaftNode {
         }
     }
 
-    /// A leader that cannot be called learns of the next only by the answer to a heartbeat. That is sent when all follow the next:
-    /// before, it would hold up the election, or be answered without a leader's name. Returns if raft has stopped.
+    /// A leader that accepts no inbound connections learns of its successor only from a heartbeat response. The
+    /// heartbeat is sent once all members follow the successor: an earlier one would delay the election or get a
+    /// response naming no leader. Returns if Raft has stopped.
     async fn wait_for_successor(&self) -> MembershipError {
         loop {
             let is_elected = self.elections.other_member_is_leader().await;
@@ -427,7 +428,7 @@ pub(crate) struct MembershipService {
 }
 
 impl MembershipService {
-    /// Changes the membership of which `raft` is a member.
+    /// Creates the service for the cluster that `raft` belongs to.
     pub(crate) fn new(raft: Arc<RaftNode>) -> Self {
         Self { raft }
     }

@@ -41,8 +41,8 @@ use std::sync::Arc;
 
 use crate::store::View;
 
-/// What the files in `dir` tell of the swarm, committed or not. Only for a swarm whose majority is lost; no member may
-/// be running on them.
+/// Loads the swarm state from the files in `dir`, including uncommitted entries. Only for recovery from a lost quorum;
+/// no member may be using the files.
 ///
 /// # Errors
 /// If the files cannot be read or are damaged.
@@ -72,39 +72,39 @@ pub enum RaftError {
     /// A file could not be read or written.
     #[error("cannot {action} {path}")]
     File {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The log has been damaged at a place where a crash cannot have done it.
+    /// The log has corruption that a crash cannot explain.
     #[error("{path} is damaged at byte {offset} and cannot be used: {REMEDY}")]
     Corrupt {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Where.
+        /// The offset of the corruption.
         offset: u64,
     },
     /// There was a log, and there is none.
     #[error("{path} is missing, so this manager has lost its raft log: {REMEDY}")]
     Missing {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
     },
-    /// A file that the node's key does not open.
+    /// A file cannot be decrypted with the node's key.
     #[error("{path} cannot be read with this node's key, as it is damaged or belongs to another node: {REMEDY}")]
     Sealed {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
     },
     /// A newer release has written what this one cannot read.
     #[error("{path} cannot be used: {reason}")]
     Newer {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What to do.
+        /// Recovery advice.
         reason: String,
     },
     /// openraft refuses the settings or has failed.

@@ -37,7 +37,7 @@ const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(2);
 /// Under continuous writes, a member that the quorum does not need gets entries at most this often, batched into one
 /// message and one sync. If it is needed after all, a write is delayed by twice this.
 const NON_QUORUM_BATCH_DELAY: Duration = Duration::from_millis(5);
-/// On a narrow link a heartbeat would be late behind entries of more bytes.
+/// On a slow link, entries larger than this would delay a heartbeat queued behind them.
 const LARGE_BYTES: usize = 16 << 10;
 
 /// When each member last responded, and which are unresponsive.
@@ -90,7 +90,7 @@ impl PeerLiveness {
         }
     }
 
-    /// Whether a member says for the first time that its time limits are not this one's.
+    /// Whether a member reports for the first time a time scale that differs from this member's.
     fn is_new_time_scale_mismatch(&self, member: RaftId, percent: u64) -> bool {
         let before = self.with_peer(member, |member| std::mem::replace(&mut member.limits_percent, percent));
         percent != before && percent != 0 && percent != self.timing.scale_percent()
@@ -128,7 +128,7 @@ pub(super) struct Network {
 }
 
 impl Network {
-    /// Over the connections in `peers`; answers are noted in `heard`. The own log tells of its `tip`.
+    /// Uses the connections in `peers` and records responses in `heard`. `tip` reports the local log's progress.
     pub(super) fn new(peers: Arc<Peers>, heard: PeerLiveness, tip: watch::Receiver<LogProgress>) -> Self {
         Self { peers, heard, tip }
     }
@@ -144,7 +144,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// The way to one member.
+/// The RPC client for one member.
 #[derive(Debug)]
 struct PeerClient {
     peers: Arc<Peers>,
@@ -153,17 +153,17 @@ struct PeerClient {
     addr: String,
 }
 
-/// The same for one term, with what was sent there.
+/// A member's client for one term, with its replication state.
 #[derive(Debug)]
 pub(super) struct Connection {
     line: Arc<PeerClient>,
     tip: watch::Receiver<LogProgress>,
     delivery: Option<InFlightAppend>,
-    /// The last message had entries, and the member has taken them.
+    /// The last message carried entries, and the member accepted them.
     has_delivered: bool,
-    /// A majority had them before that.
+    /// A quorum had those entries before this member did.
     is_spare: bool,
-    /// Up to here the member has said that it has the log.
+    /// The last log entry that the member has acknowledged.
     confirmed: Option<LogId<RaftId>>,
 }
 
@@ -175,7 +175,7 @@ type AppendResult = Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, Node,
 struct InFlightAppend {
     after: Option<LogId<RaftId>>,
     last: LogId<RaftId>,
-    /// For heartbeats meanwhile.
+    /// The connection used for heartbeats while the entries are in flight.
     beside: ConnectionKind,
     answer: Shared<BoxFuture<'static, Result<Vec<u8>, Status>>>,
 }
@@ -191,18 +191,18 @@ enum Method {
     Snapshot,
 }
 
-/// What a member says to [`PreVote`].
+/// A member's response to [`PreVote`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum PreVoteResponse {
     /// It would vote for this one.
     Yes,
     /// It would not.
     No,
-    /// It leads.
+    /// The member is the leader.
     Leads,
     /// The member is not reachable at its address.
     Gone,
-    /// Nothing, in time.
+    /// No response before the timeout.
     Silent,
 }
 
@@ -247,13 +247,13 @@ impl PeerClient {
         self.decode_response(self.send_raw_request(method, self.encode_request(rpc)?, limit).await)
     }
 
-    /// The same message without its entries.
+    /// Sends the message without its entries, as a heartbeat.
     async fn send_heartbeat(&self, rpc: &AppendEntriesRequest<TypeConfig>, lane: ConnectionKind) -> AppendResult {
         let empty = AppendEntriesRequest::<TypeConfig> { entries: Vec::new(), ..*rpc };
         self.send_rpc(Method::Append(lane), &empty, self.heard.timing.follower_response_timeout()).await
     }
 
-    /// A heartbeat, after a while: openraft sends none as long as entries are on their way.
+    /// Sends a heartbeat after a delay: openraft sends none while entries are in flight.
     async fn send_delayed_heartbeat(
         &self,
         rpc: &AppendEntriesRequest<TypeConfig>,
@@ -286,7 +286,7 @@ impl PeerClient {
 }
 
 impl Connection {
-    /// Sends the entries up to `last`, or goes on waiting for the first of them.
+    /// Sends the entries up to `last`, or keeps waiting for those already in flight.
     async fn send_entries(&mut self, rpc: &AppendEntriesRequest<TypeConfig>, last: LogId<RaftId>) -> AppendResult {
         // A member with a backlog would fall further behind if delayed.
         if std::mem::take(&mut self.is_spare) && Some(last) >= self.tip.borrow().appended {
@@ -331,8 +331,8 @@ impl Connection {
         })
     }
 
-    /// Whether a message is better left out. After each entry openraft tells a member that it is committed, and sends no other
-    /// until that is answered; but the next entry tells so, too.
+    /// Whether a commit notification can be skipped. openraft sends one after each entry and sends nothing else until
+    /// the response, but the next entry carries the commit index anyway.
     async fn can_skip_commit_notification(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
         if !std::mem::take(&mut self.has_delivered) || !rpc.entries.is_empty() {
             return false;
@@ -354,7 +354,8 @@ impl Connection {
     }
 }
 
-/// After anything but an unreachable member openraft tries again at once. That is for where time has passed already.
+/// Converts to an openraft error. openraft retries immediately unless the member is unreachable, so other variants are
+/// only for failures that already took time.
 fn to_rpc_error<E: std::error::Error>(status: &Status) -> RPCError<RaftId, Node, E> {
     match status.code() {
         Code::DeadlineExceeded => NetworkError::new(status).into(),

@@ -32,11 +32,11 @@ use crate::store::{ProposeError, Store, View, downgrade_for_managers, schema_lev
 use crate::timing::Timing;
 use crate::transport::Peers;
 
-/// Entries that are kept behind a snapshot for followers who are a little late.
+/// Entries retained after snapshotting, for slightly lagging followers.
 const ENTRIES_KEPT: u64 = 500;
-/// So many bytes of them at most.
+/// Maximum total bytes of those retained entries.
 const LOG_BYTES_KEPT: usize = 16 << 20;
-/// With so many bytes of entries a snapshot is due, however few they are.
+/// This many bytes of entries trigger a snapshot, regardless of the entry count.
 const LOG_BYTES_MAX: usize = 64 << 20;
 /// Size of a snapshot chunk before encoding, which makes it up to four times as large. If one chunk times out, the
 /// whole transfer restarts.
@@ -52,17 +52,17 @@ const METRICS_MIN_INTERVAL: Duration = Duration::from_millis(5);
 /// What a member needs to run.
 #[derive(Debug, Clone)]
 pub(crate) struct RaftSettings {
-    /// `ROOT/swarm/raft`; made if it is not there.
+    /// `ROOT/swarm/raft`; created if missing.
     pub dir: PathBuf,
-    /// The disk on which that is.
+    /// The file system that holds `dir`.
     pub files: Arc<dyn FileSystem>,
-    /// Key of the files in it.
+    /// The encryption key for the files in `dir`.
     pub key: Arc<DiskKey>,
     /// This node.
     pub node_id: String,
     /// HOST:PORT at which the other managers reach it.
     pub addr: String,
-    /// Connections to them.
+    /// Connections to the other managers.
     pub peers: Arc<Peers>,
     /// Time limits.
     pub timing: Timing,
@@ -75,7 +75,7 @@ pub(crate) struct RaftSettings {
 /// A manager in the raft membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Member {
-    /// Its number.
+    /// The member's Raft ID.
     pub raft_id: RaftId,
     /// Node id.
     pub node_id: String,
@@ -85,10 +85,10 @@ pub(crate) struct Member {
     pub voter: bool,
 }
 
-/// Who leads, as this member knows.
+/// This member's view of the current leadership.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Leadership {
-    /// This member leads, and a majority has answered it lately.
+    /// This member is the leader, and a quorum has responded recently.
     pub leading: bool,
     /// The raft term.
     pub term: u64,
@@ -104,15 +104,15 @@ pub(crate) struct RaftNode {
     pub(super) id: RaftId,
     pub(super) settings: RaftSettings,
     pub(super) changing: tokio::sync::Mutex<()>,
-    /// Another member is about to lead: nothing is written here until it does.
+    /// A leadership transfer is in progress: this member writes nothing until it completes.
     pub(super) handing_over: watch::Sender<bool>,
     pristine: bool,
     log: Log,
     snapshots: Arc<SnapshotFile>,
     room: DiskSpace,
-    /// Bytes of the transactions that are on their way to the log.
+    /// Total bytes of in-flight transactions.
     submitted: Arc<AtomicUsize>,
-    /// The newest first.
+    /// Timed-out proposals, newest first.
     late: Mutex<Vec<Proposal>>,
     pub(super) heard: PeerLiveness,
     views: watch::Receiver<Arc<View>>,
@@ -128,7 +128,8 @@ impl std::fmt::Debug for RaftNode {
 }
 
 impl RaftNode {
-    /// Reads the files and starts taking part. A new member's log is empty: it has to be initialised or to join.
+    /// Loads the files and starts the Raft member. A new member's log is empty: it must be initialized or join a
+    /// cluster.
     ///
     /// # Errors
     /// If the files cannot be used or are damaged, or openraft does not start.
@@ -199,7 +200,7 @@ impl RaftNode {
         }))
     }
 
-    /// Its number.
+    /// The member's Raft ID.
     pub(crate) fn id(&self) -> RaftId {
         self.id
     }
@@ -209,7 +210,7 @@ impl RaftNode {
         self.pristine
     }
 
-    /// Writes all files anew, sealed with the newest of the node's keys. Blocking.
+    /// Rewrites all files, encrypted with the node's newest key. Blocking.
     ///
     /// # Errors
     /// If one cannot be written: the older keys are still needed then.
@@ -218,7 +219,7 @@ impl RaftNode {
         self.snapshots.reencrypt()
     }
 
-    /// Makes a swarm of this member alone. Does nothing if it is part of one.
+    /// Initializes a single-member cluster. Does nothing if this member already belongs to one.
     ///
     /// # Errors
     /// If openraft has stopped.
@@ -235,12 +236,12 @@ impl RaftNode {
         RaftService::new(self.raft.clone(), self.id, self.elections.clone())
     }
 
-    /// Who leads, now and at every change.
+    /// Watches the current leadership.
     pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
-    /// Where this member stands.
+    /// This member's position in the Raft log.
     pub(crate) fn log_position(&self) -> PositionResponse {
         PositionResponse { leads: self.leadership.borrow().leading, newest: self.log.last_entry_position() }
     }
@@ -252,17 +253,17 @@ impl RaftNode {
         view
     }
 
-    /// The members, by number.
+    /// The members, by Raft ID.
     pub(crate) fn members(&self) -> Vec<Member> {
         members(&self.raft.metrics().borrow())
     }
 
-    /// Whether this leader has lately heard of a member. Itself always.
+    /// Whether this leader has recently heard from a member. Always true for itself.
     pub(crate) fn is_member_reachable(&self, member: RaftId) -> bool {
         self.has_member_responded_within(member, self.settings.timing.quorum_loss_timeout())
     }
 
-    /// Whether a member has answered this one within `limit`. Itself always has.
+    /// Whether a member has responded within `limit`. Always true for this member itself.
     pub(crate) fn has_member_responded_within(&self, member: RaftId, limit: Duration) -> bool {
         member == self.id || self.heard.responded_within(member, limit)
     }
@@ -308,7 +309,7 @@ impl RaftNode {
         self.with_timeout(self.settings.timing.proposal_timeout(), asking).await.unwrap_or(Err(ProposeError::NoQuorum))
     }
 
-    /// Waits while the leadership is being given to another member: then that one leads, or this one does again.
+    /// Waits until any leadership transfer has completed or this member has resumed as leader.
     async fn wait_for_leadership_transfer(&self) -> Result<(), ProposeError> {
         let mut handing_over = self.handing_over.subscribe();
         let over = self
@@ -329,12 +330,12 @@ impl RaftNode {
         let _ = self.with_timeout(self.settings.timing.follower_response_timeout() * 2, met).await;
     }
 
-    /// What `work` gives within `limit`.
+    /// Runs `work` with a timeout of `limit`.
     pub(super) async fn with_timeout<W: Future>(&self, limit: Duration, work: W) -> Result<W::Output, Elapsed> {
         self.settings.surroundings.clock.timeout(limit, work).await
     }
 
-    /// Stops taking part. The files stay.
+    /// Stops the Raft member and keeps its files.
     pub(crate) async fn shutdown(&self) {
         // Ends all waits for disk space.
         self.room.cancel_space_waits();
@@ -350,7 +351,7 @@ impl RaftNode {
         self.log.total_entry_bytes()
     }
 
-    /// What keeps this manager from writing, in words.
+    /// Describes why this manager cannot write.
     pub(crate) fn storage_error(&self) -> Option<String> {
         self.room.disk_full_error().or_else(|| self.room.stalled_write_error(self.settings.timing.proposal_timeout()))
     }
@@ -367,7 +368,7 @@ impl RaftNode {
         ))
     }
 
-    /// Looks whether a disk that was full has room again.
+    /// Checks whether a full disk has free space again.
     pub(crate) async fn recheck_disk_space(&self) {
         if self.room.disk_full_error().is_some() {
             // What it finds is noted.
@@ -479,7 +480,7 @@ async fn commit_transaction(raft: Raft<TypeConfig>, transaction: Transaction) ->
     }
 }
 
-/// A transaction that raft has been given.
+/// A transaction submitted to Raft.
 struct Proposal {
     term: u64,
     transaction: StoreTransaction,
@@ -487,11 +488,11 @@ struct Proposal {
     written: BoxFuture<'static, Result<u64, ProposeError>>,
 }
 
-/// A transaction that is on its way to the log.
+/// Accounts for the size of an in-flight transaction.
 struct InFlightBytes {
     all: Arc<AtomicUsize>,
     bytes: usize,
-    /// With those that were on their way before it.
+    /// Total bytes, including transactions that were already in flight.
     together: usize,
 }
 
@@ -607,9 +608,8 @@ async fn track_leadership(
     }
 }
 
-/// Has a snapshot written whenever so many entries as the swarm has set were applied since the last: openraft's
-/// own policy is fixed at the start.
-/// A log of large entries has one earlier, and keeps fewer behind it.
+/// Triggers a snapshot at the swarm's configured entry interval, since openraft's own policy is fixed at startup. With
+/// large entries, it snapshots earlier and retains fewer.
 async fn run_snapshot_loop(
     raft: Raft<TypeConfig>,
     log: Log,

@@ -15,13 +15,13 @@ impl RaftNode {
         self.elections.contact.has_recent_signal(PreVoteSignal::Asks, member, limit)
     }
 
-    /// Whether a member calls this one, and does not answer it.
+    /// Whether a member can call this one but does not respond to its calls.
     pub(crate) fn has_inbound_only_connectivity(&self, member: RaftId) -> bool {
         self.has_sent_pre_vote(member, self.settings.timing.leader_silence_timeout())
             && !self.is_member_reachable(member)
     }
 
-    /// Why the leader at `tried` was not reached at the first attempt, if one was heard of a moment ago.
+    /// Explains why the first attempt to reach the leader at `tried` failed, if there was recent leader contact.
     pub(crate) fn leader_unreachable_message(&self, tried: &str) -> Option<String> {
         let own = &self.settings.addr;
         (self.elections.contact.time_since_contact() <= self.settings.timing.leader_silence_timeout()).then(|| {

@@ -21,7 +21,7 @@ use crate::transport::{ConnectionKind, manager_responds};
 
 /// Interval between checks. This and the following constants are in milliseconds, before scaling.
 const CHECK_INTERVAL_MS: u64 = 3000;
-/// Between the failure of one member and the attempt of all.
+/// Delay between one member's failed probe and the probe by all members.
 const RECHECK_DELAY_MS: u64 = 500;
 /// For this long after the port was found blocked, missed node heartbeats are attributed to that.
 const HEARTBEAT_GRACE_MS: u64 = 5000;
@@ -31,7 +31,7 @@ const HANDOVER_COOLDOWN_MS: u64 = 30_000;
 /// For each voter that responded, the members it can connect to.
 type ReachabilityMap = BTreeMap<RaftId, Vec<RaftId>>;
 
-/// A manager's port, as the others see it while it leads.
+/// Monitors whether other managers can reach this manager's port while it is leader.
 pub(crate) struct ReachabilityMonitor {
     raft: Arc<RaftNode>,
     /// Held during a check.
@@ -45,7 +45,7 @@ struct Deadlines {
 }
 
 impl ReachabilityMonitor {
-    /// One for all terms of this member.
+    /// Creates the monitor, which is shared across all of this member's terms.
     pub(crate) fn new(raft: Arc<RaftNode>) -> Self {
         Self { raft, until: Mutex::default() }
     }
@@ -68,7 +68,7 @@ impl ReachabilityMonitor {
         !self.raft.is_leader() || until.excuse > Some(self.now())
     }
 
-    /// Whether the port was closed, and has opened since or the leadership was offered to another.
+    /// Returns whether the port was blocked and has since opened, or a leadership transfer was attempted.
     async fn hand_over_if_unreachable(&self, until: &mut Deadlines) -> bool {
         let (raft, own) = (&self.raft, self.raft.id);
         let voters: Vec<Member> = raft.members().into_iter().filter(|member| member.voter).collect();
@@ -98,7 +98,7 @@ impl ReachabilityMonitor {
         true
     }
 
-    /// The first voter that says whether it can call this one, if it cannot.
+    /// The first voter to respond, if it reports that it cannot connect to this member.
     async fn find_voter_unable_to_connect(&self, voters: &[Member]) -> Option<RaftId> {
         // The other of two could not lead without calling this one.
         if voters.len() < 3 {
@@ -119,7 +119,7 @@ impl ReachabilityMonitor {
         None
     }
 
-    /// Which of `ids` a voter can call, if it says.
+    /// Asks a voter which of `ids` it can connect to; `None` if it does not respond.
     async fn query_reachability(&self, voter: &Member, ids: &[RaftId]) -> Option<Vec<RaftId>> {
         if voter.raft_id == self.raft.id {
             return Some(self.raft.probe_members(ids).await);
@@ -149,7 +149,7 @@ impl ReachabilityMonitor {
 }
 
 impl RaftNode {
-    /// Which of these members answer this one by a new connection. Itself always.
+    /// Which of these members respond on a new connection. This member itself always counts as reachable.
     pub(super) async fn probe_members(&self, ids: &[RaftId]) -> Vec<RaftId> {
         let mut members = self.members();
         members.retain(|member| ids.contains(&member.raft_id));
@@ -173,12 +173,13 @@ fn can_reach(reached: &ReachabilityMap, from: RaftId, to: RaftId) -> bool {
     reached.get(&from).is_some_and(|ids| ids.contains(&to))
 }
 
-/// Whether most of so many voters say that they cannot call the leader.
+/// Whether a majority of the voters report that they cannot connect to the leader.
 fn is_unreachable_by_majority(leader: RaftId, voters: usize, reached: &ReachabilityMap) -> bool {
     reached.values().filter(|ids| !ids.contains(&leader)).count() * 2 > voters
 }
 
-/// The leader, too, must have called it: one that is merely too busy to take a connection in time makes none either.
+/// The leader must also have reached the successor: a leader merely too busy to accept connections in time cannot open
+/// any either.
 fn is_eligible_successor(id: RaftId, leader: RaftId, voters: usize, reached: &ReachabilityMap) -> bool {
     let in_touch = reached.keys().filter(|other| can_reach(reached, id, **other) && can_reach(reached, **other, id));
     can_reach(reached, leader, id) && in_touch.count() * 2 > voters

@@ -12,23 +12,23 @@ use super::encryption::ENCRYPTION_OVERHEAD;
 use super::{DiskKey, RaftId, TypeConfig};
 
 const RECORD_MAGIC: &[u8; 4] = b"\xf5rec";
-/// A disk writes so many bytes wholly or not at all.
+/// The unit that a disk writes atomically, in bytes.
 const SECTOR: usize = 512;
-/// Bytes of mark and length.
+/// Size of the frame marker and length field.
 pub(super) const FRAME_HEADER_BYTES: usize = 8;
 const RECORD_BYTES_MAX: usize = 256 << 20;
-/// The shortest record there is, one that appends nothing, packed, sealed and framed.
+/// Minimum record size: an empty append, encoded, encrypted and framed.
 const RECORD_BYTES_MIN: usize = FRAME_HEADER_BYTES + ENCRYPTION_OVERHEAD + 9;
 
 /// An entry of the log.
 pub(super) type LogEntry = Entry<TypeConfig>;
 
-/// What is written at once.
+/// The unit of writing to the log file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum Record {
     /// The newest vote.
     Vote(Vote<RaftId>),
-    /// Entries behind all others.
+    /// Entries appended to the log.
     Append(Vec<LogEntry>),
     /// Entries from this index on are gone.
     Truncate(u64),
@@ -36,7 +36,7 @@ pub(super) enum Record {
     Purge(LogId<RaftId>),
 }
 
-/// The bytes of a record, as they are appended.
+/// Encodes a record in its on-disk form.
 ///
 /// # Errors
 /// If it is too long to be read again.
@@ -56,13 +56,14 @@ pub(super) fn encode_record(
     Ok(bytes)
 }
 
-/// A longer record would be refused when it is read.
+/// Rejects a record that would be too long to read back.
 fn checked_record_length(bytes: usize) -> Result<u32, std::io::Error> {
     let length = u32::try_from(bytes).ok().filter(|_| bytes <= RECORD_BYTES_MAX);
     length.ok_or_else(|| std::io::Error::other(format!("a record of {bytes} bytes is too long for the raft log")))
 }
 
-/// The record at the start of `content` with its size; `None` if it is not whole or not genuine.
+/// Decodes the record at the start of `content` and returns it with its size; `None` if it is incomplete or fails
+/// authentication.
 pub(super) fn decode_record(content: &[u8], number: u64, key: &DiskKey) -> Option<(Record, usize)> {
     let (frame, rest) = content.split_at_checked(FRAME_HEADER_BYTES)?;
     let (mark, length) = frame.split_at(RECORD_MAGIC.len());
@@ -79,9 +80,9 @@ pub(super) fn decode_record(content: &[u8], number: u64, key: &DiskKey) -> Optio
 /// where record `number` failed to decode. It is not torn if that record was written completely, or if another starts
 /// after it.
 ///
-/// How many records a hole has swallowed is not known, so a record behind it may have any number for which there was
-/// room. Nor need its seal be looked at where another record follows in turn: that four random bytes are a mark, and the
-/// length behind them leads to a mark again, is not to be expected.
+/// A gap may have destroyed an unknown number of records, so a record after it may have any sequence number that the
+/// gap's size allows. It need not be authenticated if another record follows: four random bytes are unlikely to form a
+/// marker whose length field points to another marker.
 pub(super) fn is_torn_write(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool {
     let frames = || (1..tail.len()).filter(|offset| tail[*offset..].starts_with(RECORD_MAGIC));
     let begun_behind_damaged = bytes_after_frame(tail).is_some_and(|next| next.starts_with(RECORD_MAGIC));
@@ -100,8 +101,8 @@ pub(super) fn is_torn_write(tail: &[u8], at: usize, number: u64, key: &DiskKey) 
     !(begun_behind_damaged || of_another_node || was_fully_written(tail, at, number, key) || chained() || sealed())
 }
 
-/// Whether all of the record that should be at the start of `tail` reached the disk, and is damaged since. A crash leaves a
-/// file that ends too early, or sectors that hold the zeros of before.
+/// Whether the record at the start of `tail` was fully written and corrupted later. A crash leaves only a truncated
+/// file or sectors that are still zero.
 fn was_fully_written(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool {
     if tail.len() < FRAME_HEADER_BYTES {
         return false;
@@ -132,7 +133,7 @@ fn was_fully_written(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool
     !is_zero(behind) || !rest.chunks(SECTOR).any(is_zero)
 }
 
-/// What lies behind the frame at the start of `content`; `None` if there is no frame, or not the whole of it.
+/// The bytes after the frame at the start of `content`; `None` if the frame is missing or incomplete.
 fn bytes_after_frame(content: &[u8]) -> Option<&[u8]> {
     let (frame, rest) = content.split_at_checked(FRAME_HEADER_BYTES)?;
     let (mark, length) = frame.split_at(RECORD_MAGIC.len());

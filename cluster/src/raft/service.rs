@@ -14,7 +14,7 @@ use crate::api::raft_server::{Raft, RaftServer};
 use crate::store::LEVEL;
 use crate::transport::Caller;
 
-/// The service `Raft`. The caller has been found to be a manager before it gets here.
+/// The `Raft` gRPC service. Callers have already been authorized as managers.
 pub(crate) struct RaftService {
     raft: openraft::Raft<TypeConfig>,
     id: RaftId,
@@ -26,7 +26,7 @@ impl RaftService {
         Self { raft, id, elections }
     }
 
-    /// Ready to be mounted.
+    /// Wraps the service in a gRPC server.
     pub(crate) fn into_server(self) -> RaftServer<Self> {
         RaftServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
     }

@@ -12,36 +12,36 @@ use super::files::{FileSystem, file_error};
 use super::{DiskKey, Node, RaftError, RaftId, TypeConfig};
 
 const ENCRYPTION_CONTEXT: &[u8] = b"snapshot 1";
-/// How the names of older ones begin; the index has as many digits as it can have, so that they sort by age.
+/// File name prefix of older snapshots. The index is padded to full width so that names sort by age.
 const OLD_SNAPSHOT_PREFIX: &str = "snapshot-";
 
-/// A snapshot's description with the encoded `StoreSnapshot`.
+/// A snapshot's metadata and the encoded `StoreSnapshot`.
 #[derive(Debug, Clone)]
 pub(super) struct StoredSnapshot {
-    /// Up to which entry it reaches, and the membership then.
+    /// The last entry covered and the membership at that point.
     pub meta: SnapshotMeta<RaftId, Node>,
     /// The objects.
     pub data: Arc<Vec<u8>>,
 }
 
 impl StoredSnapshot {
-    /// In the form in which openraft sends it.
+    /// Converts to openraft's snapshot type.
     pub(super) fn to_openraft(&self) -> Snapshot<TypeConfig> {
         Snapshot { meta: self.meta.clone(), snapshot: Box::new(Cursor::new(self.data.as_ref().clone())) }
     }
 }
 
-/// The file and what is in it.
+/// The snapshot file and its contents.
 #[derive(Debug)]
 pub(super) struct SnapshotFile {
     files: Arc<dyn FileSystem>,
     path: PathBuf,
     key: Arc<DiskKey>,
-    /// Never held while the disk is waited for: async threads read it.
+    /// Never locked during disk I/O, because async threads read it.
     current: Mutex<Option<StoredSnapshot>>,
-    /// Keeps the writers of the files apart.
+    /// Serializes writes to the files.
     writing: Mutex<()>,
-    /// Up to which entry the file reaches.
+    /// The last entry that the file covers.
     reaches: watch::Sender<Option<LogId<RaftId>>>,
 }
 
@@ -49,7 +49,7 @@ impl SnapshotFile {
     /// Reads the snapshot at `path`, if there is one.
     ///
     /// # Errors
-    /// If it cannot be read, or not be opened with the key.
+    /// If the file cannot be read or decrypted.
     pub(super) fn open(files: Arc<dyn FileSystem>, path: &Path, key: Arc<DiskKey>) -> Result<Self, RaftError> {
         let current = match files.read(path) {
             Ok(sealed) => {
@@ -64,22 +64,22 @@ impl SnapshotFile {
         Ok(Self { files, path: path.to_owned(), key, current: Mutex::new(current), writing: Mutex::new(()), reaches })
     }
 
-    /// Where it is.
+    /// The file's path.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Signals up to which entry it reaches.
+    /// Watches the last entry that the snapshot covers.
     pub(super) fn watch_last_log_id(&self) -> watch::Receiver<Option<LogId<RaftId>>> {
         self.reaches.subscribe()
     }
 
-    /// The newest one.
+    /// The newest snapshot.
     pub(super) fn current(&self) -> Option<StoredSnapshot> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Replaces it, unless a newer one is there already, and keeps so many older ones. Blocking.
+    /// Replaces the snapshot unless a newer one exists, and keeps the given number of older ones. Blocking.
     ///
     /// # Errors
     /// If it cannot be written. The older one is then still there.
@@ -110,10 +110,10 @@ impl SnapshotFile {
         Ok(())
     }
 
-    /// Seals all snapshots anew with the newest key. Blocking.
+    /// Re-encrypts all snapshots with the newest key. Blocking.
     ///
     /// # Errors
-    /// If one cannot be read or written. What the newest was sealed with still opens it then.
+    /// If a snapshot cannot be read or written. The newest can then still be decrypted with its existing key.
     pub(super) fn reencrypt(&self) -> Result<(), RaftError> {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let current = self.current();
@@ -135,7 +135,7 @@ impl SnapshotFile {
         Ok(())
     }
 
-    /// Those that are kept beside the newest, by age.
+    /// The retained older snapshots, sorted by age.
     fn list_old_snapshots(&self) -> Result<Vec<PathBuf>, std::io::Error> {
         let Some(directory) = self.path.parent() else { return Ok(Vec::new()) };
         let is_older = |path: &PathBuf| {

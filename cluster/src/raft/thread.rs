@@ -6,7 +6,7 @@ use std::sync::mpsc::{Sender, channel};
 
 use crate::env::Work;
 
-/// Does one thing after the other. It ends when it is dropped.
+/// A thread that runs jobs sequentially. It exits when dropped.
 #[derive(Debug)]
 pub(super) struct WorkerThread(Sender<Work>);
 
@@ -14,7 +14,7 @@ impl WorkerThread {
     /// Starts it.
     ///
     /// # Errors
-    /// If the system has none left.
+    /// If the thread cannot be spawned.
     pub(super) fn start(name: &str) -> io::Result<Self> {
         let (sender, waiting) = channel::<Work>();
         std::thread::Builder::new().name(name.to_owned()).spawn(move || waiting.into_iter().for_each(|work| work()))?;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::store::ApplyError;
 
-/// A raft member's number: random, never used again.
+/// A Raft member ID: random and never reused.
 pub(crate) type RaftId = u64;
 
 openraft::declare_raft_types!(
@@ -47,10 +47,10 @@ impl<'de> Deserialize<'de> for Transaction {
     }
 }
 
-/// What applying an entry came to. It goes to the proposer on the same machine only.
+/// The result of applying an entry. It is returned only to the local proposer.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Outcome {
-    /// Of the view that came of it.
+    /// The version of the resulting view.
     #[serde(skip)]
     pub version: u64,
     /// Why the transaction was not applied.
@@ -58,7 +58,7 @@ pub(crate) struct Outcome {
     pub refused: Option<ApplyError>,
 }
 
-/// A manager, as the membership names it.
+/// A manager's entry in the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Node {
     /// Node id.

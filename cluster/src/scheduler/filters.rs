@@ -6,7 +6,7 @@ use crate::model::constraints::{Constraint, normalize_architecture, parse_stored
 use crate::model::{Platform, PortProtocol, Resources, ServiceId, Task};
 use crate::store::unsupported_field_per_level;
 
-/// The reasons to refuse a node, in the order in which they are looked at.
+/// The reasons to reject a node, in the order in which they are checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RejectReason {
     /// Down, paused or drained.
@@ -15,11 +15,11 @@ pub(super) enum RejectReason {
     Resources,
     /// A constraint is not met, on the node or on its other tasks.
     Constraint,
-    /// A device is not there by its name.
+    /// A named device is missing.
     Device,
-    /// Not the image's architecture or operating system.
+    /// The node's architecture or operating system does not match the image.
     Platform,
-    /// Its agent is of a release that would leave out a part of the task.
+    /// The node's agent release does not support a feature of the task.
     Release,
     /// A host-mode port is taken.
     HostPort,
@@ -38,7 +38,7 @@ const REJECT_REASONS: [RejectReason; 8] = [
     RejectReason::MaxReplicas,
 ];
 
-/// What all tasks of one service version ask of a node.
+/// The node requirements shared by all tasks of one service version.
 #[derive(Debug)]
 pub(super) struct Filter {
     pub service: ServiceId,
@@ -47,7 +47,7 @@ pub(super) struct Filter {
     pub neighbours: Vec<AffinityConstraint>,
     pub devices: Vec<String>,
     pub platforms: Vec<Platform>,
-    /// By the level of an agent, what it would leave out.
+    /// For each agent feature level, the task feature that it does not support.
     pub left_out: Vec<Option<String>>,
     pub host_ports: Vec<(PortProtocol, u32)>,
     pub max_replicas: usize,
@@ -72,7 +72,7 @@ impl Filter {
         }
     }
 
-    /// The first reason against `info`, if any.
+    /// The first reason to reject the node `info`, if any.
     pub(super) fn reject_reason(&self, info: &NodeInfo) -> Option<RejectReason> {
         let refused = |refusal: &RejectReason| match refusal {
             RejectReason::NotReady => !info.is_ready(),
@@ -110,7 +110,7 @@ impl Filter {
         self.devices.iter().map(String::as_str).filter(|name| !info.node.has_device(name))
     }
 
-    /// The first part of the task that the node's agent does not know.
+    /// The first feature of the task that the node's agent does not support.
     pub(super) fn unsupported_feature(&self, info: &NodeInfo) -> Option<&str> {
         let level = usize::try_from(info.node.description.as_ref()?.level).ok()?;
         self.left_out.get(level)?.as_deref()

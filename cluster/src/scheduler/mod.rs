@@ -38,7 +38,7 @@ const REASON_REFRESH_INTERVAL_NS: i64 = 30 * SECOND_NS;
 /// Placement hints from outside the store. They change constantly, and only break ties.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PlacementHints {
-    /// Those that have the image.
+    /// The nodes that have the image.
     pub having: BTreeSet<NodeId>,
     /// CPU demand of each node, in quarters of its capacity.
     pub busy: Arc<BTreeMap<NodeId, u32>>,
@@ -114,12 +114,12 @@ impl Reconciler for Scheduler {
 enum SchedulingPriority {
     HasVolumes,
     Succeeds,
-    /// The task before it ran on a node that takes none now, so it has left no room.
+    /// The task's predecessor ran on a node that now accepts no tasks, so it freed no capacity.
     Displaced,
     None,
 }
 
-/// The tasks that want a node, in groups of equal ones, in their order.
+/// The pending tasks in groups of equivalent ones, in scheduling order.
 fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId, u64), Vec<&Task>> {
     let (mut groups, mut left) = (BTreeMap::<_, Vec<&Task>>::new(), BTreeMap::new());
     for task in view.unassigned_tasks().filter(|task| task.state() == TaskState::Pending && task.is_desired_to_run()) {
@@ -150,7 +150,7 @@ fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId,
     groups
 }
 
-/// The tasks whose successors are made, and are about to get their addresses.
+/// The tasks whose replacements have been created and await address allocation.
 fn find_tasks_awaiting_successors(view: &View) -> Vec<&Task> {
     let mut coming: BTreeMap<&ServiceId, BTreeSet<TaskSlot>> = BTreeMap::new();
     for task in view.unassigned_tasks().filter(|it| it.state() == TaskState::New && it.is_desired_to_run()) {
@@ -179,13 +179,13 @@ struct SchedulingPass<'a> {
     nodes: &'a mut BTreeMap<NodeId, NodeInfo>,
     hearsay: Option<&'a HintSource>,
     now_ns: i64,
-    /// Nodes that got a task, or keep room for one.
+    /// Nodes that were assigned a task or have capacity reserved for one.
     taken: BTreeSet<NodeId>,
     decision: Decision,
 }
 
 impl<'a> SchedulingPass<'a> {
-    /// Keeps the capacity of these tasks from all tasks placed later in this pass.
+    /// Reserves these tasks' capacity so that tasks placed later in this pass cannot use it.
     fn reserve_capacity_of(&mut self, tasks: Vec<&Task>) {
         for task in tasks {
             let Some(info) = self.nodes.get_mut(&task.node_id) else { continue };
@@ -246,7 +246,7 @@ impl<'a> SchedulingPass<'a> {
         Some(best.node.id.clone())
     }
 
-    /// A task of a global service, one that moves, or one with volumes has its node already; it only has to fit.
+    /// Assigns a task whose node is predetermined (global, moving or with volumes), if it fits there.
     fn assign_to_bound_node(&mut self, task: &Task, node: Option<&str>, filter: &Filter) {
         let Some(info) = node.and_then(|node| self.nodes.get_mut(node)) else {
             return set_pending_reason(
@@ -271,7 +271,7 @@ impl<'a> SchedulingPass<'a> {
         }
     }
 
-    /// The `followers` have come to be beside the tasks that these replace, and are no reason to go to an emptier node.
+    /// `followers` were co-located with the tasks being replaced, so they are no reason to prefer an emptier node.
     fn place_tasks(&mut self, mut tasks: Vec<&Task>, filter: &Filter, followers: Vec<ServiceId>) {
         let Some(first) = tasks.first() else { return };
         let merits = self.hearsay.map(|heard| heard(&first.spec.container.image)).unwrap_or_default();

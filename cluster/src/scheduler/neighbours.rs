@@ -14,25 +14,25 @@ pub(super) struct AffinityRules<'a> {
 /// Services that a node must, or must not, have tasks of.
 #[derive(Debug)]
 pub(super) struct AffinityConstraint {
-    /// As its user wrote it.
+    /// The constraint as the user wrote it.
     pub text: String,
-    /// Any of them.
+    /// The matching services; any one of them counts.
     pub services: Vec<ServiceId>,
-    /// Whether they have to be there.
+    /// True for affinity, false for anti-affinity.
     pub wanted: bool,
 }
 
-/// By how many tasks a node is preferred for having tasks of a service.
+/// A preference for nodes that run a service, weighted in number of tasks.
 #[derive(Debug)]
 pub(super) struct AffinityPreference {
-    /// Any of them.
+    /// The matching services; any one of them counts.
     pub services: Vec<ServiceId>,
-    /// Below 0, it is avoided.
+    /// A negative weight avoids such nodes.
     pub weight: i64,
 }
 
 impl<'a> AffinityRules<'a> {
-    /// What all services demand.
+    /// Collects the affinity constraints of all services.
     pub(super) fn new(view: &'a View) -> Self {
         let of_service = |service: &'a Service| {
             let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
@@ -67,7 +67,7 @@ impl<'a> AffinityRules<'a> {
         found
     }
 
-    /// The other services that have to be beside this one, or wish to.
+    /// The other services with a required or preferred affinity to this one.
     pub(super) fn services_with_affinity_to(&self, service: &Service) -> Vec<ServiceId> {
         let demanding = self.all.iter().filter(|(_, rule)| rule.service_affinity(service) == Some((true, true)));
         let wishes = |other: &&Service| {

@@ -9,24 +9,24 @@ use skep_common::duration::SECOND_NS;
 use crate::model::{FreeResources, Node, NodeId, PortProtocol, ServiceId, Task, TaskState};
 use crate::store::{View, ViewChanges};
 
-/// So many failures of a service's version within [`FAILURE_WINDOW_NS`] send a node to the end of the queue.
-/// A slot's history holds four dead tasks next to the living one.
+/// This many failures of a service version within [`FAILURE_WINDOW_NS`] make a node the last choice. A slot's history
+/// holds four dead tasks besides the live one.
 pub(crate) const FAILURES_MAX: usize = 4;
 /// How long a failure is held against a node.
 pub(crate) const FAILURE_WINDOW_NS: i64 = 300 * SECOND_NS;
 
-/// One node.
+/// The scheduler's state for one node.
 #[derive(Debug)]
 pub(crate) struct NodeInfo {
-    /// As committed.
+    /// The committed node object.
     pub node: Arc<Node>,
     /// Total minus reserved.
     pub available: FreeResources,
     /// Tasks that are meant to run.
     pub tasks: usize,
-    /// The same by service. Never gone through, but asked of every node for every service that is placed.
+    /// Task counts by service. Never iterated, but looked up on every node for every service being placed.
     by_service: HashMap<ServiceId, usize>,
-    /// By service, those that are to move away, and stay if that fails; and those whose room is kept.
+    /// Per service, the tasks that are moving away (and stay if that fails) or whose capacity is reserved.
     pub leaving: BTreeMap<ServiceId, usize>,
     /// Host-mode ports in use: (protocol, port).
     pub host_ports: BTreeSet<(PortProtocol, u32)>,
@@ -35,7 +35,7 @@ pub(crate) struct NodeInfo {
 }
 
 impl NodeInfo {
-    /// Whether new tasks may go there at all.
+    /// Whether the node accepts new tasks at all.
     pub(crate) fn is_ready(&self) -> bool {
         self.node.may_take_tasks()
     }
@@ -55,12 +55,12 @@ impl NodeInfo {
         self.by_service.get(service).copied().unwrap_or(0)
     }
 
-    /// The same, with those that are to move away.
+    /// The service's task count, including tasks that are moving away.
     pub(crate) fn tasks_including_leaving(&self, service: &str) -> usize {
         self.service_task_count(service) + self.leaving.get(service).copied().unwrap_or(0)
     }
 
-    /// No longer counts a task that will go, whose resources are still in use.
+    /// Stops counting a task that is leaving; its resources remain in use.
     pub(crate) fn mark_task_leaving(&mut self, task: &Task) {
         self.tasks = self.tasks.saturating_sub(1);
         if let Some(count) = self.by_service.get_mut(&task.service_id) {
@@ -69,7 +69,7 @@ impl NodeInfo {
         *self.leaving.entry(task.service_id.clone()).or_default() += 1;
     }
 
-    /// Keeps the room of a task that has ended or is being stopped, for the next in its place.
+    /// Reserves the capacity of an ended or stopping task for its replacement.
     pub(super) fn reserve_for_successor(&mut self, task: &Task) {
         if task.state() > TaskState::Running {
             self.available.reserve_for_task(task);
@@ -78,7 +78,7 @@ impl NodeInfo {
         *self.leaving.entry(task.service_id.clone()).or_default() += 1;
     }
 
-    /// Counts a task that is, or is now, on the node.
+    /// Accounts for a task that is on the node or was just assigned to it.
     pub(crate) fn account_for_task(&mut self, task: &Task) {
         if task.state() > TaskState::Running {
             return;
@@ -98,7 +98,7 @@ impl NodeInfo {
 #[derive(Debug, Default)]
 pub(crate) struct NodeInfoCache {
     nodes: BTreeMap<NodeId, NodeInfo>,
-    /// Those at which something has changed; `None`: all.
+    /// The nodes whose cached state is stale; `None`: all.
     stale: Option<BTreeSet<NodeId>>,
 }
 

@@ -13,10 +13,11 @@ use super::nodes::NodeInfo;
 use crate::model::constraints::node_spread_attribute;
 use crate::model::{FreeResources, NodeId, Resources, ServiceId, Task};
 
-/// How good a node is, the best lowest: failing, tasks beyond what it is worth, fullness, tasks of the service, tasks.
+/// A node's score; lower is better. In order: repeated failures, affinity-adjusted task count, utilization (fullest
+/// first), tasks of the service, total tasks.
 type Score = (bool, i64, Reverse<i64>, usize, usize);
-/// What decides between nodes of the same score, the best lowest: the image is missing there, how busy they are. **No task
-/// moves for it.**
+/// Breaks ties between equal scores; lower is better: whether the image is missing, then node load. **Never causes a
+/// task to move.**
 type TieBreaker = (bool, u32);
 /// Ties are broken by the id.
 type Candidate = (Score, TieBreaker, NodeId);
@@ -27,7 +28,7 @@ pub(super) type Imbalance = (Vec<usize>, Score);
 pub(super) struct RankingPreferences {
     /// Weighted affinity and anti-affinity preferences.
     pub pulls: Vec<AffinityPreference>,
-    /// What is reserved, where tasks are packed by it.
+    /// The reservation used for bin packing, if tasks are packed.
     pub packed_by: Option<Resources>,
     /// Hints that break ties between otherwise equal nodes.
     pub merits: PlacementHints,
@@ -40,16 +41,16 @@ pub(super) struct NodeQueue<'a> {
     root: SpreadBranch,
 }
 
-/// The nodes with the same values of the first preferences.
+/// A branch of the spread tree: the nodes with equal values for the preceding preferences.
 #[derive(Default)]
 struct SpreadBranch {
-    /// Tasks of the service on them.
+    /// The service's task count on these nodes.
     tasks: usize,
-    /// By the next preference's value.
+    /// Child branches, by the next preference's value.
     below: BTreeMap<String, SpreadBranch>,
-    /// Those below that have nodes in the queue, with their tasks.
+    /// The child branches that have queued nodes, with their task counts.
     order: BTreeSet<(usize, String)>,
-    /// Where there is no further preference.
+    /// The queued nodes, if this is a leaf.
     nodes: BTreeSet<Candidate>,
 }
 
@@ -88,7 +89,7 @@ impl SpreadBranch {
         self.nodes.first().or_else(|| self.below.get(&self.order.first()?.1)?.best_node())
     }
 
-    /// Takes [`SpreadBranch::best_node`] out.
+    /// Removes and returns [`SpreadBranch::best_node`].
     fn pop_best_node(&mut self) -> Option<Candidate> {
         if let Some(node) = self.nodes.pop_first() {
             return Some(node);
@@ -102,8 +103,8 @@ impl SpreadBranch {
         best
     }
 
-    /// The best node of those that are better than one without one of its tasks: `path` leads to it, `own` is what it is
-    /// worth then.
+    /// The best node that beats a task's current node. `path` leads to the current node, and `own` is its score without
+    /// that task.
     fn find_better_node(&self, path: &[String], own: &Candidate) -> Option<&Candidate> {
         let Some((value, rest)) = path.split_first() else {
             return self.nodes.iter().find(|(.., id)| *id != own.2).filter(|(score, ..)| *score < own.0);
@@ -115,7 +116,7 @@ impl SpreadBranch {
         }
     }
 
-    /// Tasks of the service in each branch on the way.
+    /// The service's task count in each branch along the path.
     fn task_counts_along_path(&self, path: &[String]) -> Vec<usize> {
         let mut branch = Some(self);
         let mut step = |value: &String| {
@@ -127,8 +128,8 @@ impl SpreadBranch {
 }
 
 impl<'a> NodeQueue<'a> {
-    /// The nodes that `filter` lets pass now, for so many `tasks`: no more than that are taken from any branch, so only its best
-    /// are kept.
+    /// Queues the nodes that currently pass `filter`. At most `tasks` nodes are taken from any branch, so only that
+    /// many of its best are kept.
     pub(super) fn new(
         task: &'a Task,
         nodes: &BTreeMap<NodeId, NodeInfo>,
@@ -153,13 +154,13 @@ impl<'a> NodeQueue<'a> {
         levels.filter_map(|level| node_spread_attribute(&info.node, level).map(str::to_owned)).collect()
     }
 
-    /// The node as it would be without so many of its tasks of the group.
+    /// Builds the node's candidate as if it had the given number of this group's tasks removed.
     fn build_candidate(&self, info: &NodeInfo, fewer: usize) -> Candidate {
         let tasks = info.service_task_count(&self.task.service_id).saturating_sub(fewer);
         self.candidate_with_score(info, self.score_node(info, tasks, fewer))
     }
 
-    /// Of the node with so many `tasks` of the group, which are so many `fewer` than it has.
+    /// Scores the node as if it ran `tasks` tasks of the group, which is `fewer` less than it does.
     fn score_node(&self, info: &NodeInfo, tasks: usize, fewer: usize) -> Score {
         let own = &self.task.service_id;
         let faulty = info.has_repeated_service_failures(own, self.task.spec_version);
@@ -217,7 +218,7 @@ impl<'a> NodeQueue<'a> {
         self.root.best_node().map(|(.., id)| id.clone())
     }
 
-    /// Where one of the node's tasks would be better off, and how badly it stands now.
+    /// A better node for one of this node's tasks, and that task's current imbalance.
     pub(super) fn find_better_node(&self, info: &NodeInfo) -> Option<(Imbalance, NodeId)> {
         let path = self.spread_preference_values(info);
         let own = self.build_candidate(info, 1);

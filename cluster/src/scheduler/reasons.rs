@@ -32,7 +32,7 @@ pub(super) fn explain_unschedulable<'n>(filter: &Filter, nodes: impl IntoIterato
     }
 }
 
-/// A reason without what changes with every task that comes or goes: the brackets within its brackets.
+/// Strips a reason's nested parenthesized details, which change whenever a task starts or ends.
 pub(super) fn strip_reason_details(reason: &str) -> String {
     let mut depth = 0_i32;
     let is_outside = |c: &char| {
@@ -82,7 +82,7 @@ fn describe_reason(filter: &Filter, refusal: RejectReason, nodes: &[&NodeInfo]) 
     }
 }
 
-/// How often each comes, the most frequent first.
+/// Counts each value's occurrences, most frequent first.
 fn count_by_frequency<'a>(texts: impl Iterator<Item = &'a str>) -> Vec<(&'a str, usize)> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     texts.for_each(|text| *counts.entry(text).or_default() += 1);
@@ -101,7 +101,7 @@ fn unavailability_label(node: &Node) -> &'static str {
     }
 }
 
-/// Of each kind that is short, what is needed and which node has most of it.
+/// For each insufficient resource kind, describes the amount needed and the node that has the most.
 fn describe_shortages(filter: &Filter, nodes: &[&NodeInfo]) -> String {
     let mut most: BTreeMap<ResourceKind, (i64, i64, &NodeInfo)> = BTreeMap::new();
     for info in nodes {

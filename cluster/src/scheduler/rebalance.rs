@@ -87,7 +87,7 @@ fn may_move_tasks(service: &Service) -> bool {
     matches!(service.spec.mode, Mode::Replicated(_)) && !service.spec.task.requires_stop_before_replacement()
 }
 
-/// Until when those tasks are watched that have just come, or come back after a failure; nanoseconds since the epoch.
+/// When monitoring ends for tasks that have just moved or restarted after a failure, in nanoseconds since the epoch.
 fn task_monitor_deadlines(view: &View, service: &Service, request: &Rebalance, now_ns: i64) -> Vec<i64> {
     let monitor = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
     let is_new = |task: &Task| task.meta.created_at_ns >= request.requested_at_ns || task.failures > 0;
@@ -151,7 +151,8 @@ fn advance_rebalance(
 /// Tasks by node.
 type ByNode<'a> = BTreeMap<&'a NodeId, Vec<&'a Task>>;
 
-/// The tasks that may still move, and those that do, each with whether the one that takes its place has its node.
+/// Splits tasks into those that may still move and those already moving, the latter with whether the replacement has a
+/// node.
 fn partition_staying_and_moving<'a>(
     view: &'a View,
     service: &Service,
@@ -179,14 +180,14 @@ fn partition_staying_and_moving<'a>(
     (staying, moving)
 }
 
-/// Counts a task where it will be.
+/// Counts a task on its destination node.
 fn count_task_at_destination(nodes: &mut BTreeMap<NodeId, NodeInfo>, task: &Task) {
     if let Some(info) = nodes.get_mut(&task.preferred_node) {
         info.account_for_task(&Task { node_id: task.preferred_node.clone(), ..task.clone() });
     }
 }
 
-/// The task that stands worst, taken out of those that stay, and the node where it would be better off.
+/// Removes the worst-placed task from the staying ones and returns it with a better node.
 fn take_worst_placed_task<'a>(
     view: &View,
     service: &Service,

@@ -4,21 +4,21 @@ use prost::Message;
 
 use crate::api::StoreAction;
 
-/// Most actions in one raft entry.
+/// Maximum number of actions in one Raft entry.
 pub(crate) const TRANSACTION_ACTIONS_MAX: usize = 200;
-/// Most bytes of actions that are joined to one raft entry; well below what the store takes.
+/// Maximum bytes of actions batched into one Raft entry; well below the store's limit.
 pub(crate) const TRANSACTION_BYTES_MAX: usize = 2 << 20;
 
 /// One transaction.
 #[derive(Debug, Default)]
 pub(crate) struct TransactionBatch {
     pub(crate) actions: Vec<StoreAction>,
-    /// Of so many units.
+    /// The number of atomic action groups in the transaction.
     pub(crate) units: usize,
 }
 
-/// Joins units to transactions of at most `limit` actions and [`TRANSACTION_BYTES_MAX`] bytes (a single unit may be
-/// more than either).
+/// Batches atomic action groups into transactions of at most `limit` actions and [`TRANSACTION_BYTES_MAX`] bytes. A
+/// single group may exceed either.
 pub(crate) fn batch_into_transactions(
     units: impl IntoIterator<Item = Vec<StoreAction>>,
     limit: usize,

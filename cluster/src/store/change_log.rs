@@ -10,23 +10,23 @@ use super::view::object_identity;
 use crate::api::{ObjectKind, StoreAction, store_action};
 use crate::model::{AttachmentId, BlobId, NetworkId, NodeId, ServiceId, TaskId};
 
-/// The keys of what changed, by the version in which it did; of the newest changes only. A clone costs nothing.
+/// The recently changed keys, by version. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct ChangeLog<K> {
     steps: OrdMap<u64, Arc<[K]>>,
-    /// Keys in all steps.
+    /// Total number of keys across all retained versions.
     kept: usize,
-    /// What changed up to this version is not known.
+    /// Changes up to this version are unknown.
     forgotten: u64,
 }
 
 impl<K> ChangeLog<K> {
-    /// Knows what will change after `version`.
+    /// Creates a log that records changes after `version`.
     pub(crate) fn starting_after(version: u64) -> Self {
         Self { steps: OrdMap::new(), kept: 0, forgotten: version }
     }
 
-    /// Notes what changed in `version`, greater than all before, and forgets the oldest of more than `most` keys.
+    /// Records the keys changed in `version`, which must exceed all earlier ones. Drops the oldest beyond `most` keys.
     pub(crate) fn record_changed_keys(&mut self, version: u64, keys: Vec<K>, most: usize) {
         if keys.is_empty() {
             return;
@@ -42,7 +42,7 @@ impl<K> ChangeLog<K> {
         }
     }
 
-    /// What changed after `version`, some of it several times; `None` if that is not known any more.
+    /// The keys changed after `version`, possibly with duplicates; `None` if they are no longer retained.
     pub(crate) fn keys_changed_since(&self, version: u64) -> Option<impl Iterator<Item = &K>> {
         let steps = || self.steps.range(version.saturating_add(1)..);
         (version >= self.forgotten).then(|| steps().flat_map(|(_, keys)| keys.iter()))
@@ -50,7 +50,7 @@ impl<K> ChangeLog<K> {
 }
 
 impl<K> ChangeLog<K> {
-    /// All that is known, by version.
+    /// All retained changes, by version.
     pub(crate) fn all(&self) -> impl Iterator<Item = &K> {
         self.steps.values().flat_map(|keys| keys.iter())
     }
@@ -77,7 +77,7 @@ pub(crate) enum ObjectId {
 }
 
 impl ObjectId {
-    /// What the action changes.
+    /// The ID of the object that the action changes.
     pub(crate) fn from_action(action: &StoreAction) -> Option<Self> {
         let (kind, id) = match action.action.as_ref()? {
             store_action::Action::Create(object) | store_action::Action::Update(object) => {
@@ -104,7 +104,7 @@ impl ObjectId {
 /// The objects that differ, or may, between two views; some are in one of them only.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ChangedObjects {
-    /// The one cluster object.
+    /// Whether the cluster object changed.
     pub(crate) cluster: bool,
     pub(crate) nodes: BTreeSet<NodeId>,
     pub(crate) services: BTreeSet<ServiceId>,
@@ -117,7 +117,7 @@ pub(crate) struct ChangedObjects {
 }
 
 impl ChangedObjects {
-    /// Every object of `view`: what differs from an empty one.
+    /// Marks every object in `view` as changed.
     pub(crate) fn all(view: &View) -> Self {
         Self {
             cluster: true,

@@ -6,14 +6,14 @@ use super::View;
 
 /// In a flood of service changes, only one per interval counts as urgent.
 const URGENT_INTERVAL: Duration = Duration::from_secs(1);
-/// So many in a row are no flood.
+/// Burst size: this many consecutive changes are not rate limited.
 const URGENT_BURST: u32 = 8;
 
 /// Rate-limited detection of service changes, for code that batches commits but should not keep a user waiting.
 #[derive(Debug, Default)]
 struct UrgencyLimiter {
     seen: u64,
-    /// Until when those before would have lasted at one in [`URGENT_INTERVAL`].
+    /// The time up to which the rate budget is spent, at one change per [`URGENT_INTERVAL`].
     spent_until: Option<Instant>,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct DebounceBypass {
 }
 
 impl DebounceBypass {
-    /// With so many turns each time, and at first.
+    /// Allows this many bypasses initially and after each reset.
     pub(crate) fn new(turns: usize) -> Self {
         Self { turns, left: turns, urgency: UrgencyLimiter::default() }
     }
@@ -61,7 +61,7 @@ impl DebounceBypass {
         self.left.checked_sub(1).map(|left| self.left = left).is_some()
     }
 
-    /// None is left.
+    /// Discards the remaining bypasses.
     pub(crate) fn discard_remaining_bypasses(&mut self) {
         self.left = 0;
     }

@@ -22,7 +22,7 @@ pub(super) enum EventSubject {
 }
 
 impl EventSubject {
-    /// The object, if it is there for its users.
+    /// The object, if it exists and is visible to users.
     pub(super) fn find_in_view(view: &View, id: &ObjectId) -> Option<Self> {
         match id {
             ObjectId::Service(id) => {
@@ -99,7 +99,7 @@ pub(super) fn event_for_change(
     })
 }
 
-/// Whether it happened to a task.
+/// Whether this is a task event.
 pub(super) fn is_task_event(event: &SwarmEvent) -> bool {
     matches!(event.now, Some(ObjectFacts { object: Some(Object::Task(_)), .. }))
 }

@@ -6,23 +6,23 @@ use std::sync::Arc;
 use crate::model::constraints::{self, Constraint};
 use crate::model::{NetworkId, Node, Service};
 
-/// What services have in common.
+/// A property by which services are indexed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ServiceGroup {
-    /// They are started after others.
+    /// Services that start after other services.
     Ordered,
     /// They are rebalanced automatically, or a rebalance was requested once.
     Rebalanced,
-    /// They follow their load.
+    /// Autoscaled services.
     Autoscaled,
-    /// They have to be beside other services, or apart from them.
+    /// Services with affinity or anti-affinity constraints.
     WithAffinity,
-    /// They have a virtual address on this network.
+    /// Services with a virtual IP on this network.
     AddressedOn(NetworkId),
 }
 
 impl ServiceGroup {
-    /// All that a service is in.
+    /// All groups that a service belongs to.
     pub(super) fn groups_of(service: &Arc<Service>) -> Vec<Self> {
         let spec = &service.spec;
         let rules = constraints::parse_stored_constraints(&spec.task.placement.constraints);
@@ -37,19 +37,19 @@ impl ServiceGroup {
     }
 }
 
-/// What nodes have in common.
+/// A property by which nodes are indexed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum NodeGroup {
     /// They were admitted, but have not connected yet.
     Unseen,
-    /// They take no tasks.
+    /// Nodes that accept no tasks.
     Unavailable,
     /// Other software uses VXLAN identifiers on them.
     WithForeignVnis,
 }
 
 impl NodeGroup {
-    /// All that a node is in.
+    /// All groups that a node belongs to.
     pub(super) fn groups_of(node: &Arc<Node>) -> Vec<Self> {
         let has_foreign_vnis = node.description.as_ref().is_some_and(|known| !known.taken_vnis.is_empty());
         let groups = [

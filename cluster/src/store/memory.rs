@@ -10,7 +10,7 @@ use super::{LEVEL, ProposeError, Store, View, downgrade_for_managers, schema_lev
 use crate::api::{StoreAction, StoreTransaction};
 use crate::env::{Clock, SystemClock};
 
-/// Commits at once what fits, exactly as the replicated state machine would.
+/// An in-memory store that commits valid transactions immediately, exactly as the replicated state machine would.
 #[derive(Debug)]
 pub(crate) struct MemoryStore {
     views: watch::Sender<Arc<View>>,
@@ -19,7 +19,7 @@ pub(crate) struct MemoryStore {
     answers_early: AtomicBool,
     /// The transaction that timed out and is yet to be committed.
     on_its_way: Mutex<Option<StoreTransaction>>,
-    /// Only what every manager knows is written.
+    /// Whether writes are limited to the schema version that all managers support.
     heeds_level: AtomicBool,
 }
 
@@ -41,18 +41,18 @@ impl MemoryStore {
         }
     }
 
-    /// The same, with the times of this clock.
+    /// Uses this clock for timestamps.
     pub(crate) fn with_clock(self, clock: Arc<dyn Clock>) -> Self {
         Self { clock, ..self }
     }
 
-    /// The next transaction gets no answer in time, and is committed all the same, before the one that follows it.
+    /// Makes the next transaction time out but still commit, before the one that follows it.
     #[cfg(test)]
     pub(crate) fn time_out_next_transaction(&self) {
         self.answers_early.store(true, Ordering::SeqCst);
     }
 
-    /// From now on there may be a manager of an earlier release, as the level in the cluster object has it.
+    /// Enforces the cluster object's schema version from now on, as if a manager might run an earlier release.
     pub(crate) fn enforce_schema_level(&self) {
         self.heeds_level.store(true, Ordering::SeqCst);
     }

@@ -36,7 +36,7 @@ use tokio::sync::watch;
 
 use crate::api::{Object, ObjectKind, ObjectRef, StoreAction, StoreTransaction, object, store_action};
 
-/// Why a transaction was not committed. Nothing of it was.
+/// Why a transaction was not committed. Transactions never commit partially.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum ProposeError {
     /// An object was changed or removed since it was read: read again and decide again.
@@ -51,7 +51,7 @@ pub(crate) enum ProposeError {
     /// No majority of managers answered in time. It may be committed later.
     #[error("{}", crate::error::NO_LEADER)]
     NoQuorum,
-    /// More than one log entry may hold.
+    /// The transaction exceeds the size limit of a log entry.
     #[error("a change of {bytes} bytes is too large for the replicated store")]
     TooLarge {
         /// Its size, encoded.
@@ -60,7 +60,7 @@ pub(crate) enum ProposeError {
     /// This manager's disk is full. Nothing was written.
     #[error("{0}: the swarm's state can be read here, but not changed until disk space is freed")]
     Full(String),
-    /// Not every manager would know what is written. Nothing was.
+    /// Not all managers support the data yet. Nothing was written.
     #[error(transparent)]
     NotYet(#[from] UnsupportedByManagers),
     /// The raft node has stopped.
@@ -74,7 +74,7 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// The newest committed state on this manager.
     fn view(&self) -> Arc<View>;
 
-    /// Signals every newly committed view. A hint: the reader looks at the newest view, none in between is promised.
+    /// Signals newly committed views. Readers see the latest view and may miss intermediate ones.
     fn watch(&self) -> watch::Receiver<Arc<View>>;
 
     /// The highest schema level that may be written.
@@ -85,8 +85,8 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// Commits all actions or none; returns the version once they are applied on this manager.
     async fn propose(&self, actions: Vec<StoreAction>) -> Result<u64, ProposeError>;
 
-    /// The same with a transaction that names its request: after [`ProposeError::NoQuorum`], which says nothing of what
-    /// becomes of it, it may be submitted again. Its time is set here.
+    /// As `propose`, for a transaction with a request ID. It may be resubmitted after [`ProposeError::NoQuorum`], which
+    /// leaves the outcome unknown. Sets the transaction's timestamp.
     async fn submit(&self, transaction: StoreTransaction) -> Result<u64, ProposeError> {
         self.propose(transaction.actions).await
     }

@@ -8,9 +8,9 @@ use imbl::{OrdMap, OrdSet};
 use super::view::Table;
 use crate::model::{Blob, Network, Service};
 
-/// What has a name. Several may have the same.
+/// An object with a name, which need not be unique.
 pub(super) trait Named {
-    /// As the user calls it.
+    /// The object's user-facing name.
     fn called(&self) -> &str;
 }
 
@@ -46,7 +46,7 @@ impl<K: Ord, V> Default for NamedTable<K, V> {
 }
 
 impl<K: Ord + Clone + Default + Borrow<str>, V: Named> NamedTable<K, V> {
-    /// By id.
+    /// All objects, by ID.
     pub(super) fn objects_by_id(&self) -> &Table<K, V> {
         &self.objects
     }
@@ -58,7 +58,7 @@ impl<K: Ord + Clone + Default + Borrow<str>, V: Named> NamedTable<K, V> {
         ids.filter_map(|id| self.objects.get::<str>(id.borrow()))
     }
 
-    /// Puts the object in the place of the one with its id, if there is one.
+    /// Inserts the object, replacing any with the same ID.
     pub(super) fn upsert(&mut self, id: K, object: V) {
         let now = Arc::new(object);
         let before = self.objects.insert(id.clone(), now.clone());
@@ -71,7 +71,7 @@ impl<K: Ord + Clone + Default + Borrow<str>, V: Named> NamedTable<K, V> {
         }
     }
 
-    /// Whether there was one.
+    /// Removes an object; returns whether it existed.
     pub(super) fn remove(&mut self, id: &str) -> bool {
         let before = self.objects.remove_with_key(id);
         before.is_some_and(|(id, before)| self.names.remove(&(Arc::from(before.called()), id)).is_some())

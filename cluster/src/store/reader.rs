@@ -6,22 +6,22 @@ use std::sync::Arc;
 use super::{ChangedObjects, View};
 use crate::model::{NetworkId, Node, NodeId, ServiceId, Task};
 
-/// Knows the view that was read last.
+/// Tracks changes since the last view read.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeReader {
     last: Option<(View, i64)>,
 }
 
-/// What is new in a view.
+/// The changes since the previous view.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ViewChanges {
     /// The cluster has changed.
     pub(crate) cluster: bool,
-    /// Services that have changed, or a task of theirs.
+    /// Services that changed, or whose tasks changed.
     pub(crate) services: BTreeSet<ServiceId>,
-    /// Nodes that have changed, or what their tasks take of them, or a single container there.
+    /// Nodes that changed, or whose task resource usage or standalone containers changed.
     pub(crate) nodes: BTreeSet<NodeId>,
-    /// Of these, the nodes that are not what they were for their tasks: other addresses of the load balancer do not count.
+    /// The subset of `nodes` that changed in a way that affects tasks; load balancer addresses do not count.
     pub(crate) altered: BTreeSet<NodeId>,
     /// Networks that have changed.
     pub(crate) networks: BTreeSet<NetworkId>,
@@ -30,8 +30,8 @@ pub(crate) struct ViewChanges {
 }
 
 impl ChangeReader {
-    /// What is new since the view before; `None`: everything may be. So it is with the first view, and with a clock that
-    /// was set back: what was over may lie ahead again.
+    /// The changes since the previous view. `None` means anything may have changed: on the first view, or after the
+    /// clock was set back, since past deadlines may be in the future again.
     pub(crate) fn read_changes(&mut self, view: &View, now_ns: i64) -> Option<ViewChanges> {
         let (last, last_ns) = self.last.replace((view.clone(), now_ns))?;
         if now_ns < last_ns || view.version() < last.version() {
@@ -67,7 +67,7 @@ impl ViewChanges {
     }
 }
 
-/// Whether a task takes the same of its node as before. Most changes of a task are steps on its way there.
+/// Whether a task uses the same node resources as before. Most task changes are only state transitions.
 fn uses_same_node_resources(before: &Task, now: &Task) -> bool {
     let is_there = |task: &Task| task.is_on_its_node();
     let taken = |task: &Task| (task.node_id.clone(), task.preferred_node.clone(), task.is_desired_to_run());
@@ -80,7 +80,7 @@ fn uses_same_node_resources(before: &Task, now: &Task) -> bool {
         && before.spec.resources == now.spec.resources
 }
 
-/// Whether a node is the same for its tasks.
+/// Whether a node is unchanged in all that affects its tasks.
 fn is_same_for_tasks(before: Option<&Arc<Node>>, now: Option<&Arc<Node>>) -> bool {
     match (before, now) {
         (Some(before), Some(now)) => {

@@ -8,17 +8,17 @@ use skep_common::duration::SECOND_NS;
 
 use crate::api::{RequestDone, StoreTransaction};
 
-/// So many are remembered at most.
+/// Maximum number of requests retained.
 const RETAINED_MAX: usize = 4000;
-/// So long at most, by the leaders' clocks. A request comes again within seconds, if it does.
+/// Retention period, by the leaders' clocks. Retries arrive within seconds.
 const RETENTION_NS: i64 = 600 * SECOND_NS;
-/// So many are remembered for longer: a clock may have been set, or another manager's be ahead.
+/// This many requests are retained regardless of age: a clock may have jumped, or another manager's may be ahead.
 const RETAINED_MIN: usize = 500;
 
-/// The newest requests. A clone costs nothing.
+/// Recently completed requests. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CompletedRequests {
-    /// In no order, and never gone through: their names are random, and a tree of them would be walked in memory that is cold.
+    /// Responses by request ID; never iterated. A hash map, because random IDs would cause cache misses in a tree.
     answers: HashMap<Arc<str>, Arc<str>>,
     by_version: OrdMap<(u64, Arc<str>), i64>,
 }
@@ -29,7 +29,7 @@ impl CompletedRequests {
         self.answers.get(id).map(AsRef::as_ref)
     }
 
-    /// The transaction has been carried out as `version`. What is old is forgotten.
+    /// Records a transaction applied as `version` and evicts old entries.
     pub(super) fn record_transaction(&mut self, transaction: &StoreTransaction, version: u64) {
         let StoreTransaction { request_id, answer, also, time_ns, .. } = transaction;
         let also = also.iter().map(|done| (&done.id, &done.answer));
@@ -51,7 +51,7 @@ impl CompletedRequests {
         self.by_version.insert((version, id), time_ns);
     }
 
-    /// All, the oldest first.
+    /// All retained requests, oldest first.
     pub(super) fn to_snapshot(&self) -> Vec<RequestDone> {
         let done = |((version, id), time_ns): (&(u64, Arc<str>), &i64)| RequestDone {
             id: id.as_ref().into(),
@@ -62,7 +62,7 @@ impl CompletedRequests {
         self.by_version.iter().map(done).collect()
     }
 
-    /// As they were written.
+    /// Restores the requests from a snapshot.
     pub(super) fn from_snapshot(written: &[RequestDone]) -> Self {
         let mut requests = Self::default();
         written.iter().for_each(|done| requests.insert_response(&done.id, &done.answer, done.version, done.time_ns));

@@ -47,16 +47,16 @@ struct Message {
 struct Field {
     number: u32,
     name: &'static str,
-    /// The first level that has it.
+    /// The schema version that introduced the field.
     since: u32,
     kind: Kind,
 }
 
 enum Kind {
     Value,
-    /// Its place among the messages.
+    /// A nested message, by its index in the message table.
     Message(usize),
-    /// Each value with the first level that has it.
+    /// An enum: each value with the schema version that introduced it.
     Enum(&'static [(i32, u32)]),
 }
 
@@ -77,7 +77,7 @@ pub(crate) struct UnsupportedByManagers {
     part: String,
 }
 
-/// The level that the state has at present. A swarm that is being founded has the highest.
+/// The state's current schema version. A swarm being created has the highest.
 pub(crate) fn schema_level(view: &View) -> u32 {
     view.cluster().map_or(LEVEL, |cluster| cluster.level.min(LEVEL))
 }
@@ -94,8 +94,8 @@ pub(crate) fn check_actions_fit_level(level: u32, actions: &[StoreAction]) -> Re
     downgrade_to_level(&transaction, level).map(|_| ())
 }
 
-/// Of each earlier level, the first part of a task that an agent of it would leave out. Of the placement and the restart policy
-/// it needs to know nothing.
+/// For each earlier schema version, the first task field that an agent of that version would ignore. Placement and
+/// restart policy are excluded, since agents do not need them.
 pub(crate) fn unsupported_field_per_level(spec: &TaskSpec) -> Vec<Option<String>> {
     let spec = TaskSpec { restart: None, placement: Placement::default(), ..spec.clone() };
     // Agents knew the field before they had a use for it.

@@ -24,7 +24,7 @@ thread_local! {
     static WALKS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-/// Why a transaction does not fit on the state that it met.
+/// Why a transaction cannot be applied to the current state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ApplyError {
     /// Create of an id that exists.
@@ -69,7 +69,7 @@ const EVENTS_MAX: usize = 2048;
 
 /// All objects of a kind, by id.
 pub(crate) type Table<K, V> = OrdMap<K, Arc<V>>;
-/// The objects that belong to others, by the others' ids.
+/// A secondary index of objects by owner ID.
 type Index<Owner, K, V> = OrdMap<Owner, Table<K, V>>;
 
 /// All objects at one version. It never changes while a reader holds it. Cloning is cheap, and a change copies only the
@@ -83,7 +83,7 @@ pub(crate) struct View {
     clusters: Table<ClusterId, Cluster>,
     nodes: Table<NodeId, Node>,
     services: NamedTable<ServiceId, Service>,
-    /// No part of the state: a manager that has begun with a snapshot does not know it.
+    /// Not part of the replicated state: unknown to a manager that started from a snapshot.
     services_version: u64,
     tasks: Table<TaskId, Task>,
     networks: NamedTable<NetworkId, Network>,
@@ -101,7 +101,7 @@ pub(crate) struct View {
     tasks_by_service: Index<ServiceId, TaskId, Task>,
     tasks_by_node: Index<NodeId, TaskId, Task>,
     tasks_by_network: Index<NetworkId, TaskId, Task>,
-    /// Those that are not assigned to a node, and have not ended.
+    /// Tasks that are unassigned and have not ended.
     unassigned: OrdSet<TaskId>,
 }
 
@@ -111,7 +111,7 @@ impl View {
         self.version
     }
 
-    /// The version that the log's entry at `index` makes.
+    /// The version produced by the log entry at `index`.
     pub(crate) fn version_at_log_index(&self, index: u64) -> u64 {
         self.base + index
     }
@@ -136,12 +136,12 @@ impl View {
         self.services.objects_by_id()
     }
 
-    /// The version in which one of them was last made, changed or removed; 0 if that is not known.
+    /// The version in which a service was last created, changed or removed; 0 if unknown.
     pub(super) fn services_version(&self) -> u64 {
         self.services_version
     }
 
-    /// The node that a task was given, while that is in the swarm.
+    /// The task's assigned node, if it is still in the swarm.
     pub(crate) fn node_of(&self, task: &Task) -> Option<&Node> {
         self.nodes().get(&task.node_id).map(AsRef::as_ref)
     }
@@ -151,20 +151,21 @@ impl View {
         is_dirty(service, task, self.node_of(task))
     }
 
-    /// Whether such tasks fill one node after the other. What reserves nothing has no size by which it could be packed: it is spread.
+    /// Whether such tasks are bin-packed. Tasks without reservations have no size to pack by and are spread.
     pub(crate) fn uses_binpack_placement(&self, spec: &TaskSpec) -> bool {
         self.cluster().is_some_and(|cluster| cluster.placement_strategy() == PlacementStrategy::Binpack)
             && spec.resources.reservations != Resources::default()
     }
 
-    /// Whether a run of a job goes on. One that finds no node does not keep the next from being tried.
+    /// Whether a job run is in progress. An unschedulable run does not block the next.
     pub(crate) fn has_job_run_in_progress(&self, service: &Service) -> bool {
         let is_lost = |task: &Task| task.state() < TaskState::Assigned && !task.status.err.is_empty();
         let wanted = |task: &Task| task.job_iteration.is_some() && task.is_desired_to_run() && !task.has_completed();
         self.tasks_of_service(&service.id).any(|task| wanted(task) && !is_lost(task))
     }
 
-    /// Whether a service's update is paused, and has not come through all the same: what failed once may run by now.
+    /// Whether a service's update is paused and has not converged anyway: tasks that failed earlier may be running by
+    /// now.
     pub(crate) fn has_failed_update(&self, service: &Service, now_ns: i64) -> bool {
         let monitor = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
         // What fails again and again is up for a moment each time.
@@ -179,7 +180,7 @@ impl View {
         service.update_state() == UpdateState::Paused && !is_through()
     }
 
-    /// The secrets and configs with which a service's tasks are started again: an update may not have reached them all.
+    /// The secrets and configs needed to restart a service's tasks, some of which an update may not have reached.
     pub(crate) fn secrets_used_by_tasks<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a BlobReference> {
         let tasks = self.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run() && !task.has_completed());
         tasks.flat_map(|task| blob_references(&task.spec.container)).map(|(_, reference)| reference)
@@ -234,7 +235,7 @@ impl View {
         })
     }
 
-    /// The node that the machine of node `id` has joined again as.
+    /// The new node entry of the host that was node `id` and has rejoined.
     pub(crate) fn find_rejoined_node(&self, id: &str) -> Option<&Node> {
         let former = self.nodes().get(id).filter(|node| node.status.state != NodeState::Ready)?;
         let namesakes =
@@ -264,7 +265,7 @@ impl View {
         self.networks.called(name)
     }
 
-    /// All attachments of single containers, by id.
+    /// All standalone container attachments, by ID.
     pub(crate) fn attachments(&self) -> &Table<AttachmentId, Attachment> {
         &self.attachments
     }
@@ -304,7 +305,7 @@ impl View {
         self.tasks_by_service.get(service_id).into_iter().flat_map(|tasks| tasks.values())
     }
 
-    /// How often `work` asks for all tasks of a service: a measure of its cost that no busy machine changes.
+    /// Counts how often `work` scans all of a service's tasks: a cost measure independent of host load.
     #[cfg(test)]
     pub(crate) fn count_task_scans(work: impl FnOnce()) -> usize {
         WALKS.set(0);
@@ -337,27 +338,26 @@ impl View {
         self.requests.cached_response(request_id)
     }
 
-    /// What has changed since the view at `version`, an older one of this manager; `None` if that is too long ago to be
-    /// known: then anything may have.
+    /// The objects changed since this manager's view at `version`; `None` if that is too old, in which case anything
+    /// may have changed.
     pub(crate) fn objects_changed_since(&self, version: u64) -> Option<ChangedObjects> {
         self.recent.keys_changed_since(version).map(ChangedObjects::from_object_ids)
     }
 
-    /// What has happened to anything but tasks.
+    /// Recent events for all objects except tasks.
     pub(crate) fn events(&self) -> &ChangeLog<SwarmEvent> {
         &self.events
     }
 
-    /// What has happened to tasks.
+    /// Recent task events.
     pub(crate) fn task_events(&self) -> &ChangeLog<SwarmEvent> {
         &self.task_events
     }
 
-    /// The state after `transaction`, committed as `version`. All of it applies or nothing does; one that was carried out
-    /// before is not again.
+    /// Applies `transaction` atomically as `version`. A transaction that was already applied is skipped.
     ///
     /// # Errors
-    /// If it does not fit on this state; nothing of it was applied then.
+    /// If the transaction conflicts with this state; nothing is applied then.
     pub(crate) fn apply_transaction(&mut self, transaction: &StoreTransaction, version: u64) -> Result<(), ApplyError> {
         if self.requests.cached_response(&transaction.request_id).is_some() {
             self.version = version;
@@ -420,7 +420,7 @@ impl View {
         self.version = self.version.max(version);
     }
 
-    /// Everything, in the form in which it is written to disk and sent to a follower.
+    /// Serializes the whole state, for writing to disk or sending to a follower.
     pub(crate) fn to_snapshot(&self) -> StoreSnapshot {
         fn all<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>) -> impl Iterator<Item = Object> {
             table.values().map(|found| Object { object: Some(V::clone(found).into()) })
@@ -459,7 +459,7 @@ impl View {
         view
     }
 
-    /// The object in the form in which it is written.
+    /// The object in its protobuf form.
     pub(super) fn object_as_proto(&self, id: &ObjectId) -> Option<object::Object> {
         fn to_proto<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>, id: &K) -> Option<object::Object> {
             table.get(id).map(|found| V::clone(found).into())

@@ -6,7 +6,7 @@ use crate::api::NodeRole;
 /// Who may call a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// Also a node that has no certificate yet.
+    /// Any caller, including a node without a certificate.
     Anyone,
     /// Every node of the swarm.
     Node,
@@ -14,7 +14,7 @@ pub(crate) enum Access {
     Manager,
 }
 
-/// Who answers a method.
+/// Which manager handles a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HandledBy {
     /// The manager that received the request.
@@ -32,7 +32,8 @@ pub(crate) enum Failover {
     AnyManager,
 }
 
-/// All three for the method at `path` (`/skep.v1.Service/Method`); `None` for what does not exist.
+/// The access, handler and failover rules for the method at `path` (`/skep.v1.Service/Method`); `None` for an unknown
+/// method.
 pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, Failover)> {
     let (service, method) = path.strip_prefix("/skep.v1.")?.split_once('/')?;
     Some(match (service, method) {
@@ -73,12 +74,12 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
     })
 }
 
-/// Whether another manager may be asked for the method at `path`, in the place of one that does not work.
+/// Whether the method at `path` may fail over to another manager.
 pub(crate) fn allows_failover(path: &str) -> bool {
     matches!(access_rule_for_method(path), Some((_, _, Failover::AnyManager)))
 }
 
-/// Whether a node of `role` (`None`: no certificate) passes.
+/// Whether a node with `role` (`None`: no certificate) is authorized.
 pub(crate) fn role_has_access(access: Access, role: Option<NodeRole>) -> bool {
     match access {
         Access::Anyone => true,

@@ -24,7 +24,7 @@ pub(crate) fn join_host_port(host: IpAddr, port: u16) -> String {
 /// The address from which this machine reaches `target`. Connecting a datagram socket sends nothing, and waits for nothing.
 ///
 /// # Errors
-/// If there is no way there.
+/// If there is no route to `target`.
 pub fn address_towards(target: SocketAddr) -> std::io::Result<IpAddr> {
     let any: SocketAddr = if target.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
     let socket = UdpSocket::bind(any)?;

@@ -6,13 +6,14 @@ use prost::Message;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
-/// Room for most messages; it grows for the others. For 8 KiB, which tonic takes twice at each end of a call, glibc first merges and
-/// sorts all that was freed. This gives 16 concurrent writers about 9 % more writes.
+/// Initial buffer size; it fits most messages and grows for others. Tonic allocates 8 KiB twice at each end of a call,
+/// which makes glibc consolidate and sort its free chunks first. The smaller size gives 16 concurrent writers about 9 %
+/// more writes.
 const BUFFER_BYTES: usize = 512;
-/// So much of a stream is sent at once, as by tonic itself.
+/// Bytes of a stream batched per send; the same as tonic's default.
 const BATCH_BYTES: usize = 32 << 10;
 
-/// Tonic's own, with buffers that begin small.
+/// Tonic's protobuf codec with smaller initial buffers.
 pub(crate) struct Protobuf<Sent, Received>(PhantomData<(Sent, Received)>);
 
 impl<Sent, Received> Default for Protobuf<Sent, Received> {

@@ -38,7 +38,7 @@ pub(crate) struct EvictablePermit {
 }
 
 impl EvictingLimiter {
-    /// `max` free ones.
+    /// Creates a pool of `max` permits.
     pub(crate) fn new(max: usize) -> Self {
         Self { taken: Arc::default(), max }
     }
@@ -86,7 +86,7 @@ fn lock_state(taken: &Mutex<LimiterState>) -> MutexGuard<'_, LimiterState> {
     taken.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One machine has a whole /64 of IPv6 addresses.
+/// The prefix that identifies a client: a single host may own a whole IPv6 /64.
 fn client_address_prefix(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(from) => IpAddr::V6(Ipv6Addr::from_bits(from.to_bits() >> 64 << 64)),

@@ -23,10 +23,10 @@ pub(crate) fn host_of(uri: &Uri) -> &str {
     uri.host().unwrap_or_default().trim_matches(['[', ']'])
 }
 
-/// Posts JSON to `uri`, whose host is at `addr`. Returns the status and what was answered.
+/// Posts JSON to `uri`, whose host is at `addr`. Returns the response status and body.
 ///
 /// # Errors
-/// If there is no connection, the server is not the one that `uri` names, or it does not answer as one.
+/// If the connection fails, the server's identity does not match `uri`, or the response is invalid.
 pub(crate) async fn post_json(
     addr: SocketAddr,
     uri: &Uri,

@@ -43,7 +43,7 @@ pub enum IdentityError {
     Subject(&'static str),
 }
 
-/// Reads the node out of a certificate which the TLS layer has verified. `addr` is left out.
+/// Parses the node identity from a certificate that the TLS layer has verified. `addr` is left unset.
 ///
 /// # Errors
 /// If it does not name a node.

@@ -10,17 +10,17 @@ use crate::env::Clock;
 
 /// Minimum interval between two identical messages.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// Different ones that are remembered; what comes beyond them counts as one.
+/// Maximum number of distinct messages tracked; further ones share one entry.
 const KINDS_MAX: usize = 256;
 
-/// What was refused lately. Clones share it.
+/// Throttles log messages about recent rejections. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct LogThrottle {
     told: Arc<Mutex<HashMap<ThrottleKey, LastLogged>>>,
     clock: Arc<dyn Clock>,
 }
 
-/// From where, and why.
+/// The source and reason of a rejection.
 type ThrottleKey = (Option<IpAddr>, String);
 
 #[derive(Debug)]
@@ -31,7 +31,7 @@ struct LastLogged {
 }
 
 impl LogThrottle {
-    /// None yet.
+    /// Creates an empty throttle.
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         Self { told: Arc::default(), clock }
     }

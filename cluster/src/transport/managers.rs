@@ -17,7 +17,7 @@ use crate::api::{GetRootCaRequest, ManagerPeer, UpdateTaskStatusRequest};
 use crate::env::Clock;
 use crate::timing::Timing;
 
-/// What each manager has to answer before the next is asked, too, in milliseconds before they are scaled.
+/// How long to wait for a manager before also trying the next, in milliseconds before scaling.
 const HEAD_START_MS: u64 = 200;
 
 /// The managers known to this node, and which of them is used now.
@@ -48,7 +48,7 @@ impl Managers {
         self
     }
 
-    /// Those of [`Self::with_fallback_addrs`] that are still of use.
+    /// The addresses from [`Self::with_fallback_addrs`] that are still useful.
     pub(crate) fn fallback_addrs(&self) -> Vec<String> {
         self.lock_list().detours.clone()
     }
@@ -57,10 +57,10 @@ impl Managers {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The connection to the manager in use. Fails only if none is known: whether the manager answers shows in use.
+    /// The connection to the current manager. Fails only if none is known; an unreachable manager is detected on use.
     ///
     /// # Errors
-    /// If no manager is known, or its address is none.
+    /// If no manager is known or its address is invalid.
     pub(crate) async fn current_manager_channel(&self, lane: ConnectionKind) -> Result<Channel, WireError> {
         let addr = self.lock_list().current_addr().ok_or(WireError::NoManagers)?;
         self.peers.channel_of_kind(&addr, lane)
@@ -71,7 +71,7 @@ impl Managers {
         self.lock_list().current_addr()
     }
 
-    /// The manager in use did not answer, or could not reach the leader: the next call takes another.
+    /// Switches to another manager after the current one failed to respond or to reach the leader.
     pub(crate) fn fail_over(&self) {
         if let Some(addr) = self.lock_list().advance_to_next_manager() {
             self.peers.drop_connections_to(&addr);
@@ -124,7 +124,7 @@ impl Managers {
         }
     }
 
-    /// The list.
+    /// The known managers.
     pub(crate) fn known_managers(&self) -> Vec<ManagerPeer> {
         self.lock_list().managers.clone()
     }
@@ -135,13 +135,13 @@ struct ManagerList {
     /// The ID of the node that the order is computed for.
     node: String,
     managers: Vec<ManagerPeer>,
-    /// Their addresses.
+    /// The managers' addresses, in the order to try.
     order: Vec<String>,
     /// Index in `order` of the manager in use.
     used: usize,
-    /// Other addresses that lead to managers.
+    /// Fallback addresses that reach a manager.
     detours: Vec<String>,
-    /// The one of them that is used instead, until a manager answers at its own address.
+    /// The fallback address in use until a manager responds at its own address.
     detour: Option<String>,
 }
 
@@ -170,8 +170,8 @@ impl ManagerList {
         used.iter().for_each(|addr| self.select_manager(addr));
     }
 
-    /// A manager's own address is forgotten with that manager. A node that manages has none: when it goes on alone, one would
-    /// lead it back to the others.
+    /// Sets the fallback addresses, excluding managers' own, which must be dropped with their manager. A manager node
+    /// keeps none: if it formed its own cluster, they would reconnect it to the old one.
     fn set_fallback_addrs(&mut self, mut detours: Vec<String>) {
         for manager in self.managers.iter().filter(|manager| !manager.node_id.is_empty()) {
             detours.retain(|addr| *addr != manager.addr && manager.node_id != self.node);
@@ -202,7 +202,7 @@ impl ManagerList {
         after.iter().chain(before).chain(detours).cloned().collect()
     }
 
-    /// The first, if another is in use.
+    /// The preferred manager's address, if another is in use.
     fn unused_preferred_addr(&self) -> Option<String> {
         self.order.first().filter(|_| self.used > 0 || self.detour.is_some()).cloned()
     }

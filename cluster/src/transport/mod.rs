@@ -39,14 +39,14 @@ use tokio::net::TcpStream;
 
 /// The HTTP/2 flow control window of one call. A slow reader fills this, not the connection's window.
 const CALL_WINDOW: u32 = 256 << 10;
-/// The same of all calls on a connection. One reader of logs leaves a call unread for each task or node, and a manager passes
-/// those of all its nodes on together: once this is full, no call on the connection gets on.
+/// The HTTP/2 flow control window of a connection; once it is full, all calls on it stall. A log reader leaves one call
+/// unread per task or node, and a manager proxies the calls of all its nodes together.
 const CONNECTION_WINDOW: u32 = 1024 * CALL_WINDOW;
 /// Limit of unsent data in the kernel (`TCP_NOTSENT_LOWAT`). Heartbeats and keepalives queue behind that data, and by
 /// default it can take many seconds to drain on a slow link.
 const UNSENT_BYTES_MAX: u32 = 32 << 10;
 
-/// Has small messages leave soon, also beside large ones. A connection works without it.
+/// Tunes the socket so that small messages are sent promptly, even alongside large ones. Best effort.
 fn set_low_latency(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
@@ -70,7 +70,7 @@ pub(crate) fn describe_status(status: &tonic::Status) -> String {
 /// Why a connection could not be made or a certificate not be used.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
-    /// Certificates and keys that do not make a TLS configuration.
+    /// The certificates and keys do not form a valid TLS configuration.
     #[error("the node's certificate cannot be used; leave the swarm and join it again")]
     Credentials(#[source] rustls::Error),
     /// A PEM file that cannot be read.
@@ -78,17 +78,17 @@ pub enum WireError {
     Pem {
         /// Which file.
         what: &'static str,
-        /// What the parser says.
+        /// The parse error.
         #[source]
         source: rustls_pki_types::pem::Error,
     },
-    /// A certificate for which no trusted root vouches now.
+    /// A certificate that does not currently verify against any trusted root.
     #[error("the certificate is not signed by a trusted root CA")]
     Untrusted(#[source] rustls::Error),
     /// A certificate whose subject is not a node of a swarm.
     #[error("the certificate does not name a node of a swarm")]
     Identity(#[from] IdentityError),
-    /// No way to the peer.
+    /// The connection to the peer failed.
     #[error("cannot connect to {addr}")]
     Connect {
         /// HOST:PORT.
@@ -108,7 +108,7 @@ pub enum WireError {
     Listen {
         /// The address asked for.
         addr: SocketAddr,
-        /// What the system says.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
     /// Not an IP:PORT, nor a name in the hosts file.
@@ -120,7 +120,7 @@ pub enum WireError {
 }
 
 impl WireError {
-    /// Of what kind it is.
+    /// The error kind.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Credentials(_) | Self::Pem { .. } | Self::Untrusted(_) | Self::Identity(_) => ErrorKind::Internal,

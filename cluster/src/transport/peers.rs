@@ -27,15 +27,15 @@ use crate::timing::Timing;
 /// Frame and read size for node connections, which carry bulk data. Each frame and each read costs a system call; by
 /// default HTTP/2 makes one per 16 KiB and TLS one per 4 KiB.
 const BULK_BYTES: u32 = 256 << 10;
-/// Several of those are on their way for each call.
+/// The per-call flow control window, which allows several bulk frames in flight.
 const BULK_WINDOW: u32 = 4 * BULK_BYTES;
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum ConnectionKind {
-    /// Whatever is answered at once.
+    /// Calls that get a prompt response.
     Calls,
-    /// What is read as slowly as its reader likes. It fills the connection's window, and would hold up heartbeats.
+    /// Streams paced by their reader. They can fill the connection's window and would delay heartbeats.
     Output,
     /// Raft's heartbeats, while a large entry fills the connection for calls.
     Heartbeats,
@@ -63,7 +63,7 @@ impl std::fmt::Debug for Peers {
 }
 
 impl Peers {
-    /// Connections that show the certificate in `tls`.
+    /// Creates a pool whose connections present the certificate in `tls`.
     pub fn new(tls: Arc<Tls>, timing: Timing, clock: Arc<dyn Clock>) -> Self {
         let (shortcut, known) = watch::channel(None::<AddressOverride>);
         let peers = Self::with_connector(move |addr| {
@@ -77,7 +77,7 @@ impl Peers {
         Self { shortcut, ..peers }
     }
 
-    /// Connections that are made like this.
+    /// Creates a pool with a custom connector.
     pub(crate) fn with_connector(connect: impl Fn(&str) -> Result<Channel, WireError> + Send + Sync + 'static) -> Self {
         Self { connect: Box::new(connect), channels: Mutex::default(), shortcut: watch::Sender::new(None) }
     }
@@ -87,7 +87,7 @@ impl Peers {
         self.shortcut.send_replace(shortcut);
     }
 
-    /// The connection to the manager at `addr`. It is made by its first request, whose error tells if it cannot be.
+    /// The connection to the manager at `addr`. It connects lazily, so the first request reports any connection error.
     ///
     /// # Errors
     /// If the address is invalid.
@@ -118,18 +118,18 @@ impl Peers {
         self.channels.lock().unwrap_or_else(PoisonError::into_inner).retain(|(known, _), _| known != addr);
     }
 
-    /// Forgets all connections, so that new ones show the new certificate.
+    /// Drops all connections, so that new ones present the new certificate.
     pub(crate) fn drop_all_connections(&self) {
         self.channels.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 }
 
-/// Whether a manager answers by this connection. It is asked what needs neither its disk nor a leader.
+/// Whether a manager responds on this connection. The probe needs neither its disk nor a leader.
 pub(crate) async fn manager_responds(channel: Channel) -> bool {
     CaClient::new(channel).get_root_ca(GetRootCaRequest {}).await.is_ok()
 }
 
-/// A connection with a fixed configuration: for what a node does before it has a certificate.
+/// A connection with a fixed TLS configuration, used before the node has a certificate.
 ///
 /// # Errors
 /// If the address is invalid.
@@ -175,10 +175,10 @@ fn lazy_channel(
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
-/// A connection to one node, whatever its role: it has to show the certificate of that very node.
+/// Connects to a node of any role, which must present that specific node's certificate.
 ///
 /// # Errors
-/// If there is none, or it is another node's.
+/// If the connection fails or the peer is a different node.
 pub(crate) async fn channel_to_node(
     target: SocketAddr,
     node: &NodeId,

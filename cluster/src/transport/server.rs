@@ -34,19 +34,20 @@ use super::{CALL_WINDOW, CONNECTION_WINDOW, Caller, LogThrottle, Tls, parse_cert
 use crate::env::Clock;
 use crate::timing::Timing;
 
-/// Handshakes at the same time.
+/// Maximum number of concurrent handshakes.
 const HANDSHAKES_MAX: usize = 256;
-/// Connections at the same time, so that an attacker without a certificate cannot take all descriptors.
+/// Maximum number of concurrent connections, so that an attacker without a certificate cannot exhaust file descriptors.
 const CONNECTIONS_MAX: usize = 8192;
-/// Of those, how many may show no certificate.
+/// Maximum number of connections without a client certificate.
 const ANONYMOUS_MAX: usize = 512;
-/// Requests under way on one connection. A manager passes on the sessions of all nodes that it serves, three streams for each.
+/// Maximum concurrent streams per connection. A manager proxies the sessions of all nodes that it serves, with three
+/// streams each.
 const STREAMS_MAX: u32 = 8192;
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 /// The TCP maximum segment size between nodes, chosen to fit the minimum IPv6 MTU of 1,280. If a tunnel silently
 /// dropped larger packets, a node would count as ready but never receive its tasks or their images.
 const TCP_MSS: u32 = 1220;
-/// What requests under way get to end when the server stops; then their connections are cut.
+/// Grace period for in-flight requests at shutdown, after which their connections are closed.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a connection reveals about the liveness of the remote host.
@@ -73,7 +74,7 @@ impl ConnectionLiveness {
         }
     }
 
-    /// Something has come by it.
+    /// Records that data was received.
     pub(crate) fn record_activity(&self, now: Instant) {
         *self.0.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
     }
@@ -88,7 +89,7 @@ impl ConnectionLiveness {
         self.0.hung_up.load(Ordering::Relaxed)
     }
 
-    /// When something last came by it, if that is known.
+    /// When data was last received, if known.
     pub(crate) fn last_activity(&self) -> Option<Instant> {
         *self.0.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -99,9 +100,9 @@ impl ConnectionLiveness {
 pub(crate) struct Peer {
     /// From the certificate; `None` when the peer showed none.
     pub caller: Option<Caller>,
-    /// Where from.
+    /// The remote address.
     pub addr: Option<SocketAddr>,
-    /// Whether it is still there.
+    /// The connection's liveness state.
     pub line: ConnectionLiveness,
 }
 
@@ -110,7 +111,7 @@ pub(crate) struct Connection {
     stream: TlsStream<TcpStream>,
     peer: Peer,
     clock: Arc<dyn Clock>,
-    /// When it is to end whatever it does.
+    /// Completes when the connection must be closed unconditionally.
     cut: Pin<Box<dyn Future<Output = ()> + Send>>,
     _permit: OwnedSemaphorePermit,
     _anonymous: Option<EvictablePermit>,
@@ -151,7 +152,7 @@ impl AsyncWrite for Connection {
         Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
     }
 
-    /// Else the head of a frame would be a record and a packet of its own.
+    /// Without vectored writes, each frame header would be its own TLS record and packet.
     fn is_write_vectored(&self) -> bool {
         self.stream.is_write_vectored()
     }
@@ -179,7 +180,7 @@ pub(crate) async fn bind_node_listener(addr: SocketAddr) -> io::Result<TcpListen
 /// Serves `service` on `listener` until `stop`. Every request carries a [`Peer`] in its extensions.
 ///
 /// # Errors
-/// If the server fails other than with single connections.
+/// If the server itself fails; errors on individual connections do not count.
 pub(crate) async fn serve_grpc_over_tls<S>(
     listener: TcpListener,
     tls: Arc<Tls>,
@@ -286,7 +287,7 @@ async fn accept_loop(
     }
 }
 
-/// Returns when the certificate with which a connection began would not be let in any more: its root was dropped.
+/// Waits until the connection's certificate is no longer trusted because its root was dropped.
 ///
 /// Nodes keep their connections when their certificates are renewed, so an expired worker certificate does not end one:
 /// all would be cut at once. An expired manager certificate does, since Raft remembers a removed manager only until
@@ -305,7 +306,7 @@ async fn wait_until_certificate_untrusted(
     }
 }
 
-/// A connection without a certificate is for one or two requests: there are few of them, and none stays.
+/// Connections without a certificate need only one or two requests, so their number and lifetime are limited.
 fn build_connection(
     stream: TlsStream<TcpStream>,
     peer: Peer,

@@ -39,7 +39,7 @@ impl Credentials {
     /// have to be valid by `clock`.
     ///
     /// # Errors
-    /// If one of them is not what it should be, or the key is not the certificate's.
+    /// If a PEM input is invalid or the key does not match the certificate.
     pub fn from_pem(root: &[u8], chain: &[u8], key: &[u8], clock: &Arc<dyn Clock>) -> Result<Self, WireError> {
         let roots = Arc::new(parse_root_store(root)?);
         let chain = parse_certificates("the node's certificate", chain)?;
@@ -67,7 +67,7 @@ impl Credentials {
         Ok(Self { identity, server: Arc::new(server), client: finish_client_config(client), nodes })
     }
 
-    /// Whether a node that has shown `chain` would still be let in.
+    /// Whether a node that presented `chain` would still be accepted.
     pub(super) fn trusts_chain(&self, chain: &[CertificateDer<'_>], now: SystemTime) -> bool {
         verify_chain(self.nodes.as_ref(), chain, now).is_ok()
     }
@@ -85,12 +85,12 @@ impl Tls {
         Self { current: watch::Sender::new(Arc::new(credentials)) }
     }
 
-    /// The present ones.
+    /// The current credentials.
     pub(crate) fn current_credentials(&self) -> Arc<Credentials> {
         self.current.borrow().clone()
     }
 
-    /// Takes a renewed certificate into use.
+    /// Installs a renewed certificate.
     pub(crate) fn replace_credentials(&self, credentials: Credentials) {
         self.current.send_replace(Arc::new(credentials));
     }
@@ -104,7 +104,7 @@ impl Tls {
 /// A client without a certificate which trusts `root` (PEM): for the request of the first certificate.
 ///
 /// # Errors
-/// If the root is not what it should be.
+/// If the root certificate is invalid.
 pub fn pinned_client(root: &[u8], clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
     let verifier = server_verifier(Arc::new(parse_root_store(root)?))?;
     Ok(finish_client_config(client_builder(clock)?.with_webpki_verifier(verifier).with_no_client_auth()))
@@ -122,10 +122,11 @@ pub(crate) fn bootstrap_client_config(clock: &Arc<dyn Clock>) -> Result<Arc<Clie
     ))
 }
 
-/// A client for servers outside of the swarm that `root` (PEM) vouches for. It shows the node's certificate, if there is one.
+/// A client for external servers whose certificates chain to `root` (PEM). It presents the node's certificate, if there
+/// is one.
 ///
 /// # Errors
-/// If the root is not what it should be.
+/// If the root certificate is invalid.
 pub(crate) fn external_client_config(
     own: Option<&Tls>,
     root: &[u8],
@@ -154,10 +155,10 @@ fn finish_client_config(mut client: ClientConfig) -> Arc<ClientConfig> {
     Arc::new(client)
 }
 
-/// Refuses a chain (PEM) for which none of the roots (PEM) vouches at `now`.
+/// Verifies a chain (PEM) against the roots (PEM) at `now`.
 ///
 /// # Errors
-/// If so, or one of them cannot be read.
+/// If verification fails or an input cannot be parsed.
 pub(crate) fn verify_pem_chain(root_pem: &[u8], chain_pem: &[u8], now: SystemTime) -> Result<(), WireError> {
     let chain = parse_certificates("the node's certificate", chain_pem)?;
     verify_chain(client_verifier(Arc::new(parse_root_store(root_pem)?))?.as_ref(), &chain, now)
@@ -196,7 +197,7 @@ fn verifier_error(error: VerifierBuilderError) -> WireError {
     WireError::Credentials(Error::General(error.to_string()))
 }
 
-/// The clock as rustls asks it.
+/// Adapts the clock to rustls's time provider interface.
 #[derive(Debug)]
 struct TlsTime(Arc<dyn Clock>);
 

@@ -20,10 +20,10 @@ use crate::environment::Environment;
 use crate::reference::DEFAULT_DOMAIN;
 use crate::registry::Credentials;
 
-/// What docker calls docker.io in its file.
+/// The key for docker.io in Docker's `config.json`.
 pub(super) const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 
-/// The files to look into, in order. Read anew at each use: they are small, and `login` changes them.
+/// The credential files to search, in order. Re-read on each use: they are small, and `login` changes them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CredentialFiles {
     paths: Vec<PathBuf>,
@@ -62,7 +62,7 @@ struct AuthEntry {
 }
 
 impl CredentialFiles {
-    /// Exactly these files, and none of the programs that they name.
+    /// Uses only these files, without the credential helpers that they name.
     #[must_use]
     pub fn new(paths: Vec<PathBuf>) -> CredentialFiles {
         CredentialFiles { paths, program_directories: Vec::new() }
@@ -75,7 +75,7 @@ impl CredentialFiles {
         CredentialFiles { paths: environment.credential_files(), program_directories }
     }
 
-    /// The credentials for a repository of a registry. May wait for a program that asks its user something.
+    /// The credentials for a repository of a registry. May block while a credential helper prompts the user.
     ///
     /// # Errors
     /// If a file exists and cannot be read or understood.
@@ -164,7 +164,7 @@ fn unqueried_credential_helpers<'a>(files: &'a [AuthFile], asked: &[&String]) ->
     others
 }
 
-/// What is in a file, if it is there.
+/// Parses a credentials file, if it exists.
 pub(super) fn read_auth_file(path: &Path) -> Result<Option<AuthFile>, AuthError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
@@ -188,7 +188,7 @@ pub(super) fn normalize_registry_key(key: &str) -> &str {
     if matches!(key, "index.docker.io" | "registry-1.docker.io") { DEFAULT_DOMAIN } else { key }
 }
 
-/// How docker names a registry, in its file and to the programs that keep credentials.
+/// Docker's key for a registry, in `config.json` and for credential helpers.
 pub(super) fn docker_server_key(registry: &str) -> String {
     if registry == DEFAULT_DOMAIN { DOCKER_HUB_KEY.into() } else { registry.into() }
 }

@@ -18,12 +18,12 @@ use skep_common::subprocess::wait_or_kill;
 use super::AuthError;
 use crate::registry::Credentials;
 
-/// They may have to ask for a password of their own.
+/// Timeout for credential helpers, which may prompt for a password.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(120);
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 /// The helper's response when it has no credentials for a registry. This is not a failure.
 const NOT_FOUND_MESSAGE: &str = "credentials not found in native keychain";
-/// The name of the user whose secret is a token.
+/// The user name that marks the secret as a token.
 const TOKEN_USER: &str = "<token>";
 
 /// A credential helper, and the directories to search for it.
@@ -70,7 +70,7 @@ impl CredentialHelper<'_> {
         Ok(self.run_action("erase", server.as_bytes())?.is_some())
     }
 
-    /// Its answer; `None` if it keeps nothing.
+    /// Runs a helper action and returns its output; `None` if it has no credentials.
     fn run_action(&self, verb: &'static str, question: &[u8]) -> Result<Option<String>, AuthError> {
         let answered = self.find_executable().and_then(|program| run_helper(&program, verb, question));
         let (status, answer) = answered.map_err(|error| self.helper_error(verb, error))?;
@@ -108,7 +108,7 @@ impl CredentialHelper<'_> {
     }
 }
 
-/// Runs a program to its end; returns what it answers.
+/// Runs a helper to completion and returns its output.
 fn run_helper(program: &Path, verb: &str, question: &[u8]) -> io::Result<(ExitStatus, String)> {
     let file = |name: &str| memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
     let (mut input, mut output) = (file("question")?, file("answer")?);

@@ -22,18 +22,18 @@ use crate::registry::{self, Credentials, RegistrySettings, Transport};
 /// How to log in. Start from [`LoginOptions::for_environment`].
 #[derive(Debug, Clone, Default)]
 pub struct LoginOptions {
-    /// Where registries are.
+    /// The registries configuration.
     pub registries: Registries,
-    /// How to talk to them.
+    /// Registry connection settings.
     pub settings: RegistrySettings,
-    /// The file that is written: docker's own.
+    /// The file to write: Docker's `config.json`.
     pub file: Option<PathBuf>,
-    /// Where the programs are that the file may name for keeping credentials.
+    /// The directories to search for credential helpers.
     pub program_directories: Vec<PathBuf>,
 }
 
 impl LoginOptions {
-    /// What the files of this machine and of a user say.
+    /// Loads the options from the host's and the user's configuration files.
     ///
     /// # Errors
     /// If `registries.conf` cannot be understood.
@@ -84,10 +84,10 @@ pub async fn check_login(
     Ok(docker_server_key(&registry))
 }
 
-/// The user and the password that files have for a registry (docker.io if none is named), if they have both.
+/// The stored user name and password for a registry (default docker.io), if both are present.
 ///
 /// # Errors
-/// If the name is none of a registry, or a file cannot be read or understood.
+/// If the registry name is invalid, or a file cannot be read or parsed.
 pub fn stored_login(server: Option<&str>, files: &CredentialFiles) -> Result<Option<Credentials>, AuthError> {
     let kept = files.find(&parse_registry_name(server)?, "")?.credentials;
     Ok(kept.filter(|kept| !kept.username.is_empty() && !kept.password.is_empty()))
@@ -99,10 +99,11 @@ pub fn kept_login(server: Option<&str>, files: &CredentialFiles) -> Result<Optio
     stored_login(server, files)
 }
 
-/// Checks a user and a password with a registry (docker.io if none is named), and keeps them.
+/// Verifies a user name and password with a registry (default docker.io) and stores them.
 ///
 /// # Errors
-/// If the registry refuses them or cannot be reached, the file cannot be written, or the program that it names does not keep them.
+/// If the registry rejects the credentials or is unreachable, the file cannot be written, or the credential helper
+/// fails to store them.
 pub async fn login(
     server: Option<&str>,
     username: &str,
@@ -117,7 +118,7 @@ pub async fn login(
     Ok(LoginOutcome { server, file })
 }
 
-/// Hands credentials to the program that the file names for them, or writes them into the file, which is returned then.
+/// Stores credentials with the configured helper, or else in the file, whose path is then returned.
 fn store_credentials(
     path: PathBuf,
     directories: &[PathBuf],
@@ -139,11 +140,11 @@ fn store_credentials(
     Ok(helper.is_none().then_some(path))
 }
 
-/// Removes the credentials for a registry (docker.io if none is named) from a file such as docker's. The program that it names for
-/// them has to forget them, too; it is looked for in `directories`.
+/// Removes a registry's credentials (default docker.io) from a Docker-style config file and from its credential helper,
+/// which is searched for in `directories`.
 ///
 /// # Errors
-/// If the file cannot be read or written, or the program fails.
+/// If the file cannot be read or written, or the credential helper fails.
 pub fn logout(server: Option<&str>, path: &Path, directories: &[PathBuf]) -> Result<LogoutOutcome, AuthError> {
     let registry = parse_registry_name(server)?;
     let server = docker_server_key(&registry);
@@ -178,7 +179,7 @@ fn parse_registry_name(server: Option<&str>) -> Result<String, AuthError> {
     }
 }
 
-/// Changes the entries of the registries; what else is in the file stays.
+/// Edits the `auths` section and preserves the rest of the file.
 fn edit_auths_section<T>(config: &mut Map<String, Value>, change: impl FnOnce(&mut Map<String, Value>) -> T) -> T {
     let entry = config.entry("auths").or_insert(Value::Null);
     let mut auths = match entry.take() {

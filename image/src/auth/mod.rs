@@ -33,7 +33,7 @@ pub enum AuthError {
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
@@ -42,7 +42,7 @@ pub enum AuthError {
     Write {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
@@ -51,7 +51,7 @@ pub enum AuthError {
     Malformed {
         /// The file.
         path: PathBuf,
-        /// Where it departs from the format.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
@@ -71,33 +71,33 @@ pub enum AuthError {
         program: String,
         /// The requested action.
         verb: &'static str,
-        /// Why it did not.
+        /// Why the helper failed.
         #[source]
         source: io::Error,
     },
-    /// There may be credentials, but the program that is to have them does not give them.
+    /// Credentials may exist, but the credential helper did not return them.
     #[error("no credentials for {registry}: {reason}")]
     Withheld {
         /// The registry.
         registry: String,
-        /// What the program says.
+        /// The helper's error message.
         reason: String,
     },
-    /// The name of the registry is not one.
+    /// The registry name is invalid.
     #[error("{server:?} is not the name of a registry")]
     BadServer {
-        /// What was given.
+        /// The supplied name.
         server: String,
     },
     /// There is no home directory to keep credentials in.
     #[error("HOME is not set: set it, or DOCKER_CONFIG to a directory")]
     NoHome,
-    /// The registry did not accept them, or could not be asked.
+    /// The registry rejected the credentials or was unreachable.
     #[error("login to {server} failed")]
     Refused {
         /// The registry.
         server: String,
-        /// Its answer.
+        /// The registry error.
         #[source]
         source: Box<RegistryError>,
     },
@@ -127,13 +127,13 @@ impl AuthError {
     }
 }
 
-/// Base64 in either padding: programs differ.
+/// Base64 with or without padding, since clients differ.
 fn base64_any_padding(alphabet: &base64::alphabet::Alphabet) -> GeneralPurpose {
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     GeneralPurpose::new(alphabet, config)
 }
 
-/// The content of docker's `X-Registry-Auth`. docker-py writes capitals where it has asked a helper.
+/// The content of Docker's `X-Registry-Auth`. docker-py capitalizes the keys when the credentials come from a helper.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct RegistryAuthHeader {

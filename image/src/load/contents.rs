@@ -17,7 +17,7 @@ use crate::unpack::{ArchiveFiles, ListedFile, UnpackError, is_archive};
 
 /// Where an OCI layout keeps its blobs.
 pub(super) const BLOBS: &str = "blobs/";
-/// The names of all files and all documents together, each as often as it is asked for, in bytes.
+/// Memory limit for all file names and documents, in bytes. A document counts each time it is loaded.
 const DOCUMENTS_BYTES_MAX: usize = 64 << 20;
 const LINKS_MAX: usize = 8;
 const HEADER_BYTES: u64 = 512;
@@ -28,7 +28,7 @@ pub(crate) fn blob_name(digest: &Digest) -> String {
     format!("{BLOBS}{}/{}", digest.algorithm(), digest.hex())
 }
 
-/// The digest that a file is called by, if it is a blob's.
+/// The digest in a file's name, if the file is a blob.
 pub(super) fn digest_from_name(name: &str) -> Option<Digest> {
     name.trim_start_matches("./").strip_prefix(BLOBS)?.replacen('/', ":", 1).parse().ok()
 }
@@ -55,7 +55,7 @@ enum ArchiveEntry {
 pub(super) struct Layer {
     pub(super) diff_id: Digest,
     pub(super) blob: Digest,
-    /// `None` if the store had it.
+    /// `None` if the layer was already in the store.
     pub(super) staged: Option<Arc<StagedLayer>>,
 }
 
@@ -71,7 +71,7 @@ pub(super) struct ArchiveReader<'a> {
     pub(super) store: &'a ImageStore,
     pub(super) work: &'a WorkDir,
     pub(super) progress: &'a dyn Progress,
-    /// What the store had, and must keep.
+    /// Content already in the store, protected from garbage collection.
     pub(super) held: GcRoots,
     /// The layers of the store, by the blobs that they were unpacked from.
     pub(super) known: BTreeMap<Digest, Digest>,
@@ -119,7 +119,7 @@ impl ArchiveReader<'_> {
         })
     }
 
-    /// A layer that the store has, by the digest of its blob; a plain one's is its diff id.
+    /// Finds a stored layer by blob digest, which for an uncompressed layer equals its diff ID.
     fn find_stored_layer(&mut self, blob: Digest) -> Result<Option<Layer>, LoadError> {
         let diff_id = self.known.get(&blob).copied().unwrap_or(blob);
         // Held first, so that it is still there afterwards if it is now.
@@ -161,7 +161,7 @@ impl ArchiveReader<'_> {
     }
 }
 
-/// Old archives name a layer's directory by 64 digits, which serve to show it as well as any.
+/// The layer ID shown in progress output. For legacy archives, the layer's 64-digit directory name.
 fn layer_id_for_progress(name: &str) -> Digest {
     let directory = name.split('/').next().unwrap_or_default();
     Digest::from_hex(directory).unwrap_or_else(|| Digest::of(name.as_bytes()))
@@ -224,7 +224,7 @@ impl ArchiveContents {
     }
 }
 
-/// A stream that tells how much of it was read.
+/// A reader that reports how many bytes were read.
 struct ProgressReader<R, F> {
     data: R,
     read: u64,

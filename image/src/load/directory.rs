@@ -9,7 +9,7 @@ use tar::EntryType;
 use super::{BLOBS, INDEX};
 use crate::save::{tar_header, tar_padding};
 
-/// The files of a layout, one after the other.
+/// Reads the files of an OCI layout directory sequentially.
 pub struct LayoutDirectory {
     files: std::vec::IntoIter<(String, PathBuf)>,
     current: Box<dyn Read>,

@@ -24,33 +24,33 @@ pub enum LoadError {
     /// The archive itself, not a layer in it, was refused.
     #[error("cannot read the archive")]
     Archive(#[source] UnpackError),
-    /// It is no archive of images.
+    /// The input is not an image archive.
     #[error("the archive holds no image: {reason}")]
     NoImage {
         /// What it is instead.
         reason: &'static str,
     },
-    /// A document of it is malformed.
+    /// A JSON document in the archive is malformed.
     #[error("{name} is malformed")]
     Malformed {
         /// Its name in the archive.
         name: String,
-        /// Where it departs from the format.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
-    /// A file of an image is not in it.
+    /// A file that an image needs is missing from the archive.
     #[error("the archive is incomplete: {name} is missing")]
     Missing {
         /// Its name in the archive.
         name: String,
     },
-    /// What it has is for other platforms.
+    /// The archive only has images for other platforms.
     #[error("the archive has no image for {platform} (it has {offered})")]
     NoPlatform {
-        /// What was asked for.
+        /// The requested platform.
         platform: String,
-        /// What there is.
+        /// The available platforms.
         offered: String,
     },
     /// Manifest and configuration contradict each other.
@@ -79,7 +79,7 @@ pub enum LoadError {
         #[source]
         source: UnpackError,
     },
-    /// A file is not what its name says.
+    /// A file does not match the digest in its name.
     #[error("{name} is damaged: its digest is {actual}")]
     WrongDigest {
         /// Its name in the archive.
@@ -87,14 +87,14 @@ pub enum LoadError {
         /// The digest that it has.
         actual: Digest,
     },
-    /// A layer unpacks to something else than the configuration says.
+    /// A layer's diff ID does not match the image config.
     #[error("layer {name} is not what the image's configuration says: expected diff id {expected}, got {actual}")]
     WrongDiffId {
         /// Its digest or its name in the archive.
         name: String,
-        /// What the configuration says.
+        /// The diff ID in the config.
         expected: Digest,
-        /// What it is.
+        /// The actual diff ID.
         actual: Digest,
     },
     /// A thread ended unexpectedly.
@@ -136,7 +136,7 @@ impl LoadError {
         }
     }
 
-    /// Names the layer that could not be taken.
+    /// Converts a staging error, adding the layer's name.
     pub(crate) fn from_stage_error(name: &str, error: StageError) -> LoadError {
         let name = name.to_owned();
         match error {

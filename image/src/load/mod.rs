@@ -37,9 +37,9 @@ pub(crate) use contents::blob_name;
 
 const INDEX: &str = "index.json";
 const DOCKER_MANIFEST: &str = "manifest.json";
-/// The full name of an image, by containerd and docker.
+/// The annotation in which containerd and Docker store an image's full name.
 pub(crate) const NAME_ANNOTATION: &str = "io.containerd.image.name";
-/// Its tag by the specification, its name by others.
+/// The annotation that holds the tag according to the OCI spec; some tools store the full name in it.
 pub(crate) const TAG_ANNOTATION: &str = "org.opencontainers.image.ref.name";
 const BUFFER_BYTES: usize = 1 << 20;
 
@@ -50,7 +50,7 @@ pub struct Loaded {
     pub id: ImageId,
     /// The names that it was given.
     pub names: Vec<Reference>,
-    /// Which of them another image had, and which one.
+    /// The names that were moved from another image, each with that image's ID.
     pub taken: Vec<(Reference, ImageId)>,
 }
 
@@ -76,10 +76,10 @@ struct DockerEntry {
     layers: Option<Vec<String>>,
 }
 
-/// Takes the images of an archive into the store. The archive may be compressed with gzip or zstd.
+/// Imports an archive's images into the store. The archive may be compressed with gzip or zstd.
 ///
-/// Of an image for several platforms the one for `platform` is taken, or without it the best for this machine. Of the names in
-/// the archive only those in `names` are given, or without it all. Blocks.
+/// For a multi-platform image, loads `platform`, or by default the best match for this host. Assigns only the archive's
+/// names that are in `names`, or by default all. Blocks.
 ///
 /// # Errors
 /// See [`LoadError`].
@@ -131,7 +131,7 @@ fn install_image(store: &ImageStore, work: &WorkDir, held: &GcRoots, image: Arch
     Ok(Loaded { id, names: image.names, taken })
 }
 
-/// What to look for in an archive that was read.
+/// Finds the requested images in a parsed archive.
 struct ImageFinder<'a> {
     contents: ArchiveContents,
     platform: Option<&'a Platform>,
@@ -177,7 +177,7 @@ impl ImageFinder<'_> {
         wanted.into_iter().map(|(digest, names)| self.resolve_manifest(digest, names)).collect()
     }
 
-    /// The manifests of the outer index with their names: of those that go by one name, the one to take.
+    /// Selects one manifest per name from the top-level index.
     fn select_manifests(&self, entries: &[Descriptor]) -> BTreeMap<Digest, Vec<Reference>> {
         let mut by_name: BTreeMap<Option<Reference>, Vec<&Descriptor>> = BTreeMap::new();
         for entry in entries {
@@ -198,7 +198,7 @@ impl ImageFinder<'_> {
         wanted
     }
 
-    /// The best of the entries that are in the archive. Where none is for this machine, any is better than nothing.
+    /// The best entry present in the archive. Falls back to any entry if none matches this host.
     fn choose_index_entry(&self, entries: &[&Descriptor]) -> Option<usize> {
         let here = |entry: &&Descriptor| self.contents.has_file(&blob_name(&entry.digest));
         let present: Vec<usize> = (0..entries.len()).filter(|position| here(&entries[*position])).collect();
@@ -286,7 +286,7 @@ impl ImageFinder<'_> {
     }
 }
 
-/// The name that an index gives an entry. A mere tag names nothing: of which repository, it does not say.
+/// The image name in an index entry's annotations. A bare tag is ignored because it names no repository.
 fn image_name_from_annotations(entry: &Descriptor) -> Option<Reference> {
     let full = entry.annotations.get(NAME_ANNOTATION);
     let name = full.or_else(|| entry.annotations.get(TAG_ANNOTATION).filter(|name| name.contains([':', '/'])))?;

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use super::{PolicyError, policy_scopes_for_image};
 use crate::registry::files_with_extension;
 
-/// What each directory says of each scope.
+/// The per-scope settings from each `registries.d` directory.
 #[derive(Debug)]
 pub(crate) struct AttachmentConfig {
     directories: Vec<BTreeMap<String, bool>>,
@@ -38,7 +38,7 @@ impl AttachmentConfig {
         Ok(AttachmentConfig { directories: said.collect::<Result<_, _>>()? })
     }
 
-    /// Whether signatures are looked for beside an image, by the place that it comes from and its tag or digest.
+    /// Whether sigstore attachments are enabled for an image, given its source location and tag or digest.
     pub(crate) fn uses_sigstore_attachments(&self, place: &str, suffix: &str) -> bool {
         let scopes = policy_scopes_for_image(place, suffix);
         let said = self.directories.iter().find_map(|said| scopes.iter().find_map(|scope| said.get(scope)));

@@ -11,9 +11,9 @@ use serde::Deserialize;
 use super::signature::Signature;
 
 const STATEMENT_TYPE: &str = "application/vnd.in-toto+json";
-/// What is signed with a statement, before its length and itself.
+/// The DSSE prefix of the signed data, followed by the statement's length and the statement.
 const DSSE_PREAMBLE: &[u8] = b"DSSEv1 28 application/vnd.in-toto+json ";
-/// What a statement has to be: others tell how an image was built, or what is in it.
+/// The required statement and predicate types. Others describe an image's provenance or contents.
 const EXPECTED_STATEMENT_TYPES: [&str; 2] = ["https://in-toto.io/Statement/v1", "https://sigstore.dev/cosign/sign/v1"];
 
 #[derive(Deserialize)]
@@ -56,7 +56,7 @@ struct Subject {
 }
 
 impl Signature {
-    /// What a bundle has in it, which lies beside this manifest; `None` if it is of another kind.
+    /// Extracts the signature from a sigstore bundle attached to this manifest; `None` for other kinds of bundle.
     pub(crate) fn from_bundle(bundle: &[u8], manifest: &Arc<[u8]>) -> Option<Signature> {
         match serde_json::from_slice::<Bundle>(bundle).ok()? {
             Bundle { dsse_envelope: None, message_signature: Some(MessageSignature { signature }) } => {
@@ -74,7 +74,8 @@ impl Signature {
     }
 }
 
-/// The digests that a statement is about; `None` if what was signed is none. The error says what is wrong with it.
+/// The subject digests of an in-toto statement; `None` if the payload is not a statement. Fails with the reason if it
+/// is invalid.
 pub(super) fn statement_digests(payload: &[u8]) -> Option<Result<Vec<String>, String>> {
     let mut parts = payload.strip_prefix(DSSE_PREAMBLE)?.splitn(2, |byte| *byte == b' ');
     let statement = parts.nth(1)?;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use skep_common::ErrorKind;
 use thiserror::Error;
 
-/// The policy does not allow an image, or cannot be followed.
+/// The signature policy rejects an image or cannot be evaluated.
 #[derive(Debug, Error)]
 pub enum PolicyError {
     /// A file cannot be read.
@@ -14,16 +14,16 @@ pub enum PolicyError {
     Read {
         /// The policy, a key, or a `registries.d` file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// The policy is not as it has to be.
+    /// The policy file is malformed.
     #[error("the signature policy {path} is malformed, so that nothing can be pulled: see containers-policy.json(5)")]
     Malformed {
         /// The file.
         path: PathBuf,
-        /// Where it departs from the format.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
@@ -32,7 +32,7 @@ pub enum PolicyError {
     Attachments {
         /// The file.
         path: PathBuf,
-        /// Where it departs from the format.
+        /// The parse error.
         reason: String,
     },
     /// A key cannot be used.
@@ -46,27 +46,27 @@ pub enum PolicyError {
     /// The policy rejects the image unconditionally.
     #[error("{reference} may not be pulled: the signature policy {path} rejects it (in {place})")]
     Rejected {
-        /// As the user wrote it.
+        /// The image reference as the user wrote it.
         reference: String,
         /// The policy.
         path: PathBuf,
-        /// Which part of it.
+        /// The section of the policy that applies.
         place: String,
     },
-    /// The policy wants what cannot be checked.
+    /// The policy has an unsupported requirement.
     #[error(
         "{reference} cannot be pulled: the signature policy {path} demands {demand} (in {place}), which skep cannot check: \
          replace that entry with sigstoreSigned and a public key (keyPath), \
          or with [{{\"type\": \"insecureAcceptAnything\"}}] to pull these images unverified, as Docker does"
     )]
     NotSupported {
-        /// As the user wrote it.
+        /// The image reference as the user wrote it.
         reference: String,
         /// The policy.
         path: PathBuf,
-        /// Which part of it.
+        /// The section of the policy that applies.
         place: String,
-        /// What it wants.
+        /// The unsupported requirement.
         demand: String,
     },
     /// It has to be signed, but signature lookup is not enabled for its registry.
@@ -75,19 +75,19 @@ pub enum PolicyError {
          {place} into a file of /etc/containers/registries.d"
     )]
     NotLookedFor {
-        /// As the user wrote it.
+        /// The image reference as the user wrote it.
         reference: String,
-        /// Where it comes from.
+        /// The image's source location.
         place: String,
     },
-    /// It lacks a signature that it has to have.
+    /// The image lacks a required signature.
     #[error("{reference} is not signed as the signature policy {path} demands (in {place}): {reason}")]
     Unsigned {
-        /// As the user wrote it.
+        /// The image reference as the user wrote it.
         reference: String,
         /// The policy.
         path: PathBuf,
-        /// Which part of it.
+        /// The section of the policy that applies.
         place: String,
         /// What is wrong with the signatures that it has.
         reason: String,

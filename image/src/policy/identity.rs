@@ -5,22 +5,22 @@ use serde::{Deserialize, Deserializer};
 
 use crate::reference::Reference;
 
-/// Which names in a signature fit an image.
+/// Which identities in a signature are accepted for an image.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(tag = "type", rename_all = "camelCase", rename_all_fields = "camelCase", deny_unknown_fields)]
 pub(super) enum SignedIdentity {
-    /// The image's own.
+    /// Exactly the image's reference.
     MatchExact {},
-    /// The image's own, or for one that is asked for by its digest any of its repository.
+    /// The image's reference or, if it is pulled by digest, any reference in its repository.
     MatchRepoDigestOrExact {},
-    /// Any of the image's repository.
+    /// Any reference in the image's repository.
     MatchRepository {},
-    /// This one.
+    /// Exactly the given reference.
     ExactReference {
         #[serde(deserialize_with = "deserialize_full_reference")]
         docker_reference: Reference,
     },
-    /// Any of this repository.
+    /// Any reference in the given repository.
     ExactRepository { docker_repository: Reference },
     /// As `MatchRepoDigestOrExact`, after replacing a prefix of the name.
     RemapIdentity {
@@ -53,7 +53,7 @@ impl SignedIdentity {
     }
 }
 
-/// An image with another beginning, if it has this one; `None` if that makes no name.
+/// Replaces the reference's prefix if it matches; `None` if the result is not a valid reference.
 fn remap_prefix(image: &Reference, prefix: &str, signed_prefix: &str) -> Option<Reference> {
     let name = image.name();
     let Some(rest) = name.strip_prefix(prefix).filter(|rest| rest.is_empty() || rest.starts_with('/')) else {
@@ -71,7 +71,7 @@ fn deserialize_full_reference<'de, D: Deserializer<'de>>(deserializer: D) -> Res
     text.parse().map_err(D::Error::custom)
 }
 
-/// A registry, a repository, or a directory between them, written in full.
+/// Deserializes a fully qualified registry, namespace or repository.
 fn deserialize_name_prefix<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let text = String::deserialize(deserializer)?;
     let below = format!("{text}/a/b");

@@ -39,7 +39,7 @@ impl PublicKey {
         }
     }
 
-    /// Whether its owner has signed a message.
+    /// Whether a message's signature verifies with this key.
     pub(super) fn verifies_signature(&self, message: &[u8], signature: &[u8]) -> bool {
         self.0.iter().any(|way| way.verify(message, signature).is_ok())
     }

@@ -33,17 +33,18 @@ use requirement::Policy;
 
 const SYSTEM_DIRECTORIES: [&str; 2] = ["/etc/containers", "/usr/share/containers"];
 
-/// Where it is written which images may be pulled, and which registries have signatures.
+/// The locations of the signature policy and of the per-registry signature configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PolicyFiles {
-    /// The one policy to use, which has to be there.
+    /// An explicit policy file, which must exist.
     pub policy: Option<PathBuf>,
-    /// Directories such as `/etc/containers`, with a `policy.json` or a `registries.d`. The first that says something counts.
+    /// Directories such as `/etc/containers`, with a `policy.json` or a `registries.d`. The first with an applicable
+    /// setting wins.
     pub directories: Vec<PathBuf>,
 }
 
 impl PolicyFiles {
-    /// Those of this machine and of a user, whose own come first.
+    /// The host's and the user's policy files; the user's take precedence.
     #[must_use]
     pub fn for_environment(environment: &Environment) -> PolicyFiles {
         let system = SYSTEM_DIRECTORIES.map(PathBuf::from);
@@ -51,7 +52,7 @@ impl PolicyFiles {
         PolicyFiles { policy: environment.policy_file.clone(), directories }
     }
 
-    /// What signatures an image has to have, if any. It is an error if it may not be pulled whatever it has.
+    /// The signatures that an image requires, if any. Fails if the image is rejected regardless of signatures.
     pub(crate) fn required_signatures(&self, reference: &Reference) -> Result<Option<Demands>, PolicyError> {
         let Some((path, text)) = self.read_policy()? else { return Ok(None) };
         match serde_json::from_slice::<Policy>(&text) {
@@ -76,13 +77,14 @@ impl PolicyFiles {
     }
 }
 
-/// What an image is judged by. One that is asked for by its digest has no tag: nothing proves that it ever had it.
+/// The reference used for policy lookup. A pull by digest drops the tag, since nothing proves that the image ever had
+/// it.
 fn reference_for_policy_lookup(reference: &Reference) -> Reference {
     reference.digest().map_or_else(|| reference.clone(), |digest| reference.with_digest_only(*digest))
 }
 
-/// The scopes that an image is in, the narrowest first: itself (its name and its `suffix`, the tag or digest), its repository,
-/// the directories above, its registry, and the domains that this is in. The last is the empty one, for everything.
+/// An image's policy scopes, most specific first: its name with `suffix` (tag or digest), repository, parent
+/// namespaces, registry, parent domains, and finally the empty default scope.
 fn policy_scopes_for_image(name: &str, suffix: &str) -> Vec<String> {
     let mut scopes = vec![format!("{name}{suffix}"), name.to_owned()];
     let mut place = name;

@@ -18,7 +18,7 @@ use super::signature::{Demands, Signer};
 use super::{PolicyError, policy_scopes_for_image};
 use crate::reference::Reference;
 
-/// The whole file.
+/// The contents of `policy.json`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Policy {
@@ -47,7 +47,7 @@ struct SigstoreRequirement {
     key_files: Vec<PathBuf>,
     keys: Vec<Vec<u8>>,
     identity: Option<SignedIdentity>,
-    /// What else is demanded and cannot be checked.
+    /// An additional requirement that is not supported.
     unsupported: Option<String>,
 }
 
@@ -100,7 +100,7 @@ impl Policy {
         Ok((!signers.is_empty()).then(|| Demands { image, path: path.into(), place, signers }))
     }
 
-    /// What counts for an image, and where in the file that is.
+    /// The requirements that apply to an image, and their location in the file.
     fn requirements_for_image(&self, image: &Reference) -> (String, &[Requirement]) {
         let docker = self.transports.as_ref().and_then(|transports| transports.0.get("docker"));
         for scope in policy_scopes_for_image(&image.name(), &image.tag_and_digest_suffix()) {

@@ -18,16 +18,16 @@ use crate::reference::Reference;
 
 const SIMPLE_SIGNING_TYPE: &str = "cosign container image signature";
 
-/// A signature as a registry has it: nothing of it is true before it is checked.
+/// An unverified signature from a registry.
 #[derive(Debug)]
 pub(crate) struct Signature {
-    /// What is signed.
+    /// The signed payload.
     pub(crate) payload: Arc<[u8]>,
-    /// By whom, in base64.
+    /// The signature, in base64.
     pub(crate) signature: String,
 }
 
-/// The signatures that an image has to have: one of each signer.
+/// The signatures that an image requires: one from each signer.
 #[derive(Debug)]
 pub(crate) struct Demands {
     pub(super) image: Reference,
@@ -45,7 +45,7 @@ pub(super) struct Signer {
     pub(super) identity: Option<SignedIdentity>,
 }
 
-/// What a signature is of.
+/// The claims in a signed payload.
 struct SignedClaims {
     digests: Vec<String>,
     name: Option<String>,
@@ -56,7 +56,7 @@ struct Payload {
     critical: Critical,
 }
 
-/// What has to be understood whole.
+/// The payload's `critical` section, in which unknown fields are rejected.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Critical {
@@ -79,13 +79,13 @@ struct SignedName {
 }
 
 impl Demands {
-    /// What the image is judged by.
+    /// The image reference that the policy is evaluated for.
     pub(crate) fn image(&self) -> &Reference {
         &self.image
     }
 
-    /// Whether the signatures are those that the image has to have. It is what any of the digests names: its manifest, or an
-    /// index that lists this.
+    /// Checks that the image has all required signatures. A signature may cover any of the digests: the manifest's or
+    /// that of an index listing it.
     pub(crate) fn check_image_signed(&self, digests: &[Digest], signatures: &[Signature]) -> Result<(), PolicyError> {
         for signer in &self.signers {
             let mut reasons = BTreeSet::new();
@@ -107,7 +107,7 @@ impl Demands {
 }
 
 impl Signer {
-    /// Whether it has signed the image; the error says what it is instead.
+    /// Checks that this signer has signed the image; the error describes the mismatch.
     fn check_image_signed(&self, image: &Reference, digests: &[Digest], signature: &Signature) -> Result<(), String> {
         let bytes = STANDARD.decode(&signature.signature).unwrap_or_default();
         // Verify first: until then the payload is untrusted.

@@ -20,7 +20,7 @@ pub enum PullError {
     /// The configuration of registries cannot be used.
     #[error(transparent)]
     Registries(RegistriesError),
-    /// What was given names no registry.
+    /// The registry name is invalid.
     #[error(transparent)]
     Name(ReferenceError),
     /// The credentials cannot be read.
@@ -29,7 +29,7 @@ pub enum PullError {
     /// The signature policy does not allow it.
     #[error(transparent)]
     Policy(PolicyError),
-    /// The registry did not deliver.
+    /// A registry request failed.
     #[error(transparent)]
     Registry(RegistryError),
     /// The manifest cannot be used.
@@ -44,23 +44,23 @@ pub enum PullError {
     /// The image is not made for this platform.
     #[error("no matching manifest for {platform} in the manifest list entries of {reference} (it has {offered})")]
     NoPlatform {
-        /// As the user wrote it.
+        /// The image reference as the user wrote it.
         reference: String,
-        /// What was looked for.
+        /// The requested platform.
         platform: String,
-        /// What there is.
+        /// The available platforms.
         offered: String,
     },
     /// An index leads to an index, too often.
     #[error("{reference} has image indexes that are nested too deeply")]
     NestedTooDeep {
-        /// As the user wrote it.
+        /// The image reference as the user wrote it.
         reference: String,
     },
     /// Manifest and configuration contradict each other.
     #[error("the manifest of {reference} lists {layers} layers and its configuration {diff_ids}")]
     LayerCount {
-        /// As the user wrote it.
+        /// The image reference as the user wrote it.
         reference: String,
         /// Layers in the manifest.
         layers: usize,
@@ -76,14 +76,14 @@ pub enum PullError {
         #[source]
         source: UnpackError,
     },
-    /// A layer unpacks to something else than the configuration says.
+    /// A layer's diff ID does not match the image config.
     #[error("layer {digest} is not what the image's configuration says: expected diff id {expected}, got {actual}")]
     WrongDiffId {
         /// The compressed blob.
         digest: Digest,
-        /// What the configuration says.
+        /// The diff ID in the config.
         expected: Digest,
-        /// What it is.
+        /// The actual diff ID.
         actual: Digest,
     },
     /// A thread of the pull ended unexpectedly.
@@ -128,7 +128,7 @@ impl PullError {
         }
     }
 
-    /// Whether something else than an image is there, such as a signature.
+    /// Whether the reference points to a non-image artifact, such as a signature.
     #[must_use]
     pub fn is_non_image_artifact(&self) -> bool {
         matches!(self, PullError::Manifest(ManifestError::Unsupported { .. }))

@@ -21,7 +21,7 @@ use crate::registry::{BlobEvent, RegistryError};
 use crate::stage::{LayerStream, StageError, stage};
 use crate::store::{ImageStore, StoreError, WorkDir};
 
-/// How many pieces of the network's size wait for the disk.
+/// Maximum number of downloaded chunks queued for writing.
 const QUEUED_CHUNKS_MAX: usize = 16;
 const LOCK_POLL: Duration = Duration::from_millis(50);
 
@@ -33,7 +33,7 @@ pub(super) struct LayerTask<'a> {
     pub(super) progress: &'a dyn Progress,
     pub(super) blob: &'a Descriptor,
     pub(super) diff_id: Digest,
-    /// Its position in the image, to name its files by: two layers may be one blob.
+    /// The layer's position in the image, used to name its files: two layers may share one blob.
     pub(super) number: usize,
 }
 
@@ -89,7 +89,7 @@ impl LayerTask<'_> {
         }
     }
 
-    /// Unpacks a blob that is here; false if it is not what its name says.
+    /// Unpacks a local blob. Returns false if it does not match its digest.
     async fn unpack_from_disk(&self) -> Result<bool, PullError> {
         let Some(file) = self.store.open_blob(&self.blob.digest)? else { return Ok(false) };
         match self.unpack_and_install(file, None, std::future::ready(Ok(String::new()))).await {
@@ -159,7 +159,7 @@ impl LayerTask<'_> {
         .await
     }
 
-    /// Feeds the threads from `download` until both are done, and gives the results their final names.
+    /// Feeds `download` to the unpacking threads until both finish, then moves the results into place.
     async fn unpack_and_install(
         &self,
         source: impl Read + Send + 'static,
@@ -209,7 +209,7 @@ impl LayerTask<'_> {
     }
 }
 
-/// What the network sends, read where it may block. It ends early if the download does, which then says why.
+/// A blocking reader over downloaded chunks. It ends early if the download fails; the download reports the error.
 struct DownloadReader {
     receiver: mpsc::Receiver<Bytes>,
     piece: Bytes,

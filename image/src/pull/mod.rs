@@ -59,12 +59,12 @@ pub struct Pulled {
     pub up_to_date: bool,
 }
 
-/// What a reference stands for at its registry.
+/// The result of resolving a reference at its registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resolved {
     /// The digest of the manifest or index.
     pub digest: Digest,
-    /// Which of the two it is, and in whose format.
+    /// The media type of the manifest or index.
     pub media_type: String,
     /// Its size, in bytes.
     pub size: u64,
@@ -77,7 +77,7 @@ struct Sources {
     /// Tried first, for content that is named by digest.
     neighbours: PeerSources,
     repository: Repository,
-    /// Whether a layer had to come from there.
+    /// Whether any layer had to be fetched from the registry.
     registry_was_needed: AtomicBool,
 }
 
@@ -92,20 +92,20 @@ impl Sources {
     }
 }
 
-/// Everything of an image but its layers.
+/// An image's manifests and config.
 struct ImageMetadata {
     /// The manifest or index that was asked for, down to the image's manifest, with their bytes.
     manifests: Vec<(Digest, Vec<u8>)>,
     image: ImageManifest,
     config: Vec<u8>,
     document: ConfigDocument,
-    /// What the index says that the image is for, where the configuration says otherwise.
+    /// The platform listed in the index, if it differs from the config's.
     listed_for: Option<Platform>,
 }
 
 /// Pulls an image into the store.
 ///
-/// Dropping the future stops the pull; what it left is removed by itself or by the next pull.
+/// Dropping the future cancels the pull. Partial files are removed then or by the next pull.
 ///
 /// Data from peers is not synced to disk: a caller that passes peers calls [`ImageStore::make_durable`] later, when there is
 /// time. A power cut before that costs another pull.
@@ -164,7 +164,7 @@ pub async fn pull(
     Ok(Pulled { id, digest, up_to_date: was_complete })
 }
 
-/// Puts manifests and configuration into the store, and out of memory.
+/// Writes the manifests and config to the store and frees their memory.
 async fn store_manifests_and_config(
     store: &ImageStore,
     work: &Arc<WorkDir>,
@@ -227,7 +227,7 @@ fn names_to_assign(reference: &Reference, digest: Digest) -> Vec<Reference> {
     names
 }
 
-/// A small blob that is here; a damaged one counts as absent and is replaced by what is fetched.
+/// Reads a small local blob. A corrupt one counts as missing and is fetched again.
 fn read_local_blob(store: &ImageStore, digest: &Digest, bytes_max: u64) -> Result<Option<Vec<u8>>, PullError> {
     match store.read_blob(digest, bytes_max) {
         Ok(bytes) => Ok(bytes),
@@ -401,8 +401,8 @@ async fn layers(
     Ok(())
 }
 
-/// Waits for the threads of layers that were given up: each has the work directory until it ends, and
-/// ends because its source did. A process that exits now would leave the directory to the next pull.
+/// Waits for the threads of abandoned layers, which hold the work directory and exit once their input ends. Exiting
+/// earlier would leave the directory for the next pull to remove.
 async fn wait_for_unpack_threads(work: &Arc<WorkDir>) {
     const POLL: Duration = Duration::from_millis(5);
     const POLLS_MAX: usize = 1000;
@@ -415,7 +415,7 @@ async fn wait_for_unpack_threads(work: &Arc<WorkDir>) {
 }
 
 impl ImageMetadata {
-    /// Each layer once: its position, its blob and its diff id.
+    /// The distinct layers, each with its position, blob and diff ID.
     fn layers(&self) -> impl Iterator<Item = (usize, &Descriptor, &Digest)> {
         let mut seen = BTreeSet::new();
         let all = self.image.layers.iter().zip(&self.document.diff_ids).enumerate();

@@ -15,20 +15,20 @@ use crate::registry::{Credentials, RegistrySettings, Repository};
 /// How to pull. Start from [`PullOptions::for_environment`].
 #[derive(Debug, Clone)]
 pub struct PullOptions {
-    /// Which image of an index to take.
+    /// The platform to select from an index.
     pub platform: Platform,
     /// Credentials to use instead of the stored ones. Not sent to mirrors.
     pub credentials: Option<Credentials>,
-    /// As `credentials`, but for the very registry that an image is named after: where `registries.conf` sends its name
-    /// elsewhere, that place does not get them.
+    /// As `credentials`, but only for the registry in the image's name. They are not sent to a location that
+    /// `registries.conf` rewrites it to.
     pub registry_credentials: Option<Credentials>,
     /// Where images are fetched from.
     pub registries: Registries,
     /// The files that store credentials.
     pub credential_files: CredentialFiles,
-    /// What images may be pulled.
+    /// The signature policy files.
     pub policy: PolicyFiles,
-    /// How to talk to them.
+    /// Registry connection settings.
     pub settings: RegistrySettings,
     /// How many layers are fetched and unpacked at once; at least one.
     pub parallel_layers: usize,
@@ -54,7 +54,7 @@ impl Default for PullOptions {
 }
 
 impl PullOptions {
-    /// What the files of this machine and of a user say.
+    /// Loads the options from the host's and the user's configuration files.
     ///
     /// # Errors
     /// If `registries.conf` cannot be understood.
@@ -107,11 +107,11 @@ impl PullOptions {
         Repository::new(reference, endpoints, credentials, hint, &self.settings).map_err(PullError::Registry)
     }
 
-    /// The credentials that are kept for the place an image really comes from, to hand them to
-    /// another node as [`PullOptions::credentials`].
+    /// The stored credentials for an image's actual source registry, to pass to another node as
+    /// [`PullOptions::credentials`].
     ///
     /// # Errors
-    /// If a file cannot be read or understood, the program that is to have them does not answer, or the registry is blocked.
+    /// If a file cannot be read or parsed, the credential helper fails, or the registry is blocked.
     pub async fn stored_credentials(&self, reference: &Reference) -> Result<Option<Credentials>, PullError> {
         let endpoints = self.registries.endpoints(reference).map_err(PullError::Registries)?;
         let Some(endpoint) = endpoints.iter().find(|endpoint| !endpoint.is_mirror) else { return Ok(None) };

@@ -28,8 +28,8 @@ const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// A peer that may have an image.
 pub trait Neighbour: Debug + Send + Sync {
-    /// A blob as it comes from there. It ends with an error where it is not whole, **and where nothing has come for too
-    /// long**. Empty pieces say that it is being waited for.
+    /// Streams a blob from the peer. Ends with an error if it is incomplete **or after an idle timeout**. Empty chunks
+    /// are keepalives sent while the peer waits for the blob.
     fn blob(&self, digest: &Digest) -> BoxStream<'static, io::Result<Bytes>>;
 }
 
@@ -37,7 +37,7 @@ pub trait Neighbour: Debug + Send + Sync {
 #[derive(Debug, Default)]
 pub(super) struct PeerSources(Vec<PeerSource>);
 
-/// One of them.
+/// One peer of a pull.
 #[derive(Debug)]
 pub(super) struct PeerSource {
     neighbour: Arc<dyn Neighbour>,
@@ -53,12 +53,12 @@ impl PeerSources {
         PeerSources(options.neighbours.iter().map(asked).collect())
     }
 
-    /// All of them, the best first.
+    /// All peers, best first.
     pub(super) fn all(&self) -> &[PeerSource] {
         &self.0
     }
 
-    /// A manifest or a configuration, verified; `None` where the registry has to be asked.
+    /// Fetches and verifies a manifest or config; `None` if it must come from the registry.
     pub(super) async fn fetch_document(&self, digest: &Digest, bytes_max: u64) -> Option<Vec<u8>> {
         for asked in &self.0 {
             if asked.has_failed() {
@@ -102,7 +102,7 @@ impl PeerSource {
 
     /// Streams a blob into a channel; the receiver verifies the digest. Returns the source's name for errors.
     ///
-    /// If the receiver goes away, this stops without an error: the receiver has one.
+    /// If the receiver is dropped, this returns without an error: the receiver reports its own.
     pub(super) async fn stream_blob(
         &self,
         blob: &Descriptor,

@@ -9,7 +9,7 @@ use crate::digest::Digest;
 
 const PROGRESS_PERIOD: Duration = Duration::from_millis(100);
 
-/// Receives what happens to layers. Called from several threads, often: it must be quick.
+/// Receives layer progress events. Called often and from several threads, so it must be fast.
 pub trait Progress: Send + Sync {
     /// Something happened to a layer; layers are named by the digest of their compressed blob.
     fn layer(&self, digest: &Digest, event: LayerEvent);
@@ -18,26 +18,26 @@ pub trait Progress: Send + Sync {
     fn message(&self, _text: &str) {}
 }
 
-/// What happened to a layer. Sizes are in bytes.
+/// A layer progress event. Sizes are in bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LayerEvent {
-    /// It is part of the image and not here yet.
+    /// The layer is not stored locally and will be pulled.
     Pulling,
-    /// It waits for others, of this pull or of another process.
+    /// The layer is waiting for other downloads, in this pull or another process.
     Waiting,
     /// It is being fetched.
     Downloading {
-        /// How much is here.
+        /// Bytes downloaded so far.
         current: u64,
-        /// How much there is.
+        /// Total bytes.
         total: u64,
     },
-    /// Fetching broke off and is tried again.
+    /// The download was interrupted and will be retried.
     Retrying {
-        /// After so long.
+        /// The delay before the retry.
         seconds: u64,
     },
-    /// Its digest is being compared.
+    /// The layer's digest is being verified.
     Verifying,
     /// It was fetched.
     DownloadComplete,
@@ -45,42 +45,42 @@ pub enum LayerEvent {
     Extracting {
         /// How much of the compressed blob is unpacked.
         current: u64,
-        /// How much there is.
+        /// Total bytes.
         total: u64,
     },
-    /// It is being taken out of an archive of images.
+    /// The layer is being loaded from an image archive.
     Loading {
         /// How much of it was read.
         current: u64,
-        /// How much there is.
+        /// Total bytes.
         total: u64,
     },
-    /// It is here, unpacked.
+    /// The layer is stored and unpacked.
     PullComplete,
-    /// It was here before.
+    /// The layer was already stored locally.
     AlreadyExists,
     /// It is part of the image that is pushed.
     Preparing,
     /// It is being sent.
     Pushing {
-        /// How much has left.
+        /// Bytes uploaded so far.
         current: u64,
-        /// How much there is.
+        /// Total bytes.
         total: u64,
     },
     /// It was sent.
     Pushed,
-    /// The registry had it before.
+    /// The registry already has the layer.
     LayerExists,
-    /// The registry took it from another of its repositories.
+    /// The layer was mounted from another repository of the registry.
     Mounted {
-        /// Which one.
+        /// The source repository.
         from: String,
     },
 }
 
 impl LayerEvent {
-    /// How many bytes of how many, if it only says how far something has come: a later one says more.
+    /// The current and total bytes, if this is a pure progress update that later ones supersede.
     #[must_use]
     pub fn bytes_done_and_total(&self) -> Option<(u64, u64)> {
         match self {

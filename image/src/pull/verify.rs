@@ -15,7 +15,8 @@ use crate::registry::{RegistryError, Repository, Target};
 const SIGNATURE_MEDIA_TYPE: &str = "application/vnd.dev.cosign.simplesigning.v1+json";
 const SIGNATURE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
 const BUNDLE_MEDIA_TYPE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
-/// As what bundles are listed. Where cosign keeps the list, it names their configuration, which is empty.
+/// The artifact types under which bundles are listed. When cosign maintains the referrers list, it uses the type of
+/// their empty config.
 const BUNDLE_ARTIFACT_TYPES: [&str; 2] = [BUNDLE_MEDIA_TYPE, "application/vnd.oci.empty.v1+json"];
 const PAYLOAD_BYTES_MAX: u64 = 64 << 10;
 /// Limit of bundles examined, since an image may have many referrers.
@@ -71,7 +72,7 @@ pub(super) async fn verify_signatures(
     demands.check_image_signed(&digests, &signatures).map_err(PullError::Policy)
 }
 
-/// The signatures under the tag that a manifest's digest makes.
+/// Fetches the signatures under the tag derived from a manifest's digest.
 async fn fetch_tag_signatures(repository: &Repository, digest: &Digest) -> Result<Vec<Signature>, PullError> {
     let tag = format!("{}-{}.sig", digest.algorithm(), digest.hex());
     let (list, bytes) = match repository.fetch_verified_manifest(Target::Tag(&tag)).await {
@@ -122,7 +123,7 @@ async fn fetch_bundle_signatures(
     Ok(signatures)
 }
 
-/// What a document lists: nothing if there is none, or if the registry does not know what is asked for.
+/// Fetches a document's entries; empty if it does not exist or the registry does not support the request.
 async fn fetch_artifact_listing(repository: &Repository, target: Target<'_>) -> Result<ArtifactListing, PullError> {
     match repository.fetch_verified_manifest(target).await {
         Ok((_, bytes)) => Ok(serde_json::from_slice(&bytes).unwrap_or_default()),

@@ -13,7 +13,7 @@ use crate::store::{ImageStore, IoContext, StoreError, WorkDir};
 
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// The image as a registry should have it. What came from one is left as it came.
+/// Compresses the image for pushing. Content that came from a registry is left unchanged.
 pub(super) fn compress_for_push(store: &ImageStore, id: &ImageId) -> Result<ExportManifest, PushError> {
     let image = store.image(id)?;
     let portable = ExportManifest::for_image(store, &image)?;

@@ -9,13 +9,13 @@ use crate::pull::PullError;
 use crate::registry::RegistryError;
 use crate::store::StoreError;
 
-/// A failed push. What the registry has got stays there, and is not sent again.
+/// A failed push. Blobs already uploaded stay in the registry and are not sent again.
 #[derive(Debug, Error)]
 pub enum PushError {
     /// The configuration of registries or the credentials cannot be used.
     #[error(transparent)]
     Options(PullError),
-    /// The registry did not take it.
+    /// A registry request failed.
     #[error(transparent)]
     Registry(#[from] RegistryError),
     /// The image cannot be read.
@@ -24,13 +24,13 @@ pub enum PushError {
     /// There is no image of that repository here.
     #[error("An image does not exist locally with the tag: {name}")]
     NoImage {
-        /// As the user wrote it.
+        /// The name as the user wrote it.
         name: String,
     },
     /// There is no image of that tag here.
     #[error("tag does not exist: {name}")]
     NoTag {
-        /// As the user wrote it.
+        /// The name as the user wrote it.
         name: String,
     },
     /// A layer could not be compressed.

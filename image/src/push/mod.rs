@@ -52,12 +52,12 @@ struct Push<'a> {
 /// A blob, and which repositories of the registry may have it.
 struct BlobUpload {
     blob: Descriptor,
-    /// By which it is shown: a layer's archive goes by other names in other places.
+    /// The digest shown in progress output, since a layer's blob digest can differ between locations.
     shown: Option<Digest>,
     sources: Vec<String>,
 }
 
-/// Pushes the image that goes by a tag. Dropping the future ends the push.
+/// Pushes the image with the given tag. Dropping the future cancels the push.
 ///
 /// # Errors
 /// See [`PushError`].
@@ -116,7 +116,7 @@ fn find_and_hold_image(store: &ImageStore, reference: &Reference) -> Result<(Ima
     Ok((id, work))
 }
 
-/// Configuration and layers, each once.
+/// The blobs to upload: the config and the layers, deduplicated.
 fn plan_uploads(
     store: &ImageStore,
     reference: &Reference,
@@ -141,7 +141,7 @@ fn plan_uploads(
     Ok(parcels)
 }
 
-/// What another repository is called where the image is pushed to; `None` if it is not there.
+/// Another repository's path in the target registry; `None` if it is in a different registry.
 fn mount_source_path(options: &PullOptions, reference: &Reference, other: &Reference) -> Option<String> {
     let place = |name: &Reference| options.registries.endpoints(name).ok()?.into_iter().find(|place| !place.is_mirror);
     let (here, there) = (place(reference)?, place(other)?);
@@ -210,7 +210,7 @@ impl Push<'_> {
     }
 }
 
-/// The registry knows the image by a digest now, and so does this machine.
+/// Records the pushed image's repo digest locally.
 fn record_repo_digest(
     store: &ImageStore,
     work: &WorkDir,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// How to log in.
+/// An authentication challenge from a registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Challenge {
     /// Send user and password with each request.

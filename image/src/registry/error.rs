@@ -14,7 +14,7 @@ pub(super) const CONNECTING: &str = "connecting";
 /// A failed request to a registry.
 #[derive(Debug, Error)]
 pub enum RegistryError {
-    /// Nothing listens there.
+    /// The connection was refused.
     #[error("cannot reach registry {host}: connection refused (is it running?)")]
     Refused {
         /// Name and port.
@@ -25,7 +25,7 @@ pub enum RegistryError {
     Unreachable {
         /// Name and port.
         host: String,
-        /// Why, down to the system call.
+        /// The chain of causes, down to the system call.
         reason: String,
     },
     /// Its certificate is not trusted.
@@ -60,7 +60,7 @@ pub enum RegistryError {
     Broken {
         /// Name and port.
         host: String,
-        /// Why.
+        /// The cause.
         reason: String,
     },
     /// It answered with an error that has no variant of its own.
@@ -84,13 +84,13 @@ pub enum RegistryError {
         host: String,
         /// The registry's message, with a leading separator.
         detail: String,
-        /// When to come back, in seconds.
+        /// The retry delay, in seconds.
         seconds: u64,
     },
     /// The repository has no such tag or digest.
     #[error("manifest for {reference} not found: {detail}")]
     ManifestUnknown {
-        /// As the user wrote it.
+        /// The image reference as the user wrote it.
         reference: String,
         /// The registry's message.
         detail: String,
@@ -98,7 +98,7 @@ pub enum RegistryError {
     /// There is no such repository.
     #[error("repository {name} not found: {detail}")]
     NameUnknown {
-        /// As the user wrote it.
+        /// The name as the user wrote it.
         name: String,
         /// The registry's message.
         detail: String,
@@ -106,7 +106,7 @@ pub enum RegistryError {
     /// The repository may not be read.
     #[error("pull access denied for {name}, repository does not exist or may require 'skep login': {detail}")]
     Denied {
-        /// As the user wrote it.
+        /// The name as the user wrote it.
         name: String,
         /// The registry's message.
         detail: String,
@@ -114,7 +114,7 @@ pub enum RegistryError {
     /// The repository may not be written.
     #[error("push access denied for {name}, repository does not exist or may require 'skep login': {detail}")]
     PushDenied {
-        /// As the user wrote it.
+        /// The name as the user wrote it.
         name: String,
         /// The registry's message.
         detail: String,
@@ -132,9 +132,9 @@ pub enum RegistryError {
     Redirect {
         /// Name and port.
         host: String,
-        /// Where to.
+        /// The redirect target.
         location: String,
-        /// Why not.
+        /// Why the target is forbidden.
         reason: &'static str,
     },
     /// The registry requires an unsupported or unsafe authentication method.
@@ -155,7 +155,7 @@ pub enum RegistryError {
         /// The limit, in bytes.
         bytes_max: u64,
     },
-    /// It sent other content than was asked for.
+    /// The content does not match the requested digest.
     #[error("registry {host} sent a wrong {what}: expected digest {expected}, received {actual}")]
     WrongDigest {
         /// Name and port.
@@ -164,10 +164,10 @@ pub enum RegistryError {
         what: &'static str,
         /// The digest that was asked for.
         expected: Digest,
-        /// The digest of what came.
+        /// The digest of the received content.
         actual: Digest,
     },
-    /// It sent less or more than the manifest says.
+    /// The blob's size does not match the manifest.
     #[error("registry {host} sent blob {digest} with a wrong size: expected {expected} bytes, received {received}")]
     WrongSize {
         /// Name and port.
@@ -176,7 +176,7 @@ pub enum RegistryError {
         digest: Digest,
         /// Its size in the manifest, in bytes.
         expected: u64,
-        /// What came or was announced, in bytes.
+        /// The received or announced size, in bytes.
         received: u64,
     },
     /// The blob was truncated on repeated attempts.
@@ -188,7 +188,7 @@ pub enum RegistryError {
         digest: Digest,
         /// Its size in the manifest, in bytes.
         expected: u64,
-        /// What came, in bytes.
+        /// Bytes received.
         received: u64,
     },
     /// The HTTP client could not be made.
@@ -196,7 +196,7 @@ pub enum RegistryError {
     Client {
         /// Name and port.
         host: String,
-        /// Why.
+        /// The cause.
         reason: String,
     },
 }

@@ -5,7 +5,7 @@ use std::sync::{MutexGuard, PoisonError};
 
 use super::{RegistryError, Repository, Transport};
 
-/// How the last request to an endpoint ended. Endpoints are tried in this order, and then in that of the configuration.
+/// The outcome of the last request to an endpoint. Endpoints are tried in this order, then in configuration order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
     Working,

@@ -58,7 +58,7 @@ const BLOB_ATTEMPTS_MAX: u32 = 50;
 pub(crate) struct Repository {
     reference: Reference,
     transports: Vec<Transport>,
-    /// For each of `transports`.
+    /// The health of each entry in `transports`.
     health: Mutex<Vec<Health>>,
     /// Why credentials may be missing; appended to access-denied errors.
     hint: Option<String>,

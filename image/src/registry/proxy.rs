@@ -17,7 +17,7 @@ pub(super) struct Proxies {
 }
 
 impl Proxies {
-    /// The error names the variable.
+    /// Reads the proxy environment variables. The error names the invalid one.
     #[allow(clippy::disallowed_methods, reason = "proxies belong to the process, not to the user of a request")]
     pub(super) fn from_env() -> Result<Self, String> {
         Self::parse(|name| std::env::var(name).ok())

@@ -11,13 +11,13 @@ use base64::Engine as _;
 use crate::environment::Environment;
 
 const BACK_OFF_MAX: Duration = Duration::from_secs(8);
-/// Where certificates for single registries are kept (containers-certs.d(5)).
+/// The directories with per-registry certificates (containers-certs.d(5)).
 const CERTIFICATE_DIRECTORIES: [&str; 2] = ["/etc/containers/certs.d", "/etc/docker/certs.d"];
 
 /// How to talk to registries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RegistrySettings {
-    /// Where certificates for single registries are kept.
+    /// The directories with per-registry certificates.
     pub certificate_directories: Vec<PathBuf>,
     /// The certificate authorities to trust; the system's if none are given.
     pub certificate_bundle: Option<PathBuf>,
@@ -40,11 +40,11 @@ impl RegistrySettings {
 /// Timeouts and retry limits. An unreachable registry is given up after twice `connect` or `stall`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timeouts {
-    /// For making a connection.
+    /// The connect timeout.
     pub connect: Duration,
     /// The longest time without receiving a byte while data is expected.
     pub stall: Duration,
-    /// How often a request is sent at most.
+    /// Maximum attempts per request.
     pub attempts: u32,
     /// The first wait between two attempts; it doubles with each.
     pub retry_first: Duration,

@@ -48,7 +48,7 @@ pub fn tls_client(
 #[derive(Debug)]
 pub(super) struct HostTls {
     pub(super) own: ClientConfig,
-    /// Without our certificate, if we have one.
+    /// The configuration for other hosts, without the client certificate; set only if there is one.
     pub(super) others: Option<ClientConfig>,
 }
 
@@ -136,9 +136,9 @@ struct SystemVerifier {
     signatures: AnyServer,
     /// Replaces the system's bundle and directories.
     bundle: Option<PathBuf>,
-    /// The authorities of this host.
+    /// The CAs configured for this registry host.
     own: Vec<CertificateDer<'static>>,
-    /// Those and the bundle.
+    /// The per-host CAs plus the CA bundle.
     bundled: OnceLock<Result<TrustStore, String>>,
     /// The certificate directories, which are read only if `bundled` refuses a server.
     scattered: OnceLock<Option<TrustStore>>,

@@ -39,7 +39,7 @@ const UPLOAD_TIMEOUT_FACTOR: u32 = 8;
 /// The timeout for the headers of a manifest or blob, as a multiple of the stall timeout: five minutes by default. Some pull-through
 /// caches send nothing until they have the whole object.
 const CONTENT_TIMEOUT_FACTOR: u32 = 20;
-/// What that timeout waits for.
+/// The description of that timeout in errors.
 const CONTENT: &str = "the response";
 
 /// A connection pool to one endpoint, with its credentials and authentication state.

@@ -19,7 +19,7 @@ use crate::manifest::Descriptor;
 
 /// The chunk size of a chunked upload, in bytes.
 const UPLOAD_CHUNK_BYTES: u64 = 32 << 20;
-/// All pages of a list of tags together, in bytes.
+/// Maximum total size of all pages of a tag list, in bytes.
 const TAGS_BYTES_MAX: usize = 8 << 20;
 const TAG_PAGES_MAX: usize = 1000;
 
@@ -31,7 +31,7 @@ pub(crate) struct PushTarget<'a> {
 
 /// The result of starting an upload.
 pub(crate) enum Upload {
-    /// The registry has taken the blob from another of its repositories.
+    /// The blob was mounted from another repository of the registry.
     Mounted,
     /// The blob must be uploaded to this URL.
     At(ScopedUrl),
@@ -51,7 +51,7 @@ impl Repository {
         self
     }
 
-    /// Finds out by which scheme the registry answers.
+    /// Determines the URL scheme on which the registry responds.
     pub(crate) async fn connect_for_push(&self) -> Result<PushTarget<'_>, RegistryError> {
         match self.request_with_failover(Method::GET, |_| String::new(), &HeaderMap::new(), None).await {
             Ok((transport, _)) => Ok(PushTarget { repository: self, transport }),

@@ -20,7 +20,7 @@ impl ImageStore {
         Ok(Some(bytes))
     }
 
-    /// A blob as it came, for serving or unpacking it; `None` if it is not there.
+    /// Opens a raw blob for serving or unpacking; `None` if it is missing.
     ///
     /// # Errors
     /// If it is there and cannot be opened.

@@ -19,7 +19,7 @@ pub enum StoreError {
     Io {
         /// What was being done, as a verb.
         operation: &'static str,
-        /// To what.
+        /// The path operated on.
         path: PathBuf,
         /// Why it failed.
         #[source]
@@ -30,7 +30,7 @@ pub enum StoreError {
     MalformedIndex {
         /// The file.
         path: PathBuf,
-        /// Where it departs from the format.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
@@ -45,13 +45,13 @@ pub enum StoreError {
     /// No image has that name or id.
     #[error("No such image: {name}")]
     NotFound {
-        /// What was asked for.
+        /// The requested name or ID.
         name: String,
     },
     /// The id prefix matches several images.
     #[error("image id {prefix} is ambiguous: {count} images have that prefix, give more digits")]
     AmbiguousId {
-        /// What was asked for.
+        /// The requested ID prefix.
         prefix: String,
         /// How many match.
         count: usize,
@@ -176,7 +176,7 @@ impl StoreError {
         }
     }
 
-    /// Whether it only says that there is no such image.
+    /// Whether this is an image-not-found error.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         matches!(self, StoreError::NotFound { .. })

@@ -74,7 +74,7 @@ impl Image {
     }
 }
 
-/// A container that uses an image, as [`crate::ImageStore::remove`] asks for them.
+/// A container that uses an image, as reported to [`crate::ImageStore::remove`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageUser {
     /// The container's id.

@@ -23,7 +23,7 @@ pub(crate) struct Index {
     pub(crate) images: BTreeMap<ImageId, ImageRecord>,
 }
 
-/// What belongs to one image.
+/// The index record of one image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ImageRecord {
     /// The manifest for this platform, if the image came from a registry.
@@ -55,9 +55,9 @@ impl Default for Index {
 /// The result of looking up a name or id.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Lookup {
-    /// An id or the beginning of one.
+    /// Matched by ID or ID prefix.
     ById(ImageId),
-    /// A name.
+    /// Matched by name.
     ByReference(ImageId, Reference),
     Nothing,
     Ambiguous(usize),
@@ -103,7 +103,7 @@ impl Index {
         }
     }
 
-    /// The stored name that a reference means; its digest, if it has one, decides.
+    /// The stored name that matches a reference; a digest takes precedence over the tag.
     pub(crate) fn find_reference(&self, reference: &Reference) -> Option<(Reference, ImageId)> {
         let stored = match reference.digest() {
             Some(digest) => reference.with_digest_only(*digest),

@@ -48,8 +48,8 @@ impl ImageStore {
         Ok(Some(Layer { diff_id: *diff_id, size: record.size, path, link: record.link }))
     }
 
-    /// The blob that a layer was unpacked from. An image that found the layer here may list another one of the same content,
-    /// which was never fetched.
+    /// The blob that a layer was unpacked from. An image that reused the layer may list a different, never fetched blob
+    /// with the same content.
     pub(crate) fn layer_blob_digest(&self, diff_id: &Digest) -> Option<Digest> {
         self.read_layer_record(diff_id).ok().flatten().map(|record| record.blob)
     }
@@ -109,8 +109,8 @@ impl ImageStore {
         Ok(FileLock::exclusive(&self.locks_directory().join(diff_id.hex()))?)
     }
 
-    /// Gives an unpacked layer its final place. `staged` holds the finished `diff` directory; the caller
-    /// holds the layer's lock.
+    /// Moves an unpacked layer into the store. `staged` holds the finished `diff` directory; the caller holds the
+    /// layer's lock.
     pub(crate) fn install_layer(&self, staged: &Path, mut record: LayerRecord) -> Result<(), StoreError> {
         let _lock = self.lock_exclusive()?;
         let target = self.layers_directory().join(record.diff_id.hex());
@@ -161,7 +161,7 @@ impl ImageStore {
         Ok(hex)
     }
 
-    /// Makes the link of a layer if it is not there, as after a kill between two removals.
+    /// Recreates a layer's short link if it is missing, as after a process was killed partway through a removal.
     fn ensure_short_link(&self, diff_id: &Digest, name: &str) -> Result<(), StoreError> {
         let link = self.links_directory().join(name);
         if fs::read_link(&link).is_ok_and(|target| target == link_target(diff_id)) {
@@ -179,7 +179,7 @@ fn link_target(diff_id: &Digest) -> PathBuf {
     Path::new("../layers").join(diff_id.hex()).join("diff")
 }
 
-/// The layer that a link belongs to, from where it points.
+/// Derives a layer's diff ID from its short link's target.
 pub(super) fn diff_id_from_link_target(target: &Path) -> Option<Digest> {
     let hex = target.parent()?.file_name()?.to_str()?;
     Digest::from_hex(hex)

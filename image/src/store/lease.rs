@@ -18,7 +18,7 @@ use crate::digest::{Digest, ImageId};
 const LOCK: &str = "lock";
 const HOLDS: &str = "holds.json";
 
-/// What must not be collected.
+/// Content protected from garbage collection.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct GcRoots {
@@ -50,7 +50,7 @@ impl WorkDir {
         Ok(work)
     }
 
-    /// Replaces what is protected. The caller holds the store's lock.
+    /// Replaces the set protected from garbage collection. The caller holds the store's lock.
     pub(crate) fn set_gc_roots(&self, holds: &GcRoots) -> Result<(), StoreError> {
         let path = self.path.join(HOLDS);
         Ok(store(&path, holds, Durability::Volatile)?)

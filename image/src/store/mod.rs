@@ -313,7 +313,7 @@ impl ImageStore {
         self.is_from_registry(tag)
     }
 
-    /// The tags for which [`ImageStore::is_from_registry`] says no, each with its image. Damaged ones are left out.
+    /// The tags for which [`ImageStore::is_from_registry`] is false, each with its image. Corrupt images are skipped.
     pub(crate) fn local_only_tags(&self) -> Result<Vec<(Reference, Image)>, StoreError> {
         let _lock = self.lock_shared()?;
         let index = self.read_index()?;
@@ -322,7 +322,7 @@ impl ImageStore {
         Ok(own.filter_map(|(tag, id)| Some((tag.clone(), self.load_indexed_image(&index, id).ok()?))).collect())
     }
 
-    /// The repositories that have had a blob of an image that is here, as far as is known.
+    /// The repositories known to have held a blob of a local image.
     pub(crate) fn repositories_with_blob(&self, blob: &Digest) -> Result<Vec<Reference>, StoreError> {
         let _lock = self.lock_shared()?;
         let index = self.read_index()?;

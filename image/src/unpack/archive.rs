@@ -13,12 +13,12 @@ use super::error::{UnpackError, display_name};
 use super::sparse::{self, MapReader, Runs, Sparse};
 
 const BLOCK: usize = 512;
-/// Long names and PAX records together with their attributes, in bytes (the limit of Go's reader).
+/// Maximum total size of long names and PAX records, including attributes, in bytes (the limit of Go's reader).
 const EXTENSION_BYTES_MAX: u64 = 1 << 20;
 /// The largest file: what ext4 can hold, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 44;
 
-/// What an entry is.
+/// The type of a tar entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     File,
@@ -45,7 +45,7 @@ pub(super) struct Entry {
     pub(super) size: u64,
     pub(super) device: (u32, u32),
     pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Where the data belongs, as offset and length; the rest is holes.
+    /// A sparse file's data runs, as offset and length; the rest is holes.
     pub(super) sparse: Option<Runs>,
 }
 
@@ -357,7 +357,7 @@ fn set_extension_once<T>(slot: &mut Option<T>, value: T) -> Result<(), UnpackErr
     }
 }
 
-/// A name given by GNU or by PAX headers; given by both, readers disagree on which counts.
+/// The long name from GNU or PAX headers. If both give one, tar readers disagree on which wins.
 fn merge_long_names(gnu: Option<Vec<u8>>, pax: Option<Vec<u8>>) -> Result<Option<Vec<u8>>, UnpackError> {
     match (gnu, pax) {
         (Some(gnu), Some(pax)) if gnu != pax => Err(malformed_archive_error("an entry is given two names")),
@@ -458,7 +458,7 @@ fn parse_pax_time(text: &[u8]) -> Option<(i64, u32)> {
     })
 }
 
-/// Times beyond what file systems keep are brought into range.
+/// Clamps a timestamp to the range that file systems can store.
 fn clamp_seconds(seconds: i64) -> i64 {
     const LIMIT: i64 = 1 << 40;
     seconds.clamp(-LIMIT, LIMIT)

@@ -39,7 +39,7 @@ pub(crate) fn chunk_channel() -> (ChunkSender, ChunkReader) {
     (sender, ChunkReader { full: full_receiver, empty: empty_sender, piece: Vec::new(), position: 0 })
 }
 
-/// What came out of a compressed stream.
+/// The result of decompressing a stream.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Decoded {
     /// All of it was decompressed; this is its digest.

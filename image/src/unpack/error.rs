@@ -13,7 +13,7 @@ pub enum UnpackError {
     Escape {
         /// Its name in the archive.
         entry: String,
-        /// How it would.
+        /// How the entry escapes.
         reason: String,
     },
     /// An entry is of a kind or shape that is refused.
@@ -21,13 +21,13 @@ pub enum UnpackError {
     Refused {
         /// Its name in the archive.
         entry: String,
-        /// Why.
+        /// Why the entry is rejected.
         reason: String,
     },
     /// The archive does not follow the format.
     #[error("the archive is malformed: {reason}")]
     Malformed {
-        /// Where it departs from it.
+        /// How the format is violated.
         reason: String,
     },
     /// The archive is larger than any image needs.
@@ -47,7 +47,7 @@ pub enum UnpackError {
         #[source]
         source: io::Error,
     },
-    /// There is no room for it.
+    /// The disk is full.
     #[error(
         "the disk is full ({available} bytes left in the image store) while unpacking entry {entry:?}: free some space and pull again"
     )]

@@ -10,7 +10,7 @@ use super::write::path_components;
 /// The maximum number of entries read.
 const FILES_MAX: usize = 100_000;
 
-/// An archive of files, one after the other. Reading it reads the data of the file that was listed last.
+/// A sequential reader of an archive's files. Reads return the data of the most recently listed file.
 pub(crate) struct ArchiveFiles<R> {
     archive: Archive<R>,
     listed: usize,
@@ -19,7 +19,7 @@ pub(crate) struct ArchiveFiles<R> {
 /// A file or a link; directories are left out.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ListedFile {
-    /// From the archive's root, without `.` and `..`.
+    /// The path from the archive's root, without `.` and `..`.
     pub(crate) name: String,
     /// The target, if it is a link.
     pub(crate) target: Option<String>,
@@ -32,7 +32,7 @@ impl<R: BufRead> ArchiveFiles<R> {
         ArchiveFiles { archive: Archive::new(reader), listed: 0 }
     }
 
-    /// The next file, past whatever was not read of the last one.
+    /// Advances to the next file, skipping any unread data.
     pub(crate) fn next_file(&mut self) -> Result<Option<ListedFile>, UnpackError> {
         while let Some(entry) = self.archive.next_entry()? {
             self.listed += 1;

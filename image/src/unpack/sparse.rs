@@ -9,10 +9,10 @@ use super::error::UnpackError;
 /// The maximum number of data runs in one file; they are held in memory while it is written.
 pub(super) const RUNS_MAX: usize = 1 << 16;
 
-/// Where the data belongs, as offset and length.
+/// A sparse file's data runs, as offset and length.
 pub(super) type Runs = Vec<(u64, u64)>;
 
-/// What the records say.
+/// Sparse file metadata from PAX records.
 #[derive(Debug, Default)]
 pub(super) struct Sparse {
     version: [Option<u64>; 2],
@@ -21,12 +21,12 @@ pub(super) struct Sparse {
     /// Its size with holes, in bytes.
     size: Option<u64>,
     parts: Option<u64>,
-    /// Offsets and lengths in turn.
+    /// Alternating offsets and lengths.
     map: Vec<u64>,
 }
 
 impl Sparse {
-    /// Takes one record; `key` comes after `GNU.sparse.`.
+    /// Applies one PAX record; `key` is the part after `GNU.sparse.`.
     pub(super) fn apply_record(&mut self, key: &[u8], value: &[u8]) -> Result<(), UnpackError> {
         let number = |value: &[u8]| {
             parse_ascii_number(value).ok_or_else(|| malformed_archive_error("a sparse file's map is not numeric"))
@@ -66,7 +66,7 @@ impl Sparse {
         self.size.unwrap_or(stored)
     }
 
-    /// The map that is among the records.
+    /// The sparse map stored in the PAX records.
     pub(super) fn runs_from_pax_records(&self) -> Result<Runs, UnpackError> {
         let runs = runs_from_numbers(&self.map)?;
         match self.parts {
@@ -78,7 +78,8 @@ impl Sparse {
     }
 }
 
-/// Reads the map at the beginning of a file's data: how many parts, then offsets and lengths in turn, one number a line.
+/// Parses the sparse map at the start of a file's data: the run count, then alternating offsets and lengths, one number
+/// per line.
 #[derive(Debug, Default)]
 pub(super) struct MapReader {
     numbers: Vec<u64>,
@@ -126,7 +127,7 @@ fn runs_from_numbers(numbers: &[u64]) -> Result<Runs, UnpackError> {
     Ok(pairs.iter().map(|[offset, length]| (*offset, *length)).collect())
 }
 
-/// Refuses parts that overlap, lie beyond the file's end, or are not what is `stored`.
+/// Rejects runs that overlap, extend past the file's end, or do not add up to `stored`.
 pub(super) fn validate_runs(runs: &Runs, size: u64, stored: u64) -> Result<(), UnpackError> {
     let mut end = 0_u64;
     let mut total = 0_u64;

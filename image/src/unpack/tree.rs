@@ -15,18 +15,18 @@ use std::path::Path;
 use rustix::fs::{self, AtFlags, Dir, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
-/// Also how many directories are open at once, per layer.
+/// Maximum directory depth, which also bounds the open directories per layer.
 pub(super) const DEPTH_MAX: usize = 255;
 const LINKS_MAX: usize = 40;
 
 /// Why a path could not be walked.
 #[derive(Debug)]
 pub(super) enum WalkError {
-    /// It leaves the root.
+    /// The path escapes the root.
     Escape(String),
-    /// A step is neither a directory nor a link to one.
+    /// A path component is neither a directory nor a link to one.
     NotDirectory(String),
-    /// A step does not exist.
+    /// A path component does not exist.
     Missing,
     /// A system call failed.
     Io(io::Error),
@@ -53,7 +53,7 @@ impl Tree {
         self.root.as_fd()
     }
 
-    /// The names from the root to the directory that was walked to last.
+    /// The path components of the most recently visited directory.
     pub(super) fn current_path(&self) -> Vec<u8> {
         let mut path = Vec::new();
         for (name, _) in &self.stack {

@@ -18,14 +18,14 @@ use super::tree::{self, DEPTH_MAX, Tree, WalkError};
 
 const ENTRIES_MAX: u64 = if cfg!(test) { 10_000 } else { 4_000_000 };
 const PATH_BYTES_MAX: usize = 4095;
-/// All directory names together, which are kept until the end, in bytes.
+/// Maximum total bytes of directory names, which are held in memory until unpacking ends.
 const DIRECTORY_NAMES_BYTES_MAX: usize = 128 << 20;
 /// Free space to leave for the rest of the system: this fraction of the file system, up to the maximum below.
 const RESERVE_PART: u64 = 64;
 const RESERVE_BYTES_MAX: u64 = 32 << 20;
 /// Bytes written between two checks of the free space.
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
-/// Zeros after the end of the archive: writers pad to their block size.
+/// Maximum zero padding after the end of the archive: writers pad to their block size.
 const PADDING_BYTES_MAX: u64 = 16 << 20;
 
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
@@ -85,9 +85,9 @@ impl Owners {
 struct Writer {
     tree: Tree,
     owners: Owners,
-    /// The attribute that marks a directory through which nothing of the layers below shows.
+    /// The xattr that marks an overlayfs directory as opaque.
     opaque: &'static str,
-    /// Directories and when they were changed, by path from the root.
+    /// Directories and their mtimes, by path from the root.
     directories: Vec<(Vec<u8>, (i64, u32))>,
     names_bytes: usize,
     written: u64,
@@ -365,7 +365,7 @@ impl Writer {
             .map_err(|errno| self.write_or_disk_full_error("create", entry, errno))
     }
 
-    /// Removes what was only there to be linked to, and sets the times of directories.
+    /// Removes entries that only served as hard link targets, and sets directory timestamps.
     fn finalize_directories(mut self) -> Result<u64, UnpackError> {
         tree::remove_entry_recursively(self.tree.root(), AUFS_LINKS).map_err(|errno| UnpackError::Write {
             operation: "remove",
@@ -423,8 +423,7 @@ fn open_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Errno>
     fs::openat(parent, name, flags, Mode::empty())
 }
 
-/// Makes or opens a directory, and tells whether it takes the place of a whiteout: then nothing of the
-/// layers below may show through.
+/// Creates or opens a directory. Also returns whether it replaces a whiteout, in which case it must be opaque.
 fn create_or_open_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<(OwnedFd, bool), Errno> {
     let make = || fs::mkdirat(parent, name, Mode::from_raw_mode(0o700));
     let mut opaque = false;

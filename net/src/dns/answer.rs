@@ -8,7 +8,7 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 
 use super::zones::Zones;
 
-/// Seconds for which a client may keep an answer; short, since tasks come and go.
+/// The record TTL in seconds; short, since tasks come and go.
 const TTL_S: u32 = 5;
 
 /// Largest UDP response to a client that does not advertise a buffer size (RFC 1035, section 4.2.1).
@@ -17,7 +17,7 @@ pub(super) const UDP_PAYLOAD_MIN: u16 = 512;
 /// in a truncated response.
 const UDP_PAYLOAD_MAX: u16 = 8192;
 
-/// How the message came, which bounds the answer.
+/// The query's transport, which limits the response size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Transport {
     Udp,
@@ -258,7 +258,7 @@ fn truncate_response(mut response: Message, limit: usize) -> Option<Vec<u8>> {
     Some(best)
 }
 
-/// How long a UDP answer to this client may be.
+/// The maximum UDP response size for this client.
 pub(super) fn udp_payload_limit(request: &Message) -> u16 {
     request.edns.as_ref().map_or(UDP_PAYLOAD_MIN, |edns| edns.max_payload().clamp(UDP_PAYLOAD_MIN, UDP_PAYLOAD_MAX))
 }

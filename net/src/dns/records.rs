@@ -20,7 +20,7 @@ use crate::state::delta_file::{DeltaEntry, FileStamp};
 /// Version of the format that this module writes.
 pub const VERSION: u32 = 1;
 
-/// The names of one network.
+/// The DNS records of one network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordFile {
     /// Version of this format: [`VERSION`].
@@ -38,7 +38,7 @@ pub struct RecordFile {
     pub records: BTreeMap<String, Answer>,
 }
 
-/// What a name leads to.
+/// The addresses that a name resolves to.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Answer {
     /// The addresses, in order. Empty: the name exists and has none at the moment.
@@ -52,7 +52,7 @@ pub struct Answer {
 }
 
 impl RecordFile {
-    /// A file without names.
+    /// Creates an empty record file.
     pub fn new(network: impl Into<String>) -> Self {
         Self {
             version: VERSION,
@@ -95,7 +95,7 @@ impl RecordFile {
         }
     }
 
-    /// Makes a name known that has no address at the moment.
+    /// Adds a name that currently has no address.
     pub(crate) fn add_name_without_address(&mut self, name: &str) {
         self.records.entry(name.to_ascii_lowercase()).or_default();
     }
@@ -142,13 +142,13 @@ impl RecordFile {
         }
     }
 
-    /// The answer for a name, in any case.
+    /// Looks up a name case-insensitively.
     pub fn get(&self, name: &str) -> Option<&Answer> {
         self.records.get(&name.to_ascii_lowercase())
     }
 }
 
-/// Reads a record file, with what has changed since it was written; `None` when there is none.
+/// Reads a record file and applies its deltas; `None` if it does not exist.
 ///
 /// # Errors
 /// When it cannot be read, or is not a record file.

@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 
-/// The longest message, with its length.
+/// Maximum message size, including the length prefix.
 const MESSAGE_MAX: usize = u16::MAX as usize + 2;
 /// Bytes of pending output above which the peer counts as backlogged.
 pub(super) const OUTGOING_MAX: usize = 128 << 10;
@@ -27,7 +27,7 @@ impl Stream {
         &self.socket
     }
 
-    /// Queues a message. One longer than its length field can say is left out.
+    /// Queues a message. One too long for the length prefix is dropped.
     pub(super) fn queue_message(&mut self, message: &[u8]) {
         if let Ok(length) = u16::try_from(message.len()) {
             self.outgoing.extend_from_slice(&length.to_be_bytes());
@@ -45,7 +45,7 @@ impl Stream {
         self.outgoing.len() > OUTGOING_MAX
     }
 
-    /// What is kept of both directions, in octets.
+    /// Bytes buffered in both directions.
     #[cfg(test)]
     pub(super) fn buffered_bytes(&self) -> usize {
         self.incoming.len() + self.outgoing.len()
@@ -56,7 +56,7 @@ impl Stream {
         self.is_closed
     }
 
-    /// Sends what the socket takes now, and says whether it took anything.
+    /// Writes as much as the socket accepts now; returns whether anything was written.
     pub(super) fn flush(&mut self) -> std::io::Result<bool> {
         let mut has_sent = false;
         while !self.outgoing.is_empty() {
@@ -74,7 +74,7 @@ impl Stream {
         Ok(has_sent)
     }
 
-    /// Reads what has come, up to one message: a client that never stops must not fill the memory.
+    /// Reads available data, up to one message, so that a flooding client cannot exhaust memory.
     pub(super) fn read_into_buffer(&mut self) -> std::io::Result<()> {
         let mut buffer = [0; 4096];
         while !self.is_closed && self.incoming.len() < MESSAGE_MAX {
@@ -100,14 +100,14 @@ impl Stream {
         Some(self.incoming.drain(..length).skip(2).collect())
     }
 
-    /// Of the first message, its length field included.
+    /// The length of the first buffered message, including its length prefix.
     fn message_length(&self) -> Option<usize> {
         let [high, low, ..] = self.incoming.as_slice() else { return None };
         let length = usize::from(u16::from_be_bytes([*high, *low])) + 2;
         (self.incoming.len() >= length).then_some(length)
     }
 
-    /// The whole messages that have come; an error when the other side has gone.
+    /// The complete messages received; an error if the peer has disconnected.
     pub(super) fn receive_messages(&mut self) -> std::io::Result<Vec<Vec<u8>>> {
         self.read_into_buffer()?;
         let messages: Vec<Vec<u8>> = std::iter::from_fn(|| self.take_message()).collect();

@@ -24,7 +24,7 @@ pub enum Upstream {
     None,
     /// These servers, in order. They are queried from the container's namespace, as they may be on one of its networks.
     Servers(Vec<SocketAddr>),
-    /// The servers that this resolv.conf(5) names at the time of the question.
+    /// The servers listed in this resolv.conf(5) at query time.
     ResolvConf(PathBuf),
 }
 

@@ -21,13 +21,13 @@ pub(super) struct Zones {
 struct CachedFile {
     path: PathBuf,
     stamp: Option<FileStamp>,
-    /// That of its amendments.
+    /// The stamp of the delta file.
     amended: Option<FileStamp>,
     records: Option<RecordFile>,
 }
 
 impl CachedFile {
-    /// Reads what has changed: of a large one, mostly its amendments alone.
+    /// Reloads the file if it changed. For a large file, usually only its deltas are read.
     fn reload_if_changed(&mut self) -> Result<()> {
         let amended = FileStamp::from_path(&delta_file::delta_path(&self.path));
         let stamp = FileStamp::from_path(&self.path);
@@ -62,7 +62,7 @@ impl Zones {
         linked.and_then(|name| self.find_record(name)).or_else(|| self.find_record(name))
     }
 
-    /// As it stands on any network, then as NAME.NETWORK.
+    /// Looks up the name as is on every network, then as `NAME.NETWORK`.
     fn find_record(&self, name: &str) -> Option<&Answer> {
         let zones = || self.files.iter().filter_map(|f| f.records.as_ref());
         zones().find_map(|zone| zone.get(name)).or_else(|| {
@@ -96,13 +96,13 @@ impl Zones {
         is_known && name.contains('.') && may_be_public_domain(name) && !self.is_local_name(name)
     }
 
-    /// Whether an address is of one of the networks.
+    /// Whether an address belongs to one of the networks.
     pub(super) fn contains_address(&self, address: IpAddr) -> bool {
         let mut subnets = self.files.iter().filter_map(|f| f.records.as_ref()).flat_map(|zone| &zone.subnets);
         subnets.any(|subnet| subnet.contains(&address))
     }
 
-    /// NAME.NETWORK of an address that is the only one of its family that a name has.
+    /// Resolves an address to `NAME.NETWORK`, using only names that have no other address of its family.
     pub(super) fn reverse_lookup(&self, address: IpAddr) -> Option<String> {
         let is_alone = |answer: &Answer| {
             let mut family = answer.addresses.iter().filter(|other| other.is_ipv4() == address.is_ipv4());

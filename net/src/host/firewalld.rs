@@ -11,7 +11,7 @@ use skep_common::dbus::{Bus, Failure, Object, Text};
 use crate::kernel::netlink::{NetlinkSocket, Protocol};
 use crate::kernel::nft::foreign;
 
-/// Its table.
+/// The name of firewalld's nftables table.
 pub(crate) const TABLE: &str = "firewalld";
 /// The zone that lets everything through.
 pub(crate) const TRUSTED: &str = "trusted";

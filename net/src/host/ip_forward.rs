@@ -13,15 +13,16 @@ use crate::kernel::host_links::host_link_names;
 use crate::kernel::{sys, sysctl};
 use crate::model::Family;
 
-/// The setting that makes a machine a router.
+/// The sysctl that enables IPv4 forwarding.
 pub(crate) const FORWARDING: &str = "net/ipv4/ip_forward";
 /// The same for IPv6.
 pub(crate) const FORWARDING_IPV6: &str = "net/ipv6/conf/all/forwarding";
 
-/// Begins the file's line of the links that were there, by index: one that is renamed is not new. The other lines are settings.
+/// Prefix of the marker file's line that lists existing links, by index so that a renamed link does not count as new.
+/// The other lines are sysctls.
 const PRESENT: &str = "links ";
 
-/// That of a family.
+/// The forwarding sysctl for an address family.
 pub(crate) fn forwarding_sysctl(family: Family) -> &'static str {
     match family {
         Family::Ipv4 => FORWARDING,
@@ -29,7 +30,7 @@ pub(crate) fn forwarding_sysctl(family: Family) -> &'static str {
     }
 }
 
-/// Whether the machine forwards because of us, or would if it began now.
+/// Whether skep enabled forwarding on the host, or would be the one to enable it now.
 pub(crate) fn is_enabled_by_skep(paths: &NetPaths, family: Family) -> bool {
     paths.ip_forwarding_marker(family).exists()
         || sysctl::read(forwarding_sysctl(family)).is_ok_and(|value| value.trim() == "0")
@@ -64,14 +65,16 @@ pub(crate) fn restore_settings(paths: &NetPaths, family: Family) {
     }
 }
 
-/// The settings by which single links forward, and those that are yet to come. That of the machine overwrites them.
+/// The enabled per-link forwarding sysctls, including `default` for future links. Writing the global sysctl overwrites
+/// them.
 fn enabled_link_forwarding_sysctls(family: Family) -> Vec<String> {
     let links = host_link_names().unwrap_or_default();
     let links = links.iter().map(String::as_str).chain(["default"]);
     links.map(|link| link_forwarding_sysctl(family, link)).filter(|setting| is_sysctl_enabled(setting)).collect()
 }
 
-/// The line by which later links are known, for a machine on which those would forward without us.
+/// Formats the line of existing link indices, used to recognize later links on a host where those would forward without
+/// skep.
 fn format_existing_link_indices() -> Option<String> {
     let links = host_link_names().ok()?;
     let indices = links.iter().filter_map(|link| sys::link_index(link).ok()).map(|index| index.to_string());
@@ -95,7 +98,8 @@ fn is_sysctl_enabled(setting: &str) -> bool {
     sysctl::read(setting).is_ok_and(|value| value.trim() == "1")
 }
 
-/// With that of IPv4 the kernel would begin to follow redirects, whatever the machine's owner had set.
+/// Disables forwarding. For IPv4, restores `accept_redirects`, which the kernel would turn on regardless of the
+/// administrator's setting.
 fn switch_forwarding_off(family: Family) -> io::Result<()> {
     const REDIRECTS: &str = "net/ipv4/conf/all/accept_redirects";
     if family == Family::Ipv6 {

@@ -9,14 +9,14 @@ use crate::net::Net;
 
 pub(crate) const PROBLEM: &str = "the FORWARD chain of iptables-legacy has the policy DROP: containers reach nothing outside of \
                                   their network, and nobody outside reaches their ports";
-/// What its owner can do about it.
+/// The fix suggested to the administrator.
 pub(crate) const REMEDY: &str = "iptables-legacy -P FORWARD ACCEPT";
 
-/// The hook of what is forwarded, by number.
+/// The number of the netfilter FORWARD hook.
 const FORWARD: usize = 2;
-/// Where the verdict is in a rule without conditions: behind `struct ipt_entry` and `struct xt_entry_target`.
+/// Offset of the verdict in an unconditional rule: after `struct ipt_entry` and `struct xt_entry_target`.
 const VERDICT_OFFSET: usize = 112 + 32;
-/// As it is written there: -`NF_DROP` - 1.
+/// The encoded DROP verdict: `-NF_DROP - 1`.
 const DROP: i32 = -1;
 /// A rule that mentions skep's bridges shows that the administrator has accounted for them.
 const BRIDGE_NAME_PREFIX: &[u8] = b"skep";

@@ -32,7 +32,7 @@ struct UplinkHelper {
     after: &'static [&'static str],
 }
 
-/// The first that is installed and works.
+/// The helpers in order of preference; the first that is installed and works is used.
 const HELPERS: [UplinkHelper; 2] = [
     UplinkHelper {
         name: "pasta",
@@ -87,7 +87,7 @@ impl HelperProcess {
     }
 }
 
-/// Whether the network that this process is in is not its to change, as the machine's is not an ordinary user's.
+/// Whether this process may not modify its network namespace, as with an unprivileged user in the host's.
 pub fn lacks_network_admin_rights() -> bool {
     // The kernel looks for this name among those of all namespaces, which takes the longer the more containers there are.
     let is_refused = || access("/proc/sys/net/ipv4/ip_forward", AccessFlags::W_OK) == Err(Errno::EACCES);
@@ -100,7 +100,7 @@ pub fn is_network_closed() -> bool {
     lacks_network_admin_rights()
 }
 
-/// The user's network.
+/// The user's rootless network namespace.
 #[derive(Debug, Clone)]
 pub(crate) struct Uplink {
     namespace: PathBuf,
@@ -120,7 +120,7 @@ impl Uplink {
         Self { namespace, lock: file(".uplink"), record: file("uplink.json"), log: file("uplink.log") }
     }
 
-    /// Whether anything was made in it.
+    /// Whether the namespace has been created.
     pub(crate) fn namespace_exists(&self) -> bool {
         netns::exists(&self.namespace)
     }
@@ -131,7 +131,7 @@ impl Uplink {
         leader.is_alive().then_some(leader.pid)
     }
 
-    /// Runs something inside.
+    /// Runs a closure inside the namespace.
     pub(crate) fn run_in_namespace<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
         if !self.namespace_exists() {
             let _lock = FileLock::exclusive(&self.lock)?;
@@ -140,7 +140,7 @@ impl Uplink {
         netns::in_namespace(&self.namespace, work)
     }
 
-    /// Has this process, which has one thread, be in it from here on.
+    /// Moves this process, which must be single-threaded, into the namespace.
     pub(crate) fn enter_namespace(&self) -> Result<()> {
         let failed = |source| Error::Namespace { operation: "enter", path: self.namespace.clone(), source };
         let namespace = File::open(&self.namespace).map_err(failed)?;
@@ -213,7 +213,7 @@ impl Uplink {
         Ok(())
     }
 
-    /// The route is the last thing that each program makes.
+    /// Whether the default route exists. Both helpers set it up last.
     fn has_default_route(&self) -> Result<bool> {
         let routes = netns::outside_async_runtime(|| {
             self.run_in_namespace(crate::kernel::host_links::host_route_destinations)

@@ -62,7 +62,7 @@ pub(crate) fn as_ipv4_net(net: IpNet) -> Option<Ipv4Net> {
     if let IpNet::V4(net) = net { Some(net) } else { None }
 }
 
-/// Where the IPv4 routes of this thread's namespace lead.
+/// The destinations of the IPv4 routes in this thread's namespace.
 pub(crate) fn host_route_destinations() -> Result<Vec<Ipv4Net>> {
     let failed = |source| Error::Observe { what: "routes", place: NetnsId::Host.to_string(), source };
     let routes = route::list_main_table_routes(&RouteSocket::open().map_err(failed)?, Family::Ipv4).map_err(failed)?;

@@ -17,10 +17,10 @@ const CONTAINER_NAMESPACE: &str = "the container's namespace";
 /// Moves links from the caller's namespace into the one at `namespace`, renames each as the map says, restores its
 /// permanent addresses and sets it up. `%d` in a name stands for the first free number.
 ///
-/// Hardware is given back by the kernel when the namespace ends; all other links end with it.
+/// When the namespace is destroyed, the kernel moves physical devices back and deletes all other links.
 ///
 /// # Errors
-/// There is no such link, or its name is taken there. What was moved before stays there.
+/// A link does not exist, or its name is taken in the target namespace. Links already moved stay there.
 pub fn move_links(links: &BTreeMap<String, String>, namespace: &Path) -> Result<()> {
     let socket_error = |place: &str| {
         let place = place.to_owned();

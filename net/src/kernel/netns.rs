@@ -123,7 +123,8 @@ fn remove_namespace_file(path: &Path) -> io::Result<()> {
     unmount_directory_if_empty(directory).map(drop)
 }
 
-/// Ends the directory's own mount, also one that a killed command has left, if there is no file; returns whether there is none.
+/// Removes the directory's bind mount if it is empty, including a mount left by a killed command. Returns whether it is
+/// empty.
 fn unmount_directory_if_empty(directory: &Path) -> io::Result<bool> {
     let is_empty = fs::read_dir(directory)?.next().is_none();
     while is_empty && umount2(directory, MntFlags::MNT_DETACH).is_ok() {}

@@ -14,7 +14,7 @@ use crate::kernel::sys::set_dont_fragment;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const ECHO: u8 = 8;
 const ECHO_REPLY: u8 = 0;
-/// Headers of IPv4 and ICMP, octets.
+/// Combined size of the IPv4 and ICMP headers, in bytes.
 const HEADERS: usize = 28;
 const ICMP_HEADER: usize = 8;
 /// Tells our questions from those of others in the same namespace.
@@ -32,7 +32,7 @@ pub(crate) struct ProbeReplies {
 /// fragmented.
 ///
 /// # Errors
-/// No socket can be had.
+/// The socket cannot be opened.
 pub(crate) fn ping_targets(targets: &[Ipv4Addr], mtu: u32) -> io::Result<BTreeMap<Ipv4Addr, ProbeReplies>> {
     // The standard library's socket sends and receives on any that speaks in datagrams.
     let socket = UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?);
@@ -62,7 +62,7 @@ const DISCARD: u16 = 9;
 /// ICMP's, are offloaded to the outgoing link, and a receiver silently drops a datagram with a wrong one.
 ///
 /// # Errors
-/// No socket can be had.
+/// The socket cannot be opened.
 pub(crate) fn is_udp_corrupted(targets: &[Ipv4Addr]) -> io::Result<Option<bool>> {
     let there = ping_targets(targets, 0)?;
     let mut asked = Vec::new();
@@ -110,7 +110,7 @@ fn collect_replies(
     Ok(())
 }
 
-/// An echo request with so many octets of data.
+/// Builds an echo request with this many payload bytes.
 fn echo_request(identity: u16, sequence: u16, length: usize) -> Vec<u8> {
     let mut octets = vec![0; ICMP_HEADER + length];
     octets[0] = ECHO;
@@ -121,7 +121,7 @@ fn echo_request(identity: u16, sequence: u16, length: usize) -> Vec<u8> {
     octets
 }
 
-/// The sequence number of the question of ours that a packet answers. It begins with its IPv4 header.
+/// The sequence number of our echo request that a packet replies to. The packet starts with its IPv4 header.
 fn parse_echo_reply(packet: &[u8], identity: u16) -> Option<u16> {
     let header = usize::from(packet.first()? & 0xf) * 4;
     let icmp = packet.get(header..header + ICMP_HEADER)?;

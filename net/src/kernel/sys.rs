@@ -79,7 +79,8 @@ const IPT_SO_GET_ENTRIES: nix::libc::c_int = 65;
 const INFO_LENGTH: usize = 84;
 const ENTRIES_LENGTH: usize = 40;
 
-/// The filter table of iptables-legacy in this thread's namespace: at which of its octets the policy of each hook is, and itself.
+/// Reads the iptables-legacy filter table in this thread's namespace. Returns the byte offset of each hook's policy,
+/// and the raw table.
 pub(crate) fn read_legacy_filter_table() -> io::Result<([u32; 5], Vec<u8>)> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     let ask = |option, answer: &mut [u8]| {
@@ -126,9 +127,9 @@ pub(crate) fn is_link_up(socket: &UdpSocket, link: &str) -> bool {
     flags.is_ok_and(|flags| i32::from(flags) & nix::libc::IFF_UP != 0)
 }
 
-/// The answer to one of these questions.
+/// Performs one of these interface ioctls and returns its result.
 fn interface_ioctl(socket: &UdpSocket, link: &str, question: nix::libc::Ioctl) -> io::Result<[u8; 4]> {
-    /// `struct ifreq` of linux/if.h, where it holds a number.
+    /// `struct ifreq` from linux/if.h, with an integer payload.
     #[repr(C)]
     struct Request {
         name: [u8; 16],
@@ -157,7 +158,7 @@ pub(crate) fn disable_checksum_offload(link: &str) -> io::Result<()> {
         command: u32,
         data: u32,
     }
-    /// `struct ifreq` of linux/if.h, where it holds a pointer.
+    /// `struct ifreq` from linux/if.h, with a pointer payload.
     #[repr(C)]
     struct Request {
         name: [u8; 16],

@@ -16,10 +16,10 @@ use std::path::Path;
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
 
-/// Stands for the name of a link in settings that are asked for of it.
+/// The placeholder for the link name in per-link sysctls.
 const LINK: &str = "IFNAME";
 
-/// The same for a setting of a link, in whose name there may be what is in no setting's.
+/// The path of a per-link sysctl. The link name may contain characters that are invalid in sysctl names.
 pub(crate) fn link_sysctl_path(name: &str, link: &str) -> Option<String> {
     Some(sysctl_name_to_path(name)?.replace(LINK, link))
 }
@@ -29,12 +29,12 @@ pub(crate) fn has_ipv6() -> bool {
     Path::new("/proc/thread-self/net/if_inet6").exists()
 }
 
-/// What a setting is, in the calling thread's namespace.
+/// Reads a sysctl in the calling thread's namespace.
 pub(crate) fn read(path: &str) -> io::Result<String> {
     Settings::default().read(path)
 }
 
-/// Changes a setting in the calling thread's namespace.
+/// Writes a sysctl in the calling thread's namespace.
 pub(crate) fn write(path: &str, value: &str) -> io::Result<()> {
     Settings::default().write(path, value)
 }
@@ -47,19 +47,19 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// What a setting is.
+    /// Reads a sysctl.
     pub(crate) fn read(&self, path: &str) -> io::Result<String> {
         let mut text = String::new();
         File::from(self.open_sysctl_file(path, OFlag::O_RDONLY)?).read_to_string(&mut text)?;
         Ok(text)
     }
 
-    /// Changes a setting.
+    /// Writes a sysctl.
     pub(crate) fn write(&self, path: &str, value: &str) -> io::Result<()> {
         File::from(self.open_sysctl_file(path, OFlag::O_WRONLY)?).write_all(value.as_bytes())
     }
 
-    /// Not by openat2(2) and RESOLVE_BENEATH, which are not there before Linux 5.6.
+    /// Avoids openat2(2) and `RESOLVE_BENEATH`, which require Linux 5.6.
     fn open_sysctl_file(&self, path: &str, access: OFlag) -> io::Result<OwnedFd> {
         let directory = SAFE_OPEN_FLAGS | OFlag::O_DIRECTORY | OFlag::O_PATH;
         let components = validated_path_components(path)?;

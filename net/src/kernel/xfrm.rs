@@ -17,7 +17,7 @@ use crate::model::{IpsecSelector, IpsecState, SaId};
 
 /// The mark of packets that must be encrypted.
 pub(crate) const MARK: u32 = 0x534b_4550;
-/// By which associations and templates are ours.
+/// The `reqid` that identifies skep's associations and templates.
 const REQUEST_ID: u32 = 0x534b_4550;
 
 const XFRM_MSG_NEWSA: u16 = 0x10;
@@ -35,25 +35,25 @@ const ESP: u8 = 50;
 const UDP: u8 = 17;
 const IPV4: u16 = nix::libc::AF_INET as u16;
 const ALGORITHM: &str = "rfc4106(gcm(aes))";
-/// Length of an algorithm's name, and with the two lengths behind it.
+/// Size of the algorithm name field; `AEAD_HEADER` adds the two length fields after it.
 const NAME_LENGTH: usize = 64;
 const AEAD_HEADER: usize = NAME_LENGTH + 8;
-/// Of the tag that every packet ends with, bits.
+/// Length of each packet's trailing authentication tag, in bits.
 const TAG_BITS: u32 = 128;
-/// `struct xfrm_usersa_info`, and places in it.
+/// Size and field offsets of `struct xfrm_usersa_info`.
 const ASSOCIATION: usize = 224;
 const AT_SPI: usize = 72;
 const AT_SOURCE: usize = 80;
 const AT_REQUEST_ID: usize = 208;
-/// `struct xfrm_userpolicy_info`, and places in it.
+/// Size and field offsets of `struct xfrm_userpolicy_info`.
 const POLICY: usize = 168;
 const AT_DIRECTION: usize = 160;
 const AT_ACTION: usize = 161;
-/// `struct xfrm_user_tmpl`, and places in it.
+/// Field offsets in `struct xfrm_user_tmpl`.
 const AT_TEMPLATE_SPI: usize = 16;
 const AT_TEMPLATE_REQUEST_ID: usize = 44;
 
-/// A C structure being written: in the host's octet order, each number where its alignment puts it.
+/// Serializes a C struct in host byte order with natural alignment.
 #[derive(Default)]
 struct StructWriter(Vec<u8>);
 
@@ -90,7 +90,7 @@ impl StructWriter {
         self.put_address(way.to).put_bytes(&way.spi.to_be_bytes()).put_bytes(&[ESP]).put_zeros(3)
     }
 
-    /// `struct xfrm_lifetime_cfg` without an end, and `struct xfrm_lifetime_cur`.
+    /// An unlimited `struct xfrm_lifetime_cfg`, followed by `struct xfrm_lifetime_cur`.
     fn put_unlimited_lifetimes(&mut self) -> &mut Self {
         self.put_bytes(&[0xff; 32]).put_zeros(32 + 32)
     }
@@ -119,7 +119,7 @@ pub(crate) fn add_association(socket: &NetlinkSocket, way: SaId, seal: &Seal) ->
     socket.request_with_ack(request)
 }
 
-/// Removes one.
+/// Removes a security association.
 pub(crate) fn remove_association(socket: &NetlinkSocket, way: SaId) -> io::Result<()> {
     // `struct xfrm_usersa_id`.
     let mut id = StructWriter::default();
@@ -127,7 +127,8 @@ pub(crate) fn remove_association(socket: &NetlinkSocket, way: SaId) -> io::Resul
     socket.request_with_ack(Message::new(XFRM_MSG_DELSA, 0, &id.0))
 }
 
-/// Sets the policy that encrypts marked packets of the course with an association; without one, they are blocked.
+/// Sets the policy that encrypts marked packets matching the selector with an association; without one, they are
+/// blocked.
 pub(crate) fn set_policy(socket: &NetlinkSocket, course: IpsecSelector, spi: Option<u32>) -> io::Result<()> {
     let (action, priority): (u8, u32) = if spi.is_some() { (0, 1) } else { (XFRM_POLICY_BLOCK, 2) };
     let mut info = StructWriter::default();
@@ -147,7 +148,7 @@ pub(crate) fn set_policy(socket: &NetlinkSocket, course: IpsecSelector, spi: Opt
     socket.request_with_ack(request)
 }
 
-/// Removes the rule for a course.
+/// Removes the policy for a selector.
 pub(crate) fn remove_policy(socket: &NetlinkSocket, course: IpsecSelector) -> io::Result<()> {
     let mut id = StructWriter::default();
     id.put_selector(course).put_zeros(4).put_bytes(&[XFRM_POLICY_OUT]).put_zeros(3);
@@ -156,7 +157,7 @@ pub(crate) fn remove_policy(socket: &NetlinkSocket, course: IpsecSelector) -> io
     socket.request_with_ack(request)
 }
 
-/// All that is ours in the socket's namespace.
+/// Reads skep's associations and policies in the socket's namespace.
 pub(crate) fn read_ipsec_state(socket: &NetlinkSocket) -> io::Result<IpsecState> {
     let dump = |kind| socket.dump_all(Message::new(kind, 0, &[]));
     let associations = dump(XFRM_MSG_GETSA)?.iter().filter_map(|answer| parse_association(answer)).collect();
@@ -204,7 +205,7 @@ fn parse_policy(answer: &[u8]) -> Option<(IpsecSelector, Option<u32>)> {
 /// Whether this kernel can encrypt packets.
 ///
 /// # Errors
-/// Why it cannot.
+/// Why encryption is unsupported.
 pub(crate) fn probe_support(socket: &NetlinkSocket) -> io::Result<()> {
     let way = SaId { from: Ipv4Addr::LOCALHOST, to: Ipv4Addr::LOCALHOST, spi: 0x100 };
     match add_association(socket, way, &Seal::default()) {
@@ -245,8 +246,8 @@ pub(crate) fn reconcile_ipsec_state(
     Ok(())
 }
 
-/// The associations that are wanted no more: those that have to make room for one from another address, since the kernel knows each by
-/// its receiver and its index alone, and the rest.
+/// The obsolete associations in two lists: those that collide with a desired one from another source address, since the
+/// kernel identifies them by destination and SPI alone, and the rest.
 fn outdated_associations(before: &IpsecState, wanted: &IpsecState) -> (Vec<SaId>, Vec<SaId>) {
     let needed: BTreeSet<_> = wanted.associations.keys().map(|way| (way.to, way.spi)).collect();
     let unwanted = before.associations.keys().copied().filter(|way| !wanted.associations.contains_key(way));

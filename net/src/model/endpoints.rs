@@ -40,7 +40,7 @@ impl Endpoints {
         self.all.remove(key).inspect(|old| _ = self.members.remove(&service_key(old)))
     }
 
-    /// Takes out all that do not stay.
+    /// Keeps only the endpoints that match the predicate.
     pub fn retain(&mut self, mut stays: impl FnMut(&OverlayEndpoint) -> bool) {
         for endpoint in self.all.clone().iter().filter(|endpoint| !stays(endpoint)) {
             self.remove(&endpoint.key());

@@ -58,16 +58,16 @@ impl NetworkRef {
 pub struct EndpointIntent {
     /// The network to join.
     pub network: NetworkRef,
-    /// Address to have. Local networks: `None` for any free one. Overlay: given by the cluster.
+    /// The requested address. On local networks, `None` picks any free one; on overlays, the cluster assigns it.
     #[serde(default)]
     pub address: Option<Ipv4Addr>,
-    /// IPv6 address to have on a local network that has them; `None` for any free one.
+    /// The requested IPv6 address on an IPv6-enabled local network; `None` picks any free one.
     #[serde(default)]
     pub ipv6_address: Option<Ipv6Addr>,
-    /// Link-local addresses to have beside those.
+    /// Additional link-local addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub link_local: Vec<IpAddr>,
-    /// What its interface in the container is called; `None` for the next free name.
+    /// The interface name in the container; `None` for the next free name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
     /// Settings of that interface, in dotted form and with `IFNAME` for its name (`net.ipv4.conf.IFNAME.forwarding`).
@@ -76,9 +76,8 @@ pub struct EndpointIntent {
     /// MAC address; `None` for 02:42 and the address's octets.
     #[serde(default)]
     pub mac: Option<MacAddress>,
-    /// Names for which other containers of this network find this one (container name, short id,
-    /// aliases). Ignored on the default bridge network, which has no names, and on overlays, where
-    /// they come with the [`NodeIntent`].
+    /// The container's DNS names on this network (container name, short ID, aliases). Ignored on the default bridge
+    /// network, which has no DNS names, and on overlays, where they come from the [`NodeIntent`].
     #[serde(default)]
     pub aliases: Vec<String>,
     /// The endpoint with the highest gateway priority has the default route; on a tie, the first.
@@ -117,7 +116,7 @@ pub struct DnsPorts {
     pub tcp: u16,
 }
 
-/// The network a container is to have.
+/// A container's desired network configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxIntent {
     /// The container's id.
@@ -133,7 +132,7 @@ pub struct SandboxIntent {
     /// Network settings of its namespace, in dotted form as `--sysctl` has them (`net.…` only).
     #[serde(default)]
     pub sysctls: BTreeMap<String, String>,
-    /// Where its DNS is answered, if that is known already.
+    /// The ports of its embedded DNS server, if already known.
     #[serde(default)]
     pub dns: Option<DnsPorts>,
 }
@@ -144,7 +143,7 @@ impl SandboxIntent {
         Self { id, name: name.into(), endpoints: Vec::new(), ports: Vec::new(), sysctls: BTreeMap::new(), dns: None }
     }
 
-    /// Checks what can be checked without looking at anything else.
+    /// Runs the checks that need no other state.
     ///
     /// # Errors
     /// [`Error::InvalidIntent`].
@@ -180,7 +179,7 @@ impl SandboxIntent {
     }
 }
 
-/// An overlay network as it is to be on this node.
+/// The desired state of an overlay network on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverlayIntent {
     /// Its id.
@@ -189,12 +188,12 @@ pub struct OverlayIntent {
     pub name: String,
     /// Its subnet.
     pub subnet: Ipv4Net,
-    /// Its IPv6 subnet, of 96 bits at most: the rest of each address is the IPv4 address.
+    /// The IPv6 subnet, with a prefix of at most 96 bits: each address ends with the IPv4 address.
     #[serde(default)]
     pub ipv6_subnet: Option<Ipv6Net>,
     /// Its gateway: the address of the bridge, the same on every node.
     pub gateway: Ipv4Addr,
-    /// Its further subnets, each as its gateway's address with the length of its prefix. All are on one wire.
+    /// Additional subnets, each as its gateway address with prefix length. All share one L2 segment.
     #[serde(default)]
     pub more_subnets: Vec<Ipv4Net>,
     /// VXLAN network identifier, 24 bits.
@@ -238,12 +237,12 @@ pub struct OverlayEndpoint {
     /// has none.
     #[serde(default)]
     pub draining: bool,
-    /// Names it is found by (task's container name, host name, aliases of an attached container).
+    /// The endpoint's DNS names (a task's container name, hostname, an attached container's aliases).
     #[serde(default)]
     pub names: Vec<String>,
 }
 
-/// What tells endpoints apart: their network and their address.
+/// An endpoint's unique key: its network and address.
 pub(crate) type EndpointKey = (NetworkId, Ipv4Addr);
 
 impl Keyed for OverlayEndpoint {
@@ -261,7 +260,7 @@ impl OverlayEndpoint {
         self.service.is_none() || self.serving || self.draining
     }
 
-    /// Checks that it fits on its network.
+    /// Validates the endpoint against its network.
     pub(crate) fn validate(&self, network: Option<&OverlayIntent>) -> Result<()> {
         let refuse = |reason| invalid_intent_error(&format!("endpoint {}", self.address), reason);
         match network.map(|network| network.subnet_containing(self.address)) {
@@ -275,7 +274,7 @@ impl OverlayEndpoint {
 /// A port published on every node through the routing mesh.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PublishedPort {
-    /// The one address of the nodes at which it is; `None`: all.
+    /// The host address on which the port is published; `None`: all.
     #[serde(default)]
     pub host_ip: Option<IpAddr>,
     /// Port on the nodes.
@@ -302,23 +301,23 @@ impl PublishedPort {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Balance {
-    /// One after the other.
+    /// Round robin.
     #[default]
     RoundRobin,
-    /// The one with the fewest. Where the kernel has no IPVS: one after the other.
+    /// The backend with the fewest connections. Falls back to round robin without IPVS.
     LeastConnections,
-    /// Always the same for one client address, as long as that serves, whichever node is asked.
+    /// Source hashing: a client address gets the same backend on every node, as long as that backend is serving.
     Source,
 }
 
-/// A service's presence on one overlay. A service on several overlays comes once for each.
+/// A service's desired state on one overlay. A service has one entry per overlay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceIntent {
     /// The service.
     pub id: ServiceId,
     /// Its name.
     pub name: String,
-    /// Its further names on this overlay.
+    /// The service's aliases on this overlay.
     #[serde(default)]
     pub aliases: Vec<String>,
     /// The overlay.
@@ -326,10 +325,10 @@ pub struct ServiceIntent {
     /// Its virtual address there; `None` with `--endpoint-mode dnsrr`.
     #[serde(default)]
     pub vip: Option<Ipv4Addr>,
-    /// How its connections are spread.
+    /// The load balancing method.
     #[serde(default)]
     pub balance: Balance,
-    /// How long a connection without traffic keeps its backend, in seconds; `None`: for as long as the kernel knows it.
+    /// How long an idle connection stays bound to its backend, in seconds; `None`: as long as the kernel tracks it.
     #[serde(default)]
     pub idle_seconds: Option<u32>,
     /// Ports published through the mesh: on the ingress network only.
@@ -337,7 +336,7 @@ pub struct ServiceIntent {
     pub ports: Vec<PublishedPort>,
 }
 
-/// What tells services' presences apart: their network and their id.
+/// A service entry's unique key: its network and service ID.
 pub(crate) type ServiceKey = (NetworkId, ServiceId);
 
 impl Keyed for ServiceIntent {
@@ -361,7 +360,7 @@ impl fmt::Debug for Seal {
 /// An encryption key with its sequence number in the rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NumberedEspKey {
-    /// Grows by one with each.
+    /// The sequence number, incremented for each new key.
     pub number: u32,
     /// The key.
     pub seal: Seal,
@@ -386,7 +385,7 @@ pub struct EncryptedPeer {
 #[deprecated(since = "0.2.0", note = "use `EncryptedPeer`")]
 pub type SealedPeer = EncryptedPeer;
 
-/// UDP port of VXLAN (RFC 7348, section 5), where a swarm has chosen no other.
+/// Default VXLAN UDP port (RFC 7348, section 5).
 pub(crate) const VXLAN_PORT: u16 = 4789;
 
 fn default_data_path_port() -> u16 {
@@ -416,10 +415,11 @@ pub struct NodeIntent {
     /// are processed.
     #[serde(default)]
     pub endpoints: Endpoints,
-    /// Services on these overlays; of them the same holds.
+    /// Services on these overlays; processed incrementally like `endpoints`.
     #[serde(default)]
     pub services: Services,
-    /// The other nodes on encrypted overlays. `None` while the keys are not known: those in the kernel stay. **On no disk.**
+    /// The other nodes on encrypted overlays. `None` while the keys are unknown: those in the kernel are kept. **Never
+    /// written to disk.**
     #[serde(skip)]
     pub sealed: Option<Vec<EncryptedPeer>>,
 }
@@ -620,8 +620,8 @@ fn invalid_intent_error<T>(subject: &str, reason: &str) -> Result<T> {
 /// half the service.
 pub(crate) const SLOTS: u32 = 1 << 16;
 
-/// Marks of services begin here.
+/// The first firewall mark assigned to services.
 pub(crate) const FIRST_MARK: u32 = 0x100;
 
-/// So many services have marks on a node; one on several networks counts for each.
+/// Maximum number of services with marks on a node; a service counts once per network.
 pub(crate) const SERVICES_MAX: usize = (u32::MAX / SLOTS - FIRST_MARK) as usize;

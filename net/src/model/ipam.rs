@@ -46,7 +46,7 @@ impl Pool {
     }
 }
 
-/// The pools local networks are taken from when no subnet is given: docker's.
+/// Docker's default address pools, used for local networks without an explicit subnet.
 pub(crate) fn default_pools() -> Vec<Pool> {
     let sixteens = (17..=31).map(|second| (Ipv4Addr::new(172, second, 0, 0), 16, 16));
     let twenties = std::iter::once((Ipv4Addr::new(192, 168, 0, 0), 16, 20));
@@ -85,7 +85,7 @@ pub(crate) fn lowest_free_address(
     lowest_unused_number(number(range.network())..=number(range.broadcast()), used, fits).and_then(address)
 }
 
-/// The lowest number of `range` that is not in `used`, which are in order, and that fits.
+/// The lowest acceptable number in `range` that is not in `used`, which must be sorted.
 pub(crate) fn lowest_unused_number(
     range: RangeInclusive<u128>,
     used: impl Iterator<Item = u128>,

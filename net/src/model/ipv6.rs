@@ -14,13 +14,13 @@ use crate::model::ipam;
 
 /// The prefix length of a site's unique local prefix (RFC 4193, section 3.1).
 const SITE_PREFIX_LEN: u8 = 48;
-/// One network of a site, in bits (RFC 4291, section 2.5.4).
+/// The prefix length of one subnet of a site (RFC 4291, section 2.5.4).
 const SUBNET_PREFIX_LEN: u8 = 64;
 
-/// The largest packet that each link has to take (RFC 8200, section 5), in octets: the kernel has no IPv6 on one that does not.
+/// The minimum IPv6 MTU in bytes (RFC 8200, section 5). The kernel disables IPv6 on links below it.
 pub(crate) const MIN_MTU: u32 = 1280;
 
-/// What links give themselves (RFC 4291, section 2.5.6).
+/// The link-local prefix (RFC 4291, section 2.5.6).
 pub(crate) const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 64);
 
 /// A network's IPv6 configuration: as requested, or fully resolved in a network definition.
@@ -82,12 +82,13 @@ impl Ipv6Pool {
     }
 }
 
-/// Whether `address` may be given to a host of `subnet`: the lowest means its routers (RFC 4291, section 2.6.1).
+/// Whether `address` may be assigned to a host in `subnet`. The lowest is the subnet-router anycast address (RFC 4291,
+/// section 2.6.1).
 pub(crate) fn is_host_address(subnet: &Ipv6Net, address: Ipv6Addr) -> bool {
     subnet.contains(&address) && address != subnet.network()
 }
 
-/// The address that a link gives itself (RFC 4291, appendix A).
+/// The EUI-64 link-local address for a MAC address (RFC 4291, appendix A).
 pub(crate) fn link_local_from_mac(mac: MacAddress) -> Ipv6Addr {
     let [a, b, c, d, e, f] = mac.0;
     Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f])
@@ -109,7 +110,7 @@ pub(crate) fn subnets_overlap(a: &Ipv6Net, b: &Ipv6Net) -> bool {
     a.contains(&b.network()) || b.contains(&a.network())
 }
 
-/// A unique local prefix that follows from 40 random bits, written in hexadecimal digits (RFC 4193).
+/// Derives a unique local prefix from 40 random bits given in hexadecimal (RFC 4193).
 fn unique_local_site_prefix(site: &str) -> Ipv6Net {
     let random = site.get(..10).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
     Ipv6Net::new_assert(Ipv6Addr::from_bits(0xfd << 120 | random << 80), SITE_PREFIX_LEN)

@@ -15,23 +15,23 @@ const PARENT_OPTION: &str = "parent";
 const MACVLAN_OPTION: &str = "macvlan_mode";
 const IPVLAN_OPTION: &str = "ipvlan_mode";
 
-/// How containers share a link of the host.
+/// The macvlan or ipvlan mode in which containers share a host link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Sharing {
-    /// Each has a MAC address; they reach each other.
+    /// Each container has its own MAC address, and containers reach each other directly.
     MacvlanBridge,
-    /// The same, by way of a switch that sends frames back where they came from.
+    /// As bridge mode, but containers reach each other through a switch that hairpins frames.
     MacvlanVepa,
-    /// The same, but they do not reach each other.
+    /// As bridge mode, but containers cannot reach each other.
     MacvlanPrivate,
     /// One container has the link for itself.
     MacvlanPassthru,
-    /// They have the link's MAC address, and answer for their own IP addresses.
+    /// Containers share the parent's MAC address and answer for their own IP addresses.
     IpvlanL2,
-    /// The host routes for them; nothing is broadcast.
+    /// The host routes for the containers; there is no broadcast.
     IpvlanL3,
-    /// The same, and the host's rules see it.
+    /// As L3 mode, but traffic also passes the host's netfilter rules.
     IpvlanL3s,
 }
 
@@ -52,21 +52,21 @@ impl Sharing {
     }
 }
 
-/// The link of the host that the containers of a network are on.
+/// The parent link of a macvlan or ipvlan network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Parent {
     /// Its name.
     pub link: String,
-    /// How they share it.
+    /// The macvlan or ipvlan mode.
     pub sharing: Sharing,
 }
 
-/// A VLAN (IEEE 802.1Q) of a link of the host, made for a network whose parent it is.
+/// A VLAN (IEEE 802.1Q) sub-interface of a host link, created as a network's parent.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Vlan {
     /// The link's name.
     pub link: String,
-    /// Its number on that link.
+    /// The VLAN ID.
     pub id: u16,
 }
 
@@ -80,7 +80,7 @@ impl Vlan {
 }
 
 impl Parent {
-    /// From docker's options of a network; `None` for a driver that needs no such link.
+    /// Parses Docker's network options; `None` for a driver that needs no parent link.
     ///
     /// # Errors
     /// Returns a message that describes the invalid option.

@@ -49,14 +49,14 @@ impl fmt::Display for NetnsId {
     }
 }
 
-/// Namespaces and what is in them.
+/// The state of a set of network namespaces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Plan {
     pub(crate) places: BTreeMap<NetnsId, NetnsState>,
 }
 
 impl Plan {
-    /// The content of a namespace, which comes into being if need be.
+    /// A namespace's state, created if missing.
     pub(crate) fn namespace_mut(&mut self, place: &NetnsId) -> &mut NetnsState {
         self.places.entry(place.clone()).or_default()
     }
@@ -78,7 +78,7 @@ impl Plan {
     }
 }
 
-/// Which Internet protocol.
+/// An IP address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(crate) enum Family {
     #[default]
@@ -89,7 +89,7 @@ pub(crate) enum Family {
 impl Family {
     pub(crate) const ALL: [Self; 2] = [Self::Ipv4, Self::Ipv6];
 
-    /// That of an address.
+    /// The family of an address.
     pub(crate) fn from_address(address: IpAddr) -> Self {
         if address.is_ipv4() { Self::Ipv4 } else { Self::Ipv6 }
     }
@@ -100,7 +100,7 @@ impl Family {
 pub(crate) enum Layer {
     /// Routed packets.
     Packets(Family),
-    /// What comes in at the ports of bridges.
+    /// Frames that arrive on bridge ports.
     Frames,
 }
 
@@ -133,12 +133,12 @@ pub(crate) struct NetnsState {
     /// Paths below /proc/sys, with slashes. Observed: only those that the plan asks for.
     pub(crate) sysctls: BTreeMap<String, String>,
     pub(crate) firewall: Option<Firewall>,
-    /// The same for IPv6.
+    /// The nftables table for IPv6.
     pub(crate) firewall_ipv6: Option<Firewall>,
-    /// The same for frames on bridges.
+    /// The nftables table for bridged frames.
     pub(crate) guard: Option<Firewall>,
     pub(crate) services: Services,
-    /// How the virtual services spread connections.
+    /// The balancing method of each virtual service.
     pub(crate) balances: BTreeMap<u32, Balance>,
     /// The IPsec state; `None` if not planned or not observed.
     pub(crate) sealing: Option<IpsecState>,
@@ -220,7 +220,7 @@ impl PartialEq for Firewall {
 
 impl Eq for Firewall {}
 
-/// A link. What is `None` does not matter.
+/// A link. `None` fields are unconstrained.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Link {
     pub(crate) kind: LinkKind,
@@ -251,13 +251,13 @@ pub(crate) struct PortMode {
     pub(crate) hairpin: bool,
 }
 
-/// What a link is; this cannot be changed once it is made.
+/// A link's type, which cannot change after creation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum LinkKind {
     /// Every namespace has one, so it is neither added nor removed.
     Loopback,
     Bridge,
-    /// One end of a pair. The pair is made by the end that is `outer`.
+    /// One end of a veth pair. The pair is created from the `outer` end.
     Veth {
         peer: Option<(NetnsId, String)>,
         outer: bool,
@@ -274,7 +274,7 @@ pub(crate) enum LinkKind {
         /// correct an encrypted one. ESP's integrity check is stronger anyway.
         sealed: bool,
     },
-    /// Seen, never planned.
+    /// Any other link type; observed only, never planned.
     Other,
 }
 
@@ -307,12 +307,12 @@ pub(crate) struct ReturnRoute {
 /// How much of a namespace is observed and reconciled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum NetnsScope {
-    /// All of it: what is not planned there goes.
+    /// The whole namespace: anything not in the plan is removed.
     Whole,
     /// These links and the addresses on them; and our table if `firewall`.
     Links { names: BTreeSet<String>, firewall: bool },
-    /// A container's: these links, default routes over them, our table. Of addresses only those
-    /// planned or listed: the container may have given itself more.
+    /// In a container's namespace: these links, their default routes and skep's table. Covers only planned or listed
+    /// addresses, since the container may have added its own.
     Sandbox { names: BTreeSet<String>, addresses: BTreeSet<(String, IpNet)> },
 }
 

@@ -10,7 +10,7 @@ use crate::model::ids::{MacAddress, NetworkId, SandboxId};
 
 /// The Linux bridge of the default network.
 pub(crate) const DEFAULT_BRIDGE: &str = "skep0";
-/// The network, and Linux bridge, through which containers of overlays reach the world.
+/// The network, and Linux bridge, that gives containers on overlays external connectivity.
 pub const GATEWAY_BRIDGE: &str = "skep_gwbridge";
 /// Another name users know [`GATEWAY_BRIDGE`] by.
 pub(crate) const GATEWAY_BRIDGE_ALIAS: &str = "docker_gwbridge";
@@ -21,7 +21,7 @@ pub fn canonical_network_name(name: &str) -> &str {
 
 /// Namespace of the routing mesh.
 pub(crate) const INGRESS_SANDBOX: &str = "ingress_sbox";
-/// What every outer end of a veth pair starts with.
+/// The name prefix of the outer end of every veth pair.
 pub(crate) const VETH_PREFIX: &str = "skv";
 /// What the name of an overlay's load-balancer namespace starts with.
 pub(crate) const BALANCER_PREFIX: &str = "lb_";
@@ -31,7 +31,7 @@ pub(crate) const OVERLAY_PREFIX: &str = "1-";
 pub(crate) const OVERLAY_BRIDGE: &str = "br0";
 /// VXLAN link inside an overlay's namespace.
 pub(crate) const OVERLAY_VXLAN: &str = "vxlan0";
-/// Where a container finds its DNS.
+/// The address of the embedded DNS server inside a container.
 pub(crate) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The nftables table of every namespace.
 pub(crate) const TABLE: &str = "skep";
@@ -56,7 +56,7 @@ pub(crate) fn bridge_link_name(id: &NetworkId) -> String {
     format!("br-{}", truncate_id(id.as_str(), 12))
 }
 
-/// The end outside of the container of the veth pair that joins a sandbox to a network.
+/// The name of the outer end of the veth pair that connects a sandbox to a network.
 pub(crate) fn outer_veth_name(sandbox: &str, network: &str) -> String {
     format!("{VETH_PREFIX}{:012x}", digest_parts(&[sandbox, network]) & 0xffff_ffff_ffff)
 }
@@ -124,7 +124,7 @@ pub(crate) const MTU: &str = "com.docker.network.driver.mtu";
 
 pub(crate) const LINK_NAME_MAX: usize = 15;
 
-/// Whether a link may have that name. With a % in it, the kernel would choose another.
+/// Whether this is a valid link name. The kernel would treat a name with `%` as a template.
 pub(crate) fn is_link_name(name: &str, longest: usize) -> bool {
     let is_fit = |octet: u8| octet.is_ascii_graphic() && !matches!(octet, b'/' | b':' | b'%');
     (1..=longest).contains(&name.len()) && name.bytes().all(is_fit) && !matches!(name, "." | "..")

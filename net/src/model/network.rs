@@ -9,16 +9,16 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-/// How a local network works.
+/// The driver of a local network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NetworkDriver {
     /// A Linux bridge with NAT.
     #[default]
     Bridge,
-    /// On a link of the host, each with a MAC address.
+    /// Containers attach to a host link, each with its own MAC address.
     Macvlan,
-    /// On a link of the host, with its MAC address.
+    /// Containers attach to a host link and share its MAC address.
     Ipvlan,
     /// The host's own network: no sandbox is made.
     Host,
@@ -27,7 +27,7 @@ pub enum NetworkDriver {
 }
 
 impl NetworkDriver {
-    /// As docker calls it.
+    /// Docker's name for the driver.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -61,7 +61,7 @@ pub struct NetworkDefinition {
     pub id: NetworkId,
     /// Its name.
     pub name: String,
-    /// How it works.
+    /// The network driver.
     pub driver: NetworkDriver,
     /// When it was made, in seconds since 1970.
     pub created_seconds: u64,
@@ -74,7 +74,7 @@ pub struct NetworkDefinition {
     /// Part of the subnet from which addresses are taken.
     #[serde(default)]
     pub ip_range: Option<Ipv4Net>,
-    /// Addresses of others in the subnet, by what they are called: no container is given them.
+    /// Auxiliary addresses by name, which are never assigned to containers.
     #[serde(default)]
     pub reserved: BTreeMap<String, Ipv4Addr>,
     /// Its IPv6 addresses, where it has any.
@@ -86,22 +86,22 @@ pub struct NetworkDefinition {
     /// Name of the Linux bridge.
     #[serde(default)]
     pub bridge: Option<String>,
-    /// The link that its containers are on, where there is no bridge.
+    /// The parent link, for networks without a bridge.
     #[serde(default)]
     pub parent: Option<Parent>,
-    /// What that link is, where it is there for such networks only.
+    /// The parent's VLAN, if that link exists only for such networks.
     #[serde(default)]
     pub vlan: Option<Vlan>,
-    /// No container joins it: others are made from it.
+    /// A config-only network: a template for others, which containers cannot join.
     #[serde(default)]
     pub config_only: bool,
-    /// The network whose settings it has.
+    /// The network that its configuration was taken from.
     #[serde(default)]
     pub config_from: Option<String>,
-    /// It is here for the swarm, whose network has the same id.
+    /// This is the local instance of a swarm network with the same ID.
     #[serde(default)]
     pub is_swarms: bool,
-    /// No way out, and none in.
+    /// Whether the network has no external connectivity, inbound or outbound.
     #[serde(default)]
     pub internal: bool,
     /// It was created as attachable; every local network is attachable anyway.
@@ -110,7 +110,7 @@ pub struct NetworkDefinition {
     /// Whether its containers reach each other.
     #[serde(default = "yes")]
     pub icc: bool,
-    /// Whether its containers appear as the host outside.
+    /// Whether outbound container traffic is masqueraded as the host's.
     #[serde(default = "yes")]
     pub masquerade: bool,
     /// Link MTU in octets; `None` for 1500.
@@ -134,7 +134,8 @@ impl NetworkDefinition {
         is_predefined(&self.name)
     }
 
-    /// Whether this is its name or its whole id; the beginning of an id may be the name of another.
+    /// Whether this is the network's name or full ID. An ID prefix does not match, since it may be another network's
+    /// name.
     #[must_use]
     pub fn matches_name_or_id(&self, name: &str) -> bool {
         self.name == names::canonical_network_name(name) || self.id.as_str() == name
@@ -157,7 +158,7 @@ impl NetworkDefinition {
         self.resolves_container_names()
     }
 
-    /// Whether its containers are behind this machine, on a bridge.
+    /// Whether its containers attach to a bridge on this host.
     pub(crate) fn is_bridged(&self) -> bool {
         self.driver == NetworkDriver::Bridge && (self.subnet.is_some() || self.ipv6_only)
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-/// One step.
+/// One operation on the kernel's network state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Op {
     AddNamespace {
@@ -60,14 +60,14 @@ pub(crate) enum Op {
         place: NetnsId,
         layer: Layer,
     },
-    /// Makes a link, down; a pair of veths by its outer end.
+    /// Creates a link in the down state; a veth pair is created from its outer end.
     AddLink {
         place: NetnsId,
         name: String,
         link: Link,
         inner_mac: Option<MacAddress>,
     },
-    /// Sets everything of a link that can be set, but for up.
+    /// Sets all of a link's mutable attributes except the up state.
     ChangeLink {
         place: NetnsId,
         name: String,
@@ -98,7 +98,7 @@ pub(crate) enum Op {
     SetFirewall {
         place: NetnsId,
         ruleset: Arc<Ruleset>,
-        /// What is there, if that is known: then only what differs is changed.
+        /// The current ruleset, if known; only the differences are then applied.
         before: Option<Arc<Ruleset>>,
     },
     /// Changes part of a table and leaves its other chains and elements alone.
@@ -112,7 +112,7 @@ pub(crate) enum Op {
     SetSealing {
         place: NetnsId,
         sealing: IpsecState,
-        /// What is there: only what differs is changed.
+        /// The current state; only the differences are applied.
         before: IpsecState,
     },
     SetBalance {
@@ -198,7 +198,7 @@ impl Op {
         }
     }
 
-    /// The link that is changed, or on which something is.
+    /// The link that the operation applies to.
     pub(crate) fn link(&self) -> Option<&str> {
         match self {
             Self::RemoveNeighbour { link, .. }

@@ -19,13 +19,13 @@ use crate::model::network::{NetworkDefinition, NetworkDriver};
 /// A node's underlay MTU and host routes, reported to the managers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Surroundings {
-    /// Octets of a packet on the link over which overlays come here; `None` where it is not this machine's.
+    /// The MTU of the link that carries overlay traffic, in bytes; `None` if that is not a link of this host.
     pub underlay_mtu: Option<u32>,
-    /// The networks that it reaches, but for the default route and its containers', in order.
+    /// The host's route destinations, sorted, excluding the default route and container networks.
     pub routes: Vec<Ipv4Net>,
 }
 
-/// A connected sandbox: what a container got.
+/// A connected sandbox: a container's actual network configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sandbox {
     /// The container's id.
@@ -38,7 +38,7 @@ pub struct Sandbox {
     pub endpoints: Vec<Endpoint>,
     /// Its published ports, with the host ports chosen.
     pub ports: Vec<BoundPort>,
-    /// Where its DNS is answered, if it is.
+    /// The ports of its embedded DNS server, if any.
     pub dns: Option<DnsPorts>,
 }
 
@@ -66,10 +66,10 @@ pub struct Endpoint {
     pub mac: MacAddress,
     /// Link MTU in octets.
     pub mtu: u32,
-    /// The link of this machine that it is on, where it is on no bridge.
+    /// The parent host link, if the endpoint is not on a bridge.
     #[serde(default)]
     pub parent: Option<Parent>,
-    /// Names it is found by.
+    /// The endpoint's DNS names.
     pub aliases: Vec<String>,
 }
 
@@ -85,7 +85,7 @@ pub struct Ipv6Leg {
 }
 
 impl Endpoint {
-    /// How its network works, where that is one of this machine.
+    /// The network's driver, for a local network.
     #[must_use]
     pub fn driver(&self) -> NetworkDriver {
         self.parent.as_ref().map_or(NetworkDriver::Bridge, |parent| parent.sharing.driver())
@@ -115,7 +115,7 @@ impl Endpoint {
         self.has_default_route()
     }
 
-    /// Whether it is on a bridge of the host, which leads to it.
+    /// Whether the endpoint is on a host bridge, and so reachable from the host.
     pub(crate) fn is_bridged(&self) -> bool {
         !self.overlay && self.parent.is_none()
     }
@@ -171,24 +171,24 @@ pub struct NodeReport {
     pub operations: usize,
     /// Netlink messages sent, including read-only queries.
     pub messages: usize,
-    /// Ports of the routing mesh that lead to a container of this node instead.
+    /// Routing mesh ports that are forwarded to a local container instead.
     pub displaced: Vec<DisplacedPort>,
-    /// What could not be made. All else was; applying again tries these again.
+    /// The parts that failed to apply. All others succeeded; the next apply retries these.
     pub failures: Vec<NodeFailure>,
     /// Why some services and endpoints were not set up on their overlays. All others were.
     pub left_out: Vec<(NetworkId, Error)>,
 }
 
-/// A part of the node's data plane that could not be made.
+/// A part of the node's data plane that could not be set up.
 #[derive(Debug)]
 pub struct NodeFailure {
     /// The overlay; `None` for what belongs to the host, or to a container.
     pub network: Option<NetworkId>,
-    /// Why.
+    /// The cause of the failure.
     pub error: Error,
 }
 
-/// A port of the routing mesh that a container had first.
+/// A routing mesh port that a container had already published.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DisplacedPort {
     /// The port on this node.
@@ -231,7 +231,7 @@ pub struct EndpointView {
     pub ipv6_address: Option<Ipv6Net>,
 }
 
-/// Something about this machine that stands in the way of traffic.
+/// A host problem that blocks traffic.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Finding {
@@ -239,15 +239,15 @@ pub struct Finding {
     pub problem: String,
     /// What to do about it.
     pub remedy: String,
-    /// It is no longer so.
+    /// Whether the problem has been repaired.
     pub repaired: bool,
-    /// The address of the node that does not answer, where that is what is wrong.
+    /// The address of the unresponsive node, if that is the problem.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub silent_node: Option<Ipv4Addr>,
 }
 
 impl Finding {
-    /// Something that is wrong, and what to do about it.
+    /// Creates a finding from a problem and its remedy.
     pub fn new(problem: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { problem: problem.into(), remedy: remedy.into(), ..Self::default() }
     }

@@ -52,7 +52,7 @@ pub(crate) enum Hook {
 /// A rule: matches, then statements.
 pub(crate) type Rule = Vec<Expression>;
 
-/// What an element of a map is looked up by, part by part.
+/// The type of one component of a map key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Key {
     Address,
@@ -66,7 +66,7 @@ pub(crate) enum Key {
     Mac,
 }
 
-/// What a map holds.
+/// The type of a map's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Data {
     /// Nothing: a set.
@@ -98,13 +98,13 @@ pub(crate) enum Value {
     Verdict(Verdict),
 }
 
-/// How a packet goes on.
+/// An nftables verdict.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Verdict {
     Accept,
     Drop,
     Goto(String),
-    /// There, and back where that ends without a verdict.
+    /// Jumps to a chain, and returns if it ends without a verdict.
     Jump(String),
 }
 
@@ -116,7 +116,7 @@ pub(crate) struct IdleTimeout {
 }
 
 impl IdleTimeout {
-    /// What the table's object for it is called.
+    /// The name of its `ct timeout` object.
     pub(crate) fn name(self) -> String {
         format!("idle-{}-{}", self.protocol, self.seconds)
     }
@@ -133,7 +133,7 @@ pub(crate) enum Expression {
     SetConnectionMark { word: u32 },
     /// Sets the conntrack zone, which separates connections with equal tuples. Must precede tracking.
     SetZone { word: u32 },
-    /// Sets how long the connection may be idle, if it is of that protocol; where it begins.
+    /// Sets the idle timeout of a new connection, if the protocol matches.
     SetTimeOut(IdleTimeout),
     /// Loads a conntrack key.
     Conntrack { key: u32, word: u32 },
@@ -141,41 +141,42 @@ pub(crate) enum Expression {
     DestinationType { word: u32 },
     /// Loads octets of the link's (0), network (1) or transport (2) header.
     Payload { base: u32, offset: u32, length: u32, word: u32 },
-    /// Ends the rule unless word 0 on equals (or differs from) this.
+    /// Ends the rule unless the data starting at register 0 equals (or differs from) this value.
     Compare { equal: bool, value: Vec<u8> },
-    /// Masks word 0 on.
+    /// Masks the data starting at register 0.
     Mask { mask: Vec<u8> },
     /// Loads a constant.
     Immediate { word: u32, value: Vec<u8> },
-    /// Counts up modulo, from an offset.
+    /// An incrementing counter modulo `modulus`, plus `offset`.
     NumberGenerator { modulus: u32, offset: u32 },
-    /// Replaces word 0 by the hash (Jenkins, the same on every machine) of so many words, modulo, and plus an offset.
+    /// Replaces register 0 with the Jenkins hash of `words` registers, modulo `modulus`, plus `offset`. The hash is the
+    /// same on every host.
     Hash { words: u32, modulus: u32, offset: u32 },
-    /// Ends the rule unless word 0 on is in the set.
+    /// Ends the rule unless the key starting at register 0 is in the set.
     InSet { set: String },
-    /// Ends the rule if it is.
+    /// Ends the rule if the key starting at register 0 is in the set.
     NotInSet { set: String },
-    /// Replaces word 0 on by the map's value, or ends the rule.
+    /// Replaces the key starting at register 0 with the map's value, or ends the rule.
     InMap { map: String },
     /// Takes the map's verdict, if there is one.
     VerdictMap { map: String },
-    /// Destination NAT to the address in word 0 on, and the port in [`dnat_port_register`] if `port`.
+    /// Destination NAT to the address starting at register 0, and to the port in [`dnat_port_register`] if `port`.
     Dnat { family: Family, port: bool },
-    /// Source NAT to the address in word 0 on.
+    /// Source NAT to the address starting at register 0.
     Snat { family: Family },
     /// Source NAT to the outgoing link's address.
     Masquerade,
     /// Ends the rule with a verdict.
     Verdict(Verdict),
-    /// Loads the map's value for word 0 on as the port that goes with an IPv6 address, or ends the rule.
+    /// Looks up the key starting at register 0 and loads the value as the port for an IPv6 address, or ends the rule.
     PortInMap { map: String },
-    /// Loads something about the packet's route.
+    /// Loads a property of the packet's route.
     Route { key: u32, word: u32 },
-    /// Writes word 0 over the port at this offset of TCP's or UDP's header, and mends the checksum.
+    /// Writes register 0 to the port at this offset in the TCP or UDP header, and updates the checksum.
     SetPort { offset: u32 },
 }
 
-/// `NFT_META_MARK` and its kin, linux/netfilter/nf_tables.h.
+/// `NFT_META_MARK` and related constants from linux/netfilter/nf_tables.h.
 const META_MARK: u32 = 3;
 const META_IIFNAME: u32 = 6;
 const META_OIFNAME: u32 = 7;
@@ -237,7 +238,7 @@ impl Map {
         Self { name: name.into(), key: key.to_vec(), data, elements: Vec::new() }
     }
 
-    /// Whether it belongs to a single rule: its name, ours alone, begins with two underscores.
+    /// Whether the map belongs to a single rule. Its skep-internal name then starts with two underscores.
     pub(crate) fn is_anonymous(&self) -> bool {
         self.name.starts_with("__")
     }
@@ -294,7 +295,7 @@ impl Ruleset {
         rules.flatten().filter_map(Expression::idle_timeout).collect()
     }
 
-    /// The same for a kernel that knows none.
+    /// The ruleset without idle timeouts, for kernels that do not support them.
     pub(crate) fn without_idle_timeouts(&self) -> Self {
         let mut other = self.clone();
         for chain in &mut other.chains {
@@ -303,8 +304,8 @@ impl Ruleset {
         other
     }
 
-    /// The same with two maps for each one of IPv6 addresses and ports. The kernels of RHEL 8 take no value of more than 16 octets
-    /// (`nft_add_set_elem` in net/netfilter/nf_tables_api.c).
+    /// The ruleset with each IPv6 address-and-port map split in two. RHEL 8 kernels reject values longer than 16 bytes
+    /// (`nft_add_set_elem` in `net/netfilter/nf_tables_api.c`).
     pub(crate) fn with_split_port_maps(mut self) -> Self {
         let long = self.maps.iter_mut().filter(|map| map.data == Data::Ipv6AddressAndPort);
         let ports: BTreeMap<String, Map> = long.map(|map| (map.name.clone(), map.split_off_port_map())).collect();
@@ -336,7 +337,7 @@ fn digest_term(of: &impl Hash) -> u64 {
 }
 
 impl Value {
-    /// As the kernel has it: octets, or a verdict's number and chain.
+    /// The kernel's encoding: raw bytes, or a verdict's code and chain.
     fn octets(&self) -> Vec<u8> {
         match self {
             Self::None => Vec::new(),
@@ -350,7 +351,7 @@ impl Value {
 }
 
 impl Verdict {
-    /// The kernel's number for it (`NF_DROP` and its kin), and the chain that it leads to.
+    /// The kernel's verdict code (`NF_DROP` etc.) and the target chain.
     pub(crate) fn code_and_chain(&self) -> (i32, &str) {
         match self {
             Self::Drop => (0, ""),
@@ -373,7 +374,7 @@ pub(crate) fn port_key(protocol: PortProtocol, port: u16) -> Vec<u8> {
     [pad_to_word(&[protocol.number()]), pad_to_word(&port.to_be_bytes())].concat()
 }
 
-/// How many words an address has.
+/// The number of 32-bit registers that an address occupies.
 pub(crate) fn address_word_count(family: Family) -> u32 {
     match family {
         Family::Ipv4 => 1,
@@ -428,7 +429,7 @@ pub(crate) fn load_connection_mark() -> Expression {
     Expression::Conntrack { key: CT_MARK, word: 0 }
 }
 
-/// Loads the name of the link that something came in by.
+/// Loads the input interface name.
 pub(crate) fn load_incoming_link() -> Expression {
     Expression::Meta { key: META_IIFNAME, word: 0 }
 }
@@ -448,7 +449,7 @@ pub(crate) fn match_outgoing_link_in_set(set: &str) -> Rule {
     vec![Expression::Meta { key: META_OIFNAME, word: 0 }, Expression::InSet { set: set.to_owned() }]
 }
 
-/// Whether an address, which is loaded into word 0 on, is of a network.
+/// Matches if the address loaded at register 0 is in a subnet.
 pub(crate) fn match_address_in_subnet(address: Expression, net: IpNet) -> Rule {
     let mut rule = vec![address];
     if net.prefix_len() < net.max_prefix_len() {
@@ -458,14 +459,14 @@ pub(crate) fn match_address_in_subnet(address: Expression, net: IpNet) -> Rule {
     rule
 }
 
-/// Whether a MAC address, which is loaded into word 0 on, is made of an address of a network ([`names::mac_of`]).
+/// Matches if the MAC address loaded at register 0 is derived from an address in a subnet ([`names::mac_of`]).
 pub(crate) fn match_mac_in_subnet(mac: Expression, net: Ipv4Net) -> Rule {
     let mask = [&[0xff, 0xff][..], &net.netmask().octets()].concat();
     let value = names::mac_of(net.network()).0.to_vec();
     vec![mac, Expression::Mask { mask }, Expression::Compare { equal: true, value }]
 }
 
-/// Whether an address, which is loaded into word 0 on, is the one that such a MAC address gives a link
+/// Matches if the address loaded at register 0 is the link-local address of a MAC address derived from the subnet
 /// ([`crate::model::ipv6::link_local_from_mac`]).
 pub(crate) fn match_link_local_in_subnet(address: Expression, net: Ipv4Net) -> Rule {
     let [a, b, c, d] = net.netmask().octets();
@@ -479,7 +480,7 @@ pub(crate) fn load_ipv4_from_source_mac(word: u32) -> Expression {
     Expression::Payload { base: LINK_HEADER, offset: SENDER_OFFSET, length: 4, word }
 }
 
-/// Loads the last two octets of it.
+/// Loads the last two bytes of the source MAC address.
 pub(crate) fn load_source_mac_suffix(word: u32) -> Expression {
     Expression::Payload { base: LINK_HEADER, offset: SENDER_OFFSET + 2, length: 2, word }
 }
@@ -496,12 +497,12 @@ pub(crate) fn match_destination_subnet(net: impl Into<IpNet>) -> Rule {
     match_address_in_subnet(load_destination(Family::from_address(net.network())), net)
 }
 
-/// Loads the source address into word 0 on.
+/// Loads the source address, starting at register 0.
 pub(crate) fn load_source(family: Family) -> Expression {
     load_address(family, SOURCE_OFFSET, IPV6_SOURCE_OFFSET)
 }
 
-/// Loads the destination address into word 0 on.
+/// Loads the destination address, starting at register 0.
 pub(crate) fn load_destination(family: Family) -> Expression {
     load_address(family, DESTINATION_OFFSET, IPV6_DESTINATION_OFFSET)
 }
@@ -546,11 +547,11 @@ pub(crate) fn match_destination_port(port: u16) -> Rule {
     vec![load_destination_port(0), Expression::Compare { equal: true, value: port.to_be_bytes().to_vec() }]
 }
 
-/// Where the ports are in the headers of TCP and UDP.
+/// Port offsets in the TCP and UDP headers.
 pub(crate) const SOURCE_PORT: u32 = 0;
 pub(crate) const DESTINATION_PORT: u32 = 2;
 
-/// `th sport FROM th sport set TO`, or the same with `dport`: in this packet alone.
+/// `th sport FROM th sport set TO`, or the same with `dport`. Stateless: only this packet is rewritten.
 pub(crate) fn replace_port(offset: u32, from: u16, to: u16) -> Rule {
     vec![
         Expression::Payload { base: TRANSPORT_HEADER, offset, length: 2, word: 0 },
@@ -604,7 +605,7 @@ pub(crate) fn match_established() -> Rule {
     match_conntrack_bits(CT_STATE, STATE_ESTABLISHED | STATE_RELATED)
 }
 
-/// `ct state invalid tcp flags & (fin | syn | rst) == 0`: a segment from the middle of a connection that fits into no window.
+/// `ct state invalid tcp flags & (fin | syn | rst) == 0`: an out-of-window segment in the middle of a connection.
 pub(crate) fn match_invalid_tcp_segment() -> Rule {
     let flags = Expression::Payload { base: TRANSPORT_HEADER, offset: 13, length: 1, word: 0 };
     let has_none =
@@ -628,7 +629,7 @@ pub(crate) fn snat(address: IpAddr) -> Rule {
     vec![Expression::Immediate { word: 0, value: octets(address) }, Expression::Snat { family }]
 }
 
-/// Where destination NAT finds its port: behind an address of IPv4, and behind any key by which one of IPv6 is looked up.
+/// The register that holds the DNAT port: after the address for IPv4, and after any lookup key for IPv6.
 pub(crate) fn dnat_port_register(family: Family) -> u32 {
     match family {
         Family::Ipv4 => address_word_count(family),
@@ -656,7 +657,7 @@ pub(crate) fn drop_packet() -> Rule {
     vec![Expression::Verdict(Verdict::Drop)]
 }
 
-/// The parts one after the other.
+/// Concatenates the parts into one rule.
 pub(crate) fn concat_rule<const N: usize>(parts: [Rule; N]) -> Rule {
     parts.concat()
 }
@@ -666,6 +667,6 @@ pub(crate) fn concat_rule<const N: usize>(parts: [Rule; N]) -> Rule {
 pub(crate) struct Fingerprint {
     pub(crate) digest: u64,
     pub(crate) rules: usize,
-    /// Of all elements of its named maps, in whatever order.
+    /// An order-independent digest of all elements of the named maps.
     pub(crate) elements: u64,
 }

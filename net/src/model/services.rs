@@ -13,30 +13,30 @@ use skep_common::keyed_map::KeyedSet;
 use crate::model::ids::NetworkId;
 use crate::model::intent::{PortNumber, ServiceIntent, ServiceKey};
 
-/// Each service once for each of its networks. A copy costs nothing, and what differs from it is found at once.
+/// One entry per service and network. Cheap to clone and to diff against a clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "KeyedSet<ServiceIntent>", into = "KeyedSet<ServiceIntent>")]
 pub struct Services {
     all: KeyedSet<ServiceIntent>,
     ports: OrdMap<PortNumber, usize>,
-    /// In lower case.
+    /// Service names and aliases per network, in lower case.
     names: OrdMap<(NetworkId, String), usize>,
 }
 
 impl Services {
-    /// Adds one, and returns what it was on that network before.
+    /// Inserts a service and returns its previous entry on that network.
     pub fn insert(&mut self, service: impl Into<Arc<ServiceIntent>>) -> Option<Arc<ServiceIntent>> {
         let service: Arc<ServiceIntent> = service.into();
         self.update_port_and_name_counts(&service, 1);
         self.all.insert(service).inspect(|old| self.update_port_and_name_counts(old, -1))
     }
 
-    /// Takes one off a network.
+    /// Removes a service from a network.
     pub fn remove(&mut self, key: &ServiceKey) -> Option<Arc<ServiceIntent>> {
         self.all.remove(key).inspect(|old| self.update_port_and_name_counts(old, -1))
     }
 
-    /// Takes out all that do not stay.
+    /// Keeps only the services that match the predicate.
     pub fn retain(&mut self, stays: impl FnMut(&ServiceIntent) -> bool) {
         self.edit_and_recount(|all| all.retain(stays));
     }
@@ -56,7 +56,7 @@ impl Services {
         self.ports.range((protocol, u16::MIN)..=(protocol, u16::MAX)).map(|(number, _)| number.1).collect()
     }
 
-    /// Whether one on a network has this name or alias.
+    /// Whether a service on the network has this name or alias.
     pub(crate) fn has_name(&self, network: &NetworkId, name: &str) -> bool {
         self.names.contains_key(&(network.clone(), name.to_ascii_lowercase()))
     }

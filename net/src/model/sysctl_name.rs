@@ -1,7 +1,7 @@
 //! Validates the name of a network sysctl, and converts it to a path.
 
-/// Path below /proc/sys of a setting in dotted form (`net.ipv4.ip_forward`): dots become slashes, and a slash stands
-/// for a dot inside an interface's name, as sysctl(8) has it. `None` for what is no setting of a network namespace.
+/// Converts a dotted sysctl name (`net.ipv4.ip_forward`) to its path below `/proc/sys`. As in sysctl(8), dots become
+/// slashes, and a slash stands for a dot in an interface name. `None` if it is not a network namespace sysctl.
 pub(crate) fn sysctl_name_to_path(name: &str) -> Option<String> {
     let known = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/');
     if !name.chars().all(known) {
@@ -19,7 +19,7 @@ pub(crate) fn sysctl_name_to_path(name: &str) -> Option<String> {
 
 use std::io;
 
-/// The components of a path, behind the first one.
+/// The components of a path after the first.
 pub(crate) fn validated_path_components(path: &str) -> io::Result<Vec<&str>> {
     let mut components = path.split('/');
     let below = components.next() == Some(ROOT);
@@ -31,5 +31,5 @@ pub(crate) fn validated_path_components(path: &str) -> io::Result<Vec<&str>> {
     }
 }
 
-/// What every path begins with.
+/// The first component of every network sysctl path.
 pub(crate) const ROOT: &str = "net";

@@ -71,7 +71,7 @@ impl Net {
     /// Whether this kernel can carry the encrypted overlay `name`.
     ///
     /// # Errors
-    /// Why it cannot.
+    /// Why encryption is unsupported.
     pub fn check_encryption_support(&self, name: &str) -> Result<()> {
         // Otherwise an agent would treat the probe's objects as leftovers.
         let _lock = self.paths.acquire_lock()?;

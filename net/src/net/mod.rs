@@ -62,7 +62,7 @@ const ORPHAN_RETRIES: &str = "net/ipv4/tcp_orphan_retries";
 
 /// How the rules that containers share are updated while one connects or disconnects.
 enum SharedRules {
-    /// Its [`ContainerRules`] is added, or taken out.
+    /// The container's [`ContainerRules`] are added or removed incrementally.
     Amended,
     /// They must be planned in full and compared with the kernel's. Holds the expected previous state.
     Known(Plan),
@@ -81,16 +81,16 @@ pub struct Net {
     pub(crate) cutter: Arc<ConntrackFlusher>,
     pub(crate) vigil: Arc<Mutex<ChangeTracker>>,
     records: Arc<Cache<SandboxRecord>>,
-    /// All of them, for as long as none is replaced.
+    /// All sandbox records, cached until one is replaced.
     all_records: Arc<Cache<Vec<Arc<SandboxRecord>>>>,
-    /// What their files are called.
+    /// The cached file names of the sandbox records.
     record_names: Arc<Cache<Vec<String>>>,
-    /// What lists show of them, for processes that need no more.
+    /// The cached sandboxes as shown in listings, for processes that do not need full records.
     listed: Arc<Cache<Vec<Arc<Sandbox>>>>,
 }
 
 impl Net {
-    /// Opens the networks below two roots, whose directories are made. Touches no kernel state.
+    /// Opens the network state under the two root directories, creating them if needed. Touches no kernel state.
     ///
     /// # Errors
     /// [`Error::File`] when a directory cannot be made.
@@ -118,7 +118,7 @@ impl Net {
         })
     }
 
-    /// Balances services in this way, whatever the kernel offers; `None` takes what is best there.
+    /// Forces a load balancer backend regardless of kernel support; `None` selects the best available.
     #[must_use]
     pub fn with_load_balancer(mut self, chosen: Option<Backend>) -> Self {
         self.chosen_balancer = chosen;
@@ -139,7 +139,7 @@ impl Net {
         &self.paths
     }
 
-    /// Everything that is known on disk.
+    /// Loads all state from disk.
     pub(crate) fn load_state(&self) -> Result<State> {
         Ok(State { node: self.load_node_record()?, ..self.load_state_without_node()? })
     }
@@ -149,7 +149,7 @@ impl Net {
         self.load_state_with_records(&self.sandbox_records()?)
     }
 
-    /// The same as if there were no other containers than these.
+    /// Loads the state with only these containers' records.
     fn load_state_with_records(&self, records: &[Arc<SandboxRecord>]) -> Result<State> {
         let state = State::new(&self.paths, self.networks.list()?, records);
         Ok(State { ports_elsewhere: self.uplink.is_some(), ..state })
@@ -182,7 +182,7 @@ impl Net {
     /// Tears down the rootless network namespace, once no container uses it.
     ///
     /// # Errors
-    /// Something of it could not be removed.
+    /// Part of the namespace could not be removed.
     pub fn tear_down_rootless_netns(&self) -> Result<()> {
         self.uplink.as_ref().map_or(Ok(()), Uplink::tear_down)
     }
@@ -201,7 +201,7 @@ impl Net {
     /// Connects a container to its networks, or applies a changed intent. Idempotent.
     ///
     /// # Errors
-    /// Any; what was done is undone first.
+    /// Any error; partial changes are rolled back first.
     pub fn connect(&self, intent: &SandboxIntent) -> Result<Sandbox> {
         let Some(uplink) = &self.uplink else { return outside_async_runtime(|| self.connect_in_current_netns(intent)) };
         let mut intent = intent.clone();
@@ -216,7 +216,7 @@ impl Net {
     /// for example, for a namespace owned by a user namespace.
     ///
     /// # Errors
-    /// `make` fails, or it cannot be kept.
+    /// `make` fails, or the namespace cannot be bind-mounted.
     pub fn provide_namespace(&self, id: &SandboxId, make: impl FnOnce() -> io::Result<OwnedFd>) -> Result<()> {
         let path = self.paths.namespace_file(&names::sandbox_netns_name(id));
         if netns::exists(&path) {
@@ -295,7 +295,7 @@ impl Net {
         }
     }
 
-    /// Takes back a change that failed half way: what was connected before stays so.
+    /// Rolls back a partially failed change. Previously connected endpoints stay connected.
     fn roll_back_connect(
         &self,
         mut state: State,
@@ -316,7 +316,7 @@ impl Net {
         self.apply_sandbox(&state, &previous, Some(record), &unknown, &mut linux)
     }
 
-    /// Takes a container's network away. Nothing there is fine.
+    /// Disconnects a container from its networks. Succeeds if it is not connected.
     ///
     /// # Errors
     /// When something could not be removed; the rest is removed all the same.
@@ -419,7 +419,7 @@ impl Net {
         self.list_sandboxes_missing_netns()
     }
 
-    /// Of the records that this process has read before, only those are read again that were replaced.
+    /// Loads the sandbox records. Cached ones are re-read only if they were replaced.
     fn sandbox_records(&self) -> Result<Arc<Vec<Arc<SandboxRecord>>>> {
         self.all_records.get(&self.paths.sandboxes_directory(), |_| self.read_sandbox_records())
     }
@@ -457,7 +457,7 @@ impl Net {
             .collect())
     }
 
-    /// Takes away the network of every container that is not `live`. Returns whose it took.
+    /// Disconnects every container that is not `live`, and returns those disconnected.
     ///
     /// # Errors
     /// When something could not be removed; the rest is removed all the same.
@@ -479,7 +479,7 @@ impl Net {
         self.disconnect_dead_sandboxes(live)
     }
 
-    /// Two ids may begin with the same twelve characters; their namespaces would be one.
+    /// Rejects a namespace name collision between two IDs with the same first twelve characters.
     fn check_namespace_is_free(&self, intent: &SandboxIntent) -> Result<()> {
         match self.find_namespace_collision(&intent.id)? {
             None => Ok(()),
@@ -535,7 +535,7 @@ impl Net {
         Ok(observed)
     }
 
-    /// Makes a sandbox as recorded.
+    /// Sets up a sandbox according to its record.
     fn apply_sandbox(
         &self,
         state: &State,
@@ -632,7 +632,7 @@ impl Net {
         Ok(remove_replaced(&self.paths.sandbox_file(&record.intent.id))?)
     }
 
-    /// The same for a sandbox of which there is nothing outside of its namespace.
+    /// Tears down a sandbox that has no state outside its namespace.
     fn tear_down_isolated_sandbox(&self, id: &SandboxId) -> Result<()> {
         netns::remove(&self.paths.namespace_file(&names::sandbox_netns_name(id)))?;
         Ok(remove_replaced(&self.paths.sandbox_file(id))?)
@@ -668,7 +668,7 @@ impl Net {
         }
     }
 
-    /// Whether a container may be among the names that this machine has on one of its networks.
+    /// Whether a container may have local DNS records on one of its networks.
     fn may_have_dns_records(&self, state: &State, record: &SandboxRecord) -> bool {
         record.sandbox.endpoints.iter().any(|leg| match leg.overlay {
             true => self.paths.local_dns_records_file(&leg.network).exists(),
@@ -676,7 +676,7 @@ impl Net {
         })
     }
 
-    /// Writes the names that this machine has on every network that one of these records is on.
+    /// Writes this host's DNS records for every network that one of these sandboxes is on.
     fn write_local_dns_records<'a>(
         &self,
         state: &State,
@@ -706,7 +706,7 @@ fn try_patch_shared_rules(linux: &mut Linux, ops: &[Op]) -> bool {
         .is_ok()
 }
 
-/// Whether the host was seen without our table.
+/// Whether skep's table is missing from the observed host state.
 fn is_host_firewall_missing(observed: &Plan) -> bool {
     observed.places.get(&NetnsId::Host).is_some_and(|host| host.firewall.is_none())
 }

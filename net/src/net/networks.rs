@@ -17,7 +17,7 @@ use crate::state::State;
 use crate::state::store::NetworkSpec;
 
 impl Net {
-    /// Makes a local network. One that is called `bridge` and has a subnet, IPv6 or options takes the place of the default bridge.
+    /// Creates a local network. One named `bridge` with a subnet, IPv6 or options replaces the default bridge.
     ///
     /// # Errors
     /// As [`crate::NetworkStore::create`]; [`Error::NetworkInUse`] for the default bridge.
@@ -35,7 +35,7 @@ impl Net {
         })
     }
 
-    /// Removes a local network, by name, id or prefix, with its Linux bridge. Returns what it was.
+    /// Removes a local network, by name, ID or prefix, with its Linux bridge. Returns its definition.
     ///
     /// # Errors
     /// [`Error::NetworkPredefined`], [`Error::NetworkInUse`], [`Error::NetworkNotFound`].
@@ -92,7 +92,7 @@ impl Net {
         Ok(())
     }
 
-    /// Removes from the host what a local network had there.
+    /// Removes a local network's link from the host.
     pub(crate) fn remove_host_link(&self, state: &State, link: &str) -> Result<()> {
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
         plan::add_link_to_scope(&mut scope, &NetnsId::Host, link);

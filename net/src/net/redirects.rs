@@ -86,7 +86,8 @@ impl Net {
         load(&self.paths.sandbox_file(id))?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })
     }
 
-    /// Sets the rules in a container's namespace by its `record`; only what differs, if they are as it was `before`.
+    /// Applies the rules for `record` in the container's namespace. If the current rules match `before`, applies only
+    /// the differences.
     fn set_sandbox_rules(&self, before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) -> Result<()> {
         // Other containers have no part in them.
         let state = State { node: self.load_node_record()?, ..State::default() };
@@ -101,7 +102,8 @@ impl Net {
     }
 }
 
-/// Whether the kernel has refused to rewrite ports: in a user namespace (EPERM), or at all. Any other failure stays one.
+/// Whether the kernel rejects port rewriting, in a user namespace (`EPERM`) or altogether. Any other failure remains an
+/// error.
 fn dns_redirect_needs_nat(id: &SandboxId, tried: Result<()>) -> Result<bool> {
     match tried {
         Err(Error::Firewall { source, .. }) if matches!(errno(&source), Some(EPERM | EOPNOTSUPP | EINVAL)) => {

@@ -8,9 +8,9 @@ use std::collections::HashSet;
 use crate::model::ids::{NetworkId, ServiceId};
 use crate::model::intent::NodeIntent;
 
-/// So many new services are made at a time.
+/// Number of new services created per batch.
 const BATCH_SIZE: usize = 250;
-/// So many services take as long as one network, with its namespaces and links.
+/// The cost of setting up one network with its namespaces and links, measured in services.
 const NETWORK_COST: usize = 25;
 
 /// A network, or a service on it.

@@ -41,7 +41,7 @@ pub(super) fn ops_change_packet_rules(ops: &[Op], place: &NetnsId) -> bool {
 #[derive(Debug)]
 pub(super) struct StaleConnections {
     state: State,
-    /// All backends that have gone or get nothing new since the last time, if that is known.
+    /// All backends that were removed or started draining since the last time, if known.
     lost: Option<Vec<OverlayEndpoint>>,
     changed: BTreeSet<NetnsId>,
     /// The namespaces in which UDP flows may be misrouted, see [`udp_conntrack`].
@@ -65,7 +65,7 @@ impl StaleConnections {
         Self { misleading, ..self }
     }
 
-    /// The same in all that are changed, as it is not known how.
+    /// Also covers the UDP flows in all changed namespaces, for when the exact change is unknown.
     pub(super) fn with_all_udp_flows(self) -> Self {
         Self { misleading: self.changed.clone(), ..self }
     }
@@ -220,8 +220,8 @@ fn is_endpoint_reachable(intent: &NodeIntent, endpoint: &OverlayEndpoint) -> boo
     intent.endpoint(&endpoint.network, endpoint.address).is_some_and(OverlayEndpoint::is_reachable)
 }
 
-/// Whether a backend that is lost may have connections that must not go on. Of one that is still there, those are the ones over UDP,
-/// and the mesh takes that at published ports only.
+/// Whether a removed or draining backend may have connections that must be deleted. For a draining one these are its
+/// UDP flows, which the mesh accepts only on published ports.
 fn may_have_stale_connections(intent: &NodeIntent, network: &OverlayIntent, lost: &OverlayEndpoint) -> bool {
     let service = lost.service.as_ref().and_then(|id| intent.service(&network.id, id));
     let has_udp = service.is_none_or(|service| service.ports.iter().any(|port| port.protocol == PortProtocol::Udp));

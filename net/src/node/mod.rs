@@ -57,7 +57,7 @@ const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// What was applied last, and when the last full scan ran.
 #[derive(Debug)]
 pub(crate) struct AppliedNodeState {
-    /// What it was planned from.
+    /// The state that the plan was computed from.
     state: State,
     record: Arc<NodeRecord>,
     /// The requested intent, if parts of it were left out of the record.
@@ -77,7 +77,7 @@ impl AppliedNodeState {
 /// The cached kernel state.
 #[derive(Debug, Default)]
 pub(crate) struct KernelCache {
-    /// `None` after an excerpt was applied; it is then planned again on demand.
+    /// `None` after a partial plan was applied; it is then recomputed on demand.
     plan: Option<Plan>,
     /// The digests of the tables in the node's own namespaces. The host's are also changed by other processes.
     digests: BTreeMap<(NetnsId, Layer), u64>,
@@ -127,7 +127,8 @@ impl Net {
     /// state.
     ///
     /// # Errors
-    /// What concerns all networks: the state or the kernel cannot be read. Applying again continues where this ended.
+    /// Only failures that affect all networks: the state or the kernel cannot be read. Applying again resumes where
+    /// this stopped.
     pub fn apply_node(&self, intent: &NodeIntent) -> Result<NodeReport> {
         outside_async_runtime(|| self.apply_node_in_batches(intent))
     }
@@ -532,7 +533,7 @@ impl Net {
         Ok(())
     }
 
-    /// Everything that belongs to the node as it should be, and where to look for it.
+    /// The node's full desired state, and the scope to observe.
     fn desired_plan(&self, state: &State, linux: &mut Linux) -> Result<(Plan, Scope)> {
         let (mut desired, mut scope) = (Plan::default(), Scope::new());
         scope.extend(self.list_node_namespaces()?.into_iter().map(|name| (NetnsId::Named(name), NetnsScope::Whole)));
@@ -546,7 +547,7 @@ impl Net {
         Ok((desired, scope))
     }
 
-    /// Removes what a reboot leaves of a run root that is on a disk.
+    /// Removes the stale namespace files that a reboot leaves when the run root is on disk.
     fn remove_dead_namespaces(&self, linux: &Linux) -> Result<()> {
         for name in self.list_node_namespaces()? {
             if !linux.namespace_exists(&NetnsId::Named(name.clone())) {
@@ -565,7 +566,7 @@ impl Net {
     }
 }
 
-/// Carries out the operations of an excerpt.
+/// Executes the operations of a partial plan.
 fn apply_partial_ops(
     known: &mut KernelCache,
     mut ops: Vec<Op>,

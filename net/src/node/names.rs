@@ -21,7 +21,7 @@ impl OverlayDnsFiles {
     /// Writes the records of every overlay whose members differ from `before`; of all, if that is `None`.
     ///
     /// # Errors
-    /// A file cannot be written, or one of a network that is gone not be removed.
+    /// A file cannot be written, or a removed network's file cannot be deleted.
     pub(super) fn write_record_files(
         &mut self,
         paths: &NetPaths,
@@ -56,10 +56,10 @@ impl OverlayDnsFiles {
         Ok(())
     }
 
-    /// Writes those that differ in an excerpt of `whole`.
+    /// Writes the records that changed in a partial plan of `whole`.
     ///
     /// # Errors
-    /// A file cannot be written: all have to be the next time.
+    /// A file cannot be written; all files must then be rewritten next time.
     pub(super) fn write_changed_records(
         &mut self,
         paths: &NetPaths,

@@ -96,7 +96,7 @@ impl PartialPlan {
         plan
     }
 
-    /// The backends that may have connections and are gone, or get nothing new.
+    /// The removed or draining backends that may have connections.
     pub(crate) fn lost_endpoints(&self) -> Vec<OverlayEndpoint> {
         let both = self.before.node.iter().zip(&self.after.node);
         let lost = both.flat_map(|(before, after)| before.intent.endpoints_that_stop_serving(&after.intent));
@@ -132,8 +132,8 @@ fn changed_container_endpoints<'a>(
     legs.filter_map(|leg| intent.endpoint(&leg.network, leg.address.addr()))
 }
 
-/// The unchanged endpoints that belong in the excerpt: the other tasks of these services, and one remaining endpoint of
-/// each affected remote node, because a node's frames are accepted as long as it has any.
+/// The unchanged endpoints that belong in the partial plan: the other tasks of these services, and one remaining
+/// endpoint of each affected remote node, because a node's frames are accepted as long as it has any.
 fn unchanged_context_endpoints<'a>(
     intent: &NodeIntent,
     services: &BTreeSet<ServiceKey>,

@@ -25,10 +25,10 @@ const DEFAULT_UNDERLAY_MTU: u32 = 1500;
 /// A service with its mark.
 type MarkedService = (Arc<ServiceIntent>, u32);
 
-/// The record's file, whose endpoints and services are amended.
+/// The record's file; changes to endpoints and services are written as deltas.
 pub(super) type RecordFile = DeltaWriter<EndpointKey, Arc<OverlayEndpoint>, ServiceKey, MarkedService>;
 
-/// What has changed of them.
+/// Changes to the record's endpoints and services.
 pub(super) type RecordChanges = Changes<EndpointKey, Arc<OverlayEndpoint>, ServiceKey, MarkedService>;
 
 impl Net {
@@ -62,7 +62,7 @@ impl Net {
         self.chosen_balancer.or(in_use).unwrap_or_else(best)
     }
 
-    /// The record for an intent: what was chosen `before` stays.
+    /// Builds the record for an intent, keeping the choices made in `before`.
     pub(super) fn build_node_record(
         &self,
         state: &State,
@@ -98,7 +98,7 @@ impl Net {
     }
 }
 
-/// From which address the machine sends to the nodes on encrypted overlays. Connecting a datagram socket sends nothing.
+/// The host's source address towards the nodes on encrypted overlays. Connecting a datagram socket sends nothing.
 fn find_ipsec_source_address(intent: &NodeIntent) -> Option<Ipv4Addr> {
     let peer = intent.sealed.as_ref()?.first()?;
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
@@ -109,7 +109,7 @@ fn find_ipsec_source_address(intent: &NodeIntent) -> Option<Ipv4Addr> {
     }
 }
 
-/// Takes in what has changed since the record was written.
+/// Applies the changes made since the record was written.
 fn apply_record_delta(record: &mut NodeRecord, changes: RecordChanges) {
     let NodeRecord { intent, marks, .. } = record;
     for (key, endpoint) in changes.entries {

@@ -19,7 +19,7 @@ use crate::state::{NodeRecord, SandboxRecord, State};
 
 #[derive(Serialize, Deserialize)]
 struct NodeSummary {
-    /// The record's file and its amendments.
+    /// Stamps of the record's file and its delta file.
     of: [Option<FileStamp>; 2],
     frame: Arc<NodeRecord>,
     /// The ingress network addresses of local containers that get no clients.
@@ -42,7 +42,7 @@ impl Net {
         self.read_node_summary().map_or_else(|| self.load_node_record(), |brief| Ok(Some(brief.frame)))
     }
 
-    /// The record without them, if this container is known to serve none of the mesh's clients.
+    /// The record without endpoints and services, if this container is known to serve no mesh clients.
     pub(crate) fn node_summary_if_not_serving(&self, record: &SandboxRecord) -> Option<Arc<NodeRecord>> {
         let tells = |brief: &NodeSummary| {
             brief.frame.ingress_endpoint(record).is_none_or(|leg| brief.passed_over.contains(&leg.address.addr()))

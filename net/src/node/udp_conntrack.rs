@@ -15,7 +15,7 @@ use crate::plan;
 use crate::reconcile::linux::Linux;
 use crate::state::{NodeRecord, State};
 
-/// A port, the one address of the machine at which it is, and whether its senders appear as the balancer.
+/// A published port, the host address it is bound to (if any), and whether its clients are masqueraded.
 type UdpPort = (u16, Option<IpAddr>, bool);
 
 /// The ports that a service publishes over UDP.
@@ -24,7 +24,7 @@ fn published_udp_ports(service: &ServiceIntent) -> impl Iterator<Item = UdpPort>
     over_udp.map(|port| (port.published, port.host_ip, port.masquerade))
 }
 
-/// Whether an intent has a task for a service's senders.
+/// Whether the intent has a serving task for a service.
 fn has_serving_task(intent: &NodeIntent, service: &ServiceIntent) -> bool {
     intent.service(&service.network, &service.id).is_some()
         && intent.endpoints.for_service(&service.network, Some(&service.id)).any(|task| task.serving)

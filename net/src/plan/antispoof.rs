@@ -32,13 +32,13 @@ const ALLOWED_IPV6_SOURCES_SET: &str = "own-ipv6";
 const SENDERS: &str = "senders";
 /// The chain of each port's network.
 const NETWORKS: &str = "networks";
-/// The ports on networks with IPv6 whose containers are kept apart by rules.
+/// The bridge ports on IPv6 networks whose containers are isolated from each other by rules.
 const ISOLATED_PORTS_SET: &str = "apart";
 /// Sets of the addresses assigned on any of the networks.
 const MACS: &str = "macs";
 const ADDRESSES: &str = "addresses";
 const ADDRESSES_IPV6: &str = "addresses-ipv6";
-/// An overlay's chain.
+/// An overlay's chain for frames that match no allowed source.
 const UNMATCHED_SOURCES_CHAIN: &str = "others";
 /// Runs before NAT and before the bridge's MAC learning.
 const ANTISPOOF_PRIORITY: i32 = -300;
@@ -67,7 +67,7 @@ struct BridgeMember {
 }
 
 impl BridgeMember {
-    /// With the IPv6 address that a link gives itself.
+    /// Includes the link's automatic IPv6 link-local address.
     fn new(port: Option<String>, mac: MacAddress, addresses: impl Iterator<Item = IpAddr>) -> Self {
         let mut addresses: Vec<IpAddr> = addresses.collect();
         if addresses.iter().any(IpAddr::is_ipv6) {
@@ -167,15 +167,16 @@ fn mesh_bridge_member(state: &State, network: &NetworkDefinition) -> Option<Brid
     ))
 }
 
-/// Where the rules for routed packets keep containers apart, and not the bridge, this drops what those would not see. A bridge on
-/// which the host has no address may lead to its owner's network.
+/// If IP rules isolate containers instead of the bridge, drops the frames that bypass those rules. A bridge without a
+/// host address is exempt: it may connect to the user's own network.
 fn drop_icc_bypass(state: &State, network: &NetworkDefinition) -> Option<Rule> {
     let is_needed = !network.icc && state.kernel.ipv4.filters_bridged && network.host_has_gateway_address(Family::Ipv4);
     is_needed
         .then(|| concat_rule([source_match::match_other_ethertypes(network.ipv6.is_some()), ruleset::drop_packet()]))
 }
 
-/// Drops what is from an address of the network that another has. Those of other networks may be routed.
+/// Drops frames whose source address belongs to another member of the network. Addresses of other networks may be
+/// routed.
 fn drop_spoofed_on_bridge(network: &NetworkDefinition) -> Vec<Rule> {
     let ipv6 = network.ipv6.as_ref().and_then(|pool| pool.subnet).map(IpNet::from);
     drop_spoofed_frames(|claim| {
@@ -195,7 +196,7 @@ fn drop_spoofed_on_bridge(network: &NetworkDefinition) -> Vec<Rule> {
     })
 }
 
-/// An overlay's rules, which are there with the network.
+/// An overlay's anti-spoofing rules, which exist as long as the network does.
 fn overlay_antispoof_table(state: &State, network: &OverlayIntent) -> Firewall {
     let ipv6_subnet = state.usable_ipv6_subnet(network);
     let others = drop_spoofed_frames(|claim| {
@@ -258,7 +259,7 @@ fn allowed_source_sets(residents: &[BridgeMember]) -> Vec<Map> {
     ]
 }
 
-/// A set without anything twice: two containers may have been given one MAC address.
+/// Builds a set without duplicates: two containers may have been given the same MAC address.
 pub(super) fn build_deduplicated_set(name: &str, key: &[Key], elements: impl Iterator<Item = Vec<u8>>) -> Map {
     let elements: BTreeSet<Vec<u8>> = elements.collect();
     Map { elements: elements.into_iter().map(|key| (key, Value::None)).collect(), ..Map::new(name, key, Data::None) }

@@ -64,7 +64,7 @@ impl AddressMapping {
 /// The load balancing configuration of one namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BalancerConfig {
-    /// Those of the network.
+    /// The network's subnets.
     pub(crate) subnets: Vec<Ipv4Net>,
     /// The SNAT source address.
     pub(crate) own: Ipv4Addr,
@@ -83,7 +83,7 @@ pub(crate) struct VirtualService {
     pub(crate) mark: u32,
     pub(crate) vip: Option<Ipv4Addr>,
     pub(crate) balance: Balance,
-    /// How long a connection without traffic keeps its backend; `None`: as long as the kernel has it.
+    /// How long an idle connection keeps its backend; `None` uses the kernel's timeout.
     pub(crate) idle_seconds: Option<u32>,
     pub(crate) ports: BTreeSet<(PortProtocol, u16)>,
     /// The ports on which all clients are SNATed.
@@ -92,9 +92,9 @@ pub(crate) struct VirtualService {
     pub(crate) backends: BTreeMap<Ipv4Addr, u32>,
 }
 
-/// A way to balance.
+/// A load balancing implementation.
 pub(crate) trait LoadBalancer {
-    /// Adds to a namespace what makes it balance.
+    /// Adds the load balancing configuration to a namespace.
     fn arrange(&self, balancing: &BalancerConfig, space: &mut NetnsState);
 }
 
@@ -113,9 +113,9 @@ const CHOOSE_BACKEND_CHAIN: &str = "choose";
 /// The names of the nftables maps that look up a service.
 #[derive(Clone, Copy)]
 struct ServiceMapNames {
-    /// From virtual addresses.
+    /// The map keyed by virtual address.
     addresses: &'static str,
-    /// From published ports.
+    /// The map keyed by published port.
     ports: &'static str,
 }
 
@@ -351,7 +351,7 @@ fn service_lookup_rules(
 pub(crate) mod tests {
     use super::*;
 
-    /// The rules of a balancer with so many services, each with its backends.
+    /// The rules of a balancer with the given number of services, each with its backends.
     pub(crate) fn balancer(services: u32, backends: impl Fn(u32) -> Vec<Ipv4Addr>) -> Ruleset {
         let services = (0..services).map(|number| VirtualService {
             mark: 0x100 + number,

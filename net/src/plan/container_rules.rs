@@ -20,8 +20,8 @@ pub(crate) struct ContainerRules {
 }
 
 impl ContainerRules {
-    /// `None` where more depends on it. Of the `state`, no container counts; of the `others`, only as many are looked at as it
-    /// takes to find one on each of its bridges.
+    /// `None` if more than these rules depends on the container. Ignores the containers in `state`, and reads `others`
+    /// only until one is found on each of the container's bridges.
     pub(crate) fn for_container(
         state: &State,
         record: &Arc<SandboxRecord>,
@@ -67,7 +67,7 @@ fn serves_mesh_clients(state: &State, record: &SandboxRecord) -> bool {
         .is_some_and(|node| node.ingress_endpoint(record).is_some_and(|leg| node.is_endpoint_serving(leg)))
 }
 
-/// Those of the bridges that a container is on.
+/// The anti-spoofing rules of the bridges that a container is on.
 fn antispoof_plan(state: &State, record: &SandboxRecord) -> Plan {
     let mut plan = Plan::default();
     for leg in &record.sandbox.endpoints {

@@ -54,7 +54,8 @@ pub(crate) fn authoritative_subnets(network: &NetworkDefinition) -> Vec<IpNet> {
     own.filter(|_| network.parent.is_none()).collect()
 }
 
-/// Services and tasks of an overlay. The mesh's network has no names: it is not for talking.
+/// DNS records of an overlay's services and tasks. The ingress network has none: it is not for traffic between
+/// containers.
 pub(crate) fn overlay_records(
     residents: &EndpointIndex<'_>,
     network: &OverlayIntent,

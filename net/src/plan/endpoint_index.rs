@@ -15,12 +15,12 @@ pub(crate) struct EndpointIndex<'a> {
 }
 
 impl<'a> EndpointIndex<'a> {
-    /// Those of an intent.
+    /// Indexes an intent.
     pub(crate) fn new(intent: &'a NodeIntent) -> Self {
         Self::from_members(intent.endpoints.iter().map(Arc::as_ref), intent.services.iter().map(Arc::as_ref))
     }
 
-    /// Of the services on a network, those that have a task on this node.
+    /// Indexes only the services on a network that have a task on this node.
     pub(crate) fn for_services_with_local_tasks(intent: &'a NodeIntent, network: &NetworkId) -> Self {
         let here =
             intent.endpoints.on_network(network).filter(|endpoint| endpoint.node_address == intent.data_path_address);

@@ -25,13 +25,13 @@ use crate::state::{SandboxRecord, State};
 
 /// The set of this machine's bridges.
 pub(super) const BRIDGES: &str = "bridges";
-/// The chain that sees what comes in before anything is translated.
+/// The chain that sees incoming packets before NAT.
 pub(crate) const GUARD: &str = "guard";
 /// Published on every address: protocol and port.
 const PORTS: &str = "ports";
 /// Published on one address.
 const ADDRESS_PORTS: &str = "address-ports";
-/// The keys of these two: older kernels take no map for a set.
+/// The keys of the two port maps: older kernels cannot use a map as a set.
 const PUBLISHED: &str = "published";
 const ADDRESS_PUBLISHED: &str = "address-published";
 /// Published, and reached at the containers' own addresses.
@@ -39,7 +39,7 @@ const DIRECT_ACCESS_PORTS_SET: &str = "open";
 /// The address of systemd-resolved's stub resolver (systemd-resolved.service(8)).
 const STUB_RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
 
-/// The host's table; none when nothing is on any local network, and there is no overlay here.
+/// The host's table; none if no local network is in use and this node has no overlay.
 pub(crate) fn host_firewall(state: &State) -> Option<Firewall> {
     let networks: Vec<&NetworkDefinition> = state.bridge_networks_in_use().collect();
     let mut ruleset =
@@ -77,14 +77,14 @@ fn encryption_chains(state: &State, intent: &NodeIntent) -> Vec<Chain> {
     chains
 }
 
-/// The host's table for IPv6; none when nothing is on any local network that has it.
+/// The host's IPv6 table; none if no local IPv6 network is in use.
 pub(crate) fn host_firewall_ipv6(state: &State) -> Option<Firewall> {
     let networks: Vec<&NetworkDefinition> =
         state.bridge_networks_in_use().filter(|network| network.ipv6.is_some()).collect();
     (!networks.is_empty()).then(|| Firewall::new(bridge_ruleset(state, &networks, Family::Ipv6).with_split_port_maps()))
 }
 
-/// Ports in and addresses out, for networks of this machine.
+/// Inbound port DNAT and outbound SNAT for local networks.
 fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family) -> Ruleset {
     let mut maps = vec![Map::new(BRIDGES, &[Key::Link], Data::None)];
     for network in networks {
@@ -230,7 +230,7 @@ fn loopback_subnet(family: Family) -> IpNet {
     }
 }
 
-/// The containers' own ports: on every address, and on one.
+/// The maps of containers' published ports: those bound to all addresses, and those bound to one.
 fn published_port_maps(state: &State, family: Family) -> [Map; 2] {
     let (address, data) = match family {
         Family::Ipv4 => (Key::Address, Data::AddressAndPort),
@@ -284,7 +284,7 @@ fn direct_access_ports(state: &State, networks: &[&NetworkDefinition], family: F
         .then(|| antispoof::build_deduplicated_set(DIRECT_ACCESS_PORTS_SET, &[address, Key::Protocol, Key::Port], keys))
 }
 
-/// Ports of the routing mesh, which is entered at `mesh`, where no container has them.
+/// Adds the routing mesh ports that no container has published, forwarding them to `mesh`.
 fn add_mesh_ports(state: &State, mesh: IpAddr, any: &mut Map, one: &mut Map) {
     let mut taken: BTreeSet<Vec<u8>> = any.elements.iter().chain(&one.elements).map(|(key, _)| key.clone()).collect();
     let services = state.node.iter().flat_map(|node| node.intent.services.iter());
@@ -331,7 +331,7 @@ pub(crate) fn displaced_mesh_ports(state: &State) -> Vec<DisplacedPort> {
     displaced
 }
 
-/// Source addresses of what leaves, and of what comes back in over a published port.
+/// SNAT rules for outbound traffic and for hairpin traffic through a published port.
 fn snat_rules(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
     let subnet = match family {
         Family::Ipv4 => network.subnet.map(IpNet::from),

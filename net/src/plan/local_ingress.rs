@@ -19,20 +19,20 @@ use crate::model::ruleset::{Value, Verdict};
 use crate::ports;
 use crate::state::{NodeRecord, SandboxRecord, State};
 
-/// Leads to the chains of ports that have tasks here. Shims of earlier releases write a table in which these ports are in no other
-/// map, and call it `near`: a change by element has to fail there.
+/// Maps ports with local tasks to their chains. Shims of earlier releases call it `near` and write a table in which
+/// these ports are in no other map: a per-element update must fail on such a table.
 pub(super) const LOCAL_PORTS_MAP: &str = "near-ports";
 
 /// A service with tasks here.
 pub(super) struct LocalService<'a> {
     pub(super) service: &'a ServiceIntent,
-    /// Those that serve, by their addresses on the mesh's network.
+    /// The serving tasks, by ingress network address.
     pub(super) tasks: BTreeMap<Ipv4Addr, &'a SandboxRecord>,
-    /// How many serve on other nodes.
+    /// The number of serving tasks on other nodes.
     pub(super) elsewhere: usize,
 }
 
-/// The services whose clients need no balancer here, with addresses of this family.
+/// The services whose clients can bypass this node's balancer, for this address family.
 pub(super) fn services_with_local_tasks<'a>(
     state: &'a State,
     residents: &EndpointIndex<'a>,
@@ -50,7 +50,7 @@ pub(super) fn services_with_local_tasks<'a>(
     services.filter_map(|service| collect_local_service_tasks(node, residents, service, &here, family)).collect()
 }
 
-/// The tasks that the balancer leaves to the host, by their addresses on the mesh's network.
+/// The tasks that the host forwards to directly and the balancer skips, by ingress network address.
 pub(super) fn tasks_served_by_host(state: &State, residents: &EndpointIndex<'_>, family: Family) -> BTreeSet<Ipv4Addr> {
     let near = services_with_local_tasks(state, residents, family).into_iter();
     // With no remote tasks, the balancer only gets clients sent to it by rules from before a change.
@@ -90,7 +90,7 @@ fn collect_local_service_tasks<'a>(
     (!near.tasks.is_empty()).then_some(near)
 }
 
-/// Where the host reaches what a task serves at a published port.
+/// The DNAT target at which the host reaches a task for a published port.
 fn dnat_target(record: &SandboxRecord, port: &PublishedPort, family: Family) -> Option<(IpAddr, u16)> {
     let is_it = |own: &&PublishedPort| (own.protocol, own.published) == (port.protocol, port.published);
     let target = record.intent.endpoints.iter().flat_map(|leg| &leg.published).find(is_it)?.target;
@@ -113,8 +113,8 @@ fn task_overlay_subnets(near: &LocalService<'_>, family: Family) -> BTreeSet<IpN
         .collect()
 }
 
-/// The host's chains for the ports of these services, and the maps that lead to them and on; `mesh` is the balancer. Ports that
-/// are `of_containers` stay theirs.
+/// The host's DNAT chains for these services' ports, and the maps that select a chain and a target; `mesh` is the
+/// balancer. Ports in `of_containers` are skipped.
 pub(super) fn build_local_dnat_chains(
     near: &[LocalService<'_>],
     family: Family,

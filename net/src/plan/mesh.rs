@@ -27,7 +27,7 @@ use crate::model::ruleset::concat_rule;
 use crate::model::{Family, Layer, NetnsState, ReturnRoute};
 use crate::state::{SandboxRecord, State};
 
-/// Of a task's namespace (Documentation/networking/ip-sysctl.rst).
+/// Sysctls for a task's namespace (Documentation/networking/ip-sysctl.rst).
 const MESH_SYSCTLS: [(&str, &str); 4] = [
     // Connections, and what the kernel itself answers, go back by the mark that they came with.
     ("net/ipv4/tcp_fwmark_accept", "1"),

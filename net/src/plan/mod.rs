@@ -35,7 +35,7 @@ use crate::model::ids::MacAddress;
 use crate::model::intent::OverlayIntent;
 use crate::model::{Link, LinkKind, NetnsId, NetnsScope, Plan, PortMode, Route, Scope};
 
-/// One end of a pair of links to be planned.
+/// One end of a veth pair to be planned.
 struct VethEnd<'a> {
     place: NetnsId,
     name: &'a str,
@@ -64,7 +64,7 @@ fn plan_veth_pair(
     plan.namespace_mut(&inner.place).links.insert(inner.name.to_owned(), own);
 }
 
-/// The loopback, and no IPv6 unless a link is to have it: addresses that nobody planned would be reachable past the rules.
+/// Plans the loopback, and disables IPv6 unless a link needs it: unplanned addresses would bypass the rules.
 fn plan_namespace_defaults(plan: &mut Plan, place: &NetnsId) {
     let space = plan.namespace_mut(place);
     space.links.insert("lo".to_owned(), Link::new(LinkKind::Loopback));

@@ -129,14 +129,15 @@ fn plan_overlay(
     }
 }
 
-/// Where an overlay is balanced.
+/// The namespace of an overlay's load balancer.
 pub(crate) fn balancer_namespace(network: &OverlayIntent) -> NetnsId {
     let name =
         if network.ingress { names::INGRESS_SANDBOX.to_owned() } else { names::balancer_netns_name(&network.id) };
     NetnsId::Named(name)
 }
 
-/// What holds an overlay's virtual addresses: a namespace of its own, `lb_…`, or the bridge of the mesh's network itself.
+/// Plans the holder of an overlay's virtual addresses: a dedicated `lb_…` namespace, or the ingress network's own
+/// bridge.
 fn plan_balancer(
     state: &State,
     residents: &EndpointIndex<'_>,
@@ -297,8 +298,8 @@ fn balancer_config(
     }
 }
 
-/// The networks of clients that appear as the balancer at every port; `None`: all do. Those on the mesh's own network are answered
-/// there, and those on the gateway bridge have the same addresses on every node.
+/// The client subnets that are masqueraded on every port; `None` means all. Replies to clients on the ingress network
+/// stay on that network, and clients on the gateway bridge have the same addresses on every node.
 pub(crate) fn masqueraded_sources(state: &State, network: &OverlayIntent) -> Option<Vec<IpNet>> {
     network.keeps_source.then(|| {
         let bridge = state.gateway_bridge();

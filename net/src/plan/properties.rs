@@ -32,7 +32,7 @@ use crate::state::{self, FamilySettings, Kernel, NodeRecord, SandboxRecord, Stat
 const OVERLAYS: [&str; 3] = ["ingress", "app", "back"];
 const SERVICES: [&str; 3] = ["web", "db", "cache"];
 
-/// Octets that decide, one after the other, and zeros when they have run out.
+/// Bytes that drive successive choices; yields zeros once exhausted.
 struct Choices<'a>(std::slice::Iter<'a, u8>);
 
 impl Choices<'_> {
@@ -40,7 +40,7 @@ impl Choices<'_> {
         self.0.next().copied().unwrap_or(0)
     }
 
-    /// Once in so many times not.
+    /// True except about once in `times`.
     fn mostly(&mut self, times: u8) -> bool {
         !self.next().is_multiple_of(times)
     }
@@ -174,7 +174,7 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
     state
 }
 
-/// The plan of all that there is.
+/// The full plan for a state.
 fn plan_of(state: &State) -> Plan {
     let (mut plan, mut scope) = (Plan::default(), Scope::new());
     let present = state.sandboxes.keys().cloned().collect();
@@ -188,7 +188,7 @@ fn plan_of(state: &State) -> Plan {
     plan
 }
 
-/// What a plan says of a link that is not there, or twice of one that is.
+/// A plan's references to missing links, and its duplicate entries for existing ones.
 fn contradictions(plan: &Plan) -> Vec<String> {
     let mut found = Vec::new();
     let mut identifiers = BTreeMap::new();
@@ -237,7 +237,7 @@ fn contradictions(plan: &Plan) -> Vec<String> {
     found
 }
 
-/// Two states of one node, in which some of the endpoints, services and containers are others: those of `other`.
+/// Two states of one node that differ in some endpoints, services and containers, which are taken from `other`.
 fn neighbouring(octets: &[u8], other: &[u8], kept: &[u8]) -> (State, State) {
     let (whole, mut kept) = (state_of(octets, None), Choices(kept.iter()));
     let (record, other) = (whole.node.clone().unwrap(), intent_of(&mut Choices(other.iter())));
@@ -262,7 +262,8 @@ fn neighbouring(octets: &[u8], other: &[u8], kept: &[u8]) -> (State, State) {
     states
 }
 
-/// Whether there were operations of an excerpt. They have to reach the whole plan, and its names the whole file.
+/// Asserts that a partial plan yields the same state and DNS records as the full plan. Returns whether it had any
+/// operations.
 fn follows_its_excerpt(before: &State, after: &State) -> bool {
     let excerpt = PartialPlan::from_state_change(before, after).unwrap();
     for network in &after.node.as_ref().unwrap().intent.networks {
@@ -299,7 +300,7 @@ fn an_excerpt_reaches_the_whole_plan() {
     assert!(followed.get() > 64, "only {} changes were little enough", followed.get());
 }
 
-/// Whether a container has a share of its own. With it, the shared rules have to be those that are planned whole.
+/// Asserts that adding and removing a container's own rules matches the full plan. Returns whether it has such rules.
 fn comes_and_goes_by_its_share(with: &State, record: &Arc<SandboxRecord>) -> bool {
     let shared = |state: &State| {
         let mut plan = Plan::default();

@@ -35,7 +35,7 @@ pub(crate) fn needs_gateway_bridge(state: &State, intent: &SandboxIntent) -> Res
     Ok(needed)
 }
 
-/// What the sandbox gets. The state is without the sandbox's own previous record.
+/// Resolves a sandbox's network configuration. The state must exclude the sandbox's previous record.
 pub(crate) fn resolve_sandbox(
     state: &State,
     paths: &NetPaths,
@@ -111,7 +111,7 @@ fn host_binding_if_ipv4_only(endpoints: &[Endpoint]) -> Option<IpAddr> {
     (over_ipv4 && !over_ipv6).then_some(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
 }
 
-/// Ports that name no host address are published on the one that their network has for them.
+/// Applies the network's default host address to ports that specify none.
 fn with_default_binding(ports: &[PortMapping], binding: Option<IpAddr>) -> Vec<PortMapping> {
     ports.iter().map(|port| PortMapping { host_ip: port.host_ip.or(binding), ..port.clone() }).collect()
 }
@@ -247,7 +247,7 @@ fn reject_duplicate_mac(state: &State, network: &NetworkId, mac: MacAddress) -> 
     Err(Error::MacTaken { mac, network: leg.network_name.clone(), container: other.intent.name.clone() })
 }
 
-/// The subnet of the address that was given out, its gateway, and the address.
+/// Returns the allocated address's subnet, its gateway, and the address.
 fn validate_overlay_address(network: &OverlayIntent, intent: &EndpointIntent) -> Result<(Ipv4Net, Ipv4Addr, Ipv4Addr)> {
     let address = intent.address.unwrap_or(Ipv4Addr::UNSPECIFIED);
     if let Some((subnet, gateway)) = network.subnet_containing(address)
@@ -347,7 +347,7 @@ fn choose_ipv4_gateway(state: &State, wanted: &[EndpointIntent], endpoints: &mut
     }
 }
 
-/// Of those that have IPv6 at all.
+/// Chooses the default route among the endpoints that have IPv6.
 fn choose_ipv6_gateway(state: &State, wanted: &[EndpointIntent], endpoints: &mut [Endpoint]) {
     if let Some(leg) =
         default_route_endpoint(state, wanted, endpoints, |leg| leg.ipv6.is_some()).and_then(|leg| leg.ipv6.as_mut())

@@ -11,11 +11,12 @@ use crate::model::ruleset::{DESTINATION_PORT, SOURCE_PORT, concat_rule, replace_
 use crate::state::DnsRedirect;
 
 const PORT: u16 = 53;
-/// Rules of the container's own see what they would with NAT: connections to port 53, and in their filters the true port.
+/// Priorities at which the container's own rules see what they would with NAT: connections to port 53, and the real
+/// port in filter chains.
 const AFTER_NAT: i32 = -99;
 const BEFORE_TRACKING: i32 = -300;
 
-/// The chains that do so.
+/// The chains that redirect DNS queries to the resolver's ports.
 pub(super) fn dns_redirect_chains(ports: DnsPorts, way: DnsRedirect) -> Vec<Chain> {
     let resolver = RESOLVER.into();
     let each = |is_resolver: Rule, lead: &dyn Fn(u16) -> Rule| {

@@ -24,7 +24,7 @@ use crate::model::{ipv6, names};
 use crate::state::options::GatewayMode;
 use crate::state::{DnsRedirect, SandboxRecord, State};
 
-/// The most that an MTU is unless another is asked for, in octets.
+/// The maximum MTU unless another is requested, in bytes.
 const DEFAULT_MTU: u32 = 1500;
 
 /// Adds a sandbox: namespace, endpoints, bridges, rules.
@@ -71,7 +71,7 @@ fn endpoints_with_intents(record: &SandboxRecord) -> impl Iterator<Item = (&Endp
     record.intent.endpoints.iter().filter_map(move |asked| Some((asked, found(asked)?)))
 }
 
-/// The link-local addresses of a leg, with the lengths of their families' prefixes (RFC 3927, RFC 4291).
+/// An endpoint's link-local addresses, with each family's prefix length (RFC 3927, RFC 4291).
 fn link_local_addresses(asked: &EndpointIntent, leg: &Endpoint) -> Vec<(String, IpNet)> {
     let with_length = |address: &IpAddr| IpNet::new(*address, if address.is_ipv4() { 16 } else { 64 }).ok();
     asked.link_local.iter().filter_map(with_length).map(|address| (leg.interface.clone(), address)).collect()
@@ -192,7 +192,7 @@ pub(crate) fn disable_ipv6_sysctl(link: &str) -> String {
     format!("net/ipv6/conf/{link}/disable_ipv6")
 }
 
-/// The IPv6 side of a leg: on, in a namespace where it is off by default.
+/// Plans an endpoint's IPv6 side, enabling IPv6 in a namespace where it is off by default.
 fn plan_endpoint_ipv6(endpoint: &Endpoint, ipv6: &Ipv6Leg, space: &mut NetnsState) {
     let link = &endpoint.interface;
     space.addresses.insert((link.clone(), ipv6.address.into()));
@@ -217,19 +217,20 @@ pub(crate) fn bridge_name(network: &NetworkDefinition) -> String {
     network.bridge.clone().unwrap_or_else(|| names::bridge_link_name(&network.id))
 }
 
-/// The bridges of this machine on which anything is.
+/// The host's bridges that are in use.
 pub(crate) fn bridges_in_use(state: &State) -> Vec<String> {
     state.bridge_networks_in_use().map(bridge_name).collect()
 }
 
-/// MTU of a new leg on a local network: what leaves over a narrower link, as those of tunnels and clouds are, should come through.
+/// MTU of a new endpoint on a local network: its packets should fit an uplink with a smaller MTU, as tunnels and clouds
+/// have.
 pub(crate) fn endpoint_mtu(state: &State, network: &NetworkDefinition) -> u32 {
     // Packets that are still too large are fragmented on the way out, or their sender is notified.
     let fit = |mtu: u32| mtu.clamp(ipv6::MIN_MTU, DEFAULT_MTU);
     network.mtu.unwrap_or_else(|| state.way_out_mtu.map_or(DEFAULT_MTU, fit))
 }
 
-/// MTU of a local network's bridge, from which this machine sends: each container there has to take it.
+/// MTU of a local network's bridge: every container on it must accept host packets of that size.
 pub(crate) fn bridge_mtu(state: &State, network: &NetworkDefinition) -> u32 {
     let legs = state.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
     let least = || legs.filter(|leg| leg.network == network.id).map(|leg| leg.mtu).min();
@@ -238,9 +239,8 @@ pub(crate) fn bridge_mtu(state: &State, network: &NetworkDefinition) -> u32 {
 
 /// How a local network's bridge treats its ports.
 ///
-/// Where bridged frames go through the rules for routed ones (br_netfilter), those keep containers
-/// apart, and a frame translated back to its sender has to leave by its own port. Elsewhere the
-/// bridge keeps the ports apart, and translated packets are routed.
+/// With `br_netfilter`, the IP rules isolate containers, and a frame NATed back to its sender must leave by the same
+/// port (hairpin). Without it, the bridge isolates the ports, and NATed packets are routed.
 pub(crate) fn bridge_port_mode(state: &State, network: &NetworkDefinition) -> PortMode {
     let filters = state.kernel.ipv4.filters_bridged;
     PortMode { isolated: !network.icc && !filters, hairpin: filters }
@@ -294,7 +294,7 @@ pub(crate) fn plan_bridge(state: &State, network: &NetworkDefinition, plan: &mut
     }
 }
 
-/// The rules inside a sandbox: its DNS, and what of the routing mesh reaches it.
+/// The rules inside a sandbox: DNS redirection and filtering of routing mesh traffic.
 pub(crate) fn sandbox_firewall(state: &State, record: &SandboxRecord) -> Option<Firewall> {
     let mut ruleset = Ruleset::default();
     let on_mesh = mesh::ingress_endpoint(state, record);

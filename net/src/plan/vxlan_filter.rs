@@ -15,9 +15,9 @@ use crate::model::ruleset::Ruleset;
 use crate::model::ruleset::{Value, concat_rule};
 use crate::state::NodeRecord;
 
-/// Identifiers of the overlays that are here.
+/// The set of identifiers of this node's overlays.
 const OVERLAYS: &str = "overlays";
-/// Addresses of the nodes that are on them.
+/// The set of addresses of the nodes on these overlays.
 const NODES: &str = "nodes";
 
 /// Adds rules to the host's table that drop VXLAN packets from unknown peers, including this host's own containers.

@@ -16,9 +16,9 @@ use socket2::Socket;
 use crate::ports::reservation;
 use crate::ports::reservation::HostPort;
 
-/// Clients that may wait to be passed on.
+/// The listen backlog.
 pub(crate) const BACKLOG: i32 = 1024;
-/// Of one container, so that ranges do not use up the descriptors.
+/// Maximum listeners per container, so that port ranges do not exhaust descriptors.
 const LISTENERS_MAX: usize = 256;
 
 /// The IPv6 listening sockets of a container's published ports.
@@ -33,8 +33,8 @@ pub struct Ipv6Listeners {
 pub type Doors = Ipv6Listeners;
 
 impl Ipv6Listeners {
-    /// Listens at the ports that are published on all addresses of the machine. `None` where there are none, or none can be had:
-    /// without IPv6, or where another program has them.
+    /// Listens on the ports published on all host addresses. `None` if there are none, or none can be bound: IPv6 is
+    /// unavailable, or another process holds them.
     pub fn open(published: &[HostPort]) -> Option<Self> {
         let everywhere = published.iter().filter(|(address, _, _)| address.is_unspecified());
         let wanted: BTreeSet<(u16, PortProtocol)> = everywhere.map(|(_, port, protocol)| (*port, *protocol)).collect();
@@ -72,7 +72,7 @@ impl Drop for Ipv6Listeners {
     }
 }
 
-/// A socket on all IPv6 addresses of the machine; `None` for a protocol that is not passed on.
+/// A socket on all IPv6 addresses of the host; `None` for a protocol that is not proxied.
 pub(crate) fn listen_on_ipv6_port(port: u16, protocol: PortProtocol) -> io::Result<Option<Socket>> {
     if protocol == PortProtocol::Sctp {
         return Ok(None);

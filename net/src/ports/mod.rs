@@ -55,7 +55,8 @@ pub(crate) fn published_ipv6_address(endpoints: &[Endpoint]) -> Option<Ipv6Addr>
     local.find(|leg| leg.default_route).or(first).map(|leg| leg.address.addr())
 }
 
-/// Host ports for the mappings of a sandbox, but on addresses of a family that `is_routed`; what it had before it keeps.
+/// Allocates host ports for a sandbox's mappings, except on addresses for which `is_routed` is true. The sandbox keeps
+/// its previous ports.
 pub(crate) fn allocate_host_ports(
     state: &State,
     intent: &SandboxIntent,
@@ -93,8 +94,7 @@ pub(crate) fn allocate_host_ports(
     Ok(bound)
 }
 
-/// The addresses of the host on which a port is published: where none is asked for, all of each family that the container
-/// has.
+/// The host addresses on which a port is published; by default, all addresses of each family that the container has.
 fn host_addresses_for_mapping(
     intent: &SandboxIntent,
     mapping: &PortMapping,

@@ -10,13 +10,13 @@ use socket2::{Domain, Socket, Type};
 
 use crate::kernel::descriptors::raise_open_file_limit;
 
-/// A port of this machine; 0.0.0.0 and :: are at all of its addresses of that family.
+/// A host port; 0.0.0.0 and :: mean all addresses of that family.
 pub type HostPort = (IpAddr, u16, PortProtocol);
 
 /// Up to this many ports fit into any process's descriptor limit.
 const PORTS_WITHIN_DEFAULT_LIMIT: usize = 256;
 
-/// Ports that no other program can take while this is there.
+/// Ports that no other process can bind until this is dropped.
 #[derive(Debug, Default)]
 pub struct HeldPorts {
     held: BTreeMap<HostPort, Socket>,
@@ -26,20 +26,20 @@ pub struct HeldPorts {
 }
 
 impl HeldPorts {
-    /// Lets go of all that are not among `wanted`.
+    /// Releases all ports not in `wanted`.
     pub fn retain(&mut self, wanted: &[HostPort]) {
         let wanted: BTreeSet<&HostPort> = wanted.iter().collect();
         self.held.retain(|port, _| wanted.contains(port));
         self.seen.retain(|port| wanted.contains(port));
     }
 
-    /// Lets go of one.
+    /// Releases one port.
     pub fn release(&mut self, port: &HostPort) {
         self.held.remove(port);
         self.seen.remove(port);
     }
 
-    /// Whether it has a port, at whatever address.
+    /// Whether the port is reserved on any address.
     #[must_use]
     pub fn holds_port(&self, port: u16, protocol: PortProtocol) -> bool {
         self.held.keys().any(|(_, held, of)| (*held, *of) == (port, protocol))
@@ -115,8 +115,8 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A server's sockets, at one port of 127.0.0.1. While they are there, the kernel gives its number to nobody who asks for any
-    /// that is free, at other addresses neither.
+    /// Server sockets on one port of 127.0.0.1. While they are open, the kernel does not assign that port as an
+    /// ephemeral port on any address.
     pub(crate) fn sockets() -> (TcpListener, UdpSocket) {
         loop {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();

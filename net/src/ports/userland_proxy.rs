@@ -65,7 +65,7 @@ impl Target {
 /// The caller must be single-threaded.
 ///
 /// # Errors
-/// The user's network cannot be entered.
+/// The user's network namespace cannot be entered.
 pub fn run_userland_proxy(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut starter: UnixStream) -> Result<()> {
     raise_open_file_limit();
     let opened = if given.is_empty() { open_listeners(&net, &id) } else { adopt_inherited_listeners(&net, &id, given) };

@@ -31,11 +31,11 @@ type TrackedNamespaces = BTreeMap<NetnsId, (i32, Plan)>;
 /// The state kept between scans. The default skips nothing.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeTracker {
-    /// With the moment at which listening began.
+    /// The notification listener, and when it started.
     notices: Option<(NetlinkMonitor, Instant)>,
     /// The namespaces that matched the plan in the last scan.
     whole: TrackedNamespaces,
-    /// So was the host's own namespace.
+    /// Whether the host's namespace matched the plan in the last scan.
     is_host_whole: bool,
 }
 

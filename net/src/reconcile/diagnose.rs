@@ -82,7 +82,7 @@ impl Net {
         self.diagnose_host_settings()
     }
 
-    /// Where the kernel is not as planned.
+    /// Reports differences between the kernel state and the plan.
     fn check_kernel_drift(&self, repair: bool) -> Result<Vec<Finding>> {
         let _lock = self.paths.acquire_lock()?;
         if repair {
@@ -228,7 +228,7 @@ impl Net {
     /// do. Returns whether any of those nodes responded.
     ///
     /// # Errors
-    /// It cannot be tried.
+    /// The probe cannot be run.
     pub fn probe_and_fix_checksums(&self) -> Result<bool> {
         let Some(record) = self.load_node_record()? else { return Ok(false) };
         let are_spoilt = self.probe_checksum_corruption(&record)?;
@@ -250,7 +250,7 @@ impl Net {
 /// answer.
 const PROBED_NODES_MAX: usize = 3;
 
-/// The balancers of the nodes whose addresses follow this one's, and the place from which they are reached.
+/// The balancers of the next nodes in address order, and the namespace to probe them from.
 fn checksum_probe_targets(record: &NodeRecord) -> Option<(NetnsId, Vec<Ipv4Addr>)> {
     let balanced = record.intent.networks.iter().filter(|network| network.lb_address.is_some());
     let network = balanced.max_by_key(|network| network.ingress)?;
@@ -349,7 +349,7 @@ fn check_conntrack_usage() -> Option<Finding> {
     warn_if_conntrack_nearly_full(read("nf_conntrack_count")?, read("nf_conntrack_max")?)
 }
 
-/// A `limit` of 0 is none.
+/// A `limit` of 0 means unlimited.
 fn warn_if_conntrack_nearly_full(count: u64, limit: u64) -> Option<Finding> {
     (limit > 0 && count.saturating_mul(100) >= limit.saturating_mul(CONNTRACK_WARN_PERCENT)).then(|| {
         Finding::new(

@@ -26,7 +26,7 @@ pub(crate) enum FailureDomain {
     /// A link in any other namespace, and what is on it: for example, a container's endpoint. Holds the namespace's and
     /// the link's name.
     Leg(String, String),
-    /// What else is in such a namespace: a container's, or that of an overlay which goes.
+    /// Everything else in a container's namespace, or in that of an overlay being removed.
     Other(String),
     /// What belongs to the host.
     Host,
@@ -36,12 +36,12 @@ pub(crate) enum FailureDomain {
 #[derive(Debug)]
 pub(crate) struct FailureDomains {
     places: BTreeMap<NetnsId, NetworkId>,
-    /// Outer ends of pairs, and the inner ones.
+    /// Maps outer veth ends to inner ones.
     ends: BTreeMap<(NetnsId, String), (NetnsId, String)>,
 }
 
 impl FailureDomains {
-    /// Those of a plan for a node.
+    /// Computes the failure domains of a node's plan.
     pub(crate) fn new(intent: Option<&NodeIntent>, plan: &Plan) -> Self {
         let networks = intent.into_iter().flat_map(|intent| &intent.networks);
         let places = networks.flat_map(|network| {
@@ -67,7 +67,7 @@ impl FailureDomains {
         self.failure_domain_of_namespace(place, Some(link))
     }
 
-    /// Where a part's operations are.
+    /// The namespaces that a failure domain's operations run in.
     pub(crate) fn namespaces_in_domain(&self, part: &FailureDomain, ops: &[Op]) -> BTreeSet<NetnsId> {
         let own = ops.iter().filter(|op| self.failure_domain_of_op(op) == *part);
         let inner = |op: &Op| self.ends.get(&(op.namespace(), op.link()?.to_owned())).map(|(place, _)| place.clone());

@@ -138,7 +138,7 @@ impl Linux {
     /// Probes whether this kernel can encrypt packets with IPsec.
     ///
     /// # Errors
-    /// Why they cannot.
+    /// The reason that IPsec is unavailable.
     pub(crate) fn probe_ipsec(&mut self) -> io::Result<()> {
         match self.netlink_socket(&NetnsId::Host, Protocol::Xfrm) {
             Ok(socket) => xfrm::probe_support(socket),
@@ -188,7 +188,7 @@ impl Linux {
         self.indices = seen.collect();
     }
 
-    /// Does something to a link that has to be there.
+    /// Runs an operation on a link that must exist.
     pub(crate) fn run_link_operation(
         &mut self,
         place: &NetnsId,
@@ -395,7 +395,7 @@ impl Linux {
     }
 }
 
-/// Settings that some kernels have no use for: without IPv6, IPVS or rules for bridged frames, before 4.11.
+/// Whether a sysctl may be missing: on kernels without IPv6, IPVS or `br_netfilter`, or before 4.11.
 pub(crate) fn is_optional_sysctl(name: &str) -> bool {
     ["net/ipv6/", "net/ipv4/vs/", "net/bridge/"].iter().any(|part| name.starts_with(part))
         || matches!(name, "net/ipv4/ip_unprivileged_port_start" | "net/ipv4/ping_group_range")
@@ -406,7 +406,7 @@ fn is_link_kind_unsupported(failure: &io::Error) -> bool {
     errno(failure) == Some(nix::libc::EOPNOTSUPP)
 }
 
-/// Whether the kernel has no rules for such a layer, or of such a kind.
+/// Whether the kernel lacks nftables support for this layer or kind of rule.
 fn is_nftables_feature_missing(failure: &io::Error) -> bool {
     matches!(errno(failure), Some(nix::libc::ENOENT | nix::libc::EOPNOTSUPP | nix::libc::EAFNOSUPPORT))
 }

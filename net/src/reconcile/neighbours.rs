@@ -120,7 +120,7 @@ pub(crate) fn stale_vip_neighbours(state: &State, before: &NodeRecord, after: &N
     state.sandbox_records().map(of_container).filter(|ops| !ops.is_empty()).collect()
 }
 
-/// Removes what is [`stale_vip_neighbours`], with the socket of one container at a time.
+/// Removes the entries found by [`stale_vip_neighbours`], using one container's socket at a time.
 pub(crate) fn flush_stale_neighbours(paths: &NetPaths, outdated: &[Vec<Op>]) {
     for ops in outdated {
         if let Err(failure) = apply::execute_best_effort(&mut Linux::new(paths), ops) {

@@ -52,7 +52,8 @@ fn parse_default_route_link(routes: &str) -> Option<&str> {
     defaults.min_by_key(|(metric, _)| *metric).map(|(_, link)| link)
 }
 
-/// Whether a link of this thread's namespace is known to be a device: no tunnel, bridge or other that a program has made.
+/// Whether a link in this thread's namespace is known to be a physical device, not a tunnel, bridge or other virtual
+/// link.
 pub fn is_physical_link(link: &str) -> bool {
     find_host_link(link).ok().flatten().is_some_and(|link| link.kind.is_empty() && link.name != "lo")
 }
@@ -203,7 +204,7 @@ fn address_families_to_observe(mut wanted: impl Iterator<Item = IpAddr>) -> impl
     std::iter::once(Family::Ipv4).chain(ipv6)
 }
 
-/// The names of the host's links that some of these are on, by number.
+/// The names of these links' parent links on the host, by index.
 fn parent_link_names(linux: &mut Linux, links: &[KernelLink]) -> io::Result<BTreeMap<u32, String>> {
     let mut names = BTreeMap::new();
     for index in links.iter().filter(|link| link.sharing.is_some() || link.vlan.is_some()).filter_map(|link| link.peer)
@@ -328,7 +329,7 @@ fn observe_routes(
     Ok(())
 }
 
-/// Those of the IPv4 addresses in `space`, on links that are up, to whose subnets there is no route at all.
+/// The IPv4 addresses in `space` whose link is up but whose subnet has no route.
 pub(crate) fn addresses_without_route(
     linux: &mut Linux,
     place: &NetnsId,

@@ -120,7 +120,7 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> DeltaWr
     /// Updates the file to `whole`, which has `length` entries and differs from the current content by `changes`.
     ///
     /// # Errors
-    /// It cannot be written: the next time it has to be stored whole.
+    /// The file cannot be written; it must then be written in full next time.
     pub(crate) fn write_changes<T: Serialize>(
         &mut self,
         path: &Path,
@@ -164,7 +164,7 @@ pub(crate) fn delta_path(path: &Path) -> PathBuf {
 /// Reads the delta of the file at `path`, which had this stamp before it was read.
 ///
 /// # Errors
-/// The amendments cannot be read.
+/// The delta file cannot be read.
 pub(crate) fn read_delta_entries<K, V>(path: &Path, stamp: Option<FileStamp>) -> Result<Vec<DeltaEntry<K, V>>>
 where
     DeltaEntry<K, V>: DeserializeOwned,
@@ -175,7 +175,7 @@ where
 /// The same for a file with two kinds of entries.
 ///
 /// # Errors
-/// The amendments cannot be read.
+/// The delta file cannot be read.
 pub(crate) fn read_delta<K, V, L, W>(path: &Path, stamp: Option<FileStamp>) -> Result<Changes<K, V, L, W>>
 where
     DeltaEntry<K, V>: DeserializeOwned,
@@ -187,7 +187,7 @@ where
     Ok(Changes { entries, others })
 }
 
-/// Removes a file with its amendments.
+/// Removes a file and its delta file.
 ///
 /// # Errors
 /// One of them cannot be removed.

@@ -40,11 +40,12 @@ pub(crate) struct SandboxRecord {
     /// It still holds its published ports, but new connections are not forwarded to it.
     #[serde(default)]
     pub(crate) closed: bool,
-    /// It was on no network, and had no port, since it was first connected: nothing of it is outside of its namespace, whatever
-    /// was killed.
+    /// The sandbox has had no network or port since it was first connected, so it has no state outside its namespace,
+    /// even if a process was killed.
     #[serde(default)]
     pub(crate) alone: bool,
-    /// It was connected once only: the kernel has nothing of it that this does not say, whatever was killed.
+    /// The sandbox was connected only once, so this record covers all of its kernel state, even if a process was
+    /// killed.
     #[serde(default)]
     pub(crate) first: bool,
     #[serde(default)]
@@ -58,7 +59,7 @@ pub(crate) enum DnsRedirect {
     /// By NAT, for which the kernel tracks all of the container's connections.
     #[default]
     Translated,
-    /// Packet by packet. Newer kernels refuse that in a user namespace.
+    /// By stateless packet rewriting. Newer kernels reject that in a user namespace.
     Stateless,
 }
 
@@ -74,7 +75,7 @@ pub(crate) struct NodeRecord {
     pub(crate) marks: Marks,
     /// Local address of VXLAN packets; unspecified when the data-path address is not this host's.
     pub(crate) tunnel_address: Ipv4Addr,
-    /// What sealed packets have here in place of a data-path address that is translated. Of no use without the keys.
+    /// The local address of IPsec packets when the data-path address is behind NAT. Useless without the keys.
     #[serde(skip)]
     pub(crate) inner_address: Option<Ipv4Addr>,
     /// MTU of the link that holds the data-path address, in octets.
@@ -82,7 +83,7 @@ pub(crate) struct NodeRecord {
     /// The ingress sandbox's address on the gateway bridge.
     pub(crate) ingress_gateway_address: Option<Ipv4Addr>,
     pub(crate) backend: Backend,
-    /// The balancers of the mesh, this node's among them: over any of them clients come in.
+    /// The mesh's balancers, including this node's: clients may arrive through any of them.
     #[serde(default)]
     pub(crate) mesh_entries: Vec<Ipv4Addr>,
 }
@@ -93,7 +94,7 @@ impl NodeRecord {
         self.marks.get(&mark_key(service)).copied()
     }
 
-    /// The same with what it is kept under.
+    /// A service's mark together with its key.
     pub(crate) fn service_mark_entry(&self, service: &ServiceIntent) -> Option<(String, u32)> {
         Some((mark_key(service), self.service_firewall_mark(service)?))
     }
@@ -138,13 +139,13 @@ impl NodeRecord {
         network.mtu.unwrap_or_else(|| underlay.saturating_sub(encapsulation_overhead(network)))
     }
 
-    /// How long the packets are that carry an overlay's longest between nodes, in octets.
+    /// The size of an overlay's largest packet after encapsulation, in bytes.
     pub(crate) fn encapsulated_packet_size(&self, network: &OverlayIntent) -> u32 {
         self.overlay_mtu(network).saturating_add(encapsulation_overhead(network))
     }
 }
 
-/// What comes to each packet of an overlay between nodes, in octets.
+/// An overlay's encapsulation overhead per packet, in bytes.
 fn encapsulation_overhead(network: &OverlayIntent) -> u32 {
     VXLAN_OVERHEAD + if network.encrypted { ESP_OVERHEAD } else { 0 }
 }
@@ -184,7 +185,7 @@ pub(crate) fn assign_service_marks(before: Option<&NodeRecord>, services: &Keyed
     marks
 }
 
-/// What plans have to know of how this machine's kernel treats a family.
+/// The host kernel's per-family settings that affect planning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct FamilySettings {
     /// Whether bridged frames pass the rules for routed packets (br_netfilter).
@@ -193,7 +194,7 @@ pub(crate) struct FamilySettings {
     pub(crate) forwards_for_us: bool,
 }
 
-/// What plans have to know of this machine's kernel.
+/// The host kernel's features that affect planning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Kernel {
     pub(crate) ipv4: FamilySettings,
@@ -202,11 +203,11 @@ pub(crate) struct Kernel {
     pub(crate) has_ipv6: bool,
     /// Whether IPVS drops the first packet of a client that reuses a port, which delays it by a second.
     pub(crate) delays_reuse: bool,
-    /// Whether there can be rules for what comes in at bridges' ports.
+    /// Whether the kernel can filter frames arriving at bridge ports.
     pub(crate) guards_bridges: bool,
     /// Whether the connections of a service can have a time-out of their own.
     pub(crate) times_services: bool,
-    /// Whether a rule can tell that a packet is going to be sealed (`NFT_RT_XFRM`).
+    /// Whether a rule can match packets that IPsec will encrypt (`NFT_RT_XFRM`).
     pub(crate) foresees_sealing: bool,
 }
 
@@ -233,7 +234,8 @@ impl Kernel {
     }
 }
 
-/// That ended with Linux 5.9 ("ipvs: allow connection reuse for unconfirmed conntrack"), and with RHEL 8.5.
+/// Whether IPVS delays port reuse. Fixed in Linux 5.9 ("ipvs: allow connection reuse for unconfirmed conntrack") and
+/// RHEL 8.5.
 fn ipvs_delays_port_reuse(release: &str) -> bool {
     let mended: &[u32] =
         if release.starts_with("4.18.0-") && release.contains(".el8") { &[4, 18, 0, 348] } else { &[5, 9] };
@@ -254,14 +256,14 @@ pub(crate) struct State {
     pub(crate) kernel: Kernel,
     /// For new containers: MTU of the link by which this machine's packets leave, in octets.
     pub(crate) way_out_mtu: Option<u32>,
-    /// Published ports are not on this network but on the machine's, where they were looked at already.
+    /// Ports are published on the real host, not in this network namespace, and were already checked there.
     pub(crate) ports_elsewhere: bool,
-    /// Nothing was read: it is for a container that is alone, and says nothing of the others.
+    /// No records were read: this state is for a container without networks or ports, and omits all others.
     pub(crate) alone: bool,
 }
 
 impl State {
-    /// Of what was read, without the node's record.
+    /// Builds the state from the loaded records, without the node's record.
     pub(crate) fn new(paths: &NetPaths, networks: Vec<NetworkDefinition>, sandboxes: &[Arc<SandboxRecord>]) -> Self {
         Self {
             kernel: Kernel::detect(paths, &networks),
@@ -274,18 +276,18 @@ impl State {
         }
     }
 
-    /// The same as if there were no containers.
+    /// A copy without containers.
     pub(crate) fn without_containers(&self) -> Self {
         Self { networks: self.networks.clone(), sandboxes: BTreeMap::new(), node: self.node.clone(), ..*self }
     }
 
-    /// Of all sandboxes, by id.
+    /// The records of all sandboxes, by id.
     pub(crate) fn sandbox_records(&self) -> impl Iterator<Item = &SandboxRecord> + Clone {
         self.sandboxes.values().map(Arc::as_ref)
     }
 
-    /// Whether no container is of a release that reads a service only from the node's whole record: its shim would close the ports
-    /// of those that it misses. No such release says that a container was connected once.
+    /// Whether no container has an old shim that reads services only from the node's full record, and would close the
+    /// ports of those it misses. Such releases never mark a container as connected only once.
     pub(crate) fn has_no_old_shim(&self) -> bool {
         self.sandbox_records().all(|record| record.first || record.alone)
     }
@@ -303,22 +305,22 @@ impl State {
         found.ok_or_else(|| Error::OverlayNotHere { network: id.to_string() })
     }
 
-    /// The namespace in which an overlay's bridge is. The mesh's is where it is balanced: a namespace more on the way takes a
-    /// tenth of its speed.
+    /// The namespace of an overlay's bridge. The ingress bridge is in its balancer's namespace: an extra namespace hop
+    /// costs a tenth of the speed.
     pub(crate) fn overlay_namespace(&self, id: &NetworkId) -> NetnsId {
         let is_mesh =
             self.node.as_deref().and_then(NodeRecord::ingress_network).is_some_and(|ingress| ingress.id == *id);
         NetnsId::Named(if is_mesh { names::INGRESS_SANDBOX.to_owned() } else { names::overlay_netns_name(id) })
     }
 
-    /// The IPv6 subnet of an overlay, where this machine can carry one: the smallest packet that each link has to take is larger
-    /// than with IPv4 (RFC 8200, section 5).
+    /// An overlay's IPv6 subnet, if this host can carry it: IPv6 has a larger minimum MTU than IPv4 (RFC 8200, section
+    /// 5).
     pub(crate) fn usable_ipv6_subnet(&self, network: &OverlayIntent) -> Option<Ipv6Net> {
         let mtu = self.node.as_ref().map_or(0, |node| node.overlay_mtu(network));
         network.ipv6_subnet.filter(|_| self.kernel.has_ipv6 && mtu >= ipv6::MIN_MTU)
     }
 
-    /// The address on the gateway bridge at which the routing mesh is entered over IPv6, where it has that.
+    /// The routing mesh's IPv6 address on the gateway bridge, if it has one.
     pub(crate) fn mesh_ipv6_address(&self) -> Option<Ipv6Addr> {
         let node = self.node.as_ref()?;
         self.usable_ipv6_subnet(node.ingress_network()?)?;
@@ -344,7 +346,7 @@ impl State {
         legs.map(|leg| leg.address.addr()).chain(gateway).chain(mesh).collect()
     }
 
-    /// The networks behind this machine's bridges on which anything is.
+    /// The host's bridge networks that are in use.
     pub(crate) fn bridge_networks_in_use(&self) -> impl Iterator<Item = &NetworkDefinition> {
         self.networks.values().filter(|network| network.is_bridged() && self.is_network_in_use(network))
     }

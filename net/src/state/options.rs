@@ -14,45 +14,45 @@ use crate::model::Family;
 use crate::model::network::NetworkDefinition;
 use crate::state::store::NetworkSpec;
 
-/// What all of them begin with.
+/// The common prefix of Docker's network options.
 const DOCKER_OPTION_PREFIX: &str = "com.docker.network.";
 
 pub(crate) const ICC: &str = "com.docker.network.bridge.enable_icc";
 pub(crate) const MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
 pub(crate) const BRIDGE_NAME: &str = "com.docker.network.bridge.name";
-/// The host address on which ports are published that name none.
+/// The default host address for published ports.
 pub(crate) const BINDING: &str = "com.docker.network.bridge.host_binding_ipv4";
-/// The host has no IPv4 address on the bridge, or one that its owner gives it.
+/// The bridge gets no IPv4 address, unless the user assigns one.
 const INHIBIT: &str = "com.docker.network.bridge.inhibit_ipv4";
-/// Links, with colons between them, from which published ports are reached at the containers' own addresses.
+/// Colon-separated interfaces from which published ports are reachable at the containers' own addresses.
 const TRUSTED: &str = "com.docker.network.bridge.trusted_host_interfaces";
 const MODE_IPV4: &str = "com.docker.network.bridge.gateway_mode_ipv4";
 const MODE_IPV6: &str = "com.docker.network.bridge.gateway_mode_ipv6";
-/// The address of the host as which containers appear outside.
+/// The SNAT source address for containers' outbound traffic.
 const SOURCE_IPV4: &str = "com.docker.network.host_ipv4";
 const SOURCE_IPV6: &str = "com.docker.network.host_ipv6";
-/// What the containers' links are called, but for their numbers.
+/// The prefix of containers' interface names.
 const PREFIX: &str = "com.docker.network.container_iface_prefix";
 const PREFIX_DEFAULT: &str = "eth";
 /// Leaves room for a number in a link's name.
 const PREFIX_MAX: usize = 12;
 
-/// How a network and what is outside of it reach each other.
+/// How traffic passes between a network and the outside.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum GatewayMode {
-    /// By the host's addresses.
+    /// Through NAT to the host's addresses.
     #[default]
     Nat,
     /// Like `Nat`, but any peer with a route to the containers' own addresses reaches all of their ports.
     Unprotected,
     /// By the containers' own addresses, at their published ports.
     Routed,
-    /// Not at all, and the host has no address there.
+    /// No external connectivity, and the host has no address on the network.
     Isolated,
 }
 
 impl GatewayMode {
-    /// As docker calls it.
+    /// Parses Docker's name for a mode.
     fn parse(value: &str) -> Option<Self> {
         match value {
             "nat" => Some(Self::Nat),
@@ -80,7 +80,7 @@ impl NetworkDefinition {
         !is_inhibited && self.gateway_mode(family) != GatewayMode::Isolated
     }
 
-    /// The address of the host as which containers appear outside; `None` for that of the link by which they leave.
+    /// The SNAT source address for outbound traffic; `None` uses the outgoing interface's address.
     pub(crate) fn snat_source_address(&self, family: Family) -> Option<IpAddr> {
         let option = if family == Family::Ipv4 { SOURCE_IPV4 } else { SOURCE_IPV6 };
         self.parse_driver_option(option, |value| value.parse().ok())
@@ -91,13 +91,13 @@ impl NetworkDefinition {
         self.options.get(TRUSTED).into_iter().flat_map(|links| links.split(':'))
     }
 
-    /// The host address on which ports are published that name none.
+    /// The default host address for published ports.
     pub(crate) fn default_host_binding(&self) -> Option<IpAddr> {
         self.parse_driver_option(BINDING, |value| value.parse().ok())
     }
 }
 
-/// What the links of containers on a network are called, but for their numbers; overlays say nothing of it.
+/// The prefix of containers' interface names on a network; overlays do not set one.
 pub(crate) fn interface_prefix(network: Option<&NetworkDefinition>) -> &str {
     network.and_then(|network| network.options.get(PREFIX)).map_or(PREFIX_DEFAULT, String::as_str)
 }

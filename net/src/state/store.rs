@@ -37,29 +37,29 @@ use crate::state::options;
 pub struct NetworkSpec {
     /// Its name.
     pub name: String,
-    /// How it works: one that containers join.
+    /// The driver; it must be one that containers can join.
     pub driver: NetworkDriver,
-    /// Only keep the settings, for others to be made from. Nothing is made, and nothing is chosen yet.
+    /// Only store the settings, as a template for other networks. Nothing is created or allocated yet.
     pub config_only: bool,
-    /// Take the settings of that network, which is there for it.
+    /// Take the settings from this config-only network.
     pub config_from: Option<String>,
-    /// The id of the swarm's network that it is to be here.
+    /// The id of the swarm network that this one implements locally.
     pub swarm_id: Option<NetworkId>,
     /// Its subnet; `None` for the next free one of the default pools.
     pub subnet: Option<Ipv4Net>,
-    /// This machine may have the subnet elsewhere for now: it moves here from another engine.
+    /// The subnet may still be in use on this host: the network is being migrated from another engine.
     pub moves_here: bool,
     /// The bridge's address; `None` for the subnet's first.
     pub gateway: Option<Ipv4Addr>,
     /// Part of the subnet from which addresses are taken.
     pub ip_range: Option<Ipv4Net>,
-    /// Addresses of others in the subnet, by what they are called.
+    /// Addresses in the subnet reserved for other devices, by name.
     pub reserved: BTreeMap<String, Ipv4Addr>,
     /// IPv6 addresses, too.
     pub ipv6: Option<Ipv6Pool>,
     /// No IPv4 addresses.
     pub ipv6_only: bool,
-    /// No way out, and none in.
+    /// No external connectivity in either direction.
     pub internal: bool,
     /// It is created as attachable; every local network is attachable anyway.
     pub attachable: bool,
@@ -138,8 +138,8 @@ impl NetworkStore {
         Ok(definition)
     }
 
-    /// Gives the default bridge the settings of `spec` in the place of those it has; its id stays. `clear` is called once they are
-    /// known to be good, and before they count.
+    /// Replaces the default bridge's settings with those of `spec`, keeping its id. `clear` is called after they are
+    /// validated and before they take effect.
     pub(crate) fn replace_default_bridge(
         &self,
         spec: &NetworkSpec,
@@ -156,7 +156,7 @@ impl NetworkStore {
         Ok(definition)
     }
 
-    /// The gateway bridge network of overlays, made when there is none, and given IPv6 when the mesh has come to need it.
+    /// Returns the overlays' gateway bridge network, creating it if missing and adding IPv6 if the mesh now needs it.
     pub(crate) fn ensure_gateway_bridge(&self, needs_ipv6: bool) -> Result<NetworkDefinition> {
         let _lock = self.lock()?;
         let existing = self.load_and_create_predefined()?;
@@ -219,8 +219,8 @@ impl NetworkStore {
     }
 }
 
-/// The gateway bridge as a user asked for it: containers of different overlays are kept apart on it unless they are
-/// not meant to be.
+/// The spec of a user-created gateway bridge: containers of different overlays are isolated on it unless the user
+/// specifies otherwise.
 fn gateway_bridge_spec(asked: &NetworkSpec) -> NetworkSpec {
     let mut spec = NetworkSpec { name: names::GATEWAY_BRIDGE.to_owned(), ..asked.clone() };
     spec.options.entry(options::ICC.to_owned()).or_insert_with(|| "false".to_owned());
@@ -257,7 +257,7 @@ fn find_network(all: Vec<NetworkDefinition>, name: &str) -> Result<NetworkDefini
     }
 }
 
-/// The link of the machine that a network's containers are on, if they are on one.
+/// The network's parent interface on the host, if it has one.
 fn resolve_parent_link(spec: &NetworkSpec) -> Result<Option<Parent>> {
     let refused = |reason| Error::InvalidOption { network: spec.name.clone(), reason };
     let parent = Parent::from_options(spec.driver, &spec.options).map_err(refused)?;
@@ -392,7 +392,7 @@ fn resolve_ipv6_pool(asked: &Ipv6Pool, network: &str, existing: &[&NetworkDefini
     other.map_or(Ok(pool), |other| Err(Error::SubnetOverlaps { subnet: subnet.into(), other }))
 }
 
-/// What others are to be made from, as it was given.
+/// The definition of a config-only network, with its settings as given.
 fn config_only_definition(spec: &NetworkSpec) -> Result<NetworkDefinition> {
     if spec.config_from.is_some() {
         let reason = "--config-only cannot be combined with --config-from".to_owned();

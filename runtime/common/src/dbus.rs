@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use nix::unistd::geteuid;
 
-/// Where the machine's bus listens, which is not on every machine.
+/// The system bus socket, which not every host has.
 const BUS: &str = "/run/dbus/system_bus_socket";
 
 /// Longer replies are rejected.
@@ -24,9 +24,9 @@ const ERROR: u8 = 3;
 pub struct Object {
     /// The program's name on the bus.
     pub name: &'static str,
-    /// What it calls the object.
+    /// The object path.
     pub path: &'static str,
-    /// The group of methods.
+    /// The interface name.
     pub interface: &'static str,
 }
 
@@ -40,9 +40,9 @@ pub enum Failure {
     Silence(io::Error),
     /// The reply was an error.
     Refused {
-        /// Holds the name of the kind of error.
+        /// The reply's header, which contains the error name.
         head: String,
-        /// What is wrong, in words.
+        /// The error message.
         message: String,
     },
 }
@@ -65,13 +65,13 @@ impl From<io::Error> for Failure {
 /// A value of a property.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
-    /// Yes or no.
+    /// A boolean.
     Flag(bool),
-    /// Of 64 bits.
+    /// A 64-bit integer.
     Number(u64),
-    /// Words.
+    /// A string.
     Text(String),
-    /// Their ids.
+    /// Process ids.
     Processes(Vec<u32>),
     /// Devices and how they may be used.
     Devices(Vec<(String, String)>),
@@ -117,14 +117,14 @@ impl Text {
         self.0.push(0);
     }
 
-    /// Signatures have less than 256 letters.
+    /// Writes a signature, which must be shorter than 256 characters.
     fn write_signature(&mut self, text: &str) {
         self.0.push(u8::try_from(text.len()).unwrap_or(u8::MAX));
         self.0.extend(text.as_bytes());
         self.0.push(0);
     }
 
-    /// An array of what is aligned so; `fill` puts the elements.
+    /// Writes an array with the given element alignment; `fill` writes the elements.
     fn write_array(&mut self, alignment: usize, fill: impl FnOnce(&mut Self)) {
         self.write_u32(0);
         let end_of_length = self.0.len();
@@ -207,10 +207,10 @@ pub struct Bus {
 }
 
 impl Bus {
-    /// Connects to the machine's bus. An answer may take as long as `patience`.
+    /// Connects to the system bus. `patience` is the reply timeout.
     ///
     /// # Errors
-    /// There is none, or it does not answer.
+    /// There is no system bus, or it does not respond.
     pub fn connect(patience: Duration) -> Result<Self, Failure> {
         let mut bus = Self::connect_to(Path::new(BUS), geteuid().as_raw(), patience)?;
         bus.call(&DAEMON, "Hello", "", Text::default())?;
@@ -271,7 +271,7 @@ impl Bus {
     }
 }
 
-/// An error says in words what is wrong, as a rule.
+/// Parses an error reply, whose body is usually a message.
 fn parse_error_reply(head: &[u8], body: &[u8]) -> Failure {
     let message = body.get(4..).unwrap_or_default();
     let message = String::from_utf8_lossy(message).trim_end_matches('\0').to_owned();

@@ -10,7 +10,7 @@ const UNITS: [(&str, f64); 8] =
 /// A second, in nanoseconds.
 pub const SECOND_NS: i64 = 1_000_000_000;
 
-/// A duration in nanoseconds; one that is too long is the longest.
+/// A duration in nanoseconds, saturating on overflow.
 pub fn nanoseconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
@@ -26,13 +26,13 @@ pub fn given(nanoseconds: i64) -> Option<Duration> {
     positive_duration(nanoseconds)
 }
 
-/// Why a text is no duration. In Go's words.
+/// A duration parse error, with Go's messages.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
     /// There is no number, or it is too large.
     #[error("time: invalid duration {0:?}")]
     Invalid(String),
-    /// A number stands alone.
+    /// A number has no unit.
     #[error("time: missing unit in duration {0:?}")]
     MissingUnit(String),
     /// There is no such unit.
@@ -43,7 +43,7 @@ pub enum DurationError {
         /// The whole text.
         text: String,
     },
-    /// It is less than nothing, where that means nothing.
+    /// The duration is negative where that is not allowed.
     #[error("duration cannot be negative")]
     Negative,
 }
@@ -51,7 +51,7 @@ pub enum DurationError {
 /// Nanoseconds from text (Go's `time.ParseDuration`).
 ///
 /// # Errors
-/// The text is no duration.
+/// The text is not a valid duration.
 pub fn parse_nanoseconds(text: &str) -> Result<i64, DurationError> {
     let invalid = || DurationError::Invalid(text.to_owned());
     let (sign, mut rest) = match text.strip_prefix('-') {
@@ -90,7 +90,7 @@ pub fn parse_nanoseconds(text: &str) -> Result<i64, DurationError> {
 /// Nanoseconds from text; negative ones are refused.
 ///
 /// # Errors
-/// The text is no duration, or a negative one.
+/// The text is not a valid duration, or is negative.
 pub fn parse_positive_nanoseconds(text: &str) -> Result<i64, DurationError> {
     match parse_nanoseconds(text)? {
         negative if negative < 0 => Err(DurationError::Negative),

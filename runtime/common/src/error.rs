@@ -14,7 +14,7 @@ pub const LEASE_EXPIRED: &str = "stopped: nobody has said in time that it may go
 pub enum ErrorKind {
     /// The object named does not exist.
     NotFound,
-    /// What was asked for clashes with what is there: a name that is taken, a state that does not allow it.
+    /// The request conflicts with existing state: a name is taken, or the object's state does not allow it.
     Conflict,
     /// The object was changed since it was read: read it again, then try again.
     OutOfSequence,
@@ -22,11 +22,11 @@ pub enum ErrorKind {
     InUse,
     /// The request is invalid.
     BadArgument,
-    /// Only a manager answers this, and this node is none.
+    /// The request needs a manager, and this node is not one.
     NotAManager,
     /// This node is in no swarm.
     NotInSwarm,
-    /// The managers cannot agree: too few are reachable, or none leads now.
+    /// There is no quorum: too few managers are reachable, or there is no leader.
     NoQuorum,
     /// The caller gave no credentials, or invalid ones.
     Unauthenticated,
@@ -112,7 +112,7 @@ impl fmt::Display for ErrorKind {
     }
 }
 
-/// An error and its causes in one line; a cause that is part of what was said already is left out.
+/// An error and its causes in one line, omitting causes whose text is already included.
 pub fn chain_of(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = String::new();
     for cause in std::iter::successors(Some(error), |error| error.source()) {

@@ -4,7 +4,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 /// A health check, as images and docker's API have it. Times in nanoseconds; 0 is the default.
 ///
-/// It is also read with the names of its fields, in which records were written once.
+/// Deserialization also accepts the Rust field names, which older records use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HealthCheck {
@@ -14,7 +14,7 @@ pub struct HealthCheck {
     /// Between two probes (30 s).
     #[serde(rename = "Interval", alias = "interval_ns", deserialize_with = "null_as_default")]
     pub interval_ns: i64,
-    /// Until a probe has failed (30 s).
+    /// The timeout of a probe (30 s).
     #[serde(rename = "Timeout", alias = "timeout_ns", deserialize_with = "null_as_default")]
     pub timeout_ns: i64,
     /// Failures this soon after the start do not count (0 s).

@@ -6,7 +6,7 @@
 const DECIMAL_UNITS: [&str; 9] = ["B", "kB", "MB", "GB", "TB", "PB", "EB", "ZB", "YB"];
 /// Binary units, as docker shows memory.
 const BINARY_UNITS: [&str; 9] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB", "ZiB", "YiB"];
-/// Significant digits of a size, where docker asks for no others.
+/// Docker's default number of significant digits in a size.
 const DIGITS: usize = 4;
 
 /// A time in words: `Less than a second`, `4 seconds`, `About a minute`, `3 weeks`.
@@ -57,10 +57,10 @@ fn format_significant_digits(value: f64, digits: usize) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// Why a text is no size. In the words of docker's command line.
+/// A size parse error, with the Docker CLI's messages.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SizeError {
-    /// There is no number, or one that no size has.
+    /// The number is missing or is not a valid size.
     #[error("invalid size: '{0}'")]
     Invalid(String),
     /// The unit is unknown.
@@ -71,7 +71,7 @@ pub enum SizeError {
 /// Bytes from `6m`, `1.5GiB`, `100`: binary units, whatever the suffix is called (go-units' `RAMInBytes`).
 ///
 /// # Errors
-/// The text is no size.
+/// The text is not a valid size.
 pub fn parse_binary_size(text: &str) -> Result<i64, SizeError> {
     let invalid = || SizeError::Invalid(text.to_owned());
     let last = text.rfind(|c: char| c.is_ascii_digit() || c == '.' || c == ' ').ok_or_else(invalid)?;
@@ -93,7 +93,7 @@ pub fn parse_binary_size(text: &str) -> Result<i64, SizeError> {
     if size >= i64::MAX as f64 { Err(invalid()) } else { Ok(size as i64) }
 }
 
-/// At most so many characters, the last one `…` when there were more.
+/// Truncates to the given number of characters, ending in `…` if anything was cut.
 pub fn ellipsis(text: &str, limit: usize) -> String {
     if text.chars().count() <= limit {
         return text.to_owned();

@@ -6,14 +6,14 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
-/// The number of the machine's own user namespace: `PROC_USER_INIT_INO` of linux/proc_ns.h.
+/// The inode number of the initial user namespace: `PROC_USER_INIT_INO` in `linux/proc_ns.h`.
 const INIT_USER_NS_INODE: u64 = 0xEFFF_FFFD;
 
-/// Ids that a process knows, from proc_pid_uid_map(5).
+/// A process's ID mapping, from proc_pid_uid_map(5).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IdMap(Vec<Range>);
 
-/// Ids in a row.
+/// A contiguous range of IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Range {
     inside: u32,
@@ -22,17 +22,17 @@ struct Range {
 }
 
 impl IdMap {
-    /// Of this process' users.
+    /// This process's UID map.
     pub fn of_users() -> Self {
         Self::read_map("/proc/self/uid_map")
     }
 
-    /// Of this process' groups.
+    /// This process's GID map.
     pub fn of_groups() -> Self {
         Self::read_map("/proc/self/gid_map")
     }
 
-    /// It is asked for many times while a container starts, and hardly ever has to be read.
+    /// Reads an ID map. Called often while a container starts, so it skips the file in the initial user namespace.
     fn read_map(map: &str) -> Self {
         match fs::metadata("/proc/self/ns/user") {
             Ok(namespace) if namespace.ino() == INIT_USER_NS_INODE => {
@@ -55,17 +55,18 @@ impl IdMap {
         self.0.iter().map(|range| u64::from(range.count)).sum()
     }
 
-    /// Whether there are others: then this process is in a user namespace. Where the kernel does not tell, there are none.
+    /// Whether some IDs are unmapped, which means that this process is in a user namespace. False if the kernel
+    /// provides no map.
     pub fn is_partial(&self) -> bool {
         !self.0.is_empty() && self.mapped_id_count() < u64::from(u32::MAX)
     }
 
-    /// Whether it is one id alone.
+    /// Whether exactly one ID is mapped.
     pub fn is_single(&self) -> bool {
         self.mapped_id_count() == 1
     }
 
-    /// Whether an id is among them.
+    /// Whether an ID is mapped.
     pub fn contains(&self, id: u32) -> bool {
         self.outside(id).is_some()
     }
@@ -77,7 +78,7 @@ impl IdMap {
         range.outside.checked_add(id - range.inside)
     }
 
-    /// The highest of those that follow each other from 0 on.
+    /// The highest ID of the contiguous range that starts at 0.
     pub fn last(&self) -> u32 {
         let mut ranges: Vec<Range> = self.0.clone();
         ranges.sort_by_key(|range| range.inside);

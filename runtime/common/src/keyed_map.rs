@@ -14,17 +14,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// An item that is identified by a key.
 pub trait Keyed: Eq {
-    /// That part.
+    /// The key type.
     type Key: Ord + Clone;
 
-    /// What tells it from others, and orders them.
+    /// The key that identifies and orders the item.
     fn key(&self) -> Self::Key;
 }
 
-/// Something as it was, and as it is; `None` where it is not there.
+/// An item's old and new value; `None` means absent.
 pub type Difference<'a, T> = (Option<&'a Arc<T>>, Option<&'a Arc<T>>);
 
-/// One thing for each key, in the order of the keys. Written down, it is a list.
+/// A set with one item per key, in key order. Serialized as a list.
 pub struct KeyedSet<T: Keyed>(OrdMap<T::Key, Arc<T>>);
 
 impl<T: Keyed> KeyedSet<T> {
@@ -68,12 +68,12 @@ impl<T: Keyed> KeyedSet<T> {
         self.diff_against(before)
     }
 
-    /// Those that `before` has not, or not as they are here.
+    /// The items added or changed since `before`.
     pub fn new_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a Arc<T>> {
         self.diff_against(before).filter_map(|(_, new)| new)
     }
 
-    /// Adds one, and returns the one that had its key.
+    /// Inserts an item, and returns the previous item with its key.
     pub fn insert(&mut self, item: impl Into<Arc<T>>) -> Option<Arc<T>> {
         let item = item.into();
         self.0.insert(item.key(), item)
@@ -84,7 +84,7 @@ impl<T: Keyed> KeyedSet<T> {
         self.0.remove(key)
     }
 
-    /// Takes out all that do not stay.
+    /// Keeps only the items that match the predicate.
     pub fn retain(&mut self, mut stays: impl FnMut(&T) -> bool) {
         for item in self.clone().iter().filter(|item| !stays(item)) {
             self.remove(&item.key());

@@ -6,16 +6,16 @@ use std::fs;
 
 /// Least memory that a container can be limited to, bytes.
 pub const MEMORY_BYTES_MIN: i64 = 6 << 20;
-/// A whole processor, in billionths.
+/// One CPU, in nano-CPUs.
 pub const NANO_CPUS_PER_CPU: i64 = 1_000_000_000;
-/// Least part of a processor that a container can be limited to, in billionths.
+/// The minimum CPU limit, in nano-CPUs.
 pub const NANO_CPUS_MIN: i64 = NANO_CPUS_PER_CPU / 100;
-/// Most that a count of processors is read as, in billionths: a million processors.
+/// The largest CPU count that is parsed, in nano-CPUs: a million CPUs.
 const NANO_CPUS_MAX: f64 = 1e15;
 /// Highest number of a processor or memory node (CONFIG_NR_CPUS of the largest kernels).
 const SET_NUMBER_MAX: u32 = 8192;
 
-/// A limit that cannot be.
+/// An invalid resource limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LimitError {
     /// Too little memory.
@@ -33,19 +33,19 @@ pub enum LimitError {
     /// Memory and swap together are less than memory.
     #[error("Minimum memoryswap limit should be larger than memory limit, see usage")]
     SwapBelowMemory,
-    /// The kernel knows no such readiness to swap.
+    /// The swappiness is out of range.
     #[error("invalid value: {0}, valid memory swappiness range is 0-100")]
     Swappiness(i64),
     /// Not a number.
     #[error("failed to parse {0} as a rational number")]
     NotANumber(String),
-    /// More digits than billionths have.
+    /// More than nine decimal places.
     #[error("value is too precise")]
     TooPrecise,
-    /// No machine has that.
+    /// The CPU count is impossible on any host.
     #[error("{0} is not a possible number of CPUs")]
     Impossible(String),
-    /// This machine does not have that.
+    /// The CPU count is out of range for this host.
     #[error("range of CPUs is from 0.01 to {0}.00, as there are only {0} CPUs available")]
     CpusOutOfRange(usize),
     /// Not a list of numbers and ranges.
@@ -56,14 +56,14 @@ pub enum LimitError {
         /// What it is for, as docker calls it: `cpuset cpus`.
         flag: &'static str,
     },
-    /// The machine does not have them.
+    /// The host lacks the requested CPUs or memory nodes.
     #[error("Requested {what} are not available - requested {wanted}, available: {available}")]
     SetUnavailable {
         /// `CPUs` or `memory nodes`.
         what: &'static str,
-        /// Those asked for.
+        /// The requested set.
         wanted: String,
-        /// Those that are there.
+        /// The available set.
         available: String,
     },
 }
@@ -91,7 +91,7 @@ pub fn check_reservation(memory: Option<i64>, reservation: Option<i64>) -> Resul
     }
 }
 
-/// Refuses a limit of memory and swap together that says less than that of memory alone. Bytes; -1 is without limit.
+/// Rejects a memory-plus-swap limit below the memory limit. In bytes; -1 is unlimited.
 ///
 /// # Errors
 /// [`LimitError::SwapWithoutMemory`], [`LimitError::SwapBelowMemory`].
@@ -114,7 +114,7 @@ pub fn check_swappiness(percent: Option<i64>) -> Result<(), LimitError> {
     }
 }
 
-/// Billionths of a processor from `1.5`.
+/// Parses a CPU count such as `1.5` into nano-CPUs.
 ///
 /// # Errors
 /// [`LimitError::NotANumber`], [`LimitError::TooPrecise`], [`LimitError::Impossible`].
@@ -135,7 +135,7 @@ pub fn parse_cpus(text: &str) -> Result<i64, LimitError> {
     Ok(nanos.round() as i64)
 }
 
-/// Refuses more processors than are `available`, and less than a hundredth of one. Billionths.
+/// Rejects a limit, in nano-CPUs, above the `available` CPUs or below 0.01 CPU.
 ///
 /// # Errors
 /// [`LimitError::CpusOutOfRange`].
@@ -148,7 +148,7 @@ pub fn check_cpus(nano_cpus: Option<i64>, available: usize) -> Result<(), LimitE
     }
 }
 
-/// Refuses processors that are not among those `available`, a list as [`online`] gives it; an empty one is not known.
+/// Rejects CPUs that are not in `available`, a list as returned by [`online`]; an empty list means unknown.
 ///
 /// # Errors
 /// [`LimitError::InvalidSet`], [`LimitError::SetUnavailable`].
@@ -156,7 +156,7 @@ pub fn check_cpuset_cpus(wanted: Option<&str>, available: &str) -> Result<(), Li
     check_cpuset_list(wanted, available, "CPUs", "cpuset cpus")
 }
 
-/// Refuses memory nodes that are not among those `available`, a list as [`online`] gives it; an empty one is not known.
+/// Rejects memory nodes that are not in `available`, a list as returned by [`online`]; an empty list means unknown.
 ///
 /// # Errors
 /// [`LimitError::InvalidSet`], [`LimitError::SetUnavailable`].
@@ -181,7 +181,7 @@ fn check_cpuset_list(
     }
 }
 
-/// The ranges of a set of processors or memory nodes, `0-3,7`, as the kernel reads it; `None` if it is none.
+/// Parses a list of CPUs or memory nodes such as `0-3,7` into ranges, as the kernel does; `None` if invalid.
 pub fn parse_set(text: &str) -> Option<Vec<(u32, u32)>> {
     let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -191,8 +191,7 @@ pub fn parse_set(text: &str) -> Option<Vec<(u32, u32)>> {
     text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(range).collect()
 }
 
-/// What the kernel has switched on of a kind of device under `/sys/devices/system` (`cpu` or `node`), as in `0-3`;
-/// empty where it does not tell.
+/// The online devices of a kind under `/sys/devices/system` (`cpu` or `node`), such as `0-3`; empty if unknown.
 pub fn online(kind: &str) -> String {
     let path = format!("/sys/devices/system/{kind}/online");
     fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default()

@@ -16,18 +16,18 @@ pub fn normalised(path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-/// The [normalised] place at which something can be mounted: an absolute path that is not the root itself.
+/// The [normalised] mount target, which must be an absolute path other than the root.
 pub fn target(path: &str) -> Option<String> {
     let target = path.starts_with('/').then(|| normalised(path))?;
     (target != "/").then_some(target)
 }
 
-/// Whether two paths name one place.
+/// Whether two paths name the same mount point.
 pub fn same_place(one: &str, other: &str) -> bool {
     normalised(one) == normalised(other)
 }
 
-/// The first place that comes twice, as the later one writes it.
+/// The first duplicate mount point, as spelled by its later occurrence.
 pub fn duplicate<'a>(targets: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let mut seen = BTreeSet::new();
     targets.into_iter().find(|target| !seen.insert(normalised(target)))

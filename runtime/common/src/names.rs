@@ -5,7 +5,7 @@
 
 use std::cmp::Ordering;
 
-/// Longest name that can be a file's with all that is put around it.
+/// The longest name that fits in a file name, including any prefix and suffix.
 const OBJECT_NAME_LENGTH_MAX: usize = 255;
 /// Longest name of a secret or a config.
 const BLOB_NAME_LENGTH_MAX: usize = 64;
@@ -13,7 +13,7 @@ const BLOB_NAME_LENGTH_MAX: usize = 64;
 const SWARM_NAME_LENGTH_MAX: usize = 63;
 /// Digits of a whole id.
 const ID_LENGTH: usize = 64;
-/// Digits by which people know an id.
+/// The number of digits in a short ID.
 const SHORT_ID_LENGTH: usize = 12;
 
 /// Whether a text is of docker's restricted characters: `[a-zA-Z0-9][a-zA-Z0-9_.-]*`.
@@ -28,7 +28,7 @@ pub fn is_object_name(text: &str) -> bool {
     (2..=OBJECT_NAME_LENGTH_MAX).contains(&text.len()) && is_restricted(text)
 }
 
-/// Not the name of a volume. In docker's words.
+/// An invalid volume name, with Docker's message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "\"{0}\" includes invalid characters for a local volume name, only \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. If you \
@@ -36,10 +36,10 @@ pub fn is_object_name(text: &str) -> bool {
 )]
 pub struct VolumeNameError(pub String);
 
-/// Checks the name of a volume: it is one of an [object](is_object_name).
+/// Checks that a volume name is a valid [object](is_object_name) name.
 ///
 /// # Errors
-/// It is none.
+/// The name is invalid.
 pub fn check_volume_name(name: &str) -> Result<(), VolumeNameError> {
     match is_object_name(name) {
         true => Ok(()),
@@ -47,13 +47,13 @@ pub fn check_volume_name(name: &str) -> Result<(), VolumeNameError> {
     }
 }
 
-/// Why a text names no service, network or node of a swarm. In the manager's words.
+/// An invalid name for a swarm service, network or node, with the manager's messages.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SwarmNameError {
-    /// There is none.
+    /// The name is empty.
     #[error("meta: name must be provided")]
     Missing,
-    /// It has other characters.
+    /// The name has invalid characters.
     #[error("invalid name {0:?}: name must be valid as a DNS name component")]
     Invalid(String),
     /// It is longer than a component of a DNS name.
@@ -64,7 +64,7 @@ pub enum SwarmNameError {
 /// Checks the name of a swarm's object: one component of a DNS name, so letters, digits, and between them `-` and `_`.
 ///
 /// # Errors
-/// Why it is none.
+/// The name is invalid.
 pub fn check_swarm_name(name: &str) -> Result<(), SwarmNameError> {
     if name.is_empty() {
         return Err(SwarmNameError::Missing);
@@ -80,7 +80,7 @@ pub fn check_swarm_name(name: &str) -> Result<(), SwarmNameError> {
     Ok(())
 }
 
-/// Not the name of a secret or a config. In the manager's words.
+/// An invalid secret or config name, with the manager's message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be [a-zA-Z0-9]")]
 pub struct BlobNameError;
@@ -88,7 +88,7 @@ pub struct BlobNameError;
 /// Checks the name of a secret or a config.
 ///
 /// # Errors
-/// It is none.
+/// The name is invalid.
 pub fn check_blob_name(name: &str) -> Result<(), BlobNameError> {
     let ends_well = name.ends_with(|c: char| c.is_ascii_alphanumeric());
     if is_restricted(name) && ends_well && name.len() <= BLOB_NAME_LENGTH_MAX { Ok(()) } else { Err(BlobNameError) }
@@ -149,7 +149,7 @@ pub fn natural_order(a: &str, b: &str) -> Ordering {
     natural_sort_keys(a).cmp(natural_sort_keys(b)).then_with(|| a.cmp(b))
 }
 
-/// The numbers of a name and the words between them, each behind its rank: shorter numbers first, words last.
+/// Splits a name into digit and non-digit runs, each with a sort rank: shorter numbers first, non-digits last.
 fn natural_sort_keys(name: &str) -> impl Iterator<Item = (usize, &[u8])> {
     name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()).map(|run| {
         let (_, rest) = run.split_at(run.iter().take_while(|byte| **byte == b'0').count());

@@ -2,11 +2,10 @@
 
 use crate::id_map::in_user_namespace;
 
-/// The mount option by which overlayfs keeps its marks where a user may set them.
+/// The mount option that makes overlayfs use xattrs that an unprivileged user can set.
 pub const USER_MARKS: &str = "userxattr";
 
-/// The attribute of a directory through which nothing of the layers below shows. What begins with `trusted.` takes root of the
-/// machine.
+/// The xattr that marks a directory as opaque. `trusted.` xattrs require root on the host.
 pub fn opaque_attribute() -> &'static str {
     if in_user_namespace() { "user.overlay.opaque" } else { "trusted.overlay.opaque" }
 }

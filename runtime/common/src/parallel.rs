@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::thread;
 
-/// Does `work` to each item, to `most` of them at once, and hands the results to `done` in the items' order: each as soon as
-/// it is there, and all before it are.
+/// Runs `work` on each item, up to `most` in parallel, and passes the results to `done` in item order, each as early as
+/// possible.
 pub fn each<T: Sync, R: Send>(items: &[T], most: usize, work: impl Fn(&T) -> R + Sync, mut done: impl FnMut(R)) {
     let threads = most.min(items.len());
     if threads < 2 {

@@ -55,7 +55,7 @@ pub struct PortProtocolError(pub String);
 impl FromStr for PortProtocol {
     type Err = PortProtocolError;
 
-    /// In whatever case, as docker reads it.
+    /// Parses case-insensitively, as Docker does.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let found = Self::ALL.into_iter().find(|protocol| protocol.name().eq_ignore_ascii_case(text));
         found.ok_or_else(|| PortProtocolError(text.to_owned()))
@@ -70,7 +70,7 @@ pub fn parse_range(text: &str) -> Option<(u16, u16)> {
     (first <= last).then_some((first, last))
 }
 
-/// Ports of one protocol and the protocol's text, as in `80`, `80/udp` and `8000-8010/tcp`: without a protocol it is TCP.
+/// Splits `80`, `80/udp` or `8000-8010/tcp` into ports and protocol; the default is TCP.
 pub fn split_protocol(text: &str) -> (&str, &str) {
     match text.split_once('/') {
         Some((ports, "")) => (ports, PortProtocol::Tcp.name()),

@@ -49,7 +49,7 @@ pub struct ProcessStat {
     pub user_ticks: u64,
     /// Time on the processor in the kernel, clock ticks.
     pub system_ticks: u64,
-    /// Start, clock ticks since boot: together with its id it names a process for good.
+    /// The start time, in clock ticks since boot: with the PID it identifies a process uniquely.
     pub start_ticks: u64,
 }
 
@@ -85,7 +85,7 @@ impl ProcessStat {
     }
 }
 
-/// Start of a process, clock ticks since boot; `None` where there is none, or only its remains.
+/// A process's start time, in clock ticks since boot; `None` if it does not exist or is a zombie.
 pub fn start_ticks(pid: i32) -> Option<u64> {
     ProcessStat::of(pid).filter(|stat| !stat.has_ended()).map(|stat| stat.start_ticks)
 }
@@ -101,7 +101,7 @@ fn parse_memory_total(text: &str) -> u64 {
     kibibytes.unwrap_or(0).saturating_mul(1024)
 }
 
-/// Processors of this machine that are switched on; at least 1.
+/// The number of online CPUs; at least 1.
 pub fn processor_count() -> usize {
     let text = fs::read_to_string("/proc/stat").unwrap_or_default();
     text.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count().max(1)
@@ -118,7 +118,7 @@ fn parse_load_quarters(text: &str, processors: usize) -> u32 {
     u32::try_from(hundredths.unwrap_or(0) / (25 * processors)).unwrap_or(u32::MAX)
 }
 
-/// How long the processors of this machine have been on, busy or not, in nanoseconds: each of them counts.
+/// The host's total CPU time, busy or idle, summed over all CPUs, in nanoseconds.
 pub fn processor_nanoseconds() -> u64 {
     parse_cpu_time(&fs::read_to_string("/proc/stat").unwrap_or_default())
 }
@@ -137,7 +137,7 @@ pub fn boot_seconds() -> i64 {
     line.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
 }
 
-/// Names this boot; empty where the kernel does not tell.
+/// The boot ID; empty if unavailable.
 pub fn boot_id() -> String {
     static KNOWN: OnceLock<String> = OnceLock::new();
     if let Some(known) = KNOWN.get() {

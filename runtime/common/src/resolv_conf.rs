@@ -18,7 +18,7 @@ const DOTS_MAX: usize = 15;
 pub struct ResolvConf {
     /// All name servers, in order.
     pub servers: Vec<NameServer>,
-    /// Domains that are tried behind a name, in order.
+    /// The search domains, in order.
     pub search: Vec<String>,
     /// Options as they are written, as in `ndots:2`.
     pub options: Vec<String>,
@@ -54,7 +54,7 @@ impl ResolvConf {
         configuration
     }
 
-    /// Where questions are sent, in order: at most [`SERVERS_MAX`] servers; where there is none, this machine.
+    /// The servers to query, in order: at most [`SERVERS_MAX`], or localhost if none is configured.
     pub fn socket_addresses(&self) -> Vec<SocketAddr> {
         let known = self.servers.iter().filter_map(NameServer::socket_address).take(SERVERS_MAX);
         let addresses: Vec<SocketAddr> = known.collect();
@@ -93,7 +93,7 @@ impl NameServer {
         Some(Self { address, scope })
     }
 
-    /// Where it is asked; `None` where its link does not exist on this machine.
+    /// The server's socket address; `None` if its interface does not exist on this host.
     ///
     /// The link is looked for in this thread's network namespace.
     pub fn socket_address(&self) -> Option<SocketAddr> {

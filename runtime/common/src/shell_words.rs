@@ -1,6 +1,6 @@
 //! Splits a command line into arguments, following shell quoting rules.
 
-/// The words.
+/// Splits text into shell words.
 ///
 /// # Errors
 /// A quote that is not closed, or a `\` with nothing after it.

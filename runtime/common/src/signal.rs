@@ -11,7 +11,7 @@ pub struct SignalError(pub String);
 /// `KILL`, `SIGKILL`, `9`, `RTMIN+3`… → the number.
 ///
 /// # Errors
-/// It is none.
+/// The text is not a valid signal.
 pub fn parse(text: &str) -> Result<i32, SignalError> {
     let invalid = || SignalError(text.to_owned());
     if let Ok(number) = text.parse::<i32>() {

@@ -19,11 +19,11 @@ const LAST_ACK: u8 = 9;
 const LISTENING: u8 = 10;
 const CLOSING: u8 = 11;
 
-/// One line.
+/// One line of a socket table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Socket {
     port: u16,
-    /// Of 127.0.0.0/8, or ::1.
+    /// Whether the address is in 127.0.0.0/8 or is ::1.
     on_loopback: bool,
     state: u8,
     /// Octets that were written and are not acknowledged; the end of the stream counts as one.
@@ -77,19 +77,19 @@ fn parse_sctp_table(text: &str, state: u8) -> Vec<Socket> {
     text.lines().skip(1).filter_map(socket).collect()
 }
 
-/// Whether the kernel speaks SCTP at present: it is a module of most.
+/// Whether the kernel currently supports SCTP, which is usually a module.
 pub fn has_sctp() -> bool {
     Path::new("/proc/thread-self/net/sctp").exists()
 }
 
-/// How many connections of both families others have ever made, from /proc/net/snmp (`tcpPassiveOpens` of RFC 4022).
+/// The total number of inbound IPv4 and IPv6 connections, from `/proc/net/snmp` (`tcpPassiveOpens` of RFC 4022).
 fn parse_tcp_passive_opens(counters: &str) -> Option<u64> {
     let mut lines = counters.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_ascii_whitespace);
     let (_, count) = lines.next()?.zip(lines.next()?).find(|(name, _)| *name == "PassiveOpens")?;
     count.parse().ok()
 }
 
-/// Connections that others have made to servers where this process is; those over its loopback are its own.
+/// The number of inbound connections in this process's network namespace, excluding loopback ones.
 pub fn inbound_connection_count(pid: i32) -> usize {
     let read = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
     let sctp =
@@ -118,7 +118,7 @@ fn count_inbound_connections(all: &[Socket]) -> usize {
     all.iter().filter(is_served).count()
 }
 
-/// The ports at which programs on this machine take what comes from outside; none of a protocol that the kernel does not list.
+/// The ports on which host processes accept external traffic; none for a protocol that the kernel does not list.
 pub fn listened_ports(protocol: PortProtocol) -> BTreeSet<u16> {
     read_listening_sockets(protocol).iter().filter(|socket| !socket.on_loopback).map(|socket| socket.port).collect()
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 /// How often the child is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How a program ended; `None` where it was killed because its time was over.
+/// Waits for a child's exit status; `None` if it timed out and was killed.
 ///
 /// # Errors
 /// It cannot be waited for, or not be killed.

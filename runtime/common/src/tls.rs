@@ -16,7 +16,7 @@ use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 pub struct AnyServer(Arc<CryptoProvider>);
 
 impl AnyServer {
-    /// Checks signatures with what this provider has.
+    /// Verifies signatures with this provider's algorithms.
     pub fn new(provider: Arc<CryptoProvider>) -> Self {
         Self(provider)
     }

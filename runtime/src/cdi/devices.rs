@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use super::spec::{Device, Spec};
 
-/// Largest file that is read, bytes. What describes a machine full of graphics cards has some hundred thousand.
+/// The maximum spec file size, in bytes. The spec of a host full of GPUs is a few hundred kilobytes.
 const SIZE_MAX: u64 = 4 << 20;
 
-/// The devices of this machine that have a name of the Container Device Interface.
+/// The host's CDI (Container Device Interface) devices.
 #[derive(Debug, Default)]
 pub struct Devices {
     found: BTreeMap<String, DeviceEntry>,
@@ -44,12 +44,12 @@ impl Devices {
         self.found.iter().filter(|(_, found)| !found.is_disputed).map(|(name, _)| name.as_str())
     }
 
-    /// What keeps files, or devices in them, from being used; in words.
+    /// Error messages for unusable spec files and devices.
     pub fn problems(&self) -> &[String] {
         &self.problems
     }
 
-    /// What a device needs, and all devices of its file.
+    /// A device's container edits, and those common to all devices in its spec file.
     pub(super) fn get(&self, name: &str) -> Option<(&Arc<Spec>, &Device)> {
         let found = self.found.get(name).filter(|found| !found.is_disputed)?;
         Some((&found.spec, found.spec.devices.get(found.index)?))

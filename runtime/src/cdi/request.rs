@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 
 /// GPU kinds to try when no driver is specified: the first that has devices is used.
 const GPUS: [&str; 2] = ["nvidia.com/gpu", "amd.com/gpu"];
-/// What a request for a graphics card says that it has to be able to do.
+/// The capabilities that a GPU request can name.
 pub const GPU_CAPABILITIES: [&str; 8] =
     ["gpu", "nvidia", "compute", "compat32", "graphics", "utility", "video", "display"];
 
@@ -20,11 +20,11 @@ pub const GPU_CAPABILITIES: [&str; 8] =
 pub struct DeviceRequest {
     /// `cdi` for names of the Container Device Interface; empty, `nvidia` or `amd` for graphics cards.
     pub driver: String,
-    /// How many, from the first on; -1 is all.
+    /// The number of devices, starting with the first; -1 means all.
     pub count: i64,
     /// `vendor.com/class=name`; of graphics cards, the last part is enough.
     pub ids: Vec<String>,
-    /// What one has to be able to do: all words of one of the lists.
+    /// Required capabilities: a device must have all those in any one of the lists.
     pub capabilities: Vec<Vec<String>>,
     /// Options of the driver.
     pub options: BTreeMap<String, String>,
@@ -61,7 +61,7 @@ impl DeviceRequest {
         Ok(())
     }
 
-    /// The names of the devices that are meant.
+    /// The names of the requested devices.
     ///
     /// # Errors
     /// As [`Self::validate`], and where there are no graphics cards.

@@ -10,10 +10,10 @@ use skep_common::names;
 /// A version: major and minor number.
 type Version = (u32, u32);
 
-/// The versions that there are; each is only what the one before it is, and more.
+/// The known versions; each is a superset of the previous one.
 const VERSIONS: [Version; 10] = [(0, 1), (0, 2), (0, 3), (0, 4), (0, 5), (0, 6), (0, 7), (0, 8), (1, 0), (1, 1)];
 
-/// What a file says.
+/// A CDI spec file.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Spec {
@@ -23,7 +23,7 @@ pub(super) struct Spec {
     #[serde(default)]
     annotations: BTreeMap<String, String>,
     pub(super) devices: Vec<Device>,
-    /// What every one of its devices needs.
+    /// The edits common to all of its devices.
     #[serde(default, deserialize_with = "null_as_default")]
     pub(super) container_edits: Edits,
 }
@@ -54,7 +54,7 @@ pub(super) struct Edits {
     pub(super) net_devices: Vec<Map<String, Value>>,
 }
 
-/// A device node. What is missing is as the host has it.
+/// A device node. Omitted fields are taken from the host's node.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct DeviceNode {
@@ -73,7 +73,7 @@ pub(super) struct DeviceNode {
     pub(super) gid: Option<u32>,
 }
 
-/// A file or directory of the host, or a file system in memory.
+/// A mount of a host file or directory, or a tmpfs.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Mount {
@@ -85,7 +85,7 @@ pub(super) struct Mount {
     pub(super) options: Vec<String>,
 }
 
-/// A program of the host that has a part in making the container.
+/// A host program that runs during container creation.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Hook {
@@ -118,7 +118,7 @@ fn null_as_default<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Edits, 
 }
 
 impl Spec {
-    /// The name by which one of its devices is asked for.
+    /// The fully qualified name of one of its devices.
     pub(super) fn qualified_device_name(&self, device: &Device) -> String {
         format!("{}={}", self.kind, device.name)
     }
@@ -126,7 +126,7 @@ impl Spec {
     /// Checks what the format alone does not.
     ///
     /// # Errors
-    /// What is wrong, in words.
+    /// A message that describes the problem.
     pub(super) fn validate(&self) -> Result<(), String> {
         let version = self.parse_cdi_version()?;
         let (needed, by) = self.minimum_required_version();
@@ -162,7 +162,7 @@ impl Spec {
         known.ok_or_else(|| format!("its version {:?} is not supported (up to 1.1.0)", self.cdi_version))
     }
 
-    /// The first version that has all that is used, and what of it is the newest.
+    /// The minimum version that supports all features used, and the newest of those features.
     fn minimum_required_version(&self) -> (Version, &'static str) {
         let any = |test: fn(&Edits) -> bool| self.all_container_edits().any(test);
         let annotated = |device: &Device| !device.annotations.is_empty();

@@ -23,12 +23,12 @@ use crate::kernel::walk::file_type_of;
 /// Bytes of a file that are compared at a time.
 const CHUNK: usize = 64 * 1024;
 
-/// What became of a file.
+/// How a file changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeKind {
-    /// It is another one, or what it holds is.
+    /// The file was replaced or its content changed.
     Modified,
-    /// It is not the image's.
+    /// The file is not in the image.
     Added,
     /// It is gone.
     Deleted,
@@ -37,11 +37,11 @@ pub enum ChangeKind {
 /// One file that is not as in the image.
 #[derive(Debug)]
 pub struct Change<'a> {
-    /// What became of it.
+    /// The kind of change.
     pub kind: ChangeKind,
-    /// Below the root.
+    /// The path relative to the root.
     pub path: &'a Path,
-    /// The directory that it is in, among what the container has written.
+    /// Its parent directory in the writable layer.
     pub(super) parent: BorrowedFd<'a>,
     /// Its name there.
     pub(super) own: &'a CStr,
@@ -60,9 +60,9 @@ pub(super) fn diff_upper_against_image(
 
 struct Comparison<'a> {
     tell: &'a mut dyn FnMut(&Change<'_>) -> io::Result<()>,
-    /// Directories on the way down that are as they were unless something in them is not: what they are in, and their names.
+    /// Ancestor directories that count as changed only if something inside them is: their parents and names.
     silent: Vec<(Rc<File>, CString, PathBuf)>,
-    /// The attribute of directories through which nothing of the image's shows.
+    /// The xattr that marks opaque directories.
     opaque: &'static str,
 }
 
@@ -75,7 +75,7 @@ impl Comparison<'_> {
         (self.tell)(&Change { kind, path, parent: parent.as_fd(), own })
     }
 
-    /// Of an image's directory that is `hidden` nothing shows through, and of one below it neither: only the topmost is marked.
+    /// Compares a directory. `hidden` means that it or an ancestor is opaque: only the topmost one is marked.
     fn compare_directory(
         &mut self,
         upper: &Rc<File>,
@@ -162,12 +162,12 @@ fn lstat_at(directory: BorrowedFd<'_>, own: &CStr) -> io::Result<FileStat> {
     Ok(fstatat(directory, own, AtFlags::AT_SYMLINK_NOFOLLOW)?)
 }
 
-/// How overlayfs has it that a name is gone.
+/// Whether a file is an overlayfs whiteout.
 fn is_whiteout(status: &FileStat) -> bool {
     file_type_of(status) == SFlag::S_IFCHR && status.st_rdev == 0
 }
 
-/// Whether nothing about two files differs that costs little to look at.
+/// Whether two files match in all metadata that is cheap to compare.
 fn has_same_metadata(before: &FileStat, now: &FileStat) -> bool {
     let common = |status: &FileStat| (status.st_mode, status.st_uid, status.st_gid, status.st_rdev);
     // Archives may have no parts of seconds.
@@ -207,8 +207,7 @@ fn has_same_bytes(before: File, now: File) -> io::Result<bool> {
     }
 }
 
-/// Whether a file is there only because something of every container is mounted onto it: docker has these below what a
-/// container writes.
+/// Whether a file exists only as the mount point of a standard mount. Docker keeps these below the writable layer.
 fn is_mount_placeholder(parent: BorrowedFd<'_>, own: &CStr, path: &Path, status: &FileStat) -> io::Result<bool> {
     let names = || sorted_directory_names(open_directory(parent, own)?.as_fd());
     let is_directory = file_type_of(status) == SFlag::S_IFDIR;

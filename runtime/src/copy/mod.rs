@@ -33,8 +33,8 @@ pub use changes::{Change, ChangeKind};
 pub use status::PathStatus;
 pub use unpack::Placement;
 
-/// Directories within each other that are copied. Real trees are far from it; one without an end would take all of the
-/// agent's descriptors.
+/// The maximum directory depth to copy. Real trees are far shallower; an endless one would exhaust the agent's
+/// descriptors.
 const LEVELS_MAX: usize = 256;
 
 /// An archive is written in pieces of so many bytes: each wakes its reader.
@@ -56,9 +56,9 @@ pub fn archive_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
 /// The owner of files copied into a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
-    /// Whose the archive says.
+    /// The owner recorded in the archive.
     OfArchive,
-    /// The container's user's, if it has one.
+    /// The container's user, if it has one.
     User,
 }
 
@@ -76,8 +76,8 @@ impl Runtime {
         found.ok_or_else(|| Error::NoSuchPath { path: path.to_owned(), container: name_or_id.to_owned() })
     }
 
-    /// Writes what is at `path` in a container to `archive`, itself first. It need not run. With `follow`, a symbolic link
-    /// stands for what it leads to.
+    /// Writes `path` in a container to `archive`, with `path` itself as the first entry. The container need not run.
+    /// With `follow`, a symbolic link is dereferenced.
     ///
     /// # Errors
     /// [`Error::NoSuchPath`]; a file cannot be read, or the archive cannot be written.
@@ -89,10 +89,10 @@ impl Runtime {
         Ok(())
     }
 
-    /// Puts what an archive holds to `path` in a container. It need not run.
+    /// Extracts an archive to `path` in a container, which need not run.
     ///
     /// # Errors
-    /// [`Error::NoSuchPath`]; a file cannot be written, or the archive is none.
+    /// [`Error::NoSuchPath`]; a file cannot be written, or the archive is invalid.
     pub fn copy_in(
         &self,
         name_or_id: &str,
@@ -159,8 +159,8 @@ impl Runtime {
         if state.status.is_active() { compare() } else { self.with_stopped_container(&record.id, compare) }
     }
 
-    /// Writes what a container has changed to `archive`, as a layer above those of its image. It need not run; with
-    /// `pause`, it stands still meanwhile.
+    /// Writes a container's changes to `archive`, as a layer on top of its image. The container need not run; with
+    /// `pause`, it is paused meanwhile.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`]; a file cannot be read, or the archive cannot be written.
@@ -204,7 +204,7 @@ impl Runtime {
         self.record(id).map(drop)
     }
 
-    /// Works on what a container has written (the first path) beside what its image has.
+    /// Runs a closure on a container's writable layer (the first path) and its image's files.
     fn with_upper_and_image_dirs(
         &self,
         record: &ContainerRecord,
@@ -219,7 +219,7 @@ impl Runtime {
         })
     }
 
-    /// Works on a container's files. Returns whose they are.
+    /// Runs a closure on a container's files. Returns the container that they belong to.
     fn with_container_root(
         &self,
         name_or_id: &str,
@@ -280,13 +280,13 @@ impl Runtime {
 /// Which of a container's files are worked on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FileScope {
-    /// All that it sees, with what is mounted there.
+    /// All files that the container sees, including mounts.
     All,
-    /// What its image has, and what it has written.
+    /// Only the image and the writable layer.
     Own,
 }
 
-/// Works on a thread with mounts and a working directory of its own, which end with it.
+/// Runs a closure on a thread with its own mount namespace and working directory, which end with it.
 fn in_private_mount_namespace(id: &str, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
     let working = || {
         unshare_mounts().map_err(syscall_error("unshare"))?;
@@ -322,7 +322,7 @@ pub fn pack_here(path: &str, follow: bool, archive: &mut dyn Write) -> io::Resul
 /// a host device to all users. Returns the number of skipped devices.
 ///
 /// # Errors
-/// A file cannot be written, or the archive is none.
+/// A file cannot be written, or the archive is invalid.
 pub fn unpack_to_host_path(path: &str, keep_owners: bool, archive: &mut dyn Read) -> io::Result<usize> {
     unpack::unpack_to_host(&Root::open(Path::new("/"))?, &to_absolute_path(path)?, keep_owners, archive)
 }
@@ -333,7 +333,7 @@ pub fn unpack_here(path: &str, keep_owners: bool, archive: &mut dyn Read) -> io:
     unpack_to_host_path(path, keep_owners, archive)
 }
 
-/// From the root on, with the end as it was given: `x/` and `x/.` say more than `x`.
+/// Makes a path absolute but keeps its ending: `x/` and `x/.` differ in meaning from `x`.
 fn to_absolute_path(path: &str) -> io::Result<String> {
     if path.starts_with('/') {
         return Ok(path.to_owned());
@@ -343,7 +343,7 @@ fn to_absolute_path(path: &str) -> io::Result<String> {
     Ok(format!("{here}/{path}"))
 }
 
-/// Whether a path says that only what is in the directory is meant.
+/// Whether a path refers only to a directory's contents.
 fn means_directory_contents(path: &str) -> bool {
     let path = path.trim_end_matches('/');
     path.ends_with("/.") || path == "."
@@ -362,19 +362,19 @@ fn not_a_directory_error() -> io::Error {
     io::Error::new(io::ErrorKind::NotADirectory, "not a directory")
 }
 
-/// A path from the root on, taken apart.
+/// An absolute path, split into parent and name.
 #[derive(Debug, PartialEq, Eq)]
 struct SplitPath {
-    /// Of the directory it is in.
+    /// The parent directory's path.
     parent: String,
     /// `None` for the root, and where the path ends with `/.`: what is meant is the content.
     name: Option<String>,
-    /// It ends as the path of a directory does.
+    /// Whether the path's ending requires a directory.
     as_directory: bool,
 }
 
 impl SplitPath {
-    /// `..` is taken by name, and not above the root.
+    /// Parses a path, resolving `..` lexically and never above the root.
     fn parse(path: &str) -> Self {
         let content = means_directory_contents(path);
         let mut steps: Vec<&str> = Vec::new();
@@ -389,7 +389,7 @@ impl SplitPath {
         Self { parent: format!("/{}", steps.join("/")), name, as_directory: content || path.ends_with('/') }
     }
 
-    /// What a link in `directory` leads to. There `..` is a step up from where one is, whatever led there.
+    /// The target of a link in `directory`. Here `..` is resolved physically, not lexically.
     fn from_link_target(directory: &str, link: &str) -> Self {
         let start = if link.starts_with('/') { "" } else { directory.trim_end_matches('/') };
         let (parent, name) = link.trim_end_matches('/').rsplit_once('/').unwrap_or(("", link));
@@ -402,7 +402,7 @@ impl SplitPath {
         }
     }
 
-    /// How docker calls what is at `path`, of which this was made.
+    /// Docker's base name for `path`, from which this was parsed.
     fn base_name(&self, path: &str) -> &str {
         match &self.name {
             Some(name) => name,
@@ -411,7 +411,7 @@ impl SplitPath {
         }
     }
 
-    /// The whole of it.
+    /// The full path.
     fn path(&self) -> String {
         match &self.name {
             Some(name) => format!("{}/{name}", self.parent.trim_end_matches('/')),

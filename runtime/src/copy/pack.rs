@@ -25,8 +25,8 @@ use crate::kernel::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 /// The extended attribute that holds file capabilities.
 pub(super) const CAPABILITY: &str = "security.capability";
 
-/// Packs what is at `path` below `root`. All names begin with its own; where only its content is meant with `./`, and at the
-/// root with `/`: by that, docker's client calls them as its user wants them.
+/// Packs `path` below `root`. Entry names start with its base name, with `./` for contents only, or with `/` for the
+/// root: the Docker client renames entries by this prefix.
 pub(super) fn pack_path(root: &Root, path: &str, follow: bool, archive: &mut dyn Write) -> io::Result<()> {
     let named = SplitPath::parse(path);
     let mut packer = Packer::new(archive, root.ids);
@@ -65,12 +65,12 @@ pub(super) fn pack_changes(upper: &Path, image: &Path, archive: &mut dyn Write) 
     packer.finish()
 }
 
-/// An archive that is made.
+/// An archive being written.
 struct Packer<'a> {
     archive: Builder<BufWriter<&'a mut dyn Write>>,
-    /// The first name of each file that has several, by device and inode, and how many more there are.
+    /// Each hard-linked file's first path and remaining link count, by device and inode.
     names: HashMap<(u64, u64), (PathBuf, libc::nlink_t)>,
-    /// By which ids the files' owners are seen, if not as the container does.
+    /// The ID mapping of file owners, if this process sees other IDs than the container does.
     ids: Option<OwnIds>,
 }
 
@@ -85,7 +85,7 @@ impl<'a> Packer<'a> {
         self.archive.into_inner()?.flush()
     }
 
-    /// A file as it is in a layer: by itself, and one that is gone by docker's word for that.
+    /// Appends a change as a layer entry, without recursing; a deletion becomes a whiteout.
     fn append_change(&mut self, change: &Change<'_>) -> io::Result<()> {
         if change.kind != ChangeKind::Deleted {
             return self.append_entry(change.parent, change.own, change.path).map(drop);
@@ -101,7 +101,7 @@ impl<'a> Packer<'a> {
         self.archive.append_data(&mut header, change.path.with_file_name(whiteout), io::empty())
     }
 
-    /// What was found behind a link.
+    /// Appends the target of a followed symbolic link.
     fn append_link_target(&mut self, found: &OwnedFd, name: &Path) -> io::Result<()> {
         let status = fstat(found)?;
         match file_type_of(&status) {
@@ -129,7 +129,7 @@ impl<'a> Packer<'a> {
         }
     }
 
-    /// One entry. Returns the directory that it is, without what is in it.
+    /// Appends one entry without recursing. If it is a directory, returns it.
     fn append_entry(&mut self, parent: BorrowedFd<'_>, own: &CStr, name: &Path) -> io::Result<Option<File>> {
         let status = fstatat(parent, own, AtFlags::AT_SYMLINK_NOFOLLOW)?;
         let named = with_path_context(&name.display().to_string());
@@ -221,7 +221,7 @@ impl<'a> Packer<'a> {
     }
 }
 
-/// Says what the header of the next entry cannot: capabilities, and a name that would be another there.
+/// Appends a PAX header for what the next entry's header cannot hold: capabilities, and a name that it would alter.
 fn append_pax_header(archive: &mut Builder<impl Write>, name: &Path, capability: Option<&[u8]>) -> io::Result<()> {
     let name = name.as_os_str().as_bytes();
     let path = (name.starts_with(b"./") || name == b"/").then_some(("path", name));
@@ -243,14 +243,14 @@ fn tar_header_from_stat(status: &FileStat, kind: EntryType, ids: Option<OwnIds>)
     header
 }
 
-/// Whether a directory shows the kernel's state, which is no file's content: some of it cannot be read, and its sizes are
-/// made up. Copies have it empty, as it is where the container does not run.
+/// Whether a directory is on a kernel pseudo file system, where some files are unreadable and sizes are fake. It is
+/// copied as empty, as in a stopped container.
 fn is_pseudo_filesystem(directory: &File) -> bool {
     let kinds = [PROC_SUPER_MAGIC, SYSFS_MAGIC, CGROUP_SUPER_MAGIC, CGROUP2_SUPER_MAGIC];
     fstatfs(directory).is_ok_and(|found| kinds.contains(&found.filesystem_type()))
 }
 
-/// What is in a directory, by name.
+/// A directory's entry names, sorted.
 pub(super) fn sorted_directory_names(directory: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
     let mut names: Vec<CString> = Vec::new();
     for found in Dir::from_fd(open_directory(directory, c".")?.into())?.iter() {
@@ -268,7 +268,7 @@ pub(super) fn open_directory(parent: BorrowedFd<'_>, name: &CStr) -> Result<File
     Ok(File::from(openat(parent, name, flags, Mode::empty())?))
 }
 
-/// Never waits, should it have become a pipe.
+/// Opens a file without blocking, in case it was replaced by a FIFO.
 pub(super) fn open_file(parent: BorrowedFd<'_>, name: &CStr) -> Result<File, Errno> {
     let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
     Ok(File::from(openat(parent, name, flags, Mode::empty())?))

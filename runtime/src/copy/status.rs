@@ -17,11 +17,11 @@ pub struct PathStatus {
     pub name: String,
     /// Bytes.
     pub size: i64,
-    /// Its kind and who may do what, as of inode(7).
+    /// The file type and permissions, see inode(7).
     pub mode: u32,
     /// When its content was changed last.
     pub modified: Timestamp,
-    /// Where a symbolic link leads to, from the container's root on.
+    /// A symbolic link's target, as an absolute path in the container.
     pub leads_to: Option<String>,
 }
 
@@ -49,7 +49,7 @@ pub(super) fn stat_path(root: &Root, path: &str) -> io::Result<PathStatus> {
     })
 }
 
-/// Where a link leads to; of one that leads nowhere, what it says.
+/// A link's resolved target, or its literal target if it is dangling.
 fn resolve_link_target(root: &Root, named: &SplitPath, link: &str) -> String {
     let found =
         root.resolve_path(&named.path(), Links::Follow, Missing::Fail).and_then(|found| root.real_path_in_root(&found));

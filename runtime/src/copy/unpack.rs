@@ -20,34 +20,34 @@ use super::pack::{open_directory, sorted_directory_names};
 use super::{LEVELS_MAX, SplitPath, nesting_too_deep_error, with_path_context};
 use crate::kernel::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 
-/// Symbolic links followed to where a file is to be put.
+/// The maximum number of symbolic links followed to a destination.
 const LINKS_MAX: usize = 40;
 
 /// Where the entries of an archive go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placement {
-    /// Its first entry is what is copied: into the directory that is there, in place of the file that is there, or as what
-    /// is not there yet.
+    /// The first entry is the item copied: it goes into an existing directory, replaces an existing file, or is created
+    /// at the path.
     Onto,
-    /// Into the directory that is there.
+    /// Into an existing directory.
     Within,
     /// Like `Within`, but a directory may replace a non-directory and vice versa.
     InPlaceOf,
 }
 
-/// Whose the files are that are made.
+/// The owner of extracted files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Owners {
     /// As the archive says.
     OfArchive,
     /// This user's and this group's.
     Given(u32, u32),
-    /// The caller's. Devices are left out, and what a file may do beyond its owner.
+    /// The caller. Devices are skipped, and privileges such as setuid and setgid are dropped.
     Caller,
 }
 
-/// Unpacks below the root of a container, whose links lead where they lead for it. Without an `owner`, a user and a group, the
-/// files are whose the archive says.
+/// Unpacks below a container's root, resolving links as the container would. Without an `owner` (user and group), files
+/// keep the archive's ownership.
 pub(super) fn unpack_to_container(
     root: &Root,
     path: &str,
@@ -60,8 +60,8 @@ pub(super) fn unpack_to_container(
         .map(drop)
 }
 
-/// Unpacks onto this machine what may be hostile: below the directory where it belongs, which none of its links leaves.
-/// Returns how many devices were left out.
+/// Unpacks an untrusted archive on the host, confined to the destination directory, which no link can escape. Returns
+/// the number of skipped devices.
 pub(super) fn unpack_to_host(root: &Root, path: &str, keep_owners: bool, archive: &mut dyn Read) -> io::Result<usize> {
     let owners = if keep_owners { Owners::OfArchive } else { Owners::Caller };
     unpack_archive(root, path, Placement::Onto, archive, owners, |target| {
@@ -73,7 +73,7 @@ pub(super) fn unpack_to_host(root: &Root, path: &str, keep_owners: bool, archive
 /// Where an archive is unpacked.
 #[derive(Debug, PartialEq, Eq)]
 struct Target {
-    /// It exists.
+    /// The destination directory, which exists.
     directory: String,
     /// What the first entry is called there; `None`: as in the archive.
     name: Option<String>,
@@ -149,22 +149,22 @@ fn resolve_copy_destination(root: &Root, path: &str, of_directory: bool, placeme
 
 struct Unpacker {
     root: Root,
-    /// Below the root: where the entries go.
+    /// The destination directory, relative to the root.
     directory: String,
-    /// The steps of the first entry's name, and what it is called instead.
+    /// The path components of the first entry, and its new name.
     base: Option<(Vec<String>, String)>,
     owners: Owners,
-    /// Whether directories and others give way to each other.
+    /// Whether a directory may replace a non-directory and vice versa.
     replaces: bool,
     /// The directory of the entry before, which is often that of the next.
     parent: Option<(String, OwnedFd)>,
-    /// When directories were changed: set last, when nothing is put into them any more.
+    /// Directory modification times, which are set last, after all entries are written.
     times: Vec<(String, TimeSpec)>,
-    /// Devices that were not made.
+    /// The number of skipped devices.
     left_out: usize,
 }
 
-/// What an entry is called, step by step.
+/// An entry's path components.
 fn path_components(name: &[u8]) -> io::Result<Vec<String>> {
     let name = str::from_utf8(name).map_err(|_| {
         let name = String::from_utf8_lossy(name).into_owned();
@@ -261,7 +261,7 @@ impl Unpacker {
         Ok(())
     }
 
-    /// Owner, then mode, then times: each clears what follows it otherwise.
+    /// Sets owner, mode and times, in that order: each step would undo the later ones.
     fn apply_attributes(
         &self,
         entry: &mut Entry<'_, impl Read>,
@@ -303,7 +303,7 @@ impl Unpacker {
         Ok(utimensat(parent, own.as_c_str(), &time, &time, UtimensatFlags::NoFollowSymlink)?)
     }
 
-    /// Makes one more name for a file that was unpacked before.
+    /// Creates a hard link to a previously unpacked file.
     fn create_hard_link(&self, first: &[u8], parent: &OwnedFd, own: &CString) -> io::Result<()> {
         let missing = || io::Error::new(io::ErrorKind::InvalidData, "it is a hard link to a file that does not exist");
         let mut first = self.rebase_entry_path(path_components(first)?);
@@ -329,7 +329,7 @@ impl Unpacker {
     }
 }
 
-/// A device may be made anywhere, but its mode is only changed through a name: that of its own descriptor.
+/// Changes a device's mode. That is only possible by path, so the path of its own descriptor is used.
 fn change_mode(parent: &OwnedFd, own: &CString, mode: Mode) -> io::Result<()> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let found = openat(parent, own.as_c_str(), flags, Mode::empty())?;
@@ -343,8 +343,8 @@ fn entry_mtime(entry: &Entry<'_, impl Read>) -> TimeSpec {
     TimeSpec::new(i64::try_from(entry.header().mtime().unwrap_or_default()).unwrap_or_default(), 0)
 }
 
-/// Removes what is in the way; true where a directory goes into one that is there. With `replaces`, either gives way to the
-/// other.
+/// Removes a conflicting file; returns true if a directory merges into an existing one. With `replaces`, directories
+/// and non-directories may replace each other.
 fn remove_conflicting_entry(
     parent: &OwnedFd,
     own: &CString,
@@ -372,8 +372,7 @@ fn remove_conflicting_entry(
     }
 }
 
-/// Removes a file, or a directory with all that is in it, but nothing that is mounted there: a volume is not the container's
-/// alone.
+/// Removes a file or directory tree, but nothing mounted in it: a volume may be shared.
 fn remove_tree_unless_mounted(parent: &OwnedFd, own: &CString, is_directory: bool, levels: usize) -> io::Result<()> {
     if is_mount_point(parent, own)? {
         return Err(Errno::EBUSY.into());
@@ -390,8 +389,8 @@ fn remove_tree_unless_mounted(parent: &OwnedFd, own: &CString, is_directory: boo
     Ok(unlinkat(parent, own.as_c_str(), UnlinkatFlags::RemoveDir)?)
 }
 
-/// Whether something is mounted onto a file. The kernel keeps such a one from being removed only for those who share its
-/// mounts: for a container that runs, it would take the mount away with the file.
+/// Whether a file is a mount point. The kernel blocks its removal only within the same mount namespace: a running
+/// container would lose the mount with the file.
 fn is_mount_point(parent: &OwnedFd, own: &CString) -> io::Result<bool> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     match openat(parent, own.as_c_str(), flags, Mode::empty()) {
@@ -401,7 +400,7 @@ fn is_mount_point(parent: &OwnedFd, own: &CString) -> io::Result<bool> {
     }
 }
 
-/// By which mount a file was opened.
+/// The ID of the mount through which a file was opened.
 fn mount_id(file: &OwnedFd) -> io::Result<String> {
     let told = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
     let id = told.lines().find_map(|line| line.strip_prefix("mnt_id:"));

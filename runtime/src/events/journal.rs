@@ -14,13 +14,13 @@ use crate::files::{self, FileLock};
 use crate::kernel::process;
 use crate::records::roots::Roots;
 
-/// Bytes from which on the journal is rotated: some thousand events; docker remembers 256.
+/// The size in bytes at which the journal is rotated: a few thousand events; Docker keeps 256.
 pub(super) const SIZE_MAX: u64 = 1 << 20;
 
 /// Maximum size of one event, in bytes. A larger one is recorded without its long texts.
 const LINE_MAX: usize = 64 << 10;
 
-/// Bytes of a text that is not a long one.
+/// The length in bytes above which a text counts as long.
 const TEXT_MAX: usize = 512;
 
 /// The journal of one node.
@@ -30,12 +30,12 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Of the node with these roots; nothing is touched.
+    /// The journal of the node with these root directories. Does no I/O.
     pub(crate) fn new(roots: &Roots) -> Self {
         Self { directory: roots.events() }
     }
 
-    /// Where it is; made if need be.
+    /// Returns the journal's directory, creating it if needed.
     pub(super) fn ensure_directory(&self) -> crate::error::Result<&Path> {
         files::make_directory(&self.directory)?;
         Ok(&self.directory)
@@ -46,7 +46,7 @@ impl Journal {
         self.directory.join("journal")
     }
 
-    /// The file before it.
+    /// The previous, rotated file.
     pub(super) fn rotated_file_path(&self) -> PathBuf {
         self.directory.join("journal.1")
     }

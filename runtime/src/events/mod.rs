@@ -32,15 +32,15 @@ use crate::runtime::Runtime;
 /// Something that happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// When.
+    /// The time of the event.
     pub time: Timestamp,
-    /// To what kind of thing.
+    /// The type of the affected object.
     pub subject: Subject,
-    /// What, in docker's words: `start`, `exec_create: sh -c ls`.
+    /// The action, as Docker names it: `start`, `exec_create: sh -c ls`.
     pub action: String,
-    /// Id or name of the thing.
+    /// The object's ID or name.
     pub id: String,
-    /// What else there is to say, by docker's names.
+    /// Further attributes, with Docker's keys.
     #[serde(default)]
     pub attributes: BTreeMap<String, String>,
 }
@@ -53,14 +53,14 @@ pub enum Subject {
     Container,
     /// An image.
     Image,
-    /// A network of this machine, or what this machine's containers do with one of the swarm.
+    /// A local network, or a swarm network as used by this host's containers.
     Network,
     /// A volume.
     Volume,
 }
 
 impl Subject {
-    /// Docker's word.
+    /// Docker's name for this event type.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Container => "container",
@@ -106,7 +106,7 @@ impl Journal {
         }
     }
 
-    /// Something happened to an image: it is named by its id, or where it was pulled by its name.
+    /// Records an image event. The image is identified by its ID, or by its name for a pull.
     pub fn record_image_event(&self, action: &str, id: &str, name: &str, labels: &BTreeMap<String, String>) {
         let mut said = labels.clone();
         said.extend(to_attribute_map([("name", name)]));
@@ -130,7 +130,7 @@ impl Journal {
         self.record(Subject::Network, action, network.id.as_str(), said);
     }
 
-    /// A container has come to its networks, or left them.
+    /// Records that a container connected to or disconnected from its networks.
     pub(crate) fn record_endpoint_events(&self, action: &str, sandbox: &Sandbox) {
         for leg in sandbox.endpoints.iter().filter(|leg| leg.network_name != GATEWAY_BRIDGE) {
             let driver = if leg.overlay { "overlay" } else { leg.driver().name() };
@@ -145,7 +145,7 @@ impl Journal {
         self.record(Subject::Volume, action, name, to_attribute_map([("driver", "local")]));
     }
 
-    /// A container's volumes are mounted in it.
+    /// Records that a container's volumes were mounted.
     pub(crate) fn record_volume_mount_events(&self, record: &ContainerRecord) {
         for (name, point) in volume_mounts(record) {
             let writable = if point.read_only { "false" } else { "true" };

@@ -32,7 +32,7 @@ pub struct EventReader {
     parts: Vec<JournalFile>,
     ready: VecDeque<Event>,
     watch: Option<Watch>,
-    /// The moment at which it was to end has passed, and everything was read after it.
+    /// The end time has passed, and the journal was read to its end since then.
     ended: bool,
 }
 
@@ -41,7 +41,7 @@ pub struct EventReader {
 struct JournalFile {
     file: File,
     inode: u64,
-    /// What there is of a line so far.
+    /// The partial line read so far.
     line: Vec<u8>,
 }
 
@@ -63,8 +63,8 @@ impl JournalFile {
 }
 
 impl Journal {
-    /// The events from `since` on, up to `until`; without either, those that come from now on. Where `until` does not lie
-    /// behind, events are waited for.
+    /// Reads events from `since` to `until`; with neither, only new events. Follows the journal unless `until` is in
+    /// the past.
     ///
     /// # Errors
     /// The journal cannot be read.
@@ -85,7 +85,7 @@ impl Journal {
 }
 
 impl Journal {
-    /// The exit code with which a container has ended a moment ago, even if it is gone since.
+    /// The exit code of a container that exited recently, even if it has been removed.
     pub fn late_exit_code(&self, id: &str) -> Option<i32> {
         let now = process::now();
         let mut reader = self.read(Some(now - EXIT_CODE_RETENTION), Some(now)).ok()?;
@@ -100,7 +100,7 @@ impl Journal {
 }
 
 impl EventReader {
-    /// Opens the files that are new, the youngest first: one that is rotated meanwhile is met again, not missed.
+    /// Opens new journal files, newest first, so that a file rotated meanwhile is seen twice instead of missed.
     fn open_new_files(&self) -> Result<Vec<JournalFile>> {
         let mut appeared: Vec<JournalFile> = Vec::new();
         for path in [self.journal.current_file_path(), self.journal.rotated_file_path()] {

@@ -15,7 +15,7 @@ pub(crate) const SYS_RESOURCE: u32 = 24;
 /// CAP_SETUID, CAP_SETPCAP, CAP_SYS_NICE and CAP_SYS_RESOURCE.
 const PRE_EXEC_CAPABILITIES: [u32; 7] = [0, 1, 6, 7, 8, 23, SYS_RESOURCE];
 
-/// The sets of a process, as of capabilities(7). Bit N stands for capability N.
+/// A process's capability sets, see capabilities(7). Bit N stands for capability N.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Sets {
     /// More than these can never be gained.
@@ -23,11 +23,11 @@ pub(crate) struct Sets {
     pub(crate) effective: u64,
     pub(crate) permitted: u64,
     pub(crate) inheritable: u64,
-    /// What a program keeps that another user than root executes.
+    /// The capabilities that a non-root user keeps across exec.
     pub(crate) ambient: u64,
 }
 
-/// Which of them a program gets.
+/// The capabilities granted to a process.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Grant {
     /// These if it runs as root, and none otherwise.
@@ -37,7 +37,7 @@ pub(crate) enum Grant {
 }
 
 impl Grant {
-    /// What the program of this user gets.
+    /// The capability sets of a process that runs as this user.
     pub(crate) fn capability_sets_for_user(&self, uid: u32) -> Sets {
         match *self {
             Self::ToRoot(set) => {
@@ -63,8 +63,7 @@ pub(crate) fn parse_capability_name(name: &str) -> Result<u32> {
         .map_err(|_| KernelError::Config(format!("invalid capability: {name:?}")))
 }
 
-/// The set asked for, or all there are, as far as this process has them itself. Bit N stands for
-/// capability N.
+/// The requested capabilities, or all, limited to those that this process has. Bit N stands for capability N.
 pub(crate) fn resolve_available_capabilities(
     names: &[String],
     privileged: bool,
@@ -104,7 +103,7 @@ pub(crate) fn drop_unneeded_capabilities(program: &Sets, more: Option<u32>) -> i
     sys::set_capabilities(held, held, 0)
 }
 
-/// Sets what this process holds, which has to be in its bounding set.
+/// Sets this process's capabilities, which must be in its bounding set.
 pub(crate) fn apply_capability_sets(sets: &Sets) -> io::Result<()> {
     sys::clear_ambient_capabilities()?;
     sys::set_capabilities(sets.effective, sets.permitted, sets.inheritable)?;

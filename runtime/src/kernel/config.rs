@@ -13,7 +13,7 @@ use super::subids::OwnIds;
 
 pub use super::secret_files::Contents;
 
-/// One container as the kernel is to see it.
+/// A container's kernel-level configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct KernelConfig {
     /// Name of the container: letters, digits, `_`, `+`, `-` and `.`.
@@ -62,7 +62,7 @@ pub struct KernelConfig {
     /// The system call filter. The default one is ignored when `privileged`.
     #[serde(default)]
     pub seccomp: Seccomp,
-    /// What else confines its programs, where the kernel has AppArmor.
+    /// The AppArmor profile, if the kernel has AppArmor.
     #[serde(default)]
     pub apparmor: AppArmor,
     /// The SELinux label of its processes; empty if they have no label of their own.
@@ -71,7 +71,7 @@ pub struct KernelConfig {
     /// Devices beside the default ones.
     #[serde(default)]
     pub devices: Vec<Device>,
-    /// Device nodes of the container's own, whatever the host has.
+    /// Device nodes created in the container, independently of the host's.
     #[serde(default)]
     pub device_nodes: Vec<DeviceNode>,
     /// OCI hooks: host programs that run while the container is created.
@@ -82,7 +82,7 @@ pub struct KernelConfig {
     /// The lists `masked_paths` and `read_only_paths` have to be left empty by the caller.
     #[serde(default)]
     pub privileged: bool,
-    /// Its own cgroups may be written to, as they may with full access.
+    /// The container's cgroups are writable, as in a privileged container.
     #[serde(default)]
     pub writable_cgroups: bool,
     /// Limits.
@@ -208,8 +208,8 @@ pub struct Namespaces {
     /// Cgroup root.
     #[serde(default)]
     pub cgroup: Namespace,
-    /// The ids of the container's users, where these are not the host's. Its network namespace, which has to be there, belongs
-    /// to their user namespace.
+    /// The container's ID mapping, if it does not use the host's IDs. Its network namespace must exist and be owned by
+    /// that user namespace.
     #[serde(default)]
     pub user: Option<OwnIds>,
 }
@@ -234,28 +234,28 @@ pub enum MountKind {
     Bind {
         /// Absolute path on the host; it has to exist.
         source: PathBuf,
-        /// What of it is mounted, by its path below the source; empty for all of it.
+        /// The path to mount, relative to the source; empty for the whole source.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         subpath: String,
         /// Mount propagation between host and container.
         #[serde(default)]
         propagation: Propagation,
-        /// Mounts below the source come along.
+        /// Include the source's submounts.
         #[serde(default = "default_true")]
         recursive: bool,
-        /// What is mounted there may be written to although this one may not.
+        /// Submounts stay writable even if this mount is read-only.
         #[serde(default)]
         writable_below: bool,
         /// Do not follow set-user-id bits (volumes follow them).
         #[serde(default)]
         nosuid: bool,
-        /// Device nodes are no devices.
+        /// Device nodes cannot be used.
         #[serde(default)]
         nodev: bool,
         /// No programs can be executed from it.
         #[serde(default)]
         noexec: bool,
-        /// On disk, its owners are what the container calls them, whatever ids that has outside (volumes).
+        /// Files are stored with the container's own IDs, whichever host IDs these map to (volumes).
         #[serde(default)]
         own_ids: bool,
     },
@@ -263,7 +263,7 @@ pub enum MountKind {
     Image {
         /// Its layers.
         layers: Layers,
-        /// What of it is mounted, by its path there; empty for all of it.
+        /// The path in the image to mount; empty for the whole image.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         subpath: String,
     },
@@ -279,13 +279,13 @@ fn default_true() -> bool {
     true
 }
 
-/// Mount propagation, as of mount_namespaces(7); the `r` forms hold for what is below, too.
+/// Mount propagation, see mount_namespaces(7); the `r` forms are recursive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Propagation {
-    /// Nothing travels.
+    /// No propagation.
     Private,
-    /// Nothing travels, also for what is mounted below. Docker's default.
+    /// No propagation, recursively. Docker's default.
     #[default]
     Rprivate,
     /// From the host into the container.
@@ -298,7 +298,7 @@ pub enum Propagation {
     Rshared,
 }
 
-/// One file shown inside the container.
+/// A file bind-mounted into the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileBind {
     /// Absolute path on the host; it has to exist.
@@ -331,7 +331,7 @@ pub enum Shm {
     Private(u64),
     /// The host's, or one that several containers have.
     Path(PathBuf),
-    /// Nowhere.
+    /// No `/dev/shm` is mounted.
     Missing,
 }
 
@@ -350,7 +350,7 @@ pub enum AppArmor {
     Default,
     /// None.
     Unconfined,
-    /// One that the machine's owner has loaded.
+    /// A profile that the host's administrator has loaded.
     Profile(String),
 }
 
@@ -402,7 +402,7 @@ pub struct DeviceNode {
 /// A program of the host, run while the container is made. It finds the container's state, as JSON, at its standard input.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hook {
-    /// When.
+    /// The stage at which the hook runs.
     pub stage: HookStage,
     /// Absolute path on the host.
     pub path: PathBuf,
@@ -414,11 +414,11 @@ pub struct Hook {
     pub timeout: Option<i64>,
 }
 
-/// When a hook is run, in the words and the order of the OCI runtime specification.
+/// The hook stages, named and ordered as in the OCI runtime specification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum HookStage {
-    /// On the host, once the container's namespaces are there. An older name of the next.
+    /// On the host, once the container's namespaces exist. An older name for `CreateRuntime`.
     Prestart,
     /// On the host, once the container's namespaces are there.
     CreateRuntime,
@@ -458,7 +458,7 @@ pub struct CgroupLimits {
     pub pids: Option<i64>,
     /// Relative weight for block devices, 10 to 1000.
     pub blkio_weight: Option<u16>,
-    /// What single block devices do for it.
+    /// Per-device block I/O limits.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub block_devices: Vec<BlockLimit>,
     /// How readily its memory is swapped out, 0 to 100 (cgroup v1 only).
@@ -468,7 +468,7 @@ pub struct CgroupLimits {
     pub oom_kill_disable: bool,
 }
 
-/// What one block device does for a container.
+/// A container's I/O limit on one block device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockLimit {
     /// Its device node on the host.

@@ -61,7 +61,7 @@ pub struct Created {
     pub init_start_time: u64,
     /// Master of the pseudo-terminal, if one was asked for.
     pub pty_master: Option<OwnedFd>,
-    /// What was asked for but cannot be had on this host, for the user to read.
+    /// Warnings about requested settings that this host cannot provide.
     pub warnings: Vec<String>,
     /// The container's files in memory, to be changed later.
     pub(crate) memory_files: Option<MemoryFiles>,
@@ -72,7 +72,7 @@ pub struct Created {
 /// The code that created a container and will start it.
 enum Creator {
     Libcontainer(Box<Container>),
-    /// For ids of its own.
+    /// skep itself, for a container with its own user namespace.
     Us(Box<userns::PendingStart>),
 }
 
@@ -356,8 +356,8 @@ impl CgroupNamespace {
     }
 }
 
-/// What libcontainer calls in the container's first process: after the pivot, and to run the
-/// program. The descriptors belong to the shim, of which this process is a copy.
+/// The callbacks that libcontainer runs in the container's first process: after the pivot, and for the exec. The
+/// descriptors belong to the shim, from which this process was forked.
 #[derive(Clone)]
 struct InitExecutor {
     channel: RawFd,

@@ -30,7 +30,7 @@ use super::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 /// Copies what is in the directory `source` into the directory `target`, and then its owner, mode and times onto it.
 ///
 /// # Errors
-/// What failed, after the path below `source` at which it did.
+/// The failure, prefixed with its path relative to `source`.
 pub(crate) fn copy_directory_tree(source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
     let (source, target) = (open_directory(source, c".")?, open_directory(target, c".")?);
     let mut tree =
@@ -43,9 +43,9 @@ pub(crate) fn copy_directory_tree(source: BorrowedFd<'_>, target: BorrowedFd<'_>
 struct TreeCopier {
     /// The target.
     root: Root,
-    /// Where the first name of a file with several was made, and which file it was; by the file in the source.
+    /// For each hard-linked source file, the path and identity of its first copy.
     made: HashMap<(u64, u64), (String, (u64, u64))>,
-    /// Where the copy is, below both directories; where it stopped after an error.
+    /// The current path, relative to both directories; after an error, where the copy stopped.
     path: PathBuf,
 }
 
@@ -118,7 +118,7 @@ impl TreeCopier {
         Ok(())
     }
 
-    /// Makes a second name for a file that was copied under another one; false if it was not, or is not there any more.
+    /// Hard-links to an earlier copy of the same file; false if there was none or it is gone.
     fn link_to_existing_copy(&self, status: &FileStat, target: BorrowedFd<'_>, name: &CStr) -> io::Result<bool> {
         let Some((first, copied)) = self.made.get(&device_and_inode(status)) else { return Ok(false) };
         let Ok(found) = self.root.resolve_path(first, Links::Refuse, Missing::Fail) else { return Ok(false) };
@@ -213,7 +213,7 @@ fn atime_and_mtime(status: &FileStat) -> [TimeSpec; 2] {
     [TimeSpec::new(status.st_atime, status.st_atime_nsec), TimeSpec::new(status.st_mtime, status.st_mtime_nsec)]
 }
 
-/// Only those that mean the same in the volume: overlayfs' own, and labels of security modules, do not.
+/// Copies the xattrs that keep their meaning in the volume, which excludes those of overlayfs and LSM labels.
 fn copy_xattrs(from: &File, to: &File) -> io::Result<()> {
     // Not every file system has them.
     let unknown = |error: &io::Error| error.raw_os_error() == Some(libc::EOPNOTSUPP);

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 
-/// Sends one message: its length, itself, and descriptors with it.
+/// Sends one length-prefixed message, with descriptors attached.
 pub(crate) fn send_with_fds(stream: &UnixStream, text: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
     let raw: Vec<RawFd> = fds.iter().map(AsRawFd::as_raw_fd).collect();
     let length = (text.len() as u32).to_be_bytes();
@@ -45,7 +45,7 @@ pub(crate) fn receive_with_fds(stream: &UnixStream) -> io::Result<(Vec<u8>, Vec<
 /// Duplicates the `count` sockets inherited from descriptor 3 on (sd_listen_fds(3)). The originals stay open.
 ///
 /// # Errors
-/// There are fewer.
+/// Fewer than `count` sockets were inherited.
 pub fn inherited_sockets(count: u32) -> io::Result<Vec<OwnedFd>> {
     (3..).take(count as usize).map(|number| crate::kernel::sys::borrow_fd(number).try_clone_to_owned()).collect()
 }

@@ -21,16 +21,16 @@ pub enum KernelError {
          (mount -t cgroup2 none /sys/fs/cgroup) or boot with systemd"
     )]
     NoCgroup,
-    /// The kernel cannot put layers on top of each other.
+    /// The kernel does not support overlayfs.
     #[error("the kernel has no overlayfs: load its module (modprobe overlay)")]
     NoOverlay,
-    /// The file system cannot keep a container's own files within a limit.
+    /// The file system cannot enforce a size limit on the writable layer.
     #[error(
         "--storage-opt is supported only for overlay over xfs with 'pquota' mount option, or over ext4 with 'prjquota': leave it \
          out, or have --root on such a file system"
     )]
     NoQuotas,
-    /// A limit was asked for that this host cannot keep.
+    /// This host cannot enforce a requested limit.
     #[error(
         "the kernel has no cgroup controller {controller:?}, which {wanted} needs: \
          leave the limit out or enable the controller"
@@ -63,7 +63,7 @@ pub enum KernelError {
         action: &'static str,
         /// The unit.
         unit: String,
-        /// Its answer.
+        /// The error message from systemd.
         message: String,
     },
     /// A file or directory of a cgroup hierarchy could not be used.
@@ -73,7 +73,7 @@ pub enum KernelError {
         action: &'static str,
         /// File or directory.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -82,19 +82,19 @@ pub enum KernelError {
     Overlay {
         /// Mount point.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
-    /// A container cannot have ids of its own, as files cannot be shown by them.
+    /// A container cannot have a private user namespace, because an idmapped mount failed.
     #[error(
         "a private user namespace needs Linux 5.19 and a file system with ID-mapped mounts, such as ext4, xfs or \
          btrfs: {path} cannot be ID-mapped; use --userns host"
     )]
     NoOwnIds {
-        /// What it was to see.
+        /// The path that was to be idmapped.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -105,7 +105,7 @@ pub enum KernelError {
         what: String,
         /// Path inside the container.
         target: String,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -114,18 +114,18 @@ pub enum KernelError {
     MountSource {
         /// Path on the host.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
-    /// Mounts cannot travel from a container to the host where the host keeps them to itself.
+    /// Mounts cannot propagate from the container to the host, because the host's mount is not shared.
     #[error(
         "path {path} is mounted on {mount} but it is not a shared mount: make it one with mount --make-shared {mount}"
     )]
     NotShared {
         /// The source of a bind mount.
         path: PathBuf,
-        /// Where the file system is mounted that it is on.
+        /// The mount point of the file system that contains the source.
         mount: String,
     },
     /// A path inside the container is not what it has to be.
@@ -148,10 +148,10 @@ pub enum KernelError {
     /// libcontainer refused.
     #[error("cannot create the container")]
     Create(#[source] Box<libcontainer::error::LibcontainerError>),
-    /// libcontainer could not make a container in which programs of the host have a part: it does not say which failed.
+    /// libcontainer could not create a container that has hooks; it does not report which one failed.
     #[error("cannot create the container; one of the hooks {hooks} may have failed")]
     CreateWithHooks {
-        /// The programs.
+        /// The hook programs.
         hooks: String,
         /// What libcontainer says.
         #[source]
@@ -160,7 +160,7 @@ pub enum KernelError {
     /// The container is not running (any more).
     #[error("container {0} is not running")]
     NotRunning(String),
-    /// Nothing can be executed in a container that stands still.
+    /// A paused container cannot execute a process.
     #[error("container {0} is paused, unpause the container before exec")]
     Paused(String),
     /// A child process failed; this is its error message, causes included.
@@ -173,7 +173,7 @@ pub enum KernelError {
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -182,7 +182,7 @@ pub enum KernelError {
     System {
         /// The call and what it was for.
         call: &'static str,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -263,7 +263,7 @@ impl KernelError {
         }
     }
 
-    /// The same again may work: nothing in the configuration is at fault.
+    /// Whether a retry may succeed, because the configuration is not at fault.
     pub(crate) fn is_retryable(&self) -> bool {
         matches!(self, Self::Cgroup { .. } | Self::File { .. } | Self::System { .. } | Self::Overlay { .. })
     }

@@ -53,20 +53,20 @@ pub(crate) struct RunningContainer<'a> {
     pub(crate) init_pid: i32,
     /// Start time of the first process, so that a recycled pid is not mistaken for it.
     pub(crate) init_start_time: u64,
-    /// Its mount namespace is its own, and has its root.
+    /// The container has its own mount namespace, whose root is its rootfs.
     pub(crate) has_own_mounts: bool,
-    /// The cgroups below its own that are joined.
+    /// The sub-cgroups to join.
     pub(crate) below: &'a [SubCgroup],
 }
 
 /// The program, running. It is a child of the caller, who has to reap it.
 #[derive(Debug)]
 pub struct ExecChild {
-    /// As the caller sees it.
+    /// The PID in the caller's namespace.
     pub pid: i32,
     /// Master of the pseudo-terminal, if one was asked for.
     pub pty_master: Option<OwnedFd>,
-    /// What was asked for but cannot be had on this host, for the user to read.
+    /// Warnings about requested settings that this host cannot provide.
     pub warnings: Vec<String>,
 }
 
@@ -133,17 +133,17 @@ fn build_pre_exec_plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> R
     Ok(plan)
 }
 
-/// A process in a container that is to become a program. It is a child of the caller, who has to reap it.
+/// A process in a container that has yet to exec. It is a child of the caller, which must reap it.
 #[derive(Debug)]
 pub(crate) struct PendingExec {
-    /// As the caller sees it.
+    /// The PID in the caller's namespace.
     pub(crate) pid: i32,
     pub(crate) channel: OwnedFd,
     pub(crate) report: Report,
 }
 
 impl PendingExec {
-    /// Why the program was not executed, if it was not; waits until that is known. It is once the process has ended.
+    /// Waits for the exec and returns its error, if any. Does not block once the process has exited.
     pub(crate) fn wait_for_exec_error(mut self) -> Option<ProcessError> {
         read_messages(&self.channel, &mut self.report, |_| false).ok()?;
         self.report.failure
@@ -231,7 +231,7 @@ const NAMESPACES: [(&str, CloneFlags); 8] = [
 /// A running container, opened: from here on it does not matter if its process id is recycled.
 struct ContainerHandles {
     namespaces: Vec<(&'static str, CloneFlags, OwnedFd)>,
-    /// Its root, where that of its mount namespace is another one.
+    /// The container's root, if it differs from that of its mount namespace.
     root: Option<OwnedFd>,
     cgroups: Vec<OwnedFd>,
 }
@@ -271,8 +271,8 @@ impl ContainerHandles {
     }
 }
 
-/// The container's own cgroups; on version 2 the one its first process is in, since a container
-/// that runs its own services (systemd) has none in the uppermost.
+/// Opens the container's cgroups. In v2 this is its first process's cgroup: a container that runs a service manager
+/// (systemd) has no processes in its top cgroup.
 fn open_cgroups(running: RunningContainer<'_>) -> Result<Vec<OwnedFd>> {
     let paths = Paths::find_for_running(running.cgroup)?;
     if paths.version() == 1 || !running.below.is_empty() {

@@ -19,7 +19,8 @@ pub(crate) fn unshare_mounts() -> nix::Result<()> {
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
 }
 
-/// Mounts a file system, or with `bind` or `rbind` among the options a directory. They may hold a password: no error names them.
+/// Mounts a file system, or a directory if the options have `bind` or `rbind`. Errors omit the options, which may
+/// contain a password.
 pub(crate) fn mount_device(device: &str, kind: &str, options: &str, target: &Path) -> Result<()> {
     let is_bind = |option: &&str| matches!(*option, "bind" | "rbind");
     let (binds, others): (Vec<&str>, Vec<&str>) = options.split(',').partition(is_bind);
@@ -36,7 +37,7 @@ pub(crate) fn mount_device(device: &str, kind: &str, options: &str, target: &Pat
     if flags.is_empty() { Ok(()) } else { remount_with_flags(&path, flags, recursive) }
 }
 
-/// Takes away everything that is mounted there, also where files are open; nothing mounted is no error.
+/// Unmounts everything at a path, even with open files. Succeeds if nothing is mounted.
 pub(crate) fn unmount(path: &Path) -> Result<()> {
     loop {
         match umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
@@ -49,8 +50,8 @@ pub(crate) fn unmount(path: &Path) -> Result<()> {
     }
 }
 
-/// Has ext4 spread the directories that are made in this one over the disk. Side by side, all their files take inodes from one group,
-/// in which each new one is looked for past all that were freed lately. Other file systems refuse it, and need it not.
+/// Makes ext4 spread new subdirectories across the disk. Otherwise their files share one inode group, where each
+/// allocation scans past all recently freed inodes. Other file systems reject this and do not need it.
 pub(crate) fn enable_ext4_directory_spreading(directory: &Path) {
     fs::File::open(directory).and_then(|directory| sys::set_topdir_flag(directory.as_fd())).ok();
 }
@@ -71,7 +72,7 @@ pub fn remove_with_mounts(directory: &Path) -> Result<()> {
     })
 }
 
-/// Whether something is mounted there. What that is need not answer.
+/// Whether a path is a mount point, even if the mounted file system is unresponsive.
 pub(crate) fn is_mount_point(path: &Path) -> bool {
     let Some((parent, name)) = path.parent().zip(path.file_name()) else { return true };
     // The kernel's table has no symbolic links in its paths.
@@ -80,8 +81,7 @@ pub(crate) fn is_mount_point(path: &Path) -> bool {
     mount_points().iter().any(|point| Path::new(point) == path)
 }
 
-/// Splits options as of mount(8) into the flags that are the kernel's for all file systems, beside those there are, and
-/// the rest.
+/// Splits mount(8) options into generic flags, applied on top of `flags`, and file-system-specific data.
 pub(super) fn parse_mount_options(mut flags: MsFlags, options: &str) -> (MsFlags, String) {
     let mut data = Vec::new();
     for option in options.split(',').filter(|option| !matches!(*option, "" | "defaults")) {

@@ -134,7 +134,7 @@ fn to_cstring(bytes: Vec<u8>) -> Result<CString> {
     CString::new(bytes).map_err(|error| syscall_error("execve")(std::io::Error::from(error)))
 }
 
-/// Executes the program with the arguments of this process. Returns only the reason why it did not work.
+/// Re-executes the program with this process's arguments. Returns only on failure.
 #[expect(clippy::disallowed_methods, reason = "the process executes itself again with all that it was given")]
 fn reexec_self(program: &Path, environment: &[CString]) -> KernelError {
     let arguments = std::env::args_os().map(|argument| to_cstring(argument.into_vec())).collect::<Result<Vec<_>>>();

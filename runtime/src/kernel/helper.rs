@@ -14,21 +14,22 @@ use super::{harden, mounts};
 /// The file that this process executes, whatever has become of its name.
 const SELF_EXE: &str = "/proc/self/exe";
 
-/// Freed memory that glibc keeps at hand is spread over the whole heap, none of which can be given back then.
+/// Disables glibc's tcache: its cached chunks are scattered over the heap and keep it from being returned to the
+/// kernel.
 const DISABLE_TCACHE: &str = "GLIBC_TUNABLES=glibc.malloc.tcache_count=0";
 
 /// A process that is about to be started. May be used with any number of threads.
 #[derive(Debug)]
 pub(crate) struct Helper {
     path: PathBuf,
-    /// Its name first.
+    /// The arguments, starting with the process name.
     arguments: Vec<OsString>,
     environment: Vec<OsString>,
     is_sealed: bool,
 }
 
 impl Helper {
-    /// One that goes by `name`, with the mounts and the environment of this process.
+    /// A helper named `name` that inherits this process's mounts and environment.
     pub(crate) fn new(name: &str) -> Self {
         let environment = harden::own_environment().into_iter().map(|entry| OsString::from_vec(entry.into_bytes()));
         Self {
@@ -39,8 +40,8 @@ impl Helper {
         }
     }
 
-    /// One that is going to touch a container, and has nothing of this process' environment. It is prepared already where that can
-    /// be done from here: its file has to be the one that runs. It calls [`harden::prepare_process`] all the same.
+    /// A helper that will access a container and inherits no environment. It is hardened at spawn if the executable on
+    /// disk is still the running one. It calls [`harden::prepare_process`] in either case.
     ///
     /// # Errors
     /// Not root, or /proc cannot be read.

@@ -38,7 +38,7 @@ const DEFAULT_RLIMITS: [(Resource, u64, u64); 15] = [
 /// Bytes of memory for each signal that may be pending: the kernel's own measure (`set_max_threads` in its kernel/fork.c).
 const BYTES_PER_SIGNAL: u64 = 256 << 10;
 
-/// By so many nanoseconds a timer may be late: the first process's (`init_task` in the kernel's init/init_task.c).
+/// The default timer slack, in nanoseconds (`init_task` in the kernel's `init/init_task.c`).
 const TIMER_SLACK: libc::c_ulong = 50_000;
 
 /// The default core dump filter, see core(5).
@@ -64,10 +64,10 @@ pub(crate) fn detach_from_caller(name: &CStr, kept: BorrowedFd<'_>) -> Result<()
 
 /// Resets inherited state that the program must not have. The caller is in its cgroups and still has its privileges.
 ///
-/// What it has no privilege for stays as it is: an ordinary user's limits cannot be raised.
+/// State that it lacks the privilege to reset is kept: an unprivileged user's limits cannot be raised.
 ///
 /// # Errors
-/// The caller's keys cannot be let go: a container must not have them.
+/// The caller's keyring cannot be dropped: a container must not inherit it.
 pub(super) fn reset_inherited_state() -> Result<(), ProcessError> {
     for (resource, soft, hard) in DEFAULT_RLIMITS {
         set_limit_best_effort(resource, soft, hard);
@@ -99,7 +99,7 @@ fn set_limit_best_effort(resource: Resource, soft: u64, hard: u64) {
     }
 }
 
-/// Has a program's core dumps hold what is usual; in a /proc that can be trusted. A kernel without them has no such file.
+/// Restores the default core dump filter, through a trusted `/proc`. A kernel without core dumps lacks the file.
 pub(super) fn reset_coredump_filter() {
     std::fs::write("/proc/self/coredump_filter", DEFAULT_COREDUMP_FILTER).ok();
 }
@@ -107,7 +107,7 @@ pub(super) fn reset_coredump_filter() {
 /// Sets the out-of-memory score of this process, in a /proc that can be trusted; 0 unless another is asked for.
 ///
 /// # Errors
-/// The one that is asked for cannot be had.
+/// The requested score cannot be set.
 pub(crate) fn set_oom_score(wanted: Option<i32>) -> Result<(), ProcessError> {
     let score = wanted.unwrap_or(0);
     let set: io::Result<()> = std::fs::write("/proc/self/oom_score_adj", score.to_string());

@@ -23,12 +23,12 @@ use super::status::{Message, send_message};
 use super::{harden, process};
 use crate::kernel::sys::{self, Fork, signals};
 
-/// What it calls itself: docker's name for it.
+/// The init's process name, the same as Docker's.
 pub(crate) const NAME: &str = "/sbin/docker-init";
 /// The descriptor of the socket to the process that starts the container, open until the program runs.
 const CHANNEL: RawFd = 3;
 
-/// Makes this process the init of a program. Returns only the reason why it did not work.
+/// Execs the init, which then starts the program. Returns only on failure.
 pub(super) fn exec_as_init(program: &[CString], environment: &[CString], channel: BorrowedFd<'_>) -> ProcessError {
     if let Err(error) = sys::dup_onto(channel, CHANNEL) {
         return setup_error("cannot start the container's init process", error);
@@ -63,7 +63,7 @@ pub(crate) fn main(words: impl Iterator<Item = OsString>) -> i32 {
     1
 }
 
-/// Becomes the program, in a group of its own that has the terminal. Returns only the reason why it did not work.
+/// Execs the program in its own foreground process group. Returns only on failure.
 fn exec_program(words: impl Iterator<Item = OsString>) -> ProcessError {
     if let Err(error) = setpgid(Pid::from_raw(0), Pid::from_raw(0)) {
         return setup_error("cannot start the program: setpgid", error);

@@ -17,13 +17,13 @@ use super::mounts::overlay_error;
 /// The layers of an image, as overlayfs takes them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layers {
-    /// The directory that the names begin in.
+    /// The directory that `names` are relative to.
     pub base: PathBuf,
     /// The topmost first.
     pub names: Vec<String>,
 }
 
-/// The tree, as long as this lives.
+/// The merged layers, available until this is dropped.
 #[derive(Debug)]
 pub(crate) struct MountedLayers {
     path: PathBuf,

@@ -39,7 +39,7 @@ pub(crate) const STAGE: &str = "/dev/.skep";
 /// The group that owns terminals, `tty` in most images.
 const TTY_GID: u32 = 5;
 
-/// Docker's words for a directory that is to be mounted on a file, and the other way round.
+/// Docker's message for mounting a directory onto a file or vice versa.
 const TYPE_MISMATCH_HINT: &str = "Are you trying to mount a directory onto a file (or vice-versa)? Check if the specified host path \
                           exists and is the expected type";
 
@@ -114,8 +114,8 @@ pub(crate) fn prepare_mount_tree(config: &KernelConfig) -> Result<PreparedMounts
     Ok(PreparedMounts { late, memory_files })
 }
 
-/// Mounts the files of a container that does not run, with the directories and files that it is given, for a thread with a
-/// mount namespace and a working directory of its own. All of it ends with the thread.
+/// Mounts a stopped container's rootfs and its mounts. The calling thread must have its own mount namespace and working
+/// directory; the mounts end with the thread.
 pub(crate) fn mount_stopped_container_files(rootfs: &Rootfs, mounts: &[Mount]) -> Result<Root> {
     mount_overlay(rootfs)?;
     let root = Root::open(&rootfs.merged).map_err(|source| file_error("open", &rootfs.merged, source))?;
@@ -508,7 +508,7 @@ impl MountStagingDir {
     }
 }
 
-/// Makes these files in a new file system in memory, mounted at a directory that is made where it is missing.
+/// Creates these files on a new tmpfs, creating its mount point if missing.
 pub(super) fn mount_memory_files(directory: &Path, files: &[MemoryFile], config: &KernelConfig) -> Result<MemoryFiles> {
     let failed = |action: &'static str| move |source: io::Error| file_error(action, directory, source);
     std::fs::create_dir_all(directory).map_err(failed("create"))?;
@@ -657,7 +657,7 @@ pub(super) fn mounts_below(path: &str) -> Vec<String> {
     points
 }
 
-/// Where something is mounted in the calling thread's mount namespace.
+/// The mount points in the calling thread's mount namespace.
 pub(super) fn mount_points() -> Vec<String> {
     let table = std::fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
     table.lines().filter_map(|line| line.split(' ').nth(4)).map(super::cgroup::unescape_mount_path).collect()
@@ -674,13 +674,13 @@ pub(super) fn propagation_flags(propagation: Propagation) -> MsFlags {
     }
 }
 
-/// Splits mount(8) options into flags and what the file system itself reads. As docker: no
-/// programs, no set-user-id, no devices, unless asked for.
+/// Splits mount(8) options into flags and file system data. As in Docker, the defaults are `noexec`, `nosuid` and
+/// `nodev`.
 fn tmpfs_options(options: &str) -> (MsFlags, String) {
     parse_mount_options(MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC, options)
 }
 
-/// Docker makes a working directory that is missing.
+/// Creates the working directory if it is missing, as Docker does.
 pub(super) fn make_working_directory(root: &Root, cwd: &str) -> Result<()> {
     if cwd == "/" || matches!(cwd.split('/').find(|part| !part.is_empty()), Some("proc" | "sys")) {
         return Ok(());

@@ -29,7 +29,7 @@ use crate::error_chain::DisplayChain;
 
 /// Where a container has its cgroups.
 const CGROUPS: &str = "/sys/fs/cgroup";
-/// Where a file system of the kernel's is put before it takes the place of the host's.
+/// The staging path for a kernel file system before it replaces the host's.
 const REPLACEMENT_STAGE: &str = "/dev/.skep-renewed";
 
 /// What the second stage has to do, decided outside.
@@ -43,15 +43,15 @@ pub(crate) struct PostPivotConfig {
     /// `/sys` may be written to.
     pub(crate) writable_kernel: bool,
     pub(crate) writable_cgroups: bool,
-    /// The container is in an ordinary user's namespace: the host's /proc and /sys were bound, and some of what follows is
-    /// not given to it.
+    /// The container is rootless: the host's `/proc` and `/sys` were bind-mounted, and some of the later setup is not
+    /// permitted.
     pub(crate) of_user: bool,
     /// The host's /proc was bound for libcontainer's sake.
     pub(crate) borrowed_proc: bool,
     /// A user's mount takes the place of /dev/mqueue.
     pub(crate) own_mqueue: bool,
     pub(crate) device_nodes: Vec<DeviceNode>,
-    /// What SELinux calls the container's files.
+    /// The SELinux label of the container's files.
     pub(crate) label: String,
     /// Peer groups to join once everything is mounted: see [`super::propagation::join_peer_groups`].
     pub(crate) peers: Vec<Peer>,
@@ -150,7 +150,7 @@ pub(crate) fn chown_devices(inside: &PostPivotConfig, identity: &Identity) -> Re
     Ok(())
 }
 
-/// The last mount: after it, nothing of ours is left in `/dev` but what the user wanted there.
+/// Does the last mount, after which `/dev` has nothing of skep's except what the user requested.
 pub(crate) fn finish_deferred_mounts(inside: &PostPivotConfig) -> Result<(), ProcessError> {
     if inside.late.is_empty() {
         return Ok(());
@@ -225,7 +225,7 @@ pub(super) fn set_sysctl(name: &str, value: &str) -> Result<(), ProcessError> {
     std::fs::write(descriptor_path(&fd), value).map_err(|error| problem(&error))
 }
 
-/// A path of the kernel's own file systems is taken as it is; any other is walked.
+/// Resolves a path safely; paths in `/proc` and `/sys` are used as they are.
 fn resolve_path_if_exists(path: &str) -> Result<Option<(String, Option<OwnedFd>)>, ProcessError> {
     if path.starts_with("/proc/") || path.starts_with("/sys/") {
         return Ok(Some((path.to_owned(), None)));
@@ -283,7 +283,7 @@ pub(super) fn mask_paths(paths: &[String]) -> Result<(), ProcessError> {
     Ok(())
 }
 
-/// The device itself, whatever may stand in its place (CVE-2025-31133).
+/// Opens the real null device, guarding against a substitute at its path (CVE-2025-31133).
 fn open_dev_null() -> io::Result<OwnedFd> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let fd = open("/dev/null", flags, Mode::empty())?;

@@ -46,11 +46,11 @@ pub(crate) struct Plan {
     pub(crate) more_files: Vec<RawFd>,
     no_new_privileges: bool,
     filter: Option<Vec<FilterInstruction>>,
-    /// How it is loaded: `SECCOMP_FILTER_FLAG_…`.
+    /// The filter's `SECCOMP_FILTER_FLAG_…` flags.
     pub(crate) filter_flags: libc::c_ulong,
     /// The seccomp agent that handles notified system calls, if any.
     pub(crate) agent: Option<Agent>,
-    /// What the host's security modules are to make of the program.
+    /// The program's LSM confinement.
     pub(crate) confinement: Option<Confinement>,
     /// Whether to reset the state inherited from the caller.
     pub(crate) forgets_starter: bool,
@@ -63,7 +63,7 @@ pub(crate) struct Plan {
     pub(crate) terminal_size: Option<(u16, u16)>,
 }
 
-/// How the kernel is to treat the program and all that it starts.
+/// Process attributes of the program and its descendants.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ProcessAttributes {
     pub(crate) scheduling: Option<Scheduling>,
@@ -76,7 +76,7 @@ pub(crate) struct ProcessAttributes {
     pub(crate) processors: [Vec<u64>; 2],
 }
 
-/// A limit that this host can give. Without any end, a value is that of the kernel: all bits.
+/// An rlimit that this host can grant. Unlimited is all bits set, as in the kernel.
 #[derive(Debug, Clone)]
 struct Limit {
     name: String,
@@ -239,9 +239,9 @@ pub(crate) fn drop_host_privileges(plan: &Plan) -> Result<(), ProcessError> {
         .map_err(|error| setup_error("cannot drop capabilities", error))
 }
 
-/// Makes this process the program. It has to be in the container, to lead a session, and to hold
-/// every privilege still. Returns only the reason why it did not work, with every descriptor closed but `channel` and
-/// the standard streams: the caller tells it there and ends, without dropping what owned the others.
+/// Runs the pre-exec setup and execs the program. This process must be in the container, be a session leader, and still
+/// have all privileges. Returns only on failure, with every descriptor closed but `channel` and the standard streams:
+/// the caller reports the error on `channel` and exits, without dropping the owners of the closed descriptors.
 pub(crate) fn set_up_and_exec(
     plan: &Plan,
     identity: &Identity,
@@ -380,7 +380,7 @@ fn load_seccomp_filter(plan: &Plan, channel: BorrowedFd<'_>) -> Result<(), Proce
     }
 }
 
-/// Makes the terminal the standard streams and the session's own.
+/// Uses the terminal as the standard streams and the controlling terminal.
 fn attach_terminal(terminal: &OwnedFd) -> io::Result<()> {
     sys::terminal::set_controlling_terminal(terminal.as_fd())?;
     for stream in 0..3 {
@@ -432,7 +432,7 @@ pub(crate) fn errno_text(error: io::Error) -> String {
     }
 }
 
-/// Where a program may be, as the search path says.
+/// A program's candidate paths, from the search path.
 fn executable_search_paths(name: &str, environment: &[CString]) -> Vec<String> {
     if name.contains('/') {
         return vec![name.to_owned()];
@@ -455,7 +455,7 @@ pub(crate) fn check_executable(arguments: &[CString], environment: &[CString]) -
     Err(not_runnable_error(&name, denied.as_deref()))
 }
 
-/// Tries the program where the search path says. Returns the reason, in Docker's words.
+/// Tries to exec the program from each search path entry. Returns the error, in Docker's wording.
 pub(crate) fn exec_from_path(arguments: &[CString], environment: &[CString]) -> ProcessError {
     let name = arguments.first().map(|name| name.to_string_lossy()).unwrap_or_default();
     let mut denied = None;
@@ -473,7 +473,7 @@ pub(crate) fn exec_from_path(arguments: &[CString], environment: &[CString]) -> 
     not_runnable_error(&name, denied.as_deref())
 }
 
-/// Why no candidate will do: `denied` is one that is there.
+/// The error when no candidate can be executed; `denied` is one that exists.
 fn not_runnable_error(name: &str, denied: Option<&str>) -> ProcessError {
     match denied {
         Some(candidate) if Path::new(candidate).is_dir() => {

@@ -13,9 +13,9 @@ use skep_common::procfs::ProcessStat;
 
 use crate::kernel::sys;
 
-/// A child that has ended, and its exit code: 128 and the signal's number if one killed it.
+/// Reaps an exited child and returns it with its exit code, which is 128 plus the signal number if it was killed.
 ///
-/// Any child, or the one with this number; `None` when there is none that has ended.
+/// Reaps any child, or the one with this PID; `None` if none has exited.
 pub(crate) fn try_reap_child(pid: Option<i32>) -> io::Result<Option<(i32, i32)>> {
     loop {
         match sys::try_wait_child(pid) {
@@ -71,7 +71,7 @@ pub(crate) fn boot_deadline_ms(left: Duration) -> u64 {
 /// A PID with its start time, which guards against PID reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
-    /// Its number.
+    /// The PID.
     pub pid: i32,
     /// Field 22 of /proc/PID/stat: clock ticks since boot.
     pub start_time: u64,
@@ -83,7 +83,7 @@ impl ProcessId {
         skep_common::procfs::start_ticks(self.pid) == Some(self.start_time)
     }
 
-    /// Waits until it has ended, no longer than `patience`. One that was killed lives on for a moment.
+    /// Waits up to `patience` for the process to exit. A killed process does not exit instantly.
     pub(crate) fn wait_for_exit(self, patience: Duration) {
         let begun = Instant::now();
         while self.is_alive() && begun.elapsed() < patience {

@@ -24,12 +24,12 @@ use super::pre_exec::errno_text;
 use super::walk::{Links, Missing, Root, descriptor_path};
 use crate::kernel::sys::mount_api;
 
-/// A mount of a container's, and the one of the host's whose group it is to join.
+/// A container mount, and the host mount whose peer group it must join.
 #[derive(Debug, Clone)]
 pub(crate) struct Peer {
     /// Path inside the container.
     target: String,
-    /// Device and inode of what has to be seen there.
+    /// The device and inode expected at the target.
     shown: (u64, u64),
     of_host: Rc<OwnedFd>,
 }
@@ -49,7 +49,7 @@ struct HostMounts {
     table: Vec<MountInfoEntry>,
 }
 
-/// Finds the host's part of the mounts that are to be shared with it.
+/// Finds the host peers of the mounts with shared propagation.
 ///
 /// # Errors
 /// [`KernelError::NotShared`]: the host's mount is not a shared mount.
@@ -146,7 +146,7 @@ fn join_under_root(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
-/// The number by which the table of mounts knows the one that a file was opened through.
+/// The mountinfo ID of the mount through which a file was opened.
 fn mount_id(file: &OwnedFd) -> io::Result<u64> {
     let text = fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd()))?;
     let number = text.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
@@ -163,8 +163,8 @@ impl MountInfoEntry {
     }
 }
 
-/// Has the container's mounts join their groups. The caller is in the container's root, and everything is mounted there.
-/// The result is what the user should know.
+/// Adds the container's mounts to their peer groups, and returns warnings. The caller must be in the container's root,
+/// with everything mounted.
 pub(crate) fn join_peer_groups(peers: &[Peer]) -> Vec<String> {
     let mut warnings = Vec::new();
     for peer in peers {

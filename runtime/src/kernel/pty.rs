@@ -41,7 +41,7 @@ pub(crate) fn open_pair(size: Option<(u16, u16)>) -> io::Result<(OwnedFd, OwnedF
     Ok((master, slave))
 }
 
-/// Shows the terminal as `/dev/console` of the root directory this process is in.
+/// Bind-mounts the terminal at `/dev/console` in this process's root.
 pub(crate) fn bind_console(slave: &OwnedFd) -> io::Result<()> {
     let console = Root::open(Path::new("/"))?.resolve_path("/dev/console", Links::Refuse, Missing::MakeFile)?;
     let (source, target) = (descriptor_path(slave), descriptor_path(&console));

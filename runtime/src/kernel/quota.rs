@@ -27,7 +27,7 @@ struct Device {
 }
 
 impl Device {
-    /// That of a directory, in which it has to be possible to make a device node.
+    /// The device of a directory, which must allow creating a device node.
     fn for_directory(directory: &Path) -> io::Result<Self> {
         let node = directory.join(".device");
         // Left by a killed predecessor.
@@ -47,7 +47,7 @@ impl Drop for Device {
 /// Limits the directories of a container or a volume to `bytes` in total. They must be empty and inside `own`.
 ///
 /// # Errors
-/// [`KernelError::NoQuotas`]: the file system keeps no limits.
+/// [`KernelError::NoQuotas`]: the file system does not enforce quotas.
 pub(crate) fn set_size_quota(id: &str, own: &Path, directories: &[PathBuf], bytes: u64) -> Result<()> {
     let device = Device::for_directory(own)
         .ok()

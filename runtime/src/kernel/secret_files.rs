@@ -17,7 +17,7 @@ use nix::sys::stat::Mode;
 
 use super::config::MemoryFile;
 
-/// What a container's files in memory hold, in the order of the files. Never shown, never written to a disk.
+/// The contents of a container's in-memory files, in file order. Never printed or written to disk.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Contents(pub Vec<Vec<u8>>);
 
@@ -31,12 +31,12 @@ impl fmt::Debug for Contents {
 #[derive(Debug)]
 pub(crate) struct ContentsMemfd {
     file: File,
-    /// Bytes of each.
+    /// The size of each file, in bytes.
     sizes: Vec<u64>,
 }
 
 impl ContentsMemfd {
-    /// Puts them into a new file in memory.
+    /// Writes the contents to a new memfd.
     ///
     /// # Errors
     /// There is no memory, or no descriptor left.
@@ -73,12 +73,12 @@ impl ContentsMemfd {
         Ok(last)
     }
 
-    /// As another process has sent them.
+    /// Wraps contents received from another process.
     pub(crate) fn from_received(file: File, sizes: Vec<u64>) -> Self {
         Self { file, sizes }
     }
 
-    /// Bytes of each.
+    /// The size of each file, in bytes.
     pub(crate) fn sizes(&self) -> &[u64] {
         &self.sizes
     }
@@ -108,7 +108,7 @@ impl AsFd for ContentsMemfd {
     }
 }
 
-/// The file system of one container's files; each has its number as its name.
+/// The file system of a container's in-memory files, each named by its index.
 #[derive(Debug)]
 pub(crate) struct MemoryFiles(OwnedFd);
 
@@ -142,7 +142,7 @@ impl MemoryFiles {
     /// sees the change.
     ///
     /// # Errors
-    /// One cannot be written; those before it are.
+    /// A file cannot be written; earlier files are already updated.
     pub(crate) fn rewrite_changed_files(&self, contents: &Contents, mut changed: impl FnMut(usize)) -> io::Result<()> {
         for (index, content) in contents.0.iter().enumerate() {
             let name = index.to_string();

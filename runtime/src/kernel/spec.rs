@@ -188,7 +188,7 @@ pub(crate) fn expand_devices(wanted: &[Device]) -> Result<Vec<Device>> {
     Ok(single)
 }
 
-/// Every device node below a directory of the host, but those a container has of its own.
+/// Every device node below a host directory, except those that a container has its own version of.
 fn collect_host_devices(directory: &Path, found: &mut Vec<Device>) {
     const OWN: [&str; 8] =
         ["/dev/pts", "/dev/shm", "/dev/mqueue", "/dev/fd", "/dev/console", "/dev/ptmx", "/dev/.udev", "/dev/.lxc"];

@@ -36,7 +36,7 @@ pub(crate) enum Message {
 /// Where a process of a bundle's container waits for its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Step {
-    /// In a new user namespace, which has no ids yet.
+    /// In a new user namespace, before its ID maps are written.
     Users,
     /// Its mounts are there, its root is not changed yet.
     Mounted,
@@ -56,7 +56,7 @@ pub(crate) struct Report {
     pub(crate) step: Option<Step>,
 }
 
-/// The parent's and the new process' end.
+/// Creates the channel, and returns the parent's and the child's end.
 pub(crate) fn create_status_channel() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?)
 }
@@ -101,7 +101,7 @@ pub(crate) fn resume_child(channel: &OwnedFd) -> io::Result<()> {
     send_with_fd(channel.as_fd(), b"1", None)
 }
 
-/// Reads one byte; its end is an error.
+/// Reads one byte; EOF is an error.
 pub(crate) fn wait_for_byte(from: BorrowedFd<'_>) -> io::Result<()> {
     loop {
         match nix::unistd::read(from, &mut [0]) {

@@ -27,7 +27,7 @@ pub struct OwnIds {
     pub user: u32,
     /// The host GID of the container's root.
     pub group: u32,
-    /// How many there are.
+    /// The number of IDs in each range.
     pub count: u32,
 }
 

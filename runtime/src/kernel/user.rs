@@ -60,7 +60,7 @@ fn read_bounded_or_empty(path: &str) -> String {
     open().unwrap_or_default()
 }
 
-/// Without the last line of a file that was not read to its end: half a number is another number.
+/// Drops the last line of a partly read file: a truncated number would parse as a different one.
 fn drop_truncated_line(text: &str, cut: bool) -> &str {
     match text.rfind('\n') {
         _ if !cut => text,

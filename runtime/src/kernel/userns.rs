@@ -44,7 +44,7 @@ const PSEUDO_FS_OPTIONS: &str = "nosuid,nodev,noexec";
 /// A container whose first process is about to wait at its start barrier.
 pub(super) struct PendingStart {
     bundle: Bundle,
-    /// The gate's directory.
+    /// The start barrier's directory.
     gate: PathBuf,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct CreatedContainer {
 }
 
 impl PendingStart {
-    /// Lets the program run, which waits already or is on its way there.
+    /// Releases the start barrier, which the process has reached or is about to reach.
     pub(super) fn release_and_run_hooks(&self, pid: i32) -> Result<()> {
         let said = start_barrier::release_barrier(&self.gate)
             .map_err(|source| KernelError::System { call: "read (status of the container's first process)", source })?;
@@ -113,7 +113,7 @@ fn in_rootfs_parent<T>(merged: &Path, work: impl FnOnce() -> T) -> Result<T> {
     Ok(done)
 }
 
-/// The user namespace in which the container's network is.
+/// The user namespace that owns the container's network namespace.
 fn owning_user_namespace(network: &Namespace) -> Result<OwnedFd> {
     let Namespace::Path(path) = network else {
         return Err(KernelError::Config(
@@ -418,7 +418,7 @@ impl MountBuilder<'_> {
     }
 }
 
-/// Where the layers are that have these names, which may be links.
+/// Resolves layer names, which may be symbolic links, to paths.
 fn resolve_layer_paths(base: &Path, names: &[String]) -> Result<Vec<PathBuf>> {
     let place = |name: &String| {
         let path = base.join(name);
@@ -427,7 +427,7 @@ fn resolve_layer_paths(base: &Path, names: &[String]) -> Result<Vec<PathBuf>> {
     names.iter().map(place).collect()
 }
 
-/// Copies what the host has mounted at an opened path.
+/// Clones the host's mount at an opened path.
 fn clone_mount(path: &Path, opened: &OwnedFd, recursive: bool) -> Result<OwnedFd> {
     let copy = || mount_api::clone_tree(&CString::new(descriptor_path(opened))?, recursive);
     copy().map_err(|source| KernelError::MountSource { path: path.to_owned(), source })

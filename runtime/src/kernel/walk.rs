@@ -67,7 +67,7 @@ impl Root {
         Self { ids, ..self }
     }
 
-    /// The same root once more.
+    /// Duplicates the handle.
     pub(crate) fn try_clone(&self) -> io::Result<Self> {
         Ok(Self { fd: self.fd.try_clone()?, ids: self.ids })
     }
@@ -196,7 +196,7 @@ pub(crate) fn file_type_of(status: &FileStat) -> SFlag {
     SFlag::from_bits_truncate(status.st_mode) & SFlag::S_IFMT
 }
 
-/// The path under which the kernel finds a descriptor of this process again.
+/// The `/proc` path of one of this process's descriptors.
 pub(crate) fn descriptor_path(fd: &impl AsFd) -> String {
     format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd())
 }

@@ -14,11 +14,11 @@ use crate::runtime::Runtime;
 use crate::streams::control::Request;
 
 impl Runtime {
-    /// Connects a container to one more network. One that runs has it when this returns.
+    /// Connects a container to another network. A running container is connected by the time this returns.
     ///
     /// # Errors
-    /// [`Error::AlreadyConnected`], [`Error::InvalidConfig`] for one that has no network of its own, or the network cannot be
-    /// joined: then everything is as before.
+    /// [`Error::AlreadyConnected`], [`Error::InvalidConfig`] if the container has no network namespace of its own, or
+    /// the network cannot be joined. Nothing is changed then.
     pub fn connect_network(&self, name_or_id: &str, mut endpoint: EndpointConfig) -> Result<()> {
         self.record_network_name(&mut endpoint);
         self.modify_network_endpoints(name_or_id, |record, endpoints| {
@@ -37,8 +37,7 @@ impl Runtime {
         })
     }
 
-    /// Disconnects a container from a network, which has a name, an id, or the beginning of one. Returns how it was
-    /// connected.
+    /// Disconnects a container from a network given by name, ID or ID prefix. Returns the endpoint's configuration.
     ///
     /// # Errors
     /// [`Error::NotConnected`], or the network cannot be left.
@@ -68,7 +67,7 @@ impl Runtime {
     /// Gives a container another address on the network with this id, if it is on that.
     ///
     /// # Errors
-    /// It cannot have the address: then everything is as before.
+    /// The address cannot be assigned. Nothing is changed then.
     pub fn change_address(&self, name_or_id: &str, network: &str, address: std::net::Ipv4Addr) -> Result<()> {
         self.modify_network_endpoints(name_or_id, |_, endpoints| {
             endpoints.iter_mut().filter(|it| it.network == network).for_each(|it| it.address = Some(address));
@@ -121,7 +120,7 @@ impl Runtime {
         })
     }
 
-    /// Gives a running container the networks that its record says: links, names, name server.
+    /// Applies a running container's recorded networks: interfaces, names and DNS server.
     fn apply_network_changes(&self, record: &ContainerRecord) -> Result<()> {
         let before = self.net().sandbox(&SandboxId::new(&record.id)?)?;
         let joined = self.rejoin_networks(record, before.as_ref().is_some_and(|it| !it.ports.is_empty()))?;

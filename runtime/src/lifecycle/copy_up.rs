@@ -59,7 +59,7 @@ pub(crate) fn populate_volume_from_image(image: &Image, target: &str, data: &Pat
     }
 }
 
-/// For an image that has nothing there: the volume's directory stays as it was.
+/// Preserves the volume directory's owner and mode, for an image that has nothing at the target.
 fn copy_owner_and_mode(source: &Path, target: &Path) -> io::Result<()> {
     let status = fs::metadata(source)?;
     chown(target, Some(status.uid()), Some(status.gid()))?;

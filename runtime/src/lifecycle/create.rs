@@ -148,7 +148,7 @@ impl Runtime {
         outcome
     }
 
-    /// Puts a container on disk; from the last step on, it is there.
+    /// Writes a container to disk; it exists only after the last step.
     fn write_new_container(&self, mut record: ContainerRecord, starts: bool) -> Result<()> {
         let paths = self.container_paths(&record.id);
         files::make_directory(&paths.overlay_upper_dir())?;
@@ -243,7 +243,7 @@ impl Runtime {
         }
     }
 
-    /// Makes what a mount comes from: the volume, or the host's directory.
+    /// Creates a mount's source: the volume or the host directory.
     fn prepare_mount_source(&self, point: &mut MountPoint, image: &Image) -> Result<()> {
         match &mut point.kind {
             MountType::Volume { name, no_copy, labels, options, subpath } => {

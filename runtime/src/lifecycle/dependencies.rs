@@ -50,7 +50,7 @@ fn visit_dependencies_first(
     order.push(index);
 }
 
-/// The containers that one names, by name or id.
+/// The containers that a container refers to, by name or ID.
 pub(super) fn dependencies_of(record: &ContainerRecord) -> Vec<&str> {
     let links = record.config.endpoints.iter().flat_map(|endpoint| &endpoint.links);
     namespace_owners(&record.config).chain(links.map(|link| link.container.as_str())).collect()

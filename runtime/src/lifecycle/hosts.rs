@@ -41,7 +41,7 @@ pub(crate) fn render_hosts_file(base: Option<&str>, hosts: &Hosts<'_>) -> String
     text
 }
 
-/// The names by which a container knows itself.
+/// The container's own host names.
 pub(crate) fn own_host_names(hostname: &str, domain: Option<&str>) -> String {
     let names = domain.map_or_else(|| hostname.to_owned(), |domain| format!("{hostname}.{domain} {hostname}"));
     match hostname.split_once('.') {
@@ -50,7 +50,7 @@ pub(crate) fn own_host_names(hostname: &str, domain: Option<&str>) -> String {
     }
 }
 
-/// The same /etc/hosts with `own` in place of the lines that name the container at the addresses it had.
+/// Returns `/etc/hosts` with the container's entries for its previous addresses replaced by `own`.
 pub(crate) fn replace_own_entries(text: &str, had: &[IpAddr], own: &[(IpAddr, String)]) -> String {
     let is_old = |line: &&str| {
         let address = line.split_whitespace().next().and_then(|word| word.parse().ok());
@@ -63,8 +63,8 @@ pub(crate) fn replace_own_entries(text: &str, had: &[IpAddr], own: &[(IpAddr, St
     kept
 }
 
-/// The same /etc/hosts with another address for the names of a linked container: its alias and its host name, by which its line is
-/// known, and what it is called now.
+/// Returns `/etc/hosts` with a linked container's address updated. `names` are its alias and host name, which identify
+/// its line, and its current name.
 pub(crate) fn replace_link_address(text: &str, names: &str, address: IpAddr) -> String {
     let renewed = |line: &str| match line.split_once('\t') {
         Some((_, others)) if others.split(' ').take(2).eq(names.split(' ').take(2)) => format!("{address}\t{names}\n"),
@@ -94,7 +94,7 @@ pub(crate) struct Dns<'a> {
 pub(crate) enum Resolver {
     /// The shim's, at 127.0.0.11.
     Embedded,
-    /// The host's, but those on its loopback, which the container cannot reach.
+    /// The host's servers, except loopback ones, which the container cannot reach.
     Filtered,
     /// Exactly the host's.
     Host,

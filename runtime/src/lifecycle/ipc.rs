@@ -14,7 +14,8 @@ use crate::runtime::Runtime;
 const DEFAULT_SHM_SIZE: u64 = 64 << 20;
 
 impl Runtime {
-    /// Where a container that is being started has its shared memory from. What others may share is mounted for them.
+    /// The source of a starting container's `/dev/shm`. If it is shareable, it is mounted where other containers can
+    /// use it.
     pub(super) fn prepare_dev_shm(&self, record: &ContainerRecord) -> Result<Shm> {
         let size = record.config.shm_size.unwrap_or(DEFAULT_SHM_SIZE);
         Ok(match record.config.ipc_mode.as_str() {

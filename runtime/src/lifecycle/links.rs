@@ -15,7 +15,7 @@ use crate::lifecycle::{hosts, shared_files};
 use crate::records::config::{ContainerConfig, ContainerRecord, EndpointConfig, Link, NetworkMode};
 use crate::runtime::Runtime;
 
-/// A container that runs, as another one knows it.
+/// A running container that is the target of a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LinkedContainer {
     pub(crate) address: IpAddr,
@@ -103,7 +103,7 @@ impl Runtime {
         }
     }
 
-    /// The containers that one is linked to by the default bridge. They have to run.
+    /// The targets of a container's links on the default bridge. They must be running.
     pub(crate) fn linked_containers(&self, record: &ContainerRecord) -> Result<Vec<LinkedContainer>> {
         let mut linked = Vec::new();
         for endpoint in effective_endpoints(&record.config).iter().filter(|endpoint| !endpoint.links.is_empty()) {
@@ -222,7 +222,7 @@ fn link_env_vars(alias: &str, own_name: &str, address: IpAddr, other: &Container
     said
 }
 
-/// How many of the ports, from the first on, follow each other without a gap.
+/// The length of the leading run of consecutive ports.
 fn consecutive_port_count(ports: &[(u16, &str)]) -> usize {
     let Some((first, _)) = ports.first() else { return 0 };
     let expected = ports.iter().zip(u32::from(*first)..);

@@ -32,15 +32,15 @@ pub(crate) struct JoinedNetworks {
     named: Vec<NetworkId>,
     /// No network has external access: all are internal, or the container has left its last one.
     internal: bool,
-    /// What comes along with another container's network.
+    /// Settings inherited from the container whose network is shared.
     pub(crate) shared: Option<SharedNetwork>,
 }
 
-/// What a container has of the one whose network it shares.
+/// What a container inherits from the one whose network it shares.
 #[derive(Debug)]
 pub(crate) struct SharedNetwork {
     pub(crate) hostname: Option<String>,
-    /// Its names and name servers.
+    /// Its host name and resolver files.
     pub(crate) files: Vec<FileBind>,
 }
 
@@ -127,7 +127,7 @@ impl Runtime {
         self.rejoin_networks(record, false)
     }
 
-    /// The same for one that runs. If it `has_ports`, they stay its own also where it is on no network any more.
+    /// The same for a running container. If it `has_ports`, it keeps them even after leaving its last network.
     pub(crate) fn rejoin_networks(&self, record: &ContainerRecord, has_ports: bool) -> Result<JoinedNetworks> {
         let without = |namespace, shared| JoinedNetworks {
             namespace,
@@ -223,7 +223,7 @@ impl Runtime {
         self.set_ingress_ports(name_or_id, network, ports)
     }
 
-    /// Everything that is wrong with this machine's network; with `repair`, it is put right as far as it can be.
+    /// Lists the problems of this host's network; with `repair`, fixes them where possible.
     ///
     /// # Errors
     /// The state or the kernel cannot be read.
@@ -255,7 +255,7 @@ impl Runtime {
         }
     }
 
-    /// Those that only their containers' processes hold.
+    /// The namespaces that are kept alive only by their containers' processes.
     fn find_unmounted_namespaces(&self) -> Vec<(SandboxId, OwnedFd)> {
         let held = |id: SandboxId| {
             let init = self.load_container_state(id.as_str()).ok()?.filter(|state| state.status.is_active())?.init?;
@@ -354,7 +354,7 @@ fn build_endpoint_request(
     })
 }
 
-/// Those asked for, and docker's own: low ports and ping need no privilege.
+/// The requested sysctls plus Docker's defaults, which allow unprivileged low ports and ping.
 fn network_sysctls(config: &ContainerConfig) -> BTreeMap<String, String> {
     // The kernel takes no groups that a user namespace does not know.
     let last_group = IdMap::of_groups().last().min(i32::MAX.cast_unsigned());

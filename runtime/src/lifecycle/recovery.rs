@@ -42,9 +42,9 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
 /// The containers of a node as they were found.
 pub(crate) struct ContainerScan {
-    /// Without their networks.
+    /// The container summaries, without network details.
     pub(crate) containers: Vec<ContainerSummary>,
-    /// The ids of those that run, and whose shims live.
+    /// The IDs of running containers with a live shim.
     minded: BTreeSet<String>,
 }
 
@@ -52,7 +52,7 @@ impl Runtime {
     /// Repairs what killed commands and shims left behind: containers, networks, directories.
     ///
     /// # Errors
-    /// The state cannot be read. What cannot be healed is logged.
+    /// The state cannot be read. Repair failures are logged.
     pub fn repair_crashed_state(&self) -> Result<()> {
         let found = self.scan_containers()?;
         self.remove_stale_resources(&found)
@@ -64,8 +64,8 @@ impl Runtime {
         self.repair_crashed_state()
     }
 
-    /// Every container, after healing those that need it. Of one that is sound, each file is read at most once, and not at all
-    /// where another process has done so since it changed.
+    /// Lists all containers, repairing those that need it. An intact container's files are read at most once, and not
+    /// at all if another process has cached them since they changed.
     pub(crate) fn scan_containers(&self) -> Result<ContainerScan> {
         let (ids, boot) = (self.all_container_ids()?, skep_common::procfs::boot_id());
         let mut found = ContainerScan { containers: Vec::with_capacity(ids.len()), minded: BTreeSet::new() };
@@ -116,13 +116,13 @@ impl Runtime {
         self.cached_container_record(name_or_id)
     }
 
-    /// Whether a container is as it was read, and needs no healing.
+    /// Whether a container's cached state is current and needs no repair.
     fn is_cached_state_valid(&self, id: &str, kept: &CachedContainer, boot: &str) -> bool {
         let is_alive = |shim| kept.shim.is_alive(shim);
         !self.is_container_orphaned(id, &kept.summary.state, boot, is_alive, || kept.auto_remove)
     }
 
-    /// What is in a container's directory, unless it is half made.
+    /// Reads a container's directory, unless the container is only partly created.
     fn read_container_entry(&self, directory: &Path) -> Result<CachedContainer> {
         let id = directory.file_name().unwrap_or_default().to_string_lossy();
         let paths = self.container_paths(&id);
@@ -132,13 +132,13 @@ impl Runtime {
         }
     }
 
-    /// Takes away what is left of containers that are gone, or do not run.
+    /// Removes leftover resources of deleted or stopped containers.
     pub(crate) fn remove_stale_resources(&self, found: &ContainerScan) -> Result<()> {
         self.remove_stale_run_directories(&found.minded)?;
         self.remove_stale_sandboxes_except(&found.minded)
     }
 
-    /// A container that needs it, healed as far as can be; `None` when it is gone, half made, or damaged.
+    /// Repairs a container as far as possible and loads it; `None` if it is gone, partly created, or corrupt.
     fn repair_and_load_summary(&self, id: &str) -> Option<ContainerSummary> {
         let healed = self.repair_container(id);
         if let Err(error) = &healed {
@@ -165,7 +165,7 @@ impl Runtime {
         Some(summarize_container(&record, state))
     }
 
-    /// Starts, after a reboot, the containers that are to run always. Returns what failed.
+    /// After a reboot, starts the containers whose restart policy requires it. Returns the failures.
     ///
     /// # Errors
     /// The state cannot be read.
@@ -210,7 +210,7 @@ impl Runtime {
         self.restart_containers_after_reboot()
     }
 
-    /// Starts one container after a reboot, if it is `wanted`. It is among the `waiting` while its network is not here.
+    /// Starts one container after a reboot, if it is `wanted`. It stays in `waiting` while its network is unavailable.
     fn restart_after_reboot(
         &self,
         record: &ContainerRecord,
@@ -241,8 +241,8 @@ impl Runtime {
         }
     }
 
-    /// Starts what [`Self::restart_containers_after_reboot`] has left because a network of the swarm was not here yet, as far as it is by now.
-    /// Returns how many still wait.
+    /// Starts the containers that [`Self::restart_containers_after_reboot`] deferred, if their swarm networks are now
+    /// available. Returns how many still wait.
     ///
     /// # Errors
     /// The state cannot be read or written. What cannot be started is logged.
@@ -276,7 +276,8 @@ impl Runtime {
         self.start_containers_awaiting_overlay()
     }
 
-    /// Whether it is on a network of the swarm that this machine does not carry yet, or needs one of those that are `waiting`.
+    /// Whether a container needs a swarm network that this host does not have yet, or depends on a container in
+    /// `waiting`.
     fn is_waiting_for_overlay(&self, record: &ContainerRecord, waiting: &[String]) -> bool {
         let waits = |other: &str| self.resolve(other).is_ok_and(|id| waiting.contains(&id));
         let mut overlays = record.config.endpoints.iter().filter(|endpoint| endpoint.overlay);
@@ -314,7 +315,7 @@ impl Runtime {
         Ok(ids)
     }
 
-    /// Heals one container, unless another command is changing it.
+    /// Repairs one container, unless another command is changing it.
     pub(crate) fn repair_container(&self, id: &str) -> Result<()> {
         if !self.container_needs_repair(id)? {
             return Ok(());
@@ -343,7 +344,7 @@ impl Runtime {
         Ok(resumes)
     }
 
-    /// Changes a container that has been healed, under its lock.
+    /// Modifies a container under its lock, after repairing it.
     pub(crate) fn modify_repaired_container<T>(&self, id: &str, change: impl FnOnce() -> Result<T>) -> Result<T> {
         let lock = self.lock_container(id)?;
         let resumes = self.repair_locked_container(id)?;
@@ -494,8 +495,8 @@ impl Runtime {
         self.journal().record_container_event(record, "die", &said);
     }
 
-    /// Gives back what a container holds of the kernel and the network; with `remove`, the
-    /// container itself, too. Idempotent. The caller holds the lock, or is the shim's.
+    /// Releases a container's kernel and network resources; with `remove`, also removes the container. Idempotent. The
+    /// caller holds the lock or acts for the shim.
     pub(crate) fn tear_down_container(&self, id: &str, remove: bool) -> Result<()> {
         let paths = self.container_paths(id);
         let launch = Launch::load_if_exists(&paths);
@@ -597,7 +598,7 @@ fn state_without_exit_record(state: ContainerState) -> ContainerState {
     }
 }
 
-/// What a container whose state.json cannot be read is taken for: it may have run.
+/// The state assumed for a container whose state.json is unreadable: it may have run.
 fn state_for_unreadable_file(record: &ContainerRecord) -> ContainerState {
     ContainerState { status: Status::Running, started_at: Some(record.created), ..ContainerState::default() }
 }

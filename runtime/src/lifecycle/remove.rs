@@ -161,7 +161,7 @@ impl Runtime {
         Ok(())
     }
 
-    /// A container that was killed while it was made: its name is not on record.
+    /// Releases the name of a container whose creation was killed before the name was recorded.
     fn release_names_of(&self, id: &str) -> Result<()> {
         let directory = self.roots().name_reservations_dir();
         for entry in fs::read_dir(&directory).map_err(Error::file_error("read", &directory))? {

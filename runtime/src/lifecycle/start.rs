@@ -61,8 +61,7 @@ pub struct StartOptions<'a> {
 }
 
 impl Runtime {
-    /// Starts a container. Returns once its program runs, with what the user should know. One that
-    /// runs already is left as it is.
+    /// Starts a container, and returns warnings once its process runs. Does nothing if it is already running.
     ///
     /// # Errors
     /// [`Error::Start`] with docker's words and exit code; [`Error::StartPaused`].
@@ -70,7 +69,7 @@ impl Runtime {
         self.start_with(name_or_id, StartOptions::default())
     }
 
-    /// The same, with what only the starter knows.
+    /// The same, with parameters that only the caller has.
     ///
     /// # Errors
     /// As [`Runtime::start`].
@@ -184,7 +183,7 @@ impl Runtime {
         error
     }
 
-    /// Everything that is there before the shim: network, files, launch.json.
+    /// Prepares what must exist before the shim starts: network, files, launch.json.
     fn prepare_start(&self, record: &ContainerRecord) -> Result<Option<DnsSockets>> {
         let cgroup = self.container_cgroup_path(record);
         kernel::check_host(&cgroup)?;
@@ -234,7 +233,7 @@ impl Runtime {
         CgroupPath { parent: parent.clone(), name: record.id.clone() }
     }
 
-    /// What the container calls itself.
+    /// The container's host name.
     pub(crate) fn container_hostname(&self, record: &ContainerRecord) -> String {
         let own = || skep_common::names::short_id(&record.id).to_owned();
         match &record.config.hostname {
@@ -266,7 +265,7 @@ impl Runtime {
         write(paths.resolv_conf(), &self.build_resolv_conf(record, joined.has_dns_network()))
     }
 
-    /// /etc/resolv.conf of a container whose networks have names, or have none.
+    /// Builds a container's `/etc/resolv.conf`, depending on whether its networks resolve container names.
     pub(crate) fn build_resolv_conf(&self, record: &ContainerRecord, has_names: bool) -> String {
         let config = &record.config;
         let dns = Dns { servers: &config.dns, search: &config.dns_search, options: &config.dns_options };
@@ -470,7 +469,7 @@ impl Runtime {
         Ok(Layers { base, names })
     }
 
-    /// What is put over the image's files. A mount of the user's at the same place wins.
+    /// The bind mounts over the image's `/etc` files. A user mount at the same path takes precedence.
     fn etc_file_bind_mounts(&self, record: &ContainerRecord, joined: &JoinedNetworks) -> Vec<FileBind> {
         let paths = self.container_paths(&record.id);
         let own = [
@@ -486,7 +485,7 @@ impl Runtime {
         generated.into_iter().filter(|file| !replaced(file)).map(as_root).collect()
     }
 
-    /// The namespaces, and the processes whose namespaces are among them.
+    /// The container's namespaces, and the processes whose namespaces it joins.
     fn resolve_container_namespaces(
         &self,
         record: &ContainerRecord,
@@ -625,7 +624,7 @@ fn read_shim_start_report(socket: &UnixStream, is_lost: impl Fn() -> bool) -> io
 pub(crate) struct Launched {
     /// `None` if no attach was requested, or the container is already running.
     session: Option<Session>,
-    /// What the user should know.
+    /// Warnings for the user.
     warnings: Vec<String>,
 }
 

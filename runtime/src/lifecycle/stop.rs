@@ -42,7 +42,7 @@ pub struct StopOptions {
 /// What to change of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Update {
-    /// Limits; what is `None` stays. Those of block devices take the place of all of their kind.
+    /// New limits; `None` fields are unchanged. Block device limits replace all existing ones of the same kind.
     pub limits: Limits,
     /// The kinds of block device limits to remove.
     pub unlimited: Vec<BlockLimitKind>,
@@ -78,7 +78,8 @@ impl Runtime {
         Ok(())
     }
 
-    /// As [`Runtime::stop`], as a part of something else. Returns what was stopped; `None` where it did not run.
+    /// As [`Runtime::stop`], as a step of another operation. Returns the stopped container; `None` if it was not
+    /// running.
     pub(crate) fn stop_without_event(
         &self,
         name_or_id: &str,
@@ -140,12 +141,12 @@ impl Runtime {
         }
     }
 
-    /// Ends a container by SIGKILL that is removed next.
+    /// Kills a container that is about to be removed, with SIGKILL.
     pub(super) fn kill_for_removal(&self, id: &str) -> Result<()> {
         self.stop_with_signal(id, Some(libc::SIGKILL), Some(0), true).map(drop)
     }
 
-    /// Ends a container whose shim does not get it done: the shim first, then what it leaves.
+    /// Kills a container whose shim fails to stop it: first the shim, then what remains.
     fn kill_unresponsive_shim(&self, record: &ContainerRecord, shim: Option<ProcessId>) -> Result<()> {
         let id = &record.id;
         tracing::warn!(container.id = %id, "killing the container's shim because it does not respond");
@@ -196,12 +197,12 @@ impl Runtime {
         self.call_shim(&record.id, &Request::Kill { signal })
     }
 
-    /// Changes what a running container's files in memory hold, in their order; `None` leaves one as it is. The program gets
-    /// the signal of each file that is not as it was; asked for twice, nothing more happens.
+    /// Replaces the contents of a running container's in-memory files, in order; `None` keeps one unchanged. The
+    /// process gets each changed file's signal. Idempotent.
     ///
     /// # Errors
-    /// [`Error::InvalidSignal`], [`Error::NotRunning`], or there is no memory. A shim of an earlier release leaves out
-    /// none, and refuses.
+    /// [`Error::InvalidSignal`], [`Error::NotRunning`], or out of memory. A shim of an earlier release rejects `None`
+    /// entries.
     pub fn replace_files(
         &self,
         name_or_id: &str,
@@ -228,7 +229,7 @@ impl Runtime {
         self.call_shim(&id, &Request::Lease { until_ms })
     }
 
-    /// Stops a container that runs, and starts it. Returns what the user should know.
+    /// Stops a container if it is running, then starts it. Returns warnings for the user.
     ///
     /// # Errors
     /// As [`Runtime::stop`] and [`Runtime::start`].
@@ -274,7 +275,7 @@ impl Runtime {
         self.call_shim(&record.id, &Request::Pause)
     }
 
-    /// Lets them go on.
+    /// Thaws all processes of a container.
     ///
     /// # Errors
     /// [`Error::NotPaused`].

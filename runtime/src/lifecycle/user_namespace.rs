@@ -39,9 +39,9 @@ const FALLBACK_AUTO_RANGE: OwnIds = OwnIds { user: 0x7741_0000, group: 0x7741_00
 pub(super) enum UsernsMode {
     /// The host's configured default.
     Default,
-    /// The machine's ids.
+    /// The host's IDs.
     Host,
-    /// So many of its own.
+    /// A private range of this many IDs.
     Own(u32),
 }
 
@@ -65,7 +65,7 @@ impl UsernsMode {
     }
 }
 
-/// What is set for the whole machine.
+/// Host-wide settings.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 struct Settings {
@@ -116,8 +116,8 @@ impl Runtime {
         Ok(ids)
     }
 
-    /// Finds ids for a container that is to have some of its own. They are free as long as the lock is held, and until its
-    /// record is removed.
+    /// Allocates a private ID range for a container that needs one. It is reserved while the lock is held, and then
+    /// until the container's record is removed.
     pub(super) fn allocate_id_range(&self, record: &mut ContainerRecord) -> Result<Option<FileLock>> {
         let UsernsMode::Own(size) = UsernsMode::parse(&record.config.userns_mode)? else { return Ok(None) };
         if record.resolved.own_ids.is_some() {
@@ -174,7 +174,7 @@ impl Runtime {
         Ok(())
     }
 
-    /// Gives a container with ids of its own a network namespace in which it is root.
+    /// Gives an ID-remapped container a network namespace in which it is root.
     pub(super) fn create_remapped_network_namespace(
         &self,
         record: &ContainerRecord,

@@ -57,7 +57,7 @@ impl Runtime {
         Ok(())
     }
 
-    /// Takes away what was mounted for a container, where no other uses it. Idempotent.
+    /// Unmounts a container's volumes unless another container uses them. Idempotent.
     pub(super) fn release_volume_mounts(&self, id: &str) -> Result<()> {
         for users in list_directory_or_empty(&self.roots().mounted_volumes_dir())? {
             let user = users.join(id);
@@ -113,7 +113,7 @@ impl VolumeMountSource {
     }
 }
 
-/// What is in a directory; nothing in one that is missing.
+/// Lists a directory; a missing one counts as empty.
 fn list_directory_or_empty(directory: &Path) -> Result<Vec<PathBuf>> {
     let listed = match fs::read_dir(directory) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 pub(crate) struct ContainerInfo<'a> {
     pub(crate) id: &'a str,
     pub(crate) name: &'a str,
-    /// As the user has called it.
+    /// The image name as the user gave it.
     pub(crate) image: &'a str,
     pub(crate) image_id: &'a str,
     pub(crate) created: Timestamp,
@@ -70,7 +70,7 @@ pub fn log_attributes(
     take_attribute_options(&mut Options::new("", options), labels, env)
 }
 
-/// As [`log_attributes`]; the options are taken.
+/// As [`log_attributes`], but consumes the options.
 pub(super) fn take_attribute_options(
     options: &mut Options<'_>,
     labels: &BTreeMap<String, String>,
@@ -98,7 +98,7 @@ pub(crate) mod tests {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     }
 
-    /// Has a look at a container called `web`.
+    /// Calls `look` with a sample container named `web`.
     pub(crate) fn with_subject<T>(look: impl FnOnce(ContainerInfo<'_>) -> T) -> T {
         let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
         look(ContainerInfo {

@@ -20,7 +20,7 @@ pub enum LogStream {
 }
 
 impl LogStream {
-    /// Docker's word.
+    /// Docker's name for the stream.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Stdout => "stdout",
@@ -34,9 +34,9 @@ impl LogStream {
 pub struct LogEntry {
     /// When it was printed.
     pub time: Timestamp,
-    /// Where to.
+    /// The stream that it was written to.
     pub stream: LogStream,
-    /// What, with the end of the line; without, it is only part of a line.
+    /// The text, including its newline; without one, it is a partial line.
     pub line: Vec<u8>,
     /// Extra attributes: the labels, variables and tag that the log driver is configured to record.
     pub details: BTreeMap<String, String>,

@@ -23,11 +23,11 @@ use super::entry::LogEntry;
 use super::settings::LogFileSettings;
 use crate::kernel::helper::Helper;
 
-/// A log as it is written.
+/// A log file open for writing.
 #[derive(Debug)]
 pub(crate) struct LogFile {
     kept: LogFileSettings,
-    /// What every entry of docker's form has beside the text, as JSON; empty for nothing.
+    /// The JSON attributes added to every `json-file` entry; empty if there are none.
     attributes: String,
     file: Option<File>,
     /// The last known file size: another process may have truncated it.
@@ -36,7 +36,7 @@ pub(crate) struct LogFile {
     /// Entries that could not be written since the last one that was, and why.
     lost: u64,
     why: String,
-    /// Ends with the process that compresses the last file that was rotated.
+    /// A pipe that closes when the process compressing the last rotated file exits.
     compressor: Option<io::PipeReader>,
     /// Entries for the next file, which has to wait for that process.
     held: Vec<LogEntry>,
@@ -175,7 +175,7 @@ impl LogFile {
     }
 }
 
-/// Where rotation has put a log's file, 1 being the youngest: as it was, and compressed.
+/// The uncompressed and compressed paths of a rotated log file; 1 is the newest.
 pub(super) fn rotated_paths(log: &Path, index: u32) -> [PathBuf; 2] {
     [format!(".{index}"), format!(".{index}.gz")].map(|suffix| with_suffix(log, &suffix))
 }
@@ -204,14 +204,14 @@ fn append_all_or_nothing(mut file: &File, record: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the process with this output, to which it writes nothing, has ended or does so soon enough.
+/// Whether a process exits within the timeout, detected by EOF on its otherwise unused output pipe.
 fn has_process_exited(output: BorrowedFd<'_>, patience: Duration) -> bool {
     let mut fds = [PollFd::new(output, PollFlags::empty())];
     let timeout = PollTimeout::try_from(patience).unwrap_or(PollTimeout::MAX);
     poll(&mut fds, timeout).is_ok_and(|count| count > 0)
 }
 
-/// Starts `skep __compress`. What is returned ends when it has ended.
+/// Starts `skep __compress`. The returned pipe closes when it exits.
 fn spawn_compressor(path: &Path) -> io::Result<io::PipeReader> {
     let (end, output) = io::pipe()?;
     Helper::new("skep-compress").args(["__compress"]).args([path]).spawn_detached(None, Some(output.as_fd()))?;
@@ -223,11 +223,11 @@ pub(super) fn file_fingerprint(status: &fs::Metadata) -> String {
     format!("{} {}.{:09}", status.ino(), status.mtime(), status.mtime_nsec())
 }
 
-/// Puts a compressed file in the place of a rotated one. A follower that has read the one knows the other by the [`file_fingerprint`] in
-/// its comment.
+/// Replaces a rotated file with a compressed copy. A follower that read the original recognizes the copy by the
+/// [`file_fingerprint`] in its comment.
 ///
 /// # Errors
-/// The file stays as it is, as where the disk is full.
+/// Compression failed, for example on a full disk. The file is unchanged.
 pub(crate) fn compress_rotated_file(path: &Path) -> io::Result<()> {
     let mut source = File::open(path)?;
     let status = source.metadata()?;

@@ -5,14 +5,14 @@ use super::LogStream;
 /// A line longer than this is cut into several entries, bytes.
 const LINE_MAX: usize = 16 << 10;
 
-/// What came since the last line ended, of each stream.
+/// Buffers each stream's incomplete last line.
 #[derive(Debug, Default)]
 pub(crate) struct LineSplitter {
     partial: [Vec<u8>; 2],
 }
 
 impl LineSplitter {
-    /// Takes output of one stream, and hands on every line that is whole, or too long.
+    /// Consumes one stream's output, and emits every complete or overlong line.
     pub(crate) fn feed_output(&mut self, stream: LogStream, mut bytes: &[u8], mut each: impl FnMut(&[u8])) {
         let partial = &mut self.partial[stream as usize];
         while !bytes.is_empty() {
@@ -32,7 +32,7 @@ impl LineSplitter {
         }
     }
 
-    /// Hands on what has no end of line: the container has ended.
+    /// Emits unterminated lines after the container has exited.
     pub(crate) fn flush_partial_lines(&mut self, mut each: impl FnMut(LogStream, &[u8])) {
         for stream in [LogStream::Stdout, LogStream::Stderr] {
             let line = std::mem::take(&mut self.partial[stream as usize]);

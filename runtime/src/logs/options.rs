@@ -6,7 +6,7 @@ use skep_common::{duration, human};
 
 use crate::error::{Error, Result};
 
-/// The options of one driver that are still to be read. An empty one is as if it were not there.
+/// A driver's options that are not yet consumed. An empty value counts as unset.
 #[derive(Debug)]
 pub(crate) struct Options<'a> {
     pub(super) driver: &'a str,
@@ -27,10 +27,10 @@ impl<'a> Options<'a> {
         Self { is_forgiving: true, ..self }
     }
 
-    /// Fails with what is wrong with an option, unless that is passed over.
+    /// Returns an option's error, unless invalid options are ignored.
     ///
     /// # Errors
-    /// The one that is given.
+    /// The given error.
     pub(super) fn fail_unless_lenient(&self, error: Error) -> Result<()> {
         if !self.is_forgiving {
             return Err(error);
@@ -39,7 +39,7 @@ impl<'a> Options<'a> {
         Ok(())
     }
 
-    /// A text.
+    /// Consumes a string option.
     pub(super) fn take(&mut self, name: &str) -> Option<&'a str> {
         self.left.remove(name).filter(|value| !value.is_empty())
     }
@@ -58,7 +58,7 @@ impl<'a> Options<'a> {
         self.left.remove(name).is_some()
     }
 
-    /// What `read` makes of a text.
+    /// Consumes an option and parses it with `read`.
     ///
     /// # Errors
     /// `read` returns `None`; the error names the option.
@@ -71,7 +71,7 @@ impl<'a> Options<'a> {
         Ok(found)
     }
 
-    /// Yes or no, as Go reads them.
+    /// Consumes a boolean option, in Go's syntax.
     ///
     /// # Errors
     /// As of [`Self::take_parsed`].
@@ -83,7 +83,7 @@ impl<'a> Options<'a> {
         })
     }
 
-    /// Bytes, more than none.
+    /// Consumes a positive size in bytes.
     ///
     /// # Errors
     /// As of [`Self::take_parsed`].
@@ -114,7 +114,7 @@ impl<'a> Options<'a> {
     /// Rejects options that were not consumed.
     ///
     /// # Errors
-    /// There is something.
+    /// An option was not consumed.
     pub(super) fn reject_unknown_options(self) -> Result<()> {
         match self.left.first_key_value() {
             None => Ok(()),

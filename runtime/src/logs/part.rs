@@ -12,32 +12,32 @@ use jiff::Timestamp;
 
 use super::file::file_fingerprint;
 
-/// Bytes that are looked at in one go, from the end.
+/// The block size for reading backwards, in bytes.
 const BLOCK: u64 = 64 << 10;
 
-/// An open file of a log: rotation cannot take it away any more.
+/// An open log file, which stays readable after rotation.
 #[derive(Debug, Clone)]
 pub(super) struct LogSegment {
     file: Arc<File>,
     /// Bytes that were in it when it was opened.
     length: u64,
-    /// The stamp of the file that it was made of, if it is compressed.
+    /// For a compressed file, the fingerprint of the original.
     source: Option<String>,
 }
 
 /// How a line counts in the search for the tail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TailMatch {
-    /// It counts.
+    /// The line counts towards the tail.
     Counts,
-    /// It does not.
+    /// The line is skipped.
     Passes,
-    /// Nothing before it does.
+    /// No earlier line counts.
     Ends,
 }
 
 impl LogSegment {
-    /// Opens the file that is at one of these places, if there is one.
+    /// Opens the file at one of these paths, if it exists.
     ///
     /// # Errors
     /// It cannot be read.
@@ -149,7 +149,7 @@ impl LogSegment {
         Ok(starts.front().copied().unwrap_or(position))
     }
 
-    /// Its text from this byte on: all that comes, or what was there when it was opened.
+    /// Reads from this offset: either including later appends, or up to the length at open time.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -173,7 +173,7 @@ fn open_if_exists(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// The text of a compressed file. One that is damaged, as by a power cut, ends there: those after it are still to be read.
+/// Decompresses a file. Corruption, as after a power cut, counts as EOF, so that later files are still read.
 #[derive(Debug)]
 pub(super) struct Inflated<R>(MultiGzDecoder<R>);
 
@@ -188,7 +188,7 @@ impl<R: Read> Read for Inflated<R> {
     }
 }
 
-/// The text of a file, read on and on.
+/// A sequential reader of one log file.
 #[derive(Debug)]
 pub(super) enum SegmentReader {
     Plain(Take<BufReader<Arc<File>>>),

@@ -25,13 +25,13 @@ use crate::watch::Watch;
 /// What part of a log is asked for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogOptions {
-    /// Go on with what comes, until the container ends.
+    /// Follow new output until the container exits.
     pub follow: bool,
-    /// Nothing before.
+    /// Omit entries before this time.
     pub since: Option<Timestamp>,
-    /// Nothing after.
+    /// Omit entries after this time.
     pub until: Option<Timestamp>,
-    /// Only so many lines of those there are.
+    /// Only this many of the last existing lines.
     pub tail: Option<usize>,
     /// Include standard output.
     pub stdout: bool,
@@ -45,7 +45,7 @@ impl Default for LogOptions {
     }
 }
 
-/// What there is to be read of a log.
+/// The result of reading a log without blocking.
 pub type LogRead = Read<LogEntry>;
 
 /// The entries, oldest first. With `follow`, the iterator's `next` blocks.
@@ -59,7 +59,7 @@ pub struct LogReader {
     ready: Option<LogEntry>,
     /// Files that are still to be read, oldest first, and from where.
     waiting: VecDeque<(LogSegment, u64)>,
-    /// The text that is read, and whose it is.
+    /// The current reader and its file.
     text: Option<(SegmentReader, LogSegment)>,
     partial: Vec<u8>,
     watch: Option<Watch>,
@@ -106,7 +106,7 @@ impl LogReader {
         Error::file_error("read", self.path.clone())
     }
 
-    /// Opens the files that are younger than the one that is read: rotation can take none of them away any more.
+    /// Opens the files newer than the current one, so that rotation cannot lose them.
     fn open_newer_files(&mut self) -> Result<()> {
         let mut gaps = 0;
         // The youngest first: one that is rotated meanwhile is met again, not missed.
@@ -136,7 +136,7 @@ impl LogReader {
         Ok(())
     }
 
-    /// Forgets what comes before the lines that are asked for.
+    /// Skips to the requested tail lines.
     fn seek_to_tail(&mut self) -> Result<()> {
         let Some(mut left) = self.options.tail else { return Ok(()) };
         let mut kept = VecDeque::new();
@@ -153,7 +153,7 @@ impl LogReader {
         Ok(())
     }
 
-    /// Reads on in the files that are there, to the next entry.
+    /// Reads the queued files up to the next entry.
     fn read_queued_segments(&mut self) -> Result<()> {
         while self.read_current_segment()? {
             let Some((part, start)) = self.waiting.pop_front() else { return Ok(()) };
@@ -181,7 +181,7 @@ impl LogReader {
         Ok(false)
     }
 
-    /// Reads what came; goes over to new files when this one was rotated away.
+    /// Reads appended entries, switching to new files if this one was rotated.
     fn read_appended_entries(&mut self) -> Result<()> {
         if let Some((text, _)) = self.text.as_mut()
             && text.handle_truncation(self.partial.len()).map_err(Error::file_error("read", &self.path))?
@@ -249,7 +249,7 @@ impl Follow for LogReader {
     }
 }
 
-/// Of a file that cannot be looked at, nothing can be read either.
+/// A file that cannot be inspected counts as the same, since it cannot be read either.
 fn is_same_segment(one: &LogSegment, other: &LogSegment) -> bool {
     one.is_same_file(other).unwrap_or(true)
 }

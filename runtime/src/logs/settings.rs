@@ -23,13 +23,13 @@ pub const LOG_DRIVERS: [&str; 6] = ["fluentd", "gelf", "journald", "json-file", 
 const DEFAULT_MAX_SIZE: u64 = 20 << 20;
 /// The default number of files.
 const DEFAULT_MAX_FILES: u32 = 5;
-/// Bytes that may wait with `mode=non-blocking`.
+/// The default buffer size for `mode=non-blocking`, in bytes.
 const DEFAULT_BUFFER_SIZE: u64 = 1 << 20;
 
 /// Where output goes, and how.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogSettings {
-    /// `None`: nothing is kept here.
+    /// The log file; `None` if nothing is stored locally.
     pub(crate) path: Option<PathBuf>,
     /// Bytes after which a file is rotated; `None` is never.
     pub(crate) max_size: Option<u64>,
@@ -40,13 +40,13 @@ pub(crate) struct LogSettings {
     pub(crate) compress: bool,
     #[serde(default)]
     pub(crate) format: Format,
-    /// What is noted beside the text.
+    /// Attributes recorded with each entry.
     #[serde(default)]
     pub(crate) attributes: BTreeMap<String, String>,
-    /// Bytes of output that may wait for the log before some is lost; `None`: the container waits.
+    /// Bytes of output buffered before some is dropped; `None` blocks the container instead.
     #[serde(default)]
     pub(crate) buffer: Option<u64>,
-    /// Where else it is sent to.
+    /// The remote driver that also receives the log.
     #[serde(default)]
     pub(crate) remote: Option<Remote>,
 }
@@ -63,7 +63,7 @@ pub(crate) struct LogFileSettings {
 }
 
 impl LogSettings {
-    /// How files are kept, if any are.
+    /// The log file settings, if files are written.
     pub(crate) fn file_settings(&self) -> Option<LogFileSettings> {
         Some(LogFileSettings {
             path: self.path.clone()?,
@@ -81,7 +81,7 @@ impl LogSettings {
     }
 }
 
-/// Where the log of a container is that can be read; `None` where there is none.
+/// The path of a container's readable log; `None` if it has none.
 pub(crate) fn readable_log_path(config: &LogConfig, paths: &ContainerPaths) -> Option<PathBuf> {
     let is_off = || Options::new("", &config.options).take_bool("cache-disabled").ok().flatten() == Some(true);
     match config.driver.as_str() {
@@ -92,7 +92,7 @@ pub(crate) fn readable_log_path(config: &LogConfig, paths: &ContainerPaths) -> O
     }
 }
 
-/// Earlier releases kept the log of every driver where `json-file` has its own: there it goes on.
+/// Earlier releases stored every driver's log at the `json-file` path; an existing log continues there.
 fn plain_format_log_path(paths: &ContainerPaths) -> PathBuf {
     let (own, shared) = (paths.plain_log_file(), paths.log());
     if !own.exists() && shared.exists() { shared } else { own }
@@ -179,7 +179,7 @@ fn parse_buffer_options(options: &mut Options<'_>) -> Result<Option<u64>> {
     options.fail_unless_lenient(Error::InvalidConfig(words)).map(|()| None)
 }
 
-/// `max-size`, `max-file` and `compress`, whose names may have something before them.
+/// Parses `max-size`, `max-file` and `compress`, whose names may have a prefix.
 fn parse_rotation_options(options: &mut Options<'_>, prefix: &str, compresses: bool) -> Result<LogSettings> {
     let name = |name: &str| format!("{prefix}{name}");
     let is_endless = !compresses && options.take_if_equal(&name("max-size"), "-1");

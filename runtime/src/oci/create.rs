@@ -32,16 +32,16 @@ pub struct CreateOptions {
     pub bundle: PathBuf,
     /// The socket that gets the container's terminal.
     pub console_socket: Option<PathBuf>,
-    /// The caller stays, and attends to the terminal itself.
+    /// The caller stays in the foreground and handles the terminal itself.
     pub attended: bool,
-    /// The file that gets the number of the first process.
+    /// The file to write the first process's PID to.
     pub pid_file: Option<PathBuf>,
     /// The number of socket activation descriptors that the program gets after the standard streams, see
     /// sd_listen_fds(3).
     pub listening: u32,
     /// How many more descriptors it gets after those.
     pub more_files: u32,
-    /// The root is moved to the top instead of exchanged with it.
+    /// Move the rootfs onto `/` instead of using `pivot_root`.
     pub no_pivot: bool,
     /// The caller's session keyring is the container's, too.
     pub no_new_keyring: bool,
@@ -54,9 +54,9 @@ pub struct CreateOptions {
 pub struct Created {
     /// The first process.
     pub pid: i32,
-    /// The container's terminal, unless a socket has got it.
+    /// The container's terminal, unless it was sent to a console socket.
     pub terminal: Option<OwnedFd>,
-    /// What was asked for but cannot be had on this host.
+    /// Warnings about requested settings that this host cannot provide.
     pub warnings: Vec<String>,
 }
 
@@ -67,7 +67,7 @@ impl Containers {
     /// done before this call must be safe to repeat.
     ///
     /// # Errors
-    /// [`Error::Exists`]; the bundle asks for what cannot be had; a hook fails. Nothing is left then.
+    /// [`Error::Exists`]; the bundle requests something unavailable; a hook fails. Nothing is left behind.
     pub fn create(&self, id: &str, options: &CreateOptions) -> Result<Created> {
         validate_id(id)?;
         let more_files = prepare_for_fork(&self.inherited, options.listening, options.more_files)?;
@@ -141,7 +141,8 @@ impl Containers {
     }
 }
 
-/// What is open above the standard streams. Asked before this process has opened anything itself, that is what the caller has.
+/// The open descriptors above the standard streams. Before this process opens any, these are the ones inherited from
+/// its caller.
 pub fn open_descriptors() -> Vec<RawFd> {
     let entries = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let numbers: Vec<RawFd> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
@@ -183,7 +184,7 @@ pub(super) fn set_listen_fds_env(process: &mut Process, count: u32) {
     }
 }
 
-/// Has systemd make the cgroup, and makes it in the hierarchies that systemd leaves to others.
+/// Asks systemd to create the cgroup, and creates it in the hierarchies that systemd does not manage.
 fn start_systemd_scope(
     scope: &Scope,
     id: &str,

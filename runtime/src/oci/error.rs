@@ -18,10 +18,10 @@ pub enum Error {
     /// There is no container with this id.
     #[error("container does not exist")]
     NoSuchContainer,
-    /// There is one already.
+    /// A container with this ID already exists.
     #[error("container with given ID already exists")]
     Exists,
-    /// It cannot be an id.
+    /// The ID is invalid.
     #[error("invalid container ID format: {0:?}")]
     InvalidId(String),
     /// The container is not in a state in which this can be done.
@@ -32,7 +32,7 @@ pub enum Error {
     NotStopped {
         /// The container.
         id: String,
-        /// What it does.
+        /// Its current status.
         status: Status,
     },
     /// The bundle has no config.json.
@@ -73,14 +73,14 @@ pub enum Error {
     System {
         /// What was tried.
         action: &'static str,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
 }
 
 impl Error {
-    /// Attaches what was tried.
+    /// Adds the attempted action to an OS error.
     pub(super) fn system(action: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::System { action, source }
     }

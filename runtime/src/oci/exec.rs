@@ -50,9 +50,9 @@ pub struct ExecOptions {
     pub ignore_paused: bool,
     /// The socket that gets its terminal.
     pub console_socket: Option<PathBuf>,
-    /// The caller stays, and attends to the terminal itself.
+    /// The caller stays in the foreground and handles the terminal itself.
     pub attended: bool,
-    /// The file that gets its number.
+    /// The file to write its PID to.
     pub pid_file: Option<PathBuf>,
     /// The number of socket activation descriptors that it gets after the standard streams, see sd_listen_fds(3).
     pub listening: u32,
@@ -63,16 +63,16 @@ pub struct ExecOptions {
 /// A program that runs. It is a child of this process.
 #[derive(Debug)]
 pub struct Executed {
-    /// Its number.
+    /// Its PID.
     pub pid: i32,
-    /// Its terminal, unless a socket has got it.
+    /// Its terminal, unless it was sent to a console socket.
     pub terminal: Option<OwnedFd>,
-    /// What was asked for but cannot be had on this host.
+    /// Warnings about requested settings that this host cannot provide.
     pub warnings: Vec<String>,
 }
 
 impl Containers {
-    /// Runs a program in a container. The caller is as for [`Containers::create`].
+    /// Runs a program in a container. The caller must meet the requirements of [`Containers::create`].
     ///
     /// # Errors
     /// [`Error::WrongState`]; the program cannot be executed.
@@ -158,7 +158,7 @@ fn read_process_file(path: &PathBuf) -> Result<Process> {
     parse_spec_document(&text, "/scheduler/flags").map_err(|error| failed(error.into()))
 }
 
-/// The container's process, with what is asked for in place of what it has.
+/// The container's process spec, overridden by the exec options.
 fn apply_exec_options(mut process: Process, options: &ExecOptions) -> Result<Process> {
     process.set_args(Some(options.arguments.clone()));
     process.set_terminal(Some(options.terminal));

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::SPECIFICATION;
 use crate::kernel::bundle::options;
 
-/// How system call filters can be loaded.
+/// The supported seccomp filter flags.
 const FILTER_FLAGS: [&str; 4] = [
     "SECCOMP_FILTER_FLAG_LOG",
     "SECCOMP_FILTER_FLAG_SPEC_ALLOW",

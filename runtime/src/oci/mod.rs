@@ -67,11 +67,11 @@ pub struct Containers {
     inherited: Vec<RawFd>,
 }
 
-/// What a container is now.
+/// A container's current state.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct State {
-    /// Version of the specification that its bundle is written by.
+    /// Its bundle's OCI specification version.
     pub oci_version: String,
     /// Its name.
     pub id: String,
@@ -85,20 +85,20 @@ pub struct State {
     pub rootfs: PathBuf,
     /// When it was made.
     pub created: Timestamp,
-    /// Whatever its bundle says of it.
+    /// The annotations from its bundle.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub annotations: Option<std::collections::HashMap<String, String>>,
-    /// Whose it is.
+    /// Its owner.
     pub owner: String,
 }
 
 impl Containers {
-    /// Those below a directory, which need not be there.
+    /// The containers below a directory, which need not exist.
     pub fn new(root: PathBuf) -> Self {
         Self { root, inherited: Vec::new() }
     }
 
-    /// Those whose programs may have some of these descriptors of the caller, see [`open_descriptors`].
+    /// Sets the caller's descriptors that may be passed to container processes, see [`open_descriptors`].
     #[must_use]
     pub fn with_inherited(mut self, descriptors: Vec<RawFd>) -> Self {
         self.inherited = descriptors;
@@ -117,7 +117,7 @@ impl Containers {
         }
     }
 
-    /// What a container is now.
+    /// A container's current state.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`].
@@ -316,7 +316,8 @@ impl Containers {
         Ok(self.processes(id)?.into_iter().filter_map(read_top_row).collect())
     }
 
-    /// Changes what a container may use: `resources` are `linux.resources` of a bundle. What they do not name stays.
+    /// Updates a container's limits. `resources` has the format of a bundle's `linux.resources`; omitted fields are
+    /// unchanged.
     ///
     /// # Errors
     /// [`Error::WrongState`]; the kernel refuses a value.
@@ -348,11 +349,11 @@ impl Containers {
 }
 
 const LOCK: &str = "lock";
-/// Where the root of a container is mounted whose mount namespace others are in, too.
+/// The rootfs mount point of a container with a shared mount namespace.
 const SHARED_ROOT: &str = "root";
 
-/// Removes a container's directory. What may be mounted there are the bundle's own files, which stay: the kernel removes no
-/// directory that is a mount point here, and unmounts it by itself where it is one elsewhere.
+/// Removes a container's state directory, but not the bundle's files that may be mounted in it: the kernel refuses to
+/// remove a mount point of this namespace, and detaches those of other namespaces.
 fn remove_state_directory(directory: &Path) -> Result<()> {
     let root = directory.join(SHARED_ROOT);
     if fs::remove_dir(&root).is_err_and(|error| error.kind() == std::io::ErrorKind::ResourceBusy) {
@@ -362,7 +363,7 @@ fn remove_state_directory(directory: &Path) -> Result<()> {
     Ok(files::remove_tree(directory)?)
 }
 
-/// An id that is also the name of a directory.
+/// Validates an ID, which is also used as a directory name.
 fn validate_id(id: &str) -> Result<&str> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_+-.".contains(&byte);
     match !id.is_empty() && !id.starts_with('.') && id.bytes().all(is_allowed) {
@@ -407,7 +408,7 @@ fn hook_state<'a>(record: &'a Record, status: &'a str, pid: i32) -> HookState<'a
     }
 }
 
-/// In the bundle, as long as it is there.
+/// Hooks run in the bundle directory, if it still exists.
 fn hook_environment(bundle: &Path) -> HookEnvironment {
     HookEnvironment { directory: Some(bundle.to_owned()).filter(|bundle| bundle.is_dir()), environment: None }
 }
@@ -447,7 +448,7 @@ fn kill_and_wait(record: &Record) {
     }
 }
 
-/// Writes the number of a process where the caller wants it.
+/// Writes a PID file, if requested.
 fn write_pid_file(path: Option<&Path>, pid: i32) -> Result<()> {
     match path {
         Some(path) => Ok(files::replace(path, pid.to_string().as_bytes(), 0o644, Durability::Volatile)?),
@@ -455,7 +456,7 @@ fn write_pid_file(path: Option<&Path>, pid: i32) -> Result<()> {
     }
 }
 
-/// Whether a terminal can be had: its master is either the caller's, or goes to a socket.
+/// Checks that a terminal's master has a recipient: the caller or a console socket.
 fn validate_terminal_options(wanted: bool, socket: Option<&Path>, is_attended: bool) -> Result<()> {
     match (wanted, socket) {
         (true, None) if !is_attended => {
@@ -487,8 +488,8 @@ pub fn signal(pid: i32, number: i32) -> std::io::Result<()> {
     }
 }
 
-/// A child of this process that has ended, any or the one with this number, and its exit code: 128 and the signal's number if
-/// one killed it.
+/// Reaps any exited child, or the one with this PID, and returns it with its exit code: 128 plus the signal number if
+/// it was killed.
 ///
 /// # Errors
 /// There is no such child.

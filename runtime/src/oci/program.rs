@@ -21,7 +21,7 @@ use crate::kernel::seccomp::{self, Agent};
 use crate::kernel::sys::schedule::{CPU_MASK_WORDS, Scheduling};
 use crate::kernel::{Process, Seccomp, Ulimit, User, apparmor};
 
-/// What does not come from the process itself.
+/// Inputs that are not part of the process spec.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ProcessContext<'a> {
     /// The container's system call filter.
@@ -131,7 +131,7 @@ fn compile_seccomp(
     Ok(seccomp::build_filter_allowing_notify(&Seccomp::Profile(profile), &[], directory)?)
 }
 
-/// How a filter is loaded.
+/// The flags for loading a seccomp filter.
 fn seccomp_filter_flags(filter: &LinuxSeccomp, asks_others: bool) -> libc::c_ulong {
     use LinuxSeccompFilterFlag::{
         SeccompFilterFlagLog, SeccompFilterFlagSpecAllow, SeccompFilterFlagTsync, SeccompFilterFlagWaitKillableRecv,
@@ -209,7 +209,8 @@ pub(super) fn exec_cpu_masks(wanted: &Wanted) -> Result<[Vec<u64>; 2]> {
     Ok([set(affinity.initial())?, set(affinity.cpu_affinity_final())?])
 }
 
-/// A bit for each processor or memory node of a list; nothing for none. `name` is what the specification calls the list.
+/// Parses a list of CPUs or memory nodes into a bitmask; empty without a list. `name` is the list's name in the
+/// specification.
 pub(super) fn parse_bitmask(list: &Option<String>, words: usize, name: &str) -> Result<Vec<u64>> {
     let Some(list) = list.as_ref().filter(|list| !list.trim().is_empty()) else { return Ok(Vec::new()) };
     let invalid = || Error::Invalid(format!("invalid {name} {list:?}"));

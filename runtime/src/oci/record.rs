@@ -39,14 +39,14 @@ pub(super) struct Record {
     pub(super) rootfs: PathBuf,
     pub(super) created: Timestamp,
     pub(super) cgroup: CgroupPath,
-    /// That of systemd's to which the cgroup belongs, if it manages them.
+    /// The cgroup's systemd scope, if systemd manages the cgroups.
     #[serde(default)]
     pub(super) scope: Option<Scope>,
     /// The process that creates or created it.
     pub(super) creator: ProcessId,
     /// Its first process, once it is there.
     pub(super) init: Option<ProcessId>,
-    /// The bundle's, as it was when the container was made.
+    /// The bundle's spec at the time of creation.
     pub(super) specification: Spec,
 }
 
@@ -79,7 +79,7 @@ impl fmt::Display for Status {
 }
 
 impl Record {
-    /// Of a container that this process is about to make.
+    /// The record of a container that this process is about to create.
     pub(super) fn new(id: &str, bundle: PathBuf, rootfs: PathBuf, cgroup: CgroupPath, specification: Spec) -> Self {
         Self {
             version: FORMAT,
@@ -95,12 +95,12 @@ impl Record {
         }
     }
 
-    /// `None` where there is none: nothing was made there then.
+    /// Loads the record; `None` if it is missing, in which case nothing was created.
     pub(super) fn load(directory: &Path) -> Result<Option<Self>> {
         Ok(files::load(&directory.join(STATE))?)
     }
 
-    /// A reboot makes it worthless.
+    /// Stores the record, which need not survive a reboot.
     pub(super) fn store(&self, directory: &Path) -> Result<()> {
         Ok(files::store(&directory.join(STATE), self, Durability::Volatile)?)
     }
@@ -110,7 +110,7 @@ impl Record {
         self.init.is_none() && !self.creator.is_alive()
     }
 
-    /// Whether its processes ended with the first one: they have process IDs of their own then.
+    /// Whether the container has its own PID namespace, so that all its processes die with the first one.
     pub(super) fn has_own_pid_namespace(&self) -> bool {
         self.init.is_some() && self.has_own_namespace(LinuxNamespaceType::Pid)
     }
@@ -122,7 +122,7 @@ impl Record {
         namespaces.into_iter().flatten().any(|space| space.typ() == kind && is_new(space))
     }
 
-    /// What it is now.
+    /// The container's current status.
     pub(super) fn status(&self, directory: &Path) -> Status {
         match self.init {
             None if self.was_creator_killed() => Status::Stopped,

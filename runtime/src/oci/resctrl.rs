@@ -15,18 +15,18 @@ use crate::kernel::cgroup::unescape_mount_path;
 #[derive(Debug)]
 struct Group {
     path: PathBuf,
-    /// By the bundle: others may be in it, too.
+    /// The bundle names the group, so it may be shared.
     is_named: bool,
     /// Lines of `schemata`.
     shares: Vec<String>,
-    /// Where its use is counted for the container alone.
+    /// The monitoring group that counts only this container's usage.
     counter: Option<PathBuf>,
 }
 
 /// Moves this process, and so its children, into the group that the bundle requests, if any.
 ///
 /// # Errors
-/// The kernel has no such thing, or the group is there and has other shares.
+/// The kernel lacks resctrl, or the group exists with different schemata.
 pub(super) fn join_resctrl_group(id: &str, linux: &Linux) -> Result<()> {
     match requested_group(id, linux)? {
         Some(group) => group.join_resctrl_group(),
@@ -37,7 +37,7 @@ pub(super) fn join_resctrl_group(id: &str, linux: &Linux) -> Result<()> {
 /// The same for an exec process. The group's schemata are not checked: they may have been changed on purpose.
 ///
 /// # Errors
-/// The group does not take it.
+/// The process cannot join the group.
 pub(super) fn join_existing_group(id: &str, linux: &Linux) -> Result<()> {
     match requested_group(id, linux)?.filter(|group| group.path.exists()) {
         Some(group) => group.add_current_process(),
@@ -119,7 +119,7 @@ impl Group {
         Ok(())
     }
 
-    /// Others rely on the shares of a group that is there.
+    /// Checks an existing group's schemata, which its other users rely on.
     fn check_schemata(&self) -> Result<()> {
         let schemata = self.path.join("schemata");
         let text = fs::read_to_string(&schemata).map_err(file_error("read", schemata))?;

@@ -13,14 +13,14 @@ use crate::kernel::cgroup::systemd::{self, Property};
 use crate::kernel::cgroup::{Paths, Rule, default_rules};
 use crate::kernel::{BlockLimitKind, CgroupLimits, KernelError};
 
-/// A value for a controller: for its file in version 1 and in version 2, if they have one, and what it is.
+/// A controller setting: its value, its v1 and v2 files (if any), and its description.
 #[derive(Debug, PartialEq, Eq)]
 struct CgroupSetting {
     controller: String,
     files: [String; 2],
     value: String,
     name: &'static str,
-    /// Older kernels do without it.
+    /// Older kernels may lack it.
     optional: bool,
 }
 
@@ -45,7 +45,7 @@ const IDLE: &str = "idle scheduling";
 #[derive(Debug, Default, PartialEq, Eq)]
 struct RequestedLimits {
     limits: CgroupLimits,
-    /// Device (`8:0`), what, and how much.
+    /// Block limits: device (`8:0`), kind and value.
     block: Vec<(String, BlockLimitKind, u64)>,
     settings: Vec<CgroupSetting>,
 }
@@ -77,7 +77,7 @@ pub(super) fn reject_limit_below_usage(cgroups: &Paths, resources: &LinuxResourc
     }
 }
 
-/// Sets which devices can be used: those that every container can, too.
+/// Applies the device rules, always allowing the default devices.
 pub(super) fn restrict_devices(cgroups: &Paths, resources: Option<&LinuxResources>) -> Result<()> {
     Ok(cgroups.restrict_devices(&all_device_rules(resources)?)?)
 }

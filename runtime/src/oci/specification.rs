@@ -32,11 +32,11 @@ use crate::kernel::sys::schedule::MemoryPolicy;
 
 /// The execution domain of 32-bit programs, as of personality(2).
 const PER_LINUX32: u64 = 8;
-/// Room for the memory nodes that a kernel can have.
+/// The mask size in words, enough for any kernel's memory nodes.
 const NODE_WORDS: usize = 16;
 /// Maximum number of mounts. The more mounts a path has, the longer the kernel takes for the next.
 const MOUNTS_MAX: usize = 10_000;
-/// Hooks that a container can have, each of which is waited for.
+/// Maximum number of hooks, each of which is waited for.
 const HOOKS_MAX: usize = 1000;
 
 /// Reads a bundle's config.json.
@@ -93,7 +93,7 @@ fn missing_field_error(what: &str) -> Error {
     Error::Invalid(format!("the specification has no {what}"))
 }
 
-/// The bundle's container.
+/// Converts a bundle's spec to the container's configuration.
 pub(super) fn convert_spec_to_bundle(
     id: &str,
     directory: &Path,
@@ -215,7 +215,7 @@ fn net_devices_to_move(linux: &Linux, namespaces: &[Namespace]) -> Result<BTreeM
     }
 }
 
-/// As the kernel has it.
+/// Whether an interface name is valid by the kernel's rules.
 fn is_valid_interface_name(name: &str) -> bool {
     let is_refused = |letter: char| letter == '/' || letter == ':' || letter.is_ascii_whitespace();
     !matches!(name, "" | "." | "..") && name.len() < libc::IFNAMSIZ && !name.contains(is_refused)

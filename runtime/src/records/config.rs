@@ -18,15 +18,15 @@ pub use crate::kernel::{BlockLimit, BlockLimitKind, CgroupLimits, Device, Memory
 /// Version of config.json and state.json that this module writes.
 pub(crate) const VERSION: u32 = 1;
 
-/// What a user asks for.
+/// A container's requested configuration.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerConfig {
     /// The image: a reference, an id or the beginning of an id. It has to be on this machine.
     pub image: String,
-    /// The id, 64 hexadecimal digits, if it had to be known before; `None` for a new one.
+    /// A preassigned ID of 64 hexadecimal digits; `None` generates one.
     pub id: Option<String>,
-    /// The name; `None` for one made up.
+    /// The name; `None` generates one.
     pub name: Option<String>,
     /// Arguments; empty for the image's.
     pub cmd: Vec<String>,
@@ -64,7 +64,7 @@ pub struct ContainerConfig {
     pub labels: BTreeMap<String, String>,
     /// What is mounted.
     pub mounts: Vec<MountSpec>,
-    /// Files that are in memory only. What they hold comes with each start: [`Runtime::start_with`](crate::Runtime::start_with).
+    /// In-memory files. Their contents are supplied at each start: [`Runtime::start_with`](crate::Runtime::start_with).
     pub memory_files: Vec<MemoryFile>,
     /// Names of environment variables whose values are in memory only. The values come with each start, like those files.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -89,7 +89,7 @@ pub struct ContainerConfig {
     pub limits: Limits,
     /// Capabilities added; `ALL` is all.
     pub cap_add: Vec<String>,
-    /// Capabilities taken; `ALL` is all.
+    /// Capabilities dropped; `ALL` is all.
     pub cap_drop: Vec<String>,
     /// Full access to the host.
     pub privileged: bool,
@@ -98,9 +98,9 @@ pub struct ContainerConfig {
     /// `seccomp=unconfined`, `seccomp=JSON` (the content, not the file), `no-new-privileges`,
     /// `systempaths=unconfined`…
     pub security_opt: Vec<String>,
-    /// Files of the kernel that are hidden; `None` for docker's.
+    /// Masked paths; `None` for Docker's defaults.
     pub masked_paths: Option<Vec<String>>,
-    /// Files of the kernel that can only be read; `None` for docker's.
+    /// Read-only paths; `None` for Docker's defaults.
     pub read_only_paths: Option<Vec<String>>,
     /// Health check; `None` for the image's.
     pub health: Option<HealthCheck>,
@@ -126,7 +126,7 @@ pub struct ContainerConfig {
     pub oom_score_adj: Option<i32>,
     /// Size of /dev/shm, bytes; `None` for 64 MiB.
     pub shm_size: Option<u64>,
-    /// `--storage-opt`: `size` is how much the container's own files may take.
+    /// `--storage-opt`: `size` limits the writable layer.
     pub storage_opt: BTreeMap<String, String>,
     /// More groups.
     pub group_add: Vec<String>,
@@ -144,7 +144,7 @@ pub struct ContainerConfig {
     pub uts_mode: String,
     /// `--cgroupns`: empty or `private`, or `host`.
     pub cgroupns_mode: String,
-    /// `--userns`: empty for the machine's default, `host`, or `auto` for ids of its own, as many as `auto:size=NUMBER` says.
+    /// `--userns`: empty for the host's default, `host`, or `auto` for a private ID range, sized by `auto:size=NUMBER`.
     pub userns_mode: String,
     /// Cgroup below which this container's is made; `None` for the node's.
     pub cgroup_parent: Option<String>,
@@ -185,7 +185,7 @@ pub enum MountType {
         /// Leave out what is mounted below.
         #[serde(default)]
         non_recursive: bool,
-        /// What is mounted below may be written to although the rest may not.
+        /// Submounts stay writable even if this mount is read-only.
         #[serde(default)]
         writable_below: bool,
         /// SELinux relabeling: `Z` for this container only, `z` shared by all containers; empty keeps the label.
@@ -200,13 +200,13 @@ pub enum MountType {
         /// Do not fill an empty volume from the image.
         #[serde(default)]
         no_copy: bool,
-        /// Labels of a volume that is made.
+        /// The volume's labels, if it has to be created.
         #[serde(default)]
         labels: BTreeMap<String, String>,
-        /// Where the files of a volume that is made are: see [`Volume::options`](crate::Volume::options).
+        /// The volume's driver options, if it has to be created: see [`Volume::options`](crate::Volume::options).
         #[serde(default)]
         options: BTreeMap<String, String>,
-        /// What of the volume is mounted, by its path there; empty for all of it.
+        /// The path in the volume to mount; empty for the whole volume.
         #[serde(default)]
         subpath: String,
     },
@@ -214,10 +214,10 @@ pub enum MountType {
     Image {
         /// Its name, as the user gave it.
         source: String,
-        /// Its id, from the time on when the container is made.
+        /// The image ID, set when the container is created.
         #[serde(default)]
         id: String,
-        /// What of it is mounted, by its path there; empty for all of it.
+        /// The path in the image to mount; empty for the whole image.
         #[serde(default)]
         subpath: String,
     },
@@ -252,9 +252,9 @@ pub struct EndpointConfig {
     pub network: String,
     /// Whether it is an overlay of the swarm.
     pub overlay: bool,
-    /// Name of a network of the swarm's, for `inspect` and `ps`; `None` for this machine's own.
+    /// The name of a swarm network, for `inspect` and `ps`; `None` for a local one.
     pub network_name: Option<String>,
-    /// Name of a network of this machine's that was asked for by its id, for `inspect` and `ps`.
+    /// The name of a local network that was given by ID, for `inspect` and `ps`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub local_name: Option<String>,
     /// Address; overlays: given by the cluster.
@@ -282,7 +282,7 @@ pub struct EndpointConfig {
     pub aliases: Vec<String>,
     /// Links: aliases for other containers that only this one sees.
     pub links: Vec<Link>,
-    /// The highest has the default route.
+    /// The endpoint with the highest priority gets the default route.
     pub gateway_priority: i32,
     /// Routing mesh ports that are forwarded to this container, on the ingress network.
     pub published: Vec<PublishedPort>,
@@ -293,7 +293,7 @@ pub struct EndpointConfig {
 pub struct Link {
     /// Its name or id.
     pub container: String,
-    /// What it is called here.
+    /// Its alias in this container.
     pub alias: String,
 }
 
@@ -304,7 +304,7 @@ pub enum RestartPolicy {
     /// Never.
     #[default]
     No,
-    /// When it ended with another code than 0; at most so many times, 0 is without end.
+    /// After a non-zero exit, at most this many times; 0 is unlimited.
     OnFailure(u32),
     /// Always, unless stopped by the user; also at boot.
     Always,
@@ -316,7 +316,7 @@ pub enum RestartPolicy {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Limits {
-    /// CPUs, billionths: a quota in other words, so that there is either the one or the other.
+    /// The CPU limit in nano-CPUs. It is another form of the CPU quota, so only one of them can be set.
     pub nano_cpus: Option<i64>,
     /// Limits that map directly to cgroup settings.
     #[serde(flatten)]
@@ -339,7 +339,7 @@ impl Default for LogConfig {
     }
 }
 
-/// config.json: what was asked for, and what became of it when the container was created.
+/// config.json: the requested configuration, and how it was resolved at creation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ContainerRecord {
     /// Version of this format.
@@ -354,9 +354,9 @@ pub struct ContainerRecord {
     pub image_id: String,
     /// What was asked for.
     pub config: ContainerConfig,
-    /// What the image and the defaults made of it.
+    /// The configuration after applying the image's settings and the defaults.
     pub resolved: ResolvedConfig,
-    /// Its mounts, volumes named.
+    /// Its mounts, with names assigned to all volumes.
     pub mounts: Vec<MountPoint>,
 }
 
@@ -385,7 +385,7 @@ impl ContainerRecord {
     }
 }
 
-/// A container's configuration with the image's part in it.
+/// A container's configuration merged with its image's.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ResolvedConfig {
@@ -403,7 +403,7 @@ pub struct ResolvedConfig {
     pub labels: BTreeMap<String, String>,
     /// `80/tcp`…
     pub exposed_ports: Vec<String>,
-    /// The ids of its users, where these are not the machine's.
+    /// Its ID mapping, if it does not use the host's IDs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub own_ids: Option<OwnIds>,
     /// Name of the signal.
@@ -419,7 +419,7 @@ pub struct ResolvedConfig {
 /// A mount of a container, as in docker's `inspect`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountPoint {
-    /// What it is.
+    /// The mount's type and source.
     #[serde(flatten)]
     pub kind: MountType,
     /// Path inside the container.

@@ -12,7 +12,7 @@ use crate::runtime::Runtime;
 /// A container.
 #[derive(Debug, Clone)]
 pub struct ContainerDetails {
-    /// What was asked for, and what became of it.
+    /// The requested and the resolved configuration.
     pub record: ContainerRecord,
     /// Its state.
     pub state: ContainerState,
@@ -20,13 +20,13 @@ pub struct ContainerDetails {
     pub sandbox: Option<Sandbox>,
     /// Where its files are.
     pub files: ContainerFiles,
-    /// The cgroup below which its own is.
+    /// Its parent cgroup.
     pub cgroup_parent: String,
     /// The SELinux labels of its processes and of its files; `None` if it has no labels of its own.
     pub labels: Option<(String, String)>,
 }
 
-/// Where a container's files are, whether they are there or not.
+/// The paths of a container's files, which need not exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerFiles {
     /// Its /etc/resolv.conf.
@@ -37,16 +37,16 @@ pub struct ContainerFiles {
     pub hosts: PathBuf,
     /// Its log, if the driver is `json-file`.
     pub log: PathBuf,
-    /// What it has written, above the image.
+    /// Its writable layer.
     pub upper: PathBuf,
-    /// Overlayfs' own.
+    /// The overlayfs work directory.
     pub work: PathBuf,
     /// Where its root is mounted, in its own mount namespace.
     pub rootfs: PathBuf,
 }
 
 impl Runtime {
-    /// Everything that is known of a container, after healing.
+    /// A container's full details, after crash recovery.
     ///
     /// # Errors
     /// [`crate::Error::NoSuchContainer`], [`crate::Error::AmbiguousId`].

@@ -60,7 +60,7 @@ pub(crate) fn address_pools() -> Vec<Pool> {
     parse_pools(&daemon_json::read().unwrap_or_default()).flatten().collect()
 }
 
-/// `None` for each that is no range of IPv4 addresses with a size that fits.
+/// Parses the pools, yielding `None` for each that is not an IPv4 range with a valid subnet size.
 fn parse_pools(settings: &Map<String, Value>) -> impl Iterator<Item = Option<Pool>> {
     let listed = settings.get(POOLS_KEY).and_then(Value::as_array).into_iter().flatten();
     listed.map(|pool| Pool::new(pool["base"].as_str()?.parse().ok()?, pool["size"].as_u64()?.try_into().ok()?))

@@ -26,7 +26,7 @@ pub struct ContainerSummary {
     pub image: String,
     /// `sha256:…`.
     pub image_id: String,
-    /// What it runs, in a line as docker has it.
+    /// Its command line, formatted as in Docker.
     pub command: String,
     /// When it was created.
     pub created: Timestamp,
@@ -40,9 +40,9 @@ pub struct ContainerSummary {
     pub network: NetworkMode,
     /// Names of its networks.
     pub networks: Vec<String>,
-    /// Whether it is to have ports on this machine.
+    /// Whether it is configured to publish ports on this host.
     pub publishes: bool,
-    /// Its networks, while it runs; of [`Runtime::list`] only if it publishes ports.
+    /// Its networks, while it runs. [`Runtime::list`] sets this only if it publishes ports.
     pub sandbox: Option<Arc<Sandbox>>,
     /// Its mounts.
     pub mounts: Vec<MountPoint>,
@@ -80,7 +80,7 @@ impl CachedContainer {
         }
     }
 
-    /// All that config.json says, which is at `path`; `None` once it is gone.
+    /// The full record from config.json at `path`; `None` if the file is gone.
     pub(crate) fn get_or_load_record(&self, path: &Path) -> Option<Arc<ContainerRecord>> {
         if self.record.get().is_none() {
             self.record.set(Arc::new(files::load_json(path).ok()??)).ok();
@@ -89,7 +89,7 @@ impl CachedContainer {
     }
 }
 
-/// Without the names of its fields, which would be there for each container.
+/// Omits field names, which would be repeated for each container.
 impl Serialize for CachedContainer {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let it = &self.summary;
@@ -127,7 +127,7 @@ impl<'de> Deserialize<'de> for CachedContainer {
 }
 
 impl Runtime {
-    /// The containers, newest first; without `all`, those that run. Heals what it finds broken.
+    /// Lists containers, newest first; without `all`, only running ones. Repairs any broken state that it finds.
     ///
     /// # Errors
     /// The state cannot be read.
@@ -139,7 +139,7 @@ impl Runtime {
         Ok(summaries)
     }
 
-    /// As [`Self::list`], with the networks of each: to read them takes as long as all else.
+    /// As [`Self::list`], with each container's networks, which doubles the time.
     ///
     /// # Errors
     /// The state cannot be read.

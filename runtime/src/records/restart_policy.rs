@@ -27,7 +27,7 @@ impl Backoff {
     }
 }
 
-/// Whether the policy wants a container started again that ended by itself.
+/// Whether the policy restarts a container that exited by itself.
 pub(crate) fn should_restart(policy: RestartPolicy, exit_code: i32, restarts: u32) -> bool {
     match policy {
         RestartPolicy::No => false,

@@ -97,7 +97,7 @@ impl Roots {
         self.root.join("containers")
     }
 
-    /// Where the Container Device Interface has its files; what a later directory says of a device counts more.
+    /// The CDI spec directories; later ones take precedence.
     pub fn device_directories(&self) -> [PathBuf; 3] {
         ["/etc/cdi".into(), "/var/run/cdi".into(), self.root.join("cdi")]
     }
@@ -189,7 +189,7 @@ impl ContainerPaths {
         self.directory.join(if volumes { "removing-volumes.json" } else { "removing.json" })
     }
 
-    /// The names of its anonymous volumes, from before they are made until config.json has them.
+    /// Lists its anonymous volumes, from before their creation until config.json records them.
     pub(crate) fn new_volumes_file(&self) -> PathBuf {
         self.directory.join("new-volumes.json")
     }
@@ -202,7 +202,7 @@ impl ContainerPaths {
         self.directory.join(format!("{}-json.log", self.id))
     }
 
-    /// The log of drivers whose own files these are not.
+    /// The log file in the plain format.
     pub(crate) fn plain_log_file(&self) -> PathBuf {
         self.directory.join("container.log")
     }
@@ -317,7 +317,7 @@ pub(crate) const API_SOCKET: &str = "api.sock";
 /// Makes a cgroup path absolute. A relative path is below the root, as with Docker's `cgroupfs` driver.
 ///
 /// # Errors
-/// [`Error::InvalidConfig`] if it leads elsewhere.
+/// [`Error::InvalidConfig`] if the path escapes the hierarchy.
 pub(crate) fn normalize_cgroup_parent(cgroup: &str) -> Result<String> {
     if cgroup.split('/').any(|part| part == "..") {
         let refusal = format!("invalid cgroup parent {cgroup}: it must not lead out of the cgroup tree");

@@ -44,7 +44,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// Docker's word.
+    /// Docker's name for the status.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Created => "created",
@@ -57,7 +57,7 @@ impl Status {
         }
     }
 
-    /// Whether a shim has to be there.
+    /// Whether a container in this status must have a shim.
     pub const fn is_active(self) -> bool {
         matches!(self, Self::Running | Self::Paused | Self::Restarting)
     }
@@ -78,7 +78,7 @@ pub(crate) struct LivenessCache {
 }
 
 impl LivenessCache {
-    /// One whose [mark](Self::mark) another process has found out.
+    /// Starts with a pidfd inode that another process has determined.
     pub(crate) fn with_pidfd_inode(mark: Option<u64>) -> Self {
         Self { mark: mark.map(OnceLock::from).unwrap_or_default(), ..Self::default() }
     }
@@ -137,7 +137,7 @@ pub struct ContainerState {
     pub shim: Option<ProcessId>,
     /// Boot during which it was started last.
     pub boot_id: String,
-    /// How it ended last.
+    /// Its last exit code.
     pub exit_code: i32,
     /// Memory ran out.
     pub oom_killed: bool,
@@ -168,7 +168,7 @@ impl ContainerState {
 /// What health checks say.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
-    /// The conclusion.
+    /// The overall health status.
     pub status: HealthStatus,
     /// Failures in a row.
     pub failing_streak: u32,
@@ -190,7 +190,7 @@ pub enum HealthStatus {
 }
 
 impl HealthStatus {
-    /// Docker's word.
+    /// Docker's name for the status.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Starting => "starting",
@@ -216,7 +216,7 @@ pub struct HealthResult {
 /// Exit code of a container that was killed because its shim was.
 pub(crate) const EXIT_CODE_KILLED: i32 = 137;
 
-/// How long a shim may take to go, or to start its container.
+/// How long a shim may take to exit, or to start its container.
 pub(crate) const SHIM_TRANSITION_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

@@ -54,7 +54,7 @@ impl Status {
         matches!(self, Self::Running)
     }
 
-    /// Whether its streams can be had.
+    /// Whether a client can attach to it.
     pub(crate) const fn can_attach(self) -> bool {
         matches!(self, Self::Running)
     }
@@ -74,7 +74,7 @@ impl Status {
         !self.is_active()
     }
 
-    /// Whether it can have another name.
+    /// Whether it can be renamed.
     pub(crate) const fn can_rename(self) -> bool {
         !matches!(self, Self::Removing | Self::Dead)
     }
@@ -123,7 +123,7 @@ impl Operation {
     /// [`Operation::Remove`], the user's input for [`Operation::Start`], otherwise the ID.
     ///
     /// # Errors
-    /// One of the errors for states of containers, in docker's words.
+    /// The matching container state error, with Docker's message.
     pub(crate) fn check_allowed_in_status(self, status: Status, container: &str) -> Result<()> {
         if self.is_allowed(status) {
             return Ok(());

@@ -12,14 +12,14 @@ use crate::error::{Error, Result};
 pub(crate) struct VolumeMountSource {
     /// `nfs`, `ext4`…; `none` for a directory.
     pub(crate) kind: String,
-    /// What is mounted, in the words of its kind.
+    /// The mount source, in the syntax of its file system type.
     pub(crate) device: String,
     /// Comma-separated.
     pub(crate) options: String,
 }
 
 impl VolumeMountSource {
-    /// Reads the options; none at all is a volume with files of its own.
+    /// Parses the options; without any, the volume is a plain directory.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`], in docker's words.
@@ -59,7 +59,8 @@ impl VolumeMountSource {
         self.options.split(',').any(|option| matches!(option, "bind" | "rbind"))
     }
 
-    /// The server's name, where the kernel wants an address: mount(8) has helpers that look it up.
+    /// The server's host name, if it needs resolving: the kernel expects an address, which mount(8) helpers normally
+    /// look up.
     fn unresolved_server_name(&self) -> Option<&str> {
         let named = match self.kind.as_str() {
             "nfs" | "nfs4" | "cifs" => self.options.split(',').find_map(|option| option.strip_prefix("addr=")),
@@ -69,10 +70,10 @@ impl VolumeMountSource {
         named.or_else(in_device).filter(|name| !name.is_empty() && name.parse::<std::net::IpAddr>().is_err())
     }
 
-    /// The same with the server's address, which `look_up` knows.
+    /// A copy with the server's name resolved by `look_up`.
     ///
     /// # Errors
-    /// What `look_up` says.
+    /// Errors from `look_up`.
     pub(crate) fn with_resolved_server_address<E>(
         self,
         look_up: impl FnOnce(&str) -> Result<String, E>,
@@ -90,10 +91,10 @@ impl VolumeMountSource {
     }
 }
 
-/// How many bytes a volume's own files may take, if its options limit them.
+/// A volume's size limit in bytes, if its options set one.
 ///
 /// # Errors
-/// It is no size, or the volume has no files of its own.
+/// The size is invalid, or the volume is not a plain directory.
 pub(crate) fn volume_size_limit(options: &BTreeMap<String, String>) -> Result<Option<u64>> {
     let Some(text) = options.get("size") else { return Ok(None) };
     if options.len() > 1 {
@@ -104,7 +105,7 @@ pub(crate) fn volume_size_limit(options: &BTreeMap<String, String>) -> Result<Op
     Ok(u64::try_from(size).ok().filter(|bytes| *bytes != 0))
 }
 
-/// Refuses what is no path within a volume.
+/// Rejects a subpath that is not within the volume.
 ///
 /// # Errors
 /// [`Error::InvalidConfig`], in docker's words.

@@ -52,12 +52,11 @@ pub struct Volume {
     pub created: Timestamp,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// Where its files are, if not on this machine's disk: `type`, `device` and `o`, as of mount(8); or how much they may take:
-    /// `size`.
+    /// Driver options: `type`, `device` and `o` for a backing mount, as in mount(8), or `size` for a size limit.
     pub options: BTreeMap<String, String>,
     /// Its directory on the host.
     pub mountpoint: PathBuf,
-    /// Whether its name was made up.
+    /// Whether its name was generated.
     pub anonymous: bool,
 }
 
@@ -96,7 +95,7 @@ impl Volumes {
         Self { runtime }
     }
 
-    /// Makes a volume, or finds the one there is, which stays as it is. No name: one is made up.
+    /// Creates a volume, or returns the existing one unchanged. Generates a name if none is given.
     ///
     /// # Errors
     /// [`Error::InvalidVolumeName`], [`Error::InvalidConfig`] for the options, or the directory cannot be made.
@@ -113,12 +112,12 @@ impl Volumes {
         }
     }
 
-    /// Makes a volume of what the directory `source` holds, unless it is there: with all of it or, when killed, not at all.
-    /// `anonymous` says that its name was made up.
+    /// Atomically creates a volume from a copy of the directory `source`, unless the volume exists. `anonymous` means
+    /// that its name was generated.
     ///
     /// # Errors
-    /// [`Error::InvalidVolumeName`], [`Error::InvalidConfig`] where files of no volume are in its place, or a file cannot be
-    /// copied.
+    /// [`Error::InvalidVolumeName`], [`Error::InvalidConfig`] if its path holds files that belong to no volume, or a
+    /// file cannot be copied.
     pub fn create_copy(
         &self,
         name: &str,
@@ -238,7 +237,7 @@ impl Volumes {
         }
     }
 
-    /// Removes volumes no container uses: those with made-up names, or all. Returns what was removed.
+    /// Removes unused volumes: anonymous ones, or all. Returns what was removed.
     ///
     /// # Errors
     /// The directory cannot be read, or a volume cannot be removed.
@@ -329,7 +328,7 @@ impl Volumes {
         }
     }
 
-    /// Puts a volume on record whose directory is there. The caller holds the lock.
+    /// Writes the record of a volume whose directory exists. The caller holds the lock.
     fn write_volume_record(
         &self,
         name: &str,
@@ -395,7 +394,7 @@ fn copy_volume(source: &Path, target: &Path, labels: &BTreeMap<String, String>, 
     store_record(target, &record)
 }
 
-/// Copies a directory to where there is none, and sees to it that a power cut does not undo it.
+/// Copies a directory to a new path, and syncs it to disk.
 fn copy_directory(source: &Path, target: &Path) -> Result<()> {
     let open = |path: &Path| File::open(path).map_err(Error::file_error("open", path));
     let from = open(source)?;

@@ -53,7 +53,7 @@ pub(super) fn open_keeper_namespaces(roots: &Roots) -> Result<Option<Namespaces>
     }
 }
 
-/// Starts one in the namespaces of this process, and waits until it is on record.
+/// Starts a keeper in this process's namespaces, and waits until it is recorded.
 pub(super) fn spawn_keeper_process(roots: &Roots) -> Result<()> {
     let failed = Error::syscall_error("start the process that holds the rootless namespaces");
     let begun = || -> io::Result<()> {

@@ -48,7 +48,7 @@ impl Presence {
 /// Makes this process root in its user's namespaces, creating them if necessary. `login` is the user's name, for when
 /// /etc/passwd does not have it. Also returns warnings for the user.
 ///
-/// The caller has one thread, and keeps the result until its end.
+/// The caller must be single-threaded, and keep the result until it exits.
 ///
 /// # Errors
 /// The kernel or the administrator does not allow unprivileged user namespaces; the errors say how to allow them.

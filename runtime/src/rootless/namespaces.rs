@@ -36,7 +36,7 @@ pub(super) struct Namespaces {
 }
 
 impl Namespaces {
-    /// Those of a process.
+    /// Opens a process's namespaces.
     pub(super) fn of_process(process: ProcessId) -> io::Result<Self> {
         let open = |name: &str| File::open(format!("/proc/{}/ns/{name}", process.pid));
         let opened = Self { users: open("user")?, mounts: open("mnt")? };
@@ -56,7 +56,7 @@ impl Namespaces {
         })
     }
 
-    /// Has this process be in them, as root, and in the directory where it is.
+    /// Joins the namespaces as root, keeping the working directory.
     pub(super) fn join(&self) -> Result<()> {
         let here = std::env::current_dir();
         let joined =
@@ -69,7 +69,7 @@ impl Namespaces {
     }
 }
 
-/// What is on record of each container.
+/// The stored state of each container.
 fn stored_container_states(roots: &Roots) -> impl Iterator<Item = ContainerState> {
     let containers = fs::read_dir(roots.containers()).into_iter().flatten().flatten();
     containers.filter_map(move |entry| {
@@ -98,7 +98,7 @@ pub(super) fn kill_orphans(roots: &Roots) {
     }
 }
 
-/// Makes new ones, with this process in them. Returns what the user should know.
+/// Creates and enters new namespaces. Returns warnings for the user.
 pub(super) fn create_rootless_namespaces(login: Option<&str>) -> Result<Vec<String>> {
     let (channel, far_end) = status::create_status_channel().map_err(Error::syscall_error("socketpair"))?;
     let own = std::process::id().cast_signed();

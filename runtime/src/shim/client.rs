@@ -21,7 +21,7 @@ pub(super) struct Client {
     socket: FramedSocket,
     /// Its request, once received.
     pub(super) request: Option<Request>,
-    /// The container was started for it.
+    /// Whether this client started the container.
     first: bool,
     /// It has detached.
     left: bool,
@@ -36,7 +36,7 @@ impl Client {
         self.socket.is_closed()
     }
 
-    /// It leaves, and the container's input is to stay open.
+    /// Detaches the client, leaving the container's stdin open.
     pub(super) fn detach(&mut self) {
         self.left = true;
         self.socket.disconnect();
@@ -73,7 +73,7 @@ impl Client {
         self.socket.send_final_frame(kind, payload);
     }
 
-    /// Sends what waits, as far as the client takes it.
+    /// Sends as much buffered data as the client accepts.
     pub(super) fn flush(&mut self) {
         self.socket.flush();
     }

@@ -18,7 +18,7 @@ use crate::streams::control::{Ended, Request, kind};
 /// How long a client may take to read the last output before the shim goes without it.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The clients of one shim. A client's index is its own until [`Clients::remove_disconnected`].
+/// The clients of one shim. Indices are stable until [`Clients::remove_disconnected`].
 pub(super) struct Clients {
     listener: UnixListener,
     list: Vec<Client>,
@@ -81,7 +81,7 @@ impl Clients {
         self.list.iter().any(Client::applies_backpressure)
     }
 
-    /// Forgets those that are gone.
+    /// Removes disconnected clients.
     pub(super) fn remove_disconnected(&mut self) {
         self.list.retain(|client| !client.is_disconnected());
     }

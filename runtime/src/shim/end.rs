@@ -20,7 +20,7 @@ use crate::runtime::Runtime;
 use crate::streams::control::{Ended, kind};
 
 impl Shim {
-    /// The program has ended.
+    /// Handles the exit of the container's process.
     pub(super) fn handle_container_exit(&mut self, exit_code: i32) {
         let Phase::Running(mut life) = mem::replace(&mut self.phase, Phase::Over) else { return };
         let cgroup = Cgroup::find(&self.rules.cgroup);
@@ -52,7 +52,7 @@ impl Shim {
         self.emit_event("die", &[("exitCode", &exit_code), ("execDuration", &seconds)]);
     }
 
-    /// Gives back what the container had of the kernel and the network. How it ended is on record already.
+    /// Releases the container's kernel and network resources. Its exit status is already recorded.
     pub(super) fn tear_down_container(&mut self) {
         // Its sockets hold the container's network namespace, whose links would outlive it.
         self.dns = None;
@@ -85,7 +85,7 @@ impl Shim {
         files::store_json_without_sync(&directory.join(&self.place.id), &ContainerState { shim, ..self.state.clone() })
     }
 
-    /// In the mount namespace of its starter: what is mounted for the container is mounted there.
+    /// Releases resources in the starter's mount namespace, where the container's mounts were made.
     fn release_resources(&self) -> Result<()> {
         let place = &self.place;
         // That is refused to a process that shares this with others, as with a thread that is still about to end.

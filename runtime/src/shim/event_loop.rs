@@ -75,7 +75,7 @@ impl Shim {
         watched.poll(timeout)
     }
 
-    /// When something is due although nothing happens.
+    /// The next timer deadline.
     fn next_timer_deadline(&self) -> Option<Instant> {
         let of_phase = match &self.phase {
             Phase::Running(life) => {

@@ -13,7 +13,7 @@ fn duration_from_nanos(value: i64) -> Duration {
 }
 
 impl Health {
-    /// Before the first probe.
+    /// The health state before the first probe.
     pub(crate) fn starting() -> Self {
         Self { status: HealthStatus::Starting, failing_streak: 0, log: Vec::new() }
     }

@@ -14,11 +14,11 @@ use crate::error::{Error, Result};
 /// The error recorded for a container whose lease expired.
 const LEASE_EXPIRED_MESSAGE: &str = skep_common::error::LEASE_EXPIRED;
 
-/// The time that is left.
+/// The timer of a container's lease.
 pub(super) struct Lease(TimerFd);
 
 impl Lease {
-    /// Until so many milliseconds since the machine's start.
+    /// A lease that expires at this time, in milliseconds since boot.
     ///
     /// # Errors
     /// The kernel has no more descriptors.
@@ -38,7 +38,7 @@ impl AsFd for Lease {
 }
 
 impl Shim {
-    /// Has the container run until then, or for ever.
+    /// Sets the container's lease deadline, or removes it.
     ///
     /// # Errors
     /// As [`Lease::expiring_at`]; the previous lease then stays in force.
@@ -51,7 +51,7 @@ impl Shim {
         Ok(())
     }
 
-    /// The time is over.
+    /// Handles the expiry of the lease.
     pub(super) fn on_lease_expired(&mut self) {
         self.lease = None;
         if self.is_stop_requested() {

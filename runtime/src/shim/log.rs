@@ -26,7 +26,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum time between attempts to respawn a killed log process.
 const RESPAWN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the end of a container waits for files to be compressed, so that no other one outgrows its size.
+/// How long container exit waits for log compression, so that the current file does not exceed its size limit.
 const COMPRESSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why lines are missing with `mode=non-blocking`, and where `skep __log` was killed.
@@ -42,7 +42,7 @@ pub(super) struct Log {
 /// Where the lines go.
 enum LogSink {
     Nobody,
-    /// This process.
+    /// The shim writes the log itself.
     Here(LogFile),
     There(Box<LogProcess>),
 }
@@ -76,7 +76,7 @@ impl Log {
         }
     }
 
-    /// Writes what has no end of line; the container has ended.
+    /// Writes unterminated lines after the container has exited.
     pub(super) fn flush_at_container_exit(&mut self) {
         let Self { lines, keeper } = self;
         lines.flush_partial_lines(|stream, line| keeper.write_line(stream, line));
@@ -94,7 +94,7 @@ impl Log {
         }
     }
 
-    /// The other process, if lines wait for it: it takes more, or has ended.
+    /// The descriptor of the helper process that pending lines wait for; ready when it accepts more or has exited.
     pub(super) fn blocking_process_fd(&self) -> Option<BorrowedFd<'_>> {
         match &self.keeper {
             LogSink::There(passage) if !passage.waiting.is_empty() => passage.socket.as_ref().map(AsFd::as_fd),
@@ -103,7 +103,7 @@ impl Log {
         }
     }
 
-    /// Passes on what waits for the process of [`Self::blocking_process_fd`], from which something was heard.
+    /// Forwards pending lines once [`Self::blocking_process_fd`] is ready.
     pub(super) fn flush(&mut self) {
         match &mut self.keeper {
             LogSink::There(passage) => passage.flush(),
@@ -112,7 +112,7 @@ impl Log {
         }
     }
 
-    /// Lets the other process end, once it has taken care of everything; it has some time for that.
+    /// Lets the helper process finish its work and exit, with a timeout.
     pub(super) fn close(&mut self) {
         if let LogSink::There(passage) = &mut self.keeper {
             passage.close();
@@ -138,9 +138,9 @@ struct LogProcess {
     socket: Option<UnixStream>,
     began: Instant,
     waiting: Vec<u8>,
-    /// Bytes that may wait before lines are lost; `None`: none is lost, the container waits.
+    /// Bytes buffered before lines are dropped; `None` blocks the container instead.
     room: Option<usize>,
-    /// Lines that were lost since the last one that was not, and why.
+    /// The number of lines dropped since the last accepted one, and the reason.
     lost: u64,
     why: &'static str,
 }

@@ -70,7 +70,7 @@ use crate::shim_log;
 use crate::streams::control::StartReport;
 use crate::streams::early_attach;
 
-/// How likely the kernel is to end a shim when memory runs out: as docker's.
+/// A shim's OOM score adjustment, the same as Docker's.
 const OOM_SCORE: i32 = -998;
 
 /// The container that a shim supervises, and its paths.
@@ -78,7 +78,7 @@ struct ShimContext {
     roots: Roots,
     paths: ContainerPaths,
     id: String,
-    /// The starter's mount namespace, in which everything is given back.
+    /// The starter's mount namespace, in which resources are released.
     mounts: OwnedFd,
 }
 
@@ -94,7 +94,7 @@ struct Shim {
     going_down: bool,
     /// The client that stopped the container removes it next.
     is_being_removed: bool,
-    /// When the memory is given back that the container's start has taken.
+    /// When to release the memory used during the container's start.
     trim_at: Option<Instant>,
     signals: SignalFd,
     clients: Clients,
@@ -103,9 +103,9 @@ struct Shim {
     dns: Option<Server>,
     /// Its published ports, reserved so that no other program can bind them.
     ports: Ports,
-    /// An ordinary user's namespaces are there as long as a shim is.
+    /// Keeps the rootless namespaces alive while the shim runs.
     _presence: Option<Presence>,
-    /// `None`: the container runs for as long as it likes.
+    /// `None` if the container's run time is unlimited.
     lease: Option<Lease>,
     /// The contents of the container's in-memory files, for every run.
     files: ContentsMemfd,
@@ -242,7 +242,7 @@ fn register_shim(paths: &ContainerPaths, restarted: bool) -> Result<ContainerSta
 }
 
 impl Shim {
-    /// Writes state.json. That it cannot be written must not end the container.
+    /// Writes state.json. A write failure must not stop the container.
     fn save_state(&self) {
         self.log_write_error(self.write_state_file(Durability::Durable));
     }

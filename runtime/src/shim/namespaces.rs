@@ -55,8 +55,8 @@ fn release_netns_directory(own: Option<&Path>, directory: &Path) -> io::Result<(
     bind_mount_namespace_file(&namespace, path)
 }
 
-/// Mounts at `path` the namespace that is there among the starter's `mounts`, if the one of before is gone: the container whose
-/// network this one is on has been started again.
+/// Rebinds `path` to the network namespace at that path in the starter's `mounts`, if the old one is gone because the
+/// container that owns the network was restarted.
 pub(super) fn rebind_netns(path: &Path, mounts: &OwnedFd) -> io::Result<()> {
     if statfs(path)?.filesystem_type() == NSFS_MAGIC {
         return Ok(());
@@ -79,8 +79,7 @@ fn bind_mount_namespace_file(namespace: &File, path: &Path) -> io::Result<()> {
     Ok(mount(Some(open.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
 
-/// Mount points below `volumes`, shared memory below `containers`, and the mount points of the file system that namespaces are
-/// files of, from proc_pid_mountinfo(5).
+/// Mount points below `volumes`, shared memory below `containers`, and nsfs mounts, from proc_pid_mountinfo(5).
 fn releasable_mounts<'a>(
     table: &'a str,
     volumes: &'a Path,

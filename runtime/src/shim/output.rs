@@ -7,9 +7,9 @@ use crate::logs::LogStream;
 use crate::logs::settings::LogSettings;
 use crate::streams::stdio::HostStdio;
 
-/// Reads of one stream in a row.
+/// Maximum consecutive reads of one stream.
 const BURST_READS: usize = 16;
-/// Reads of one stream after the end: more than a pipe can hold.
+/// Maximum reads of one stream after exit: more than a pipe can hold.
 const DRAIN_READS: usize = 1024;
 /// Bytes of one read.
 const READ_SIZE: usize = 16 << 10;

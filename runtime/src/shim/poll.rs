@@ -6,7 +6,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::logs::LogStream;
 
-/// Where something happens.
+/// The source of a poll event.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum EventSource {
     /// A signal came.
@@ -15,7 +15,7 @@ pub(super) enum EventSource {
     Listener,
     /// The container has written something.
     Output(LogStream),
-    /// The process that the log waits for takes more, or has ended.
+    /// The process that blocks the log accepts more data, or has exited.
     Log,
     /// The container takes input again.
     Input,
@@ -23,7 +23,7 @@ pub(super) enum EventSource {
     Probe,
     /// A query to the DNS server.
     Dns,
-    /// The process has ended that listens at the published ports.
+    /// The port proxy process has exited.
     Ports,
     /// A client has connected to a published port that has no proxy process yet.
     Door,
@@ -41,7 +41,7 @@ pub(super) struct PollSet<'a> {
 }
 
 impl<'a> PollSet<'a> {
-    /// Waits for this, too, if it is there.
+    /// Adds a descriptor to the set, if there is one.
     pub(super) fn add(&mut self, source: EventSource, fd: Option<BorrowedFd<'a>>, flags: PollFlags) {
         if let Some(fd) = fd {
             self.sources.push(source);

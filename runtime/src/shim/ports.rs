@@ -22,7 +22,7 @@ use crate::records::restart_policy::Backoff;
 use crate::records::roots::Roots;
 use crate::shim_log;
 
-/// The ports, as long as this is there.
+/// A container's published ports, held until this is dropped.
 #[derive(Debug, Default)]
 pub(super) struct Ports {
     held: HeldPorts,
@@ -30,16 +30,16 @@ pub(super) struct Ports {
     doors: Option<Ipv6Listeners>,
     /// The socket to the proxy process, and when it started.
     listening: Option<(UnixStream, Instant)>,
-    /// When another one is to begin.
+    /// When to restart the proxy.
     next: Option<Instant>,
     backoff: Backoff,
 }
 
 impl Ports {
-    /// Takes a container's ports, of which some are for `ipv4` alone.
+    /// Reserves a container's ports; those in `ipv4` are IPv4-only.
     ///
     /// # Errors
-    /// An ordinary user cannot have them.
+    /// The ports cannot be bound in rootless mode.
     pub(super) fn reserve(&mut self, place: &ShimContext, wanted: &[HostPort], ipv4: &[HostPort]) -> Result<()> {
         if !skep_net::lacks_network_admin_rights() {
             self.doors =
@@ -51,7 +51,7 @@ impl Ports {
         Ok(())
     }
 
-    /// Gives all of them back.
+    /// Releases all ports.
     pub(super) fn release(&mut self) {
         self.held.retain(&[]);
         self.doors = None;
@@ -75,14 +75,14 @@ impl Ports {
         self.next
     }
 
-    /// The process that listened there has ended.
+    /// Handles the exit of the proxy process.
     pub(super) fn on_proxy_exit(&mut self, place: &ShimContext) {
         let Some((_, since)) = self.listening.take() else { return };
         tracing::warn!(container.id = %place.id, "the port proxy exited and will be restarted");
         self.next = Some(Instant::now() + self.backoff.next_delay(since.elapsed()));
     }
 
-    /// Starts another one, if it is time.
+    /// Restarts the proxy if that is due.
     pub(super) fn restart_proxy_if_due(&mut self, place: &ShimContext, now: Instant) {
         if self.next.is_none_or(|next| now < next) {
             return;
@@ -94,7 +94,7 @@ impl Ports {
         }
     }
 
-    /// Starts the process that passes clients on.
+    /// Starts the proxy process.
     pub(super) fn start_proxy(&mut self, place: &ShimContext) {
         match spawn_proxy(place, self.doors.as_ref()) {
             Ok(stream) => self.listening = Some((stream, Instant::now())),
@@ -127,7 +127,7 @@ fn spawn_proxy(place: &ShimContext, doors: Option<&Ipv6Listeners>) -> Result<Uni
     }
 }
 
-/// As many sockets as go with one message.
+/// Maximum number of sockets per message.
 const SOCKETS_MAX: usize = 8;
 
 /// Sends the IPv6 listening sockets; the last message is empty.

@@ -37,7 +37,7 @@ pub(super) struct Prober {
 
 #[derive(Debug)]
 struct RunningProbe {
-    /// On its way into the container, or there.
+    /// The probe's process, which may still be entering the container.
     process: PendingExec,
     output: Option<File>,
     text: Vec<u8>,
@@ -69,7 +69,7 @@ impl Prober {
         self.running.is_none() && now >= self.next
     }
 
-    /// A probe stands still with the container.
+    /// Suspends a probe's timeout while the container is paused.
     pub(super) fn pause_probe_timeout(&mut self, now: Instant) {
         self.paused.get_or_insert(now);
     }
@@ -82,7 +82,7 @@ impl Prober {
         }
     }
 
-    /// Ends a probe that takes too long. Its end comes as any other.
+    /// Kills an overdue probe. Its exit is handled like any other.
     pub(super) fn kill_probe_if_overdue(&mut self, now: Instant) {
         if let Some(running) = self.running.as_mut().filter(|running| !running.timed_out && now >= running.deadline) {
             running.timed_out = true;
@@ -125,8 +125,7 @@ impl Prober {
         }
     }
 
-    /// Reads what the probe prints, and no more in a row than was there: what prints without end must not keep the
-    /// deadline, and all else, waiting.
+    /// Reads a bounded amount of probe output, so that endless output cannot delay the timeout or other events.
     pub(super) fn read_probe_output(&mut self) {
         let Some(running) = self.running.as_mut() else { return };
         let Some(file) = running.output.as_mut() else { return };

@@ -35,7 +35,7 @@ pub(super) struct ContainerRun {
     pub(super) prober: Option<Prober>,
     /// The cgroup's OOM kill count when the run started.
     pub(super) oom_kills: u64,
-    /// When a stop becomes a kill.
+    /// When a stop escalates to SIGKILL.
     pub(super) kill_at: Option<Instant>,
 }
 
@@ -59,7 +59,7 @@ impl Phase {
 
 /// The supervision settings from launch.json. The rest of that file is large, and is read again when needed.
 pub(super) struct SupervisionSettings {
-    /// The only one that may change: `update` asks to read it again.
+    /// The restart policy, the only setting that can change: `update` triggers a reload.
     pub(super) policy: RestartPolicy,
     pub(super) auto_remove: bool,
     pub(super) is_task: bool,

@@ -24,7 +24,7 @@ pub(super) fn block_and_open_signalfd() -> Result<SignalFd> {
 }
 
 impl Shim {
-    /// Takes every signal that waits, and every child that has ended.
+    /// Handles all pending signals and reaps all exited children.
     pub(super) fn on_signals(&mut self) {
         while let Ok(Some(signal)) = self.signals.read_signal() {
             if [libc::SIGTERM, libc::SIGINT, libc::SIGHUP].contains(&(signal.ssi_signo as i32)) {

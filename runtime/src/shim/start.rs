@@ -27,7 +27,7 @@ use crate::streams::stdio::HostStdio;
 /// How long after a start the shim waits before trimming its memory: the exit of a short run needs much of it again.
 const TRIM_DELAY: Duration = Duration::from_millis(200);
 
-/// What a container's name server answers from.
+/// The configuration of a container's DNS server.
 pub(super) fn dns_config(settings: &DnsSettings) -> Config {
     let upstream = if settings.host_servers {
         Upstream::ResolvConf("/etc/resolv.conf".into())
@@ -46,7 +46,7 @@ pub(super) fn start_dns_server(settings: &DnsSettings, (udp, tcp): (OwnedFd, Own
         .ok()
 }
 
-/// The processes whose namespaces are joined have to be there: their numbers may be others' by now.
+/// Checks that the processes whose namespaces are joined still exist: their PIDs may have been reused.
 fn require_namespace_owners_alive(launch: &Launch) -> Result<()> {
     match launch.joined.iter().all(|process| process.is_alive()) {
         true => Ok(()),
@@ -55,7 +55,7 @@ fn require_namespace_owners_alive(launch: &Launch) -> Result<()> {
 }
 
 impl Shim {
-    /// Makes the container and runs its program. Returns what the user should know.
+    /// Creates the container and starts its process. Returns warnings for the user.
     ///
     /// # Errors
     /// The container cannot be created, or its program cannot be run. Nothing of this run is left then, except what
@@ -139,7 +139,7 @@ impl Shim {
         }
     }
 
-    /// The other container may be started again. That it is waited for counts as no restart.
+    /// Waits for the container that owns the network, which may be started again. Waiting does not count as a restart.
     fn wait_for_network_of(&mut self, other: &str) {
         self.phase = Phase::Between(Instant::now() + self.backoff.next_delay(Duration::ZERO));
         if self.state.error.is_empty() {

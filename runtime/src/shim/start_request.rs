@@ -17,16 +17,16 @@ use crate::streams::control::{StartReport, StartRequest};
 /// The start request and the descriptors that came with it.
 pub(super) struct StartInputs {
     pub(super) place: ShimContext,
-    /// To the starter.
+    /// The socket to the starter.
     pub(super) starter: UnixStream,
     pub(super) order: StartRequest,
     /// The client that is attached from the start.
     pub(super) first_client: Option<UnixStream>,
     /// The name server's sockets: UDP, TCP.
     pub(super) dns: Option<(OwnedFd, OwnedFd)>,
-    /// What its files in memory hold.
+    /// The contents of the container's in-memory files.
     pub(super) files: ContentsMemfd,
-    /// The container's lock, until state.json says whose it is.
+    /// The container's lock, held until state.json names this shim.
     pub(super) lock: Option<OwnedFd>,
 }
 
@@ -58,7 +58,7 @@ pub(super) fn send_start_report(starter: &mut UnixStream, report: &StartReport) 
     starter.write_all(&text).ok();
 }
 
-/// The report of a shim that got no further.
+/// The report of a shim that failed to start.
 pub(super) fn failure_report(error: &Error) -> StartReport {
     StartReport::Failed { message: DisplayChain(error).to_string(), exit_code: error.exit_code() }
 }

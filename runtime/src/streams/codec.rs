@@ -10,7 +10,7 @@ use crate::streams::control::{self, Decoder, Ended, kind};
 pub enum Input<'a> {
     /// Bytes for the program's standard input.
     Stdin(&'a [u8]),
-    /// No more input comes. Of no effect on a terminal, where the end is a character.
+    /// End of input. Has no effect on a terminal, where EOF is a character.
     EndOfStdin,
     /// The size of the client's terminal.
     Window {
@@ -39,7 +39,7 @@ pub enum Output {
 }
 
 impl Input<'_> {
-    /// Appends it to what is to be written to the socket.
+    /// Appends the encoded message to the socket's write buffer.
     pub fn encode(&self, buffer: &mut Vec<u8>) {
         match *self {
             // Without a byte it would mean the end.
@@ -55,7 +55,7 @@ impl Input<'_> {
     }
 }
 
-/// Makes [`Output`] of what is read from the socket, however it is cut.
+/// Decodes [`Output`] from socket data, however it is fragmented.
 #[derive(Debug, Default)]
 pub struct OutputDecoder {
     frames: Decoder,
@@ -70,7 +70,7 @@ impl OutputDecoder {
     /// The next whole message; `None` until more was read.
     ///
     /// # Errors
-    /// [`Error::Refused`]: the streams cannot be had; or what was read is no message.
+    /// [`Error::Refused`] if the streams are unavailable; or the data is not a valid message.
     pub fn decode(&mut self) -> Result<Option<Output>> {
         while let Some((frame, payload)) =
             self.frames.next_frame().map_err(Error::syscall_error("read the container's streams"))?

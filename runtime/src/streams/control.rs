@@ -63,7 +63,7 @@ pub(crate) enum Request {
     Stop {
         signal: Option<i32>,
         timeout: Option<i64>,
-        /// How it has ended need not outlast a power cut.
+        /// The container is removed next, so its exit status need not be synced to disk.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         for_removal: bool,
     },
@@ -81,18 +81,18 @@ pub(crate) enum Request {
     Resize { rows: u16, columns: u16 },
     /// launch.json has changed; then `DONE`.
     Reload,
-    /// The container's networks have changed, as launch.json says; then `DONE` with the [`DnsPorts`](skep_net::DnsPorts) of its
-    /// name server, which it has from now on.
+    /// The container's networks in launch.json have changed; then `DONE` with the [`DnsPorts`](skep_net::DnsPorts) of
+    /// its DNS server, which it keeps from now on.
     Names,
     /// New contents of the files in memory, one after the other in the file at `source`, which exists until `DONE`. A
     /// signal follows for each file that changed and has one. One without a size stays as it is.
     Files { source: PathBuf, sizes: Vec<Option<u64>>, signals: Vec<Option<i32>> },
-    /// Stop by itself at this time (milliseconds since the machine's start, those in which it slept included), unless a
-    /// later one is said before; `None`: go on. Then `DONE`.
+    /// Stop at this time (milliseconds since boot, including suspend) unless the lease is renewed; `None` cancels the
+    /// lease. Then `DONE`.
     Lease { until_ms: Option<u64> },
 }
 
-/// What the process behind `exec` is to run.
+/// What the `exec` helper is to run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExecRequest {
     /// The container's first process.
@@ -136,7 +136,7 @@ pub(crate) struct Ended {
 pub(crate) enum StartReport {
     /// The program runs.
     Started { warnings: Vec<String> },
-    /// It does not.
+    /// The program failed to start.
     Failed { message: String, exit_code: i32 },
 }
 
@@ -147,7 +147,7 @@ pub(crate) struct StartRequest {
     pub(crate) attach: bool,
     pub(crate) dns: bool,
     pub(crate) restarted: bool,
-    /// Bytes of what each of the container's files in memory holds.
+    /// The size of each of the container's in-memory files, in bytes.
     #[serde(default)]
     pub(crate) files: Vec<u64>,
     /// As of [`Request::Lease`].
@@ -197,7 +197,7 @@ impl Decoder {
     /// The next whole frame.
     ///
     /// # Errors
-    /// The frame is longer than any may be.
+    /// The frame exceeds the maximum length.
     pub(crate) fn next_frame(&mut self) -> io::Result<Option<(u8, Vec<u8>)>> {
         let Some((header, _)) = self.buffer.split_first_chunk::<HEADER_LEN>() else { return Ok(None) };
         let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;

@@ -31,16 +31,16 @@ use crate::streams::attach::Attach;
 use crate::streams::control::{self, Request, kind};
 use crate::streams::session::Session;
 
-/// A connection to a container's own program, which may have to be started first.
+/// A connection to a container's main process, which may not have started yet.
 #[derive(Debug)]
 pub enum Ahead {
     /// It runs.
     Running(Session),
-    /// It does not yet.
+    /// The process has not started yet.
     Awaited(Awaited),
 }
 
-/// A client that waits for a container to be started. Dropped, it waits no more.
+/// A client waiting for a container to start. Dropping it cancels the wait.
 #[derive(Debug)]
 pub struct Awaited {
     runtime: Box<Runtime>,
@@ -89,7 +89,7 @@ impl Runtime {
         self.wait_for_next_exit(name_or_id)
     }
 
-    /// `None` where the container runs by now.
+    /// Registers a waiting client; `None` if the container has started meanwhile.
     fn register_early_client(&self, record: &ContainerRecord, request: &Request) -> Result<Option<Awaited>> {
         let id = &record.id;
         self.modify_repaired_container(id, || {
@@ -124,7 +124,7 @@ impl Awaited {
     /// The session, once the container is started; `None` before.
     ///
     /// # Errors
-    /// The connection cannot be taken.
+    /// The connection cannot be accepted.
     pub fn accept(&self) -> Result<Option<Session>> {
         match self.listener.accept() {
             Ok((socket, _)) => self.session(socket).map(Some),

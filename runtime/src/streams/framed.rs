@@ -12,13 +12,13 @@ use crate::streams::control::{self, Decoder};
 /// Bytes of one read.
 const READ_SIZE: usize = 8 << 10;
 
-/// The socket, what was read of a frame, and what waits to be sent.
+/// A socket with its partly read frame and its send buffer.
 #[derive(Debug)]
 pub(crate) struct FramedSocket {
     stream: UnixStream,
     decoder: Decoder,
     output: Vec<u8>,
-    /// It goes as soon as everything is sent.
+    /// Close once everything is sent.
     closing: bool,
     gone: bool,
     /// The peer no longer reads. Its earlier data can still be read, followed by EOF.
@@ -36,7 +36,7 @@ impl FramedSocket {
         self.gone || (self.closing && self.output.is_empty())
     }
 
-    /// Has nothing more to do with the other side.
+    /// Disconnects from the peer.
     pub(crate) fn disconnect(&mut self) {
         self.gone = true;
     }
@@ -83,7 +83,7 @@ impl FramedSocket {
         self.closing = true;
     }
 
-    /// Sends what waits, as far as the other side takes it.
+    /// Sends as much buffered data as the peer accepts.
     pub(crate) fn flush(&mut self) {
         let mut sent = 0;
         while sent < self.output.len() {

@@ -12,7 +12,7 @@ use crate::records::state::EXIT_CODE_KILLED;
 use crate::records::state::SHIM_TRANSITION_TIMEOUT;
 use crate::runtime::Runtime;
 
-/// How long a shim that hung up may take to end, before it counts as one that lives on.
+/// How long a shim that hung up may take to exit before it counts as still running.
 const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Runtime {

@@ -36,7 +36,7 @@ pub struct Peer(PeerKind);
 enum PeerKind {
     /// The shim of a container: its first process' streams.
     Shim { runtime: Box<Runtime>, id: String, shim: Option<ProcessId> },
-    /// The process behind `exec`; the program is its child.
+    /// The `exec` helper; the program is its child.
     Exec { id: String, program: ProcessId },
     /// Another machine.
     Elsewhere(Arc<dyn FarEnd>),
@@ -58,7 +58,7 @@ pub trait FarEnd: std::fmt::Debug + Send + Sync {
 }
 
 impl Session {
-    /// To a container's own program.
+    /// A session with a container's main process.
     pub(crate) fn for_container(
         runtime: Runtime,
         id: String,
@@ -68,7 +68,7 @@ impl Session {
         Self::new(socket, PeerKind::Shim { runtime: Box::new(runtime), id, shim })
     }
 
-    /// To an executed program.
+    /// A session with an exec process.
     pub(crate) fn for_exec(id: String, program: ProcessId, socket: UnixStream) -> Result<Self> {
         Self::new(socket, PeerKind::Exec { id, program })
     }
@@ -106,7 +106,7 @@ impl Session {
         self.takes_input
     }
 
-    /// What the user should know about the start.
+    /// Warnings from the start.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
@@ -134,8 +134,8 @@ impl AsFd for Session {
 }
 
 impl Peer {
-    /// Sends a signal to the program, by the number that it has on this machine. It overtakes input that waits for the
-    /// program. One that has ended has nothing to do any more.
+    /// Sends a signal, in this host's numbering, to the program, ahead of any pending input. Does nothing if the
+    /// program has exited.
     ///
     /// # Errors
     /// [`Error::InvalidSignal`]; the shim does not answer.

@@ -30,9 +30,9 @@ pub struct StatsSample {
     pub read: Timestamp,
     /// Counters of its cgroup; `None` when it does not run.
     pub cgroup: Option<Stats>,
-    /// What went over its interfaces but the loopback, by their names.
+    /// Traffic by interface name, excluding loopback.
     pub interfaces: BTreeMap<String, InterfaceTraffic>,
-    /// How long this machine's processors have been on, nanoseconds of each of them.
+    /// The host's total CPU time, summed over all CPUs, in nanoseconds.
     pub cpus_ns: u64,
     /// CPUs of this machine.
     pub cpus: usize,
@@ -40,7 +40,7 @@ pub struct StatsSample {
     pub memory_total: u64,
 }
 
-/// What went over an interface.
+/// An interface's traffic counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct InterfaceTraffic {
     /// What came in.
@@ -49,16 +49,16 @@ pub struct InterfaceTraffic {
     pub sent: Traffic,
 }
 
-/// What went one way.
+/// Traffic counters for one direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Traffic {
-    /// How much.
+    /// The number of bytes.
     pub bytes: u64,
-    /// In so many packets.
+    /// The number of packets.
     pub packets: u64,
     /// Packets that were damaged.
     pub errors: u64,
-    /// Packets for which there was no room.
+    /// Dropped packets.
     pub dropped: u64,
 }
 
@@ -74,10 +74,10 @@ impl StatsSample {
     }
 }
 
-/// What a container is measured by.
+/// A container's main resource usage metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UsageSample {
-    /// Of its cgroup.
+    /// Its cgroup's counters.
     pub counted: Usage,
     /// Bytes that came in over its interfaces.
     pub received_bytes: u64,
@@ -164,7 +164,7 @@ impl Runtime {
     }
 }
 
-/// A container's processes by its first one: those in the same process id namespace, or that one alone where it is the host's.
+/// The processes in the PID namespace of a container's first process; only that process if the namespace is the host's.
 fn pids_in_same_namespace(first: i32) -> Vec<i32> {
     let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     let own = namespace(&first.to_string());

@@ -14,10 +14,10 @@ use crate::kernel::Stdio;
 use crate::kernel::sys::terminal;
 use crate::logs::LogStream;
 
-/// Input that waits for the container, from which on no more is read from the client, bytes.
+/// Bytes of pending input above which reading from the client pauses.
 const STDIN_MAX: usize = 64 << 10;
 
-/// Our ends.
+/// The host's ends of a process's standard streams.
 #[derive(Debug, Default)]
 pub(crate) struct HostStdio {
     stdin: Option<File>,
@@ -37,7 +37,7 @@ fn into_nonblocking_file(fd: OwnedFd) -> io::Result<File> {
 }
 
 impl HostStdio {
-    /// Both ends of what a program is to have.
+    /// Creates both ends of a process's standard streams.
     pub(crate) fn new(terminal: bool, stdin_open: bool) -> io::Result<(Self, Stdio)> {
         if terminal {
             return Ok((Self { terminal: true, ..Self::default() }, Stdio::Terminal));
@@ -57,7 +57,7 @@ impl HostStdio {
         Ok((streams, Stdio::Fds { stdin, stdout: Some(stdout), stderr: Some(stderr) }))
     }
 
-    /// The terminal is there.
+    /// Sets the terminal once it has been created.
     pub(crate) fn set_terminal(&mut self, master: OwnedFd, stdin_open: bool) -> io::Result<()> {
         if stdin_open {
             self.stdin = Some(into_nonblocking_file(master.try_clone()?)?);
@@ -71,7 +71,7 @@ impl HostStdio {
         self.outputs[stream as usize].as_ref().map(AsFd::as_fd)
     }
 
-    /// Standard input, if something waits for it.
+    /// The stdin descriptor, if input is pending.
     pub(crate) fn pending_stdin_fd(&self) -> Option<BorrowedFd<'_>> {
         self.stdin.as_ref().filter(|_| !self.stdin_waiting.is_empty()).map(AsFd::as_fd)
     }
@@ -111,7 +111,7 @@ impl HostStdio {
         }
     }
 
-    /// No more input comes. A terminal has no such end: there, the end is a character.
+    /// Closes stdin once pending input is written. A terminal is not closed: its EOF is a character.
     pub(crate) fn close_stdin_after_flush(&mut self) {
         if !self.terminal {
             self.stdin_ends = true;

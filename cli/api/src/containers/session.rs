@@ -130,7 +130,7 @@ pub(super) mod tests {
         }
     }
 
-    /// A session, and the program's end of it.
+    /// A session, and the process's end of its socket.
     pub(in crate::containers) fn connected() -> (AsyncSession, tokio::net::UnixStream) {
         let (near, far) = UnixStream::pair().unwrap();
         far.set_nonblocking(true).unwrap();

@@ -28,7 +28,7 @@ pub(crate) fn routes() -> Router<Node> {
         .merge(secrets::routes())
 }
 
-/// Which version of an object was read.
+/// The object version that the client read.
 #[derive(Debug, Default, Deserialize)]
 #[serde(transparent)]
 struct ObjectVersionParam(String);

@@ -131,7 +131,7 @@ fn format_build_success_lines(request: &BuildImage, id: &ImageId) -> Vec<Line> {
     [aux, Line::stream(format!("Successfully built {short}\n"))].into_iter().chain(tagged).collect()
 }
 
-/// A limit as docker's client sends it.
+/// A ulimit as Docker's client sends it.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Ulimit {

@@ -37,7 +37,7 @@ pub(super) async fn relay_session(State(node): State<Node>, request: Request) ->
     upgrade_to_h2c(request, |client| node.builds.proxy_session(headers, client))
 }
 
-/// Answers, and gives the connection to `talk`.
+/// Responds to the upgrade request and passes the connection to `talk`.
 #[allow(clippy::disallowed_methods, reason = "it ends with its connection, for which the server waits")]
 fn upgrade_to_h2c<T>(
     mut request: Request,

@@ -71,7 +71,7 @@ fn ipam_differs(asked: &Ipam, present: &Ipam) -> bool {
         || present.keys().any(|subnet| !asked.contains_key(subnet) && !is_open(subnet))
 }
 
-/// By their subnets.
+/// Address pools, keyed by subnet.
 fn pools_by_subnet(ipam: &Ipam) -> BTreeMap<String, &IpamConfig> {
     let all = ipam.config.iter().flatten();
     all.filter_map(|pool| Some((canonical_address(pool.subnet.as_deref()?), pool))).collect()

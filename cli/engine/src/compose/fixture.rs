@@ -10,10 +10,10 @@ use skep_compose::{Environment, Loaded, Project, Request, Warning, load};
 
 use crate::error::Result;
 
-/// A project that says something by every key of the specification.
+/// A project that sets every key of the Compose specification.
 const EVERY_KEY: &str = include_str!("../../../compose/tests/every_key.yaml");
 
-/// What comes of a project, in any words, and what its user is told.
+/// A project's conversion result, in any text form, and its warnings.
 pub(crate) type Asked = (String, Vec<String>);
 
 /// The project `app`, of one file with this text.
@@ -42,7 +42,7 @@ fn loaded(text: &str) -> Result<Loaded, String> {
     load(&request).map_err(|error| error.to_string())
 }
 
-/// The keys of the specification that `ask` drops in silence: without them all is the same, and the user is told the same.
+/// The specification keys that `ask` silently ignores: removing them changes neither the result nor the warnings.
 pub(crate) fn dropped(ask: impl Fn(&Project) -> Result<Asked>) -> Vec<String> {
     let ask = |lines: &[&str]| -> Result<Asked, String> {
         let Loaded { project, warnings } = loaded(&lines.join("\n"))?;
@@ -102,14 +102,14 @@ fn depth(line: &str) -> usize {
     line.len() - line.trim_start().len()
 }
 
-/// The lines of what is below a key.
+/// The range of lines nested under a key.
 fn below(lines: &[&str], index: usize) -> Range<usize> {
     let is_beside = |line: &&str| !line.is_empty() && depth(line) <= depth(lines[index]);
     let count = lines[index + 1..].iter().position(is_beside);
     index + 1..count.map_or(lines.len(), |count| index + 1 + count)
 }
 
-/// The same lines, with nothing in those of a key.
+/// The lines, with a key and its children blanked out.
 fn without<'a>(lines: &[&'a str], index: usize) -> Vec<&'a str> {
     let mut lines = lines.to_vec();
     let end = below(&lines, index).end;

@@ -29,17 +29,17 @@ pub use self::request::Which;
 pub use self::stop::Down;
 pub use self::up::{Recreate, Up};
 
-/// The label of everything that belongs to a project: its name.
+/// The label that holds the project name, set on all of a project's objects.
 pub const PROJECT: &str = "com.docker.compose.project";
 /// The label of a container's service.
 pub const SERVICE: &str = "com.docker.compose.service";
-/// The label of its number among those of its service.
+/// The label that holds a container's replica number within its service.
 pub const CONTAINER_NUMBER: &str = "com.docker.compose.container-number";
-/// Whether it is one of `run`.
+/// The label that says whether `compose run` created the container.
 pub const ONE_OFF: &str = "com.docker.compose.oneoff";
-/// Where the project's files are.
+/// The label that holds the project directory.
 pub const WORKING_DIRECTORY: &str = "com.docker.compose.project.working_dir";
-/// These files, absolute and with commas between them.
+/// The label that holds the Compose files, as comma-separated absolute paths.
 pub const CONFIG_FILES: &str = "com.docker.compose.project.config_files";
 const CONFIG_HASH: &str = "com.docker.compose.config-hash";
 const DEPENDS_ON: &str = "com.docker.compose.depends_on";
@@ -82,7 +82,7 @@ fn report_progress(tell: Tell<'_>, kind: &'static str, name: &str, state: &'stat
 pub struct Member {
     /// Its service.
     pub service: String,
-    /// Its number among those of the service.
+    /// Its replica number within the service.
     pub number: u64,
     /// Whether it was created by `compose run`.
     pub is_one_off: bool,
@@ -91,12 +91,12 @@ pub struct Member {
 }
 
 impl Member {
-    /// As the user calls it.
+    /// The container's name.
     pub fn name(&self) -> &str {
         self.container.names.first().map_or("", |name| name.trim_start_matches('/'))
     }
 
-    /// Whether its program runs.
+    /// Whether the container is running.
     pub fn is_running(&self) -> bool {
         self.container.state == "running"
     }

@@ -113,7 +113,7 @@ fn service_mounts_volume(service: &Service, key: &str) -> bool {
     service.volumes.iter().any(|mount| mount.source.as_deref() == Some(key))
 }
 
-/// A volume that the project makes, with labels of ours.
+/// The create request for a project's volume, with skep's labels added.
 fn volume_create_request<const N: usize>(asked: &Volume, own: [(&str, &str); N]) -> CreateRequest {
     CreateRequest {
         name: Some(asked.name.clone()),

@@ -63,11 +63,11 @@ pub(super) struct ContainerRef {
 /// Which container of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ContainerInstance {
-    /// One of those that `up` makes, from 1.
+    /// A replica that `up` creates, numbered from 1.
     Number(u64),
-    /// One that `run` makes for a single command.
+    /// A one-off container that `run` creates.
     OneOff {
-        /// It publishes those of the service.
+        /// Whether it publishes the service's ports.
         has_ports: bool,
     },
 }
@@ -151,7 +151,7 @@ fn warn_ignored_keys(project: &Project, key: &str, service: &Service, warnings: 
 /// Builds the create request for one container of a service.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], with the line, for what refers to a container that is not there.
+/// [`crate::ErrorKind::BadArgument`], with the line, for a reference to a missing container.
 pub(super) fn to_create_container(
     project: &Project,
     key: &str,
@@ -241,7 +241,7 @@ fn build_container_labels(
     with_labels(&service.labels, more)
 }
 
-/// Finds the containers that others refer to by their services.
+/// Resolves service references to containers.
 struct ServiceResolver<'a> {
     project: &'a Project,
     key: &'a str,
@@ -281,7 +281,7 @@ impl ServiceResolver<'_> {
         service.volumes_from.iter().map(from).collect()
     }
 
-    /// Every container of a linked service, by the name that it is to have.
+    /// Every container of each linked service, with its link alias.
     fn resolve_links(&self, service: &Service) -> Vec<String> {
         let named = service.links.iter().flat_map(|text| {
             let (other, alias) = text.split_once(':').unwrap_or((text, text));

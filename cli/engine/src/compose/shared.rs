@@ -95,13 +95,13 @@ pub(crate) fn with_labels<const N: usize>(own: &Texts, more: [(&str, &str); N]) 
     own.clone().into_iter().chain(more).collect()
 }
 
-/// `NAME=VALUE`; what has no value anywhere is not set.
+/// Formats variables as `NAME=VALUE`, omitting those without a value.
 pub(crate) fn to_env_list(variables: &Variables) -> Vec<String> {
     let set = variables.iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
     set.map(|(name, value)| format!("{name}={value}")).collect()
 }
 
-/// The check of a service's health; an empty one is the image's.
+/// A service's health check; an empty one inherits the image's.
 pub(crate) fn to_health_config(check: &HealthCheck) -> HealthConfig {
     if check.disable {
         return HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() };
@@ -219,7 +219,7 @@ fn to_volume_driver_config(volume: &skep_compose::model::Volume) -> Option<docke
     is_asked.then(|| docker::Driver { name: volume.driver.clone(), options })
 }
 
-/// A network that the project makes.
+/// The create request for a project's network.
 pub(crate) fn to_network_request(network: &Network, labels: Texts, usual_driver: &str) -> CreateRequest {
     let pool = |pool: &skep_compose::model::Pool| IpamConfig {
         subnet: pool.subnet.clone(),

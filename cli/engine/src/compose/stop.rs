@@ -20,7 +20,7 @@ use crate::networks::ListNetworks;
 pub struct Down {
     /// Images, by their names.
     pub images: Vec<String>,
-    /// Its volumes, too.
+    /// Also remove the project's volumes.
     pub volumes: bool,
     /// Containers of services that the file does not have.
     pub remove_orphans: bool,

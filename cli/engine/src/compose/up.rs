@@ -58,13 +58,13 @@ pub struct Up {
     pub is_alone: bool,
     /// Which containers are recreated.
     pub recreate: Recreate,
-    /// How many containers services are to have, whatever their file says.
+    /// Replica counts by service, overriding the Compose file.
     pub scale: BTreeMap<String, u64>,
     /// Remove containers of services that the file does not have.
     pub remove_orphans: bool,
     /// Create the containers without starting them.
     pub is_only_made: bool,
-    /// Return once they are healthy, or run where they have no health checks.
+    /// Wait until containers are healthy, or running if they have no health check.
     pub waits: bool,
     /// Seconds until stopping containers are killed; `None` uses each container's own timeout.
     pub timeout: Option<i64>,
@@ -82,7 +82,7 @@ impl Engine {
     /// Validates a project for a single host and returns its warnings.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for what cannot be, with its line; what is there already cannot be read.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid setting, with its line; existing resources cannot be read.
     pub fn check_project(&self, project: &Project) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
         project.services.keys().try_for_each(|key| request::validate_service(project, key, &mut warnings))?;
@@ -92,8 +92,8 @@ impl Engine {
     /// Reconciles a project with its files, using local images. Returns the containers of the selected services.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] and [`crate::ErrorKind::NotFound`] for what cannot be; a container does not start, or one
-    /// on which another depends fails. What was made stays.
+    /// [`crate::ErrorKind::BadArgument`] or [`crate::ErrorKind::NotFound`] for an invalid project; a container does not
+    /// start, or a dependency fails. Objects already created remain.
     pub async fn compose_up(&self, project: &Project, how: &Up, news: Tell<'_>) -> Result<Vec<Member>> {
         let services = project.select_services(&how.services, !how.is_alone).map_err(invalid_project_error)?;
         self.ensure_project_resources(project, &services, news).await?;
@@ -147,7 +147,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Makes the container of [`Engine::one_off_container`].
+    /// Creates a container from a [`Engine::one_off_container`] request.
     ///
     /// # Errors
     /// As [`Engine::create_container`].
@@ -160,7 +160,7 @@ impl Engine {
         self.create_with_inline_files(request, &collect_inline_secret_files(project, service)?).await
     }
 
-    /// Makes a container with files in it.
+    /// Creates a container and copies files into it.
     async fn create_with_inline_files(&self, request: CreateContainer, files: &[InlineFile]) -> Result<CreateResponse> {
         let made = self.create_container(request).await?;
         if let Err(error) = self.copy_inline_files(&made.id, files).await {
@@ -252,7 +252,8 @@ impl Engine {
         Ok(is_renewed)
     }
 
-    /// Removes the containers of a service that are too many. Returns those of the project that are left, each with its own name.
+    /// Removes a service's surplus containers and restores the names of the others. Returns the project's remaining
+    /// containers.
     async fn remove_surplus_project_containers(
         &self,
         project: &Project,
@@ -494,12 +495,12 @@ fn has_replacement_container(member: &Member, own: &[&Member]) -> bool {
     own.iter().any(|other| other.number == member.number && has_its_name(other))
 }
 
-/// The name of a container before it was to be replaced.
+/// The original name of a container that was renamed for replacement.
 fn name_before_replacement(member: &Member) -> Option<&str> {
     member.name().strip_prefix(names::short_id(&member.container.id))?.strip_prefix('_')
 }
 
-/// Whether a container is to have an address that its file names.
+/// Whether the Compose file gives the container a static address.
 fn requests_static_address(request: &CreateContainer) -> bool {
     let endpoints = request.body.networking_config.iter().flat_map(|asked| &asked.endpoints_config);
     let mut addresses = endpoints.flat_map(Named::iter).filter_map(|(_, endpoint)| endpoint.ipam_config.as_ref());
@@ -572,7 +573,7 @@ fn parse_file_uid_and_gid(project: &Project, key: &str, section: &str, file: &Fi
     Ok((number(&file.uid)?, number(&file.gid)?))
 }
 
-/// The file as an archive for the root of a container.
+/// The file as a tar archive to extract at a container's root.
 fn to_tar_archive(file: &InlineFile) -> Result<Vec<u8>> {
     let mut header = tar::Header::new_gnu();
     header.set_size(file.text.len() as u64);

@@ -19,19 +19,19 @@ use crate::images::PlatformChoice;
 pub struct CreateContainer {
     /// Its name; generated if `None`.
     pub name: Option<String>,
-    /// The platform that its image has to be for, `OS[/ARCHITECTURE[/VARIANT]]`; none: this machine's.
+    /// The required image platform, `OS[/ARCHITECTURE[/VARIANT]]`; defaults to the host's.
     pub platform: Option<String>,
     /// Submounts of read-only bind mounts stay writable, as in Docker before API 1.44.
     pub binds_writable_below: bool,
-    /// It is started next, and need not survive a power cut before that.
+    /// The container is started right away, so it need not survive a power cut before then.
     pub starts: bool,
-    /// The rest.
+    /// The request body.
     pub body: CreateRequest,
 }
 
 /// The result of the blocking part of creating a container.
 pub enum CreateProgress {
-    /// It is made.
+    /// The container was created.
     Made(CreateResponse),
     /// It first needs an address lease from the swarm: [`Engine::finish_container_creation`].
     OnOverlays(Box<PendingContainer>),
@@ -41,7 +41,7 @@ pub enum CreateProgress {
 #[deprecated(since = "0.2.0", note = "use `CreateProgress`")]
 pub type Begun = CreateProgress;
 
-/// A container that needs an address of the swarm.
+/// A container that still needs an address lease from the swarm.
 pub struct PendingContainer {
     runtime: Runtime,
     read: config::ParsedConfig,
@@ -65,9 +65,8 @@ impl Engine {
     /// Creates a container from a local image, leasing addresses on swarm overlays.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] for an image, network, volume or container that is not there,
-    /// [`ErrorKind::Conflict`] for a name that is taken, [`ErrorKind::BadArgument`] and
-    /// [`ErrorKind::NotSupported`] for what cannot be.
+    /// [`ErrorKind::NotFound`] for a missing image, network, volume or container, [`ErrorKind::Conflict`] for a name
+    /// that is taken, [`ErrorKind::BadArgument`] or [`ErrorKind::NotSupported`] for an invalid or unsupported request.
     pub async fn create_container(&self, request: CreateContainer) -> Result<CreateResponse> {
         let engine = self.clone();
         match run_blocking(move || engine.begin_container_creation(&request)).await? {

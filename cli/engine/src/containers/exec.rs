@@ -40,7 +40,7 @@ impl Engine {
         Ok((id, options))
     }
 
-    /// Refuses a container in which nothing can be run now.
+    /// Fails if the container cannot run an exec process now.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`].

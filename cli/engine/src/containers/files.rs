@@ -27,7 +27,7 @@ impl Engine {
         })
     }
 
-    /// Writes what is at a path of a container to `archive`, itself first; a symbolic link stands for itself.
+    /// Writes a container path to `archive`, with the path itself as the first entry. A symbolic link is not followed.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`]; a file cannot be read, or the archive cannot be written.

@@ -89,7 +89,7 @@ fn path_to_string(path: &Path) -> String {
     path.display().to_string()
 }
 
-/// Nothing where the kernel has no AppArmor.
+/// The container's AppArmor profile; none if the kernel has no AppArmor.
 fn effective_apparmor_profile(config: &ContainerConfig) -> String {
     let asked = config.security_opt.iter().rev().find_map(|option| option.strip_prefix("apparmor="));
     match asked {
@@ -224,7 +224,7 @@ fn to_docker_health_config(health: &HealthCheck) -> HealthConfig {
     }
 }
 
-/// Docker's name and count of a policy.
+/// Converts a restart policy to Docker's name and retry count.
 fn to_docker_restart_policy(policy: RestartPolicy) -> create::RestartPolicy {
     let (name, maximum_retry_count) = match policy {
         RestartPolicy::No => ("no", 0),
@@ -294,7 +294,7 @@ fn to_docker_host_config(record: &ContainerRecord, cgroup_parent: String) -> Hos
     }
 }
 
-/// Those on the default bridge: others are shown with their network.
+/// The links on the default bridge; other links are shown with their network.
 fn format_legacy_links(record: &ContainerRecord) -> Vec<String> {
     let legacy = record.config.endpoints.iter().filter(|endpoint| endpoint.network == "bridge");
     let links = legacy.flat_map(|endpoint| &endpoint.links);

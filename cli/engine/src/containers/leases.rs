@@ -46,7 +46,7 @@ impl Engine {
     /// The indexes of the endpoints whose networks are not local and may be the swarm's.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] for one where there is no swarm; this machine's networks cannot be read.
+    /// [`ErrorKind::NotFound`] for a non-local network if there is no swarm; the local networks cannot be read.
     pub(crate) fn swarm_endpoint_indexes(&self, runtime: &Runtime, config: &ContainerConfig) -> Result<Vec<usize>> {
         let mut overlays = Vec::new();
         if config.network != NetworkMode::Endpoints {
@@ -316,7 +316,7 @@ fn find_swarm_endpoint<'a>(record: &'a ContainerRecord, network: &str) -> Option
     record.config.endpoints.iter().filter(|own| is_swarm_endpoint(own)).find(is_it)
 }
 
-/// Only the swarm's networks are written down by their ids, with their names beside them.
+/// Only endpoints on swarm networks store the network by ID, with its name in a separate field.
 fn is_swarm_endpoint(endpoint: &EndpointConfig) -> bool {
     endpoint.overlay || endpoint.network_name.is_some()
 }

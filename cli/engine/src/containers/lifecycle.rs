@@ -18,7 +18,7 @@ impl Engine {
         Ok(self.runtime()?.start(name_or_id)?)
     }
 
-    /// Asks a container to end, and kills it when it does not.
+    /// Stops a container gracefully, and kills it if it does not exit.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for an invalid signal.
@@ -26,7 +26,7 @@ impl Engine {
         Ok(self.runtime()?.stop(name_or_id, how)?)
     }
 
-    /// Stops all containers because the machine goes down: they return after the boot as their restart policies say.
+    /// Stops all containers for a host shutdown. They restart after boot according to their restart policies.
     ///
     /// # Errors
     /// They cannot be listed.
@@ -90,7 +90,7 @@ impl Engine {
         Ok(self.runtime()?.record(name_or_id)?.1.status)
     }
 
-    /// Sets the size of the terminal of a container's program.
+    /// Resizes a container's terminal.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that does not run.

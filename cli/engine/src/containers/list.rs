@@ -45,20 +45,20 @@ const HEALTH: [&str; 4] = ["starting", "healthy", "unhealthy", "none"];
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListContainers {
-    /// Those that do not run, too.
+    /// Include containers that are not running.
     pub all: bool,
-    /// At most so many, the newest; they need not run.
+    /// List at most this many of the newest containers, running or not.
     pub limit: Option<usize>,
-    /// With the bytes that each has written, and those of all its files.
+    /// Include each container's writable layer size and total size.
     pub size: bool,
-    /// Without their networks, but for published ports.
+    /// Omit network settings, except published ports.
     pub brief: bool,
-    /// What has to hold for them.
+    /// The filters that containers must match.
     pub filters: Filters,
 }
 
 impl Engine {
-    /// Containers, newest first; those that run, unless more is asked for.
+    /// Lists containers, newest first; by default only running ones.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, [`crate::ErrorKind::NotFound`] for a
@@ -156,7 +156,7 @@ impl<'a> ContainerFilter<'a> {
             && filters.any_value_matches("is-task", |wanted| parse_go_bool(wanted) == Some(is_task))
     }
 
-    /// Of networks that are not this machine's own, ids are known while the container runs.
+    /// The IDs of non-local networks are known only while the container runs.
     fn is_on_network(&self, container: &ContainerSummary, network: &str) -> bool {
         let mut legs = container.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
         container.networks.iter().any(|name| name == network || self.networks.get(network) == Some(name))
@@ -226,7 +226,7 @@ fn mount_sources_and_targets(container: &ContainerSummary) -> impl Iterator<Item
     })
 }
 
-/// The bytes that a container has written, and those of all its files.
+/// A container's writable layer size and total size, in bytes.
 pub(super) fn compute_container_disk_sizes(runtime: &Runtime, id: &str, image_id: &str) -> (i64, i64) {
     let written = directory_size(&runtime.files(id).upper).disk_bytes;
     let of_image = runtime.images().resolve(image_id).map_or(0, |image| image.size);
@@ -297,7 +297,7 @@ fn to_summary_ports(container: &ContainerSummary) -> Vec<Port> {
     exposed.chain(to_docker_ports(container.ports())).collect()
 }
 
-/// Published ports in docker's words.
+/// Converts published ports to Docker's format.
 pub(super) fn to_docker_ports(bound: &[BoundPort]) -> impl Iterator<Item = Port> {
     bound.iter().map(|port| Port {
         ip: Some(port.host_ip.to_string()),

@@ -26,7 +26,7 @@ pub struct PruneContainers {
 pub struct PrunedContainers {
     /// Ids.
     pub containers_deleted: Vec<String>,
-    /// Bytes that are free again.
+    /// Bytes reclaimed.
     pub space_reclaimed: u64,
 }
 

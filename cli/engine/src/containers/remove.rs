@@ -12,9 +12,9 @@ use crate::error::Result;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RemoveContainer {
-    /// Kill it when it runs.
+    /// Kill the container if it is running.
     pub force: bool,
-    /// Its anonymous volumes go, too.
+    /// Also remove its anonymous volumes.
     #[serde(rename = "v")]
     pub volumes: bool,
 }

@@ -13,7 +13,7 @@ use crate::error::Result;
 pub struct UpdateContainer(Update);
 
 impl UpdateContainer {
-    /// Reads a request.
+    /// Parses an update request.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].

@@ -12,13 +12,13 @@ pub(crate) const MASQUERADE: &str = "masquerade";
 
 /// An enum whose values have Docker names.
 pub(crate) trait EnumName: Sized + Copy + 'static {
-    /// Every value with its word.
+    /// Every value with its name.
     const ALL: &'static [(Self, &'static str)];
 
-    /// Its word; empty where docker writes none.
+    /// The value's name; empty if Docker writes none.
     fn word(self) -> &'static str;
 
-    /// The value of a word.
+    /// Parses a name.
     fn of_word(word: &str) -> Option<Self> {
         Self::ALL.iter().find(|(_, other)| *other == word).map(|(value, _)| *value)
     }

@@ -9,7 +9,7 @@ use skep_cluster::model::{BlobKind, TaskState};
 use crate::convert::enum_names::EnumName;
 use crate::docker::event::{Actor, Message};
 
-/// The events that a change of an object makes.
+/// Converts an object change to Docker events.
 pub(crate) fn to_docker_events(event: &SwarmEvent) -> Vec<Message> {
     let object = |facts: &Option<ObjectFacts>| facts.as_ref().and_then(|facts| facts.object.clone());
     let (before, now) = (object(&event.before), object(&event.now));

@@ -8,7 +8,7 @@ use skep_cluster::api::{ResourceUnits, Resources};
 use crate::docker::service::{DiscreteResource, GenericResource, NamedResource};
 use crate::error::{Error, Result};
 
-/// As docker lists them, unit by unit where units have names; `None` without any.
+/// Converts to Docker's list, with one entry per named unit; `None` if there are no resources.
 pub(crate) fn to_docker_generic_resources(resources: &Resources) -> Option<Vec<GenericResource>> {
     let unit = |kind: &String, name: &String| GenericResource {
         named_resource_spec: Some(NamedResource { kind: Some(kind.clone()), value: Some(name.clone()) }),
@@ -26,7 +26,7 @@ pub(crate) fn to_docker_generic_resources(resources: &Resources) -> Option<Vec<G
 /// What a service reserves, by kind.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`] for a unit by its name: the scheduler chooses among them.
+/// [`crate::ErrorKind::BadArgument`] for a named unit: the scheduler chooses the units.
 pub(crate) fn parse_reservations(given: &[GenericResource]) -> Result<BTreeMap<String, i64>> {
     let Resources { generic, named, .. } = parse_advertised_resources(given)?;
     match named.first_key_value() {
@@ -39,7 +39,7 @@ pub(crate) fn parse_reservations(given: &[GenericResource]) -> Result<BTreeMap<S
     }
 }
 
-/// What a node has.
+/// Parses the generic resources that a node advertises.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for a kind without a name, one that is both counted and named, and a unit or a count

@@ -16,7 +16,7 @@ pub(crate) const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 /// The option under which Docker reports an overlay's VXLAN ID.
 pub(crate) const VXLAN_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
-/// When this machine's network was made.
+/// The creation time of a local network.
 pub(crate) fn local_network_creation_time(definition: &NetworkDefinition) -> Option<Timestamp> {
     i64::try_from(definition.created_seconds).ok().and_then(|seconds| Timestamp::from_second(seconds).ok())
 }
@@ -35,7 +35,7 @@ fn default_docker_network() -> Network {
     }
 }
 
-/// A network that this machine defines.
+/// Converts a locally defined network.
 pub(crate) fn network_definition_to_docker(definition: &NetworkDefinition) -> Network {
     let mut options: BTreeMap<String, String> = definition.options.clone();
     // Compose refuses a network that has options which its file does not name.
@@ -94,7 +94,7 @@ fn collect_auxiliary_addresses<'a>(
     (!addresses.is_empty()).then_some(addresses)
 }
 
-/// A network as this machine has it; one of the swarm's that it carries has no definition here.
+/// Converts this host's view of a network. A swarm network on this host has no local definition.
 pub(crate) fn local_view_to_docker(view: &NetworkView) -> Network {
     let network = match &view.definition {
         Some(definition) => network_definition_to_docker(definition),

@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 /// Merges both forms of the request into security options.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`] for what cannot be, [`ErrorKind::NotSupported`] for what is another system's.
+/// [`ErrorKind::BadArgument`] for invalid options, [`ErrorKind::NotSupported`] for those of another operating system.
 pub(crate) fn to_security_options(given: &[String], privileges: Option<&Privileges>) -> Result<Vec<String>> {
     let mut options = given.iter().map(|option| parse_security_option(option)).collect::<Result<Vec<_>>>()?;
     let Some(Privileges { credential_spec, selinux_context, seccomp, apparmor, no_new_privileges, other }) = privileges

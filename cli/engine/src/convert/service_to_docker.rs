@@ -50,7 +50,7 @@ impl<T> UnlessEmpty for Vec<T> {
     }
 }
 
-/// What differs from the empty value of its type.
+/// `None` if the value equals its type's default.
 fn none_if_default<T: Default + PartialEq>(value: T) -> Option<T> {
     (value != T::default()).then_some(value)
 }

@@ -180,7 +180,7 @@ fn build_network_endpoints(
     Ok((NetworkMode::Endpoints, endpoints.into_iter().map(|(_, endpoint)| endpoint).collect()))
 }
 
-/// The published ports of the routing mesh that lead to the task.
+/// The routing mesh's published ports that forward to the task.
 pub(crate) fn ingress_published_ports(task: &Task) -> Vec<PublishedPort> {
     let mapping = |port: &PortConfig| {
         Some(PublishedPort {
@@ -224,7 +224,7 @@ fn build_mount_specs(container: &ContainerSpec, facts: &TemplateContext) -> Resu
     container.mounts.iter().map(one).collect()
 }
 
-/// The images whose files a task's container has, beside its own.
+/// The images mounted into a task's container, besides its own.
 pub(crate) fn mounted_images(task: &Task, hostname: &str) -> Result<Vec<String>, ExecutorError> {
     let facts = TemplateContext::new(task, hostname);
     let mounted = task.spec.container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
@@ -320,12 +320,12 @@ fn parse_extra_host(line: &str) -> Option<String> {
     Some(format!("{}:{address}", name.trim()))
 }
 
-/// What a task's container has to know of a network.
+/// The network details that a task's container needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AssignedNetworkInfo {
     pub(crate) name: String,
     pub(crate) ingress: bool,
-    /// No overlay: this machine gives out its addresses.
+    /// Not an overlay: this host allocates its addresses.
     pub(crate) own: bool,
 }
 

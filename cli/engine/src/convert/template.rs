@@ -19,7 +19,7 @@ pub(crate) struct TemplateContext {
 }
 
 impl TemplateContext {
-    /// Of a task on the node with this host name.
+    /// Creates the context for a task on the node with this hostname.
     pub(crate) fn new(task: &Task, hostname: &str) -> Self {
         Self { named: task.template_facts(hostname, std::env::consts::ARCH), made: AtomicUsize::new(0) }
     }
@@ -42,8 +42,8 @@ impl TemplateContext {
         expanded.map_err(|error| ExecutorError::Fatal(format!("cannot expand {text:?}: {error}")))
     }
 
-    /// What the files of a task's secrets and configs hold, in the order of [`blob_references`], or why a template cannot be
-    /// expanded. **No error shows what a secret holds**, nor what was made of one.
+    /// The file contents of a task's secrets and configs, in the order of [`blob_references`], or a template error.
+    /// **Errors never reveal a secret's content**, or anything derived from it.
     pub(crate) fn render_secrets_and_configs(
         &self,
         task: &Task,
@@ -109,7 +109,7 @@ impl TemplateContext {
     }
 }
 
-/// A target is named only where the template spells it out: another may be made of a secret.
+/// Names the target only if it is a literal in the template: a computed one may be derived from a secret.
 fn target_not_found_message(kind: &str, target: &str, template: &str) -> String {
     match ['"', '`'].iter().any(|quote| template.contains(&format!("{quote}{target}{quote}"))) {
         true => format!("{kind} target {target} not found"),

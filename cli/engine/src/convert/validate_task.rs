@@ -32,7 +32,7 @@ pub(crate) fn validate_container_spec(spec: &ServiceSpec) -> Result<()> {
     Ok(config.check()?)
 }
 
-/// Checks how the containers' interfaces are to be called and set, whichever networks they are on.
+/// Validates the names and settings of the containers' interfaces, regardless of their networks.
 fn check_interfaces(task: &TaskSpec) -> Result<()> {
     let mut sandbox = SandboxIntent::new(SandboxId::new("task")?, "of the service");
     for attached in &task.networks {

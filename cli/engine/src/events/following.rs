@@ -14,7 +14,7 @@ use crate::reconnect::retry_request;
 /// A subscription to swarm events. Dropping it cancels the stream.
 pub(super) struct SwarmEventWatch {
     client: Client,
-    /// For the next leader, should this one be lost.
+    /// Sent again to the next leader if the current one is lost.
     request: WatchEventsRequest,
     /// `None` before connecting and after the connection is lost.
     answers: Option<Answers<WatchEventsResponse>>,
@@ -32,7 +32,7 @@ impl SwarmEventWatch {
     /// Connects immediately, so that an invalid request fails early.
     ///
     /// # Errors
-    /// What the managers refuse.
+    /// The managers reject the request.
     pub(super) async fn connect(&mut self) -> Result<(), skep_cluster::Error> {
         self.answers = Some(self.client.watch_events(self.request.clone()).await?);
         Ok(())
@@ -47,7 +47,7 @@ impl SwarmEventWatch {
         Ok(self.ready.drain(..).collect())
     }
 
-    /// What comes next; `None` when nothing can come any more.
+    /// The next item; `None` at the end of the stream.
     ///
     /// # Errors
     /// The managers reject the request, or have no leader for too long. Calling again retries.

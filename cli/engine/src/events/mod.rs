@@ -29,9 +29,9 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReadEvents {
-    /// From when on; without it, and without `until`, from now on.
+    /// The start time; defaults to now if `until` is also unset.
     pub since: Option<Timestamp>,
-    /// Up to when; without it, without end.
+    /// The end time; `None` streams indefinitely.
     pub until: Option<Timestamp>,
     /// `config`, `container`, `daemon`, `event`, `image`, `label`, `network`, `node`, `plugin`, `scope`, `secret`,
     /// `service`, `type`, `volume`.
@@ -62,7 +62,7 @@ impl ReadEvents {
 /// An item of the event stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EventItem {
-    /// Something happened.
+    /// An event.
     Event(Message),
     /// Why events are missing from here on, for the user.
     Notice(String),
@@ -80,7 +80,7 @@ impl Engine {
     /// has a notice instead of failing.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, or the journal cannot be.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter; the journal cannot be read.
     pub async fn events(&self, request: ReadEvents) -> Result<Events> {
         let (engine, asked) = (self.clone(), request.clone());
         let (mut past, reader) = blocking_read(move || {
@@ -133,7 +133,7 @@ impl Engine {
         Ok(self.runtime()?.journal().read(request.since, request.until)?)
     }
 
-    /// The swarm's part, if this is a manager.
+    /// Watches swarm events, if this node is a manager.
     async fn watch_swarm_events(&self, request: &ReadEvents) -> Result<Option<SwarmEventWatch>> {
         if !self.is_in_swarm() || !request.filters.any_value_matches("scope", |scope| scope == "swarm") {
             return Ok(None);
@@ -146,16 +146,16 @@ impl Engine {
 }
 
 impl Swarm {
-    /// What happens to services (all, if none is named), to their tasks, and to the nodes where those are.
+    /// Events of services (all, if none is named), their tasks, and those tasks' nodes.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, and what the
-    /// managers refuse.
+    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for an invalid filter, or the managers reject
+    /// the request.
     pub async fn service_events(&self, services: &[String], request: ReadEvents) -> Result<Events> {
         self.events(EventScope::Services, services, request).await
     }
 
-    /// What happens to nodes (all, if none is named; `self` is this one) and to the tasks there.
+    /// Events of nodes (all, if none is named; `self` is this node) and their tasks.
     ///
     /// # Errors
     /// As [`Self::service_events`].
@@ -164,8 +164,8 @@ impl Swarm {
         self.events(EventScope::Nodes, &ids, request).await
     }
 
-    /// Everything that happens in the swarm, in one order: to its objects and its tasks, with the reasons, and when a
-    /// service has all of its tasks.
+    /// All swarm events in one ordered stream: object and task changes with their reasons, and services reaching their
+    /// full task count.
     ///
     /// # Errors
     /// As [`Self::service_events`].

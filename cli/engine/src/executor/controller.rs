@@ -62,7 +62,7 @@ impl TaskController {
         Self { machine, task, watched: tokio::sync::Mutex::default(), shim: Arc::default(), removed: Arc::default() }
     }
 
-    /// Does something that blocks with the runtime and, if there is one, the container's id.
+    /// Runs blocking work, passing it the runtime and the container's ID, if any.
     async fn with_container<T: Send + 'static>(
         &self,
         work: impl FnOnce(&ExecutorState, Option<String>) -> Result<T, ExecutorError> + Send + 'static,

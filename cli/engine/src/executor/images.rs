@@ -39,7 +39,7 @@ struct Shared {
     images: ImageStore,
     /// The cached image list, with the edition that it was read from.
     listed: Mutex<Option<(IndexVersion, TellImagesRequest)>>,
-    /// Pulls that are under way, by what they pull.
+    /// Pulls in progress, by digest.
     coming: Mutex<HashMap<Digest, Weak<ActivePull>>>,
     /// The peers to pull from; `None` until this node has joined a swarm.
     peers: RwLock<Option<Arc<dyn ImagePeers>>>,
@@ -160,7 +160,7 @@ impl ImageSharing {
         open_blob_for_peer(images, image, digest)
     }
 
-    /// How far the pull of an image has come; `None` if there is none.
+    /// The progress of an image's pull; `None` if it is not being pulled.
     fn pull_progress(&self, image: &Digest) -> Option<u64> {
         let coming = self.0.coming.lock().unwrap_or_else(PoisonError::into_inner);
         coming.get(image).and_then(Weak::upgrade).map(|pull| pull.0.load(Ordering::Relaxed))
@@ -219,7 +219,7 @@ enum BlobStatus {
 
 /// The state of a blob transfer to a peer.
 enum TransferState {
-    /// It is waited for; the pull had come so far.
+    /// Waiting for the blob, with the pull's last observed progress.
     Waiting(u64),
     Sending(File),
     Over,

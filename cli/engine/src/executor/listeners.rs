@@ -11,7 +11,7 @@ use super::ExecutorState;
 use super::network::ingress_host_ports;
 use crate::ports::to_api_protocol;
 
-/// A port, at whatever address.
+/// A port, regardless of address.
 pub(super) type Port = (PortProtocol, u16);
 
 /// Higher ports are ephemeral client ports (`net.ipv4.ip_local_port_range`).
@@ -49,8 +49,8 @@ pub(super) fn reserve_mesh_ports(machine: &ExecutorState, intent: &mut NodeInten
     others
 }
 
-/// Returns the ports that others have. Where backends or services have changed since `before`, only the ports that differ are
-/// looked at.
+/// Returns the ports that are already in use. If backends or services have changed since `before`, only the changed
+/// ports are checked.
 fn reserve_changed_ports(held: &mut HeldPorts, intent: &NodeIntent, before: Option<&NodeIntent>) -> Vec<HostPort> {
     let Some(before) = before.filter(|before| before.networks == intent.networks && *before != intent) else {
         let wanted = ingress_host_ports(intent, intent.services.iter());

@@ -13,8 +13,7 @@ use super::{ExecutorState, from_engine_error, from_runtime_error, run_blocking_i
 use crate::streams;
 use crate::time::timestamp;
 
-/// The stream; it ends with the log, or with the container when it is followed. Dropping it is all it takes to be rid of
-/// a follower.
+/// Streams a task's log to its end or, when following, until the container exits. Dropping the stream stops following.
 pub(super) fn stream_task_logs(
     machine: Arc<ExecutorState>,
     task: Arc<Task>,

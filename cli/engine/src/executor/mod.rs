@@ -62,7 +62,7 @@ use crate::networks::VXLAN_OPTION;
 /// many.
 const DEVICES_MAX: usize = 1000;
 
-/// So many containers are removed at once.
+/// Maximum number of concurrent container removals.
 const MAX_CONCURRENT_REMOVALS: usize = 16;
 
 /// Concurrent container creations and starts per CPU; they also wait for the disk and the kernel.
@@ -104,7 +104,7 @@ struct ExecutorState {
     removals: Limiter,
     /// Limits concurrent observations.
     looks: Limiter,
-    /// The images of tasks.
+    /// Pulls the tasks' images.
     pulls: pulls::Pulls,
     /// Advertised settings that override the stored ones.
     advertised: Advertised,
@@ -121,24 +121,24 @@ struct Networks {
     here: HashMap<NetworkId, AssignedNetworkInfo>,
     /// Networks that failed permanently, with the reason.
     refused: HashMap<NetworkId, String>,
-    /// Those that could not be made when that was tried last, and why.
+    /// Networks whose last setup attempt failed, with the reason.
     failed: HashMap<NetworkId, String>,
-    /// Those that are here without one of their services or endpoints, and why.
+    /// Networks that are set up but lack a service or endpoint, with the reason.
     incomplete: HashMap<NetworkId, String>,
     /// Networks that failed when they were last assigned, with the reason. The failure ends their tasks, and so the
     /// assignment, before the managers get the report.
     lacked: Vec<(NetworkId, String)>,
-    /// Why the data plane as a whole could not be made when that was tried last.
+    /// Why the last attempt to set up the data plane failed as a whole.
     error: Option<String>,
     /// VXLAN IDs that were already in use at the last attempt.
     clashing: BTreeSet<u32>,
     /// VXLAN IDs that were reported to the managers as taken.
     taken: BTreeSet<u32>,
-    /// For which the mesh's ports were taken last.
+    /// The intent for which the routing mesh's ports were last reserved.
     settled: Option<NodeIntent>,
-    /// Published ports that are left to programs of this machine.
+    /// Published ports that are left to host processes.
     listened: BTreeSet<listeners::Port>,
-    /// Those that are left to single containers.
+    /// Published ports that are left to standalone containers.
     displaced: BTreeSet<listeners::Port>,
     /// The ports of standalone containers, as last reported to the managers.
     of_singles: BTreeSet<listeners::Port>,
@@ -245,7 +245,7 @@ impl NodeExecutor {
         Arc::clone(&self.machine.pulls.collector)
     }
 
-    /// To be notified when single containers have come or gone.
+    /// To be notified when standalone containers are added or removed.
     pub(crate) fn container_change_notifier(&self) -> Arc<Notify> {
         Arc::clone(&self.machine.stirred)
     }
@@ -547,7 +547,7 @@ impl Executor for NodeExecutor {
     }
 }
 
-/// Removes a container with its anonymous volumes; one that is gone already is removed.
+/// Removes a container with its anonymous volumes. A missing container is not an error.
 fn remove_container(runtime: &Runtime, id: &str) -> Result<(), ExecutorError> {
     match runtime.remove(id, &RemoveOptions { force: true, volumes: true }) {
         Ok(()) => Ok(()),

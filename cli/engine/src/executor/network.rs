@@ -20,12 +20,12 @@ use crate::error::chain_of;
 use crate::ports::to_net_protocol;
 
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
-/// In a second.
+/// Nanoseconds per second.
 const NANOSECONDS: i64 = 1_000_000_000;
 /// The minimum interval between checks of all containers' namespaces, so that a change costs only what it changes.
 const NAMESPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Makes the data plane as it is assigned.
+/// Configures the data plane to match the assignment.
 pub(super) fn configure_data_plane(
     machine: &ExecutorState,
     network: &NodeNetwork,
@@ -111,7 +111,7 @@ pub(super) fn configure_data_plane(
     Ok(NetworkConfigResult { missing, trouble, changes: report.operations })
 }
 
-/// One reason for each network from which something is left out. The log has those that are not `known`.
+/// One reason for each incomplete network. Logs the reasons that are not in `known`.
 fn collect_incomplete_network_reasons(
     left_out: &[(NetworkId, Error)],
     known: &HashMap<model::NetworkId, String>,
@@ -270,7 +270,7 @@ impl EndpointCache {
     }
 }
 
-/// The other nodes on encrypted overlays, with the keys between them and this one. None, if the keys are not known now.
+/// The peers on encrypted overlays, with the keys between each and this node. `None` if the keys are currently unknown.
 fn encrypted_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<EncryptedPeer>> {
     let own = intent.data_path_address;
     let sending = keys.get(keys.len().saturating_sub(2))?;

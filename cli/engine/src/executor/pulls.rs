@@ -33,7 +33,7 @@ use super::run_blocking_in_span;
 use crate::error::chain_of;
 use crate::images;
 
-/// How to pull, read anew for each pull: what an administrator wrote into `registries.conf` counts from then on.
+/// Supplies fresh options for each pull, so that edits to `registries.conf` apply to the next one.
 pub type Registries = Box<dyn Fn() -> Result<PullOptions, PullError> + Send + Sync>;
 
 /// The delay before pulled images are synced to disk, so that tasks start first.
@@ -53,10 +53,10 @@ struct PullKey {
     registry_auth: String,
 }
 
-/// Look-ups of one image; locked while one is under way.
+/// The last pull attempt for one image; locked during a pull.
 type PullSlot = Arc<tokio::sync::Mutex<Option<PullAttempt>>>;
 
-/// The last look-up of an image.
+/// The last attempt to pull an image.
 struct PullAttempt {
     ended: Instant,
     outcome: Result<(), PullFailure>,
@@ -127,13 +127,13 @@ pub(super) struct Pulls {
     pulled: PullMetrics,
     /// Whether a sync to disk is scheduled.
     settling: Arc<AtomicBool>,
-    /// What nodes have of each other's images.
+    /// Image sharing between nodes.
     pub(super) sharing: ImageSharing,
     pub(super) collector: Arc<ImageCollector>,
 }
 
 impl Pulls {
-    /// Into this machine's store, from registries asked so.
+    /// Pulls into this host's store, with the given registry options.
     pub(super) fn new(runtime: Runtime, registries: Registries) -> Self {
         let sharing = ImageSharing::new(runtime.images().clone());
         let (pulled, settling) = (PullMetrics::default(), Arc::default());
@@ -166,7 +166,7 @@ impl Pulls {
     /// Ensures that an image is local. `registry_auth` is the task's `X-Registry-Auth` header, or empty.
     ///
     /// # Errors
-    /// The image is neither here nor delivered: `Temporary` where asking again later may help.
+    /// The image is not local and cannot be pulled: `Temporary` if a retry may succeed.
     pub(super) async fn ensure_image(&self, image: &str, registry_auth: &str) -> Result<(), ExecutorError> {
         let outcome = self.find_or_pull_image(image, registry_auth).await;
         if outcome.is_err() {

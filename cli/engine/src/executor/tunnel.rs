@@ -20,10 +20,10 @@ use super::{ExecutorState, run_blocking_in_span};
 use crate::blocking::run_blocking;
 use crate::error::chain_of;
 
-/// A program in a container that does not answer a connection within this time is not there.
+/// The timeout for connecting to a process in a container.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Opens something in the container of a task.
+/// Opens a tunnel into a task's container.
 pub(super) async fn open_container_tunnel(
     machine: &Arc<ExecutorState>,
     task: &Arc<Task>,
@@ -59,7 +59,7 @@ pub(super) async fn open_container_tunnel(
     way.into_opened().map_err(|error| tunnel_open_error(&format!("cannot watch the container's streams: {error}"), 1))
 }
 
-/// What was opened, before the async runtime has it.
+/// The opened tunnel target, before it is registered with the async runtime.
 enum TunnelTarget {
     Session(Box<Session>),
     Port(TcpStream),
@@ -68,7 +68,7 @@ enum TunnelTarget {
     Nothing,
 }
 
-/// Without a program at its end.
+/// A tunnel with no process attached.
 fn tunnel_without_process(stream: Box<dyn Duplex>) -> OpenedTunnel {
     OpenedTunnel { stream, program: None, terminal: false, takes_input: false, warnings: Vec::new() }
 }
@@ -103,7 +103,7 @@ impl TunnelTarget {
     }
 }
 
-/// Files being copied on a thread that blocks.
+/// The result of a file copy on a blocking thread.
 type CopyResult = oneshot::Receiver<skep_runtime::Result<()>>;
 
 /// Copies on a thread of its own, at the other end of a socket.
@@ -123,7 +123,7 @@ fn spawn_copy_thread(
 /// An archive stream. If the copy failed, it ends with that error.
 struct CopyStream {
     socket: tokio::net::UnixStream,
-    /// `None` once its end is known.
+    /// `None` once the copy's result is known.
     copying: Option<CopyResult>,
 }
 

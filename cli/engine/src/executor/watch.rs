@@ -62,7 +62,7 @@ impl Watcher {
 }
 
 impl DirectoryWatch {
-    /// Returns at the next change.
+    /// Waits for the next change.
     pub(super) async fn wait_for_change(&self) {
         self.notify.notified().await;
     }
@@ -82,7 +82,8 @@ impl Drop for DirectoryWatch {
 /// Returns when a process has ended.
 ///
 /// # Errors
-/// At once where that cannot be waited for: before Linux 5.3 (pidfd_open(2)), or without a descriptor to spare.
+/// Fails immediately if the process cannot be awaited: before Linux 5.3 (pidfd_open(2)), or when out of file
+/// descriptors.
 pub(super) async fn wait_for_exit(pid: i32) -> io::Result<()> {
     let process = match pidfd_open(Pid::from_raw(pid).ok_or(Errno::INVAL)?, PidfdFlags::empty()) {
         Err(Errno::SRCH) => return Ok(()),

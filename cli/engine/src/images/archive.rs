@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 pub struct SaveImages {
     /// Names or ids; a name without a tag is all tags of its repository.
     pub names: Vec<String>,
-    /// The platform that they have to be for.
+    /// The required platform.
     pub platform: Option<String>,
 }
 
@@ -24,9 +24,9 @@ pub struct SaveImages {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LoadImages {
-    /// Those for this platform.
+    /// Load only images for this platform.
     pub platform: Option<String>,
-    /// The names that they may have here; without it all that the archive gives them.
+    /// The allowed local names; defaults to all names in the archive.
     pub names: Option<Vec<Reference>>,
 }
 
@@ -54,7 +54,7 @@ impl Engine {
     /// Loads the images of an archive and reports each layer to `progress`. Blocks.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for what is no archive of images, or a damaged one.
+    /// [`crate::ErrorKind::BadArgument`] if the input is not an image archive, or is corrupt.
     pub fn load_images(
         &self,
         request: &LoadImages,

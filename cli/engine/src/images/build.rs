@@ -70,11 +70,11 @@ const REGISTRIES_CONF_DIR: &str = "/etc/containers/registries.conf.d";
 /// Where the build reads and writes.
 #[derive(Debug)]
 pub struct BuildStreams {
-    /// What `-` stands for.
+    /// The input to read for the argument `-`.
     pub input: Stdio,
-    /// What is done.
+    /// Progress output.
     pub output: Stdio,
-    /// What goes wrong.
+    /// Error output.
     pub errors: Stdio,
     /// The build is killed once the other end of this is closed.
     pub wanted: Option<OwnedFd>,
@@ -84,15 +84,15 @@ impl Engine {
     /// Builds an image. Blocks.
     ///
     /// # Errors
-    /// [`ErrorKind::NotSupported`] without buildah, [`ErrorKind::BadArgument`] for a flag that it does not have, and that the
-    /// build failed, of which `errors` has the reason.
+    /// [`ErrorKind::NotSupported`] without buildah, [`ErrorKind::BadArgument`] for a flag that it does not support; the
+    /// build fails, with the reason written to `errors`.
     pub fn build_image(&self, request: &BuildImage, streams: BuildStreams) -> Result<ImageId> {
         let runtime = self.runtime()?;
         let place = BuildDir::create(self.roots())?;
         self.build_image_in_dir(place, &runtime, request, streams)
     }
 
-    /// Builds an image of what an archive holds, plain or compressed: the Dockerfile, and all that it copies. Blocks.
+    /// Builds an image from a plain or compressed context archive that includes the Dockerfile. Blocks.
     ///
     /// # Errors
     /// As [`Self::build_image`]; the archive cannot be read, or has no Dockerfile.
@@ -144,7 +144,7 @@ struct BuildDir {
     directory: PathBuf,
     steps: StepContainers,
     cache: Cache,
-    /// Of the request, if it has any.
+    /// The request's registry credentials, if any.
     logins: Option<AuthFile>,
     _locks: [FileLock; 2],
 }
@@ -177,7 +177,7 @@ impl BuildDir {
         Ok(place)
     }
 
-    /// The machine's own configuration of registries, and how short names are read.
+    /// Writes the host's registry configuration, plus the rule for resolving short names.
     fn write_registries_config(&self) -> Result<()> {
         let directory = self.directory.join("registries");
         fs::create_dir(&directory).map_err(Error::file("create", &directory))?;
@@ -284,8 +284,8 @@ impl Drop for BuildDir {
     }
 }
 
-/// Where buildah puts an image, and the name that it has there. Loaded without one, it would be there for any prune to take
-/// until it is tagged.
+/// Buildah's output destination, including the image name. An image loaded without a name could be pruned before it is
+/// tagged.
 fn archive_destination(archive: &Path, name: Option<&Reference>) -> String {
     let name = name.map(|name| format!(":{}:{}", name.name(), name.tag().unwrap_or("latest")));
     format!("docker-archive:{}{}", archive.display(), name.unwrap_or_default())

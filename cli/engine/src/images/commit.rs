@@ -43,7 +43,7 @@ pub struct CommitContainer {
     pub no_pause: bool,
 }
 
-/// How an image is made of an archive of files.
+/// Options for importing a filesystem archive as an image.
 #[derive(Debug, Clone, Default)]
 pub struct ImportImage {
     /// The image's name.
@@ -104,7 +104,7 @@ impl Engine {
         Ok(id)
     }
 
-    /// Makes an image of an archive of files, plain or compressed. Returns its id.
+    /// Imports a plain or compressed filesystem archive as an image. Returns its ID.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`]; the archive cannot be read or stored.
@@ -130,10 +130,10 @@ impl Engine {
         Ok(id)
     }
 
-    /// [`Self::import_image`] of what is at an address (`http` or `https`); `progress` hears of it once there is something.
+    /// [`Self::import_image`] from an `http` or `https` URL; `progress` is notified once there is content to download.
     ///
     /// # Errors
-    /// As [`Self::import_image`], or nothing can be had from there.
+    /// As [`Self::import_image`], or the download fails.
     pub async fn import_image_from(
         &self,
         url: &str,
@@ -160,7 +160,7 @@ fn reject_digest_reference(reference: Option<&Reference>) -> Result<()> {
     }
 }
 
-/// What a container runs, as the configuration of an image.
+/// Converts a container's configuration to an image configuration.
 fn container_image_config(record: &ContainerRecord, image: &Image) -> ImageConfig {
     let resolved = &record.resolved;
     let mut volumes = image.config.volumes.clone();
@@ -247,7 +247,7 @@ fn add_layer_unless_empty(draft: &mut Draft, mut archive: impl Read) -> Result<b
     Ok(true)
 }
 
-/// One more line of an image's history.
+/// A new entry for an image's history.
 fn new_history_entry(comment: &str) -> Map<String, Value> {
     let mut step = Map::from_iter([("created".to_owned(), Timestamp::now().to_string().into())]);
     step.extend((!comment.is_empty()).then(|| ("comment".to_owned(), comment.into())));

@@ -8,7 +8,7 @@ use bzip2::bufread::MultiBzDecoder;
 use flate2::bufread::MultiGzDecoder;
 use xz4rust::{XzDecoder, XzError};
 
-/// What `xz -9` needs of memory to be undone.
+/// The memory needed to decompress `xz -9` output.
 const DICTIONARY_BYTES_MAX: usize = 64 << 20;
 const BUFFER_BYTES: usize = 128 << 10;
 
@@ -44,7 +44,7 @@ pub(crate) fn decompress_archive<'a>(archive: impl Read + 'a) -> io::Result<Box<
     Ok(if is_gzip { Box::new(MultiGzDecoder::new(archive)) } else { Box::new(archive) })
 }
 
-/// What was compressed with xz, in one stream or in several.
+/// Decompresses one or more concatenated xz streams.
 struct XzReader<R> {
     source: R,
     decoder: Box<XzDecoder<'static>>,
@@ -53,7 +53,7 @@ struct XzReader<R> {
 }
 
 impl<R: BufRead> XzReader<R> {
-    /// Whether no stream follows; zeros may stand between two.
+    /// Whether no further stream follows; streams may be separated by zero padding.
     fn is_at_eof(&mut self) -> io::Result<bool> {
         while self.is_between {
             let buffer = self.source.fill_buf()?;

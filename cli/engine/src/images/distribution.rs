@@ -9,18 +9,18 @@ use crate::error::Result;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Distribution {
-    /// As the services name it.
+    /// The image reference that the services use.
     pub image: String,
-    /// Of its manifest or index.
+    /// The digest of its manifest or index.
     pub digest: String,
     /// Host names of the nodes that have it.
     pub nodes: Vec<String>,
-    /// Of those that are getting it.
+    /// Host names of the nodes that are pulling it.
     pub coming: Vec<String>,
 }
 
 impl Swarm {
-    /// The images of services, each with the nodes that have it. What they have is known some seconds later.
+    /// The images of services, each with the nodes that have it. The data lags by a few seconds.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`].

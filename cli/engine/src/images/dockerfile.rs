@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 /// The maximum nesting depth of variables in default values.
 const NESTED_MAX: usize = 16;
 
-/// A configuration, and the instructions that it has for images that are built from it.
+/// An image configuration and its `ONBUILD` triggers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct EditedConfig {
     pub(super) config: ImageConfig,
@@ -90,7 +90,7 @@ impl EditedConfig {
     }
 }
 
-/// Whole instructions: a backslash at the end of a line leads on to the next, and what begins with `#` is a remark.
+/// Joins lines into whole instructions: a trailing backslash continues a line, and `#` starts a comment line.
 fn join_continuation_lines(changes: &[String]) -> Vec<String> {
     let mut whole = Vec::new();
     let mut begun = String::new();
@@ -108,12 +108,12 @@ fn join_continuation_lines(changes: &[String]) -> Vec<String> {
     whole
 }
 
-/// A JSON array of texts, if it is one.
+/// Parses a JSON array of strings, if the input is one.
 fn parse_json_array(text: &str) -> Option<Vec<String>> {
     text.starts_with('[').then(|| serde_json::from_str(text).ok()).flatten()
 }
 
-/// Words as a list has them, or a script for the shell.
+/// Parses a command in exec form or shell form.
 fn parse_command(text: &str, shell: &[String]) -> Vec<String> {
     let script = || match (text, shell) {
         ("", _) => Vec::new(),
@@ -258,7 +258,7 @@ fn split_words(text: &str) -> Vec<String> {
     words
 }
 
-/// Takes quotes and backslashes away, and puts the values of variables in.
+/// Removes quotes and backslashes, and expands variables.
 fn expand_quotes_and_variables(word: &str, env: &[String], depth: usize) -> Result<String, String> {
     let unfinished = |quote: &str| format!("unexpected end of statement while looking for matching {quote}-quote");
     let mut characters = word.chars().peekable();

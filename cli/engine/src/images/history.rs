@@ -8,7 +8,7 @@ use crate::docker::image::HistoryItem;
 use crate::engine::Engine;
 use crate::error::Result;
 
-/// The id of a step that is no image here.
+/// The ID of a history entry that has no local image.
 const MISSING: &str = "<missing>";
 
 impl Engine {

@@ -22,7 +22,7 @@ impl Layers {
         i64::try_from(self.0.values().map(|(size, _)| size).sum::<u64>()).unwrap_or(i64::MAX)
     }
 
-    /// How much of an image others have, too.
+    /// The bytes that an image shares with other images.
     pub(crate) fn shared_size(&self, image: &Image) -> i64 {
         let is_shared = |id: &Digest| self.0.get(id).is_some_and(|(_, images)| *images > 1);
         let shared = image.layers.iter().filter(|layer| is_shared(&layer.diff_id)).map(|layer| layer.size);

@@ -19,20 +19,20 @@ use crate::time::parse_time_arg;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListImages {
-    /// Those with this name, a pattern or a whole reference.
+    /// Only images that match this name, pattern or full reference.
     pub name: Option<String>,
-    /// What has to hold for them.
+    /// The filters that images must match.
     pub filters: Filters,
-    /// With the bytes that each shares with others.
+    /// Include the bytes that each image shares with others.
     pub shared_size: bool,
-    /// With what each consists of.
+    /// Include each image's manifests.
     pub manifests: bool,
-    /// With how many containers each is used by.
+    /// Include the number of containers that use each image.
     pub containers: bool,
 }
 
 impl Engine {
-    /// Images, newest first, each with those of its names that are asked for.
+    /// Lists images, newest first, each with its matching names.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, [`crate::ErrorKind::NotFound`] for an image
@@ -111,7 +111,7 @@ impl NameFilter {
         is_named && (self.patterns.is_empty() || self.patterns.iter().any(matches))
     }
 
-    /// Those of an image's names that are asked for, by tags and by digests; none if the image is not.
+    /// An image's matching tags and digests; `None` if the image does not match.
     fn matching_names(&self, tags: &[Reference], digests: &[Reference]) -> Option<(Vec<String>, Vec<String>)> {
         let tagged: Vec<&Reference> = tags.iter().filter(|name| self.matches(name)).collect();
         // Clients treat a digest as a name of its own if its repository is not shown with a tag.
@@ -127,7 +127,7 @@ impl NameFilter {
     }
 }
 
-/// An image with those of its names that are wanted; none when there is no such name.
+/// An image's summary with its matching names; `None` if no name matches.
 fn to_image_summary(image: &Image, wanted: &NameFilter) -> Option<Summary> {
     let (repo_tags, repo_digests) = wanted.matching_names(&image.references, &image.repo_digests)?;
     let size = i64::try_from(image.size).unwrap_or(i64::MAX);
@@ -146,8 +146,8 @@ fn to_image_summary(image: &Image, wanted: &NameFilter) -> Option<Summary> {
     })
 }
 
-/// A pattern of Go's `path.Match`: `*` stands for anything but a slash, `?` for one character but a slash, `[a-z]` and
-/// `[^a-z]` for one of, or none of, these, and a backslash takes the meaning from what follows.
+/// Converts a Go `path.Match` pattern: `*` matches any run of non-slash characters, `?` matches one, `[a-z]` and
+/// `[^a-z]` are character classes, and a backslash escapes the next character.
 fn glob_to_regex(text: &str) -> Result<Regex> {
     let invalid = || Error::bad_argument(format!("invalid reference format: {text:?}: syntax error in pattern"));
     let mut pattern = String::from(r"(?s)\A");

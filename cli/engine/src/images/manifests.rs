@@ -20,7 +20,7 @@ impl Engine {
         Ok(to_docker_manifests(&runtime, &image))
     }
 
-    /// The manifests that images came with, by the images' ids. One that was made here has none until it is pushed.
+    /// The images' original manifests, by image ID. A locally created image has none until it is pushed.
     ///
     /// # Errors
     /// The images cannot be read.
@@ -43,7 +43,7 @@ fn find_manifest_descriptor(runtime: &Runtime, id: &str) -> Option<docker::Descr
     Some(docker::Descriptor { media_type, digest: Some(digest.to_string()), size })
 }
 
-/// None for an image that runs, but of which too little is here to save it.
+/// Empty for an image that can run, but lacks the local content needed to save it.
 pub(super) fn to_docker_manifests(runtime: &Runtime, image: &Image) -> Vec<docker::Manifest> {
     let Ok(found) = export_manifest_summary(runtime.images(), &image.id) else { return Vec::new() };
     let platform =

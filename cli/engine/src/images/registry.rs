@@ -10,15 +10,15 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 
-/// How many results there are at most, and without a limit.
+/// The maximum and the default number of search results.
 const RESULTS_MAX: i64 = 100;
 const RESULTS_DEFAULT: i64 = 25;
 
-/// What is looked for.
+/// An image search request.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SearchImages {
-    /// Words, with a registry in front if it is not Docker Hub.
+    /// The search term, prefixed with the registry unless that is Docker Hub.
     pub term: String,
     /// How many results there are at most; 0 for docker's 25.
     pub limit: i64,
@@ -27,10 +27,10 @@ pub struct SearchImages {
 }
 
 impl Engine {
-    /// Pushes the image that goes by a tag; `progress` hears of every layer.
+    /// Pushes the image with this tag and reports each layer to `progress`.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`]; what the registry says.
+    /// [`crate::ErrorKind::NotFound`], or a registry error.
     pub async fn push_image(
         &self,
         reference: &Reference,
@@ -102,7 +102,7 @@ impl Engine {
     /// Looks for repositories in a registry.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a limit or a filter that cannot be; what the registry says.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid limit or filter, or a registry error.
     pub async fn search_images(&self, request: &SearchImages, options: &PullOptions) -> Result<Vec<SearchResult>> {
         let filters = &request.filters;
         filters.reject_unknown_keys(&["is-automated", "is-official", "stars"])?;

@@ -5,7 +5,7 @@ use skep_image::{LayerEvent, Loaded, Pushed, Reference};
 /// The status of a tag that is skipped when all tags of a repository are pulled.
 pub const SKIPPED: &str = "Skipped: not an image";
 
-/// What happens to a layer.
+/// The status message for a layer.
 pub fn layer_status(event: &LayerEvent) -> String {
     match event {
         LayerEvent::Pulling => "Pulling fs layer".to_owned(),
@@ -32,7 +32,7 @@ pub fn of_layer(event: &LayerEvent) -> String {
     layer_status(event)
 }
 
-/// What a pull begins with, in two parts: `latest`, and `Pulling from library/nginx`.
+/// The first message of a pull, in two parts: `latest` and `Pulling from library/nginx`.
 pub fn pull_started_message(reference: &Reference) -> (String, String) {
     let version = match (reference.digest(), reference.tag()) {
         (Some(digest), _) => digest.to_string(),
@@ -47,7 +47,7 @@ pub fn pulling(reference: &Reference) -> (String, String) {
     pull_started_message(reference)
 }
 
-/// What a pull ends with.
+/// The final message of a pull.
 pub fn pull_finished_message(name: &str, up_to_date: bool) -> String {
     let state = if up_to_date { "Image is up to date" } else { "Downloaded newer image" };
     format!("Status: {state} for {name}")
@@ -59,7 +59,7 @@ pub fn pulled(name: &str, up_to_date: bool) -> String {
     pull_finished_message(name, up_to_date)
 }
 
-/// What a push begins with.
+/// The first message of a push.
 pub fn push_started_message(reference: &Reference) -> String {
     format!("The push refers to repository [{}]", reference.name())
 }
@@ -70,7 +70,7 @@ pub fn pushing(reference: &Reference) -> String {
     push_started_message(reference)
 }
 
-/// What a push of a tag ends with.
+/// The final message of a tag's push.
 pub fn push_finished_message(tag: &str, pushed: &Pushed) -> String {
     format!("{tag}: digest: {} size: {}", pushed.digest, pushed.size)
 }
@@ -81,7 +81,7 @@ pub fn pushed(tag: &str, pushed: &Pushed) -> String {
     push_finished_message(tag, pushed)
 }
 
-/// What there is to say of an image that was loaded.
+/// The output for a loaded image.
 pub fn loaded(image: &Loaded) -> Vec<String> {
     let taken = image.taken.iter().map(|(name, other)| {
         let name = name.familiar_reference();

@@ -15,9 +15,9 @@ use crate::error::Result;
 use crate::host;
 use crate::time::rfc3339;
 
-/// Where `docker login` goes without a name.
+/// The default registry of `docker login`.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
-/// What stands for the version of a program that there is not.
+/// The version reported for a component that is not present.
 const NOT_AVAILABLE: &str = "N/A";
 
 impl Engine {
@@ -32,7 +32,7 @@ impl Engine {
     }
 }
 
-/// [`super::version`] as a daemon tells it, which answers docker's API from the version `oldest` to `newest`.
+/// [`super::version`] as reported by a daemon that serves Docker API versions `oldest` to `newest`.
 pub fn daemon_version(oldest: &str, newest: &str) -> Version {
     let version = super::version();
     let text = str::to_owned;

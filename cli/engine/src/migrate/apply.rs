@@ -17,8 +17,7 @@ use crate::nodes::NodeChange;
 use crate::services::image::Pinning;
 
 impl Engine {
-    /// Does one of a plan's [steps](super::Plan::steps); `progress` hears of the layers of images. Returns what its user
-    /// should know.
+    /// Applies one of a plan's steps and reports image layers to `progress`. Returns warnings for the user.
     ///
     /// # Errors
     /// The step failed. Other steps can still be applied.

@@ -25,13 +25,13 @@ use crate::error::{Error, Result, chain_of};
 /// The timeout for responses other than image archives.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The longest such answer: the contents of all configs may be in it.
+/// The size limit for responses other than image archives. One may hold the contents of all configs.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// The header in which a daemon says which version of its API it speaks.
 const API_HEADER: &str = "api-version";
 
-/// A daemon of docker's on this machine.
+/// A Docker daemon on this host.
 #[derive(Debug, Clone)]
 pub struct Docker {
     address: String,
@@ -67,7 +67,7 @@ impl Docker {
         Ok(Self { version: version.ok_or_else(unknown)?, ..docker })
     }
 
-    /// An object of the daemon's, or a list of them.
+    /// Fetches a JSON object or list from the daemon.
     ///
     /// # Errors
     /// Docker returns an error; the response is invalid, too long or times out.
@@ -82,7 +82,7 @@ impl Docker {
     /// first, which takes longer the larger it is, and the daemon is local.
     ///
     /// # Errors
-    /// What docker says, and those of `take`.
+    /// An error from Docker or from `take`.
     pub(super) async fn export_images<T: Send + 'static>(
         &self,
         names: &[String],
@@ -138,7 +138,7 @@ impl DaemonResponse {
     }
 }
 
-/// The socket's path, of an address as `DOCKER_HOST` has it.
+/// The socket path in a `DOCKER_HOST` address.
 fn parse_socket_path(address: &str) -> Result<PathBuf> {
     match address.strip_prefix("unix://") {
         Some(path) if path.starts_with('/') => Ok(PathBuf::from(path)),

@@ -16,10 +16,10 @@ use crate::docker::create::{Config, CreateRequest, EndpointSettings, HostConfig,
 /// The label in which task containers have their service's name.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
 
-/// How another container's namespace is asked for.
+/// The prefix of a mode that joins another container's namespace.
 const CONTAINER_MODE_PREFIX: &str = "container:";
 
-/// Letters of an id by which docker calls a container that has no other name.
+/// The length of Docker's short container ID.
 const SHORT_ID: usize = 12;
 
 /// Its name, without docker's slash.
@@ -27,12 +27,12 @@ pub(super) fn container_name(container: &Container) -> &str {
     container.name.trim_start_matches('/')
 }
 
-/// Whether the swarm has made it, and makes it again.
+/// Whether the container is a swarm task, which the swarm recreates.
 pub(super) fn is_swarm_task(container: &Container) -> bool {
     container.config.labels.as_ref().is_some_and(|labels| labels.contains_key(TASK_LABEL))
 }
 
-/// The command by which docker ends it, and leaves it ended.
+/// The Docker command that stops the container and keeps it stopped.
 pub(super) fn docker_stop_command(container: &Container) -> String {
     match container.config.labels.as_ref().and_then(|labels| labels.get(SERVICE_LABEL)) {
         Some(service) => format!("docker service scale {service}=0"),
@@ -45,12 +45,12 @@ pub(super) fn mounted_volume_names(container: &Container) -> impl Iterator<Item 
     container.mounts.iter().filter(|mount| mount.kind == "volume").map(|mount| mount.name.as_str())
 }
 
-/// When it has ended last, if it ever has.
+/// When the container last exited, if ever.
 pub(super) fn finished_at(container: &Container) -> Option<Timestamp> {
     container.state.finished_at.parse().ok()
 }
 
-/// The networks that it is on by itself.
+/// The container's user-defined networks.
 pub(super) fn user_network_names(container: &Container) -> impl Iterator<Item = &str> {
     let names = container.network_settings.networks.keys().map(String::as_str);
     names.filter(|name| !matches!(*name, "bridge" | "host" | "none"))
@@ -84,7 +84,7 @@ fn container_dependency_names(container: &Container, there: &DockerInventory) ->
     joined.chain(linked).filter(|other| other != container_name(container)).collect()
 }
 
-/// The request by which a container is made here that is as docker's.
+/// The request that creates an equivalent of Docker's container.
 pub(super) fn to_create_request(container: &Container, there: &DockerInventory) -> CreateContainer {
     let host = to_migrated_host_config(container, there);
     let is_alone =
@@ -106,7 +106,7 @@ fn short_id(container: &Container) -> &str {
     container.id.get(..SHORT_ID).unwrap_or(&container.id)
 }
 
-/// What runs. Docker has put into it already what the image says.
+/// The container's configuration. Docker has already merged the image's settings into it.
 fn to_migrated_config(container: &Container, there: &DockerInventory) -> Config {
     let mut config = container.config.clone();
     let is_made_up = config.hostname == short_id(container) || config.hostname == there.machine;
@@ -145,7 +145,7 @@ fn to_migrated_host_config(container: &Container, there: &DockerInventory) -> Ho
     host
 }
 
-/// Volumes that were asked for without a name have got one.
+/// Fills in the names that Docker generated for anonymous volumes.
 fn name_anonymous_volumes(host: &mut HostConfig, mounts: &[MountPoint]) {
     for asked in host.mounts.iter_mut().flatten().filter(|asked| asked.kind == "volume" && asked.source.is_empty()) {
         let found = mounts.iter().find(|mount| same_place(&mount.destination, &asked.target));

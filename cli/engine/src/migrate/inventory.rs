@@ -26,14 +26,13 @@ use crate::networks::ListNetworks;
 use crate::nodes::ListNodes;
 use crate::services::ListServices;
 
-/// The option by which a network of docker's has a bridge with a name of the user's.
+/// The Docker network option that sets a custom bridge name.
 pub(super) const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 
-/// An image, on either side.
+/// An image in Docker or in skep.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Image {
-    /// The digests of its configuration and of its manifests: by which of them docker knows it depends on where docker keeps
-    /// its images.
+    /// The digests of its configuration and manifests. Which one Docker uses as the ID depends on its image store.
     pub(super) ids: Vec<String>,
     /// Its names with tags.
     pub(super) names: Vec<Reference>,
@@ -45,7 +44,7 @@ impl Image {
         self.ids.iter().any(|id| other.ids.contains(id))
     }
 
-    /// As people call it.
+    /// The name to show to the user.
     pub(super) fn display_name(&self) -> String {
         match self.names.as_slice() {
             [] => self.ids.first().cloned().unwrap_or_default(),
@@ -57,17 +56,17 @@ impl Image {
 /// The objects of the Docker daemon.
 #[derive(Debug, Default)]
 pub(super) struct DockerInventory {
-    /// The machine's name, which containers on its network have, too.
+    /// The hostname, which containers on the host network share.
     pub(super) machine: String,
     pub(super) images: Vec<Image>,
     pub(super) volumes: Vec<Volume>,
     pub(super) networks: Vec<Network>,
     pub(super) containers: Vec<Container>,
-    /// Of a swarm, if docker is a manager there.
+    /// The swarm's objects, if Docker is a manager.
     pub(super) swarm: Option<DockerSwarmInventory>,
 }
 
-/// What a swarm of docker's has, beside its networks.
+/// The objects of a Docker swarm, other than networks.
 #[derive(Debug, Default)]
 pub(super) struct DockerSwarmInventory {
     pub(super) configs: Vec<Blob>,
@@ -80,20 +79,20 @@ pub(super) struct DockerSwarmInventory {
 #[derive(Debug, Default)]
 pub(super) struct LocalInventory {
     pub(super) images: Vec<Image>,
-    /// Since when each volume has its files; `None` where these are elsewhere.
+    /// When each volume got its files; `None` if they are stored elsewhere.
     pub(super) volumes: BTreeMap<String, Option<Timestamp>>,
     pub(super) networks: Vec<Network>,
     /// The state of each container, by name.
     pub(super) containers: BTreeMap<String, String>,
-    /// Directories of docker's volumes that this machine has.
+    /// The Docker volume directories that exist on this host.
     pub(super) directories: BTreeSet<String>,
-    /// Bridges of docker's that this machine has.
+    /// The Docker bridges that exist on this host.
     pub(super) bridges: BTreeSet<String>,
-    /// Of a swarm, if this node is a manager there.
+    /// The swarm's objects, if this node is a manager.
     pub(super) swarm: Option<LocalSwarmInventory>,
 }
 
-/// What a swarm of ours has.
+/// The objects of a skep swarm.
 #[derive(Debug, Default)]
 pub(super) struct LocalSwarmInventory {
     pub(super) configs: BTreeSet<String>,
@@ -102,7 +101,7 @@ pub(super) struct LocalSwarmInventory {
     pub(super) nodes: Vec<Node>,
 }
 
-/// An image in docker's list, as far as it is needed: of the rest, each version has something else.
+/// The needed fields of an entry in Docker's image list; the others vary by version.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct ListedImage {
@@ -130,7 +129,7 @@ impl From<ListedImage> for Image {
     }
 }
 
-/// The machine and its swarm, as far as they are needed.
+/// The needed fields of Docker's host and swarm information.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct DaemonInfo {
@@ -139,7 +138,7 @@ struct DaemonInfo {
 }
 
 impl Docker {
-    /// Everything that it has.
+    /// Lists all of the daemon's objects.
     pub(super) async fn collect_inventory(&self) -> Result<DockerInventory> {
         let machine: DaemonInfo = self.get_json("/info").await?;
         let images: Vec<ListedImage> = self.get_json("/images/json?manifests=true").await?;
@@ -179,7 +178,7 @@ pub(super) fn bridge_name(network: &Network) -> String {
 }
 
 impl Engine {
-    /// What is here, as far as it matters to what docker has.
+    /// Lists the local objects that are relevant to Docker's inventory.
     pub(super) async fn collect_inventory(&self, there: &DockerInventory) -> Result<LocalInventory> {
         let listed = self.list_networks(&ListNetworks::default()).await?;
         let swarm =
@@ -208,7 +207,7 @@ impl Engine {
         Ok(LocalInventory { networks: listed.networks, swarm, ..here.await? })
     }
 
-    /// The images that are here.
+    /// The local images.
     pub(super) fn local_image_inventory(&self) -> Result<Vec<Image>> {
         let image = |image: skep_image::Image| Image {
             ids: std::iter::once(image.id.to_string()).chain(image.manifest.map(|digest| digest.to_string())).collect(),

@@ -33,10 +33,10 @@ use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 
 impl Engine {
-    /// What is to be done so that what `docker` has is here, too. Nothing is touched.
+    /// Plans the migration of the objects in `docker` to this node. Changes nothing.
     ///
     /// # Errors
-    /// Docker, or this node, cannot be asked.
+    /// Docker or this node cannot be queried.
     pub async fn plan_migration(&self, docker: &Docker, wishes: &MigrationOptions) -> Result<Plan> {
         let there = docker.collect_inventory().await?;
         let here = self.collect_inventory(&there).await?;

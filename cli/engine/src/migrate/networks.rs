@@ -5,7 +5,7 @@ use ipnet::IpNet;
 use super::inventory::{BRIDGE_OPTION, LocalInventory, bridge_name};
 use crate::docker::network::{CreateRequest, Ipam, IpamConfig, Network};
 
-/// Networks that each side has of itself.
+/// Networks that are predefined in both Docker and skep.
 const BUILTIN: [&str; 5] = ["bridge", "host", "none", "docker_gwbridge", skep_net::GATEWAY_BRIDGE];
 
 /// Options that Docker adds by itself.
@@ -20,22 +20,22 @@ pub(super) fn is_builtin(network: &Network) -> bool {
     BUILTIN.contains(&network.name.as_str()) || network.ingress
 }
 
-/// Whether it is the swarm's.
+/// Whether the network is swarm-scoped.
 pub(super) fn is_swarm_scoped(network: &Network) -> bool {
     network.scope == "swarm"
 }
 
-/// Whether skep has such networks.
+/// Whether skep supports the network's driver.
 pub(super) fn is_driver_supported(network: &Network) -> bool {
     network.config_only || matches!(network.driver.as_str(), "bridge" | "macvlan" | "ipvlan" | "overlay")
 }
 
-/// The bridge by which docker has the same addresses on this machine, as long as the network is there.
+/// The Docker bridge that holds the same addresses on this host while Docker's network exists.
 pub(super) fn find_conflicting_bridge(network: &Network, here: &LocalInventory) -> Option<String> {
     Some(bridge_name(network)).filter(|bridge| network.driver == "bridge" && here.bridges.contains(bridge))
 }
 
-/// A network of this machine's that has some of its addresses, and those.
+/// A local network that overlaps this one, and the overlapping subnet.
 pub(super) fn find_overlapping_subnet<'a>(network: &Network, here: &'a LocalInventory) -> Option<(&'a str, IpNet)> {
     let others = here.networks.iter().filter(|other| !other.config_only && !is_swarm_scoped(other));
     let mut others =
@@ -50,7 +50,7 @@ fn parse_network_subnets(network: &Network) -> impl Iterator<Item = IpNet> {
     pools.filter_map(|pool| pool.subnet.as_ref()?.parse().ok())
 }
 
-/// The request by which it is made here.
+/// The request that creates the network in skep.
 pub(super) fn to_create_request(network: &Network, here: &LocalInventory) -> CreateRequest {
     let base = CreateRequest {
         name: network.name.clone(),
@@ -79,7 +79,7 @@ pub(super) fn to_create_request(network: &Network, here: &LocalInventory) -> Cre
     }
 }
 
-/// On an overlay, IPv6 addresses follow from the others: there is nothing to say of them but the subnet.
+/// On an overlay, IPv6 addresses are derived from the IPv4 ones, so only the IPv6 subnet is kept.
 fn to_ipam_config(network: &Network, given: &IpamConfig) -> IpamConfig {
     let is_ipv6 = given.subnet.as_ref().is_some_and(|subnet| subnet.contains(':'));
     match is_ipv6 && network.driver == "overlay" {

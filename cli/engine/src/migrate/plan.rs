@@ -25,7 +25,7 @@ use crate::error::{Error, Result};
 /// batch.
 const IMAGE_BATCH_SIZE: usize = 16;
 
-/// The label of a volume whose name docker has made up.
+/// Docker's label for an anonymous volume.
 const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 
 /// A category of objects to migrate.
@@ -37,14 +37,14 @@ pub enum Part {
     Volumes,
     /// Networks of this machine.
     Networks,
-    /// Containers that no swarm has made.
+    /// Standalone containers.
     Containers,
-    /// What a swarm has.
+    /// Swarm objects.
     Swarm,
 }
 
 impl Part {
-    /// From its word.
+    /// Parses a category name.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -79,7 +79,7 @@ pub enum VolumeMode {
 pub type VolumeWay = VolumeMode;
 
 impl VolumeMode {
-    /// From its word.
+    /// Parses a mode name.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -95,13 +95,13 @@ impl VolumeMode {
 /// What to migrate, and how.
 #[derive(Debug, Clone, Default)]
 pub struct MigrationOptions {
-    /// These parts; none: all.
+    /// The categories to migrate; empty means all.
     pub only: Vec<Part>,
-    /// How volumes come.
+    /// How volumes are migrated.
     pub volumes: VolumeMode,
-    /// Volumes are copied while containers of docker's write into them.
+    /// Copy volumes even while Docker containers write to them.
     pub live: bool,
-    /// What docker does not run any more is started here.
+    /// Start migrated workloads that Docker no longer runs.
     pub start: bool,
 }
 
@@ -131,7 +131,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// What it is called.
+    /// The kind's name.
     pub fn word(self) -> &'static str {
         match self {
             Self::Image => "image",
@@ -149,11 +149,11 @@ impl Kind {
 /// The planned action for a Docker object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MigrationAction {
-    /// It is made here.
+    /// The object will be created in skep.
     Comes,
-    /// It is here.
+    /// The object already exists in skep.
     Here,
-    /// It cannot be brought over.
+    /// The object cannot be migrated.
     Stays,
 }
 
@@ -162,7 +162,7 @@ pub enum MigrationAction {
 pub type Fate = MigrationAction;
 
 impl MigrationAction {
-    /// What it is called.
+    /// The action's name.
     pub fn word(self) -> &'static str {
         match self {
             Self::Comes => "create",
@@ -175,23 +175,23 @@ impl MigrationAction {
 /// A Docker object and its planned action.
 #[derive(Debug)]
 pub struct Item {
-    /// What it is.
+    /// The object's kind.
     pub kind: Kind,
     /// What docker calls it.
     pub name: String,
-    /// What becomes of it.
+    /// The planned action.
     pub fate: MigrationAction,
     /// A note for the user. For an object that is not migrated: why, and what to do.
     pub note: String,
     pub(super) work: Option<MigrationWork>,
 }
 
-/// How something is made here.
+/// The operation that migrates an object.
 #[derive(Debug)]
 pub(super) enum MigrationWork {
-    /// An image, by what docker is asked for, and the names that it gets.
+    /// An image: the references to request from Docker, and its local names.
     Image(Vec<String>, Vec<Reference>),
-    /// More names for an image that is here.
+    /// Additional names for a local image.
     Names(String, Vec<Reference>),
     /// A volume whose files are elsewhere.
     Volume(Box<volume::CreateRequest>),
@@ -199,11 +199,11 @@ pub(super) enum MigrationWork {
     Files(VolumeCopy),
     Network(Box<network::CreateRequest>),
     Container(ContainerCreation),
-    /// The start of a container that is here.
+    /// Start an existing local container.
     Start,
     Config(Box<BlobSpec>),
     Labels(BTreeMap<String, String>),
-    /// A service, and the volumes that have to be here before.
+    /// A service, and the volumes that must exist first.
     Service(Box<ServiceSpec>, Vec<String>),
 }
 
@@ -215,22 +215,22 @@ pub(super) struct VolumeCopy {
     pub(super) anonymous: bool,
 }
 
-/// A container that is made.
+/// A container to create.
 #[derive(Debug)]
 pub(super) struct ContainerCreation {
     pub(super) request: Box<CreateContainer>,
-    /// Its image, whatever that is called here.
+    /// Its image, regardless of the local name.
     pub(super) image: Image,
-    /// The volumes that have to be here before.
+    /// The volumes that must exist first.
     pub(super) volumes: Vec<String>,
     /// Whether it is started.
     pub(super) starts: bool,
 }
 
-/// What becomes of everything that docker has, in the order in which it is done.
+/// The planned actions for all Docker objects, in execution order.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// The things.
+    /// The objects and their actions.
     pub items: Vec<Item>,
 }
 
@@ -344,7 +344,7 @@ impl Planner<'_> {
         planned.map_or(is_here, |item| item.fate != MigrationAction::Stays)
     }
 
-    /// The first of these volumes that docker has, and that would not be here.
+    /// The first of these volumes that exists in Docker but would be missing after the migration.
     pub(super) fn find_missing_volume<'v>(&self, mut names: impl Iterator<Item = &'v str>) -> Option<&'v str> {
         let is_theirs = |name: &str| self.there.volumes.iter().any(|volume| volume.name == name);
         names.find(|name| {
@@ -572,7 +572,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether a volume has, or gets, files of its own here.
+    /// Whether a volume has, or will get, a local copy of its files.
     fn is_volume_copied(&self, volume: &str) -> bool {
         let has_options = |known: &Volume| known.options.as_ref().is_some_and(|options| !options.is_empty());
         let is_elsewhere = self.there.volumes.iter().any(|known| known.name == volume && has_options(known));
@@ -580,7 +580,7 @@ impl Planner<'_> {
         self.here.volumes.get(volume).map_or(is_to_be, Option::is_some)
     }
 
-    /// Why nothing is started on the copy of a volume, if a container that docker runs goes on with the original.
+    /// The reason not to start anything on a volume's copy, if a running Docker container still uses the original.
     pub(super) fn volume_in_use_reason(&self, volume: &str) -> Option<String> {
         let is_user = |other: &&Container| {
             other.state.running && containers::mounted_volume_names(other).any(|used| used == volume)

@@ -11,7 +11,7 @@ use crate::docker::service::{FileReference, NetworkAttachmentConfig, Service, Se
 use crate::error::chain_of;
 use crate::services;
 
-/// Why nothing of a swarm comes to a node that is in none.
+/// The reason why swarm objects are not migrated to a node outside a swarm.
 const NO_MANAGER: &str = "this node is not a swarm manager: run skep swarm init once docker has released port 2377";
 
 impl Planner<'_> {
@@ -112,7 +112,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Networks have other ids here.
+    /// Replaces network IDs, which differ after the migration.
     fn replace_network_ids(&self, spec: &mut ServiceSpec) {
         let attachments = spec.task_template.networks.iter_mut().flatten();
         let attachments = attachments.chain(spec.networks.iter_mut().flatten());
@@ -124,7 +124,7 @@ impl Planner<'_> {
         }
     }
 
-    /// What a service needs and would not have.
+    /// A dependency of the service that would be missing after the migration.
     fn find_missing_dependency(&self, spec: &ServiceSpec, volumes: &[String]) -> Option<String> {
         let missing = |what: &str, name: &str| format!("its {what} {name} is missing and will not be migrated");
         let attachments = spec.task_template.networks.iter().chain(&spec.networks).flatten();
@@ -174,7 +174,7 @@ impl Planner<'_> {
     }
 }
 
-/// Secrets and configs have other ids here.
+/// Clears secret and config IDs, which differ after the migration.
 fn clear_secret_and_config_ids(reference: &mut FileReference) {
     (reference.secret_id, reference.config_id) = (None, None);
 }
@@ -183,7 +183,7 @@ fn to_config_spec(config: &Blob) -> BlobSpec {
     BlobSpec { driver: None, ..config.spec.clone() }
 }
 
-/// The command that makes a secret of which docker shows everything but the content.
+/// The command that recreates a secret; Docker exposes everything but its content.
 fn secret_create_hint(secret: &Blob) -> String {
     let labels = secret.spec.labels.iter().flatten().map(|(key, value)| format!("--label '{key}={value}' "));
     let driver = secret.spec.templating.as_ref().and_then(|driver| driver.name.as_ref());
@@ -192,7 +192,7 @@ fn secret_create_hint(secret: &Blob) -> String {
     format!("docker does not reveal its content: skep secret create {labels}{driver}{} FILE", secret.name())
 }
 
-/// The command that does a job once more.
+/// The command that reruns a job.
 fn job_rerun_hint(name: &str, spec: &ServiceSpec) -> String {
     let mode = if spec.mode.global_job.is_some() { "global-job" } else { "replicated-job" };
     let container = spec.task_template.container_spec.as_ref();
@@ -203,7 +203,7 @@ fn job_rerun_hint(name: &str, spec: &ServiceSpec) -> String {
     )
 }
 
-/// The commands by which a service that is on every node moves: docker ends its tasks, and it comes without any.
+/// The commands that migrate a global service: Docker stops its tasks, and it is migrated with none.
 fn global_service_hint(name: &str) -> String {
     const NOWHERE: &str = "node.role==none";
     format!(
@@ -212,7 +212,7 @@ fn global_service_hint(name: &str) -> String {
     )
 }
 
-/// The labels that a node of docker's has been given, if there are any.
+/// Plans the migration of a Docker node's labels, if it has any.
 fn plan_node_labels(node: &Node, ours: &LocalSwarmInventory) -> Option<Item> {
     let given: BTreeMap<String, String> = node.spec.labels.clone().filter(|labels| !labels.is_empty())?;
     let name = node.hostname();

@@ -22,7 +22,7 @@ const NODE_DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for listing nodes. It is short because a diagnosis is needed most when the managers do not respond.
 const NODE_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What was found on a node.
+/// The diagnosis of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Examined {
@@ -33,7 +33,7 @@ pub struct Examined {
 }
 
 impl Engine {
-    /// What is wrong with the network of this machine. Blocks. With `repair`, what is not as it should be is put right.
+    /// Diagnoses this host's networking. Blocks. With `repair`, also fixes the problems found.
     ///
     /// # Errors
     /// The kernel or the state on disk cannot be read.
@@ -41,7 +41,7 @@ impl Engine {
         Ok(Examined { node: hostname(), findings: self.runtime()?.examine_network(repair)? })
     }
 
-    /// Leaves out the tunnels to nodes that are down, as far as this node can learn of them: a worker cannot.
+    /// Omits findings about tunnels to nodes that are known to be down. A worker cannot know which are.
     pub async fn ignore_findings_for_down_nodes(&self, examined: &mut Examined) {
         let asked = async { self.swarm().await.ok()?.client().list_nodes(ListNodesRequest {}).await.ok() };
         if let Ok(Some(listed)) = tokio::time::timeout(NODE_LIST_TIMEOUT, asked).await {
@@ -56,7 +56,7 @@ impl Engine {
         self.ignore_findings_for_down_nodes(examined).await
     }
 
-    /// What is wrong with the firewall and the limits of this machine, whatever runs on it. Blocks.
+    /// Diagnoses this host's firewall and limits, regardless of its workloads. Blocks.
     ///
     /// # Errors
     /// The kernel or the state on disk cannot be read.
@@ -69,7 +69,7 @@ impl Swarm {
     /// Diagnoses all nodes, sorted by name. A node that cannot be diagnosed is itself a finding.
     ///
     /// # Errors
-    /// The managers do not tell which nodes there are.
+    /// The node list cannot be fetched from the managers.
     pub async fn examine_networks(&self, repair: bool) -> Result<Vec<Examined>> {
         let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
         let nodes: Vec<Node> = nodes.into_iter().map(Node::from).collect();

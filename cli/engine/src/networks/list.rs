@@ -14,24 +14,24 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::{Filters, Names};
 
-/// Which networks are asked for.
+/// Selects the networks to list.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListNetworks {
-    /// What has to hold for them.
+    /// The filters that networks must match.
     pub filters: Filters,
 }
 
 /// Networks, by name.
 #[derive(Debug)]
 pub struct ListedNetworks {
-    /// Those that are known.
+    /// The networks that could be listed.
     pub networks: Vec<Network>,
-    /// Why the swarm's are missing, if they are.
+    /// The error, if swarm networks could not be listed.
     pub missing: Option<Error>,
 }
 
-/// A network with the moment at which it was made.
+/// A network with its creation time.
 pub(super) struct Entry {
     pub(super) network: Network,
     pub(super) created: Option<Timestamp>,
@@ -111,7 +111,7 @@ impl Engine {
         Ok(entries)
     }
 
-    /// Every network, by name; and why the swarm's are missing, if they are.
+    /// All networks by name, and the error if swarm networks could not be listed.
     pub(super) async fn list_local_and_swarm_networks(&self) -> Result<(Vec<Entry>, Option<Error>)> {
         let engine = self.clone();
         let mut entries = run_blocking(move || engine.list_local_networks()).await?;
@@ -129,7 +129,7 @@ impl Engine {
         Ok((entries, missing))
     }
 
-    /// The swarm's networks, of which a worker knows only those that it carries; none where there is no swarm.
+    /// The swarm's networks; empty outside a swarm. A worker knows only those set up on it.
     async fn list_swarm_networks(&self) -> Result<Vec<SwarmNetwork>> {
         if !self.is_in_swarm() {
             return Ok(Vec::new());
@@ -158,7 +158,7 @@ fn overlay_to_swarm_network(overlay: OverlayIntent) -> SwarmNetwork {
     SwarmNetwork { id: overlay.id.to_string(), spec: Some(spec), ..SwarmNetwork::default() }
 }
 
-/// Whether users did not make it.
+/// Whether the network is predefined.
 pub fn is_builtin(network: &Network) -> bool {
     matches!(network.name.as_str(), "bridge" | "host" | "none")
 }

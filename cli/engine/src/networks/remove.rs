@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::time::parse_time_arg;
 
-/// Which unused networks go.
+/// Selects the unused networks to prune.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PruneNetworks {
@@ -23,12 +23,12 @@ pub struct PruneNetworks {
     pub filters: Filters,
 }
 
-/// What went.
+/// The result of a network prune.
 #[derive(Debug, Default)]
 pub struct PrunedNetworks {
     /// Names.
     pub networks_deleted: Vec<String>,
-    /// Why the swarm's were not looked at, if they were not.
+    /// The error, if swarm networks were skipped.
     pub missing: Option<Error>,
 }
 
@@ -41,7 +41,7 @@ impl PruneNetworks {
         self.filters.reject_unknown_keys(&["until", "label", "label!"])
     }
 
-    /// Before which moment they have to be made.
+    /// The `until` filter: only networks created before this time match.
     fn parse_until_filter(&self) -> Result<Option<Timestamp>> {
         self.check()?;
         let now = Timestamp::now();
@@ -63,7 +63,7 @@ impl Engine {
     /// Removes a network.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::InUse`], or what the swarm says.
+    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::InUse`], or the swarm's error.
     pub async fn remove_network(&self, name: &str) -> Result<()> {
         let (engine, asked) = (self.clone(), name.to_owned());
         match run_blocking(move || engine.remove_network_blocking(&asked)).await? {
@@ -102,7 +102,7 @@ impl Engine {
     /// Removes a network of the swarm, or else the one of this machine whose id begins with `name`.
     ///
     /// # Errors
-    /// What the swarm says.
+    /// The swarm's error.
     pub async fn remove_overlay(&self, name: &str) -> Result<()> {
         let id = match self.resolve_network(name).await? {
             ResolvedNetwork::Swarms(answer) => answer.network.unwrap_or_default().id,

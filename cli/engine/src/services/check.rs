@@ -9,7 +9,7 @@ use skep_common::{mount_point, names};
 
 use crate::error::{Error, Result};
 
-/// Checks a service's specification; one without a name may still get one.
+/// Validates a service's specification. The name may be missing, since one can be assigned later.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
@@ -84,7 +84,7 @@ pub(super) fn least_connections_warning(nodes: &[Node]) -> Option<String> {
     })
 }
 
-/// Refuses two mounts at one place.
+/// Rejects two mounts with the same target.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the target as it was written.

@@ -79,10 +79,10 @@ impl PinnedImage {
 }
 
 impl Swarm {
-    /// What [`Swarm::edit_service`] would make of a service, by its id, and what its user should know.
+    /// Previews the result and warnings of [`Swarm::edit_service`] for the service with this ID.
     ///
     /// # Errors
-    /// As there.
+    /// As `edit_service`.
     pub(crate) async fn preview_service_edit(
         &self,
         name: &str,
@@ -97,10 +97,10 @@ impl Swarm {
         Ok((service.id, Comparison::from_specs(&present, &wanted), warnings))
     }
 
-    /// What a service would be again after [`super::Step::RollBack`], by its id.
+    /// Previews the result of [`super::Step::RollBack`] for the service with this ID.
     ///
     /// # Errors
-    /// As there.
+    /// As for the rollback itself.
     pub(crate) async fn preview_service_rollback(&self, name: &str) -> Result<(String, Comparison)> {
         let service = self.find_service(name).await?;
         let comparison =
@@ -111,7 +111,7 @@ impl Swarm {
     /// Pins an image, as it is done for a new service.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a name that is none.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid name.
     pub(crate) async fn resolve_pinned_image(&self, name: &str, registries: &PullOptions) -> Result<PinnedImage> {
         let container = api::ContainerSpec { image: name.to_owned(), ..api::ContainerSpec::default() };
         let mut task = api::TaskSpec { container: Some(container), ..api::TaskSpec::default() };
@@ -124,8 +124,8 @@ impl Swarm {
         Ok(PinnedImage { name: task.container.unwrap_or_default().image, platforms, warning })
     }
 
-    /// The names of the tasks that would be replaced if the services, by id, were to be this, in the order in which an update
-    /// takes them; by the names of the services.
+    /// The names of the tasks that these specifications, keyed by service ID, would replace. Grouped by service name,
+    /// in update order.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`].

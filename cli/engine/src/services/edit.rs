@@ -23,7 +23,7 @@ use crate::docker::mount::Mount;
 use crate::docker::service as docker;
 use crate::error::{Error, Result};
 
-/// In the place of a capability: those that were named so far are forgotten.
+/// A pseudo-capability that clears the capabilities specified so far.
 const RESET: &str = "CAP_RESET";
 
 /// Removals from a list and additions to it.
@@ -41,7 +41,7 @@ impl<Removed, Added> Default for Change<Removed, Added> {
     }
 }
 
-/// A name for an address, or, to be removed, a name for any.
+/// A hostname-to-address mapping. In a removal, the address may be empty to match any.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Host {
     /// The name.
@@ -53,15 +53,15 @@ pub struct Host {
 /// Changes of a service; the empty one changes nothing.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Edit {
-    /// What replaces what is there; of lists, the whole of them.
+    /// Values that replace the current ones; lists are replaced whole.
     pub set: docker::ServiceSpec,
     /// Labels of the service, by key.
     pub labels: Change<String, (String, String)>,
-    /// Published ports; a removed one without a published port stands for all of its target port.
+    /// Published ports. A removal without a published port matches all entries with its target port.
     pub ports: Change<docker::PortConfig, docker::PortConfig>,
     /// Constraints.
     pub constraints: Change<String, String>,
-    /// Preferences; of affinities the service alone says which is meant.
+    /// Placement preferences; affinities are matched by service only.
     pub preferences: Change<docker::Preference, docker::Preference>,
     /// Generic resources, by kind, with how many of it are reserved.
     pub generic_resources: Change<String, (String, i64)>,
@@ -79,19 +79,19 @@ pub struct Edit {
     pub dns_search: Change<String, String>,
     /// Options of the resolver.
     pub dns_options: Change<String, String>,
-    /// Names of hosts.
+    /// Extra host entries.
     pub hosts: Change<Host, Host>,
     /// Kernel parameters, by name.
     pub sysctls: Change<String, (String, String)>,
-    /// Limits, by name.
+    /// Ulimits, by name.
     pub ulimits: Change<String, docker::Ulimit>,
-    /// Capabilities to add; one that was dropped is only no longer dropped.
+    /// Capabilities to add; a dropped one is only removed from the drop list.
     pub cap_add: Vec<String>,
-    /// Capabilities to drop; one that was added is only no longer added.
+    /// Capabilities to drop; an added one is only removed from the add list.
     pub cap_drop: Vec<String>,
     /// Devices, by their paths in the container.
     pub devices: Change<String, DeviceMapping>,
-    /// Security options, by what stands before their `=`.
+    /// Security options, by the key before `=`.
     pub security_opt: Change<String, String>,
     /// Mounts, by target.
     pub mounts: Change<String, Mount>,
@@ -99,15 +99,15 @@ pub struct Edit {
     pub secrets: Change<String, docker::FileReference>,
     /// Configs, by name.
     pub configs: Change<String, docker::FileReference>,
-    /// Services that come before it, by name.
+    /// Service dependencies, by name.
     pub after: Change<String, docker::Dependency>,
     /// Backup policies, by `VOLUME` or `VOLUME:TARGET`.
     pub volume_backups: Change<String, docker::VolumeBackup>,
-    /// How many tasks there are to be; of a job, in all.
+    /// The replica count; for a job, the total number of tasks.
     pub replicas: Option<u64>,
     /// How many tasks of a job run at a time.
     pub max_concurrent: Option<u64>,
-    /// The service no longer says how much its tasks may swap.
+    /// Removes the service's swap limit setting.
     pub unset_swap: bool,
     /// The tasks are replaced even if nothing else changes.
     pub force: bool,
@@ -118,9 +118,9 @@ impl Swarm {
     /// nothing.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for what cannot be, such as two new mounts at one place, or a number of tasks
-    /// where the nodes say how many there are; [`crate::ErrorKind::NotSupported`] for what skep cannot do;
-    /// [`crate::ErrorKind::NotFound`] for a network to be removed that is not there.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid edit, such as two new mounts with one target or a replica count
+    /// for a global service; [`crate::ErrorKind::NotSupported`] for an unsupported one; [`crate::ErrorKind::NotFound`]
+    /// if a network to remove does not exist.
     pub(super) async fn apply_edit(
         &self,
         edit: &Edit,
@@ -156,12 +156,12 @@ impl Edit {
         self.replicas.is_some() || self.set.mode.replicated.as_ref().is_some_and(|mode| mode.replicas.is_some())
     }
 
-    /// The image that it names, which has to be looked up.
+    /// The image that the edit sets, which must be resolved.
     pub(super) fn image(&self) -> Option<&str> {
         self.set.task_template.container_spec.as_ref()?.image.as_deref()
     }
 
-    /// A port that is to go may be named by the number that the swarm has chosen for it, as lists show it.
+    /// A port to remove may be given by the number that the swarm allocated, as shown in lists.
     fn resolve_removed_ports(&self, asked: &mut [PortConfig], given: &[PortConfig]) -> Result<()> {
         for removed in &self.ports.removed {
             let removed = service_from_docker::to_proto_port(removed)?;
@@ -421,7 +421,7 @@ fn move_capability(name: &str, from: &mut Vec<String>, to: &mut Vec<String>) {
     }
 }
 
-/// A constraint as it is compared.
+/// Normalizes a constraint for comparison.
 fn strip_spaces(rule: &str) -> String {
     rule.replace(' ', "")
 }
@@ -443,7 +443,7 @@ fn matches_security_option(removed: &str, option: &str) -> bool {
     removed == option || removed == security_option_key(option) || as_stored.iter().any(|it| it == option)
 }
 
-/// What a security option is about: what stands before its `=`.
+/// A security option's key: the part before `=`.
 fn security_option_key(option: &str) -> &str {
     option.split_once(['=', ':']).map_or(option, |(subject, _)| subject)
 }

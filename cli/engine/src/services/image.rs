@@ -13,7 +13,7 @@ use crate::blocking::run_blocking;
 use crate::client::Swarm;
 use crate::error::{Error, Result, chain_of};
 
-/// What is to be done about the image of a service that is made or changed.
+/// How to pin the image of a service that is created or updated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pinning {
     /// Leave the tag for the nodes to resolve.
@@ -22,7 +22,7 @@ pub struct Pinning {
     pub as_named: bool,
     /// Send the caller's credentials along.
     pub with_auth: bool,
-    /// Where the caller sends none, a service that is changed gets back those that it had before its last change.
+    /// If the caller sends no credentials, an updated service reuses those of its previous specification.
     pub with_previous_auth: bool,
 }
 
@@ -82,7 +82,7 @@ impl Swarm {
         Ok(None)
     }
 
-    /// Sends the caller's credentials along, and leaves the image as it is named. Returns a warning where they are refused.
+    /// Attaches the caller's credentials without resolving the image. Returns a warning if the registry rejects them.
     ///
     /// # Errors
     /// The image name is invalid, or the credentials cannot be read.
@@ -104,7 +104,7 @@ impl Swarm {
         }))
     }
 
-    /// Finds out whether the registry refuses the credentials that are sent along, and notes that.
+    /// Checks and records whether the registry rejects the attached credentials.
     async fn check_credentials_refused(
         &self,
         container: &mut ContainerSpec,
@@ -140,7 +140,7 @@ impl Swarm {
         choose_peer_image(reference, found.unwrap_or_default())
     }
 
-    /// Has the other nodes find an image that is on this one. `None` if it is not here, or the leader runs an earlier release.
+    /// Advertises a local image to the other nodes. `None` if it is not local, or the leader runs an earlier release.
     async fn offer_local_image(&self, reference: &Reference) -> Option<PeerImage> {
         let (engine, name) = (self.engine().clone(), reference.clone());
         let found = run_blocking(move || {
@@ -217,7 +217,7 @@ fn shared_image_warning(name: &str, place: &str) -> String {
     format!("image {name} could not be accessed on a registry. All\nnodes will copy it from {place}.\n")
 }
 
-/// In docker's words.
+/// Docker's warning for an image that could not be pinned.
 fn unpinned_image_warning(name: &str) -> String {
     format!(
         "image {name} could not be accessed on a registry to record\nits digest. Each node will access {name} \
@@ -267,8 +267,8 @@ async fn attach_credentials(
     Ok(())
 }
 
-/// A tag that could not be resolved stays what it has been in `present`: else all tasks would be replaced, by whatever their nodes
-/// have under it. Returns what the user should know in place of `warning`.
+/// An unresolved tag keeps its digest from `present`; otherwise all tasks would be replaced, using whatever image each
+/// node has under that tag. Returns the warning to show instead of `warning`.
 pub(super) fn keep_previous_image_digest(task: &mut TaskSpec, present: Option<&TaskSpec>, warning: String) -> String {
     let Some((before, container)) = present.zip(task.container.as_mut()) else { return warning };
     let pinned = before.container.as_ref().map_or("", |before| &before.image);

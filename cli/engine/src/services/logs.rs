@@ -16,23 +16,23 @@ use crate::time::timestamp;
 
 /// A shorter message without a newline is complete. The log splits lines at 16 KiB, on a character boundary.
 const PART_BYTES_MIN: usize = (16 << 10) - 4;
-/// A line that is longer comes in parts.
+/// Longer lines are split.
 const LINE_BYTES_MAX: usize = 1 << 20;
 
-/// Which part of the output is asked for.
+/// Selects the log lines to read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReadServiceLogs {
-    /// Go on with what comes, until the tasks end.
+    /// Follow new output until the tasks end.
     pub follow: bool,
-    /// So many lines from the end of each task's; `None`: all.
+    /// The number of lines from the end of each task's log; `None` means all.
     pub tail: Option<u64>,
-    /// Nothing that is older.
+    /// Omit lines older than this.
     pub since: Option<Timestamp>,
-    /// What was written to this output alone; `None`: to both.
+    /// Only this stream; `None` means both stdout and stderr.
     pub stream: Option<LogStream>,
 }
 
-/// What comes of the output.
+/// An item of a service's log stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServiceLog {
     /// A line of output.
@@ -41,18 +41,18 @@ pub enum ServiceLog {
     Notice(String),
 }
 
-/// A line, or what was written of one.
+/// A complete or partial log line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceLogLine {
-    /// Of which service.
+    /// The service ID.
     pub service_id: String,
-    /// Of which task.
+    /// The task ID.
     pub task_id: String,
-    /// From which node.
+    /// The node ID.
     pub node_id: String,
     /// When it was written, by that node's clock.
     pub time: Option<Timestamp>,
-    /// Where to.
+    /// The stream that it was written to.
     pub stream: LogStream,
     /// With its newline, where it has one.
     pub line: Vec<u8>,
@@ -62,11 +62,11 @@ pub struct ServiceLogLine {
 pub type ServiceLogs = BoxStream<'static, Result<ServiceLog>>;
 
 impl Swarm {
-    /// The output of a service or of one task. It ends with what there is; when it is followed, with the service, and goes
-    /// on when another manager leads.
+    /// Streams the logs of a service or task. Ends after the existing lines or, when following, with the service.
+    /// Continues across leader changes.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`]; an item, where something is missing in the end.
+    /// [`crate::ErrorKind::NotFound`]; the stream yields an error if the logs end up incomplete.
     pub async fn service_logs(&self, name: &str, asked: &ReadServiceLogs) -> Result<ServiceLogs> {
         let request = ServiceLogsRequest {
             r#ref: name.to_owned(),
@@ -93,12 +93,12 @@ impl Swarm {
 
 struct ServiceLogReader {
     client: Client,
-    /// For the next leader, should this one be lost.
+    /// Sent again to the next leader if the current one is lost.
     request: ServiceLogsRequest,
     /// `None` after the end.
     answers: Option<Answers<ServiceLogsResponse>>,
     said: VecDeque<ServiceLog>,
-    /// Long lines whose ends are yet to come, by task and stream.
+    /// Incomplete long lines, by task and stream.
     begun: BTreeMap<(String, u32), LogMessage>,
 }
 
@@ -141,7 +141,7 @@ impl ServiceLogReader {
     }
 }
 
-/// The line that a message ends, if it does: a log has long ones in parts.
+/// Returns the line that this message completes, if any: the log splits long lines.
 fn reassemble_line(begun: &mut BTreeMap<(String, u32), LogMessage>, message: LogMessage) -> Option<LogMessage> {
     let key = (message.task_id.clone(), message.stream);
     let goes_on = message.data.len() >= PART_BYTES_MIN && !message.data.ends_with(b"\n");

@@ -53,7 +53,7 @@ const NAME_ATTEMPTS_MAX: usize = 10;
 /// How often an update is attempted if it conflicts with concurrent updates.
 const UPDATE_ATTEMPTS_MAX: usize = 6;
 
-/// Which services are asked for.
+/// Selects the services to list.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListServices {
@@ -83,9 +83,9 @@ impl ListServices {
 /// A service that was changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Changed {
-    /// Which.
+    /// The service ID.
     pub id: String,
-    /// What its user should know, in docker's words.
+    /// Warnings, in Docker's wording.
     pub warnings: Vec<String>,
 }
 
@@ -125,13 +125,13 @@ impl ValidatedSpec {
     }
 }
 
-/// What the managers have to know of a change, and cannot tell from the specification.
+/// The purpose of an update, which the managers cannot infer from the specification.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum UpdatePurpose {
     Edit,
-    /// It names a number of replicas.
+    /// The update sets a replica count.
     Scale,
-    /// It brings credentials, and nothing else.
+    /// The update only supplies credentials.
     LogIn,
 }
 
@@ -219,7 +219,7 @@ impl Swarm {
         Ok(check::least_connections_warning(&self.client().list_nodes(ListNodesRequest {}).await?.nodes))
     }
 
-    /// Makes a service as it is specified; one without a name gets a made-up one.
+    /// Creates a service as specified, generating a name if it has none.
     async fn create_service_with_default_name(&self, mut spec: ServiceSpec) -> Result<Service> {
         let nameless = spec.annotations.get_or_insert_default().name.is_empty();
         let mut attempt = 0;
@@ -262,7 +262,7 @@ impl Swarm {
         found.map_err(|error| replace_not_found_message(error, || not_found_message(name)))
     }
 
-    /// The services that are asked for, by name, each with the counts of its tasks.
+    /// Lists the matching services with their task counts, sorted by name.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] for a filter that cannot be read, [`ErrorKind::NotAManager`].
@@ -279,12 +279,12 @@ impl Swarm {
         Ok(services)
     }
 
-    /// Changes a service piece by piece, and pins its image if it gets another one. `registries` says how they are to be
-    /// asked, if one has to be.
+    /// Applies a partial edit to a service, and pins its image if that changes. `registries` supplies the registry
+    /// options if a lookup is needed.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`], also for a network to be removed, [`ErrorKind::BadArgument`],
-    /// [`ErrorKind::NotSupported`], [`ErrorKind::OutOfSequence`] if others are faster every time.
+    /// [`ErrorKind::NotSupported`], [`ErrorKind::OutOfSequence`] if every attempt conflicts with a concurrent update.
     pub async fn edit_service(
         &self,
         name: &str,
@@ -310,7 +310,7 @@ impl Swarm {
         renewed.await.map(drop)
     }
 
-    /// Edits the specification of a service; returns what its user should know.
+    /// Edits a service's specification and returns warnings.
     async fn edit_spec_and_pin_image(
         &self,
         service: &Service,
@@ -423,11 +423,12 @@ impl Swarm {
         Ok(Changed { id: changed.id, warnings: Vec::new() })
     }
 
-    /// Asks for a service's tasks to be moved to where new ones would go, as few as have to, and so many at a time.
+    /// Requests a rebalance: moves as few tasks as needed to where new ones would be scheduled, a given number at a
+    /// time.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] for a service that follows the nodes,
-    /// [`ErrorKind::Conflict`] while its update is paused.
+    /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] for a global service, [`ErrorKind::Conflict`] while its
+    /// update is paused.
     pub async fn rebalance_service(&self, name: &str, parallelism: u64) -> Result<Changed> {
         let request = RebalanceServiceRequest { r#ref: name.to_owned(), parallelism };
         let asked = self.client().rebalance_service(request).await;
@@ -438,8 +439,8 @@ impl Swarm {
     /// Waits until what [`Swarm::rebalance_service`] asked for is done; returns how many tasks were moved.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] when the service is removed, [`ErrorKind::Unavailable`] when the managers go away,
-    /// [`ErrorKind::Conflict`] where the moves were given up.
+    /// [`ErrorKind::NotFound`] if the service is removed, [`ErrorKind::Unavailable`] if the managers become
+    /// unreachable, [`ErrorKind::Conflict`] if the rebalance was abandoned.
     pub async fn wait_for_rebalance(&self, service: &str) -> Result<u64> {
         let mut watched = self.watch_service_changes(service).await?;
         while let Some(message) = watched.next().await {
@@ -498,7 +499,7 @@ fn versioned_update_request(seen: &Service) -> UpdateServiceRequest {
     UpdateServiceRequest { r#ref: seen.id.clone(), version, ..UpdateServiceRequest::default() }
 }
 
-/// What a service was before its last change.
+/// A service's previous specification.
 fn require_previous_spec<'a>(service: &'a Service, name: &str) -> Result<&'a ServiceSpec> {
     let missing = || Error::bad_argument(format!("service {name} does not have a previous spec"));
     service.previous_spec.as_ref().ok_or_else(missing)
@@ -513,7 +514,7 @@ fn copy_registry_auth(spec: &mut ServiceSpec, other: &ServiceSpec) {
     (container.registry_auth, container.registry_login) = (auth, login);
 }
 
-/// Docker's words for a service that is not there.
+/// Docker's message for a missing service.
 fn not_found_message(name: &str) -> String {
     format!("service {name} not found")
 }

@@ -15,10 +15,10 @@ use crate::services::ListServices;
 use crate::services::tasks::{ListTasks, ListedTask};
 
 impl Engine {
-    /// Adds its services to what is said of a network of the swarm. Workers know none.
+    /// Adds a swarm network's services to its inspect response. Workers know of no services.
     ///
     /// # Errors
-    /// The swarm cannot be asked.
+    /// The swarm cannot be queried.
     pub async fn add_services(&self, network: &mut Network) -> Result<()> {
         match self.list_services_on_network(&network.id).await {
             Ok(services) => network.services = Some(Some(services)),
@@ -81,7 +81,7 @@ fn task_address_on_network<'a>(network: &str, task: &'a Task) -> Option<&'a str>
     found.addresses.iter().flatten().next().map(|address| strip_prefix_len(address))
 }
 
-/// Without the length of its prefix.
+/// An address without its prefix length.
 fn strip_prefix_len(address: &str) -> &str {
     address.split('/').next().unwrap_or_default()
 }

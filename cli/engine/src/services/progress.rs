@@ -27,17 +27,17 @@ use crate::time::{rfc3339, timestamp};
 /// How often the remaining seconds are reported.
 const TICK: Duration = Duration::from_millis(200);
 
-/// Steps on the way of a task until it runs.
+/// The number of progress steps until a task is running.
 const STEPS: usize = 9;
 
-/// Steps on the way of a job's task until it is done.
+/// The number of progress steps until a job's task completes.
 const JOB_STEPS: usize = 10;
 
-/// Something to show about a service that changes.
+/// A progress event of a converging service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Event {
-    /// The update failed and is undone: why.
+    /// The update failed and is being rolled back, with the reason.
     RollingBack(String),
     /// The update status of a service with dependencies: which one it is waiting for.
     Updating(String),
@@ -45,41 +45,41 @@ pub enum Event {
     NoTasks,
     /// The progress of each task.
     Tasks(Tasks),
-    /// So many of the tasks that should run do.
+    /// The running and desired task counts.
     Overall {
         /// How many run.
         running: usize,
-        /// How many should.
+        /// The desired number of tasks.
         expected: usize,
-        /// They are those of before the update.
+        /// Whether the counts are for a rollback.
         rolling_back: bool,
     },
-    /// All run; for so many seconds more they must not fail.
+    /// All tasks are running, and must not fail for this many more seconds.
     Verifying(u64),
-    /// One failed in that time.
+    /// A task failed during the monitor period.
     Unstable,
-    /// The canary runs, and the rest waits to be told what to do: what the managers say. The last event.
+    /// The canary is running and the update awaits a decision, with the managers' message. The last event.
     Canary(String),
-    /// The clock starts it; when it will next (RFC 3339). The last event.
+    /// The job runs on a schedule, with its next start time (RFC 3339). The last event.
     Scheduled(String),
-    /// How far a job is.
+    /// A job's progress.
     Job(JobProgress),
-    /// Every task of a job has ended well. The last event.
+    /// All of a job's tasks completed successfully. The last event.
     JobComplete,
-    /// It is as it was asked for. The last but one event of an update that was undone, else the last.
+    /// The service has converged. The last event, or the second to last after a rollback.
     Converged(String),
-    /// The update was undone: what the managers say.
+    /// The update was rolled back, with the managers' message.
     RolledBack(String),
 }
 
 /// How many tasks of a job are done.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobProgress {
-    /// So many have ended well.
+    /// The number of tasks that completed successfully.
     pub completed: usize,
-    /// Of so many.
+    /// The total number of tasks.
     pub expected: usize,
-    /// How many are at work, and how many there may be; none where every node has one at once.
+    /// The number of active tasks and the concurrency limit; `None` for a global job.
     pub active: Option<(usize, usize)>,
 }
 
@@ -88,24 +88,24 @@ pub struct JobProgress {
 pub struct Tasks {
     /// How many should run.
     pub expected: usize,
-    /// Their places are nodes.
+    /// Whether tasks are identified by node instead of by slot.
     pub on_nodes: bool,
-    /// Steps on the way of each until it is as it should be.
+    /// The number of progress steps until a task reaches its desired state.
     pub steps: usize,
-    /// By place.
+    /// Ordered by slot or node.
     pub tasks: Vec<Progress>,
 }
 
 /// The progress of one task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// The number of its slot, so that they sort, or the id of its node.
+    /// Its slot number in sortable form, or its node ID.
     pub place: String,
-    /// The name of its node, where its place is one.
+    /// Its node's name, if the task is identified by node.
     pub node: Option<String>,
-    /// Its state in docker's word; none while it is neither on its way nor as it should be.
+    /// Docker's name for its state; `None` if it is neither in nor approaching its desired state.
     pub state: Option<String>,
-    /// How far that is, of [`Tasks::steps`].
+    /// Its progress step, out of [`Tasks::steps`].
     pub step: usize,
     /// Why it failed or waits; empty where it does not.
     pub error: String,
@@ -241,7 +241,7 @@ impl ServiceSnapshot {
     }
 }
 
-/// What a stream of events holds between two of them.
+/// The state of a progress stream between events.
 struct ProgressStream {
     service: String,
     watched: BoxStream<'static, Result<WatchServiceResponse>>,
@@ -300,12 +300,12 @@ impl ProgressStream {
 struct Convergence {
     converged_at: Option<Instant>,
     rolling_back: bool,
-    /// What is said at the end, of an update that was rolled back.
+    /// The final message of an update that was rolled back.
     last_word: Option<String>,
 }
 
 impl Convergence {
-    /// Looks at one state of the service; true at the end.
+    /// Evaluates one snapshot of the service; returns true when finished.
     fn evaluate_snapshot(
         &mut self,
         seen: &ServiceSnapshot,
@@ -388,7 +388,7 @@ impl Convergence {
         Ok(())
     }
 
-    /// Shows the tasks; true when all that should run do.
+    /// Emits task events; returns true when all desired tasks are running.
     fn push_task_events(&self, service: &Service, seen: &ServiceSnapshot, events: &mut VecDeque<Event>) -> bool {
         let newest = newest_task_per_slot(service, seen);
         let replicas = match service.spec.mode {
@@ -425,13 +425,13 @@ fn canary_scale_progress(service: &Service, seen: &ServiceSnapshot) -> Option<Ev
     (running < expected).then_some(Event::Overall { running, expected, rolling_back: false })
 }
 
-/// Why a task that is wanted does not get to run, if one says so.
+/// Why a task that should run is not running, if any task reports a reason.
 fn pending_task_reason(seen: &ServiceSnapshot) -> Option<String> {
     let coming = seen.tasks.values().filter(|task| task.is_desired_to_run() && task.state() < TaskState::Running);
     coming.flat_map(|task| [&task.status.err, &task.waits_for]).find(|reason| !reason.is_empty()).cloned()
 }
 
-/// Whether an update has had to pass over every task.
+/// Whether an update had to skip every task.
 fn are_all_tasks_outdated(service: &Service, seen: &ServiceSnapshot) -> bool {
     let newest = newest_task_per_slot(service, seen);
     if !newest.is_empty() {
@@ -475,7 +475,7 @@ fn check_final_state(service: &Service, seen: &ServiceSnapshot) -> Result<()> {
     Ok(())
 }
 
-/// Shows a job's present iteration; true when it is done.
+/// Reports a job's current iteration; returns true when it is done.
 fn report_job_progress(service: &Service, seen: &ServiceSnapshot, events: &mut VecDeque<Event>) -> Result<bool> {
     let mut places: BTreeMap<TaskSlot, &Task> = BTreeMap::new();
     for task in seen.tasks.values().filter(|task| task.job_iteration == service.job_iteration()) {
@@ -546,7 +546,7 @@ fn task_progress(place: &TaskSlot, task: &Task, nodes: &BTreeMap<NodeId, Node>) 
     }
 }
 
-/// The task that counts in each place: of this specification, the one wanted most, the newest.
+/// The current task of each slot: among up-to-date tasks, the one with the lowest desired state, then the newest.
 fn newest_task_per_slot<'a>(service: &Service, seen: &'a ServiceSnapshot) -> BTreeMap<TaskSlot, &'a Task> {
     let mut newest: BTreeMap<TaskSlot, &Task> = BTreeMap::new();
     for task in seen.tasks.values() {

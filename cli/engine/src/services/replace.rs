@@ -18,7 +18,7 @@ use crate::error::Result;
 const REQUEST_FORM_LEVEL: u32 = 2;
 
 impl Swarm {
-    /// Replaces a service's specification, if it is still the one that the caller has seen in `version`.
+    /// Replaces a service's specification, if the service is still at `version`.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`],
@@ -75,8 +75,7 @@ impl Swarm {
         Ok(())
     }
 
-    /// Goes back to what the service was before its last change, if it is still the one that the caller has seen in
-    /// `version`.
+    /// Rolls a service back to its previous specification, if it is still at `version`.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] if it was never changed,
@@ -180,7 +179,7 @@ fn keep_task_extension_fields(asked: &mut docker::TaskSpec, told: &docker::TaskS
     }
 }
 
-/// Keeps the versions of secrets and configs, and what becomes of tasks with others.
+/// Preserves `content_version` and `on_change` of secret and config references.
 fn keep_secret_and_config_versions(
     asked: &mut Option<Vec<docker::FileReference>>,
     told: &Option<Vec<docker::FileReference>>,

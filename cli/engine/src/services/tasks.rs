@@ -18,19 +18,19 @@ use crate::error::Result;
 use crate::filters::Filters;
 use crate::nodes::ListNodes;
 
-/// Which tasks are asked for; all of them by an empty request.
+/// Selects the tasks to list; an empty request selects all.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListTasks {
-    /// Ids of services, of which they have to be one's.
+    /// Only tasks of these service IDs.
     pub service_ids: Vec<String>,
-    /// Ids of nodes, on one of which they have to be.
+    /// Only tasks on these node IDs.
     pub node_ids: Vec<String>,
     /// `desired-state`, `id`, `label`, `name`, `node`, `runtime`, `service`.
     pub filters: Filters,
 }
 
-/// A task in a list, with the names by which people know what it belongs to.
+/// A task in a list, with its service and node names.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ListedTask {
     /// The task.
@@ -42,7 +42,7 @@ pub struct ListedTask {
 }
 
 impl ListTasks {
-    /// Refuses what cannot be read.
+    /// Rejects invalid filters.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -54,7 +54,7 @@ impl ListTasks {
         })
     }
 
-    /// Those of the tasks that are asked for.
+    /// Builds the list of matching tasks.
     fn build_task_listing(&self, tasks: &[api::Task], names: &NamesById) -> Vec<ListedTask> {
         let listed = tasks.iter().map(|task| (task, names.build_task_listing(task)));
         listed.filter(|(task, listed)| self.matches(task, listed)).map(|(_, listed)| listed).collect()
@@ -171,7 +171,7 @@ impl Swarm {
         Ok(())
     }
 
-    /// The tasks that are asked for.
+    /// Lists the matching tasks.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, [`crate::ErrorKind::NotAManager`].

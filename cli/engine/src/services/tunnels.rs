@@ -21,9 +21,9 @@ use crate::error::{Error, Result};
 
 /// A session with a program in the container of a task.
 pub struct TaskSession {
-    /// As of a program on this machine.
+    /// The session, used like that of a local process.
     pub session: Session,
-    /// What the user should know about the start.
+    /// Warnings from starting the process.
     pub warnings: Vec<String>,
     /// Relays the session's data while it is polled; ends after the session.
     pub carrying: BoxFuture<'static, ()>,
@@ -33,14 +33,14 @@ impl Swarm {
     /// Runs a process in a task's container. The process gets a hangup if the session ends without detaching.
     ///
     /// # Errors
-    /// [`Error::InTask`] with docker's words and exit code; [`ErrorKind::NotFound`],
-    /// [`ErrorKind::Conflict`] if no such task runs, [`ErrorKind::Unavailable`] if its node is away.
+    /// [`Error::InTask`] with Docker's message and exit code; [`ErrorKind::NotFound`], [`ErrorKind::Conflict`] if no
+    /// such task is running, [`ErrorKind::Unavailable`] if its node is unreachable.
     pub async fn exec_in_task(&self, task: &str, options: ExecOptions) -> Result<TaskSession> {
         let program = to_tunnel_program(options, false);
         session_over_tunnel(self.client().open_tunnel(task, TunnelEnd::Program(program)).await?)
     }
 
-    /// Runs a program in the container of a task, and leaves it alone.
+    /// Runs a detached process in a task's container.
     ///
     /// # Errors
     /// As [`Swarm::exec_in_task`].
@@ -50,7 +50,7 @@ impl Swarm {
         Ok(tunnel.relay_bytes(tokio::io::empty()).await?)
     }
 
-    /// Connects to the streams of the program of a task.
+    /// Attaches to the streams of a task's main process.
     ///
     /// # Errors
     /// As [`Swarm::exec_in_task`].
@@ -66,8 +66,8 @@ impl Swarm {
         Ok(self.client().open_tunnel(task, TunnelEnd::Port(port)).await?)
     }
 
-    /// Copies files out of the container of a task: `unpack` gets an archive (tar) in which the one at `path` is first.
-    /// With `follow_link`, a symbolic link there stands for what it leads to.
+    /// Copies files out of a task's container: `unpack` gets a tar archive whose first entry is `path`. With
+    /// `follow_link`, a symbolic link at `path` is followed.
     ///
     /// # Errors
     /// As [`Swarm::exec_in_task`]; those of `unpack`.
@@ -82,8 +82,8 @@ impl Swarm {
         copy_over_tunnel(self.client().open_tunnel(task, end).await?, unpack).await
     }
 
-    /// Copies files into the container of a task: `pack` writes an archive (tar). Its first entry becomes what is at
-    /// `path`; with `within`, all of it goes into that directory.
+    /// Copies files into a task's container: `pack` writes a tar archive. Its first entry is extracted as `path`; with
+    /// `within`, everything is extracted into that directory.
     ///
     /// # Errors
     /// As [`Swarm::exec_in_task`]; those of `pack`.
@@ -99,7 +99,7 @@ impl Swarm {
     }
 }
 
-/// Has a thread read or write an archive at this end of a tunnel.
+/// Reads or writes an archive on a thread at the local end of a tunnel.
 async fn copy_over_tunnel<T: Send + 'static>(
     tunnel: Tunnel,
     work: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
@@ -125,7 +125,7 @@ async fn copy_over_tunnel<T: Send + 'static>(
     }
 }
 
-/// A socket for what blocks, and its other end for the async runtime.
+/// A socket pair with one blocking and one async end.
 fn blocking_and_async_socket_pair() -> Result<(UnixStream, tokio::net::UnixStream)> {
     let failed = |source| skep_runtime::Error::System { call: "socketpair", source };
     let (near, far) = UnixStream::pair().map_err(failed)?;
@@ -163,7 +163,7 @@ fn session_over_tunnel(tunnel: Tunnel) -> Result<TaskSession> {
     Ok(TaskSession { session, warnings: opened.warnings, carrying: carrying.boxed() })
 }
 
-/// The task's node, as the session has it.
+/// The session's remote end, on the task's node.
 #[derive(Debug)]
 struct RemoteTaskEnd {
     signals: Signals,

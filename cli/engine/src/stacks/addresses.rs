@@ -39,7 +39,7 @@ pub(super) fn validate_static_addresses(project: &Project) -> Result<()> {
     Ok(())
 }
 
-/// Has a network that is yet to be made keep the addresses of these services.
+/// Reserves these services' static addresses in a network's create request.
 pub(super) fn reserve_static_addresses(request: &mut CreateRequest, services: &[ServiceSpec]) {
     for service in services {
         let mut attachments = service.task_template.networks.iter().flatten();

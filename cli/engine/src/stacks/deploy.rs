@@ -48,11 +48,11 @@ impl StepNotice {
 /// A stack that is deployed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Deployed {
-    /// Ids of the services whose tasks are made or replaced now, in the order in which they need each other.
+    /// IDs of the services whose tasks are being created or replaced, in dependency order.
     pub services: Vec<String>,
-    /// Names of the others, which were as their file says. They need not run for that.
+    /// Names of the services that already matched the file. They are not necessarily running.
     pub unchanged: Vec<String>,
-    /// What the user should know.
+    /// Warnings for the user.
     pub warnings: Vec<String>,
 }
 
@@ -193,7 +193,7 @@ fn expected_service_version(planned: &Service, present: Option<&Service>) -> u64
     present.filter(|present| asked(present) == asked(planned)).unwrap_or(planned).version.index
 }
 
-/// Docker's words for a step that was not taken.
+/// Adds Docker's message for a failed step to an error.
 fn add_step_context_to_error(error: Error, step: &Step) -> Error {
     let verb = match step.action {
         Action::Create => "create",

@@ -12,23 +12,23 @@ use crate::docker::network::CreateRequest;
 use crate::docker::service::ServiceSpec;
 use crate::error::Result;
 
-/// Everything that a stack is to consist of.
+/// The desired objects of a stack.
 #[derive(Debug, Clone, Default)]
 pub(super) struct DesiredStack {
     pub(super) networks: Vec<CreateRequest>,
     pub(super) blobs: Vec<(BlobKind, BlobSpec)>,
-    /// Each after those on which it depends.
+    /// The services, dependencies first.
     pub(super) services: Vec<ServiceSpec>,
-    /// Names of what has to be there already.
+    /// Names of external networks, which must already exist.
     pub(super) external_networks: Vec<String>,
     pub(super) external_blobs: Vec<(BlobKind, String)>,
     pub(super) warnings: Vec<String>,
 }
 
-/// Only what a service uses is made.
+/// Only resources that a service uses are created.
 ///
 /// # Errors
-/// As [`spec::to_service_spec`]; what a secret or a config holds cannot be read.
+/// As [`spec::to_service_spec`]; the content of a secret or config cannot be read.
 pub(super) fn build_desired_stack(project: &Project) -> Result<DesiredStack> {
     let (mut wanted, mut warnings) = (DesiredStack::default(), Vec::new());
     addresses::validate_static_addresses(project)?;

@@ -35,7 +35,7 @@ pub(super) fn warn_unsupported_device_options(
 /// The service's devices. GPUs are ordinary devices, named as in their vendor's CDI files.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], with the line, for what no node can have.
+/// [`crate::ErrorKind::BadArgument`], with the line, for a request that no node can satisfy.
 pub(super) fn to_device_mappings(project: &Project, key: &str, service: &Service) -> Result<Vec<DeviceMapping>> {
     let mut devices = shared::to_device_mappings(service);
     for (path, requests) in device_requests(key, service) {
@@ -49,7 +49,7 @@ pub(super) fn to_device_mappings(project: &Project, key: &str, service: &Service
     Ok(devices)
 }
 
-/// Both places where a file asks for devices by what they can do.
+/// The devices requested by capability, from both Compose keys that can request them.
 fn device_requests<'a>(key: &'a str, service: &'a Service) -> [(Vec<&'a str>, &'a [DeviceRequest]); 2] {
     let reserved = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.as_ref());
     let reserved = reserved.map(|reserved| reserved.devices.as_slice()).unwrap_or_default();
@@ -68,7 +68,7 @@ fn unknown_capabilities(request: &DeviceRequest) -> impl Iterator<Item = &String
     request.capabilities.iter().filter(|word| !GPU_CAPABILITIES.contains(&word.as_str()))
 }
 
-/// The names that a request means.
+/// The CDI device names for a request.
 fn to_cdi_device_names(request: &DeviceRequest) -> Result<Vec<String>, String> {
     let maker = match (requested_driver_name(request), unknown_capabilities(request).next()) {
         ("", Some(word)) => {

@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::services::{ListServices, compare};
 use crate::{ErrorKind, blobs, networks};
 
-/// Managers take 8 MiB at once. The steps of a plan are taken one by one, and may have more together.
+/// Managers accept 8 MiB per request. A plan's steps are applied one by one, so their total may be larger.
 const BYTES_MAX: usize = 7 << 20;
 
 impl Swarm {
@@ -90,7 +90,7 @@ impl Swarm {
     }
 }
 
-/// What the managers are asked for by a secret or a config that was there when it was planned.
+/// The update request for a secret or config that existed at planning time.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`].
@@ -103,7 +103,7 @@ pub(super) fn blob_update_request(kind: BlobKind, present: &Blob, spec: &BlobSpe
     }
 }
 
-/// What the managers are asked for by a step, if they can refuse it.
+/// The change that a step requests from the managers, if it is one that they can reject.
 fn step_to_change(changed: &BTreeMap<&str, (&str, &ServiceSpec)>, step: &Step) -> Result<Option<Change>> {
     Ok(match &step.asked {
         StepRequest::Network(request) => Some(Change::CreateNetwork(networks::to_overlay_request(request)?)),

@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 /// The format version. Increment it for any change that older or newer releases would read differently.
 const FORMAT: u32 = 1;
 
-/// What every format begins with.
+/// The header common to all format versions.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct FormatHeader {
@@ -28,7 +28,7 @@ struct FormatHeader {
 #[serde(rename_all = "PascalCase")]
 struct Document {
     format: u32,
-    /// Of the text of the content.
+    /// The digest of the serialized content.
     digest: String,
     content: Box<RawValue>,
 }
@@ -49,7 +49,7 @@ struct Content {
     warnings: Vec<String>,
 }
 
-/// Those of one kind.
+/// Selects either the secrets or the configs.
 fn filter_by_blob_kind<T: Clone>(all: &[(BlobKind, T)], kind: BlobKind) -> Vec<T> {
     all.iter().filter(|(other, _)| *other == kind).map(|(_, one)| one.clone()).collect()
 }
@@ -97,10 +97,10 @@ impl Prepared {
         self.to_plan_file(plan)
     }
 
-    /// From the text of a file, with the index of the plan that was shown.
+    /// Parses a plan file; also returns the index of the plan that was shown.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for what is damaged, or made by a release that writes plans in another way.
+    /// [`crate::ErrorKind::BadArgument`] if the file is corrupt, or from a release with another plan format.
     pub fn read(text: &str) -> Result<(Self, String)> {
         let head: FormatHeader = serde_json::from_str(text).map_err(|_| invalid_plan_error())?;
         if head.format != FORMAT {

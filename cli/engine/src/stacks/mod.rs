@@ -48,26 +48,26 @@ pub use self::deploy::{Deployed, StepNotice};
 pub use self::plan::{Action, Change, Kind, Plan, Step};
 pub use self::remove::RemovedStack;
 
-/// The label of everything that belongs to a stack: its name.
+/// The label that holds the stack name, set on all of a stack's objects.
 pub const NAMESPACE: &str = "com.docker.stack.namespace";
 
 /// The label that says what a service's image was called before it was pinned.
 const IMAGE: &str = "com.docker.stack.image";
 
-/// When a registry is asked what a tag stands for.
+/// When to resolve an image tag at its registry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ResolveImage {
-    /// Each time.
+    /// On every deploy.
     #[default]
     Always,
     /// When the file names another image.
     Changed,
-    /// Not at all: each node does.
+    /// Never: each node resolves the tag itself.
     Never,
 }
 
 impl ResolveImage {
-    /// From docker's word.
+    /// Parses Docker's name for the mode.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
@@ -84,7 +84,7 @@ impl ResolveImage {
 /// How a stack is deployed.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DeployStack {
-    /// When registries are asked.
+    /// When image tags are resolved.
     pub resolve: ResolveImage,
     /// Remove the services that the file does not have.
     pub prune: bool,
@@ -116,7 +116,7 @@ pub struct Stack {
     pub services: usize,
 }
 
-/// Refuses what cannot be a stack's name.
+/// Rejects an invalid stack name.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
@@ -158,10 +158,11 @@ impl Swarm {
         Ok(stacks.into_iter().map(|(name, services)| Stack { name, services }).collect())
     }
 
-    /// What a project asks of the swarm. Registries are asked for its images.
+    /// Converts a project to swarm requests, resolving its images at their registries.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] and [`crate::ErrorKind::NotSupported`] for what cannot be, with its line.
+    /// [`crate::ErrorKind::BadArgument`] or [`crate::ErrorKind::NotSupported`] for an invalid or unsupported setting,
+    /// with its line.
     pub async fn prepare_stack(
         &self,
         project: &skep_compose::Project,
@@ -201,10 +202,11 @@ impl Swarm {
         }
     }
 
-    /// What deploying it would do now. Nothing is changed.
+    /// Plans the stack's deployment against the current state. Changes nothing.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`] for what is external and not there. What the managers would refuse is in the plan.
+    /// [`crate::ErrorKind::NotFound`] for a missing external resource. Steps that the managers would reject are
+    /// recorded in the plan.
     pub async fn plan_stack(&self, prepared: &Prepared) -> Result<Plan> {
         let state = self.fetch_stack_state(&prepared.stack).await?;
         state.require_external_objects_exist(&prepared.wanted)?;

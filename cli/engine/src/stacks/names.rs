@@ -36,7 +36,7 @@ pub(super) fn warn_unresolvable_links(project: &Project, key: &str, service: &Se
     }
 }
 
-/// Those that a service has without being linked to.
+/// A service's aliases, excluding those from links.
 pub(super) fn aliases_without_links(key: &str, service: &Service, network: &str) -> Vec<String> {
     let attachment = service.networks.get(network).and_then(Option::as_ref);
     let mut names = attachment.map(|attachment| attachment.aliases.clone()).unwrap_or_default();
@@ -48,7 +48,7 @@ pub(super) fn aliases_without_links(key: &str, service: &Service, network: &str)
     names
 }
 
-/// The services to which one is linked, and what it calls them.
+/// The services that a service links to, with their aliases.
 pub(super) fn parse_service_links(service: &Service) -> impl Iterator<Item = (&str, &str)> {
     service.links.iter().map(|text| text.split_once(':').unwrap_or((text, text)))
 }

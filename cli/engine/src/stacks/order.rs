@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::plan::{Action, Kind, Plan, Step, StepRequest};
 use crate::docker::service::ServiceSpec;
 
-/// What only one service can have at a time.
+/// A resource that only one service can hold at a time.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum ExclusiveResource<'a> {
     /// Protocol and number.
@@ -27,8 +27,8 @@ fn exclusive_ports_and_addresses(spec: &ServiceSpec) -> BTreeSet<ExclusiveResour
     ports.chain(addresses.map(ExclusiveResource::Address)).collect()
 }
 
-/// Networks, secrets, configs and removals depend on nothing and stay in front. If the edges of resources form a cycle, as when two
-/// services swap ports, the dependencies alone decide, and the managers' trial shows the refusal.
+/// Networks, secrets, configs and removals have no dependencies and stay first. If resource handovers form a cycle, as
+/// when two services swap ports, only dependencies decide the order, and the managers' dry run reports the rejection.
 pub(super) fn sort_plan_steps(plan: &mut Plan) {
     let is_first = |step: &Step| step.kind != Kind::Service || step.action == Action::Remove;
     let (first, services): (Vec<Step>, Vec<Step>) = std::mem::take(&mut plan.steps).into_iter().partition(is_first);

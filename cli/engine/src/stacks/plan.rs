@@ -18,32 +18,32 @@ use crate::docker::service::{Service, ServiceSpec};
 use crate::error::Result;
 use crate::services::compare::Comparison;
 
-/// Where a service has its image.
+/// The path of a service's image field.
 const IMAGE_FIELD: &str = "TaskTemplate.ContainerSpec.Image";
 
-/// What a secret or a config holds.
+/// The content field of a secret or config.
 pub(super) const DATA_FIELD: &str = "Data";
 
 /// Hex digits of an index: enough to make collisions negligible.
 const INDEX_LENGTH: usize = 16;
 
-/// What deploying a stack does, or changing one service.
+/// The plan for deploying a stack or updating one service.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Plan {
     /// The stack; empty for one service.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stack: String,
-    /// Another one as soon as the stack, its file, or what an image's tag stands for has changed; empty for one service.
+    /// A hash that changes whenever the stack, its file or an image tag's digest does; empty for a single service.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub index: String,
-    /// In the order in which they are taken.
+    /// The steps, in execution order.
     pub steps: Vec<Step>,
     /// Services that stay as they are.
     pub unchanged: Vec<String>,
-    /// What the user should know.
+    /// Warnings for the user.
     pub warnings: Vec<String>,
-    /// The services that change, by their ids, as they will be.
+    /// The new specifications of the changed services, by ID.
     #[serde(skip)]
     pub(super) changed: BTreeMap<String, ServiceSpec>,
     /// The requests for the `unchanged` services, in case a secret or a config changes them after all.
@@ -55,28 +55,28 @@ pub struct Plan {
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Step {
-    /// What it is.
+    /// The object's kind.
     pub kind: Kind,
-    /// What it is called.
+    /// The object's name.
     pub name: String,
-    /// What becomes of it.
+    /// The planned action.
     pub action: Action,
-    /// What changes of it.
+    /// The changed fields.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<Change>,
-    /// The tasks that are replaced, in the order in which an update takes them.
+    /// The tasks to replace, in update order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tasks: Vec<String>,
-    /// So many of them at a time; nought: all.
+    /// How many tasks are replaced at a time; 0 means all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parallelism: Option<u64>,
     /// Whether a task stops before the one that replaces it starts (`stop-first`), or after (`start-first`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub order: Option<String>,
-    /// The access to its nodes that a service gains.
+    /// The host privileges that a service gains.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub grants: Vec<String>,
-    /// Why the swarm will not do it.
+    /// Why the swarm will reject the step.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
     #[serde(skip)]
@@ -98,7 +98,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// In a word.
+    /// The kind's name.
     pub fn word(self) -> &'static str {
         match self {
             Self::Network => "network",
@@ -109,17 +109,17 @@ impl Kind {
     }
 }
 
-/// What becomes of an object.
+/// The planned action for an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
-    /// It is made.
+    /// The object is created.
     Create,
-    /// It changes, and what runs goes on.
+    /// The object is updated, and its tasks keep running.
     Update,
     /// It changes, and tasks are replaced.
     Replace,
-    /// It goes.
+    /// The object is removed.
     Remove,
     /// Unknown whether it changes: only managers can read a secret's content, and they have not compared it.
     Compare,
@@ -131,9 +131,9 @@ pub enum Action {
 pub struct Change {
     /// Its path in docker's JSON.
     pub field: String,
-    /// What it is; null for nothing.
+    /// The current value; null if unset.
     pub before: Value,
-    /// What it will be.
+    /// The new value.
     pub after: Value,
 }
 
@@ -145,7 +145,7 @@ pub(super) enum StepRequest {
     Network(Box<CreateRequest>),
     Blob(BlobKind, Box<BlobSpec>, Option<Box<Blob>>),
     Service(Box<ServiceSpec>, Option<Box<Service>>),
-    /// Of the service with this id.
+    /// Remove the service with this ID.
     Removal(String),
 }
 
@@ -160,7 +160,7 @@ impl Step {
 }
 
 impl Plan {
-    /// Whether everything is as its file says.
+    /// Whether the stack already matches its file.
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
@@ -237,7 +237,7 @@ impl Plan {
         order::sort_plan_steps(self);
     }
 
-    /// Says which tasks are replaced, by the names of their services.
+    /// Records the tasks to replace, keyed by service name.
     pub(super) fn set_replaced_tasks(&mut self, mut replaced: BTreeMap<String, Vec<String>>) {
         let specs: BTreeMap<_, _> = self.changed.values().map(|spec| (spec.name.as_deref(), spec)).collect();
         for step in self.steps.iter_mut().filter(|step| step.kind == Kind::Service) {
@@ -359,12 +359,12 @@ fn plan_secret_or_config(kind: BlobKind, spec: BlobSpec, present: Option<&Blob>)
     Step { changes, ..new_step(word, name, action, asked) }
 }
 
-/// What a config holds, to be shown.
+/// A config's content, for display.
 pub(super) fn config_content_as_json(spec: &BlobSpec) -> Value {
     json!(spec.data.as_ref().map(|data| String::from_utf8_lossy(&data.0)))
 }
 
-/// What changing one service would do.
+/// The plan for updating one service.
 pub(super) fn single_service_plan(id: String, comparison: Comparison, warnings: Vec<String>) -> Plan {
     let name = comparison.before.name.clone().unwrap_or_default();
     let mut plan = Plan { warnings, ..Plan::default() };
@@ -388,7 +388,7 @@ fn plan_existing_service(name: String, spec: ServiceSpec, present: &Service) -> 
     ))
 }
 
-/// The step, and the service as it will be; nothing for one that stays as it is.
+/// The update step and the resulting service; `None` if the service is unchanged.
 fn build_service_update_step(
     name: String,
     Comparison { before, after }: Comparison,
@@ -407,7 +407,7 @@ fn build_service_update_step(
     Some((Step { changes, grants, refused, ..new_step(Kind::Service, name, Action::Update, asked) }, after))
 }
 
-/// What differs, each by its path.
+/// The fields that differ, each with its path.
 fn diff_json(path: &str, before: &Value, after: &Value, found: &mut Vec<Change>) {
     match (before, after) {
         (before, after) if before == after => {}

@@ -2,7 +2,7 @@
 
 use crate::docker::service::ServiceSpec;
 
-/// What `after` has and `before` has not.
+/// The host privileges in `after` that are not in `before`.
 pub(super) fn gained_host_privileges(before: Option<&ServiceSpec>, after: &ServiceSpec) -> Vec<String> {
     let had = before.map(list_host_privileges).unwrap_or_default();
     list_host_privileges(after).into_iter().filter(|privilege| !had.contains(privilege)).collect()
@@ -11,7 +11,7 @@ pub(super) fn gained_host_privileges(before: Option<&ServiceSpec>, after: &Servi
 /// The keys that `docker stack deploy` ignores, so that a file may have had them without effect.
 pub(super) const IGNORED_BY_DOCKER: [&str; 6] = ["privileged", "pid", "ipc", "userns_mode", "security_opt", "devices"];
 
-/// Each in the words of a Compose file.
+/// Lists host privileges in Compose syntax.
 fn list_host_privileges(spec: &ServiceSpec) -> Vec<String> {
     let mut found = Vec::new();
     let Some(container) = &spec.task_template.container_spec else { return found };

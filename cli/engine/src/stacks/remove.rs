@@ -22,19 +22,20 @@ use crate::services::tasks::{ListTasks, ListedTask};
 /// How often to poll for the end of tasks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What came of removing a stack.
+/// The result of removing a stack.
 #[derive(Debug, Default)]
 pub struct RemovedStack {
     /// How many objects it had.
     pub count: usize,
     /// Ids of its services.
     pub services: Vec<String>,
-    /// Why some of it is still there.
+    /// The errors for objects that could not be removed.
     pub failures: Vec<Error>,
 }
 
 impl Swarm {
-    /// Removes everything that belongs to a stack: services first, whose tasks end in the background. `tell` hears of each.
+    /// Removes all of a stack's objects and reports each to `tell`. Services go first; their tasks stop in the
+    /// background.
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
@@ -59,7 +60,7 @@ impl Swarm {
         Ok(removed)
     }
 
-    /// The tasks that are left of a stack that was removed, but for those on nodes that are down.
+    /// The remaining tasks of a removed stack, except those on down nodes.
     ///
     /// # Errors
     /// As [`Swarm::list_tasks`].
@@ -70,7 +71,7 @@ impl Swarm {
         self.list_tasks(&ListTasks { node_ids, filters, ..ListTasks::default() }).await
     }
 
-    /// Waits until no task of services that were removed runs any more, but on nodes that are down.
+    /// Waits until the removed services' tasks have stopped, except those on down nodes.
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].

@@ -10,10 +10,10 @@ use crate::services::edit::Edit;
 use crate::services::image::Pinning;
 
 impl Swarm {
-    /// What [`Swarm::edit_service`] would do. A registry is asked, and nothing is changed.
+    /// Plans [`Swarm::edit_service`]. Queries a registry, but changes nothing.
     ///
     /// # Errors
-    /// As there; what the managers would refuse is in the plan.
+    /// As `edit_service`; a rejection by the managers is recorded in the plan.
     pub async fn plan_edit(
         &self,
         name: &str,
@@ -25,7 +25,7 @@ impl Swarm {
         self.plan_single_service_change(id, comparison, warnings).await
     }
 
-    /// What going back to what a service was before its last change would do.
+    /// Plans a service's rollback to its previous specification.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] if it was never changed.

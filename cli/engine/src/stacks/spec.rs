@@ -26,7 +26,7 @@ use crate::docker::service::{
 use crate::error::Result;
 use crate::services::drop_ignored_settings;
 
-/// Keys without which a service is not what its file says.
+/// Unsupported keys that are rejected, because ignoring them would change the service's meaning.
 const REJECTED_KEYS: &[(&str, &str)] = &[
     ("credential_spec", "it applies only to Windows containers"),
     ("external_links", "there are no links in a swarm: put both services on a network that is external"),
@@ -36,7 +36,7 @@ const REJECTED_KEYS: &[(&str, &str)] = &[
     ("volumes_from", "tasks may be on different nodes: name the volumes"),
 ];
 
-/// Keys that a service can do without.
+/// Unsupported keys that can be ignored.
 const IGNORED_KEYS: &[(&str, &str)] = &[
     ("annotations", "this key is ignored, since tasks do not support annotations; use labels"),
     ("attach", "it is for `skep compose up`: see `skep service logs`"),
@@ -90,10 +90,10 @@ pub(super) fn is_job(project: &Project, references: &References<'_>, key: &str, 
     to_service_mode(project, key, service, references.awaited.contains(key)).is_ok_and(|mode| mode.is_job())
 }
 
-/// What is asked of a service.
+/// Converts a Compose service to a service specification.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`], with the line of what a swarm cannot do.
+/// [`crate::ErrorKind::BadArgument`], with the line of the setting that a swarm does not support.
 pub(super) fn to_service_spec(
     project: &Project,
     references: &References<'_>,
@@ -143,7 +143,7 @@ pub(super) fn to_service_spec(
     Ok(spec)
 }
 
-/// What the image is called: what is only built has the name that `compose build` gives it where nobody names the project.
+/// The image name. A build-only service uses the name that `compose build` assigns when no project name is given.
 pub(super) fn image_name(project: &Project, key: &str, service: &Service) -> String {
     shared::image_name_for_service(&project.usual_name, key, service)
 }
@@ -299,8 +299,8 @@ fn to_docker_hook(hook: &model::Hook) -> Hook {
     }
 }
 
-/// `PATH[:OPTIONS]`, of which tasks know two; others say what every tmpfs is.
-/// With any other option it is left out, as `docker stack` leaves out every `tmpfs`.
+/// Parses `PATH[:OPTIONS]`. Tasks support `size` and `mode`, and options that restate the defaults. With any other
+/// option the mount is omitted, as `docker stack` omits every `tmpfs`.
 fn parse_tmpfs(project: &Project, key: &str, text: &str, warnings: &mut Vec<Warning>) -> Option<Mount> {
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
     let mut memory = model::Tmpfs::default();
@@ -412,7 +412,7 @@ fn to_resource_requirements(service: &Service) -> ResourceRequirements {
     }
 }
 
-/// What `deploy` says, or else what `restart` says to one machine.
+/// The restart policy from `deploy`, or else from the single-host `restart` key.
 fn to_restart_policy(service: &Service) -> Option<RestartPolicy> {
     if let Some(asked) = service.deploy.as_ref().and_then(|deploy| deploy.restart_policy.as_ref()) {
         return Some(RestartPolicy {
@@ -437,7 +437,8 @@ fn to_restart_policy(service: &Service) -> Option<RestartPolicy> {
     })
 }
 
-/// The platform that a service says is a constraint: that of its image is the registry's to say, and changes with the image.
+/// A service's `platform` becomes a constraint: the image's own platform comes from the registry and changes with the
+/// image.
 fn to_placement(project: &Project, key: &str, service: &Service, asked: &model::Placement) -> Result<Placement> {
     let mut constraints = asked.constraints.clone();
     if let Some(text) = service.platform.as_deref().filter(|text| !text.is_empty()) {

@@ -18,7 +18,7 @@ use crate::services::ListServices;
 use crate::services::compare::PinnedImage;
 use crate::services::stack_keys;
 
-/// The swarm, as a stack sees it.
+/// The swarm state that is relevant to a stack.
 #[derive(Debug, Default)]
 pub(super) struct State {
     /// The stack's own services, by name.
@@ -65,8 +65,8 @@ impl State {
         }
     }
 
-    /// Names networks, secrets and configs by their ids, as the swarm does. Those that are yet to be made keep their names.
-    /// A file means what its secrets and configs hold now, also of a service that has been rolled back to what they have held.
+    /// Replaces network, secret and config names by IDs, as the swarm does; those not yet created keep their names.
+    /// Secrets and configs resolve to their current content, even if the service was rolled back to an earlier version.
     pub(super) fn resolve_names_to_ids(&self, spec: &mut ServiceSpec) {
         for attached in spec.task_template.networks.iter_mut().flatten() {
             let network = attached.target.as_ref().and_then(|name| self.networks.get(name));
@@ -107,7 +107,7 @@ impl State {
     }
 }
 
-/// The version of a secret or a config that is in force, if a service has another one.
+/// The current version of a secret or config, if the service uses a different one.
 fn pending_content_version(service: &Service, blob: &Blob) -> Option<u64> {
     let container = service.spec.task_template.container_spec.as_ref()?;
     let files = container.secrets.iter().chain(&container.configs).flatten();
@@ -118,7 +118,7 @@ fn pending_content_version(service: &Service, blob: &Blob) -> Option<u64> {
 }
 
 impl Swarm {
-    /// What there is.
+    /// Fetches the stack's current state.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`].
@@ -143,10 +143,10 @@ impl Swarm {
         })
     }
 
-    /// Gives each service its image by its digest. One that no registry knows of now stays what it is.
+    /// Pins each service's image by digest. An image that no registry can resolve now stays unchanged.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a name that is none.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid name.
     pub(super) async fn pin_stack_images(
         &self,
         wanted: &mut DesiredStack,
@@ -202,7 +202,7 @@ impl Swarm {
     }
 }
 
-/// What the file calls a service's image.
+/// A service's image as named in the Compose file.
 fn unpinned_image_name(spec: &ServiceSpec) -> Option<&str> {
     spec.labels.as_ref()?.get(IMAGE).map(String::as_str)
 }

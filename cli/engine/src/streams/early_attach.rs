@@ -10,9 +10,9 @@ use crate::error::{Error, Result};
 /// Streams of a container's program, from now on or from its start.
 #[derive(Debug)]
 pub struct Attachment {
-    /// It has a terminal: one output.
+    /// The process has a terminal, and so a single output stream.
     pub has_terminal: bool,
-    /// It reads what is sent.
+    /// The process accepts input.
     pub takes_input: bool,
     /// Its stdin is closed when this client's input ends.
     pub ends_input: bool,
@@ -40,7 +40,7 @@ impl Engine {
 }
 
 impl Attachment {
-    /// The streams, once the program is there.
+    /// Waits for the process to start and returns its streams.
     ///
     /// # Errors
     /// The container was removed instead, or could not be started.

@@ -12,7 +12,7 @@ use skep_runtime::{Roots, Runtime};
 use tempfile::TempDir;
 use tokio::net::UnixListener;
 
-/// One container below a directory of its own.
+/// A test container in its own directory.
 pub(super) struct Container {
     pub(super) runtime: Runtime,
     pub(super) id: String,
@@ -20,7 +20,7 @@ pub(super) struct Container {
 }
 
 impl Container {
-    /// It runs, for all that can be known of it.
+    /// A container that appears to be running.
     pub(super) fn running() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let roots = Roots {
@@ -46,13 +46,13 @@ impl Container {
         container
     }
 
-    /// Where its shim is spoken to.
+    /// Listens on the shim's socket.
     pub(super) fn listen(&self) -> UnixListener {
         make_directory(&self.run()).unwrap();
         UnixListener::bind(self.run().join("shim.sock")).unwrap()
     }
 
-    /// It has ended with this code, and is torn down.
+    /// Marks the container as exited with this code and torn down.
     pub(super) fn end(&self, exit_code: i32) {
         if self.run().exists() {
             std::fs::remove_dir_all(self.run()).unwrap();
@@ -60,7 +60,7 @@ impl Container {
         self.stands(ContainerState { status: Status::Exited, exit_code, ..ContainerState::default() });
     }
 
-    /// It is removed.
+    /// Removes the container.
     pub(super) fn remove(&self) {
         std::fs::remove_dir_all(self.file("")).unwrap();
     }

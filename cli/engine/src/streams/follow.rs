@@ -9,7 +9,7 @@ use tokio::net::unix::pipe::Receiver;
 use crate::blocking::blocking_read;
 use crate::error::Result;
 
-/// Entries that are read at once: files are read on a thread for what blocks.
+/// Entries per batch: files are read on a blocking thread.
 pub(super) const BATCH: usize = 256;
 /// The byte limit of a batch, which stays in memory until the client reads it.
 const BATCH_BYTES: usize = 128 << 10;
@@ -69,7 +69,7 @@ async fn wait_for_change(changes: Option<&Receiver>) {
     }
 }
 
-/// What can be read without waiting, up to a bound, and whether that was all.
+/// Reads a bounded batch of the available entries, and returns whether that was all of them.
 fn read_entry_batch<R: Follow>(reader: &mut R) -> Result<(VecDeque<R::Entry>, bool)> {
     let (mut ready, mut bytes) = (VecDeque::new(), 0);
     while ready.len() < BATCH && bytes < BATCH_BYTES {

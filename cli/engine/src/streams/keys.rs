@@ -5,7 +5,7 @@ use crate::error::{Error, Result};
 /// Ctrl-P Ctrl-Q.
 const DEFAULT_KEYS: [u8; 2] = [0x10, 0x11];
 
-/// Finds them in what a user types.
+/// Detects the detach keys in user input.
 #[derive(Debug)]
 pub struct DetachKeys {
     keys: Vec<u8>,
@@ -13,13 +13,12 @@ pub struct DetachKeys {
 }
 
 impl DetachKeys {
-    /// `None` is Ctrl-P Ctrl-Q; without a key, nothing is found.
+    /// `None` means Ctrl-P Ctrl-Q; an empty sequence disables detaching.
     pub fn new(keys: Option<&[u8]>) -> Self {
         Self { keys: keys.unwrap_or(&DEFAULT_KEYS).to_vec(), matched: 0 }
     }
 
-    /// What the program is to get, and whether the user leaves. Keys that might be the beginning are held back until the
-    /// next one.
+    /// Returns the input to forward, and whether the user detached. A partial match is held back until the next key.
     pub fn scan_input(&mut self, bytes: &[u8]) -> (Vec<u8>, bool) {
         let mut passed = Vec::with_capacity(bytes.len());
         for byte in bytes {
@@ -47,7 +46,7 @@ impl DetachKeys {
     }
 }
 
-/// What terminals send for keys by name: `ctrl-p,ctrl-q`.
+/// Converts key names such as `ctrl-p,ctrl-q` to the bytes that terminals send.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].

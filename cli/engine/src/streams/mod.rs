@@ -38,7 +38,7 @@ use crate::engine::Engine;
 use crate::error::Result;
 
 impl Engine {
-    /// Runs a program in a container; returns once it was executed.
+    /// Runs a process in a container; returns once it has started.
     ///
     /// # Errors
     /// As [`Runtime::exec`].
@@ -47,7 +47,7 @@ impl Engine {
         AsyncSession::new(self.run_blocking(move |runtime| runtime.exec(&container, &options)).await?)
     }
 
-    /// Runs a program in a container, and leaves it alone.
+    /// Runs a detached process in a container.
     ///
     /// # Errors
     /// As [`Runtime::exec_detached`].
@@ -87,7 +87,7 @@ impl Engine {
         Ok(logs(self.read_with_runtime(move |runtime| runtime.logs(&container, options)).await?))
     }
 
-    /// Whether a container's program has a terminal: one output.
+    /// Whether a container's process has a terminal, and so a single output stream.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
@@ -96,7 +96,7 @@ impl Engine {
         self.read_with_runtime(move |runtime| Ok(runtime.record(&container)?.0.config.tty)).await
     }
 
-    /// What a container uses, now and after every `interval`.
+    /// Samples a container's resource usage now and after every `interval`.
     ///
     /// # Errors
     /// As [`Runtime::resolve`].
@@ -111,7 +111,7 @@ impl Engine {
         Ok(stats(runtime, id, interval))
     }
 
-    /// Does on another thread what blocks for a moment.
+    /// Runs short blocking work on another thread.
     async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Runtime) -> skep_runtime::Result<T> + Send + 'static,

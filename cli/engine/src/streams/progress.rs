@@ -14,9 +14,9 @@ use crate::images::words;
 
 /// The queue length for a slow reader at which byte-count lines are dropped; later ones supersede them.
 const COUNTS_MAX: usize = 256;
-/// So many more bytes of a layer are worth a line, as to docker's engine.
+/// The bytes of a layer between two progress lines, as in Docker's engine.
 const STEP_BYTES: u64 = 512 << 10;
-/// Characters of a bar.
+/// The progress bar's width in characters.
 const BAR_WIDTH: u64 = 50;
 
 /// Runs `work` while the stream is polled and yields its progress. Dropping the stream cancels the work.
@@ -36,7 +36,7 @@ where
 
 struct ProgressStream<E> {
     teller: Arc<ProgressReporter>,
-    /// `None` once it has come to its end.
+    /// `None` once the work has finished.
     work: Option<BoxFuture<'static, Result<(), E>>>,
     failure: Option<E>,
 }
@@ -75,7 +75,7 @@ pub type Teller = ProgressReporter;
 struct LineQueue {
     heading: Option<Line>,
     lines: VecDeque<Line>,
-    /// How many bytes of each layer were told last.
+    /// The last reported byte count of each layer.
     counted: HashMap<Digest, u64>,
 }
 
@@ -125,7 +125,7 @@ impl Progress for ProgressReporter {
 }
 
 impl LineQueue {
-    /// Whether so many bytes of a layer are worth a line.
+    /// Whether a layer's byte count warrants another progress line.
     fn should_report_byte_count(&mut self, digest: &Digest, current: u64, total: u64) -> bool {
         let last = self.counted.get(digest);
         let is_news = current == total || last.is_none_or(|last| last.abs_diff(current) >= STEP_BYTES);

@@ -34,15 +34,15 @@ pub struct SessionInput {
 struct Shared {
     socket: UnixStream,
     peer: Peer,
-    /// Whole messages that are not sent yet, but for their first bytes.
+    /// Queued messages; the first may be partly sent.
     waiting: Mutex<Vec<u8>>,
 }
 
 impl AsyncSession {
-    /// Hands a session to the async runtime around the caller.
+    /// Registers a session with the current async runtime.
     ///
     /// # Errors
-    /// The runtime has no input and output.
+    /// The socket cannot be registered with the async runtime.
     pub fn new(session: Session) -> Result<Self> {
         let (socket, peer) = session.into_parts();
         let socket = UnixStream::from_std(socket).map_err(|error| system_error("watch a session", error))?;
@@ -50,20 +50,20 @@ impl AsyncSession {
         Ok(Self { input, decoder: OutputDecoder::default(), ended: false })
     }
 
-    /// The way to the program, for as many as want to use it.
+    /// A shareable handle to the process's input.
     pub fn input(&self) -> SessionInput {
         self.input.clone()
     }
 
-    /// The process id that an executed program has on this machine.
+    /// The host PID of an exec process.
     pub fn pid(&self) -> Option<i32> {
         self.input.shared.peer.pid()
     }
 
-    /// What comes next from the program; `None` after [`Output::Ended`]. Nothing is lost when it is cancelled.
+    /// The process's next output; `None` after [`Output::Ended`]. Cancel safe.
     ///
     /// # Errors
-    /// The streams cannot be had, or the program's end is not known.
+    /// The streams are unavailable, or the process's exit status is unknown.
     pub async fn next(&mut self) -> Result<Option<Output>> {
         if self.ended {
             return Ok(None);
@@ -91,7 +91,7 @@ impl AsyncSession {
         }
     }
 
-    /// Everything that comes from the program, as a stream.
+    /// The process's output as a stream.
     pub fn outputs(self) -> impl Stream<Item = Result<Output>> + Send {
         stream::try_unfold(self, async |mut session| Ok(session.next().await?.map(|output| (output, session))))
     }
@@ -107,7 +107,7 @@ fn read_available_output(socket: &UnixStream, decoder: &mut OutputDecoder) -> io
 }
 
 impl SessionInput {
-    /// Says something to the program, waiting while it takes no more. When it is cancelled, all of it is sent or nothing.
+    /// Sends input to the process, waiting under backpressure. If cancelled, the input is sent entirely or not at all.
     ///
     /// # Errors
     /// The program has ended.
@@ -117,16 +117,16 @@ impl SessionInput {
         self.flush_pending_input(0).await
     }
 
-    /// Sends a signal to the program, ahead of all input that waits.
+    /// Sends a signal to the process, ahead of any queued input.
     ///
     /// # Errors
-    /// It is no signal, or the program cannot be reached.
+    /// The signal is invalid, or the process is unreachable.
     pub async fn signal(&self, number: i32) -> Result<()> {
         let peer = self.shared.peer.clone();
         run_blocking(move || Ok(peer.signal(number)?)).await
     }
 
-    /// Writes until no more than `left` bytes wait.
+    /// Writes until at most `left` bytes are queued.
     async fn flush_pending_input(&self, left: usize) -> Result<()> {
         loop {
             let written = {

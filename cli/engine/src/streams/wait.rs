@@ -8,13 +8,13 @@ use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-/// What is waited for.
+/// The condition to wait for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum WaitCondition {
-    /// It does not run.
+    /// The container is not running.
     #[default]
     NotRunning,
-    /// Its program ends: the one that runs, or that of its next start.
+    /// The current run exits, or the next one if the container is not running.
     NextExit,
     /// It is removed.
     Removed,
@@ -77,7 +77,7 @@ struct WaitState {
     id: String,
     /// The exit code of its last run.
     exit_code: i32,
-    /// The end of the present or the next one, where that is waited for.
+    /// A handle to the exit of the current or next run, if that is awaited.
     ahead: Option<Ahead>,
 }
 

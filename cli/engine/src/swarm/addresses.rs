@@ -15,7 +15,7 @@ pub struct InterfaceAddress {
     pub interface: String,
     /// Its address.
     pub address: Ipv4Addr,
-    /// Whether the interface is a device, and no tunnel, bridge or the like.
+    /// Whether the interface is a real device, not a tunnel, bridge or similar.
     pub is_device: bool,
 }
 
@@ -49,7 +49,7 @@ pub fn with_port(text: &str, port: u16, known: &[InterfaceAddress]) -> Result<So
     resolve_socket_address(text, port, known)
 }
 
-/// The same as text, with a port only where `text` has one.
+/// Like `resolve_socket_address`, but returns a string, with a port only if `text` has one.
 pub fn resolved(text: &str, known: &[InterfaceAddress]) -> Result<String> {
     let address = resolve_socket_address(text, 0, known)?;
     Ok(if address.port() == 0 { address.ip().to_string() } else { address.to_string() })
@@ -134,7 +134,7 @@ pub fn advertise(asked: Option<&str>, listen: SocketAddr, known: &[InterfaceAddr
     choose_advertise_address(asked, listen, known)
 }
 
-/// Bridges and veths that container engines make are never the way to other machines.
+/// Bridges and veths that container engines create are never the route to other hosts.
 fn is_container_interface(interface: &str) -> bool {
     ["skep", "skv", "docker", "br-", "veth", "cni", "podman"].iter().any(|prefix| interface.starts_with(prefix))
 }

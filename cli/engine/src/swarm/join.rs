@@ -18,10 +18,10 @@ use crate::error::{Error, Result};
 const ALREADY_IN_SWARM: &str = "This node is already part of a swarm. Use \"skep swarm leave\" to leave this swarm and join \
                        another one.";
 
-/// What docker's client asks for when its user has named no address.
+/// The default listen address of Docker's client.
 const LISTEN_DEFAULT: &str = "0.0.0.0:2377";
 
-/// Life of a node's certificate where the request names none, nanoseconds: 90 days.
+/// The default node certificate lifetime, in nanoseconds: 90 days.
 const CERTIFICATE_EXPIRY_DEFAULT_NS: i64 = 7_776_000_000_000_000;
 
 /// The default heartbeat period, in nanoseconds.
@@ -30,16 +30,16 @@ const HEARTBEAT_NS: i64 = 5_000_000_000;
 /// How long `swarm init` waits for the first heartbeat of the new node.
 const FIRST_HEARTBEAT_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(300);
 
-/// A swarm that was founded, and how others join it.
+/// A newly created swarm, and how to join it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Founded {
     /// This node, the swarm's only manager.
     pub node_id: String,
-    /// What a worker has to show.
+    /// The worker join token.
     pub worker_token: String,
     /// `HOST:PORT` of this node.
     pub manager_address: String,
-    /// What opens a manager that was stopped, where the swarm locks them.
+    /// The unlock key for a stopped manager, if autolock is on.
     pub unlock_key: Option<String>,
 }
 
@@ -60,7 +60,7 @@ impl Engine {
     /// swarm and changes only the settings that the request names.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`], [`ErrorKind::Conflict`] if this node is in a swarm, and what the agent says.
+    /// [`ErrorKind::BadArgument`], [`ErrorKind::Conflict`] if this node is in a swarm, or the agent's error.
     pub async fn swarm_init(&self, request: &docker::InitRequest, program: &AgentProgram) -> Result<Founded> {
         reject_unknown_fields(&request.other)?;
         let availability = parse_initial_availability(&request.availability)?;
@@ -145,7 +145,7 @@ impl Engine {
     /// Joins a swarm; returns the role that the token gives.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`], [`ErrorKind::Conflict`] if this node is in a swarm, and what the agent says.
+    /// [`ErrorKind::BadArgument`], [`ErrorKind::Conflict`] if this node is in a swarm, or the agent's error.
     pub async fn swarm_join(&self, request: &docker::JoinRequest, program: &AgentProgram) -> Result<Role> {
         reject_unknown_fields(&request.other)?;
         let availability = parse_initial_availability(&request.availability)?;
@@ -193,7 +193,7 @@ impl Engine {
     /// Leaves the swarm; returns a warning about the remaining nodes, if any.
     ///
     /// # Errors
-    /// [`ErrorKind::NotInSwarm`], and what the agent says of a manager that is needed.
+    /// [`ErrorKind::NotInSwarm`], or the agent's error if the swarm needs this manager.
     pub async fn swarm_leave(&self, force: bool, program: &AgentProgram) -> Result<Option<String>> {
         self.require_root()?;
         if !self.is_in_swarm() {
@@ -206,7 +206,7 @@ impl Engine {
     }
 }
 
-/// What the user has said, if anything.
+/// The user's value, unless it is empty.
 pub(super) fn non_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }
@@ -245,7 +245,7 @@ fn to_cluster_spec(spec: &docker::SwarmSpec) -> ClusterSpec {
     }
 }
 
-/// Completed from each other and from the interfaces in `known`.
+/// Derives missing addresses from the others and from the interfaces in `known`.
 pub(super) fn resolve_node_addresses(
     listen: &str,
     advertise: Option<&str>,
@@ -272,7 +272,7 @@ fn resolve_changed_addresses(request: &docker::InitRequest, known: &[InterfaceAd
     Ok([resolved(listen)?, resolved(&request.advertise_addr)?, resolved(&request.data_path_addr)?])
 }
 
-/// When nothing was said, a joining node advertises the address from which it reaches the manager.
+/// By default, a joining node advertises the address from which it reaches the manager.
 fn resolve_join_addresses(
     listen: &str,
     advertise: Option<&str>,
@@ -285,7 +285,7 @@ fn resolve_join_addresses(
     resolve_node_addresses(listen, advertise.or(own.as_deref()), data_path, known)
 }
 
-/// The addresses of managers that are named as `HOST[:PORT]`, those of IPv4 first. It is enough that one of them is found.
+/// Resolves managers given as `HOST[:PORT]`, IPv4 addresses first. Only one has to resolve.
 async fn resolve_manager_addresses(named: &[String]) -> Result<Vec<SocketAddr>> {
     let (mut found, mut failure) = (Vec::new(), None);
     for text in named {

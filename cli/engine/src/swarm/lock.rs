@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 const REENCRYPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Engine {
-    /// Refuses what [`Engine::unlock_swarm`] would refuse of any key. An agent is started where none runs.
+    /// Fails if [`Engine::unlock_swarm`] would fail for any key. Starts an agent if none is running.
     ///
     /// # Errors
     /// [`ErrorKind::NotInSwarm`], [`ErrorKind::Conflict`] where nothing is locked.
@@ -35,10 +35,10 @@ impl Engine {
         }
     }
 
-    /// Opens the keys of this node's manager, which then takes part again.
+    /// Decrypts this manager's keys, so that it participates in the swarm again.
     ///
     /// # Errors
-    /// As [`Engine::require_locked_swarm`], and [`ErrorKind::BadArgument`] for another key.
+    /// As [`Engine::require_locked_swarm`], and [`ErrorKind::BadArgument`] for a wrong key.
     pub async fn unlock_swarm(&self, key: &str, program: &AgentProgram) -> Result<()> {
         self.require_locked_swarm(program).await?;
         let agent = Agent::connect_or_spawn(self, program).await?;
@@ -48,10 +48,10 @@ impl Engine {
 }
 
 impl Swarm {
-    /// What opens a manager that was stopped.
+    /// The key that unlocks a stopped manager.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`], [`ErrorKind::Conflict`] where the swarm does not lock its managers.
+    /// [`ErrorKind::NotAManager`], [`ErrorKind::Conflict`] if autolock is off.
     pub async fn unlock_key(&self) -> Result<String> {
         self.own_unlock_key().await?.ok_or_else(|| Error::conflict("no unlock key is set"))
     }
@@ -65,10 +65,10 @@ impl Swarm {
         Ok((!key.is_empty()).then_some(key))
     }
 
-    /// Replaces the unlock key. A manager that is off now opens with the one that it knew.
+    /// Rotates the unlock key. A manager that is currently down still unlocks with its old key.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`], [`ErrorKind::Conflict`] where the swarm does not lock its managers.
+    /// [`ErrorKind::NotAManager`], [`ErrorKind::Conflict`] if autolock is off.
     pub async fn rotate_unlock_key(&self) -> Result<String> {
         let cluster = self.fetch_cluster_object().await?;
         let spec = cluster.spec.clone().unwrap_or_default();

@@ -12,15 +12,15 @@ use crate::error::{Error, chain_of};
 
 /// A longer log is truncated, and this many bytes of it are kept in a second file.
 const BYTES_MAX: u64 = 10 << 20;
-/// How often its length is looked at.
+/// How often the log's size is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Where it is.
+/// The path of the agent's log.
 pub(super) fn agent_log_path(engine: &Engine) -> PathBuf {
     engine.roots().root.join("agent.log")
 }
 
-/// Rotates it, for as long as the agent is there.
+/// Rotates the log for as long as the agent runs.
 pub(super) async fn rotate_periodically(log: PathBuf) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -33,7 +33,7 @@ pub(super) async fn rotate_periodically(log: PathBuf) {
     }
 }
 
-/// The file stays the same, as its writers have it open.
+/// Rotates the file in place, because its writers have it open.
 fn rotate_log_if_too_large(log: &Path, bytes_max: u64) -> io::Result<()> {
     let Some(length) = log.metadata().ok().map(|it| it.len()).filter(|length| *length > bytes_max) else {
         return Ok(());

@@ -107,13 +107,13 @@ impl Listener {
     }
 }
 
-/// What is served.
+/// The metrics to serve.
 pub(super) struct Metrics {
-    /// How the node stands in its swarm.
+    /// The node's health in its swarm.
     pub vitals: Vitals,
-    /// What its agent has counted.
+    /// The agent's metrics.
     pub measures: AgentMetrics,
-    /// The images that it has pulled.
+    /// Image pull metrics.
     pub pulled: PullMetrics,
 }
 

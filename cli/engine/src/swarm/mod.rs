@@ -36,19 +36,19 @@ use crate::error::{Error, Result};
 pub use join::Founded;
 pub use start::AgentProgram;
 
-/// The shortest life a node's certificate may have, nanoseconds.
+/// The minimum node certificate lifetime, in nanoseconds.
 const CERTIFICATE_NS_MIN: i64 = 3_600_000_000_000;
 
 /// The part of a swarm's specification that an update changes; `None` leaves it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SwarmChange {
-    /// Life of a node's certificate, nanoseconds.
+    /// The node certificate lifetime, in nanoseconds.
     pub node_cert_expiry_ns: Option<i64>,
     /// The heartbeat period of nodes, in nanoseconds.
     pub dispatcher_heartbeat_ns: Option<i64>,
     /// How many ended tasks are kept for each slot.
     pub task_history_limit: Option<i64>,
-    /// How many snapshots are kept beside the last.
+    /// How many snapshots are kept in addition to the latest.
     pub max_snapshots: Option<u64>,
     /// Entries of the log between two snapshots.
     pub snapshot_interval: Option<u64>,
@@ -75,10 +75,10 @@ pub enum PlacementStrategy {
 }
 
 impl PlacementStrategy {
-    /// The strategy of a word.
+    /// Parses a strategy name.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a word that is none.
+    /// [`crate::ErrorKind::BadArgument`] for an unknown strategy.
     pub fn of_word(word: &str) -> Result<Self> {
         match word {
             "spread" => Ok(Self::Spread),
@@ -109,7 +109,7 @@ enum CredentialRotation {
     Root(RotateRoot),
 }
 
-/// What a new node needs.
+/// The token and address that a node needs to join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinInfo {
     /// The token of the role.
@@ -123,10 +123,10 @@ pub struct JoinInfo {
 pub type HowToJoin = JoinInfo;
 
 impl Swarm {
-    /// This node's part in the swarm.
+    /// This node's swarm membership.
     ///
     /// # Errors
-    /// The agent cannot be asked.
+    /// The agent cannot be queried.
     pub async fn info(&self) -> Result<SwarmInfo> {
         Ok(crate::info::to_docker_swarm_info(&self.client().info(InfoRequest {}).await?))
     }
@@ -140,7 +140,7 @@ impl Swarm {
         Ok(answer.networks.iter().map(crate::convert::network::swarm_network_to_list_entry).collect())
     }
 
-    /// Changes the swarm's specification; returns the unlock key if there is one only now.
+    /// Updates the swarm's specification; returns the unlock key if this update created one.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::OutOfSequence`] if another client changed it meanwhile.
@@ -175,7 +175,7 @@ impl Swarm {
         if is_locked { self.unlock_key().await.map(Some) } else { Ok(None) }
     }
 
-    /// What a new node needs; `rotate` makes the tokens given out so far worthless.
+    /// The join token and manager address. `rotate` invalidates the tokens issued so far.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`].

@@ -22,19 +22,19 @@ use crate::stacks::NAMESPACE;
 pub struct Overview {
     /// Whether this is a delta, in which omitted objects are unchanged. Otherwise it is complete.
     pub changes: bool,
-    /// Machines.
+    /// Nodes.
     pub nodes: Vec<NodeLine>,
     /// Services.
     pub services: Vec<ServiceLine>,
-    /// Tasks, those that have ended and are remembered included.
+    /// Tasks, including finished ones in the task history.
     pub tasks: Vec<TaskLine>,
     /// Networks.
     pub networks: Vec<NetworkLine>,
-    /// Ids of what is there no more, of any kind.
+    /// IDs of removed objects of any kind.
     pub gone: Vec<String>,
 }
 
-/// A machine.
+/// A node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeLine {
@@ -50,17 +50,17 @@ pub struct NodeLine {
     pub availability: &'static str,
     /// Its address.
     pub address: String,
-    /// It leads the managers.
+    /// Whether it is the Raft leader.
     pub leads: bool,
-    /// What is wrong with it; empty where nothing is.
+    /// Its error or status message; empty if there is none.
     pub trouble: String,
-    /// Billionths of a processor.
+    /// CPU capacity, in billionths of a CPU.
     pub nano_cpus: i64,
     /// Memory.
     pub memory_bytes: i64,
-    /// Of its skep.
+    /// Its skep version.
     pub version: String,
-    /// That the managers have given it.
+    /// The labels set through the managers.
     pub labels: BTreeMap<String, String>,
 }
 
@@ -72,29 +72,29 @@ pub struct ServiceLine {
     pub id: String,
     /// Its name.
     pub name: String,
-    /// The stack that it is of; empty where it is of none.
+    /// Its stack; empty if it has none.
     pub stack: String,
     /// `replicated`, `global`, …
     pub mode: &'static str,
-    /// As it was asked for, without its digest.
+    /// The image as requested, without its digest.
     pub image: String,
-    /// How many tasks it is to have, where that is a number.
+    /// The desired replica count, if its mode has one.
     pub replicas: Option<u64>,
-    /// The number follows its load.
+    /// Whether the replica count is autoscaled.
     pub autoscaled: bool,
     /// Published ports.
     pub ports: Vec<PortLine>,
     /// Ids of its networks.
     pub networks: Vec<String>,
-    /// Tasks of an older one are of before its last update.
+    /// The spec version of the last update; tasks with a lower one predate it.
     pub version: u64,
-    /// There is something to go back to.
+    /// Whether there is a previous specification to roll back to.
     pub has_previous: bool,
-    /// How its last update stands; empty where there was none.
+    /// The state of its last update; empty if there was none.
     pub update: &'static str,
-    /// What the managers say of it.
+    /// The managers' status message for that update.
     pub update_message: String,
-    /// Why it cannot have what it needs; empty where it has it.
+    /// Its allocation error; empty if there is none.
     pub trouble: String,
 }
 
@@ -102,13 +102,13 @@ pub struct ServiceLine {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PortLine {
-    /// Of the nodes.
+    /// The port on the nodes.
     pub published: u32,
-    /// Of the containers.
+    /// The port in the containers.
     pub target: u32,
     /// `tcp`, `udp` or `sctp`.
     pub protocol: &'static str,
-    /// Of the nodes alone that have a task.
+    /// Host mode: published only on nodes that run a task.
     pub is_hosts: bool,
 }
 
@@ -120,19 +120,19 @@ pub struct TaskLine {
     pub id: String,
     /// The id of its service.
     pub service: String,
-    /// Its place in the service; 0 where that is the node.
+    /// Its slot; 0 for a global service.
     pub slot: u64,
     /// The id of its node; empty before it has one.
     pub node: String,
-    /// What it does.
+    /// Its current state.
     pub state: &'static str,
-    /// What it is to do.
+    /// Its desired state.
     pub desired: &'static str,
-    /// Since when it does that, milliseconds since 1970.
+    /// When it entered its current state, in milliseconds since 1970.
     pub since: i64,
-    /// As it was asked for, without its digest.
+    /// The image as requested, without its digest.
     pub image: String,
-    /// Of its service, when it was made.
+    /// The service's spec version when the task was created.
     pub version: u64,
     /// `healthy` or `unhealthy`; empty without a health check.
     pub health: &'static str,
@@ -151,23 +151,23 @@ pub struct NetworkLine {
     pub id: String,
     /// Its name.
     pub name: String,
-    /// The stack that it is of; empty where it is of none.
+    /// Its stack; empty if it has none.
     pub stack: String,
     /// `overlay`, …
     pub driver: String,
     /// Ranges of addresses.
     pub subnets: Vec<String>,
-    /// Single containers may join it.
+    /// Standalone containers may attach to it.
     pub attachable: bool,
-    /// Nothing leads out of it.
+    /// It has no external connectivity.
     pub internal: bool,
     /// Published ports are balanced on it.
     pub ingress: bool,
-    /// Why it cannot be had; empty where it can.
+    /// Its allocation error; empty if there is none.
     pub trouble: String,
 }
 
-/// The whole first, then changes.
+/// A full snapshot, then changes.
 pub type Overviews = BoxStream<'static, Result<Overview>>;
 
 impl Swarm {
@@ -175,7 +175,7 @@ impl Swarm {
     /// snapshot.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`]; [`crate::ErrorKind::NotSupported`] while an older release leads.
+    /// [`crate::ErrorKind::NotAManager`]; [`crate::ErrorKind::NotSupported`] while the leader runs an older release.
     pub async fn overview(&self) -> Result<Overviews> {
         let answers = self.client().watch_swarm().await?;
         Ok(Box::pin(answers.map_ok(Overview::from).map_err(Error::from)))
@@ -195,7 +195,7 @@ impl From<WatchSwarmResponse> for Overview {
     }
 }
 
-/// The first that says something.
+/// The first non-empty string.
 fn first_non_empty<'a>(words: impl IntoIterator<Item = &'a String>) -> String {
     words.into_iter().find(|words| !words.is_empty()).cloned().unwrap_or_default()
 }
@@ -204,7 +204,7 @@ fn stack_name(labels: &BTreeMap<String, String>) -> String {
     labels.get(NAMESPACE).cloned().unwrap_or_default()
 }
 
-/// Without the digest that it is pinned to.
+/// An image reference without its pinned digest.
 fn strip_digest(pinned: &str) -> String {
     pinned.split('@').next().unwrap_or_default().to_owned()
 }
@@ -255,7 +255,7 @@ fn to_service_line(service: &Service) -> ServiceLine {
     }
 }
 
-/// In docker's word, and how many tasks there are to be.
+/// Docker's name for the mode, and the desired replica count.
 fn mode_and_replicas(service: &Service, spec: &ServiceSpec) -> (&'static str, Option<u64>) {
     let called_for = service.autoscale.filter(|_| spec.autoscale.is_some()).map(|status| status.replicas);
     match (&spec.schedule, &spec.mode) {

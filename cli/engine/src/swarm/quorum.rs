@@ -29,9 +29,9 @@ pub struct Manager {
     pub address: String,
     /// Why it does not answer; `None` if it does.
     pub silence: Option<String>,
-    /// It leads the others.
+    /// Whether it is the Raft leader.
     pub leads: bool,
-    /// The newest entry of its log; `None` if it does not say.
+    /// Its latest Raft log entry; `None` if not reported.
     pub newest: Option<Entry>,
 }
 
@@ -40,9 +40,9 @@ pub struct Manager {
 pub struct Entry {
     term: u64,
     leader: u64,
-    /// Its number.
+    /// The log index.
     pub index: u64,
-    /// When the newest change up to it was made.
+    /// The time of the latest change up to this entry.
     pub changed_at: Option<Timestamp>,
 }
 
@@ -66,17 +66,17 @@ impl From<ManagerPosition> for Manager {
 }
 
 impl Quorum {
-    /// All of them, this node first.
+    /// All managers, this node first.
     pub fn managers(&self) -> impl Iterator<Item = &Manager> {
         std::iter::once(&self.own).chain(&self.others)
     }
 
-    /// How many there are.
+    /// The number of managers.
     pub fn count(&self) -> usize {
         self.others.len() + 1
     }
 
-    /// How many answer.
+    /// The number of managers that respond.
     pub fn responding_count(&self) -> usize {
         self.managers().filter(|manager| manager.silence.is_none()).count()
     }
@@ -87,7 +87,7 @@ impl Quorum {
         self.responding_count()
     }
 
-    /// How many have to answer for the swarm to change anything.
+    /// The number of managers needed for a quorum.
     pub fn majority_size(&self) -> usize {
         self.count() / 2 + 1
     }
@@ -110,10 +110,11 @@ impl Quorum {
         self.more_up_to_date_manager()
     }
 
-    /// Refuses to give up managers that work.
+    /// Fails unless the quorum is lost, so that working managers are not abandoned.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] if enough of them answer, or one leads that this node does not see the others of.
+    /// [`ErrorKind::Conflict`] if a majority responds, or another manager is the leader, even if this node cannot reach
+    /// the rest.
     pub fn require_quorum_lost(&self) -> Result<()> {
         // This node takes some seconds to notice that it has lost its followers.
         let leader = self.others.iter().find(|manager| manager.leads);
@@ -137,7 +138,7 @@ impl Quorum {
 }
 
 impl Engine {
-    /// Asks all managers of the swarm where they stand. An agent is started where none runs.
+    /// Queries the status of all managers. Starts an agent if none is running.
     ///
     /// # Errors
     /// [`ErrorKind::NotInSwarm`], [`ErrorKind::NotAManager`] on a worker and while this manager is locked.

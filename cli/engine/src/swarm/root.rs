@@ -16,12 +16,12 @@ use crate::docker::node::{self as docker, TlsInfo};
 use crate::docker::swarm::ExternalCa;
 use crate::error::{Error, Result};
 
-/// How often the managers are asked how far a rotation is.
+/// How often the managers are polled for a rotation's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to retry while the managers do not respond, as during a leader election.
 const MANAGER_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is to take the root certificate's place; a certificate and its key are made where none are given.
+/// The new root CA. A certificate and key are generated if none are given.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NextRoot {
     /// PEM.
@@ -30,7 +30,7 @@ pub struct NextRoot {
     pub key: Option<String>,
     /// The new external CAs, if they change.
     pub external_cas: Option<Vec<ExternalCa>>,
-    /// Life of a node's certificate from now on, nanoseconds.
+    /// The new node certificate lifetime, in nanoseconds.
     pub node_cert_expiry_ns: Option<i64>,
 }
 
@@ -57,20 +57,20 @@ pub(super) fn to_proto_external_cas(given: &[ExternalCa], root: Option<&str>) ->
 /// The progress of a root CA rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rotation {
-    /// Of the root certificate that is to be, with its algorithm.
+    /// The digest of the new root certificate, including the algorithm.
     pub digest: String,
-    /// All nodes that are waited for.
+    /// The number of nodes to wait for.
     pub nodes: usize,
-    /// Those with a certificate that it has signed.
+    /// The number of nodes with a certificate signed by the new root.
     pub certificates: usize,
-    /// Those that trust it alone.
+    /// The number of nodes that trust only the new root.
     pub roots: usize,
-    /// Those that have not followed and do not answer now.
+    /// The nodes that have not rotated and are currently not responding.
     pub missing: Vec<String>,
 }
 
 impl Rotation {
-    /// Whether nothing is left of the former root.
+    /// Whether the old root is no longer in use.
     pub fn is_done(&self) -> bool {
         self.roots == self.nodes && self.certificates == self.nodes
     }
@@ -96,7 +96,7 @@ impl Rotation {
     }
 }
 
-/// Whether it does not answer, or has never come.
+/// Whether the node is down or has never connected.
 fn is_down_or_never_seen(node: &Node) -> bool {
     node.status.as_ref().is_none_or(|status| match status.state() {
         NodeState::Down => true,
@@ -105,13 +105,13 @@ fn is_down_or_never_seen(node: &Node) -> bool {
     })
 }
 
-/// The host name, or the id of a node that has never said one.
+/// The node's hostname, or its ID if it never reported one.
 fn node_display_name(node: &Node) -> String {
     let hostname = node.description.as_ref().map(|description| description.hostname.clone());
     hostname.filter(|name| !name.is_empty()).unwrap_or_else(|| node.id.clone())
 }
 
-/// Docker's word for how a node stands towards the swarm's authority.
+/// Docker's TLS status of a node, relative to the swarm's CA.
 pub fn tls_status(node: &docker::Node, wanted: &TlsInfo) -> &'static str {
     match &node.description.tls_info {
         None => "Unknown",
@@ -125,7 +125,7 @@ impl Swarm {
         Ok(self.fetch_cluster_object().await?.root_ca.unwrap_or_default())
     }
 
-    /// How every node is to stand towards the swarm's authority.
+    /// The TLS info that every node should have under the swarm's CA.
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
@@ -134,7 +134,7 @@ impl Swarm {
         Ok(to_docker_tls_info(&root, &root.desired_node_authority()))
     }
 
-    /// The root certificate (PEM) that the join tokens speak of.
+    /// The root certificate (PEM) that the join tokens refer to.
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
@@ -143,11 +143,11 @@ impl Swarm {
         String::from_utf8(root.cert_pem).map_err(|_| Error::new(ErrorKind::Internal, "No CA information available"))
     }
 
-    /// Begins to replace the root certificate. Every node gets a new certificate of its own, then the former root and the
-    /// join tokens that speak of it go; [`Swarm::follow_root_rotation`] tells when.
+    /// Starts a root CA rotation. Every node gets a new certificate, then the old root and its join tokens are retired;
+    /// [`Swarm::follow_root_rotation`] reports when.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`] for what cannot be a root certificate with its key, [`ErrorKind::NotAManager`].
+    /// [`ErrorKind::BadArgument`] for an invalid root certificate or key, [`ErrorKind::NotAManager`].
     pub async fn rotate_root(&self, next: &NextRoot) -> Result<()> {
         check_certificate_expiry(next.node_cert_expiry_ns)?;
         let cluster = self.fetch_cluster_object().await?;
@@ -162,9 +162,9 @@ impl Swarm {
         Ok(())
     }
 
-    /// How far the swarm is, again and again until it is there.
+    /// Streams the rotation's progress until it completes.
     ///
-    /// The stream ends with an error if the managers cannot be asked for some time.
+    /// The stream ends with an error if the managers are unreachable for some time.
     pub fn follow_root_rotation(&self) -> BoxStream<'static, Result<Rotation>> {
         let swarm = self.clone();
         stream::unfold((swarm, None), |(swarm, last)| async move {

@@ -35,21 +35,21 @@ const RULES_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// One in this many checks covers all of its networks.
 const FULL_CHECK_EVERY: u32 = 4;
 
-/// How the agent works.
+/// The agent's options.
 pub struct AgentOptions {
     /// Provides fresh registry options for each pull.
     pub registries: Registries,
-    /// By how much the swarm's time limits are longer than usual; `None` or what is not a positive number: not at all.
+    /// The multiplier for the swarm's timeouts; `None` or anything but a positive number leaves them unchanged.
     pub time_scale: Option<f64>,
-    /// What this machine says of itself while this agent runs, whatever was said when it joined.
+    /// The settings that this host advertises while this agent runs, overriding those given at join time.
     pub advertised: Advertised,
-    /// End if no swarm is made or joined within 15 seconds.
+    /// Exit if no swarm is created or joined within 15 seconds.
     pub exit_when_idle: bool,
-    /// Go on after leaving a swarm, for the next one.
+    /// Keep running after leaving a swarm, ready for the next one.
     pub stays: bool,
     /// Where its metrics are served; `None`: nowhere.
     pub metrics: Option<MetricsAddress>,
-    /// Called once it answers commands.
+    /// Called once the agent accepts commands.
     pub started: Box<dyn FnOnce() + Send>,
 }
 
@@ -67,8 +67,8 @@ pub enum AgentExit {
 }
 
 impl Engine {
-    /// Is this node's agent until SIGTERM, SIGINT, or, unless it [stays](Serving::stays), until the node has left its swarm.
-    /// Starts first, after a reboot, the containers that are to run always.
+    /// Runs this node's agent until SIGTERM, SIGINT or, unless `stays` is set, until the node leaves its swarm. After a
+    /// reboot, first starts the containers that should always run.
     ///
     /// # Errors
     /// [`crate::ErrorKind::Forbidden`] for non-root callers, [`crate::ErrorKind::Conflict`] if another agent runs or
@@ -163,7 +163,7 @@ impl Engine {
     }
 }
 
-/// Starts after a reboot the containers whose networks come from the swarm, as these come.
+/// After a reboot, starts containers on swarm networks as those networks become available.
 async fn start_waiting_containers(runtime: Runtime) {
     loop {
         let runtime = runtime.clone();

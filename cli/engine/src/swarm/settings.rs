@@ -51,8 +51,8 @@ impl Swarm {
         Ok(to_docker_swarm(self.fetch_cluster_object().await?))
     }
 
-    /// Replaces the swarm's settings, if they are still those that the caller has seen in `version`. Numbers that are left out
-    /// stay as they are. Another root certificate, or the wish for one, begins to replace the present one.
+    /// Replaces the swarm's settings, if they are still at `version`. Omitted numbers are unchanged. A new root
+    /// certificate, or a request for one, starts a CA rotation.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::OutOfSequence`] for an older version.
@@ -98,7 +98,7 @@ impl Engine {
     }
 }
 
-/// Refuses settings that no swarm of skep's can have.
+/// Rejects invalid or unsupported swarm settings.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
@@ -127,7 +127,7 @@ pub(super) fn validate_swarm_spec(asked: &docker::SwarmSpec) -> Result<()> {
 /// The default log driver of tasks; `None` if each node uses its own.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`] for what no node could do.
+/// [`ErrorKind::BadArgument`] for a log configuration that no node supports.
 pub(super) fn parse_default_log_driver(asked: Option<&Driver>) -> Result<Option<LogDriver>> {
     let is_said = |driver: &&Driver| {
         driver.name.as_ref().is_some_and(|name| !name.is_empty())
@@ -142,10 +142,10 @@ pub(super) fn parse_default_log_driver(asked: Option<&Driver>) -> Result<Option<
     Ok(Some(driver))
 }
 
-/// How nodes are to be chosen for tasks; `None`: as they are.
+/// Parses the placement strategy; `None` leaves it unchanged.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`] for a word that is none.
+/// [`ErrorKind::BadArgument`] for an unknown strategy.
 pub(super) fn parse_placement_strategy(asked: &docker::Orchestration) -> Result<Option<api::PlacementStrategy>> {
     asked.placement_strategy.as_deref().map(|word| PlacementStrategy::of_word(word).map(Into::into)).transpose()
 }

@@ -39,7 +39,7 @@ pub struct Restore {
     pub key: PathBuf,
     /// Leave the swarm that this node is in.
     pub force: bool,
-    /// As for a swarm that is founded; empty for what is to be chosen.
+    /// As for `swarm init`; chosen automatically if empty.
     pub listen_addr: String,
     /// As above.
     pub advertise_addr: String,
@@ -59,7 +59,7 @@ fn write_private_file(path: &Path, content: &[u8]) -> Result<()> {
 /// Describes the snapshot at `path`. With its key, also verifies that it can be restored.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`] if it cannot be read, is damaged, or the key does not open it.
+/// [`crate::ErrorKind::BadArgument`] if the snapshot is unreadable or corrupt, or the key does not decrypt it.
 pub fn describe(path: &Path, key: Option<&Path>) -> Result<Description> {
     let key = key.map(read_file).transpose()?;
     let described = backup::describe(&read_file(path)?, key.as_deref());
@@ -78,7 +78,7 @@ impl Swarm {
     /// snapshots may be encrypted with it.
     ///
     /// # Errors
-    /// What the manager says, and if one of the files cannot be written: then a former state and its key are as they were.
+    /// The manager's error, or a file cannot be written, in which case an earlier snapshot and its key are left intact.
     pub async fn save_snapshot(&self, path: &Path, key_path: &Path) -> Result<Description> {
         if canonical_path(path) == canonical_path(key_path) {
             return Err(Error::bad_argument("the snapshot and its key must be saved to different files"));
@@ -104,11 +104,11 @@ impl Swarm {
 }
 
 impl Engine {
-    /// Founds a swarm that goes on from a saved state, with this node as its only manager.
+    /// Creates a swarm from a snapshot, with this node as its only manager.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] if the state cannot be used, [`crate::ErrorKind::Conflict`] if this node is in a swarm
-    /// that it is not to leave, and what the agent says.
+    /// [`crate::ErrorKind::BadArgument`] if the snapshot is unusable, [`crate::ErrorKind::Conflict`] if this node is in
+    /// a swarm and `force` is not set, or the agent's error.
     pub async fn swarm_restore(&self, restore: &Restore, program: &AgentProgram) -> Result<Founded> {
         self.require_root()?;
         // Validate the snapshot before leaving the current swarm.
@@ -164,7 +164,7 @@ impl Engine {
         }
     }
 
-    /// Whether an agent runs that is in no swarm, and takes part in the next one.
+    /// Whether an agent is running outside a swarm, ready for the next one.
     async fn has_idle_agent(&self) -> bool {
         let Ok(client) = Client::connect(&node::socket_path(&self.roots().run_root)).await else { return false };
         // There is nothing to unlock: only the answer counts.

@@ -17,7 +17,7 @@ use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-/// The program that is an agent when it is started with the arguments of `skep agent`.
+/// The binary that runs an agent when given the arguments of `skep agent`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentProgram {
     /// Its file.
@@ -32,7 +32,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An agent that answers, and the process if it was started for this command.
+/// A connected agent, and its process if this command started it.
 pub(super) struct Agent {
     /// The connection.
     pub(super) client: Client,
@@ -70,8 +70,8 @@ impl Agent {
         }
     }
 
-    /// The command failed: an agent that was started for it goes away again, unless it is in a swarm by now (a manager
-    /// that took longer than the command waited goes on in the background).
+    /// After a failed command, stops an agent that was started for it, unless the agent is now in a swarm: a manager
+    /// that outlasted the command's timeout continues in the background.
     pub(super) async fn stop_if_unused(mut self, engine: &Engine) {
         if let Some(child) = self.started.as_mut().filter(|_| !engine.is_in_swarm()) {
             terminate_agent_process(child).await;

@@ -7,27 +7,27 @@ use crate::client::{Role, Swarm};
 use crate::error::Result;
 use crate::time::{rfc3339, timestamp};
 
-/// Until when a join token is good.
+/// The validity limits of a join token.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TokenLimits {
-    /// So long from now, nanoseconds.
+    /// The time until expiry, in nanoseconds.
     pub expires_ns: Option<i64>,
-    /// For so many nodes.
+    /// The maximum number of nodes that may join with it.
     pub uses: Option<u32>,
 }
 
 /// A join token with limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
-    /// Which.
+    /// The token's ID.
     pub id: String,
-    /// What it makes a node.
+    /// The role that it grants.
     pub role: Role,
     /// The token.
     pub token: String,
     /// RFC 3339; `None`: it does not expire.
     pub expires_at: Option<String>,
-    /// For how many nodes more; `None`: any number.
+    /// The remaining number of uses; `None` means unlimited.
     pub uses_left: Option<u32>,
 }
 
@@ -72,7 +72,8 @@ impl Swarm {
     /// Revokes a limited token, by its id or an id prefix.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] where several begin so, [`crate::ErrorKind::NotAManager`].
+    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for an ambiguous prefix,
+    /// [`crate::ErrorKind::NotAManager`].
     pub async fn remove_limited_token(&self, id: &str) -> Result<()> {
         self.client().remove_join_token(RemoveJoinTokenRequest { id: id.to_owned() }).await?;
         Ok(())

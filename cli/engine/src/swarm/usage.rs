@@ -10,20 +10,20 @@ use crate::client::Swarm;
 use crate::error::Result;
 use crate::reconnect::retry_request;
 
-/// Whose tasks are added up.
+/// How task usage is grouped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UsageOf {
-    /// Each service's.
+    /// By service.
     Services,
-    /// Each node's.
+    /// By node.
     Nodes,
 }
 
-/// What the tasks of a service, or on a node, use together.
+/// The combined resource usage of a service's or a node's tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct TasksUsage {
-    /// Of the service or the node.
+    /// The service or node ID.
     #[serde(rename = "ID")]
     pub id: String,
     /// The service's name, or the node's host name.
@@ -32,21 +32,21 @@ pub struct TasksUsage {
     pub running: u64,
     /// How many of them have measurements; a node takes two seconds to report one.
     pub measured: u64,
-    /// Billionths of a processor.
+    /// CPU usage, in billionths of a CPU.
     pub nano_cpus: u64,
     /// Memory that cannot be reclaimed.
     pub memory_bytes: u64,
     /// Memory that the node has, or that the service's tasks may use.
     pub memory_limit_bytes: u64,
-    /// What came over networks since their containers were started.
+    /// Network bytes received since the containers started.
     pub received_bytes: u64,
-    /// What went out.
+    /// Network bytes sent.
     pub sent_bytes: u64,
-    /// What they have read from disks.
+    /// Bytes read from disk.
     pub read_bytes: u64,
-    /// What they have written to them.
+    /// Bytes written to disk.
     pub written_bytes: u64,
-    /// Tasks that have ended by themselves, of those that the managers remember.
+    /// The number of tasks in the managers' task history that exited on their own.
     pub restarts: u64,
 }
 
@@ -73,7 +73,7 @@ impl From<UsageSum> for TasksUsage {
 pub type Usages = BoxStream<'static, Result<Vec<TasksUsage>>>;
 
 impl Swarm {
-    /// What the tasks of these services or nodes use (all, if none is named; `self` is this node).
+    /// Streams the task usage of these services or nodes (all, if none is named; `self` is this node).
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::NotAManager`].
@@ -91,7 +91,7 @@ impl Swarm {
 
 struct UsageStream {
     client: Client,
-    /// For the next leader, should this one be lost.
+    /// Sent again to the next leader if the current one is lost.
     request: WatchUsageRequest,
     answers: Answers<WatchUsageResponse>,
 }

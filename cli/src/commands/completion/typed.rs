@@ -118,7 +118,7 @@ impl PartialWord {
 struct LineParser {
     /// The subcommand reached so far.
     command: Command,
-    /// Its name, with those above it.
+    /// The subcommand's name and those of its parents.
     path: Vec<String>,
     /// The number of positional arguments so far.
     positionals: usize,

@@ -260,7 +260,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// The project `shop`, whose service `app` says this.
+    /// The project `shop`, whose service `app` has these keys.
     pub(crate) fn project(keys: &str) -> Project {
         let text =
             format!("services:\n  app:\n    {keys}\nsecrets:\n  key: {{file: ./key}}\n  far: {{external: true}}\n");
@@ -285,7 +285,7 @@ pub(crate) mod tests {
         build_flags(project, "app", project.services["app"].build.as_ref().unwrap())
     }
 
-    /// The flags for a service that is built so.
+    /// The flags for a service with these build settings.
     fn flags(keys: &str) -> Result<Vec<String>> {
         words_for(&project(&format!("build: {{{keys}}}")))
     }

@@ -97,7 +97,7 @@ pub(super) fn list_projects(node: &Node, args: &Projects) -> Result<i32> {
     print_table_or_json(List { columns, more: &[], rows }, args.list.format.as_deref())
 }
 
-/// A project with how many of its containers are in which state.
+/// A project's row, with its container counts by state.
 fn project_row(name: &str, containers: &[&Summary]) -> Value {
     let mut states: BTreeMap<&str, usize> = BTreeMap::new();
     for container in containers {

@@ -63,7 +63,7 @@ fn exec_attached(node: &Node, container: &str, options: &ExecOptions, detach_key
     Ok(exec_exit_code(terminal::relay_session(session, signals, &options)?))
 }
 
-/// The exit code of a client whose program was executed.
+/// The client's exit code after an exec process was started.
 pub(crate) fn exec_exit_code(end: End) -> i32 {
     match end {
         End::Exited(code) => code,

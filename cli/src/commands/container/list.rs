@@ -79,7 +79,7 @@ fn format_container_id(container: &Summary, no_trunc: bool) -> String {
     if no_trunc { &container.id } else { human::short_id(&container.id) }.to_owned()
 }
 
-/// What is in the [`COLUMNS`] of a container.
+/// A container's cells for the default [`COLUMNS`].
 fn default_column_cells(container: &Summary, now: Timestamp, no_trunc: bool) -> [String; COLUMNS.len()] {
     let names = container.names.iter().map(|name| name.trim_start_matches('/'));
     // The names of links contain a slash.

@@ -15,7 +15,7 @@ use crate::context::{self, Node, current_binary};
 use crate::format::{human, output};
 use crate::parse::{build as parse, env};
 
-/// Stands in for `--progress`.
+/// The environment variable equivalent of `--progress`.
 const PROGRESS_VARIABLE: &str = "BUILDKIT_PROGRESS";
 
 /// `build`

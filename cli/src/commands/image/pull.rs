@@ -61,7 +61,7 @@ fn is_not_an_image(error: &anyhow::Error) -> bool {
     error.downcast_ref::<skep_engine::Error>().is_some_and(skep_engine::Error::is_no_image)
 }
 
-/// Pulls one image, and shows it on the standard output.
+/// Pulls one image, showing progress on stdout.
 fn pull_with_progress(node: &Node, reference: &Reference, platform: &PlatformChoice, quiet: bool) -> Result<Pulled> {
     if quiet {
         return pull_from_registry(node, reference, platform, &NoProgress);

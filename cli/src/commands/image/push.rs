@@ -40,7 +40,7 @@ pub(crate) fn push_images(node: &Node, args: &Push) -> Result<i32> {
     Ok(0)
 }
 
-/// Pushes one image, and shows it.
+/// Pushes one image, showing progress.
 pub(super) fn push_image_with_progress(
     node: &Node,
     reference: &Reference,

@@ -48,7 +48,7 @@ const INSTALL_AND_JOIN: &[&str] = &[
     r#"$skep swarm join --token "$token" "$@""#,
 ];
 
-/// What the first connection finds.
+/// The host information that the first SSH connection collects.
 struct ProbedHost {
     architecture: String,
     is_packaged: bool,

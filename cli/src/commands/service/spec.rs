@@ -235,7 +235,7 @@ fn rollback_config_from_flags(flags: &RollbackFlags) -> Result<UpdateConfig> {
     })
 }
 
-/// A network by the name given.
+/// Converts a network attachment, keeping the name that the user gave.
 pub(crate) fn to_network_attachment(spec: &NetworkSpec) -> Result<NetworkAttachmentConfig, String> {
     let has_address = spec.ipv6_address.is_some() || !spec.link_local.is_empty();
     if has_address || spec.mac_address.is_some() || spec.gateway_priority != 0 {
@@ -257,7 +257,7 @@ fn to_generic_resource((kind, count): &(String, i64)) -> GenericResource {
     GenericResource { discrete_resource_spec: Some(units), ..GenericResource::default() }
 }
 
-/// A limit as docker's request has it.
+/// Converts a ulimit to Docker's request format.
 pub(crate) fn to_service_ulimit(limit: &create::Ulimit) -> Ulimit {
     Ulimit { name: Some(limit.name.clone()), soft: Some(limit.soft), hard: Some(limit.hard) }
 }

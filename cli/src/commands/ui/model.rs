@@ -24,7 +24,7 @@ pub(super) enum FeedUpdate {
     Containers(Vec<Summary>),
     Images(Vec<Image>),
     Volumes(Vec<Volume>),
-    /// Of this machine.
+    /// This host's networks.
     Networks(Vec<Network>),
     Usages(Usages),
     Events(Vec<Message>),
@@ -60,7 +60,7 @@ pub(super) struct Page {
     pub view: View,
     /// The parent object that the list is restricted to.
     pub within: Option<Object>,
-    /// Only rows with this in them.
+    /// Show only rows that contain this text.
     pub filter: String,
     /// The index of the selected row among the visible ones.
     pub chosen: usize,
@@ -91,11 +91,11 @@ pub(super) struct Model {
     /// The number of text views opened so far.
     opened: u64,
     pub asked: Prompt,
-    /// What was done, or what went wrong.
+    /// A result or error message.
     pub notice: Option<(Tone, String)>,
     /// Why the data shown may be stale.
     pub missing: Option<String>,
-    /// Lines of the window.
+    /// The window height in lines.
     height: usize,
     seen: Snapshot,
 }

@@ -118,7 +118,7 @@ pub(super) struct Row {
     pub cells: Vec<String>,
 }
 
-/// One thing of a list.
+/// An object in a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Object {
     pub view: View,

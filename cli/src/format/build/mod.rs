@@ -28,7 +28,7 @@ enum Renderer {
     Screen(Screen),
     /// Raw JSON, one line per update.
     Raw,
-    /// Only what went wrong.
+    /// Errors only.
     Quiet,
 }
 

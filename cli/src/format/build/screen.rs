@@ -84,7 +84,7 @@ fn push_step_lines(step: &Step, now: Timestamp, columns: usize, lines: &mut Vec<
     }
 }
 
-/// As wide as the terminal, with the time at its end.
+/// A row padded to the terminal width, with the time at its end.
 fn format_row_with_time(text: &str, seconds: f64, columns: usize) -> String {
     let time = format!(" {seconds:.1}s");
     let room = columns.saturating_sub(time.len());

@@ -28,7 +28,7 @@ pub(super) struct Steps {
 #[derive(Debug, Default)]
 pub(super) struct Step {
     pub told: BuildStep,
-    /// When it began and ended, each time.
+    /// The start and end time of each run of the step.
     spans: BTreeMap<Timestamp, Option<Timestamp>>,
     pub counts: Vec<StepCount>,
     /// Its output lines, each with its elapsed seconds; the last may be incomplete.
@@ -154,7 +154,7 @@ impl Step {
         })
     }
 
-    /// How long it has worked, in seconds.
+    /// The step's running time, in seconds.
     pub(super) fn seconds(&self, now: Timestamp) -> f64 {
         self.spans.iter().map(|(began, ended)| seconds(*began, ended.unwrap_or(now)).max(0.0)).sum()
     }
@@ -179,7 +179,7 @@ pub(super) fn format_byte_progress(count: &StepCount) -> String {
 pub(super) mod tests {
     use super::*;
 
-    /// So many tenths of a second after a build has begun.
+    /// A timestamp this many tenths of a second after the build started.
     pub(in super::super) fn at(tenths: i64) -> Timestamp {
         Timestamp::UNIX_EPOCH + jiff::SignedDuration::from_millis(tenths * 100)
     }

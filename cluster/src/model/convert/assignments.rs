@@ -57,7 +57,7 @@ impl From<Assignment> for api::Assignment {
     }
 }
 
-/// `None` of one that is empty: a newer release knows more kinds.
+/// Returns `None` for an empty assignment, such as a kind added by a newer release.
 fn assignment_from_proto(given: api::Assignment) -> Option<Assignment> {
     Some(match given.item? {
         Item::Task(task) => Assignment::Task(Arc::new((*task).into())),
@@ -77,7 +77,7 @@ impl From<Change> for api::AssignmentChange {
     }
 }
 
-/// The key alone, as a removal says it.
+/// Encodes only the key, as sent in a removal.
 fn key_to_proto(key: AssignmentKey) -> api::Assignment {
     let item = match key {
         AssignmentKey::Task(id) => Item::Task(Box::new(api::Task { id: id.into(), ..api::Task::default() })),

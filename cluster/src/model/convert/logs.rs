@@ -3,10 +3,10 @@
 use super::super::{BrokerRequest, LogBatch, LogLine, LogOptions, LogStream, TaskId, TaskLine};
 use crate::api;
 
-/// As a line of standard error is told from others.
+/// The stream number that marks a line as stderr.
 const STDERR: u32 = 2;
 const STDOUT: u32 = 1;
-/// Of a number of lines: all.
+/// The line count that means all lines.
 const ALL: i64 = -1;
 
 fn tail_lines_to_proto(lines: Option<u64>) -> i64 {

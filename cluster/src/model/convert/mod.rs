@@ -8,8 +8,8 @@ use super::{
 };
 use crate::api::{self, VolumeCopy, VolumeOperation, service_spec};
 
-/// Fields by how they are converted: `plain` ones are the same or convert by themselves, a `part` is a message that the
-/// model always has, a `kind` is an enumeration, `maybe` and `many` hold messages.
+/// Generates conversions between a model type and its protobuf message. `plain` fields use `into()`, a `part` is a
+/// message that the model requires, a `kind` is an enum, and `maybe` and `many` are optional and repeated messages.
 macro_rules! mirror {
     ($name:ident {
         plain: [$($plain:ident)*] $(, part: [$($part:ident)*])? $(, kind: [$($kind:ident)*])?
@@ -212,7 +212,7 @@ impl From<ServiceSpec> for api::ServiceSpec {
     }
 }
 
-/// As an object of the log.
+/// Generates conversions from model types to Raft log objects.
 macro_rules! object {
     ($($name:ident)*) => {$(
         impl From<$name> for api::object::Object {

@@ -3,7 +3,7 @@
 use super::super::{TunnelEnd, TunnelProgram};
 use crate::api::{self, tunnel_target::End};
 
-/// "" on the wire is none.
+/// Maps an empty protobuf string to `None`.
 fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
@@ -62,7 +62,7 @@ impl From<TunnelEnd> for End {
 }
 
 impl api::TunnelTarget {
-    /// What it leads to; `None` for what does not exist, or not in this release.
+    /// The tunnel's target; `None` if it is invalid or unknown to this release.
     pub(crate) fn into_tunnel_end(self) -> Option<TunnelEnd> {
         Some(match self.end? {
             End::Program(program) => TunnelEnd::Program(program.into()),

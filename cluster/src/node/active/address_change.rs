@@ -27,7 +27,7 @@ use crate::transport::Caller;
 const PAUSE_MS: u64 = 1000;
 /// Backoff limit while the same nodes do not respond: one of them may be switched on months later.
 const PAUSE_MAX_MS: u64 = 30_000;
-/// So many nodes are called at the same time.
+/// Maximum number of nodes called concurrently.
 const CALLS_MAX: usize = 32;
 
 impl ActiveNode {
@@ -55,7 +55,7 @@ impl ActiveNode {
         }
     }
 
-    /// The nodes that have no session and were not `told`, and where they were last.
+    /// The nodes that have no session and are not in `told`, with their last known addresses.
     fn disconnected_nodes(&self, told: &BTreeSet<NodeId>) -> Vec<(NodeId, SocketAddr)> {
         let Some(view) = self.manager.borrow().as_ref().map(|manager| manager.raft().view()) else { return Vec::new() };
         let is_missed = |node: &Node| node.status.state != NodeState::Ready && !node.has_left();
@@ -103,7 +103,7 @@ impl Moves for ActiveNode {
     }
 }
 
-/// The `known` managers, of which the `caller` is at `addr`.
+/// The `known` managers, with the address of `caller` set to `addr`.
 fn with_updated_manager_address(
     known: &[ManagerPeer],
     caller: Option<&Caller>,

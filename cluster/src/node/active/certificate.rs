@@ -57,7 +57,7 @@ impl ActiveNode {
         }
     }
 
-    /// Gets a new certificate with the role that the leader has noted, and takes it into use.
+    /// Obtains and installs a new certificate with the role recorded by the leader.
     pub(super) async fn renew_certificate(&self) -> Result<(), NodeError> {
         let key = NodeKey::generate()?;
         let channel = self.managers.current_manager_channel(ConnectionKind::Calls).await?;
@@ -93,8 +93,8 @@ impl ActiveNode {
         Ok(true)
     }
 
-    /// Trusts the roots that the leader names, and gets a certificate of the one that signs now. The leader hears of it
-    /// in the next session.
+    /// Trusts the roots sent by the leader and obtains a certificate from the current signer. This is reported to the
+    /// leader in the next session.
     pub(super) async fn apply_root_rotation(&self, message: &SessionMessage) -> Result<(), NodeError> {
         let roots = &message.root_ca_pem;
         let has_news = !roots.is_empty() && *roots != self.files.read_root_ca_pem()?;

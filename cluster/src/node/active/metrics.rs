@@ -85,12 +85,12 @@ fn register_backup_metrics(view: &View, now_ns: i64, registry: &mut Registry) {
     registry.register("skep_volume_backup_failed", "Whether the latest backup failed", failed);
 }
 
-/// What a state is called, without what all of its kind begin with.
+/// A state's name without its enum's common prefix.
 fn state_label(name: &str, prefix: &str) -> String {
     name.trim_start_matches(prefix).to_ascii_lowercase()
 }
 
-/// How often there is each.
+/// Counts the occurrences of each value.
 fn count_occurrences(words: impl Iterator<Item = String>) -> impl Iterator<Item = (String, u64)> {
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
     words.for_each(|word| *counts.entry(word).or_default() += 1);

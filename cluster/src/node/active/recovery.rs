@@ -14,7 +14,7 @@ use crate::node::setup::{Addresses, bind_manager_port, parse_addresses};
 use crate::node::{NodeError, bootstrap};
 use crate::store::{View, create, update};
 
-/// How often the machine is asked for its addresses, milliseconds before they are scaled.
+/// Poll interval for the host's addresses, in milliseconds before scaling.
 const ADDRESS_POLL_MS: u64 = 3000;
 
 impl ActiveNode {
@@ -22,7 +22,7 @@ impl ActiveNode {
     /// in `request`, or its previous ones where none are given.
     ///
     /// # Errors
-    /// If the node is no manager, has never known the state, or cannot start with it. It is then what it was before.
+    /// If the node is not a manager, never received the state, or cannot start with it. The node is then unchanged.
     pub(in crate::node) async fn force_new_cluster(&self, request: &InitRequest) -> Result<InitResponse, NodeError> {
         if self.role() != NodeRole::Manager {
             return Err(NodeError::refused(
@@ -49,7 +49,7 @@ impl ActiveNode {
         self.wait_for_swarm_init().await
     }
 
-    /// What this manager knows, with itself in it, and locked if that is asked for.
+    /// Builds the state from this manager's copy, including its own node, with autolock enabled if requested.
     fn build_recovery_state(&self, request: &InitRequest) -> Result<View, NodeError> {
         // Without a quorum it is unknown which of the last entries were committed: all are kept.
         let mut view = self.load_state_from_raft_files()?;
@@ -86,7 +86,7 @@ impl ActiveNode {
         parse_addresses(&listen, &or(&request.advertise_addr, state.advertise_addr), &data_path)
     }
 
-    /// Uses other addresses from now on: the worker tells the leader, and so does the manager when it is started.
+    /// Switches to new addresses. The worker reports them to the leader, as does the manager when it starts.
     fn switch_addresses(
         &self,
         addresses: Addresses,

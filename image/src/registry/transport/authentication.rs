@@ -17,7 +17,7 @@ const TOKEN_BYTES_MAX: usize = 1 << 20;
 #[derive(Default)]
 pub(super) struct Session {
     pub(super) header: Option<HeaderValue>,
-    /// How often it was replaced.
+    /// Incremented each time the header is replaced.
     pub(super) generation: u64,
     /// Whether `/v2/` was asked for a challenge.
     pub(super) has_pinged: bool,

@@ -27,7 +27,7 @@ use crate::model::intent::DnsPorts;
 
 /// The maximum number of forwarded queries in flight; further ones get SERVFAIL immediately.
 const FORWARDS_MAX: usize = 256;
-/// Clients connected by TCP; one more is hung up on.
+/// Maximum number of TCP clients; further connections are closed.
 const CLIENTS_MAX: usize = 64;
 /// How long one server has to respond before the next one is queried.
 const TRY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ const TOKEN_UDP: u64 = 0;
 const TOKEN_LISTENER: u64 = 1;
 const TOKEN_FIRST_FREE: u64 = 2;
 
-/// What a server answers from.
+/// The DNS server's configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Record files (RUN_ROOT/dns/NETWORK.json) of the container's networks, in order. They need not exist yet.
@@ -62,9 +62,9 @@ pub enum ServerError {
     /// A socket could not be prepared.
     #[error("cannot {action} for the container's name server")]
     Socket {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// The kernel's answer.
+        /// The kernel's error.
         #[source]
         source: io::Error,
     },
@@ -95,7 +95,7 @@ struct Client {
 #[derive(Debug)]
 struct PendingQuery {
     origin: Origin,
-    /// As the client sent it.
+    /// The raw query from the client.
     question: Vec<u8>,
     message: Message,
     /// Servers still to ask.
@@ -206,7 +206,7 @@ impl Server {
     /// The ports it listens on, in the container's network namespace.
     ///
     /// # Errors
-    /// The kernel does not tell.
+    /// The socket addresses cannot be read.
     pub fn ports(&self) -> io::Result<DnsPorts> {
         Ok(DnsPorts { udp: self.udp.local_addr()?.port(), tcp: self.listener.local_addr()?.port() })
     }
@@ -440,7 +440,7 @@ impl Server {
 }
 
 impl Forward {
-    /// The answer to this question, once it is there.
+    /// The upstream response to this query, if it has arrived.
     fn receive_upstream_response(&mut self, epoll: &Epoll, token: u64) -> io::Result<Option<Vec<u8>>> {
         let messages = match &mut self.socket {
             UpstreamSocket::Udp(socket) => {
@@ -468,7 +468,7 @@ impl Forward {
         Ok(messages.into_iter().find(|bytes| self.is_matching_response(bytes)))
     }
 
-    /// Right id, a response, and to the question that was asked. The rest is for the client to understand.
+    /// Whether the message is a response with the query's ID and question. The rest is left to the client to parse.
     fn is_matching_response(&self, bytes: &[u8]) -> bool {
         const RESPONSE_BIT: u8 = 0x80;
         let [high, low, flags, _, many, few, ..] = bytes else { return false };
@@ -523,7 +523,7 @@ fn modify_epoll_interest(epoll: &Epoll, fd: impl AsFd, token: u64, interest: Epo
     epoll.modify(fd, &mut EpollEvent::new(interest, token)).map_err(io::Error::from)
 }
 
-/// Unpredictable to others: SipHash under a key that the kernel's random source gave.
+/// An unpredictable number: SipHash keyed from the kernel's random source.
 fn random_u64() -> u64 {
     RandomState::new().build_hasher().finish()
 }

@@ -56,8 +56,8 @@ const IPVS_DEST_ATTR_L_THRESH: u16 = 6;
 const IPVS_DEST_ATTR_ADDR_FAMILY: u16 = 11;
 const IP_VS_CONN_F_MASQ: u32 = 0;
 
-/// The number of the kernel's IPVS family; `None` when it has none. Asking loads its module where
-/// the kernel knows it by that name, as that of CentOS 8 does not.
+/// The IPVS generic netlink family ID; `None` if the kernel has none. The lookup autoloads the module if the kernel
+/// knows it by that name, which CentOS 8's does not.
 pub(crate) fn resolve_family_id(socket: &NetlinkSocket) -> io::Result<Option<u16>> {
     let mut request = Message::new(GENL_ID_CTRL, 0, &[CTRL_CMD_GETFAMILY, 2, 0, 0]);
     request.string_attribute(CTRL_ATTR_FAMILY_NAME, IPVS_NAME);
@@ -70,7 +70,7 @@ pub(crate) fn resolve_family_id(socket: &NetlinkSocket) -> io::Result<Option<u16
     }
 }
 
-/// The virtual services of the socket's namespace that are found by a mark.
+/// The fwmark virtual services in the socket's namespace.
 pub(crate) fn list_virtual_services(
     socket: &NetlinkSocket,
     family: u16,
@@ -97,7 +97,7 @@ fn parse_backend(payload: &[u8]) -> Option<(Ipv4Addr, u32)> {
     Some((backend.get(IPVS_DEST_ATTR_ADDR)?.ipv4()?, backend.get(IPVS_DEST_ATTR_WEIGHT)?.u32_attribute()?))
 }
 
-/// Makes a virtual service without backends, to which connections go round robin; that it exists is fine.
+/// Creates a round-robin virtual service without backends. Succeeds if it already exists.
 pub(crate) fn add_service(socket: &NetlinkSocket, family: u16, mark: u32) -> io::Result<()> {
     let [scheduler, ..] = scheduler_names(Balance::RoundRobin);
     ignore_errno(
@@ -117,7 +117,7 @@ fn scheduler_names(balance: Balance) -> [&'static str; 2] {
     }
 }
 
-/// Changes how the connections of a virtual service are spread.
+/// Changes a virtual service's balancing method.
 pub(crate) fn set_balancing_method(socket: &NetlinkSocket, family: u16, mark: u32, balance: Balance) -> io::Result<()> {
     let [wanted, other] = scheduler_names(balance);
     match socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, mark, wanted)) {
@@ -135,7 +135,7 @@ pub(crate) fn extend_tcp_idle_timeout(socket: &NetlinkSocket, family: u16) -> io
     socket.request_with_ack(request)
 }
 
-/// Removes a virtual service with its backends; that it is gone is fine.
+/// Removes a virtual service with its backends. Succeeds if it does not exist.
 pub(crate) fn remove_service(socket: &NetlinkSocket, family: u16, mark: u32) -> io::Result<()> {
     let mut request = new_ipvs_message(family, IPVS_CMD_DEL_SERVICE);
     put_service_attributes(&mut request, mark, None);
@@ -159,7 +159,7 @@ pub(crate) fn set_backend_weight(
     }
 }
 
-/// Removes a backend; that it is gone is fine.
+/// Removes a backend. Succeeds if it does not exist.
 pub(crate) fn remove_backend(socket: &NetlinkSocket, family: u16, mark: u32, backend: Ipv4Addr) -> io::Result<()> {
     let request = backend_message(family, IPVS_CMD_DEL_DEST, mark, backend, None);
     ignore_errno(socket.request_with_ack(request), nix::libc::ENOENT)

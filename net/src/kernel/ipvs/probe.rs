@@ -10,7 +10,7 @@ use crate::kernel::netlink::socket::errno;
 use crate::kernel::netlink::{NetlinkSocket, Protocol};
 use crate::kernel::sysctl;
 
-/// It is tried once in each process.
+/// Whether IPVS works. Probed once per process.
 pub(crate) fn is_usable() -> bool {
     static KNOWN: OnceLock<bool> = OnceLock::new();
     *KNOWN.get_or_init(|| {

@@ -14,15 +14,15 @@ use super::socket::open_bound_socket;
 use super::{Attributes, Message, NetlinkSocket, Protocol};
 use crate::kernel::sys;
 
-/// `RTNLGRP_…` of linux/rtnetlink.h: links; addresses, routes and rules for routing of IPv4; the same of IPv6; some
-/// settings of links, `rp_filter` among them.
+/// `RTNLGRP_…` groups from linux/rtnetlink.h: links; IPv4 and IPv6 addresses, routes and routing rules; some per-link
+/// settings, including `rp_filter`.
 const ROUTING: [u32; 8] = [1, 5, 7, 8, 9, 11, 19, 24];
 /// `NFNLGRP_NFTABLES`
 const RULES: [u32; 1] = [7];
 /// The receive buffer in bytes: about enough for starting four hundred containers.
 const RECEIVE_BUFFER_BYTES: usize = 16 << 20;
 
-/// Of linux/net_namespace.h.
+/// From linux/net_namespace.h.
 const NETNSA_NSID: u16 = 1;
 const NETNSA_FD: u16 = 3;
 /// The NSID of a namespace that has none; in a request it means "assign any".
@@ -38,9 +38,9 @@ pub(crate) struct NetlinkMonitor {
 /// The namespaces that have changed, by NSID; `None` is the listening namespace.
 #[derive(Debug)]
 pub(crate) struct ChangedNamespaces {
-    /// A link, an address, a route or a rule for routing.
+    /// Namespaces in which a link, address, route or routing rule changed.
     pub(crate) routing: BTreeSet<Option<i32>>,
-    /// Anything of nftables.
+    /// Namespaces in which nftables changed.
     pub(crate) rules: BTreeSet<Option<i32>>,
 }
 
@@ -67,7 +67,8 @@ impl NetlinkMonitor {
 }
 
 fn drain_nsids(socket: &OwnedFd) -> io::Result<BTreeSet<Option<i32>>> {
-    /// More than the buffer holds: changes arrive as fast as they are read.
+    /// Limit of messages per drain. It exceeds the buffer's capacity, so reaching it means that changes arrive as fast
+    /// as they are read.
     const MESSAGES_MAX: usize = RECEIVE_BUFFER_BYTES / 128;
     let number = |control| match control {
         ControlMessageOwned::Unknown(told) if told.cmsg_header.cmsg_type == libc::NETLINK_LISTEN_ALL_NSID => {

@@ -17,10 +17,10 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use super::route::{RouteSocket, address_family, list_all_table_routes};
 use crate::model::Family;
 
-/// Before the rules that programs make for themselves, of which the usual ones count down from 32765.
+/// The rule priority: ahead of other programs' rules, which usually count down from 32765.
 const PRIORITY: u32 = 10;
 
-/// The mark, and the table: the IPv4 address's octets as they are in a packet, with which an IPv6 address ends.
+/// The fwmark and routing table ID: the IPv4 address in network byte order, or the last four bytes of an IPv6 address.
 fn mark_and_table_id(entry: IpAddr) -> u32 {
     let ipv4 = match entry {
         IpAddr::V4(entry) => entry,
@@ -116,7 +116,7 @@ pub(crate) fn add_return_route(socket: &RouteSocket, index: u32, entry: IpAddr) 
     }
 }
 
-/// Removes it.
+/// Removes the return route.
 pub(crate) fn remove_return_route(socket: &RouteSocket, index: u32, entry: IpAddr) -> io::Result<()> {
     socket.execute_request(socket.handle.rule().del(rule_message(entry)).execute())?;
     socket.execute_request(socket.handle.route().del(route_message(index, entry)).execute())

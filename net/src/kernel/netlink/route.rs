@@ -120,7 +120,7 @@ impl RouteSocket {
     }
 }
 
-/// The kernel's error number, where it gave one.
+/// Converts to an I/O error, with the kernel's errno if there is one.
 fn to_io_error(error: rtnetlink::Error) -> io::Error {
     match &error {
         rtnetlink::Error::NetlinkError(message) => io::Error::from_raw_os_error(-message.raw_code()),
@@ -138,24 +138,24 @@ pub(crate) struct KernelLink {
     pub(crate) mac: Option<[u8; 6]>,
     pub(crate) mtu: u32,
     pub(crate) master: Option<u32>,
-    /// Index of a veth's peer, in the peer's namespace, or of the link that it is on.
+    /// Index of a veth's peer (in the peer's namespace), or of the parent link.
     pub(crate) peer: Option<u32>,
     pub(crate) up: bool,
-    /// The kernel has taken note of its carrier, as has its bridge.
+    /// The kernel and the link's bridge have registered its carrier.
     pub(crate) running: bool,
     pub(crate) isolated: bool,
     pub(crate) hairpin: bool,
-    /// It is a port that its bridge does not use, or keeps frames from, though it is up and has a carrier.
+    /// The link is a bridge port that is disabled or has frames withheld, although it is up and has a carrier.
     pub(crate) shut: bool,
     pub(crate) vni: Option<u32>,
-    /// The number of a VLAN, whose link is `peer`.
+    /// The VLAN ID; the parent link is `peer`.
     pub(crate) vlan: Option<u16>,
-    /// How it shares its parent, whose number is `peer`.
+    /// The macvlan or ipvlan mode; the parent's index is `peer`.
     pub(crate) sharing: Option<Sharing>,
     /// UDP port of a VXLAN link.
     pub(crate) port: Option<u16>,
     pub(crate) local: Option<Ipv4Addr>,
-    /// A VXLAN link sends checksums of UDP.
+    /// Whether a VXLAN link sends UDP checksums.
     pub(crate) checksums: bool,
 }
 
@@ -165,32 +165,32 @@ pub(crate) struct KernelRoute {
     pub(crate) destination: IpNet,
     pub(crate) gateway: Option<IpAddr>,
     pub(crate) link: u32,
-    /// The kernel made it by itself, for an address.
+    /// The kernel added the route automatically for an address.
     pub(crate) by_kernel: bool,
 }
 
-/// What a new link is to be.
+/// The type and parameters of a link to create.
 #[derive(Debug)]
 pub(crate) enum NewLink<'a> {
     Bridge,
-    /// The peer is made in another namespace.
+    /// A veth pair whose peer is created in another namespace.
     Veth {
         peer: &'a str,
         peer_mac: Option<[u8; 6]>,
         peer_namespace: BorrowedFd<'a>,
     },
-    /// On another link.
+    /// A VLAN on a parent link.
     Vlan {
         parent: u32,
         id: u16,
     },
-    /// Made in another namespace, on a link of the socket's own.
+    /// A macvlan or ipvlan link created in another namespace, with its parent in the socket's namespace.
     Shared {
         parent: u32,
         sharing: Sharing,
         namespace: BorrowedFd<'a>,
     },
-    /// Made in another namespace; its packets leave through the socket's own.
+    /// A VXLAN link created in another namespace; its packets leave through the socket's namespace.
     Vxlan {
         vni: u32,
         port: u16,
@@ -211,7 +211,7 @@ pub(crate) fn get_link_by_name(socket: &RouteSocket, name: &str) -> io::Result<O
     get_one_link(socket, socket.handle.link().get().match_name(name))
 }
 
-/// The link of this number.
+/// The link with this index.
 pub(crate) fn link_by_index(socket: &RouteSocket, index: u32) -> io::Result<Option<KernelLink>> {
     get_one_link(socket, socket.handle.link().get().match_index(index))
 }
@@ -314,7 +314,7 @@ fn parse_link_info(link: &mut KernelLink, info: LinkInfo) {
     }
 }
 
-/// Makes a link, down.
+/// Creates a link in the down state.
 pub(crate) fn add_link(
     socket: &RouteSocket,
     name: &str,
@@ -381,7 +381,7 @@ fn with_mac_and_mtu<T>(
     link
 }
 
-/// Changes to a link; what is `None` stays.
+/// Changes to a link; `None` fields are left unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct LinkChange {
     pub(crate) up: Option<bool>,
@@ -404,7 +404,7 @@ pub(crate) fn set_link(socket: &RouteSocket, index: u32, change: LinkChange) -> 
     socket.execute_request(socket.handle.link().change(link.build()).execute())
 }
 
-/// Gives a link, which is down, another name.
+/// Renames a link, which must be down.
 pub(crate) fn rename_link(socket: &RouteSocket, index: u32, name: &str) -> io::Result<()> {
     let link = LinkUnspec::new_with_index(index).name(name.to_owned());
     socket.execute_request(socket.handle.link().change(link.build()).execute())
@@ -439,7 +439,7 @@ pub(crate) fn remove_link(socket: &RouteSocket, index: u32) -> io::Result<()> {
     socket.execute_request(socket.handle.link().del(index).execute())
 }
 
-/// Addresses of one family of the namespace, with the index of their link; of IPv6 without those that each link gives itself.
+/// The namespace's addresses of one family, with their link index. Excludes automatic IPv6 link-local addresses.
 pub(crate) fn list_link_addresses(socket: &RouteSocket, family: Family) -> io::Result<Vec<(u32, IpNet)>> {
     list_addresses(socket, family, |header, address| {
         let is_own = matches!(address.addr(), IpAddr::V6(address) if address.is_unicast_link_local());
@@ -480,7 +480,7 @@ fn list_addresses<T>(
     socket.dump_objects(&Packet::GetAddress(question), parse)
 }
 
-/// What rtnetlink calls a family.
+/// Converts to rtnetlink's address family type.
 pub(super) fn address_family(family: Family) -> AddressFamily {
     match family {
         Family::Ipv4 => AddressFamily::Inet,
@@ -600,7 +600,7 @@ pub(crate) fn add_or_remove_route(
     }
 }
 
-/// Adds the route to the subnet of one of a link's addresses as the kernel does, so that it goes with the address.
+/// Adds the prefix route for a link's address as the kernel would, so that it is removed with the address.
 pub(crate) fn add_subnet_route(socket: &RouteSocket, index: u32, address: Ipv4Net) -> io::Result<()> {
     let route = RouteMessageBuilder::<Ipv4Addr>::new()
         .destination_prefix(address.network(), address.prefix_len())
@@ -699,12 +699,13 @@ pub(crate) fn set_or_remove_fdb_entry(
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct StaticFdbEntry {
     pub(crate) bridge: u32,
-    /// Where it leads: a port, or the bridge itself.
+    /// The entry's target: a port, or the bridge itself.
     pub(crate) link: u32,
     pub(crate) mac: [u8; 6],
 }
 
-/// Those of all bridges of the namespace, once for all VLANs; the links' own addresses are among them.
+/// The static FDB entries of all bridges in the namespace, deduplicated across VLANs. Includes the links' own
+/// addresses.
 pub(crate) fn static_fdb_entries(socket: &RouteSocket) -> io::Result<BTreeSet<StaticFdbEntry>> {
     let parse = |packet| {
         let Packet::NewNeighbour(message) = packet else { return None };
@@ -724,12 +725,12 @@ pub(crate) fn static_fdb_entries(socket: &RouteSocket) -> io::Result<BTreeSet<St
     socket.dump_objects(&Packet::GetNeighbour(question), parse).map(BTreeSet::from_iter)
 }
 
-/// Makes a bridge forget that a MAC address is behind one of its ports.
+/// Deletes a MAC address's FDB entry on a bridge port.
 pub(crate) fn delete_port_fdb_entry(socket: &RouteSocket, port: u32, mac: [u8; 6]) -> io::Result<()> {
     delete_fdb_entry(socket, port, NeighbourFlags::Controller, mac)
 }
 
-/// Makes a bridge forget that a MAC address is its own.
+/// Deletes a MAC address's FDB entry on the bridge itself.
 pub(crate) fn delete_bridge_fdb_entry(socket: &RouteSocket, bridge: u32, mac: [u8; 6]) -> io::Result<()> {
     delete_fdb_entry(socket, bridge, NeighbourFlags::Own, mac)
 }

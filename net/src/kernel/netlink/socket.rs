@@ -29,10 +29,10 @@ pub(super) const DUMP_ATTEMPTS: usize = 8;
 /// start needs.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Which part of the kernel to talk to.
+/// The netlink protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Protocol {
-    /// For the little that rtnetlink does not ask.
+    /// For the few routing requests that the `rtnetlink` crate does not cover.
     Route,
     Netfilter,
     Generic,
@@ -68,7 +68,7 @@ impl NetlinkSocket {
         Ok(Self { descriptor, sequence: Cell::new(0) })
     }
 
-    /// Sends a request and waits until it was carried out.
+    /// Sends a request and waits for its acknowledgement.
     pub(crate) fn request_with_ack(&self, mut message: Message) -> io::Result<()> {
         message.add_flags(wire::NLM_F_REQUEST | NLM_F_ACK);
         self.send_and_read_replies(message, |_, _| {})
@@ -229,7 +229,7 @@ fn errno_from_payload(payload: &[u8]) -> i32 {
         .map_or(0, |octets| i32::from_ne_bytes(octets).wrapping_neg())
 }
 
-/// An acknowledgement: the error number, and the kernel's reason in words where it gives one.
+/// Parses an acknowledgement: the errno and the extended ACK message, if any.
 fn parse_ack(flags: u16, payload: &[u8]) -> io::Result<()> {
     let number = errno_from_payload(payload);
     if number == 0 {
@@ -250,7 +250,7 @@ fn parse_ack(flags: u16, payload: &[u8]) -> io::Result<()> {
     }
 }
 
-/// A refusal with the kernel's reason.
+/// An error with the kernel's extended ACK message.
 #[derive(Debug)]
 pub(crate) struct ExtendedAckError {
     number: i32,
@@ -265,7 +265,7 @@ impl std::fmt::Display for ExtendedAckError {
 
 impl std::error::Error for ExtendedAckError {}
 
-/// The error number of a refusal, with or without a reason.
+/// An error's errno, with or without an extended ACK message.
 pub(crate) fn errno(failure: &io::Error) -> Option<i32> {
     let inner = failure.get_ref().and_then(|inner| inner.downcast_ref::<ExtendedAckError>());
     inner.map(|refusal| refusal.number).or_else(|| failure.raw_os_error())

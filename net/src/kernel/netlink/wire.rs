@@ -68,7 +68,7 @@ impl Message {
         self.put_bytes(kind, &value.to_be_bytes());
     }
 
-    /// Text with its final NUL.
+    /// Appends a NUL-terminated string attribute.
     pub(crate) fn string_attribute(&mut self, kind: u16, value: &str) {
         let mut octets = value.as_bytes().to_vec();
         octets.push(0);
@@ -79,7 +79,7 @@ impl Message {
         self.put_nested_without_flag(kind | NLA_F_NESTED, fill);
     }
 
-    /// A nest without the flag, for the families that predate it.
+    /// Appends a nested attribute without `NLA_F_NESTED`, for families that predate the flag.
     pub(crate) fn put_nested_without_flag(&mut self, kind: u16, fill: impl FnOnce(&mut Self)) {
         let start = self.octets.len();
         self.put_bytes(kind, &[]);
@@ -144,7 +144,7 @@ pub(crate) struct Attribute<'a> {
 }
 
 impl<'a> Attributes<'a> {
-    /// The attributes behind a fixed header of `skip` octets.
+    /// The attributes after a fixed header of `skip` bytes.
     pub(crate) fn after_header(payload: &'a [u8], skip: usize) -> Self {
         Self(payload.get(skip.next_multiple_of(4)..).unwrap_or(&[]))
     }
@@ -190,7 +190,7 @@ impl<'a> Attribute<'a> {
         Some(octets.into())
     }
 
-    /// Text up to its NUL.
+    /// Reads a NUL-terminated string attribute.
     pub(crate) fn string_attribute(self) -> String {
         let end = self.payload.iter().position(|octet| *octet == 0).unwrap_or(self.payload.len());
         String::from_utf8_lossy(&self.payload[..end]).into_owned()

@@ -28,11 +28,11 @@ pub(crate) fn apply_ruleset_delta(socket: &NetlinkSocket, digest: u64, old: &Rul
     }
 }
 
-/// The maps of a table by name, with their numbers.
+/// A table's maps by name, with their IDs.
 struct Maps<'a> {
-    /// Those that rules share.
+    /// Named maps, shared between rules.
     named: BTreeMap<&'a str, (u32, &'a Map)>,
-    /// Each belongs to a rule.
+    /// Anonymous maps, each owned by one rule.
     anonymous: BTreeMap<&'a str, (u32, &'a Map)>,
 }
 
@@ -43,14 +43,14 @@ impl<'a> Maps<'a> {
         Self { named, anonymous }
     }
 
-    /// Those that belong to the rules of a chain.
+    /// The anonymous maps of a chain's rules.
     fn anonymous_maps_of(&self, chain: &'a Chain) -> Vec<(u32, &'a Map)> {
         let used = chain.rules.iter().flatten().filter_map(|expression| expression.lookup_set_name());
         used.filter_map(|name| self.anonymous.get(name).copied()).collect()
     }
 }
 
-/// The messages, in an order in which nothing is used that is not there; `None` where something is of another kind now.
+/// The delta's messages in dependency order; `None` if an object's type has changed.
 fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Message>> {
     let (old_chains, new_chains) = (chains_by_name(&old.chains), chains_by_name(&new.chains));
     let (old_maps, new_maps) = (Maps::new(old), Maps::new(new));
@@ -115,7 +115,7 @@ fn are_maps_equal(old: &[(u32, &Map)], new: &[(u32, &Map)]) -> bool {
     old.iter().map(|(_, map)| map).eq(new.iter().map(|(_, map)| map))
 }
 
-/// What is in the first and not in the second.
+/// The elements of the first map that are not in the second.
 fn elements_not_in(first: &[(Vec<u8>, Value)], second: &[(Vec<u8>, Value)]) -> Vec<(Vec<u8>, Value)> {
     let known: BTreeSet<&(Vec<u8>, Value)> = second.iter().collect();
     first.iter().filter(|element| !known.contains(element)).cloned().collect()

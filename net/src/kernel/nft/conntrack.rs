@@ -52,7 +52,7 @@ pub(crate) struct Connection {
     pub(crate) source: IpAddr,
     /// The source after NAT.
     pub(crate) answered_to: IpAddr,
-    /// Where it was addressed.
+    /// The original destination.
     pub(crate) destination: IpAddr,
     pub(crate) destination_port: u16,
     /// The destination after NAT.
@@ -137,19 +137,19 @@ fn count_tracked_connections(socket: &NetlinkSocket) -> Option<u32> {
     Attributes::after_header(&told, HEADER).get(CTA_STATS_GLOBAL_ENTRIES)?.u32_be_attribute()
 }
 
-/// With the header that every netfilter message has: first the address family, of which `AF_UNSPEC` is all.
+/// Creates a conntrack message. Its netfilter header starts with the address family; `AF_UNSPEC` means all.
 fn new_conntrack_message(kind: u16, family: u8) -> Message {
     Message::new(NFNL_SUBSYS_CTNETLINK << 8 | kind, 0, &[family, 0, 0, 0])
 }
 
-/// One of a connection's addresses, which has another number in each family.
+/// Parses an address from a conntrack tuple; the attribute type differs per family.
 fn parse_tuple_address(tuple: Attributes<'_>, ipv4: u16, ipv6: u16) -> Option<IpAddr> {
     let addresses = tuple.get(CTA_TUPLE_IP)?.nested();
     let ipv6 = || Some(IpAddr::from(<[u8; 16]>::try_from(addresses.get(ipv6)?.payload).ok()?));
     addresses.get(ipv4).and_then(|address| address.ipv4()).map(IpAddr::from).or_else(ipv6)
 }
 
-/// One of its ports, where its protocol has any.
+/// Parses a port from a conntrack tuple, if the protocol has ports.
 fn parse_tuple_port(tuple: Attributes<'_>, which: u16) -> Option<u16> {
     tuple.get(CTA_TUPLE_PROTO)?.nested().get(which)?.payload.try_into().ok().map(u16::from_be_bytes)
 }

@@ -87,12 +87,13 @@ const IP_CT_DIR_ORIGINAL: u8 = 0;
 const NFTA_LOOKUP_FLAGS: u16 = 5;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFTA_SET_USERDATA: u16 = 13;
-/// For the nft tool, which shows keys: octet order (0), four octets, of this host (1). It reads names so, too.
+/// Userdata that tells the nft tool how to display keys: type 0 (byte order), length 4, value 1 (host order). It also
+/// applies to names.
 const HOST_ORDER: [u8; 6] = [0, 4, 1, 0, 0, 0];
 const NFT_SET_ANONYMOUS: u32 = 0x1;
 const NFT_SET_CONSTANT: u32 = 0x2;
 const NFT_SET_MAP: u32 = 0x8;
-/// The kernel numbers maps of this name; they belong to the one rule that uses them.
+/// The name template for anonymous maps, which the kernel numbers. Each belongs to the one rule that uses it.
 const ANONYMOUS: &str = "__map%d";
 const NFT_DATA_VERDICT_TYPE: u32 = 0xffff_ff00;
 /// `NFT_REG32_00`: word n is register 8 + n.
@@ -107,8 +108,7 @@ pub(super) fn nfproto(layer: Layer) -> u8 {
     }
 }
 
-/// An nftables message: type, and the header every netfilter message has. For IPv4, until it is said to be
-/// [`about`](Message::about) another family.
+/// Creates an nftables message with the netfilter header. The address family defaults to IPv4.
 pub(super) fn new_nft_message(kind: u16, flags: u16) -> Message {
     Message::new(NFNL_SUBSYS_NFTABLES << 8 | kind, flags, &[NFPROTO_IPV4, 0, 0, 0])
 }
@@ -198,7 +198,7 @@ pub(super) fn add_timeout(table: &str, layer: Layer, time_out: IdleTimeout) -> M
     request
 }
 
-/// Removes it, which no rule may name any more.
+/// Removes a `ct timeout` object. No rule may still reference it.
 pub(super) fn remove_timeout(table: &str, time_out: IdleTimeout) -> Message {
     timeout_message(NFT_MSG_DELOBJ, 0, table, time_out)
 }
@@ -211,7 +211,7 @@ fn timeout_message(kind: u16, flags: u16, table: &str, time_out: IdleTimeout) ->
     request
 }
 
-/// A rule behind the others of a chain; `maps` are those of its table, numbered from 1.
+/// Appends a rule to a chain. `maps` are the table's maps, numbered from 1.
 pub(super) fn add_rule(table: &str, chain: &str, rule: &Rule, maps: &[Map]) -> Message {
     let mut request = new_nft_message(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND);
     request.string_attribute(NFTA_RULE_TABLE, table);
@@ -225,7 +225,7 @@ fn kernel_map_name(map: &Map) -> &str {
     if map.is_anonymous() { ANONYMOUS } else { &map.name }
 }
 
-/// A rule before all others of a chain, with a tag by which it is found again.
+/// Prepends a rule to a chain, with a tag to identify it later.
 pub(super) fn prepend_tagged_rule(table: &str, chain: &str, rule: &Rule, tag: &str) -> Message {
     let mut request = new_nft_message(NFT_MSG_NEWRULE, NLM_F_CREATE);
     request.string_attribute(NFTA_RULE_TABLE, table);
@@ -298,7 +298,7 @@ pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
     request
 }
 
-/// The elements of a map, in as many messages as their lengths (16 bits) need.
+/// Adds a map's elements, split across messages to fit the 16-bit length fields.
 pub(super) fn add_elements(table: &str, map: &Map, id: u32) -> Vec<Message> {
     element_messages(&new_nft_message(NFT_MSG_NEWSETELEM, NLM_F_CREATE), table, map, id, &map.elements)
 }
@@ -332,7 +332,7 @@ fn element_messages(begin: &Message, table: &str, map: &Map, id: u32, all: &[(Ve
     all.chunks(400).map(one).collect()
 }
 
-/// Asks for what a map holds.
+/// Builds a request for a map's elements.
 pub(super) fn list_elements(table: &str, map: &str) -> Message {
     let mut request = new_nft_message(NFT_MSG_GETSETELEM, 0);
     request.string_attribute(1, table);
@@ -340,7 +340,7 @@ pub(super) fn list_elements(table: &str, map: &str) -> Message {
     request
 }
 
-/// The elements in an answer: each key, and its value's octets (of a verdict: its number, and the chain).
+/// Parses the elements in a response: each key and its value's bytes (for a verdict, its code and chain).
 pub(super) fn parse_map_elements(answer: Attributes<'_>) -> Vec<(Vec<u8>, Vec<u8>)> {
     let read = |element: Attributes<'_>| {
         let key = element.get(1)?.nested().get(NFTA_DATA_VALUE)?.payload.to_vec();
@@ -390,8 +390,8 @@ fn expression_name(expression: &Expression) -> &'static str {
     }
 }
 
-/// Base, offset, length, source, and `NFT_PAYLOAD_L4CSUM_PSEUDOHDR`: by that the kernel finds the checksum itself, and leaves a
-/// datagram without one so.
+/// Encodes a payload write: base, offset, length, source register and `NFT_PAYLOAD_L4CSUM_PSEUDOHDR`. With that flag
+/// the kernel locates the checksum itself and adds none to a datagram that has none.
 fn put_set_port_expression(data: &mut Message, offset: u32) {
     for (kind, value) in [(2, TRANSPORT_HEADER), (3, offset), (4, 2), (5, FIRST_WORD), (8, 1)] {
         data.u32_be_attribute(kind, value);
@@ -499,7 +499,7 @@ fn put_lookup_expression(data: &mut Message, set: &str, target: Option<u32>, map
     }
 }
 
-/// To the address in word 0 on, and the port in another word.
+/// Encodes NAT to the address starting at register 0, with the port in another register.
 fn put_nat_expression(data: &mut Message, kind: u32, family: Family, port: Option<u32>) {
     data.u32_be_attribute(1, kind);
     data.u32_be_attribute(2, u32::from(nfproto(family.into())));

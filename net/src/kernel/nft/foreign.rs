@@ -27,7 +27,7 @@ const INET: u8 = 1;
 /// A tagged rule of ours in the foreign chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct TaggedRule {
-    /// What it lets through: `i:LINK` or `o:LINK`.
+    /// The traffic that the rule accepts: `i:LINK` or `o:LINK`.
     subject: String,
     handle: Vec<u8>,
 }
@@ -35,7 +35,7 @@ struct TaggedRule {
 /// The state of iptables' (nft variant) FORWARD chain.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct ForwardChain {
-    /// By its policy, or by a last rule that ends what is left.
+    /// Whether the chain drops by default, through its policy or a final catch-all rule.
     drops: bool,
     ours: Vec<TaggedRule>,
 }

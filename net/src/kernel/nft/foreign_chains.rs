@@ -25,19 +25,19 @@ pub(crate) struct BlockingChain {
     pub(crate) family: &'static str,
     pub(crate) table: String,
     pub(crate) chain: String,
-    /// By its policy; else by its last rule.
+    /// True if the chain's policy blocks traffic, false if its last rule does.
     pub(crate) by_policy: bool,
 }
 
 impl BlockingChain {
-    /// Whether it is the chain of that name of a table of that family.
+    /// Whether this chain has the given family, table and name.
     pub(crate) fn matches_chain(&self, family: Family, table: &str, chain: &str) -> bool {
         let family = if family == Family::Ipv4 { "ip" } else { "ip6" };
         (self.family, self.table.as_str(), self.chain.as_str()) == (family, table, chain)
     }
 }
 
-/// Every such chain that is not ours.
+/// Finds all blocking chains that skep does not own.
 pub(crate) fn find_blocking_chains(socket: &NetlinkSocket) -> io::Result<Vec<BlockingChain>> {
     let mut found = Vec::new();
     for payload in socket.dump_all(encode::message_of_any_family(encode::NFT_MSG_GETCHAIN))? {

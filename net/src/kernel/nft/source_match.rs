@@ -11,7 +11,7 @@ const META_PROTOCOL: u32 = 1;
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
-/// Tags of VLANs (IEEE 802.1Q and 802.1ad).
+/// The EtherTypes of VLAN tags (IEEE 802.1Q and 802.1ad).
 const ETHERTYPES_TAGGED: [u16; 2] = [0x8100, 0x88a8];
 /// Type of a neighbour advertisement (RFC 4861, section 4.4).
 const ADVERTISEMENT: u8 = 136;
@@ -47,7 +47,7 @@ impl SourceField {
         }
     }
 
-    /// Loads the address into `word` on.
+    /// Loads the address into the registers starting at `word`.
     pub(crate) fn load_address_expression(self, word: u32) -> Expression {
         match self {
             Self::Ipv4 => payload_expression(NETWORK_HEADER, 12, 4, word),
@@ -58,7 +58,7 @@ impl SourceField {
         }
     }
 
-    /// Of which family the address is; a MAC address is of none.
+    /// The field's IP family; `None` for a MAC address.
     pub(crate) fn family(self) -> Option<Family> {
         match self {
             Self::Ipv4 | Self::Arp => Some(Family::Ipv4),

@@ -20,7 +20,7 @@ use crate::model::ruleset::{Chain, Ruleset, element_digest};
 const DIGEST_PREFIX: &str = "skep-";
 /// Length of `struct nfgenmsg`.
 const HEADER: usize = 4;
-/// `NFT_TABLE_F_DORMANT`: its rules count for nothing.
+/// `NFT_TABLE_F_DORMANT`: the table's rules are inactive.
 const DORMANT: u32 = 1;
 const NF_ACCEPT: u32 = 1;
 
@@ -32,8 +32,8 @@ pub(crate) struct TableError {
     pub(crate) source: io::Error,
 }
 
-/// The fingerprint of our table, whose maps should be those of `wanted`; `None` when there is none, or it is not one we
-/// finished.
+/// The fingerprint of skep's table, whose maps should be those of `wanted`; `None` if it is missing or was not
+/// completely written by skep.
 pub(crate) fn read_table_fingerprint(
     socket: &NetlinkSocket,
     layer: Layer,
@@ -147,7 +147,7 @@ pub(crate) fn replace(socket: &NetlinkSocket, ruleset: &Ruleset) -> Result<(), T
     commit_transaction(socket, ruleset.layer, messages, &labels)
 }
 
-/// Removes our table for a layer; that there is none is fine.
+/// Removes skep's table for a layer. Succeeds if it does not exist.
 pub(crate) fn remove(socket: &NetlinkSocket, layer: Layer) -> Result<(), TableError> {
     // Adding first makes removing one that does not exist succeed.
     let messages = vec![encode::add_table(TABLE), encode::remove_table(TABLE)];
@@ -173,7 +173,8 @@ pub(super) fn digest_chain(digest: u64) -> Chain {
     Chain::regular_chain(format!("{DIGEST_PREFIX}{digest:016x}"), Vec::new())
 }
 
-/// The messages, and what each is about. Removing a table that is not there would be refused.
+/// The messages that replace the table, each with a description. The kernel rejects deleting a table that does not
+/// exist.
 fn replacement_messages(ruleset: &Ruleset, is_there: bool) -> Vec<(String, Message)> {
     let mut messages = Vec::new();
     if is_there {

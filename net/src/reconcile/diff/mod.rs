@@ -68,7 +68,7 @@ fn link_needs_recreation(old: &Link, new: &Link) -> bool {
     old.kind != new.kind
 }
 
-/// Whether a link that stays, or comes, has to be changed.
+/// Whether a kept or new link has to be updated.
 fn link_needs_update(old: &Link, new: &Link) -> bool {
     (new.mac.is_some() && old.mac != new.mac)
         || (new.mtu.is_some() && old.mtu != new.mtu)
@@ -134,7 +134,7 @@ fn update_rules_before_links(place: &NetnsId, old: &NetnsState, new: &NetnsState
     set_firewalls(place, old, new, |layer| rules_precede_link_changes(old, new, layer), ops);
 }
 
-/// Brings the tables of the chosen layers to their rules, where they differ.
+/// Updates the tables of the chosen layers whose rules differ.
 fn set_firewalls(
     place: &NetnsId,
     old: &NetnsState,
@@ -305,7 +305,7 @@ fn bring_up_links_and_routes(place: &NetnsId, old: &NetnsState, new: &NetnsState
     sync_virtual_services(place, old, new, |mark| !service_precedes_link_changes(old, new, mark), ops);
 }
 
-/// Brings the chosen virtual services to their backends.
+/// Syncs the backends of the chosen virtual services.
 fn sync_virtual_services(
     place: &NetnsId,
     old: &NetnsState,

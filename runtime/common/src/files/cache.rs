@@ -18,13 +18,13 @@ use serde::de::DeserializeOwned;
 use super::load;
 use super::replace::replace_unless_locked;
 
-/// How long ago a directory has to have changed for its stamp to tell that from the next change: file systems count in
-/// ticks of the kernel's clock, and give the number of an inode that is gone to a new one.
+/// The minimum age of a directory's last change for its stamp to differ from the next one: timestamps have clock-tick
+/// granularity, and inode numbers are reused.
 const MIN_STAMP_AGE: Duration = Duration::from_millis(100);
-/// The same where there are only seconds: on ext3, and on ext4 with small inodes.
+/// The same for one-second timestamps: on ext3, and on ext4 with small inodes.
 const MIN_STAMP_AGE_COARSE: Duration = Duration::from_millis(1100);
 
-/// What changes in a directory when a file of it comes, goes or is replaced, see [`replace`](super::replace).
+/// Directory metadata that changes when a file in it is added, removed or replaced, see [`replace`](super::replace).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct DirectoryStamp {
     device: u64,
@@ -34,8 +34,8 @@ struct DirectoryStamp {
 }
 
 impl DirectoryStamp {
-    /// `None` unless the next change would make it another. To be taken before the directory is read: what comes in between is
-    /// read again.
+    /// `None` unless the next change is sure to alter the stamp. Call it before reading the directory, so that a change
+    /// in between causes a re-read.
     fn read_if_stable(parent: impl AsFd, path: &Path) -> Option<Self> {
         let found = fstatat(parent, path, AtFlags::empty()).ok()?;
         let stamp = Self { device: found.st_dev, inode: found.st_ino, changed: (found.st_ctime, found.st_ctime_nsec) };
@@ -54,24 +54,25 @@ fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// When this machine was booted, by its clock as it is set now. Once that was set, it is another time: then the stamp of a
-/// change may be one that there was before.
+/// The host's boot time by the current clock. It changes when the clock is set, after which a new stamp may equal an
+/// earlier one.
 fn boot_time() -> Duration {
     now().saturating_sub(clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default())
 }
 
-/// What is kept of each directory, and whether the next process finds it in a file: see [`Cache::save_to_file`].
+/// Each directory's cached value, and whether it is saved for the next process: see [`Cache::save_to_file`].
 type CacheEntries<T> = HashMap<OsString, (DirectoryStamp, Arc<T>, bool)>;
 
-/// That file: the release that wrote it, [`boot_time`] as it was then, and each directory with its stamp and what it holds.
+/// The saved cache: the release that wrote it, [`boot_time`] at that time, and each directory with its stamp and value.
 type SavedCache<T> = (String, Duration, Vec<(String, u64, u64, (i64, i64), T)>);
 
-/// With a number that is changed where what is kept has another form within a release.
+/// The release, plus a number to bump when the cache format changes within a release.
 const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " 2");
 
-/// What was read from directories, each of which is read again only when a file of it has come, gone or been replaced.
+/// A cache of values read from directories. A directory is re-read only when a file in it is added, removed or
+/// replaced.
 ///
-/// What writes into a file that stays is not seen. A file that is replaced as a whole may take the place of a directory.
+/// In-place writes are not detected. A file that is replaced atomically can be cached like a directory.
 #[derive(Debug)]
 pub struct Cache<T> {
     known: Mutex<CacheEntries<T>>,
@@ -142,7 +143,7 @@ impl<T> Cache<T> {
         self.save_to_file(file)
     }
 
-    /// What `read` gives for a directory, which has to be the only one that is asked for.
+    /// The cached result of `read` for a directory, which must be the only one this cache is used for.
     ///
     /// # Errors
     /// Those of `read`.
@@ -158,8 +159,8 @@ impl<T> Cache<T> {
         )
     }
 
-    /// What `read` gives for a directory, one of those that are asked for. What is kept of one that is gone makes room for another
-    /// before there is more.
+    /// The cached result of `read` for one of several directories. Entries of deleted directories are evicted before
+    /// the cache grows.
     ///
     /// # Errors
     /// Those of `read`.
@@ -178,7 +179,8 @@ impl<T> Cache<T> {
         )
     }
 
-    /// What `read` gives for each of these directories in `parent`, which have to be all that are asked for.
+    /// The cached results of `read` for these directories in `parent`, which must be the only ones this cache is used
+    /// for.
     pub fn get_each<E>(
         &self,
         parent: &Path,
@@ -195,7 +197,7 @@ impl<T> Cache<T> {
     }
 }
 
-/// Takes over from `before` what still holds.
+/// Reuses the entry in `before` if it is still valid.
 fn reuse_or_read<T, E>(
     before: &mut CacheEntries<T>,
     known: &mut CacheEntries<T>,

@@ -13,7 +13,7 @@ use super::{FileError, LoadError};
 /// Replaces `path` by `value` as JSON, readable by its owner only; see [`replace`].
 ///
 /// # Errors
-/// As [`replace`], or the value has no form in JSON.
+/// As [`replace`], or the value cannot be serialized as JSON.
 pub fn store<T: Serialize + ?Sized>(path: &Path, value: &T, durability: Durability) -> Result<(), FileError> {
     replace(path, &to_json_line(path, value)?, 0o600, durability)
 }
@@ -61,7 +61,7 @@ fn to_json_line<T: Serialize + ?Sized>(path: &Path, value: &T) -> Result<Vec<u8>
 /// Reads the JSON in `path`; `None` when there is no such file.
 ///
 /// # Errors
-/// The file cannot be read, or holds something else.
+/// The file cannot be read or parsed.
 pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LoadError> {
     let text = match read_small_file(path) {
         Ok(text) => text,
@@ -87,11 +87,11 @@ fn read_small_file(path: &Path) -> io::Result<Vec<u8>> {
     Ok(text)
 }
 
-/// Reads every `*.json` in a directory that is not hidden, in the order of their names. No directory: nothing. What
-/// goes away meanwhile is left out.
+/// Reads every non-hidden `*.json` file in a directory, in name order. A missing directory counts as empty; files
+/// removed meanwhile are skipped.
 ///
 /// # Errors
-/// The directory or a file cannot be read, or a file holds something else.
+/// The directory or a file cannot be read, or a file cannot be parsed.
 pub fn load_all<T: DeserializeOwned>(directory: &Path) -> Result<Vec<T>, LoadError> {
     let mut values = Vec::new();
     for path in list_json_files(directory)? {

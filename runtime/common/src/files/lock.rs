@@ -18,7 +18,8 @@ use super::FileError;
 
 /// Poll interval when waiting for a lock with a timeout: flock(2) has none.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
-/// How often the list of locks is read for a holder: one is passed over where another before it is given back meanwhile.
+/// How many times the lock list is read to find a holder: an entry is skipped if an earlier lock is released during the
+/// read.
 const HOLDER_READ_ATTEMPTS: usize = 5;
 
 /// A held lock, given back when dropped (and by the kernel when the process dies).
@@ -31,7 +32,7 @@ impl FileLock {
     /// Takes the lock, creating the file (mode 0600) if needed and waiting for the current holder.
     ///
     /// # Errors
-    /// The file cannot be opened, as where its directory is missing, or not be locked.
+    /// The file cannot be opened (for example, its directory is missing) or locked.
     pub fn exclusive(path: &Path) -> Result<Self, FileError> {
         loop {
             let lock = Self { file: open_lock_file(path, true)? };
@@ -72,7 +73,7 @@ impl FileLock {
         lock.map(Some)
     }
 
-    /// The process that has the lock alone, or one of those that share it, as far as it can be seen from here.
+    /// The process that holds the lock exclusively, or one of its shared holders, if visible to this process.
     pub fn holder(path: &Path) -> Option<u32> {
         let file = fs::metadata(path).ok()?;
         let file = format!("{:02x}:{:02x}:{}", major(file.dev()), minor(file.dev()), file.ino());
@@ -127,7 +128,7 @@ impl FileLock {
         }
     }
 
-    /// As [`FileLock::attempt_existing`], but asks again until `patience` has passed.
+    /// As [`FileLock::attempt_existing`], but retries until `patience` has elapsed.
     ///
     /// # Errors
     /// As [`FileLock::attempt_existing`].

@@ -24,21 +24,21 @@ pub use replace::{Durability, replace, replace_by, replace_with_reserve, reserve
 pub use size::{DirectorySize, directory_size};
 pub use tree::{is_own, make_directory, make_directory_for_all, remove_file, remove_replaced, remove_tree};
 
-/// A refused operation on a file or directory.
+/// A failed operation on a file or directory.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {path}{}", remedy(source), path = path.display())]
 pub struct FileError {
     /// What was tried, as in "cannot … PATH".
     pub action: &'static str,
-    /// On what.
+    /// The affected path.
     pub path: PathBuf,
-    /// The refusal.
+    /// The underlying I/O error.
     #[source]
     pub source: io::Error,
 }
 
 impl FileError {
-    /// Attaches what was tried, and on what, to an error of the system.
+    /// Adds the action and path to an I/O error.
     pub fn context(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self { action, path, source }
@@ -50,7 +50,7 @@ impl FileError {
     }
 }
 
-/// What to do about a full disk, to be said behind the name of the file that had no room; nothing about anything else.
+/// Advice for a full disk, to append after the file name; nothing for other errors.
 pub fn remedy(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => " (the disk is full: free some space)",
@@ -64,12 +64,12 @@ pub enum LoadError {
     /// It could not be read.
     #[error(transparent)]
     File(#[from] FileError),
-    /// It does not hold what it should.
+    /// The file's content is invalid.
     #[error("damaged file {path}", path = path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// Where it is damaged.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },

@@ -12,23 +12,24 @@ use nix::fcntl::{FallocateFlags, fallocate, posix_fallocate};
 
 use super::{FileError, FileLock, parent_of};
 
-/// What a file system gives at a time, bytes: most of them.
+/// The block size of most file systems, in bytes.
 const BLOCK: usize = 4096;
 
 /// What a power cut may do to a file that has been replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// Leave anything at all: for what a reboot makes worthless, and for what is written again soon. No fsync(2).
+    /// The file may hold anything after a power cut. For data that a reboot invalidates or that is rewritten soon. No
+    /// fsync(2).
     Volatile,
-    /// Leave the old content or the new one, whole; which of them is not waited for. The content is synced.
+    /// The file holds either the complete old or the complete new content. The content is synced, the rename is not.
     Whole,
-    /// Nothing: the new content is there when this returns. The directory is synced, too.
+    /// The new content is on disk when the call returns. The directory is synced, too.
     Durable,
 }
 
 /// Replaces `path` by `content`, with exactly this mode.
 ///
-/// A reader sees the old content or the new one. Writers of one file follow each other, in this process or another.
+/// A reader sees the old content or the new one. Writers of the same file are serialized, also across processes.
 ///
 /// # Errors
 /// The temporary file cannot be made, written or renamed. The old content is then still there.
@@ -72,8 +73,8 @@ pub fn replace_with_reserve(path: &Path, content: &[u8], mode: u32, durability: 
     Ok(())
 }
 
-/// Keeps room for the next content of a file that is replaced by [`replace_with_reserve`], where that will be longer: about so
-/// many bytes. On a full disk there is none.
+/// Reserves about this many bytes for the next [`replace_with_reserve`] of a file that will grow. Reserves nothing on a
+/// full disk.
 pub fn reserve(path: &Path, length: usize) {
     // If the lock is held, its holder is writing the next content.
     let (Ok(Some(next)), Ok(room)) = (FileLock::try_exclusive(&temporary_path(path)), (length + BLOCK).try_into())
@@ -89,10 +90,10 @@ pub fn reserve(path: &Path, length: usize) {
     }
 }
 
-/// As [`replace`], for content that is no text in memory: `write` is given the new file, which is empty.
+/// As [`replace`], for streamed content: `write` is given the new, empty file.
 ///
 /// # Errors
-/// As [`replace`], and those of `write`. Of the new content nothing is left then.
+/// As [`replace`], and errors from `write`. The new content is then discarded.
 pub fn replace_by<E: From<FileError>>(
     path: &Path,
     mode: u32,

@@ -18,7 +18,7 @@ use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat};
 /// Size of the blocks in which stat(2) counts, whatever the file system's own are.
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// How much is in a directory.
+/// The size of a directory tree.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DirectorySize {
     /// Bytes that can be read from its regular files, holes included.
@@ -27,8 +27,8 @@ pub struct DirectorySize {
     pub disk_bytes: u64,
 }
 
-/// How much is in a directory and those below it, on its file system. A file with several names counts once. What
-/// cannot be read, or goes away or is moved meanwhile, may count nothing.
+/// The size of a directory tree, within one file system. Hard-linked files count once. Files that are unreadable, or
+/// are removed or moved meanwhile, may be skipped.
 pub fn directory_size(directory: &Path) -> DirectorySize {
     let top = open(directory, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty());
     let Ok((top, status)) = top.and_then(|top| fstat(&top).map(|status| (top, status))) else {
@@ -39,17 +39,17 @@ pub fn directory_size(directory: &Path) -> DirectorySize {
     count.size
 }
 
-/// A directory on the way to the one that is looked at.
+/// A directory on the traversal stack.
 struct Level {
     inode: u64,
-    /// Names of directories in it that wait to be looked at.
+    /// Names of its subdirectories that are still to be visited.
     waiting: Vec<CString>,
 }
 
 struct SizeCounter {
-    /// The file system that is looked at.
+    /// The device of the file system being measured.
     device: u64,
-    /// Files with several names that have been counted.
+    /// Hard-linked files that were already counted.
     linked: HashSet<u64>,
     size: DirectorySize,
 }
@@ -83,7 +83,7 @@ impl SizeCounter {
         }
     }
 
-    /// Opens a directory on the same file system, by its name in one.
+    /// Opens a subdirectory by name, if it is on the same file system.
     fn open_on_same_device(&self, directory: BorrowedFd<'_>, name: &CStr) -> Option<(OwnedFd, u64)> {
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let opened = openat(directory, name, flags, Mode::empty()).ok()?;

@@ -25,7 +25,7 @@ pub fn make_directory(path: &Path) -> Result<(), FileError> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(FileError::context("create directory", path))
 }
 
-/// Makes a directory and its parents as everyone expects them (mode 0755), whatever the umask is.
+/// Creates a directory and its parents with mode 0755, regardless of the umask.
 ///
 /// # Errors
 /// One of them cannot be made.
@@ -76,7 +76,7 @@ pub fn remove_file(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Removes a file that is written by [`replace`](super::replace), and what a killed writer left beside it.
+/// Removes a file written by [`replace`](super::replace), and any temporary file left by a killed writer.
 ///
 /// # Errors
 /// One of them cannot be removed.

@@ -9,18 +9,18 @@ use gotmpl::{Result, Template, Value as Item};
 
 use super::{TOO_COSTLY, functions};
 
-/// The function that counts. No template can name it itself.
+/// The name of the cost-counting function. Templates cannot call it directly.
 const COUNT: &str = ".count";
-/// As how many bytes a step counts.
+/// The cost of one step, in bytes.
 const STEP: usize = 256;
-/// What a value takes beside its text.
+/// The cost of a value in addition to its text.
 const VALUE: usize = 24;
-/// The library pads no wider.
+/// The template library's maximum padding width.
 const WIDTH_MAX: usize = 1 << 16;
-/// `else if` and `else with` in one template.
+/// The maximum number of `else if` and `else with` clauses in a template.
 const CHAINED_MAX: usize = 500;
 
-/// The library limits how deep it reads, but for these, of which enough overflow the stack.
+/// Limits `else if` and `else with` chains, which bypass the library's depth limit and can overflow the stack.
 pub(super) fn check_else_chain_depth(text: &str) -> Result<()> {
     let actions = text.split("{{").map(|action| action.trim_start_matches('-').trim_start());
     let others = actions.filter_map(|action| action.strip_prefix("else")).map(str::trim_start);
@@ -30,7 +30,7 @@ pub(super) fn check_else_chain_depth(text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Has a tree count what it does. Its lookups have to be calls already.
+/// Adds cost counting to a parse tree. Its lookups must already be rewritten as calls.
 pub(super) fn add_cost_counting_to_list(list: &mut ListNode) {
     // Loops and templates that do nothing take time, too.
     list.nodes.insert(0, Node::Text(TextNode { pos: list.pos, text: "".into() }));
@@ -125,7 +125,7 @@ pub(super) fn add_budget(template: Template, bytes: usize) -> Template {
         })
 }
 
-/// The most that `printf` adds by widths, and by taking arguments again.
+/// The maximum output that `printf` can add through widths and reused arguments.
 fn max_printf_output_growth(items: &[Item]) -> usize {
     let [Item::String(format), arguments @ ..] = items else { return 0 };
     // With the format, in which the library looks for the end of each bracket.

@@ -8,7 +8,7 @@ use gotmpl::{Result, Template, Value as Item};
 
 use super::{Data, functions, zero};
 
-/// Maps whose keys are the user's.
+/// Maps with user-defined keys.
 const MAPS: [&str; 15] = [
     "Attributes",
     "Labels",
@@ -27,12 +27,12 @@ const MAPS: [&str; 15] = [
     "ContainerLabels",
 ];
 
-/// What becomes of the value that is looked up.
+/// How a looked-up value is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LookupUse {
     /// It is printed.
     Print,
-    /// It decides what is printed.
+    /// It is a condition.
     Test,
     /// It is an argument.
     Argument,
@@ -58,20 +58,20 @@ struct LookupSite {
 }
 
 impl Fields {
-    /// Of a template with this text.
+    /// Creates the lookup state for a template's text.
     pub(super) fn new(source: &str, data: Data, own: Vec<&'static str>) -> Self {
         let lines = source.match_indices('\n').map(|(end, _)| end + 1).collect();
         Self { lines, data, own, sites: Vec::new() }
     }
 
-    /// Gives the template the functions that were named in its trees.
+    /// Registers the functions that the template's parse trees refer to.
     pub(super) fn register_lookup_functions(self, template: Template) -> Template {
         self.sites.into_iter().enumerate().fold(template, |template, (index, site)| {
             template.func(&lookup_function_name(index), move |arguments| site.resolve_field_path(arguments))
         })
     }
 
-    /// Turns the lookups of a tree to calls; refuses functions that are not there.
+    /// Rewrites a parse tree's lookups as calls, and rejects undefined functions.
     pub(super) fn rewrite_list(&mut self, list: &mut ListNode) -> std::result::Result<(), String> {
         for node in &mut list.nodes {
             match node {
@@ -135,7 +135,7 @@ impl Fields {
         Ok(())
     }
 
-    /// The call in the place of a lookup: the function and what it looks in.
+    /// The call that replaces a lookup: the function and its receiver.
     fn rewrite_lookup_as_call(
         &mut self,
         expression: &mut Expr,
@@ -173,7 +173,7 @@ impl Fields {
         Ok(Some(vec![function, receiver]))
     }
 
-    /// Go counts columns from 0, and has a chain of fields stand where its second link does.
+    /// Formats a position as Go does: columns count from 0, and a field chain is reported at its second element.
     fn error_position(&self, pos: Pos, shown: &str, path: &[String]) -> String {
         let before = &self.lines[..self.lines.partition_point(|start| *start <= pos.offset)];
         let link = match path {
@@ -186,7 +186,7 @@ impl Fields {
     }
 }
 
-/// No template can name it itself.
+/// The name of a lookup's function. Templates cannot call it directly.
 fn lookup_function_name(index: usize) -> String {
     format!(".{index}")
 }
@@ -236,7 +236,7 @@ impl LookupSite {
         }
     }
 
-    /// What a config holds: bytes in docker's type, and base64 only in its JSON.
+    /// Decodes a config's data, which is bytes in Docker's Go type and base64 only in JSON.
     fn decode_config_data(&self, encoded: &str) -> Result<Item> {
         match BASE64_STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok()) {
             Some(text) => Ok(Item::String(text.into())),

@@ -46,7 +46,7 @@ pub(super) fn label_lookup_method(labels: Item) -> Item {
     }))
 }
 
-/// A function of one text.
+/// Wraps a function that takes one string.
 pub(super) fn wrap_lookup_function(lookup: Lookup) -> impl Fn(&[Item]) -> Result<Item> + Send + Sync {
     move |arguments| match arguments {
         [Item::String(text)] => lookup(text).map(string_item).or_else(execution_error),
@@ -62,7 +62,7 @@ pub(super) fn label_header_method() -> Item {
     }))
 }
 
-/// Fails with these words.
+/// Returns an execution error with this message.
 pub(super) fn execution_error<T>(words: String) -> Result<T> {
     Err(TemplateError::Exec(words))
 }
@@ -106,7 +106,7 @@ fn return_first_argument(items: &[Item]) -> Result<Item> {
     required_argument(items, 0).cloned()
 }
 
-/// Go knows the type of what a map does not have: of strings it is the empty one.
+/// Go's `index`. A missing map key yields the zero value: the empty string for a map of strings.
 pub(super) fn index(items: &[Item]) -> Result<Item> {
     let mut found = required_argument(items, 0)?.clone();
     for key in &items[1..] {
@@ -145,7 +145,7 @@ fn json(items: &[Item]) -> Result<Item> {
     Ok(string_item(item_to_json(required_argument(items, 0)?).to_string()))
 }
 
-/// The words of a list with a text between them.
+/// Joins a list's strings with a separator.
 pub(super) fn join(items: &[Item]) -> Result<Item> {
     let separator = string_argument(items, 1)?;
     let Item::List(words) = required_argument(items, 0)? else {

@@ -14,12 +14,12 @@ use serde_json::Value;
 /// The field of a row that holds its labels, and that templates call: `{{.Label "key"}}`.
 pub const METHOD: &str = "Label";
 
-/// What the error says of a template that is beyond its bounds.
+/// The error text for a template that exceeds its budget.
 pub const TOO_COSTLY: &str = "it takes too much";
 
 /// What the template of a setting may cost, in bytes. The leader expands one for each task.
 const SETTING_BYTES: usize = 1 << 20;
-/// The same of a file's.
+/// The budget of a file's template, in bytes.
 const FILE_BYTES: usize = 16 << 20;
 
 /// What a template is about to be rendered with.
@@ -29,27 +29,27 @@ pub enum Data {
     Object,
     /// The row of a list: `Label` is a method.
     Row,
-    /// The headers of a list: any function of a header is the header.
+    /// A list's headers: any function applied to a header returns it unchanged.
     Headers,
 }
 
 /// A template that was read without error.
 pub struct Compiled(Template);
 
-/// Reads a template; `\\t` and `\\n` written out are what they stand for, as docker's client has it.
+/// Parses a template, expanding literal `\\t` and `\\n` as the Docker CLI does.
 pub fn compile(text: &str, data: Data) -> Result<Compiled, String> {
     parse_template(&text.replace("\\t", "\t").replace("\\n", "\n"), data, Vec::new(), None)
 }
 
-/// Reads the template of a setting as it is, to be rendered once: what it costs in all is bounded.
+/// Parses a setting's template verbatim, to be rendered once: its total cost is limited.
 pub fn compile_verbatim(text: &str) -> Result<Compiled, String> {
     parse_template(text, Data::Object, Vec::new(), Some(SETTING_BYTES))
 }
 
-/// What a template can call beside the functions that all have: a text for a text, or why there is none.
+/// An extra template function, which maps a string to a string or an error.
 pub type Lookup = Box<dyn Fn(&str) -> Result<String, String> + Send + Sync>;
 
-/// As [`compile_verbatim`], of a file: it may cost more, and can call these, too.
+/// As [`compile_verbatim`], for a file: it has a larger budget and can also call these functions.
 pub fn compile_with_lookups(text: &str, lookups: Vec<(&'static str, Lookup)>) -> Result<Compiled, String> {
     parse_template(text, Data::Object, lookups, Some(FILE_BYTES))
 }
@@ -104,12 +104,12 @@ fn error_message(failure: &TemplateError) -> String {
 }
 
 impl Compiled {
-    /// What it makes of an object.
+    /// Renders an object.
     pub fn render(&self, data: &Value) -> Result<String, String> {
         self.execute(&json_to_item(data))
     }
 
-    /// What it makes of a list's row.
+    /// Renders a list's row.
     pub fn render_row(&self, row: &Value) -> Result<String, String> {
         let mut data = json_to_item(row);
         if let Item::Map(fields) = &mut data
@@ -120,7 +120,7 @@ impl Compiled {
         self.execute(&data)
     }
 
-    /// What it makes of a list's headers.
+    /// Renders a list's headers.
     pub fn render_headers(&self, headers: &Value) -> Result<String, String> {
         let mut data = json_to_item(headers);
         if let Item::Map(fields) = &mut data {

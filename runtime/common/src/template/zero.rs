@@ -134,7 +134,7 @@ const NULL_LISTS: [&str; 25] = [
 /// Maps that JSON may have as null.
 const NULL_MAPS: [&str; 5] = ["ExposedPorts", "LogOpts", "Options", "PortBindings", "Volumes"];
 
-/// How a field that is null is printed: Go knows whether it is one of no elements.
+/// Formats a null field by its Go type: `[]`, `map[]` or `<nil>`.
 pub(super) fn format_null_field(name: &str) -> Item {
     let text = match name {
         _ if LISTS.contains(&name) || NULL_LISTS.contains(&name) => "[]",
@@ -144,8 +144,7 @@ pub(super) fn format_null_field(name: &str) -> Item {
     Item::String(text.into())
 }
 
-/// The value of a field that the map is without, if docker's type has the field; nil for lists and maps too, unless it
-/// is to be printed.
+/// The zero value of a missing field, if Docker's type has the field. Lists and maps are nil unless printed.
 pub(super) fn zero_value(map: &Item, name: &str, printed: bool) -> Option<Item> {
     let shown = |text: &str| if printed { Item::String(text.into()) } else { Item::Nil };
     // A mount has a name and a driver if it is of a volume.

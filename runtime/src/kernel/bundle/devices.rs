@@ -43,8 +43,8 @@ fn default_nodes() -> impl Iterator<Item = Node> {
     })
 }
 
-/// Makes the nodes that are asked for, those that every container has, and the links beside them. In a user namespace no
-/// nodes can be made: there, the host's own are shown. The caller's mask has to be empty.
+/// Creates the requested and default device nodes and the standard symlinks. In a user namespace, where nodes cannot be
+/// created, the host's are bind-mounted. The caller's umask must be 0.
 pub(super) fn create_devices(root: &Root, wanted: &[Node], in_user_namespace: bool) -> Result<(), ProcessError> {
     let others = default_nodes().filter(|node| !wanted.iter().any(|wanted| wanted.path == node.path));
     for node in wanted.iter().cloned().chain(others) {

@@ -24,7 +24,7 @@ use crate::kernel::pre_exec;
 use crate::kernel::pre_exec::setup_error;
 use crate::kernel::sys::mount_api;
 
-/// Time namespaces are younger than what nix knows.
+/// The time namespace flag, which the `nix` crate lacks.
 pub(crate) const CLONE_NEWTIME: CloneFlags = CloneFlags::from_bits_retain(libc::CLONE_NEWTIME);
 
 /// Resources that must be opened with full privileges on the host.
@@ -35,7 +35,7 @@ pub(super) struct HostHandles {
     joined: Vec<(CloneFlags, String, OwnedFd)>,
     /// The mount namespace in which the container ends up, if that is not its own.
     pub(super) mounts: Option<OwnedFd>,
-    /// Of each mount, the copy of the host's mounts that is needed for it.
+    /// For each mount, the cloned host mount that it needs, if any.
     pub(super) copies: Vec<Option<OwnedFd>>,
 }
 
@@ -73,8 +73,8 @@ fn file_error(action: &'static str, path: &Path, source: io::Error) -> KernelErr
     KernelError::File { action, path: path.to_owned(), source }
 }
 
-/// A bind mount's source, where the first process may not do it: for other ids, and where it is in a user namespace, since its
-/// root may not even look into root's directories.
+/// Clones a bind source if the init process cannot: for an idmapped mount, or in a user namespace, whose root may not
+/// enter the host root's directories.
 fn clone_bind_source(
     bundle: &Bundle,
     what: &MountSourceKind,
@@ -108,7 +108,8 @@ fn clone_bind_source(
     Ok(Some(tree))
 }
 
-/// Joins and makes everything, and leaves the first process there. A child of the caller of [`super::launch`] runs it.
+/// Joins or creates all namespaces and forks the init process in them. Runs in a child of the caller of
+/// [`super::launch`].
 pub(super) fn enter_namespaces_and_fork_init(
     bundle: &Bundle,
     entry: &HostHandles,
@@ -156,7 +157,7 @@ pub(super) fn enter_namespaces_and_fork_init(
     }
 }
 
-/// Makes a user namespace, if there is to be a new one, and becomes root in the one that this process is in then.
+/// Creates a user namespace if a new one is requested, then becomes root in the current user namespace.
 fn enter_user_namespace(bundle: &Bundle, channel: &OwnedFd) -> Result<(), ProcessError> {
     let Some(users) = bundle.find_namespace(CloneFlags::CLONE_NEWUSER) else { return Ok(()) };
     if users.path.is_none() {

@@ -55,7 +55,7 @@ pub(super) fn set_up_and_exec(
     sys::exit_now(1)
 }
 
-/// Everything but the program; the result is its environment.
+/// Does all setup except the exec, and returns the program's environment.
 fn set_up_container(
     bundle: &Bundle,
     entry: &HostHandles,
@@ -102,7 +102,7 @@ fn set_up_container(
     Ok(environment)
 }
 
-/// What is done in the container's own root; the result is its terminal, if it has one.
+/// Does the setup inside the container's root, and returns its terminal, if any.
 fn set_up_after_pivot(bundle: &Bundle, read_only: &[&str], channel: &OwnedFd) -> Result<Option<OwnedFd>, ProcessError> {
     if let Some(flags) = bundle.propagation {
         mount(None::<&str>, "/", None::<&str>, flags, None::<&str>)
@@ -129,7 +129,8 @@ fn open_terminal(bundle: &Bundle, channel: &OwnedFd) -> io::Result<OwnedFd> {
     Ok(slave)
 }
 
-/// Waits at the gate, and runs the hooks behind it: as the container's program, which may not do more either.
+/// Waits at the start barrier, then runs the `startContainer` hooks with the same privileges as the container's
+/// process.
 fn wait_for_start(
     bundle: &Bundle,
     gate: &StartBarrier,

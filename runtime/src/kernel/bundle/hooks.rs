@@ -31,15 +31,15 @@ pub(crate) struct State<'a> {
     pub(crate) annotations: Option<&'a std::collections::HashMap<String, String>>,
 }
 
-/// Where hooks run, and with which environment those that have none of their own.
+/// The working directory and default environment of hooks.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HookEnvironment {
     pub(crate) directory: Option<PathBuf>,
-    /// The caller's own where there is none.
+    /// `None` inherits the caller's environment.
     pub(crate) environment: Option<Vec<CString>>,
 }
 
-/// Runs hooks, one after the other. The first that fails is the last.
+/// Runs hooks in order, stopping at the first failure.
 pub(crate) fn run_hooks(
     stage: &str,
     hooks: Option<&Vec<Hook>>,

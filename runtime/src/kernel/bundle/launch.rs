@@ -28,21 +28,22 @@ pub(crate) struct Launched {
     pub(crate) start_time: u64,
     /// Master of the pseudo-terminal, if it has one.
     pub(crate) terminal: Option<OwnedFd>,
-    /// It waits for an answer there.
+    /// The channel on which the init process waits for confirmation.
     pub(crate) channel: OwnedFd,
 }
 
-/// What a container has from its caller beside what the bundle says.
+/// Inputs from the caller in addition to the bundle.
 #[derive(Debug, Default)]
 pub(crate) struct LaunchInputs {
-    /// Its standard streams; the caller's own where there are none.
+    /// The container's standard streams; `None` inherits the caller's.
     pub(crate) streams: Option<[OwnedFd; 3]>,
-    /// Of each mount, the copy of the host's mounts that is needed for it; made as the bundle says where there are none.
+    /// For each mount, the cloned host mount that it needs; if `None`, they are cloned according to the bundle.
     pub(crate) copies: Option<Vec<Option<OwnedFd>>>,
 }
 
 impl Launched {
-    /// Has it wait at the gate. Before, it ends with this process, or as soon as this is dropped.
+    /// Lets the init process proceed to the start barrier. Until then, it exits when this process does or this value is
+    /// dropped.
     pub(crate) fn confirm_created(self) -> io::Result<()> {
         status::resume_child(&self.channel)
     }
@@ -70,7 +71,7 @@ fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
 /// not be writable through its processes.
 ///
 /// # Errors
-/// What the container's processes or the hooks say. Nothing runs then; the cgroups are left to the caller.
+/// Errors reported by the container's processes or hooks. Nothing is left running; the caller cleans up the cgroups.
 pub(crate) fn launch_container(bundle: &Bundle, gate: StartBarrier, provided: LaunchInputs) -> Result<Launched> {
     let LaunchInputs { streams, copies } = provided;
     let entry = HostHandles::open(bundle, copies)?;
@@ -138,7 +139,7 @@ fn supervise_setup(bundle: &Bundle, joiner: i32, channel: &OwnedFd, report: &mut
     wait_for_setup_step(channel, report, Step::Ready)
 }
 
-/// Listens until the new process is there. Its number may come from another one, and later.
+/// Reads messages until the new process reaches `step`. Its PID may arrive later, from another process.
 fn wait_for_setup_step(channel: &OwnedFd, report: &mut Report, step: Step) -> Result<()> {
     let is_there = |report: &Report| report.step == Some(step) && (step == Step::Users || report.pid.is_some());
     read_messages(channel, report, |report| report.failure.is_some() || is_there(report))

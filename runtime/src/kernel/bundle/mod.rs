@@ -41,7 +41,7 @@ pub(crate) use launch::{LaunchInputs, Launched, launch_container};
 #[derive(Debug, Clone)]
 pub(crate) struct Bundle {
     pub(crate) id: String,
-    /// Of the specification that it is written by.
+    /// The bundle's OCI specification version.
     pub(crate) version: String,
     /// Passed to hooks.
     pub(crate) annotations: Option<HashMap<String, String>>,
@@ -55,17 +55,17 @@ pub(crate) struct Bundle {
     pub(crate) propagation: Option<MsFlags>,
     /// Which namespaces are not the caller's.
     pub(crate) namespaces: Vec<Namespace>,
-    /// Where the root comes to lie, if its mount namespace is not the container's own.
+    /// The mount point of the rootfs, if the container has no mount namespace of its own.
     pub(crate) shared_root: Option<PathBuf>,
-    /// Links of the host that become the container's, by their names, and how they are called there.
+    /// Host network interfaces to move into the container: host name to container name.
     pub(crate) links: BTreeMap<String, String>,
-    /// The ids of a new user namespace.
+    /// The ID mappings of a new user namespace.
     pub(crate) users: Option<users::IdMaps>,
     /// Lines for /proc/PID/timens_offsets.
     pub(crate) time_offsets: String,
     pub(crate) hostname: Option<String>,
     pub(crate) domainname: Option<String>,
-    /// In the order in which they are made.
+    /// The mounts, in mount order.
     pub(crate) mounts: Vec<Mount>,
     /// SELinux' label for the files of what is mounted.
     pub(crate) mount_label: Option<String>,
@@ -79,9 +79,9 @@ pub(crate) struct Bundle {
     pub(crate) init: bool,
     pub(crate) hooks: Hooks,
     pub(crate) cgroup: CgroupPath,
-    /// The root is moved to the top instead of exchanged with it: nothing else works in an initial ramdisk.
+    /// Move the rootfs onto `/` instead of using `pivot_root`, which does not work in an initial ramdisk.
     pub(crate) no_pivot: bool,
-    /// The caller's keys are the container's, too.
+    /// The container keeps the caller's session keyring.
     pub(crate) keeps_keyring: bool,
 }
 
@@ -91,7 +91,7 @@ pub(crate) struct Namespace {
     /// Its name below /proc/PID/ns.
     pub(crate) name: String,
     pub(crate) kind: CloneFlags,
-    /// Where it is; a new one is made for the container otherwise.
+    /// The path of the namespace to join; `None` creates a new one.
     pub(crate) path: Option<PathBuf>,
 }
 
@@ -107,7 +107,7 @@ pub(crate) struct Mount {
 /// What is mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MountSourceKind {
-    /// A file or directory of the host. With ids, its files' owners are shown by them.
+    /// A bind mount of a host file or directory; idmapped if `ids` is set.
     Bind { source: PathBuf, ids: Option<users::Ids> },
     /// The container's own cgroups.
     Cgroups,

@@ -32,7 +32,7 @@ const PROPAGATION: [(&str, MsFlags); 8] = [
     ("runbindable", MsFlags::MS_UNBINDABLE.union(MsFlags::MS_REC)),
 ];
 
-/// What holds for all mounts below, too: `MOUNT_ATTR_…` to set, and to clear.
+/// Recursive mount options, with the `MOUNT_ATTR_…` flags that they set and clear.
 const RECURSIVE_ATTRS: [(&str, u64, u64); 18] = [
     ("rro", libc::MOUNT_ATTR_RDONLY, 0),
     ("rrw", 0, libc::MOUNT_ATTR_RDONLY),
@@ -57,23 +57,23 @@ const RECURSIVE_ATTRS: [(&str, u64, u64); 18] = [
 /// A mount's options, grouped by how they are applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Options {
-    /// A directory or file is bound: with all that is mounted below it, or without.
+    /// Set for a bind mount; true if it is recursive.
     pub(crate) bind: Option<bool>,
     pub(crate) flags: MsFlags,
     /// `MOUNT_ATTR_…` to set and to clear, here and on all mounts below.
     pub(crate) below: (u64, u64),
-    /// One after the other.
+    /// Propagation flags, applied in order.
     pub(crate) propagation: Vec<MsFlags>,
-    /// A file system in memory begins with what it hides.
+    /// `tmpcopyup`: the tmpfs starts with a copy of the directory that it covers.
     pub(crate) copies_up: bool,
-    /// Owners are shown by other ids: here only, or on all mounts below, too.
+    /// Set for an idmapped mount; true if it is recursive.
     pub(crate) maps_ids: Option<bool>,
-    /// For the file system.
+    /// File-system-specific options.
     pub(crate) data: String,
 }
 
 impl Options {
-    /// Sorts them.
+    /// Parses and groups the options.
     pub(crate) fn parse(words: &[String]) -> Self {
         let mut options = Self {
             bind: None,
@@ -89,7 +89,8 @@ impl Options {
         Self { flags, data, ..options }
     }
 
-    /// Whether the option is one that no file system and no mount(8) has to do with.
+    /// Parses an option that the runtime handles itself, instead of the file system or mount(8). Returns whether it is
+    /// one.
     fn parse_option(&mut self, word: &str) -> bool {
         match word {
             "bind" => self.bind = self.bind.or(Some(false)),
@@ -122,7 +123,7 @@ pub(crate) fn parse_propagation_flags(word: &str) -> Option<MsFlags> {
     PROPAGATION.iter().find(|(name, _)| *name == word).map(|(_, flags)| *flags)
 }
 
-/// Every option that is not a file system's own, in the order of the alphabet.
+/// All options that are not file-system-specific, in alphabetical order.
 pub(crate) fn known_options() -> Vec<&'static str> {
     const OTHERS: [&str; 24] = [
         "async",

@@ -20,7 +20,7 @@ use super::super::status::wait_for_byte;
 const START: &str = "start";
 const OUTCOME: &str = "outcome";
 
-/// The gate, from inside.
+/// The container's side of the start barrier.
 #[derive(Debug)]
 pub(crate) struct StartBarrier {
     start: OwnedFd,
@@ -65,7 +65,7 @@ impl StartBarrier {
     }
 }
 
-/// Whether a process waits at the gate in this directory.
+/// Whether a process waits at the start barrier in this directory.
 pub(crate) fn is_init_process_waiting(directory: &Path) -> bool {
     open_start_fifo(directory).is_ok()
 }
@@ -75,7 +75,7 @@ fn open_start_fifo(directory: &Path) -> nix::Result<OwnedFd> {
     open(&directory.join(START), OFlag::O_WRONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC, Mode::empty())
 }
 
-/// Opens the gate, and waits until the program runs. The result is why it does not, if it does not.
+/// Releases the start barrier and waits for the exec. Returns the reason if the exec fails.
 ///
 /// # Errors
 /// No process is waiting, or it exits before it executes the program.

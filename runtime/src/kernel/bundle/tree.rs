@@ -28,7 +28,7 @@ use crate::kernel::post_pivot::mount_cgroups;
 use crate::kernel::pre_exec::setup_error;
 use crate::kernel::sys::mount_api;
 
-/// What may be shown to a container in place of the kernel's own files below /proc.
+/// The files below `/proc` that may be mounted over.
 const OVERRIDABLE_PROC_FILES: [&str; 11] = [
     "/proc/cpuinfo",
     "/proc/diskstats",
@@ -59,7 +59,7 @@ fn mount_error(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> Proces
     move |error| setup_error(&format!("error mounting {what}"), error)
 }
 
-/// mount(2), for what is no path of a container's.
+/// mount(2), for paths that a container does not control.
 fn mount_trusted_path(
     source: Option<&str>,
     target: &str,
@@ -77,7 +77,7 @@ impl<'a> RootfsBuilder<'a> {
         Ok(Self { bundle, root, stage, made: 0, read_only_later: Vec::new() })
     }
 
-    /// Makes one mount. `copied` is what the caller has copied of the host's mounts for it.
+    /// Creates one mount. `copied` is the host mount that the caller cloned for it.
     pub(super) fn add_mount(&mut self, wanted: &'a Mount, copied: Option<&OwnedFd>, cgroups: &Paths) -> Result<()> {
         let placed = || -> io::Result<()> {
             let source = match &wanted.what {
@@ -160,7 +160,7 @@ impl<'a> RootfsBuilder<'a> {
         Ok(())
     }
 
-    /// The container's own cgroups: by a namespace of their own, or else directory by directory.
+    /// Mounts the container's cgroups: through its cgroup namespace if it has one, otherwise directory by directory.
     fn mount_own_cgroups(&self, wanted: &Mount, cgroups: &Paths, stage: &str) -> io::Result<()> {
         let writable = !wanted.options.flags.contains(MsFlags::MS_RDONLY);
         if cgroups.version() == 2 || self.bundle.find_namespace(CloneFlags::CLONE_NEWCGROUP).is_some() {
@@ -187,7 +187,7 @@ fn is_tmpfs(what: &MountSourceKind) -> bool {
     matches!(what, MountSourceKind::FileSystem { kind, .. } if kind == "tmpfs")
 }
 
-/// Walks to where a mount is to be. Only what is named there is mounted in /proc: no link leads anything else to it.
+/// Resolves a mount target. A target in `/proc` must be named directly: no symbolic link can redirect a mount there.
 fn open_mount_target(root: &Root, wanted: &Mount, missing: Missing) -> io::Result<OwnedFd> {
     let (target, links) = (&wanted.target, symlink_policy(wanted));
     let found = if is_allowed_proc_target(target) {
@@ -204,7 +204,7 @@ fn open_mount_target(root: &Root, wanted: &Mount, missing: Missing) -> io::Resul
     })
 }
 
-/// The kernel's own file systems, on which others rely, lie where they are said to: not behind a link (CVE-2019-19921).
+/// Kernel file systems, which other code relies on, must not be mounted through a symbolic link (CVE-2019-19921).
 fn symlink_policy(wanted: &Mount) -> Links {
     let is_kernels =
         matches!(&wanted.what, MountSourceKind::FileSystem { kind, .. } if matches!(kind.as_str(), "proc" | "sysfs"));
@@ -220,7 +220,7 @@ fn is_allowed_proc_target(target: &str) -> bool {
     is_proc_root(target) || OVERRIDABLE_PROC_FILES.iter().any(|allowed| Path::new(target) == Path::new(allowed))
 }
 
-/// Nothing takes the place of /proc but another /proc, and below it only what tells of the machine can be replaced.
+/// Allows only procfs on `/proc`, and below it only mounts over files that describe the host.
 fn validate_mount(wanted: &Mount, source: Option<&OwnedFd>) -> io::Result<()> {
     if is_proc_root(&wanted.target) {
         let is_proc = match (&wanted.what, source) {
@@ -250,7 +250,7 @@ fn apply_mount_options(wanted: &Mount, stage: &str) -> io::Result<()> {
     options.propagation.iter().try_for_each(|flags| mount_trusted_path(None, stage, None, *flags, ""))
 }
 
-/// The root, and the directory in which mounts wait.
+/// Returns the root and the staging directory for mounts.
 fn prepare_root(bundle: &Bundle) -> io::Result<(Root, OwnedFd)> {
     let rootfs = &bundle.rootfs;
     let path = rootfs.to_str().ok_or(io::ErrorKind::InvalidInput)?;
@@ -282,7 +282,7 @@ fn prepare_root(bundle: &Bundle) -> io::Result<(Root, OwnedFd)> {
     Ok((Root::open(rootfs)?, open(below("stage").as_str(), flags, Mode::empty())?))
 }
 
-/// Where the file system is mounted that a path is on, if what is mounted there shows elsewhere, too.
+/// The mount point of the file system containing a path, if that mount has shared propagation.
 fn find_shared_parent_mount(path: &Path) -> Option<String> {
     let table = fs::read_to_string("/proc/thread-self/mountinfo").ok()?;
     let mounts = table.lines().filter_map(|line| {
@@ -297,7 +297,7 @@ fn find_shared_parent_mount(path: &Path) -> Option<String> {
     shared.then_some(mount_point)
 }
 
-/// Makes the bundle's root that of this process, and takes the host's files away.
+/// Makes the bundle's rootfs this process's root, and detaches the host's.
 pub(super) fn enter_rootfs(bundle: &Bundle) -> Result<()> {
     let entered = if bundle.no_pivot { move_root_and_chroot(&bundle.rootfs) } else { pivot_root_into(&bundle.rootfs) };
     entered
@@ -305,7 +305,7 @@ pub(super) fn enter_rootfs(bundle: &Bundle) -> Result<()> {
         .map_err(|error| setup_error("cannot enter the root file system", error))
 }
 
-/// Takes this process with its root, which is whole, into a mount namespace that is others', too. There it lies at `place`.
+/// Moves this process and its finished rootfs into a shared mount namespace, attaching the rootfs at `place`.
 pub(super) fn attach_to_shared_namespace(place: &Path, namespace: &OwnedFd) -> Result<()> {
     let move_over = || -> io::Result<()> {
         let root = mount_api::clone_tree(c"/", true)?;
@@ -318,7 +318,8 @@ pub(super) fn attach_to_shared_namespace(place: &Path, namespace: &OwnedFd) -> R
     move_over().map_err(|error| setup_error("cannot attach the root file system in the mount namespace", error))
 }
 
-/// A process finds its descriptors again by way of /proc/self, and one of the image's would lead it anywhere.
+/// Checks that `/proc/self` is on procfs: descriptors are reopened through it, and one from the image could point
+/// anywhere.
 fn verify_proc_self_is_procfs() -> io::Result<()> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let Ok(found) = open("/proc/self", flags, Mode::empty()) else { return Ok(()) };
@@ -340,8 +341,8 @@ fn pivot_root_into(rootfs: &Path) -> io::Result<()> {
     Ok(chdir("/")?)
 }
 
-/// For a host whose own root cannot be exchanged. It stays below: its /proc and /sys, by which the kernel would allow new
-/// ones in a user namespace, are taken away first.
+/// For hosts where `pivot_root` is impossible. The old root stays mounted underneath, so its `/proc` and `/sys` are
+/// removed first: they would let a user namespace mount new ones.
 fn move_root_and_chroot(rootfs: &Path) -> io::Result<()> {
     let table = fs::read_to_string("/proc/thread-self/mountinfo")?;
     for line in table.lines() {
@@ -361,7 +362,7 @@ fn move_root_and_chroot(rootfs: &Path) -> io::Result<()> {
     Ok(chdir("/")?)
 }
 
-/// Makes what is mounted at a path of this process' root read-only, or the root itself.
+/// Remounts a path in this process's root, or the root itself, read-only.
 pub(super) fn remount_read_only(path: &str) -> Result<()> {
     let forbid = || -> io::Result<()> {
         let mounted = Root::open(Path::new("/"))?.resolve_path(path, Links::Follow, Missing::Fail)?;

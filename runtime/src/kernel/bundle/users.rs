@@ -15,27 +15,27 @@ use nix::unistd::{Pid, write};
 use super::super::status::{self, wait_for_byte};
 use super::super::sys::{self, Fork};
 
-/// Ids in a row: the first one inside, the first one on the host, and how many.
+/// An ID range: first container ID, first host ID, and count.
 pub(crate) type Range = [u32; 3];
 
-/// The ids of a user namespace.
+/// The ID mappings of a user namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct IdMaps {
     pub(crate) users: Vec<Range>,
     pub(crate) groups: Vec<Range>,
 }
 
-/// Where a mount has its ids from.
+/// The source of an idmapped mount's mappings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Ids {
-    /// These.
+    /// Explicit mappings.
     Maps(IdMaps),
     /// Those of the user namespace at this path.
     At(PathBuf),
 }
 
 impl IdMaps {
-    /// Gives them to the new user namespace that a process is in.
+    /// Writes the mappings for a process's new user namespace.
     pub(super) fn write_for_process(&self, pid: i32) -> io::Result<()> {
         fs::write(format!("/proc/{pid}/uid_map"), format_id_map(&self.users))?;
         fs::write(format!("/proc/{pid}/gid_map"), format_id_map(&self.groups))
@@ -56,8 +56,8 @@ fn format_id_map(ranges: &[Range]) -> String {
     ranges.iter().map(|[inside, outside, count]| format!("{inside} {outside} {count}\n")).collect()
 }
 
-/// A namespace, by its name below /proc/PID/ns, that a process has made, which ends as soon as it is open. With `maps`, those
-/// are the ids of the user namespace that the process has made as well.
+/// Creates a namespace, named as in `/proc/PID/ns`, in a child that exits once it is opened. `maps`, if given, are the
+/// mappings of the user namespace that the child also creates.
 ///
 /// The process only makes system calls, so that the caller may have any number of threads.
 pub(crate) fn create_namespace_in_child(

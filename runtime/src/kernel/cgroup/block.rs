@@ -10,7 +10,7 @@ use crate::kernel::config::{BlockLimit, BlockLimitKind};
 const V2_WEIGHT_FILE: &str = "io.weight";
 const NO_WEIGHTS: &str = "the kernel does not support block I/O weights: discarded";
 
-/// Sets the weight of all block devices, and what is asked of single ones.
+/// Sets the default block I/O weight and the per-device limits.
 pub(super) fn apply_block_io_limits(
     paths: &Paths,
     weight: Option<u16>,
@@ -25,7 +25,7 @@ pub(super) fn apply_block_io_limits(
     })
 }
 
-/// Sets what is asked of the device with this number (`8:0`).
+/// Applies a limit to the device with this number (`8:0`).
 pub(super) fn apply_device_limit(
     paths: &Paths,
     number: &str,
@@ -61,7 +61,7 @@ fn set_weight(directory: &Path, weight: u64, device: Option<&str>, warnings: &mu
     write_cgroup_file(&directory.join(file), &format!("{device}{weight}"))
 }
 
-/// The file of version 1, and the word of version 2; none for a weight.
+/// The cgroup v1 file and the v2 key of a limit; none for a weight.
 fn throttle_file_and_key(kind: BlockLimitKind) -> Option<(&'static str, &'static str)> {
     Some(match kind {
         BlockLimitKind::Weight => return None,

@@ -25,7 +25,7 @@ const DEFAULT_RULES: [&str; 11] = [
     "c 136:* rwm",
 ];
 
-/// One line of `devices.allow` or `devices.deny`. Later ones count more.
+/// One line of `devices.allow` or `devices.deny`. Later rules take precedence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Rule {
     pub(crate) allow: bool,
@@ -59,13 +59,13 @@ impl Rule {
         Ok(Self { allow: true, kind, major: number(major)?, minor: number(minor)?, access })
     }
 
-    /// Whether all devices that the other names are among those of this one.
+    /// Whether this rule matches every device that the other one does.
     fn covers(&self, other: &Self) -> bool {
         let covers = |own: Option<u32>, other: Option<u32>| own.is_none() || own == other;
         self.kind == other.kind && covers(self.major, other.major) && covers(self.minor, other.minor)
     }
 
-    /// Whether both name some way to use some device.
+    /// Whether the rules have a device and an access type in common.
     fn overlaps(&self, other: &Self) -> bool {
         let meets = |own: Option<u32>, other: Option<u32>| own.is_none() || other.is_none() || own == other;
         let has_same_access = self.access.chars().any(|letter| other.access.contains(letter));
@@ -166,7 +166,7 @@ pub(super) fn enforce_device_rules(paths: &Paths, rules: &[Rule]) -> Result<()> 
     attach().map_err(cgroup_error("restrict devices of", &directory))
 }
 
-/// What the controller of version 1 keeps: whether devices can be used, and for which of them it is the other way round.
+/// The state of the v1 devices controller: a default of allow or deny, and its exceptions.
 #[derive(Debug)]
 struct V1DeviceList {
     allows_others: bool,
@@ -174,8 +174,8 @@ struct V1DeviceList {
 }
 
 impl V1DeviceList {
-    /// What the rules come to, one after the other. The controller is not told of each: it takes an exception back only where
-    /// it is named by the same numbers, and says nothing otherwise.
+    /// The net effect of the rules, in order. They are not written one by one: the controller removes an exception only
+    /// on an exact number match, and otherwise silently does nothing.
     fn from_rules(rules: &[Rule]) -> Result<Self> {
         let mut list = Self { allows_others: false, exceptions: Vec::new() };
         for rule in rules {

@@ -11,7 +11,7 @@ use skep_common::id_map::in_user_namespace;
 use super::{KernelError, Result, cgroup_error, systemd};
 
 pub(super) const ROOT: &str = "/sys/fs/cgroup";
-/// So much of the table of mounts is asked for at a time, bytes.
+/// The read size for the mount table, in bytes.
 const PAGE: usize = 4096;
 
 /// The controllers of version 1, in the order in which their combinations are named.
@@ -81,8 +81,8 @@ impl Hierarchy {
     }
 }
 
-/// Set before this process goes on in a cgroup namespace of its own, from which it would not find them as they are, and by a shim,
-/// which would look for them again and again.
+/// Set before this process enters its own cgroup namespace, where discovery would give wrong results, and by a shim, to
+/// avoid repeated discovery.
 pub(super) static CACHED_HIERARCHIES: OnceLock<Vec<Hierarchy>> = OnceLock::new();
 
 /// All hierarchies of this host; in rootless mode only the delegated part, which is often empty. May move this process
@@ -114,7 +114,7 @@ pub(crate) fn discover_hierarchies() -> Result<Vec<Hierarchy>> {
     Ok(found)
 }
 
-/// Those that this process sees.
+/// The hierarchies visible to this process.
 pub(super) fn read_mounted_hierarchies() -> Result<Vec<Hierarchy>> {
     let table = Path::new("/proc/self/mountinfo");
     // One line for each that the kernel has.
@@ -157,8 +157,8 @@ fn find_delegated_subtree(mut found: Vec<Hierarchy>, own: &str, is_writable: imp
     found
 }
 
-/// The hierarchies in a table of mounts, which is read no further than to the last of `all` there are: behind them come those of
-/// all containers, and the kernel makes each line when it is asked for.
+/// Reads hierarchies from a mount table, stopping once `all` are found: all containers' mounts follow, and the kernel
+/// generates each line on demand.
 fn read_hierarchies(table: impl BufRead, all: usize) -> io::Result<Vec<Hierarchy>> {
     let mut found: Vec<Hierarchy> = Vec::new();
     for line in table.split(b'\n') {

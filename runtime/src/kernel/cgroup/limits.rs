@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::{CgroupLimits, KernelError, Paths, Result, block, cgroup_error, realtime, write_cgroup_file};
 
-/// Sets what is asked for. A controller that is missing is an error only then.
+/// Applies the requested limits. A missing controller is an error only if a limit needs it.
 pub(super) fn apply_resource_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
     realtime::apply_realtime_bandwidth(paths, limits.cpu_rt_runtime, limits.cpu_rt_period)?;
     match paths.version() {
@@ -159,7 +159,7 @@ pub(super) fn read_number(path: &Path) -> u64 {
     }
 }
 
-/// Version 1: a new cpuset is empty, and no process can join it before it got something.
+/// In cgroup v1 a new cpuset is empty, and no process can join it until it is filled.
 pub(super) fn inherit_cpuset(directory: &Path) -> Result<()> {
     let Some(parent) = directory.parent() else {
         return Ok(());

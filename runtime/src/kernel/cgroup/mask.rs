@@ -19,23 +19,24 @@ use super::discover::{
 };
 use super::{Result, cgroup_error};
 
-/// What libcontainer finds in the place of the hierarchies, until this is dropped.
+/// Hides the real cgroup hierarchies from libcontainer until dropped.
 #[derive(Debug)]
 #[must_use]
 pub(crate) enum CgroupMask {
-    /// Version 2 is where they are.
+    /// A cgroup v2 mount is at the hierarchies' usual path.
     Detour {
-        /// From its root, to a directory that is none of its cgroups.
+        /// A relative path from the v2 root to a directory that is not a cgroup.
         path: PathBuf,
-        /// It was mounted for that, where it is not the machine's only one.
+        /// Whether v2 was mounted for this purpose, because it is not the host's only hierarchy.
         is_mounted: bool,
     },
-    /// They are taken out of a copy of the mount namespace; in this one they stay, for the mounts of the container's next life.
+    /// The hierarchies are unmounted in a copy of the mount namespace. This is the original, which keeps them for the
+    /// mounts of the container's next run.
     Apart(File),
 }
 
 impl CgroupMask {
-    /// Covers them. `directory` is one of the container's own.
+    /// Hides the hierarchies. `directory` belongs to the container.
     ///
     /// # Errors
     /// There are no cgroups, or nothing can be mounted.
@@ -57,8 +58,8 @@ impl CgroupMask {
         Ok(cover)
     }
 
-    /// With version 2 libcontainer does not read the table of mounts, which it does for each controller of version 1. It writes
-    /// its process to `cgroup.procs` of whatever directory it is named, and there that is /dev/null.
+    /// With v2, libcontainer does not read the mount table, as it does for each v1 controller. It writes its PID to
+    /// `cgroup.procs` in whatever directory it is given; here that is a link to `/dev/null`.
     fn with_dummy_v2_path(directory: &Path) -> io::Result<Self> {
         match symlink("/dev/null", directory.join("cgroup.procs")) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -75,7 +76,7 @@ impl CgroupMask {
         Ok(cover?)
     }
 
-    /// What libcontainer is to take for the container's cgroup, unless any name will do.
+    /// The cgroup path to give libcontainer; `None` if any path will do.
     pub(crate) fn dummy_cgroup_path(&self) -> Option<&Path> {
         match self {
             Self::Detour { path, .. } => Some(path),
@@ -97,13 +98,14 @@ impl Drop for CgroupMask {
     }
 }
 
-/// Read-only, and from a cgroup namespace of its own: from the first one, a mount sets the options of the whole machine's.
+/// Mounts cgroup v2 read-only from a new cgroup namespace: a mount from the initial one would change the options
+/// host-wide.
 fn mount_cgroup2_read_only() -> nix::Result<()> {
     unshare(CloneFlags::CLONE_NEWCGROUP)?;
     mount(Some("cgroup2"), ROOT, Some("cgroup2"), MsFlags::MS_RDONLY, None::<&str>)
 }
 
-/// Whether a hierarchy of version 1 would still be in the table without all that is at their usual place.
+/// Whether a v1 hierarchy is mounted outside the usual cgroup root.
 fn has_v1_mount_outside_root() -> bool {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     table.lines().filter_map(|line| line.split_once(" - cgroup ")).any(|(mount, _)| {

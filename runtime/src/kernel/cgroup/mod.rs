@@ -51,13 +51,13 @@ const EXIT_GRACE: Duration = Duration::from_millis(500);
 /// A cgroup below a container's own, for a program that is executed there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SubCgroup {
-    /// Those whose hierarchies it is for; all where none is named.
+    /// The controllers whose hierarchies it applies to; empty means all.
     controllers: Vec<String>,
     path: PathBuf,
 }
 
 impl SubCgroup {
-    /// Reads `path` or, in version 1, `controller,…:path`. What leads elsewhere is refused.
+    /// Parses `path` or, in v1, `controller,…:path`. Rejects paths that leave the container's cgroup.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let (controllers, path) = text.split_once(':').unwrap_or(("", text));
         let path = PathBuf::from(path.trim_start_matches('/'));
@@ -158,7 +158,7 @@ impl Paths {
         self.hierarchy_of(name).map(|hierarchy| self.directory(hierarchy))
     }
 
-    /// The hierarchy in which a controller is set; not one in which containers have no place.
+    /// The hierarchy that has a controller, excluding optional ones that containers do not join.
     fn hierarchy_of(&self, controller: &str) -> Option<&Hierarchy> {
         let has = |hierarchy: &&Hierarchy| hierarchy.controllers.iter().any(|own| own == controller);
         self.hierarchies.iter().filter(|hierarchy| !hierarchy.optional).find(has)
@@ -240,7 +240,7 @@ impl Paths {
         limits::apply_resource_limits(self, limits, warnings)
     }
 
-    /// Sets what the block device with this number (`8:0`) does for the container.
+    /// Sets the container's limit for the block device with this number (`8:0`).
     pub(crate) fn limit_block_device(
         &self,
         number: &str,
@@ -255,8 +255,8 @@ impl Paths {
         devices::enforce_device_rules(self, rules)
     }
 
-    /// Writes into a file of a controller, which `wanted` needs: it has one name in version 1 and one in version 2, or none
-    /// where the version cannot do it.
+    /// Writes a controller file for the setting `wanted`. `files` holds its v1 and v2 names, empty if that version does
+    /// not support it.
     pub(crate) fn write_controller_file(
         &self,
         controller: &str,
@@ -274,7 +274,7 @@ impl Paths {
         }
     }
 
-    /// The container's directory in each hierarchy of version 1, after the name by which containers know the hierarchy.
+    /// Each v1 hierarchy's name inside containers, with the container's directory in it.
     pub(crate) fn v1_directories(&self) -> Vec<(String, PathBuf)> {
         let legacy = self.hierarchies.iter().filter_map(|hierarchy| Some((hierarchy.to_v1_mount()?, hierarchy)));
         legacy.map(|(inside, hierarchy)| (inside.directory, self.directory(hierarchy))).collect()
@@ -315,7 +315,7 @@ impl Paths {
         self.open_sub_cgroup_join_handles(&[])
     }
 
-    /// The same for the cgroups below the container's own that are named, the last one for a hierarchy.
+    /// The same for the named sub-cgroups of the container; the last one for each hierarchy wins.
     pub(crate) fn open_sub_cgroup_join_handles(&self, below: &[SubCgroup]) -> Result<Vec<OwnedFd>> {
         let unknown =
             |below: &&SubCgroup| !self.hierarchies.iter().any(|hierarchy| below.applies_to_hierarchy(hierarchy));
@@ -390,7 +390,7 @@ impl Paths {
         Ok(())
     }
 
-    /// Kills what is left and removes the cgroups. Nothing there is no error.
+    /// Kills remaining processes and removes the cgroups. Missing cgroups are not an error.
     pub(crate) fn kill_and_remove_cgroups(&self) -> Result<()> {
         self.remove_cgroups_with_timeout(FREEZE_AND_KILL_TIMEOUT, || self.freeze_and_kill())
     }
@@ -433,7 +433,7 @@ impl Paths {
         }
     }
 
-    /// Kills every process. Held meanwhile, so that none forks faster than it is killed, they are dead as soon as let go.
+    /// Kills every process. They are frozen meanwhile, so that forks cannot outrun the kills, and die when thawed.
     fn freeze_and_kill(&self) -> Result<()> {
         if let Err(error) = self.set_frozen(true) {
             tracing::debug!(%error, "cannot freeze the processes before killing them");
@@ -445,10 +445,10 @@ impl Paths {
         killed
     }
 
-    /// Stops all processes (`pause`). Returns once they stand.
+    /// Freezes all processes (`pause`). Returns once they are frozen.
     ///
     /// # Errors
-    /// No freezer on this host, or it did not get there within 5 seconds (it is thawed again then).
+    /// The host has no freezer, or freezing took over 5 seconds (the cgroup is then thawed).
     pub fn freeze(&self) -> Result<()> {
         let path = self.set_frozen(true)?;
         let end = Instant::now() + FREEZE_AND_KILL_TIMEOUT;
@@ -486,7 +486,7 @@ impl Paths {
         fs::read_to_string(file).is_ok_and(|state| matches!(state.trim(), "FROZEN" | "1"))
     }
 
-    /// The file that is written, and the one that tells the result.
+    /// The freezer's control file and its state file.
     fn freezer_files(&self) -> Result<(PathBuf, PathBuf)> {
         if self.version == 1 {
             let state = self.require_controller_directory("freezer", "pause")?.join("freezer.state");
@@ -528,7 +528,7 @@ impl Paths {
 /// session or service that started it nor counts against their limits. Also moves `others`, which the container depends
 /// on. The caller must be single-threaded.
 ///
-/// Where that cannot be done, it stays: whatever else is to be done there will say why.
+/// On failure the process stays in its cgroups: later cgroup operations will report the cause.
 pub(crate) fn move_to_shim_cgroup(parent: &str, others: &[i32]) {
     if let Ok(found) = discover_hierarchies() {
         discover::CACHED_HIERARCHIES.get_or_init(|| found);
@@ -547,7 +547,7 @@ pub(crate) fn move_to_shim_cgroup(parent: &str, others: &[i32]) {
     }
 }
 
-/// Has another process join, too.
+/// Moves another process into the cgroups.
 fn move_process_to_cgroups(handles: &[OwnedFd], pid: i32) {
     let number = pid.to_string();
     let joined = handles.iter().try_for_each(|handle| nix::unistd::write(handle, number.as_bytes()).map(drop));
@@ -564,7 +564,7 @@ pub(crate) fn join_cgroups(handles: &[impl AsFd]) -> io::Result<()> {
     Ok(())
 }
 
-/// Why what is `wanted` cannot be had.
+/// The error for a setting, `wanted`, whose controller is missing.
 fn missing_controller_error(controller: &str, wanted: &'static str) -> KernelError {
     match in_user_namespace() {
         true => KernelError::NotDelegated { wanted },

@@ -28,8 +28,8 @@ pub(super) fn apply_realtime_bandwidth(paths: &Paths, runtime: Option<u64>, peri
     write_cgroup_file(&own.join(RUNTIME), &runtime.to_string())
 }
 
-/// Has each of our own cgroups above `own`, the nearest first, allow what its children need. Where the machine has no more, the
-/// kernel will say so of the container's own.
+/// Raises the real-time runtime of skep's cgroups above `own` (nearest first) to what their children need. If the host
+/// has too little, the kernel reports that for the container's cgroup.
 fn raise_ancestor_runtime(own: &Path, ancestors: &[PathBuf], runtime: u64) {
     let mut needed = Vec::new();
     let (mut below, mut wanted) = (own, runtime);

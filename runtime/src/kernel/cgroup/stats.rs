@@ -19,9 +19,9 @@ pub struct Stats {
     pub cpu_user_ns: u64,
     /// Part of it spent in the kernel, nanoseconds.
     pub cpu_system_ns: u64,
-    /// Periods for which the quota holds, so far.
+    /// The number of elapsed quota enforcement periods.
     pub cpu_periods: u64,
-    /// Those in which it was used up.
+    /// The number of periods in which the container was throttled.
     pub cpu_throttled_periods: u64,
     /// Time spent waiting for the next period, nanoseconds.
     pub cpu_throttled_ns: u64,
@@ -33,24 +33,24 @@ pub struct Stats {
     pub memory_max_usage: u64,
     /// Memory limit, bytes; [`u64::MAX`] is unlimited.
     pub memory_limit: u64,
-    /// How often there was no memory left below the limit.
+    /// How often the memory limit was hit.
     pub memory_failures: u64,
-    /// Everything that memory.stat says, by the kernel's names: those of version 2 are others.
+    /// All entries of `memory.stat`, with the kernel's keys, which differ between v1 and v2.
     pub memory_details: BTreeMap<String, u64>,
     /// Processes and threads.
     pub pids: u64,
     /// Limit of processes and threads; [`u64::MAX`] is unlimited.
     pub pids_limit: u64,
-    /// What went from and to block devices.
+    /// Block I/O counters.
     pub blocks: Vec<BlockTraffic>,
 }
 
-/// What a container is measured by.
+/// A container's main resource usage metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Time on processors, nanoseconds.
     pub cpu_ns: u64,
-    /// Memory without the page cache that can be given back, bytes.
+    /// Memory usage excluding reclaimable page cache, in bytes.
     pub memory_bytes: u64,
     /// Bytes read from block devices.
     pub read_bytes: u64,
@@ -61,13 +61,13 @@ pub struct Usage {
 /// What was read from a block device, or written to it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockTraffic {
-    /// First part of the device's number.
+    /// The device's major number.
     pub major: u32,
-    /// Second part.
+    /// The device's minor number.
     pub minor: u32,
-    /// Which of the two.
+    /// True for writes, false for reads.
     pub is_written: bool,
-    /// How much.
+    /// The number of bytes.
     pub bytes: u64,
 }
 
@@ -96,7 +96,7 @@ impl Paths {
         Ok(if self.version() == 1 { self.read_v1_stats() } else { self.read_v2_stats() })
     }
 
-    /// Reads what a container is measured by, for much less than all counters cost.
+    /// Reads the main usage metrics, which is much cheaper than reading all counters.
     ///
     /// # Errors
     /// As [`Self::stats`].
@@ -136,7 +136,7 @@ impl Paths {
         }
     }
 
-    /// Where the kernel counts processors with version 2, whether or not a controller is handed on.
+    /// The v2 directory, where the kernel accounts CPU time even if the controller is not enabled.
     fn unified_directory(&self) -> Option<PathBuf> {
         self.hierarchies.iter().find(|hierarchy| hierarchy.unified).map(|hierarchy| self.directory(hierarchy))
     }

@@ -31,14 +31,14 @@ use crate::kernel::{process, status};
 const DEFAULT_SLICE: &str = "system.slice";
 /// The prefix of a scope's name if none is specified.
 const DEFAULT_PREFIX: &str = "skep";
-/// Where systemd listens to root.
+/// The private socket of systemd, for root.
 const PRIVATE_SOCKET: &str = "/run/systemd/private";
 const SYSTEMD: Object = Object {
     name: "org.freedesktop.systemd1",
     path: "/org/freedesktop/systemd1",
     interface: "org.freedesktop.systemd1.Manager",
 };
-/// How long an answer may take, and a scope that systemd has agreed to make: a machine that boots has its hands full.
+/// The timeout for a reply, and for an accepted scope to appear: a booting host is busy.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A scope of systemd's, in which a container's processes are.
@@ -50,7 +50,7 @@ pub(crate) struct Scope {
     name: String,
 }
 
-/// Keeps a scope until the container's first process is there: one without processes ends at once.
+/// Keeps a scope alive until the container's first process joins it: an empty scope ends at once.
 #[derive(Debug)]
 pub(crate) struct ScopePlaceholder {
     pid: Pid,
@@ -58,10 +58,10 @@ pub(crate) struct ScopePlaceholder {
 }
 
 impl Scope {
-    /// The scope of a container, as engines write it: `slice:prefix:name`, or nothing.
+    /// Parses a container's scope in the format that engines use: `slice:prefix:name`, or empty.
     ///
     /// # Errors
-    /// It is written otherwise, or no such slice can be.
+    /// The format or the slice name is invalid.
     pub(crate) fn parse(id: &str, text: &str) -> Result<Self> {
         let parts: Vec<&str> = text.split(':').collect();
         let (slice, prefix, name) = match parts.as_slice() {
@@ -82,7 +82,7 @@ impl Scope {
         Ok(scope)
     }
 
-    /// Its place below the root of each hierarchy: `a-b.slice` is in `a.slice`.
+    /// The scope's path in each hierarchy: `a-b.slice` is in `a.slice`.
     pub(crate) fn cgroup_path(&self) -> Result<CgroupPath> {
         let bad = || KernelError::Config(format!("invalid slice name: {}", self.slice));
         let stem = self.slice.strip_suffix(".slice").ok_or_else(bad)?;
@@ -98,7 +98,7 @@ impl Scope {
         Ok(CgroupPath { parent, name: self.name.clone() })
     }
 
-    /// Has systemd make the scope. The caller has a single thread.
+    /// Asks systemd to create the scope. The caller must be single-threaded.
     ///
     /// # Errors
     /// [`KernelError::NoSystemd`], or it refuses.
@@ -160,7 +160,7 @@ impl Scope {
         self.call_cleanup_method("ResetFailedUnit", None);
     }
 
-    /// That systemd knows of no such scope is as good, and without systemd there is nothing to let go.
+    /// Calls a cleanup method. An unknown scope counts as success, and without systemd there is nothing to release.
     fn call_cleanup_method(&self, method: &str, mode: Option<&str>) {
         let ask = || {
             let mut body = Text::default();
@@ -183,7 +183,8 @@ impl Scope {
     }
 }
 
-/// Waits until a process is in its scope: systemd only says that it will. `check` is an error once it will not.
+/// Waits until a process is in its scope, since systemd replies before moving it. `check` fails once the move can no
+/// longer happen.
 fn wait_until_in_scope(scope: &str, pid: Pid, mut check: impl FnMut() -> Result<(), Failure>) -> Result<(), Failure> {
     let end = Instant::now() + SYSTEMD_TIMEOUT;
     let place = format!("/{scope}");
@@ -215,8 +216,8 @@ pub(super) fn enter_users_scope() -> Result<(), Failure> {
     )?)
 }
 
-/// Has the machine's systemd, if there is one, take this process out of the session or the service that it was started from: it
-/// would be killed at their end.
+/// Asks the host's systemd, if any, to move this process out of the session or service that started it, whose end would
+/// kill it.
 pub fn leave_callers_unit() {
     if let Ok(bus) = Bus::connect_to(Path::new(PRIVATE_SOCKET), geteuid().as_raw(), SYSTEMD_TIMEOUT)
         && let Err(failure) = move_self_to_new_scope(bus)
@@ -225,7 +226,7 @@ pub fn leave_callers_unit() {
     }
 }
 
-/// Asks for a scope of this process' own, and waits until it is there.
+/// Requests a new scope for this process, and waits until the process is in it.
 fn move_self_to_new_scope(mut bus: Bus) -> Result<(), Failure> {
     let own = process::current_process_id();
     let name = format!("{DEFAULT_PREFIX}-{}-{}.scope", own.pid, own.start_time);
@@ -247,7 +248,7 @@ fn move_self_to_new_scope(mut bus: Bus) -> Result<(), Failure> {
     })
 }
 
-/// Connects to systemd itself or, where that cannot be, to the bus.
+/// Connects directly to systemd, falling back to the bus.
 fn connect_to_systemd() -> Result<Bus, Failure> {
     Bus::connect_to(Path::new(PRIVATE_SOCKET), geteuid().as_raw(), SYSTEMD_TIMEOUT).or_else(|error| {
         let error = io::Error::new(error.kind(), format!("{PRIVATE_SOCKET}: {error}"));
@@ -279,7 +280,7 @@ impl Drop for ScopePlaceholder {
     }
 }
 
-/// The limits that systemd knows, in its words for this version of cgroups.
+/// Converts the limits that systemd supports to unit properties for this cgroup version.
 pub(crate) fn limits_to_unit_properties(version: u8, limits: &CgroupLimits) -> Vec<Property> {
     // No limit is the greatest number.
     let number = |value: i64| Value::Number(u64::try_from(value).unwrap_or(u64::MAX));
@@ -302,7 +303,7 @@ pub(crate) fn limits_to_unit_properties(version: u8, limits: &CgroupLimits) -> V
     given.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
-/// Microseconds of each second, rounded up to what systemd counts by: a hundredth of it.
+/// The CPU quota in microseconds per second, rounded up to systemd's granularity of 1%.
 fn quota_per_second(quota: i64, period: u64) -> u64 {
     const UNIT: u64 = 10_000;
     match u64::try_from(quota) {
@@ -313,8 +314,8 @@ fn quota_per_second(quota: i64, period: u64) -> u64 {
     }
 }
 
-/// The devices, which systemd would allow anew otherwise: of version 1 it manages them. In version 2 a program does, which is
-/// there as long as the cgroup is.
+/// Device rules as unit properties: in v1, systemd manages devices and would otherwise allow them again. In v2 a BPF
+/// program does, which lives as long as the cgroup.
 pub(crate) fn device_rules_to_unit_properties(version: u8, rules: &[Rule]) -> Vec<Property> {
     let last_of_all = rules.iter().rposition(|rule| rule.kind == 'a');
     if version != 1 || last_of_all.is_some_and(|at| rules[at].allow) {
@@ -327,8 +328,8 @@ pub(crate) fn device_rules_to_unit_properties(version: u8, rules: &[Rule]) -> Ve
     vec![("DevicePolicy", Value::Text("strict".to_owned())), ("DeviceAllow", Value::Devices(devices))]
 }
 
-/// What systemd calls the devices of a rule: one by its number, all of a driver by the name that the kernel's `table` has for
-/// it, or all. It has no word for anything else.
+/// The systemd specifier for a rule's devices: one device by number, all of a driver by its name in the kernel's
+/// `table`, or all. Other rules cannot be expressed.
 fn device_specifier(rule: &Rule, table: &str) -> Option<String> {
     let (kind, heading) = if rule.kind == 'b' { ("block", "Block devices:") } else { ("char", "Character devices:") };
     match (rule.major, rule.minor) {

@@ -10,12 +10,12 @@ use crate::kernel::error::{KernelError, Result};
 
 /// The default profile. It has Docker's name and rules, so the first of skep and Docker to load it does so for both.
 pub const DEFAULT: &str = "docker-default";
-/// `docker-default` as the kernel reads it, in the oldest form that kernels with all of its rules know.
+/// The compiled `docker-default` profile, in the oldest format known to kernels that support all of its rules.
 static COMPILED_DEFAULT_PROFILE: &[u8] = include_bytes!("docker-default.bin");
 /// The module's directory in securityfs.
 const DIRECTORY: &str = "/sys/kernel/security/apparmor";
 
-/// Whether this kernel confines programs by profiles.
+/// Whether AppArmor is enabled in this kernel.
 pub fn is_enabled() -> bool {
     let enabled = fs::read_to_string("/sys/module/apparmor/parameters/enabled");
     enabled.is_ok_and(|text| text.starts_with('Y')) && Path::new(DIRECTORY).exists()
@@ -75,7 +75,8 @@ pub fn load_default() -> std::io::Result<()> {
     fs::write(Path::new(DIRECTORY).join(".replace"), COMPILED_DEFAULT_PROFILE)
 }
 
-/// The kernel lists `NAME (MODE)` for each profile. Where it does not say, executing the program will.
+/// Checks the kernel's list of profiles, each `NAME (MODE)`. If the list is unavailable, the exec will report a missing
+/// profile.
 fn is_profile_loaded(name: &str) -> bool {
     let listed = fs::read_to_string(Path::new(DIRECTORY).join("profiles")).unwrap_or_default();
     listed.lines().any(|line| line.rsplit_once(" (").is_some_and(|(listed, _)| listed == name))

@@ -25,12 +25,12 @@ const KEYCREATE_ATTR: &str = "self/attr/keycreate";
 /// What confines a program that is about to be executed.
 #[derive(Debug, Clone)]
 pub(crate) struct Confinement {
-    /// The host's /proc: in the container there may be anything (CVE-2019-16884, CVE-2025-52881).
+    /// The host's `/proc`: the container's cannot be trusted (CVE-2019-16884, CVE-2025-52881).
     processes: Rc<OwnedFd>,
     by: SecurityLabel,
 }
 
-/// By which module, and how.
+/// A security module and its profile or label.
 #[derive(Debug, Clone)]
 pub(crate) enum SecurityLabel {
     /// A profile's name.
@@ -40,7 +40,7 @@ pub(crate) enum SecurityLabel {
 }
 
 impl Confinement {
-    /// What a container's programs are to be confined by; `None` where there is nothing. Called outside of the container.
+    /// The confinement of a container's processes; `None` if unconfined. Called outside the container.
     ///
     /// # Errors
     /// The container asks for what this host does not have.
@@ -53,7 +53,7 @@ impl Confinement {
         Self::with_label(by).map(Some)
     }
 
-    /// As [`for_container`](Self::of), where it is known what by.
+    /// As `for_container`, with a known label.
     ///
     /// # Errors
     /// There is no /proc.
@@ -68,7 +68,7 @@ impl Confinement {
         self.processes.as_fd()
     }
 
-    /// Has the program confined that this process executes next, and the keys that it makes from now on.
+    /// Applies the confinement to this process's next exec and to the keys that it creates from now on.
     pub(crate) fn apply_on_next_exec(&self) -> io::Result<()> {
         match &self.by {
             SecurityLabel::AppArmor(profile) => {

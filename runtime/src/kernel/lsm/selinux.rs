@@ -22,7 +22,7 @@ use crate::kernel::walk::{descriptor_path, file_type_of};
 const DOMAIN: &str = "container_runtime_t";
 /// How many categories there are: `c0` to `c1023`.
 const CATEGORIES: u16 = 1024;
-/// Where a file's label stands.
+/// The xattr that holds a file's label.
 const ATTRIBUTE: &str = "security.selinux";
 
 /// What a container's `--security-opt label=…` say.
@@ -36,13 +36,13 @@ pub(crate) struct Options {
 /// The labels of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Labels {
-    /// Of its programs.
+    /// The label of its processes.
     pub(crate) process: String,
-    /// Of its files.
+    /// The label of its files.
     pub(crate) files: String,
-    /// Of files that it has in common with other containers.
+    /// The label of files shared with other containers.
     pub(crate) shared: String,
-    /// Of files that containers only read: the layers of images.
+    /// The label of read-only files: image layers.
     pub(crate) read_only: String,
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn container_labels(id: &str, options: &Options) -> Option<Labels> {
     labels_from_contexts(&contexts, id, options)
 }
 
-/// What files are called that all containers may use; `None` where containers have no labels.
+/// The label of files that all containers may use; `None` if containers are not labelled.
 pub(crate) fn shared_label() -> Option<String> {
     container_labels("", &Options::default()).map(|labels| labels.shared)
 }
@@ -92,7 +92,7 @@ fn labels_from_contexts(contexts: &str, id: &str, options: &Options) -> Option<L
     Some(Labels { process: process.join(":"), files: files.join(":"), shared, read_only })
 }
 
-/// Two categories that go with an id, which is random.
+/// Two MCS categories derived from a container's random ID.
 fn mcs_categories_for_id(id: &str) -> String {
     let number = |from: usize| id.get(from..from + 4).and_then(|digits| u16::from_str_radix(digits, 16).ok());
     let one = number(0).unwrap_or(0) % CATEGORIES;
@@ -104,7 +104,7 @@ fn mcs_categories_for_id(id: &str) -> String {
 /// Labels a file, or a directory with all that is below it but for other file systems. Links are labelled, not followed.
 ///
 /// # Errors
-/// The kernel refuses, or the directory is the system's own: with another label it would not start any more.
+/// The kernel rejects the label, or this is a system directory: relabelling it would keep the host from booting.
 pub(crate) fn relabel_recursively(path: &Path, label: &str) -> io::Result<()> {
     let path = fs::canonicalize(path)?;
     if is_system_path(&path) {
@@ -119,7 +119,7 @@ pub(crate) fn relabel_recursively(path: &Path, label: &str) -> io::Result<()> {
     set_file_label(&path, label)
 }
 
-/// As [`relabel_recursively`], of a directory that changes no more: once is enough.
+/// As [`relabel_recursively`], for an immutable directory, which needs labelling only once.
 ///
 /// # Errors
 /// As [`relabel_recursively`].
@@ -127,7 +127,7 @@ pub(crate) fn relabel_unless_labelled(path: &Path, label: &str) -> io::Result<()
     if has_label(&fs::canonicalize(path)?, label)? { Ok(()) } else { relabel_recursively(path, label) }
 }
 
-/// Labels the directory alone: what is made in it has its type.
+/// Labels only the directory: files created in it inherit its type.
 pub(crate) fn set_file_label(path: &Path, label: &str) -> io::Result<()> {
     if has_label(path, label)? { Ok(()) } else { xattr::set(path, ATTRIBUTE, label.as_bytes()) }
 }

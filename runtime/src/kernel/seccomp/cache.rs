@@ -33,7 +33,7 @@ pub(super) fn filter_cache_key(profile: &str, capability_set: u64) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The filter, if it is there and whole.
+/// The cached filter, if it exists and is complete.
 pub(super) fn load_cached_filter(directory: &Path, key: &str) -> Option<Vec<FilterInstruction>> {
     let file = fs::OpenOptions::new()
         .read(true)

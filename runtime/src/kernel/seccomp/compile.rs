@@ -145,7 +145,7 @@ fn syscall_outcome(rules: &[Rule], name: &str, default: u32) -> Outcome {
     Outcome { rules: conditional, otherwise }
 }
 
-/// The number is loaded; finds its range.
+/// Emits a binary search for the range of the system call number, which is already loaded.
 fn compile_binary_search(ranges: &[(u32, Outcome)]) -> Program {
     match ranges {
         [] => Vec::new(),

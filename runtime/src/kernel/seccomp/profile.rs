@@ -99,7 +99,7 @@ pub(super) struct Rule {
     pub(super) action: u32,
 }
 
-/// A processor's system call table.
+/// The architecture of a system call table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Architecture {
     X86_64,
@@ -134,7 +134,7 @@ impl Architecture {
         }
     }
 
-    /// As conditions in profiles name them.
+    /// The architecture's name in profile conditions.
     fn go_name(self) -> &'static str {
         match self {
             Self::X86_64 => "amd64",
@@ -200,7 +200,7 @@ impl Profile {
         all
     }
 
-    /// Every name the profile knows: what is newer than all of them does not exist for it.
+    /// Every system call that the profile names. Calls newer than all of them are treated as nonexistent.
     pub(super) fn syscall_names(&self) -> impl Iterator<Item = &str> {
         self.syscalls.iter().flatten().flat_map(SyscallRule::all_names)
     }

@@ -11,7 +11,7 @@ use super::{check_syscall_result, take_fd_ownership};
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Instruction {
-    /// What to do.
+    /// The opcode.
     pub code: u8,
     /// Destination register in the low half, source register in the high half.
     pub registers: u8,

@@ -17,14 +17,14 @@ use nix::unistd::Pid;
 
 use super::check_syscall_result;
 
-/// Of each of the two processes, in words of 16 bytes: stacks are aligned to those.
+/// The stack size of each of the two processes, in 16-byte words, which is the stack alignment.
 const STACK_WORDS: usize = 4096;
 
 /// What is started.
 #[derive(Debug)]
 pub(crate) struct Program {
     pub(crate) path: CString,
-    /// Its name first.
+    /// The arguments, starting with the process name.
     pub(crate) arguments: Vec<CString>,
     pub(crate) environment: Vec<CString>,
     /// If set, the process gets its own mount namespace, where its executable is bind-mounted read-only over itself,
@@ -76,7 +76,7 @@ pub(crate) fn spawn_detached(program: Program, streams: [BorrowedFd<'_>; 3]) -> 
     }
 }
 
-/// Runs `work` as a child in this memory. Returns when that has executed a program, or has ended.
+/// Runs `work` in a child that shares this address space. Returns when the child execs or exits.
 fn vfork_run(work: extern "C" fn(*mut c_void) -> c_int, stack: *mut c_void, shared: &Shared) -> io::Result<Pid> {
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
     // SAFETY: the stack is the child's alone. This thread stands still as long as the child uses it, `shared`, and what is local
@@ -109,13 +109,13 @@ extern "C" fn orphan_main(shared: *mut c_void) -> c_int {
 }
 
 impl Shared {
-    /// Tells the caller why; the result is the exit code.
+    /// Records the error for the caller, and returns the exit code.
     fn record_exec_error(&self, error: &io::Error) -> c_int {
         self.errno.store(error.raw_os_error().unwrap_or(libc::EINVAL), Ordering::Relaxed);
         127
     }
 
-    /// Returns only where that does not work.
+    /// Sets up the process and execs. Returns only on failure.
     fn set_up_and_exec(&self) -> io::Result<()> {
         let path = &self.program.path;
         // SAFETY: setsid(2) takes nothing.

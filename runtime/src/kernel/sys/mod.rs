@@ -103,9 +103,9 @@ pub(crate) fn kill(pid: i32, signal: i32) -> io::Result<()> {
     Ok(())
 }
 
-/// A child that has ended, any or the one with this number, and how; waits for none.
+/// Reaps any exited child, or the one with this PID, and returns its status. Does not block.
 ///
-/// Not by way of an enumeration of signals: the real-time ones, by which a child may have ended, are in none.
+/// Avoids the signal enum, which lacks the real-time signals that may have killed a child.
 pub(crate) fn try_wait_child(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
     let mut status = 0;
     // SAFETY: waitpid(2) writes one int, which outlives the call.
@@ -136,10 +136,10 @@ pub(crate) fn set_close_on_exec_from(first: RawFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Closes every descriptor above the standard streams but those in `kept`: they are gone while a program is looked up,
-/// too, and where none is executed.
+/// Closes every descriptor above the standard streams except those in `kept`. Unlike close-on-exec, this also covers
+/// the program lookup and processes that never exec.
 ///
-/// What owns one of them must be gone already, or never be dropped.
+/// The owner of a closed descriptor must already be dropped, or never be dropped.
 pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut kept: Vec<RawFd> = kept.iter().map(AsRawFd::as_raw_fd).filter(|fd| *fd > 2).collect();
     kept.sort_unstable();
@@ -300,8 +300,8 @@ pub(crate) fn set_capabilities(effective: u64, permitted: u64, inheritable: u64)
     Ok(())
 }
 
-/// setgroups(2), setresgid(2) and setresuid(2), by the raw calls: this thread is the only one. Without `groups`, those that
-/// there are stay.
+/// setgroups(2), setresgid(2) and setresuid(2) as raw system calls, since this is the only thread. Without `groups`,
+/// the current groups are kept.
 pub(crate) fn set_user(uid: u32, gid: u32, groups: Option<&[u32]>) -> io::Result<()> {
     // SAFETY: the list of groups outlives the call and its length is its own; the other two take
     // integers.
@@ -362,7 +362,7 @@ pub(crate) fn set_loopback_up() -> io::Result<()> {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FilterInstruction {
-    /// What to do.
+    /// The opcode.
     pub code: u16,
     /// How many instructions to skip when true.
     pub jump_true: u8,

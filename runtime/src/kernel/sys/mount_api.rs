@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use super::{check_syscall_result, take_fd_ownership};
 
-/// Copies what is mounted at a path of the host, with all below it or without.
+/// Clones the mount at a host path, optionally recursively.
 pub(crate) fn clone_tree(source: &CStr, recursive: bool) -> io::Result<OwnedFd> {
     let mut flags = libc::OPEN_TREE_CLONE | libc::O_CLOEXEC as libc::c_uint;
     if recursive {
@@ -27,7 +27,7 @@ pub(crate) fn attach_detached_mount(tree: BorrowedFd<'_>, target: &CString) -> i
 const SET_GROUP: libc::c_uint =
     libc::MOVE_MOUNT_SET_GROUP | libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH;
 
-/// Whether this kernel has what [`join_peer_group`] does: since Linux 5.15.
+/// Whether this kernel supports [`join_peer_group`] (Linux 5.15 and later).
 pub(crate) fn supports_peer_group_join() -> bool {
     // With two invalid descriptors, the kernel returns EBADF only after it has accepted the flags.
     move_mount(-1, (-1, c""), SET_GROUP).is_err_and(|error| error.raw_os_error() == Some(libc::EBADF))

@@ -11,7 +11,7 @@ use super::check_syscall_result;
 const PROJECT_INHERIT: u32 = 0x200;
 /// `PRJQUOTA`
 const PROJECT_QUOTA_TYPE: i32 = 2;
-/// Space is counted by the bytes in a sector.
+/// The sector size in bytes, the unit of quota space.
 const SECTOR: u64 = 512;
 
 /// `struct fsxattr`
@@ -40,7 +40,7 @@ struct Quota {
     files_soft: u64,
     space_used: u64,
     files_used: u64,
-    /// Times, warnings, and what is about real-time disks.
+    /// Timers, warning counts and real-time device fields.
     rest: [u64; 7],
 }
 
@@ -62,7 +62,7 @@ fn quotactl<T>(call: QuotaCommand, device: &CStr, id: u32, data: &mut T) -> io::
     Ok(())
 }
 
-/// Whether the file system on a block device keeps projects within their limits.
+/// Whether the file system on a block device enforces project quotas.
 pub(crate) fn is_project_quota_enforced(device: &CStr) -> bool {
     const COUNTED_AND_ENFORCED: u16 = 1 << 4 | 1 << 5;
     // `struct fs_quota_stat` is smaller; its second half-word has the flags.
@@ -96,7 +96,7 @@ pub(crate) fn set_project_limit(device: &CStr, project: u32, bytes: u64) -> io::
     quotactl(QuotaCommand::SetLimits, device, project, &mut quota)
 }
 
-/// The project to which a directory gives its new files.
+/// The project ID that new files in a directory inherit.
 pub(crate) fn inherited_project_id(directory: BorrowedFd<'_>) -> io::Result<Option<u32>> {
     let attributes = read_fsxattr(directory)?;
     Ok((attributes.flags & PROJECT_INHERIT != 0).then_some(attributes.project))

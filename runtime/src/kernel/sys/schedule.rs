@@ -87,7 +87,8 @@ pub(crate) fn set_cpu_affinity(set: &[u64]) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives this process a new session keyring: the caller's keys are not for it. By a name, others can join it, too.
+/// Gives this process a new session keyring, so that it does not inherit the caller's keys. Other processes can join a
+/// named one.
 pub(crate) fn join_new_keyring(name: Option<&CStr>) -> io::Result<()> {
     let name = name.map_or(std::ptr::null(), CStr::as_ptr);
     // SAFETY: with this operation, keyctl(2) reads a NUL-terminated name, or nothing.

@@ -4,7 +4,7 @@ use std::io;
 
 use super::check_syscall_result;
 
-/// A set of signals as the kernel has it: all of them. It leaves out SIGKILL and SIGSTOP itself.
+/// The full signal set, in the kernel's format. The kernel itself excludes SIGKILL and SIGSTOP.
 static ALL_SIGNALS: u64 = u64::MAX;
 
 /// Blocks every signal until [`wait_for_signal`] takes it, including those that would be ignored.

@@ -13,7 +13,7 @@ pub(crate) fn unlock_pty_slave(master: BorrowedFd<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens the slave of a pseudo-terminal by its master, not by a path; close-on-exec, and not as the session's own.
+/// Opens a pseudo-terminal's slave through its master, not by path; close-on-exec, and not as the controlling terminal.
 pub(crate) fn open_slave(master: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
     // SAFETY: TIOCGPTPEER takes an integer and touches no memory of this process.

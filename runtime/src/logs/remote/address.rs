@@ -14,13 +14,13 @@ pub(super) enum Address {
     Tcp(Host),
     /// TCP, with TLS over it.
     Tls(Host),
-    /// A socket of this machine that takes a stream.
+    /// A Unix stream socket.
     Unix(PathBuf),
-    /// One that takes datagrams.
+    /// A Unix datagram socket.
     Unixgram(PathBuf),
 }
 
-/// Another machine's port.
+/// A remote host and port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Host {
     /// A name or an address.
@@ -29,10 +29,10 @@ pub(super) struct Host {
 }
 
 impl Address {
-    /// Reads the value of `option`. Where `port` is none, it has to be there.
+    /// Parses the value of `option`. Without a default `port`, the value must include one.
     ///
     /// # Errors
-    /// It is no address.
+    /// The address is invalid.
     pub(super) fn parse(option: &str, text: &str, port: Option<u16>) -> Result<Self> {
         let invalid = || {
             Error::InvalidConfig(match port {

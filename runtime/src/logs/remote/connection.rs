@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::address::{Address, Host};
 
-/// How long the other side may take to answer, or to take something.
+/// The read and write timeout.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// TLS settings: the trusted authorities and the client certificate.
@@ -88,7 +88,7 @@ impl Connection {
         }
     }
 
-    /// A socket of this machine that takes a stream.
+    /// Connects to a Unix stream socket.
     ///
     /// # Errors
     /// Nothing listens there.
@@ -99,7 +99,7 @@ impl Connection {
         Ok(Self::Unix(stream))
     }
 
-    /// A socket of this machine that takes datagrams.
+    /// Connects to a Unix datagram socket.
     ///
     /// # Errors
     /// Nothing listens there.
@@ -128,7 +128,7 @@ impl Connection {
     /// Sends one message.
     ///
     /// # Errors
-    /// The other side is gone, or has taken nothing for too long.
+    /// The peer disconnected, or the write timed out.
     pub(super) fn send(&mut self, message: &[u8]) -> io::Result<()> {
         match self {
             Self::Udp(socket, to) => socket.send_to(message, *to).map(|_| ()),

@@ -14,7 +14,7 @@ use crate::logs::attributes::ContainerInfo;
 use crate::logs::options::Options;
 
 const PORT: u16 = 24224;
-/// A confirmation is shorter, bytes.
+/// The maximum length of an acknowledgement, in bytes.
 const ACK_LEN_MAX: usize = 1024;
 
 /// The driver.
@@ -22,7 +22,7 @@ const ACK_LEN_MAX: usize = 1024;
 pub(crate) struct Fluentd {
     address: Address,
     tag: String,
-    /// What all of a container's messages have.
+    /// The fields common to all of a container's messages.
     record: BTreeMap<String, String>,
     is_async: bool,
     /// Bytes.
@@ -43,7 +43,7 @@ pub(crate) struct Fluentd {
 #[serde(rename = "_ExtStruct")]
 struct EventTime((i8, serde_bytes::ByteBuf));
 
-/// The answer to a message that asks for one.
+/// The response to a message that requests an acknowledgement.
 #[derive(Debug, Deserialize)]
 struct AckResponse {
     ack: String,
@@ -88,7 +88,7 @@ impl Fluentd {
         })
     }
 
-    /// The message, and what its confirmation will name.
+    /// Returns the encoded message and the ID expected in its acknowledgement.
     fn encode_forward_message(&self, message: &Message<'_>) -> io::Result<(Vec<u8>, Option<String>)> {
         let mut record: BTreeMap<&str, String> =
             [("source", message.stream.as_str().to_owned()), ("log", message.text.to_owned())].into();
@@ -116,7 +116,7 @@ impl Fluentd {
     }
 }
 
-/// The one address that may be without a protocol.
+/// Parses `fluentd-address`, the only address that may omit the protocol.
 fn parse_address(text: Option<&str>) -> Result<Address> {
     let text = text.unwrap_or("127.0.0.1");
     let invalid = || Error::InvalidConfig(format!("invalid fluentd-address {text}"));

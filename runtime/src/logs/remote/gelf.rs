@@ -40,7 +40,7 @@ pub(crate) struct Gelf {
     attempts: u32,
     delay_s: u64,
     host: String,
-    /// What all of a container's messages have.
+    /// The fields common to all of a container's messages.
     fields: BTreeMap<String, String>,
 }
 
@@ -136,7 +136,7 @@ impl Gelf {
     }
 }
 
-/// A message as datagrams, each of which says what it is a part of.
+/// Splits a message into GELF chunks, each of which identifies the message.
 fn split_into_udp_chunks(message: &[u8], id: [u8; 8]) -> Vec<Vec<u8>> {
     if message.len() <= CHUNK {
         return vec![message.to_vec()];

@@ -22,7 +22,7 @@ const SOCKET: &str = "/run/systemd/journal/socket";
 /// The driver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Journald {
-    /// What all of a container's messages have, by the names of fields.
+    /// The fields common to all of a container's messages, by name.
     fields: BTreeMap<String, String>,
 }
 
@@ -79,7 +79,7 @@ impl Journald {
     }
 }
 
-/// Sends what no datagram holds as a file that cannot change any more.
+/// Sends a message too large for a datagram as a sealed memfd.
 fn send_via_memfd(socket: &UnixDatagram, content: &[u8]) -> io::Result<()> {
     let file = memfd_create(c"skep-journal", MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING)?;
     let mut file = std::fs::File::from(file);

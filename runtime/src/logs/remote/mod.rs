@@ -90,7 +90,7 @@ struct Message<'a> {
     stream: LogStream,
     /// Without the end of the line.
     text: &'a str,
-    /// Of a line that is longer than an entry may be.
+    /// Set if the line is too long for one entry.
     piece: Option<PartialLine<'a>>,
     /// Identifies the sending process.
     epoch: &'a str,
@@ -101,7 +101,7 @@ struct Message<'a> {
 /// Which part of a line an entry is.
 #[derive(Debug, Clone, Copy)]
 struct PartialLine<'a> {
-    /// All parts of the line have it.
+    /// The ID shared by all parts of the line.
     id: &'a str,
     /// 1 is the first.
     ordinal: u64,
@@ -127,11 +127,11 @@ trait Driver: Send {
 struct RetryPolicy {
     /// The container may start before the collector is reachable.
     later: bool,
-    /// Bytes that may wait.
+    /// The buffer size, in bytes.
     buffer: usize,
     /// The time before the second attempt; it grows with each.
     delay: Duration,
-    /// Attempts after which what waits is given up; `None`: it waits.
+    /// The number of attempts before buffered entries are dropped; `None` retries forever.
     attempts: Option<u32>,
     /// Reconnect after this time, in case another collector has taken over.
     renew: Option<Duration>,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::logs::entry::LogEntry;
 
-/// What an entry needs of memory beside its text, bytes.
+/// An entry's memory overhead in addition to its text, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 /// Entries on their way from one thread to another.
@@ -15,7 +15,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 96;
 pub(super) struct Queue {
     state: Mutex<State>,
     changed: Condvar,
-    /// Bytes that may wait.
+    /// The capacity, in bytes.
     room: usize,
     /// How long the consumer may stall before the collector counts as down.
     patience: Duration,
@@ -27,15 +27,15 @@ struct State {
     bytes: usize,
     /// The collector accepts nothing.
     down: bool,
-    /// No more come.
+    /// The queue is closed.
     ended: bool,
-    /// All are sent or given up, and no more come.
+    /// The queue is closed, and all entries are sent or dropped.
     done: bool,
     /// Entries that did not fit, or were given up, since the last one that was added.
     lost: u64,
 }
 
-/// What is next.
+/// An entry taken from the queue.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct QueuedEntry {
     /// Entries that are missing before it.
@@ -88,7 +88,7 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// The next entry, when there is one; `None` when there will be none any more.
+    /// Waits for the next entry; `None` once the queue is closed and empty.
     pub(super) fn pop_blocking(&self) -> Option<QueuedEntry> {
         let state = self.lock_state();
         let idle = |state: &mut State| state.entries.is_empty() && !state.ended;
@@ -99,7 +99,7 @@ impl Queue {
         Some(next)
     }
 
-    /// How many are missing after the last one.
+    /// The number of entries dropped after the last one.
     pub(super) fn trailing_dropped_count(&self) -> u64 {
         self.lock_state().lost
     }
@@ -123,12 +123,12 @@ impl Queue {
         self.wait_while_with_timeout(state, delay, |state| !state.ended).ended
     }
 
-    /// Whether no more come.
+    /// Whether the queue is closed.
     pub(super) fn is_closed(&self) -> bool {
         self.lock_state().ended
     }
 
-    /// Gives up all that waits, and `more` that were taken already.
+    /// Drops all queued entries, and counts `more` already dequeued ones as dropped.
     pub(super) fn drop_pending(&self, more: u64) {
         let mut state = self.lock_state();
         let waiting: u64 = state.entries.drain(..).map(|next| next.lost + 1).sum();

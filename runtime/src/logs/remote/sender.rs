@@ -23,7 +23,7 @@ const DROP_REASON: &str = "the log collector did not accept them";
 struct Sender {
     remote: Remote,
     queue: Arc<Queue>,
-    /// With the time since when it is there.
+    /// The connection, and when it was established.
     connection: Option<(Connection, Instant)>,
     epoch: String,
     number: u64,

@@ -27,7 +27,7 @@ const DAEMON: usize = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum SyslogFormat {
-    /// As programs write to the machine's own syslog: without its name.
+    /// The local syslog format, without a host name.
     Local,
     Rfc3164,
     Rfc5424,

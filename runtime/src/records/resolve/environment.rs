@@ -9,7 +9,8 @@ fn variable_name(variable: &str) -> &str {
     variable.split('=').next().unwrap_or(variable)
 }
 
-/// The user's variables, then others, the image's say, of other names. A name without value removes one of the others.
+/// The user's variables, then the others (such as the image's) that they do not override. A name without a value
+/// removes one of the others.
 pub(crate) fn merge_env_variables(user: &[String], image: &[String]) -> Vec<String> {
     let mut merged: Vec<String> = Vec::with_capacity(user.len() + image.len());
     for (index, variable) in user.iter().enumerate() {

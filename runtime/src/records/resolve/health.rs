@@ -7,7 +7,7 @@ use skep_image::ImageConfig;
 
 use crate::error::{Error, Result};
 
-/// What is left of both checks; `None` when there is none or it is switched off.
+/// Merges the user's and the image's health checks; `None` if there is none or it is disabled.
 ///
 /// # Errors
 /// [`Error::InvalidConfig`]: the test is of no known kind, or a time is too short.

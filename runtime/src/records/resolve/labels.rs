@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-/// Beginning of the labels by which the agent knows its tasks.
+/// The prefix of the labels by which the agent identifies its tasks.
 const RESERVED_LABELS: &str = "com.docker.swarm.";
 
 /// The image's labels without the reserved ones, and the user's.

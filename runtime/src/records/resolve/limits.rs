@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::kernel::{CgroupLimits, Resources};
 use crate::records::config::Limits;
 
-/// Length of the period that a number of CPUs is a quota of, microseconds.
+/// The period used to convert a CPU count to a quota, in microseconds.
 const CPU_PERIOD: u64 = 100_000;
 
 /// Limits as the kernel takes them.

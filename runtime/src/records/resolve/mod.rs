@@ -60,7 +60,7 @@ fn first_non_empty<'a>(first: Option<&'a str>, second: &'a str) -> Option<&'a st
     first.filter(|text| !text.is_empty()).or((!second.is_empty()).then_some(second))
 }
 
-/// What the tests of several files begin with.
+/// Fixtures shared by the tests of several files.
 #[cfg(test)]
 mod fixtures {
     use skep_image::ImageConfig;

@@ -8,8 +8,8 @@ use crate::error::{Error, Result};
 use crate::kernel::{Layers, Mount, MountKind, Propagation};
 use crate::records::config::{MountPoint, MountType};
 
-/// Mounts as the kernel takes them; volumes are bound from where `volume_data` says, and images have the layers that
-/// `layers_of` says of their ids.
+/// Converts mounts to their kernel form. `volume_data` returns a volume's bind source, and `layers_of` the layers of an
+/// image ID.
 ///
 /// # Errors
 /// A propagation is unknown, or an image is gone.

@@ -51,7 +51,7 @@ pub(crate) struct Security {
 }
 
 impl Security {
-    /// Which files of the kernel are hidden from a container, and which it can only read.
+    /// A container's masked and read-only paths.
     pub(crate) fn system_paths(&self, config: &ContainerConfig) -> [Vec<String>; 2] {
         let open = config.privileged || self.system_paths_unconfined;
         let asked_or = |asked: &Option<Vec<String>>, usual: fn() -> Vec<String>| match asked {
@@ -67,7 +67,7 @@ impl Security {
 }
 
 impl ContainerConfig {
-    /// Which files of the kernel are hidden from the container, and which it can only read.
+    /// The container's masked and read-only paths.
     pub fn system_paths(&self) -> [Vec<String>; 2] {
         // No container is made with options that cannot be read.
         parse_security_options(self).unwrap_or_default().system_paths(self)
@@ -116,7 +116,7 @@ pub(crate) fn parse_security_options(config: &ContainerConfig) -> Result<Securit
     Ok(security)
 }
 
-/// It becomes a part of a mount's options, too.
+/// Validates part of an SELinux label, which also ends up in mount options.
 fn is_valid_selinux_label_part(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|letter| letter.is_ascii_alphanumeric() || "_-.,:".contains(letter))
 }

@@ -32,13 +32,13 @@ use crate::streams::stdio::HostStdio;
 
 /// Bytes of one read.
 const READ_SIZE: usize = 16 << 10;
-/// Output that waits for the client, from which on no more is read from the program, bytes.
+/// Bytes of pending output above which reading from the program pauses.
 const BACKPRESSURE_THRESHOLD: usize = 128 << 10;
 /// Bytes that are still read of one stream once the program has ended: more than a pipe or a terminal holds. What
 /// another process goes on writing into it is not waited for.
 const DRAIN_MAX: usize = 1 << 20;
 
-/// Runs the process behind `exec`; the result is its exit code.
+/// The `exec` helper's entry point; returns its exit code.
 pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
     let Ok(socket) = std::io::stdin().as_fd().try_clone_to_owned() else { return 125 };
     let mut socket = UnixStream::from(socket);
@@ -60,7 +60,7 @@ fn generic_start_error(error: &Error) -> ExecStartError {
     ExecStartError::Other(DisplayChain(error).to_string())
 }
 
-/// Executes the program and answers the client. `None` when nothing of it has to be kept.
+/// Executes the program and replies to the client. `None` if there is nothing to supervise.
 fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Option<Helper>, ExecStartError> {
     let failed = |error: KernelError| match error {
         KernelError::Process(error) => ExecStartError::Process(error),
@@ -150,7 +150,7 @@ fn create_signalfd() -> Result<SignalFd> {
 struct ExecEvents {
     roots: Roots,
     container: String,
-    /// By which its events belong together.
+    /// The exec ID, which correlates its events.
     exec: String,
 }
 
@@ -175,7 +175,7 @@ struct Helper {
     /// Hang up on the program if the client disconnects without detaching.
     hangs_up: bool,
     ends: HostStdio,
-    /// Of the program, once it has ended.
+    /// The program's exit code, once it has exited.
     exit_code: Option<i32>,
     /// Bytes still to be read of each stream after the end.
     left: [usize; 2],
@@ -312,7 +312,7 @@ impl Helper {
         Some(count)
     }
 
-    /// After the program's end: whether nothing is left of a stream. Reads on in it, if the client keeps up.
+    /// Drains a stream after the program's exit, as fast as the client reads. Returns whether it is fully drained.
     fn drain_output_after_exit(&mut self, stream: LogStream, buffer: &mut [u8]) -> bool {
         if self.left[stream as usize] == 0 {
             return true;

@@ -36,9 +36,9 @@ pub struct ExecOptions {
     pub tty: bool,
     /// Rows and columns of the pseudo-terminal, as far as they are known.
     pub terminal_size: Option<(u16, u16)>,
-    /// Standard input comes along.
+    /// Attach standard input.
     pub stdin: bool,
-    /// Every capability and no filter.
+    /// Grant every capability. The container's seccomp profile still applies.
     pub privileged: bool,
     /// Hang up on the process if its client disconnects without detaching, since no client could reattach.
     pub hangs_up: bool,
@@ -60,7 +60,7 @@ impl Runtime {
         Ok(session.with_settings(options.tty, options.stdin, begun.warnings))
     }
 
-    /// Runs a program in a container, and leaves it alone. It has no input, and its output goes nowhere.
+    /// Runs a detached program in a container, with no input and its output discarded.
     ///
     /// # Errors
     /// As [`Runtime::exec`].
@@ -124,7 +124,7 @@ impl Runtime {
         })))
     }
 
-    /// Starts the process behind `exec`; the socket to it.
+    /// Starts the `exec` helper and returns the socket to it.
     fn spawn_exec_helper(&self, id: &str) -> Result<UnixStream> {
         let (ours, theirs) = UnixStream::pair().map_err(Error::syscall_error("socketpair"))?;
         let helper = Helper::new_hardened("skep-exec").map_err(|source| Error::Exec(Box::new(source)))?;

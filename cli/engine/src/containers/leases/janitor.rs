@@ -38,7 +38,7 @@ const RESCAN_DELAY: Duration = Duration::from_secs(2);
 enum ContainerChange {
     /// A container has exited.
     Ended,
-    /// The one with this id runs, has another name, or is gone.
+    /// The container with this ID was started, renamed or removed.
     Other(String),
 }
 

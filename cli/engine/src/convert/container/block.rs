@@ -52,7 +52,7 @@ fn throttle_lists_by_kind(resources: &Resources) -> [(BlockLimitKind, &Maybe<Vec
     ]
 }
 
-/// As `inspect` shows them; what there is none of is left out.
+/// The block I/O limits as `inspect` shows them, omitting unset ones.
 pub(crate) fn to_docker_resources(limits: &[BlockLimit]) -> Resources {
     let path = |limit: &BlockLimit| limit.device.to_string_lossy().into_owned();
     let of = |kind| limits.iter().filter(move |limit| limit.kind == kind);

@@ -22,7 +22,7 @@ pub(crate) struct ParsedConfig {
     pub(crate) warnings: Vec<String>,
 }
 
-/// Reads a request. Nothing is touched; networks are resolved later, by `leases`.
+/// Parses a create request, without side effects. Networks are resolved later, by `leases`.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
@@ -73,7 +73,7 @@ pub(crate) fn parse_create_request(net: &Net, name: Option<&str>, request: &Crea
     Ok(discard_unpublishable_ports(config))
 }
 
-/// The part of the request that says how the container runs on this machine.
+/// Parses the request's host configuration.
 fn parse_host_config(host: HostConfig) -> Result<ContainerConfig> {
     let resources = &host.resources;
     let listed = |list: &Option<Option<Vec<String>>>| list.clone().flatten().unwrap_or_default();
@@ -149,7 +149,7 @@ fn reject_unsupported_fields(host: &HostConfig) -> Result<()> {
     Ok(())
 }
 
-/// The policy as the runtime has it.
+/// Converts a restart policy to the runtime's type.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
@@ -184,7 +184,7 @@ pub(crate) fn to_runtime_health_check(asked: &HealthConfig) -> HealthCheck {
     }
 }
 
-/// One of `SecurityOpt`, as the runtime has it; a seccomp profile is handed on as its content.
+/// Converts a `SecurityOpt` entry to the runtime's form; a seccomp profile is passed by content.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
@@ -243,7 +243,7 @@ fn to_runtime_device_request(asked: &docker::DeviceRequest) -> DeviceRequest {
     }
 }
 
-/// A device, as the runtime has it.
+/// Converts a device mapping to the runtime's type.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].

@@ -12,8 +12,7 @@ use crate::error::{Error, Result};
 /// The limits of a new container. Zero always means no limit.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`] for what cannot be, [`crate::ErrorKind::NotSupported`] for limits that skep does
-/// not have.
+/// [`crate::ErrorKind::BadArgument`] for invalid limits, [`crate::ErrorKind::NotSupported`] for unsupported ones.
 pub(crate) fn parse_create_limits(resources: &Resources) -> Result<Limits> {
     reject_unsupported_limits(resources)?;
     validate_limits(resources)?;
@@ -28,7 +27,7 @@ pub(crate) fn parse_create_limits(resources: &Resources) -> Result<Limits> {
     Ok(asked)
 }
 
-/// The limits that a container is to have from now on; those that are missing stay as they are.
+/// Parses a container's updated limits; omitted ones are unchanged.
 ///
 /// # Errors
 /// As [`parse_create_limits`].

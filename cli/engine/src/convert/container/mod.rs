@@ -10,7 +10,7 @@ pub(crate) mod validate;
 
 use crate::docker::{Empty, Named};
 
-/// The keys of one of Go's sets.
+/// Converts keys to a Go map that is used as a set.
 pub(crate) fn to_go_set<'a>(items: impl IntoIterator<Item = &'a String>) -> Named<Empty> {
     items.into_iter().map(|item| (item.clone(), Empty {})).collect()
 }

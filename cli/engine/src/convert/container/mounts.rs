@@ -108,7 +108,7 @@ pub fn as_bind(spec: &MountSpec) -> Option<String> {
     format_as_bind_string(spec)
 }
 
-/// A mount as a request carries it.
+/// Converts a mount to Docker's request format.
 pub fn to_docker(spec: &MountSpec) -> Mount {
     use crate::docker::mount::{BindOptions, Driver, ImageOptions, TmpfsOptions, VolumeOptions};
     let mut mount = Mount {
@@ -158,7 +158,7 @@ fn none_if_default<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
     (*value != T::default()).then(|| value.clone())
 }
 
-/// The mount of a request, of a container or of a service.
+/// Parses a mount in a container or service request.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
@@ -222,7 +222,7 @@ fn join_tmpfs_options(options: &[Vec<String>]) -> Result<String> {
     Ok(options.iter().map(|option| option.join("=")).collect::<Vec<_>>().join(","))
 }
 
-/// One of `Binds`, as `-v` has it: `[SOURCE:]TARGET[:OPTIONS]`.
+/// Parses a `Binds` entry in `-v` syntax: `[SOURCE:]TARGET[:OPTIONS]`.
 ///
 /// # Errors
 /// Docker's error message.

@@ -11,12 +11,12 @@ use crate::error::{Error, Result};
 
 /// The network that is docker's default.
 const DEFAULT_BRIDGE: &str = "bridge";
-/// What the container's interface on a network is called.
+/// The driver option that names the container's interface on a network.
 pub(crate) const INTERFACE_OPTION: &str = "com.docker.network.endpoint.ifname";
-/// Kernel parameters of that interface, with commas between them.
+/// The driver option that holds the interface's comma-separated sysctls.
 const SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 
-/// Which network the container has. Which of them are the swarm's is found out later, by `leases`.
+/// Parses the network mode and endpoints. `leases` determines later which are on swarm networks.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
@@ -164,7 +164,7 @@ fn is_generated_mac(settings: &EndpointSettings) -> bool {
     })
 }
 
-/// What a container's interface on a network is to be called, and its kernel parameters.
+/// Parses the name and sysctls of a container's network interface.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`]. Other options are ignored, as Docker's drivers do.
@@ -176,7 +176,7 @@ pub(crate) fn parse_interface_options(
     Ok((interface, sysctls.as_deref().map_or_else(|| Ok(BTreeMap::new()), parse_interface_sysctls)?))
 }
 
-/// Any other address could be another container's.
+/// Accepts only link-local addresses: any other could be another container's.
 fn parse_link_local_address(text: &str) -> Result<IpAddr> {
     match text.parse() {
         Ok(IpAddr::V4(address)) if address.is_link_local() => Ok(address.into()),

@@ -29,7 +29,7 @@ pub(crate) fn expand_exposed_ports(asked: &Named<Empty>) -> Result<Vec<String>> 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PortRequest {
     address: Option<IpAddr>,
-    /// First and last of the host's ports that would do; none: any.
+    /// The first and last acceptable host port; `None` means any.
     host: Option<(u16, u16)>,
     container: u16,
     protocol: PortProtocol,

@@ -323,7 +323,7 @@ pub(crate) fn to_proto_network(network: &docker::NetworkAttachmentConfig) -> Net
 /// Converts a secret reference.
 ///
 /// # Errors
-/// [`ErrorKind::BadArgument`] for an owner that is no number.
+/// [`ErrorKind::BadArgument`] for a non-numeric owner.
 pub(crate) fn to_proto_secret(given: &docker::FileReference) -> Result<BlobReference> {
     to_blob_reference(given, given.secret_id.as_ref(), given.secret_name.as_ref())
 }
@@ -331,7 +331,7 @@ pub(crate) fn to_proto_secret(given: &docker::FileReference) -> Result<BlobRefer
 /// Converts a config reference.
 ///
 /// # Errors
-/// As [`to_proto_secret`], and [`ErrorKind::NotSupported`] for one that is no file.
+/// As [`to_proto_secret`], and [`ErrorKind::NotSupported`] for a config without a file target.
 pub(crate) fn to_proto_config(given: &docker::FileReference) -> Result<BlobReference> {
     if given.runtime.as_ref().is_some_and(|runtime| !runtime.is_null()) {
         return Err(Error::new(
@@ -374,7 +374,7 @@ fn to_blob_reference(
     })
 }
 
-/// A limit of the processes.
+/// Converts a ulimit.
 pub(crate) fn to_proto_ulimit(limit: &docker::Ulimit) -> Ulimit {
     Ulimit {
         name: limit.name.clone().unwrap_or_default(),
@@ -412,7 +412,7 @@ fn merge_task_spec(task: &mut TaskSpec, given: &docker::TaskSpec) -> Result<()> 
     Ok(())
 }
 
-/// Options without a name are for the driver that is there, beside those that it has.
+/// Options without a driver name are merged into those of the current driver.
 pub(crate) fn merge_log_driver(present: Option<&LogDriver>, given: &Driver) -> Driver {
     let more = given.options.as_ref().filter(|options| given.name.is_none() && !options.is_empty());
     let Some((present, more)) = present.zip(more) else { return given.clone() };
@@ -573,7 +573,7 @@ fn to_proto_hooks(given: &[docker::Hook]) -> Vec<Hook> {
     given.iter().map(hook).collect()
 }
 
-/// A device of the task's node, by its path or by its name there.
+/// Converts a device, given by its path or name on the task's node.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`].
@@ -587,7 +587,7 @@ pub(crate) fn to_proto_device(given: &DeviceMapping) -> Result<Device> {
     Ok(Device { source, target: wanted.target, permissions: wanted.permissions })
 }
 
-/// In a health check, nought and no command stand for the image's, or the default.
+/// In a health check, zero values and an empty command inherit the image's setting or the default.
 fn merge_health_check(check: &mut HealthCheck, given: &HealthConfig) {
     // Setting any health check option re-enables a disabled check.
     if check.test.first().is_some_and(|word| word == "NONE") {

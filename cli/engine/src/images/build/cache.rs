@@ -171,12 +171,12 @@ fn rootless_ids() -> Option<(u32, u32)> {
     if users.is_partial() { users.outside(0).zip(IdMap::of_groups().outside(0)) } else { None }
 }
 
-/// The name by which an image that was brought from here is known.
+/// The name in buildah's storage of an image imported from the local store.
 pub(super) fn cached_base_image_name(id: &ImageId) -> String {
     format!("{BASE_IMAGE_PREFIX}/{}", id.0.hex())
 }
 
-/// The names in buildah's list that may mean another image by now, here or at their registry.
+/// The names in buildah's list that may now refer to another image, locally or at their registry.
 fn mutable_image_names(listed: &str) -> impl Iterator<Item = &str> {
     listed.lines().filter(|name| !name.ends_with(":<none>") && !name.starts_with(BASE_IMAGE_PREFIX))
 }

@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
-/// Runs a program to its end. Once the other end of `wanted` is closed, it is killed with all that it has started.
+/// Runs a command to completion. If the other end of `wanted` is closed, kills its process group.
 pub(super) fn run_cancellable_command(command: &mut Command, wanted: Option<&OwnedFd>) -> io::Result<ExitStatus> {
     let Some(wanted) = wanted else { return command.status() };
     let (over, running) = io::pipe()?;
@@ -29,7 +29,7 @@ pub(super) fn run_cancellable_command(command: &mut Command, wanted: Option<&Own
     program.wait()
 }
 
-/// Returns when one of the two is closed at its other end.
+/// Waits for a hangup on either descriptor, and kills the process group if it was on `wanted`.
 fn kill_on_cancel(group: Pid, wanted: BorrowedFd<'_>, over: BorrowedFd<'_>) {
     // poll(2) reports a hangup even if no events are requested.
     let mut ends = [wanted, over].map(|end| PollFd::new(end, PollFlags::empty()));

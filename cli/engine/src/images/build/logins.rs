@@ -9,10 +9,10 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 
 use crate::error::{Error, Result};
 
-/// The file. No program inherits it, so that no step of a build can.
+/// The auth file. Child processes do not inherit it, so build steps cannot either.
 pub(super) struct AuthFile {
     file: File,
-    /// This process in /proc.
+    /// This process's directory in `/proc`.
     process: PathBuf,
 }
 
@@ -28,7 +28,7 @@ impl AuthFile {
         make().map_err(Error::file("keep credentials in", own))
     }
 
-    /// Where another program of this user reads it.
+    /// The path at which other processes of this user can read the file.
     pub(super) fn path(&self) -> PathBuf {
         self.process.join(format!("fd/{}", self.file.as_raw_fd()))
     }

@@ -9,7 +9,7 @@ use skep_runtime::oci::Containers;
 use super::remove_directory_or_warn;
 use crate::error::{Error, Result};
 
-/// What skep is called where it is an OCI runtime and nothing else.
+/// The binary name under which skep acts only as an OCI runtime.
 const NAME: &str = "skep-oci";
 
 /// The containers of one build.
@@ -30,7 +30,7 @@ impl StepContainers {
         Ok([format!("--runtime={}", link.display()), format!("--runtime-flag=root={}", self.state.display())])
     }
 
-    /// Ends those that run still, as after a build that was killed.
+    /// Deletes containers that are still running, such as after a killed build.
     pub(super) fn delete_all(&self) {
         let containers = Containers::new(self.state.clone());
         for step in containers.list().unwrap_or_default() {

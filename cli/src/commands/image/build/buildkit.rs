@@ -36,7 +36,7 @@ pub(crate) fn daemon_from_environment() -> Option<BuildKit> {
     })
 }
 
-/// Builds, and shows it in the way that `progress` names.
+/// Runs the build and displays it in the given `progress` mode.
 pub(super) fn build_with_buildkit(
     node: &Node,
     args: &Build,
