@@ -159,6 +159,8 @@ fn describe(volume: &Path) -> Result<BTreeMap<PathBuf, String>> {
         let (mut list, mut value) = ([0_u8; 1024], [0_u8; 1024]);
         let length = llistxattr(&path, &mut list[..])?;
         let mut names: Vec<&[u8]> = list[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()).collect();
+        // XFS lists each ACL a second time, in its own format.
+        names.retain(|name| !name.starts_with(b"trusted.SGI_ACL_"));
         names.sort_unstable();
         for name in names {
             let length = lgetxattr(&path, OsStr::from_bytes(name), &mut value[..])?;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use skep_tests::database::Database;
 use skep_tests::program::tool;
 use skep_tests::s3::CREDENTIALS;
@@ -258,6 +259,32 @@ fn failed_backups_and_restores_leave_the_volume_as_it_was() {
         fails(&repository, verb, &["password"]);
     }
     assert_eq!(fs::read_to_string(data.join("ballast")).unwrap(), "newer");
+}
+
+#[test]
+fn a_directory_swapped_for_a_link_during_the_walk_is_not_followed() {
+    let lab = Lab::without_images(1).unwrap();
+    let (node, repository) = (lab.node(1), Repository::directory(&lab));
+    skep(node, "volume create data").ok();
+    fs::write(node.home.join("file"), "outside").unwrap();
+    let pair = |number| ["directory", "link"].map(|name| path(node, "data").join(format!("{number}-{name}")));
+    let pairs: Vec<_> = (0..200).map(pair).collect();
+    for [directory, link] in &pairs {
+        fs::create_dir(directory).unwrap();
+        fs::write(directory.join("file"), "inside").unwrap();
+        std::os::unix::fs::symlink(&node.home, link).unwrap();
+    }
+    let line = repository.local("volume backup --consistency none data");
+    let mut backup = node.spawn(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    let deadline = Instant::now() + LIMIT;
+    while backup.is_running() && Instant::now() < deadline {
+        pairs.iter().for_each(|[a, b]| renameat_with(CWD, a, CWD, b, RenameFlags::EXCHANGE).unwrap());
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    backup.finish(LIMIT).unwrap().ok();
+    skep(node, &repository.local("volume restore data --as copy")).ok();
+    let contents = tool(&["grep", "-rh", "", path(node, "copy").to_str().unwrap()]).unwrap();
+    assert!(contents.lines().all(|line| line == "inside"), "{contents}");
 }
 
 #[test]

@@ -309,6 +309,14 @@ mod extended {
             };
             skep(manager, "service update -d --update-monitor=1h db").ok();
             let id = interrupt_move(manager, &database, [home, other], phase, || kill(node));
+            if victim == Victim::Leader {
+                // Restarted at once, it would lead again.
+                let survivor = lab.node(if node.name == "node1" { 2 } else { 1 });
+                wait_until(LIMIT, "another leader", || {
+                    let written = skep(survivor, &format!("node update --label-add phase={phase} node1"));
+                    written.success().map_err(|error| error.to_string())
+                });
+            }
             node.start_agent().unwrap();
             swarm::wait_leader(&lab);
             skep(manager, &format!("service update -d {MONITOR} db")).ok();
