@@ -1,6 +1,6 @@
 //! Volumes: create, inspect, list, remove, prune.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use skep_common::files::directory_size;
@@ -89,7 +89,7 @@ impl Engine {
             }
         }
         let wanted = |volume: &Volume| {
-            filters.all_labels_match("label", &volume.labels)
+            filters.all_labels_match("label", &docker_labels(volume))
                 && names.has(&volume.name)
                 && filters.any_value_matches("driver", |driver| driver == "local")
                 && dangling.is_none_or(|dangling| dangling != used.contains(&volume.name))
@@ -130,24 +130,30 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
     pub fn prune_volumes(&self, request: &PruneVolumes) -> Result<PrunedVolumes> {
+        self.prune_volumes_except(request, &BTreeSet::new())
+    }
+
+    /// As [`Self::prune_volumes`], but keeps the volumes in `spared`, and any that are created meanwhile.
+    pub(crate) fn prune_volumes_except(
+        &self,
+        request: &PruneVolumes,
+        spared: &BTreeSet<String>,
+    ) -> Result<PrunedVolumes> {
         let all = request.includes_named_volumes()?;
         let runtime = self.runtime()?;
-        let volumes = runtime.volumes();
-        let sizes: BTreeMap<String, u64> = volumes
-            .list()?
-            .into_iter()
-            .filter(|volume| volume.options.is_empty())
-            .map(|volume| (volume.name, directory_size(&volume.mountpoint).disk_bytes))
-            .collect();
-        let wanted = |volume: &Volume| {
+        let is_selected = |volume: &Volume| {
             volume.options.is_empty()
                 && (all || volume.anonymous)
-                && request.filters.matches_label_filters(&volume.labels)
+                && request.filters.matches_label_filters(&docker_labels(volume))
+                && !spared.contains(&volume.name)
         };
-        let volumes_deleted: Vec<String> = volumes.prune(wanted)?.into_iter().map(|volume| volume.name).collect();
-        let space_reclaimed = volumes_deleted.iter().filter_map(|name| sizes.get(name)).sum();
+        let selected = runtime.volumes().list()?.into_iter().filter(is_selected);
+        let sizes: BTreeMap<String, u64> =
+            selected.map(|volume| (volume.name, directory_size(&volume.mountpoint).disk_bytes)).collect();
+        let removed = runtime.volumes().prune(|volume| is_selected(volume) && sizes.contains_key(&volume.name))?;
+        let space_reclaimed = removed.iter().filter_map(|volume| sizes.get(&volume.name)).sum();
         runtime.journal().pruned(Subject::Volume, space_reclaimed);
-        Ok(PrunedVolumes { volumes_deleted, space_reclaimed })
+        Ok(PrunedVolumes { volumes_deleted: removed.into_iter().map(|volume| volume.name).collect(), space_reclaimed })
     }
 }
 
@@ -155,11 +161,33 @@ fn to_docker_volume(volume: &Volume) -> docker::Volume {
     docker::Volume {
         created_at: volume.created.to_string(),
         driver: "local".to_owned(),
-        labels: Some(volume.labels.clone()),
+        labels: Some(docker_labels(volume)),
         mountpoint: volume.mountpoint.display().to_string(),
         name: volume.name.clone(),
         options: Some(volume.options.clone()),
         scope: "local".to_owned(),
         usage_data: None,
+    }
+}
+
+/// The label by which Docker marks anonymous volumes.
+pub(crate) const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
+
+fn docker_labels(volume: &Volume) -> BTreeMap<String, String> {
+    let marker = volume.anonymous.then(|| (ANONYMOUS_LABEL.to_owned(), String::new()));
+    marker.into_iter().chain(volume.labels.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_anonymous_volumes_have_dockers_label() {
+        for anonymous in [true, false] {
+            let (name, created, labels, options, mountpoint) = Default::default();
+            let shown = to_docker_volume(&Volume { name, created, labels, options, mountpoint, anonymous });
+            assert_eq!(shown.labels.unwrap_or_default().contains_key(ANONYMOUS_LABEL), anonymous);
+        }
     }
 }

@@ -1,9 +1,6 @@
 //! Executes a manager's maintenance request on this node.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use skep_common::files::directory_size;
-use skep_runtime::Subject;
+use std::collections::BTreeSet;
 
 use super::ServiceImages;
 use super::messages::{NodeDiskUsage, PruneReport, PruneSelection, Request};
@@ -17,7 +14,7 @@ use crate::filters::Filters;
 use crate::images::PruneImages;
 use crate::networks::PruneNetworks;
 use crate::usage::Kind;
-use crate::volumes::{PruneVolumes, PrunedVolumes};
+use crate::volumes::PruneVolumes;
 
 impl Engine {
     /// Answers a request. `service_images` is awaited only if images are pruned, and just before that.
@@ -104,25 +101,6 @@ impl Engine {
             report.space_reclaimed += reclaimed;
         }
         report
-    }
-
-    /// As [`Self::prune_volumes`], but keeps the volumes in `spared`, and any that are created meanwhile.
-    fn prune_volumes_except(&self, request: &PruneVolumes, spared: &BTreeSet<String>) -> Result<PrunedVolumes> {
-        let all = request.includes_named_volumes()?;
-        let runtime = self.runtime()?;
-        let is_selected = |volume: &skep_runtime::Volume| {
-            volume.options.is_empty()
-                && (all || volume.anonymous)
-                && request.filters.matches_label_filters(&volume.labels)
-                && !spared.contains(&volume.name)
-        };
-        let selected = runtime.volumes().list()?.into_iter().filter(is_selected);
-        let sizes: BTreeMap<String, u64> =
-            selected.map(|volume| (volume.name, directory_size(&volume.mountpoint).disk_bytes)).collect();
-        let removed = runtime.volumes().prune(|volume| is_selected(volume) && sizes.contains_key(&volume.name))?;
-        let space_reclaimed = removed.iter().filter_map(|volume| sizes.get(&volume.name)).sum();
-        runtime.journal().pruned(Subject::Volume, space_reclaimed);
-        Ok(PrunedVolumes { volumes_deleted: removed.into_iter().map(|volume| volume.name).collect(), space_reclaimed })
     }
 }
 

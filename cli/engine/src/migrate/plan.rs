@@ -20,13 +20,11 @@ use crate::docker::network::{self, Network};
 use crate::docker::service::ServiceSpec;
 use crate::docker::volume::{self, Volume};
 use crate::error::{Error, Result};
+use crate::volumes::ANONYMOUS_LABEL;
 
 /// Images requested in one batch. Their shared layers are transferred once, and an interruption loses at most one
 /// batch.
 const IMAGE_BATCH_SIZE: usize = 16;
-
-/// Docker's label for an anonymous volume.
-const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 
 /// A category of objects to migrate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
