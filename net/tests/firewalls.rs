@@ -92,7 +92,7 @@ fn ufw_closes_the_machine_and_lets_containers_through() {
         assert!(soon_echoes(&early, &of_machine));
         for words in ["--force enable", "reload"] {
             run("sh", &["-c", ufw, &own, words]);
-            machine.net.restore_rules();
+            machine.restore_rules();
             assert_eq!(common::ask_patiently(Some(&outside.path), [192_u8, 0, 2, 1], 8080), "web 192.0.2.9");
             assert_eq!(common::ask_patiently(Some(&web), [192_u8, 0, 2, 9], 80), "far 192.0.2.1");
             assert!(!echoes(&asker, &of_machine), "{words:?}");
@@ -124,7 +124,7 @@ fn what_iptables_legacy_keeps_back_is_told() {
 #[test]
 fn who_began_to_send_over_udp_during_a_reload_is_translated_afterwards() {
     let restorers: [fn(&Machine); 3] = [
-        |machine| machine.net.restore_rules(),
+        Machine::restore_rules,
         |machine| drop(machine.net.connect(&container(machine, 3, "bridge")).unwrap()),
         |machine| machine.net.disconnect(&common::id(2)).unwrap(),
     ];
@@ -169,7 +169,7 @@ fn single_rules_links_and_addresses_come_back_with_the_next_command() {
         ] {
             run("sh", &["-c", damage]);
             assert_ne!(machine.net.diagnose_and_repair(false).unwrap(), whole, "{damage}");
-            machine.net.restore_rules();
+            machine.restore_rules();
             common::ask_patiently(None, [127_u8, 0, 0, 1], 8080);
             assert_eq!(machine.net.diagnose_and_repair(false).unwrap(), whole, "{damage}");
         }

@@ -647,12 +647,12 @@ fn flushed_rules_are_put_back_by_who_looks_for_them() {
         run("nft", &["flush ruleset"]);
         assert!(ask(Ipv4Addr::LOCALHOST, 8080).is_err());
         // Where the containers' bridges are not, their rules have no business either.
-        in_namespace(&outside.path, || machine.net.restore_rules()).unwrap();
+        in_namespace(&outside.path, || machine.restore_rules()).unwrap();
         assert_eq!(inside(&outside.path, "nft", &["list", "tables"]), "");
-        machine.net.restore_rules();
+        machine.restore_rules();
         assert!(ask(Ipv4Addr::LOCALHOST, 8080).unwrap().starts_with("web "));
         machine.net.disconnect(&id(1)).unwrap();
-        machine.net.restore_rules();
+        machine.restore_rules();
         assert_eq!(run("nft", &["list", "tables"]), "");
     });
 }

@@ -66,6 +66,15 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
+    /// `Net::restore_rules` does nothing while the lock is held. A process that another test is spawning holds a copy of it until
+    /// its exec, so wait until that has passed.
+    pub(crate) fn restore_rules(&self) {
+        let lock = std::fs::File::open(self.net.paths().run_root.join("net/.lock")).unwrap();
+        lock.lock().unwrap();
+        lock.unlock().unwrap();
+        self.net.restore_rules();
+    }
+
     pub(crate) fn new() -> Self {
         let directory = tempfile::Builder::new().prefix("skep-net-test-").tempdir().unwrap();
         // A mount of its own, so that namespaces bound in it go with it.
