@@ -91,13 +91,12 @@ impl PlatformChoice {
                     "invalid platform {text:?}: {os:?} is an invalid OS component"
                 )));
             }
+            let architectures = ["x86_64", "aarch64", "arm", "i386", "ppc64le", "riscv64", "s390x"]
+                .map(skep_common::to_go_architecture);
             // Docker's clients may name only the operating system, or only the architecture.
             let text = match text {
                 "linux" | "windows" | "darwin" | "macos" | "freebsd" => format!("{text}/{}", host.architecture),
-                "amd64" | "x86_64" | "arm64" | "aarch64" | "arm" | "386" | "ppc64le" | "riscv64" | "s390x" => {
-                    format!("{}/{text}", host.os)
-                }
-                _ if skep_common::to_go_architecture(text) == host.architecture => format!("{}/{text}", host.os),
+                _ if architectures.contains(&skep_common::to_go_architecture(text)) => format!("{}/{text}", host.os),
                 _ => text.to_owned(),
             };
             text.parse::<Platform>().map_err(|error| Error::bad_argument(error.to_string()))

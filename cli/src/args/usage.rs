@@ -506,11 +506,7 @@ mod tests {
         refused("skep build --builder x .", 125, "--builder is not supported: skep has no builder instances");
         refused("skep ps --host x", 125, "unknown flag: --host");
         refused("skep --nope ps", 125, "unknown flag: --nope\n\nUsage:  skep [OPTIONS] COMMAND");
-        refused(
-            "skep volume create --type block x",
-            125,
-            "--type is not supported: skep has no volumes of the Container",
-        );
+        refused("skep volume create --type block x", 125, "--type is not supported: skep has no cluster volumes");
         refused(
             "skep volume update x",
             1,

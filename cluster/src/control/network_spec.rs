@@ -244,7 +244,7 @@ mod tests {
             Err("invalid pool request: subnet 10.0.1.128/25 overlaps with 10.0.1.0/24 of network app".into())
         );
         let refused = check(&|spec| spec.ipam = ipam("192.168.7.0/24")).unwrap_err();
-        assert!(refused.contains("overlaps with 192.168.0.0/16, which node host1 reaches elsewhere"), "{refused}");
+        assert!(refused.contains("overlaps with 192.168.0.0/16, which node host1 already has a route to"), "{refused}");
         for (subnet, is_fine) in
             [("fd00:1::/64", true), ("fd00::/97", false), ("fd00::1/64", false), ("10.0.0.0/24", false)]
         {

@@ -478,7 +478,7 @@ fn the_narrowest_way_between_nodes_counts_for_all() {
     let create = ["network", "create", "-d", "overlay", "--subnet", &own, "lan"];
     one.skep(&create).fails_saying(1, &["has the address 10.99.", "choose another --subnet"]);
     one.skep(&["network", "create", "-d", "overlay", "--subnet", "10.0.1.0/24", "far"])
-        .fails_saying(1, &["overlaps with 10.0.0.0/23, which node node1 reaches elsewhere"]);
+        .fails_saying(1, &["overlaps with 10.0.0.0/23, which node node1 already has a route to"]);
 
     // Who joins later, from where the addresses are others', is told of, and stays.
     two.skep(&["swarm", "leave"]).ok();

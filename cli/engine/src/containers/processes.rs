@@ -240,7 +240,7 @@ mod tests {
         assert!(titles("-o").contains("needs the names"));
         assert!(titles("-o pid,wchan").starts_with("ps column \"wchan\" is not supported: use one of %cpu, "));
         assert!(titles("--sort=pid").starts_with("ps option --sort=pid is not supported"));
-        assert!(titles("axf").starts_with("option axf"));
+        assert!(titles("axf").starts_with("ps option axf"));
     }
 
     #[test]

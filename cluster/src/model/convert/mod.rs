@@ -309,6 +309,7 @@ mod tests {
             job_iteration: Some(0),
             preferred_node: "p".into(),
             waits_for: "service db".into(),
+            volume_warning: "left behind".into(),
             waits_out: "node a".into(),
             single_since: 13,
             default_log_driver: Some(api::LogDriver { name: "local".into(), ..Default::default() }),
@@ -334,6 +335,9 @@ mod tests {
             rebalance: true,
             rebalance_parallelism: 4,
             after: vec![api::Dependency { service: "db".into(), condition: 1 }],
+            no_volume_affinity: true,
+            move_volumes_on_drain: true,
+            backups: vec![api::BackupPolicy::default()],
             volume_affinity: true,
             request_form: "{}".into(),
         };
@@ -361,6 +365,8 @@ mod tests {
             }),
             autoscale: Some(api::AutoscaleStatus { replicas: 2, ..Default::default() }),
             rebalance: Some(api::Rebalance { moved: 3, ..Default::default() }),
+            default_volume_affinity: true,
+            pinned_by_operation: true,
             volume_nodes: [(1, "n".into())].into(),
             volume_order: vec![2, 1],
         });
@@ -404,6 +410,7 @@ mod tests {
             longest_cert_expiry_ns: 7,
             limited_tokens: vec![api::LimitedToken { id: "t".into(), uses_left: Some(1), ..Default::default() }],
             level: 1,
+            backup_targets: vec![api::BackupTarget::default()],
             network_keys: vec![api::NetworkKey { number: 1, secret: "s".into(), made_at_ns: 3 }],
         });
         check::<Attachment, _>(api::Attachment {
