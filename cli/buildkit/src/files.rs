@@ -77,7 +77,7 @@ async fn receive_file_requests(
             PacketType::PacketStat | PacketType::PacketData => continue,
         };
         if let Err(TrySendError::Full(_)) = hearing.try_send(wanted) {
-            return Status::resource_exhausted("more files were requested than were listed");
+            return Status::resource_exhausted("BuildKit requested more files than the build context has");
         }
     }
     drop(hearing);

@@ -229,12 +229,15 @@ pub(crate) struct Restore {
     /// The node to restore to (default: the one that has the volume)
     #[arg(long, value_name = "string", conflicts_with = "url")]
     pub node: Option<String>,
-    /// Use only the backups made on this host
+    /// Among replicas, restore the one on this node; otherwise use the backups made on this host
     #[arg(long, value_name = "string")]
     pub from: Option<String>,
     /// Restore to a volume of this name instead
     #[arg(long = "as", value_name = "string")]
     pub restore_as: Option<String>,
+    /// If the volume of --as has files, keep them under another name instead of refusing
+    #[arg(long)]
+    pub replace: bool,
     #[command(flatten)]
     pub repository: Repository,
     #[command(flatten)]

@@ -26,7 +26,7 @@ pub(crate) fn parse_volume_backup(text: &str) -> Result<VolumeBackup, String> {
     let mut backup = VolumeBackup::default();
     for field in csv::split_csv_fields(text)? {
         let (key, value) = field.split_once('=').ok_or_else(|| {
-            format!("invalid field '{field}': use key=value, in double quotes if the value has commas")
+            format!("invalid field '{field}': use key=value, or \"key=value\" with the quotes if the value has commas")
         })?;
         let count =
             || value.parse::<u32>().map(Some).map_err(|_| format!("invalid {key} {value:?}: use a whole number"));

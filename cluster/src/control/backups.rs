@@ -102,8 +102,10 @@ impl ControlService {
         target: &BackupTarget,
         action: VolumeAction,
     ) -> Result<VolumeStepResult, Error> {
-        let transport =
-            self.volume_steps.as_ref().ok_or_else(|| Error::not_supported("this manager cannot reach repositories"))?;
+        let transport = self
+            .volume_steps
+            .as_ref()
+            .ok_or_else(|| Error::not_supported("this manager was started without backup support"))?;
         let step = VolumeStep {
             action: action.into(),
             operation: Some(VolumeOperation { id: self.surroundings.chance.id(), ..VolumeOperation::default() }),
@@ -135,6 +137,19 @@ pub(super) fn check_not_used_by_targets(view: &View, blob: &Blob) -> Result<(), 
         Some(target) => {
             Err(Error::in_use(format!("secret '{}' is in use by the backup target {}", blob.name(), target.name)))
         }
+        None => Ok(()),
+    }
+}
+
+/// A new value would not open the repository, and the old one might be the only copy.
+pub(super) fn check_not_a_repository_password(view: &View, blob: &Blob) -> Result<(), Error> {
+    let target = view.backup_targets().iter().find(|target| target.password_secret.eq_ignore_ascii_case(blob.name()));
+    match target.filter(|_| blob.kind == BlobKind::Secret) {
+        Some(BackupTarget { name, .. }) => Err(Error::in_use(format!(
+            "secret '{}' is the password of backup target {name}: add the new one with `restic key add`, store it in another \
+             secret, and run `skep backup target update {name} --password SECRET`",
+            blob.name()
+        ))),
         None => Ok(()),
     }
 }

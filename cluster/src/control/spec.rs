@@ -158,7 +158,7 @@ fn check_volume_affinity(spec: &ServiceSpec) -> Result<(), Error> {
         _ if !spec.volume_affinity => Ok(()),
         Mode::Replicated(_) if spec.task.has_writable_local_volumes() => Ok(()),
         Mode::Replicated(_) => Err(invalid_argument_error(
-            "volume-affinity needs a local volume with a name that tasks write to: --mount source=NAME,target=PATH",
+            "volume-affinity needs a local volume that is named and writable: add --mount source=NAME,target=PATH",
         )),
         _ => Err(invalid_argument_error("volume-affinity can only be used with replicated mode")),
     }

@@ -45,7 +45,7 @@ impl ControlService {
             cluster.limited_tokens.retain(|token| !is_expired_or_used_up(token, now_ns));
             if cluster.limited_tokens.len() >= TOKENS_MAX {
                 return Err(Error::conflict(format!(
-                    "there are {TOKENS_MAX} join tokens with limits already: remove one with \"skep swarm join-token rm\""
+                    "the maximum of {TOKENS_MAX} expiring or limited-use join tokens is reached: remove one with \"skep swarm join-token rm\""
                 )));
             }
             cluster.limited_tokens.push(made.clone());

@@ -59,6 +59,7 @@ impl ControlService {
                 actions.extend((blob.annotations != stored.annotations).then(|| update(blob)));
                 return Ok((actions, answer));
             }
+            super::backups::check_not_a_repository_password(view, &blob)?;
             let number = blob.versions.last().map_or(0, |last| last.number) + 1;
             blob.versions.push(BlobVersion { number, created_at_ns: now_ns, data: request.data.clone() });
             (blob.version, blob.on_change) = (number, on_change.clone());

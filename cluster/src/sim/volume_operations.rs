@@ -397,3 +397,16 @@ fn a_restore_gives_way_to_a_lost_node_that_returns() {
     assert!(swarm.last_operation().error.contains("is back with the volume"));
     assert_eq!(swarm.home(), lost);
 }
+
+#[test]
+fn a_restore_chooses_the_backups_of_a_replica_and_not_of_its_node() {
+    let mut swarm = Swarm::new(0, stateful(1));
+    swarm.world.update_service("s", scale(2)).unwrap();
+    swarm.world.ticks(10);
+    let from = swarm.world.view.services()["s"].volume_nodes[&2].clone();
+    let (kind, backup) = (VolumeOperationKind::Restore.into(), Some(policy("")));
+    let request =
+        Request::new(StartOperationRequest { kind, volume: "data".into(), from, backup, ..Default::default() });
+    swarm.world.asked(|control| VolumeControl::start_operation(control, request).now_or_never()).unwrap();
+    assert_eq!([&swarm.last_operation().series, &swarm.last_operation().snapshot_host], ["slot-2", ""]);
+}

@@ -66,7 +66,7 @@ pub(crate) fn plan_operations(
                     snapshot: request.snapshot.clone(),
                     snapshot_volume: volume()?.to_owned(),
                     snapshot_host: host.to_owned(),
-                    replace: true,
+                    replace: request.replace || name == request.volume,
                     ..base
                 },
                 now_ns,
@@ -163,9 +163,15 @@ fn plan_backup(view: &View, copy: &VolumeCopy, inherits: bool, mut operation: Vo
     let users = view.recorded_users(copy);
     let policy =
         users.iter().find_map(|user| Some((user.0, super::schedule::policies_for_copy(view, *user, copy).pop()?)));
-    if let (true, Some((_, policy)), Some(own)) = (inherits, policy, &mut operation.backup) {
-        own.consistency = policy.consistency;
-        (own.pre_hook, own.post_hook) = (policy.pre_hook.clone(), policy.post_hook.clone());
+    if let (Some((_, policy)), Some(own)) = (policy, &mut operation.backup) {
+        if inherits {
+            own.consistency = policy.consistency;
+        }
+        for (hook, inherited) in [(&mut own.pre_hook, &policy.pre_hook), (&mut own.post_hook, &policy.post_hook)] {
+            if hook.is_empty() {
+                hook.clone_from(inherited);
+            }
+        }
     }
     let service = policy.map(|(service, _)| service).or(users.first().map(|user| user.0));
     VolumeOperation {
@@ -196,11 +202,16 @@ fn plan_restore(
     let own_node = || view.node(&copy?.node_id).filter(|node| !node.is_down());
     let only_node = || view.nodes().values().map(AsRef::as_ref).exactly_one().ok();
     let to = to.or_else(own_node).or_else(only_node).ok_or_else(|| {
-        Error::bad_argument(format!("no running node has volume {}: choose one with --node", operation.snapshot_volume))
+        Error::bad_argument(format!(
+            "cannot tell on which running node to restore volume {}: pass --node",
+            operation.snapshot_volume
+        ))
     })?;
     operation.destination = to.id.to_string();
     let Some(copy) = copy.filter(|copy| !copy.slots.is_empty()) else { return Ok(operation) };
-    if has_replicas && operation.snapshot_host.is_empty() {
+    if has_replicas {
+        // The replica may have moved since the backup, and another one may have been on its node.
+        operation.snapshot_host.clear();
         operation.series = copy.series();
     }
     if copy.node_id == operation.destination || !operation.volumes.contains(&copy.name) {

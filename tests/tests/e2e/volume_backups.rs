@@ -131,9 +131,10 @@ fn retention_and_failures_show_in_lists_and_metrics() {
     wait_output(node, "volume ps --format {{.Kind}},{{.Volume}},{{.State}}", "backup,data,scheduled");
     skep(node, "backup target rm offsite").fails_saying(1, &["in use by db"]);
     skep(node, "secret rm password").fails_saying(1, &["offsite"]);
+    skep(node, &format!("secret update password {}", repository.credentials)).fails_saying(1, &["restic key add"]);
     assert_eq!(metric("skep_volume_backup_age_seconds"), None);
 
-    let ids = [(); 3].map(|()| skep(node, &format!("{BACKUP} --keep-last 2")).ok());
+    let ids = [(); 3].map(|()| skep(node, &format!("{BACKUP} --keep-last 2 --consistency pause")).ok());
     assert_eq!(fs::read_to_string(path(node, "data").join("runs")).unwrap(), "\n\n\n", "the policy's hook runs");
     assert_eq!(metric("skep_volume_backup_failed"), Some(0));
     assert!(skep(node, "volume ls --all-nodes --format {{.LastBackup}}").ok().ends_with("ago"));
@@ -283,6 +284,7 @@ fn a_directory_swapped_for_a_link_during_the_walk_is_not_followed() {
     }
     backup.finish(LIMIT).unwrap().ok();
     skep(node, &repository.local("volume restore data --as copy")).ok();
+    skep(node, &repository.local("volume restore data --as copy")).fails_saying(1, &["already exists"]);
     let contents = tool(&["grep", "-rh", "", path(node, "copy").to_str().unwrap()]).unwrap();
     assert!(contents.lines().all(|line| line == "inside"), "{contents}");
 }
@@ -316,6 +318,7 @@ fn killing_the_agent_during_the_freeze_thaws_the_task() {
     two.start_agent().unwrap();
     wait_state(one, &id, &["complete"]);
     skep(one, &format!("{RESTORE} --as copy --node node2")).ok();
+    skep(one, &format!("{RESTORE} --as copy --node node2")).fails_saying(1, &["already exists"]);
     assert!(database.commits_in(two, "copy") >= committed);
 }
 

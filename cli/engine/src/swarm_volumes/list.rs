@@ -49,7 +49,8 @@ impl Swarm {
     pub async fn list_all_volumes(&self, filters: &Filters) -> Result<SwarmVolumes> {
         let state = self.client().list_volumes(ListVolumesRequest {}).await?;
         let mut listed = SwarmVolumes::default();
-        for node in self.volume_usage_of_all_nodes(filters).await? {
+        let nodes = self.volume_usage_of_all_nodes(filters).await?;
+        for node in &nodes {
             let recorded = state.volumes.iter().filter_map(|status| Some((status.copy.as_ref()?, status)));
             let mut recorded: BTreeMap<&str, _> =
                 recorded.filter(|(copy, _)| copy.node_id == node.node_id).map(|it| (it.0.name.as_str(), it)).collect();
@@ -77,7 +78,10 @@ impl Swarm {
                 };
                 listed.volumes.push(NodeVolume { problem: problem.to_owned(), ..row(copy, status) });
             }
-            if let Err(error) = &node.result {
+            let has_rejoined = || nodes.iter().any(|other| other.hostname == node.hostname && other.result.is_ok());
+            if let Err(error) = &node.result
+                && !has_rejoined()
+            {
                 listed.warnings.push(format!("cannot list the volumes of {}: {error}", node.hostname));
             }
         }

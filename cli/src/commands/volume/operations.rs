@@ -31,7 +31,7 @@ pub(super) fn move_volume(node: &Node, args: Move) -> Result<i32> {
 
 pub(super) fn back_up_volume(node: &Node, args: Backup) -> Result<i32> {
     let local = local_repository(args.target.as_deref(), &args.repository, &args.operation)?;
-    let inherit_consistency = args.consistency.is_none() && args.pre_hook.is_none() && args.post_hook.is_none();
+    let inherit_consistency = args.consistency.is_none();
     let shell =
         |hook: Option<String>| hook.map(|hook| vec!["/bin/sh".to_owned(), "-c".to_owned(), hook]).unwrap_or_default();
     let consistency = match args.consistency.as_deref() {
@@ -67,6 +67,9 @@ pub(super) fn restore_volume(node: &Node, args: Restore) -> Result<i32> {
     // An unset variable in `--as "$NAME"` must not restore over the volume itself.
     skep_common::names::check_volume_name(&restore_as)?;
     if let Some(files) = local_repository(args.target.as_deref(), &args.repository, &args.operation)? {
+        if restore_as != args.volume && !args.replace && node.engine().inspect_volume(&restore_as).is_ok() {
+            bail!("volume {restore_as} already exists: choose another name, or pass --replace");
+        }
         let note = node.engine().restore_volume(&args.volume, &restore_as, &args.at, &from, &files)?;
         return print_outcome(&restore_as, &note);
     }
@@ -77,6 +80,7 @@ pub(super) fn restore_volume(node: &Node, args: Restore) -> Result<i32> {
         to: args.node.unwrap_or_default(),
         backup: args.target.map(|target| BackupPolicy { target, ..BackupPolicy::default() }),
         snapshot: args.at,
+        replace: args.replace,
         restore_as,
         ..StartOperationRequest::default()
     };
