@@ -233,6 +233,11 @@ impl ControlService {
         let view = self.read_linearizable_view().await?;
         let target = match refs::resolve_service(&view, &request.r#ref) {
             Ok(service) => service.id.to_string(),
+            // In SERVICE.SLOT, the number is not the prefix of a task ID.
+            Err(_) if request.r#ref.split_once('.').is_some_and(|(_, slot)| slot.parse::<u64>().is_ok()) => {
+                latest_task_in_slot(&view, &request.r#ref)
+                    .ok_or_else(|| Error::not_found(format!("no such task or service: {}", request.r#ref)))?
+            }
             Err(no_service) => match refs::resolve_task(&view, &request.r#ref) {
                 Ok(task) => task.id.to_string(),
                 Err(_) if no_service.kind() != ErrorKind::NotFound => return Err(no_service),

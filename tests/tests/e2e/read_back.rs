@@ -245,7 +245,10 @@ fn a_service_reads_back_as_it_was_written() {
         let logs = node.skep(&["service", "logs", "--raw", "tiny.1"]);
         (logs.stdout.trim() == "up").then_some(()).ok_or(logs.to_string())
     });
-    node.skep(&["service", "logs", "tiny.2"]).fails_saying(1, &["no such task or service: tiny.2"]);
+    // One of these numbers may be the start of the task's ID.
+    for slot in (2..=9).map(|number| format!("tiny.{number}")) {
+        node.skep(&["service", "logs", &slot]).fails_saying(1, &[&format!("no such task or service: {slot}")]);
+    }
 }
 
 #[test]
