@@ -14,7 +14,7 @@ use crate::api::{
     VolumeCopy, VolumeOperation, VolumeOperationKind, VolumeStatus, VolumeUser,
 };
 use crate::error::Error;
-use crate::model::{Node, NodeState};
+use crate::model::{Node, NodeState, Service};
 use crate::store::{VOLUMES_SINCE, View, create, require_min_schema_level, update};
 use crate::volumes::requests::plan_operations;
 
@@ -42,7 +42,7 @@ delegate! {
 
 impl ControlService {
     async fn list_volumes(&self, _: ListVolumesRequest) -> Result<ListVolumesResponse, Error> {
-        let view = self.read_linearizable_view().await?;
+        let view = crate::volumes::with_current_copies(&*self.read_linearizable_view().await?);
         Ok(ListVolumesResponse {
             volumes: view.volume_copies().values().map(|copy| volume_status(&view, copy)).collect(),
             operations: view.operations().cloned().collect(),
@@ -114,10 +114,17 @@ fn resolve_current_node(view: &View, reference: &str) -> Result<Arc<Node>, Error
 }
 
 fn volume_status(view: &View, copy: &VolumeCopy) -> VolumeStatus {
+    // A service's copy of this setting may not have been updated yet.
+    let default_volume_affinity = view.cluster().is_some_and(|cluster| cluster.spec.default_volume_affinity);
     let users = view.recorded_users(copy).into_iter().map(|(service, slot)| VolumeUser {
         service: service.name().to_owned(),
         slot,
-        has_affinity: service.has_volume_affinity(),
+        has_affinity: Service {
+            default_volume_affinity,
+            pinned_by_operation: service.pinned_by_operation,
+            ..Service::default()
+        }
+        .has_volume_affinity_with(&service.spec),
         moves_on_drain: service.has_volume_affinity() && service.spec.move_volumes_on_drain,
     });
     VolumeStatus { users: users.collect(), copy: Some(copy.clone()) }

@@ -97,3 +97,16 @@ impl Reconciler for VolumeReconciler {
         decision
     }
 }
+
+/// The view with the copies that the reconciler is about to record, for clients that ask right after a task has started.
+pub(crate) fn with_current_copies(view: &View) -> View {
+    let services = view.services().values().map(AsRef::as_ref);
+    let stateful: Vec<&Service> = services
+        .filter(|it: &&Service| {
+            !it.pending_delete && !it.spec.mode.is_job() && it.spec.task.data_mounts().next().is_some()
+        })
+        .collect();
+    let mut current = view.clone();
+    current.apply_speculatively(&copies::reconcile_copies(view, &stateful).concat(), 0);
+    current
+}
