@@ -507,11 +507,7 @@ mod tests {
         refused("skep ps --host x", 125, "unknown flag: --host");
         refused("skep --nope ps", 125, "unknown flag: --nope\n\nUsage:  skep [OPTIONS] COMMAND");
         refused("skep volume create --type block x", 125, "--type is not supported: skep has no cluster volumes");
-        refused(
-            "skep volume update x",
-            1,
-            "skep: skep volume update is not supported: skep has no volumes of the Container",
-        );
+        refused("skep volume update x", 1, "skep: skep volume update is not supported: skep has no cluster volumes");
         refused("skep service nope", 1, "skep: unknown command: skep service nope");
         refused("skep swarm join", 1, "skep: 'skep swarm join' requires 1 argument");
         refused("skep run -m abc x", 125, "invalid argument \"abc\" for \"-m, --memory\" flag: invalid size: 'abc'");

@@ -81,7 +81,7 @@ mod tests {
     fn errors_say_what_to_write() {
         for (text, expected) in [
             ("volume=a", "are required"),
-            ("schedule=0 3,15 * * *", "double quotes"),
+            ("schedule=0 3,15 * * *", "with the quotes"),
             ("keep-daily=-1", "whole number"),
             ("timezone=UTC", "did you mean 'time-zone'?"),
         ] {

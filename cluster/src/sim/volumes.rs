@@ -84,7 +84,7 @@ fn there_has_to_be_a_volume() {
     let mut world = World::new(1, 0);
     let mut spec = stateful(1);
     spec.task.container.mounts.clear();
-    assert!(world.add_service("s", spec).unwrap_err().message().contains("needs a local volume with a name"));
+    assert!(world.add_service("s", spec).unwrap_err().message().contains("needs a local volume that is named"));
 }
 
 #[test]
