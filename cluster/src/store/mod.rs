@@ -7,6 +7,7 @@ mod events;
 mod groups;
 mod memory;
 mod names;
+mod queries;
 mod reader;
 mod requests;
 mod schema_version;

@@ -14,9 +14,8 @@ use super::requests::CompletedRequests;
 use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
 use crate::api::{VolumeCopy, VolumeOperation};
 use crate::model::{
-    Attachment, AttachmentId, Blob, BlobId, BlobReference, Cluster, ClusterId, ContainerSpec, MONITOR_DEFAULT_NS, Meta,
-    Network, NetworkId, Node, NodeId, NodeState, PlacementStrategy, PortConfig, Resources, Service, ServiceId,
-    ServiceSpec, Task, TaskId, TaskSpec, TaskState, UpdateState, blob_references, is_dirty, is_in_place_on_change,
+    Attachment, AttachmentId, Blob, BlobId, Cluster, ClusterId, Meta, Network, NetworkId, Node, NodeId, Service,
+    ServiceId, Task, TaskId, TaskState,
 };
 
 #[cfg(test)]
@@ -141,110 +140,12 @@ impl View {
         self.services_version
     }
 
-    /// The task's assigned node, if it is still in the swarm.
-    pub(crate) fn node_of(&self, task: &Task) -> Option<&Node> {
-        self.nodes().get(&task.node_id).map(AsRef::as_ref)
-    }
-
-    /// [`is_task_outdated`], on the task's node as it is now.
-    pub(crate) fn is_task_outdated(&self, service: &Service, task: &Task) -> bool {
-        is_dirty(service, task, self.node_of(task))
-    }
-
-    /// Whether such tasks are bin-packed. Tasks without reservations have no size to pack by and are spread.
-    pub(crate) fn uses_binpack_placement(&self, spec: &TaskSpec) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.placement_strategy() == PlacementStrategy::Binpack)
-            && spec.resources.reservations != Resources::default()
-    }
-
-    /// Whether a job run is in progress. An unschedulable run does not block the next.
-    pub(crate) fn has_job_run_in_progress(&self, service: &Service) -> bool {
-        let is_lost = |task: &Task| task.state() < TaskState::Assigned && !task.status.err.is_empty();
-        let wanted = |task: &Task| task.job_iteration.is_some() && task.is_desired_to_run() && !task.has_completed();
-        self.tasks_of_service(&service.id).any(|task| wanted(task) && !is_lost(task))
-    }
-
-    /// Whether a service's update is paused and has not converged anyway: tasks that failed earlier may be running by
-    /// now.
-    pub(crate) fn has_failed_update(&self, service: &Service, now_ns: i64) -> bool {
-        let monitor = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
-        // What fails again and again is up for a moment each time.
-        let has_lasted = |task: &Task| now_ns.saturating_sub(task.status.running_at_ns) > monitor;
-        let is_through = || {
-            let mut wanted = self.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()).peekable();
-            wanted.peek().is_some()
-                && wanted.all(|task| {
-                    task.is_running_as_desired() && has_lasted(task) && !self.is_task_outdated(service, task)
-                })
-        };
-        service.update_state() == UpdateState::Paused && !is_through()
-    }
-
-    /// The secrets and configs needed to restart a service's tasks, some of which an update may not have reached.
-    pub(crate) fn secrets_used_by_tasks<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a BlobReference> {
-        let tasks = self.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run() && !task.has_completed());
-        tasks.flat_map(|task| blob_references(&task.spec.container)).map(|(_, reference)| reference)
-    }
-
-    /// Disables in-place updates for secret and config versions that tasks cannot be notified of, so that the tasks are
-    /// replaced. The notification method is known only for the current version.
-    pub(crate) fn restrict_in_place_updates(&self, container: &mut ContainerSpec) {
-        for reference in container.secrets.iter_mut().chain(&mut container.configs) {
-            let blob = self.blobs().get(reference.blob_id.as_str());
-            reference.in_place &=
-                blob.is_some_and(|it| it.version == reference.version && is_in_place_on_change(&it.on_change));
-        }
-    }
-
-    /// Forces task replacement when a service with only internal networks gives up its last ingress port. Its tasks
-    /// would otherwise keep external access through their endpoints on the ingress network.
-    pub(crate) fn force_update_to_drop_egress(&self, before: &ServiceSpec, wanted: &mut ServiceSpec) {
-        let is_meshed = |spec: &ServiceSpec| spec.endpoint.ports.iter().any(PortConfig::is_ingress);
-        let is_internal = |id: &str| self.networks().get(id).is_some_and(|network| network.spec.internal);
-        let networks = &wanted.task.networks;
-        let is_shut_in = !networks.is_empty() && networks.iter().all(|network| is_internal(&network.target));
-        if is_shut_in && is_meshed(before) && !is_meshed(wanted) && wanted.task.force_update == before.task.force_update
-        {
-            wanted.task.force_update = wanted.task.force_update.wrapping_add(1);
-        }
-    }
-
     /// The services of that name, those that are being removed included.
     pub(crate) fn services_named<'a, 'n>(
         &'a self,
         name: &'n str,
     ) -> impl Iterator<Item = &'a Arc<Service>> + use<'a, 'n> {
         self.services.called(name)
-    }
-
-    /// The earlier entries of the machine with this host name and address, which has joined again as node `id`.
-    pub(crate) fn previous_node_entries<'a>(
-        &'a self,
-        id: &'a str,
-        hostname: &'a str,
-        address: &'a str,
-    ) -> impl Iterator<Item = &'a Node> {
-        let joined_at = self
-            .nodes()
-            .get(id)
-            .map(|node| node.meta.created_at_ns)
-            .filter(|_| !hostname.is_empty() && !address.is_empty());
-        self.nodes().values().map(AsRef::as_ref).filter(move |other: &&Node| {
-            let is_earlier = Some(other.meta.created_at_ns) < joined_at && other.status.state != NodeState::Ready;
-            is_earlier && other.hostname() == hostname && other.status.addr == address
-        })
-    }
-
-    /// The new node entry of the host that was node `id` and has rejoined.
-    pub(crate) fn find_rejoined_node(&self, id: &str) -> Option<&Node> {
-        let former = self.nodes().get(id).filter(|node| node.status.state != NodeState::Ready)?;
-        let namesakes =
-            self.nodes().values().map(AsRef::as_ref).filter(|node: &&Node| node.hostname() == former.hostname());
-        namesakes
-            .filter(|node| {
-                self.previous_node_entries(&node.id, node.hostname(), &node.status.addr).any(|it| it.id == former.id)
-            })
-            .max_by_key(|node| node.meta.created_at_ns)
     }
 
     /// All tasks, by id.

@@ -1,0 +1,110 @@
+//! Queries about services, tasks and nodes that combine several tables of the store.
+
+use super::view::View;
+use crate::model::{
+    BlobReference, ContainerSpec, MONITOR_DEFAULT_NS, Node, NodeState, PlacementStrategy, PortConfig, Resources,
+    Service, ServiceSpec, Task, TaskSpec, TaskState, UpdateState, blob_references, is_dirty, is_in_place_on_change,
+};
+
+impl View {
+    /// The task's assigned node, if it is still in the swarm.
+    pub(crate) fn node_of(&self, task: &Task) -> Option<&Node> {
+        self.nodes().get(&task.node_id).map(AsRef::as_ref)
+    }
+
+    /// Whether the task differs from its service's spec, given its node's current state.
+    pub(crate) fn is_task_outdated(&self, service: &Service, task: &Task) -> bool {
+        is_dirty(service, task, self.node_of(task))
+    }
+
+    /// Whether such tasks are bin-packed. Tasks without reservations have no size to pack by and are spread.
+    pub(crate) fn uses_binpack_placement(&self, spec: &TaskSpec) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.placement_strategy() == PlacementStrategy::Binpack)
+            && spec.resources.reservations != Resources::default()
+    }
+
+    /// Whether a job run is in progress. An unschedulable run does not block the next.
+    pub(crate) fn has_job_run_in_progress(&self, service: &Service) -> bool {
+        let is_lost = |task: &Task| task.state() < TaskState::Assigned && !task.status.err.is_empty();
+        let desired = |task: &Task| task.job_iteration.is_some() && task.is_desired_to_run() && !task.has_completed();
+        self.tasks_of_service(&service.id).any(|task| desired(task) && !is_lost(task))
+    }
+
+    /// Whether a service's update is paused and has not converged anyway: tasks that failed earlier may be running by
+    /// now.
+    pub(crate) fn has_failed_update(&self, service: &Service, now_ns: i64) -> bool {
+        let monitor = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
+        // A task in a crash loop runs briefly on each attempt.
+        let has_lasted = |task: &Task| now_ns.saturating_sub(task.status.running_at_ns) > monitor;
+        let has_converged = || {
+            let mut desired = self.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()).peekable();
+            desired.peek().is_some()
+                && desired.all(|task| {
+                    task.is_running_as_desired() && has_lasted(task) && !self.is_task_outdated(service, task)
+                })
+        };
+        service.update_state() == UpdateState::Paused && !has_converged()
+    }
+
+    /// The secrets and configs needed to restart a service's tasks, some of which an update may not have reached.
+    pub(crate) fn secrets_used_by_tasks<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a BlobReference> {
+        let tasks = self.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run() && !task.has_completed());
+        tasks.flat_map(|task| blob_references(&task.spec.container)).map(|(_, reference)| reference)
+    }
+
+    /// Disables in-place updates for secret and config versions that tasks cannot be notified of, so that the tasks are
+    /// replaced. The notification method is known only for the current version.
+    pub(crate) fn restrict_in_place_updates(&self, container: &mut ContainerSpec) {
+        for reference in container.secrets.iter_mut().chain(&mut container.configs) {
+            let blob = self.blobs().get(reference.blob_id.as_str());
+            reference.in_place &=
+                blob.is_some_and(|it| it.version == reference.version && is_in_place_on_change(&it.on_change));
+        }
+    }
+
+    /// Forces task replacement when a service with only internal networks gives up its last ingress port. Its tasks
+    /// would otherwise keep external access through their endpoints on the ingress network.
+    pub(crate) fn force_update_to_drop_egress(&self, before: &ServiceSpec, desired: &mut ServiceSpec) {
+        let has_ingress_port = |spec: &ServiceSpec| spec.endpoint.ports.iter().any(PortConfig::is_ingress);
+        let is_internal = |id: &str| self.networks().get(id).is_some_and(|network| network.spec.internal);
+        let networks = &desired.task.networks;
+        let is_internal_only = !networks.is_empty() && networks.iter().all(|network| is_internal(&network.target));
+        if is_internal_only
+            && has_ingress_port(before)
+            && !has_ingress_port(desired)
+            && desired.task.force_update == before.task.force_update
+        {
+            desired.task.force_update = desired.task.force_update.wrapping_add(1);
+        }
+    }
+
+    /// The earlier entries of the machine with this host name and address, which has joined again as node `id`.
+    pub(crate) fn previous_node_entries<'a>(
+        &'a self,
+        id: &'a str,
+        hostname: &'a str,
+        address: &'a str,
+    ) -> impl Iterator<Item = &'a Node> {
+        let joined_at = self
+            .nodes()
+            .get(id)
+            .map(|node| node.meta.created_at_ns)
+            .filter(|_| !hostname.is_empty() && !address.is_empty());
+        self.nodes().values().map(AsRef::as_ref).filter(move |other: &&Node| {
+            let is_earlier = Some(other.meta.created_at_ns) < joined_at && other.status.state != NodeState::Ready;
+            is_earlier && other.hostname() == hostname && other.status.addr == address
+        })
+    }
+
+    /// The new node entry of the host that was node `id` and has rejoined.
+    pub(crate) fn find_rejoined_node(&self, id: &str) -> Option<&Node> {
+        let former = self.nodes().get(id).filter(|node| node.status.state != NodeState::Ready)?;
+        let namesakes =
+            self.nodes().values().map(AsRef::as_ref).filter(|node: &&Node| node.hostname() == former.hostname());
+        namesakes
+            .filter(|node| {
+                self.previous_node_entries(&node.id, node.hostname(), &node.status.addr).any(|it| it.id == former.id)
+            })
+            .max_by_key(|node| node.meta.created_at_ns)
+    }
+}
