@@ -217,6 +217,28 @@ fn data_left_behind_is_reported_and_can_be_fetched() {
 }
 
 #[test]
+fn a_rollback_that_leaves_data_behind_warns() {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    let one = lab.node(1);
+    for name in ["cli", "api"] {
+        let constraint = "node.hostname==absent";
+        skep(
+            one,
+            &format!("service create -d --name {name} --constraint {constraint} --mount src={name},dst=/data nginx"),
+        )
+        .ok();
+        skep(one, &format!("service update -d --constraint-rm {constraint} {name}")).ok();
+        swarm::wait_running(one, name, 1);
+        wait_output(one, "volume ls --all-nodes", &format!("{name}.1"));
+    }
+    assert_warns(&skep(one, "service rollback -d cli"), &["cli.1", "left behind", "volume move cli"]);
+    let api = skep_tests::api::Api::serve(one, "rollback").unwrap();
+    let output = api.docker(&["service", "rollback", "-d", "api"]);
+    assert!(output.code == 0 && output.stderr.contains("volume move api"), "{output}");
+}
+
+#[test]
 fn default_affinity_returns_a_redeployed_stack_to_its_data() {
     let (lab, database) = sqlite_swarm();
     let (one, two) = (lab.node(1), lab.node(2));

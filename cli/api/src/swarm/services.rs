@@ -166,9 +166,8 @@ async fn update_service(
         (asked.version.parse_object_version("service")?, asked.uses_previous_registry_auth()?);
     let is_rollback = asked.is_rollback()?;
     let swarm = node.engine.swarm().await?;
-    let mut warnings = None;
-    if is_rollback {
-        swarm.roll_back_service(&id, version).await?;
+    let changed = if is_rollback {
+        swarm.roll_back_service_with_warnings(&id, version).await?
     } else {
         let registries = registry_options(&node, &headers).await?;
         let pinning = Pinning { with_previous_auth, ..digest_pinning_options(api, &registries) };
@@ -179,9 +178,9 @@ async fn update_service(
             let told = swarm.service(&id).await?.spec.task_template.container_spec;
             compat::preserve_newer_fields(api, container, told.unwrap_or_default());
         }
-        let changed = swarm.update_service(&id, version, &spec, &registries, pinning).await?;
-        warnings = Some(changed.warnings).filter(|warnings| !warnings.is_empty());
-    }
+        swarm.update_service(&id, version, &spec, &registries, pinning).await?
+    };
+    let warnings = Some(changed.warnings).filter(|warnings| !warnings.is_empty());
     Ok(Json(json!({ "Warnings": warnings })))
 }
 

@@ -410,8 +410,9 @@ impl Swarm {
     /// canary to promote, or no update to abort.
     pub async fn step_service(&self, name: &str, step: Step) -> Result<Changed> {
         let service = self.find_service(name).await?;
+        let mut warnings = Vec::new();
         if step == Step::RollBack {
-            require_previous_spec(&service, name)?;
+            warnings = self.volume_warnings_for_change(Some(&service), require_previous_spec(&service, name)?).await?;
         }
         let request = UpdateServiceRequest {
             rollback: step == Step::RollBack,
@@ -420,7 +421,7 @@ impl Swarm {
             ..versioned_update_request(&service)
         };
         let changed = self.client().update_service(request).await?.service.unwrap_or_default();
-        Ok(Changed { id: changed.id, warnings: Vec::new() })
+        Ok(Changed { id: changed.id, warnings })
     }
 
     /// Requests a rebalance: moves as few tasks as needed to where new ones would be scheduled, a given number at a

@@ -81,11 +81,19 @@ impl Swarm {
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] if it was never changed,
     /// [`crate::ErrorKind::OutOfSequence`] for an older version.
     pub async fn roll_back_service(&self, name: &str, version: u64) -> Result<()> {
+        self.roll_back_service_with_warnings(name, version).await.map(drop)
+    }
+
+    /// Like [`Self::roll_back_service`], but returns warnings about data that the rollback leaves behind.
+    ///
+    /// # Errors
+    /// As [`Self::roll_back_service`].
+    pub async fn roll_back_service_with_warnings(&self, name: &str, version: u64) -> Result<Changed> {
         let service = self.find_service(name).await?;
-        require_previous_spec(&service, name)?;
+        let warnings = self.volume_warnings_for_change(Some(&service), require_previous_spec(&service, name)?).await?;
         let request = UpdateServiceRequest { version, rollback: true, ..versioned_update_request(&service) };
         self.client().update_service(request).await?;
-        Ok(())
+        Ok(Changed { id: service.id, warnings })
     }
 }
 

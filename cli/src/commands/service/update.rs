@@ -53,6 +53,7 @@ pub(crate) fn apply_rollout_step(node: &Node, args: &Rollback, step: Step) -> Re
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let changed = swarm.step_service(&args.service, step).await?;
+        changed.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
         output::print_line(&args.service)?;
         if !args.detach {
             converge::wait_for_convergence(&swarm, &changed.id, args.quiet).await?;
