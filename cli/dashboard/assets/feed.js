@@ -180,7 +180,8 @@ export function standing(service) {
   if (isJob)
     return running ? stands("busy", "in progress") : stands("idle", service.mode === "cron" ? "scheduled" : "done");
   if (running >= wanted) return wanted ? stands("good", "running") : stands("idle", "no tasks");
-  const reason = alive.find((task) => task.trouble && !isRunning(task))?.trouble ?? lastFailure(tasks);
+  let reason = alive.find((task) => task.trouble && !isRunning(task))?.trouble ?? lastFailure(tasks);
+  if (reason === "crash loop" && lastFailure(tasks)) reason += `: ${lastFailure(tasks)}`;
   return reason ? stands(running ? "warn" : "bad", running ? "degraded" : "down", reason) : stands("busy", "starting");
 }
 

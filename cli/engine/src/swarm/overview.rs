@@ -296,8 +296,19 @@ fn to_task_line(task: &Task) -> TaskLine {
             ContainerHealth::Healthy => "healthy",
             ContainerHealth::Unhealthy => "unhealthy",
         },
-        trouble: first_non_empty([&status.err, &task.waits_for, &task.waits_out]),
+        trouble: mark_crash_loop(task, first_non_empty([&status.err, &task.waits_for, &task.waits_out])),
         volume_warning: task.volume_warning.clone(),
+    }
+}
+
+/// Prefixes the reason why a task does not run, if restart backoff delays it.
+fn mark_crash_loop(task: &Task, reason: String) -> String {
+    let is_crash_loop =
+        task.not_before_ns != 0 && skep_cluster::model::Task::from(task.clone()).crash_loop_until_ns().is_some();
+    match (is_crash_loop, reason.is_empty()) {
+        (false, _) => reason,
+        (true, true) => "crash loop".to_owned(),
+        (true, false) => format!("crash loop: {reason}"),
     }
 }
 
@@ -350,6 +361,14 @@ mod tests {
         assert_eq!(to_service_line(&Service { autoscale: called_for, ..fixed.clone() }).replicas, Some(3));
         let spec = Some(ServiceSpec { autoscale: Some(Autoscale::default()), ..spec });
         assert_eq!(to_service_line(&Service { spec, autoscale: called_for, ..fixed }).replicas, Some(7));
+    }
+
+    #[test]
+    fn restart_backoff_is_shown_as_a_crash_loop() {
+        let mut task = Task { not_before_ns: 9, failures: 3, ..Task::default() };
+        task.set_desired_state(TaskState::Ready);
+        assert_eq!(to_task_line(&task).trouble, "crash loop");
+        assert_eq!(to_task_line(&Task { failures: 1, ..task }).trouble, "");
     }
 
     #[test]
