@@ -495,6 +495,9 @@ pub(crate) struct Logs {
     /// Show timestamps
     #[arg(short, long)]
     pub timestamps: bool,
+    /// Show logs before a timestamp (e.g. "2013-01-02T13:23:37Z") or relative (e.g. "42m")
+    #[arg(long, value_name = "string", conflicts_with_all = ["follow", "tail"])]
+    pub until: Option<String>,
     /// The service or task
     #[arg(value_name = "SERVICE|TASK")]
     pub service: String,

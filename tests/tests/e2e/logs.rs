@@ -81,6 +81,9 @@ fn a_reader_that_is_slow_holds_up_nobody() {
     });
     let said = one.skep(&["service", "logs", "--raw", "--details", "chat"]).ok();
     assert_eq!(said, "com.docker.swarm.service.name=chat hello");
+    for (until, expected) in [("0s", "hello"), ("1h", "")] {
+        assert_eq!(one.skep(&["service", "logs", "--raw", "--until", until, "chat"]).ok(), expected);
+    }
     for reader in &mut slow {
         reader.kill().unwrap();
         reader.wait().unwrap();

@@ -18,6 +18,7 @@ use crate::format::human;
 /// `service logs`
 pub(crate) fn print_service_logs(node: &Node, args: &Logs) -> Result<i32> {
     let since = args.since.as_deref().map(|text| parse_time_arg(text, Timestamp::now())).transpose()?;
+    let until = args.until.as_deref().map(|text| parse_time_arg(text, Timestamp::now())).transpose()?;
     let asked = ReadServiceLogs { follow: args.follow, tail: parse_tail(&args.tail)?, since, stream: None };
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
@@ -25,6 +26,7 @@ pub(crate) fn print_service_logs(node: &Node, args: &Logs) -> Result<i32> {
         let mut names = PrefixResolver::new(&swarm, args);
         while let Some(line) = lines.next().await {
             let line = match line? {
+                ServiceLog::Line(line) if until.is_some() && line.time > until => continue,
                 ServiceLog::Line(line) => line,
                 ServiceLog::Notice(notice) => {
                     eprintln!("WARNING: incomplete logs: {notice}");
