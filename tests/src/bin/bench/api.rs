@@ -14,7 +14,7 @@ use skep_tests::http::Connection;
 use skep_tests::{Lab, skep};
 
 use crate::contender;
-use crate::measure::{Promise, Table, resident, timed};
+use crate::measure::{Table, Target, resident, timed};
 
 const LIST: &str = "list of 100 containers";
 const LIFE: &str = "create to delete";
@@ -25,8 +25,8 @@ const STREAMS: usize = 200;
 const LOOKS: usize = 20;
 /// So often a list is asked for in each turn.
 const LISTS: usize = 10;
-const PROMISED: [(&str, Promise); 3] =
-    [(LIST, Promise::Part("docker", 0.5)), (LIFE, Promise::Part("docker", 0.2)), (MEMORY, Promise::Most(20480.0))];
+const TARGETS: [(&str, Target); 3] =
+    [(LIST, Target::Part("docker", 0.5)), (LIFE, Target::Part("docker", 0.2)), (MEMORY, Target::Most(20480.0))];
 
 /// Where a contender is asked, and the process that answers.
 struct Server {
@@ -76,7 +76,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     for contender in &contenders {
         table.add_bytes(MEMORY, contender.name, with_streams(&servers[contender.name])?);
     }
-    table.print(&PROMISED);
+    table.print(&TARGETS);
     Ok(())
 }
 

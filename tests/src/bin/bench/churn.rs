@@ -102,7 +102,7 @@ fn requests() -> Result<()> {
         let left = swarm::containers(lab.node(2));
         left.is_empty().then_some(()).ok_or(format!("{left:?}"))
     });
-    println!("through an update, a scale-down and a drain; it is promised that no request fails:");
+    println!("through an update, a scale-down and a drain; target: no request fails:");
     for (load, (_, name)) in loads.into_iter().zip(PAGES) {
         kill(Pid::from_raw(load.pid().try_into()?), Signal::SIGINT)?;
         let said = load.finish(LIMIT)?.success()?;

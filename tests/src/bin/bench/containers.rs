@@ -1,4 +1,4 @@
-//! What is promised of containers on one machine: how soon they run and are gone, one by one and many at a time, and what they
+//! Benchmarks of containers on one machine: how soon they run and are gone, one by one and many at a time, and what they
 //! take of memory.
 
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use skep_tests::Lab;
 
 use crate::contender::{self, Contender};
-use crate::measure::{Promise, Table, memory_per_container, side_by_side, timed};
+use crate::measure::{Table, Target, memory_per_container, side_by_side, timed};
 use crate::turns;
 
 const PLAIN: &str = "run, no network";
@@ -29,18 +29,18 @@ const VERSION: &str = "--version";
 const SHORT: usize = 5;
 /// After so long, what was started last has come to rest.
 const REST: Duration = Duration::from_secs(1);
-const PROMISED: [(&str, Promise); 11] = [
-    (PLAIN, Promise::Part("crun", 0.8)),
-    (BRIDGED, Promise::Part("docker", 0.1)),
-    (DETACHED, Promise::Part("docker", 0.1)),
-    (REMOVED, Promise::Part("docker", 0.15)),
-    (EXEC, Promise::Part("crun", 0.8)),
-    (MANY_STARTED, Promise::Part("docker", 0.1)),
-    (MANY_REMOVED, Promise::Part("docker", 0.2)),
-    (MEMORY_OF_FEW, Promise::Most(307.2)),
-    (MEMORY_OF_MANY, Promise::Most(153.6)),
-    (VERSION, Promise::Most(1.2)),
-    (LIST, Promise::Most(5.0)),
+const TARGETS: [(&str, Target); 11] = [
+    (PLAIN, Target::Part("crun", 0.8)),
+    (BRIDGED, Target::Part("docker", 0.1)),
+    (DETACHED, Target::Part("docker", 0.1)),
+    (REMOVED, Target::Part("docker", 0.15)),
+    (EXEC, Target::Part("crun", 0.8)),
+    (MANY_STARTED, Target::Part("docker", 0.1)),
+    (MANY_REMOVED, Target::Part("docker", 0.2)),
+    (MEMORY_OF_FEW, Target::Most(307.2)),
+    (MEMORY_OF_MANY, Target::Most(153.6)),
+    (VERSION, Target::Most(1.2)),
+    (LIST, Target::Most(5.0)),
 ];
 
 /// Prints medians of `rounds`, each contender's in turn.
@@ -55,7 +55,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     memory(&contenders, &mut table)?;
     crowds(&contenders, &mut table, rounds.min(3))?;
     scale_up(&contenders, &mut table, rounds.min(5))?;
-    table.print(&PROMISED);
+    table.print(&TARGETS);
     Ok(())
 }
 

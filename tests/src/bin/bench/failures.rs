@@ -33,12 +33,12 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// The median and the worst, beside what is promised.
-pub(crate) fn print(what: &str, mut times: Vec<Duration>, promised: &str) {
+/// The median and the worst, beside the targets.
+pub(crate) fn print(what: &str, mut times: Vec<Duration>, target: &str) {
     times.sort();
     let (Some(median), Some(worst)) = (times.get(times.len() / 2), times.last()) else { return };
     let (median, worst) = (median.as_secs_f64(), worst.as_secs_f64());
-    println!("{what}: median {median:.2} s, worst of {} {worst:.2} s; at most {promised} is promised", times.len());
+    println!("{what}: median {median:.2} s, worst of {} {worst:.2} s; target: at most {target}", times.len());
 }
 
 fn leader(lab: &Lab) -> Result<&Node> {

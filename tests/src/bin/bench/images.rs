@@ -1,4 +1,4 @@
-//! What is promised of images: how soon large ones are pulled, saved, loaded and made, beside docker, and what a pull costs of an
+//! Benchmarks of images: how soon large ones are pulled, saved, loaded and made, beside docker, and what a pull costs of an
 //! image that is here already.
 
 use std::fs;
@@ -13,7 +13,7 @@ use skep_tests::rogue::{Fault, RogueRegistry};
 use skep_tests::{Lab, http};
 
 use crate::contender::{self, Contender};
-use crate::measure::{Promise, Table, median, ms, peak, timed};
+use crate::measure::{Table, Target, median, ms, peak, timed};
 use crate::{files, turns};
 
 const COLD: &str = "pull of 8 layers";
@@ -22,13 +22,13 @@ const COPY: &str = "cp into a container";
 const COMMIT: &str = "commit";
 const SAVE: &str = "save";
 const LOAD: &str = "load";
-const PROMISED: [(&str, Promise); 6] = [
-    (COLD, Promise::Part("docker", 0.5)),
-    (MEMORY, Promise::Most(65536.0)),
-    (COPY, Promise::Part("docker", 0.6)),
-    (COMMIT, Promise::Part("docker", 0.6)),
-    (SAVE, Promise::Part("docker", 0.6)),
-    (LOAD, Promise::Part("docker", 0.6)),
+const TARGETS: [(&str, Target); 6] = [
+    (COLD, Target::Part("docker", 0.5)),
+    (MEMORY, Target::Most(65536.0)),
+    (COPY, Target::Part("docker", 0.6)),
+    (COMMIT, Target::Part("docker", 0.6)),
+    (SAVE, Target::Part("docker", 0.6)),
+    (LOAD, Target::Part("docker", 0.6)),
 ];
 /// How much there is in the large image, and in the large file, unless `SKEP_BENCH_MIB` says otherwise.
 const MIB: usize = 256;
@@ -68,7 +68,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
         }
     }
     println!("\nan image of {mib} MiB ({} MiB as it is pulled), and a file of {mib} MiB", packed >> 20);
-    table.print(&PROMISED);
+    table.print(&TARGETS);
     warm(&lab, &contenders[0], rounds)
 }
 

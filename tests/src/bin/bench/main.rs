@@ -1,5 +1,5 @@
 //! `make bench`: skep beside docker, podman, crun and runc, on this machine, in interleaved runs, and how its figures stand to
-//! what is promised.
+//! the targets.
 //!
 //! Every figure is a median over the rounds; in each round every contender has its turn, so that a busy moment of the
 //! machine meets them all. `SKEP_BENCH_ROUNDS` sets how many. A contender that cannot be started here is left out, and the
@@ -72,7 +72,7 @@ fn main() -> Result<()> {
 fn changes(_: usize) -> Result<()> {
     let program = skep::binary()?.with_file_name("examples").join("changes");
     let told = run(&mut Command::new(program))?.success()?;
-    println!("\na change, with so many services on a node; at most 50 ms are promised, however many:\n{told}");
+    println!("\na change, with so many services on a node; target: at most 50 ms, however many:\n{told}");
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Measuring, the table of medians, and what is promised of them.
+//! Measuring, the table of medians, and their targets.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -147,12 +147,12 @@ pub(crate) fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0
 }
 
-/// What skep's figure of a measure is to be at most.
+/// The upper limit that a figure should meet.
 #[derive(Clone, Copy)]
-pub(crate) enum Promise {
-    /// Such a part of somebody's.
+pub(crate) enum Target {
+    /// A ratio to the named peer.
     Part(&'static str, f64),
-    /// So much, as the table has it.
+    /// A value in the table's unit.
     Most(f64),
 }
 
@@ -193,18 +193,18 @@ impl Table {
         self.cells.entry((measure, name)).or_default().push(value);
     }
 
-    /// Prints it, and how skep stands to what is promised; nothing of those who did not take part.
-    pub(crate) fn print(&self, promised: &[(&'static str, Promise)]) {
+    /// Prints the table, and compares skep with each target whose peer took part.
+    pub(crate) fn print(&self, targets: &[(&'static str, Target)]) {
         println!("\n{self}");
-        for (measure, promise) in promised.iter().copied() {
+        for (measure, target) in targets.iter().copied() {
             let Some(own) = self.median(measure, "skep") else { continue };
-            match promise {
-                Promise::Part(name, most) => {
+            match target {
+                Target::Part(name, most) => {
                     if let Some(other) = self.median(measure, name) {
-                        println!("{measure}: {:.2} of {name}'s; at most {most} is promised", own / other);
+                        println!("{measure}: {:.2} of {name}'s; target: at most {most}", own / other);
                     }
                 }
-                Promise::Most(most) => println!("{measure}: {own:.1}; at most {most} is promised"),
+                Target::Most(most) => println!("{measure}: {own:.1}; target: at most {most}"),
             }
         }
     }

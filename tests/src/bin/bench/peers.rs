@@ -27,7 +27,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     let manager = contender::skep(&lab);
     let with_tls = lab.registry.with_tls(lab.registry.address.port() + 1)?;
     println!(
-        "\na task with an image of {MIB} MiB that another node has, beside one from the registry; at most 0.8 is promised"
+        "\na task with an image of {MIB} MiB that another node has, beside one from the registry; target: at most 0.8"
     );
     for (has_tls, link) in REGISTRIES {
         let image = format!("{}/library/shared", if has_tls { with_tls.address } else { lab.registry.address });

@@ -1,4 +1,4 @@
-//! What is promised of services and of the agent: how soon tasks run beside docker's, and how much memory an agent takes.
+//! Benchmarks of services and of the agent: how soon tasks run beside docker's, and how much memory an agent takes.
 
 use std::fs::File;
 use std::thread;
@@ -10,19 +10,19 @@ use skep_tests::program::run;
 use skep_tests::{Lab, Node, skep, swarm};
 
 use crate::contender::{self, Contender};
-use crate::measure::{Promise, Table, anonymous, pss, side_by_side, timed};
+use crate::measure::{Table, Target, anonymous, pss, side_by_side, timed};
 
 const ONE: &str = "create to 1 running";
 const FIFTY: &str = "create to 50 running";
 const SCALE: &str = "scale 10 to 50";
 const UPDATE: &str = "update of 10";
 const LEAVE: &str = "swarm leave";
-const PROMISED: [(&str, Promise); 5] = [
-    (ONE, Promise::Part("docker", 0.4)),
-    (FIFTY, Promise::Part("docker", 0.12)),
-    (SCALE, Promise::Part("docker", 0.08)),
-    (UPDATE, Promise::Part("docker", 0.7)),
-    (LEAVE, Promise::Most(500.0)),
+const TARGETS: [(&str, Target); 5] = [
+    (ONE, Target::Part("docker", 0.4)),
+    (FIFTY, Target::Part("docker", 0.12)),
+    (SCALE, Target::Part("docker", 0.08)),
+    (UPDATE, Target::Part("docker", 0.7)),
+    (LEAVE, Target::Most(500.0)),
 ];
 const SERVICES: usize = 1000;
 /// Longer than anybody takes.
@@ -43,7 +43,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
             live(contender, &image, &mut table).with_context(|| format!("{} in round {round}", contender.name))?;
         }
     }
-    table.print(&PROMISED);
+    table.print(&TARGETS);
     drop((contenders, lab));
     memory()
 }
@@ -92,13 +92,10 @@ fn memory() -> Result<()> {
     // An agent that has just begun is not idle. Once a minute it gives back what it does not need: this is half way between two
     // such times.
     thread::sleep(Duration::from_secs(93));
-    let print = |what: &str, promised| {
+    let print = |what: &str, target| {
         for node in &lab.nodes {
             let [all, own] = [pss, anonymous].map(|bytes| node.agents().into_iter().map(bytes).sum::<u64>() / 1024);
-            println!(
-                "agent of {}, {what}: {all} KiB, {own} of them its own; at most {promised} MiB are promised",
-                node.name
-            );
+            println!("agent of {}, {what}: {all} KiB, {own} of them its own; target: at most {target} MiB", node.name);
         }
     };
     print("idle", 8);

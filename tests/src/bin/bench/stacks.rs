@@ -1,4 +1,4 @@
-//! What is promised of a swarm with many services: how soon a stack is planned, that the same again changes nothing, and what
+//! Benchmarks of a swarm with many services: how soon a stack is planned, that the same again changes nothing, and what
 //! it costs to look at all of it.
 
 use std::fs;
@@ -51,7 +51,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     let again = (0..rounds).map(|_| Ok(ms(deploy()?))).collect::<Result<Vec<f64>>>()?;
     let written = transactions(node)? - before;
     println!("\na stack of {SERVICES} services with {TASKS} tasks each");
-    println!("read and planned: {new:.0} ms, and {known:.0} ms where it is deployed; at most 300 are promised");
+    println!("read and planned: {new:.0} ms, and {known:.0} ms where it is deployed; target: at most 300");
     println!("deployed: {made:.0} ms; the same again: {:.0} ms and {written} transactions (0)", median(&again));
 
     println!("{} of its {} tasks run, the others wait for a node", RUNNING * TASKS, SERVICES * TASKS);
@@ -61,7 +61,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
         Ok(ms(begun.elapsed()))
     });
     let scraped = median(&scraped.collect::<Result<Vec<f64>>>()?);
-    println!("metrics, scraped: {scraped:.1} ms; at most 50 are promised");
+    println!("metrics, scraped: {scraped:.1} ms; target: at most 50");
     look(node, rounds)
 }
 
@@ -125,7 +125,7 @@ fn look(node: &Node, rounds: usize) -> Result<()> {
     let watched = share() - alone;
     let seen = page.finish(LIMIT)?.stdout;
     ensure!(seen.contains("service0"), "the dashboard does not show the stack");
-    println!("a page that is open: {watched:.1} % of a processor; at most 1 is promised");
+    println!("a page that is open: {watched:.1} % of a processor; target: at most 1");
 
     let mut browser = node.namespace.command();
     // The first visit is that of a browser that has just begun.
@@ -139,7 +139,7 @@ fn look(node: &Node, rounds: usize) -> Result<()> {
         shown.push(whole.parse::<f64>()?);
     }
     println!(
-        "a page in Chromium: first paint after {:.0} ms, the swarm on it after {:.0} ms; at most 300 are promised",
+        "a page in Chromium: first paint after {:.0} ms, the swarm on it after {:.0} ms; target: at most 300",
         median(&painted),
         median(&shown)
     );

@@ -45,15 +45,15 @@ struct Way {
     /// Where the clients are.
     from: Namespace,
     to: SocketAddr,
-    /// What is promised of its new connections and of requests over lasting ones, as parts of the first way's.
-    promised: [Option<f64>; 2],
+    /// The target rates of new connections and of keep-alive requests, relative to the first path's.
+    target: [Option<f64>; 2],
     /// Requests a second: with a connection for each, and without.
     loads: [Vec<f64>; 2],
 }
 
 impl Way {
-    fn new(name: &'static str, from: &Namespace, to: (Ipv4Addr, u16), promised: [Option<f64>; 2]) -> Self {
-        Self { name, from: from.clone(), to: to.into(), promised, loads: [Vec::new(), Vec::new()] }
+    fn new(name: &'static str, from: &Namespace, to: (Ipv4Addr, u16), target: [Option<f64>; 2]) -> Self {
+        Self { name, from: from.clone(), to: to.into(), target, loads: [Vec::new(), Vec::new()] }
     }
 
     /// Requests a second, and how many there were.
@@ -199,10 +199,10 @@ fn print(ways: &[Way]) {
         // Who asks from 127.0.0.1 is compared with who does the same.
         let beside = ways.iter().find(|first| first.to.ip().is_loopback() == way.to.ip().is_loopback()).unwrap_or(way);
         print!("{:36}", way.name);
-        for (kind, promised) in way.promised.iter().enumerate() {
+        for (kind, target) in way.target.iter().enumerate() {
             let (rate, part) = (median(&way.loads[kind]), Part::of(&way.loads[kind], &beside.loads[kind]));
             let part = if way.to == beside.to { String::new() } else { format!(" ({part})") };
-            let goal = promised.map(|goal| format!(" ≥{goal}")).unwrap_or_default();
+            let goal = target.map(|goal| format!(" ≥{goal}")).unwrap_or_default();
             print!("{:>34}", format!("{rate:.0}{part}{goal}"));
         }
         println!();

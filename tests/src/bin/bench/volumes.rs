@@ -13,7 +13,7 @@ use skep_tests::database::Database;
 use skep_tests::{Lab, Node, program, swarm, volumes};
 
 use crate::files;
-use crate::measure::{Promise, Table, peak_of_tree, timed};
+use crate::measure::{Table, Target, peak_of_tree, timed};
 
 /// The size of the large file, unless `SKEP_BENCH_MIB` sets another.
 const MIB: usize = 1024;
@@ -29,11 +29,11 @@ type Rows = [&'static str; 2];
 const BACKUP: Rows = ["backup", "backup, memory"];
 const UNCHANGED: Rows = ["unchanged backup", "unchanged backup, memory"];
 const RESTORE: Rows = ["restore", "restore, memory"];
-const TARGETS: [(&str, Promise); 4] = [
-    (BACKUP[0], Promise::Part("restic", 1.25)),
-    (RESTORE[0], Promise::Part("restic", 1.25)),
-    (BACKUP[1], Promise::Most(256.0 * 1024.0)),
-    (RESTORE[1], Promise::Most(256.0 * 1024.0)),
+const TARGETS: [(&str, Target); 4] = [
+    (BACKUP[0], Target::Part("restic", 1.25)),
+    (RESTORE[0], Target::Part("restic", 1.25)),
+    (BACKUP[1], Target::Most(256.0 * 1024.0)),
+    (RESTORE[1], Target::Most(256.0 * 1024.0)),
 ];
 
 /// Prints medians of `rounds`.
@@ -43,7 +43,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
         Err(_) => MIB,
     };
     println!("\nmoving a database and a file of {mib} MiB, of which every 100th page changes after the live copy:");
-    moves(mib, rounds)?.print(&[(DOWNTIME, Promise::Most(5000.0))]);
+    moves(mib, rounds)?.print(&[(DOWNTIME, Target::Most(5000.0))]);
     println!("\na file of {mib} MiB and a repository in a directory; every time includes a final syncfs:");
     backups(rounds, |volume| files::file(&volume.join("large"), mib))?.print(&TARGETS);
     let small = |count: usize| {

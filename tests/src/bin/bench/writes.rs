@@ -16,7 +16,7 @@ use crate::contender;
 use crate::measure::timed;
 
 const SECONDS: u64 = 3;
-/// So many at a time, and how many changes a second are promised of one manager and of three.
+/// Concurrent clients, and the target writes per second with one manager and with three.
 const CLIENTS: [(u32, [u64; 2]); 2] = [(1, [3000, 1200]), (16, [10_000, 5000])];
 
 /// Prints medians of `rounds` for one manager, docker's in turn with skep's, and for three of skep's.
@@ -33,7 +33,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
             None
         }
     };
-    for (clients, [promised, _]) in CLIENTS {
+    for (clients, [target, _]) in CLIENTS {
         let (mut own, mut others) = (Vec::new(), Vec::new());
         for round in 0..rounds {
             own.push(of_skep(lab.node(1), clients, &[])?);
@@ -41,25 +41,25 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
                 others.push(of_docker(socket, clients, round)?);
             }
         }
-        print("one manager", clients, "skep", own, Some(promised));
+        print("one manager", clients, "skep", own, Some(target));
         print("one manager", clients, "docker", others, None);
     }
     print_parts(lab.node(1))?;
     drop(lab);
     let lab = Lab::new(3)?;
     swarm::form(&lab, 3);
-    for (clients, [_, promised]) in CLIENTS {
+    for (clients, [_, target]) in CLIENTS {
         let written: Result<Vec<u64>> = (0..rounds).map(|_| of_skep(lab.node(1), clients, &[])).collect();
-        print("three managers", clients, "skep", written?, Some(promised));
+        print("three managers", clients, "skep", written?, Some(target));
     }
     Ok(())
 }
 
-fn print(managers: &str, clients: u32, name: &str, mut written: Vec<u64>, promised: Option<u64>) {
+fn print(managers: &str, clients: u32, name: &str, mut written: Vec<u64>, target: Option<u64>) {
     written.sort_unstable();
     if let Some(median) = written.get(written.len() / 2) {
-        let promised = promised.map(|least| format!("; at least {least} are promised")).unwrap_or_default();
-        println!("configs made in a second, {managers}, {clients} at a time, {name}: {median}{promised}");
+        let target = target.map(|least| format!("; target: at least {least}")).unwrap_or_default();
+        println!("configs made in a second, {managers}, {clients} at a time, {name}: {median}{target}");
     }
 }
 
