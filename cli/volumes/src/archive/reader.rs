@@ -1,4 +1,7 @@
 //! Parses the members of V7, ustar, GNU and PAX archives, including all four of GNU tar's sparse formats.
+//!
+//! The layer reader of `skep-image` follows Go's `archive/tar` instead: it ignores global headers and ACLs, and accepts an
+//! archive without an end marker. For a volume, each of those would lose data silently.
 
 use std::io::{self, Read};
 use std::ops::Range;
