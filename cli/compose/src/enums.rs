@@ -1,4 +1,4 @@
-//! Validates the keys of a service that take one of a fixed set of words, which the model keeps as text.
+//! Validates enum-valued service fields, such as `deploy.mode`, that are stored as strings.
 
 use crate::location::{Error, Result};
 use crate::node::{Node, Value};

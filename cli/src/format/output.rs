@@ -1,4 +1,4 @@
-//! Lists and inspections: a table by default, else what `--format` asks for.
+//! Prints the output of `ls` and `inspect` commands as a table, JSON or a `--format` template.
 
 use anyhow::{Result, anyhow};
 use serde_json::Value;

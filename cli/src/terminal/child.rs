@@ -123,7 +123,7 @@ impl Console {
 
     /// The descriptors to poll. A side is not read until its previous data has been written. Once the process has
     /// `ended`, only its output matters.
-    fn poll_targets<'a>(&'a self, keys: BorrowedFd<'a>, ended: bool) -> Vec<(Source, BorrowedFd<'a>, PollFlags)> {
+    fn fds_to_poll<'a>(&'a self, keys: BorrowedFd<'a>, ended: bool) -> Vec<(Source, BorrowedFd<'a>, PollFlags)> {
         let mut watched = Vec::new();
         if !ended && !self.typed.is_empty() {
             watched.push((Source::Input, self.master.as_fd(), PollFlags::POLLOUT));
@@ -188,7 +188,7 @@ fn poll_event_sources(
     ended: bool,
 ) -> Result<Vec<Source>> {
     let mut watched = vec![(Source::Signals, signals.as_fd(), PollFlags::POLLIN)];
-    watched.extend(console.into_iter().flat_map(|console| console.poll_targets(keys, ended)));
+    watched.extend(console.into_iter().flat_map(|console| console.fds_to_poll(keys, ended)));
     let mut fds: Vec<PollFd<'_>> = watched.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
     let waits = !ended || console.is_some_and(Console::has_pending_output);
     match poll(&mut fds, if waits { PollTimeout::NONE } else { PollTimeout::ZERO }) {
@@ -238,7 +238,7 @@ mod tests {
         let screen = tempfile::tempfile().unwrap();
         let mut console = Console::new(master, screen.as_fd()).unwrap();
         let sources = |console: &Console| {
-            let watched = console.poll_targets(screen.as_fd(), false);
+            let watched = console.fds_to_poll(screen.as_fd(), false);
             watched.into_iter().map(|(source, ..)| source).collect::<Vec<_>>()
         };
         let sent: Vec<u8> = (0..1_u32 << 20).map(|number| number as u8).collect();

@@ -1,4 +1,6 @@
-//! Orders the steps of a plan as a graph: a service is changed after the services that it depends on, and after those that give up
+//! Orders the steps of a stack deployment by dependency.
+//!
+//! A service is changed after the services that it depends on, and after those that give up
 //! a port or a virtual address which it takes.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -96,7 +96,7 @@ fn describe_copy(copy: &VolumeCopy, status: &VolumeStatus, operations: &[VolumeO
         || operations.iter().filter(|it| it.is_backup() && it.volumes.contains(&copy.name) && it.series == series);
     let good_ns =
         backups().filter(|backup| backup.phase() == VolumePhase::Complete).map(|backup| backup.started_ns).max();
-    let failed = backups().find(|backup| super::operations::is_latest_failure(backup, operations));
+    let failed = backups().find(|backup| super::operations::is_unresolved_backup_failure(backup, operations));
     let slot = |service: &str, slot| if slot == 0 { service.to_owned() } else { format!("{service}.{slot}") };
     NodeVolume {
         name: copy.name.clone(),

@@ -127,8 +127,10 @@ impl Swarm {
             return Ok(Vec::new());
         }
         let hosts = self.hostnames_by_id().await?;
-        let describe =
-            |it| Operation { is_failed_backup: is_latest_failure(it, &stored), ..describe_operation(it, &hosts) };
+        let describe = |it| Operation {
+            is_failed_backup: is_unresolved_backup_failure(it, &stored),
+            ..describe_operation(it, &hosts)
+        };
         let mut operations: Vec<Operation> = stored.iter().map(describe).collect();
         operations.sort_by_key(|operation| std::cmp::Reverse(operation.time));
         Ok(operations)
@@ -141,7 +143,7 @@ impl Swarm {
 }
 
 /// Whether it is a failed backup after which no other run of that backup has ended.
-pub(super) fn is_latest_failure(backup: &VolumeOperation, all: &[VolumeOperation]) -> bool {
+pub(super) fn is_unresolved_backup_failure(backup: &VolumeOperation, all: &[VolumeOperation]) -> bool {
     backup.is_backup()
         && backup.phase() == VolumePhase::Failed
         && !all.iter().any(|other| other.history_key() == backup.history_key() && other.ended_ns > backup.ended_ns)

@@ -12,7 +12,7 @@ use crate::args::oci::Update;
 pub(super) fn resources_from_flags(args: &Update) -> Result<Value> {
     let mut resources = match &args.resources {
         Some(path) => {
-            read_resources_file(path).with_context(|| format!("cannot read the resources {}", path.display()))?
+            read_resources_file(path).with_context(|| format!("cannot read the --resources file {}", path.display()))?
         }
         None => json!({}),
     };

@@ -189,7 +189,7 @@ impl Feed {
         let mut wanted = self.wanted.clone();
         let mut view = wanted.borrow_and_update().view;
         loop {
-            self.load_local_list(view).await?;
+            self.refresh_local_resource_list(view).await?;
             loop {
                 // Cancel safe: pending events stay in the stream.
                 tokio::select! {
@@ -209,7 +209,7 @@ impl Feed {
         }
     }
 
-    async fn load_local_list(&self, view: View) -> Result<()> {
+    async fn refresh_local_resource_list(&self, view: View) -> Result<()> {
         let engine = self.node.engine().clone();
         let news = match view {
             View::Containers => {

@@ -1,4 +1,4 @@
-//! Resolves paths within a tree, in any order.
+//! Opens paths below a root directory, in any order, without following symbolic links.
 
 use std::fs::File;
 use std::io;

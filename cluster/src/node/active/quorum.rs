@@ -22,9 +22,10 @@ impl ActiveNode {
                 let voters = raft.members().into_iter().filter(|member| member.voter);
                 (Ok(raft.log_position()), voters.map(|m| ManagerPeer { node_id: m.node_id, addr: m.addr }).collect())
             }
-            None => {
-                (Err(format!("its manager does not run: {}", self.swarm_info().error)), self.managers.known_managers())
-            }
+            None => (
+                Err(format!("the manager on this node is not running: {}", self.swarm_info().error)),
+                self.managers.known_managers(),
+            ),
         };
         let others = managers.into_iter().filter(|manager| manager.node_id != own.node_id);
         let asked = others.map(|manager| async move {

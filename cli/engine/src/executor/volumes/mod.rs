@@ -1,4 +1,4 @@
-//! The node's side of volume moves, backups and restores: serialises, cancels and ends the steps that the leader sends.
+//! Runs the steps of volume moves, backups and restores on this node, one at a time for each operation.
 //!
 //! A deposed leader's step can arrive at any time. It waits for the operation's current step, and the state on disk then makes it
 //! a repetition, a no-op or a refusal.
