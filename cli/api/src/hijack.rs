@@ -17,15 +17,17 @@ use futures::{Stream, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::failure::{Failure, Result};
 use crate::frames::RAW_STREAM;
 
 /// How often to check that a client is still connected while there is no output.
 pub(crate) const LIVENESS_PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// How long to wait for a client to read the response headers; it may write input first.
-const HEAD_READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for a client to read the response headers. On a busy host it can stall for seconds.
+const HEAD_READ_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same for a client that is sending input, which may not read until all of it has been accepted.
+const HEAD_READ_TIMEOUT_WITH_INPUT: Duration = Duration::from_secs(1);
 
 /// The read half of a hijacked connection.
 pub(crate) type ClientReader = Box<dyn AsyncRead + Send + Unpin>;
@@ -113,21 +115,27 @@ impl Hijack {
 /// Sends the response headers and, on a Unix socket, waits until the client has read them. docker-py discards data that
 /// arrives with the headers, which may be the process's entire output.
 async fn send_response_head(head: &str, shown: &mut ClientWriter, local: Option<OwnedFd>) -> io::Result<()> {
-    // The socket is reported writable again each time the peer reads (`EPOLLET` in epoll(7)).
-    let room = local.and_then(|socket| UnixStream::from_std(socket.into()).ok());
-    let next_room = async || {
-        if let Some(room) = &room
-            && timeout(HEAD_READ_TIMEOUT, room.writable()).await.is_ok()
-        {
-            // Clear tokio's cached readiness, so that it waits for the next event.
-            room.try_io(Interest::WRITABLE, || Err::<(), _>(io::ErrorKind::WouldBlock.into())).ok();
-        }
-    };
-    next_room().await;
+    let socket = local.and_then(|socket| UnixStream::from_std(socket.into()).ok());
+    wait_for_write_event(socket.as_ref()).await;
     shown.write_all(head.as_bytes()).await?;
     shown.flush().await?;
-    next_room().await;
+    wait_for_write_event(socket.as_ref()).await;
     Ok(())
+}
+
+/// A socket is reported writable when it is registered, and again each time the peer reads (`EPOLLET` in epoll(7)).
+async fn wait_for_write_event(socket: Option<&UnixStream>) {
+    let Some(socket) = socket else { return };
+    let input_timeout = async {
+        socket.readable().await.ok();
+        sleep(HEAD_READ_TIMEOUT_WITH_INPUT).await;
+    };
+    tokio::select! {
+        _ = timeout(HEAD_READ_TIMEOUT, socket.writable()) => {}
+        () = input_timeout => {}
+    }
+    // Clear tokio's cached readiness, so that it waits for the next event.
+    socket.try_io(Interest::WRITABLE, || Err::<(), _>(io::ErrorKind::WouldBlock.into())).ok();
 }
 
 /// Writes output to the client until the stream ends or the client disconnects.

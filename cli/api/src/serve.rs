@@ -464,10 +464,8 @@ pub(crate) mod tests {
         let talked = async {
             far.write_all(b"POST / HTTP/1.1\r\nHost: docker\r\nContent-Length: 2\r\n\r\n{}").await.unwrap();
             far.readable().await.unwrap();
-            // A client that is slow to wake.
-            for _ in 0..100 {
-                tokio::task::yield_now().await;
-            }
+            // The client stalls.
+            tokio::time::sleep(Duration::from_millis(1500)).await;
             let (mut head, mut said) = (Vec::with_capacity(4096), String::new());
             far.read_buf(&mut head).await.unwrap();
             far.read_to_string(&mut said).await.unwrap();
