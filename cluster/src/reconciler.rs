@@ -109,31 +109,35 @@ impl Default for ReconcileTiming {
 
 /// Runs the reconciler until `cancel` fires (when this manager loses leadership) or the store stops.
 pub(crate) async fn run_reconciler(
-    brain: impl Reconciler,
+    reconciler: impl Reconciler,
     store: Arc<dyn Store>,
     surroundings: AgentEnv,
-    pace: ReconcileTiming,
+    timing: ReconcileTiming,
     cancel: CancellationToken,
 ) {
-    let span = tracing::info_span!("brain", brain.name = brain.name());
-    turn(brain, store, surroundings, pace, cancel).instrument(span).await;
+    let span = tracing::info_span!("brain", brain.name = reconciler.name());
+    reconcile_loop(reconciler, store, surroundings, timing, cancel).instrument(span).await;
 }
 
-async fn turn(
-    mut brain: impl Reconciler,
+async fn reconcile_loop(
+    mut reconciler: impl Reconciler,
     store: Arc<dyn Store>,
     surroundings: AgentEnv,
-    pace: ReconcileTiming,
+    timing: ReconcileTiming,
     cancel: CancellationToken,
 ) {
     let AgentEnv { clock, chance, measures, .. } = &surroundings;
     let mut watch = store.watch();
     let mut last = (clock.instant(), clock.now_ns());
-    let mut pack = TRANSACTION_ACTIONS_MAX;
-    let mut haste = DebounceBypass::new(pace.at_once);
+    let mut actions_max = TRANSACTION_ACTIONS_MAX;
+    let mut bypass = DebounceBypass::new(timing.at_once);
     loop {
-        let turn = match brain.turn() {
-            Some(turn) => Some(turn.clone().lock_owned().await),
+        let turn = match reconciler.turn() {
+            // An unresolved proposal can keep the lock after leadership is lost.
+            Some(turn) => match cancel.run_until_cancelled(turn.clone().lock_owned()).await {
+                None => return,
+                guard => guard,
+            },
             None => None,
         };
         watch.mark_unchanged();
@@ -141,40 +145,41 @@ async fn turn(
         let passed = begun.saturating_duration_since(last.0) + CLOCK_JUMP_THRESHOLD;
         if now_ns.saturating_sub(last.1) > nanoseconds(passed) {
             tracing::warn!("the system clock jumped forward, or the host was suspended");
-            brain.clock_was_set(now_ns);
+            reconciler.clock_was_set(now_ns);
         }
         last = (begun, now_ns);
         let chance = chance.clone();
-        let decided = surroundings.run_blocking(move || (brain.decide(&view, now_ns, &mut || chance.id()), brain));
+        let decided =
+            surroundings.run_blocking(move || (reconciler.decide(&view, now_ns, &mut || chance.id()), reconciler));
         let Ok((decision, returned)) = decided.await else { return };
-        brain = returned;
+        reconciler = returned;
         let took = clock.instant().saturating_duration_since(begun);
-        measures.record_reconcile_latency(brain.name(), took);
-        if took >= pace.debounce {
+        measures.record_reconcile_latency(reconciler.name(), took);
+        if took >= timing.debounce {
             // In a large swarm a decision costs more than the wait.
-            haste.discard_remaining_bypasses();
+            bypass.discard_remaining_bypasses();
         }
         let wake_at = decision.wake_at;
         // Cancel safe: the next leader waits for proposals in flight.
         let outcome = tokio::select! {
             () = cancel.cancelled() => return,
-            outcome = commit_decision(store.as_ref(), decision, pack, &surroundings, pace) => outcome,
+            outcome = commit_decision(store.as_ref(), decision, actions_max, &surroundings, timing) => outcome,
         };
         drop(turn);
         match outcome {
-            CommitOutcome::Done => pack = TRANSACTION_ACTIONS_MAX,
+            CommitOutcome::Done => actions_max = TRANSACTION_ACTIONS_MAX,
             CommitOutcome::Smaller => {
                 // Smaller transactions meet fewer concurrent writers, and fit in the end, so that this ends.
-                pack = (pack / 2).max(1);
+                actions_max = (actions_max / 2).max(1);
                 tokio::select! {
                     () = cancel.cancelled() => return,
-                    () = clock.sleep(pace.again) => continue,
+                    () = clock.sleep(timing.again) => continue,
                 }
             }
             CommitOutcome::Retry => {
                 tokio::select! {
                     () = cancel.cancelled() => return,
-                    () = clock.sleep(pace.retry) => continue,
+                    () = clock.sleep(timing.retry) => continue,
                 }
             }
             CommitOutcome::Stop => return,
@@ -189,13 +194,13 @@ async fn turn(
             () = clock.sleep_until(timer.unwrap_or(UNIX_EPOCH)), if timer.is_some() => continue,
             () = clock.sleep(wait.unwrap_or_default()), if wait.is_some() => continue,
         }
-        let has_paused = clock.instant().saturating_duration_since(quiet_since) >= pace.pause;
-        if !haste.try_skip_debounce(&watch.borrow(), clock.instant(), has_paused) {
+        let has_paused = clock.instant().saturating_duration_since(quiet_since) >= timing.pause;
+        if !bypass.try_skip_debounce(&watch.borrow(), clock.instant(), has_paused) {
             // Cancel safe: both arms only wait.
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
-                () = wait_for_commit_pause(&mut watch, &mut haste, clock.as_ref(), pace) => {}
+                () = wait_for_commit_pause(&mut watch, &mut bypass, clock.as_ref(), timing) => {}
             }
         }
     }
@@ -204,15 +209,15 @@ async fn turn(
 /// Waits until commits pause, or something is urgent.
 async fn wait_for_commit_pause(
     watch: &mut tokio::sync::watch::Receiver<Arc<View>>,
-    haste: &mut DebounceBypass,
+    bypass: &mut DebounceBypass,
     clock: &dyn Clock,
-    pace: ReconcileTiming,
+    timing: ReconcileTiming,
 ) {
-    let latest = clock.instant() + pace.debounce_max;
+    let latest = clock.instant() + timing.debounce_max;
     loop {
-        let quiet = pace.debounce.min(latest.saturating_duration_since(clock.instant()));
+        let quiet = timing.debounce.min(latest.saturating_duration_since(clock.instant()));
         let next = async {
-            clock.sleep(pace.debounce / POLLS_PER_DEBOUNCE).await;
+            clock.sleep(timing.debounce / POLLS_PER_DEBOUNCE).await;
             watch.changed().await
         };
         tokio::select! {
@@ -221,7 +226,7 @@ async fn wait_for_commit_pause(
             // The caller finds the store gone, too.
             changed = next => if changed.is_err() { return },
         }
-        if haste.poll_urgent_change(&watch.borrow(), clock.instant()) {
+        if bypass.poll_urgent_change(&watch.borrow(), clock.instant()) {
             return;
         }
     }
@@ -272,16 +277,16 @@ async fn submit_until_resolved(
 async fn commit_decision(
     store: &dyn Store,
     decision: Decision,
-    pack: usize,
+    actions_max: usize,
     given: &AgentEnv,
-    pace: ReconcileTiming,
+    timing: ReconcileTiming,
 ) -> CommitOutcome {
-    for TransactionBatch { actions, units } in batch_into_transactions(decision.changes, pack) {
+    for TransactionBatch { actions, units } in batch_into_transactions(decision.changes, actions_max) {
         let count = actions.len();
         let tasks =
             if tracing::enabled!(tracing::Level::DEBUG) { task_states_in_actions(&actions) } else { Vec::new() };
         let transaction = StoreTransaction { actions, request_id: given.chance.id(), ..StoreTransaction::default() };
-        match submit_until_resolved(store, transaction, given.clock.as_ref(), pace.retry).await {
+        match submit_until_resolved(store, transaction, given.clock.as_ref(), timing.retry).await {
             Ok(version) => {
                 tracing::debug!(count, version, "committed");
                 for (id, state) in tasks {

@@ -50,6 +50,33 @@ async fn what_does_not_fit_is_divided_and_what_never_will_holds_up_nobody() {
     running.await.unwrap();
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_reconciler_that_waits_for_the_allocation_lock_can_be_cancelled() {
+    struct Allocating(AllocationLock);
+
+    impl Reconciler for Allocating {
+        fn name(&self) -> &'static str {
+            "allocating"
+        }
+
+        fn decide(&mut self, _: &View, _: i64, _: IdSource<'_>) -> Decision {
+            panic!("decided without the lock")
+        }
+
+        fn turn(&self) -> Option<&AllocationLock> {
+            Some(&self.0)
+        }
+    }
+
+    let (lock, cancel) = (AllocationLock::default(), CancellationToken::new());
+    let _guard = lock.clone().lock_owned().await;
+    let (store, timing) = (Arc::new(MemoryStore::new()), ReconcileTiming::default());
+    let mut running = Box::pin(run_reconciler(Allocating(lock), store, AgentEnv::system(), timing, cancel.clone()));
+    assert!(futures::poll!(&mut running).is_pending());
+    cancel.cancel();
+    assert!(futures::poll!(&mut running).is_ready());
+}
+
 struct Counter;
 
 impl Reconciler for Counter {

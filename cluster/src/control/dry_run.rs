@@ -29,7 +29,7 @@ impl ControlService {
             raft: None,
             writing: Arc::default(),
             left: Arc::default(),
-            giving: AllocationLock::default(),
+            allocation_lock: AllocationLock::default(),
             trial_addresses: Some(Arc::default()),
             // Losing leadership would reject the remaining changes, which says nothing about their validity.
             stop: CancellationToken::new(),

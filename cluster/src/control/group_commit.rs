@@ -27,11 +27,11 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// State of the group commit, locked while deciding and while committing.
 #[derive(Default)]
 pub(super) struct WriteState {
-    round: Option<WriteBatch>,
+    batch: Option<WriteBatch>,
     /// A submitted transaction whose outcome is still unknown.
-    unsettled: Option<StoreTransaction>,
+    unresolved: Option<StoreTransaction>,
     /// The allocation lock, if that transaction may allocate addresses and ports.
-    turn: Option<OwnedMutexGuard<()>>,
+    allocation: Option<OwnedMutexGuard<()>>,
     refused: RecentRejections,
 }
 
@@ -66,12 +66,12 @@ impl Drop for AbandonGuard<'_> {
 
 /// The changes of several calls, to be committed as one transaction.
 struct WriteBatch {
-    /// The stored state plus the batch's `foreseen` actions. It keeps the stored version, since the new one is not
+    /// The stored state plus the batch's `applied` actions. It keeps the stored version, since the new one is not
     /// known yet, so no member may change an object that another has changed. Dropped on submit: the store would have
     /// to copy whatever it changes of a shared view.
     view: Option<View>,
     /// How many of the transaction's actions are applied to `view`. Those of the last writer are never needed.
-    foreseen: usize,
+    applied: usize,
     transaction: StoreTransaction,
     bytes: usize,
     changed: BTreeSet<ObjectId>,
@@ -83,9 +83,9 @@ struct WriteBatch {
 struct BatchWaiters {
     outcome: OnceLock<Result<u64, ProposeError>>,
     /// Whether the calls may allocate addresses and ports.
-    gives: bool,
+    allocates: bool,
     /// Held until their allocations are submitted or abandoned.
-    turn: Mutex<Option<OwnedMutexGuard<()>>>,
+    allocation: Mutex<Option<OwnedMutexGuard<()>>>,
 }
 
 /// The state and locks that a call needs for its decision.
@@ -96,7 +96,7 @@ enum WriteScope<'a> {
     /// Any part of the state.
     State,
     /// Any state, and the allocation lock.
-    Turn,
+    Allocation,
 }
 
 impl WriteScope<'_> {
@@ -140,7 +140,7 @@ impl ControlService {
         &self,
         decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.decide_and_commit_in_scope(WriteScope::Turn, decide).await
+        self.decide_and_commit_in_scope(WriteScope::Allocation, decide).await
     }
 
     async fn decide_and_commit_in_scope<T: Serialize + DeserializeOwned + Send>(
@@ -148,7 +148,7 @@ impl ControlService {
         need: WriteScope<'_>,
         mut decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        let gives = need == WriteScope::Turn;
+        let allocates = need == WriteScope::Allocation;
         let request_id = idempotency::next_idempotency_key();
         let mut decide = |view: &View| {
             if let Some(answer) = view.cached_response(&request_id).and_then(idempotency::decode_response) {
@@ -166,20 +166,24 @@ impl ControlService {
             }
         };
         for _ in 0..ATTEMPTS {
-            let (mut writing, turn) = self.lock_write_state(gives).await?;
+            let (mut writing, allocation) = self.lock_write_state(allocates).await?;
             if let Some(refusal) = writing.refused.find_rejection(&request_id) {
                 return Err(refusal.clone());
             }
-            let (mut round, mut members) = self.join_or_open_batch(&mut writing, gives, turn).await?;
-            let mut decision = decide(round.view_with_pending_actions(need, self.surroundings.clock.now_ns()));
-            if !round.can_accept_decision(&decision) {
-                let turn = self.commit_open_batch(&mut writing).await.filter(|_| gives);
-                (round, members) = self.join_or_open_batch(&mut writing, gives, turn).await?;
-                decision = decide(round.view_with_pending_actions(need, self.surroundings.clock.now_ns()));
+            let Some((mut batch, mut members)) = self.join_or_open_batch(&mut writing, allocates, allocation).await?
+            else {
+                continue;
+            };
+            let mut decision = decide(batch.view_with_pending_actions(need, self.surroundings.clock.now_ns()));
+            if !batch.can_accept_decision(&decision) {
+                let allocation = self.commit_open_batch(&mut writing).await.filter(|_| allocates);
+                let Some(next) = self.join_or_open_batch(&mut writing, allocates, allocation).await? else { continue };
+                (batch, members) = next;
+                decision = decide(batch.view_with_pending_actions(need, self.surroundings.clock.now_ns()));
             }
             let result = match decision {
                 Decision::Answer(_) => {
-                    writing.round = None;
+                    writing.batch = None;
                     // Without a commit, nothing proves that this manager is still the leader and up to date.
                     match decide(&*self.read_linearizable_view().await?) {
                         Decision::Answer(answer) => {
@@ -198,7 +202,7 @@ impl ControlService {
                         answer: idempotency::encode_response(&result),
                         ..RequestDone::default()
                     };
-                    round.add_write_actions(actions, done);
+                    batch.add_write_actions(actions, done);
                     result
                 }
             };
@@ -220,47 +224,54 @@ impl ControlService {
     /// never waits for the allocation lock while holding the write lock, which would block other writers.
     async fn lock_write_state(
         &self,
-        gives: bool,
+        allocates: bool,
     ) -> Result<(MutexGuard<'_, WriteState>, Option<OwnedMutexGuard<()>>), Error> {
-        let mut turn = None;
+        let mut allocation = None;
         loop {
             let writing = self.writing.lock().await;
             if self.stop.is_cancelled() {
-                // Where this manager leads again, others write.
+                // If this manager leads again, a new `ControlService` handles the writes.
                 return Err(propose_error_to_api(&ProposeError::NotLeader { leader: None }));
             }
-            let has_turn = |round: &WriteBatch| round.members.upgrade().is_some_and(|members| members.gives);
-            if gives && turn.is_none() && writing.turn.is_none() && !writing.round.as_ref().is_some_and(has_turn) {
-                turn = self.giving.clone().try_lock_owned().ok();
-                if turn.is_none() {
+            let has_allocation_lock =
+                |batch: &WriteBatch| batch.members.upgrade().is_some_and(|members| members.allocates);
+            if allocates
+                && allocation.is_none()
+                && writing.allocation.is_none()
+                && !writing.batch.as_ref().is_some_and(has_allocation_lock)
+            {
+                allocation = self.allocation_lock.clone().try_lock_owned().ok();
+                if allocation.is_none() {
                     drop(writing);
-                    turn = Some(self.giving.clone().lock_owned().await);
+                    // An unresolved proposal keeps the lock, and nothing resolves it once leadership is lost.
+                    allocation = self.stop.run_until_cancelled(self.allocation_lock.clone().lock_owned()).await;
                     continue;
                 }
             }
-            return Ok((writing, turn));
+            return Ok((writing, allocation));
         }
     }
 
-    /// The batch that currently accepts changes.
+    /// The batch that currently accepts changes. `None` if the call must start again to get the allocation lock, whose
+    /// holder may be waiting for the write lock.
     async fn join_or_open_batch<'a>(
         &self,
         writing: &'a mut WriteState,
-        gives: bool,
-        turn: Option<OwnedMutexGuard<()>>,
-    ) -> Result<(&'a mut WriteBatch, Arc<BatchWaiters>), Error> {
+        allocates: bool,
+        allocation: Option<OwnedMutexGuard<()>>,
+    ) -> Result<Option<(&'a mut WriteBatch, Arc<BatchWaiters>)>, Error> {
         // A batch that was submitted by a call that has since ended accepts no more writers.
-        let open = writing.round.as_ref().filter(|round| round.view.is_some());
-        let members = open.and_then(|round| round.members.upgrade());
-        let members = members.filter(|members| writing.unsettled.is_none() && (!gives || members.gives));
+        let open = writing.batch.as_ref().filter(|batch| batch.view.is_some());
+        let members = open.and_then(|batch| batch.members.upgrade());
+        let members = members.filter(|members| writing.unresolved.is_none() && (!allocates || members.allocates));
         let (members, view) = match members {
             Some(members) => (members, self.store.view()),
             None => {
-                let turn = turn.or(self.commit_open_batch(writing).await);
-                self.resolve_pending_proposal(&mut writing.unsettled).await?;
-                let turn = match turn.or(writing.turn.take()).filter(|_| gives) {
-                    None if gives => Some(self.giving.clone().lock_owned().await),
-                    turn => turn,
+                let allocation = allocation.or(self.commit_open_batch(writing).await);
+                self.resolve_pending_proposal(&mut writing.unresolved).await?;
+                let allocation = match allocation.or(writing.allocation.take()).filter(|_| allocates) {
+                    None if allocates => return Ok(None),
+                    allocation => allocation,
                 };
                 // Without a majority nothing is submitted that would be committed when there is one again. What is decided on
                 // an older state than another leader's is never committed.
@@ -269,18 +280,21 @@ impl ControlService {
                 } else {
                     self.read_linearizable_view().await?
                 };
-                (Arc::new(BatchWaiters { outcome: OnceLock::new(), gives, turn: Mutex::new(turn) }), view)
+                (
+                    Arc::new(BatchWaiters { outcome: OnceLock::new(), allocates, allocation: Mutex::new(allocation) }),
+                    view,
+                )
             }
         };
-        let round = writing.round.get_or_insert_with(|| WriteBatch {
+        let batch = writing.batch.get_or_insert_with(|| WriteBatch {
             view: Some(View::clone(&view)),
-            foreseen: 0,
+            applied: 0,
             transaction: StoreTransaction::default(),
             bytes: 0,
             changed: BTreeSet::new(),
             members: Arc::downgrade(&members),
         });
-        Ok((round, members))
+        Ok(Some((batch, members)))
     }
 
     /// The outcome of the batch. The first member that calls this commits it.
@@ -297,19 +311,19 @@ impl ControlService {
     /// Commits the batch, if there is one and a call waits for it. Returns the allocation lock, if the batch held it
     /// and its outcome is known.
     async fn commit_open_batch(&self, writing: &mut WriteState) -> Option<OwnedMutexGuard<()>> {
-        let members = writing.round.as_ref()?.members.upgrade();
-        if let (Some(members), Some(round)) = (members, &mut writing.round) {
-            round.view = None;
-            let turn = members.turn.lock().unwrap_or_else(PoisonError::into_inner).take();
-            writing.turn = turn.or(writing.turn.take());
-            let transaction = round.transaction.clone();
-            // Where this call ends here, the others of the round submit it again, and it counts once.
-            let outcome = self.submit_transaction(&mut writing.unsettled, transaction).await;
+        let members = writing.batch.as_ref()?.members.upgrade();
+        if let (Some(members), Some(batch)) = (members, &mut writing.batch) {
+            batch.view = None;
+            let allocation = members.allocation.lock().unwrap_or_else(PoisonError::into_inner).take();
+            writing.allocation = allocation.or(writing.allocation.take());
+            let transaction = batch.transaction.clone();
+            // If this call is cancelled here, another member submits the batch again; it is applied once.
+            let outcome = self.submit_transaction(&mut writing.unresolved, transaction).await;
             // No other outcome can be set: setting one requires the lock.
             let _ = members.outcome.set(outcome);
         }
-        writing.round = None;
-        if writing.unsettled.is_none() { writing.turn.take() } else { None }
+        writing.batch = None;
+        if writing.unresolved.is_none() { writing.allocation.take() } else { None }
     }
 
     /// Resolves proposals that were abandoned or got no quorum. The allocator is locked out until then.
@@ -318,8 +332,8 @@ impl ControlService {
             self.left.notified().await;
             loop {
                 let mut writing = self.writing.lock().await;
-                if self.resolve_pending_proposal(&mut writing.unsettled).await.is_ok() {
-                    writing.turn = None;
+                if self.resolve_pending_proposal(&mut writing.unresolved).await.is_ok() {
+                    writing.allocation = None;
                     break;
                 }
                 drop(writing);
@@ -329,35 +343,35 @@ impl ControlService {
     }
 
     /// An earlier transaction may still be committed: its objects must be visible before any check that a name is free.
-    async fn resolve_pending_proposal(&self, unsettled: &mut Option<StoreTransaction>) -> Result<(), Error> {
-        let Some(earlier) = unsettled.clone() else { return Ok(()) };
-        match self.submit_transaction(unsettled, earlier).await {
+    async fn resolve_pending_proposal(&self, unresolved: &mut Option<StoreTransaction>) -> Result<(), Error> {
+        let Some(earlier) = unresolved.clone() else { return Ok(()) };
+        match self.submit_transaction(unresolved, earlier).await {
             Ok(_) | Err(ProposeError::Conflict(_) | ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) => Ok(()),
             Err(error) => Err(propose_error_to_api(&error)),
         }
     }
 
-    /// Submits a transaction, keeping it in `unsettled` while it may still be committed, even if the caller
+    /// Submits a transaction, keeping it in `unresolved` while it may still be committed, even if the caller
     /// disconnects.
     async fn submit_transaction(
         &self,
-        unsettled: &mut Option<StoreTransaction>,
+        unresolved: &mut Option<StoreTransaction>,
         transaction: StoreTransaction,
     ) -> Result<u64, ProposeError> {
-        let before = unsettled.replace(transaction.clone());
+        let before = unresolved.replace(transaction.clone());
         let mut left = AbandonGuard(Some(&self.left));
         let outcome = self.store.submit(transaction).await;
         match &outcome {
             Ok(_) | Err(ProposeError::Conflict(_) | ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) => {
-                *unsettled = None;
+                *unresolved = None;
             }
             Err(ProposeError::NoQuorum) => {}
             // This attempt was not submitted, but an earlier one may still be committed.
             Err(ProposeError::Full(_) | ProposeError::NotLeader { .. } | ProposeError::Stopped(_)) => {
-                *unsettled = before
+                *unresolved = before
             }
         }
-        if unsettled.is_none() {
+        if unresolved.is_none() {
             left.0 = None;
         }
         outcome
@@ -383,11 +397,11 @@ impl WriteBatch {
     /// The view for the next writer. Each change copies part of the stored view, so actions are applied only when a
     /// writer needs them.
     fn view_with_pending_actions(&mut self, need: WriteScope<'_>, now_ns: i64) -> &View {
-        let unseen = self.transaction.actions.get(self.foreseen..).unwrap_or_default();
+        let unseen = self.transaction.actions.get(self.applied..).unwrap_or_default();
         let view = self.view.get_or_insert_default();
         if !unseen.iter().all(|action| need.is_unaffected_by_action(action)) {
             view.apply_speculatively(unseen, now_ns);
-            self.foreseen += unseen.len();
+            self.applied += unseen.len();
         }
         view
     }

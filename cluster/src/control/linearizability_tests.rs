@@ -319,6 +319,62 @@ async fn the_allocator_has_no_turn_before_it_is_known_what_was_given_out() {
     }
 }
 
+/// A control service whose first submission never returns.
+fn control_with_hanging_store() -> ControlService {
+    let store = Arc::new(Silent { store: MemoryStore::new(), hangs: true, asked: AtomicU64::default() });
+    let (env, stop) = (AgentEnv::system(), CancellationToken::new());
+    let logs = LogBroker::new(store.clone(), env.clone(), stop.clone());
+    ControlService::new(store, None, logs, Timing::scaled(0.01), env, stop)
+}
+
+async fn create_named(control: &ControlService, name: &str) -> Result<CreateServiceResponse, Error> {
+    control.create_service(Request::new(CreateServiceRequest { spec: Some(named(name, 1)) })).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_for_the_allocation_lock_ends_when_leadership_is_lost() {
+    let control = control_with_hanging_store();
+    let [mut abandoned, mut waiting] = ["a", "b"].map(|name| Box::pin(create_named(&control, name)));
+    let allocator = control.allocation_lock().lock_owned().await;
+    assert!(futures::poll!(&mut abandoned).is_pending() && futures::poll!(&mut waiting).is_pending());
+    drop(allocator);
+    assert!(futures::poll!(&mut abandoned).is_pending());
+    drop(abandoned);
+    control.stop.cancel();
+    let response = tokio::time::timeout(std::time::Duration::from_secs(60), waiting).await.expect("deadlock");
+    assert_eq!(response.unwrap_err().kind(), ErrorKind::NoQuorum);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_abandoned_batch_does_not_invert_the_lock_order() {
+    let control = control_with_hanging_store();
+    let [mut submitter, mut member, mut waiting, mut late] =
+        ["a", "b", "c", "d"].map(|name| Box::pin(create_named(&control, name)));
+    let mut resolver = Box::pin(control.resolve_abandoned_proposals());
+    macro_rules! step {
+        ($($call:ident)+) => {$(assert!(futures::poll!(&mut $call).is_pending());)+};
+    }
+    let allocator = control.allocation_lock().lock_owned().await;
+    step!(submitter waiting);
+    let writer = control.writing.lock().await;
+    drop(allocator);
+    step!(submitter member);
+    drop(writer);
+    // The write lock's queue becomes: member (joins the batch), submitter, resolver, late, member.
+    control.left.notify_one();
+    step!(submitter resolver late member submitter);
+    drop(submitter);
+    // The resolver passes the allocation lock to `waiting`, and the write lock to `late`.
+    let calls = futures::future::try_join_all([late, waiting, member]);
+    tokio::select! {
+        () = resolver => unreachable!("the resolver never returns"),
+        responses = tokio::time::timeout(std::time::Duration::from_secs(60), calls) => {
+            responses.expect("deadlock").unwrap();
+        }
+    }
+    assert_eq!(control.store.view().services().len(), 4);
+}
+
 fn check(seed: u64) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let actions = runtime.block_on(async {

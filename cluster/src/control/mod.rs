@@ -94,7 +94,7 @@ pub(crate) struct ControlService {
     /// Signals that a proposal was submitted and its caller no longer waits for the outcome.
     left: Arc<tokio::sync::Notify>,
     /// Taken after `writing` by calls that give out addresses or ports.
-    giving: AllocationLock,
+    allocation_lock: AllocationLock,
     /// Only in a dry run: avoids reading a network's addresses again for each created service.
     trial_addresses: Option<Arc<std::sync::Mutex<crate::allocator::AddressCache>>>,
     stop: CancellationToken,
@@ -123,7 +123,7 @@ impl ControlService {
             streams,
             writing: Arc::default(),
             left: Arc::default(),
-            giving: AllocationLock::default(),
+            allocation_lock: AllocationLock::default(),
             trial_addresses: None,
             stop,
         }
@@ -146,7 +146,7 @@ impl ControlService {
 
     /// The lock that the allocator must also hold while it allocates addresses and ports.
     pub(crate) fn allocation_lock(&self) -> AllocationLock {
-        self.giving.clone()
+        self.allocation_lock.clone()
     }
 
     /// Resolves proposals abandoned by their callers until `stop`; then waits for all streams to end.
