@@ -93,7 +93,7 @@ pub(crate) struct ControlService {
     writing: Arc<tokio::sync::Mutex<group_commit::WriteState>>,
     /// Signals that a proposal was submitted and its caller no longer waits for the outcome.
     left: Arc<tokio::sync::Notify>,
-    /// Taken after `writing` by calls that give out addresses or ports.
+    /// Held by calls that allocate addresses or ports. Never awaited while `writing` is held.
     allocation_lock: AllocationLock,
     /// Only in a dry run: avoids reading a network's addresses again for each created service.
     trial_addresses: Option<Arc<std::sync::Mutex<crate::allocator::AddressCache>>>,

@@ -91,6 +91,12 @@ impl Shared {
     /// Waits until no node in session sends new connections to the task, which the store records as stopping. Returns
     /// true if some node does not acknowledge, or not in time.
     pub(super) async fn wait_for_task_drained(&self, task: &Arc<Task>) -> bool {
+        let unconfirmed = self.stop.run_until_cancelled(self.wait_for_acknowledgements(task)).await;
+        // Losing leadership ends every session, although the nodes may still route to the task.
+        unconfirmed.unwrap_or(true) || self.stop.is_cancelled()
+    }
+
+    async fn wait_for_acknowledgements(&self, task: &Task) -> bool {
         let version = self.store.view().version();
         let mut newest = self.tables.subscribe();
         let Ok(tables) =
@@ -104,17 +110,17 @@ impl Shared {
             for node in tables.view().nodes_of_network(&network.network_id) {
                 let Some(session) = self.sessions.session_of(&node.id) else { continue };
                 unsure |= !session.progress.borrow().acknowledges;
-                let has_come = async move {
+                let acknowledged = async move {
                     let late = self.surroundings.clock.sleep(self.timing.drain_timeout()).map(|()| {
                         tracing::warn!(node.id = %node.id, "timed out waiting for the node to update its load \
                          balancer; it may still send connections to stopping tasks");
                     });
                     tokio::select! {
-                        has_come = wait_for_applied_version(&session.progress, version, late) => has_come,
+                        acknowledged = wait_for_applied_version(&session.progress, version, late) => acknowledged,
                         () = session.ended.cancelled() => true,
                     }
                 };
-                waiting.push(has_come);
+                waiting.push(acknowledged);
             }
         }
         join_all(waiting).await.contains(&false) || unsure

@@ -658,6 +658,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_drain_is_unconfirmed_when_leadership_is_lost() {
+        let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
+        let task = Arc::new(Task { id: "t".into(), ..Task::default() });
+        store.propose(vec![create(Task::clone(&task))]).await.unwrap();
+        let shared = Dispatcher::new(store, Timing::default(), AgentEnv::system(), stop.clone()).shared;
+        let mut unconfirmed = Box::pin(shared.wait_for_task_drained(&task));
+        assert!(futures::poll!(&mut unconfirmed).is_pending());
+        stop.cancel();
+        assert_eq!(futures::poll!(&mut unconfirmed), std::task::Poll::Ready(true));
+    }
+
+    #[tokio::test]
     async fn a_node_that_reports_for_another_is_refused_and_the_log_knows() {
         let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
         let task = Task { id: "t".into(), node_id: "other".into(), ..Task::default() };
