@@ -33,6 +33,23 @@ fn is_truly_static() {
     assert!(said.contains("not a dynamic executable") || said.contains("statically linked"), "{said}");
 }
 
+/// `cargo install --git` does not read `.cargo/config.toml`. A small program stands in for skep, which takes too long to compile.
+#[test]
+fn the_build_script_alone_links_statically() {
+    let directory = tempfile::tempdir().unwrap();
+    let package = directory.path();
+    fs::create_dir(package.join("src")).unwrap();
+    fs::write(package.join("Cargo.toml"), "[package]\nname = 'small'\nedition = '2024'\n[workspace]\n").unwrap();
+    fs::write(package.join("build.rs"), include_str!("../../../cli/build.rs")).unwrap();
+    fs::write(package.join("src/main.rs"), r#"fn main() { println!("{}", (std::env::args().count() as f64).ln()) }"#).unwrap();
+    let mut cargo = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()));
+    cargo.args(["install", "--offline", "--path", ".", "--root", ".", "--target-dir", "target"]);
+    run(cargo.current_dir(package).env_remove("RUSTC_WORKSPACE_WRAPPER")).unwrap().ok();
+    let binary = package.join("bin/small");
+    assert!(!program_headers(&fs::read(&binary).unwrap()).contains(&PT_INTERP), "it needs a loader");
+    assert_eq!(run(&mut Command::new(binary)).unwrap().ok(), "0");
+}
+
 #[test]
 fn who_asks_for_backtraces_gets_his_error_all_the_same() {
     let mut command = Command::new(skep::binary().unwrap());
