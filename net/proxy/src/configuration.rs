@@ -1,0 +1,155 @@
+//! Applies configuration updates. Only changed entries are compiled, so the others keep their rate limits, caches and connections.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, Mutex};
+
+use rustls::sign::CertifiedKey;
+use serde::{Deserialize, Serialize};
+use skep_routes::config::{Challenge, ChallengeResponse, Entry, ServiceRoutes, Settings};
+
+use crate::lock;
+use crate::metrics::RouteMetrics;
+use crate::middleware::CompileError;
+use crate::router::{CompiledRoute, Router};
+use crate::tls::{self, Certificates};
+use crate::upstream::{Upstream, Upstreams};
+
+/// A change of the configuration.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Update {
+    /// Entries that are not in `put` are removed.
+    pub complete: bool,
+    /// New and changed entries.
+    pub put: Vec<Arc<Entry>>,
+    /// The keys of removed entries.
+    pub remove: Vec<String>,
+}
+
+/// What requests and handshakes read. It is replaced as a whole.
+#[derive(Default)]
+pub(crate) struct Tables {
+    pub settings: Settings,
+    pub router: Router,
+    pub certificates: Certificates,
+    /// The responses to HTTP-01 challenges, by host and token.
+    pub challenges: HashMap<(String, String), String>,
+}
+
+/// An entry in the form that [`Tables`] needs.
+enum Compiled {
+    Settings(Settings),
+    Routes(Vec<Arc<CompiledRoute>>),
+    Certificate(String, Arc<CertifiedKey>),
+    TlsChallenge(String, Arc<CertifiedKey>),
+    HttpChallenge((String, String), String),
+    /// Changed in place, since tasks change far more often than routes.
+    Upstream(Arc<Upstream>),
+}
+
+#[derive(Default)]
+pub(crate) struct Configuration {
+    entries: BTreeMap<String, (Arc<Entry>, Compiled)>,
+    pub upstreams: Upstreams,
+    /// By service and route.
+    metrics: BTreeMap<(String, String), Arc<Mutex<RouteMetrics>>>,
+}
+
+impl Configuration {
+    /// Returns the problems. A certificate that cannot be used leaves the previous one in place.
+    pub(crate) fn apply(&mut self, mut update: Update, tables: &Mutex<Arc<Tables>>) -> Vec<String> {
+        if update.complete {
+            let kept: BTreeSet<String> = update.put.iter().map(|entry| entry.key()).collect();
+            update.remove = self.entries.keys().filter(|key| !kept.contains(*key)).cloned().collect();
+        }
+        let (mut problems, mut emptied, mut is_stale) = (Vec::new(), Vec::new(), false);
+        for entry in update.put {
+            let key = entry.key();
+            if self.entries.get(&key).is_some_and(|(known, _)| *known == entry) {
+                continue;
+            }
+            match self.compile(&entry, &mut problems) {
+                Ok(compiled) => {
+                    is_stale |= !matches!(compiled, Compiled::Upstream(_));
+                    self.entries.insert(key, (entry, compiled));
+                }
+                Err(error) => problems.push(format!("{key}: {error}")),
+            }
+        }
+        for (_, compiled) in update.remove.iter().filter_map(|key| self.entries.remove(key)) {
+            match compiled {
+                Compiled::Upstream(upstream) => emptied.push(upstream),
+                _ => is_stale = true,
+            }
+        }
+        if is_stale {
+            let new = Arc::new(self.build_tables());
+            let old = std::mem::replace(&mut *lock(tables), new);
+            drop(old);
+            self.metrics.retain(|_, metrics| Arc::strong_count(metrics) > 1);
+        }
+        // Last, so that no route of the previous tables is without its tasks.
+        emptied.iter().for_each(|upstream| upstream.set_tasks(&[]));
+        problems
+    }
+
+    fn compile(&mut self, entry: &Entry, problems: &mut Vec<String>) -> Result<Compiled, CompileError> {
+        Ok(match entry {
+            Entry::Settings(settings) => Compiled::Settings(settings.clone()),
+            Entry::Routes(service) => Compiled::Routes(self.compile_routes(service, problems)),
+            Entry::Certificate(certificate) => Compiled::Certificate(certificate.host.clone(), tls::load(certificate)?),
+            Entry::Challenge(Challenge { host, response }) => match response {
+                ChallengeResponse::TlsAlpn(certificate) => {
+                    Compiled::TlsChallenge(host.clone(), tls::load(certificate)?)
+                }
+                ChallengeResponse::Http { token, key_authorization } => {
+                    Compiled::HttpChallenge((host.clone(), token.clone()), key_authorization.clone())
+                }
+            },
+            Entry::Backends(backends) => Compiled::Upstream(self.upstreams.update_service(backends)),
+            Entry::ExternalServer(server) => Compiled::Upstream(self.upstreams.update_external(server)?),
+        })
+    }
+
+    fn compile_routes(&mut self, service: &ServiceRoutes, problems: &mut Vec<String>) -> Vec<Arc<CompiledRoute>> {
+        let mut routes = Vec::new();
+        for route in &service.routes {
+            let name = route.matcher.to_string();
+            let metrics = self.metrics.entry((service.service_name.clone(), name.clone())).or_insert_with_key(|key| {
+                let (service, route) = key.clone();
+                Arc::new(Mutex::new(RouteMetrics { route, service, ..RouteMetrics::default() }))
+            });
+            match CompiledRoute::new(route, metrics.clone(), &mut self.upstreams) {
+                Ok(compiled) => {
+                    if let (Err(error), None) = (&compiled.steps, &route.error) {
+                        problems.push(format!("route {name}: {error}"));
+                    }
+                    routes.push(Arc::new(compiled));
+                }
+                Err(error) => problems.push(format!("route {name}: {error}")),
+            }
+        }
+        routes
+    }
+
+    fn build_tables(&self) -> Tables {
+        let mut tables = Tables::default();
+        for (_, compiled) in self.entries.values() {
+            match compiled {
+                Compiled::Settings(settings) => tables.settings = settings.clone(),
+                Compiled::Routes(routes) => routes.iter().for_each(|route| tables.router.insert(route)),
+                Compiled::Certificate(host, key) => tables.certificates.insert(host, key.clone()),
+                Compiled::TlsChallenge(host, key) => {
+                    _ = tables.certificates.challenges.insert(host.clone(), key.clone())
+                }
+                Compiled::HttpChallenge(key, response) => _ = tables.challenges.insert(key.clone(), response.clone()),
+                Compiled::Upstream(_) => {}
+            }
+        }
+        tables
+    }
+
+    pub(crate) fn route_metrics(&self) -> impl Iterator<Item = RouteMetrics> {
+        self.metrics.values().map(|metrics| lock(metrics).clone())
+    }
+}

@@ -1,0 +1,125 @@
+//! One request with its response. Both bodies hold it; when the last one ends, it is counted and logged.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use http::{HeaderValue, Method, Uri};
+use tokio::time::Instant;
+
+use crate::access_log::Record;
+use crate::connection::Connection;
+use crate::lock;
+use crate::refusal::Refusal;
+use crate::router::CompiledRoute;
+
+/// nginx's status for a client that left before the response.
+const CLIENT_CLOSED: u16 = 499;
+const MAX_LOGGED_BYTES: usize = 1024;
+
+pub(crate) struct Exchange {
+    pub connection: Arc<Connection>,
+    pub route: Option<Arc<CompiledRoute>>,
+    pub started: Instant,
+    /// What the client sent, if the access log is on.
+    logged: Option<(Method, Option<HeaderValue>, Uri)>,
+    progress: Mutex<Progress>,
+}
+
+pub(crate) struct Progress {
+    pub status: u16,
+    pub task: Option<Arc<str>>,
+    pub error: Option<String>,
+    pub idle_timeout: Duration,
+    /// The request has a body that is not forwarded completely yet.
+    pub is_uploading: bool,
+    /// Why the request's body was cut off.
+    pub upload_error: Option<Refusal>,
+    last_transfer: Instant,
+    received: u64,
+    sent: u64,
+}
+
+impl Exchange {
+    pub(crate) fn begin(
+        connection: Arc<Connection>,
+        route: Option<Arc<CompiledRoute>>,
+        logged: Option<(Method, Option<HeaderValue>, Uri)>,
+    ) -> Arc<Self> {
+        let started = Instant::now();
+        let idle_timeout =
+            route.as_ref().and_then(|route| route.idle_timeout).unwrap_or(connection.state.limits.request_idle);
+        connection.begin_request(started + idle_timeout);
+        let progress = Mutex::new(Progress {
+            status: CLIENT_CLOSED,
+            task: None,
+            error: None,
+            idle_timeout,
+            is_uploading: false,
+            upload_error: None,
+            last_transfer: started,
+            received: 0,
+            sent: 0,
+        });
+        Arc::new(Self { connection, route, started, logged, progress })
+    }
+
+    pub(crate) fn progress(&self) -> MutexGuard<'_, Progress> {
+        lock(&self.progress)
+    }
+
+    /// Counts bytes from and to the client, and restarts the idle timeout.
+    pub(crate) fn record_transfer(&self, received: usize, sent: usize) {
+        let mut progress = self.progress();
+        progress.received += received as u64;
+        progress.sent += sent as u64;
+        progress.last_transfer = Instant::now();
+        self.connection.extend_deadline(progress.last_transfer + progress.idle_timeout);
+    }
+
+    /// Returns when nothing was transferred in either direction for the idle timeout.
+    pub(crate) async fn idle(&self) {
+        let deadline = || {
+            let progress = self.progress();
+            progress.last_transfer + progress.idle_timeout
+        };
+        loop {
+            let awaited = deadline();
+            tokio::time::sleep_until(awaited).await;
+            if deadline() <= awaited {
+                return;
+            }
+        }
+    }
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        let (now, state, progress) = (Instant::now(), &self.connection.state, self.progress());
+        let duration = now - self.started;
+        self.connection.end_request(now);
+        let mut metrics = lock(self.route.as_ref().map_or(&state.unrouted, |route| &route.metrics));
+        metrics.record(progress.status, duration, progress.received, progress.sent);
+        let Some((method, host, uri)) = &self.logged else { return };
+        state.access_log.append(&Record {
+            #[expect(clippy::disallowed_methods, reason = "nothing is decided by this time")]
+            time: jiff::Timestamp::now(),
+            client: self.connection.client,
+            scheme: self.connection.scheme.as_str(),
+            method: truncate(method.as_str()),
+            host: truncate(host.as_ref().and_then(|host| host.to_str().ok()).or(uri.host()).unwrap_or_default()),
+            path: truncate(uri.path()),
+            status: progress.status,
+            duration_ms: duration.as_micros() as f64 / 1000.0,
+            received_bytes: progress.received,
+            sent_bytes: progress.sent,
+            route: &metrics.route,
+            service: &metrics.service,
+            task: progress.task.as_deref(),
+            error: progress.error.as_deref(),
+        });
+    }
+}
+
+fn truncate(text: &str) -> &str {
+    &text[..text.floor_char_boundary(MAX_LOGGED_BYTES)]
+}

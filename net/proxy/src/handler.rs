@@ -1,0 +1,135 @@
+//! Handles one request: selects its route, runs the middlewares, and forwards it.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use http::header::{CONNECTION, HOST, UPGRADE};
+use http::request::Parts;
+use http::{HeaderValue, Request, Response, StatusCode, Version};
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+
+use crate::body::{RequestBody, ResponseBody};
+use crate::configuration::Tables;
+use crate::connection::Connection;
+use crate::exchange::Exchange;
+use crate::forward::forward;
+use crate::middleware::{self, Call};
+use crate::refusal::{Refusal, respond};
+use crate::request::{self, Host};
+use crate::router::CompiledRoute;
+use crate::tunnel;
+
+const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+const BROKEN_ROUTE: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "This route is not configured correctly.\n");
+const TIMED_OUT: Refusal = Refusal(StatusCode::GATEWAY_TIMEOUT, "The request was idle for too long.\n");
+
+enum Selection {
+    Route(Host, Arc<CompiledRoute>),
+    Challenge(String),
+}
+
+pub(crate) async fn handle(
+    connection: Arc<Connection>,
+    request: Request<Incoming>,
+) -> Result<Response<ResponseBody>, Infallible> {
+    let (mut head, incoming) = request.into_parts();
+    let version = head.version;
+    // The tables are not held while the request runs, which may take hours.
+    let (logged, selection) = {
+        let tables = connection.state.tables();
+        let logged = tables
+            .settings
+            .access_log
+            .then(|| (head.method.clone(), head.headers.get(HOST).cloned(), head.uri.clone()));
+        (logged, select(&mut head, &connection, &tables))
+    };
+    let is_malformed = matches!(selection, Err(Refusal(StatusCode::BAD_REQUEST, _)));
+    let route = if let Ok(Selection::Route(_, route)) = &selection { Some(route.clone()) } else { None };
+    let exchange = Exchange::begin(connection, route, logged);
+    let mut response = match selection {
+        Ok(Selection::Route(host, route)) => {
+            let call = Call { head, body: RequestBody::new(incoming, &exchange), host, exchange: &exchange };
+            tokio::select! {
+                biased;
+                response = serve_route(call, &route) => response,
+                () = exchange.idle() => TIMED_OUT.into(),
+            }
+        }
+        Ok(Selection::Challenge(key_authorization)) => respond(StatusCode::OK, key_authorization),
+        Err(refusal) => refusal.into(),
+    };
+    exchange.progress().status = response.status().as_u16();
+    exchange.record_transfer(0, 0);
+    // A retired proxy closes connections with a response. Closing an idle one could cross the client's next request.
+    let is_retired = exchange.connection.state.retired.is_cancelled();
+    if version == Version::HTTP_2 {
+        if is_retired {
+            exchange.connection.shut_down.notify_one();
+        }
+    } else if (is_retired || is_malformed) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    Ok(response)
+}
+
+fn select(head: &mut Parts, connection: &Connection, tables: &Tables) -> Result<Selection, Refusal> {
+    let host = request::validate(head, connection)?;
+    let path = head.uri.path();
+    if let Some(token) = path.strip_prefix(CHALLENGE_PATH)
+        && let Some(response) = tables.challenges.get(&(host.name.clone(), token.to_owned()))
+    {
+        return Ok(Selection::Challenge(response.clone()));
+    }
+    let find = |path: &str| tables.router.find(&host.name, path, connection.scheme, connection.client);
+    let route = find(path).ok_or(Refusal::NO_ROUTE)?;
+    // Otherwise `/public/..%2Fadmin` would avoid the authentication of `/admin`.
+    if request::other_readings(path).iter().any(|path| !find(path).is_some_and(|other| Arc::ptr_eq(other, route))) {
+        return Err(Refusal::BAD_PATH);
+    }
+    Ok(Selection::Route(host, route.clone()))
+}
+
+async fn serve_route(mut call: Call<'_>, route: &CompiledRoute) -> Response<ResponseBody> {
+    let exchange = call.exchange;
+    let steps = match &route.steps {
+        Ok(steps) => steps,
+        Err(error) => {
+            exchange.progress().error = Some(error.clone());
+            return BROKEN_ROUTE.into();
+        }
+    };
+    if !route.serves(exchange.connection.scheme) {
+        return middleware::redirect_to_https(&call, None, true);
+    }
+    let upgrade = request::requested_upgrade(&call.head);
+    request::rewrite_headers(&mut call.head, &call.host, &exchange.connection);
+    let mut edits = Vec::new();
+    let mut response = match middleware::run(steps, &mut call, &mut edits).await {
+        Some(response) => response,
+        None => send_to_task(call, upgrade, route).await.unwrap_or_else(Response::from),
+    };
+    for edit in edits.into_iter().rev() {
+        response = edit.apply(response);
+    }
+    response
+}
+
+async fn send_to_task(
+    call: Call<'_>,
+    upgrade: Option<HeaderValue>,
+    route: &CompiledRoute,
+) -> Result<Response<ResponseBody>, Refusal> {
+    let Call { mut head, body, exchange, .. } = call;
+    let destination = route.destination.as_ref().ok_or(Refusal::NO_ROUTE)?;
+    let client = upgrade.and_then(|protocol| {
+        head.headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+        head.headers.insert(UPGRADE, protocol);
+        head.extensions.remove::<OnUpgrade>()
+    });
+    let mut response = forward(Request::from_parts(head, body), destination, route.sticky.as_ref(), exchange).await?;
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        tunnel::start(client.ok_or(Refusal::NO_RESPONSE)?, &mut response, exchange.clone());
+    }
+    Ok(response)
+}

@@ -1,0 +1,43 @@
+//! The HTTP proxy: terminates TLS, selects a route, and forwards the request to a task.
+//!
+//! ```text
+//! server → proxy_protocol → tls → client_stream → handler: request → router → middleware → forward → pool
+//! ```
+//!
+//! **Invariant:** a configuration change swaps tables. It closes no listener and no client connection.
+
+mod access_log;
+mod body;
+mod client_stream;
+mod configuration;
+mod connection;
+mod exchange;
+mod forward;
+mod handler;
+mod headers;
+mod limits;
+pub mod metrics;
+mod middleware;
+mod pool;
+pub mod process;
+mod proxy_protocol;
+mod refusal;
+mod request;
+mod router;
+mod server;
+mod state;
+mod tls;
+mod tunnel;
+mod upstream;
+
+pub use configuration::Update;
+pub use connection::Scheme;
+pub use limits::Limits;
+pub use metrics::Metrics;
+pub use pool::SocketFactory;
+pub use server::{Options, Proxy};
+
+/// Locks a mutex. No invariant here spans a critical section, so poisoning is ignored.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -1,0 +1,52 @@
+//! The proxy's limits. `docs/routes.md` states them.
+
+use std::time::Duration;
+
+/// Bytes of a request line with its headers.
+pub(crate) const HEADER_BYTES: u32 = 64 << 10;
+/// Concurrent streams of a client's HTTP/2 connection.
+pub(crate) const STREAMS: u32 = 128;
+/// Bytes buffered for each direction of a connection or stream.
+pub(crate) const BUFFER_BYTES: u32 = 256 << 10;
+
+/// Limits on connections and time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    /// Open client connections. Further ones wait in the listen queue.
+    pub connections: usize,
+    /// Requests in progress for one port of one service. Further ones get 503, which leaves connections for other services.
+    pub requests_per_service: usize,
+    /// From a new connection to its first complete request header.
+    pub first_request: Duration,
+    /// From a response to the next complete request header.
+    pub keep_alive: Duration,
+    /// How long a request may transfer nothing, unless its route says otherwise.
+    pub request_idle: Duration,
+    /// The same for a WebSocket.
+    pub tunnel_idle: Duration,
+    /// For how long after a service's tasks have changed a request waits for one that accepts it.
+    pub task_wait: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self::for_open_files(u64::MAX)
+    }
+}
+
+impl Limits {
+    /// The limits of a process that may open so many files.
+    pub fn for_open_files(files: u64) -> Self {
+        // Each client needs a connection to a task too. The last third is for HTTP/2 streams and pooled connections.
+        let connections = (files / 3).clamp(16, 32_768) as usize;
+        Self {
+            connections,
+            requests_per_service: connections / 2,
+            first_request: Duration::from_secs(30),
+            keep_alive: Duration::from_secs(180),
+            request_idle: Duration::from_secs(300),
+            tunnel_idle: Duration::from_secs(3600),
+            task_wait: Duration::from_secs(10),
+        }
+    }
+}

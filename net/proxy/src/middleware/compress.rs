@@ -1,0 +1,101 @@
+//! Compresses text responses with gzip.
+
+use std::io::Write;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use http::header::{
+    ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, TRAILER, VARY,
+};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use hyper::body::{Body, Frame};
+
+use crate::body::{NextFrame, ResponseBody};
+use crate::headers::{has_token, tokens};
+
+/// A smaller body fits into one packet anyway.
+const MIN_BYTES: u64 = 1024;
+/// Low, since the thread serves other requests too.
+const LEVEL: Compression = Compression::new(3);
+
+pub(super) fn is_accepted(request: &HeaderMap) -> bool {
+    tokens(request, ACCEPT_ENCODING).any(|token| {
+        let (coding, parameter) = token.split_once(';').unwrap_or((token, ""));
+        let weight = parameter.split_once('=').and_then(|(_, weight)| weight.trim().parse::<f32>().ok());
+        coding.trim().eq_ignore_ascii_case("gzip") && weight != Some(0.0)
+    })
+}
+
+fn is_compressible(response: &Response<ResponseBody>) -> bool {
+    let headers = response.headers();
+    let media_type = tokens(headers, CONTENT_TYPE).next().and_then(|value| value.split(';').next());
+    let media_type = media_type.unwrap_or_default().trim().to_ascii_lowercase();
+    let is_text = media_type.starts_with("text/")
+        || ["json", "xml", "javascript", "wasm"].iter().any(|end| media_type.ends_with(end));
+    is_text
+        && media_type != "text/event-stream"
+        && !media_type.starts_with("application/grpc")
+        && response.status() != StatusCode::PARTIAL_CONTENT
+        && !response.body().is_end_stream()
+        && response.body().size_hint().exact().is_none_or(|bytes| bytes >= MIN_BYTES)
+        && !headers.contains_key(CONTENT_ENCODING)
+        && !headers.contains_key(TRAILER)
+        && !has_token(headers, CACHE_CONTROL, "no-transform")
+}
+
+pub(super) fn apply(mut response: Response<ResponseBody>, is_accepted: bool) -> Response<ResponseBody> {
+    if !is_compressible(&response) {
+        return response;
+    }
+    let headers = response.headers_mut();
+    if !has_token(headers, VARY, "accept-encoding") {
+        headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
+    }
+    if !is_accepted {
+        return response;
+    }
+    headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    headers.remove(CONTENT_LENGTH);
+    headers.remove(ACCEPT_RANGES);
+    // A strong ETag names exact bytes.
+    if let Some(tag) = headers.get_mut(ETAG).filter(|tag| tag.as_bytes().starts_with(b"\""))
+        && let Ok(weak) = [b"W/", tag.as_bytes()].concat().try_into()
+    {
+        *tag = weak;
+    }
+    let encoder = Some(GzEncoder::new(Vec::new(), LEVEL));
+    response.map(|source| ResponseBody::Gzip(Box::new(GzipBody { source, encoder, needs_flush: false })))
+}
+
+pub(crate) struct GzipBody {
+    source: ResponseBody,
+    /// `None` after the end.
+    encoder: Option<GzEncoder<Vec<u8>>>,
+    needs_flush: bool,
+}
+
+impl GzipBody {
+    pub(crate) fn poll_frame(&mut self, context: &mut Context<'_>) -> NextFrame {
+        while let Some(encoder) = &mut self.encoder {
+            let frame = Pin::new(&mut self.source).poll_frame(context)?;
+            match &frame {
+                Poll::Ready(Some(frame)) => encoder.write_all(frame.data_ref().map_or(&[], |data| data))?,
+                Poll::Ready(None) => encoder.try_finish()?,
+                // A streamed response must not wait in the compressor.
+                Poll::Pending if self.needs_flush => encoder.flush()?,
+                Poll::Pending => return Poll::Pending,
+            }
+            self.needs_flush = frame.is_ready();
+            let output = std::mem::take(encoder.get_mut());
+            if matches!(frame, Poll::Ready(None)) {
+                self.encoder = None;
+            }
+            if !output.is_empty() {
+                return Poll::Ready(Some(Ok(Frame::data(output.into()))));
+            }
+        }
+        Poll::Ready(None)
+    }
+}

@@ -1,0 +1,64 @@
+//! Middlewares that set headers: fixed ones, and those of CORS.
+
+use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_REQUEST_METHOD, ORIGIN, VARY};
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+
+use super::{Answer, CompileError};
+use crate::headers::{has_token, remove_all_spellings};
+use crate::refusal::respond;
+
+/// Headers to set, or to remove if the value is empty.
+pub(crate) struct HeaderEdits(Vec<(HeaderName, HeaderValue)>);
+
+impl HeaderEdits {
+    pub(super) fn new(headers: &[(String, String)]) -> Result<Self, CompileError> {
+        headers.iter().map(|(name, value)| Ok((name.parse()?, value.parse()?))).collect::<Result<_, _>>().map(Self)
+    }
+
+    pub(super) fn apply(&self, headers: &mut HeaderMap) {
+        self.0.iter().for_each(|(name, _)| remove_all_spellings(headers, name));
+        for (name, value) in self.0.iter().filter(|(_, value)| !value.is_empty()) {
+            headers.append(name, value.clone());
+        }
+    }
+}
+
+pub(crate) struct Cors {
+    origins: Vec<HeaderValue>,
+    preflight: HeaderEdits,
+    response: HeaderEdits,
+}
+
+impl Cors {
+    pub(super) fn new(cors: &skep_routes::Cors) -> Result<Self, CompileError> {
+        Ok(Self {
+            origins: cors.origins.iter().map(|origin| origin.parse()).collect::<Result<_, _>>()?,
+            preflight: HeaderEdits::new(&cors.preflight)?,
+            response: HeaderEdits::new(&cors.response)?,
+        })
+    }
+
+    pub(super) fn allowed_origin(&self, request: &HeaderMap) -> Option<HeaderValue> {
+        self.origins.iter().find(|origin| *origin == "*" || request.get(ORIGIN) == Some(origin)).cloned()
+    }
+
+    pub(super) fn answer_preflight(&self, head: &Parts) -> Answer {
+        let has = |name| head.headers.contains_key(name);
+        (head.method == Method::OPTIONS && has(ORIGIN) && has(ACCESS_CONTROL_REQUEST_METHOD)).then(|| {
+            let mut response = respond(StatusCode::OK, "");
+            self.preflight.apply(response.headers_mut());
+            response
+        })
+    }
+
+    pub(super) fn apply(&self, origin: Option<HeaderValue>, response: &mut HeaderMap) {
+        self.response.apply(response);
+        if let Some(origin) = origin {
+            response.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        }
+        if !has_token(response, VARY, "origin") {
+            response.append(VARY, HeaderValue::from_static("Origin"));
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Reads the PROXY protocol header, version 1 or 2, that a load balancer may send before the client's data.
+
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use ppp::{v1, v2};
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+
+const V1_START: &[u8] = b"PROXY ";
+const V2_START: &[u8] = b"\r\n\r\n\0\r";
+const V1_MAX_BYTES: usize = 107;
+const V2_FIXED_BYTES: usize = 16;
+
+/// Consumes the header, and nothing else. Returns the client's address and the port that it connected to; `None` if there is no
+/// header, or if it is that of a health check.
+pub(crate) async fn read_header(stream: &mut TcpStream) -> io::Result<Option<(IpAddr, u16)>> {
+    let mut start = [0; V1_MAX_BYTES];
+    loop {
+        let length = stream.peek(&mut start).await?;
+        let seen = &start[..length];
+        if seen.starts_with(V2_START) {
+            return read_v2(stream).await;
+        }
+        if seen.starts_with(V1_START) {
+            return read_v1(stream, seen.iter().position(|byte| *byte == b'\n').unwrap_or(length)).await;
+        }
+        if length == 0 || !(V1_START.starts_with(seen) || V2_START.starts_with(seen)) {
+            return Ok(None);
+        }
+        // A peek cannot wait for more bytes.
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// The first `known` bytes belong to the header.
+async fn read_v1(stream: &mut TcpStream, known: usize) -> io::Result<Option<(IpAddr, u16)>> {
+    let mut line = vec![0; known];
+    stream.read_exact(&mut line).await?;
+    while !line.ends_with(b"\n") && line.len() < V1_MAX_BYTES {
+        line.push(stream.read_u8().await?);
+    }
+    Ok(match v1::Header::try_from(&line[..]).map_err(io::Error::other)?.addresses {
+        v1::Addresses::Tcp4(both) => Some((both.source_address.into(), both.destination_port)),
+        v1::Addresses::Tcp6(both) => Some((both.source_address.to_canonical(), both.destination_port)),
+        v1::Addresses::Unknown => None,
+    })
+}
+
+async fn read_v2(stream: &mut TcpStream) -> io::Result<Option<(IpAddr, u16)>> {
+    let mut bytes = vec![0; V2_FIXED_BYTES];
+    stream.read_exact(&mut bytes).await?;
+    bytes.resize(V2_FIXED_BYTES + usize::from(u16::from_be_bytes([bytes[14], bytes[15]])), 0);
+    stream.read_exact(&mut bytes[V2_FIXED_BYTES..]).await?;
+    let header = v2::Header::try_from(&bytes[..]).map_err(io::Error::other)?;
+    Ok(match (header.command, header.addresses) {
+        (v2::Command::Proxy, v2::Addresses::IPv4(both)) => Some((both.source_address.into(), both.destination_port)),
+        (v2::Command::Proxy, v2::Addresses::IPv6(both)) => {
+            Some((both.source_address.to_canonical(), both.destination_port))
+        }
+        _ => None,
+    })
+}

@@ -1,0 +1,121 @@
+//! Selects a request's route. The cost does not grow with the number of routes, except for those with regular expressions.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use regex::Regex;
+use skep_routes::{
+    HostMatch, Matcher, PathMatch, Precedence, Route, Schemes, StickyCookie, compile_regex, contains_address,
+};
+
+use crate::Scheme;
+use crate::metrics::RouteMetrics;
+use crate::middleware::{CompileError, Step};
+use crate::upstream::{Destination, Upstreams};
+
+/// A route in the form that requests use.
+pub(crate) struct CompiledRoute {
+    matcher: Matcher,
+    precedence: Precedence,
+    host_regex: Option<Regex>,
+    path_regex: Option<Regex>,
+    /// Its middlewares, or why it cannot be served.
+    pub steps: Result<Vec<Step>, String>,
+    pub destination: Option<Destination>,
+    pub sticky: Option<StickyCookie>,
+    pub idle_timeout: Option<Duration>,
+    pub metrics: Arc<Mutex<RouteMetrics>>,
+}
+
+impl CompiledRoute {
+    /// Fails only if the matcher is invalid. Any other error is kept in `steps`.
+    pub(crate) fn new(
+        route: &Route,
+        metrics: Arc<Mutex<RouteMetrics>>,
+        upstreams: &mut Upstreams,
+    ) -> Result<Self, CompileError> {
+        let compile = |middleware| Step::new(middleware, upstreams).map_err(|error| error.to_string());
+        Ok(Self {
+            matcher: route.matcher.clone(),
+            precedence: route.matcher.precedence(),
+            host_regex: match &route.matcher.host {
+                HostMatch::Regex(text) => Some(compile_regex(text)?),
+                _ => None,
+            },
+            path_regex: match &route.matcher.path {
+                PathMatch::Regex(text) => Some(compile_regex(text)?),
+                _ => None,
+            },
+            steps: route.error.clone().map_or_else(|| route.middlewares.iter().map(compile).collect(), Err),
+            destination: route.target.as_ref().map(|target| upstreams.service(target)),
+            sticky: route.sticky.clone(),
+            idle_timeout: route.idle_timeout_seconds.map(|seconds| Duration::from_secs(seconds.into())),
+            metrics,
+        })
+    }
+
+    /// Whether it serves this listener's requests, rather than redirecting or ignoring them.
+    pub(crate) fn serves(&self, scheme: Scheme) -> bool {
+        !matches!((self.matcher.schemes, scheme), (Schemes::Https, Scheme::Http) | (Schemes::Http, Scheme::Https))
+    }
+
+    /// The text with which every matching path starts.
+    fn path_prefix(&self) -> &str {
+        match &self.matcher.path {
+            PathMatch::Segments(text) | PathMatch::Prefix(text) | PathMatch::Exact(text) => text,
+            PathMatch::Any | PathMatch::Regex(_) => "",
+        }
+    }
+
+    /// Checks the conditions that the index does not.
+    fn matches(&self, host: &str, path: &str, scheme: Scheme, client: IpAddr) -> bool {
+        let next = path.as_bytes().get(self.path_prefix().len());
+        let is_path = match self.matcher.path {
+            PathMatch::Segments(_) => matches!(next, None | Some(b'/')),
+            PathMatch::Exact(_) => next.is_none(),
+            _ => self.path_regex.as_ref().is_none_or(|regex| regex.is_match(path)),
+        };
+        is_path
+            && (scheme == Scheme::Http || self.serves(scheme))
+            && self.host_regex.as_ref().is_none_or(|regex| regex.is_match(host))
+            && (self.matcher.clients.is_empty() || contains_address(&self.matcher.clients, client))
+    }
+}
+
+/// The routes of one host, by path prefix.
+#[derive(Default)]
+struct PathIndex {
+    lengths: BTreeSet<usize>,
+    routes: HashMap<String, Vec<Arc<CompiledRoute>>>,
+}
+
+#[derive(Default)]
+pub(crate) struct Router {
+    exact: HashMap<String, PathIndex>,
+    wildcards: HashMap<String, PathIndex>,
+    others: PathIndex,
+}
+
+impl Router {
+    pub(crate) fn insert(&mut self, route: &Arc<CompiledRoute>) {
+        let index = match &route.matcher.host {
+            HostMatch::Exact(host) => self.exact.entry(host.clone()).or_default(),
+            HostMatch::Wildcard(domain) => self.wildcards.entry(domain.clone()).or_default(),
+            HostMatch::Any | HostMatch::Regex(_) => &mut self.others,
+        };
+        index.lengths.insert(route.path_prefix().len());
+        index.routes.entry(route.path_prefix().to_owned()).or_default().push(route.clone());
+    }
+
+    pub(crate) fn find(&self, host: &str, path: &str, scheme: Scheme, client: IpAddr) -> Option<&Arc<CompiledRoute>> {
+        let wildcard = host.split_once('.').and_then(|(_, domain)| self.wildcards.get(domain));
+        let indexes = [self.exact.get(host), wildcard, Some(&self.others)].into_iter().flatten();
+        indexes
+            .flat_map(|index| index.lengths.iter().filter_map(|length| index.routes.get(path.get(..*length)?)))
+            .flatten()
+            .filter(|route| route.matches(host, path, scheme, client))
+            .max_by_key(|route| (route.precedence, route.serves(scheme), route.steps.is_err()))
+    }
+}

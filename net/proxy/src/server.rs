@@ -1,0 +1,205 @@
+//! The proxy's handle: accepts connections, and serves each until it ends or is idle.
+
+use std::io::{self, Write};
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use skep_routes::contains_address;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::access_log::AccessLog;
+use crate::client_stream::{ClientStream, Stream};
+use crate::configuration::Configuration;
+use crate::connection::Connection;
+use crate::limits::{BUFFER_BYTES, HEADER_BYTES, STREAMS};
+use crate::pool::Dialer;
+use crate::state::State;
+use crate::tls::{ACME_PROTOCOL, TlsServer};
+use crate::{Limits, Metrics, Scheme, SocketFactory, Update, handler, lock, proxy_protocol};
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+const ACCEPT_RETRY: Duration = Duration::from_millis(250);
+
+/// What a proxy needs from its process.
+pub struct Options {
+    /// Receives whole lines, from a thread of its own.
+    pub access_log: Box<dyn Write + Send>,
+    /// For servers outside the swarm.
+    pub host_socket: SocketFactory,
+    /// For tasks.
+    pub task_socket: SocketFactory,
+    /// Its limits.
+    pub limits: Limits,
+}
+
+/// A proxy. Clones refer to the same one.
+#[derive(Clone)]
+pub struct Proxy(Arc<Server>);
+
+struct Server {
+    state: Arc<State>,
+    configuration: Mutex<Configuration>,
+    tls: TlsServer,
+    http: auto::Builder<TokioExecutor>,
+    permits: Arc<Semaphore>,
+}
+
+impl Proxy {
+    /// A proxy without routes.
+    pub fn new(Options { access_log, host_socket, task_socket, limits }: Options) -> io::Result<Self> {
+        let state = Arc::new(State {
+            limits,
+            tables: Mutex::default(),
+            dialer: Dialer { host_socket, task_socket, drivers: TaskTracker::new() },
+            access_log: AccessLog::start(access_log)?,
+            unrouted: Mutex::default(),
+            clients: TaskTracker::new(),
+            retired: CancellationToken::new(),
+        });
+        let mut http = auto::Builder::new(TokioExecutor::new());
+        // The buffer's size is also the limit of a request's head. The connection's deadline replaces the timeout.
+        http.http1().title_case_headers(true).max_buf_size(HEADER_BYTES as usize).header_read_timeout(None);
+        http.http2()
+            .max_concurrent_streams(STREAMS)
+            .max_header_list_size(HEADER_BYTES)
+            .max_send_buf_size(BUFFER_BYTES as usize)
+            .initial_stream_window_size(BUFFER_BYTES)
+            // Larger, so that an upload to a slow task leaves room for the client's other requests.
+            .initial_connection_window_size(16 * BUFFER_BYTES);
+        let tls = TlsServer::new(state.clone()).map_err(io::Error::other)?;
+        let permits = Arc::new(Semaphore::new(limits.connections));
+        Ok(Self(Arc::new(Server { state, configuration: Mutex::default(), tls, http, permits })))
+    }
+
+    /// Changes the configuration for all later requests. Returns why entries could not be used.
+    pub fn apply(&self, update: Update) -> Vec<String> {
+        lock(&self.0.configuration).apply(update, &self.0.state.tables)
+    }
+
+    /// Serves until [`Proxy::retire`] was called and the last connection has ended.
+    pub async fn serve(&self, listeners: Vec<(Scheme, std::net::TcpListener)>) -> io::Result<()> {
+        let state = &self.0.state;
+        let serve = async {
+            let accepting = listeners.into_iter().map(|(scheme, listener)| self.0.accept(scheme, listener));
+            state.retired.run_until_cancelled(futures::future::try_join_all(accepting)).await.transpose()?;
+            state.clients.close();
+            state.clients.wait().await;
+            state.access_log.flush();
+            Ok(())
+        };
+        let sweep = async {
+            loop {
+                sleep(SWEEP_INTERVAL).await;
+                // Requests on this thread do not wait for an update.
+                if let Ok(mut configuration) = self.0.configuration.try_lock() {
+                    configuration.upstreams.sweep(Instant::now());
+                }
+            }
+        };
+        tokio::select! {
+            result = serve => result,
+            never = sweep => never,
+        }
+    }
+
+    /// Stops accepting, and closes each connection after its next response. Tunnels continue.
+    pub fn retire(&self) {
+        self.0.state.retired.cancel();
+    }
+
+    /// The counters.
+    pub fn metrics(&self) -> Metrics {
+        let state = &self.0.state;
+        let unrouted = lock(&state.unrouted).clone();
+        let routes = lock(&self.0.configuration)
+            .route_metrics()
+            .chain([unrouted])
+            .filter(|route| !route.requests.is_empty())
+            .collect();
+        Metrics { connections: state.clients.len() as u64, dropped_log_lines: state.access_log.dropped_lines(), routes }
+    }
+}
+
+impl Server {
+    async fn accept(self: &Arc<Self>, scheme: Scheme, listener: std::net::TcpListener) -> io::Result<()> {
+        listener.set_nonblocking(true)?;
+        let port = listener.local_addr()?.port();
+        let listener = TcpListener::from_std(listener)?;
+        // The permit comes first: at the limit, connections stay in the kernel's queue, where a successor finds them too.
+        while let Ok(permit) = self.permits.clone().acquire_owned().await {
+            match listener.accept().await {
+                Ok((stream, peer)) => {
+                    let addresses = (peer.ip().to_canonical(), port);
+                    self.state.clients.spawn(self.clone().serve_client(stream, scheme, addresses, permit));
+                }
+                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+                Err(error) => {
+                    tracing::warn!(%error, port, "cannot accept a connection");
+                    sleep(ACCEPT_RETRY).await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Failures before the first request are routine on the internet, and not logged.
+    async fn serve_client(
+        self: Arc<Self>,
+        mut stream: TcpStream,
+        scheme: Scheme,
+        mut addresses: (IpAddr, u16),
+        permit: OwnedSemaphorePermit,
+    ) -> Option<()> {
+        let deadline = Instant::now() + self.state.limits.first_request;
+        if contains_address(&self.state.tables().settings.proxy_protocol_from, addresses.0) {
+            addresses =
+                timeout_at(deadline, proxy_protocol::read_header(&mut stream)).await.ok()?.ok()?.unwrap_or(addresses);
+        }
+        let stream: Box<dyn Stream> = match scheme {
+            Scheme::Http => Box::new(stream),
+            Scheme::Https => {
+                let acceptor = self.tls.acceptor(|| Some(stream.local_addr().ok()?.ip().to_canonical()));
+                let stream = timeout_at(deadline, acceptor.accept(stream)).await.ok()?.ok()?;
+                // The handshake is the whole response to TLS-ALPN-01.
+                (stream.get_ref().1.alpn_protocol() != Some(ACME_PROTOCOL)).then(|| Box::new(stream))?
+            }
+        };
+        let connection = Arc::new(Connection::new(self.state.clone(), scheme, addresses, deadline, permit)?);
+        self.serve_requests(ClientStream::new(stream, connection.clone()), &connection).await;
+        Some(())
+    }
+
+    async fn serve_requests(&self, stream: ClientStream, connection: &Arc<Connection>) {
+        let service = service_fn(|request| Box::pin(handler::handle(connection.clone(), request)));
+        let mut serving = pin!(self.http.serve_connection_with_upgrades(TokioIo::new(stream), service));
+        let mut is_closing = false;
+        loop {
+            // The end of a request can move the deadline closer, but never closer than this.
+            let check = connection.deadline().min(Instant::now() + self.state.limits.keep_alive);
+            tokio::select! {
+                biased;
+                _ = &mut serving => return,
+                () = connection.shut_down.notified(), if !is_closing => {}
+                () = sleep_until(check) => {
+                    if Instant::now() < connection.deadline() {
+                        continue;
+                    } else if is_closing {
+                        return;
+                    }
+                }
+            }
+            is_closing = true;
+            connection.extend_deadline(Instant::now());
+            serving.as_mut().graceful_shutdown();
+        }
+    }
+}

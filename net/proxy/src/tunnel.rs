@@ -1,0 +1,39 @@
+//! Connections after `101 Switching Protocols`, such as WebSockets.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use http::Response;
+use http_body_util::Full;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use tokio_util::io::InspectReader;
+
+use crate::body::ResponseBody;
+use crate::exchange::Exchange;
+
+/// Copies between the client and the task once `response` is sent, until both have closed or neither sends.
+pub(crate) fn start(client: OnUpgrade, response: &mut Response<ResponseBody>, exchange: Arc<Exchange>) {
+    let task = hyper::upgrade::on(&mut *response);
+    // The body holds the request's place in the service's limit.
+    let body = std::mem::replace(response.body_mut(), ResponseBody::Own(Full::default()));
+    let state = exchange.connection.state.clone();
+    exchange.connection.is_upgraded.store(true, Relaxed);
+    exchange.progress().idle_timeout =
+        exchange.route.as_ref().and_then(|route| route.idle_timeout).unwrap_or(state.limits.tunnel_idle);
+    state.clients.spawn(async move {
+        let copy = async {
+            let (client, task) = tokio::try_join!(client, task).ok()?;
+            let mut client =
+                InspectReader::new(TokioIo::new(client), |data: &[u8]| exchange.record_transfer(data.len(), 0));
+            let mut task =
+                InspectReader::new(TokioIo::new(task), |data: &[u8]| exchange.record_transfer(0, data.len()));
+            tokio::io::copy_bidirectional(&mut client, &mut task).await.ok()
+        };
+        tokio::select! {
+            _ = copy => {}
+            () = exchange.idle() => {}
+        }
+        drop(body);
+    });
+}

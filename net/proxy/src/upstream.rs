@@ -1,0 +1,142 @@
+//! The servers behind one port of a service, or behind an external URL, and the choice among them.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+
+use http::Uri;
+use skep_routes::config::{Backends, ExternalServer, Task};
+use skep_routes::{Protocol, Target};
+use tokio::time::Instant;
+
+use crate::middleware::CompileError;
+use crate::pool::{Backend, Transport};
+use crate::{lock, tls};
+
+/// Where a request goes.
+pub(crate) struct Destination {
+    pub upstream: Arc<Upstream>,
+    pub protocol: Protocol,
+}
+
+/// All upstreams. Routes and tasks arrive in any order, and meet here.
+#[derive(Default)]
+pub(crate) struct Upstreams(HashMap<Key, Arc<Upstream>>);
+
+#[derive(PartialEq, Eq, Hash)]
+enum Key {
+    Service(String, u16),
+    External(String),
+}
+
+impl Upstreams {
+    fn get(&mut self, key: Key) -> Arc<Upstream> {
+        self.0.entry(key).or_default().clone()
+    }
+
+    pub(crate) fn service(&mut self, target: &Target) -> Destination {
+        Destination {
+            upstream: self.get(Key::Service(target.service_id.clone(), target.port)),
+            protocol: target.protocol,
+        }
+    }
+
+    pub(crate) fn external(&mut self, url: &str) -> Destination {
+        Destination { upstream: self.get(Key::External(url.to_owned())), protocol: Protocol::Http }
+    }
+
+    pub(crate) fn update_service(&mut self, backends: &Backends) -> Arc<Upstream> {
+        let upstream = self.get(Key::Service(backends.service_id.clone(), backends.port));
+        upstream.set_tasks(&backends.tasks);
+        upstream
+    }
+
+    pub(crate) fn update_external(&mut self, server: &ExternalServer) -> Result<Arc<Upstream>, CompileError> {
+        let url: Uri = server.url.parse()?;
+        let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+        let transport = match url.scheme_str() {
+            Some("http") => Transport::Host,
+            _ => Transport::HostTls(tls::connector(&server.roots_pem)?, host.to_owned().try_into()?),
+        };
+        let upstream = self.external(&server.url).upstream;
+        let backends = server.addresses.iter().map(|address| Backend::new(host, *address, transport.clone()));
+        let old = std::mem::replace(&mut lock(&upstream.balancer).backends, backends.collect());
+        old.iter().for_each(|backend| backend.close());
+        Ok(upstream)
+    }
+
+    /// Closes idle connections, and forgets the upstreams that nothing refers to.
+    pub(crate) fn sweep(&mut self, now: Instant) {
+        self.0.retain(|_, upstream| Arc::strong_count(upstream) > 1);
+        for upstream in self.0.values() {
+            lock(&upstream.balancer).backends.iter().for_each(|backend| backend.close_idle(now));
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Upstream {
+    balancer: Mutex<Balancer>,
+    requests: AtomicUsize,
+}
+
+#[derive(Default)]
+struct Balancer {
+    backends: Vec<Arc<Backend>>,
+    next: usize,
+    changed_at: Option<Instant>,
+}
+
+/// Counts a request against its upstream's limit until it is dropped.
+pub(crate) struct RequestSlot(Arc<Upstream>);
+
+impl Drop for RequestSlot {
+    fn drop(&mut self) {
+        self.0.requests.fetch_sub(1, Relaxed);
+    }
+}
+
+impl Upstream {
+    /// Replaces the tasks. A removed task gets no further request, and its connections close as their requests end.
+    pub(crate) fn set_tasks(&self, tasks: &[Task]) {
+        let mut balancer = lock(&self.balancer);
+        let old = std::mem::take(&mut balancer.backends);
+        let mut removed: HashMap<_, _> = old.iter().map(|backend| ((&*backend.id, backend.address), backend)).collect();
+        for task in tasks {
+            let known = removed.remove(&(task.id.as_str(), task.address)).cloned();
+            balancer.backends.push(known.unwrap_or_else(|| Backend::new(&task.id, task.address, Transport::Ingress)));
+        }
+        removed.values().for_each(|backend| backend.close());
+        if !(old.is_empty() && tasks.is_empty()) {
+            balancer.changed_at = Some(Instant::now());
+        }
+    }
+
+    /// When a task was last added or removed.
+    pub(crate) fn changed_at(&self) -> Option<Instant> {
+        lock(&self.balancer).changed_at
+    }
+
+    /// `None` if `limit` requests are in progress.
+    pub(crate) fn reserve(self: &Arc<Self>, limit: usize) -> Option<RequestSlot> {
+        let others = self.requests.fetch_add(1, Relaxed);
+        let slot = RequestSlot(self.clone());
+        (others < limit).then_some(slot)
+    }
+
+    /// The backend that the sticky cookie names, or the next in turn. One that failed recently is the last resort.
+    pub(crate) fn choose(&self, cookie: Option<&[u8]>, tried: &[Arc<Backend>]) -> Option<Arc<Backend>> {
+        let Balancer { backends, next, .. } = &mut *lock(&self.balancer);
+        let in_turn = (0..backends.len()).map(|offset| (*next + offset) % backends.len());
+        let mut untried = in_turn.filter(|index| !tried.iter().any(|other| Arc::ptr_eq(other, &backends[*index])));
+        let is_healthy = |index: &usize| !backends[*index].has_failed_recently();
+        let named =
+            cookie.and_then(|cookie| untried.clone().find(|index| backends[*index].cookie.as_bytes() == cookie));
+        if let Some(index) = named.filter(is_healthy) {
+            return Some(backends[index].clone());
+        }
+        let index = untried.clone().find(is_healthy).or_else(|| untried.next())?;
+        *next = index + 1;
+        Some(backends[index].clone())
+    }
+}

@@ -1,0 +1,146 @@
+//! Balancing, retries, draining, streams and tunnels.
+
+use std::time::Duration;
+
+use skep_proxy::{Limits, Update};
+use skep_routes::{Route, StickyCookie};
+use tokio::net::TcpSocket;
+
+use crate::fixture::*;
+
+const POST: &str = "POST / HTTP/1.0\r\nHost: a.test\r\nContent-Length: 4\r\n\r\nbody";
+
+#[tokio::test]
+async fn tasks_take_turns_unless_a_cookie_names_one() {
+    let sticky = Some(StickyCookie { name: "s".into(), attributes: "Path=/".into() });
+    let proxy = Fixture::new([Route { sticky, ..route("a.test", []) }]).await;
+    let tasks = [echo("one").await, echo("two").await];
+    proxy.set_tasks("web", &tasks);
+    check(&proxy.get("a.test", "").await, &["task one"]);
+    let response = proxy.get("a.test", "").await;
+    let cookie =
+        format!("Cookie: a=b; {}\r\n", response.split("Set-Cookie: ").nth(1).unwrap().split(';').next().unwrap());
+    for _ in 0..3 {
+        check(&proxy.get("a.test", &cookie).await, &["task two", "!Set-Cookie"]);
+    }
+    proxy.set_tasks("web", &tasks[..1]);
+    check(&proxy.get("a.test", &cookie).await, &["task one", "Set-Cookie"]);
+}
+
+#[tokio::test]
+async fn only_unsent_or_idempotent_requests_are_retried() {
+    let proxy = Fixture::new([route("a.test", [])]).await;
+    let refusing = TcpSocket::new_v4().unwrap();
+    refusing.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    proxy.set_tasks("web", &[refusing.local_addr().unwrap(), echo("two").await]);
+    check(&proxy.send(POST).await, &["task two", "\n\nbody"]);
+
+    let task = proxy.become_task("web").await;
+    // A further attempt would wait for ever, as nothing accepts it.
+    let bodiless = GET.replace("GET", "POST");
+    for (request, attempts) in [(POST, 1), (&POST.replace("POST", "PUT"), 1), (&bodiless, 1), (GET, 3)] {
+        let mut client = proxy.open(request).await;
+        for _ in 0..attempts {
+            drop(accept(&task).await);
+        }
+        check(&read_head(&mut client).await, &["502 Bad"]);
+    }
+}
+
+#[tokio::test]
+async fn a_request_waits_while_the_only_task_is_replaced() {
+    let limits = Limits { task_wait: Duration::from_secs(600), ..Limits::default() };
+    let proxy =
+        Fixture::with_limits([route("a.test", []), Route { target: target("none"), ..route("b.test", []) }], limits)
+            .await;
+    proxy.set_tasks("web", &[]);
+    let mut client = proxy.open(POST).await;
+    check(&proxy.get("b.test", "").await, &["503 Service", "no running task"]);
+    proxy.set_tasks("web", &[echo("two").await]);
+    check(&read_to_end(&mut client).await, &["task two", "\n\nbody"]);
+}
+
+#[tokio::test]
+async fn a_removed_task_finishes_its_requests_and_loses_its_connections() {
+    let proxy = Fixture::new([route("a.test", [])]).await;
+    let task = proxy.become_task("web").await;
+    let mut slow_client = proxy.open(GET).await;
+    let (mut busy, _) = accept(&task).await;
+    let mut client = proxy.open(GET.repeat(2)).await;
+    let (mut idle, _) = accept(&task).await;
+    write(&mut idle, OK).await;
+    // The second request reuses the connection.
+    read_head(&mut idle).await;
+    write(&mut idle, OK.replace("ok", "2.")).await;
+    read_until(&mut client, "\n2.").await;
+
+    proxy.set_tasks("web", &[echo("two").await]);
+    assert_eq!(read_to_end(&mut idle).await, "");
+    check(&proxy.get("a.test", "").await, &["task two"]);
+    write(&mut busy, OK).await;
+    read_until(&mut slow_client, "\nok").await;
+    assert_eq!(read_to_end(&mut busy).await, "");
+}
+
+#[tokio::test]
+async fn bodies_stream_both_ways_and_a_cut_response_stays_incomplete() {
+    let proxy = Fixture::new([route("a.test", [])]).await;
+    let task = proxy.become_task("web").await;
+    let mut client =
+        proxy.open("PUT / HTTP/1.1\r\nHost: a.test\r\nContent-Length: 6\r\nExpect: 100-continue\r\n\r\n").await;
+    check(&read_head(&mut client).await, &["100 Continue"]);
+    let (mut server, _) = accept(&task).await;
+    write(&mut server, "HTTP/1.1 200 OK\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n").await;
+    check(&read_head(&mut client).await, &["200 OK", "!Content-Length"]);
+    for word in ["one", "two"] {
+        write(&mut client, word).await;
+        read_until(&mut server, word).await;
+        write(&mut server, format!("3\r\n{word}\r\n")).await;
+        read_until(&mut client, word).await;
+    }
+    drop(server);
+    assert_eq!(read_to_end(&mut client).await, "\r\n");
+}
+
+#[tokio::test]
+async fn a_client_that_leaves_cancels_its_request() {
+    let proxy = Fixture::new([route("a.test", [])]).await;
+    let task = proxy.become_task("web").await;
+    let client = proxy.open(GET).await;
+    let (mut server, _) = accept(&task).await;
+    drop(client);
+    assert_eq!(read_to_end(&mut server).await, "");
+}
+
+#[tokio::test]
+async fn connections_survive_changes_and_retirement() {
+    let proxy = Fixture::new([route("a.test", [])]).await;
+    let mut kept = proxy.open(GET).await;
+    read_until(&mut kept, "\n\n").await;
+    let task = proxy.become_task("web").await;
+    let mut client = proxy.open(UPGRADE).await;
+    let (mut server, head) = accept(&task).await;
+    check(&head, &["Upgrade: websocket", "Connection: Upgrade"]);
+    write(&mut server, format!("{SWITCHING}early")).await;
+    check(&read_until(&mut client, "early").await, &["101 Switching", "Upgrade: websocket"]);
+
+    proxy.proxy.apply(Update { complete: true, ..Update::default() });
+    proxy.proxy.retire();
+    write(&mut kept, GET).await;
+    check(&read_to_end(&mut kept).await, &["404 Not", "Connection: close"]);
+    write(&mut client, "ping").await;
+    read_until(&mut server, "ping").await;
+    assert!(!proxy.serving.is_finished());
+    drop((client, server));
+    soon(proxy.serving).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn an_upgrade_needs_both_sides() {
+    let proxy = Fixture::new([route("a.test", [])]).await;
+    check(&proxy.send(format!("{UPGRADE}GET / HTTP/1.0\r\nHost: b.test\r\n\r\n")).await, &["200 OK", "404 Not"]);
+    let task = proxy.become_task("web").await;
+    let mut client = proxy.open(GET).await;
+    write(&mut accept(&task).await.0, SWITCHING).await;
+    check(&read_head(&mut client).await, &["502 Bad"]);
+}

@@ -1,0 +1,89 @@
+//! Limits on size, time and concurrency.
+
+use std::time::Duration;
+
+use skep_proxy::Limits;
+use skep_routes::Route;
+
+use crate::fixture::*;
+
+#[tokio::test]
+async fn large_headers_are_refused() {
+    let proxy = Fixture::new([route("a.test", [])]).await;
+    check(&proxy.get("a.test", &format!("Large: {}\r\n", "x".repeat(60 << 10))).await, &["200 OK"]);
+    for headers in
+        [format!("Large: {}\r\n", "x".repeat(65 << 10)), "Large: x".repeat(100_000) + "\r\n", "Many: x\r\n".repeat(101)]
+    {
+        check(&proxy.get("a.test", &headers).await[..20], &[" 431 "]);
+    }
+}
+
+#[tokio::test]
+async fn silent_connections_are_closed() {
+    let short = Duration::from_millis(100);
+    let proxy = Fixture::with_limits([], Limits { first_request: short, ..Limits::default() }).await;
+    assert_eq!(proxy.send("").await, "");
+    assert_eq!(proxy.send("GET / HTTP/1.1\r\nHost: a.te").await, "");
+    assert_eq!(read_to_end(&mut tokio::net::TcpStream::connect(proxy.https).await.unwrap()).await, "");
+    let proxy = Fixture::with_limits([], Limits { keep_alive: short, ..Limits::default() }).await;
+    check(&proxy.send(GET).await, &["404 Not", "!close"]);
+}
+
+/// Lets so many seconds pass at once.
+async fn skip(seconds: u64) {
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(seconds)).await;
+    tokio::time::resume();
+}
+
+#[tokio::test]
+async fn an_upload_may_take_hours_but_not_stall() {
+    let proxy = Fixture::new([route("a.test", [])]).await;
+    let task = proxy.become_task("web").await;
+    let mut client = proxy.open("PUT / HTTP/1.1\r\nHost: a.test\r\nContent-Length: 100\r\n\r\n").await;
+    let (mut server, _) = accept(&task).await;
+    for _ in 0..50 {
+        skip(200).await;
+        write(&mut client, "x").await;
+        read_until(&mut server, "x").await;
+    }
+    skip(300).await;
+    check(&read_head(&mut client).await, &["504 Gateway"]);
+    assert_eq!(read_to_end(&mut server).await, "");
+}
+
+#[tokio::test]
+async fn idle_responses_and_tunnels_end() {
+    let proxy = Fixture::new([Route { idle_timeout_seconds: Some(100), ..route("a.test", []) }]).await;
+    let task = proxy.become_task("web").await;
+    for (request, response) in [(GET, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n"), (UPGRADE, SWITCHING)] {
+        let mut client = proxy.open(request).await;
+        let (mut server, _) = accept(&task).await;
+        write(&mut server, response).await;
+        read_head(&mut client).await;
+        skip(101).await;
+        assert_eq!(read_to_end(&mut client).await + &read_to_end(&mut server).await, "");
+    }
+}
+
+#[tokio::test]
+async fn a_slow_service_holds_up_no_other() {
+    let routes = [Route { target: target("slow"), ..route("a.test", []) }, route("b.test", [])];
+    let proxy = Fixture::with_limits(routes, Limits::for_open_files(48)).await;
+    let task = proxy.become_task("slow").await;
+    let mut waiting = Vec::new();
+    for _ in 0..8 {
+        waiting.push((proxy.open(GET).await, accept(&task).await));
+    }
+    check(&proxy.get("a.test", "").await, &["503 Service", "too many"]);
+    check(&proxy.get("b.test", "").await, &["200 OK"]);
+}
+
+#[tokio::test]
+async fn connections_above_the_limit_wait() {
+    let proxy = Fixture::with_limits([], Limits { connections: 4, ..Limits::default() }).await;
+    for mut client in futures::future::join_all((0..20).map(|_| proxy.open(GET))).await {
+        check(&read_head(&mut client).await, &["404 Not"]);
+        assert!(proxy.proxy.metrics().connections <= 4);
+    }
+}
