@@ -1,0 +1,129 @@
+//! A proxy's configuration, as a set of entries that change independently. It holds private keys, so it is never written to disk.
+
+use std::net::SocketAddr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::{Redacted, Route};
+
+/// One part of the configuration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Entry {
+    /// From the leader.
+    Settings(Settings),
+    /// From the leader.
+    Routes(ServiceRoutes),
+    /// From the leader.
+    Certificate(Certificate),
+    /// From the leader.
+    Challenge(Challenge),
+    /// From the agent.
+    Backends(Backends),
+    /// From the agent.
+    ExternalServer(ExternalServer),
+}
+
+impl Entry {
+    /// An entry replaces the one with the same key.
+    pub fn key(&self) -> String {
+        match self {
+            Self::Settings(_) => "settings".to_owned(),
+            Self::Routes(routes) => format!("routes/{}", routes.service_id),
+            Self::Certificate(certificate) => format!("certificate/{}", certificate.host),
+            Self::Challenge(challenge) => format!("challenge/{}", challenge.host),
+            Self::Backends(backends) => format!("backends/{}/{}", backends.service_id, backends.port),
+            Self::ExternalServer(server) => format!("external/{}", server.url),
+        }
+    }
+}
+
+/// The swarm's proxy settings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    /// The host's port for HTTP.
+    pub http_port: u16,
+    /// The host's port for HTTPS.
+    pub https_port: u16,
+    /// The load balancers whose connections may start with a PROXY protocol header.
+    pub proxy_protocol_from: Vec<IpNet>,
+    /// Requests are logged.
+    pub access_log: bool,
+}
+
+/// The routes that a service declares.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceRoutes {
+    /// The service.
+    pub service_id: String,
+    /// Its name, for the access log and the metrics.
+    pub service_name: String,
+    /// Its routes.
+    pub routes: Vec<Route>,
+}
+
+/// A host's certificate.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Certificate {
+    /// A host name, `*.DOMAIN`, or `*` for clients that name no other host.
+    pub host: String,
+    /// The chain, leaf first.
+    pub chain_pem: String,
+    /// The private key.
+    pub key_pem: Redacted,
+}
+
+/// The response to a pending ACME challenge.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Challenge {
+    /// The host that is validated.
+    pub host: String,
+    /// What the ACME server expects.
+    pub response: ChallengeResponse,
+}
+
+/// What an ACME server expects.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChallengeResponse {
+    /// HTTP-01 (RFC 8555, section 8.3).
+    Http {
+        /// The last segment of the path.
+        token: String,
+        /// The body.
+        key_authorization: String,
+    },
+    /// TLS-ALPN-01 (RFC 8737): a self-signed certificate with the `acmeIdentifier` extension.
+    TlsAlpn(Certificate),
+}
+
+/// The tasks of a service that take new requests.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backends {
+    /// The service.
+    pub service_id: String,
+    /// The port that routes name.
+    pub port: u16,
+    /// The tasks.
+    pub tasks: Vec<Task>,
+}
+
+/// A task that takes new requests.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Task {
+    /// Its ID.
+    pub id: String,
+    /// Where the proxy connects to.
+    pub address: SocketAddr,
+}
+
+/// An authentication server outside the swarm. The proxy can read no files, so the agent resolves its name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExternalServer {
+    /// As in [`ForwardAuth::url`](crate::ForwardAuth::url).
+    pub url: String,
+    /// Where the proxy connects to, from the host's network namespace.
+    pub addresses: Vec<SocketAddr>,
+    /// The root certificates to trust for `https`.
+    pub roots_pem: String,
+}

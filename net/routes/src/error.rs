@@ -1,0 +1,29 @@
+//! The crate's error.
+
+use std::fmt::Display;
+
+/// Invalid input. `Display` gives the whole message.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Error(pub(crate) String);
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+impl Error {
+    /// Prefixes the message with where the error is.
+    pub(crate) fn context(self, place: impl Display) -> Self {
+        Self(format!("{place}: {self}"))
+    }
+}
+
+/// Formats an [`Error`].
+macro_rules! error {
+    ($($format:tt)*) => { $crate::Error(format!($($format)*)) };
+}
+
+/// Returns a formatted [`Error`].
+macro_rules! bail {
+    ($($format:tt)*) => { return Err($crate::Error(format!($($format)*))) };
+}
+
+pub(crate) use {bail, error};

@@ -1,0 +1,76 @@
+//! The precedence and the display names of routes.
+
+use std::fmt::{self, Display, Formatter};
+
+use crate::{HostMatch, Matcher, PathMatch, Tls};
+
+/// Of the routes that match a request, the one with the greatest precedence takes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Precedence {
+    priority: i64,
+    host: u8,
+    path: (u8, usize),
+    has_clients: bool,
+}
+
+impl Matcher {
+    /// Traefik's priority, then the more specific host, then the more specific path. `schemes` has no part in it.
+    ///
+    /// A route without a priority has Traefik's default for the equivalent rule if its host is exact, 1 for a wildcard and 0 for `*`.
+    pub fn precedence(&self) -> Precedence {
+        let path = match &self.path {
+            PathMatch::Any => (0, 0),
+            PathMatch::Regex(regex) => (1, regex.len()),
+            PathMatch::Segments(prefix) | PathMatch::Prefix(prefix) => (2, prefix.len()),
+            PathMatch::Exact(path) => (3, path.len()),
+        };
+        let path_rule = if path.1 == 0 { 0 } else { " && PathPrefix(``)".len() + path.1 };
+        let (host, default) = match &self.host {
+            HostMatch::Any => (0, 0),
+            HostMatch::Regex(_) => (1, 1),
+            HostMatch::Wildcard(_) => (2, 1),
+            HostMatch::Exact(name) => (3, "Host(``)".len() + name.len() + path_rule),
+        };
+        let priority = self.priority.unwrap_or(default as i64);
+        Precedence { priority, host, path, has_clients: !self.clients.is_empty() }
+    }
+}
+
+/// `HOST[/PATH]`. A regular expression follows a `~`.
+impl Display for Matcher {
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        match &self.host {
+            HostMatch::Exact(address) if address.contains(':') => write!(formatter, "[{address}]")?,
+            host => write!(formatter, "{host}")?,
+        }
+        match &self.path {
+            PathMatch::Any => Ok(()),
+            PathMatch::Segments(path) | PathMatch::Prefix(path) | PathMatch::Exact(path) => formatter.write_str(path),
+            PathMatch::Regex(regex) => write!(formatter, "/~{regex}"),
+        }
+    }
+}
+
+/// As in [`Certificate::host`](crate::config::Certificate::host). A regular expression follows a `~`.
+impl Display for HostMatch {
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Any => formatter.write_str("*"),
+            Self::Exact(name) => formatter.write_str(name),
+            Self::Wildcard(domain) => write!(formatter, "*.{domain}"),
+            Self::Regex(regex) => write!(formatter, "~{regex}"),
+        }
+    }
+}
+
+/// As the value of `tls=`.
+impl Display for Tls {
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Acme => formatter.write_str("acme"),
+            Self::Internal => formatter.write_str("internal"),
+            Self::Secret(name) => write!(formatter, "secret:{name}"),
+            Self::Off => formatter.write_str("off"),
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Path normalisation (RFC 3986, section 6.2.2), so that equivalent paths match the same route.
+
+use std::borrow::Cow;
+
+/// Decodes escaped unreserved characters, upper-cases other escapes, escapes a stray `%` and what is not visible ASCII, resolves dot
+/// segments and merges slashes. `%2F` stays escaped. Text that does not start with a slash, such as `*`, is returned as it is.
+pub fn normalize_path(path: &str) -> Cow<'_, str> {
+    let may_change = |pair: &[u8]| matches!(pair, [b'/', b'/' | b'.'] | [_, b'%' | ..=b' ' | 0x7f..]);
+    if !path.starts_with('/') || !path.as_bytes().windows(2).any(may_change) {
+        return Cow::Borrowed(path);
+    }
+    let normal = resolve_segments(&normalize_escapes(path));
+    if normal == path { Cow::Borrowed(path) } else { Cow::Owned(normal) }
+}
+
+/// The escaping part of [`normalize_path`].
+pub(crate) fn normalize_escapes(path: &str) -> String {
+    let hex = |digit: u8| char::from(b"0123456789ABCDEF"[usize::from(digit)]);
+    let mut normal = String::with_capacity(path.len());
+    let mut rest = path.as_bytes();
+    while let [first, after @ ..] = rest {
+        let (byte, is_literal, after) = match split_escape(rest) {
+            Some((byte, after)) => (byte, byte.is_ascii_alphanumeric() || b"-._~".contains(&byte), after),
+            // A stray `%` could form a new escape with the characters that are decoded after it.
+            None => (*first, first.is_ascii_graphic() && *first != b'%', after),
+        };
+        if is_literal {
+            normal.push(char::from(byte));
+        } else {
+            normal.extend(['%', hex(byte >> 4), hex(byte & 15)]);
+        }
+        rest = after;
+    }
+    normal
+}
+
+fn split_escape(text: &[u8]) -> Option<(u8, &[u8])> {
+    let [b'%', high, low, rest @ ..] = text else { return None };
+    let value = char::from(*high).to_digit(16)? * 16 + char::from(*low).to_digit(16)?;
+    Some((u8::try_from(value).ok()?, rest))
+}
+
+fn resolve_segments(path: &str) -> String {
+    let mut normal = String::with_capacity(path.len());
+    for segment in path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => normal.truncate(normal.rfind('/').unwrap_or(0)),
+            _ => normal.extend(["/", segment]),
+        }
+    }
+    if matches!(path.rsplit('/').next(), Some("" | "." | "..")) {
+        normal.push('/');
+    }
+    normal
+}

@@ -1,0 +1,100 @@
+//! From the declarations of all services to the routes, ports and certificates of the swarm.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::config::ServiceRoutes;
+use crate::conflicts::Claims;
+use crate::link::Linker;
+use crate::{Declaration, Middleware, Route, Target, Tls};
+
+/// The result of [`resolve`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Resolved {
+    /// The services that have routes, oldest first.
+    pub services: Vec<ServiceRoutes>,
+    /// The container ports that proxies dial, by service ID.
+    pub ports: BTreeMap<String, BTreeSet<u16>>,
+    /// Routes that exclude each other. The older service wins.
+    pub conflicts: Vec<Conflict>,
+    /// Routes that are not in `services`.
+    pub problems: Vec<Problem>,
+    /// The source of each certificate, by [`Certificate::host`](crate::config::Certificate::host). Never [`Tls::Off`].
+    pub certificates: BTreeMap<String, Tls>,
+}
+
+/// Two routes for the same requests, or two certificate sources for one host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Conflict {
+    /// The winner and the loser, which may be the same service.
+    pub service_ids: [String; 2],
+    /// Names both services, and the remedy.
+    pub message: String,
+}
+
+/// A route that no proxy receives: it has an invalid rule, is not for HTTP, or has lost a conflict.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    /// The service that declares it.
+    pub service_id: String,
+    /// `HOST[/PATH]` if that is known, else the router's name.
+    pub name: String,
+    /// The reason and the remedy.
+    pub message: String,
+}
+
+/// Links the declarations of all services, oldest first. It compiles no regular expression.
+pub fn resolve(services: &[&Declaration]) -> Resolved {
+    let linker = Linker::new(services);
+    let mut claims = Claims::default();
+    let mut resolved = Resolved::default();
+    // For each route in `resolved.services`.
+    let mut needs_certificate = Vec::new();
+    for &service in services {
+        let problem = |name, message| Problem { service_id: service.id.clone(), name, message };
+        let conflict =
+            |holder: &Declaration, message| Conflict { service_ids: [holder.id.clone(), service.id.clone()], message };
+        resolved.problems.extend(service.problems.iter().cloned().map(|(name, message)| problem(name, message)));
+        let mut routes = Vec::new();
+        for declared in &service.routes {
+            let mut route = linker.link(service, declared);
+            for target in targets(&route) {
+                resolved.ports.entry(target.service_id.clone()).or_default().insert(target.port);
+            }
+            if let Err((holder, message)) = claims.claim_requests(service, &declared.route.matcher) {
+                resolved.conflicts.push(conflict(holder, message.clone()));
+                resolved.problems.push(problem(route.matcher.to_string(), message));
+                continue;
+            }
+            // This loser stays, to keep a less specific route from serving its path.
+            if let Err((holder, message)) = claims.claim_source(service, &declared.route) {
+                resolved.conflicts.push(conflict(holder, message.clone()));
+                route.error = Some(message);
+            }
+            needs_certificate.push(declared.default_tls || route.tls != Tls::Off);
+            routes.push(route);
+        }
+        if !routes.is_empty() {
+            resolved.services.push(ServiceRoutes {
+                service_id: service.id.clone(),
+                service_name: service.name.clone(),
+                routes,
+            });
+        }
+    }
+    let routes = resolved.services.iter_mut().flat_map(|service| &mut service.routes);
+    for (route, _) in routes.zip(needs_certificate).filter(|(_, needed)| *needed) {
+        route.tls = claims.source(&route.matcher.host);
+        if route.tls != Tls::Off {
+            resolved.certificates.insert(route.matcher.host.to_string(), route.tls.clone());
+        }
+    }
+    resolved
+}
+
+fn targets(route: &Route) -> impl Iterator<Item = &Target> {
+    let auth_servers = route.middlewares.iter().filter_map(|middleware| match middleware {
+        Middleware::ForwardAuth(auth) => auth.target.as_ref(),
+        _ => None,
+    });
+    auth_servers.chain(&route.target)
+}

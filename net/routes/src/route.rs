@@ -1,0 +1,271 @@
+//! A route: which requests it matches, and what the proxy does with them.
+//!
+//! Routes travel to the proxies as JSON. Unknown fields are an error, so that an older proxy never serves a route without a
+//! restriction that it does not know.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+/// One route of a service.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Route {
+    /// The requests that it takes.
+    pub matcher: Matcher,
+    /// Where its certificate comes from.
+    pub tls: Tls,
+    /// The tasks that receive the requests. `None` if a middleware answers all of them; any other request gets 404.
+    pub target: Option<Target>,
+    /// Applied to a request in this order, and to its response in reverse.
+    pub middlewares: Vec<Middleware>,
+    /// Keeps a browser on one task.
+    pub sticky: Option<StickyCookie>,
+    /// Seconds for which a request or a WebSocket may transfer nothing; `None` for the proxy's default.
+    pub idle_timeout_seconds: Option<u32>,
+    /// Why it cannot be served. Its requests get 503, so that a less specific route does not serve them unprotected.
+    pub error: Option<String>,
+}
+
+/// The conditions that a request must all meet.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Matcher {
+    /// On the host name.
+    pub host: HostMatch,
+    /// On the normalised path.
+    pub path: PathMatch,
+    /// On the listener.
+    pub schemes: Schemes,
+    /// On the client's address; empty for all.
+    pub clients: Vec<IpNet>,
+    /// Traefik's priority; `None` for skep's own routes.
+    pub priority: Option<i64>,
+}
+
+/// A condition on the host name, which is in lower-case ASCII, without port or final dot.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum HostMatch {
+    /// Every host.
+    #[default]
+    Any,
+    /// This host.
+    Exact(String),
+    /// One more label before this domain: `example.com` for `*.example.com`.
+    Wildcard(String),
+    /// Hosts in which this regular expression is found.
+    Regex(String),
+}
+
+/// A condition on the path, which is percent-encoded.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum PathMatch {
+    /// Every path.
+    #[default]
+    Any,
+    /// Whole segments, without a final slash: `/api` matches `/api` and `/api/v1`, but not `/apiary`.
+    Segments(String),
+    /// Paths that start with this text, as Traefik's `PathPrefix`.
+    Prefix(String),
+    /// This path.
+    Exact(String),
+    /// Paths in which this regular expression is found.
+    Regex(String),
+}
+
+/// The listeners on which a route is served.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Schemes {
+    /// HTTPS. Requests over HTTP are redirected, unless a route of at least the same precedence serves them.
+    #[default]
+    Https,
+    /// HTTP only.
+    Http,
+    /// Both, without a redirect.
+    Both,
+}
+
+/// The source of a certificate.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Tls {
+    /// The swarm's ACME server.
+    Acme,
+    /// The swarm's internal CA.
+    Internal,
+    /// The secret of this name, with the chain and the key in PEM.
+    Secret(String),
+    /// None of its own.
+    #[default]
+    Off,
+}
+
+/// A port of a service's tasks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Target {
+    /// The service.
+    pub service_id: String,
+    /// The port in its containers.
+    pub port: u16,
+    /// What they speak there.
+    pub protocol: Protocol,
+}
+
+/// The protocol between the proxy and a task.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Protocol {
+    /// HTTP/1.1.
+    #[default]
+    Http,
+    /// HTTP/2 without TLS, as gRPC needs.
+    H2c,
+}
+
+/// The cookie that names a client's task.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StickyCookie {
+    /// Its name.
+    pub name: String,
+    /// Its attributes, as `Path=/; HttpOnly`. The proxy adds `Secure` over HTTPS.
+    pub attributes: String,
+}
+
+/// A step between the client and the task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum Middleware {
+    /// Answers 403 to clients outside these networks.
+    Allow(Vec<IpNet>),
+    /// Answers 429 to a client that sends more.
+    RateLimit(RateLimit),
+    /// Answers 413 to a request body of more bytes.
+    MaxBody(u64),
+    /// Answers 401 without a valid user and password.
+    BasicAuth(BasicAuth),
+    /// Asks another server, and returns its response unless that is a success.
+    ForwardAuth(ForwardAuth),
+    /// Answers with a redirect.
+    Redirect {
+        /// Where to.
+        to: Redirect,
+        /// 301 or 308 instead of 302 or 307.
+        permanent: bool,
+    },
+    /// Removes the first of these prefixes that the path has, and names it in `X-Forwarded-Prefix`.
+    StripPrefix(Vec<String>),
+    /// Puts this before the path.
+    AddPrefix(String),
+    /// Rewrites a path that matches, and names the original in `X-Replaced-Path`.
+    ReplacePath(Rewrite),
+    /// Sets headers.
+    Headers(Headers),
+    /// Answers preflight requests, and adds CORS headers to responses.
+    Cors(Cors),
+    /// Compresses text with gzip.
+    Compress,
+}
+
+/// A token bucket for each client address, on each node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RateLimit {
+    /// Requests in a period, at least 1.
+    pub requests: u32,
+    /// The period.
+    pub period_ms: u64,
+    /// Requests at once, at least 1.
+    pub burst: u32,
+}
+
+/// HTTP basic authentication.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct BasicAuth {
+    /// The name of the secret from which the leader fills in `users`.
+    pub secret: Option<String>,
+    /// In the format of htpasswd.
+    pub users: Redacted,
+    /// What a browser may show in its prompt.
+    pub realm: String,
+    /// The task does not receive `Authorization`.
+    pub remove_header: bool,
+    /// The request header that receives the user's name.
+    pub user_header: Option<String>,
+}
+
+/// Authentication by another server.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ForwardAuth {
+    /// The `http` or `https` URL that is requested.
+    pub url: String,
+    /// The service that the URL's host names; `None` for a server outside the swarm.
+    pub target: Option<Target>,
+    /// The client's headers that the server receives; empty for all.
+    pub request_headers: Vec<String>,
+    /// The server's headers that replace the client's in the request to the task.
+    pub response_headers: Vec<String>,
+}
+
+/// The location of a redirect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Redirect {
+    /// The same URL over HTTPS, at this port or the proxy's. Requests over HTTPS pass.
+    Https(Option<u16>),
+    /// This `scheme://host[:port]`, with the request's path and query.
+    Origin(String),
+    /// This URL or absolute path.
+    Location(String),
+    /// The whole URL, rewritten. Requests that do not match pass.
+    Regex(Rewrite),
+}
+
+/// A replacement by regular expression.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Rewrite {
+    /// What is replaced.
+    pub regex: String,
+    /// By what; `$1` and `${name}` are groups.
+    pub replacement: String,
+}
+
+/// Header names and values. An empty value removes the header.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Headers {
+    /// Of the request.
+    pub request: Vec<(String, String)>,
+    /// Of the response.
+    pub response: Vec<(String, String)>,
+}
+
+/// Cross-origin resource sharing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Cors {
+    /// The origins that `Access-Control-Allow-Origin` may name, or `*`.
+    pub origins: Vec<String>,
+    /// The other headers of the response to a preflight request.
+    pub preflight: Vec<(String, String)>,
+    /// The other headers of all other responses.
+    pub response: Vec<(String, String)>,
+}
+
+/// Text that is never logged.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Redacted(pub String);
+
+impl std::fmt::Debug for Redacted {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("<redacted>")
+    }
+}
+
+/// Whether one of the networks has the address.
+pub fn contains_address(networks: &[IpNet], address: IpAddr) -> bool {
+    networks.iter().any(|network| network.contains(&address))
+}

@@ -1,0 +1,214 @@
+//! Traefik's labels.
+
+use serde_json::{Value, json};
+
+use super::{USER, assert_mentions, routes, service};
+use crate::{HostMatch, Protocol, Route, Schemes, Target, compile_regex, resolve};
+
+#[track_caller]
+fn served(labels: &str) -> Vec<Route> {
+    let web = service("web", &[], labels);
+    assert_eq!(web.errors(), [""; 0]);
+    assert_eq!(resolve(&[&web]).problems, []);
+    routes(&[&web]).into_iter().inspect(|route| assert_eq!(route.error, None)).collect()
+}
+
+#[track_caller]
+fn assert_steps(route: &Route, expected: Value) {
+    assert_eq!(route.middlewares, serde_json::from_value::<Vec<_>>(expected).unwrap());
+}
+
+#[test]
+fn rules_expand_to_matchers() {
+    for (rule, expected) in [
+        ("Host(`A`, \"b\",) && (Path(`/x`) || pathprefix(`/.`))", "a/x a/. b/x b/."),
+        ("Host(`a`) || Host(`b`) && Path(`/x`) || Host(`a`)", "a b/x"),
+        (r"Path(`/a.b/{id:\d{2}}/{rest}`)", r"*/~^/a\.b/(?:[0-9]{2})/(?:[^/]+)$"),
+    ] {
+        let all = served(&format!("R.r.rule={rule}\nR.r.priority=0"));
+        assert_eq!(Vec::from_iter(all.iter().map(|route| route.matcher.to_string())).join(" "), expected);
+        assert_eq!(all[0].matcher.priority, Some(rule.len() as i64));
+    }
+    for pattern in ["{sub}.A.com", "{sub:[a-z-]{1,9}}.a.com", r"^[\w-]{1,63}\.a\.com$"] {
+        let HostMatch::Regex(text) = served(&format!("R.r.rule=HostRegexp(`{pattern}`)")).remove(0).matcher.host else {
+            panic!()
+        };
+        let regex = compile_regex(&text).unwrap();
+        assert_eq!(
+            ["x-y.a.com", "x.y.a.com", "x.a.com.b", "x.a-com"].map(|host| regex.is_match(host)),
+            [true, false, false, false]
+        );
+    }
+}
+
+#[test]
+fn entrypoints_and_tls_choose_the_schemes() {
+    for (labels, expected) in [
+        ("", &[Schemes::Https][..]),
+        ("R.r.entryPoints=web", &[Schemes::Http]),
+        ("R.r.entrypoints=http, https", &[Schemes::Both]),
+        ("R.r.entrypoints=web,websecure\nR.r.tls.certResolver=le\nR.r.tls.domains[0].main=a", &[Schemes::Https]),
+        ("R.s.rule=Host(`a`)\nR.s.tls=true", &[Schemes::Http, Schemes::Https]),
+        ("enable=False", &[]),
+    ] {
+        let all = served(&format!("R.r.rule=Host(`a`)\n{labels}"));
+        assert_eq!(Vec::from_iter(all.iter().map(|route| route.matcher.schemes)), expected, "{labels}");
+    }
+}
+
+#[test]
+fn a_router_can_use_the_traefik_service_of_another_service() {
+    let web =
+        service("web", &[], "R.r.rule=Host(`a`)\nR.r.service=s@docker\nR.s.rule=Host(`b`)\nR.s.service=noop@internal");
+    let labels = "S.s.loadBalancer.server.port=9
+        S.s.loadbalancer.server.scheme=h2c
+        S.s.loadbalancer.sticky.cookie.sameSite=lax";
+    let all = routes(&[&web, &service("api", &[], labels)]);
+    assert_eq!(all[0].target, Some(Target { service_id: "api".into(), port: 9, protocol: Protocol::H2c }));
+    assert_eq!(all[0].sticky.as_ref().unwrap().attributes, "Path=/; SameSite=Lax");
+    assert_eq!((&all[1].target, &all[1].error), (&None, &None));
+}
+
+#[test]
+fn middlewares_are_translated_in_order() {
+    let all = served(&format!(
+        "R.r.rule=Host(`a`)
+        R.r.middlewares=z, chain,c,d,e,f,g
+        M.z.redirectscheme.scheme=https
+        M.chain.chain.middlewares=b,a@docker
+        M.a.basicAuth.users={USER}
+        M.b.ipAllowList.sourceRange=10.0.0.1, ::/0
+        M.c.ratelimit.average=6
+        M.c.ratelimit.period=60
+        M.d.headers.frameDeny=true
+        M.d.headers.customFrameOptionsValue=SAMEORIGIN
+        M.d.headers.stsSeconds=9
+        M.d.headers.stsPreload=true
+        M.d.headers.customRequestHeaders.X-A=
+        M.d.headers.accessControlAllowOriginList=*
+        M.d.headers.accessControlAllowMethods=GET, PUT
+        M.e.stripprefix.prefixes=/a,/b/
+        M.f.replacepath.path=/$a
+        M.g.compress=true"
+    ));
+    let expected = json!([
+        {"Redirect": {"to": {"Https": null}, "permanent": false}},
+        {"Allow": ["10.0.0.1/32", "::/0"]},
+        {"BasicAuth": {"users": USER, "realm": "traefik"}},
+        {"RateLimit": {"requests": 6, "period_ms": 60000, "burst": 1}},
+        {"Cors": {"origins": ["*"], "preflight": [["access-control-allow-methods", "GET,PUT"]]}},
+        {"Headers": {
+            "request": [["x-a", ""]],
+            "response": [["strict-transport-security", "max-age=9; preload"], ["x-frame-options", "SAMEORIGIN"]],
+        }},
+        {"StripPrefix": ["/a", "/b/"]},
+        {"ReplacePath": {"regex": "^.*$", "replacement": "/$$a"}},
+        "Compress",
+    ]);
+    assert_steps(&all[0], expected);
+}
+
+#[test]
+fn a_route_is_never_served_without_a_restriction_in_its_labels() {
+    let rule = "R.r.rule=Host(`a`) && PathPrefix(`/admin`)";
+    let v2 = [
+        (" && Method(`GET`)", "Method"),
+        (" && !Path(`/admin/x`)", "negated"),
+        (" && ClientIP(`office`)", "office"),
+        (" && PathRegexp(`x`)", "combined"),
+        (")", "expected"),
+        ("\nR.r.tls.options=mtls", "tls.options"),
+        ("\nR.r.entrypoints=web,vpn", "private port"),
+        ("\nR.r.middleware=m", "not supported"),
+        ("\nhttp.router.r.middlewares=m", "not supported"),
+        ("\nR.r.middlewares=m@file", "only labels"),
+        ("\nR.r.middlewares=\nR.r.Middlewares=m", "spellings"),
+        ("\nenable=", "neither"),
+        ("\nfrontend.auth.basic=x", "Traefik 1"),
+        ("\nS.s.loadbalancer.server.scheme=https", "h2c"),
+    ];
+    let middlewares = [
+        ("digestauth.users=x", "digestauth"),
+        ("plugin.geoblock.allow=CH", "plugin"),
+        ("basicauth.usersfile=/users", "basic-auth=SECRET"),
+        ("basicauth.users=", "empty"),
+        ("ipallowlist.sourcerange=,", "empty"),
+        ("ipallowlist.sourcerange=::1\nM.m.ipallowlist.ipstrategy.depth=1", "depth"),
+        ("headers.allowedhosts=b", "allowedhosts"),
+        ("compress=true\nM.m.basicauth.users=x", "several types"),
+    ];
+    let v1 =
+        [(";Method:GET", "Method"), ("\nfrontend.auth.digest.users=x", "digest"), ("\nfrontend.auth.basic=", "empty")];
+    let mut cases = Vec::from(v2.map(|(more, reason)| (format!("{rule}{more}"), reason)));
+    cases.extend(middlewares.map(|(more, reason)| (format!("{rule}\nR.r.middlewares=m\nM.m.{more}"), reason)));
+    cases.extend(v1.map(|(more, reason)| (format!("frontend.rule=Host:a;PathPrefix:/admin{more}"), reason)));
+    for (labels, reason) in cases {
+        let web = service("web", &[], &labels);
+        assert_mentions(&web.errors().concat(), reason);
+        let [route] = &routes(&[&web])[..] else { panic!("{labels}") };
+        assert_eq!(route.matcher.to_string(), "a/admin");
+        assert_mentions(route.error.as_ref().expect(&labels), reason);
+    }
+}
+
+#[test]
+fn a_router_without_a_usable_host_blocks_no_other_hosts() {
+    for rule in [
+        "",
+        "Host('a')",
+        "Host(``) && Path(`/`)",
+        "Method(`GET`)",
+        "Host(`a`) && Host(`b`)",
+        "Path(`/a`)\nR.r.entrypoints=vpn",
+        &"(".repeat(8000),
+    ] {
+        let web = service("web", &[], &format!("R.r.rule={rule}"));
+        let resolved = resolve(&[&web]);
+        assert_eq!((web.errors().len(), resolved.problems.len(), resolved.services.len()), (1, 1, 0), "{rule}");
+    }
+}
+
+#[test]
+fn the_expansion_of_a_rule_is_bounded() {
+    let list = |start| Vec::from_iter((0..50).map(|number| format!("`{start}{number}`"))).join(",");
+    let web = service("web", &[], &format!("R.r.rule=Path({}) && Host({})", list('/'), list('h')));
+    assert_mentions(&web.errors()[0], "alternatives");
+    assert_eq!(routes(&[&web]).len(), 50);
+}
+
+#[test]
+fn a_tcp_router_is_reported_without_refusing_the_service() {
+    let web = service("web", &[], "tcp.routers.ssh.rule=HostSNI(`*`)");
+    assert!(web.errors().is_empty() && !web.is_empty());
+    assert_mentions(&resolve(&[&web]).problems[0].message, "publish the port");
+}
+
+#[test]
+fn version_1_segments_inherit_the_other_labels() {
+    let all = served(
+        "docker.network=proxy
+        frontend.whiteList.sourceRange=::1
+        port=1
+        api.frontend.rule=Host: a; AddPrefix:/v1; PathPrefixStrip:/api
+        api.frontend.auth.forward.address=https://b.com
+        http.port=2
+        http.frontend.rule=Host:a,b
+        http.frontend.redirect.entryPoint=https
+        http.frontend.headers.customResponseHeaders=A:b||C:",
+    );
+    let targets = all.iter().map(|route| format!("{}:{}", route.matcher, route.target.as_ref().unwrap().port));
+    assert_eq!(Vec::from_iter(targets), ["a/api:1", "a:2", "b:2"]);
+    let allow = json!({"Allow": ["::1/128"]});
+    let redirect = json!({"Redirect": {"to": {"Https": null}, "permanent": false}});
+    assert_steps(
+        &all[0],
+        json!([allow, {"ForwardAuth": {"url": "https://b.com"}}, {"StripPrefix": ["/api"]}, {"AddPrefix": "/v1"}]),
+    );
+    assert_steps(&all[1], json!([allow, redirect, {"Headers": {"response": [["a", "b"], ["c", ""]]}}]));
+}
+
+#[test]
+fn version_2_routers_replace_version_1_labels() {
+    let v2 = format!("R.r.rule=Host(`a`)\nR.r.middlewares=m\nM.m.basicauth.users={USER}");
+    assert_eq!(served(&format!("{v2}\nport=1\nfrontend.rule=Host:a\nfrontend.auth.basic={USER}")), served(&v2));
+}

@@ -1,0 +1,50 @@
+//! Translates Go's regular expressions, and the `{name:regex}` templates of Traefik 1 and 2.
+
+use crate::compile_regex;
+use crate::error::{Result, error};
+
+/// Validates a regular expression, and spells out the classes that are ASCII in Go. Their Unicode forms are far larger.
+pub(super) fn go_regex(text: &str) -> Result<String> {
+    let mut regex = String::new();
+    let mut chars = text.chars();
+    while let Some(c) = chars.next() {
+        match if c == '\\' { chars.next() } else { None } {
+            Some('w') => regex.push_str("[0-9A-Za-z_]"),
+            Some('W') => regex.push_str("[^0-9A-Za-z_]"),
+            Some('d') => regex.push_str("[0-9]"),
+            Some('D') => regex.push_str("[^0-9]"),
+            // Literal in Go, word boundaries here.
+            Some(literal @ ('<' | '>')) => regex.push(literal),
+            Some(escaped) => regex.extend([c, escaped]),
+            None => regex.push(c),
+        }
+    }
+    compile_regex(&regex)?;
+    Ok(regex)
+}
+
+/// Whether the text has a `{name}` or `{name:regex}`, as opposed to a regular expression's `{1,3}` or `\p{L}`.
+pub(super) fn is_template(text: &str) -> bool {
+    text.match_indices('{').any(|(at, _)| {
+        text[at + 1..].starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+            && !["\\", "\\p", "\\P", "\\x"].iter().any(|escape| text[..at].ends_with(escape))
+    })
+}
+
+/// The unanchored regular expression of a template. `{name}` stands for `default`, and `normalize` is applied to literal text.
+pub(super) fn expand_template(text: &str, default: &str, normalize: fn(&str) -> String) -> Result<String> {
+    let mut regex = String::new();
+    let mut rest = text;
+    while let Some((literal, after)) = rest.split_once('{') {
+        let mut depth = 1;
+        let closes = |c: char| {
+            depth += i32::from(c == '{') - i32::from(c == '}');
+            depth == 0
+        };
+        let (variable, after) = after.split_once(closes).ok_or_else(|| error!("a brace in {text:?} is not closed"))?;
+        let pattern = variable.split_once(':').map_or(default, |(_, pattern)| pattern);
+        regex.extend([&regex::escape(&normalize(literal)), "(?:", pattern, ")"]);
+        rest = after;
+    }
+    Ok(regex + &regex::escape(&normalize(rest)))
+}

@@ -1,0 +1,177 @@
+//! The labels of Traefik 1: `traefik.port`, `traefik.frontend`, `traefik.backend`, and segments (`traefik.NAME.port`).
+
+use super::labels::{Labels, list};
+use super::middlewares::{add_prefix, replace_path, steps};
+use super::pattern::{go_regex, is_template};
+use super::router::{Router, container_port, entrypoint};
+use super::rule::Rule;
+use super::rule_parser::check_length;
+use crate::declaration::Backend;
+use crate::error::{Result, bail, error};
+use crate::{Middleware, Redirect, Rewrite, Schemes, ServiceInput, StickyCookie, Target, values};
+
+/// The key of a label that restricts access, if there is one.
+pub(super) fn restriction(labels: &Labels) -> Option<&String> {
+    labels.values.keys().find(|key| key.contains("frontend.auth.") || key.contains("frontend.whitelist"))
+}
+
+/// One router for each segment, or one if there are none. Labels outside the segments are their defaults.
+pub(super) fn read(service: &ServiceInput<'_>, mut labels: Labels) -> Vec<Router> {
+    let is_default = |key: &String| matches!(key.split('.').next(), Some("port" | "protocol" | "frontend" | "backend"));
+    let has_frontend = |labels: &Labels| labels.values.keys().any(|key| key.starts_with("frontend."));
+    let values = labels.values.extract_if(.., |key, _| is_default(key)).collect();
+    let defaults = Labels { prefix: labels.prefix.clone(), values };
+    let mut segments = labels.children();
+    segments.retain(|(_, segment)| segment.values.keys().any(is_default));
+    for (_, segment) in &mut segments {
+        for (key, value) in &defaults.values {
+            segment.values.entry(key.clone()).or_insert_with(|| value.clone());
+        }
+    }
+    if segments.is_empty() {
+        segments.push(("frontend".to_owned(), defaults));
+    }
+    segments
+        .into_iter()
+        .filter(|(_, labels)| has_frontend(labels))
+        .map(|(name, labels)| router(service, &name, labels))
+        .collect()
+}
+
+fn router(service: &ServiceInput<'_>, name: &str, mut labels: Labels) -> Router {
+    let mut frontend = labels.subtree("frontend");
+    let mut modifiers = Vec::new();
+    let mut router = Router::new(name, &mut frontend, |text| rule(text, &mut modifiers));
+    for steps in [frontend_steps(frontend), steps("buffering", labels.subtree("backend.buffering")), Ok(modifiers)] {
+        let steps = router.check(steps).unwrap_or_default();
+        router.steps.extend(steps);
+    }
+    router.backend = router.check(backend(service, labels));
+    router
+}
+
+/// `Host:a,b;PathPrefixStrip:/c`: commas separate alternatives, and semicolons conditions. Some of them change the path.
+fn rule(text: &str, modifiers: &mut Vec<Middleware>) -> Result<Rule> {
+    check_length(text)?;
+    if !text.contains(':') {
+        bail!("expected a rule such as Host:example.com");
+    }
+    let mut rule = Rule::any();
+    for part in text.split(';').map(str::trim).filter(|part| !part.is_empty()) {
+        match condition(part, modifiers) {
+            Ok(condition) => rule = rule.and(condition),
+            Err(error) => rule.error = rule.error.or(Some(error)),
+        }
+    }
+    // Their order in the rule does not matter to Traefik.
+    modifiers.sort_by_key(|modifier| match modifier {
+        Middleware::StripPrefix(_) => 0,
+        Middleware::AddPrefix(_) => 1,
+        _ => 2,
+    });
+    Ok(rule)
+}
+
+fn condition(text: &str, modifiers: &mut Vec<Middleware>) -> Result<Rule> {
+    let (name, value) = text.split_once(':').ok_or_else(|| error!("{text:?} is not MATCHER:VALUE"))?;
+    let (name, value) = (name.trim(), value.trim());
+    let arguments = list(value, |argument| Ok(argument.to_owned())).unwrap_or_else(|_| vec![String::new()]);
+    match name {
+        "AddPrefix" => modifiers.push(add_prefix(value)?),
+        "ReplacePath" => modifiers.push(replace_path(value)?),
+        "ReplacePathRegex" => {
+            let (regex, replacement) =
+                value.split_once(' ').ok_or_else(|| error!("write ReplacePathRegex:REGEX REPLACEMENT"))?;
+            modifiers.push(Middleware::ReplacePath(Rewrite {
+                regex: go_regex(regex)?,
+                replacement: values::url_text(replacement.trim())?,
+            }));
+        }
+        "PathStrip" | "PathPrefixStrip" => {
+            let mut prefixes = list(value, values::path_prefix)?;
+            prefixes.sort_by_key(|prefix| std::cmp::Reverse(prefix.len()));
+            modifiers.push(Middleware::StripPrefix(prefixes));
+            return Ok(Rule::condition(name.trim_end_matches("Strip"), &arguments));
+        }
+        "HostRegexp" => {
+            let host = |text: String| Rule::condition(if is_template(&text) { name } else { "Host" }, &[text]);
+            return Ok(arguments.into_iter().map(host).fold(Rule::default(), Rule::or));
+        }
+        _ => return Ok(Rule::condition(name, &arguments)),
+    }
+    Ok(Rule::any())
+}
+
+/// Most sections have the options of the middleware that replaced them.
+fn frontend_steps(mut frontend: Labels) -> Result<Vec<Middleware>> {
+    let section = |kind: &str, labels: Labels| if labels.is_empty() { Ok(Vec::new()) } else { steps(kind, labels) };
+    rename_old_labels(&mut frontend)?;
+    frontend.accept_default("passhostheader", "true");
+    frontend.accept_default("passtlscert", "false");
+    frontend.accept_default("whitelist.usexforwardedfor", "false");
+    frontend.accept_default("ratelimit.extractorfunc", "client.ip");
+    let mut all = section("ipwhitelist", frontend.subtree("whitelist"))?;
+    all.extend(redirect(frontend.subtree("redirect"))?);
+    all.extend(section("headers", frontend.subtree("headers"))?);
+    all.extend(section("basicauth", frontend.subtree("auth.basic"))?);
+    all.extend(section("forwardauth", frontend.subtree("auth.forward"))?);
+    for (_, limit) in frontend.subtree("ratelimit.rateset").children() {
+        all.extend(steps("ratelimit", limit)?);
+    }
+    frontend.finish()?;
+    Ok(all)
+}
+
+fn rename_old_labels(frontend: &mut Labels) -> Result<()> {
+    let has_basic = frontend.values.keys().any(|key| key.starts_with("auth.basic"));
+    let header_field = if has_basic { "auth.basic.headerfield" } else { "auth.forward.headerfield" };
+    for (old, new) in [
+        ("auth.basic", "auth.basic.users"),
+        ("whitelistsourcerange", "whitelist.sourcerange"),
+        ("auth.headerfield", header_field),
+    ] {
+        if let Some(value) = frontend.values.remove(old)
+            && frontend.values.insert(new.to_owned(), value).is_some()
+        {
+            return Err(frontend.error(old, error!("{new} is set too: remove one")));
+        }
+    }
+    for key in ["headers.customrequestheaders", "headers.customresponseheaders"] {
+        let headers: Option<Vec<_>> =
+            frontend.optional(key, |text| text.split("||").map(values::header_line).collect())?;
+        frontend.values.extend(
+            headers.into_iter().flatten().map(|(name, value)| (format!("{key}.{}", name.to_ascii_lowercase()), value)),
+        );
+    }
+    Ok(())
+}
+
+fn redirect(mut labels: Labels) -> Result<Vec<Middleware>> {
+    let to = labels.optional("entrypoint", |name| match entrypoint(name)? {
+        Schemes::Https => Ok(Redirect::Https(None)),
+        _ => bail!("only a redirect to https is supported"),
+    })?;
+    if to.is_none() && labels.values.contains_key("regex") {
+        return steps("redirectregex", labels);
+    }
+    // As in Traefik, the entrypoint wins.
+    labels.ignore(&["regex", "replacement"]);
+    let permanent = labels.flag("permanent")?;
+    labels.finish()?;
+    Ok(Vec::from_iter(to.map(|to| Middleware::Redirect { to, permanent })))
+}
+
+fn backend(service: &ServiceInput<'_>, mut labels: Labels) -> Result<Backend> {
+    let port = container_port(service, &mut labels, "port")?;
+    let protocol = labels.optional("protocol", values::protocol)?.unwrap_or_default();
+    let mut balancer = labels.subtree("backend.loadbalancer");
+    let name = balancer.optional("stickiness.cookiename", values::cookie_name)?;
+    let sticky = (balancer.flag("stickiness")? || balancer.flag("sticky")?).then(|| StickyCookie {
+        name: name.unwrap_or_else(|| values::default_cookie_name(service.name)),
+        attributes: "Path=/; HttpOnly".to_owned(),
+    });
+    labels.values.remove("backend");
+    labels.ignore(&["weight", "backend.healthcheck", "backend.responseforwarding"]);
+    labels.finish()?;
+    Ok(Backend { target: Target { service_id: service.id.to_owned(), port, protocol }, sticky })
+}
