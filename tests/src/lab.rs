@@ -440,6 +440,13 @@ impl Node {
             .collect()
     }
 
+    /// The process IDs of this node's HTTP proxies. An upgrade leaves more than one for a while.
+    #[must_use]
+    pub fn proxies(&self) -> Vec<i32> {
+        let is_proxy = |pid: &i32| words(*pid, "cmdline").get(1).is_some_and(|word| word == "__proxy");
+        sweep::pids().into_iter().filter(is_proxy).filter(|pid| leaks::belongs(*pid, &self.run_root)).collect()
+    }
+
     /// `kill -9` of the agent.
     ///
     /// # Panics
@@ -572,7 +579,9 @@ impl Node {
     #[must_use]
     pub fn diagnosis(&self) -> String {
         let mut text = format!("===== {} =====\n", self.name);
-        for path in logs_in(&self.root).into_iter().chain(logs_in(&self.run_root)).chain([self.agent_log()]) {
+        let proxy_log = self.root.join("proxy/error.log");
+        for path in logs_in(&self.root).into_iter().chain(logs_in(&self.run_root)).chain([self.agent_log(), proxy_log])
+        {
             let Ok(log) = fs::read_to_string(&path) else {
                 continue;
             };
@@ -580,7 +589,7 @@ impl Node {
             let tail = lines.get(lines.len().saturating_sub(60)..).unwrap_or_default();
             text.push_str(&format!("--- {}\n{}\n", path.display(), tail.join("\n")));
         }
-        text.push_str(&format!("--- agents {:?}\n", self.agents()));
+        text.push_str(&format!("--- agents {:?}, proxies {:?}\n", self.agents(), self.proxies()));
         text
     }
 }

@@ -19,6 +19,7 @@ pub mod images;
 pub mod lab;
 pub mod leaks;
 pub mod namespace;
+pub mod pebble;
 pub mod program;
 pub mod pty;
 pub mod registry;
@@ -28,6 +29,7 @@ pub mod s3;
 pub mod skep;
 pub mod swarm;
 pub mod sweep;
+pub mod test_ca;
 pub mod volumes;
 pub mod wait;
 

@@ -5,6 +5,7 @@
 pub mod databases;
 pub mod layer;
 pub mod tutorial;
+pub mod whoami;
 
 use anyhow::Result;
 use serde_json::{Value, json};

@@ -132,7 +132,7 @@ pub fn nginx(tag: &str, format: Format, packing: Packing) -> Result<Image> {
     Image::build("library/nginx", tag, format, &layers, &config)
 }
 
-fn nginx_layer(packing: Packing) -> Result<Layer> {
+pub(super) fn nginx_layer(packing: Packing) -> Result<Layer> {
     let mut layer = LayerBuilder::default();
     let mut made = BTreeSet::new();
     for path in libraries(Path::new("/usr/sbin/nginx"))? {

@@ -70,6 +70,8 @@ mod reboots;
 mod recovery;
 mod repo_rules;
 mod rootless;
+mod route_commands;
+mod routes;
 mod scopes;
 mod secrets;
 mod serving;

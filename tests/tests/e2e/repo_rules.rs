@@ -58,7 +58,9 @@ fn crates_use_only_what_is_below_them() {
         ("image", &["skep-common"]),
         ("net", &["skep-common"]),
         ("runtime", &["skep-common", "skep-image", "skep-net"]),
-        ("cluster", &["skep-common"]),
+        ("net/routes", &["skep-common"]),
+        ("net/proxy", &["skep-common", "skep-routes"]),
+        ("cluster", &["skep-common", "skep-routes"]),
         ("cli/compose", &["skep-common"]),
         ("cli/base", &["skep-cluster", "skep-common", "skep-image", "skep-net", "skep-runtime"]),
         ("cli/docker-types", &["skep-base", "skep-cluster", "skep-common", "skep-image"]),
@@ -77,6 +79,8 @@ fn crates_use_only_what_is_below_them() {
                 "skep-compose",
                 "skep-image",
                 "skep-net",
+                "skep-proxy",
+                "skep-routes",
                 "skep-runtime",
             ],
         ),
@@ -121,7 +125,7 @@ const LAYERS: [(&str, &str); 3] = [
     (
         "cli/engine",
         "time host ports filters mount release reconnect engine agent client convert advertised blobs logins log_details volumes \
-         networks images streams containers volume_data usage info nodes services compose maintenance swarm_volumes executor stacks swarm events migrate uninstall",
+         networks images streams containers volume_data usage info nodes services compose maintenance swarm_volumes proxy executor stacks swarm events migrate uninstall",
     ),
 ];
 

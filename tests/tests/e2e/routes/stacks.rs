@@ -1,0 +1,103 @@
+//! Stacks with `x-skep.routes`, and stacks that were written for Traefik and run without it.
+
+use std::fs;
+
+use skep_tests::api::script;
+use skep_tests::{Lab, swarm};
+
+use super::fixture::{DAY, Site, WEB, skep, wait_route_error};
+
+#[test]
+fn a_stack_serves_its_routes_with_its_own_secret() {
+    let lab = Lab::new(1).unwrap().patient();
+    let (site, one) = (Site::new(&lab, 1), lab.node(1));
+    let stack = format!(
+        "services:
+  web:
+    image: whoami
+    x-skep:
+      routes:
+        - web.internal:80
+        - {{host: web.internal, path: /admin, target: 8080, basic-auth: admins, allow: [10.0.0.0/8]}}
+secrets:
+  admins:
+    file: {}
+",
+        site.htpasswd("swordfish").display()
+    );
+    let file = lab.directory().join("shop.yaml");
+    fs::write(&file, stack).unwrap();
+    site.run_with_file("stack deploy shop -c", &file);
+    site.wait(one, WEB, 200).assert(200, &["port=80"]);
+    site.request(one, "https://web.internal/admin").assert(401, &[]);
+    site.request(one, "-u alice:swordfish https://web.internal/admin").assert(200, &["port=8080"]);
+    site.run("stack rm shop");
+    site.wait(one, "http://web.internal/", 404);
+}
+
+#[test]
+fn a_stack_with_traefik_middlewares_serves_unchanged() {
+    let lab = Lab::new(1).unwrap().patient();
+    let (site, one) = (Site::new(&lab, 1), lab.node(1));
+    let pebble = site.start_acme(DAY);
+    site.run("swarm update --proxy-labels traefik");
+    site.run_with_file("stack deploy office -c", &script("routes/office.yaml"));
+    site.wait(one, "-b session=valid https://office.example.com/mail", 200).assert(200, &["user=alice"]);
+    let request = |line: &str| site.request(one, line);
+    request("https://office.example.com/mail").assert(401, &["sign in to see /mail"]);
+    request("https://office.example.com/").assert(200, &["strict-transport-security: max-age=600"]);
+    request("http://office.example.com/a").assert(301, &["location: https://office.example.com/a"]);
+    request("https://office.example.com/calendar").assert(302, &["location: https://office.example.com/dav"]);
+    request("https://office.example.com/admin/users").assert(401, &[]);
+    request("-u alice:swordfish https://office.example.com/admin/users").assert(200, &["uri=/users"]);
+    assert_eq!(pebble.issued(), 1);
+}
+
+#[test]
+fn traefik_labels_can_be_turned_on_after_the_deploy() {
+    let lab = Lab::new(1).unwrap().patient();
+    let (site, one) = (Site::new(&lab, 1), lab.node(1));
+    site.run("network create -d overlay edge");
+    site.run_with_file("stack deploy wiki -c", &script("routes/wiki.yaml"));
+    swarm::wait_running(one, "wiki_app", 1);
+    assert_eq!(site.run("route ls --format {{.Host}}"), "");
+    let database = site.run("service ps -q wiki_database");
+
+    site.run("swarm update --proxy-labels traefik");
+    site.wait(one, "https://wiki.localhost/", 200).assert(200, &["port=8080"]);
+    assert_eq!(site.run("route ls --format {{.Host}}"), "wiki.localhost");
+    assert_eq!(site.run("service ps -q wiki_database"), database);
+    site.run("swarm update --proxy-labels none");
+    site.wait(one, "http://wiki.localhost/", 404);
+}
+
+#[test]
+fn a_route_is_never_served_without_its_middleware() {
+    let lab = Lab::new(1).unwrap().patient();
+    let (site, one) = (Site::new(&lab, 1), lab.node(1));
+    let router = |name: &str| {
+        format!(
+            "-l traefik.enable=true -l traefik.http.routers.{name}.rule=Host(`{name}.web.internal`) \
+             -l traefik.http.routers.{name}.tls=true -l traefik.http.routers.{name}.middlewares={name}-guard \
+             -l traefik.http.services.{name}.loadbalancer.server.port=80"
+        )
+    };
+    let unsupported =
+        |name: &str| format!("{} -l traefik.http.middlewares.{name}-guard.digestauth.users=a:b:c", router(name));
+    // This route would take the requests if the refused ones were simply left out.
+    site.create("fallback", "--route *.web.internal:80");
+    site.create("early", &unsupported("early"));
+    site.wait(one, "https://early.web.internal/", 200);
+
+    site.run("swarm update --proxy-labels traefik");
+    skep(one, &format!("service create -d {} whoami", unsupported("late"))).fails_saying(1, &["digestauth"]);
+    // Another service may still define this one's middleware.
+    site.create("waiting", &router("waiting"));
+    for (name, reason) in [("early", "digestauth"), ("waiting", "waiting-guard")] {
+        wait_route_error(one, &format!("{name}.web.internal"), reason);
+        swarm::wait_running(one, name, 1);
+        site.wait(one, &format!("https://{name}.web.internal/"), 503);
+    }
+    site.run("service update -d --label-add traefik.http.middlewares.waiting-guard.headers.framedeny=true waiting");
+    site.wait(one, "https://waiting.web.internal/", 200).assert(200, &["x-frame-options: DENY"]);
+}
