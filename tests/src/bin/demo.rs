@@ -47,6 +47,7 @@ fn tell() -> Result<()> {
         .and_then(|()| story.an_overlay())
         .and_then(|()| story.a_look_inside())
         .and_then(|()| story.a_lost_node())
+        .and_then(|()| story.https())
         .and_then(|()| story.the_end());
     if told.is_err() {
         // Commands fail when everything is being removed under them.
@@ -253,6 +254,24 @@ impl Story<'_> {
         until("the old tasks of node3 to be gone", || Ok(self.node(3).try_skep(&["ps", "-q"])?.success()?.is_empty()))?;
         skep(one, &["node", "ls"])?;
         skep(self.node(3), &["ps"])?;
+        Ok(())
+    }
+
+    fn https(&self) -> Result<()> {
+        chapter("HTTPS on every node, with a certificate from the swarm's internal CA");
+        let (one, root) = (self.node(1), self.lab.directory().join("ca.pem").display().to_string());
+        skep(one, &["swarm", "update", "--proxy", "on"])?;
+        skep(one, &["service", "update", "--detach", "--route-add", "shop.internal:80", "nginx"])?;
+        prompt(one, &format!("skep route ca >{root}"));
+        std::fs::write(&root, one.try_skep(&["route", "ca"])?.success()?)?;
+        for node in &self.lab.nodes {
+            let address = format!("shop.internal:443:{}", node.address);
+            let curl =
+                ["curl", "-fsS", "--noproxy", "*", "--cacert", &root, "--resolve", &address, "https://shop.internal"];
+            until("the route", || one.namespace.tool(&curl).map(|_| true))?;
+            ensure!(tool(one, &curl)?.contains(&welcome("latest")), "this is not the page of nginx");
+        }
+        skep(one, &["route", "ls"])?;
         Ok(())
     }
 

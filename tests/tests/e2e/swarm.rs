@@ -27,6 +27,26 @@ fn nodes_of(node: &Node, service: &str) -> BTreeSet<String> {
     running(node, service).into_iter().map(|task| task.node).collect()
 }
 
+/// Gives the tutorial's service a route, and requests it through every node.
+fn serve_over_https(lab: &Lab) {
+    let (one, root) = (lab.node(1), lab.directory().join("ca.pem"));
+    one.skep(&["swarm", "update", "--proxy", "on"]).ok();
+    one.skep(&["service", "update", "-d", "--route-add", "shop.internal:80", "nginx"]).ok();
+    fs::write(&root, one.skep(&["route", "ca"]).ok()).unwrap();
+    for node in &lab.nodes {
+        let curl = format!(
+            "curl -fsS --noproxy * --cacert {} --resolve shop.internal:443:{} https://shop.internal",
+            root.display(),
+            node.address
+        );
+        let page = wait_until(Duration::from_secs(60), &format!("HTTPS on {}", node.name), || {
+            let page = lab.switch.tool(&curl.split(' ').collect::<Vec<_>>());
+            page.map_err(|error| format!("{error:#}\n{}", one.skep(&["route", "ls"])))
+        });
+        assert!(page.contains(&welcome("alpine")), "{page}");
+    }
+}
+
 /// From nothing to three nodes, by the very commands that are printed.
 #[test]
 fn the_tutorial() {
@@ -101,6 +121,7 @@ fn the_tutorial() {
         logs.contains("GET / HTTP/1.1").then_some(logs.clone()).ok_or(logs)
     });
     assert!(logs.contains("nginx.") && logs.contains("@node"), "{logs}");
+    serve_over_https(&lab);
     one.skep(&["service", "scale", "nginx=0"]).ok();
     wait_until(Duration::from_secs(60), "no containers", || {
         let all: Vec<String> = lab.nodes.iter().flat_map(swarm::containers).collect();

@@ -36,7 +36,8 @@ const ABOUT_NO_KERNEL: [&str; 3] =
 
 /// The tests of balancing, draining, affinity, clients' addresses and faults, of the end-to-end tests and of overlays. They run with IPVS,
 /// and again where every other node has nftables.
-const ABOUT_BALANCING: [&str; 11] = [
+const ABOUT_BALANCING: [&str; 12] = [
+    "routes::access::a_route_port",
     "network::overlays_names_and_virtual_addresses",
     "network::the_routing_mesh",
     "faults::a_worker_loses_its_agent_and_then_its_cable",
@@ -109,7 +110,7 @@ impl Machine {
 
     /// Runs these programs, each with the same arguments.
     fn tests(mut self, programs: &[&'static str], arguments: &[&str]) -> Self {
-        let filters = arguments.iter().filter(|word| **word != "--skip").map(|word| (*word).to_owned());
+        let filters = arguments.iter().filter(|word| !word.starts_with("--")).map(|word| (*word).to_owned());
         self.filters.push((programs.to_vec(), filters.collect()));
         let arguments: String = arguments.iter().map(|word| format!(" '{word}'")).collect();
         programs.iter().fold(self, |machine, program| {
@@ -144,7 +145,7 @@ fn all() -> Vec<Machine> {
         .shell(&format!("if [ $SKEP_TEST_BOOT$result = first0 ]; then sync; echo {POWER_CUT}; poweroff -f; fi"));
     let packages = Machine::new("packages")
         .shell(&slow)
-        .tests(&[E2E], &["packages::in_vm::"])
+        .tests(&[E2E], &["packages::in_vm::", "--show-output"])
         .shell("dpkg -i /packages/skep_*_amd64.deb || result=$?")
         .tests(&[E2E], &[TUTORIAL]);
     let v1 = Machine::new("cgroup-v1").tests(&[E2E], &["oci_cases::in_vm::cases_for_cgroup_v1"]);
