@@ -97,7 +97,7 @@ check: ## format, lints of Rust and shell, documentation; changes nothing
 audit: ## security advisories and licences of the dependencies; needs cargo-deny and the internet
 	$(CARGO) deny check
 
-bench: deps-bench build ## against docker, podman, crun and runc; a part: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, swarm, writes, failures, changes (of the data plane), traffic, churn, api, volumes (MIB=1024)
+bench: deps-bench build ## against docker, podman, crun and runc; a part: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, swarm, writes, failures, changes (of the data plane), traffic, proxy, churn, api, volumes (MIB=1024)
 	$(CARGO) build --locked -p skep-tests --bin skep-bench
 	$(BUILD) -p skep-cli -p skep-engine --example writes
 	@# Apart: the tests of net want another tokio, with which all else would be compiled again.

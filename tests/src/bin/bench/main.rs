@@ -18,6 +18,7 @@ mod images;
 mod measure;
 mod metrics;
 mod peers;
+mod proxy;
 mod services;
 mod stacks;
 mod traffic;
@@ -36,7 +37,7 @@ use contender::Contender;
 type Part = (&'static str, fn(usize) -> Result<()>, usize);
 
 /// What can be measured by itself: its name, who does it, and in how many rounds unless somebody says otherwise.
-const PARTS: [Part; 12] = [
+const PARTS: [Part; 13] = [
     ("containers", containers::measure, 15),
     ("images", images::measure, 5),
     ("peers", peers::measure, 5),
@@ -46,6 +47,7 @@ const PARTS: [Part; 12] = [
     ("changes", changes, 1),
     ("stacks", stacks::measure, 5),
     ("traffic", traffic::measure, 5),
+    ("proxy", proxy::measure, 3),
     ("churn", churn::measure, 3),
     ("api", api::measure, 9),
     ("volumes", volumes::measure, 3),
