@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use skep_tests::api::finish;
 use skep_tests::host::Host;
@@ -55,7 +55,9 @@ fn hosts_are_installed_and_joined_over_ssh() {
         ];
         finish(one.command(&[&["node", "add"], &options[..], flags, &[&destination]].concat()).env("PATH", "/usr/bin"))
     };
+    let begun = Instant::now();
     swarm::init(one);
+    let init = begun.elapsed();
     add("root", &hosts[0], &[]).fails_saying(1, &["ssh cannot connect", "nothing was changed"]);
     hosts.iter().for_each(|host| start_sshd(&lab, host));
 
@@ -67,12 +69,14 @@ fn hosts_are_installed_and_joined_over_ssh() {
     assert_eq!(hosts[0].sh("ls -A /usr/local; mount -o remount,size=2g /usr/local").ok(), "");
     assert_eq!(one.skep(&["swarm", "join-token", "ls", "-q"]).ok(), "", "the unused token is revoked");
 
+    let begun = Instant::now();
     assert!(add("root", &hosts[0], &[]).ok().contains("joined a swarm as a worker"));
     assert!(add("ops", &hosts[1], &["--role", "manager"]).ok().contains("joined a swarm as a manager"));
     for host in &hosts {
         swarm::wait_status(one, &host.node.name, "Ready");
         assert!(host.path("/usr/local/lib/systemd/system/skep-agent.service").exists());
     }
+    println!("three nodes to a swarm (`swarm init`, and `node add` of two bare hosts): {:.1?}", init + begun.elapsed());
     assert!(add("root", &hosts[0], &[]).ok().contains("already a worker"));
     add("root", &hosts[0], &["--role", "manager"]).fails_saying(1, &["node update --role manager node2"]);
 }

@@ -79,6 +79,8 @@ mod extended {
 
 /// Only in the virtual machine `packages`: Debian with systemd and firewalld, and the release in /packages.
 mod in_vm {
+    use std::time::Instant;
+
     use super::*;
 
     fn sh(script: &str) -> String {
@@ -94,7 +96,9 @@ mod in_vm {
         sh("timeout 100 sh -c 'until firewall-cmd --state; do sleep 1; done' ||
             { systemctl list-jobs; journalctl --no-pager -n 30 -u firewalld -u dbus; exit 1; }");
         let before = footprint();
+        let begun = Instant::now();
         sh("dpkg -i skep_$V-1_amd64.deb skep-docker_$V-1_all.deb");
+        let installation = begun.elapsed();
         sh(
             "for unit in skep skep-agent skep-api.socket; do systemctl is-active $unit; systemctl is-enabled $unit; done",
         );
@@ -103,9 +107,11 @@ mod in_vm {
             "2377/tcp 7946/tcp 4789/udp\n8192"
         );
         assert_eq!(sh("curl -s --unix-socket /var/run/docker.sock http://d/_ping"), "OK");
+        let begun = Instant::now();
         sh(
             "tar -c -C /usr bin/busybox | docker import - box; docker run -d --init --name app -p 80:80 -v data:/data box /bin/busybox sleep 9999",
         );
+        println!("package install to first container: {:.1?}", installation + begun.elapsed());
         let container = || sh("skep inspect -f '{{.State.Pid}}' app");
         let agent = || sh("systemctl show --value -p MainPID skep-agent");
         let (process, first_agent) = (container(), agent());
