@@ -93,6 +93,11 @@ impl NetPaths {
         self.namespaces_directory().join(name)
     }
 
+    /// The file of the routing mesh's namespace, from which the HTTP proxy connects to tasks.
+    pub fn ingress_namespace_file(&self) -> PathBuf {
+        self.namespace_file(crate::model::names::INGRESS_SANDBOX)
+    }
+
     #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `namespace_file`")]
     pub fn namespace(&self, name: &str) -> PathBuf {

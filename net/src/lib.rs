@@ -28,6 +28,7 @@ mod state;
 
 pub use error::{Error, Result};
 pub use files::NetPaths;
+pub use host::input_firewall::diagnose_proxy_ports;
 #[allow(deprecated)]
 pub use host::rootless::is_network_closed;
 pub use host::rootless::lacks_network_admin_rights;

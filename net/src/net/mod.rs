@@ -203,13 +203,23 @@ impl Net {
     /// # Errors
     /// Any error; partial changes are rolled back first.
     pub fn connect(&self, intent: &SandboxIntent) -> Result<Sandbox> {
-        let Some(uplink) = &self.uplink else { return outside_async_runtime(|| self.connect_in_current_netns(intent)) };
+        self.connect_with_route_ports(intent, &[])
+    }
+
+    /// As [`Self::connect`], and opens these TCP ports to the HTTP proxies on the ingress network.
+    ///
+    /// # Errors
+    /// As [`Self::connect`].
+    pub fn connect_with_route_ports(&self, intent: &SandboxIntent, route_ports: &[u16]) -> Result<Sandbox> {
+        let Some(uplink) = &self.uplink else {
+            return outside_async_runtime(|| self.connect_in_current_netns(intent, route_ports));
+        };
         let mut intent = intent.clone();
         if !intent.endpoints.is_empty() {
             ports::choose_rootless_ports(&self.load_state_without_node()?, &mut intent)?;
             uplink.ensure_outbound_connectivity()?;
         }
-        self.in_host_netns(|| self.connect_in_current_netns(&intent))
+        self.in_host_netns(|| self.connect_in_current_netns(&intent, route_ports))
     }
 
     /// Before a container is connected, gives it the network namespace that `make` creates, unless it has one. Used,
@@ -226,7 +236,7 @@ impl Net {
         placed.map_err(|source| Error::Namespace { operation: "create", path, source })
     }
 
-    fn connect_in_current_netns(&self, intent: &SandboxIntent) -> Result<Sandbox> {
+    fn connect_in_current_netns(&self, intent: &SandboxIntent, route_ports: &[u16]) -> Result<Sandbox> {
         intent.validate()?;
         if intent.endpoints.iter().any(|endpoint| matches!(endpoint.network, NetworkRef::Overlay(_))) {
             self.networks.ensure_gateway_bridge(false)?;
@@ -234,7 +244,7 @@ impl Net {
         let namespace = self.paths.namespace_file(&names::sandbox_netns_name(&intent.id));
         // Under the lock, containers that start at once would wait for each other's: the kernel takes milliseconds.
         let is_new = netns::create(&namespace)?;
-        let connected = self.connect_locked(intent);
+        let connected = self.connect_locked(intent, route_ports.to_vec());
         // Where it was connected before, it is so again.
         if is_new
             && connected.is_err()
@@ -247,7 +257,7 @@ impl Net {
     }
 
     /// The part of connecting that runs under the lock.
-    fn connect_locked(&self, intent: &SandboxIntent) -> Result<Sandbox> {
+    fn connect_locked(&self, intent: &SandboxIntent, route_ports: Vec<u16>) -> Result<Sandbox> {
         let locks = self.paths.acquire_lock_queued(Queue::Joining)?;
         self.check_namespace_is_free(intent)?;
         let previous: Option<SandboxRecord> = load(&self.paths.sandbox_file(&intent.id))?;
@@ -263,8 +273,16 @@ impl Net {
         let sandbox = resolve::resolve_sandbox(&state, &self.paths, &intent, previous.as_ref())?;
         let (sandbox, first) = (Arc::new(sandbox), previous.is_none());
         let dns_redirect = previous.as_ref().map(|record| record.dns_redirect).unwrap_or_default();
-        let record =
-            SandboxRecord { version: state::VERSION, intent, sandbox, closed: false, alone, first, dns_redirect };
+        let record = SandboxRecord {
+            version: state::VERSION,
+            intent,
+            sandbox,
+            closed: false,
+            alone,
+            first,
+            dns_redirect,
+            route_ports,
+        };
         let (id, record) = (record.intent.id.clone(), Arc::new(record));
         files::store_volatile(&self.paths.sandbox_file(&id), &record)?;
         let mut linux = Linux::new(&self.paths);

@@ -81,6 +81,20 @@ impl Net {
         self.update_mesh_ports(id, network, ports)
     }
 
+    /// Changes the TCP ports of a container that HTTP proxies may connect to. Connections continue.
+    ///
+    /// # Errors
+    /// [`Error::SandboxNotFound`], or the kernel refuses.
+    pub fn update_route_ports(&self, id: &SandboxId, ports: &[u16]) -> Result<()> {
+        self.in_host_netns(|| {
+            let (_lock, mut linux) = (self.paths.acquire_lock()?, Linux::new(&self.paths));
+            let before = self.load_sandbox_record(id)?;
+            let record = SandboxRecord { route_ports: ports.to_vec(), ..before.clone() };
+            files::store_volatile(&self.paths.sandbox_file(id), &record)?;
+            self.set_sandbox_rules(&before, &record, &mut linux)
+        })
+    }
+
     /// A container's record: what was requested and what it got.
     pub(crate) fn load_sandbox_record(&self, id: &SandboxId) -> Result<SandboxRecord> {
         load(&self.paths.sandbox_file(id))?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })

@@ -16,6 +16,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::IpNet;
 use skep_common::PortProtocol;
 
+use super::route_ports::RoutePortRules;
 use super::sandbox::{TRANSPORTS, transport_protocols_set};
 use crate::kernel::nft::{Chain, E, Hook, Rule};
 use crate::model::intent::PublishedPort;
@@ -66,8 +67,13 @@ pub(super) fn endpoint_subnets(leg: &Endpoint) -> impl Iterator<Item = IpNet> {
     leg.ipv4().map(IpNet::from).into_iter().chain(leg.ipv6.as_ref().map(|ipv6| ipv6.address.into()))
 }
 
-/// On the ingress network a task is reachable only at published ports and cannot open connections.
-pub(super) fn add_task_ingress_rules(record: &SandboxRecord, leg: &Endpoint, ruleset: &mut Ruleset) {
+/// On the ingress network a task is reachable only at published and route ports, and cannot open connections.
+pub(super) fn add_task_ingress_rules(
+    record: &SandboxRecord,
+    leg: &Endpoint,
+    routes: RoutePortRules,
+    ruleset: &mut Ruleset,
+) {
     let of =
         |leg: &Endpoint| leg.addresses().find(|address| Layer::from(Family::from_address(*address)) == ruleset.layer);
     let Some(subnet) =
@@ -97,8 +103,8 @@ pub(super) fn add_task_ingress_rules(record: &SandboxRecord, leg: &Endpoint, rul
     let masked = over_udp().map(|port| {
         concat_rule([ruleset::match_source_subnet(subnet.trunc()), to(port), ruleset::dnat(own, port.target)])
     });
-    let redirects =
-        masked.chain(published().map(|port| concat_rule([to(port), ruleset::dnat(door, port.target)]))).collect();
+    let redirects = masked.chain(published().map(|port| concat_rule([to(port), ruleset::dnat(door, port.target)])));
+    let redirects = routes.redirects.into_iter().chain(redirects).collect();
     // What is led to where it was addressed does not count as translated.
     let unchanged = over_udp().filter(|port| port.published == port.target).map(to);
     let zone = concat_rule([incoming(), vec![ruleset::load_source_mac_suffix(0), E::SetZone { word: 0 }]]);
@@ -117,11 +123,12 @@ pub(super) fn add_task_ingress_rules(record: &SandboxRecord, leg: &Endpoint, rul
         accepted.chain([concat_rule([transports(), ruleset::drop_packet()])]).collect()
     };
     let let_in = [ruleset::match_incoming_link(&leg.interface, false), ruleset::is_dnat()];
-    let let_in = only(let_in.into_iter().chain(unchanged).collect());
+    let let_in = only(let_in.into_iter().chain(unchanged).chain(routes.untranslated).collect());
     let let_out = only(vec![ruleset::match_outgoing_link(&leg.interface, false), ruleset::match_established()]);
     let no_way_through =
         vec![concat_rule([incoming(), ruleset::drop_packet()]), concat_rule([outgoing(), ruleset::drop_packet()])];
     ruleset.maps.push(transport_protocols_set());
+    ruleset.maps.extend(routes.proxies);
     ruleset.chains.extend([
         Chain::base_chain("mesh-zone", "filter", Hook::Prerouting, -300, vec![zone]),
         Chain::base_chain("mesh-mark", "filter", Hook::Prerouting, -150, vec![mark]),

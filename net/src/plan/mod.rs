@@ -14,6 +14,7 @@ mod mesh;
 mod node;
 pub(crate) mod resolve;
 mod resolver;
+mod route_ports;
 mod sandbox;
 mod vxlan_filter;
 

@@ -168,6 +168,7 @@ fn state_of(octets: &[u8], before: Option<&State>) -> State {
             alone: false,
             first: true,
             dns_redirect: crate::state::DnsRedirect::Stateless,
+            route_ports: Vec::new(),
         };
         state.sandboxes.insert(record.intent.id.clone(), record.into());
     }

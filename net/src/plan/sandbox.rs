@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use skep_common::PortProtocol;
 
+use super::route_ports::{RoutePortRules, plan_route_ports};
 use super::{
     VethEnd, add_link_to_scope, mesh, plan_namespace_defaults, plan_veth_pair, resolver, routes_to_other_subnets,
 };
@@ -302,15 +303,20 @@ pub(crate) fn sandbox_firewall(state: &State, record: &SandboxRecord) -> Option<
     let way = if on_mesh.is_some() { DnsRedirect::Translated } else { record.dns_redirect };
     ruleset.chains.extend(record.intent.dns.into_iter().flat_map(|ports| resolver::dns_redirect_chains(ports, way)));
     if let Some(leg) = on_mesh {
-        mesh::add_task_ingress_rules(record, leg, &mut ruleset);
+        mesh::add_task_ingress_rules(record, leg, plan_route_ports(state, record, leg), &mut ruleset);
     }
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))
 }
 
-/// The same for IPv6, without DNS rules: DNS queries use IPv4.
+/// The same for IPv6, without DNS rules and route ports: DNS queries and proxies use IPv4.
 pub(crate) fn sandbox_firewall_ipv6(state: &State, record: &SandboxRecord) -> Option<Firewall> {
     let mut ruleset = Ruleset { layer: Family::Ipv6.into(), ..Ruleset::default() };
-    mesh::add_task_ingress_rules(record, mesh::ingress_endpoint(state, record)?, &mut ruleset);
+    mesh::add_task_ingress_rules(
+        record,
+        mesh::ingress_endpoint(state, record)?,
+        RoutePortRules::default(),
+        &mut ruleset,
+    );
     (!ruleset.chains.is_empty()).then(|| Firewall::new(ruleset))
 }
 

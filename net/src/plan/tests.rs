@@ -185,6 +185,7 @@ fn resolved(state: &State, intent: &SandboxIntent) -> SandboxRecord {
         alone: false,
         first: true,
         dns_redirect: crate::state::DnsRedirect::Stateless,
+        route_ports: Vec::new(),
     }
 }
 
@@ -255,7 +256,7 @@ fn a_task_has_its_networks_then_the_mesh_then_the_way_out() {
     assert_eq!(record.sandbox.endpoints[2].address.to_string(), "172.18.0.3/16");
     let rules = sandbox_firewall(&state, &record).unwrap().ruleset.unwrap();
     let count = |name: &str| rules.chains.iter().find(|chain| chain.name == name).unwrap().rules.len();
-    assert_eq!((count("mesh"), count("mesh-in"), count("mesh-out")), (1, 3, 3));
+    assert_eq!((count("mesh"), count("mesh-in"), count("mesh-out")), (2, 3, 3));
 }
 
 /// The octets of what a table chooses from, one after the other.

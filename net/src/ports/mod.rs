@@ -283,6 +283,7 @@ mod tests {
                 alone: false,
                 first: true,
                 dns_redirect: crate::state::DnsRedirect::Stateless,
+                route_ports: Vec::new(),
             }
             .into(),
         );

@@ -15,6 +15,7 @@ mod guard;
 mod idle;
 mod ipv6;
 mod repairs;
+mod route_ports;
 mod sizes;
 mod subnets;
 mod transports;

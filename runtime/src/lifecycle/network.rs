@@ -169,7 +169,8 @@ impl Runtime {
             intent.ports.clear();
         }
         self.create_remapped_network_namespace(record, &intent.id)?;
-        let sandbox = match self.net().connect(&intent) {
+        let route_ports: Vec<u16> = record.config.endpoints.iter().flat_map(|it| &it.route_ports).copied().collect();
+        let sandbox = match self.net().connect_with_route_ports(&intent, &route_ports) {
             Err(
                 skep_net::Error::PortAllocated { .. }
                 | skep_net::Error::SubnetExhausted { .. }
@@ -179,7 +180,7 @@ impl Runtime {
                 // Perhaps a container that was killed has it.
                 self.remove_stale_sandboxes()?;
                 self.create_remapped_network_namespace(record, &intent.id)?;
-                self.net().connect(&intent)?
+                self.net().connect_with_route_ports(&intent, &route_ports)?
             }
             other => other?,
         };
@@ -221,6 +222,26 @@ impl Runtime {
     #[deprecated(since = "0.2.0", note = "use `set_ingress_ports`")]
     pub fn publish(&self, name_or_id: &str, network: &str, ports: &[PublishedPort]) -> Result<()> {
         self.set_ingress_ports(name_or_id, network, ports)
+    }
+
+    /// Replaces the ports that HTTP proxies may connect to at a container's endpoint on `network`. Established
+    /// connections are kept.
+    ///
+    /// # Errors
+    /// There is no such container, or the kernel refuses.
+    pub fn set_route_ports(&self, name_or_id: &str, network: &str, ports: &[u16]) -> Result<()> {
+        let id = self.resolve(name_or_id)?;
+        self.modify_repaired_container(&id, || {
+            let (mut record, state) =
+                self.load_record_and_state(&id)?.ok_or_else(|| Error::NoSuchContainer(id.clone()))?;
+            if state.status.is_active() {
+                self.net().update_route_ports(&SandboxId::new(&id)?, ports)?;
+            }
+            for endpoint in record.config.endpoints.iter_mut().filter(|endpoint| endpoint.network == network) {
+                endpoint.route_ports = ports.to_vec();
+            }
+            files::store_json(&self.container_paths(&id).config_file(), &record)
+        })
     }
 
     /// Lists the problems of this host's network; with `repair`, fixes them where possible.
@@ -299,7 +320,7 @@ impl Runtime {
 fn reachable_addresses(sandbox: &Sandbox, config: &ContainerConfig) -> Vec<IpAddr> {
     let is_mesh = |leg: &Endpoint| {
         let asked = config.endpoints.iter().find(|endpoint| endpoint.network == leg.network.as_str());
-        leg.overlay && asked.is_some_and(|endpoint| !endpoint.published.is_empty())
+        leg.overlay && asked.is_some_and(|endpoint| !endpoint.published.is_empty() || !endpoint.route_ports.is_empty())
     };
     let legs: Vec<&Endpoint> = sandbox.endpoints.iter().filter(|leg| leg.network_name != GATEWAY_BRIDGE).collect();
     let (mesh, own): (Vec<&Endpoint>, Vec<&Endpoint>) = legs.into_iter().partition(|leg| is_mesh(leg));

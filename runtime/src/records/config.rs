@@ -286,6 +286,9 @@ pub struct EndpointConfig {
     pub gateway_priority: i32,
     /// Routing mesh ports that are forwarded to this container, on the ingress network.
     pub published: Vec<PublishedPort>,
+    /// TCP ports that the HTTP proxies may connect to, on the ingress network.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub route_ports: Vec<u16>,
 }
 
 /// A link: another container under an alias.

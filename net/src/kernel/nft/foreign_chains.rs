@@ -1,4 +1,4 @@
-//! Finds other programs' nftables chains, of any family, that drop forwarded traffic by default.
+//! Finds other programs' nftables chains, of any family, that drop forwarded or incoming traffic by default.
 //!
 //! Used by `foreign` and `diagnose`. What our own table accepts still has to pass every other chain of the hook.
 
@@ -11,15 +11,22 @@ use super::encode::{
 use crate::kernel::netlink::{Attributes, NetlinkSocket};
 use crate::model::Family;
 use crate::model::names;
-use crate::model::ruleset::Hook;
+use crate::model::ruleset::{DESTINATION_PORT, Hook, TRANSPORT_HEADER};
 
 const HEADER: usize = 4;
 const NF_DROP: u32 = 0;
 const NFTA_IMMEDIATE_DATA: u16 = 2;
 const NFTA_TARGET_NAME: u16 = 1;
+const NFTA_MATCH_INFO: u16 = 3;
+const NFTA_PAYLOAD_BASE: u16 = 2;
+const NFTA_PAYLOAD_OFFSET: u16 = 3;
+const NFTA_CMP_OP: u16 = 2;
+const NFTA_CMP_DATA: u16 = 3;
+const NFTA_DATA_VALUE: u16 = 1;
+const NFT_CMP_EQ: u32 = 0;
 const FAMILIES: [(u8, &str); 4] = [(1, "inet"), (2, "ip"), (7, "bridge"), (10, "ip6")];
 
-/// A base chain on the forward hook that drops or rejects whatever it does not explicitly accept.
+/// A base chain that drops or rejects whatever it does not explicitly accept.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BlockingChain {
     pub(crate) family: &'static str,
@@ -37,8 +44,52 @@ impl BlockingChain {
     }
 }
 
-/// Finds all blocking chains that skep does not own.
+/// Finds all blocking chains on the forward hook that skep does not own.
 pub(crate) fn find_blocking_chains(socket: &NetlinkSocket) -> io::Result<Vec<BlockingChain>> {
+    find_blocking_chains_on(socket, Hook::Forward)
+}
+
+/// A blocking IPv4 chain on the input hook whose table has no rule that may be for this destination port.
+pub(crate) fn find_input_chain_closing(socket: &NetlinkSocket, port: u16) -> io::Result<Option<BlockingChain>> {
+    for chain in find_blocking_chains_on(socket, Hook::Input)? {
+        let family = FAMILIES.iter().find(|(_, name)| *name == chain.family && matches!(*name, "inet" | "ip"));
+        let Some((family, _)) = family else { continue };
+        let mut request = encode::message_of_family(encode::NFT_MSG_GETRULE, *family);
+        request.string_attribute(NFTA_RULE_TABLE, &chain.table);
+        let rules = socket.dump_all(request)?;
+        if !rules.iter().any(|rule| may_match_port(Attributes::after_header(rule, HEADER), port) == Some(true)) {
+            return Ok(Some(chain));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether a rule names the port. Sets and ranges of ports are assumed to contain it.
+fn may_match_port(rule: Attributes<'_>, port: u16) -> Option<bool> {
+    let mut is_port_loaded = false;
+    for element in rule.get(NFTA_RULE_EXPRESSIONS)?.nested() {
+        let field = |kind| element.nested().get(NFTA_EXPR_DATA)?.nested().get(kind);
+        let number = |kind| field(kind)?.u32_be_attribute();
+        let name = element.nested().get(NFTA_EXPR_NAME)?.string_attribute();
+        let matches = match name.as_str() {
+            // The `tcp` and `multiport` matches of iptables.
+            "match" => field(NFTA_MATCH_INFO)?.payload.chunks(2).any(|word| word == port.to_ne_bytes()),
+            "cmp" if is_port_loaded && number(NFTA_CMP_OP) == Some(NFT_CMP_EQ) => {
+                field(NFTA_CMP_DATA)?.nested().get(NFTA_DATA_VALUE)?.payload == port.to_be_bytes()
+            }
+            _ => is_port_loaded,
+        };
+        if matches {
+            return Some(true);
+        }
+        is_port_loaded = name == "payload"
+            && number(NFTA_PAYLOAD_BASE) == Some(TRANSPORT_HEADER)
+            && number(NFTA_PAYLOAD_OFFSET) == Some(DESTINATION_PORT);
+    }
+    Some(false)
+}
+
+fn find_blocking_chains_on(socket: &NetlinkSocket, wanted: Hook) -> io::Result<Vec<BlockingChain>> {
     let mut found = Vec::new();
     for payload in socket.dump_all(encode::message_of_any_family(encode::NFT_MSG_GETCHAIN))? {
         let attributes = Attributes::after_header(&payload, HEADER);
@@ -48,7 +99,7 @@ pub(crate) fn find_blocking_chains(socket: &NetlinkSocket) -> io::Result<Vec<Blo
         let (table, chain) = (text(NFTA_CHAIN_TABLE), text(NFTA_CHAIN_NAME));
         let hook =
             attributes.get(NFTA_CHAIN_HOOK).and_then(|hook| hook.nested().get(NFTA_HOOK_HOOKNUM)?.u32_be_attribute());
-        if hook != Some(Hook::Forward as u32) || (matches!(*family, "ip" | "ip6") && table == names::TABLE) {
+        if hook != Some(wanted as u32) || (matches!(*family, "ip" | "ip6") && table == names::TABLE) {
             continue;
         }
         let by_policy = attributes.get(NFTA_CHAIN_POLICY).and_then(|policy| policy.u32_be_attribute()) == Some(NF_DROP);

@@ -1,0 +1,29 @@
+//! Detects firewalls that close a port on which the host itself listens. Unlike published ports, those pass the input hook.
+
+use crate::kernel::netlink::{NetlinkSocket, Protocol};
+use crate::kernel::nft::foreign_chains;
+use crate::model::results::Finding;
+
+/// One finding for each of the HTTP proxy's TCP `ports` that a default-deny nftables firewall has no rule for.
+pub fn diagnose_proxy_ports(ports: &[u16]) -> Vec<Finding> {
+    let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return Vec::new() };
+    let finding = |port: &u16| {
+        let found = foreign_chains::find_input_chain_closing(&socket, *port).ok()??;
+        let chain = format!("{} {} {}", found.family, found.table, found.chain);
+        let remedy = match (found.table.as_str(), found.chain.as_str()) {
+            (super::firewalld::TABLE, _) => {
+                format!("run `firewall-cmd --add-port={port}/tcp`, and again with `--permanent`")
+            }
+            ("filter", "INPUT") => {
+                format!(
+                    "run `ufw allow {port}/tcp`, or without ufw `iptables -I INPUT -p tcp --dport {port} -j ACCEPT`"
+                )
+            }
+            _ => format!("run `nft insert rule {chain} tcp dport {port} accept`, and add that to the firewall's files"),
+        };
+        let problem =
+            format!("the firewall chain {chain} drops by default, and has no rule for the proxy's port {port}");
+        Some(Finding::new(problem, remedy))
+    };
+    ports.iter().filter_map(finding).collect()
+}

@@ -1,0 +1,68 @@
+//! Opens a task's route ports on the ingress network to the nodes' HTTP proxies, and to nothing else.
+//!
+//! A proxy connects from its node's load balancer address, which anti-spoofing rules keep other tasks from using. Masqueraded
+//! mesh clients have that address too, but they were routed, which lowers the TTL. So the proxy sends with the highest TTL, as in
+//! RFC 5082. All rules are in the task's namespace: they do not depend on the release or the load balancer of any other node.
+
+use std::net::Ipv4Addr;
+
+use skep_common::PortProtocol;
+
+use super::antispoof::build_deduplicated_set;
+use crate::kernel::nft::{E, Key, Map, Rule};
+use crate::model::results::Endpoint;
+use crate::model::ruleset::{self, concat_rule};
+use crate::model::{Family, names};
+use crate::state::{SandboxRecord, State};
+
+/// The set of all nodes' load balancer addresses.
+const PROXIES_SET: &str = "proxies";
+/// The offset of the TTL in the IPv4 header.
+const TTL_OFFSET: u32 = 8;
+
+/// The proxies' part of a task's IPv4 table.
+#[derive(Default)]
+pub(super) struct RoutePortRules {
+    pub(super) proxies: Option<Map>,
+    /// NAT rules that precede those of published ports.
+    pub(super) redirects: Vec<Rule>,
+    /// Matches for input that is accepted although it is not translated.
+    pub(super) untranslated: Vec<Rule>,
+}
+
+/// Plans the rules for a task's endpoint on the ingress network.
+pub(super) fn plan_route_ports(state: &State, record: &SandboxRecord, ingress: &Endpoint) -> RoutePortRules {
+    let (own, target) = (ingress.address.addr(), host_name_address(record, ingress));
+    let not_routed = || {
+        let ttl = E::Payload { base: ruleset::NETWORK_HEADER, offset: TTL_OFFSET, length: 1, word: 0 };
+        let is_highest = vec![ttl, E::Compare { equal: true, value: vec![u8::MAX] }];
+        concat_rule([is_highest, ruleset::match_incoming_link(&ingress.interface, true)])
+    };
+    let mut rules = RoutePortRules::default();
+    for port in &record.route_ports {
+        let from_proxy = concat_rule([
+            not_routed(),
+            vec![ruleset::load_source(Family::Ipv4), E::InSet { set: PROXIES_SET.to_owned() }],
+            ruleset::match_protocol(PortProtocol::Tcp),
+            ruleset::match_destination_port(*port),
+        ]);
+        match target == own {
+            true => rules.untranslated.push(from_proxy),
+            false => rules.redirects.push(concat_rule([from_proxy, ruleset::dnat(target.into(), *port)])),
+        }
+    }
+    // A proxy may learn of a route before this task does, and must not reach a published port of the same number meanwhile.
+    rules.redirects.push(concat_rule([not_routed(), ruleset::accept_packet()]));
+    if !record.route_ports.is_empty() {
+        let balancers = state.node.iter().flat_map(|node| &node.mesh_entries).map(|it| it.octets().to_vec());
+        rules.proxies = Some(build_deduplicated_set(PROXIES_SET, &[Key::Address], balancers));
+    }
+    rules
+}
+
+/// The first address of the task's host name in its /etc/hosts: some servers listen only there.
+fn host_name_address(record: &SandboxRecord, ingress: &Endpoint) -> Ipv4Addr {
+    let others = || record.sandbox.endpoints.iter().filter(|it| it.network != ingress.network && it.ipv4().is_some());
+    let own_network = others().find(|it| it.network_name != names::GATEWAY_BRIDGE);
+    own_network.or_else(|| others().find(|it| it.default_route)).unwrap_or(ingress).address.addr()
+}

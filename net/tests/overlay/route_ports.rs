@@ -1,0 +1,61 @@
+//! Route ports: which connections reach them, and which firewalls close the proxy's own ports.
+
+use super::*;
+
+/// Connects as the proxy does, and returns the server's name.
+fn dial(namespace: &Path, address: Ipv4Addr, port: u16, seconds: u64) -> std::io::Result<String> {
+    let socket = in_namespace(namespace, || Socket::new(Domain::IPV4, Type::STREAM, None)).unwrap()?;
+    socket.set_ttl_v4(255)?;
+    socket.connect_timeout(&SocketAddr::from((address, port)).into(), Duration::from_secs(seconds))?;
+    socket.shutdown(std::net::Shutdown::Write)?;
+    let mut answer = String::new();
+    TcpStream::from(socket).read_to_string(&mut answer)?;
+    Ok(answer.split(' ').next().unwrap().to_owned())
+}
+
+#[test]
+fn route_ports_are_open_to_proxies_only() {
+    on_a_host(|| {
+        let (_machine, nodes, tasks) = running();
+        let _published = serve(&tasks);
+        let _routed = [8080, 9000].map(|port| Server::start(&tasks[0].namespace, port, "routed"));
+        let proxies = nodes.each_ref().map(|node| node.net.paths().ingress_namespace_file());
+        assert!(dial(&proxies[0], ingress(7), 8080, 1).is_err(), "not the published port of that number");
+
+        nodes[0].run(|net| net.update_route_ports(&tasks[0].id, &[8080, 9000])).unwrap();
+        apply(&nodes, &TASKS);
+        for proxy in &proxies {
+            for port in [8080, 9000] {
+                assert_eq!(dial(proxy, ingress(7), port, 60).unwrap(), "routed");
+            }
+        }
+
+        // Another task that has removed its own rules: directly, and masqueraded by the load balancer.
+        let other = &tasks[1].namespace;
+        inside(other, "nft", &["flush", "ruleset"]);
+        assert!(dial(other, ingress(7), 9000, 1).is_err());
+        assert!(dial(other, ingress(7), 8080, 1).is_err());
+        assert!(dial(other, ingress(5), 9000, 1).is_err());
+        assert_eq!(dial(other, ingress(5), 8080, 60).unwrap(), "web1");
+
+        nodes[0].run(|net| net.update_route_ports(&tasks[0].id, &[8080])).unwrap();
+        assert!(dial(&proxies[1], ingress(7), 9000, 1).is_err());
+        apply(&nodes, &TASKS);
+        leave_quietly(&nodes);
+    });
+}
+
+#[test]
+fn a_firewall_without_a_rule_for_a_proxy_port_is_reported() {
+    on_a_host(|| {
+        let closed = || skep_net::diagnose_proxy_ports(&[80, 443]).len();
+        assert_eq!(closed(), 0);
+        run("nft", &["add table inet own; add chain inet own c { type filter hook input priority 0; policy drop; }"]);
+        run("nft", &["add rule inet own c tcp dport 22 accept"]);
+        assert_eq!(closed(), 2);
+        run("nft", &["add rule inet own c tcp dport 80 accept"]);
+        assert_eq!(closed(), 1);
+        run("nft", &["add rule inet own c tcp dport { 443, 8443 } accept"]);
+        assert_eq!(closed(), 0);
+    });
+}
