@@ -1,0 +1,93 @@
+//! Moves the proxy process to the ingress network, and takes its privileges and its access to files.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::sync::mpsc;
+use std::thread;
+
+use caps::CapSet;
+use nix::sched::{CloneFlags, setns};
+use nix::sys::prctl;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::{SigSet, Signal};
+use nix::unistd::{self, Gid, Uid};
+use socket2::{Domain, Socket, Type};
+
+/// The user and group. Not `nobody`, whose other processes could signal the proxy and be signalled by it.
+const USER_ID: u32 = 65533;
+/// Bounds the logs even if the proxy is compromised.
+const MAX_FILE_BYTES: u64 = 64 << 20;
+/// Tasks accept only this TTL at their route ports, because no routed packet has it.
+const TASK_TTL: u32 = 255;
+/// Without these, a task that closes no connection itself could take only 470 new ones a second from a node.
+const INGRESS_SYSCTLS: [(&str, &str); 2] = [("tcp_tw_reuse", "1"), ("ip_local_port_range", "1024 65535")];
+
+/// Returns the limit of open files.
+pub(super) fn set_resource_limits() -> io::Result<u64> {
+    SigSet::from(Signal::SIGXFSZ).thread_block()?;
+    let file_bytes = getrlimit(Resource::RLIMIT_FSIZE)?.1.min(MAX_FILE_BYTES);
+    setrlimit(Resource::RLIMIT_FSIZE, file_bytes, file_bytes)?;
+    setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    // The hard limit may be above `fs.nr_open`.
+    Ok(setrlimit(Resource::RLIMIT_NOFILE, hard, hard).map_or(soft, |()| hard))
+}
+
+/// These settings are per thread, so they must precede all other threads.
+pub(super) fn forbid_new_privileges() -> io::Result<()> {
+    prctl::set_no_new_privs()?;
+    for capability in caps::runtime::thread_all_supported() {
+        caps::drop(None, CapSet::Bounding, capability).map_err(io::Error::other)?;
+    }
+    caps::clear(None, CapSet::Inheritable).map_err(io::Error::other)
+}
+
+/// Leaves a thread in the current network namespace, and returns a function that gets sockets from it.
+pub(super) fn spawn_host_socket_thread() -> io::Result<impl Fn(Domain) -> io::Result<Socket> + Send + Sync> {
+    let (requests, received) = mpsc::channel::<(Domain, mpsc::SyncSender<io::Result<Socket>>)>();
+    thread::Builder::new().name("host-sockets".to_owned()).spawn(move || {
+        for (domain, reply) in received {
+            reply.send(Socket::new(domain, Type::STREAM, None)).ok();
+        }
+    })?;
+    Ok(move |domain| {
+        let (reply, socket) = mpsc::sync_channel(1);
+        requests.send((domain, reply)).map_err(io::Error::other)?;
+        socket.recv().map_err(io::Error::other)?
+    })
+}
+
+/// Moves this thread, and those that it starts.
+pub(super) fn enter_ingress_namespace(path: &Path) -> io::Result<()> {
+    setns(File::open(path)?, CloneFlags::CLONE_NEWNET)?;
+    for (name, value) in INGRESS_SYSCTLS {
+        if let Err(error) = fs::write(format!("/proc/sys/net/ipv4/{name}"), value) {
+            tracing::warn!(%error, "cannot set net.ipv4.{name}; the proxy may run out of source ports under load");
+        }
+    }
+    Ok(())
+}
+
+/// Applies to all threads: they share the root directory, and libc changes the IDs of each.
+pub(super) fn drop_privileges(empty_directory: &Path) -> io::Result<()> {
+    skep_common::files::make_directory(empty_directory).map_err(|error| error.source)?;
+    unistd::chroot(empty_directory)?;
+    unistd::chdir("/")?;
+    let (user, group) = (Uid::from_raw(USER_ID), Gid::from_raw(USER_ID));
+    unistd::setgroups(&[])?;
+    unistd::setresgid(group, group, group)?;
+    unistd::setresuid(user, user, user)?;
+    prctl::set_dumpable(false)?;
+    match caps::read(None, CapSet::Permitted).map_err(io::Error::other)?.is_empty() {
+        true => Ok(()),
+        false => Err(io::Error::other("capabilities survive a change of user; start the agent without securebits")),
+    }
+}
+
+/// A socket whose connections tasks recognise as a proxy's.
+pub(super) fn task_socket(domain: Domain) -> io::Result<Socket> {
+    let socket = Socket::new(domain, Type::STREAM, None)?;
+    socket.set_ttl_v4(TASK_TTL)?;
+    Ok(socket)
+}

@@ -1,0 +1,133 @@
+//! The proxy's end of control connections. Each has a thread, so that a large update delays no HTTP request.
+
+use std::io;
+use std::net::TcpListener;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixListener;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::Value;
+use serde_json::value::RawValue;
+use skep_common::human::ellipsis;
+use skep_routes::config::{Entry, ServiceRoutes};
+use skep_routes::{Matcher, Route};
+use tokio::runtime::Handle;
+
+use super::protocol::{Connection, Kind, MAX_REQUEST_BYTES, Status};
+use crate::{Proxy, Update};
+
+/// These keep the response to an update below the client's limit.
+const MAX_PROBLEMS: usize = 20;
+const MAX_PROBLEM_CHARS: usize = 500;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const TOO_NEW: &str = "a part of the configuration needs a newer proxy; upgrade this node";
+
+/// What all control connections share.
+pub(super) struct Control {
+    proxy: Proxy,
+    runtime: Handle,
+    status: Status,
+    /// `None` once retired. Held during a request, so that a killed agent's last update precedes the next agent's first.
+    listeners: Mutex<Option<Vec<TcpListener>>>,
+}
+
+impl Control {
+    pub(super) fn new(proxy: Proxy, runtime: Handle, status: Status, listeners: Vec<TcpListener>) -> Self {
+        Self { proxy, runtime, status, listeners: Mutex::new(Some(listeners)) }
+    }
+
+    pub(super) fn receive_first_configuration(&self, agent: &mut Connection) -> io::Result<()> {
+        match parse_update(&agent.receive(MAX_REQUEST_BYTES)?.body)? {
+            (update, problems) if update.complete => agent.send(Kind::OK, &self.apply(update, problems), &[]),
+            _ => Err(io::Error::other("the first update is not complete")),
+        }
+    }
+
+    pub(super) fn accept_connections(self: &Arc<Self>, socket: &UnixListener) {
+        for stream in socket.incoming() {
+            if let Err(error) = stream.and_then(|stream| self.serve_in_background(Connection::new(stream))) {
+                tracing::warn!(%error, "cannot accept a control connection");
+                thread::sleep(ACCEPT_RETRY_DELAY);
+            }
+        }
+    }
+
+    pub(super) fn serve_in_background(self: &Arc<Self>, mut connection: Connection) -> io::Result<()> {
+        let control = Arc::clone(self);
+        let serve = move || while control.answer_request(&mut connection).is_ok() {};
+        thread::Builder::new().name("control".to_owned()).spawn(serve).map(drop)
+    }
+
+    fn answer_request(&self, connection: &mut Connection) -> io::Result<()> {
+        let request = connection.receive(MAX_REQUEST_BYTES)?;
+        let mut listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
+        match request.kind {
+            Kind::STATUS => {
+                // Proves that the runtime still runs tasks.
+                self.runtime.block_on(self.runtime.spawn(async {}))?;
+                connection.send(Kind::OK, &Status { retired: listeners.is_none(), ..self.status.clone() }, &[])
+            }
+            Kind::UPDATE => match parse_update(&request.body) {
+                Ok((update, problems)) => connection.send(Kind::OK, &self.apply(update, problems), &[]),
+                Err(_) => connection.send(Kind::ERROR, &TOO_NEW, &[]),
+            },
+            Kind::LISTENERS => {
+                connection.send(Kind::OK, &(), &listeners.iter().flatten().map(AsFd::as_fd).collect::<Vec<_>>())
+            }
+            Kind::RETIRE => {
+                *listeners = None;
+                self.proxy.retire();
+                connection.send(Kind::OK, &(), &[])
+            }
+            Kind::METRICS => connection.send(Kind::OK, &self.proxy.metrics(), &[]),
+            Kind(other) => connection.send(Kind::ERROR, &format!("unknown control request {other}"), &[]),
+        }
+    }
+
+    fn apply(&self, update: Update, mut problems: Vec<String>) -> Vec<String> {
+        problems.extend(self.proxy.apply(update));
+        problems.iter().take(MAX_PROBLEMS).map(|problem| ellipsis(problem, MAX_PROBLEM_CHARS)).collect()
+    }
+}
+
+/// Parses each entry by itself, so that one of a later release does not hold back the others. The problems quote nothing, since
+/// entries have keys and password hashes.
+pub(super) fn parse_update(body: &[u8]) -> serde_json::Result<(Update, Vec<String>)> {
+    #[derive(Default, Deserialize)]
+    #[serde(default)]
+    struct RawUpdate<'a> {
+        complete: bool,
+        #[serde(borrow)]
+        put: Vec<&'a RawValue>,
+        remove: Vec<String>,
+    }
+    let RawUpdate { complete, put, remove } = serde_json::from_slice(body)?;
+    let mut problems = Vec::new();
+    let parse = |raw: &RawValue| {
+        serde_json::from_str(raw.get()).ok().or_else(|| {
+            problems = vec![TOO_NEW.to_owned()];
+            refuse_unknown_routes(&serde_json::from_str(raw.get()).ok()?)
+        })
+    };
+    let put = put.into_iter().filter_map(parse).map(Arc::new).collect();
+    Ok((Update { complete, put, remove }, problems))
+}
+
+/// A route that cannot be parsed answers 503: its previous version, or a less specific route, may lack a restriction.
+fn refuse_unknown_routes(entry: &Value) -> Option<Entry> {
+    let service = entry.get("Routes")?;
+    let parse = |route: &Value| {
+        Route::deserialize(route).ok().or_else(|| {
+            let matcher = Matcher::deserialize(&route["matcher"]).ok()?;
+            Some(Route { matcher, error: Some(TOO_NEW.to_owned()), ..Route::default() })
+        })
+    };
+    Some(Entry::Routes(ServiceRoutes {
+        service_id: service["service_id"].as_str()?.to_owned(),
+        service_name: service["service_name"].as_str()?.to_owned(),
+        routes: service["routes"].as_array()?.iter().filter_map(parse).collect(),
+    }))
+}

@@ -1,0 +1,147 @@
+//! The control protocol: each request gets one response.
+//!
+//! A frame is a version byte, a [`Kind`] byte, a 32-bit big-endian length and that many bytes of JSON. Descriptors travel with
+//! its first byte. An agent speaks to proxies of other releases, so unknown fields are ignored, and an unknown kind gets an error
+//! response.
+
+use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
+
+use rustix::io::Errno;
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+    recvmsg, sendmsg,
+};
+use serde::{Deserialize, Serialize};
+
+const VERSION: u8 = 1;
+const HEADER_BYTES: usize = 6;
+const MAX_DESCRIPTORS: usize = 8;
+pub(super) const MAX_REQUEST_BYTES: usize = 1 << 30;
+/// The socket timeout of a client. No call counts for longer, so a suspended agent does not take the proxy for hung.
+pub(super) const WAIT_SLICE: Duration = Duration::from_millis(250);
+
+/// The type of a frame. Numbers are never reused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Kind(pub(super) u8);
+
+impl Kind {
+    pub(super) const OK: Self = Self(0);
+    pub(super) const ERROR: Self = Self(1);
+    pub(super) const START: Self = Self(2);
+    pub(super) const STATUS: Self = Self(3);
+    pub(super) const UPDATE: Self = Self(4);
+    pub(super) const LISTENERS: Self = Self(5);
+    pub(super) const RETIRE: Self = Self(6);
+    pub(super) const METRICS: Self = Self(7);
+}
+
+/// The host's ports on which a proxy process listens.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Ports {
+    /// For HTTP.
+    pub http: u16,
+    /// For HTTPS.
+    pub https: u16,
+}
+
+/// What a proxy process reports about itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    /// The ports that it was started with.
+    pub ports: Ports,
+    /// It accepts no more connections.
+    pub retired: bool,
+    /// A problem that does not keep it from serving, or empty.
+    pub warning: String,
+}
+
+pub(super) struct Frame {
+    pub(super) kind: Kind,
+    pub(super) body: Vec<u8>,
+    pub(super) descriptors: Vec<OwnedFd>,
+}
+
+/// Either end of a control connection.
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) stream: UnixStream,
+    /// The time that sending and receiving may still take.
+    pub(super) time_left: Duration,
+}
+
+impl Connection {
+    pub(super) fn new(stream: UnixStream) -> Self {
+        Self { stream, time_left: Duration::MAX }
+    }
+
+    pub(super) fn send(&mut self, kind: Kind, body: &impl Serialize, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+        let mut frame = vec![VERSION, kind.0, 0, 0, 0, 0];
+        serde_json::to_writer(&mut frame, body)?;
+        let length = u32::try_from(frame.len() - HEADER_BYTES).map_err(io::Error::other)?;
+        frame[2..HEADER_BYTES].copy_from_slice(&length.to_be_bytes());
+        self.transfer(frame.len(), |stream, done| {
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
+            let mut control = SendAncillaryBuffer::new(&mut space);
+            if done == 0 && !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
+                return Err(Errno::TOOMANYREFS);
+            }
+            sendmsg(stream, &[IoSlice::new(&frame[done..])], &mut control, SendFlags::NOSIGNAL)
+        })
+    }
+
+    pub(super) fn receive(&mut self, max_bytes: usize) -> io::Result<Frame> {
+        let (mut header, mut descriptors) = ([0; HEADER_BYTES], Vec::new());
+        self.transfer(HEADER_BYTES, |stream, done| {
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
+            let mut control = RecvAncillaryBuffer::new(&mut space);
+            let buffers = &mut [IoSliceMut::new(&mut header[done..])];
+            let received = recvmsg(stream, buffers, &mut control, RecvFlags::CMSG_CLOEXEC)?;
+            for message in control.drain() {
+                if let RecvAncillaryMessage::ScmRights(rights) = message {
+                    descriptors.extend(rights);
+                }
+            }
+            Ok(received.bytes)
+        })?;
+        let [version, kind, length @ ..] = header;
+        let length = u32::from_be_bytes(length) as usize;
+        if version != VERSION || length > max_bytes {
+            let message = format!("unsupported control message of version {version} and {length} bytes");
+            return Err(io::Error::new(ErrorKind::InvalidData, message));
+        }
+        let mut body = vec![0; length];
+        self.transfer(length, |stream, done| rustix::io::read(stream, &mut body[done..]))?;
+        Ok(Frame { kind: Kind(kind), body, descriptors })
+    }
+
+    /// Calls `step` with the number of bytes done until all are.
+    fn transfer(
+        &mut self,
+        length: usize,
+        mut step: impl FnMut(&UnixStream, usize) -> Result<usize, Errno>,
+    ) -> io::Result<()> {
+        let mut done = 0;
+        while done < length {
+            if self.time_left.is_zero() {
+                return Err(io::Error::new(ErrorKind::TimedOut, "it does not respond"));
+            }
+            let started = Instant::now();
+            match step(&self.stream, done) {
+                Ok(0) | Err(Errno::PIPE | Errno::CONNRESET) => {
+                    return Err(io::Error::new(ErrorKind::UnexpectedEof, "the control connection was closed"));
+                }
+                Ok(bytes) => done += bytes,
+                Err(Errno::AGAIN | Errno::INTR) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+            self.time_left = self.time_left.saturating_sub(started.elapsed().min(WAIT_SLICE));
+        }
+        Ok(())
+    }
+}
