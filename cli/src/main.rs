@@ -32,6 +32,9 @@ fn main() -> ExitCode {
         let environment = context::registry_environment();
         return to_process_exit_code(skep_engine::volume_data::run_helper(std::io::stdin(), environment));
     }
+    if words.get(1).is_some_and(|word| word == skep_engine::proxy::COMMAND) {
+        return run_proxy(&words[2..]);
+    }
     if let Some((name, words)) = commands::oci::detect_invocation(&words) {
         return to_process_exit_code(commands::oci::main(name, words));
     }
@@ -60,6 +63,19 @@ fn main() -> ExitCode {
                 eprintln!("{}", failure.message);
             }
             to_process_exit_code(failure.code)
+        }
+    }
+}
+
+/// The HTTP proxy, which redirects its standard error to its log.
+fn run_proxy(arguments: &[std::ffi::OsString]) -> ExitCode {
+    logging::init_stderr_logging("warn").ok();
+    skep_runtime::kernel::cgroup::leave_callers_unit();
+    match skep_engine::proxy::run_process(arguments) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            tracing::error!(%error, "the proxy exits");
+            ExitCode::FAILURE
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The names of what skep creates in its two roots, up to the first dot.
-const OWN_ENTRIES: [&str; 27] = [
+const OWN_ENTRIES: [&str; 28] = [
     "advertised",
     "agent",
     "ahead",
@@ -39,6 +39,7 @@ const OWN_ENTRIES: [&str; 27] = [
     "net",
     "netns",
     "networks",
+    "proxy",
     "recover",
     "shims",
     "swarm",
@@ -84,7 +85,7 @@ impl Engine {
         FileLock::holder(&self.agent_lock_path()).and_then(|pid| i32::try_from(pid).ok())
     }
 
-    /// Stops the agent and all containers, and removes their links, firewall rules, cgroups and the run root. Stored data stays.
+    /// Stops the agent, the proxy and all containers, and removes their links, firewall rules, cgroups and the run root. Stored data stays.
     ///
     /// # Errors
     /// The agent does not exit, or something cannot be removed. Calling it again continues.
@@ -98,6 +99,7 @@ impl Engine {
                 return Err(Error::new(ErrorKind::Timeout, message));
             }
         }
+        self.stop_proxy()?;
         if roots.root.join("containers").exists() {
             Runtime::shut_down(roots.clone())?;
         }

@@ -165,6 +165,7 @@ fn build_network_endpoints(
             address: Some(address),
             aliases: attached.aliases.clone(),
             published: if known.ingress { ingress_published_ports(task) } else { Vec::new() },
+            route_ports: if known.ingress { route_ports(task) } else { Vec::new() },
             ..EndpointConfig::default()
         };
         endpoints.push((known.ingress, endpoint));
@@ -193,6 +194,11 @@ pub(crate) fn ingress_published_ports(task: &Task) -> Vec<PublishedPort> {
         })
     };
     task.endpoint.ports.iter().filter(|port| port.is_ingress()).filter_map(mapping).collect()
+}
+
+/// The ports at which HTTP proxies connect to the task.
+pub(crate) fn route_ports(task: &Task) -> Vec<u16> {
+    task.endpoint.route_ports.iter().copied().filter_map(to_nonzero_port).collect()
 }
 
 fn to_nonzero_port(port: u32) -> Option<u16> {

@@ -194,6 +194,10 @@ impl Controller for TaskController {
             let ports = task_to_container::ingress_published_ports(&wanted);
             let is_mesh = |network: &str| machine.assigned_network(network).is_some_and(|known| known.ingress);
             let leg = record.config.endpoints.iter().find(|leg| leg.overlay && is_mesh(&leg.network));
+            let route_ports = task_to_container::route_ports(&wanted);
+            if let Some(leg) = leg.filter(|leg| leg.route_ports != route_ports) {
+                machine.runtime.set_route_ports(&id, &leg.network, &route_ports).map_err(from_runtime_error)?;
+            }
             match leg.filter(|leg| leg.published != ports) {
                 Some(leg) => machine.runtime.set_ingress_ports(&id, &leg.network, &ports).map_err(from_runtime_error),
                 None => Ok(()),

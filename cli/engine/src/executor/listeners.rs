@@ -84,6 +84,7 @@ pub(super) fn listening_ports_to_report(machine: &ExecutorState) -> Vec<Listened
         let last = if protocol == PortProtocol::Udp { MAX_UDP_SERVER_PORT } else { MAX_SERVER_PORT };
         let lasting = listened_ports(protocol).into_iter().take_while(|port| *port <= last);
         let foreign = lasting
+            .filter(|port| protocol != PortProtocol::Tcp || !machine.proxy.may_listen_on(*port))
             .filter(|port| !own.contains(&(protocol, *port)) && !machine.lock_mesh_ports().holds_port(*port, protocol));
         let room = MAX_REPORTED_PORTS.saturating_sub(told.len());
         told.extend(foreign.take(room).map(|port| (protocol, port)));

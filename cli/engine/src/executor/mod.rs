@@ -4,6 +4,7 @@
 //! All host operations block and run on tokio's blocking threads. Nothing here forks: containers are started by
 //! re-executing this binary as their shim, as `skep start` does, so they outlive the agent.
 
+mod acme;
 mod controller;
 mod hooks;
 mod image_gc;
@@ -32,7 +33,8 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use skep_cluster::executor::{
-    Controller, Executor, ExecutorError, ImagePeers, ImageShelf, NetworkConfigResult, NodeNetwork, Upgrader, Usage,
+    AcmeClient, Controller, Executor, ExecutorError, ImagePeers, ImageShelf, NetworkConfigResult, NodeNetwork,
+    Upgrader, Usage,
 };
 use skep_cluster::model::{
     AssignedNetwork, NetworkId, NetworkReport, NodeDescription, Platform, Resources, Task, TaskId,
@@ -40,6 +42,7 @@ use skep_cluster::model::{
 use skep_common::limits::NANO_CPUS_PER_CPU;
 use skep_common::parallel;
 use skep_common::procfs::{self, processor_count};
+use skep_image::Environment;
 use skep_net::{Finding, HeldPorts, NodeIntent};
 use skep_runtime::config::TASK_LABEL;
 use skep_runtime::kernel::cgroup;
@@ -57,6 +60,7 @@ use crate::engine::Engine;
 use crate::error::chain_of;
 use crate::host::{hostname, load_balancer, memory_bytes};
 use crate::networks::VXLAN_OPTION;
+use crate::proxy::Supervisor;
 
 /// The maximum number of named devices reported for a host, since every manager stores them. No real host has that
 /// many.
@@ -81,6 +85,7 @@ pub(crate) struct NodeExecutor {
     /// Executes maintenance requests; `None` refuses them.
     engine: Option<Engine>,
     volumes: Arc<volumes::NodeVolumes>,
+    acme: Arc<dyn AcmeClient>,
 }
 
 /// What all controllers share.
@@ -94,6 +99,8 @@ struct ExecutorState {
     residents: Mutex<network::EndpointCache>,
     /// The ports of the routing mesh.
     ports: Mutex<HeldPorts>,
+    /// The HTTP proxy.
+    proxy: Arc<Supervisor>,
     /// Notified when standalone containers, and so their ports, are added or removed.
     stirred: Arc<Notify>,
     /// Wakes tasks that wait for container changes.
@@ -204,6 +211,11 @@ impl NodeExecutor {
     /// When the kernel has no inotify instance left.
     pub(crate) fn new(runtime: Runtime, registries: Registries, advertised: Advertised) -> std::io::Result<Self> {
         let watcher = watch::Watcher::new()?;
+        let certificate_bundle = registries().map(|it| it.settings.certificate_bundle).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the registry settings; ACME and forward-auth ignore SSL_CERT_FILE");
+            None
+        });
+        let proxy = Supervisor::new(runtime.clone(), certificate_bundle.clone());
         let pulls = pulls::Pulls::new(runtime.clone(), registries);
         let machine = ExecutorState {
             runtime,
@@ -211,6 +223,7 @@ impl NodeExecutor {
             networks: Mutex::default(),
             residents: Mutex::default(),
             ports: Mutex::default(),
+            proxy,
             stirred: Arc::default(),
             watcher,
             starts: Limiter::new(STARTS_PER_CPU * processor_count()),
@@ -227,6 +240,7 @@ impl NodeExecutor {
             machine,
             upgrader: None,
             engine: None,
+            acme: acme::client(&Environment { certificate_bundle, ..Environment::default() }),
         })
     }
 
@@ -248,6 +262,11 @@ impl NodeExecutor {
     /// To be notified when standalone containers are added or removed.
     pub(crate) fn container_change_notifier(&self) -> Arc<Notify> {
         Arc::clone(&self.machine.stirred)
+    }
+
+    /// The supervisor of the HTTP proxy.
+    pub(crate) fn proxy(&self) -> Arc<Supervisor> {
+        Arc::clone(&self.machine.proxy)
     }
 
     /// The pull metrics, which keep updating.
@@ -429,6 +448,7 @@ impl Executor for NodeExecutor {
                     .record_network_failures(&network.tables.networks, result.as_ref().err().map(ToString::to_string));
                 let outcomes = machine.lock_networks().join_errors_by_network(&network.tables.networks);
                 machine.runtime.net().store_network_outcomes(&outcomes);
+                machine.proxy.configure(&network);
                 result
             })
         })
@@ -446,7 +466,11 @@ impl Executor for NodeExecutor {
 
     async fn network_news(&self) {
         loop {
-            self.machine.stirred.notified().await;
+            // Cancel safe: both arms only wait.
+            tokio::select! {
+                () = self.machine.stirred.notified() => {}
+                () = self.machine.proxy.wait_for_report_change() => return,
+            }
             let machine = Arc::clone(&self.machine);
             if run_blocking_in_span(move || Ok(listeners::standalone_ports_changed(&machine))).await.unwrap_or_default()
             {
@@ -492,6 +516,10 @@ impl Executor for NodeExecutor {
         Some(self.volumes.clone())
     }
 
+    fn acme_client(&self) -> Option<Arc<dyn AcmeClient>> {
+        Some(Arc::clone(&self.acme))
+    }
+
     async fn maintain(&self, request: Vec<u8>) -> Result<Vec<u8>, ExecutorError> {
         let refused = || ExecutorError::Fatal("this node does not support remote maintenance".to_owned());
         let engine = self.engine.as_ref().ok_or_else(refused)?;
@@ -512,6 +540,7 @@ impl Executor for NodeExecutor {
         run_blocking_in_span(move || {
             let mut found = machine.runtime.examine_network(repair).map_err(from_runtime_error)?;
             found.extend(machine.lock_networks().diagnose_failed_networks());
+            found.extend(machine.proxy.diagnose_firewall());
             serde_json::to_vec(&found).map_err(|error| ExecutorError::Fatal(error.to_string()))
         })
         .await
@@ -527,6 +556,7 @@ impl Executor for NodeExecutor {
         run_blocking_in_span(move || {
             let mut left = machine.left.write().unwrap_or_else(PoisonError::into_inner);
             *left = true;
+            let stopped = machine.proxy.stop();
             machine.runtime.net().drain_local_tasks();
             // A container that cannot be removed does not block the removal of the others or of the networks.
             let containers = machine.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
@@ -541,6 +571,7 @@ impl Executor for NodeExecutor {
             machine.lock_mesh_ports().retain(&[]);
             network::reconcile_node_local_networks(machine.runtime.net(), &[]);
             machine.runtime.net().teardown_node().map_err(from_net_error)?;
+            stopped.map_err(|error| ExecutorError::Temporary(format!("cannot stop the proxy: {error}")))?;
             removed.into_iter().collect()
         })
         .await

@@ -127,7 +127,7 @@ fn collect_incomplete_network_reasons(
 pub(super) fn build_network_report(machine: &ExecutorState) -> NetworkReport {
     let listened = listeners::listening_ports_to_report(machine);
     let failures = machine.lock_networks().lacked.iter().map(|(id, reason)| (id.to_string(), reason.clone())).collect();
-    NetworkReport { listened, failures }
+    NetworkReport { listened, failures, proxy_error: machine.proxy.error() }
 }
 
 /// Creates and removes this host's part of the swarm's non-overlay networks. Returns the reasons for those that failed.
@@ -399,6 +399,7 @@ mod tests {
             node_id: "n1".into(),
             data_path_addr: "192.168.0.1".to_owned(),
             keys: (1..4).map(key).collect(),
+            proxy: None,
             tables: NetworkTables {
                 data_path_port: 4790,
                 underlay_mtu: 1400,

@@ -34,6 +34,7 @@ use tokio::time::{sleep, timeout};
 use crate::error::{Error, Result};
 use crate::executor::PullMetrics;
 use crate::host::hostname;
+use crate::proxy::{ProxyMetrics, Supervisor};
 use crate::{ErrorKind, VERSION};
 
 /// Concurrent connections; further ones wait.
@@ -115,6 +116,8 @@ pub(super) struct Metrics {
     pub measures: AgentMetrics,
     /// Image pull metrics.
     pub pulled: PullMetrics,
+    /// The HTTP proxy, which is queried for each scrape.
+    pub proxy: Option<Arc<Supervisor>>,
 }
 
 /// Serves connections forever.
@@ -137,8 +140,14 @@ pub(super) async fn serve_metrics_connections(listener: Listener, metrics: Metri
 
 async fn serve_connection(stream: Box<dyn Duplex>, metrics: Arc<Metrics>) {
     let service = service_fn(move |request: Request<Incoming>| {
-        let page = metrics.respond_to_request(request.method(), request.uri().path());
-        std::future::ready(Ok::<_, Infallible>(page))
+        let metrics = Arc::clone(&metrics);
+        async move {
+            let proxy = match metrics.proxy.clone().filter(|_| request.uri().path() == "/metrics") {
+                Some(proxy) => crate::spawn_blocking(move || proxy.metrics()).await.unwrap_or_default(),
+                None => None,
+            };
+            Ok::<_, Infallible>(metrics.respond_to_request(request.method(), request.uri().path(), proxy))
+        }
     });
     let mut server = http1::Builder::new();
     server.keep_alive(false).timer(TokioTimer::new());
@@ -148,12 +157,12 @@ async fn serve_connection(stream: Box<dyn Duplex>, metrics: Arc<Metrics>) {
 }
 
 impl Metrics {
-    fn respond_to_request(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
+    fn respond_to_request(&self, method: &Method, path: &str, proxy: Option<ProxyMetrics>) -> Response<Full<Bytes>> {
         let (status, kind, text) = match path {
             _ if ![Method::GET, Method::HEAD].contains(method) => {
                 (StatusCode::METHOD_NOT_ALLOWED, TEXT, "metrics can only be read\n".to_owned())
             }
-            "/metrics" => match self.encode_metrics() {
+            "/metrics" => match self.encode_metrics(proxy) {
                 Ok(text) => (StatusCode::OK, OPENMETRICS, text),
                 Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n")),
             },
@@ -169,13 +178,16 @@ impl Metrics {
         response
     }
 
-    fn encode_metrics(&self) -> Result<String, fmt::Error> {
+    fn encode_metrics(&self, proxy: Option<ProxyMetrics>) -> Result<String, fmt::Error> {
         let node = (Cow::Borrowed("node"), Cow::Owned(hostname()));
         let mut registry = Registry::with_labels(std::iter::once(node));
         registry.register("skep_build", "The release that runs", Info::new([("version", VERSION)]));
         self.vitals.register_metrics(&mut registry);
         self.measures.register(&mut registry);
         self.pulled.register(&mut registry);
+        if let Some(proxy) = proxy {
+            registry.register_collector(Box::new(proxy));
+        }
         let mut text = String::new();
         encode(&mut text, &registry)?;
         Ok(text)
@@ -194,16 +206,17 @@ mod tests {
             vitals: Vitals::default(),
             measures: AgentMetrics::with_container_metrics(),
             pulled: PullMetrics::default(),
+            proxy: None,
         }
     }
 
     #[test]
     fn health_is_what_the_node_can_do_and_not_that_somebody_answers() {
-        let page = |method: Method, path: &str| metrics().respond_to_request(&method, path).status().as_u16();
+        let page = |method: Method, path: &str| metrics().respond_to_request(&method, path, None).status().as_u16();
         assert_eq!(page(Method::GET, "/health"), 503, "its agent does not run yet");
         assert_eq!([page(Method::GET, "/metrics"), page(Method::HEAD, "/metrics")], [200, 200]);
         assert_eq!([page(Method::POST, "/metrics"), page(Method::GET, "/")], [405, 404]);
-        let text = metrics().encode_metrics().unwrap();
+        let text = metrics().encode_metrics(None).unwrap();
         assert!(text.contains("# TYPE skep_build info\n") && text.ends_with("# EOF\n"), "{text}");
     }
 

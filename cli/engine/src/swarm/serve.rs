@@ -128,6 +128,8 @@ impl Engine {
         let stop = binary.as_ref().map(|binary| binary.restart.child_token()).unwrap_or_default();
         let executor = executor.with_upgrader(binary.map(|binary| binary as _)).with_maintenance(self.clone());
         let collector = executor.image_collector();
+        let proxy = executor.proxy();
+        proxy.scale_timeout(serving.time_scale.unwrap_or(1.0));
         let config = NodeConfig {
             root: self.roots().root.clone(),
             run_root: self.roots().run_root.clone(),
@@ -154,7 +156,7 @@ impl Engine {
         if let Some(listener) = scraped {
             beside.spawn(metrics::serve_metrics_connections(
                 listener,
-                Metrics { vitals: config.vitals.clone(), measures, pulled },
+                Metrics { vitals: config.vitals.clone(), measures, pulled, proxy: Some(proxy) },
             ));
         }
         let ran = node::run_until_signal(config, stop).await;

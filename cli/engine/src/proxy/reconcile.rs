@@ -1,0 +1,274 @@
+//! Makes the node's proxy processes match the configuration: adopts, updates, starts, replaces and stops them.
+//!
+//! A process is retired only after its successor has the listeners and the whole configuration. So wherever the agent is killed,
+//! at least one process accepts, and the next agent retires the others.
+
+use std::io::{self, ErrorKind};
+use std::net::TcpListener;
+use std::time::{Duration, Instant};
+
+use skep_cluster::executor::ProxyEntries;
+use skep_common::human::ellipsis;
+use skep_net::PortProtocol;
+use skep_proxy::Metrics;
+use skep_proxy::process::{Ports, error_log_path, listen};
+use skep_runtime::Runtime;
+
+use super::configuration::Configuration;
+use super::process::{self, FileId, OWN_BINARY, Process, file_id};
+
+/// A process that does not answer within this time is killed.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long requests may continue after the proxy was turned off, or its namespace replaced.
+const STOP_GRACE: Duration = Duration::from_secs(5);
+const RETRY_MIN: Duration = Duration::from_millis(100);
+const RETRY_MAX: Duration = Duration::from_secs(5);
+/// A process that has run for this long is restarted without delay.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
+/// Every manager stores the error text.
+const MAX_ERROR_CHARS: usize = 1000;
+
+/// The node's proxy processes.
+pub(super) struct Processes {
+    runtime: Runtime,
+    pub(super) timeout: Duration,
+    pub(super) running: Vec<Process>,
+    /// Held here too, so that clients wait while no process accepts.
+    listeners: Vec<TcpListener>,
+    has_adopted: bool,
+    wanted_ports: Option<Ports>,
+    pub(super) backoff: Backoff,
+    /// Why the wanted process is not running.
+    error: Option<String>,
+}
+
+/// Delays starts after the second failure in a row.
+#[derive(Default)]
+pub(super) struct Backoff {
+    pub(super) retry_at: Option<Instant>,
+    next_delay: Duration,
+}
+
+impl Backoff {
+    fn record_failure(&mut self) {
+        self.retry_at = Some(Instant::now() + self.next_delay);
+        self.next_delay = (self.next_delay * 2).clamp(RETRY_MIN, RETRY_MAX);
+    }
+}
+
+impl Processes {
+    pub(super) fn new(runtime: Runtime) -> Self {
+        Self {
+            runtime,
+            timeout: RESPONSE_TIMEOUT,
+            running: Vec::new(),
+            listeners: Vec::new(),
+            has_adopted: false,
+            wanted_ports: None,
+            backoff: Backoff::default(),
+            error: None,
+        }
+    }
+
+    /// Kills the processes that have hung, and forgets those that have exited.
+    pub(super) fn check_health(&mut self) {
+        self.call_each(|process| process.client.status().map(drop));
+    }
+
+    /// Without a configuration, processes are only adopted.
+    pub(super) fn reconcile(&mut self, configuration: Option<&Configuration>) {
+        if let Err(error) = self.adopt() {
+            self.error = Some(format!("cannot look for running proxy processes: {error}"));
+            return;
+        }
+        let ports = configuration.and_then(Configuration::ports);
+        if std::mem::replace(&mut self.wanted_ports, ports) != ports {
+            (self.backoff, self.error) = (Backoff::default(), None);
+        }
+        if self.is_idle() {
+            return self.listeners.clear();
+        }
+        let namespace = self.ingress_namespace();
+        if let Some((configuration, ports)) = configuration.zip(ports) {
+            self.call_each(|process| process.configure(&configuration.entries));
+            self.ensure_current_process(ports, namespace, &configuration.entries);
+        }
+        let is_off = configuration.is_some() && ports.is_none();
+        if is_off || namespace.is_none() {
+            self.listeners.clear();
+        }
+        // A process in a removed namespace reaches no task, and keeps the ingress network's VXLAN ID in use.
+        self.stop_where(|process| is_off || process.namespace.is_some_and(|own| Some(own) != namespace));
+    }
+
+    /// Whether no process runs or should run.
+    pub(super) fn is_idle(&self) -> bool {
+        self.running.is_empty() && self.wanted_ports.is_none()
+    }
+
+    pub(super) fn kill_all(&mut self) -> io::Result<()> {
+        self.running.drain(..).for_each(|process| process.id.kill());
+        *self = Self { timeout: self.timeout, ..Self::new(self.runtime.clone()) };
+        process::kill_all(&self.runtime.roots().run_root)
+    }
+
+    pub(super) fn listening_ports(&self) -> impl Iterator<Item = u16> {
+        self.listeners.iter().filter_map(|listener| listener.local_addr().ok()).map(|address| address.port())
+    }
+
+    pub(super) fn errors(&self) -> impl Iterator<Item = &String> {
+        let accepting = self.running.iter().filter(|process| !process.status.retired);
+        let reported = accepting.flat_map(|process| process.problems.iter().chain([&process.status.warning]));
+        self.error.iter().chain(reported).filter(|error| !error.is_empty())
+    }
+
+    /// The metrics of the process that accepts. A sum with retired ones would fall when they exit, which looks like a reset.
+    pub(super) fn metrics(&mut self) -> Option<Metrics> {
+        let mut metrics = None;
+        self.call_each(|process| {
+            if !process.status.retired {
+                match process.client.metrics() {
+                    Err(error) if error.kind() == ErrorKind::Unsupported => {}
+                    result => metrics = Some(result?),
+                }
+            }
+            Ok(())
+        });
+        metrics
+    }
+
+    fn adopt(&mut self) -> io::Result<()> {
+        if self.has_adopted {
+            return Ok(());
+        }
+        self.running = Process::find_all(&self.runtime.roots().run_root, self.timeout)?;
+        let mut listeners = Vec::new();
+        self.call_each(|process| {
+            process.status = process.client.status()?;
+            listeners.extend(process.client.listeners()?);
+            Ok(())
+        });
+        (self.listeners, self.has_adopted, self.error) = (listeners, true, None);
+        Ok(())
+    }
+
+    fn ingress_namespace(&self) -> Option<FileId> {
+        let (nsfs, _) = file_id("/proc/self/ns/net")?;
+        file_id(self.runtime.net().paths().ingress_namespace_file()).filter(|(device, _)| *device == nsfs)
+    }
+
+    /// Starts a process with this binary, namespace and ports unless there is one, and then retires all others.
+    fn ensure_current_process(&mut self, ports: Ports, namespace: Option<FileId>, entries: &ProxyEntries) {
+        if namespace.is_none() {
+            let message = "the proxy needs the ingress network, which is not set up on this node: run `skep network \
+                           doctor`, or create it with `skep network create --driver overlay --ingress ingress`";
+            (self.backoff, self.error) = (Backoff::default(), Some(message.to_owned()));
+            return;
+        }
+        let wanted = (file_id(OWN_BINARY), namespace, ports);
+        let is_current = |it: &&Process| !it.status.retired && (it.binary, it.namespace, it.status.ports) == wanted;
+        let current = match self.running.iter().find(is_current) {
+            Some(process) => process.id.pid,
+            None if self.backoff.retry_at.is_some_and(|at| Instant::now() < at) => return,
+            None => match self.start(ports, entries) {
+                Ok(pid) => pid,
+                Err(error) => {
+                    self.error = Some(error);
+                    return self.backoff.record_failure();
+                }
+            },
+        };
+        self.call_each(|process| if process.id.pid == current { Ok(()) } else { retire(process) });
+        (self.backoff.retry_at, self.error) = (None, None);
+        self.listeners.retain(|it| it.local_addr().is_ok_and(|at| [ports.http, ports.https].contains(&at.port())));
+    }
+
+    fn start(&mut self, ports: Ports, entries: &ProxyEntries) -> Result<i32, String> {
+        let mut listeners = self.listen_on(ports.http, "--proxy-http-port")?;
+        listeners.extend(self.listen_on(ports.https, "--proxy-https-port")?);
+        let (roots, namespace) = (self.runtime.roots(), self.runtime.net().paths().ingress_namespace_file());
+        let failed = |error| format!("cannot start the proxy: {error}; see {}", error_log_path(&roots.root).display());
+        let mut process = Process::spawn(roots, &namespace, self.timeout).map_err(failed)?;
+        let started = process.client.start(ports, &listeners).and_then(|_| {
+            process.configure(entries)?;
+            process.client.status()
+        });
+        process.status = started.inspect_err(|_| process.id.kill()).map_err(failed)?;
+        let pid = process.id.pid;
+        tracing::info!(pid, ports.http, ports.https, "started the proxy");
+        for finding in skep_net::diagnose_proxy_ports(&[ports.http, ports.https]) {
+            tracing::warn!("{}: {}", finding.problem, finding.remedy);
+        }
+        self.listeners = listeners;
+        self.running.push(process);
+        Ok(pid)
+    }
+
+    fn listen_on(&self, port: u16, flag: &str) -> Result<Vec<TcpListener>, String> {
+        let in_use = |user: &str| {
+            format!(
+                "port {port} is in use by {user}: stop that, or choose another port with `skep swarm update {flag}`"
+            )
+        };
+        // A container's rules take the traffic even if its shim could not reserve the port.
+        for sandbox in self.runtime.net().sandboxes().unwrap_or_default() {
+            if sandbox.ports.iter().any(|bound| (bound.protocol, bound.host_port) == (PortProtocol::Tcp, port))
+                && let Ok((record, _)) = self.runtime.record(sandbox.id.as_str())
+            {
+                return Err(in_use(&format!("container {}", record.name)));
+            }
+        }
+        listen(port, &self.listeners).map_err(|error| match error.kind() {
+            ErrorKind::AddrInUse => in_use("another process (see `ss -ltnp`)"),
+            _ => format!("cannot listen on port {port}: {error}"),
+        })
+    }
+
+    /// Retires processes, and kills them after the grace period.
+    fn stop_where(&mut self, must_stop: impl Fn(&Process) -> bool) {
+        self.call_each(|process| {
+            if must_stop(process) {
+                process.deadline.get_or_insert_with(|| Instant::now() + STOP_GRACE);
+            }
+            match process.deadline {
+                Some(deadline) if deadline <= Instant::now() => Err(ErrorKind::TimedOut.into()),
+                Some(_) => retire(process),
+                None => Ok(()),
+            }
+        });
+    }
+
+    /// A process for which `call` fails is killed: it would send requests to tasks that are about to stop.
+    fn call_each(&mut self, mut call: impl FnMut(&mut Process) -> io::Result<()>) {
+        self.running.retain_mut(|process| {
+            let Err(error) = call(process) else { return true };
+            process.id.kill();
+            if !process.status.retired {
+                let log = error_log_path(&self.runtime.roots().root);
+                let message = printable(&format!("the proxy has failed: {error}; see {}", log.display()));
+                tracing::warn!(pid = process.id.pid, "{message}");
+                if process.known_since.elapsed() > STABLE_AFTER {
+                    self.backoff = Backoff::default();
+                }
+                if self.wanted_ports.is_some() {
+                    self.backoff.record_failure();
+                    self.error = Some(message);
+                }
+            }
+            false
+        });
+    }
+}
+
+fn retire(process: &mut Process) -> io::Result<()> {
+    // Marked first: without connections it may exit before it responds.
+    match std::mem::replace(&mut process.status.retired, true) {
+        true => Ok(()),
+        false => process.client.retire(),
+    }
+}
+
+/// Makes text that may come from the proxy fit for logs and terminals.
+pub(super) fn printable(text: &str) -> String {
+    ellipsis(text, MAX_ERROR_CHARS).replace(char::is_control, " ")
+}
