@@ -1,0 +1,159 @@
+//! Parses and checks a certificate chain with its key, from a secret or from an ACME server.
+
+use std::net::IpAddr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use itertools::Itertools;
+use rustls::crypto::ring::sign::any_supported_type;
+use rustls::server::ParsedCertificate;
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use skep_routes::Redacted;
+use skep_routes::config::Certificate;
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+
+use super::failure::printable;
+use super::x509::unbracketed;
+use crate::api::RouteCertificate;
+
+/// These make a line of 64 characters.
+const PEM_LINE_BYTES: usize = 48;
+
+/// A certificate that a proxy can serve.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Bundle {
+    /// In canonical PEM.
+    pub certificate: Certificate,
+    pub valid_from_ns: i64,
+    pub expires_at_ns: i64,
+}
+
+impl Bundle {
+    /// Makes this the record's certificate, which ends its order and its back-off.
+    pub(super) fn install(self, record: &mut RouteCertificate, issuer: &str, now_ns: i64) {
+        let third_from = |start_ns: i64| self.expires_at_ns.saturating_sub(start_ns) / 3;
+        // A certificate that is backdated by most of its lifetime must not be due at once.
+        let renew_at_ns = (self.expires_at_ns - third_from(self.valid_from_ns)).max(now_ns + third_from(now_ns));
+        *record = RouteCertificate {
+            meta: record.meta,
+            issuer: issuer.to_owned(),
+            chain_pem: self.certificate.chain_pem,
+            key_pem: self.certificate.key_pem.0,
+            valid_from_ns: self.valid_from_ns,
+            expires_at_ns: self.expires_at_ns,
+            renew_at_ns,
+            ..RouteCertificate::for_host(&record.id)
+        };
+    }
+}
+
+/// Reads one key and its certificates, in any order. The error says what to fix, and never quotes the key.
+pub(crate) fn parse_bundle(pem: &[u8], host: &str) -> Result<Bundle, String> {
+    let text = normalize(pem)?;
+    let damaged = |_| "a PEM block is damaged or incomplete".to_owned();
+    let keys: Vec<_> = PrivateKeyDer::pem_slice_iter(text.as_bytes()).try_collect().map_err(damaged)?;
+    let encoded: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes()).try_collect().map_err(damaged)?;
+    let key = match keys.as_slice() {
+        [key] => key,
+        [] => return Err("there is no private key: put the certificate chain and the key into one file".to_owned()),
+        _ => return Err("there are several private keys: keep only that of the certificate".to_owned()),
+    };
+    if encoded.is_empty() {
+        return Err("there is no certificate: put the certificate chain and the key into one file".to_owned());
+    }
+    let signer = any_supported_type(key).map_err(|_| {
+        "the private key is damaged or of an unsupported type: use RSA with 2048 to 4096 bits, EC P-256 or P-384, or Ed25519"
+    })?;
+    let parsed = encoded
+        .iter()
+        .unique_by(|der| der.to_vec())
+        .map(|der| X509Certificate::from_der(der).map(|(_, parsed)| (der, parsed)));
+    let parsed: Vec<_> = parsed.try_collect().map_err(|_| "a certificate is not valid X.509")?;
+    let public_key = signer.public_key();
+    let (leaves, mut others): (Vec<_>, Vec<_>) =
+        parsed.iter().partition(|(_, certificate)| public_key.as_deref() == Some(certificate.public_key().raw));
+    let (leaf_der, leaf) = leaves
+        .into_iter()
+        .max_by_key(|(_, leaf)| leaf.validity().not_after.timestamp())
+        .ok_or("the private key does not match the certificate: use the key that the certificate was issued for")?;
+    check_covers(leaf, host)?;
+    ParsedCertificate::try_from(*leaf_der)
+        .map_err(|error| format!("the certificate cannot be used for TLS: {error}"))?;
+
+    let (mut chain, mut last) = (vec![*leaf_der], leaf);
+    while let Some(index) = others.iter().position(|(_, next)| next.subject().as_raw() == last.issuer().as_raw()) {
+        let (der, issuer) = others.remove(index);
+        chain.push(der);
+        last = issuer;
+    }
+    // They may be cross-signatures, for clients with other roots.
+    chain.extend(others.iter().map(|(der, _)| *der));
+    let key_label = match key {
+        PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
+        PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
+        _ => "PRIVATE KEY",
+    };
+    Ok(Bundle {
+        certificate: Certificate {
+            host: host.to_owned(),
+            chain_pem: chain.into_iter().map(|der| encode_pem("CERTIFICATE", der)).collect(),
+            key_pem: Redacted(encode_pem(key_label, key.secret_der())),
+        },
+        valid_from_ns: seconds_to_ns(leaf.validity().not_before.timestamp()),
+        expires_at_ns: seconds_to_ns(leaf.validity().not_after.timestamp()),
+    })
+}
+
+/// Removes what editors and `cat` leave: byte order marks, carriage returns, indentation, and blocks joined on one line.
+fn normalize(pem: &[u8]) -> Result<String, &'static str> {
+    let text = String::from_utf8_lossy(pem).replace('\u{feff}', "").replace("-----BEGIN ", "\n-----BEGIN ");
+    match pem {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Err("the file is in UTF-16: save it as UTF-8"),
+        [0x30, 0x80..=0x84, ..] => Err(
+            "the file is in DER or PKCS #12, not PEM: convert it with \"openssl x509 -inform der\" or \"openssl pkcs12 -nodes\"",
+        ),
+        _ if !text.contains("-----BEGIN ") => {
+            Err("the file is not PEM: it needs the certificate chain and the private key")
+        }
+        _ if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") => {
+            Err("the private key is encrypted: remove its passphrase with \"openssl pkey\"")
+        }
+        _ => Ok(text.split(['\r', '\n']).map(str::trim).join("\n")),
+    }
+}
+
+/// Like browsers, this ignores the common name. Any certificate will do for `*`.
+fn check_covers(leaf: &X509Certificate<'_>, host: &str) -> Result<(), String> {
+    let extension = leaf.subject_alternative_name().ok().flatten();
+    let names = extension.iter().flat_map(|extension| &extension.value.general_names).filter_map(|name| match *name {
+        GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|address| address.to_string())
+        }
+        _ => None,
+    });
+    let names: Vec<String> = names.collect();
+    let alternative = match unbracketed(host).parse::<IpAddr>() {
+        Ok(address) => Some(address.to_string()),
+        Err(_) => host.split_once('.').map(|(_, domain)| format!("*.{domain}")),
+    };
+    if host == "*" || names.iter().any(|name| name == host || Some(name) == alternative.as_ref()) {
+        return Ok(());
+    }
+    Err(match names.as_slice() {
+        [] => format!("the certificate does not cover {host}: issue it again with the host as its subjectAltName"),
+        names => format!("the certificate does not cover {host}, only {}", printable(&names.join(", "))),
+    })
+}
+
+fn encode_pem(label: &str, der: &[u8]) -> String {
+    let lines = der.chunks(PEM_LINE_BYTES).map(|line| STANDARD.encode(line)).join("\n");
+    format!("-----BEGIN {label}-----\n{lines}\n-----END {label}-----\n")
+}
+
+/// Saturates: certificates may be valid until the year 9999.
+pub(super) fn seconds_to_ns(seconds: i64) -> i64 {
+    seconds.saturating_mul(1_000_000_000)
+}

@@ -1,0 +1,206 @@
+//! Runs on the leader: starts the work that is due, and cancels what no longer is.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::{pending, poll_fn};
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::sync::{Mutex, Semaphore};
+
+use super::Proxies;
+use super::failure::Failure;
+use super::plan::{AcmeJob, AcmeSettings, Plan, decide};
+use crate::api::{ObjectKind, RouteCertificate, StoreAction};
+use crate::env::AgentEnv;
+use crate::executor::{AcmeClient, AcmeError};
+use crate::routes::RouteResolver;
+use crate::store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, View, create, remove, update};
+
+/// Bounds the cost of planning while the store is busy.
+const SCAN_INTERVAL: Duration = Duration::from_millis(20);
+const STORE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Most of them wait for a validation.
+pub(super) const CONCURRENT_JOBS: usize = 32;
+/// Servers limit the rate of requests from one address.
+const CONCURRENT_REQUESTS: usize = 8;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Hosts in one transaction. A removal takes two actions.
+const BATCH_SIZE: usize = TRANSACTION_ACTIONS_MAX / 2;
+
+/// Why a job ended early.
+#[derive(Debug)]
+pub(super) enum Interrupted {
+    /// Its object has changed in the store, so the job has to be decided again.
+    Conflict,
+    Failed(Failure),
+}
+
+impl<T: Into<Failure>> From<T> for Interrupted {
+    fn from(failure: T) -> Self {
+        Self::Failed(failure.into())
+    }
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum JobKey {
+    IssueInternal,
+    Remove,
+    Acme { settings_id: String, job: AcmeJob },
+}
+
+/// Removing a job cancels it.
+type Running<'a> = BTreeMap<JobKey, BoxFuture<'a, Result<(), Interrupted>>>;
+
+pub(super) struct Driver {
+    pub store: Arc<dyn Store>,
+    pub proxies: Arc<dyn Proxies>,
+    pub env: AgentEnv,
+    /// Held while an account is registered. It keeps the last failure for the jobs that waited meanwhile.
+    pub registration: Mutex<Option<(Instant, AcmeError)>>,
+    client: Option<Arc<dyn AcmeClient>>,
+    requests: Semaphore,
+}
+
+impl Driver {
+    pub(super) fn new(
+        store: Arc<dyn Store>,
+        client: Option<Arc<dyn AcmeClient>>,
+        proxies: Arc<dyn Proxies>,
+        env: AgentEnv,
+    ) -> Self {
+        Self {
+            store,
+            proxies,
+            env,
+            registration: Mutex::default(),
+            client,
+            requests: Semaphore::new(CONCURRENT_REQUESTS),
+        }
+    }
+
+    pub(super) async fn run(&self) {
+        let (mut views, mut resolver, mut running) = (self.store.watch(), RouteResolver::default(), Running::new());
+        let clock = &self.env.clock;
+        loop {
+            views.mark_unchanged();
+            let view = self.store.view();
+            let plan = match view.enabled_proxy() {
+                Some(_) => decide(&view, &resolver.resolve(&view).certificates, clock.now_ns()),
+                None => decide(&view, &BTreeMap::new(), clock.now_ns()),
+            };
+            let due = match plan.wake_at_ns {
+                Some(time_ns) => clock.sleep_until(UNIX_EPOCH + Duration::from_nanos(time_ns.unsigned_abs())),
+                None => pending().boxed(),
+            };
+            self.start_jobs(&mut running, plan, &view);
+            drop(view);
+            let changed = async {
+                clock.sleep(SCAN_INTERVAL).await;
+                views.changed().await
+            };
+            let finished = poll_fn(|context| {
+                let before = running.len();
+                // A job has stored its own failure, and the next plan resolves a conflict.
+                running.retain(|_, job| job.poll_unpin(context).is_pending());
+                if running.len() < before { Poll::Ready(()) } else { Poll::Pending }
+            });
+            // Cancel safe: the jobs stay in `running`.
+            tokio::select! {
+                biased;
+                () = finished => {}
+                changed = changed => if changed.is_err() { return },
+                () = due => {}
+            }
+        }
+    }
+
+    fn start_jobs<'a>(&'a self, running: &mut Running<'a>, plan: Plan, view: &Arc<View>) {
+        let batch = |hosts: &[String]| hosts.iter().take(BATCH_SIZE).map(|host| record_of(view, host)).collect();
+        if !plan.internal.is_empty() {
+            running.entry(JobKey::IssueInternal).or_insert_with(|| self.issue_internal(batch(&plan.internal)).boxed());
+        }
+        if !plan.remove.is_empty() {
+            running.entry(JobKey::Remove).or_insert_with(|| self.remove_records(batch(&plan.remove)).boxed());
+        }
+        let due: BTreeSet<&AcmeJob> = plan.acme.iter().collect();
+        running.retain(|key, _| match key {
+            JobKey::Acme { settings_id, job } => {
+                due.contains(job) && plan.settings.as_ref().is_some_and(|settings| settings.id == *settings_id)
+            }
+            JobKey::IssueInternal | JobKey::Remove => true,
+        });
+        let Some(settings) = plan.settings else { return };
+        for job in plan.acme {
+            if running.len() >= CONCURRENT_JOBS {
+                break;
+            }
+            let key = JobKey::Acme { settings_id: settings.id.clone(), job: job.clone() };
+            running.entry(key).or_insert_with(|| self.run_acme_job(job, settings.clone(), view.clone()).boxed());
+        }
+    }
+
+    /// `view` is the one that the job was decided on.
+    async fn run_acme_job(&self, job: AcmeJob, settings: AcmeSettings, view: Arc<View>) -> Result<(), Interrupted> {
+        match job {
+            AcmeJob::UpdateEmail => self.update_email(&settings).await,
+            AcmeJob::Order(host) => self.order(record_of(&view, &host), &settings).await,
+            AcmeJob::CheckRenewal(host) => self.check_renewal(record_of(&view, &host), &settings).await,
+        }
+    }
+
+    async fn remove_records(&self, records: Vec<RouteCertificate>) -> Result<(), Interrupted> {
+        let mut actions = Vec::new();
+        for record in records {
+            let removal = remove(ObjectKind::RouteCertificate, &record.id);
+            // Only an update checks the version, and the route may be back with a new order.
+            actions.extend([update(record), removal]);
+        }
+        self.commit(actions).await
+    }
+
+    pub(super) fn client(&self) -> Result<&dyn AcmeClient, AcmeError> {
+        self.client
+            .as_deref()
+            .ok_or_else(|| AcmeError::Unreachable("the leader's executor has no ACME client".to_owned()))
+    }
+
+    /// Runs a call of the client within the limits on concurrency and time.
+    pub(super) async fn request<T>(&self, call: impl Future<Output = Result<T, AcmeError>>) -> Result<T, AcmeError> {
+        let _permit = self.requests.acquire().await;
+        let result = self.env.clock.timeout(REQUEST_TIMEOUT, call).await;
+        result.unwrap_or_else(|_| Err(AcmeError::Unreachable(format!("no response within {REQUEST_TIMEOUT:?}"))))
+    }
+
+    /// Stores a record, and reads back its new version.
+    pub(super) async fn save(&self, record: &mut RouteCertificate) -> Result<(), Interrupted> {
+        self.commit(vec![put(record.clone())]).await?;
+        let stored = record_of(&self.store.view(), &record.id);
+        record.meta = stored.meta;
+        if stored == *record { Ok(()) } else { Err(Interrupted::Conflict) }
+    }
+
+    /// Proposes until the actions commit or conflict, so that a failing store repeats no request to the ACME server.
+    pub(super) async fn commit(&self, actions: Vec<StoreAction>) -> Result<(), Interrupted> {
+        while let Err(error) = self.store.propose(actions.clone()).await {
+            tracing::debug!(%error, "cannot store the state of a route's certificate; retrying");
+            self.env.clock.sleep(STORE_RETRY_INTERVAL).await;
+            if matches!(error, ProposeError::Conflict(_)) {
+                return Err(Interrupted::Conflict);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The stored record, or a new one.
+pub(super) fn record_of(view: &View, host: &str) -> RouteCertificate {
+    view.route_certificates().get(host).map_or_else(|| RouteCertificate::for_host(host), |found| (**found).clone())
+}
+
+/// The action that stores a record, unless it has changed since it was read.
+pub(super) fn put(record: RouteCertificate) -> StoreAction {
+    if record.meta.is_some() { update(record) } else { create(record) }
+}

@@ -1,0 +1,177 @@
+//! Failures to obtain a certificate: what the operator reads, and how long the leader waits.
+
+use std::time::Duration;
+
+use itertools::Itertools;
+
+use super::plan::after;
+use crate::api::CertificateBackoff;
+use crate::executor::{AcmeError, AcmeProblem, ChallengeKind};
+
+/// At most four attempts in any hour. Let's Encrypt allows five failed validations, which leaves one for `route retry`. The first
+/// delay is short because the second attempt uses the other challenge. The last one doubles from then on.
+const REFUSAL_DELAYS: [Duration; 4] =
+    [Duration::from_secs(5), Duration::from_mins(2), Duration::from_mins(15), Duration::from_hours(1)];
+const REFUSAL_DELAY_MAX: Duration = Duration::from_hours(12);
+const TRANSIENT_DELAY_MIN: Duration = Duration::from_secs(1);
+const TRANSIENT_DELAY_MAX: Duration = Duration::from_mins(10);
+/// For a rate limit without `Retry-After`.
+const RATE_LIMIT_DELAY: Duration = Duration::from_hours(1);
+/// The longest period of Let's Encrypt's limits.
+const RETRY_AFTER_MAX: Duration = Duration::from_hours(7 * 24);
+const QUOTED_CHARS_MAX: usize = 300;
+
+/// A failed attempt.
+#[derive(Debug, Clone)]
+pub(super) struct Failure {
+    /// What failed and what to do; safe to print.
+    pub message: String,
+    /// It uses quota, or needs the operator.
+    is_refusal: bool,
+    retry_after: Duration,
+    failed_challenge: Option<ChallengeKind>,
+}
+
+impl Failure {
+    pub(super) fn transient(message: impl Into<String>) -> Self {
+        Self { message: message.into(), is_refusal: false, retry_after: Duration::ZERO, failed_challenge: None }
+    }
+
+    pub(super) fn refused(message: impl Into<String>) -> Self {
+        Self { is_refusal: true, ..Self::transient(message) }
+    }
+
+    pub(super) fn lost_account(error: &AcmeError) -> Self {
+        Self::transient("the ACME server does not accept the swarm's account, so a new one will be registered")
+            .quoting(error)
+    }
+
+    /// An order that has ended without a certificate, after `challenge` was published.
+    pub(super) fn invalid_order(host: &str, challenge: Option<ChallengeKind>, problem: Option<AcmeProblem>) -> Self {
+        let Some(problem) = problem else {
+            return Self::refused("the ACME server has dropped the order, or it has expired");
+        };
+        let kind = challenge.unwrap_or(ChallengeKind::Http);
+        let (name, port) = (challenge_name(kind), if kind == ChallengeKind::Http { 80 } else { 443 });
+        let advice = match problem.kind.as_str() {
+            "dns" => Some(format!(
+                "the ACME server cannot resolve {host}: point its DNS A or AAAA record at the nodes that run the proxy"
+            )),
+            "connection" => Some(format!(
+                "the ACME server cannot reach port {port} of {host} ({name}): open the port in the firewall, and check the \
+                 name's DNS A and AAAA records"
+            )),
+            "unauthorized" | "incorrectResponse" | "tls" => Some(format!(
+                "the ACME server got no valid answer on port {port} of {host} ({name}): check that the name's DNS records \
+                 point only at this swarm, and that no firewall, CDN or other proxy intercepts the port"
+            )),
+            _ => None,
+        };
+        let error = AcmeError::Problem(problem);
+        let failure = match advice {
+            Some(advice) => Self::refused(advice).quoting(&error),
+            None => error.into(),
+        };
+        Self { is_refusal: true, failed_challenge: challenge, ..failure }
+    }
+
+    fn from_problem(problem: &AcmeProblem) -> Self {
+        let failure = match (problem.kind.as_str(), problem.status) {
+            ("rateLimited", _) | (_, 429) => Self {
+                retry_after: RATE_LIMIT_DELAY,
+                ..Self::transient(
+                    "a rate limit of the ACME server is reached: wait, or use tls=internal or tls=secret:NAME",
+                )
+            },
+            ("caa", _) => {
+                Self::refused("a CAA record forbids this certificate authority: allow it in the domain's DNS")
+            }
+            ("rejectedIdentifier" | "unsupportedIdentifier", _) => Self::refused(
+                "the ACME server issues no certificate for this name: use tls=internal or tls=secret:NAME",
+            ),
+            ("invalidContact" | "unsupportedContact" | "invalidEmail", _) => Self::refused(
+                "the ACME server refuses the e-mail address: change it with \"skep swarm update --acme-email\"",
+            ),
+            ("externalAccountRequired", _) => Self::refused(
+                "the ACME server requires external account binding, which skep does not support: change --acme-directory",
+            ),
+            ("serverInternal" | "badNonce" | "orderNotReady", _) | (_, 408 | 500..) => {
+                Self::transient("the ACME server has a temporary problem")
+            }
+            ("", _) => Self::transient("the server's response is not valid ACME: check --acme-directory"),
+            _ => Self::refused("the ACME server refuses the request"),
+        };
+        Self { retry_after: problem.retry_after.unwrap_or(failure.retry_after).min(RETRY_AFTER_MAX), ..failure }
+    }
+
+    fn quoting(self, error: &AcmeError) -> Self {
+        Self { message: format!("{} ({})", self.message, printable(&error.to_string())), ..self }
+    }
+
+    /// Counts the failure, and sets the time of the next attempt.
+    pub(super) fn record(self, stored: &mut Option<CertificateBackoff>, settings_id: &str, now_ns: i64) {
+        let mut backoff = stored.take().filter(|backoff| backoff.settings_id == settings_id).unwrap_or_default();
+        let (count, delays, limit) = if self.is_refusal {
+            (&mut backoff.refusals, &REFUSAL_DELAYS[..], REFUSAL_DELAY_MAX)
+        } else {
+            (&mut backoff.transient_failures, &[TRANSIENT_DELAY_MIN][..], TRANSIENT_DELAY_MAX)
+        };
+        let listed = (*count as usize).min(delays.len() - 1);
+        let doublings = (*count as usize - listed).min(16);
+        let delay = delays[listed].saturating_mul(1 << doublings).min(limit).max(self.retry_after);
+        *count = count.saturating_add(1);
+        *stored = Some(CertificateBackoff {
+            settings_id: settings_id.to_owned(),
+            next_attempt_at_ns: after(now_ns, delay),
+            error: self.message,
+            prefer_tls_alpn: self.failed_challenge.map_or(backoff.prefer_tls_alpn, |kind| kind == ChallengeKind::Http),
+            ..backoff
+        });
+    }
+}
+
+impl From<AcmeError> for Failure {
+    fn from(error: AcmeError) -> Self {
+        let failure = match &error {
+            AcmeError::Problem(problem) => Self::from_problem(problem),
+            AcmeError::Unreachable(_) => Self::transient(
+                "the leader cannot reach the ACME server: check --acme-directory, and the managers' DNS, firewall and HTTPS_PROXY",
+            ),
+            AcmeError::Untrusted(_) => Self::transient(
+                "the ACME server's TLS certificate is not trusted: name its root with \"skep swarm update --acme-ca FILE\"",
+            ),
+            AcmeError::Protocol(_) => {
+                Self::transient("the server's response is not valid ACME: check --acme-directory")
+            }
+        };
+        failure.quoting(&error)
+    }
+}
+
+impl From<rcgen::Error> for Failure {
+    fn from(error: rcgen::Error) -> Self {
+        Self::refused(format!("cannot create a key or a certificate: {error}"))
+    }
+}
+
+/// Whether the server says that the account is unknown or deactivated (RFC 8555, section 7.3.6).
+pub(super) fn is_account_lost(error: &AcmeError) -> bool {
+    matches!(error, AcmeError::Problem(problem) if matches!(problem.kind.as_str(), "accountDoesNotExist" | "unauthorized"))
+}
+
+pub(super) fn challenge_name(kind: ChallengeKind) -> &'static str {
+    match kind {
+        ChallengeKind::Http => "HTTP-01",
+        ChallengeKind::TlsAlpn => "TLS-ALPN-01",
+    }
+}
+
+/// Outside text as one short line, without control or formatting characters.
+pub(super) fn printable(text: &str) -> String {
+    let words = text.split(|c: char| !c.is_ascii_graphic() && !c.is_alphanumeric());
+    let mut line = words.filter(|word| !word.is_empty()).join(" ");
+    if let Some((end, _)) = line.char_indices().nth(QUOTED_CHARS_MAX) {
+        line.replace_range(end.., "...");
+    }
+    line
+}

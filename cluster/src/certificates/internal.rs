@@ -1,0 +1,53 @@
+//! The internal CA. It is separate from the nodes' CA, so a route's certificate can never pass as a node's.
+
+use std::sync::Arc;
+
+use skep_common::ErrorKind;
+
+use super::driver::{Driver, Interrupted, put};
+use super::failure::Failure;
+use super::{store_error, x509};
+use crate::api::{RouteAuthority, RouteCertificate, StoreAction};
+use crate::env::Clock;
+use crate::error::Error;
+use crate::store::{Store, create};
+
+/// Concurrent callers all get the CA that was stored first.
+pub(super) async fn load_or_create_ca(store: &dyn Store, clock: &dyn Clock) -> Result<Arc<RouteAuthority>, Error> {
+    let load = || store.view().route_authorities().get(RouteAuthority::INTERNAL).cloned();
+    if let Some(ca) = load() {
+        return Ok(ca);
+    }
+    let ca = x509::new_root(clock.now_ns())
+        .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot create the internal CA: {error}")))?;
+    match store.propose(vec![create(ca.clone())]).await {
+        Ok(_) => Ok(Arc::new(ca)),
+        Err(error) => load().ok_or_else(|| store_error(error)),
+    }
+}
+
+impl Driver {
+    /// Gives each record a new certificate, in one transaction.
+    pub(super) async fn issue_internal(&self, records: Vec<RouteCertificate>) -> Result<(), Interrupted> {
+        let ca = load_or_create_ca(&*self.store, &*self.env.clock).await;
+        let now_ns = self.env.clock.now_ns();
+        match self.env.run_blocking(move || sign_batch(ca, records, now_ns)).await {
+            Ok(actions) => self.commit(actions).await,
+            // The runtime is shutting down. Returning would start the job again.
+            Err(_) => std::future::pending().await,
+        }
+    }
+}
+
+fn sign_batch(ca: Result<Arc<RouteAuthority>, Error>, records: Vec<RouteCertificate>, now_ns: i64) -> Vec<StoreAction> {
+    let issuer = ca.map_err(|error| Failure::transient(error.message())).and_then(|ca| Ok(x509::load_issuer(&ca)?));
+    let sign = |mut record: RouteCertificate| {
+        let issuer = issuer.as_ref().map_err(Failure::clone);
+        match issuer.and_then(|issuer| Ok(x509::issue_leaf(issuer, &record.id, now_ns)?)) {
+            Ok(bundle) => bundle.install(&mut record, RouteAuthority::INTERNAL, now_ns),
+            Err(failure) => failure.record(&mut record.backoff, RouteAuthority::INTERNAL, now_ns),
+        }
+        put(record)
+    };
+    records.into_iter().map(sign).collect()
+}

@@ -1,0 +1,111 @@
+//! The certificates of routes: from an ACME server, from the internal CA, or from a secret.
+//!
+//! `plan` decides what is due, and `driver` runs it on the leader. Orders and back-off are in the store, and each write names the
+//! version that it was decided on, so a new leader continues where the previous one stopped.
+
+mod account;
+mod bundle;
+mod driver;
+mod failure;
+mod internal;
+mod order;
+mod plan;
+mod report;
+#[cfg(test)]
+mod tests;
+mod x509;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use skep_common::ErrorKind;
+use skep_routes::Redacted;
+use skep_routes::config::{Certificate, Challenge, ChallengeResponse, Entry};
+use tokio_util::sync::CancellationToken;
+
+pub(crate) use self::bundle::parse_bundle;
+pub(crate) use self::report::status;
+use crate::api::{RouteAuthority, RouteCertificate};
+use crate::env::{AgentEnv, Clock};
+use crate::error::Error;
+use crate::executor::AcmeClient;
+use crate::store::{ProposeError, Store, update};
+
+/// The swarm's proxies, as the leader sees them.
+#[async_trait]
+pub(crate) trait Proxies: Send + Sync + 'static {
+    /// Returns when at least one proxy is connected, and all connected ones have applied this version of the store. The caller
+    /// limits the wait.
+    async fn wait_applied(&self, version: u64);
+}
+
+/// Issues and renews certificates until `stop`, the end of this term of leadership.
+pub(crate) async fn run(
+    store: Arc<dyn Store>,
+    client: Option<Arc<dyn AcmeClient>>,
+    proxies: Arc<dyn Proxies>,
+    env: AgentEnv,
+    stop: CancellationToken,
+) {
+    let driver = driver::Driver::new(store, client, proxies, env);
+    stop.run_until_cancelled(driver.run()).await;
+}
+
+/// What proxies hold for a host: its certificate and its pending challenge.
+pub(crate) fn entries(record: &RouteCertificate) -> Vec<Entry> {
+    let certificate = |chain_pem: &str, key_pem: &str| {
+        (!chain_pem.is_empty()).then(|| Certificate {
+            host: record.id.clone(),
+            chain_pem: chain_pem.to_owned(),
+            key_pem: Redacted(key_pem.to_owned()),
+        })
+    };
+    let mut entries = Vec::from_iter(certificate(&record.chain_pem, &record.key_pem).map(Entry::Certificate));
+    if !record.challenge_token.is_empty() {
+        let response = match certificate(&record.challenge_cert_pem, &record.challenge_key_pem) {
+            Some(certificate) => ChallengeResponse::TlsAlpn(certificate),
+            None => ChallengeResponse::Http {
+                token: record.challenge_token.clone(),
+                key_authorization: record.challenge_key_authorization.clone(),
+            },
+        };
+        entries.push(Entry::Challenge(Challenge { host: record.id.clone(), response }));
+    }
+    entries
+}
+
+/// The root certificate of the internal CA in PEM. The CA is created if there is none.
+pub(crate) async fn root_ca(store: &dyn Store, clock: &dyn Clock) -> Result<String, Error> {
+    Ok(internal::load_or_create_ca(store, clock).await?.cert_pem.clone())
+}
+
+/// Ends the back-off of a host, if it has one. The caller checks that a route has this normalised host.
+pub(crate) async fn retry(store: &dyn Store, host: &str) -> Result<(), Error> {
+    loop {
+        let view = store.view();
+        let record = view.route_certificates().get(host).filter(|record| record.backoff.is_some());
+        let accounts = view.route_authorities().values().filter(|account| account.backoff.is_some());
+        let actions: Vec<_> = accounts
+            .map(|account| update(RouteAuthority { backoff: None, ..RouteAuthority::clone(account) }))
+            .chain(record.map(|record| update(RouteCertificate { backoff: None, ..RouteCertificate::clone(record) })))
+            .collect();
+        if actions.is_empty() {
+            return Ok(());
+        }
+        match store.propose(actions).await {
+            Err(ProposeError::Conflict(_)) if store.view().version() > view.version() => {}
+            result => return result.map(drop).map_err(store_error),
+        }
+    }
+}
+
+fn store_error(error: ProposeError) -> Error {
+    let kind = match error {
+        ProposeError::NotLeader { .. } => return store_error(ProposeError::NoQuorum).mark_safe_to_resend(),
+        ProposeError::Conflict(_) => ErrorKind::OutOfSequence,
+        ProposeError::NoQuorum => ErrorKind::NoQuorum,
+        ProposeError::NotYet(_) => ErrorKind::Conflict,
+        _ => ErrorKind::Unavailable,
+    };
+    Error::new(kind, error.to_string())
+}

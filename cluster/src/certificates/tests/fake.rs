@@ -1,0 +1,214 @@
+//! A fake ACME server and fake proxies. The leader can be killed before and after each call to them or to the store.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use rcgen::CertificateSigningRequestParams;
+use ring::digest::{SHA256, digest};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
+use skep_routes::config::{Challenge, ChallengeResponse, Entry};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::Fixture;
+use crate::api::StoreAction;
+use crate::certificates::{Proxies, entries, x509};
+use crate::executor::{
+    AcmeAccount, AcmeClient, AcmeError, AcmeProblem, AcmeServer, ChallengeKind, OfferedChallenge, OrderState,
+    RenewalInfo,
+};
+use crate::store::{ProposeError, Store, View};
+
+#[derive(Default)]
+pub(super) struct Server {
+    /// E-mail addresses by URL.
+    pub accounts: BTreeMap<String, String>,
+    /// Host and state by URL.
+    pub orders: BTreeMap<String, (String, OrderState)>,
+    pub validations: Vec<(ChallengeKind, i64)>,
+    pub issued: usize,
+    pub lifetime_seconds: u64,
+    /// Challenges whose port is closed.
+    pub blocked: Vec<ChallengeKind>,
+    /// The response to every request.
+    pub error: Option<AcmeError>,
+    pub renewal: Option<RenewalInfo>,
+    pub proxies_hang: bool,
+    /// The version that the proxies have. They apply nothing unless the leader waits.
+    pub applied: u64,
+    pub steps: usize,
+    pub kill_at_step: usize,
+    /// A proposal at this step times out, and commits later.
+    pub time_out_at_step: usize,
+    pub term: CancellationToken,
+}
+
+pub(super) fn problem(kind: &str) -> AcmeProblem {
+    AcmeProblem { kind: kind.into(), detail: "details".into(), status: 400, retry_after: None }
+}
+
+impl Fixture {
+    async fn step(&self) {
+        tokio::task::yield_now().await;
+        let is_killed = {
+            let mut server = self.server();
+            server.steps += 1;
+            server.steps == server.kill_at_step
+        };
+        if is_killed {
+            self.server().term.cancel();
+            std::future::pending::<()>().await;
+        }
+    }
+
+    async fn respond<T>(
+        &self,
+        account: Option<&AcmeAccount>,
+        handle: impl FnOnce(&mut Server) -> T,
+    ) -> Result<T, AcmeError> {
+        self.step().await;
+        let response = {
+            let mut server = self.server();
+            if let Some(error) = &server.error {
+                return Err(error.clone());
+            }
+            if account.is_some_and(|account| !server.accounts.contains_key(&account.url)) {
+                return Err(AcmeError::Problem(problem("accountDoesNotExist")));
+            }
+            handle(&mut server)
+        };
+        self.step().await;
+        Ok(response)
+    }
+
+    fn assert_answered(&self, host: &str, challenge: &OfferedChallenge, applied: u64) {
+        let record = self.record(host);
+        assert!(record.meta.unwrap().version <= applied, "the proxies do not have the challenge");
+        let Some(Entry::Challenge(Challenge { response, .. })) = entries(&record).pop() else { panic!("no challenge") };
+        match response {
+            ChallengeResponse::Http { token, key_authorization } => {
+                assert_eq!(OfferedChallenge { kind: ChallengeKind::Http, token, key_authorization }, *challenge);
+            }
+            ChallengeResponse::TlsAlpn(certificate) => {
+                let der = CertificateDer::from_pem_slice(certificate.chain_pem.as_bytes()).unwrap();
+                let expected = digest(&SHA256, challenge.key_authorization.as_bytes());
+                assert_eq!(challenge.kind, ChallengeKind::TlsAlpn);
+                assert!(der.windows(32).any(|bytes| bytes == expected.as_ref()));
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl Store for Fixture {
+    fn view(&self) -> Arc<View> {
+        self.store.view()
+    }
+
+    fn watch(&self) -> watch::Receiver<Arc<View>> {
+        self.store.watch()
+    }
+
+    async fn propose(&self, actions: Vec<StoreAction>) -> Result<u64, ProposeError> {
+        self.step().await;
+        let step = self.server().steps;
+        if step == self.server().time_out_at_step {
+            self.store.time_out_next_transaction();
+        }
+        let result = self.store.propose(actions).await;
+        self.step().await;
+        result
+    }
+}
+
+#[async_trait]
+impl Proxies for Fixture {
+    async fn wait_applied(&self, version: u64) {
+        if self.server().proxies_hang {
+            std::future::pending::<()>().await;
+        }
+        self.step().await;
+        let mut server = self.server();
+        server.applied = server.applied.max(version);
+    }
+}
+
+#[async_trait]
+impl AcmeClient for Fixture {
+    async fn create_account(&self, directory: &AcmeServer, email: &str) -> Result<AcmeAccount, AcmeError> {
+        self.respond(None, |server| {
+            let url = format!("account-{}", server.steps);
+            server.accounts.insert(url.clone(), email.to_owned());
+            AcmeAccount { server: directory.clone(), key_der: url.clone().into_bytes(), url }
+        })
+        .await
+    }
+
+    async fn update_email(&self, account: &AcmeAccount, email: &str) -> Result<(), AcmeError> {
+        self.respond(Some(account), |server| drop(server.accounts.insert(account.url.clone(), email.to_owned()))).await
+    }
+
+    async fn new_order(&self, account: &AcmeAccount, host: &str, _replaces: Option<&str>) -> Result<String, AcmeError> {
+        if host.starts_with("hanging") {
+            std::future::pending::<()>().await;
+        }
+        self.respond(Some(account), |server| {
+            let url = format!("order-{}", server.steps);
+            let offered = [ChallengeKind::TlsAlpn, ChallengeKind::Http].map(|kind| OfferedChallenge {
+                kind,
+                token: format!("{url}-{kind:?}"),
+                key_authorization: format!("{url}-{kind:?}.{}", account.url),
+            });
+            server.orders.insert(url.clone(), (host.to_owned(), OrderState::Pending(offered.to_vec())));
+            url
+        })
+        .await
+    }
+
+    async fn order_state(&self, account: &AcmeAccount, url: &str) -> Result<OrderState, AcmeError> {
+        let state =
+            self.respond(Some(account), |server| server.orders.get(url).map(|(_, state)| state.clone())).await?;
+        state.ok_or(AcmeError::Problem(AcmeProblem { status: 404, ..problem("malformed") }))
+    }
+
+    async fn start_validation(&self, account: &AcmeAccount, url: &str, kind: ChallengeKind) -> Result<(), AcmeError> {
+        self.respond(Some(account), |server| {
+            let (host, state) = server.orders.get_mut(url).unwrap();
+            let OrderState::Pending(offered) = &*state else { panic!("the order is {state:?}") };
+            self.assert_answered(
+                host,
+                offered.iter().find(|challenge| challenge.kind == kind).unwrap(),
+                server.applied,
+            );
+            server.validations.push((kind, self.clock.now_ns()));
+            *state = if host.starts_with("slow") {
+                OrderState::Processing
+            } else if server.blocked.contains(&kind) {
+                OrderState::Invalid(Some(problem("connection")))
+            } else {
+                OrderState::Ready
+            };
+        })
+        .await
+    }
+
+    async fn finalize(&self, account: &AcmeAccount, url: &str, csr_der: &[u8]) -> Result<(), AcmeError> {
+        self.respond(Some(account), |server| {
+            let (_, state) = server.orders.get_mut(url).unwrap();
+            assert_eq!(*state, OrderState::Ready);
+            let mut request = CertificateSigningRequestParams::from_der(&csr_der.into()).unwrap();
+            request.params.not_before = self.clock.now().into();
+            request.params.not_after = (self.clock.now() + Duration::from_secs(server.lifetime_seconds)).into();
+            *state = OrderState::Valid(request.signed_by(&x509::load_issuer(&self.server_ca).unwrap()).unwrap().pem());
+            server.issued += 1;
+        })
+        .await
+    }
+
+    async fn renewal_info(&self, _account: &AcmeAccount, _chain_pem: &str) -> Result<Option<RenewalInfo>, AcmeError> {
+        self.respond(None, |server| server.renewal.clone()).await
+    }
+}

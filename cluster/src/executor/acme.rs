@@ -1,0 +1,137 @@
+//! The executor's interface to an ACME server (RFC 8555). The leader keeps all state, and does all waiting and polling.
+
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+/// Requests to an ACME server. Dropping a future cancels its request.
+#[async_trait]
+pub trait AcmeClient: Send + Sync + 'static {
+    /// Registers a new key, and accepts the terms of service.
+    async fn create_account(&self, server: &AcmeServer, email: &str) -> Result<AcmeAccount, AcmeError>;
+
+    /// Replaces the account's contact.
+    async fn update_email(&self, account: &AcmeAccount, email: &str) -> Result<(), AcmeError>;
+
+    /// Creates an order for one name or IP address, and returns its URL. `replaces` is the PEM chain that it renews.
+    async fn new_order(&self, account: &AcmeAccount, host: &str, replaces: Option<&str>) -> Result<String, AcmeError>;
+
+    /// Reads an order.
+    async fn order_state(&self, account: &AcmeAccount, order_url: &str) -> Result<OrderState, AcmeError>;
+
+    /// Asks the server to validate a challenge, unless it has begun to.
+    async fn start_validation(
+        &self,
+        account: &AcmeAccount,
+        order_url: &str,
+        kind: ChallengeKind,
+    ) -> Result<(), AcmeError>;
+
+    /// Submits the certificate signing request, if the order is still ready for one.
+    async fn finalize(&self, account: &AcmeAccount, order_url: &str, csr_der: &[u8]) -> Result<(), AcmeError>;
+
+    /// When the server wants a certificate renewed; `None` if it does not support RFC 9773.
+    async fn renewal_info(&self, account: &AcmeAccount, chain_pem: &str) -> Result<Option<RenewalInfo>, AcmeError>;
+}
+
+/// An ACME server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AcmeServer {
+    /// The URL of its directory.
+    pub directory: String,
+    /// The root certificates of its API; empty for the host's.
+    pub ca_pem: String,
+}
+
+/// A registered account.
+#[derive(Clone, PartialEq, Eq)]
+pub struct AcmeAccount {
+    /// Where it is registered.
+    pub server: AcmeServer,
+    /// Its URL.
+    pub url: String,
+    /// Its private key, in PKCS #8.
+    pub key_der: Vec<u8>,
+}
+
+impl fmt::Debug for AcmeAccount {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("AcmeAccount").field("url", &self.url).finish_non_exhaustive()
+    }
+}
+
+/// The state of an order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OrderState {
+    /// One of these challenges has to be answered.
+    Pending(Vec<OfferedChallenge>),
+    /// The server is validating or issuing.
+    Processing,
+    /// It can be finalised.
+    Ready,
+    /// The issued chain, in PEM.
+    Valid(String),
+    /// It has failed for this reason, or has expired.
+    Invalid(Option<AcmeProblem>),
+}
+
+/// How a server validates a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChallengeKind {
+    /// HTTP-01, on port 80.
+    Http,
+    /// TLS-ALPN-01, on port 443.
+    TlsAlpn,
+}
+
+/// A challenge of a pending order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OfferedChallenge {
+    /// Its type.
+    pub kind: ChallengeKind,
+    /// The server's token.
+    pub token: String,
+    /// The token and the thumbprint of the account's key.
+    pub key_authorization: String,
+}
+
+/// A server's advice on renewing a certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RenewalInfo {
+    /// When to renew, in nanoseconds since the Unix epoch.
+    pub window_ns: Range<i64>,
+    /// When to ask again.
+    pub retry_after: Duration,
+}
+
+/// Why a request failed. The texts may come from the server, and are not yet safe to print.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AcmeError {
+    /// The server responded with an error.
+    #[error("{}", .0.detail)]
+    Problem(AcmeProblem),
+    /// There was no response.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The server's TLS certificate could not be verified.
+    #[error("{0}")]
+    Untrusted(String),
+    /// The URL or the response is not that of an ACME server.
+    #[error("{0}")]
+    Protocol(String),
+}
+
+/// An error response (RFC 8555, section 6.7).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AcmeProblem {
+    /// Its type without `urn:ietf:params:acme:error:`; empty if it has none.
+    pub kind: String,
+    /// The server's explanation.
+    pub detail: String,
+    /// The HTTP status; 0 if unknown.
+    pub status: u16,
+    /// From the `Retry-After` header.
+    pub retry_after: Option<Duration>,
+}

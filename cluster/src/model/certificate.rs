@@ -1,0 +1,54 @@
+//! Rules about the stored certificates of routes and their issuers. As for volumes, the generated types are the model.
+
+use std::fmt;
+
+use crate::api::{RouteAuthority, RouteCertificate};
+
+impl RouteCertificate {
+    /// The record of a host that has no certificate yet.
+    pub(crate) fn for_host(host: &str) -> Self {
+        Self { id: host.to_owned(), ..Self::default() }
+    }
+
+    /// Forgets the order and its challenge. The current certificate stays.
+    pub(crate) fn clear_order(&mut self) {
+        self.order_url.clear();
+        self.order_account_url.clear();
+        self.order_key_pem.clear();
+        self.ordered_at_ns = 0;
+        self.challenge_token.clear();
+        self.challenge_key_authorization.clear();
+        self.challenge_cert_pem.clear();
+        self.challenge_key_pem.clear();
+    }
+}
+
+impl RouteAuthority {
+    /// The ID of the internal CA.
+    pub(crate) const INTERNAL: &'static str = "internal";
+}
+
+/// Omits the keys.
+impl fmt::Debug for RouteCertificate {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("RouteCertificate")
+            .field("id", &self.id)
+            .field("issuer", &self.issuer)
+            .field("expires_at_ns", &self.expires_at_ns)
+            .field("order_url", &self.order_url)
+            .field("backoff", &self.backoff)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Omits the key.
+impl fmt::Debug for RouteAuthority {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("RouteAuthority")
+            .field("id", &self.id)
+            .field("account_url", &self.account_url)
+            .finish_non_exhaustive()
+    }
+}
