@@ -17,7 +17,14 @@ use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescri
 const EARLIER_RELEASES: [&str; 2] = ["tests/formats/first/wire", "tests/formats/second/wire"];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let files = ["proto/types.proto", "proto/control.proto", "proto/node.proto", "proto/volumes.proto"];
+    let files = [
+        "proto/types.proto",
+        "proto/control.proto",
+        "proto/node.proto",
+        "proto/volumes.proto",
+        "proto/routes.proto",
+        "proto/certificates.proto",
+    ];
     for file in files {
         println!("cargo:rerun-if-changed={file}");
     }
@@ -41,6 +48,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         .map(|name| format!(".skep.v1.{name}"));
     let builder = tonic_prost_build::configure().btree_map(".").skip_debug(&secret).skip_debug([
         ".skep.v1.NetworkKey",
+        ".skep.v1.ProxyEntry",
+        ".skep.v1.RouteAuthority",
+        ".skep.v1.RouteCertificate",
         ".skep.v1.RepositoryAccess",
         ".skep.v1.VolumeStep",
     ]);
@@ -49,8 +59,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let builder = builder.bytes(".skep.v1.LayerPart.data").bytes(".skep.v1.TransferChunk.data");
     // Box these variants: each takes kilobytes, which would inflate every other variant, such as each of a network's
     // endpoints.
-    let large =
-        ["Assignment.item.task", "Object.object.service", "Object.object.task", "Object.object.volume_operation"];
+    let large = [
+        "Assignment.item.task",
+        "Object.object.service",
+        "Object.object.task",
+        "Object.object.volume_operation",
+        "Object.object.route_certificate",
+    ];
     let builder = large.iter().fold(builder, |builder, field| builder.boxed(format!(".skep.v1.{field}")));
     builder.codec_path("crate::transport::Protobuf").compile_fds(descriptors)?;
     Ok(())

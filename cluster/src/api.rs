@@ -60,6 +60,7 @@ hide_data! {
     AssignedBlob { kind id version number name is_template }
     CreateBlobRequest { kind annotations template_driver }
     NetworkKey { number made_at_ns }
+    ProxyEntry { key }
     RepositoryAccess { url }
     VolumeStep { action operation }
     UpdateBlobRequest { kind r#ref on_change annotations seen_version except_service_ids }

@@ -3,6 +3,7 @@
 //!
 //! Implemented in `skep-engine` over the `runtime`, `net` and `image` crates, and by `sim::Machine` under test.
 
+mod acme;
 mod images;
 mod upgrade;
 mod volumes;
@@ -16,6 +17,8 @@ use async_trait::async_trait;
 use futures::stream::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+pub use crate::model::ProxyEntries;
+pub use acme::*;
 pub use images::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};
 pub use upgrade::Upgrader;
 pub use volumes::{VolumeHost, VolumeSource};
@@ -55,6 +58,10 @@ pub struct NodeNetwork {
     /// The keys of encrypted overlays, oldest first: the node encrypts with the second newest and decrypts with all. If
     /// empty, they are currently unknown and the node keeps its previous ones. **Never written to disk.**
     pub keys: Vec<NetworkKey>,
+    /// The HTTP proxy's configuration. `None` while it is unknown: a running proxy stays as it is. Without a `Settings`
+    /// entry, the node has no proxy. A backend's port is
+    /// [`NetworkEndpoint::route_port`](crate::model::NetworkEndpoint::route_port). **Never written to disk.**
+    pub proxy: Option<ProxyEntries>,
 }
 
 /// The result of configuring a node's networks.
@@ -245,6 +252,11 @@ pub trait Executor: Send + Sync + 'static {
 
     /// The node's volumes; `None` if they cannot be moved or backed up.
     fn volume_host(&self) -> Option<Arc<dyn VolumeHost>> {
+        None
+    }
+
+    /// The client with which a leader orders certificates; `None` if it cannot.
+    fn acme_client(&self) -> Option<Arc<dyn AcmeClient>> {
         None
     }
 

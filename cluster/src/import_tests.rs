@@ -10,17 +10,20 @@ const GROUND: [&str; 11] =
     ["api", "error", "id", "metrics", "model", "chunking", "streams", "env", "timing", "traces", "tunnel"];
 
 /// What each part may use beyond the ground and itself.
-const RULES: [(&str, &[&str]); 13] = [
+const RULES: [(&str, &[&str]); 15] = [
     ("api", &[]),
     ("model", &[]),
     ("store", &[]),
     ("reconciler", &["store"]),
-    ("orchestrator", &["reconciler", "store"]),
-    ("allocator", &["reconciler", "store"]),
+    ("orchestrator", &["reconciler", "routes", "store"]),
+    ("allocator", &["reconciler", "routes", "store"]),
     ("scheduler", &["reconciler", "store"]),
     ("volumes", &["orchestrator", "reconciler", "scheduler", "store"]),
     ("usage", &["store"]),
-    ("dispatcher", &["store", "usage", "transport"]),
+    ("routes", &["store"]),
+    // Its tests use the simulator's clock.
+    ("certificates", &["executor", "routes", "sim", "store"]),
+    ("dispatcher", &["certificates", "routes", "store", "usage", "transport"]),
     ("logs", &["store", "transport"]),
     ("images", &["executor", "raft", "store", "transport"]),
     ("agent", &["executor", "store", "transport"]),
@@ -28,7 +31,8 @@ const RULES: [(&str, &[&str]); 13] = [
 
 /// The control API reaches what it asks or shows: the logs, what tasks use, the certificates, raft's membership, what the
 /// allocator would give to a service, and the form of a saved state.
-const CONTROL: [&str; 9] = ["volumes", "allocator", "backup", "ca", "logs", "raft", "store", "usage", "transport"];
+const CONTROL: [&str; 11] =
+    ["certificates", "routes", "volumes", "allocator", "backup", "ca", "logs", "raft", "store", "usage", "transport"];
 
 fn sources(path: &Path, found: &mut Vec<PathBuf>) {
     if path.is_dir() {

@@ -11,6 +11,7 @@ mod allocator;
 pub mod api;
 pub mod backup;
 pub mod ca;
+mod certificates;
 mod chunking;
 pub mod client;
 mod control;
@@ -30,6 +31,7 @@ pub mod node;
 mod orchestrator;
 mod raft;
 mod reconciler;
+mod routes;
 mod scheduler;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;

@@ -1,12 +1,19 @@
 //! Allocates the virtual IPs and published ports of each service.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skep_routes::Resolved;
 
 use super::addresses::{AddressCache, AddressSpaces, parse_address_without_prefix};
 use super::networks;
 use super::ports::PortAllocator;
-use crate::model::{Endpoint, EndpointMode, Network, NetworkId, PREDEFINED_NETWORKS, Service, ServiceId, VirtualIp};
+use crate::model::{
+    Endpoint, EndpointMode, Network, NetworkId, PREDEFINED_NETWORKS, Phase, Service, ServiceId, TaskState, VirtualIp,
+    is_on_ingress_network,
+};
 use crate::reconciler::Decision;
+use crate::routes::{RouteResolver, target_ports};
 use crate::store::{View, ViewChanges, update};
 
 /// Tracks the services that need another allocation pass; the others are fully allocated.
@@ -17,6 +24,9 @@ pub(super) struct EndpointAllocator {
     ingress: Option<NetworkId>,
     /// The results for the services examined in this pass.
     found: BTreeMap<ServiceId, Result<Endpoint, String>>,
+    resolver: RouteResolver,
+    /// The routes of the last pass.
+    routes: Arc<Resolved>,
 }
 
 impl EndpointAllocator {
@@ -29,6 +39,7 @@ impl EndpointAllocator {
         spaces: &mut AddressSpaces,
         decision: &mut Decision,
     ) {
+        self.reopen_changed_route_targets(view);
         let mut services = self.affected_services(view, news, ingress);
         let mut ports = PortAllocator::new(view, services_holding_ports(view, &services));
         services.sort_by(|a, b| (a.meta.created_at_ns, &a.id).cmp(&(b.meta.created_at_ns, &b.id)));
@@ -36,7 +47,8 @@ impl EndpointAllocator {
         self.open.clear();
         self.found.clear();
         for service in services {
-            let outcome = allocate_endpoint(view, service, ingress, spaces, &mut ports);
+            let outcome =
+                allocate_endpoint(view, service, target_ports(&self.routes, service), ingress, spaces, &mut ports);
             let (given, error) = match &outcome {
                 Ok(endpoint) => (Some(endpoint), ""),
                 Err(reason) => (service.endpoint.as_ref(), reason.as_str()),
@@ -44,12 +56,24 @@ impl EndpointAllocator {
             let is_new = service.endpoint.as_ref() != given || service.allocation_error != error;
             if is_new {
                 let (endpoint, allocation_error) = (given.cloned(), error.to_owned());
-                decision.push_action(update(Service { endpoint, allocation_error, ..service.clone() }));
+                let mut changed = Service { endpoint, allocation_error, ..service.clone() };
+                start_update_to_join_ingress(view, &mut changed);
+                decision.push_action(update(changed));
             }
             if is_new || outcome.is_err() {
                 self.open.insert(service.id.clone());
             }
             self.found.insert(service.id.clone(), outcome);
+        }
+    }
+
+    /// A service's route ports also depend on other services' routes and on the swarm's settings.
+    fn reopen_changed_route_targets(&mut self, view: &View) {
+        let before = std::mem::replace(&mut self.routes, self.resolver.resolve(view));
+        if !Arc::ptr_eq(&before, &self.routes) {
+            let (old, new) = (&before.ports, &self.routes.ports);
+            let changed = old.keys().chain(new.keys()).filter(|id| old.get(*id) != new.get(*id));
+            self.open.extend(changed.map(|id| ServiceId::from(id.as_str())));
         }
     }
 
@@ -82,6 +106,31 @@ impl EndpointAllocator {
     }
 }
 
+/// Starts a rolling update, as `service update --force` does, if the service became the target of a route without a change
+/// of its own spec, and has tasks that are not on the ingress network.
+fn start_update_to_join_ingress(view: &View, service: &mut Service) {
+    let has_unreachable_task = || {
+        view.tasks_of_service(&service.id).any(|task| {
+            task.spec_version == service.spec_version
+                && task.state() > TaskState::New
+                && task.is_desired_to_run()
+                && !is_on_ingress_network(task)
+        })
+    };
+    if service.route_ports().is_empty() || !has_unreachable_task() {
+        return;
+    }
+    if service.phase() == Phase::Idle {
+        // If this update fails, it must not roll back an earlier one.
+        (service.previous_spec, service.previous_spec_version) = (Some(service.spec.clone()), service.spec_version);
+        service.update_status = None;
+    }
+    service.spec_version = view.version() + 1;
+    if let Some(status) = &mut service.update_status {
+        status.since_version = service.spec_version;
+    }
+}
+
 fn live_services(view: &View) -> impl Iterator<Item = &Service> {
     view.services().values().map(AsRef::as_ref).filter(|service| !service.pending_delete)
 }
@@ -99,11 +148,12 @@ fn services_holding_ports<'a>(view: &'a View, asking: &[&Service]) -> impl Itera
 pub(crate) fn preview_endpoint(
     view: &View,
     service: &Service,
+    route_ports: Vec<u32>,
     cache: &mut AddressCache,
 ) -> Result<Option<Endpoint>, String> {
     let networks = networks::live_networks(view);
     let is_bare = |network: &Network| network.ipam.is_empty() && network.is_overlay();
-    let meshed = service.ingress_ports().next().is_some();
+    let meshed = !route_ports.is_empty() || service.ingress_ports().next().is_some();
     if networks.values().any(|n| is_bare(n) && (service.is_attached_to_network(&n.id) || meshed && n.spec.ingress)) {
         return Ok(None);
     }
@@ -112,7 +162,7 @@ pub(crate) fn preview_endpoint(
     let others = services_holding_ports(view, &[service]).filter(|other| other.id != service.id);
     let mut ports = PortAllocator::new(view, others.chain([service]));
     spaces.swap_with_cache(cache);
-    let endpoint = allocate_endpoint(view, service, ingress.as_ref(), &mut spaces, &mut ports);
+    let endpoint = allocate_endpoint(view, service, route_ports, ingress.as_ref(), &mut spaces, &mut ports);
     spaces.swap_with_cache(cache);
     endpoint.map(Some)
 }
@@ -131,6 +181,7 @@ fn networks_being_left<'a>(view: &'a View, service: &'a Service) -> impl Iterato
 fn allocate_endpoint(
     view: &View,
     service: &Service,
+    route_ports: Vec<u32>,
     ingress: Option<&NetworkId>,
     spaces: &mut AddressSpaces,
     ports: &mut PortAllocator<'_>,
@@ -180,5 +231,7 @@ fn allocate_endpoint(
             }
         }
     }
-    Ok(Endpoint { mode, ports, virtual_ips })
+    // Proxies connect to tasks, so routes need no virtual IP. Without an ingress network, the tasks run unrouted.
+    let route_ports = if ingress.is_some() { route_ports } else { Vec::new() };
+    Ok(Endpoint { mode, ports, virtual_ips, route_ports })
 }

@@ -15,7 +15,7 @@ type Port = (PortProtocol, u32);
 #[derive(Debug)]
 pub(crate) struct PortAllocator<'a> {
     owners: BTreeMap<Port, (ServiceId, String)>,
-    /// Tasks' host-mode ports, whose traffic the routing mesh would intercept.
+    /// The proxy's ports and tasks' host-mode ports, whose traffic the routing mesh would intercept.
     of_hosts: BTreeSet<Port>,
     view: &'a View,
 }
@@ -34,6 +34,8 @@ impl<'a> PortAllocator<'a> {
     /// Starts with the ports that `services` already hold, ignoring services that are being deleted.
     pub(crate) fn new<'s>(view: &'a View, services: impl Iterator<Item = &'s Service>) -> Self {
         let mut ports = Self { owners: BTreeMap::new(), of_hosts: BTreeSet::new(), view };
+        let of_proxy = view.enabled_proxy().into_iter().flat_map(|proxy| proxy.ports());
+        ports.of_hosts.extend(of_proxy.map(|port| (PortProtocol::Tcp, port)));
         for service in services {
             // Includes ports that the service no longer requests: the nodes publish them until new ones are allocated.
             for port in service.allocated_ports().iter().filter(|port| port.is_ingress()) {

@@ -71,7 +71,7 @@ fn networks_low_on_addresses(
 ) -> BTreeSet<NetworkId> {
     let mut wanted: BTreeMap<&NetworkId, usize> = BTreeMap::new();
     for task in tasks {
-        let mesh = ingress.filter(|_| task.endpoint.ports.iter().any(|port| port.is_ingress()));
+        let mesh = ingress.filter(|_| task.endpoint.needs_ingress_network());
         for network in task.spec.networks.iter().map(|network| &network.target).chain(mesh) {
             *wanted.entry(network).or_default() += 1;
         }
@@ -137,7 +137,7 @@ fn allocate_task_addresses(
             wanted.push((network.target.clone(), network.aliases.clone()));
         }
     }
-    if endpoint.ports.iter().any(|p| p.is_ingress()) {
+    if endpoint.needs_ingress_network() {
         let ingress = ingress.ok_or("there is no ingress network: create one to publish ports")?;
         wanted.push((ingress.clone(), Vec::new()));
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_common::keyed_map::{Keyed, KeyedSet};
+use skep_routes::config::Entry;
 
 use super::{AssignedBlob, Balance, BlobId, NetworkId, NodeId, PortConfig, ServiceId, Task, TaskId};
 
@@ -60,6 +61,8 @@ pub struct NetworkEndpoint {
     pub draining: bool,
     /// DNS names specific to this endpoint: the container name and a standalone container's aliases.
     pub names: Vec<String>,
+    /// On the ingress network, the task's port for each target port of routes; see [`NetworkEndpoint::route_port`].
+    pub route_ports: BTreeMap<u32, u32>,
 }
 
 impl Keyed for NetworkEndpoint {
@@ -131,6 +134,8 @@ pub(crate) enum Assignment {
     Service(Arc<NetworkService>),
     /// A secret or config for the node's tasks.
     Blob(Arc<AssignedBlob>),
+    /// A part of the proxy's configuration.
+    Proxy(Arc<Entry>),
 }
 
 /// Identifies an assignment within a node's set. Network state sorts before workloads.
@@ -146,6 +151,8 @@ pub(crate) enum AssignmentKey {
     Task(TaskId),
     /// By id and version.
     Blob(BlobId, u64),
+    /// By [`Entry::key`].
+    Proxy(String),
 }
 
 impl Assignment {
@@ -157,6 +164,7 @@ impl Assignment {
             Self::Endpoint(endpoint) => AssignmentKey::Endpoint(endpoint.network_id.clone(), endpoint.address.clone()),
             Self::Service(service) => AssignmentKey::Service(service.network_id.clone(), service.service_id.clone()),
             Self::Blob(blob) => AssignmentKey::Blob(blob.id.as_str().into(), blob.version),
+            Self::Proxy(entry) => AssignmentKey::Proxy(entry.key()),
         }
     }
 
@@ -169,6 +177,7 @@ impl Assignment {
             (Self::Network(one), Self::Network(other)) => Arc::ptr_eq(one, other) || one == other,
             (Self::Endpoint(one), Self::Endpoint(other)) => Arc::ptr_eq(one, other) || one == other,
             (Self::Service(one), Self::Service(other)) => Arc::ptr_eq(one, other) || one == other,
+            (Self::Proxy(one), Self::Proxy(other)) => Arc::ptr_eq(one, other) || one == other,
             // A version never changes.
             (Self::Blob(one), Self::Blob(other)) => (&one.id, one.number) == (&other.id, other.number),
             _ => false,

@@ -11,6 +11,7 @@ mod attachment;
 mod authority;
 mod autoscale;
 pub(crate) mod calendar;
+pub(crate) mod certificate;
 mod cluster;
 pub mod constraints;
 mod convert;
@@ -19,6 +20,7 @@ mod log;
 mod network;
 mod network_key;
 mod node;
+mod proxy;
 mod resources;
 mod secret;
 mod service;
@@ -33,17 +35,17 @@ mod volume;
 pub(crate) use self::secret::{Blob, RESTART, is_in_place_on_change};
 pub use self::secret::{BlobReferenceError, blob_references, check_blob_references};
 pub use self::task_diff::{NOT_ADJUSTED, is_dirty, within_new_limit};
-pub(crate) use self::task_diff::{ports_match, requires_replacement, updated_in_place};
+pub(crate) use self::task_diff::{is_on_ingress_network, ports_match, requires_replacement, updated_in_place};
+pub use crate::api::{
+    AcmeChallenge, Annotations, AssignedBlob, Balance, BlobKind, BlobReference, ContainerHealth, ContainerSpec,
+    ContainerStatus, Dependency, DependencyCondition, Device, HealthCheck, Hook, JobStatus, ListenedPort, Mount,
+    NetworkKey, NetworkReport, NodeAvailability, NodeDescription, Overlap, Platform, PortProtocol, ProxySpec,
+    PublishMode, ReplicatedJob, ResourceUnits, Resources, TaskState, Ulimit, UpdateState,
+};
 pub(crate) use crate::api::{
     Affinity, Autoscale, AutoscaleStatus, BlobVersion, ClusterSpec, EndpointMode, IpamConfig, LimitedToken, LogDriver,
     ManagerStatus, Meta, NodeAuthority, NodeRole, NodeState, Placement, PlacementStrategy, Reachability, Rebalance,
     RestartCondition, RootCa, UpdateFailureAction, UpdateOrder,
-};
-pub use crate::api::{
-    Annotations, AssignedBlob, Balance, BlobKind, BlobReference, ContainerHealth, ContainerSpec, ContainerStatus,
-    Dependency, DependencyCondition, Device, HealthCheck, Hook, JobStatus, ListenedPort, Mount, NetworkKey,
-    NetworkReport, NodeAvailability, NodeDescription, Overlap, Platform, PortProtocol, PublishMode, ReplicatedJob,
-    ResourceUnits, Resources, TaskState, Ulimit, UpdateState,
 };
 pub use assignment::{AssignedNetwork, NetworkEndpoint, NetworkService, NetworkTables};
 pub(crate) use assignment::{Assignment, AssignmentKey, Assignments, Batch, Change};
@@ -60,6 +62,8 @@ pub(crate) use network::{Network, NetworkSpec, parse_vxlan_id_option};
 pub use network::{PREDEFINED_NETWORKS, is_encrypted};
 pub use node::Node;
 pub(crate) use node::{NodeAttachment, NodeSpec, NodeStatus, is_usable_data_path_address};
+pub use proxy::ProxyEntries;
+pub(crate) use proxy::ROUTES_SINCE;
 pub(crate) use resources::{FreeResources, ResourceKind};
 pub use service::{Endpoint, Mode, PortConfig, SPEC_BYTES_MAX, Schedule, Service};
 pub(crate) use service::{EndpointSpec, ServiceSpec, UpdateStatus, VirtualIp};

@@ -112,9 +112,16 @@ pub struct Endpoint {
     pub ports: Vec<PortConfig>,
     /// One on each network that needs it.
     pub virtual_ips: Vec<VirtualIp>,
+    /// The container ports that proxies connect to, in ascending order.
+    pub route_ports: Vec<u32>,
 }
 
 impl Endpoint {
+    /// Whether a task with this endpoint joins the ingress network.
+    pub(crate) fn needs_ingress_network(&self) -> bool {
+        !self.route_ports.is_empty() || self.ports.iter().any(PortConfig::is_ingress)
+    }
+
     /// The virtual address on a network, with prefix length.
     pub(crate) fn virtual_ip_on(&self, network_id: &str) -> Option<&str> {
         self.virtual_ips.iter().find(|vip| vip.network_id == *network_id).map(|vip| vip.address.as_str())
@@ -169,6 +176,8 @@ pub struct ServiceSpec {
     pub move_volumes_on_drain: bool,
     /// Scheduled backups of its volumes.
     pub backups: Vec<crate::api::BackupPolicy>,
+    /// HTTP routes, each in the syntax of `--route`.
+    pub routes: Vec<String>,
 }
 
 impl ServiceSpec {
@@ -263,7 +272,8 @@ impl Service {
 
     /// As `needs_network`, for the ingress network.
     pub(crate) fn needs_ingress_network(&self) -> bool {
-        self.specs_in_use().flat_map(|spec| &spec.endpoint.ports).any(PortConfig::is_ingress)
+        !self.route_ports().is_empty()
+            || self.specs_in_use().flat_map(|spec| &spec.endpoint.ports).any(PortConfig::is_ingress)
     }
 
     /// Whether its tasks need the secret or config, or will if its update is rolled back.

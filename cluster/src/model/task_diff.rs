@@ -16,7 +16,9 @@ pub const NOT_ADJUSTED: &str = "not changed yet: ";
 /// count.
 pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     task.spec_version != service.spec_version
-        && !(endpoint_matches(&service.spec.endpoint, task) && spec_matches(&service.spec.task, task, node))
+        && !(endpoint_matches(&service.spec.endpoint, task)
+            && can_serve_routes(service, task)
+            && spec_matches(&service.spec.task, task, node))
 }
 
 /// The tasks that differ from the service only in `max_replicas_per_node` and whose node is within the new limit,
@@ -59,7 +61,9 @@ pub(crate) fn requires_replacement(before: &ServiceSpec, wanted: &ServiceSpec) -
     task.status.state = TaskState::Running;
     let (had, has) = (&before.endpoint.ports, &wanted.endpoint.ports);
     let is_of_host = |port: &&PortConfig| !port.is_ingress();
-    let joins_mesh = has.iter().any(PortConfig::is_ingress) && !had.iter().any(PortConfig::is_ingress);
+    let gains_routes = before.routes.is_empty() && !wanted.routes.is_empty();
+    let joins_mesh =
+        (gains_routes || has.iter().any(PortConfig::is_ingress)) && !had.iter().any(PortConfig::is_ingress);
     !spec_matches(&wanted.task, &task, None)
         || joins_mesh
         || had.iter().filter(is_of_host).ne(has.iter().filter(is_of_host))
@@ -68,6 +72,20 @@ pub(crate) fn requires_replacement(before: &ServiceSpec, wanted: &ServiceSpec) -
 /// The task with the changes that need no new container: limits, routing mesh ports, the restart policy and placement.
 /// `None` if it is up to date. A dirty task gets only new ports and files.
 pub(crate) fn updated_in_place(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
+    let renewed = with_spec_changes(service, task, node);
+    // Route ports also change without a new spec, by another service's routes. A dirty task keeps those of its image.
+    if task.endpoint.route_ports == service.route_ports()
+        || !is_on_ingress_network(task)
+        || is_dirty(service, task, node)
+    {
+        return renewed;
+    }
+    let mut renewed = renewed.unwrap_or_else(|| task.clone());
+    renewed.endpoint.route_ports = service.route_ports().to_vec();
+    Some(renewed)
+}
+
+fn with_spec_changes(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
     if task.spec_version == service.spec_version || task.state() < TaskState::Pending {
         return None;
     }
@@ -184,9 +202,14 @@ fn spec_matches(wanted: &TaskSpec, task: &Task, node: Option<&Node>) -> bool {
 }
 
 /// Whether the task has an endpoint on the ingress network, so that any routing mesh port can be forwarded to it.
-fn is_on_ingress_network(task: &Task) -> bool {
+pub(crate) fn is_on_ingress_network(task: &Task) -> bool {
     let asked = |network: &str| task.spec.networks.iter().any(|asked| asked.target == *network);
     task.networks.iter().any(|network| !network.address.is_empty() && !asked(&network.network_id))
+}
+
+/// Whether the task is on the ingress network, or will be once it is allocated, if its service's routes need that.
+fn can_serve_routes(service: &Service, task: &Task) -> bool {
+    service.route_ports().is_empty() || !task.endpoint.route_ports.is_empty() || is_on_ingress_network(task)
 }
 
 fn endpoint_matches(wanted: &EndpointSpec, task: &Task) -> bool {

@@ -34,7 +34,7 @@ pub(crate) fn new_task_for_slot(
         service_annotations: spec.annotations.clone(),
         status: TaskStatus::created(context.now_ns),
         desired_state: if waits || spec.task.single { TaskState::Ready } else { TaskState::Running },
-        endpoint: task_endpoint(service),
+        endpoint: task_endpoint(context, service),
         made_at_version: context.view.version(),
         job_iteration: service.job_iteration(),
         default_log_driver: context.view.cluster().and_then(|cluster| cluster.spec.log_driver.clone()),
@@ -48,9 +48,22 @@ pub(crate) fn create_task_action(task: Task) -> StoreAction {
 }
 
 /// The service's endpoint with the ports allocated so far. The allocator fills in the rest.
-fn task_endpoint(service: &Service) -> Endpoint {
+fn task_endpoint(context: &Context<'_>, service: &Service) -> Endpoint {
     let EndpointSpec { mode, ports, .. } = service.spec.endpoint.clone();
     let given = service.allocated_ports();
     let ports = if ports_match(&ports, given) { given.to_vec() } else { ports };
-    Endpoint { mode, ports, virtual_ips: Vec::new() }
+    Endpoint { mode, ports, virtual_ips: Vec::new(), route_ports: task_route_ports(context, service) }
+}
+
+/// While an update is held back, `service` has its previous spec, whose tasks may listen at other ports.
+fn task_route_ports(context: &Context<'_>, service: &Service) -> Vec<u32> {
+    let view = context.view;
+    let updated = view
+        .services()
+        .get(&service.id)
+        .filter(|stored| stored.spec_version != service.spec_version && !stored.route_ports().is_empty());
+    let sibling = updated.and_then(|updated| {
+        view.tasks_of_service(&service.id).find(|task| task.is_desired_to_run() && view.is_task_outdated(updated, task))
+    });
+    sibling.map_or(service.route_ports(), |task| &task.endpoint.route_ports).to_vec()
 }

@@ -3,7 +3,7 @@
 //! Stateless between calls. An *attempt* is a task created for the spec version that started the update, or a later one
 //! (scaling also creates a version). The attempts' states determine how many slots are in progress, done and failed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::duration::{self, SECOND_NS};
 
@@ -15,7 +15,8 @@ use crate::model::{
     updated_in_place,
 };
 use crate::reconciler::Decision;
-use crate::store::View;
+use crate::routes::{RouteResolver, target_ports};
+use crate::store::{ServiceGroup, View};
 
 /// How the status message of an automatic rollback begins. Its cause follows.
 const ROLLED_BACK: &str = "update rolled back ";
@@ -68,7 +69,9 @@ fn mark_in_place_update_completed(context: &Context<'_>, service: &Service) -> O
     let previous = service.previous_spec.as_ref().filter(|_| service.update_status.is_none())?;
     // Clients stop waiting at `completed`, which would be too early for new replicas.
     let is_in_place = previous.mode == service.spec.mode
-        && (previous.task != service.spec.task || previous.endpoint != service.spec.endpoint);
+        && (previous.task != service.spec.task
+            || previous.endpoint != service.spec.endpoint
+            || previous.routes != service.spec.routes);
     let mut tasks = context.view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
     let is_applied = tasks.all(|task| {
         task.is_running_as_desired() && updated_in_place(service, task, context.view.node_of(task)).is_none()
@@ -240,7 +243,8 @@ fn apply_failure_action(
         UpdateFailureAction::Rollback if !rollback && has_way_back => {
             let previous = service.previous_spec.take().unwrap_or_default();
             service.spec = previous.clone();
-            let without = drop_reassigned_endpoints(context.view, &mut service);
+            let without =
+                drop_reassigned_endpoints(context.view, &mut service) + &roll_back_routes(context.view, &mut service);
             context.view.force_update_to_drop_egress(&previous, &mut service.spec);
             context.view.restrict_in_place_updates(&mut service.spec.task.container);
             service.previous_spec_version = 0;
@@ -274,6 +278,10 @@ fn drop_reassigned_endpoints(view: &View, service: &mut Service) -> String {
     let others = || view.services().values().filter(|other| other.id != *id);
     let mut said = String::new();
     spec.endpoint.ports.retain(|port| {
+        if view.enabled_proxy().is_some_and(|proxy| proxy.occupies(port)) {
+            said += &format!("; the proxy has its port {} now", port.published_port);
+            return false;
+        }
         let Some(other) = others().find(|other| other.conflicting_port(port).is_some()) else { return true };
         said += &format!("; service {} has its port {} now", other.name(), port.published_port);
         false
@@ -285,6 +293,27 @@ fn drop_reassigned_endpoints(view: &View, service: &mut Service) -> String {
         }
     }
     said
+}
+
+/// Drops from a rolled-back service the routes that another service has taken since, and restores its route ports in the
+/// same change, before the old tasks would get the update's. Returns text for the status message.
+fn roll_back_routes(view: &View, service: &mut Service) -> String {
+    let mut message = String::new();
+    let name = |route: &String| skep_routes::route_name(route).ok();
+    let others =
+        view.services_in_group(&ServiceGroup::Routed).filter(|other| other.id != service.id && !other.pending_delete);
+    let owners: BTreeMap<String, &str> =
+        others.flat_map(|other| other.spec.routes.iter().filter_map(name).map(|route| (route, other.name()))).collect();
+    service.spec.routes.retain(|route| {
+        let Some((route, owner)) = name(route).and_then(|name| owners.get_key_value(&name)) else { return true };
+        message += &format!("; service {owner} has its route {route} now");
+        false
+    });
+    let ports = target_ports(&RouteResolver::default().resolve_with(view, service), service);
+    if let Some(endpoint) = &mut service.endpoint {
+        endpoint.route_ports = ports;
+    }
+    message
 }
 
 /// Describes the object that holds an address of a network, ignoring the virtual IP of the service `own`.

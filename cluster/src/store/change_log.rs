@@ -74,6 +74,8 @@ pub(crate) enum ObjectId {
     Blob(BlobId),
     VolumeCopy(String),
     VolumeOperation(String),
+    RouteCertificate(String),
+    RouteAuthority(String),
 }
 
 impl ObjectId {
@@ -96,6 +98,8 @@ impl ObjectId {
             ObjectKind::Blob => Self::Blob(id.into()),
             ObjectKind::VolumeCopy => Self::VolumeCopy(id.into()),
             ObjectKind::VolumeOperation => Self::VolumeOperation(id.into()),
+            ObjectKind::RouteCertificate => Self::RouteCertificate(id.into()),
+            ObjectKind::RouteAuthority => Self::RouteAuthority(id.into()),
             ObjectKind::Unspecified => return None,
         })
     }
@@ -114,6 +118,8 @@ pub(crate) struct ChangedObjects {
     pub(crate) blobs: BTreeSet<BlobId>,
     /// Any volume copy or operation.
     pub(crate) volumes: bool,
+    /// Any certificate of a route, or authority that issues them.
+    pub(crate) certificates: bool,
 }
 
 impl ChangedObjects {
@@ -122,6 +128,7 @@ impl ChangedObjects {
         Self {
             cluster: true,
             volumes: true,
+            certificates: true,
             nodes: view.nodes().keys().cloned().collect(),
             services: view.services().keys().cloned().collect(),
             tasks: view.tasks().keys().cloned().collect(),
@@ -143,6 +150,7 @@ impl ChangedObjects {
                 ObjectId::Attachment(id) => _ = all.attachments.insert(id.clone()),
                 ObjectId::Blob(id) => _ = all.blobs.insert(id.clone()),
                 ObjectId::VolumeCopy(_) | ObjectId::VolumeOperation(_) => all.volumes = true,
+                ObjectId::RouteCertificate(_) | ObjectId::RouteAuthority(_) => all.certificates = true,
             }
         }
         all

@@ -34,9 +34,12 @@ impl EventSubject {
             }
             ObjectId::Blob(id) => view.blobs().get(id).filter(|it| it.kind != BlobKind::Login).cloned().map(Self::Blob),
             ObjectId::Task(id) => view.tasks().get(id).cloned().map(Self::Task),
-            ObjectId::Cluster | ObjectId::Attachment(_) | ObjectId::VolumeCopy(_) | ObjectId::VolumeOperation(_) => {
-                None
-            }
+            ObjectId::Cluster
+            | ObjectId::Attachment(_)
+            | ObjectId::VolumeCopy(_)
+            | ObjectId::VolumeOperation(_)
+            | ObjectId::RouteCertificate(_)
+            | ObjectId::RouteAuthority(_) => None,
         }
     }
 
@@ -89,7 +92,12 @@ pub(super) fn event_for_change(
         ObjectId::Network(id) => id.to_string(),
         ObjectId::Blob(id) => id.to_string(),
         ObjectId::Task(id) => id.to_string(),
-        ObjectId::Cluster | ObjectId::Attachment(_) | ObjectId::VolumeCopy(_) | ObjectId::VolumeOperation(_) => {
+        ObjectId::Cluster
+        | ObjectId::Attachment(_)
+        | ObjectId::VolumeCopy(_)
+        | ObjectId::VolumeOperation(_)
+        | ObjectId::RouteCertificate(_)
+        | ObjectId::RouteAuthority(_) => {
             return None;
         }
     };

@@ -17,6 +17,10 @@ pub(crate) enum ServiceGroup {
     Autoscaled,
     /// Services with affinity or anti-affinity constraints.
     WithAffinity,
+    /// Services with routes in their spec.
+    Routed,
+    /// Services with Traefik's labels, whether or not those are read.
+    WithTraefikLabels,
     /// Services with a virtual IP on this network.
     AddressedOn(NetworkId),
 }
@@ -31,6 +35,8 @@ impl ServiceGroup {
             (spec.rebalance || service.rebalance.is_some()).then_some(Self::Rebalanced),
             spec.autoscale.is_some().then_some(Self::Autoscaled),
             rules.iter().any(Constraint::is_service_constraint).then_some(Self::WithAffinity),
+            (!spec.routes.is_empty()).then_some(Self::Routed),
+            spec.has_traefik_labels().then_some(Self::WithTraefikLabels),
         ];
         let networks = service.virtual_ips().iter().map(|vip| Self::AddressedOn(vip.network_id.clone()));
         groups.into_iter().flatten().chain(networks).collect()

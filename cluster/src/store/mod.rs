@@ -10,6 +10,7 @@ mod names;
 mod queries;
 mod reader;
 mod requests;
+mod routes;
 mod schema_version;
 mod view;
 mod volumes;

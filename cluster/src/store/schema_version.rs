@@ -16,13 +16,14 @@ use crate::model::{Placement, Task, TaskSpec};
 include!(concat!(env!("OUT_DIR"), "/levels.rs"));
 
 /// Fields that no user asked for and that may be missing for a while, as if an earlier release were the leader.
-const OMITTABLE_FIELDS: [&str; 20] = [
+const OMITTABLE_FIELDS: [&str; 21] = [
     "StoreTransaction.request_id",
     "StoreTransaction.answer",
     "StoreTransaction.also",
     "Cluster.longest_cert_expiry_ns",
     "Node.authority",
     "Node.network_report",
+    "NetworkReport.proxy_error",
     "ManagerStatus.trouble",
     "Resources.named",
     "UpdateStatus.since_version",

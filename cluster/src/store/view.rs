@@ -12,7 +12,7 @@ use super::groups::{NodeGroup, ServiceGroup};
 use super::names::NamedTable;
 use super::requests::CompletedRequests;
 use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
-use crate::api::{VolumeCopy, VolumeOperation};
+use crate::api::{RouteAuthority, RouteCertificate, VolumeCopy, VolumeOperation};
 use crate::model::{
     Attachment, AttachmentId, Blob, BlobId, Cluster, ClusterId, Meta, Network, NetworkId, Node, NodeId, Service,
     ServiceId, Task, TaskId, TaskState,
@@ -89,6 +89,8 @@ pub(crate) struct View {
     attachments: Table<AttachmentId, Attachment>,
     pub(super) volume_copies: Table<String, VolumeCopy>,
     pub(super) volume_operations: Table<String, VolumeOperation>,
+    pub(super) route_certificates: Table<String, RouteCertificate>,
+    pub(super) route_authorities: Table<String, RouteAuthority>,
     blobs: NamedTable<BlobId, Blob>,
     requests: CompletedRequests,
     recent: ChangeLog<ObjectId>,
@@ -334,6 +336,8 @@ impl View {
             .chain(all(&self.attachments))
             .chain(all(&self.volume_copies))
             .chain(all(&self.volume_operations))
+            .chain(all(&self.route_certificates))
+            .chain(all(&self.route_authorities))
             .chain(all(self.blobs.objects_by_id()));
         StoreSnapshot {
             objects: objects.collect(),
@@ -374,6 +378,8 @@ impl View {
             ObjectId::Attachment(id) => to_proto(&self.attachments, id),
             ObjectId::VolumeOperation(id) => to_proto(&self.volume_operations, id),
             ObjectId::VolumeCopy(id) => to_proto(&self.volume_copies, id),
+            ObjectId::RouteCertificate(id) => to_proto(&self.route_certificates, id),
+            ObjectId::RouteAuthority(id) => to_proto(&self.route_authorities, id),
             ObjectId::Blob(id) => to_proto(self.blobs.objects_by_id(), id),
         }
     }
@@ -392,6 +398,12 @@ impl View {
                 self.volume_operations.get(id).map(|found| found.meta.unwrap_or_default().version)
             }
             ObjectKind::VolumeCopy => self.volume_copies.get(id).map(|found| found.meta.unwrap_or_default().version),
+            ObjectKind::RouteAuthority => {
+                self.route_authorities.get(id).map(|found| found.meta.unwrap_or_default().version)
+            }
+            ObjectKind::RouteCertificate => {
+                self.route_certificates.get(id).map(|found| found.meta.unwrap_or_default().version)
+            }
             ObjectKind::Unspecified => None,
         }
     }
@@ -433,6 +445,8 @@ impl View {
             object::Object::Blob(o) => &mut o.meta,
             object::Object::VolumeCopy(o) => &mut o.meta,
             object::Object::VolumeOperation(o) => &mut o.meta,
+            object::Object::RouteCertificate(o) => &mut o.meta,
+            object::Object::RouteAuthority(o) => &mut o.meta,
         };
         let created_at_ns = meta.as_ref().map_or(0, |m| m.created_at_ns);
         *meta = Some(Meta {
@@ -455,6 +469,8 @@ impl View {
             object::Object::Attachment(o) => put_object(&mut self.attachments, Attachment::from(o), |o| &o.id),
             object::Object::VolumeCopy(o) => put_object(&mut self.volume_copies, o, |o| &o.id),
             object::Object::VolumeOperation(o) => put_object(&mut self.volume_operations, *o, |o| &o.id),
+            object::Object::RouteCertificate(o) => put_object(&mut self.route_certificates, *o, |o| &o.id),
+            object::Object::RouteAuthority(o) => put_object(&mut self.route_authorities, o, |o| &o.id),
             object::Object::Blob(o) => {
                 let object = Blob::from(o);
                 self.blobs.upsert(object.id.clone(), object);
@@ -499,6 +515,8 @@ impl View {
             ObjectKind::Attachment => _ = self.attachments.remove(id),
             ObjectKind::VolumeCopy => _ = self.volume_copies.remove(id),
             ObjectKind::VolumeOperation => _ = self.volume_operations.remove(id),
+            ObjectKind::RouteCertificate => _ = self.route_certificates.remove(id),
+            ObjectKind::RouteAuthority => _ = self.route_authorities.remove(id),
             ObjectKind::Blob => _ = self.blobs.remove(id),
             ObjectKind::Task => {
                 let before = self.tasks.remove(id);
@@ -579,6 +597,8 @@ fn kind_name(kind: ObjectKind) -> &'static str {
         ObjectKind::Blob => "blob",
         ObjectKind::VolumeCopy => "volume",
         ObjectKind::VolumeOperation => "volume operation",
+        ObjectKind::RouteCertificate => "certificate",
+        ObjectKind::RouteAuthority => "certificate authority",
         ObjectKind::Unspecified => "object",
     }
 }
@@ -595,6 +615,8 @@ pub(super) fn object_identity(object: &object::Object) -> (ObjectKind, &str, Opt
         object::Object::Blob(o) => (ObjectKind::Blob, &o.id, o.meta.as_ref()),
         object::Object::VolumeCopy(o) => (ObjectKind::VolumeCopy, &o.id, o.meta.as_ref()),
         object::Object::VolumeOperation(o) => (ObjectKind::VolumeOperation, &o.id, o.meta.as_ref()),
+        object::Object::RouteCertificate(o) => (ObjectKind::RouteCertificate, &o.id, o.meta.as_ref()),
+        object::Object::RouteAuthority(o) => (ObjectKind::RouteAuthority, &o.id, o.meta.as_ref()),
     }
 }
 

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use super::super::{
     AssignedNetwork, Assignment, AssignmentKey, Batch, Change, NetworkEndpoint, NetworkService, NetworkTables,
 };
+use super::proxy::{decode_entry, encode_entry};
 use crate::api::{self, assignment::Item};
 
 mirror! { AssignedNetwork {
     plain: [id name subnet gateway vni ingress internal driver_options lb_address driver config_from ipv6_subnet more_subnets]
 }}
 mirror! { NetworkEndpoint {
-    plain: [network_id address node_id node_addr service_id task_id serving draining names]
+    plain: [network_id address node_id node_addr service_id task_id serving draining names route_ports]
 }}
 mirror! { NetworkService { plain: [network_id service_id name vip aliases idle_timeout_ns], kind: [balance], many: [ports] } }
 
@@ -52,6 +53,7 @@ impl From<Assignment> for api::Assignment {
                 Assignment::Endpoint(endpoint) => Item::Endpoint(Arc::unwrap_or_clone(endpoint).into()),
                 Assignment::Service(service) => Item::Service(Arc::unwrap_or_clone(service).into()),
                 Assignment::Blob(blob) => Item::Blob(Arc::unwrap_or_clone(blob)),
+                Assignment::Proxy(entry) => Item::Proxy(encode_entry(&entry)),
             }),
         }
     }
@@ -65,6 +67,7 @@ fn assignment_from_proto(given: api::Assignment) -> Option<Assignment> {
         Item::Endpoint(endpoint) => Assignment::Endpoint(Arc::new(endpoint.into())),
         Item::Service(service) => Assignment::Service(Arc::new(service.into())),
         Item::Blob(blob) => Assignment::Blob(Arc::new(blob)),
+        Item::Proxy(entry) => Assignment::Proxy(Arc::new(decode_entry(&entry)?)),
     })
 }
 
@@ -93,6 +96,7 @@ fn key_to_proto(key: AssignmentKey) -> api::Assignment {
             service_id: service_id.into(),
             ..api::NetworkService::default()
         }),
+        AssignmentKey::Proxy(key) => Item::Proxy(api::ProxyEntry { key, json: Vec::new() }),
         AssignmentKey::Blob(id, version) => {
             Item::Blob(api::AssignedBlob { id: id.into(), version, ..api::AssignedBlob::default() })
         }
@@ -118,7 +122,12 @@ impl From<Batch> for api::AssignmentsMessage {
 impl From<api::AssignmentsMessage> for Batch {
     fn from(given: api::AssignmentsMessage) -> Self {
         let change = |change: api::AssignmentChange| {
-            let assignment = assignment_from_proto(change.assignment?)?;
+            let assignment = match change.assignment? {
+                api::Assignment { item: Some(Item::Proxy(entry)) } if change.remove => {
+                    return Some(Change::Remove(AssignmentKey::Proxy(entry.key)));
+                }
+                other => assignment_from_proto(other)?,
+            };
             Some(if change.remove { Change::Remove(assignment.key()) } else { Change::Put(assignment) })
         };
         Self {
@@ -162,6 +171,7 @@ mod tests {
             serving: true,
             draining: true,
             names: vec!["web.1.t".into()],
+            route_ports: [(8080, 80)].into(),
         };
         let service = NetworkService {
             network_id: "n".into(),
@@ -178,6 +188,7 @@ mod tests {
             Assignment::Network(Arc::new(network)),
             Assignment::Endpoint(Arc::new(endpoint)),
             Assignment::Service(Arc::new(service)),
+            Assignment::Proxy(Arc::new(skep_routes::config::Entry::Settings(Default::default()))),
         ];
         let puts = all.iter().cloned().map(Change::Put);
         let removals = all.iter().map(|assignment| Change::Remove(assignment.key()));

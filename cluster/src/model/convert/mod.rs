@@ -6,7 +6,7 @@ use super::{
     NetworkSpec, Node, NodeAttachment, NodeSpec, NodeStatus, PortConfig, PortStatus, ResourceRequirements,
     RestartPolicy, Schedule, Service, ServiceSpec, Task, TaskSpec, TaskStatus, UpdateConfig, UpdateStatus, VirtualIp,
 };
-use crate::api::{self, VolumeCopy, VolumeOperation, service_spec};
+use crate::api::{self, RouteAuthority, RouteCertificate, VolumeCopy, VolumeOperation, service_spec};
 
 /// Generates conversions between a model type and its protobuf message. `plain` fields use `into()`, a `part` is a
 /// message that the model requires, a `kind` is an enum, and `maybe` and `many` are optional and repeated messages.
@@ -44,6 +44,7 @@ macro_rules! mirror {
 
 mod assignments;
 mod logs;
+mod proxy;
 mod tunnels;
 
 mirror! { NodeSpec { plain: [], part: [annotations], kind: [desired_role availability] } }
@@ -73,7 +74,7 @@ mirror! { UpdateConfig {
 mirror! { PortConfig { plain: [name target_port published_port masquerade host_ip], kind: [protocol publish_mode] } }
 mirror! { EndpointSpec { plain: [idle_timeout_ns], kind: [mode balance], many: [ports] } }
 mirror! { VirtualIp { plain: [network_id address] } }
-mirror! { Endpoint { plain: [], kind: [mode], many: [ports virtual_ips] } }
+mirror! { Endpoint { plain: [route_ports], kind: [mode], many: [ports virtual_ips] } }
 mirror! { UpdateStatus { plain: [started_at_ns completed_at_ns message since_version promoted], kind: [state] } }
 mirror! { Schedule { plain: [cron time_zone history], kind: [overlap] } }
 mirror! { Service {
@@ -180,6 +181,7 @@ impl From<api::ServiceSpec> for ServiceSpec {
             no_volume_affinity: given.no_volume_affinity,
             move_volumes_on_drain: given.move_volumes_on_drain,
             backups: given.backups,
+            routes: given.routes,
         }
     }
 }
@@ -208,6 +210,7 @@ impl From<ServiceSpec> for api::ServiceSpec {
             no_volume_affinity: given.no_volume_affinity,
             move_volumes_on_drain: given.move_volumes_on_drain,
             backups: given.backups,
+            routes: given.routes,
         }
     }
 }
@@ -223,7 +226,7 @@ macro_rules! object {
     )*};
 }
 
-object! { Cluster Node Service Task Network Attachment Blob VolumeCopy VolumeOperation }
+object! { Cluster Node Service Task Network Attachment Blob VolumeCopy VolumeOperation RouteCertificate RouteAuthority }
 
 #[cfg(test)]
 mod tests {
@@ -245,6 +248,7 @@ mod tests {
         let mut endpoint = api::Endpoint { ports: vec![port.clone()], ..Default::default() };
         endpoint.virtual_ips = vec![api::VirtualIp { network_id: "n".into(), address: "10.0.0.2/24".into() }];
         endpoint.set_mode(api::EndpointMode::Dnsrr);
+        endpoint.route_ports = vec![80];
         let spec = api::TaskSpec {
             container: Some(api::ContainerSpec { image: "i".into(), ..Default::default() }),
             resources: Some(api::ResourceRequirements {
@@ -338,6 +342,7 @@ mod tests {
             no_volume_affinity: true,
             move_volumes_on_drain: true,
             backups: vec![api::BackupPolicy::default()],
+            routes: vec!["shop.example.com:80".into()],
             volume_affinity: true,
             request_form: "{}".into(),
         };
@@ -384,6 +389,7 @@ mod tests {
             network_report: Some(api::NetworkReport {
                 listened: vec![api::ListenedPort { protocol: 1, port: 53 }],
                 failures: [("n".into(), "no VXLAN".into())].into(),
+                proxy_error: "port in use".into(),
             }),
         });
         check::<Network, _>(api::Network {

@@ -1,0 +1,76 @@
+//! The JSON encoding of the proxy's configuration in assignments.
+
+use serde::Deserialize;
+use serde_json::Value;
+use skep_routes::config::{Entry, ServiceRoutes};
+use skep_routes::{Matcher, Route};
+
+use crate::api::ProxyEntry;
+
+const UNSUPPORTED: &str = "this node's release of skep does not support one of the route's options: upgrade the node";
+
+pub(super) fn encode_entry(entry: &Entry) -> ProxyEntry {
+    // Cannot fail: an entry has no maps and no custom serialisers.
+    ProxyEntry { key: entry.key(), json: serde_json::to_vec(entry).unwrap_or_default() }
+}
+
+/// Returns `None` for a kind of entry that this release does not know. Routes are never skipped.
+pub(super) fn decode_entry(given: &ProxyEntry) -> Option<Entry> {
+    if let Ok(entry) = serde_json::from_slice(&given.json) {
+        return Some(entry);
+    }
+    // The parser's error is not logged, since it may quote a private key.
+    tracing::warn!(key = given.key, "cannot decode a part of the proxy's configuration: upgrade this node");
+    let value: Value = serde_json::from_slice(&given.json).ok()?;
+    let service = value.get("Routes")?;
+    Some(Entry::Routes(ServiceRoutes {
+        service_id: service["service_id"].as_str()?.to_owned(),
+        service_name: service["service_name"].as_str().unwrap_or_default().to_owned(),
+        routes: service["routes"].as_array()?.iter().map(decode_route).collect(),
+    }))
+}
+
+/// A route that cannot be decoded keeps the conditions that can, and refuses its requests. Otherwise a less specific
+/// route would serve them without this one's restrictions.
+fn decode_route(value: &Value) -> Route {
+    fn or_default<'a, T: Deserialize<'a> + Default>(value: &'a Value) -> T {
+        T::deserialize(value).unwrap_or_default()
+    }
+    let given = &value["matcher"];
+    let matcher = || Matcher {
+        host: or_default(&given["host"]),
+        path: or_default(&given["path"]),
+        schemes: or_default(&given["schemes"]),
+        clients: or_default(&given["clients"]),
+        priority: or_default(&given["priority"]),
+    };
+    Route::deserialize(value).unwrap_or_else(|_| Route {
+        matcher: matcher(),
+        tls: or_default(&value["tls"]),
+        error: Some(UNSUPPORTED.to_owned()),
+        ..Route::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use skep_routes::PathMatch;
+
+    use super::*;
+
+    fn decode(value: &Value) -> Option<Entry> {
+        decode_entry(&ProxyEntry { key: "key".into(), json: value.to_string().into_bytes() })
+    }
+
+    #[test]
+    fn a_route_of_a_newer_release_fails_closed() {
+        let newer = json!({"matcher": {"path": {"Segments": "/admin"}}, "middlewares": ["Oidc"]});
+        let entry = decode(&json!({"Routes": {"service_id": "s", "service_name": "web", "routes": [{}, newer]}}));
+        let Some(Entry::Routes(ServiceRoutes { routes, .. })) = entry else { panic!("{entry:?}") };
+        assert_eq!(routes[0], Route::default());
+        assert_eq!(routes[1].matcher.path, PathMatch::Segments("/admin".into()));
+        assert_eq!(routes[1].error.as_deref(), Some(UNSUPPORTED));
+        assert_eq!(decode(&json!({"Newer": {}})), None);
+    }
+}

@@ -1,0 +1,151 @@
+//! Simulation tests of how the tasks of routed services join the ingress network and get their ports.
+
+use std::sync::Arc;
+
+use prost::Message;
+
+use super::*;
+use crate::api::{AssignmentsMessage, assignment::Item};
+use crate::dispatcher::tables::Directory;
+use crate::model::{EndpointMode, ServiceSpec, TaskId, UpdateConfig, UpdateFailureAction, UpdateState};
+use crate::routes::RouteResolver;
+
+fn routed(replicas: u64, route: &str) -> ServiceSpec {
+    ServiceSpec { routes: vec![route.into()], ..replicated(replicas, "x") }
+}
+
+fn started(spec: ServiceSpec) -> World {
+    let mut world = World::new(2, 0);
+    world.add_service("s", spec).unwrap();
+    world.ticks(8);
+    world
+}
+
+fn task_ids(world: &World) -> Vec<TaskId> {
+    world.up("s").iter().map(|task| task.id.clone()).collect()
+}
+
+/// The ports at which proxies reach the serving tasks of `s` for a target port, in ascending order.
+fn backends(directory: &mut Directory, world: &World, target: u32) -> Vec<u32> {
+    directory.advance_to_view(world.view.clone());
+    let encoded = directory.tables().network_table("ingress").unwrap().changes_since(None).unwrap();
+    let changes = AssignmentsMessage::decode(encoded.as_slice()).unwrap().changes;
+    let ports = changes.into_iter().filter_map(|change| match change.assignment?.item? {
+        Item::Endpoint(it) if it.serving && it.service_id == "s" => it.route_ports.get(&target).copied(),
+        _ => None,
+    });
+    itertools::sorted(ports).collect()
+}
+
+fn current_backends(world: &World, target: u32) -> Vec<u32> {
+    backends(&mut Directory::new(world.view.clone()), world, target)
+}
+
+fn assert_rolls_one_by_one(world: &mut World) {
+    for _ in 0..40 {
+        world.tick();
+        assert!(world.up("s").len() >= 2);
+    }
+    assert_eq!(world.view.services()["s"].update_state(), UpdateState::Completed);
+}
+
+#[test]
+fn only_the_first_route_replaces_tasks() {
+    for mode in [EndpointMode::Vip, EndpointMode::Dnsrr] {
+        let mut spec = replicated(3, "x");
+        spec.endpoint.mode = mode;
+        let mut world = started(spec);
+        world.update_service("s", |spec| spec.routes = vec!["a.localhost:80".into()]).unwrap();
+        assert_rolls_one_by_one(&mut world);
+        assert_eq!(current_backends(&world, 80), [80; 3]);
+        let tasks = task_ids(&world);
+        world.update_service("s", |spec| spec.routes = vec!["b.localhost:81".into()]).unwrap();
+        world.ticks(10);
+        assert_eq!(current_backends(&world, 81), [81; 3]);
+        assert!(current_backends(&world, 80).is_empty());
+        assert_eq!(task_ids(&world), tasks);
+    }
+}
+
+#[test]
+fn a_forward_auth_target_joins_the_ingress_network_by_a_rolling_update() {
+    let mut world = started(replicated(3, "x"));
+    world.add_service("app", routed(1, "a.localhost:80,forward-auth=http://s:9091/verify")).unwrap();
+    assert_rolls_one_by_one(&mut world);
+    assert_eq!(current_backends(&world, 9091), [9091; 3]);
+    let tasks = task_ids(&world);
+    world.remove_service("app").unwrap();
+    world.ticks(10);
+    assert!(current_backends(&world, 9091).is_empty());
+    assert_eq!(task_ids(&world), tasks);
+}
+
+fn update_with_canary(world: &mut World, route: &str) {
+    let change = |spec: &mut ServiceSpec| {
+        image("y")(spec);
+        spec.routes = vec![route.into()];
+        spec.update = Some(UpdateConfig { canary: 1, ..UpdateConfig::default() });
+    };
+    world.update_service("s", change).unwrap();
+}
+
+#[test]
+fn old_tasks_serve_at_the_old_port_during_an_update() {
+    let mut world = started(routed(3, "a.localhost:80"));
+    let mut directory = Directory::new(world.view.clone());
+    update_with_canary(&mut world, "a.localhost:8080");
+    assert_eq!(backends(&mut directory, &world, 8080), [80; 3]);
+    world.ticks(20);
+    world.update_service("s", scale(4)).unwrap();
+    world.ticks(10);
+    assert_eq!(backends(&mut directory, &world, 8080), [80, 80, 80, 8080]);
+    world.promote_service("s").unwrap();
+    world.ticks(40);
+    assert_eq!(backends(&mut directory, &world, 8080), [8080; 4]);
+}
+
+#[test]
+fn a_new_route_never_reaches_the_port_of_a_removed_one() {
+    let mut world = started(routed(3, "admin.localhost:9000,allow=10.0.0.0/8"));
+    update_with_canary(&mut world, "public.localhost:80");
+    world.ticks(20);
+    assert_eq!(current_backends(&world, 80), [80]);
+}
+
+#[test]
+fn an_automatic_rollback_leaves_a_route_with_its_new_owner() {
+    let mut spec = routed(2, "a.localhost:80");
+    spec.routes.push("b.localhost:80".into());
+    spec.update =
+        Some(UpdateConfig { parallelism: 1, failure_action: UpdateFailureAction::Rollback, ..UpdateConfig::default() });
+    let mut world = started(spec);
+    world.set_fate("bad", Fate::Fails);
+    let change = |spec: &mut ServiceSpec| {
+        image("bad")(spec);
+        spec.routes = vec!["a.localhost:8080".into()];
+    };
+    world.update_service("s", change).unwrap();
+    world.add_service("other", routed(1, "b.localhost:80")).unwrap();
+    world.ticks(40);
+    assert_eq!(world.view.services()["s"].spec.routes, ["a.localhost:80"]);
+    assert_eq!(current_backends(&world, 80), [80; 2]);
+}
+
+#[test]
+fn routed_tasks_avoid_nodes_of_an_older_release() {
+    let mut world = World::new(2, 0);
+    world.change_node("node0", |node| node.description.as_mut().unwrap().level = 1);
+    world.add_service("s", routed(2, "a.localhost:80")).unwrap();
+    world.ticks(8);
+    assert_eq!(Vec::from_iter(world.running().into_values()), ["node1"; 2]);
+}
+
+#[test]
+fn scaling_does_not_resolve_routes_again() {
+    let (mut world, mut resolver) = (started(routed(1, "a.localhost:80")), RouteResolver::default());
+    let first = resolver.resolve(&world.view);
+    world.update_service("s", scale(2)).unwrap();
+    assert!(Arc::ptr_eq(&first, &resolver.resolve(&world.view)));
+    world.remove_service("s").unwrap();
+    assert!(first.services.len() == 1 && resolver.resolve(&world.view).services.is_empty());
+}

@@ -1,0 +1,40 @@
+//! Queries about the proxy's settings and the certificates of routes.
+
+use super::{ServiceGroup, Table, View};
+use crate::api::{RouteAuthority, RouteCertificate};
+use crate::model::{ProxySpec, ServiceSpec};
+
+impl View {
+    pub(crate) fn route_certificates(&self) -> &Table<String, RouteCertificate> {
+        &self.route_certificates
+    }
+
+    pub(crate) fn route_authorities(&self) -> &Table<String, RouteAuthority> {
+        &self.route_authorities
+    }
+
+    /// The proxy's settings, if it is on.
+    pub(crate) fn enabled_proxy(&self) -> Option<&ProxySpec> {
+        self.cluster()?.spec.proxy.as_ref().filter(|proxy| proxy.enabled)
+    }
+
+    /// Whether Traefik's labels declare routes. Like other routes, they do so while the proxy is off, too.
+    pub(crate) fn reads_traefik_labels(&self) -> bool {
+        self.cluster().and_then(|cluster| cluster.spec.proxy.as_ref()).is_some_and(|proxy| proxy.traefik_labels)
+    }
+
+    /// Whether this spec may declare routes, judged without parsing them.
+    pub(crate) fn may_declare_routes(&self, spec: &ServiceSpec) -> bool {
+        !spec.routes.is_empty() || self.reads_traefik_labels() && spec.has_traefik_labels()
+    }
+
+    /// The same for any service, in constant time.
+    pub(crate) fn may_have_routes(&self) -> bool {
+        let has = |group| self.services_in_group(&group).next().is_some();
+        has(ServiceGroup::Routed) || self.reads_traefik_labels() && has(ServiceGroup::WithTraefikLabels)
+    }
+
+    pub(crate) fn has_ingress_network(&self) -> bool {
+        self.networks().values().any(|network| network.spec.ingress && !network.pending_delete)
+    }
+}
