@@ -6,7 +6,7 @@ use skep_common::keyed_map::KeyedSet;
 
 use crate::model::{
     AssignedBlob, Assignment, AssignmentKey, Assignments, Batch, BlobId, Change, NetworkEndpoint, NetworkService,
-    NetworkTables, Task, TaskId,
+    NetworkTables, ProxyEntries, Task, TaskId,
 };
 
 /// An incremental update does not match the current set; the session must be restarted.
@@ -22,10 +22,11 @@ pub(crate) struct OutOfSequence {
 /// All that is assigned to this node.
 #[derive(Debug, Default)]
 pub(crate) struct Assigned {
-    /// Everything but endpoints and services, which may be numerous.
+    /// Everything but endpoints, services and proxy entries, which may be numerous.
     set: Assignments,
     endpoints: KeyedSet<NetworkEndpoint>,
     services: KeyedSet<NetworkService>,
+    proxy: ProxyEntries,
     sequence: String,
     /// A complete set has been received since the agent started.
     pub complete: bool,
@@ -55,15 +56,22 @@ impl Assigned {
             match change {
                 Change::Put(Assignment::Endpoint(endpoint)) => _ = self.endpoints.insert(endpoint),
                 Change::Put(Assignment::Service(service)) => _ = self.services.insert(service),
+                Change::Put(Assignment::Proxy(entry)) => _ = self.proxy.insert(entry.key(), entry),
                 Change::Put(assignment) => _ = self.set.insert(assignment.key(), assignment),
                 Change::Remove(AssignmentKey::Endpoint(network, address)) => {
                     self.endpoints.remove(&(network, address.into()));
                 }
                 Change::Remove(AssignmentKey::Service(network, id)) => _ = self.services.remove(&(network, id)),
+                Change::Remove(AssignmentKey::Proxy(key)) => _ = self.proxy.remove(&key),
                 Change::Remove(key) => _ = self.set.remove(&key),
             }
         }
         Ok(())
+    }
+
+    /// The proxy's configuration; `None` until a manager has sent it, since it is never stored.
+    pub(crate) fn proxy_entries(&self) -> Option<ProxyEntries> {
+        self.complete.then(|| self.proxy.clone())
     }
 
     /// The tasks.

@@ -28,8 +28,8 @@ use crate::store::LEVEL;
 use crate::timing::usage_sample_intervals;
 use crate::transport::ConnectionKind;
 
-/// Tables of a large swarm come in one message.
-const MESSAGE_MAX: usize = 64 << 20;
+/// Tables of a large swarm come in one message. So do all routes and certificates: a proxy must never serve only some routes.
+const MESSAGE_MAX: usize = 1 << 30;
 /// How often the host is polled for changes to the node description.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(20);
 /// Mean interval between checks for a better manager to relay the session. Jittered, so that nodes do not all check at

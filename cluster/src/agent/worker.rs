@@ -227,6 +227,7 @@ impl Worker {
             data_path_addr: self.config.data_path_addr.clone(),
             tables: self.assigned.merge_into_network_tables(self.everywhere.clone()),
             keys: self.network_keys.clone(),
+            proxy: self.assigned.proxy_entries(),
         };
         let known = self.network.borrow().as_ref().map(|wanted| wanted.network.clone());
         let network = match known {

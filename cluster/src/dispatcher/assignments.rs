@@ -16,7 +16,7 @@ const BLOB_BYTES_MAX: usize = 16 << 20;
 pub(crate) struct AssignmentUpdate {
     /// The changes specific to this node.
     pub(super) batch: Batch,
-    /// The changes to its networks' tables, sent after the batch.
+    /// The changes to its networks' tables and its proxy's configuration, sent after the batch.
     shared: Vec<EncodedChanges>,
 }
 
@@ -42,6 +42,8 @@ pub(crate) struct SentAssignments {
     looked_at: u64,
     /// The tables of the node's networks, as last sent to it.
     tables: BTreeMap<NetworkId, Table>,
+    /// The configuration of its proxy, likewise.
+    proxy: Option<Table>,
     /// Changes in its last message, cached for other nodes that get the same ones.
     shared: Vec<EncodedChanges>,
     /// The sequence number of the node's assignment set.
@@ -75,7 +77,12 @@ impl SentAssignments {
             _ => None,
         });
         let carried = networks.filter_map(|id| Some((id.clone(), tables.network_table(id)?.clone()))).collect();
-        let shared = self.diff_network_tables(carried, &mut changes);
+        let mut shared = self.diff_network_tables(carried, &mut changes);
+        let known = std::mem::replace(&mut self.proxy, tables.proxy_table(node_id).cloned());
+        match &self.proxy {
+            Some(table) => shared.extend(table.changes_since(known.as_ref())),
+            None => changes.extend(known.iter().flat_map(Table::changes_removing_all_entries)),
+        }
         self.build_update(changes, shared)
     }
 

@@ -15,10 +15,12 @@ use tokio::sync::watch;
 
 use super::Shared;
 use super::tables::Table;
-use crate::model::Task;
+use crate::model::{NodeId, Task};
 
 /// Unacknowledged sets tracked per node; further ones are merged into the last.
 const PENDING_SETS_MAX: usize = 256;
+/// Milliseconds between checks whether a proxy's agent has a session again.
+const SESSION_POLL_MS: u64 = 100;
 
 /// How much of the network state sent to a node it has applied.
 #[derive(Debug, Default)]
@@ -104,10 +106,14 @@ impl Shared {
         else {
             return true;
         };
-        let (mut unsure, mut waiting) = (false, Vec::new());
+        let (mut unsure, mut waiting, mut proxies) = (false, Vec::new(), Vec::new());
         for network in &task.networks {
             let Some(version) = tables.network_table(&network.network_id).map(Table::version) else { continue };
             for node in tables.view().nodes_of_network(&network.network_id) {
+                if !task.endpoint.route_ports.is_empty() && tables.proxy_nodes().contains(&node.id) {
+                    proxies.push(self.wait_for_proxy(&node.id, version));
+                    continue;
+                }
                 let Some(session) = self.sessions.session_of(&node.id) else { continue };
                 unsure |= !session.progress.borrow().acknowledges;
                 let acknowledged = async move {
@@ -123,7 +129,31 @@ impl Shared {
                 waiting.push(acknowledged);
             }
         }
-        join_all(waiting).await.contains(&false) || unsure
+        let (balancers, proxies) = tokio::join!(join_all(waiting), join_all(proxies));
+        balancers.contains(&false) || proxies.contains(&false) || unsure
+    }
+
+    /// Whether a node with a proxy applies the tables of `version`, or is marked as down, in time. The end of a session does
+    /// not count: the proxy keeps serving while its agent restarts or looks for a new leader.
+    pub(super) async fn wait_for_proxy(&self, node: &NodeId, version: u64) -> bool {
+        let clock = &self.surroundings.clock;
+        let mut late = std::pin::pin!(clock.sleep(self.timing.drain_timeout()).map(|()| {
+            tracing::warn!(node.id = %node, "timed out waiting for the node to update its proxy");
+        }));
+        while self.store.view().node(node).is_some_and(|node| !node.is_down()) {
+            // Cancel safe: all arms only wait.
+            if let Some(session) = self.sessions.session_of(node) {
+                tokio::select! {
+                applied = wait_for_applied_version(&session.progress, version, late.as_mut()) => return applied,
+                () = session.ended.cancelled() => {}
+                }
+            }
+            tokio::select! {
+            () = late.as_mut() => return false,
+            () = clock.sleep(self.timing.scaled_millis(SESSION_POLL_MS)) => {}
+            }
+        }
+        true
     }
 }
 

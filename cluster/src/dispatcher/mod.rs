@@ -11,6 +11,7 @@ mod duplicate_node;
 mod entries;
 mod feeds;
 mod nodes;
+mod proxy;
 mod sessions;
 pub(crate) mod status;
 pub(crate) mod tables;

@@ -18,10 +18,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use prost::Message;
 
 use super::entries::{build_network_entries, node_name, node_reachability, strip_prefix_len};
+use super::proxy::ProxyConfig;
 use crate::api::{AssignmentsMessage, EncodedChanges, ManagerPeer};
 use crate::model::{
     AssignedNetwork, Assignment, AssignmentKey as Key, Assignments, BlobId, Change, IpamConfig, Network, NetworkId,
@@ -33,7 +34,7 @@ use crate::store::{ChangeLog, ChangedObjects, View};
 /// comparison is as fast.
 const RECENT_MIN: usize = 1 << 12;
 
-/// The endpoints and services of one network. Cheap to clone.
+/// The endpoints and services of one network, or the proxies' configuration. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Table {
     /// The version of the view that last changed the table.
@@ -83,6 +84,20 @@ impl Table {
             }
             (Some(_), None) => self.entries.remove(key).is_some(),
         }
+    }
+
+    /// Replaces all entries; returns whether any changed.
+    fn replace_entries(&mut self, entries: &Assignments, version: u64) -> bool {
+        let removed: Vec<Key> = self.entries.keys().filter(|key| !entries.contains_key(key)).cloned().collect();
+        let all = removed.iter().map(|key| (key, None)).chain(entries.iter().map(|(key, entry)| (key, Some(entry))));
+        let changed: Vec<Key> =
+            all.filter(|(key, entry)| self.set_or_remove_entry(key, *entry)).map(|(key, _)| key.clone()).collect();
+        if changed.is_empty() {
+            return false;
+        }
+        (self.version, self.steps) = (version, Arc::default());
+        self.recent.record_changed_keys(version, changed, entries.len().max(RECENT_MIN));
+        true
     }
 
     /// The changes for a node that has `known`, an earlier state or nothing; `None` if nothing differs.
@@ -168,6 +183,10 @@ pub(crate) struct Tables {
     view: Arc<View>,
     common: Arc<ClusterSettings>,
     by_network: OrdMap<NetworkId, Table>,
+    /// The proxies' configuration; `None` while the proxy is off.
+    proxy: Option<Table>,
+    /// The nodes that receive it.
+    proxy_nodes: OrdSet<NodeId>,
     /// The version in which each node's own assignments last changed.
     own: OrdMap<NodeId, u64>,
     /// Nodes missing from `own` last changed in this version or earlier.
@@ -188,6 +207,16 @@ impl Tables {
     /// The endpoints and services of a network.
     pub(crate) fn network_table(&self, network: &str) -> Option<&Table> {
         self.by_network.get(network)
+    }
+
+    /// The nodes that run a proxy.
+    pub(super) fn proxy_nodes(&self) -> &OrdSet<NodeId> {
+        &self.proxy_nodes
+    }
+
+    /// The configuration of this node's proxy; `None` if it has none.
+    pub(super) fn proxy_table(&self, node_id: &str) -> Option<&Table> {
+        self.proxy.as_ref().filter(|_| self.proxy_nodes.contains(node_id))
     }
 
     /// The version in which this node's own assignments last changed, or a later one.
@@ -265,6 +294,7 @@ pub(crate) struct Directory {
     tables: Tables,
     /// The tasks that mount each secret or config.
     users: BTreeMap<BlobId, BTreeSet<TaskId>>,
+    proxy: ProxyConfig,
 }
 
 impl Directory {
@@ -322,6 +352,8 @@ impl Directory {
         nodes.extend(carriers(&changed.networks));
         self.tables.own.extend(nodes.iter().map(|id| (id.clone(), view.version())));
         include_objects_of_moved_nodes(&before, &view, &mut changed);
+        include_tasks_of_rerouted_services(&before, &view, &mut changed);
+        nodes.extend(self.update_proxy_table(&changed));
         nodes.extend(carriers(&self.tables.update_tables(&before, &changed)));
         if changed.cluster || other_managers || other_ways {
             let common = ClusterSettings::new(&view);
@@ -331,6 +363,31 @@ impl Directory {
             }
         }
         AffectedNodes::Nodes(nodes)
+    }
+
+    /// Updates the proxies' configuration and its recipients; returns the affected nodes.
+    fn update_proxy_table(&mut self, changed: &ChangedObjects) -> Vec<NodeId> {
+        let Tables { view, proxy, proxy_nodes, .. } = &mut self.tables;
+        let Some(spec) = view.enabled_proxy() else {
+            if proxy.take().is_some() {
+                self.proxy = ProxyConfig::default();
+            }
+            return std::mem::take(proxy_nodes).into_iter().collect();
+        };
+        let (is_selected, mut affected) = (spec.node_filter(), Vec::new());
+        for id in changed.cluster.then(|| view.nodes().keys()).into_iter().flatten().chain(&changed.nodes) {
+            let has_changed = match view.node(id).is_some_and(|node| node.supports_routes() && is_selected(node)) {
+                true => proxy_nodes.insert(id.clone()).is_none(),
+                false => proxy_nodes.remove(id).is_some(),
+            };
+            affected.extend(has_changed.then(|| id.clone()));
+        }
+        if let Some(entries) = self.proxy.entries_if_changed(view, spec, changed)
+            && proxy.get_or_insert_with(|| Table::new(view.version())).replace_entries(&entries, view.version())
+        {
+            affected.extend(proxy_nodes.iter().cloned());
+        }
+        affected
     }
 
     fn index_tasks_by_secret(&mut self, before: &View, changed: &ChangedObjects) {
@@ -373,10 +430,12 @@ fn update_reverse_index<K: Ord, V: Ord + Clone>(
     }
 }
 
-/// When a node's address, liveness or name changes, marks its tasks and attachments as changed too.
+/// When a node's address, liveness, name or release changes, marks its tasks and attachments as changed too.
 fn include_objects_of_moved_nodes(before: &View, view: &View, changed: &mut ChangedObjects) {
     let moved = |id: &&NodeId| {
-        node_reachability(before, id) != node_reachability(view, id) || node_name(before, id) != node_name(view, id)
+        node_reachability(before, id) != node_reachability(view, id)
+            || node_name(before, id) != node_name(view, id)
+            || before.node(id).map(Node::supports_routes) != view.node(id).map(Node::supports_routes)
     };
     let moved: BTreeSet<&NodeId> = changed.nodes.iter().filter(moved).collect();
     if moved.is_empty() {
@@ -387,6 +446,20 @@ fn include_objects_of_moved_nodes(before: &View, view: &View, changed: &mut Chan
     }
     let theirs = view.attachments().values().filter(|attachment| moved.contains(&attachment.node_id));
     changed.attachments.extend(theirs.map(|attachment| attachment.id.clone()));
+}
+
+/// When a service's route ports or its previous routes change, marks its tasks as changed too: their endpoints map the
+/// new ports to their own.
+fn include_tasks_of_rerouted_services(before: &View, view: &View, changed: &mut ChangedObjects) {
+    for id in &changed.services {
+        let [old, new] = [before, view].map(|view| {
+            let routed = view.services().get(id).filter(|service| !service.route_ports().is_empty());
+            routed.map(|service| (service.spec_version, service.route_ports()))
+        });
+        if old != new {
+            changed.tasks.extend(view.tasks_of_service(id).map(|task| task.id.clone()));
+        }
+    }
 }
 
 /// The task before and after, if the change must be sent to its nodes. A node's own reports are not sent back.

@@ -183,7 +183,11 @@ fn put(view: &View, object: impl Into<object::Object>) -> StoreAction {
         object::Object::Network(o) => view.networks().get(o.id.as_str()).map(|old| (&mut o.meta, old.meta)),
         object::Object::Attachment(o) => view.attachments().get(o.id.as_str()).map(|old| (&mut o.meta, old.meta)),
         object::Object::Blob(o) => view.blobs().get(o.id.as_str()).map(|old| (&mut o.meta, old.meta)),
-        object::Object::Cluster(_) | object::Object::VolumeCopy(_) | object::Object::VolumeOperation(_) => None,
+        object::Object::Cluster(_)
+        | object::Object::VolumeCopy(_)
+        | object::Object::VolumeOperation(_)
+        | object::Object::RouteCertificate(_)
+        | object::Object::RouteAuthority(_) => None,
     };
     let Some((meta, old)) = stored else { return create(object) };
     *meta = Some(old);

@@ -1,0 +1,153 @@
+//! Derives the proxies' configuration from the store, and waits for them to apply it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures::future::join_all;
+use skep_routes::config::{Entry, ServiceRoutes};
+use skep_routes::{Middleware, Redacted, Resolved, Tls};
+
+use super::Dispatcher;
+use crate::api::RouteCertificate;
+use crate::certificates::{self, Proxies};
+use crate::model::{Assignment, Assignments, Blob, ProxySpec};
+use crate::routes::RouteResolver;
+use crate::routes::secrets::{find_secret, secret_data, users_from_secret};
+use crate::store::{ChangedObjects, View};
+
+/// Milliseconds between checks whether any proxy is connected.
+const PROXY_POLL_MS: u64 = 500;
+
+/// Builds the configuration. A certificate or secret is parsed and copied once for each version.
+#[derive(Debug, Default)]
+pub(super) struct ProxyConfig {
+    resolver: RouteResolver,
+    resolved: Arc<Resolved>,
+    /// By secret name.
+    users: Cache<Blob, Result<Redacted, String>>,
+    /// By host.
+    from_secrets: Cache<Blob, Option<Arc<Entry>>>,
+    /// By host.
+    issued: Cache<RouteCertificate, Vec<Arc<Entry>>>,
+}
+
+impl ProxyConfig {
+    /// All entries for `view`; `None` if nothing that they depend on has changed since the last call.
+    pub(super) fn entries_if_changed(
+        &mut self,
+        view: &View,
+        spec: &ProxySpec,
+        changed: &ChangedObjects,
+    ) -> Option<Assignments> {
+        let resolved = self.resolver.resolve(view);
+        let has_same_routes = Arc::ptr_eq(&resolved, &std::mem::replace(&mut self.resolved, resolved.clone()));
+        let has_same_secrets = changed.blobs.is_empty() || resolved.services.is_empty();
+        if has_same_routes && has_same_secrets && !changed.cluster && !changed.certificates {
+            return None;
+        }
+        // The control API has validated them.
+        let mut entries = Vec::from_iter(spec.settings().map(|settings| Arc::new(Entry::Settings(settings))));
+        entries.extend(resolved.services.iter().map(|service| Arc::new(Entry::Routes(self.with_users(view, service)))));
+        for (host, tls) in &resolved.certificates {
+            entries.extend(self.certificate_entries(view, host, tls).into_iter().flatten());
+        }
+        self.users.evict_unused();
+        self.from_secrets.evict_unused();
+        self.issued.evict_unused();
+        Some(entries.into_iter().map(Assignment::Proxy).map(|assignment| (assignment.key(), assignment)).collect())
+    }
+
+    /// Fills in the users of basic authentication. A route whose secret is unusable refuses all requests.
+    fn with_users(&mut self, view: &View, service: &ServiceRoutes) -> ServiceRoutes {
+        let mut service = service.clone();
+        for route in &mut service.routes {
+            for middleware in &mut route.middlewares {
+                let Middleware::BasicAuth(auth) = middleware else { continue };
+                let Some(name) = &auth.secret else { continue };
+                match find_secret(view, name).and_then(|secret| self.users.get(name, secret, users_from_secret)) {
+                    Ok(users) => auth.users = users,
+                    Err(reason) => _ = route.error.get_or_insert(reason),
+                }
+            }
+        }
+        service
+    }
+
+    /// A host's certificate and challenge. If it has none, `ListRoutes` says why.
+    fn certificate_entries(&mut self, view: &View, host: &str, tls: &Tls) -> Option<Vec<Arc<Entry>>> {
+        match tls {
+            Tls::Acme | Tls::Internal => Some(self.issued.get(host, view.route_certificates().get(host)?, |record| {
+                certificates::entries(record).into_iter().map(Arc::new).collect()
+            })),
+            Tls::Secret(name) => {
+                let entry = self.from_secrets.get(host, find_secret(view, name).ok()?, |secret| {
+                    let bundle = certificates::parse_bundle(secret_data(secret).ok()?, host).ok()?;
+                    Some(Arc::new(Entry::Certificate(bundle.certificate)))
+                });
+                Some(vec![entry?])
+            }
+            Tls::Off => None,
+        }
+    }
+}
+
+/// Values derived from store objects, each valid until its object is replaced.
+#[derive(Debug)]
+struct Cache<Source, Value>(BTreeMap<String, Cached<Source, Value>>);
+
+#[derive(Debug)]
+struct Cached<Source, Value> {
+    source: Arc<Source>,
+    value: Value,
+    is_used: bool,
+}
+
+impl<Source, Value> Default for Cache<Source, Value> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<Source, Value: Clone> Cache<Source, Value> {
+    fn get(&mut self, key: &str, source: &Arc<Source>, derive: impl FnOnce(&Source) -> Value) -> Value {
+        if let Some(cached) = self.0.get_mut(key).filter(|cached| Arc::ptr_eq(&cached.source, source)) {
+            cached.is_used = true;
+            return cached.value.clone();
+        }
+        let value = derive(source);
+        self.0.insert(key.to_owned(), Cached { source: source.clone(), value: value.clone(), is_used: true });
+        value
+    }
+
+    /// Drops what was not requested since the last call.
+    fn evict_unused(&mut self) {
+        self.0.retain(|_, cached| std::mem::take(&mut cached.is_used));
+    }
+}
+
+#[async_trait]
+impl Proxies for Dispatcher {
+    /// A hung node is skipped after the drain timeout, so that it cannot block all renewals.
+    async fn wait_applied(&self, version: u64) {
+        let shared = &self.shared;
+        let mut newest = shared.tables.subscribe();
+        // The sender is in `shared`.
+        while let Ok(tables) = newest.wait_for(|it| it.view().version() >= version).await.map(|it| it.clone()) {
+            // Sessions are woken only by changes that affect them, so they may never reach the store's version.
+            let proxies = tables.proxy_nodes().iter().filter_map(|node| {
+                let version = tables.proxy_table(node)?.version();
+                Some(async move { shared.wait_for_proxy(node, version).await && shared.sessions.has_session(node) })
+            });
+            let proxies: Vec<_> = proxies.collect();
+            if join_all(proxies).await.contains(&true) {
+                return;
+            }
+            shared.surroundings.clock.sleep(shared.timing.scaled_millis(PROXY_POLL_MS)).await;
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "proxy_tests.rs"]
+mod tests;
