@@ -57,7 +57,7 @@ impl Client {
     }
 }
 
-fn unwrap_response<T>(response: Result<Response<T>, Status>, server: &str) -> Result<T, Error> {
+pub(super) fn unwrap_response<T>(response: Result<Response<T>, Status>, server: &str) -> Result<T, Error> {
     response.map(Response::into_inner).map_err(|status| match status.code() {
         Code::Unimplemented => {
             Error::not_supported(format!("{server} runs a release of skep that cannot do this: upgrade it"))

@@ -31,6 +31,7 @@ impl ControlService {
             left: Arc::default(),
             allocation_lock: AllocationLock::default(),
             trial_addresses: Some(Arc::default()),
+            routes: Arc::default(),
             // Losing leadership would reject the remaining changes, which says nothing about their validity.
             stop: CancellationToken::new(),
             ..self.clone()

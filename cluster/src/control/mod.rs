@@ -17,6 +17,8 @@ mod nodes;
 mod overview;
 mod ports;
 mod refs;
+mod route_checks;
+mod routes;
 mod runs;
 mod secrets;
 mod services;
@@ -62,6 +64,7 @@ use crate::env::AgentEnv;
 use crate::error::Error;
 use crate::logs::{LogBroker, Parts};
 use crate::raft::RaftNode;
+use crate::routes::RouteResolver;
 use crate::store::{AllocationLock, ProposeError, Store, View};
 use crate::streams::StreamTasks;
 use crate::timing::Timing;
@@ -97,6 +100,7 @@ pub(crate) struct ControlService {
     allocation_lock: AllocationLock,
     /// Only in a dry run: avoids reading a network's addresses again for each created service.
     trial_addresses: Option<Arc<std::sync::Mutex<crate::allocator::AddressCache>>>,
+    routes: Arc<std::sync::Mutex<RouteResolver>>,
     stop: CancellationToken,
 }
 
@@ -125,6 +129,7 @@ impl ControlService {
             left: Arc::default(),
             allocation_lock: AllocationLock::default(),
             trial_addresses: None,
+            routes: Arc::default(),
             stop,
         }
     }
@@ -301,5 +306,7 @@ delegate! {
 
 #[cfg(test)]
 mod linearizability_tests;
+#[cfg(test)]
+mod routes_tests;
 #[cfg(test)]
 mod tests;

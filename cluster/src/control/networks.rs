@@ -159,8 +159,13 @@ fn check_network_unused(view: &View, network: &Network) -> Result<(), Error> {
         && let Some(service) = live().find(|service| service.needs_ingress_network())
     {
         return Err(Error::in_use(format!(
-            "ingress network {name} cannot be removed because service {} depends on it: remove that, or its ports",
+            "ingress network {name} cannot be removed because service {} depends on it: remove that, or its ports and routes",
             service.name()
+        )));
+    }
+    if network.spec.ingress && view.enabled_proxy().is_some() {
+        return Err(Error::in_use(format!(
+            "ingress network {name} cannot be removed because the proxy depends on it: use `swarm update --proxy off`"
         )));
     }
     if let Some(service) = live().find(|service| service.needs_network(&network.id)) {

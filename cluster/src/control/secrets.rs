@@ -78,6 +78,7 @@ impl ControlService {
         self.decide_and_commit(|view| {
             let blob = refs::resolve_secret_or_config(view, request.kind(), &request.r#ref)?;
             check_not_used_by_services(view, &blob)?;
+            self.check_not_used_by_routes(view, &blob)?;
             super::backups::check_not_used_by_targets(view, &blob)?;
             Ok((vec![remove(ObjectKind::Blob, blob.id.clone())], ()))
         })

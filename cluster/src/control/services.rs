@@ -59,11 +59,15 @@ impl ControlService {
                 ..Service::default()
             };
             start_or_schedule_job(&mut service, None, false, now_ns);
+            let route_ports = self.check_routes(view, &service)?;
             let made = create(match &self.trial_addresses {
-                Some(cache) => {
-                    with_allocated_endpoint(view, service, &mut cache.lock().unwrap_or_else(PoisonError::into_inner))
-                }
-                None => with_allocated_endpoint(view, service, &mut AddressCache::default()),
+                Some(cache) => with_allocated_endpoint(
+                    view,
+                    service,
+                    route_ports,
+                    &mut cache.lock().unwrap_or_else(PoisonError::into_inner),
+                ),
+                None => with_allocated_endpoint(view, service, route_ports, &mut AddressCache::default()),
             }?);
             Ok((login.into_iter().chain([made]).collect(), id.clone()))
         });
@@ -131,10 +135,12 @@ impl ControlService {
                 let refused = |error: Error| {
                     if request.abort || request.rollback { rollback_error(&stored, &error) } else { error }
                 };
-                let mut updated = if is_reached_as_before {
+                let route_ports = self.check_routes(view, &updated).map_err(refused)?;
+                let mut updated = if is_reached_as_before && route_ports == stored.route_ports() {
                     updated
                 } else {
-                    with_allocated_endpoint(view, updated, &mut AddressCache::default()).map_err(refused)?
+                    with_allocated_endpoint(view, updated, route_ports, &mut AddressCache::default())
+                        .map_err(refused)?
                 };
                 // What was forced once is not forced again by going back to it.
                 let is_forced = !request.rollback && stored.spec.task.force_update < updated.spec.task.force_update;
@@ -263,8 +269,13 @@ impl ControlService {
 }
 
 /// Allocates the service's addresses and ports in the same change that requests them; fails if that is impossible.
-fn with_allocated_endpoint(view: &View, service: Service, cache: &mut AddressCache) -> Result<Service, Error> {
-    let endpoint = allocator::endpoint(view, &service, cache).map_err(Error::conflict)?;
+fn with_allocated_endpoint(
+    view: &View,
+    service: Service,
+    route_ports: Vec<u32>,
+    cache: &mut AddressCache,
+) -> Result<Service, Error> {
+    let endpoint = allocator::endpoint(view, &service, route_ports, cache).map_err(Error::conflict)?;
     // A network that is just being made has no addresses yet: the allocator gives them once it has.
     Ok(Service { endpoint: endpoint.or(service.endpoint), allocation_error: String::new(), ..service })
 }

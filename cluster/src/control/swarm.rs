@@ -3,6 +3,7 @@
 use skep_common::duration::{self, nanoseconds};
 use tonic::Request;
 
+use super::route_checks::check_proxy_can_start;
 use super::{ControlService, out_of_sequence_error, spec};
 use crate::api::{
     GetClusterRequest, GetClusterResponse, GetUnlockKeyRequest, GetUnlockKeyResponse, UpdateClusterRequest,
@@ -10,8 +11,9 @@ use crate::api::{
 };
 use crate::ca::{self, CaError, ExternalSignatures, JoinToken, NODE_VALIDITY_MIN, UnlockKey, generate_token_secret};
 use crate::error::{Error, format_error_chain};
-use crate::model::{Cluster, ClusterSpec, RootCa, check_heartbeat_period};
-use crate::store::update;
+use crate::model::{Cluster, ClusterSpec, ProxySpec, RootCa, check_heartbeat_period};
+use crate::routes::check_proxy_spec;
+use crate::store::{View, update};
 
 impl ControlService {
     pub(super) async fn get_cluster(&self, _: Request<GetClusterRequest>) -> Result<GetClusterResponse, Error> {
@@ -29,7 +31,11 @@ impl ControlService {
         &self,
         request: Request<UpdateClusterRequest>,
     ) -> Result<UpdateClusterResponse, Error> {
-        let request = request.into_inner();
+        let mut request = request.into_inner();
+        if let Some(spec) = &mut request.spec {
+            // Default settings need no schema level.
+            spec.proxy.take_if(|proxy| *proxy == ProxySpec::default());
+        }
         if let Some(spec) = &request.spec {
             spec::check_encoded_size("the swarm", spec)?;
             let minimum = nanoseconds(NODE_VALIDITY_MIN);
@@ -38,6 +44,7 @@ impl ControlService {
             }
             check_heartbeat_period(spec.dispatcher_heartbeat_ns).map_err(Error::bad_argument)?;
             spec.external_cas.iter().try_for_each(ca::validate_external_ca).map_err(Error::bad_argument)?;
+            spec.proxy.iter().try_for_each(check_proxy_spec).map_err(Error::bad_argument)?;
         }
         let secrets = (
             request.rotate_worker_token.then(generate_token_secret),
@@ -51,13 +58,15 @@ impl ControlService {
             Some(next) => self.fetch_external_ca_signatures(request.spec.as_ref(), next).await?,
             None => ExternalSignatures::default(),
         };
-        self.decide_and_commit(|view| {
+        let proxy = request.spec.as_ref().and_then(|spec| spec.proxy.as_ref()).filter(|proxy| proxy.enabled);
+        let decide = |view: &View| {
             let mut cluster = Cluster::clone(view.cluster().ok_or_else(|| Error::not_found("cluster not found"))?);
             let stored = cluster.meta.version;
             // A rotation alone overwrites nothing that a client may have read, so it needs no version check.
             if request.spec.is_some() && request.version != stored {
                 return Err(out_of_sequence_error("the swarm"));
             }
+            proxy.map_or(Ok(()), |proxy| check_proxy_can_start(view, proxy))?;
             // Certificates of before stay valid.
             cluster.longest_cert_expiry_ns = duration::nanoseconds(ca::longest_certificate_validity(&cluster));
             if let Some(spec) = &request.spec {
@@ -82,8 +91,12 @@ impl ControlService {
                 tokens.manager = token(secret);
             }
             Ok((vec![update(cluster)], ()))
-        })
-        .await?;
+        };
+        match proxy {
+            // The allocator must not give away the proxy's ports meanwhile.
+            Some(_) => self.commit_with_allocation_lock(decide).await?,
+            None => self.decide_and_commit(decide).await?,
+        }
         let view = self.store.view();
         Ok(UpdateClusterResponse { cluster: view.cluster().map(|cluster| without_keys(cluster).into()) })
     }

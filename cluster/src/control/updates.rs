@@ -4,6 +4,8 @@
 //! Invariant: while an update is paused by a failure, or has an unpromoted canary, no change makes its spec the
 //! previous one.
 
+use std::collections::BTreeSet;
+
 use super::spec;
 use crate::error::Error;
 use crate::model::{
@@ -101,6 +103,18 @@ fn copy_changed_ports(back: &mut Vec<PortConfig>, present: &[PortConfig], wanted
     }
 }
 
+/// The same, route by route. A route that the update itself added, changed or removed belongs to the update.
+fn copy_changed_routes(back: &mut Vec<String>, present: &[String], wanted: &[String]) {
+    if present == wanted {
+        return;
+    }
+    let name = |route: &String| skep_routes::route_name(route).ok();
+    let (before, during) = (BTreeSet::from_iter(back.iter()), BTreeSet::from_iter(present));
+    let of_update: BTreeSet<_> = before.symmetric_difference(&during).copied().map(name).collect();
+    back.retain(|route| of_update.contains(&name(route)));
+    back.extend(wanted.iter().filter(|route| !of_update.contains(&name(route))).cloned());
+}
+
 /// The rollback spec with the service-level settings that were changed during an update. The update's own changes are
 /// still undone.
 fn carry_service_settings_into_rollback(
@@ -118,6 +132,7 @@ fn carry_service_settings_into_rollback(
     copy_if_changed(&mut back.no_volume_affinity, &present.no_volume_affinity, &wanted.no_volume_affinity);
     copy_if_changed(&mut back.move_volumes_on_drain, &present.move_volumes_on_drain, &wanted.move_volumes_on_drain);
     copy_if_changed(&mut back.backups, &present.backups, &wanted.backups);
+    copy_changed_routes(&mut back.routes, &present.routes, &wanted.routes);
     copy_changed_ports(&mut back.endpoint.ports, &present.endpoint.ports, &wanted.endpoint.ports);
     let (had, has) = (&present.annotations.labels, &wanted.annotations.labels);
     let labels = &mut back.annotations.labels;

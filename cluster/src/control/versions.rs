@@ -64,6 +64,7 @@ impl ControlService {
             blob.versions.push(BlobVersion { number, created_at_ns: now_ns, data: request.data.clone() });
             (blob.version, blob.on_change) = (number, on_change.clone());
             check_env_references(view, &blob, &request.except_service_ids)?;
+            self.check_secret_fits_routes(view, &blob, &request.except_service_ids)?;
             Ok(activate_version(view, blob, true, &request.except_service_ids, now_ns))
         })
         .await
@@ -84,6 +85,7 @@ impl ControlService {
             }
             (blob.version, blob.on_change) = (number, String::new());
             check_env_references(view, &blob, &[])?;
+            self.check_secret_fits_routes(view, &blob, &[])?;
             Ok(activate_version(view, blob, true, &[], now_ns))
         })
         .await

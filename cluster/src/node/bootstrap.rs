@@ -36,6 +36,7 @@ pub(super) fn check_swarm_settings(request: &InitRequest) -> Result<(), NodeErro
     check_heartbeat_period(spec.dispatcher_heartbeat_ns)
         .map_err(|text| NodeError::refused(ErrorKind::BadArgument, text))?;
     let refused = |reason| NodeError::refused(ErrorKind::BadArgument, reason);
+    spec.proxy.iter().try_for_each(crate::routes::check_proxy_spec).map_err(refused)?;
     spec.external_cas.iter().try_for_each(ca::validate_external_ca).map_err(refused)
 }
 
@@ -234,6 +235,8 @@ fn object_exists_in_view(view: &View, object: &object::Object) -> bool {
         object::Object::Blob(o) => view.blobs().contains_key(o.id.as_str()),
         object::Object::VolumeCopy(o) => view.volume_copies().contains_key(&o.id),
         object::Object::VolumeOperation(o) => view.volume_operations().contains_key(&o.id),
+        object::Object::RouteCertificate(o) => view.route_certificates().contains_key(&o.id),
+        object::Object::RouteAuthority(o) => view.route_authorities().contains_key(&o.id),
     }
 }
 

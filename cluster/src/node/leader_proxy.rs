@@ -430,6 +430,7 @@ impl ForwardFailure {
         matches!(self, Self::Never)
             || call.path.starts_with("/skep.v1.Control/")
             || call.path.starts_with("/skep.v1.VolumeControl/")
+            || call.path.starts_with("/skep.v1.Routes/")
     }
 
     fn into_status(self, why: Error) -> Status {

@@ -25,6 +25,7 @@ use crate::api::images_server::ImagesServer;
 use crate::api::log_broker_server::LogBrokerServer;
 use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::api::raft_membership_server::RaftMembershipServer;
+use crate::api::routes_server::RoutesServer;
 use crate::api::volume_control_server::VolumeControlServer;
 use crate::api::{JoinRaftRequest, StoreTransaction, object, store_action};
 use crate::ca::{CaService, ExternalCaClient};
@@ -474,6 +475,8 @@ fn start_reconcilers(
         given(),
         stop.clone(),
     ));
+    let acme = parts.outside.machine.acme_client();
+    tasks.spawn(crate::certificates::run(store.clone(), acme, Arc::new(dispatcher.clone()), given(), stop.clone()));
     tasks.spawn(roles::run_role_reconciler(raft.clone(), parts.timing, given().clock, stop.clone()));
     tasks.spawn({
         let (raft, stop) = (raft.clone(), stop.clone());
@@ -495,6 +498,7 @@ fn start_reconcilers(
     });
     let ca = CaService::new(store, given(), parts.files.read_root_ca_pem().unwrap_or_default());
     Routes::new(ControlServer::new(control.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(RoutesServer::new(control.clone()))
         .add_service(VolumeControlServer::new(control))
         .add_service(DispatcherServer::new(dispatcher).max_decoding_message_size(8 << 20))
         .add_service(LogBrokerServer::new(logs).max_decoding_message_size(8 << 20))

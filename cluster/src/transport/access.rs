@@ -64,12 +64,13 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
             "Control",
             "GetCluster" | "GetUnlockKey" | "GetNode" | "GetService" | "GetTask" | "GetNetwork" | "GetBlob",
         )
+        | ("Routes", "ListRoutes")
         | ("Control", "ListNodes" | "ListServices" | "ListTasks" | "ListNetworks" | "ListBlobs" | "ServiceLogs") => {
             (Access::Manager, HandledBy::Leader, Failover::AnyManager)
         }
-        ("RaftMembership", "JoinRaft" | "LeaveRaft") | ("Images", "List") | ("Control" | "VolumeControl", _) => {
-            (Access::Manager, HandledBy::Leader, Failover::Nobody)
-        }
+        ("RaftMembership", "JoinRaft" | "LeaveRaft")
+        | ("Images", "List")
+        | ("Control" | "VolumeControl" | "Routes", _) => (Access::Manager, HandledBy::Leader, Failover::Nobody),
         _ => return None,
     })
 }
@@ -94,8 +95,11 @@ mod tests {
 
     #[test]
     fn every_method_of_the_protocol_has_a_rule_and_nothing_else_has() {
-        let descriptors =
-            protox::compile(["proto/node.proto", "proto/control.proto", "proto/volumes.proto"], ["proto"]).unwrap();
+        let descriptors = protox::compile(
+            ["proto/node.proto", "proto/control.proto", "proto/volumes.proto", "proto/routes.proto"],
+            ["proto"],
+        )
+        .unwrap();
         let mut methods = 0;
         for service in descriptors.file.iter().flat_map(|file| &file.service) {
             for method in &service.method {
@@ -125,6 +129,7 @@ mod tests {
         let worker = |path| role_has_access(access_rule_for_method(path).unwrap().0, Some(NodeRole::Worker));
         assert!(worker("/skep.v1.Dispatcher/Session") && worker("/skep.v1.LogBroker/PublishLogs"));
         assert!(worker("/skep.v1.LogBroker/ServeTunnel") && !worker("/skep.v1.Control/OpenTunnel"));
+        assert!(!worker("/skep.v1.Routes/ListRoutes") && !worker("/skep.v1.Routes/RetryCertificate"));
         assert!(!worker("/skep.v1.Raft/Vote") && !worker("/skep.v1.Control/GetCluster"));
         assert!(!worker("/skep.v1.RaftMembership/JoinRaft") && !worker("/skep.v1.RaftMembership/TakeOver"));
     }

@@ -1,0 +1,36 @@
+//! Calls about HTTP routes and their certificates, through this manager's agent.
+
+use super::volumes::unwrap_response;
+use super::{Client, MESSAGE_BYTES_MAX};
+use crate::api::routes_client::RoutesClient;
+use crate::api::{GetRouteCaRequest, ListRoutesRequest, ListRoutesResponse, RetryCertificateRequest};
+use crate::error::Error;
+
+impl Client {
+    /// All routes, with their certificates and errors.
+    ///
+    /// # Errors
+    /// The leader is unreachable. The kind is `NotSupported` if its release has no routes.
+    pub async fn list_routes(&self) -> Result<ListRoutesResponse, Error> {
+        let mut client = RoutesClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        unwrap_response(client.list_routes(ListRoutesRequest {}).await, "a manager")
+    }
+
+    /// The root certificate of the internal CA, in PEM. The CA is created if there is none yet.
+    ///
+    /// # Errors
+    /// As for [`Client::list_routes`].
+    pub async fn route_ca(&self) -> Result<String, Error> {
+        let response = RoutesClient::new(self.channel.clone()).get_route_ca(GetRouteCaRequest {}).await;
+        Ok(unwrap_response(response, "a manager")?.cert_pem)
+    }
+
+    /// Ends the back-off after a failed order for this host.
+    ///
+    /// # Errors
+    /// As for [`Client::list_routes`], or no certificate is ordered for the host.
+    pub async fn retry_certificate(&self, host: &str) -> Result<(), Error> {
+        let request = RetryCertificateRequest { host: host.to_owned() };
+        unwrap_response(RoutesClient::new(self.channel.clone()).retry_certificate(request).await, "a manager").map(drop)
+    }
+}

@@ -1,0 +1,168 @@
+//! Validation of changes that affect routes. Each check runs inside the commit's decision, so it sees all earlier writes.
+//!
+//! A change is refused only for problems that it introduces: a service whose labels were invalid when the swarm began to
+//! read them can still be scaled.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{MutexGuard, PoisonError};
+
+use itertools::Itertools;
+use skep_routes::{Resolved, Route, RouteSpec};
+
+use super::ControlService;
+use crate::certificates;
+use crate::error::Error;
+use crate::model::{Blob, BlobKind, Phase, ProxySpec, Service};
+use crate::routes::secrets::{SecretUse, find_secret, secret_data, secret_uses, users_from_secret};
+use crate::routes::{RouteResolver, target_ports};
+use crate::store::View;
+
+pub(super) const NO_INGRESS_NETWORK: &str =
+    "routes need an ingress network: create one with `skep network create --driver overlay --ingress ingress`";
+
+impl ControlService {
+    pub(super) fn route_resolver(&self) -> MutexGuard<'_, RouteResolver> {
+        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Checks the routes of a service that is created, updated or rolled back. Returns its route ports.
+    pub(super) fn check_routes(&self, view: &View, service: &Service) -> Result<Vec<u32>, Error> {
+        let id = service.id.as_str();
+        let mut resolver = self.route_resolver();
+        let before = resolver.resolve(view);
+        let known_errors = resolver.spec_errors(id).to_vec();
+        let after = resolver.resolve_with(view, service);
+        if let Some(error) = resolver.spec_errors(id).iter().find(|error| !known_errors.contains(error)) {
+            return Err(Error::bad_argument(error.clone()));
+        }
+        drop(resolver);
+        let mut conflicts = after.conflicts.iter().filter(|it| it.service_ids.iter().any(|party| party == id));
+        if let Some(conflict) = conflicts.find(|new| !before.conflicts.contains(new)) {
+            return Err(Error::conflict(conflict.message.clone()));
+        }
+        check_targets(view, service, &before, &after)?;
+        let known_secrets = secrets_of_service(&before, id);
+        for (key, route) in secrets_of_service(&after, id).iter().filter(|(key, _)| !known_secrets.contains_key(key)) {
+            find_secret(view, key.0)
+                .and_then(|secret| check_secret(secret, &key.1))
+                .map_err(|reason| Error::bad_argument(format!("route {}: {reason}", route.matcher)))?;
+        }
+        Ok(target_ports(&after, service))
+    }
+
+    /// Refuses a version of a secret that a route could not use. The services in `except` are about to be updated.
+    pub(super) fn check_secret_fits_routes(&self, view: &View, secret: &Blob, except: &[String]) -> Result<(), Error> {
+        if secret.kind != BlobKind::Secret {
+            return Ok(());
+        }
+        let resolved = self.route_resolver().resolve(view);
+        let mut checked = BTreeSet::new();
+        for (service, route) in resolved.services.iter().flat_map(|it| it.routes.iter().map(move |route| (it, route))) {
+            for (_, mut usage) in secret_uses(route).filter(|(name, _)| *name == secret.name()) {
+                if usage != SecretUse::Users && except.contains(&service.service_id) {
+                    // Its host may change together with the certificate.
+                    usage = SecretUse::Certificate("*".to_owned());
+                }
+                if checked.insert(usage.clone()) {
+                    check_secret(secret, &usage).map_err(|reason| {
+                        Error::bad_argument(format!(
+                            "route {} of service {}: {reason}",
+                            route.matcher, service.service_name
+                        ))
+                    })?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses to remove a secret that a route names, or will name if an unfinished update is rolled back.
+    pub(super) fn check_not_used_by_routes(&self, view: &View, secret: &Blob) -> Result<(), Error> {
+        if secret.kind != BlobKind::Secret {
+            return Ok(());
+        }
+        let name = secret.name();
+        let resolved = self.route_resolver().resolve(view);
+        let serving =
+            resolved.services.iter().filter(|it| it.routes.iter().flat_map(secret_uses).any(|used| used.0 == name));
+        let updating =
+            view.services().values().filter(|it| !it.pending_delete && it.phase() != Phase::Idle).filter(|service| {
+                let routes = service.previous_spec.iter().flat_map(|spec| &spec.routes);
+                routes
+                    .filter_map(|route| route.parse::<RouteSpec>().ok())
+                    .flat_map(|route| route.secrets())
+                    .any(|used| used == name)
+            });
+        let users = serving.map(|it| it.service_name.as_str()).chain(updating.map(|it| it.name())).unique().join(", ");
+        if users.is_empty() {
+            return Ok(());
+        }
+        Err(Error::in_use(format!(
+            "secret '{name}' is in use by the routes of {users}: free it by `service update --route-rm` or `service rm`"
+        )))
+    }
+}
+
+/// Each use of a secret by a service's routes, with one such route.
+fn secrets_of_service<'a>(resolved: &'a Resolved, id: &str) -> BTreeMap<(&'a str, SecretUse), &'a Route> {
+    let routes =
+        resolved.services.iter().filter(|service| service.service_id == id).flat_map(|service| &service.routes);
+    routes.flat_map(|route| secret_uses(route).map(move |key| (key, route))).collect()
+}
+
+fn check_secret(secret: &Blob, usage: &SecretUse) -> Result<(), String> {
+    match usage {
+        SecretUse::Users => users_from_secret(secret).map(drop),
+        SecretUse::Certificate(host) => certificates::parse_bundle(secret_data(secret)?, host)
+            .map(drop)
+            .map_err(|reason| format!("secret {}: {reason}", secret.name())),
+    }
+}
+
+/// Checks that proxies can reach the services that the change of `service` makes targets, and `service` itself still.
+fn check_targets(view: &View, service: &Service, before: &Resolved, after: &Resolved) -> Result<(), Error> {
+    for id in after.ports.keys() {
+        let (is_new, is_own) = (!before.ports.contains_key(id), id == service.id.as_str());
+        if !is_new && !is_own {
+            continue;
+        }
+        let stored = view.services().get(id.as_str()).map(AsRef::as_ref);
+        let Some(target) = is_own.then_some(service).or(stored) else { continue };
+        let was_routable = stored.is_none_or(|stored| stored.spec.unroutable_reason().is_none());
+        if let Some(reason) = target.spec.unroutable_reason().filter(|_| is_new || was_routable) {
+            return Err(Error::bad_argument(format!("service {}: {reason}", target.name())));
+        }
+        if is_new && !view.has_ingress_network() {
+            return Err(Error::conflict(NO_INGRESS_NETWORK));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a proxy which is turned on, or gets other ports, has its network and its ports.
+pub(super) fn check_proxy_can_start(view: &View, proxy: &ProxySpec) -> Result<(), Error> {
+    if view.enabled_proxy().is_some_and(|running| running.ports() == proxy.ports()) {
+        return Ok(());
+    }
+    if !view.has_ingress_network() {
+        return Err(Error::conflict(NO_INGRESS_NETWORK));
+    }
+    let managers = view.nodes().values().filter_map(|node| node.manager_status.as_ref());
+    let mut reserved = managers.filter_map(|status| status.addr.rsplit_once(':')?.1.parse::<u32>().ok());
+    if let Some(port) = reserved.find(|port| proxy.ports().contains(port)) {
+        return Err(Error::bad_argument(format!(
+            "port '{port}' is reserved by the swarm: choose another one for the proxy"
+        )));
+    }
+    for service in view.services().values().filter(|service| !service.pending_delete) {
+        if let Some(port) = service.ports().find(|port| proxy.occupies(port)) {
+            return Err(Error::conflict(format!(
+                "the proxy's port '{}' is already in use by service '{}': free it by `service update --publish-rm`, or \
+                 set --proxy-http-port and --proxy-https-port",
+                port.published_port,
+                service.name()
+            )));
+        }
+    }
+    Ok(())
+}

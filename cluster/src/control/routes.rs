@@ -1,0 +1,211 @@
+//! The `Routes` service: lists routes with their problems, and passes on requests about their certificates.
+
+use std::collections::BTreeMap;
+
+use itertools::Itertools;
+use skep_routes::config::ServiceRoutes;
+use skep_routes::{Middleware, Resolved, Route, Target, Tls};
+use tonic::{Request, Response, Status};
+
+use super::route_checks::NO_INGRESS_NETWORK;
+use super::{ControlService, propose_error_to_api};
+use crate::api::routes_server::Routes;
+use crate::api::{
+    GetRouteCaRequest, GetRouteCaResponse, ListRoutesRequest, ListRoutesResponse, RetryCertificateRequest,
+    RetryCertificateResponse, RouteStatus,
+};
+use crate::certificates;
+use crate::error::Error;
+use crate::model::{Node, ROUTES_SINCE};
+use crate::routes::secrets::{SecretUse, find_secret, secret_uses, users_from_secret};
+use crate::routes::{changed_target_ports, parse_declaration};
+use crate::store::{ServiceGroup, View, require_min_schema_level};
+
+/// How many nodes or services a warning names.
+const NAMES_MAX: usize = 10;
+
+#[tonic::async_trait]
+impl Routes for ControlService {
+    async fn list_routes(&self, _: Request<ListRoutesRequest>) -> Result<Response<ListRoutesResponse>, Status> {
+        let view = self.read_linearizable_view().await?;
+        let resolved = self.route_resolver().resolve(&view);
+        let now_ns = self.surroundings.clock.now_ns();
+        // Parses certificates and keys.
+        let listed = self.surroundings.run_blocking(move || list_routes(&view, &resolved, now_ns)).await;
+        listed.map(Response::new).map_err(|error| Status::internal(format!("cannot list the routes: {error}")))
+    }
+
+    async fn get_route_ca(&self, _: Request<GetRouteCaRequest>) -> Result<Response<GetRouteCaResponse>, Status> {
+        let view = self.read_linearizable_view().await?;
+        require_min_schema_level(&view, ROUTES_SINCE, "the internal CA")
+            .map_err(|error| propose_error_to_api(&error.into()))?;
+        let cert_pem = certificates::root_ca(self.store.as_ref(), self.surroundings.clock.as_ref()).await?;
+        Ok(Response::new(GetRouteCaResponse { cert_pem }))
+    }
+
+    async fn retry_certificate(
+        &self,
+        request: Request<RetryCertificateRequest>,
+    ) -> Result<Response<RetryCertificateResponse>, Status> {
+        let name =
+            skep_routes::route_name(&request.get_ref().host).map_err(|error| Error::bad_argument(error.to_string()))?;
+        let host = name.split('/').next().unwrap_or_default();
+        let view = self.read_linearizable_view().await?;
+        let resolved = self.route_resolver().resolve(&view);
+        if !matches!(resolved.certificates.get(host), Some(Tls::Acme | Tls::Internal)) {
+            return Err(Error::not_found(format!(
+                "no route with tls=acme or tls=internal has the host {host}: see `skep route ls`"
+            ))
+            .into());
+        }
+        certificates::retry(self.store.as_ref(), host).await?;
+        Ok(Response::new(RetryCertificateResponse {}))
+    }
+}
+
+fn list_routes(view: &View, resolved: &Resolved, now_ns: i64) -> ListRoutesResponse {
+    let served = resolved
+        .services
+        .iter()
+        .flat_map(|service| service.routes.iter().map(move |route| route_status(view, service, route, now_ns)));
+    let refused = resolved.problems.iter().filter_map(|problem| {
+        let service = view.services().get(problem.service_id.as_str())?;
+        let is_this_route = |route: &String| {
+            *route == problem.name || skep_routes::route_name(route).is_ok_and(|name| name == problem.name)
+        };
+        Some(RouteStatus {
+            name: problem.name.clone(),
+            service_id: problem.service_id.clone(),
+            service_name: service.name().to_owned(),
+            tls: Tls::Off.to_string(),
+            error: problem.message.clone(),
+            from_labels: !service.spec.routes.iter().any(is_this_route),
+            ..RouteStatus::default()
+        })
+    });
+    let mut routes: Vec<_> = served.chain(refused).collect();
+    routes.sort_by(|a, b| a.name.split('/').cmp(b.name.split('/')));
+    let mut warnings = match view.enabled_proxy() {
+        Some(proxy) => node_warnings(view, proxy.node_filter()),
+        None => {
+            vec!["the proxy is off, so no route is served: turn it on with `skep swarm update --proxy on`".to_owned()]
+        }
+    };
+    warnings.extend(unread_labels_warning(view));
+    ListRoutesResponse { routes, warnings }
+}
+
+fn route_status(view: &View, service: &ServiceRoutes, route: &Route, now_ns: i64) -> RouteStatus {
+    let (host, tls) = (route.matcher.host.to_string(), &route.tls);
+    let certificate = certificates::status(view, &host, tls, now_ns);
+    let tasks = route.target.as_ref().map_or(Ok(0), |target| count_backends(view, target));
+    let user_errors = secret_uses(route)
+        .filter(|(_, usage)| *usage == SecretUse::Users)
+        .filter_map(|(name, _)| find_secret(view, name).and_then(|secret| users_from_secret(secret)).err());
+    let auth_errors = route.middlewares.iter().filter_map(|middleware| match middleware {
+        Middleware::ForwardAuth(auth) => {
+            Some(format!("forward-auth: {}", count_backends(view, auth.target.as_ref()?).err()?))
+        }
+        _ => None,
+    });
+    let errors = route
+        .error
+        .clone()
+        .into_iter()
+        .chain(user_errors)
+        .chain([certificate.error])
+        .chain(tasks.clone().err())
+        .chain(auth_errors);
+    RouteStatus {
+        name: route.matcher.to_string(),
+        host,
+        service_id: service.service_id.clone(),
+        service_name: service.service_name.clone(),
+        port: route.target.as_ref().map_or(0, |target| target.port.into()),
+        tasks: tasks.unwrap_or(0),
+        tls: tls.to_string(),
+        expires_at_ns: certificate.expires_at_ns,
+        error: errors.filter(|error| !error.is_empty()).join("; "),
+        from_labels: route.matcher.priority.is_some(),
+    }
+}
+
+/// How many tasks take a target's requests, or why none does.
+fn count_backends(view: &View, target: &Target) -> Result<u32, String> {
+    let service = view.services().get(target.service_id.as_str()).ok_or("its service was removed")?;
+    let (name, port) = (service.name(), u32::from(target.port));
+    if let Some(reason) = service.spec.unroutable_reason() {
+        return Err(format!("service {name}: {reason}"));
+    }
+    let old_port = std::cell::LazyCell::new(|| changed_target_ports(view, service).remove(&port));
+    let (mut running, mut on_current_nodes, mut serving) = (0, 0, 0);
+    for task in view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired() && !task.status.draining)
+    {
+        let Some(node) = view.node_of(task).filter(|node| !node.is_down()) else { continue };
+        running += 1;
+        if node.supports_routes() {
+            let open = &task.endpoint.route_ports;
+            on_current_nodes += 1;
+            serving += u32::from(open.contains(&port) || old_port.is_some_and(|old| open.contains(&old)));
+        }
+    }
+    match (running, on_current_nodes, serving) {
+        (_, _, 1..) => Ok(serving),
+        _ if !view.has_ingress_network() => Err(NO_INGRESS_NETWORK.to_owned()),
+        (0, ..) => Err(format!("no running task: see `skep service ps {name}`")),
+        (_, 0, _) => Err(format!("the tasks of {name} run on nodes with an older release of skep: upgrade those")),
+        _ => Err(format!("no task has been updated for this route yet: see `skep service ps {name}`")),
+    }
+}
+
+/// Why nodes have no working proxy.
+fn node_warnings(view: &View, is_selected: impl Fn(&Node) -> bool) -> Vec<String> {
+    let nodes = || view.nodes().values().filter(|node| node.has_registered() && !node.is_down());
+    let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for node in nodes() {
+        let reason = match &node.network_report {
+            _ if !node.supports_routes() => {
+                "an older release of skep runs neither a proxy nor the tasks of routes: upgrade it"
+            }
+            Some(report) if is_selected(node) && !report.proxy_error.is_empty() => &report.proxy_error,
+            _ => continue,
+        };
+        by_reason.entry(reason).or_default().push(node.hostname());
+    }
+    let mut warnings: Vec<_> =
+        by_reason.into_iter().map(|(reason, names)| format!("{}: {reason}", list_names("node", names))).collect();
+    if !nodes().any(|node| is_selected(node)) {
+        warnings.push(
+            "no node that is up meets the proxy's constraints: change `skep swarm update --proxy-constraint`"
+                .to_owned(),
+        );
+    }
+    warnings
+}
+
+fn unread_labels_warning(view: &View) -> Option<String> {
+    if view.reads_traefik_labels() {
+        return None;
+    }
+    let labelled = view.services_in_group(&ServiceGroup::WithTraefikLabels);
+    let unread = labelled.filter(|it| {
+        !it.pending_delete && it.spec.routes.is_empty() && !parse_declaration(&it.id, &it.spec, true).is_empty()
+    });
+    let names: Vec<_> = unread.map(|service| service.name()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "{}: Traefik's labels are not read: use `skep swarm update --proxy-labels traefik`",
+            list_names("service", names)
+        )
+    })
+}
+
+fn list_names(kind: &str, mut names: Vec<&str>) -> String {
+    names.sort_unstable();
+    let listed = names.iter().take(NAMES_MAX).join(", ");
+    match names.len() {
+        0..=1 => format!("{kind} {listed}"),
+        2..=NAMES_MAX => format!("{kind}s {listed}"),
+        count => format!("{kind}s {listed} and {} more", count - NAMES_MAX),
+    }
+}
