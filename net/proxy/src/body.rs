@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::StatusCode;
+use http::{StatusCode, Version};
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
@@ -20,21 +20,24 @@ use crate::upstream::RequestSlot;
 pub(crate) type BodyError = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) type NextFrame = Poll<Option<Result<Frame<Bytes>, BodyError>>>;
 
+const BROKEN_BODY: Refusal = Refusal(StatusCode::BAD_REQUEST, "The request's body is incomplete or malformed.\n");
+
 /// From the client to a task. The default is empty.
 #[derive(Default)]
 pub(crate) struct RequestBody {
     source: Option<(Incoming, Arc<Exchange>)>,
     /// The bytes that may still follow.
     allowance: u64,
+    is_http2: bool,
 }
 
 impl RequestBody {
-    pub(crate) fn new(incoming: Incoming, exchange: &Arc<Exchange>) -> Self {
+    pub(crate) fn new(incoming: Incoming, version: Version, exchange: &Arc<Exchange>) -> Self {
         if incoming.is_end_stream() {
             return Self::default();
         }
         exchange.progress().is_uploading = true;
-        Self { source: Some((incoming, exchange.clone())), allowance: u64::MAX }
+        Self { source: Some((incoming, exchange.clone())), allowance: u64::MAX, is_http2: version == Version::HTTP_2 }
     }
 
     pub(crate) fn limit(&mut self, bytes: u64) {
@@ -65,13 +68,15 @@ impl Body for RequestBody {
                     }
                     return Poll::Ready(Some(Ok(Frame::data(data))));
                 }
+                // hyper reports a stream that was reset with NO_ERROR as complete.
+                None if this.is_http2 && !incoming.is_end_stream() => BROKEN_BODY,
                 // Trailers are dropped: some servers merge them into the headers, which a client could then forge.
                 None | Some(Ok(Err(_))) => {
                     this.finish();
                     return Poll::Ready(None);
                 }
                 Some(Ok(Ok(_))) => Refusal::TOO_LARGE,
-                Some(Err(_)) => Refusal(StatusCode::BAD_REQUEST, "The request's body is incomplete or malformed.\n"),
+                Some(Err(_)) => BROKEN_BODY,
             };
         exchange.progress().upload_error = Some(refusal);
         Poll::Ready(Some(Err(refusal.1.trim_end().into())))
@@ -88,6 +93,8 @@ impl Body for RequestBody {
 
 /// To the client.
 pub(crate) enum ResponseBody {
+    /// Says nothing about the length.
+    Empty,
     Own(Full<Bytes>),
     Task(Box<TaskBody>),
     Gzip(Box<GzipBody>),
@@ -99,6 +106,7 @@ impl Body for ResponseBody {
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> NextFrame {
         match self.get_mut() {
+            Self::Empty => Poll::Ready(None),
             Self::Own(body) => Pin::new(body).poll_frame(context).map_err(Into::into),
             Self::Task(body) => body.poll_frame(context),
             Self::Gzip(body) => body.poll_frame(context),
@@ -107,6 +115,7 @@ impl Body for ResponseBody {
 
     fn is_end_stream(&self) -> bool {
         match self {
+            Self::Empty => true,
             Self::Own(body) => body.is_end_stream(),
             Self::Task(body) => body.incoming.is_end_stream(),
             Self::Gzip(_) => false,
@@ -117,7 +126,7 @@ impl Body for ResponseBody {
         match self {
             Self::Own(body) => body.size_hint(),
             Self::Task(body) => body.incoming.size_hint(),
-            Self::Gzip(_) => SizeHint::default(),
+            Self::Empty | Self::Gzip(_) => SizeHint::default(),
         }
     }
 }

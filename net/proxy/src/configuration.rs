@@ -18,7 +18,7 @@ use crate::upstream::{Upstream, Upstreams};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Update {
-    /// Entries that are not in `put` are removed.
+    /// Entries that are not in `put` are removed, except external servers.
     pub complete: bool,
     /// New and changed entries.
     pub put: Vec<Arc<Entry>>,
@@ -60,7 +60,9 @@ impl Configuration {
     pub(crate) fn apply(&mut self, mut update: Update, tables: &Mutex<Arc<Tables>>) -> Vec<String> {
         if update.complete {
             let kept: BTreeSet<String> = update.put.iter().map(|entry| entry.key()).collect();
-            update.remove = self.entries.keys().filter(|key| !kept.contains(*key)).cloned().collect();
+            // A new agent may not have resolved the external servers yet.
+            let removable = self.entries.iter().filter(|(_, (entry, _))| !matches!(**entry, Entry::ExternalServer(_)));
+            update.remove = removable.map(|(key, _)| key).filter(|key| !kept.contains(*key)).cloned().collect();
         }
         let (mut problems, mut emptied, mut is_stale) = (Vec::new(), Vec::new(), false);
         for entry in update.put {

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::header::{CONTENT_LENGTH, HOST, SET_COOKIE, TRANSFER_ENCODING, UPGRADE};
+use http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, SET_COOKIE, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
 use hyper::body::Body;
 use skep_routes::{Protocol, StickyCookie};
@@ -55,6 +55,7 @@ pub(crate) async fn forward(
         exchange.progress().task = Some(backend.id.clone());
         // After one pooled connection has failed, the others are suspect too.
         let pooled = if sends == 0 { backend.reuse(kind, is_repeatable) } else { None };
+        let is_new = pooled.is_none();
         let mut lease = match pooled {
             Some(lease) => lease,
             // Boxed, since the future is large and rarely needed.
@@ -85,6 +86,7 @@ pub(crate) async fn forward(
                 let refusal = record_failure(failure.error(), &backend, exchange);
                 let copy = copy.filter(|_| !failure.error().is_parse());
                 request = failure.take_message().or(copy).filter(|_| sends < MAX_SENDS).ok_or(refusal)?;
+                tried.extend(is_new.then_some(backend));
             }
         }
     }
@@ -110,11 +112,18 @@ fn convert(request: &mut Request<RequestBody>, protocol: Protocol) -> Result<Kin
         Some(length) => _ = request.headers_mut().insert(CONTENT_LENGTH, length.into()),
         None => _ = request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked")),
     }
-    Ok(if !is_upgrade && length.is_some_and(|length| length <= SHORT_BODY_BYTES) {
+    Ok(if request.headers().get_all(AUTHORIZATION).iter().any(authenticates_connection) {
+        Kind::Private
+    } else if !is_upgrade && length.is_some_and(|length| length <= SHORT_BODY_BYTES) {
         Kind::Short
     } else {
         Kind::Streaming
     })
+}
+
+fn authenticates_connection(authorization: &HeaderValue) -> bool {
+    let scheme = authorization.as_bytes().split(u8::is_ascii_whitespace).next().unwrap_or_default();
+    scheme.eq_ignore_ascii_case(b"ntlm") || scheme.eq_ignore_ascii_case(b"negotiate")
 }
 
 fn copy_head(request: &Request<RequestBody>) -> Request<RequestBody> {

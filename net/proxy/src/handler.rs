@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use http::header::{CONNECTION, HOST, UPGRADE};
 use http::request::Parts;
-use http::{HeaderValue, Request, Response, StatusCode, Version};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
+use skep_routes::normalize_path;
 
 use crate::body::{RequestBody, ResponseBody};
 use crate::configuration::Tables;
@@ -15,10 +16,11 @@ use crate::connection::Connection;
 use crate::exchange::Exchange;
 use crate::forward::forward;
 use crate::middleware::{self, Call};
+use crate::path::{is_plain, other_readings, other_spellings};
 use crate::refusal::{Refusal, respond};
 use crate::request::{self, Host};
 use crate::router::CompiledRoute;
-use crate::tunnel;
+use crate::{Scheme, stream_timeout, tunnel};
 
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 const BROKEN_ROUTE: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "This route is not configured correctly.\n");
@@ -34,7 +36,7 @@ pub(crate) async fn handle(
     request: Request<Incoming>,
 ) -> Result<Response<ResponseBody>, Infallible> {
     let (mut head, incoming) = request.into_parts();
-    let version = head.version;
+    let (version, is_head) = (head.version, head.method == Method::HEAD);
     // The tables are not held while the request runs, which may take hours.
     let (logged, selection) = {
         let tables = connection.state.tables();
@@ -49,7 +51,7 @@ pub(crate) async fn handle(
     let exchange = Exchange::begin(connection, route, logged);
     let mut response = match selection {
         Ok(Selection::Route(host, route)) => {
-            let call = Call { head, body: RequestBody::new(incoming, &exchange), host, exchange: &exchange };
+            let call = Call { head, body: RequestBody::new(incoming, version, &exchange), host, exchange: &exchange };
             tokio::select! {
                 biased;
                 response = serve_route(call, &route) => response,
@@ -67,6 +69,11 @@ pub(crate) async fn handle(
         if is_retired {
             exchange.connection.shut_down.notify_one();
         }
+        // hyper does this for HTTP/1 only.
+        if is_head {
+            *response.body_mut() = ResponseBody::Empty;
+        }
+        stream_timeout::watch(exchange);
     } else if (is_retired || is_malformed) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
@@ -75,7 +82,8 @@ pub(crate) async fn handle(
 
 fn select(head: &mut Parts, connection: &Connection, tables: &Tables) -> Result<Selection, Refusal> {
     let host = request::validate(head, connection)?;
-    let path = head.uri.path();
+    let original = head.uri.path();
+    let path = &*normalize_path(original);
     if let Some(token) = path.strip_prefix(CHALLENGE_PATH)
         && let Some(response) = tables.challenges.get(&(host.name.clone(), token.to_owned()))
     {
@@ -83,9 +91,18 @@ fn select(head: &mut Parts, connection: &Connection, tables: &Tables) -> Result<
     }
     let find = |path: &str| tables.router.find(&host.name, path, connection.scheme, connection.client);
     let route = find(path).ok_or(Refusal::NO_ROUTE)?;
-    // Otherwise `/public/..%2Fadmin` would avoid the authentication of `/admin`.
-    if request::other_readings(path).iter().any(|path| !find(path).is_some_and(|other| Arc::ptr_eq(other, route))) {
+    let has_same_route = |path: &str| find(path).is_some_and(|other| Arc::ptr_eq(other, route));
+    // Otherwise `/public/..%2Fadmin` and `/ADMIN` would avoid the authentication of `/admin`.
+    let readings = other_readings(path);
+    let spellings = || readings.iter().map(String::as_str).chain([path]).flat_map(other_spellings);
+    if !readings.iter().all(|path| has_same_route(path))
+        || spellings().any(|path| find(&path).is_some_and(|other| other.restricts_part_of(route)))
+    {
         return Err(Refusal::BAD_PATH);
+    }
+    // The client's spelling is kept where it is safe: S3 keys contain `//`, and signatures cover the exact path.
+    if path != original && (route.inspects_path() || !is_plain(original) || !has_same_route(original)) {
+        head.uri = request::with_path(&head.uri, path)?;
     }
     Ok(Selection::Route(host, route.clone()))
 }
@@ -100,7 +117,10 @@ async fn serve_route(mut call: Call<'_>, route: &CompiledRoute) -> Response<Resp
         }
     };
     if !route.serves(exchange.connection.scheme) {
-        return middleware::redirect_to_https(&call, None, true);
+        return match exchange.connection.scheme {
+            Scheme::Http => middleware::redirect_to_https(&call, None, true),
+            Scheme::Https => Refusal::NO_ROUTE.into(),
+        };
     }
     let upgrade = request::requested_upgrade(&call.head);
     request::rewrite_headers(&mut call.head, &call.host, &exchange.connection);

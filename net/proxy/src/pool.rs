@@ -61,6 +61,8 @@ pub(crate) enum Kind {
     Short,
     /// HTTP/1.1, for an upload or a tunnel. It has no `TCP_USER_TIMEOUT`, which also fires if the server merely stops reading.
     Streaming,
+    /// HTTP/1.1, and never reused: NTLM and Negotiate authenticate the connection, which the next client would inherit.
+    Private,
     Http2,
 }
 
@@ -111,7 +113,7 @@ impl Lease {
     pub(crate) fn release(self) {
         let Sender::Http1(sender) = self.sender else { return };
         let mut pool = lock(&self.backend.pool);
-        if !pool.is_closed && !sender.is_closed() {
+        if !pool.is_closed && !sender.is_closed() && self.kind != Kind::Private {
             if pool.idle.len() == MAX_IDLE {
                 pool.idle.remove(0);
             }
@@ -184,7 +186,7 @@ impl Backend {
         socket.set_tcp_keepalive(
             &TcpKeepalive::new().with_time(Duration::from_secs(4)).with_interval(Duration::from_secs(3)),
         )?;
-        if kind != Kind::Streaming {
+        if matches!(kind, Kind::Short | Kind::Http2) {
             socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT))?;
         }
         let stream = TcpSocket::from_std_stream(socket.into()).connect(self.address).await?;

@@ -1,13 +1,11 @@
 //! Validates a client's request, and rewrites it to the form that middlewares and tasks see.
 
-use std::borrow::Cow;
 use std::sync::atomic::Ordering::Relaxed;
 
 use http::header::{CONNECTION, COOKIE, HOST, TE, TRANSFER_ENCODING, UPGRADE};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Method, StatusCode, Uri, Version};
-use skep_routes::normalize_path;
 
 use crate::connection::Connection;
 use crate::headers::{self, has_token};
@@ -25,7 +23,7 @@ pub(crate) struct Host {
     pub has_port: bool,
 }
 
-/// Refuses what another server could read differently. Leaves the URI in origin form, with a normalised path.
+/// Refuses what another server could read differently. Leaves the URI in origin form.
 pub(crate) fn validate(head: &mut Parts, connection: &Connection) -> Result<Host, Refusal> {
     // hyper's buffer may grow somewhat beyond its limit.
     let header_bytes: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
@@ -44,11 +42,12 @@ pub(crate) fn validate(head: &mut Parts, connection: &Connection) -> Result<Host
         return Err(Refusal(StatusCode::NOT_IMPLEMENTED, "CONNECT is not supported.\n"));
     }
     let host = parse_host(head).ok_or(BAD_HOST)?;
-    if !head.uri.path().starts_with('/') {
+    // No URI may contain a backslash, and some servers take it for a slash.
+    if !head.uri.path().starts_with('/') || head.uri.path().contains('\\') {
         return Err(Refusal::BAD_PATH);
     }
-    if head.uri.authority().is_some() || matches!(normalize_path(head.uri.path()), Cow::Owned(_)) {
-        head.uri = with_path(&head.uri, &normalize_path(head.uri.path()))?;
+    if head.uri.authority().is_some() {
+        head.uri = with_path(&head.uri, head.uri.path())?;
     }
     Ok(host)
 }
@@ -87,22 +86,6 @@ pub(crate) fn with_path(uri: &Uri, path: &str) -> Result<Uri, Refusal> {
 
 pub(crate) fn path_and_query(uri: &Uri) -> &str {
     uri.path_and_query().map_or("/", PathAndQuery::as_str)
-}
-
-/// Other ways in which servers read a normalised path: some decode `%2F`, take `\` for `/`, or drop `;parameters`.
-pub(crate) fn other_readings(path: &str) -> Vec<String> {
-    if !path.bytes().any(|byte| matches!(byte, b'%' | b'\\' | b';')) {
-        return Vec::new();
-    }
-    let without_parameters =
-        path.split('/').filter_map(|segment| segment.split(';').next()).collect::<Vec<_>>().join("/");
-    let readings = [path, &without_parameters].into_iter().flat_map(|path| [path.to_owned(), path.replace("%2F", "/")]);
-    let readings = readings.flat_map(|path| [path.replace("%5C", "/").replace('\\', "/"), path]);
-    // Servers also differ in whether they resolve the dot segments that this reveals.
-    readings
-        .filter(|reading| reading != path)
-        .flat_map(|reading| [normalize_path(&reading).into_owned(), reading])
-        .collect()
 }
 
 /// The protocol that the client wants to switch to. Never HTTP/2, whose requests would bypass the routes.

@@ -61,6 +61,19 @@ impl CompiledRoute {
         !matches!((self.matcher.schemes, scheme), (Schemes::Https, Scheme::Http) | (Schemes::Http, Scheme::Https))
     }
 
+    /// Whether it is more specific than `other`, and may refuse requests.
+    pub(crate) fn restricts_part_of(&self, other: &Self) -> bool {
+        let is_guard = |step: &Step| {
+            matches!(step, Step::Allow(_) | Step::RateLimit(_) | Step::BasicAuth(_) | Step::ForwardAuth(_))
+        };
+        self.precedence > other.precedence && self.steps.as_ref().map_or(true, |steps| steps.iter().any(is_guard))
+    }
+
+    /// Whether a middleware depends on the path.
+    pub(crate) fn inspects_path(&self) -> bool {
+        self.steps.iter().flatten().any(|step| matches!(step, Step::Path(_) | Step::Redirect(_) | Step::ForwardAuth(_)))
+    }
+
     /// The text with which every matching path starts.
     fn path_prefix(&self) -> &str {
         match &self.matcher.path {
@@ -78,7 +91,8 @@ impl CompiledRoute {
             _ => self.path_regex.as_ref().is_none_or(|regex| regex.is_match(path)),
         };
         is_path
-            && (scheme == Scheme::Http || self.serves(scheme))
+            // A route with `tls=off` keeps its paths from other routes over HTTPS too. Traefik's routers do not.
+            && (scheme == Scheme::Http || self.serves(scheme) || self.matcher.priority.is_none())
             && self.host_regex.as_ref().is_none_or(|regex| regex.is_match(host))
             && (self.matcher.clients.is_empty() || contains_address(&self.matcher.clients, client))
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use skep_routes::contains_address;
 use tokio::net::{TcpListener, TcpStream};
@@ -23,6 +23,7 @@ use crate::connection::Connection;
 use crate::limits::{BUFFER_BYTES, HEADER_BYTES, STREAMS};
 use crate::pool::Dialer;
 use crate::state::State;
+use crate::stream_timeout::StreamExecutor;
 use crate::tls::{ACME_PROTOCOL, TlsServer};
 use crate::{Limits, Metrics, Scheme, SocketFactory, Update, handler, lock, proxy_protocol};
 
@@ -49,7 +50,7 @@ struct Server {
     state: Arc<State>,
     configuration: Mutex<Configuration>,
     tls: TlsServer,
-    http: auto::Builder<TokioExecutor>,
+    http: auto::Builder<StreamExecutor>,
     permits: Arc<Semaphore>,
 }
 
@@ -65,7 +66,7 @@ impl Proxy {
             clients: TaskTracker::new(),
             retired: CancellationToken::new(),
         });
-        let mut http = auto::Builder::new(TokioExecutor::new());
+        let mut http = auto::Builder::new(StreamExecutor);
         // The buffer's size is also the limit of a request's head. The connection's deadline replaces the timeout.
         http.http1().title_case_headers(true).max_buf_size(HEADER_BYTES as usize).header_read_timeout(None);
         http.http2()

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use http::Response;
-use http_body_util::Full;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio_util::io::InspectReader;
@@ -16,7 +15,7 @@ use crate::exchange::Exchange;
 pub(crate) fn start(client: OnUpgrade, response: &mut Response<ResponseBody>, exchange: Arc<Exchange>) {
     let task = hyper::upgrade::on(&mut *response);
     // The body holds the request's place in the service's limit.
-    let body = std::mem::replace(response.body_mut(), ResponseBody::Own(Full::default()));
+    let body = std::mem::replace(response.body_mut(), ResponseBody::Empty);
     let state = exchange.connection.state.clone();
     exchange.connection.is_upgraded.store(true, Relaxed);
     exchange.progress().idle_timeout =

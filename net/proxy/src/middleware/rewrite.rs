@@ -4,8 +4,9 @@ use http::HeaderValue;
 use http::request::Parts;
 use regex::Regex;
 
+use crate::path::other_readings;
 use crate::refusal::Refusal;
-use crate::request::{other_readings, with_path};
+use crate::request::with_path;
 
 pub(crate) enum PathRewrite {
     Strip(Vec<String>),
@@ -19,6 +20,10 @@ impl PathRewrite {
         let (new, header) = match self {
             Self::Strip(prefixes) => {
                 match prefixes.iter().find_map(|prefix| Some((prefix, path.strip_prefix(prefix)?))) {
+                    // `/apiadmin` would reach `/admin` past the route for `/api/admin`.
+                    Some((prefix, rest)) if !(rest.is_empty() || rest.starts_with('/') || prefix.ends_with('/')) => {
+                        return Err(Refusal::NO_ROUTE);
+                    }
                     Some((prefix, rest)) => (rest.to_owned(), Some(("x-forwarded-prefix", prefix.as_str()))),
                     None => return Ok(()),
                 }
@@ -29,7 +34,7 @@ impl PathRewrite {
             }
             Self::Replace(..) => return Ok(()),
         };
-        // `/api../x` without `/api` would leave the directory that the route exposes.
+        // A dot segment would leave the directory that the route exposes.
         if other_readings(&new)
             .iter()
             .chain([&new])

@@ -35,16 +35,27 @@ async fn only_unsent_or_idempotent_requests_are_retried() {
     proxy.set_tasks("web", &[refusing.local_addr().unwrap(), echo("two").await]);
     check(&proxy.send(POST).await, &["task two", "\n\nbody"]);
 
-    let task = proxy.become_task("web").await;
-    // A further attempt would wait for ever, as nothing accepts it.
-    let bodiless = GET.replace("GET", "POST");
-    for (request, attempts) in [(POST, 1), (&POST.replace("POST", "PUT"), 1), (&bodiless, 1), (GET, 3)] {
+    let (put, bodiless) = (POST.replace("POST", "PUT"), GET.replace("GET", "POST"));
+    for (request, status) in [(POST, "502 Bad"), (&put, "502 Bad"), (&bodiless, "502 Bad"), (GET, "200 OK")] {
+        let failing = proxy.become_task("web").await;
         let mut client = proxy.open(request).await;
-        for _ in 0..attempts {
-            drop(accept(&task).await);
-        }
-        check(&read_head(&mut client).await, &["502 Bad"]);
+        let connection = accept(&failing).await;
+        proxy.set_tasks("web", &[failing.local_addr().unwrap(), echo("two").await]);
+        drop(connection);
+        check(&read_head(&mut client).await, &[status]);
     }
+}
+
+#[tokio::test]
+async fn a_connection_that_was_authenticated_is_not_shared() {
+    let proxy = Fixture::new([route("a.test", [])]).await;
+    let task = proxy.become_task("web").await;
+    let mut client = proxy.open("GET / HTTP/1.1\r\nHost: a.test\r\nAuthorization: Negotiate eA==\r\n\r\n").await;
+    let (mut server, _) = accept(&task).await;
+    write(&mut server, OK).await;
+    read_until(&mut client, "\nok").await;
+    write(&mut client, GET).await;
+    assert_eq!(read_to_end(&mut server).await, "");
 }
 
 #[tokio::test]

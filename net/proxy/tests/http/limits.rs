@@ -87,3 +87,48 @@ async fn connections_above_the_limit_wait() {
         assert!(proxy.proxy.metrics().connections <= 4);
     }
 }
+
+/// An HTTP/2 frame.
+fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
+    [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
+}
+
+/// The start of an HTTP/2 connection whose streams have no window.
+fn preface() -> Vec<u8> {
+    [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, &[0, 4, 0, 0, 0, 0])].concat()
+}
+
+#[tokio::test]
+async fn a_stream_that_is_not_read_ends_while_its_connection_is_in_use() {
+    let proxy =
+        Fixture::new([Route { idle_timeout_seconds: Some(100), ..route("a.test", []) }, route("b.test", [])]).await;
+    let task = proxy.become_task("web").await;
+    let mut client = proxy.open([preface(), frame(1, 5, 1, b"\x82\x86\x84\x01\x06a.test")].concat()).await;
+    let (mut stalled, _) = accept(&task).await;
+    write(&mut stalled, "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\npart").await;
+    // The response's HEADERS frame.
+    read_until(&mut client, "\x01\x04\0\0\0\x01").await;
+    write(&mut client, frame(1, 5, 3, b"\x82\x86\x84\x01\x06b.test")).await;
+    let _other = accept(&task).await;
+    skip(101).await;
+    assert_eq!(read_to_end(&mut stalled).await, "");
+}
+
+#[tokio::test]
+async fn an_upload_is_complete_only_if_its_stream_was_not_reset() {
+    let proxy = Fixture::new([route("a.test", [])]).await;
+    let task = proxy.become_task("web").await;
+    let start = [preface(), frame(1, 4, 1, b"\x83\x86\x84\x01\x06a.test"), frame(0, 0, 1, b"part")].concat();
+    for is_reset in [true, false] {
+        let mut client = proxy.open(&start).await;
+        let (mut server, _) = accept(&task).await;
+        read_until(&mut server, "part\r\n").await;
+        if is_reset {
+            write(&mut client, frame(3, 0, 1, &[0; 4])).await;
+            assert_eq!(read_to_end(&mut server).await, "");
+        } else {
+            write(&mut client, frame(0, 1, 1, b"")).await;
+            assert_eq!(read_head(&mut server).await, "0\r\n\r\n");
+        }
+    }
+}

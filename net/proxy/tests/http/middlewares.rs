@@ -36,7 +36,7 @@ async fn paths_are_rewritten_but_never_upwards() {
     let proxy = Fixture::new([route("a.test", [strip]), route("b.test", other)]).await;
     check(&proxy.get("a.test/api?q", "").await, &["GET /?q ", "x-forwarded-prefix=/api\n"]);
     check(&proxy.get("b.test/old/x?q", "").await, &["GET /v1/new/x?q ", "x-replaced-path=/old/x\n"]);
-    check(&proxy.get("a.test/api../x", "").await, &["400 Bad"]);
+    check(&proxy.get("a.test/apiadmin", "").await, &["404 Not"]);
     check(&proxy.get("b.test/..%2Fx", "").await, &["400 Bad"]);
 }
 

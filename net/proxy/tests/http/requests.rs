@@ -29,16 +29,35 @@ async fn the_most_specific_host_and_then_the_longest_path_wins() {
 #[tokio::test]
 async fn no_spelling_of_a_path_avoids_its_route() {
     let broken = Route { error: Some("unknown middleware".into()), ..route("a.test/broken", []) };
-    let proxy = Fixture::new([route("a.test", []), route("a.test/admin", [Middleware::Allow(vec![])]), broken]).await;
+    let proxy = Fixture::new([
+        route("a.test", []),
+        route("a.test/admin", [Middleware::Allow(vec![])]),
+        route("a.test/jobs:purge", [Middleware::Allow(vec![])]),
+        broken,
+    ])
+    .await;
     for path in ["admin", "/admin", "./admin", "x/../admin", "%61dmin", "x/%2e%2E/admin/", "../admin"] {
         check(&proxy.get(&format!("a.test/{path}"), "").await, &["403 Forbidden"]);
     }
-    for path in
-        ["admin%2fx", "x/..%2Fadmin", "admin;x", "x/..;/admin", "x\\..\\admin", "admin%5cx", "admin%2F..", "%2Fadmin"]
-    {
+    for path in [
+        "ADMIN",
+        "Admin;x",
+        "jobs%3Apurge",
+        "\\x/admin",
+        "admin%2fx",
+        "x/..%2Fadmin",
+        "admin;x",
+        "x/..;/admin",
+        "x\\..\\admin",
+        "admin%5cx",
+        "admin%2F..",
+        "%2Fadmin",
+    ] {
         check(&proxy.get(&format!("a.test/{path}"), "").await, &["400 Bad"]);
     }
     check(&proxy.get("a.test/group%2Fproject;v=1?q=/../%2f", "").await, &["GET /group%2Fproject;v=1?q=/../%2f "]);
+    check(&proxy.get("a.test/Bucket//%7ekey", "").await, &["GET /Bucket//%7ekey "]);
+    check(&proxy.get("a.test//x/admin", "").await, &["GET /x/admin "]);
     check(&proxy.get("a.test/broken", "").await, &["503 Service", "!middleware"]);
 }
 

@@ -79,7 +79,9 @@ async fn challenges_are_answered_before_any_route() {
 async fn http2_reaches_tasks_of_either_version_and_ends_with_goaway() {
     let mut h2c = route("a.test/h2c", []);
     h2c.target.as_mut().unwrap().protocol = Protocol::H2c;
-    let proxy = Fixture::new([route("a.test", []), h2c]).await;
+    let mut plain = route("a.test/plain", []);
+    plain.matcher.schemes = skep_routes::Schemes::Http;
+    let proxy = Fixture::new([route("a.test", []), h2c, plain]).await;
     let stream = connect(&proxy, "a.test", "h2", &install(&proxy, "a.test")).await.unwrap();
     let (sender, driver) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.unwrap();
@@ -97,6 +99,10 @@ async fn http2_reaches_tasks_of_either_version_and_ends_with_goaway() {
     for response in soon(futures::future::join_all((0..120).map(|_| post("/h2c")))).await {
         check(&response, &["POST http://a.test/h2c HTTP/2.0", "te=trailers\n", "\n\nbody"]);
     }
+    check(&post("/plain").await, &["No route"]);
+    let head =
+        sender.clone().send_request(Request::head("https://b.test/").body(String::new()).unwrap()).await.unwrap();
+    assert_eq!(head.collect().await.unwrap().to_bytes(), "");
     proxy.proxy.retire();
     check(&post("/").await, &["task one"]);
     soon(driver).await.unwrap().unwrap();
