@@ -45,6 +45,7 @@ impl Requirement {
             | Command::Swarm(_)
             | Command::Node(_)
             | Command::Service(_)
+            | Command::Route(_)
             | Command::Stack(_)
             | Command::Config(_)
             | Command::Secret(_) => Self::Root,

@@ -137,7 +137,26 @@ fn normalize_service(node: Node) -> Result<Node> {
 fn normalize_service_extensions(node: Node) -> Result<Node> {
     // As in `extends`, a string is the name of a service.
     let services: Normalizer = |node| normalize_items(node, normalize_extends);
-    normalize_fields(node, &[("affinity", services), ("after", services), ("anti_affinity", services)])
+    let routes: Normalizer = |node| normalize_items(node, normalize_route);
+    normalize_fields(
+        node,
+        &[("affinity", services), ("after", services), ("anti_affinity", services), ("routes", routes)],
+    )
+}
+
+fn normalize_route(node: Node) -> Result<Node> {
+    if node.as_map().is_none() {
+        return Ok(node);
+    }
+    // An empty `allow` would admit every client.
+    let allow: Normalizer = |node| match to_list(node)? {
+        list if list.as_list().is_some_and(<[Node]>::is_empty) => Err(Error::at(&list.place, "must not be empty")),
+        list => Ok(list),
+    };
+    normalize_fields(
+        node,
+        &[("allow", allow), ("forward-auth-header", to_list), ("header", to_list), ("request-header", to_list)],
+    )
 }
 
 /// A single backup stays a mapping until the files are merged, so that an override can change one of its keys.

@@ -1,7 +1,7 @@
 //! Merges Compose documents by the specification's rules: mappings merge by key and lists are concatenated, except for
 //! values that a later file replaces.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use skep_common::mount_point;
@@ -29,6 +29,11 @@ pub(crate) fn merge_with_override(below: Node, above: Node, path: &[&str]) -> Re
         // A list of backups and a hook are replaced as a whole.
         (_, above) if matches!(path, ["volumes", _, extensions::KEY, "backup", ..]) => above,
         (Value::List(mut below), Value::List(above)) => {
+            // Not in `dedup_key_for_path`: a duplicate within one list is an error, as only one may have authentication.
+            if matches!(path, ["services", _, extensions::KEY, "routes"]) {
+                let replaced: BTreeSet<String> = above.iter().map(extensions::route::merge_key).collect();
+                below.retain(|route| !replaced.contains(&extensions::route::merge_key(route)));
+            }
             below.extend(above);
             Value::List(below)
         }

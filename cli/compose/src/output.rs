@@ -26,15 +26,19 @@ const VERBATIM_KEYS: [&str; 13] = [
 ];
 
 /// Keys for which `false` is meaningful and is printed.
-const KEEP_FALSE_KEYS: [&str; 9] = [
+const KEEP_FALSE_KEYS: [&str; 13] = [
     "attach",
+    "compress",
     "create_host_path",
     "enable_ipv4",
     "enable_ipv6",
+    "https-redirect",
     "init",
+    "permanent",
     "rebalance",
     "required",
     "single",
+    "strip-prefix",
     "volume_affinity",
 ];
 

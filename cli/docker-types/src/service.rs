@@ -158,6 +158,9 @@ pub struct ServiceSpec {
     /// A skep extension: the backup policies of its volumes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_backups: Option<Vec<VolumeBackup>>,
+    /// A skep extension: its HTTP routes, each in the syntax of `--route`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub routes: Option<Vec<String>>,
     #[serde(flatten, skip_deserializing)]
     pub other: Map<String, Value>,
 }

@@ -84,8 +84,41 @@ pub struct SwarmSpec {
     pub ca_config: CaConfig,
     pub task_defaults: TaskDefaults,
     pub encryption_config: EncryptionConfig,
+    /// A skep extension: the HTTP proxy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<ProxyConfig>,
     #[serde(flatten, skip_deserializing)]
     pub other: Map<String, Value>,
+}
+
+/// The HTTP proxy's settings. An update keeps those that it omits; 0, an empty string or an empty list resets one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ProxyConfig {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub enabled: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub constraints: Option<Vec<String>>,
+    #[serde(rename = "HTTPPort", skip_serializing_if = "Option::is_none")]
+    pub http_port: Option<u32>,
+    #[serde(rename = "HTTPSPort", skip_serializing_if = "Option::is_none")]
+    pub https_port: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxy_protocol_from: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub traefik_labels: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub access_log: Option<bool>,
+    #[serde(rename = "ACMEEmail", skip_serializing_if = "Option::is_none")]
+    pub acme_email: Option<String>,
+    #[serde(rename = "ACMEDirectory", skip_serializing_if = "Option::is_none")]
+    pub acme_directory: Option<String>,
+    /// The root certificate of the ACME server's API, in PEM.
+    #[serde(rename = "ACMECACert", skip_serializing_if = "Option::is_none")]
+    pub acme_ca_cert: Option<String>,
+    /// `auto`, `http-01` or `tls-alpn-01`.
+    #[serde(rename = "ACMEChallenge", skip_serializing_if = "Option::is_none")]
+    pub acme_challenge: Option<String>,
 }
 
 /// Orchestration settings.

@@ -37,6 +37,7 @@ impl Engine {
             )
         })??;
         info.swarm = self.swarm_info().await;
+        self.add_swarm_settings(&mut info.swarm).await;
         Ok(info)
     }
 

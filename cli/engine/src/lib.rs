@@ -40,6 +40,7 @@ pub mod mount;
 pub mod networks;
 pub mod nodes;
 mod ports;
+pub mod proxy;
 mod reconnect;
 pub mod release;
 pub mod services;

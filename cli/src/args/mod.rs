@@ -19,6 +19,7 @@ pub(crate) mod migrate;
 pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod oci;
+pub(crate) mod route;
 pub(crate) mod secret;
 pub(crate) mod service;
 pub(crate) mod stack;
@@ -175,6 +176,9 @@ pub(crate) enum Command {
     /// Manage Swarm services
     #[command(subcommand, override_usage = "COMMAND")]
     Service(service::Command),
+    /// Manage HTTP routes
+    #[command(subcommand, override_usage = "COMMAND")]
+    Route(route::Command),
     /// Manage Swarm stacks
     #[command(subcommand, override_usage = "COMMAND")]
     Stack(stack::Command),

@@ -152,6 +152,9 @@ pub(crate) struct Create {
     /// Publish a port as a node port
     #[arg(short, long, value_name = "port", value_parser = port::parse_service_ports)]
     pub publish: Vec<Ports>,
+    /// Route HTTP requests to a port of the service (HOST[/PATH]:PORT[,OPTION...])
+    #[arg(long, value_name = "route")]
+    pub route: Vec<String>,
     /// Specify secrets to expose to the service, as files or as variables (NAME,type=env,target=VAR)
     #[arg(long, value_name = "secret", value_parser = blob::parse_secret_reference)]
     pub secret: Vec<FileReference>,

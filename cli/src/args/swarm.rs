@@ -19,7 +19,7 @@ pub(crate) enum Command {
     /// Display and rotate the root CA
     Ca(Ca),
     /// Initialize a swarm
-    Init(Init),
+    Init(Box<Init>),
     /// Join a swarm as a node and/or manager
     Join(Join),
     /// Manage join tokens
@@ -36,7 +36,7 @@ pub(crate) enum Command {
     /// Manage the unlock key
     UnlockKey(UnlockKey),
     /// Update the swarm
-    Update(Update),
+    Update(Box<Update>),
     /// Upgrade skep on all nodes, without stopping containers
     Upgrade(Upgrade),
 }
@@ -119,6 +119,9 @@ pub(crate) struct Settings {
     /// Spread tasks across nodes, or pack tasks with reservations onto as few nodes as possible ("spread", "binpack")
     #[arg(long, value_name = "string")]
     pub placement_strategy: Option<String>,
+    /// The HTTP proxy's settings.
+    #[command(flatten)]
+    pub proxy: super::route::ProxyFlags,
 }
 
 /// `swarm init`

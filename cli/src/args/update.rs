@@ -140,6 +140,12 @@ pub(crate) struct Update {
     /// Rollback to previous specification
     #[arg(long = "rollback")]
     pub roll_back: bool,
+    /// Add or replace an HTTP route (HOST[/PATH]:PORT[,OPTION...])
+    #[arg(long, value_name = "route")]
+    pub route_add: Vec<String>,
+    /// Remove an HTTP route (HOST[/PATH])
+    #[arg(long, value_name = "list")]
+    pub route_rm: Vec<String>,
     /// Add or update a secret on a service
     #[arg(long, value_name = "secret", value_parser = blob::parse_secret_reference)]
     pub secret_add: Vec<FileReference>,

@@ -195,6 +195,7 @@ fn format_swarm(swarm: &Value) -> String {
             get("IsLeader"),
             get("PlacementStrategy")
         ));
+        text.extend(swarm.pointer("/Cluster/Spec/Proxy").map(format_proxy));
         let authorities = swarm.pointer("/Cluster/Spec/CAConfig/ExternalCAs").and_then(Value::as_array);
         if let Some(authorities) = authorities {
             text.push_str("  CA Configuration:\n   External CAs:\n");
@@ -211,6 +212,33 @@ fn format_swarm(swarm: &Value) -> String {
         for manager in managers {
             text.push_str(&format!("   {}\n", manager.get("Addr").and_then(Value::as_str).unwrap_or_default()));
         }
+    }
+    text
+}
+
+fn format_proxy(proxy: &Value) -> String {
+    let mut text = String::new();
+    for (title, field, default) in [
+        ("Proxy", "Enabled", None),
+        (" HTTP Port", "HTTPPort", Some("80")),
+        (" HTTPS Port", "HTTPSPort", Some("443")),
+        (" Constraints", "Constraints", None),
+        (" PROXY Protocol From", "ProxyProtocolFrom", None),
+        (" Traefik Labels", "TraefikLabels", None),
+        (" Access Log", "AccessLog", None),
+        (" ACME Email", "ACMEEmail", None),
+        (" ACME Directory", "ACMEDirectory", None),
+        (" ACME CA", "ACMECACert", None),
+        (" ACME Challenge", "ACMEChallenge", None),
+    ] {
+        let value = proxy.get(field).map(|value| match value {
+            _ if field == "ACMECACert" => "custom".to_owned(),
+            Value::Bool(is_on) => if *is_on { "on" } else { "off" }.to_owned(),
+            Value::Array(items) => items.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", "),
+            Value::String(value) => value.clone(),
+            other => other.to_string(),
+        });
+        text.extend(value.as_deref().or(default).map(|value| format!("  {title}: {value}\n")));
     }
     text
 }

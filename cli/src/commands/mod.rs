@@ -25,6 +25,7 @@ mod network;
 pub(crate) mod node;
 pub(crate) mod oci;
 mod prune;
+mod route;
 pub(crate) mod service;
 mod stack;
 mod swarm;
@@ -96,6 +97,7 @@ fn run_command(node: &Node, command: Command) -> Result<i32> {
         Command::Config(command) => blob::run_config_command(node, command),
         Command::Secret(command) => blob::run_secret_command(node, command),
         Command::Service(command) => service::dispatch(node, command),
+        Command::Route(command) => route::dispatch(node, command),
         Command::Stack(command) => stack::dispatch(node, command),
         Command::Compose(args) => compose::dispatch(node, *args),
         Command::System(command) => dispatch_system(node, command),

@@ -18,5 +18,6 @@ pub(crate) mod network;
 pub(crate) mod options;
 pub(crate) mod placement;
 pub(crate) mod port;
+pub(crate) mod proxy;
 pub(crate) mod ssh;
 pub(crate) mod volume_backup;

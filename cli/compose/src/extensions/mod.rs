@@ -3,11 +3,13 @@
 //! The serde name of each struct is [`KEY`], by which the deserializer knows to refuse every unknown key, even `x-…`.
 //! A test compares this model with docs/reference/x-skep.schema.json.
 
+pub(crate) mod route;
 pub(crate) mod validate;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use self::route::{Route, RouteOptions};
 use crate::values::Nanoseconds;
 
 /// The extension key.
@@ -41,6 +43,9 @@ pub struct ServiceExtensions {
     pub restart_max_delay: Option<Nanoseconds>,
     /// How long a task of a rollback may make no progress.
     pub rollback_progress_deadline: Option<Nanoseconds>,
+    /// HTTP routes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<Route>,
     /// Never run two copies of a replica, even during a partition.
     pub single: Option<bool>,
     /// How long open connections may finish before a task is stopped.

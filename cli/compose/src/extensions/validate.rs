@@ -59,6 +59,7 @@ const RULES: &[(&str, Rule)] = &[
     ("services.*.x-skep.cron.overlap", Rule::OneOf(&["allow", "forbid", "replace"])),
     ("services.*.x-skep.cron.*", Rule::NotEmpty),
     ("services.*.x-skep.endpoint_balance", Rule::OneOf(&["round-robin", "least-connections", "source"])),
+    ("services.*.x-skep.routes.*", Rule::NotEmpty),
     ("services.*.x-skep.volume_on_drain", Rule::OneOf(&["stay", "move"])),
     ("services.*.x-skep.*", Rule::NotNegative),
     ("volumes.*.x-skep.backup.consistency", Rule::OneOf(&["pause", "stop", "none"])),

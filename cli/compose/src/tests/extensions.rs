@@ -15,6 +15,11 @@ fn errors_have_a_line_and_a_suggestion() {
         ("x-skep:\n  volume_on_drain: mvoe", "did you mean 'move'?"),
         ("x-skep:\n  stop_drain: -1s", "must not be negative"),
         ("x-skep:\n  cron: {overlap: forbid}", "missing field `schedule`"),
+        ("x-skep:\n  routes: [{host: a, basic_auth: s}]", "did you mean 'basic-auth'?"),
+        ("x-skep:\n  routes: [{host: a, basic-auth: $UNSET}]", "must not be empty"),
+        ("x-skep:\n  routes: [{host: a, basic-auth: null}]", "must not be empty"),
+        ("x-skep:\n  routes: [{host: a, allow: []}]", "must not be empty"),
+        ("x-skep:\n  routes: [8080]", "HOST[/PATH]:PORT"),
         ("deploy:\n  x-skep: {single: true}", "directly below a service"),
         ("build:\n  secrets: [{source: s, x-skep: {type: env}}]", "not allowed here"),
         ("configs:\n  - {source: s, x-skep: {type: env}}", "always a file"),
@@ -59,6 +64,21 @@ fn a_single_backup_is_merged_and_a_list_is_replaced() {
     assert!(
         matches!(&over("[{target: b, schedule: '@daily'}]")[..], [only] if only.target == "b" && only.pre_hook.is_none())
     );
+}
+
+#[test]
+fn an_override_replaces_routes_by_host_and_path() {
+    let below = web("x-skep: {routes: ['a:80', 'a/api:80,compress', 'host=b,\"header=X:y,host=a\",target=80']}");
+    let over = |routes: &str| {
+        let printed = merged(&below, &web(&format!("x-skep:\n  routes: {routes}"))).to_json().unwrap();
+        serde_json::from_str::<Value>(&printed).unwrap()["services"]["web"]["x-skep"]["routes"].take()
+    };
+    assert_eq!(
+        over("[{host: A, path: /api/, target: $A, allow: 10.0.0.0/8}, 'b:$A']"),
+        json!(["a:80", {"host": "A", "path": "/api/", "target": 1, "allow": ["10.0.0.0/8"]}, "b:1"])
+    );
+    assert_eq!(over("!override ['c:80']"), json!(["c:80"]));
+    assert_eq!(over("!reset []"), Value::Null);
 }
 
 /// Values that a part of the schema accepts, and values that it rejects.

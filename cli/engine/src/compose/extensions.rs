@@ -44,7 +44,7 @@ mod tests {
     const FILE: &str = "services:
   db:
     image: i
-    x-skep: {single: true}
+    x-skep: {single: true, routes: ['db.localhost:80']}
     ports: [{target: 80, x-skep: {source: masquerade}}]
     secrets: [{source: s, x-skep: {type: env}}]
     volumes: ['data:/data']
@@ -57,6 +57,6 @@ volumes: {data: {x-skep: {backup: {target: t, schedule: '@daily'}}}}
         let project = project(FILE);
         let warnings = ignored_key_warnings(&project, "db", &project.services["db"]);
         let lines: Vec<usize> = warnings.into_iter().filter_map(|warning| Some(warning.place?.line)).collect();
-        assert_eq!(lines, [4, 5, 6, 9]);
+        assert_eq!(lines, [4, 4, 5, 6, 9]);
     }
 }

@@ -8,6 +8,7 @@ pub(crate) mod generic_resources;
 pub(crate) mod network;
 pub(crate) mod privileges;
 pub(crate) mod request_form;
+pub(crate) mod routes;
 pub(crate) mod service_from_docker;
 pub(crate) mod service_to_docker;
 pub(crate) mod task_to_container;

@@ -173,6 +173,7 @@ pub(crate) fn to_docker_spec(spec: Option<&ServiceSpec>) -> docker::ServiceSpec 
         volume_affinity: (spec.volume_affinity || spec.no_volume_affinity).then_some(spec.volume_affinity),
         volume_on_drain: spec.move_volumes_on_drain.then(|| "move".to_owned()),
         volume_backups: spec.backups.iter().map(to_docker_backup).collect::<Vec<_>>().unless_empty(),
+        routes: spec.routes.clone().unless_empty(),
         after: spec.after.iter().map(to_docker_dependency).collect::<Vec<_>>().unless_empty(),
         other: Map::new(),
     }

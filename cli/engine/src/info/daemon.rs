@@ -26,8 +26,7 @@ impl Engine {
     /// # Errors
     /// As [`Engine::info`].
     pub async fn daemon_info(&self) -> Result<Info> {
-        let (mut info, engine) = (self.info().await?, self.clone());
-        self.add_swarm_settings(&mut info.swarm).await;
+        let (info, engine) = (self.info().await?, self.clone());
         run_blocking(move || Ok(with_daemon_fields(info, &AdvertisedState::load(&engine.roots().root)?.labels))).await
     }
 }

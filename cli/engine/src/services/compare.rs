@@ -14,6 +14,7 @@ use super::image::Pinning;
 use super::replace::merge_replacement_spec;
 use super::{check, require_previous_spec};
 use crate::client::Swarm;
+use crate::convert::routes::resolve_own_routes;
 use crate::convert::{service_from_docker, service_to_docker};
 use crate::docker::service as docker;
 use crate::error::Result;
@@ -145,11 +146,17 @@ impl Swarm {
         for task in tasks.iter().filter(|task| task.desired_state() <= TaskState::Running) {
             by_service.entry(&task.service_id).or_default().push(task);
         }
+        let traefik_labels = self.reads_traefik_labels().await?;
         for (id, spec) in wanted {
+            // A first route replaces the tasks that are not on the ingress network.
+            let route_ports =
+                resolve_own_routes(spec, traefik_labels).ports.into_values().flatten().map(u32::from).collect();
+            let endpoint = Some(api::Endpoint { route_ports, ..api::Endpoint::default() });
             // Newer than every task.
             let (spec_version, changed) = (u64::MAX, Some(service_from_docker::to_proto_spec(spec)?));
             let service: model::Service =
-                api::Service { id: id.clone(), spec: changed, spec_version, ..api::Service::default() }.into();
+                api::Service { id: id.clone(), spec: changed, spec_version, endpoint, ..api::Service::default() }
+                    .into();
             let own = by_service.remove(id.as_str()).unwrap_or_default();
             let models: Vec<model::Task> = own.iter().map(|told| (*told).clone().into()).collect();
             let kept =

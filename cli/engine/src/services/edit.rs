@@ -103,6 +103,8 @@ pub struct Edit {
     pub after: Change<String, docker::Dependency>,
     /// Backup policies, by `VOLUME` or `VOLUME:TARGET`.
     pub volume_backups: Change<String, docker::VolumeBackup>,
+    /// HTTP routes, by `HOST[/PATH]`. Removing one that the service does not have is an error.
+    pub routes: Change<String, String>,
     /// The replica count; for a job, the total number of tasks.
     pub replicas: Option<u64>,
     /// How many tasks of a job run at a time.
@@ -190,6 +192,7 @@ impl Edit {
             key == old.volume || key == format!("{}:{}", old.volume, old.target)
         });
         upsert_in_place(&mut spec.backups, backups, |old, new| old.volume == new.volume && old.target == new.target);
+        super::routes::edit_routes(&mut spec.routes, &self.routes)?;
         if let Some(replicas) = self.replicas {
             match &mut spec.mode {
                 Some(service_spec::Mode::Replicated(mode)) => mode.replicas = replicas,
@@ -458,7 +461,7 @@ fn append_missing_items(list: &mut Vec<String>, added: impl Iterator<Item = Stri
 }
 
 /// Inserts items at the position of those they replace, for the same reason.
-fn upsert_in_place<T>(list: &mut Vec<T>, added: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
+pub(super) fn upsert_in_place<T>(list: &mut Vec<T>, added: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
     for new in added {
         let place = list.iter().position(|old| is_same(old, &new)).unwrap_or(list.len());
         list.retain(|old| !is_same(old, &new));

@@ -12,6 +12,7 @@ pub mod logs;
 pub(crate) mod on_network;
 pub mod progress;
 mod replace;
+mod routes;
 pub(crate) mod stack_keys;
 pub mod tasks;
 pub mod tunnels;
@@ -51,7 +52,7 @@ pub use skep_cluster::model::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 const NAME_ATTEMPTS_MAX: usize = 10;
 
 /// How often an update is attempted if it conflicts with concurrent updates.
-const UPDATE_ATTEMPTS_MAX: usize = 6;
+pub(crate) const UPDATE_ATTEMPTS_MAX: usize = 6;
 
 /// Selects the services to list.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

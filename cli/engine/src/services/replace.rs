@@ -120,7 +120,7 @@ macro_rules! keep {
 /// Preserves skep's own fields, which Docker does not have.
 fn keep_extension_fields(asked: &mut docker::ServiceSpec, told: &docker::ServiceSpec) {
     keep!(asked, told, schedule autoscale rebalance rebalance_parallelism after volume_affinity);
-    keep!(asked, told, volume_on_drain volume_backups);
+    keep!(asked, told, volume_on_drain volume_backups routes);
     keep_task_extension_fields(&mut asked.task_template, &told.task_template);
     let configs =
         [(&mut asked.update_config, &told.update_config), (&mut asked.rollback_config, &told.rollback_config)];
@@ -253,12 +253,12 @@ mod tests {
     /// What docker's clients do not know.
     const UNKNOWN: &str = "Schedule Autoscale Rebalance After VolumeAffinity Single StopDrain Privileged PidMode \
                            UsernsMode ShmSize ContentVersion OnChange SwapBytes MemorySwappiness Canary HostIP Balance \
-                           Affinity PostStart PreStop VirtualAddress VolumeOnDrain VolumeBackups Type";
+                           Affinity PostStart PreStop VirtualAddress VolumeOnDrain VolumeBackups Type Routes";
 
     fn present() -> ServiceSpec {
         let asked = json!({
             "Name": "web", "Labels": {"a": "b"}, "Rebalance": true, "After": [{"Service": "db"}],
-            "VolumeAffinity": false, "VolumeOnDrain": "move",
+            "VolumeAffinity": false, "VolumeOnDrain": "move", "Routes": ["web.localhost:80"],
             "VolumeBackups": [{"Volume": "data", "Target": "offsite", "Keep": {"Daily": 7}}],
             "Autoscale": {"MinReplicas": 2, "MaxReplicas": 5, "CpuPercent": 50},
             "Mode": {"Replicated": {"Replicas": 2}}, "UpdateConfig": {"Parallelism": 2, "Canary": 1},

@@ -48,6 +48,7 @@ fn reset_setting(spec: &mut ServiceSpec, key: &str) {
         "rebalance_parallelism" => spec.rebalance_parallelism = 0,
         "restart_max_delay" => task.restart.get_or_insert_default().delay_max_ns = Some(RESTART_DELAY_MAX_DEFAULT_NS),
         "rollback_progress_deadline" => spec.rollback.iter_mut().for_each(|config| config.progress_deadline_ns = 0),
+        "routes" => spec.routes.clear(),
         "secrets" => container.secrets.iter_mut().for_each(|it| (it.is_env, it.on_change) = (false, String::new())),
         "single" => task.single = false,
         "stop_drain" => task.stop_drain_ns = None,

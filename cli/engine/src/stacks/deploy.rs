@@ -1,5 +1,6 @@
 //! Deploys a stack by applying its plan step by step.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -8,15 +9,17 @@ use tokio::time::Instant;
 
 use super::DeployStack;
 use super::dry_run::blob_update_request;
+use super::handover::early_releases;
 use super::plan::{Action, Kind, Plan, Step, StepRequest};
 use super::state::State;
 use crate::ErrorKind;
 use crate::blobs::NewVersion;
 use crate::client::Swarm;
+use crate::convert::service_to_docker::to_docker_service;
 use crate::docker::service::{Service, ServiceSpec};
 use crate::error::{Error, Result};
-use crate::services::ValidatedSpec;
 use crate::services::image::Pinning;
+use crate::services::{UPDATE_ATTEMPTS_MAX, ValidatedSpec};
 
 /// How long the tasks of a stack that was removed may take to leave its networks.
 const NETWORK_REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -72,6 +75,7 @@ impl Swarm {
         if let Some((step, words)) = plan.steps.iter().find_map(|step| Some((step, step.refused.clone()?))) {
             return Err(add_step_context_to_error(Error::bad_argument(words), step));
         }
+        let mut releases = early_releases(&plan);
         let stack = plan.stack;
         let (before, services): (Vec<Step>, Vec<Step>) =
             plan.steps.into_iter().partition(|step| step.kind != Kind::Service);
@@ -83,10 +87,22 @@ impl Swarm {
         if services.is_empty() && !how.with_registry_auth {
             return Ok(deployed);
         }
-        // With the ids of what was just made, and the versions that it has given to services.
+        // With the ids of what was just made.
         let state = self.fetch_stack_state(&stack).await?;
         let pinning = Pinning { as_named: true, with_auth: how.with_registry_auth, ..Pinning::default() };
-        for step in services {
+        let mut released = BTreeMap::new();
+        for mut step in services {
+            for release in releases.remove(&step.name).unwrap_or_default() {
+                tell(StepNotice::new("Moving routes from", Kind::Service, release.service.name()));
+                let done = self.release_routes(&release.service.id, &release.routes).await;
+                done.map_err(|error| add_step_context_to_error(error, &step))?;
+                released.insert(release.service.id, release.service.spec);
+            }
+            if let StepRequest::Service(_, Some(planned)) = &mut step.asked
+                && let Some(spec) = released.remove(&planned.id)
+            {
+                planned.spec = spec;
+            }
             let made = self.apply_service_step(&step, &state, registries, pinning, tell).await;
             let (id, warnings) = made.map_err(|error| add_step_context_to_error(error, &step))?;
             deployed.warnings.extend(warnings);
@@ -171,11 +187,18 @@ impl Swarm {
             return Ok((Some(made.id), made.warnings.unwrap_or_default()));
         };
         tell(StepNotice::new("Updating", Kind::Service, &step.name));
-        let version = expected_service_version(planned, state.services.get(&step.name));
-        let service = self.find_service(&planned.id).await?;
-        let (spec, warnings) = self.prepare_replacement(&service, &asked, registries, pinning).await?;
-        self.submit_replacement(&service, version, spec).await?;
-        Ok((Some(service.id), warnings))
+        let mut attempt = 0;
+        loop {
+            attempt += 1;
+            let service = self.find_service(&planned.id).await?;
+            let version = expected_service_version(planned, Some(&to_docker_service(&service, None)));
+            let (spec, warnings) = self.prepare_replacement(&service, &asked, registries, pinning).await?;
+            match self.submit_replacement(&service, version, spec).await {
+                // The managers write to a service after an earlier step has changed a route to it.
+                Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
+                submitted => return submitted.map(|()| (Some(service.id), warnings)),
+            }
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use skep_cluster::model::PREDEFINED_NETWORKS;
 use skep_compose::{Project, Warning};
 
-use super::{NAMESPACE, addresses, backups, extensions, spec};
+use super::{NAMESPACE, addresses, backups, extensions, routes, spec};
 use crate::blobs::BlobKind;
 use crate::compose::shared::{invalid_project_error, read_secret_or_config_contents, to_network_request, with_labels};
 use crate::docker::blob::BlobSpec;
@@ -33,13 +33,16 @@ pub(super) fn build_desired_stack(project: &Project) -> Result<DesiredStack> {
     let (mut wanted, mut warnings) = (DesiredStack::default(), Vec::new());
     addresses::validate_static_addresses(project)?;
     add_networks(project, &mut wanted);
-    add_secrets_and_configs(project, &mut wanted)?;
+    let routes = routes::routes_by_service(project)?;
+    let route_secrets: Vec<String> = routes.values().flatten().flat_map(|route| route.secrets()).collect();
+    add_secrets_and_configs(project, &route_secrets, &mut wanted)?;
     let references = spec::References::collect(project);
     let mut backups = backups::backups_by_service(project)?;
     for key in project.services_in_dependency_order() {
         if let Some(service) = project.services.get(key) {
             let mut spec = spec::to_service_spec(project, &references, key, service, &mut warnings)?;
             spec.volume_backups = backups.remove(key);
+            spec.routes = routes.get(key).map(|routes| routes.iter().map(ToString::to_string).collect());
             extensions::apply_extensions(project, key, service, &mut spec)?;
             wanted.services.push(spec);
         }
@@ -73,7 +76,7 @@ fn add_networks(project: &Project, wanted: &mut DesiredStack) {
     wanted.networks.sort_by_key(|request| request.ipam.iter().flat_map(|ipam| &ipam.config).flatten().next().is_none());
 }
 
-fn add_secrets_and_configs(project: &Project, wanted: &mut DesiredStack) -> Result<()> {
+fn add_secrets_and_configs(project: &Project, route_secrets: &[String], wanted: &mut DesiredStack) -> Result<()> {
     for (kind, section, all) in
         [(BlobKind::Secret, "secrets", &project.secrets), (BlobKind::Config, "configs", &project.configs)]
     {
@@ -86,7 +89,8 @@ fn add_secrets_and_configs(project: &Project, wanted: &mut DesiredStack) -> Resu
             }
             let services = project.services.values();
             let mut files = services.flat_map(|it| if kind == BlobKind::Secret { &it.secrets } else { &it.configs });
-            let is_used = files.any(|file| file.source == *key);
+            let is_used = files.any(|file| file.source == *key)
+                || (kind == BlobKind::Secret && route_secrets.contains(&blob.name));
             match contents.remove(key) {
                 None if !is_used => {}
                 None => wanted.external_blobs.push((kind, blob.name.clone())),

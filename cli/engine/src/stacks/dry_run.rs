@@ -1,13 +1,15 @@
 //! Dry run of a plan: the managers apply it to a copy of their state, to find the steps they would reject and the
 //! secrets and configs whose content changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use skep_cluster::api::trial::Change;
 use skep_cluster::api::{BlobReference, RemoveServiceRequest, Trial, TryChangesRequest, UpdateBlobRequest};
 
-use super::plan::{DATA_FIELD, Plan, Step, StepRequest, config_content_as_json};
+use super::handover::early_releases;
+use super::plan::{DATA_FIELD, Kind, Plan, Step, StepRequest, config_content_as_json};
+use super::routes::route_secrets;
 use crate::blobs::{BlobKind, NewVersion};
 use crate::client::Swarm;
 use crate::docker::blob::{Blob, BlobSpec};
@@ -30,10 +32,24 @@ impl Swarm {
             .iter()
             .map(|(id, spec)| (spec.name.as_deref().unwrap_or_default(), (id.as_str(), spec)))
             .collect();
+        let route_secrets = plan
+            .steps
+            .iter()
+            .flat_map(|step| match &step.asked {
+                StepRequest::Service(spec, _) => route_secrets(spec),
+                _ => BTreeSet::new(),
+            })
+            .collect();
         let changes: Vec<Result<Option<Change>>> =
-            plan.steps.iter().map(|step| step_to_change(&changed, step)).collect();
-        let mut trials = Vec::new();
-        for (step, change) in plan.steps.iter_mut().zip(changes) {
+            plan.steps.iter().map(|step| step_to_change(&changed, &route_secrets, step)).collect();
+        let releases = early_releases(plan);
+        // Only a service's step has several trials. Secrets and configs come earlier, so their results keep their positions.
+        let (mut trials, mut step_of_trial) = (Vec::new(), Vec::new());
+        for (index, (step, change)) in plan.steps.iter_mut().zip(changes).enumerate() {
+            for release in releases.get(&step.name).filter(|_| step.kind == Kind::Service).into_iter().flatten() {
+                let change = compare::to_service_change(Some(&release.service.id), &release.service.spec)?;
+                trials.push(Trial { change: Some(change) });
+            }
             let change = change.unwrap_or_else(|error| {
                 step.record_rejection(error.to_string());
                 None
@@ -47,6 +63,7 @@ impl Swarm {
                 step.record_rejection(error.to_string());
             }
             trials.push(Trial { change });
+            step_of_trial.resize(trials.len(), index);
         }
         if trials.iter().all(|trial| trial.change.is_none()) {
             return Ok(());
@@ -64,8 +81,9 @@ impl Swarm {
             Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(()),
             Err(error) => return Err(error.into()),
         };
-        for (step, refusal) in plan.steps.iter_mut().zip(tried.refusals).filter(|(_, refusal)| !refusal.is_empty()) {
-            step.record_rejection(refusal);
+        for (index, refusal) in step_of_trial.into_iter().zip(tried.refusals).filter(|(_, refusal)| !refusal.is_empty())
+        {
+            plan.steps[index].record_rejection(refusal);
         }
         let replaced = plan.record_secret_and_config_changes(tried.blobs.into_iter().map(NewVersion::from).collect());
         self.fill_old_config_contents(plan).await?;
@@ -104,9 +122,17 @@ pub(super) fn blob_update_request(kind: BlobKind, present: &Blob, spec: &BlobSpe
 }
 
 /// The change that a step requests from the managers, if it is one that they can reject.
-fn step_to_change(changed: &BTreeMap<&str, (&str, &ServiceSpec)>, step: &Step) -> Result<Option<Change>> {
+fn step_to_change(
+    changed: &BTreeMap<&str, (&str, &ServiceSpec)>,
+    route_secrets: &BTreeSet<String>,
+    step: &Step,
+) -> Result<Option<Change>> {
     Ok(match &step.asked {
         StepRequest::Network(request) => Some(Change::CreateNetwork(networks::to_overlay_request(request)?)),
+        // The managers read the content of a route's secret.
+        StepRequest::Blob(kind @ BlobKind::Secret, spec, None) if route_secrets.contains(&step.name) => {
+            Some(Change::CreateBlob(blobs::to_create_request(*kind, spec)?))
+        }
         StepRequest::Blob(kind, spec, None) => {
             let mut request = blobs::to_create_request(*kind, spec)?;
             // One byte stands for the content: none if it is too long, NUL if it cannot be an environment variable.

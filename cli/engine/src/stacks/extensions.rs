@@ -225,6 +225,7 @@ volumes: {data: {x-skep: {VOLUME}}}
             "rebalance_parallelism: 2",
             "restart_max_delay: 5m",
             "rollback_progress_deadline: 1m",
+            "routes: ['db.localhost:80']",
             "single: true",
             "stop_drain: 0s",
             "update_canary: 1",

@@ -21,11 +21,13 @@ mod devices;
 mod dry_run;
 mod extensions;
 mod file;
+mod handover;
 mod names;
 mod order;
 mod plan;
 mod privileges;
 mod remove;
+mod routes;
 mod single_service;
 mod spec;
 mod state;
@@ -47,6 +49,7 @@ pub use self::deploy::Told;
 pub use self::deploy::{Deployed, StepNotice};
 pub use self::plan::{Action, Change, Kind, Plan, Step};
 pub use self::remove::RemovedStack;
+pub use self::routes::validate_routes;
 
 /// The label that holds the stack name, set on all of a stack's objects.
 pub const NAMESPACE: &str = "com.docker.stack.namespace";
@@ -175,6 +178,10 @@ impl Swarm {
         // Fail before waiting for a registry.
         state.require_external_objects_exist(&wanted)?;
         self.require_built_images_exist(project).await?;
+        let misplaced = routes::misplaced_label_warnings(project);
+        if !misplaced.is_empty() && self.reads_traefik_labels().await? {
+            wanted.warnings.extend(misplaced);
+        }
         self.pin_stack_images(&mut wanted, &state, how.resolve, registries).await?;
         Ok(Prepared { stack: project.name.clone(), prune: how.prune, wanted })
     }

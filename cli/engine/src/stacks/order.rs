@@ -1,11 +1,12 @@
 //! Orders the steps of a stack deployment by dependency.
 //!
 //! A service is changed after the services that it depends on, and after those that give up
-//! a port or a virtual address which it takes.
+//! a port, a virtual address or a route which it takes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::plan::{Action, Kind, Plan, Step, StepRequest};
+use crate::convert::routes::resolve_own_routes;
 use crate::docker::service::ServiceSpec;
 
 /// A resource that only one service can hold at a time.
@@ -14,6 +15,8 @@ enum ExclusiveResource<'a> {
     /// Protocol and number.
     Port(&'a str, u32),
     Address(&'a str),
+    /// Host and path.
+    Route(String),
 }
 
 fn exclusive_ports_and_addresses(spec: &ServiceSpec) -> BTreeSet<ExclusiveResource<'_>> {
@@ -29,8 +32,16 @@ fn exclusive_ports_and_addresses(spec: &ServiceSpec) -> BTreeSet<ExclusiveResour
     ports.chain(addresses.map(ExclusiveResource::Address)).collect()
 }
 
+/// Includes the routes of Traefik's labels, whether or not the swarm reads them: they only affect the order.
+fn exclusive_routes(spec: &ServiceSpec) -> BTreeSet<ExclusiveResource<'_>> {
+    let resolved = resolve_own_routes(spec, true);
+    let routes = resolved.services.iter().flat_map(|service| &service.routes);
+    routes.map(|route| ExclusiveResource::Route(route.matcher.to_string())).collect()
+}
+
 /// Networks, secrets, configs and removals have no dependencies and stay first. If resource handovers form a cycle, as
 /// when two services swap ports, only dependencies decide the order, and the managers' dry run reports the rejection.
+/// A cycle of routes is left to [`super::handover`].
 pub(super) fn sort_plan_steps(plan: &mut Plan) {
     let is_first = |step: &Step| step.kind != Kind::Service || step.action == Action::Remove;
     let (first, services): (Vec<Step>, Vec<Step>) = std::mem::take(&mut plan.steps).into_iter().partition(is_first);
@@ -40,7 +51,9 @@ pub(super) fn sort_plan_steps(plan: &mut Plan) {
         let nodes: Vec<(&str, &StepRequest)> =
             steps.chain(plan.dormant.iter().map(|(name, asked)| (name.as_str(), asked))).collect();
         let dependencies = dependency_edges(&nodes);
-        topological_sort(nodes.len(), &[dependencies.clone(), resource_handover_edges(&nodes)].concat())
+        let required = [dependencies.clone(), resource_handover_edges(&nodes, exclusive_ports_and_addresses)].concat();
+        topological_sort(nodes.len(), &[required.clone(), resource_handover_edges(&nodes, exclusive_routes)].concat())
+            .or_else(|| topological_sort(nodes.len(), &required))
             .or_else(|| topological_sort(nodes.len(), &dependencies))
             .unwrap_or_else(|| (0..nodes.len()).collect())
     };
@@ -62,13 +75,15 @@ fn dependency_edges(nodes: &[(&str, &StepRequest)]) -> Vec<(usize, usize)> {
 }
 
 /// Edges from a service that gives up a resource to those that take it.
-fn resource_handover_edges(nodes: &[(&str, &StepRequest)]) -> Vec<(usize, usize)> {
+fn resource_handover_edges(
+    nodes: &[(&str, &StepRequest)],
+    resources: fn(&ServiceSpec) -> BTreeSet<ExclusiveResource<'_>>,
+) -> Vec<(usize, usize)> {
     let (mut freed, mut taken) = (Vec::new(), BTreeMap::<ExclusiveResource<'_>, Vec<usize>>::new());
     for (index, (_, asked)) in nodes.iter().enumerate() {
         let StepRequest::Service(spec, present) = asked else { continue };
-        let mut before =
-            present.as_ref().map(|present| exclusive_ports_and_addresses(&present.spec)).unwrap_or_default();
-        for resource in exclusive_ports_and_addresses(spec) {
+        let mut before = present.as_ref().map(|present| resources(&present.spec)).unwrap_or_default();
+        for resource in resources(spec) {
             if !before.remove(&resource) {
                 taken.entry(resource).or_default().push(index);
             }

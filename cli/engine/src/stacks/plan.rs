@@ -310,6 +310,7 @@ pub(super) fn build_stack_plan(stack: &str, mut wanted: DesiredStack, state: &St
                 let image = spec.task_template.container_spec.as_ref().and_then(|container| container.image.as_ref());
                 let mut changes = Vec::new();
                 diff_json(IMAGE_FIELD, &Value::Null, &json!(image), &mut changes);
+                diff_json("Routes", &Value::Null, &json!(spec.routes), &mut changes);
                 let grants = privileges::gained_host_privileges(None, &spec);
                 let made = new_step(Kind::Service, name, Action::Create, StepRequest::Service(Box::new(spec), None));
                 plan.steps.push(Step { changes, grants, ..made });
@@ -556,6 +557,30 @@ mod tests {
             (step.action, step.parallelism, step.order.as_deref()),
             (Action::Replace, Some(2), Some("start-first"))
         );
+    }
+
+    #[test]
+    fn a_route_is_free_before_another_service_takes_it() {
+        let file = |api: &str, web: &str, more: &str| {
+            format!(
+                "services:\n  api: {{image: i, x-skep: {{routes: [{api}]}}}}\n  web: {{image: i, x-skep: {{routes: [{web}]}}{more}}}\n"
+            )
+        };
+        let state = done(planned(&file("'a:80'", "'w:80'", ""), &State::default(), false));
+        let updates = |text: String| {
+            let plan = planned(&text, &state, false);
+            let (releases, mut updates) = (crate::stacks::handover::early_releases(&plan), Vec::new());
+            for step in plan.steps {
+                let before = releases.get(&step.name).into_iter().flatten();
+                updates.extend(before.map(|it| format!("{} releases {}", it.service.name(), it.routes.concat())));
+                updates.push(step.name);
+            }
+            updates
+        };
+        assert_eq!(updates(file("'w:80'", "", "")), ["app_web", "app_api"]);
+        for cycle in [file("'w:80'", "'a:80'", ""), file("'w:80'", "", ", depends_on: [api]")] {
+            assert_eq!(updates(cycle), ["app_web releases w", "app_api", "app_web"]);
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use super::start::{Agent, AgentProgram};
 use super::{PlacementStrategy, SwarmChange, root, settings};
 use crate::ErrorKind;
 use crate::client::Role;
+use crate::convert::routes::merge_proxy_spec;
 use crate::docker::{reject_unknown_fields, swarm as docker};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -96,6 +97,7 @@ impl Engine {
         let log_driver = settings::parse_default_log_driver(request.spec.task_defaults.log_driver.as_ref())?;
         let mut spec = ClusterSpec { autolock, external_cas, log_driver, ..to_cluster_spec(&request.spec) };
         spec.default_volume_affinity = request.spec.orchestration.default_volume_affinity.unwrap_or_default();
+        spec.proxy = merge_proxy_spec(None, request.spec.proxy.as_ref())?;
         if let Some(strategy) = settings::parse_placement_strategy(&request.spec.orchestration)? {
             spec.set_placement_strategy(strategy);
         }
@@ -225,6 +227,7 @@ fn requested_settings_change(request: &docker::InitRequest) -> Result<SwarmChang
         default_volume_affinity: orchestration.default_volume_affinity,
         external_cas: ca_config.external_cas.clone().filter(|authorities| !authorities.is_empty()),
         log_driver: task_defaults.log_driver.clone(),
+        proxy: request.spec.proxy.clone(),
     })
 }
 

@@ -11,6 +11,7 @@ pub mod metrics;
 pub mod overview;
 pub mod quorum;
 pub mod root;
+pub mod routes;
 pub mod serve;
 pub mod settings;
 pub mod snapshot;
@@ -27,10 +28,11 @@ use skep_cluster::api::{
     self, Cluster, ClusterSpec, InfoRequest, ListNetworksRequest, RotateRoot, UpdateClusterRequest,
 };
 
+use crate::convert::routes::merge_proxy_spec;
 use crate::docker::info::SwarmInfo;
 use crate::docker::mount::Driver;
 use crate::docker::network::Network;
-use crate::docker::swarm::ExternalCa;
+use crate::docker::swarm::{ExternalCa, ProxyConfig};
 use crate::error::{Error, Result};
 
 pub use join::Founded;
@@ -62,6 +64,8 @@ pub struct SwarmChange {
     pub external_cas: Option<Vec<ExternalCa>>,
     /// The default log driver of new tasks. With an empty name, each node uses its own default.
     pub log_driver: Option<Driver>,
+    /// The HTTP proxy's settings.
+    pub proxy: Option<ProxyConfig>,
 }
 
 /// How nodes are chosen for tasks.
@@ -164,6 +168,7 @@ impl Swarm {
             let driver = crate::services::merge_log_driver(spec.log_driver.as_ref(), driver);
             spec.log_driver = settings::parse_default_log_driver(Some(&driver))?;
         }
+        spec.proxy = merge_proxy_spec(spec.proxy.take(), change.proxy.as_ref())?;
         let was_locked = spec.autolock;
         spec.autolock = change.autolock.unwrap_or(was_locked);
         let is_locked = spec.autolock;
@@ -229,6 +234,7 @@ impl SwarmChange {
     /// [`crate::ErrorKind::BadArgument`].
     pub fn check(&self) -> Result<()> {
         settings::parse_default_log_driver(self.log_driver.as_ref().filter(|driver| driver.name.is_some()))?;
+        merge_proxy_spec(None, self.proxy.as_ref())?;
         check_certificate_expiry(self.node_cert_expiry_ns)
     }
 }

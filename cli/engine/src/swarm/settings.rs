@@ -9,6 +9,7 @@ use skep_cluster::api::{
 use super::{PlacementStrategy, check_certificate_expiry, root};
 use crate::ErrorKind;
 use crate::client::Swarm;
+use crate::convert::routes::{merge_proxy_spec, to_docker_proxy_config};
 use crate::docker::info::SwarmInfo;
 use crate::docker::mount::Driver;
 use crate::docker::reject_unknown_fields;
@@ -166,6 +167,7 @@ fn merge_cluster_spec(present: ClusterSpec, asked: &docker::SwarmSpec) -> Result
             ca_config.signing_ca_cert.as_deref(),
         )?,
         log_driver: parse_default_log_driver(asked.task_defaults.log_driver.as_ref())?,
+        proxy: merge_proxy_spec(present.proxy, asked.proxy.as_ref())?,
         ..present
     };
     if let Some(strategy) = parse_placement_strategy(orchestration)? {
@@ -232,6 +234,7 @@ fn to_docker_swarm_spec(spec: ClusterSpec) -> docker::SwarmSpec {
             ..docker::CaConfig::default()
         },
         encryption_config: docker::EncryptionConfig { auto_lock_managers: spec.autolock },
+        proxy: spec.proxy.map(to_docker_proxy_config),
         ..docker::SwarmSpec::default()
     }
 }

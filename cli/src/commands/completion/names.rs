@@ -83,7 +83,11 @@ fn list_names_of_kind(node: &Node, kind: Kind) -> Result<Vec<String>> {
             let listed = network::list::fetch_networks(node, &ListNetworks::default())?;
             listed.networks.into_iter().map(|network| network.name).collect()
         }
-        Kind::Service | Kind::Node | Kind::Secret | Kind::Config if !engine.is_in_swarm() => Vec::new(),
+        Kind::Service | Kind::Node | Kind::Secret | Kind::Config | Kind::Route | Kind::AcmeHost
+            if !engine.is_in_swarm() =>
+        {
+            Vec::new()
+        }
         Kind::Service => context::block_on(async {
             let services = engine.swarm().await?.list_services(&ListServices::default()).await?;
             Ok(services.iter().map(|service| service.name().to_owned()).collect())
@@ -91,6 +95,15 @@ fn list_names_of_kind(node: &Node, kind: Kind) -> Result<Vec<String>> {
         Kind::Node => context::block_on(async {
             let nodes = engine.swarm().await?.list_nodes(&ListNodes::default()).await?;
             Ok(nodes.iter().map(|node| node.hostname().to_owned()).collect())
+        })?,
+        Kind::Route | Kind::AcmeHost => context::block_on(async {
+            let routes = engine.swarm().await?.list_routes(&Filters::default()).await?.routes.into_iter();
+            let mut names: Vec<String> = match kind {
+                Kind::Route => routes.filter(|route| !route.from_labels).map(|route| route.name).collect(),
+                _ => routes.filter(|route| route.tls == "acme").map(|route| route.host).collect(),
+            };
+            names.dedup();
+            Ok(names)
         })?,
         Kind::Secret => {
             context::block_on(async { list_secret_or_config_names(&engine.swarm().await?, BlobKind::Secret).await })?

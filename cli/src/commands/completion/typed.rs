@@ -32,6 +32,10 @@ pub(super) enum Kind {
     Secret,
     /// Configs.
     Config,
+    /// Routes in the services' specs.
+    Route,
+    /// Hosts that get their certificates by ACME.
+    AcmeHost,
 }
 
 /// What `inspect` finds.
@@ -262,6 +266,7 @@ fn sources_for_flag(verb: &str, name: &str, value: &str) -> CandidateSources {
         }
         "secret" | "secret-add" | "secret-rm" if verb != "build" => CandidateSources::names(&[Kind::Secret]),
         "after" | "after-rm" => CandidateSources::names(&[Kind::Service]),
+        "route-rm" => CandidateSources::names(&[Kind::Route]),
         "link" | "volumes-from" => CandidateSources::names(&[Kind::Container(&[])]),
         "volume" => CandidateSources { names: &[Kind::Volume], then: ":", ..CandidateSources::files() },
         "endpoint-mode" => CandidateSources::words(["dnsrr", "vip"]),
@@ -295,6 +300,7 @@ fn sources_for_positional(noun: &str, verb: &str, value: &str) -> CandidateSourc
         "NETWORK" => CandidateSources::names(&[Kind::Network]),
         "SECRET" => CandidateSources::names(&[Kind::Secret]),
         "VOLUME" => CandidateSources::names(&[Kind::Volume]),
+        "HOST" if noun == "route" => CandidateSources::names(&[Kind::AcmeHost]),
         "NODE" => CandidateSources::names(&[Kind::Node]),
         // They are in the project's file.
         "SERVICE" if noun == "compose" => CandidateSources::default(),
@@ -352,6 +358,7 @@ mod tests {
             ("volume remove ", &[Kind::Volume]),
             ("service logs -f ", &[Kind::Service]),
             ("service port-forward web ", &[]),
+            ("route retry ", &[Kind::AcmeHost]),
             ("node ps ", &[Kind::Node]),
             ("secret create ", &[]),
             ("secret inspect ", &[Kind::Secret]),
@@ -372,6 +379,7 @@ mod tests {
             ("run -d=true ", &[Kind::Image]),
             ("build --network ", &[]),
             ("service update --secret-add ", &[Kind::Secret]),
+            ("service update --route-rm ", &[Kind::Route]),
             ("service update --image ", &[Kind::Image]),
             ("ps --format ", &[]),
         ] {
@@ -386,6 +394,7 @@ mod tests {
             ("service create --restart-condition ", &["none", "on-failure", "any"]),
             ("service create --ipc ", &["private", "shareable", "none", "host"]),
             ("node update --availability ", &["active", "pause", "drain"]),
+            ("swarm update --proxy ", &["on", "off"]),
             ("--log-level ", &["debug", "info", "warn", "error", "fatal"]),
             ("swarm join-token ", &["manager", "worker", "ls", "rm"]),
         ] {

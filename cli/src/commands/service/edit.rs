@@ -68,6 +68,7 @@ pub(crate) fn service_edit_from_flags(args: &Update) -> Result<Edit> {
         configs: Change { removed: args.config_rm.clone(), added: args.config_add.clone() },
         after: Change { removed: args.after_rm.clone(), added: args.common.after.clone() },
         volume_backups: Change { removed: args.volume_backup_rm.clone(), added: args.volume_backup_add.clone() },
+        routes: Change { removed: args.route_rm.clone(), added: args.route_add.clone() },
         replicas: args.common.replicas,
         max_concurrent: args.common.max_concurrent,
         unset_swap: args.common.memory_swap == Some(None),

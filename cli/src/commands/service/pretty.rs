@@ -119,6 +119,9 @@ fn write_service_details(text: &mut String, service: &Service, networks: &[Netwo
         let ConflictingPort { hostname, protocol, published_port: port, .. } = kept;
         writeln!(text, " Not on node {hostname}: a program of its own listens on {port}/{protocol}")?;
     }
+    if let Some(routes) = &spec.routes {
+        writeln!(text, "Routes:\n {}", routes.join("\n "))?;
+    }
     write_health_check(text, own.healthcheck.as_ref())?;
     match &service.allocation_error {
         Some(error) => writeln!(text, "Allocation Error:\t{error}"),
@@ -579,6 +582,7 @@ mod tests {
                 "network" => two("name=a,alias=b#"),
                 "secret" | "config" => two("source=a,uid=#"),
                 "placement-pref" => two("spread=node.labels.#"),
+                "route" => two("a.localhost:#"),
                 "ulimit" => two("nofile=#"),
                 "volume-backup" => two("volume=a,target=b,schedule=@daily,keep-daily=#"),
                 _ if flag.is_require_equals_set() || !flag.get_action().takes_values() => {

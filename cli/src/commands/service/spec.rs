@@ -67,6 +67,7 @@ pub(crate) fn service_spec_from_flags(args: &Create) -> Result<ServiceSpec> {
             ..EndpointSpec::default()
         }),
         after: Some(common_flags.after.clone()),
+        routes: none_if_default(args.route.clone()),
         volume_backups: none_if_default(args.volume_backup.clone()),
         ..ServiceSpec::default()
     };

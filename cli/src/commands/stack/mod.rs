@@ -28,6 +28,9 @@ pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
 /// `stack config`
 fn print_stack_config(args: &Config) -> Result<i32> {
     let project = load_stack_project(&args.files, None, args.skip_interpolation)?;
+    if !args.skip_interpolation {
+        skep_engine::stacks::validate_routes(&project)?;
+    }
     output::print(&project.to_yaml().map_err(anyhow::Error::new)?)?;
     Ok(0)
 }

@@ -2,6 +2,7 @@
 
 mod ca;
 mod lock;
+mod proxy;
 mod recover;
 mod snapshot;
 mod tokens;
@@ -61,6 +62,7 @@ fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
             external_cas: external_cas_from_flags(&args.settings),
             ..CaConfig::default()
         },
+        proxy: proxy::proxy_config_from_flags(&args.settings.proxy)?,
         ..SwarmSpec::default()
     };
     let request = InitRequest {
@@ -165,6 +167,7 @@ fn update_swarm(node: &Node, args: &Update) -> Result<i32> {
         default_volume_affinity: args.settings.default_volume_affinity,
         external_cas: external_cas_from_flags(&args.settings),
         log_driver: default_task_log_driver(&args.settings),
+        proxy: proxy::proxy_config_from_flags(&args.settings.proxy)?,
     };
     change.check()?;
     let new_key = context::block_on(async { Ok(node.engine().swarm().await?.change(change).await?) })?;

@@ -20,6 +20,7 @@ use crate::ErrorKind;
 use crate::convert::RUNTIME;
 use crate::convert::container::config::parse_device_mapping;
 use crate::convert::container::mounts::parse_docker_mount;
+use crate::convert::routes::to_canonical_routes;
 use crate::docker::create::{DeviceMapping, HealthConfig};
 use crate::docker::mount::{self as docker_mount, Driver};
 use crate::docker::{reject_if_set, reject_unknown_fields, service as docker};
@@ -119,6 +120,9 @@ pub(crate) fn merge_spec(spec: &mut ServiceSpec, given: &docker::ServiceSpec) ->
     set_if_some(&mut spec.rebalance, given.rebalance.as_ref());
     set_if_some(&mut spec.rebalance_parallelism, given.rebalance_parallelism.as_ref());
     merge_volume_settings(spec, given)?;
+    if let Some(routes) = &given.routes {
+        spec.routes = to_canonical_routes(routes)?;
+    }
     if let Some(after) = &given.after {
         spec.after = after.iter().map(to_proto_dependency).collect::<Result<_>>()?;
     }

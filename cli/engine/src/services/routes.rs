@@ -1,0 +1,64 @@
+//! Adds routes to a service and removes them.
+
+use super::UpdatePurpose;
+use super::edit::{Change, upsert_in_place};
+use crate::client::Swarm;
+use crate::convert::routes::{route_name, to_canonical_routes};
+use crate::error::{Error, Result};
+
+impl Swarm {
+    /// Whether Traefik's labels declare routes in this swarm.
+    pub(crate) async fn reads_traefik_labels(&self) -> Result<bool> {
+        Ok(self
+            .fetch_cluster_object()
+            .await?
+            .spec
+            .and_then(|spec| spec.proxy)
+            .is_some_and(|proxy| proxy.traefik_labels))
+    }
+
+    /// Removes the routes of these names if the service has them, and changes nothing else.
+    pub(crate) async fn release_routes(&self, service: &str, names: &[String]) -> Result<()> {
+        let updated = self.update_service_with_retry(service, UpdatePurpose::Edit, async |_, spec| {
+            spec.routes.retain(|route| !names.contains(&route_name(route)));
+            Ok(())
+        });
+        updated.await.map(drop)
+    }
+}
+
+/// Unlike other removals, one that matches nothing is an error: a mistyped name would leave the route public.
+pub(super) fn edit_routes(routes: &mut Vec<String>, change: &Change<String, String>) -> Result<()> {
+    let names = |routes: &[String]| routes.iter().map(|route| route_name(route)).collect::<Vec<_>>();
+    let (existing, removed) = (names(routes), names(&change.removed));
+    if let Some(unknown) = removed.iter().find(|name| !existing.contains(name)) {
+        let has = if existing.is_empty() { "no routes".to_owned() } else { format!("only {}", existing.join(", ")) };
+        return Err(Error::bad_argument(format!("cannot remove route {unknown:?}: the service's spec has {has}")));
+    }
+    routes.retain(|route| !removed.contains(&route_name(route)));
+    upsert_in_place(routes, to_canonical_routes(&change.added)?, |old, new| route_name(old) == route_name(new));
+    Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routes_are_replaced_and_removed_by_host_and_path() {
+        let list = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+        let edit = |removed: &str, added: &str| {
+            let mut routes = list("a:80 a/api:90");
+            match edit_routes(&mut routes, &Change { removed: list(removed), added: list(added) }) {
+                Ok(()) => routes.join(" "),
+                Err(error) => error.to_string(),
+            }
+        };
+        assert_eq!(edit("", "b:80 host=A,target=81"), "a:81 a/api:90 b:80");
+        assert_eq!(edit("A", ""), "a/api:90");
+        assert_eq!(edit("a/api:90", ""), "a:80");
+        assert_eq!(edit("b", ""), "cannot remove route \"b\": the service's spec has only a, a/api");
+        assert_eq!(edit("", "b:80 b:81"), "duplicate route b: remove one");
+    }
+}

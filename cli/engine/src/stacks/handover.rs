@@ -1,0 +1,49 @@
+//! Finds the routes that a deploy must take from a service before that service's own step. No I/O.
+//!
+//! The managers refuse a route that another service has. Usually the order of the steps avoids that, but no order does
+//! if two services swap routes, or if the old owner depends on the new one.
+
+use std::collections::BTreeMap;
+
+use super::plan::{Plan, StepRequest};
+use crate::convert::routes::route_name;
+use crate::docker::service::{Service, ServiceSpec};
+
+/// An additional update, which only removes routes from a service.
+pub(super) struct Release {
+    /// The names of the routes.
+    pub(super) routes: Vec<String>,
+    /// The service after this release and the earlier ones.
+    pub(super) service: Service,
+}
+
+/// The releases, by the name of the service whose step they precede.
+pub(super) fn early_releases(plan: &Plan) -> BTreeMap<String, Vec<Release>> {
+    let names = |spec: &ServiceSpec| spec.routes.iter().flatten().map(|route| route_name(route)).collect::<Vec<_>>();
+    let (mut old_owners, mut services) = (BTreeMap::new(), BTreeMap::<usize, Service>::new());
+    for (index, step) in plan.steps.iter().enumerate() {
+        let StepRequest::Service(_, Some(present)) = &step.asked else { continue };
+        let kept = names(plan.changed.get(&present.id).unwrap_or(&present.spec));
+        for name in names(&present.spec).into_iter().filter(|name| !kept.contains(name)) {
+            old_owners.insert(name, index);
+            services.entry(index).or_insert_with(|| (**present).clone());
+        }
+    }
+    let mut releases = BTreeMap::<String, Vec<Release>>::new();
+    for (index, step) in plan.steps.iter().enumerate() {
+        let StepRequest::Service(spec, _) = &step.asked else { continue };
+        let mut taken = BTreeMap::<usize, Vec<String>>::new();
+        for name in names(spec) {
+            if let Some(owner) = old_owners.remove(&name).filter(|owner| *owner > index) {
+                taken.entry(owner).or_default().push(name);
+            }
+        }
+        for (owner, routes) in taken {
+            let Some(service) = services.get_mut(&owner) else { continue };
+            service.spec.routes.get_or_insert_default().retain(|route| !routes.contains(&route_name(route)));
+            service.spec.routes.take_if(|left| left.is_empty());
+            releases.entry(step.name.clone()).or_default().push(Release { routes, service: service.clone() });
+        }
+    }
+    releases
+}

@@ -1,0 +1,97 @@
+//! Flags of `route …`, and the proxy's flags of `swarm init` and `swarm update`.
+
+use clap::{Args, Subcommand};
+
+use super::ListFlags;
+use crate::parse::proxy;
+
+/// `route …`
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub(crate) enum Command {
+    /// Print the root certificate of the internal CA
+    Ca(Ca),
+    /// Fetch the access log of this node's proxy
+    Logs(Logs),
+    /// List routes
+    #[command(visible_alias = "list")]
+    Ls(List),
+    /// Retry a failed certificate order now
+    Retry(Retry),
+}
+
+/// `route ca`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS]")]
+pub(crate) struct Ca {}
+
+/// `route logs`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS]")]
+pub(crate) struct Logs {
+    /// Follow log output
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Number of lines to show from the end of the logs
+    #[arg(short = 'n', long, value_name = "string", default_value = "all")]
+    pub tail: String,
+}
+
+/// `route ls`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS]")]
+pub(crate) struct List {
+    /// Filter, format, quiet.
+    #[command(flatten)]
+    pub list: ListFlags,
+    /// Do not truncate output
+    #[arg(long)]
+    pub no_trunc: bool,
+}
+
+/// `route retry`
+#[derive(Debug, Args)]
+#[command(override_usage = "HOST")]
+pub(crate) struct Retry {
+    /// The host name of the certificate
+    #[arg(value_name = "HOST")]
+    pub host: String,
+}
+
+/// The proxy's settings. An empty value resets one.
+#[derive(Debug, Default, Args)]
+pub(crate) struct ProxyFlags {
+    /// Serve the services' HTTP routes ("on", "off") (default off)
+    #[arg(long, value_name = "string", value_parser = proxy::parse_off_by_default)]
+    pub proxy: Option<bool>,
+    /// Log the proxy's requests ("on", "off") (default on)
+    #[arg(long, value_name = "string", value_parser = proxy::parse_on_by_default)]
+    pub proxy_access_log: Option<bool>,
+    /// Run the proxy only on nodes that meet these constraints (empty: on all nodes)
+    #[arg(long, value_name = "list")]
+    pub proxy_constraint: Vec<String>,
+    /// Port of the proxy for HTTP (default 80)
+    #[arg(long, value_name = "port", value_parser = proxy::parse_port)]
+    pub proxy_http_port: Option<u32>,
+    /// Port of the proxy for HTTPS (default 443)
+    #[arg(long, value_name = "port", value_parser = proxy::parse_port)]
+    pub proxy_https_port: Option<u32>,
+    /// Also read routes from these service labels ("traefik", "none") (default none)
+    #[arg(long, value_name = "string", value_parser = proxy::parse_labels)]
+    pub proxy_labels: Option<bool>,
+    /// Networks of load balancers that may send a PROXY protocol header, in CIDR format (empty: none)
+    #[arg(long, value_name = "list")]
+    pub proxy_protocol_from: Vec<String>,
+    /// Path to the PEM-formatted root certificate of the ACME server's API
+    #[arg(long, value_name = "pem-file")]
+    pub acme_ca: Option<String>,
+    /// ACME challenge type ("auto", "http-01", "tls-alpn-01") (default auto)
+    #[arg(long, value_name = "string")]
+    pub acme_challenge: Option<String>,
+    /// Directory URL of the ACME server (default Let's Encrypt)
+    #[arg(long, value_name = "string")]
+    pub acme_directory: Option<String>,
+    /// Order certificates with this contact address, and accept the ACME server's terms of service
+    #[arg(long, value_name = "string")]
+    pub acme_email: Option<String>,
+}

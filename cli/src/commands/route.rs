@@ -1,0 +1,113 @@
+//! `skep route …`: lists HTTP routes, and shows their CA and the access log.
+
+use anyhow::Result;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use skep_common::human::duration;
+use skep_engine::swarm::routes::ListedRoute;
+
+use super::container::logs::parse_tail;
+use crate::args::route::{Command, List as ListFlags, Logs};
+use crate::context::{self, Node};
+use crate::format::human;
+use crate::format::output::{self, List};
+use crate::parse::filter;
+
+/// The width of a route's name in the default table.
+const NAME_WIDTH: usize = 60;
+
+/// Runs a `route` subcommand.
+pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
+    match command {
+        Command::Ca(_) => {
+            let pem = context::block_on(async { Ok(node.engine().swarm().await?.route_ca().await?) })?;
+            output::print_line(pem.trim_end())?;
+        }
+        Command::Logs(args) => print_access_log(node, &args)?,
+        Command::Ls(args) => list_routes(node, &args)?,
+        Command::Retry(args) => {
+            context::block_on(async { Ok(node.engine().swarm().await?.retry_certificate(&args.host).await?) })?;
+            output::print_line(&args.host)?;
+        }
+    }
+    Ok(0)
+}
+
+fn print_access_log(node: &Node, args: &Logs) -> Result<()> {
+    let tail = parse_tail(&args.tail)?.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX));
+    Ok(node.engine().read_access_log(tail, args.follow, &mut std::io::stdout().lock())?)
+}
+
+fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
+    let filters = filter::to_filters(&args.list.filter);
+    let listed = context::block_on(async { Ok(node.engine().swarm().await?.list_routes(&filters).await?) })?;
+    let format = output::non_empty_format(args.list.format.as_deref());
+    // A truncated name is of no use to a script.
+    let truncates = !args.no_trunc && !args.list.quiet && matches!(format, None | Some("table"));
+    let now = Timestamp::now();
+    let list = List {
+        columns: &[
+            ("ROUTE", "Route"),
+            ("SERVICE", "Target"),
+            ("TASKS", "Tasks"),
+            ("TLS", "TLS"),
+            ("EXPIRES", "Expires"),
+            ("ERROR", "Error"),
+        ],
+        more: &[("HOST", "Host"), ("SERVICE", "Service"), ("PORT", "Port"), ("EXPIRES AT", "ExpiresAt")],
+        rows: listed.routes.iter().map(|route| route_row(route, truncates, now)).collect(),
+    };
+    list.print(format, args.list.quiet.then_some("Route"))?;
+    for warning in &listed.warnings {
+        eprintln!("WARNING: {}", single_line(warning));
+    }
+    Ok(())
+}
+
+fn route_row(route: &ListedRoute, truncates: bool, now: Timestamp) -> Value {
+    json!({
+        "Route": human::ellipsis(&single_line(&route.name), if truncates { NAME_WIDTH } else { usize::MAX }),
+        "Host": single_line(&route.host),
+        "Service": route.service,
+        "Port": route.port.map(|port| port.to_string()).unwrap_or_default(),
+        "Target": route.port.map_or_else(|| route.service.clone(), |port| format!("{}:{port}", route.service)),
+        "Tasks": route.tasks.to_string(),
+        "TLS": route.tls,
+        "Expires": route.expires_at.map(|time| format_expiry(time, now)).unwrap_or_default(),
+        "ExpiresAt": route.expires_at.map(|time| format!("{time:.0}")).unwrap_or_default(),
+        "Error": single_line(&route.error),
+    })
+}
+
+fn format_expiry(time: Timestamp, now: Timestamp) -> String {
+    match time > now {
+        true => format!("in {}", duration(time.as_second() - now.as_second()).to_lowercase()),
+        false => format!("expired {}", human::format_time_ago(time, now).to_lowercase()),
+    }
+}
+
+/// Labels and ACME servers supply some of the text, which must not break the table or control the terminal.
+fn single_line(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_truncated_but_errors_are_not() {
+        let long = "x".repeat(500);
+        let route = ListedRoute { name: long.clone(), error: format!("a\n\x1b{long}"), ..ListedRoute::default() };
+        let row = |truncates| route_row(&route, truncates, Timestamp::UNIX_EPOCH);
+        assert_eq!(row(true)["Error"], format!("a  {long}"));
+        assert!(row(true)["Route"] != long && row(false)["Route"] == long);
+    }
+
+    #[test]
+    fn expiry_is_relative() {
+        let expiry = |hours: i64| format_expiry(Timestamp::from_second(hours * 3600).unwrap(), Timestamp::UNIX_EPOCH);
+        assert_eq!([89 * 24, 1, -72].map(expiry), ["in 2 months", "in about an hour", "expired 3 days ago"]);
+    }
+}

@@ -1,0 +1,29 @@
+//! Parses the values of the `--proxy…` flags. An empty value is the default.
+
+/// `--proxy`
+pub(crate) fn parse_off_by_default(text: &str) -> Result<bool, String> {
+    parse_switch(text, "on", "off")
+}
+
+/// `--proxy-access-log`
+pub(crate) fn parse_on_by_default(text: &str) -> Result<bool, String> {
+    Ok(text.is_empty() || parse_off_by_default(text)?)
+}
+
+/// `--proxy-labels`: whether Traefik's labels are read.
+pub(crate) fn parse_labels(text: &str) -> Result<bool, String> {
+    parse_switch(text, "traefik", "none")
+}
+
+fn parse_switch(text: &str, on: &str, off: &str) -> Result<bool, String> {
+    if [on, off, ""].contains(&text) { Ok(text == on) } else { Err(format!("use {on} or {off}")) }
+}
+
+/// A listener's port, or 0 for the default. A written 0 is refused, because it would not turn the listener off.
+pub(crate) fn parse_port(text: &str) -> Result<u32, String> {
+    match text.parse() {
+        Ok(port @ 1..=65535) => Ok(port),
+        _ if text.is_empty() => Ok(0),
+        _ => Err("use a port from 1 to 65535, or an empty value for the default".to_owned()),
+    }
+}
