@@ -14,7 +14,8 @@ async function main() {
     timeout: 60_000,
   });
   try {
-    await (process.argv[3] === "volumes" ? checkVolumes : look)(await browser.newPage());
+    const check = { volumes: checkVolumes, routes: checkRoutes }[process.argv[3]] ?? look;
+    await check(await browser.newPage());
   } finally {
     await browser.close();
   }
@@ -39,6 +40,23 @@ async function checkVolumes(page) {
   assert.deepStrictEqual(errors, []);
 }
 
+// The proxy is off, and a route of the service `shop` has markup in its error.
+async function checkRoutes(page) {
+  page.setDefaultTimeout(60_000);
+  const errors = [];
+  page.on("pageerror", (error) => errors.push(error.stack));
+  const seen = (text) =>
+    page.waitForFunction((text) => document.querySelector("main").innerText.includes(text), {}, text);
+
+  await page.goto(address.href);
+  await page.keyboard.press("8");
+  for (const text of ["shop.localhost", "shop:8080", "internal", "<u>broken", "--proxy on"]) await seen(text);
+  assert.strictEqual(await page.$("main u"), null);
+  await page.locator("tbody a").click();
+  await page.waitForFunction(() => document.title === "shop – skep");
+  assert.deepStrictEqual(errors, []);
+}
+
 async function look(page) {
   page.setDefaultTimeout(60_000);
   const wrong = [];
@@ -60,6 +78,7 @@ async function look(page) {
     ["5", "Networks", "ingress"],
     ["6", "Events", "web"],
     ["7", "Volumes", "No matching volumes"],
+    ["8", "Routes", "No matching routes"],
   ]) {
     await page.keyboard.press(key);
     await page.waitForFunction((title) => document.title.startsWith(title), {}, title);

@@ -3,7 +3,7 @@ import { h, show, text } from "./dom.js";
 import { asKnown, swarm } from "./feed.js";
 import { many } from "./words.js";
 
-/** Buttons by name, when each is of use, and what it does. Their line says what went wrong. */
+/** Buttons by name, when each is of use, and what it does. Their line shows its error, or the warnings that it returns. */
 export function buttons(all) {
   let line;
   const said = h("span", { class: "wrong", role: "alert" });
@@ -12,7 +12,8 @@ export function buttons(all) {
       text(said, "");
       button.disabled = true;
       try {
-        await act(line);
+        const warnings = await act(line);
+        if (warnings?.length) text(said, `Warning: ${warnings.join("; ")}`);
       } catch (error) {
         text(said, error.message);
       }
@@ -37,7 +38,7 @@ async function post(address, body = {}) {
     headers: { "Content-Type": "application/json" },
     body: JSON.stringify(body),
   });
-  if (answer.ok) return;
+  if (answer.ok) return answer;
   const said = await answer.text();
   let message = said;
   try {
@@ -91,8 +92,9 @@ export async function step(service, name) {
   const isBack = name === "roll_back";
   const words = isBack ? "The service returns to its previous spec." : "The rest of its tasks are updated, too.";
   const title = isBack ? `Roll back ${service.name}?` : `Promote the canary of ${service.name}?`;
-  if (await ask(title, words, isBack ? "Roll back" : "Promote"))
-    await post(`/services/${service.id}/step`, { step: name });
+  if (!(await ask(title, words, isBack ? "Roll back" : "Promote"))) return [];
+  const answer = await post(`/services/${service.id}/step`, { step: name });
+  return (await answer.json()).warnings;
 }
 
 export async function availabilityOf(node, availability) {

@@ -43,6 +43,29 @@ export function asKnown(address) {
   return token ? `${address}${address.includes("?") ? "&" : "?"}token=${encodeURIComponent(token)}` : address;
 }
 
+/** Requests JSON every `interval` milliseconds while the page is visible. Returns the function that stops it. */
+export function poll(address, interval, received, failed) {
+  const closing = new AbortController();
+  let timer;
+  const refresh = async () => {
+    if (!document.hidden) {
+      try {
+        const response = await fetch(asKnown(address), { signal: closing.signal });
+        if (!response.ok) throw new Error((await response.json().catch(() => ({}))).message ?? `HTTP ${response.status}`);
+        received(await response.json());
+      } catch (error) {
+        failed(error);
+      }
+    }
+    if (!closing.signal.aborted) timer = setTimeout(refresh, document.hidden ? 1000 : interval);
+  };
+  refresh();
+  return () => {
+    closing.abort();
+    clearTimeout(timer);
+  };
+}
+
 let source;
 let hiding;
 
@@ -180,8 +203,9 @@ export function standing(service) {
   if (isJob)
     return running ? stands("busy", "in progress") : stands("idle", service.mode === "cron" ? "scheduled" : "done");
   if (running >= wanted) return wanted ? stands("good", "running") : stands("idle", "no tasks");
-  let reason = alive.find((task) => task.trouble && !isRunning(task))?.trouble ?? lastFailure(tasks);
-  if (reason === "crash loop" && lastFailure(tasks)) reason += `: ${lastFailure(tasks)}`;
+  const waiting = alive.find((task) => task.trouble && !isRunning(task));
+  let reason = waiting?.trouble ?? lastFailure(tasks);
+  if (waiting?.isCrashLoop && lastFailure(tasks)) reason += `: ${lastFailure(tasks)}`;
   return reason ? stands(running ? "warn" : "bad", running ? "degraded" : "down", reason) : stands("busy", "starting");
 }
 

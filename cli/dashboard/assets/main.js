@@ -5,10 +5,11 @@ import { follow, standing, swarm } from "./feed.js";
 import { events, networks, nodes, services, stacks } from "./lists.js";
 import { overview } from "./overview.js";
 import { passed } from "./parts.js";
+import { routes } from "./routes.js";
 import { volumes } from "./volumes.js";
 import { number } from "./words.js";
 
-const LISTS = { "": overview, services, nodes, stacks, networks, events, volumes };
+const LISTS = { "": overview, services, nodes, stacks, networks, events, volumes, routes };
 const DETAILS = { services: service, nodes: node, tasks: task };
 
 const main = document.getElementById("main");

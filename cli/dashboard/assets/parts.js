@@ -124,6 +124,9 @@ export function table({ name, columns, address, empty, order = 0 }) {
   return { element, update };
 }
 
+/** A column of `table` that is sorted by what it shows. */
+export const textColumn = (title, say, kind) => ({ title, say, sort: say, kind });
+
 /** The tasks in a place, a square each. */
 export function squares() {
   const element = h("a", { class: "squares" });

@@ -1,8 +1,8 @@
 // The volumes of all nodes, and their moves, backups and restores.
 import { h, keyed, show, text } from "./dom.js";
-import { asKnown, swarm } from "./feed.js";
+import { poll, swarm } from "./feed.js";
 import { stateColumn } from "./lists.js";
-import { filter, mark, table } from "./parts.js";
+import { filter, mark, table, textColumn } from "./parts.js";
 import { dateTime, size } from "./words.js";
 
 /** The pause between requests, in milliseconds. Each makes every node walk its volumes. */
@@ -10,7 +10,6 @@ const REFRESH = 30_000;
 
 const TONES = { complete: "good", failed: "bad", scheduled: "idle", cancelled: "idle" };
 
-const textColumn = (title, say, kind) => ({ title, say, sort: say, kind });
 const backupTime = (volume) => Date.parse(volume.LastBackup) || 0;
 
 const VOLUME_COLUMNS = [
@@ -54,8 +53,7 @@ export function volumes() {
   });
   const status = h("span", { class: "dim" }, "Measuring…");
   const notices = h("div", { class: "notices", role: "status" });
-  const closing = new AbortController();
-  let [rows, warnings, timer] = [undefined, [], undefined];
+  let [rows, warnings] = [undefined, []];
 
   const update = (changed) => {
     if (changed && !changed.operations && !changed.gone) return;
@@ -65,27 +63,17 @@ export function volumes() {
     operations.update([...swarm.operations.values()].filter(matches));
     keyed(notices, [...new Set(warnings)], String, (warning) => h("p", {}, mark("warn", warning)));
   };
-  const refresh = async () => {
-    if (!document.hidden) {
-      try {
-        const response = await fetch(asKnown("/volumes"), { signal: closing.signal });
-        if (!response.ok) throw new Error((await response.json().catch(() => ({}))).message ?? `HTTP ${response.status}`);
-        const answer = await response.json();
-        // Host names need not be unique, so the position is the key.
-        rows = answer.Volumes.map((volume, id) => ({ ...volume, id }));
-        warnings = answer.Warnings;
-        text(status, `as of ${dateTime(Date.now())}`);
-      } catch (error) {
-        warnings = [`Cannot list the volumes: ${error.message}`];
-        if (!rows) text(status, "");
-      }
-      update();
-    }
-    if (!closing.signal.aborted) timer = setTimeout(refresh, document.hidden ? 1000 : REFRESH);
+  const received = (answer) => {
+    // Host names need not be unique, so the position is the key.
+    rows = answer.Volumes.map((volume, id) => ({ ...volume, id }));
+    warnings = answer.Warnings;
+    text(status, `as of ${dateTime(Date.now())}`);
+    update();
   };
-  const close = () => {
-    closing.abort();
-    clearTimeout(timer);
+  const failed = (error) => {
+    warnings = [`Cannot list the volumes: ${error.message}`];
+    if (!rows) text(status, "");
+    update();
   };
   const search = filter("Filter volumes", () => update());
   const element = h(
@@ -96,6 +84,6 @@ export function volumes() {
     list.element,
     h("section", {}, h("h2", {}, "Operations"), operations.element),
   );
-  refresh();
+  const close = poll("/volumes", REFRESH, received, failed);
   return { element, update, close, title: "Volumes" };
 }

@@ -30,6 +30,7 @@ static ASSETS: &[Asset] = assets! {
     "/main.js" SCRIPT "main.js",
     "/overview.js" SCRIPT "overview.js",
     "/parts.js" SCRIPT "parts.js",
+    "/routes.js" SCRIPT "routes.js",
     "/screen.js" SCRIPT "screen.js",
     "/shell.js" SCRIPT "shell.js",
     "/volumes.js" SCRIPT "volumes.js",

@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use skep_engine::nodes::NodeChange;
 use skep_engine::services::Step;
 use skep_engine::services::edit::Edit;
@@ -79,9 +79,9 @@ async fn apply_service_update_step(
     State(served): State<AppState>,
     Path(id): Path<String>,
     Json(asked): Json<StepRequest>,
-) -> Result<()> {
-    served.engine.swarm().await?.step_service(&id, asked.step).await?;
-    Ok(())
+) -> Result<Json<Value>> {
+    let changed = served.engine.swarm().await?.step_service(&id, asked.step).await?;
+    Ok(Json(json!({ "warnings": changed.warnings })))
 }
 
 #[derive(Deserialize)]

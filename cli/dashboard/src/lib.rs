@@ -18,6 +18,7 @@ mod certificate;
 mod changes;
 mod failure;
 mod guard;
+mod http_routes;
 mod hub;
 mod logs;
 mod shell;
@@ -99,6 +100,7 @@ fn routes(served: AppState, may_change: bool) -> Router {
     Router::new()
         .route("/feed", get(stream_swarm_updates))
         .route("/logs/{id}", get(logs::stream_service_or_task_logs))
+        .route("/routes", get(http_routes::list_routes))
         .route("/volumes", get(volumes::list_volumes))
         .merge(changes::routes(may_change))
         .fallback(assets::serve_asset)

@@ -45,7 +45,7 @@ fn a_dashboard_shows_the_swarm_to_whom_it_should_and_changes_nothing_unasked() {
     assert!(place.starts_with("https://"), "{address}");
     let known = format!("Authorization: Bearer {token}");
     assert!(ask(node, &[&address]).1.contains("<title>skep</title>"));
-    for unknown in ["feed", "feed?token=wrong", "logs/web", "volumes"] {
+    for unknown in ["feed", "feed?token=wrong", "logs/web", "volumes", "routes"] {
         let (status, said) = ask(node, &[&format!("{place}{unknown}")]);
         assert!(status == "401" && said.contains("skep dashboard"), "{status} {said}");
     }
@@ -130,7 +130,7 @@ fn with_volume_problems() -> Lab {
 fn volumes_and_their_problems_are_served() {
     let lab = with_volume_problems();
     let node = lab.node(1);
-    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
+    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
     let url = |path: &str| address.replace("?token=", &format!("{path}?token="));
     for expected in ["\"isFailedBackup\":true", "\"volumeWarning\":"] {
         let mut feed = Followed::start(node.namespace.command().args(["curl", "-skN", &url("feed")])).unwrap();
@@ -143,6 +143,37 @@ fn volumes_and_their_problems_are_served() {
     let volume = answer["Volumes"].as_array().unwrap().iter().find(|volume| volume["Node"] == "node2").unwrap();
     assert!(volume["Name"] == "data" && volume["Slots"][0] == "db.1" && volume["Size"].is_u64(), "{body}");
     assert_eq!(answer["Warnings"], serde_json::json!([]));
+    let rollback = ["-H", "Content-Type: application/json", "-d", "{\"step\":\"roll_back\"}", &url("services/db/step")];
+    let (status, body) = ask(node, &rollback);
+    assert!(status == "200" && body.contains("left behind"), "{status} {body}");
+    serving.stop();
+}
+
+/// The proxy is off. The service `shop` has one route that is valid, and one with markup in its error.
+fn with_routes() -> Lab {
+    let lab = Lab::new(1).unwrap();
+    let run = |line: &str| lab.node(1).skep(&line.split(' ').collect::<Vec<_>>()).ok();
+    swarm::init(lab.node(1));
+    run("service create -d --name shop --replicas 0 --route shop.localhost:8080 -l traefik.enable=true \
+         -l traefik.http.routers.old.rule=Host(`old.localhost`) -l traefik.http.routers.old.middlewares=<u>broken \
+         -l traefik.http.services.old.loadbalancer.server.port=80 busybox");
+    run("swarm update --proxy-labels traefik");
+    lab
+}
+
+#[test]
+fn routes_and_their_errors_are_served() {
+    let lab = with_routes();
+    let node = lab.node(1);
+    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
+    let body = wait_until(Duration::from_secs(60), "the route's error", || {
+        let (_, body) = ask(node, &[&address.replace("?token=", "routes?token=")]);
+        if body.contains("<u>broken") { Ok(body) } else { Err(body) }
+    });
+    let answer: serde_json::Value = serde_json::from_str(&body).unwrap();
+    let route = answer["Routes"].as_array().unwrap().iter().find(|route| route["Name"] == "shop.localhost").unwrap();
+    assert!(route["Service"] == "shop" && route["Port"] == 8080 && route["TLS"] == "internal", "{body}");
+    assert!(answer["Warnings"].to_string().contains("--proxy on"), "{body}");
     serving.stop();
 }
 
@@ -152,11 +183,19 @@ mod extended {
 
     #[test]
     fn a_browser_shows_volumes_and_their_problems() {
-        let lab = with_volume_problems();
+        check_view(&with_volume_problems(), "volumes");
+    }
+
+    #[test]
+    fn a_browser_shows_routes_and_their_errors_as_text() {
+        check_view(&with_routes(), "routes");
+    }
+
+    fn check_view(lab: &Lab, view: &str) {
         let node = lab.node(1);
         let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
         let mut command = node.namespace.command();
-        command.arg("node").arg(script("dashboard.js")).args([&address, "volumes"]);
+        command.arg("node").arg(script("dashboard.js")).args([&address, view]);
         command.env("NODE_PATH", client("node/node_modules").unwrap()).env("HOME", &node.home);
         assert!(finish(&mut command).ok().ends_with("ok"));
         serving.stop();

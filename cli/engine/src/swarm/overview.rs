@@ -138,6 +138,9 @@ pub struct TaskLine {
     pub health: &'static str,
     /// Why it failed or waits; empty where it does not.
     pub trouble: String,
+    /// Restart backoff delays it, because the earlier tasks of its slot failed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_crash_loop: bool,
     /// Set if it started on another node than the one with its slot's data.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub volume_warning: String,
@@ -281,6 +284,8 @@ fn to_task_line(task: &Task) -> TaskLine {
     let status = task.status.clone().unwrap_or_default();
     let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
     let since_ns = if status.applied_at_ns == 0 { status.timestamp_ns } else { status.applied_at_ns };
+    let is_crash_loop =
+        task.not_before_ns != 0 && skep_cluster::model::Task::from(task.clone()).crash_loop_until_ns().is_some();
     TaskLine {
         id: task.id.clone(),
         service: task.service_id.clone(),
@@ -296,15 +301,14 @@ fn to_task_line(task: &Task) -> TaskLine {
             ContainerHealth::Healthy => "healthy",
             ContainerHealth::Unhealthy => "unhealthy",
         },
-        trouble: mark_crash_loop(task, first_non_empty([&status.err, &task.waits_for, &task.waits_out])),
+        trouble: mark_crash_loop(is_crash_loop, first_non_empty([&status.err, &task.waits_for, &task.waits_out])),
+        is_crash_loop,
         volume_warning: task.volume_warning.clone(),
     }
 }
 
 /// Prefixes the reason why a task does not run, if restart backoff delays it.
-fn mark_crash_loop(task: &Task, reason: String) -> String {
-    let is_crash_loop =
-        task.not_before_ns != 0 && skep_cluster::model::Task::from(task.clone()).crash_loop_until_ns().is_some();
+fn mark_crash_loop(is_crash_loop: bool, reason: String) -> String {
     match (is_crash_loop, reason.is_empty()) {
         (false, _) => reason,
         (true, true) => "crash loop".to_owned(),
@@ -368,6 +372,7 @@ mod tests {
         let mut task = Task { not_before_ns: 9, failures: 3, ..Task::default() };
         task.set_desired_state(TaskState::Ready);
         assert_eq!(to_task_line(&task).trouble, "crash loop");
+        assert_eq!(serde_json::json!(to_task_line(&task))["isCrashLoop"], true);
         assert_eq!(to_task_line(&Task { failures: 1, ..task }).trouble, "");
     }
 

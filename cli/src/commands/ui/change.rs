@@ -74,23 +74,23 @@ impl Change {
         }
     }
 
-    /// Applies the change.
+    /// Applies the change, and returns its warnings.
     ///
     /// # Errors
     /// The managers or the local engine reject it.
-    pub(super) async fn apply(&self, node: &Node) -> Result<()> {
+    pub(super) async fn apply(&self, node: &Node) -> Result<Vec<String>> {
         match self.object.view {
-            View::Containers | View::Images | View::Volumes => self.apply_locally(node).await,
-            View::Networks => Ok(node.engine().remove_network(&self.object.id).await?),
+            View::Containers | View::Images | View::Volumes => self.apply_locally(node).await.map(|()| Vec::new()),
+            View::Networks => Ok(node.engine().remove_network(&self.object.id).await.map(|()| Vec::new())?),
             View::Services | View::Nodes | View::Stacks | View::Tasks | View::Events => self.apply_in_swarm(node).await,
         }
     }
 
-    async fn apply_in_swarm(&self, node: &Node) -> Result<()> {
+    async fn apply_in_swarm(&self, node: &Node) -> Result<Vec<String>> {
         let (swarm, id) = (node.engine().swarm().await?, self.object.id.as_str());
         match (self.object.view, self.deed) {
-            (_, Operation::Scale(replicas)) => drop(swarm.scale_service(id, replicas).await?),
-            (_, Operation::RollBack) => drop(swarm.step_service(id, Step::RollBack).await?),
+            (_, Operation::Scale(replicas)) => return Ok(swarm.scale_service(id, replicas).await?.warnings),
+            (_, Operation::RollBack) => return Ok(swarm.step_service(id, Step::RollBack).await?.warnings),
             (_, Operation::Restart) => {
                 let again = Edit { force: true, ..Edit::default() };
                 let registries = || PullOptions::for_environment(&context::registry_environment());
@@ -109,7 +109,7 @@ impl Change {
             }
             (_, Operation::Remove | Operation::Stop) => swarm.remove_service(id).await?,
         }
-        Ok(())
+        Ok(Vec::new())
     }
 
     async fn apply_locally(&self, node: &Node) -> Result<()> {

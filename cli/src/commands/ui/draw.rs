@@ -190,13 +190,27 @@ fn draw_status_line(sheet: &mut Canvas<'_>, model: &Model) {
         (Prompt::Count(object, typed), _) => (format!("How many tasks for {}? {typed}_", object.name), bold_style()),
         (Prompt::Sure(change), _) => (format!("{}? (y/N)", change.describe()), bold_style()),
         (Prompt::Help, _) => ("any key: back".to_owned(), Style::new()),
-        (Prompt::Nothing, Some((how, said))) => (said.replace('\n', " "), tone_style(*how).patch(bold_style())),
+        (Prompt::Nothing, Some((how, said))) => return draw_notice(sheet, said, tone_style(*how).patch(bold_style())),
         (Prompt::Nothing, None) => match &model.missing {
             Some(reason) => (reason.replace('\n', " "), tone_style(Tone::Bad)),
             None => (format_key_hints(model), Style::new()),
         },
     };
     sheet.draw_full_line(sheet.height().saturating_sub(1), &text, style);
+}
+
+/// Wraps a notice over as many of the last lines as it needs.
+fn draw_notice(sheet: &mut Canvas<'_>, text: &str, style: Style) {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut().filter(|line| line.chars().count() + word.chars().count() < sheet.width()) {
+            Some(line) => line.extend([" ", word]),
+            None => lines.push(word.to_owned()),
+        }
+    }
+    for (y, line) in (sheet.height().saturating_sub(lines.len())..).zip(&lines) {
+        sheet.draw_full_line(y, line, style);
+    }
 }
 
 /// The key hints for the current view.
@@ -259,6 +273,13 @@ mod tests {
                 assert_eq!(drawn(&model, width.max(1), height).len(), usize::from(height));
             }
         }
+    }
+
+    #[test]
+    fn a_long_warning_is_wrapped() {
+        let mut model = swarm(true);
+        model.apply_updates([FeedUpdate::Warned("the data of db.1 is on another node".to_owned())]);
+        assert_eq!(drawn(&model, 20, 24)[22..], ["the data of db.1 is", "on another node"]);
     }
 
     #[test]

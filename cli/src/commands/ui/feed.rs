@@ -130,11 +130,14 @@ impl Feed {
         while let Some(change) = changes.recv().await {
             let made = change.apply(&self.node).await;
             if self.teller.news.is_closed() {
-                unheard = unheard.and(made.with_context(|| change.describe()));
+                unheard = unheard.and(made.map(drop).with_context(|| change.describe()));
                 continue;
             }
             let news = match made {
-                Ok(()) => FeedUpdate::Done(format!("{}: done", change.describe())),
+                Ok(warnings) if warnings.is_empty() => FeedUpdate::Done(format!("{}: done", change.describe())),
+                Ok(warnings) => {
+                    FeedUpdate::Warned(format!("{}: done. WARNING: {}", change.describe(), warnings.join("; ")))
+                }
                 Err(error) => FeedUpdate::Failed(failure::format_error_chain(&error)),
             };
             self.teller.send_update(news).await;

@@ -32,6 +32,8 @@ pub(super) enum FeedUpdate {
     Lines(u64, Vec<String>),
     /// A change succeeded.
     Done(String),
+    /// A change succeeded with warnings.
+    Warned(String),
     Failed(String),
     /// Why data is currently unavailable.
     Missing(String),
@@ -189,6 +191,10 @@ impl Model {
             }
             FeedUpdate::Done(said) => {
                 self.notice = Some((Tone::Usual, said));
+                return false;
+            }
+            FeedUpdate::Warned(message) => {
+                self.notice = Some((Tone::Busy, message));
                 return false;
             }
             FeedUpdate::Failed(said) => {
