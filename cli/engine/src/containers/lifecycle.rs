@@ -26,12 +26,13 @@ impl Engine {
         Ok(self.runtime()?.stop(name_or_id, how)?)
     }
 
-    /// Stops all containers for a host shutdown. They restart after boot according to their restart policies.
+    /// Stops all containers and the proxy for a host shutdown. Containers restart after boot according to their restart policies.
     ///
     /// # Errors
     /// They cannot be listed.
     pub fn halt_containers(&self) -> Result<()> {
-        Ok(self.runtime()?.halt()?)
+        self.runtime()?.halt()?;
+        self.stop_proxy()
     }
 
     /// Stops a container if it is running, and starts it. Returns warnings for the user.
