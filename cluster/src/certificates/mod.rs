@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::bundle::parse_bundle;
 pub(crate) use self::report::status;
-use crate::api::{RouteAuthority, RouteCertificate};
+use crate::api::{CertificateBackoff, RouteAuthority, RouteCertificate};
 use crate::env::{AgentEnv, Clock};
 use crate::error::Error;
 use crate::executor::AcmeClient;
@@ -79,15 +79,21 @@ pub(crate) async fn root_ca(store: &dyn Store, clock: &dyn Clock) -> Result<Stri
     Ok(internal::load_or_create_ca(store, clock).await?.cert_pem.clone())
 }
 
-/// Ends the back-off of a host, if it has one. The caller checks that a route has this normalised host.
+/// Makes the next attempt for a host due now. The failures still count, so it adds no attempts after that one.
+/// The caller checks that a route has this normalised host.
 pub(crate) async fn retry(store: &dyn Store, host: &str) -> Result<(), Error> {
+    let due = |backoff: &Option<CertificateBackoff>| {
+        backoff.clone().map(|backoff| CertificateBackoff { next_attempt_at_ns: 0, ..backoff })
+    };
     loop {
         let view = store.view();
         let record = view.route_certificates().get(host).filter(|record| record.backoff.is_some());
         let accounts = view.route_authorities().values().filter(|account| account.backoff.is_some());
         let actions: Vec<_> = accounts
-            .map(|account| update(RouteAuthority { backoff: None, ..RouteAuthority::clone(account) }))
-            .chain(record.map(|record| update(RouteCertificate { backoff: None, ..RouteCertificate::clone(record) })))
+            .map(|account| update(RouteAuthority { backoff: due(&account.backoff), ..RouteAuthority::clone(account) }))
+            .chain(record.map(|record| {
+                update(RouteCertificate { backoff: due(&record.backoff), ..RouteCertificate::clone(record) })
+            }))
             .collect();
         if actions.is_empty() {
             return Ok(());

@@ -77,6 +77,17 @@ async fn failed_validations_stay_below_five_an_hour_across_leaders() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn retry_allows_one_attempt() {
+    let swarm = Fixture::new(&[HOST], "acme").await;
+    swarm.server().blocked = vec![Http, TlsAlpn];
+    swarm.lead(HOUR / 2).await;
+    assert_eq!(swarm.server().validations.len(), 4);
+    retry(&swarm.store, HOST).await.unwrap();
+    swarm.lead(HOUR / 2).await;
+    assert_eq!(swarm.server().validations.len(), 5);
+}
+
+#[tokio::test(start_paused = true)]
 async fn retry_after_outlasts_the_leader_and_the_route() {
     let swarm = Fixture::new(&[HOST], "acme").await;
     let retry_after = Some(Duration::from_hours(3));
