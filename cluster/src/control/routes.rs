@@ -165,7 +165,7 @@ fn node_warnings(view: &View, is_selected: impl Fn(&Node) -> bool) -> Vec<String
     for node in nodes() {
         let reason = match &node.network_report {
             _ if !node.supports_routes() => {
-                "an older release of skep runs neither a proxy nor the tasks of routes: upgrade it"
+                "an older release of skep runs no proxy, and routes do not reach its tasks: upgrade it"
             }
             Some(report) if is_selected(node) && !report.proxy_error.is_empty() => &report.proxy_error,
             _ => continue,

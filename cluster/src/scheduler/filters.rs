@@ -3,7 +3,7 @@
 use super::neighbours::{AffinityConstraint, AffinityRules};
 use super::nodes::NodeInfo;
 use crate::model::constraints::{Constraint, normalize_architecture, parse_stored_constraints};
-use crate::model::{Platform, PortProtocol, ROUTES_SINCE, Resources, ServiceId, Task};
+use crate::model::{Platform, PortProtocol, Resources, ServiceId, Task};
 use crate::store::unsupported_field_per_level;
 
 /// The reasons to reject a node, in the order in which they are checked.
@@ -59,12 +59,6 @@ impl Filter {
         let placement = &task.spec.placement;
         let constraints = parse_stored_constraints(&placement.constraints);
         let devices = task.spec.container.devices.iter().filter(|device| device.is_named());
-        let mut left_out = unsupported_field_per_level(&task.spec);
-        if !task.endpoint.route_ports.is_empty() {
-            for field in left_out.iter_mut().take(ROUTES_SINCE as usize) {
-                field.get_or_insert_with(|| "ServiceSpec.routes".to_owned());
-            }
-        }
         Self {
             service: task.service_id.clone(),
             reserved: task.spec.resources.reservations.clone(),
@@ -72,7 +66,7 @@ impl Filter {
             constraints,
             devices: devices.map(|device| device.source.clone()).collect(),
             platforms: placement.platforms.clone(),
-            left_out,
+            left_out: unsupported_field_per_level(&task.spec),
             host_ports: task.host_ports().collect(),
             max_replicas: usize::try_from(placement.max_replicas_per_node).unwrap_or(usize::MAX),
         }

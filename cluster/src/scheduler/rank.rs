@@ -13,7 +13,7 @@ use super::nodes::NodeInfo;
 use crate::model::constraints::node_spread_attribute;
 use crate::model::{FreeResources, NodeId, Resources, ServiceId, Task};
 
-/// A node's score; lower is better. In order: repeated failures, affinity-adjusted task count, utilization (fullest
+/// A node's score; lower is better. In order: repeated failures or no support for routes, affinity-adjusted task count, utilization (fullest
 /// first), tasks of the service, total tasks.
 type Score = (bool, i64, Reverse<i64>, usize, usize);
 /// Breaks ties between equal scores; lower is better: whether the image is missing, then node load. **Never causes a
@@ -163,7 +163,9 @@ impl<'a> NodeQueue<'a> {
     /// Scores the node as if it ran `tasks` tasks of the group, which is `fewer` less than it does.
     fn score_node(&self, info: &NodeInfo, tasks: usize, fewer: usize) -> Score {
         let own = &self.task.service_id;
-        let faulty = info.has_repeated_service_failures(own, self.task.spec_version);
+        // Not a filter: a service can become a route's target without a change of its spec, and must keep running.
+        let is_unrouted = !self.task.endpoint.route_ports.is_empty() && !info.node.supports_routes();
+        let faulty = is_unrouted || info.has_repeated_service_failures(own, self.task.spec_version);
         let is_there =
             |service: &ServiceId| if service == own { tasks > 0 } else { info.service_task_count(service) > 0 };
         let pulls = self.taste.pulls.iter().filter(|pull| pull.services.iter().any(is_there));

@@ -149,3 +149,17 @@ fn scaling_does_not_resolve_routes_again() {
     world.remove_service("s").unwrap();
     assert!(first.services.len() == 1 && resolver.resolve(&world.view).services.is_empty());
 }
+
+#[test]
+fn a_target_pinned_to_a_node_of_an_older_release_runs_unrouted() {
+    let mut world = World::new(2, 0);
+    world.change_node("node0", |node| node.description.as_mut().unwrap().level = 1);
+    let mut spec = replicated(3, "x");
+    spec.task.placement.constraints = vec!["node.hostname==node0".into()];
+    world.add_service("s", spec).unwrap();
+    world.ticks(8);
+    world.add_service("app", routed(1, "a.localhost:80,forward-auth=http://s:9091/verify")).unwrap();
+    assert_rolls_one_by_one(&mut world);
+    assert_eq!(world.up("s").len(), 3);
+    assert!(current_backends(&world, 9091).is_empty());
+}
