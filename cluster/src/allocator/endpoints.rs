@@ -57,7 +57,7 @@ impl EndpointAllocator {
             if is_new {
                 let (endpoint, allocation_error) = (given.cloned(), error.to_owned());
                 let mut changed = Service { endpoint, allocation_error, ..service.clone() };
-                start_update_to_join_ingress(view, &mut changed);
+                start_update_to_join_ingress(view, service, &mut changed);
                 decision.push_action(update(changed));
             }
             if is_new || outcome.is_err() {
@@ -107,14 +107,14 @@ impl EndpointAllocator {
 }
 
 /// Starts a rolling update, as `service update --force` does, if the service became the target of a route without a change
-/// of its own spec, and has tasks that are not on the ingress network.
-fn start_update_to_join_ingress(view: &View, service: &mut Service) {
+/// of its own spec, and has up-to-date tasks that are not on the ingress network.
+fn start_update_to_join_ingress(view: &View, stored: &Service, service: &mut Service) {
     let has_unreachable_task = || {
         view.tasks_of_service(&service.id).any(|task| {
-            task.spec_version == service.spec_version
-                && task.state() > TaskState::New
+            task.state() > TaskState::New
                 && task.is_desired_to_run()
                 && !is_on_ingress_network(task)
+                && !view.is_task_outdated(stored, task)
         })
     };
     if service.route_ports().is_empty() || !has_unreachable_task() {

@@ -163,3 +163,22 @@ fn a_target_pinned_to_a_node_of_an_older_release_runs_unrouted() {
     assert_eq!(world.up("s").len(), 3);
     assert!(current_backends(&world, 9091).is_empty());
 }
+
+#[test]
+fn a_failure_to_join_the_ingress_network_does_not_roll_back_an_earlier_edit() {
+    let mut spec = replicated(2, "x");
+    spec.update =
+        Some(UpdateConfig { parallelism: 1, failure_action: UpdateFailureAction::Rollback, ..UpdateConfig::default() });
+    let mut world = started(spec);
+    world.update_service("s", image("y")).unwrap();
+    world.ticks(40);
+    // Gives the spec a version that no task has, and keeps the previous spec.
+    world.update_service("s", scale(2)).unwrap();
+    world.ticks(2);
+    let spec = world.view.services()["s"].spec.clone();
+    world.add_service("app", routed(1, "a.localhost:80,forward-auth=http://s:9091/verify")).unwrap();
+    world.set_fate("y", Fate::Fails);
+    world.ticks(40);
+    let service = &world.view.services()["s"];
+    assert_eq!((&service.spec, service.previous_spec.as_ref()), (&spec, Some(&spec)));
+}
