@@ -348,7 +348,7 @@ fn apply_spec_update(view: &View, stored: &Service, mut wanted: ServiceSpec, now
             stored.name()
         )));
     }
-    view.force_update_to_drop_egress(previous, &mut wanted);
+    view.force_update_to_change_egress(previous, &mut wanted);
     Ok(with_new_spec(view, stored, wanted, now_ns))
 }
 

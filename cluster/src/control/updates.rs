@@ -245,7 +245,7 @@ pub(super) fn start_rollback(view: &View, stored: &Service, now_ns: i64, message
         )));
     };
     spec::check_service(view, &mut previous, Some(&stored.id)).map_err(|error| rollback_error(stored, &error))?;
-    view.force_update_to_drop_egress(&stored.spec, &mut previous);
+    view.force_update_to_change_egress(&stored.spec, &mut previous);
     let mut service = stored.clone();
     // Going back once more would give it to all tasks, without a canary.
     (service.previous_spec, service.previous_spec_version) = match has_unpromoted_canary(stored) {

@@ -245,7 +245,7 @@ fn apply_failure_action(
             service.spec = previous.clone();
             let without =
                 drop_reassigned_endpoints(context.view, &mut service) + &roll_back_routes(context.view, &mut service);
-            context.view.force_update_to_drop_egress(&previous, &mut service.spec);
+            context.view.force_update_to_change_egress(&previous, &mut service.spec);
             context.view.restrict_in_place_updates(&mut service.spec.task.container);
             service.previous_spec_version = 0;
             service.spec_version = context.view.version() + 1;

@@ -182,3 +182,19 @@ fn a_failure_to_join_the_ingress_network_does_not_roll_back_an_earlier_edit() {
     let service = &world.view.services()["s"];
     assert_eq!((&service.spec, service.previous_spec.as_ref()), (&spec, Some(&spec)));
 }
+
+#[test]
+fn the_first_published_port_replaces_routed_tasks_on_internal_networks() {
+    let mut world = World::new(2, 0);
+    world.add_network("inner", false);
+    let mut network = crate::model::Network::clone(&world.view.networks()["inner"]);
+    network.spec.internal = true;
+    world.commit(vec![crate::store::update(network)]);
+    world.ticks(2);
+    world.add_service("s", on_network(routed(3, "a.localhost:80"), "inner")).unwrap();
+    world.ticks(8);
+    let before = task_ids(&world);
+    world.update_service("s", |spec| *spec = published(spec.clone(), 8080)).unwrap();
+    assert_rolls_one_by_one(&mut world);
+    assert!(task_ids(&world).iter().all(|id| !before.contains(id)));
+}

@@ -62,16 +62,15 @@ impl View {
         }
     }
 
-    /// Forces task replacement when a service with only internal networks gives up its last ingress port or route.
-    /// Its tasks would otherwise keep external access through their endpoints on the ingress network.
-    pub(crate) fn force_update_to_drop_egress(&self, before: &ServiceSpec, desired: &mut ServiceSpec) {
+    /// Forces task replacement when a service with only internal networks gets its first ingress port or loses its last.
+    /// Those ports need external access, which a running task neither gains nor loses.
+    pub(crate) fn force_update_to_change_egress(&self, before: &ServiceSpec, desired: &mut ServiceSpec) {
         let has_ingress_port = |spec: &ServiceSpec| spec.endpoint.ports.iter().any(PortConfig::is_ingress);
         let is_internal = |id: &str| self.networks().get(id).is_some_and(|network| network.spec.internal);
         let networks = &desired.task.networks;
         let is_internal_only = !networks.is_empty() && networks.iter().all(|network| is_internal(&network.target));
         if is_internal_only
-            && (has_ingress_port(before) || self.may_declare_routes(before) && !self.may_declare_routes(desired))
-            && !has_ingress_port(desired)
+            && has_ingress_port(before) != has_ingress_port(desired)
             && desired.task.force_update == before.task.force_update
         {
             desired.task.force_update = desired.task.force_update.wrapping_add(1);

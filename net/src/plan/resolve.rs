@@ -22,12 +22,17 @@ use crate::state::options::{GatewayMode, interface_prefix};
 use crate::state::{SandboxRecord, State};
 
 /// Whether the sandbox needs an endpoint on the gateway bridge: it is on an overlay that is not internal, and no other
-/// network gives it external access.
+/// network gives it external access. Beside other networks, the ingress network counts only with published ports: a route
+/// gives no external access.
 pub(crate) fn needs_gateway_bridge(state: &State, intent: &SandboxIntent) -> Result<bool> {
     let mut needed = false;
     for endpoint in &intent.endpoints {
         match &endpoint.network {
-            NetworkRef::Overlay(id) => needed |= !state.overlay_network(id)?.internal,
+            NetworkRef::Overlay(id) => {
+                let network = state.overlay_network(id)?;
+                let is_for_routes = network.ingress && endpoint.published.is_empty() && intent.endpoints.len() > 1;
+                needed |= !network.internal && !is_for_routes;
+            }
             NetworkRef::Local(id) if !state.local_network(id)?.internal => return Ok(false),
             NetworkRef::Local(_) => {}
         }

@@ -325,6 +325,20 @@ fn a_task_is_reached_at_the_ports_it_was_made_with() {
 }
 
 #[test]
+fn a_route_gives_no_external_access_to_internal_networks() {
+    let mut state = state_with(Backend::Nftables);
+    record_of(&mut state).intent.networks[1].internal = true;
+    let has_access =
+        |intent: &SandboxIntent| resolved(&state, intent).sandbox.endpoints.iter().any(|it| it.default_route);
+    let mut intent = sandbox_on(&["ingress", "app"].map(|name| NetworkRef::Overlay(network_id(name))));
+    assert!(has_access(&intent), "with a published port");
+    intent.endpoints[0].published.clear();
+    assert!(!has_access(&intent));
+    intent.endpoints.truncate(1);
+    assert!(has_access(&intent), "without networks of its own");
+}
+
+#[test]
 fn legs_with_addresses_in_common_are_refused() {
     let mut state = state_with(Backend::Nftables);
     let node = record_of(&mut state);
