@@ -9,8 +9,8 @@ use super::addresses::{AddressCache, AddressSpaces, parse_address_without_prefix
 use super::networks;
 use super::ports::PortAllocator;
 use crate::model::{
-    Endpoint, EndpointMode, Network, NetworkId, PREDEFINED_NETWORKS, Phase, Service, ServiceId, TaskState, VirtualIp,
-    is_on_ingress_network,
+    Endpoint, EndpointMode, Network, NetworkId, PREDEFINED_NETWORKS, Phase, RoutePort, Service, ServiceId, TaskState,
+    VirtualIp, is_on_ingress_network,
 };
 use crate::reconciler::Decision;
 use crate::routes::{RouteResolver, target_ports};
@@ -148,7 +148,7 @@ fn services_holding_ports<'a>(view: &'a View, asking: &[&Service]) -> impl Itera
 pub(crate) fn preview_endpoint(
     view: &View,
     service: &Service,
-    route_ports: Vec<u32>,
+    route_ports: Vec<RoutePort>,
     cache: &mut AddressCache,
 ) -> Result<Option<Endpoint>, String> {
     let networks = networks::live_networks(view);
@@ -181,7 +181,7 @@ fn networks_being_left<'a>(view: &'a View, service: &'a Service) -> impl Iterato
 fn allocate_endpoint(
     view: &View,
     service: &Service,
-    route_ports: Vec<u32>,
+    route_ports: Vec<RoutePort>,
     ingress: Option<&NetworkId>,
     spaces: &mut AddressSpaces,
     ports: &mut PortAllocator<'_>,

@@ -12,7 +12,7 @@ use skep_routes::{Resolved, Route, RouteSpec};
 use super::ControlService;
 use crate::certificates;
 use crate::error::Error;
-use crate::model::{Blob, BlobKind, Phase, ProxySpec, Service};
+use crate::model::{Blob, BlobKind, Phase, ProxySpec, RoutePort, Service};
 use crate::routes::secrets::{SecretUse, find_secret, secret_data, secret_uses, users_from_secret};
 use crate::routes::{RouteResolver, target_ports};
 use crate::store::View;
@@ -26,7 +26,7 @@ impl ControlService {
     }
 
     /// Checks the routes of a service that is created, updated or rolled back. Returns its route ports.
-    pub(super) fn check_routes(&self, view: &View, service: &Service) -> Result<Vec<u32>, Error> {
+    pub(super) fn check_routes(&self, view: &View, service: &Service) -> Result<Vec<RoutePort>, Error> {
         let id = service.id.as_str();
         let mut resolver = self.route_resolver();
         let before = resolver.resolve(view);

@@ -18,7 +18,7 @@ use crate::certificates;
 use crate::error::Error;
 use crate::model::{Node, ROUTES_SINCE};
 use crate::routes::secrets::{SecretUse, find_secret, secret_uses, users_from_secret};
-use crate::routes::{changed_target_ports, parse_declaration};
+use crate::routes::{parse_declaration, serving_port};
 use crate::store::{ServiceGroup, View, require_min_schema_level};
 
 /// How many nodes or services a warning names.
@@ -137,16 +137,14 @@ fn count_backends(view: &View, target: &Target) -> Result<u32, String> {
     if let Some(reason) = service.spec.unroutable_reason() {
         return Err(format!("service {name}: {reason}"));
     }
-    let old_port = std::cell::LazyCell::new(|| changed_target_ports(view, service).remove(&port));
     let (mut running, mut on_current_nodes, mut serving) = (0, 0, 0);
     for task in view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired() && !task.status.draining)
     {
         let Some(node) = view.node_of(task).filter(|node| !node.is_down()) else { continue };
         running += 1;
         if node.supports_routes() {
-            let open = &task.endpoint.route_ports;
             on_current_nodes += 1;
-            serving += u32::from(open.contains(&port) || old_port.is_some_and(|old| open.contains(&old)));
+            serving += u32::from(serving_port(service, task, port).is_some());
         }
     }
     match (running, on_current_nodes, serving) {

@@ -63,7 +63,7 @@ async fn a_route_has_one_owner() {
     let route = ["a.example.com:80"];
     let (first, second) =
         tokio::join!(create(&control, spec("first", &route)), create(&control, spec("second", &route)));
-    assert_eq!(first.unwrap().route_ports, [80]);
+    assert_eq!(first.unwrap().route_ports[0].port, 80);
     assert_refused(second, "first");
     // Not even an older service takes it over.
     assert_refused(update(&control, spec("old", &route), false).await, "first");

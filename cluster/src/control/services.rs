@@ -24,8 +24,8 @@ use crate::error::Error;
 use crate::logs::LogOutput;
 use crate::model::calendar::Calendar;
 use crate::model::{
-    LogOptions, Mode, Overlap, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, Schedule, Service,
-    ServiceSpec, Task,
+    LogOptions, Mode, Overlap, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, RoutePort, Schedule,
+    Service, ServiceSpec, Task,
 };
 use crate::store::{View, create, update};
 
@@ -272,7 +272,7 @@ impl ControlService {
 fn with_allocated_endpoint(
     view: &View,
     service: Service,
-    route_ports: Vec<u32>,
+    route_ports: Vec<RoutePort>,
     cache: &mut AddressCache,
 ) -> Result<Service, Error> {
     let endpoint = allocator::endpoint(view, &service, route_ports, cache).map_err(Error::conflict)?;

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use itertools::Itertools;
 use skep_common::names::short_id;
 use skep_common::template;
 
 use crate::model::{
-    Assignment, Assignments, Attachment, EndpointMode, NetworkEndpoint, NetworkId, NetworkService, Node, Service,
-    ServiceId, Task, TaskState, UpdateState,
+    Assignment, Assignments, Attachment, EndpointMode, NetworkEndpoint, NetworkId, NetworkService, Node, Service, Task,
+    TaskState, UpdateState,
 };
-use crate::routes::changed_target_ports;
+use crate::routes::serving_port;
 use crate::store::{ChangedObjects, View};
 
 /// A longer template yields no names for its tasks, because it is parsed again for each task.
@@ -20,7 +21,7 @@ const NAME_BYTES_MAX: usize = 253;
 
 /// The entries of those `objects` that exist in `view`.
 pub(super) fn build_network_entries(view: &View, objects: &ChangedObjects) -> Assignments {
-    let mut entries = EntriesBuilder { view, all: Assignments::new(), changed_ports: BTreeMap::new() };
+    let mut entries = EntriesBuilder { view, all: Assignments::new() };
     objects.services.iter().filter_map(|id| view.services().get(id)).for_each(|found| entries.add_service(found));
     objects.nodes.iter().filter_map(|id| view.nodes().get(id)).for_each(|found| entries.add_node(found));
     objects.tasks.iter().filter_map(|id| view.tasks().get(id)).for_each(|found| entries.add_task(found));
@@ -69,8 +70,6 @@ fn task_hostname(view: &View, task: &Task) -> Option<String> {
 struct EntriesBuilder<'a> {
     view: &'a View,
     all: Assignments,
-    /// Caches [`changed_target_ports`].
-    changed_ports: BTreeMap<ServiceId, BTreeMap<u32, u32>>,
 }
 
 impl EntriesBuilder<'_> {
@@ -193,20 +192,15 @@ impl EntriesBuilder<'_> {
     }
 
     /// The task's port for each target port of routes, if proxies reach it on this network.
-    fn route_ports(&mut self, task: &Task, network: &str) -> BTreeMap<u32, u32> {
+    fn route_ports(&self, task: &Task, network: &str) -> BTreeMap<u32, u32> {
         let (view, open) = (self.view, &task.endpoint.route_ports);
         let is_ingress = || view.networks().get(network).is_some_and(|network| network.spec.ingress);
         if open.is_empty() || !is_ingress() || !view.node_of(task).is_some_and(Node::supports_routes) {
             return BTreeMap::new();
         }
-        let mut ports = BTreeMap::new();
-        if let Some(service) = view.services().get(&task.service_id).filter(|service| service.route_ports() != open) {
-            let changed =
-                self.changed_ports.entry(service.id.clone()).or_insert_with(|| changed_target_ports(view, service));
-            ports.extend(changed.iter().filter(|(_, old)| open.contains(old)).map(|(new, old)| (*new, *old)));
-        }
-        ports.extend(open.iter().map(|port| (*port, *port)));
-        ports
+        let Some(service) = view.services().get(&task.service_id) else { return BTreeMap::new() };
+        let targets = service.route_ports().iter().map(|usage| usage.port).dedup();
+        targets.filter_map(|target| Some((target, serving_port(service, task, target)?))).collect()
     }
 
     fn add_attachment(&mut self, attachment: &Attachment) {

@@ -448,7 +448,7 @@ fn include_objects_of_moved_nodes(before: &View, view: &View, changed: &mut Chan
     changed.attachments.extend(theirs.map(|attachment| attachment.id.clone()));
 }
 
-/// When a service's route ports or its previous routes change, marks its tasks as changed too: their endpoints map the
+/// When a service's route ports or its spec change, marks its tasks as changed too: their endpoints map the
 /// new ports to their own.
 fn include_tasks_of_rerouted_services(before: &View, view: &View, changed: &mut ChangedObjects) {
     for id in &changed.services {

@@ -40,7 +40,7 @@ pub use crate::api::{
     AcmeChallenge, Annotations, AssignedBlob, Balance, BlobKind, BlobReference, ContainerHealth, ContainerSpec,
     ContainerStatus, Dependency, DependencyCondition, Device, HealthCheck, Hook, JobStatus, ListenedPort, Mount,
     NetworkKey, NetworkReport, NodeAvailability, NodeDescription, Overlap, Platform, PortProtocol, ProxySpec,
-    PublishMode, ReplicatedJob, ResourceUnits, Resources, TaskState, Ulimit, UpdateState,
+    PublishMode, ReplicatedJob, ResourceUnits, Resources, RoutePort, TaskState, Ulimit, UpdateState,
 };
 pub(crate) use crate::api::{
     Affinity, Autoscale, AutoscaleStatus, BlobVersion, ClusterSpec, EndpointMode, IpamConfig, LimitedToken, LogDriver,

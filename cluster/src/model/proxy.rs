@@ -4,9 +4,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use skep_routes::PortUse;
 use skep_routes::config::{Entry, Settings};
 
-use super::{NetworkEndpoint, Node, PortConfig, PortProtocol, ProxySpec, Service, ServiceSpec, constraints};
+use super::{NetworkEndpoint, Node, PortConfig, PortProtocol, ProxySpec, RoutePort, Service, ServiceSpec, constraints};
 
 /// The schema level that introduced routes.
 pub(crate) const ROUTES_SINCE: u32 = 2;
@@ -53,6 +54,12 @@ impl ProxySpec {
     }
 }
 
+impl From<PortUse> for RoutePort {
+    fn from(usage: PortUse) -> Self {
+        Self { port: usage.port.into(), route: usage.route, is_public: usage.public }
+    }
+}
+
 impl NetworkEndpoint {
     /// The port at which this task takes the requests of routes with the target `port`; `None` if it takes none. If a
     /// rolling update changes the target, the tasks that it has not replaced yet keep serving at the old one.
@@ -87,7 +94,7 @@ impl ServiceSpec {
 
 impl Service {
     /// The container ports that proxies connect to; empty until allocated.
-    pub(crate) fn route_ports(&self) -> &[u32] {
+    pub(crate) fn route_ports(&self) -> &[RoutePort] {
         self.endpoint.as_ref().map_or(&[], |endpoint| &endpoint.route_ports)
     }
 }

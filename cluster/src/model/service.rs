@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::{
     Annotations, Autoscale, AutoscaleStatus, Balance, Dependency, EndpointMode, JobStatus, Meta, NetworkId, Overlap,
-    Phase, PortProtocol, PublishMode, Rebalance, ReplicatedJob, ServiceId, TaskSpec, UpdateConfig, UpdateFailureAction,
-    UpdateState, blob_references,
+    Phase, PortProtocol, PublishMode, Rebalance, ReplicatedJob, RoutePort, ServiceId, TaskSpec, UpdateConfig,
+    UpdateFailureAction, UpdateState, blob_references,
 };
 
 /// Maximum size of a service spec, in bytes: every change writes it to the Raft log, and each task has a copy.
@@ -112,8 +112,8 @@ pub struct Endpoint {
     pub ports: Vec<PortConfig>,
     /// One on each network that needs it.
     pub virtual_ips: Vec<VirtualIp>,
-    /// The container ports that proxies connect to, in ascending order.
-    pub route_ports: Vec<u32>,
+    /// The container ports that proxies connect to, in ascending order. An outdated task keeps those of its own spec.
+    pub route_ports: Vec<RoutePort>,
 }
 
 impl Endpoint {

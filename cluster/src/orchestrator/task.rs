@@ -3,9 +3,11 @@
 use super::Context;
 use crate::api::StoreAction;
 use crate::model::{
-    Annotations, Endpoint, EndpointSpec, NodeId, Service, Task, TaskId, TaskSlot, TaskState, TaskStatus, ports_match,
+    Annotations, Endpoint, EndpointSpec, NodeId, RoutePort, Service, Task, TaskId, TaskSlot, TaskState, TaskStatus,
+    ports_match,
 };
 use crate::reconciler::IdSource;
+use crate::routes::{RouteResolver, target_ports};
 use crate::store::create as store_create;
 
 /// A new task with the service's current specification. With `waits`, or if it is `--single`, it stays READY until the
@@ -56,14 +58,19 @@ fn task_endpoint(context: &Context<'_>, service: &Service) -> Endpoint {
 }
 
 /// While an update is held back, `service` has its previous spec, whose tasks may listen at other ports.
-fn task_route_ports(context: &Context<'_>, service: &Service) -> Vec<u32> {
+fn task_route_ports(context: &Context<'_>, service: &Service) -> Vec<RoutePort> {
     let view = context.view;
     let updated = view
         .services()
         .get(&service.id)
         .filter(|stored| stored.spec_version != service.spec_version && !stored.route_ports().is_empty());
-    let sibling = updated.and_then(|updated| {
-        view.tasks_of_service(&service.id).find(|task| task.is_desired_to_run() && view.is_task_outdated(updated, task))
+    let Some(updated) = updated else { return service.route_ports().to_vec() };
+    // Copying is cheaper than resolving all routes.
+    let sibling = view.tasks_of_service(&service.id).find(|task| {
+        task.is_desired_to_run() && task.spec == service.spec.task && view.is_task_outdated(updated, task)
     });
-    sibling.map_or(service.route_ports(), |task| &task.endpoint.route_ports).to_vec()
+    match sibling {
+        Some(task) => task.endpoint.route_ports.clone(),
+        None => target_ports(&RouteResolver::default().resolve_with(view, service), service),
+    }
 }

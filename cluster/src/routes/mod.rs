@@ -3,14 +3,14 @@
 pub(crate) mod secrets;
 mod settings;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use itertools::Itertools;
-use skep_routes::{Declaration, Matcher, Resolved, ServiceInput};
+use skep_routes::{Declaration, Resolved, ServiceInput};
 
 pub(crate) use self::settings::check_proxy_spec;
-use crate::model::{PortProtocol, Service, ServiceId, ServiceSpec};
+use crate::model::{PortProtocol, RoutePort, Service, ServiceId, ServiceSpec, Task, is_dirty};
 use crate::store::{Table, View};
 
 /// Resolves the routes of successive views, and parses only the services that differ between them. It compares objects
@@ -98,27 +98,32 @@ pub(crate) fn parse_declaration(id: &str, spec: &ServiceSpec, traefik_labels: bo
 }
 
 /// The ports of a service that proxies connect to; none if its tasks cannot be a target.
-pub(crate) fn target_ports(resolved: &Resolved, service: &Service) -> Vec<u32> {
+pub(crate) fn target_ports(resolved: &Resolved, service: &Service) -> Vec<RoutePort> {
     let ports = resolved.ports.get(service.id.as_str()).filter(|_| service.spec.unroutable_reason().is_none());
-    ports.into_iter().flatten().map(|port| u32::from(*port)).collect()
+    ports.into_iter().flatten().cloned().map(RoutePort::from).collect()
 }
 
-/// The target ports that the service's last update changed: the old port by the new one. A port counts only if all its
-/// routes had the same old one, so that a route never reaches a port that another route protected.
-pub(crate) fn changed_target_ports(view: &View, service: &Service) -> BTreeMap<u32, u32> {
-    let Some(previous) = &service.previous_spec else { return BTreeMap::new() };
-    let targets = |spec: &ServiceSpec| -> Vec<(Matcher, u32)> {
-        let resolved = skep_routes::resolve(&[&parse_declaration(&service.id, spec, view.reads_traefik_labels())]);
-        let routes = resolved.services.into_iter().flat_map(|service| service.routes);
-        routes.filter_map(|route| Some((route.matcher, route.target?.port.into()))).collect()
-    };
-    let before: std::collections::HashMap<Matcher, u32> = targets(previous).into_iter().collect();
-    let mut old_ports = BTreeMap::new();
-    for (matcher, port) in targets(&service.spec) {
-        let old = before.get(&matcher).copied();
-        if *old_ports.entry(port).or_insert(old) != old {
-            old_ports.insert(port, None);
-        }
+/// The container port at which a task takes the requests for one of its service's target ports. An outdated task takes them
+/// where its own spec sent the same routes. The routes of a target share their backends, so it takes none unless one port is
+/// right for them all: a route must never reach a port that another route protected.
+pub(crate) fn serving_port(service: &Service, task: &Task, target: u32) -> Option<u32> {
+    let own = task.endpoint.route_ports.as_slice();
+    // Without the node, because the endpoint table is not rebuilt when a node's labels change.
+    if own.iter().any(|old| old.port == target) && (own == service.route_ports() || !is_dirty(service, task, None)) {
+        return Some(target);
     }
-    old_ports.into_iter().filter_map(|(new, old)| Some((new, old.filter(|old| *old != new)?))).collect()
+    let (mut ports, mut has_new_route) = (BTreeSet::new(), false);
+    for wanted in service.route_ports().iter().filter(|wanted| wanted.port == target) {
+        // Traefik's routers can share a name and differ in their ports.
+        let is_unchanged = own.contains(wanted);
+        let mut same =
+            own.iter().filter(|old| old.route == wanted.route && (!is_unchanged || old.port == target)).peekable();
+        has_new_route |= same.peek().is_none();
+        ports.extend(same.map(|old| old.port));
+    }
+    let was_public = |port: u32| own.iter().any(|old| old.port == port && old.is_public);
+    match ports.into_iter().at_most_one().ok()? {
+        Some(port) => (port == target || !has_new_route || was_public(port)).then_some(port),
+        None => was_public(target).then_some(target),
+    }
 }

@@ -80,10 +80,10 @@ fn a_forward_auth_target_joins_the_ingress_network_by_a_rolling_update() {
     assert_eq!(task_ids(&world), tasks);
 }
 
-fn update_with_canary(world: &mut World, route: &str) {
+fn update_with_canary(world: &mut World, name: &'static str, routes: &[&str]) {
     let change = |spec: &mut ServiceSpec| {
-        image("y")(spec);
-        spec.routes = vec![route.into()];
+        image(name)(spec);
+        spec.routes = routes.iter().map(|route| (*route).to_owned()).collect();
         spec.update = Some(UpdateConfig { canary: 1, ..UpdateConfig::default() });
     };
     world.update_service("s", change).unwrap();
@@ -93,7 +93,7 @@ fn update_with_canary(world: &mut World, route: &str) {
 fn old_tasks_serve_at_the_old_port_during_an_update() {
     let mut world = started(routed(3, "a.localhost:80"));
     let mut directory = Directory::new(world.view.clone());
-    update_with_canary(&mut world, "a.localhost:8080");
+    update_with_canary(&mut world, "y", &["a.localhost:8080"]);
     assert_eq!(backends(&mut directory, &world, 8080), [80; 3]);
     world.ticks(20);
     world.update_service("s", scale(4)).unwrap();
@@ -107,7 +107,7 @@ fn old_tasks_serve_at_the_old_port_during_an_update() {
 #[test]
 fn a_new_route_never_reaches_the_port_of_a_removed_one() {
     let mut world = started(routed(3, "admin.localhost:9000,allow=10.0.0.0/8"));
-    update_with_canary(&mut world, "public.localhost:80");
+    update_with_canary(&mut world, "y", &["public.localhost:80"]);
     world.ticks(20);
     assert_eq!(current_backends(&world, 80), [80]);
 }
@@ -197,4 +197,41 @@ fn the_first_published_port_replaces_routed_tasks_on_internal_networks() {
     world.update_service("s", |spec| *spec = published(spec.clone(), 8080)).unwrap();
     assert_rolls_one_by_one(&mut world);
     assert!(task_ids(&world).iter().all(|id| !before.contains(id)));
+}
+
+#[test]
+fn a_public_route_never_reaches_the_restricted_port_of_old_tasks() {
+    // The new public route and its port, the new admin port, and the old task's ports for the two.
+    for (host, public, admin, expected) in [
+        ("a", 8080, 9000, [Some(80), Some(8080)]),
+        ("a", 8080, 80, [Some(80), Some(8080)]),
+        ("a", 8080, 8080, [None, None]),
+        ("b", 8080, 9000, [None, Some(8080)]),
+        ("b", 9000, 9000, [None, None]),
+    ] {
+        let restricted = |port: u32| format!("a.localhost/admin:{port},allow=10.0.0.0/8");
+        let mut spec = routed(1, "a.localhost:80");
+        spec.routes.push(restricted(8080));
+        let mut world = started(spec);
+        update_with_canary(&mut world, "y", &[&format!("{host}.localhost:{public}"), &restricted(admin)]);
+        assert_eq!(
+            [public, admin].map(|port| current_backends(&world, port).pop()),
+            expected,
+            "{host} {public} {admin}"
+        );
+    }
+}
+
+#[test]
+fn outdated_tasks_serve_through_added_routes_further_updates_and_rollbacks() {
+    let mut world = started(routed(3, "a.localhost:80"));
+    let mut directory = Directory::new(world.view.clone());
+    update_with_canary(&mut world, "y", &["a.localhost:8080", "b.localhost:8080"]);
+    world.ticks(20);
+    assert_eq!(backends(&mut directory, &world, 8080), [80, 80, 8080]);
+    update_with_canary(&mut world, "z", &["a.localhost:9000"]);
+    assert_eq!(backends(&mut directory, &world, 9000), [80, 80, 8080]);
+    // Like an automatic rollback, this leaves no previous spec.
+    world.abort_service("s").unwrap();
+    assert_eq!(backends(&mut directory, &world, 80), [80, 80, 8080]);
 }

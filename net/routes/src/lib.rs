@@ -22,7 +22,7 @@ pub use declaration::{Declaration, ServiceInput};
 pub use error::Error;
 pub use matcher::Precedence;
 pub use path::normalize_path;
-pub use resolve::{Conflict, Problem, Resolved, resolve};
+pub use resolve::{Conflict, PortUse, Problem, Resolved, resolve};
 pub use route::*;
 pub use spec::{RouteSpec, route_name};
 pub use values::compile_regex;

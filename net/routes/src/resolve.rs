@@ -13,13 +13,24 @@ pub struct Resolved {
     /// The services that have routes, oldest first.
     pub services: Vec<ServiceRoutes>,
     /// The container ports that proxies dial, by service ID.
-    pub ports: BTreeMap<String, BTreeSet<u16>>,
+    pub ports: BTreeMap<String, BTreeSet<PortUse>>,
     /// Routes that exclude each other. The older service wins.
     pub conflicts: Vec<Conflict>,
     /// Routes that are not in `services`.
     pub problems: Vec<Problem>,
     /// The source of each certificate, by [`Certificate::host`](crate::config::Certificate::host). Never [`Tls::Off`].
     pub certificates: BTreeMap<String, Tls>,
+}
+
+/// A route's use of a container port.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PortUse {
+    /// The port.
+    pub port: u16,
+    /// The route's `HOST[/PATH]`, or `forward-auth:PORT`.
+    pub route: String,
+    /// Whether every client reaches the port this way.
+    pub public: bool,
 }
 
 /// Two routes for the same requests, or two certificate sources for one host.
@@ -57,8 +68,8 @@ pub fn resolve(services: &[&Declaration]) -> Resolved {
         let mut routes = Vec::new();
         for declared in &service.routes {
             let mut route = linker.link(service, declared);
-            for target in targets(&route) {
-                resolved.ports.entry(target.service_id.clone()).or_default().insert(target.port);
+            for (target, usage) in port_uses(&route) {
+                resolved.ports.entry(target.service_id.clone()).or_default().insert(usage);
             }
             if let Err((holder, message)) = claims.claim_requests(service, &declared.route.matcher) {
                 resolved.conflicts.push(conflict(holder, message.clone()));
@@ -91,10 +102,16 @@ pub fn resolve(services: &[&Declaration]) -> Resolved {
     resolved
 }
 
-fn targets(route: &Route) -> impl Iterator<Item = &Target> {
+fn port_uses(route: &Route) -> impl Iterator<Item = (&Target, PortUse)> {
     let auth_servers = route.middlewares.iter().filter_map(|middleware| match middleware {
         Middleware::ForwardAuth(auth) => auth.target.as_ref(),
         _ => None,
     });
-    auth_servers.chain(&route.target)
+    let restricts =
+        |it: &Middleware| matches!(it, Middleware::Allow(_) | Middleware::BasicAuth(_) | Middleware::ForwardAuth(_));
+    let public = route.error.is_none() && route.matcher.clients.is_empty() && !route.middlewares.iter().any(restricts);
+    let own = route.target.as_ref().map(|it| (it, PortUse { port: it.port, route: route.matcher.to_string(), public }));
+    auth_servers
+        .map(|it| (it, PortUse { port: it.port, route: format!("forward-auth:{}", it.port), public: false }))
+        .chain(own)
 }

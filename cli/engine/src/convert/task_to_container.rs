@@ -198,7 +198,7 @@ pub(crate) fn ingress_published_ports(task: &Task) -> Vec<PublishedPort> {
 
 /// The ports at which HTTP proxies connect to the task.
 pub(crate) fn route_ports(task: &Task) -> Vec<u16> {
-    task.endpoint.route_ports.iter().copied().filter_map(to_nonzero_port).collect()
+    task.endpoint.route_ports.iter().filter_map(|usage| to_nonzero_port(usage.port)).collect()
 }
 
 fn to_nonzero_port(port: u32) -> Option<u16> {

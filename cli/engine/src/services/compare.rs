@@ -149,8 +149,12 @@ impl Swarm {
         let traefik_labels = self.reads_traefik_labels().await?;
         for (id, spec) in wanted {
             // A first route replaces the tasks that are not on the ingress network.
-            let route_ports =
-                resolve_own_routes(spec, traefik_labels).ports.into_values().flatten().map(u32::from).collect();
+            let route_ports = resolve_own_routes(spec, traefik_labels)
+                .ports
+                .into_values()
+                .flatten()
+                .map(api::RoutePort::from)
+                .collect();
             let endpoint = Some(api::Endpoint { route_ports, ..api::Endpoint::default() });
             // Newer than every task.
             let (spec_version, changed) = (u64::MAX, Some(service_from_docker::to_proto_spec(spec)?));

@@ -248,7 +248,7 @@ mod tests {
         let mut endpoint = api::Endpoint { ports: vec![port.clone()], ..Default::default() };
         endpoint.virtual_ips = vec![api::VirtualIp { network_id: "n".into(), address: "10.0.0.2/24".into() }];
         endpoint.set_mode(api::EndpointMode::Dnsrr);
-        endpoint.route_ports = vec![80];
+        endpoint.route_ports = vec![api::RoutePort { port: 80, route: "a.localhost".into(), is_public: true }];
         let spec = api::TaskSpec {
             container: Some(api::ContainerSpec { image: "i".into(), ..Default::default() }),
             resources: Some(api::ResourceRequirements {

@@ -70,7 +70,7 @@ fn forward_auth_finds_the_nearest_service() {
         let route = &resolved.services[0].routes[0];
         let [Middleware::ForwardAuth(auth)] = &route.middlewares[..] else { return route.error.clone().unwrap() };
         auth.target.as_ref().map_or("external".into(), |target| {
-            format!("{} {:?}", target.service_id, resolved.ports[&target.service_id])
+            format!("{} {:?}", target.service_id, ports(&resolved, &target.service_id))
         })
     };
     assert_eq!(find("http://auth:9/check", &["x_auth", "shop_auth", "Auth"]), "Auth {9}");
@@ -90,10 +90,14 @@ fn a_route_is_blocked_until_its_middleware_is_defined() {
     let error = |services: &[&Declaration]| routes(services).remove(0).error.unwrap();
     assert!(web.errors().is_empty());
     assert_mentions(&error(&[&web]), "no service defines");
-    assert_eq!(resolve(&[&web]).ports["shop_web"], [80].into());
+    assert_eq!(ports(&resolve(&[&web]), "shop_web"), [80].into());
     assert_eq!(routes(&[&web, &limit("a", 1), &limit("b", 1)])[0].middlewares, [Middleware::MaxBody(1)]);
     assert_eq!(routes(&[&web, &limit("a", 1), &limit("shop_b", 2)])[0].middlewares, [Middleware::MaxBody(2)]);
     assert_mentions(&error(&[&web, &limit("a", 1), &limit("b", 2)]), "ambiguous");
     assert_mentions(&error(&[&web, &limit("a", -1)]), "service a");
     assert_mentions(&error(&[&web, &service("a", &[], "M.limit.chain.middlewares=limit,limit")]), "itself");
+}
+
+fn ports(resolved: &crate::Resolved, service: &str) -> std::collections::BTreeSet<u16> {
+    resolved.ports[service].iter().map(|usage| usage.port).collect()
 }
