@@ -60,11 +60,23 @@ impl From<PortUse> for RoutePort {
     }
 }
 
+/// The port that proxies dial to reach a container port of a task, whose rules translate it back. It depends on the task, so
+/// that a proxy with outdated backends does not reach the next holder of the address. All releases must agree on it.
+///
+/// It rotates the ports 1 to 65535, so a task's ports stay distinct. None maps to itself, which would not count as DNAT.
+pub fn dialled_port(task_id: &str, container_port: u16) -> u16 {
+    const PORTS: u32 = 65535;
+    // FNV-1a.
+    let hash = task_id.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    u16::try_from((u32::from(container_port) + hash % (PORTS - 1)) % PORTS + 1).unwrap_or(u16::MAX)
+}
+
 impl NetworkEndpoint {
-    /// The port at which this task takes the requests of routes with the target `port`; `None` if it takes none. If a
+    /// The port that proxies dial for routes with the target `port`; `None` if this task does not serve them. If a
     /// rolling update changes the target, the tasks that it has not replaced yet keep serving at the old one.
     pub fn route_port(&self, port: u16) -> Option<u16> {
-        u16::try_from(*self.route_ports.get(&port.into())?).ok()
+        let container_port = u16::try_from(*self.route_ports.get(&port.into())?).ok()?;
+        Some(dialled_port(self.task_id.as_str(), container_port))
     }
 }
 
@@ -96,5 +108,19 @@ impl Service {
     /// The container ports that proxies connect to; empty until allocated.
     pub(crate) fn route_ports(&self) -> &[RoutePort] {
         self.endpoint.as_ref().map_or(&[], |endpoint| &endpoint.route_ports)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use itertools::Itertools;
+
+    use super::dialled_port;
+
+    #[test]
+    fn dialled_ports_are_stable_and_differ_by_task_and_by_port() {
+        assert_eq!(["one", "two"].map(|task| dialled_port(task, 8080)), [44496, 9222]);
+        assert!((1..=u16::MAX).map(|port| dialled_port("one", port)).sorted().eq(1..=u16::MAX));
+        assert!((1..=u16::MAX).all(|port| dialled_port("one", port) != port));
     }
 }

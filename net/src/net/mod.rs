@@ -206,11 +206,12 @@ impl Net {
         self.connect_with_route_ports(intent, &[])
     }
 
-    /// As [`Self::connect`], and opens these TCP ports to the HTTP proxies on the ingress network.
+    /// As [`Self::connect`], and opens these TCP ports to the HTTP proxies on the ingress network. Each pair is
+    /// the port that they dial, and the different container port that it is translated to.
     ///
     /// # Errors
     /// As [`Self::connect`].
-    pub fn connect_with_route_ports(&self, intent: &SandboxIntent, route_ports: &[u16]) -> Result<Sandbox> {
+    pub fn connect_with_route_ports(&self, intent: &SandboxIntent, route_ports: &[(u16, u16)]) -> Result<Sandbox> {
         let Some(uplink) = &self.uplink else {
             return outside_async_runtime(|| self.connect_in_current_netns(intent, route_ports));
         };
@@ -236,7 +237,7 @@ impl Net {
         placed.map_err(|source| Error::Namespace { operation: "create", path, source })
     }
 
-    fn connect_in_current_netns(&self, intent: &SandboxIntent, route_ports: &[u16]) -> Result<Sandbox> {
+    fn connect_in_current_netns(&self, intent: &SandboxIntent, route_ports: &[(u16, u16)]) -> Result<Sandbox> {
         intent.validate()?;
         if intent.endpoints.iter().any(|endpoint| matches!(endpoint.network, NetworkRef::Overlay(_))) {
             self.networks.ensure_gateway_bridge(false)?;
@@ -257,7 +258,7 @@ impl Net {
     }
 
     /// The part of connecting that runs under the lock.
-    fn connect_locked(&self, intent: &SandboxIntent, route_ports: Vec<u16>) -> Result<Sandbox> {
+    fn connect_locked(&self, intent: &SandboxIntent, route_ports: Vec<(u16, u16)>) -> Result<Sandbox> {
         let locks = self.paths.acquire_lock_queued(Queue::Joining)?;
         self.check_namespace_is_free(intent)?;
         let previous: Option<SandboxRecord> = load(&self.paths.sandbox_file(&intent.id))?;

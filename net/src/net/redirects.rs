@@ -85,7 +85,7 @@ impl Net {
     ///
     /// # Errors
     /// [`Error::SandboxNotFound`], or the kernel refuses.
-    pub fn update_route_ports(&self, id: &SandboxId, ports: &[u16]) -> Result<()> {
+    pub fn update_route_ports(&self, id: &SandboxId, ports: &[(u16, u16)]) -> Result<()> {
         self.in_host_netns(|| {
             let (_lock, mut linux) = (self.paths.acquire_lock()?, Linux::new(&self.paths));
             let before = self.load_sandbox_record(id)?;

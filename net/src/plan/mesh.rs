@@ -123,7 +123,7 @@ pub(super) fn add_task_ingress_rules(
         accepted.chain([concat_rule([transports(), ruleset::drop_packet()])]).collect()
     };
     let let_in = [ruleset::match_incoming_link(&leg.interface, false), ruleset::is_dnat()];
-    let let_in = only(let_in.into_iter().chain(unchanged).chain(routes.untranslated).collect());
+    let let_in = only(let_in.into_iter().chain(unchanged).collect());
     let let_out = only(vec![ruleset::match_outgoing_link(&leg.interface, false), ruleset::match_established()]);
     let no_way_through =
         vec![concat_rule([incoming(), ruleset::drop_packet()]), concat_rule([outgoing(), ruleset::drop_packet()])];

@@ -26,30 +26,25 @@ pub(super) struct RoutePortRules {
     pub(super) proxies: Option<Map>,
     /// NAT rules that precede those of published ports.
     pub(super) redirects: Vec<Rule>,
-    /// Matches for input that is accepted although it is not translated.
-    pub(super) untranslated: Vec<Rule>,
 }
 
 /// Plans the rules for a task's endpoint on the ingress network.
 pub(super) fn plan_route_ports(state: &State, record: &SandboxRecord, ingress: &Endpoint) -> RoutePortRules {
-    let (own, target) = (ingress.address.addr(), host_name_address(record, ingress));
+    let target = host_name_address(record, ingress);
     let not_routed = || {
         let ttl = E::Payload { base: ruleset::NETWORK_HEADER, offset: TTL_OFFSET, length: 1, word: 0 };
         let is_highest = vec![ttl, E::Compare { equal: true, value: vec![u8::MAX] }];
         concat_rule([is_highest, ruleset::match_incoming_link(&ingress.interface, true)])
     };
     let mut rules = RoutePortRules::default();
-    for port in &record.route_ports {
+    for (dialled, port) in &record.route_ports {
         let from_proxy = concat_rule([
             not_routed(),
             vec![ruleset::load_source(Family::Ipv4), E::InSet { set: PROXIES_SET.to_owned() }],
             ruleset::match_protocol(PortProtocol::Tcp),
-            ruleset::match_destination_port(*port),
+            ruleset::match_destination_port(*dialled),
         ]);
-        match target == own {
-            true => rules.untranslated.push(from_proxy),
-            false => rules.redirects.push(concat_rule([from_proxy, ruleset::dnat(target.into(), *port)])),
-        }
+        rules.redirects.push(concat_rule([from_proxy, ruleset::dnat(target.into(), *port)]));
     }
     // A proxy may learn of a route before this task does, and must not reach a published port of the same number meanwhile.
     rules.redirects.push(concat_rule([not_routed(), ruleset::accept_packet()]));

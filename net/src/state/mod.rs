@@ -50,9 +50,9 @@ pub(crate) struct SandboxRecord {
     pub(crate) first: bool,
     #[serde(default)]
     pub(crate) dns_redirect: DnsRedirect,
-    /// The TCP ports that HTTP proxies may connect to on the ingress network.
+    /// The TCP ports that HTTP proxies may connect to on the ingress network, each with its container port.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) route_ports: Vec<u16>,
+    pub(crate) route_ports: Vec<(u16, u16)>,
 }
 
 /// How a container's DNS queries are redirected to the resolver's port.

@@ -18,17 +18,18 @@ fn route_ports_are_open_to_proxies_only() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let _published = serve(&tasks);
-        let _routed = [8080, 9000].map(|port| Server::start(&tasks[0].namespace, port, "routed"));
+        let _routed = [3000, 3001].map(|port| Server::start(&tasks[0].namespace, port, "routed"));
         let proxies = nodes.each_ref().map(|node| node.net.paths().ingress_namespace_file());
         assert!(dial(&proxies[0], ingress(7), 8080, 1).is_err(), "not the published port of that number");
 
-        nodes[0].run(|net| net.update_route_ports(&tasks[0].id, &[8080, 9000])).unwrap();
+        nodes[0].run(|net| net.update_route_ports(&tasks[0].id, &[(8080, 3000), (9000, 3001)])).unwrap();
         apply(&nodes, &TASKS);
         for proxy in &proxies {
             for port in [8080, 9000] {
                 assert_eq!(dial(proxy, ingress(7), port, 60).unwrap(), "routed");
             }
         }
+        assert!(dial(&proxies[0], ingress(7), 3000, 1).is_err(), "not the container port itself");
 
         // Another task that has removed its own rules: directly, and masqueraded by the load balancer.
         let other = &tasks[1].namespace;
@@ -38,7 +39,7 @@ fn route_ports_are_open_to_proxies_only() {
         assert!(dial(other, ingress(5), 9000, 1).is_err());
         assert_eq!(dial(other, ingress(5), 8080, 60).unwrap(), "web1");
 
-        nodes[0].run(|net| net.update_route_ports(&tasks[0].id, &[8080])).unwrap();
+        nodes[0].run(|net| net.update_route_ports(&tasks[0].id, &[(8080, 3000)])).unwrap();
         assert!(dial(&proxies[1], ingress(7), 9000, 1).is_err());
         apply(&nodes, &TASKS);
         leave_quietly(&nodes);

@@ -169,7 +169,7 @@ impl Runtime {
             intent.ports.clear();
         }
         self.create_remapped_network_namespace(record, &intent.id)?;
-        let route_ports: Vec<u16> = record.config.endpoints.iter().flat_map(|it| &it.route_ports).copied().collect();
+        let route_ports: Vec<_> = record.config.endpoints.iter().flat_map(|it| &it.route_ports).copied().collect();
         let sandbox = match self.net().connect_with_route_ports(&intent, &route_ports) {
             Err(
                 skep_net::Error::PortAllocated { .. }
@@ -229,7 +229,7 @@ impl Runtime {
     ///
     /// # Errors
     /// There is no such container, or the kernel refuses.
-    pub fn set_route_ports(&self, name_or_id: &str, network: &str, ports: &[u16]) -> Result<()> {
+    pub fn set_route_ports(&self, name_or_id: &str, network: &str, ports: &[(u16, u16)]) -> Result<()> {
         let id = self.resolve(name_or_id)?;
         self.modify_repaired_container(&id, || {
             let (mut record, state) =

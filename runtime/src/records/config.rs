@@ -286,9 +286,9 @@ pub struct EndpointConfig {
     pub gateway_priority: i32,
     /// Routing mesh ports that are forwarded to this container, on the ingress network.
     pub published: Vec<PublishedPort>,
-    /// TCP ports that the HTTP proxies may connect to, on the ingress network.
+    /// TCP ports that the HTTP proxies may connect to on the ingress network, each with its container port.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub route_ports: Vec<u16>,
+    pub route_ports: Vec<(u16, u16)>,
 }
 
 /// A link: another container under an alias.

@@ -196,9 +196,12 @@ pub(crate) fn ingress_published_ports(task: &Task) -> Vec<PublishedPort> {
     task.endpoint.ports.iter().filter(|port| port.is_ingress()).filter_map(mapping).collect()
 }
 
-/// The ports at which HTTP proxies connect to the task.
-pub(crate) fn route_ports(task: &Task) -> Vec<u16> {
-    task.endpoint.route_ports.iter().filter_map(|usage| to_nonzero_port(usage.port)).collect()
+/// The ports that HTTP proxies dial, each with its container port.
+pub(crate) fn route_ports(task: &Task) -> Vec<(u16, u16)> {
+    let mut ports: Vec<u16> =
+        task.endpoint.route_ports.iter().filter_map(|usage| to_nonzero_port(usage.port)).collect();
+    ports.dedup();
+    ports.into_iter().map(|port| (skep_cluster::model::dialled_port(task.id.as_str(), port), port)).collect()
 }
 
 fn to_nonzero_port(port: u32) -> Option<u16> {

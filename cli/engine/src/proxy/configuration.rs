@@ -164,7 +164,8 @@ mod tests {
     }
 
     fn backends(service: &str, addresses: &[u8]) -> Arc<Entry> {
-        let task = |last: &u8| Task { id: "task".to_owned(), address: ([10, 0, 0, *last], 8080).into() };
+        let port = skep_cluster::model::dialled_port("task", 8080);
+        let task = |last: &u8| Task { id: "task".to_owned(), address: ([10, 0, 0, *last], port).into() };
         let tasks = addresses.iter().map(task).collect();
         Arc::new(Entry::Backends(Backends { service_id: service.to_owned(), port: 80, tasks }))
     }

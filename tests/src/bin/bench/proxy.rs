@@ -211,7 +211,8 @@ fn start_peers(node: &Node, certificate: &Path, cpus: &Cpus) -> Result<Vec<Proxy
     let namespace = Namespace { net: node.run_root.join("netns/ingress_sbox"), uts: node.namespace.uts.clone() };
     // A task's route port accepts only this TTL.
     namespace.inside(|| Ok(fs::write("/proc/sys/net/ipv4/ip_default_ttl", "255")?))?;
-    let connections = namespace.tool(&["ss", "-Htn", "dport", "=", ":80"])?;
+    // The port depends on the task. Only the proxy has connections in this namespace.
+    let connections = namespace.tool(&["ss", "-Htn", "state", "established"])?;
     let backend = connections.split_whitespace().last().context("skep's proxy has no connection to the task")?;
     let search_path = format!("/usr/sbin:/usr/bin:{}", client("proxies/bin")?.display());
     let mut peers = Vec::new();

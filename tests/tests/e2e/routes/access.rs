@@ -126,6 +126,9 @@ fn a_route_port_is_closed_to_other_tasks_and_to_outsiders() {
     let listed = site.run(&format!("exec {} ip -o -4 address show scope global", swarm::container_of(one, "web")));
     let addresses: Vec<&str> = listed.split_whitespace().filter_map(|word| Some(word.split_once('/')?.0)).collect();
     assert_eq!(addresses.len(), 2, "one on the ingress network, and one on the gateway bridge:\n{listed}");
+    let ingress = format!("--net={}", one.run_root.join("netns/ingress_sbox").display());
+    let connections = skep_tests::program::tool(&["nsenter", &ingress, "ss", "-Htn", "state", "connected"]).unwrap();
+    let (_, dialled) = connections.trim().rsplit_once(':').expect("the proxy has connected to the task");
 
     let mut namespaces = vec![lab.switch.net.clone()];
     for node in &lab.nodes {
@@ -140,8 +143,9 @@ fn a_route_port_is_closed_to_other_tasks_and_to_outsiders() {
         let mut curl = Command::new("nsenter");
         curl.arg(format!("--net={}", namespace.display()));
         curl.args("curl -q -sS --noproxy * --parallel --connect-timeout 1 -w %{http_code},".split(' '));
-        let finished = finish(curl.args(addresses.iter().map(|address| format!("http://{address}:8080/"))));
-        assert_eq!(finished.stdout, "000,000,", "{finished}");
+        let finished =
+            finish(curl.args(addresses.iter().map(|address| format!("http://{address}:{{8080,{dialled}}}/"))));
+        assert_eq!(finished.stdout, "000,".repeat(4), "{finished}");
     }
 }
 
