@@ -83,7 +83,7 @@ pub(crate) async fn root_ca(store: &dyn Store, clock: &dyn Clock) -> Result<Stri
 /// The caller checks that a route has this normalised host.
 pub(crate) async fn retry(store: &dyn Store, host: &str) -> Result<(), Error> {
     let due = |backoff: &Option<CertificateBackoff>| {
-        backoff.clone().map(|backoff| CertificateBackoff { next_attempt_at_ns: 0, ..backoff })
+        backoff.clone().map(|backoff| CertificateBackoff { next_attempt_at_ns: 0, error: String::new(), ..backoff })
     };
     loop {
         let view = store.view();

@@ -51,7 +51,7 @@ fn acme_problem(view: &View, host: &str, backoff: Option<&CertificateBackoff>, n
 }
 
 fn describe_backoff(backoff: Option<&CertificateBackoff>, settings_id: &str, now_ns: i64) -> Option<String> {
-    let backoff = current_backoff(backoff, settings_id)?;
+    let backoff = current_backoff(backoff, settings_id).filter(|backoff| !backoff.error.is_empty())?;
     Some(match duration::positive_duration(backoff.next_attempt_at_ns.saturating_sub(now_ns)) {
         Some(wait) => {
             let wait = duration::display(seconds_to_ns(wait.as_secs().max(1).cast_signed()));

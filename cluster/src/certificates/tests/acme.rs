@@ -83,6 +83,7 @@ async fn retry_allows_one_attempt() {
     swarm.lead(HOUR / 2).await;
     assert_eq!(swarm.server().validations.len(), 4);
     retry(&swarm.store, HOST).await.unwrap();
+    assert_eq!(swarm.error(), "");
     swarm.lead(HOUR / 2).await;
     assert_eq!(swarm.server().validations.len(), 5);
 }
