@@ -162,7 +162,7 @@ impl Swarm {
                 api::Service { id: id.clone(), spec: changed, spec_version, endpoint, ..api::Service::default() }
                     .into();
             let own = by_service.remove(id.as_str()).unwrap_or_default();
-            let models: Vec<model::Task> = own.iter().map(|told| (*told).clone().into()).collect();
+            let models = own.iter().map(|task| with_defaults_filled_in(task, spec)).collect::<Result<Vec<_>>>()?;
             let kept =
                 model::within_new_limit(&service, &Vec::from_iter(&models), |task| nodes.get(task.node_id.as_str()));
             let name = spec.name.as_deref().unwrap_or_default();
@@ -178,6 +178,14 @@ impl Swarm {
         }
         Ok(replaced)
     }
+}
+
+/// The task with the defaults that Docker's format fills in, as `service` has them. Otherwise they would look like changes.
+fn with_defaults_filled_in(task: &api::Task, service: &docker::ServiceSpec) -> Result<model::Task> {
+    let stored = api::ServiceSpec { task: task.spec.clone(), ..api::ServiceSpec::default() };
+    let task_template = service_to_docker::to_docker_spec(Some(&stored)).task_template;
+    let spec = service_from_docker::to_proto_spec(&docker::ServiceSpec { task_template, ..service.clone() })?.task;
+    Ok(api::Task { spec, ..task.clone() }.into())
 }
 
 #[cfg(test)]
