@@ -41,7 +41,8 @@ fn the_build_script_alone_links_statically() {
     fs::create_dir(package.join("src")).unwrap();
     fs::write(package.join("Cargo.toml"), "[package]\nname = 'small'\nedition = '2024'\n[workspace]\n").unwrap();
     fs::write(package.join("build.rs"), include_str!("../../../cli/build.rs")).unwrap();
-    fs::write(package.join("src/main.rs"), r#"fn main() { println!("{}", (std::env::args().count() as f64).ln()) }"#).unwrap();
+    fs::write(package.join("src/main.rs"), r#"fn main() { println!("{}", (std::env::args().count() as f64).ln()) }"#)
+        .unwrap();
     let mut cargo = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()));
     cargo.args(["install", "--offline", "--path", ".", "--root", ".", "--target-dir", "target"]);
     run(cargo.current_dir(package).env_remove("RUSTC_WORKSPACE_WRAPPER")).unwrap().ok();

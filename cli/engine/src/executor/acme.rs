@@ -361,6 +361,7 @@ fn connection_error(error: &(dyn StdError + 'static)) -> AcmeError {
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -130,6 +130,7 @@ fn a_route_port_is_closed_to_other_tasks_and_to_outsiders() {
     let connections = skep_tests::program::tool(&["nsenter", &ingress, "ss", "-Htn", "state", "connected"]).unwrap();
     let (_, dialled) = connections.trim().rsplit_once(':').expect("the proxy has connected to the task");
 
+    let task = site.wait(one, WEB, 200).value("task=");
     let mut namespaces = vec![lab.switch.net.clone()];
     for node in &lab.nodes {
         site.wait_refused(node, "http://web.internal:8080/");
@@ -145,7 +146,8 @@ fn a_route_port_is_closed_to_other_tasks_and_to_outsiders() {
         curl.args("curl -q -sS --noproxy * --parallel --connect-timeout 1 -w %{http_code},".split(' '));
         let finished =
             finish(curl.args(addresses.iter().map(|address| format!("http://{address}:{{8080,{dialled}}}/"))));
-        assert_eq!(finished.stdout, "000,".repeat(4), "{finished}");
+        // On another node, the address on the gateway bridge may be the neighbour's own.
+        assert!(finished.stdout.matches("000,").count() >= 3 && !finished.stdout.contains(&task), "{finished}");
     }
 }
 
