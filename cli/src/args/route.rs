@@ -40,6 +40,7 @@ pub(crate) struct Logs {
 /// `route ls`
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
+#[command(mut_arg("quiet", |arg| arg.help("Only display route names")))]
 pub(crate) struct List {
     /// Filter, format, quiet.
     #[command(flatten)]

@@ -51,7 +51,7 @@ impl Users {
             let Some(hash) = str::from_utf8(hash).ok().and_then(Hash::parse) else {
                 bail!(
                     "htpasswd line {number} has no valid bcrypt, apr1 or SHA-1 hash: create it with `htpasswd -nB USER`, \
-                     and write each $ as $$ in a stack file"
+                     and double each $ only in the labels of a stack file, not in a secret"
                 );
             };
             if hash.cost() > BCRYPT_COST_MAX {

@@ -148,7 +148,9 @@ fn a_stack_plans_moves_and_removes_routes() {
     let planned = stack("plan", admin, "");
     assert!(!planned.stderr.contains("deploy.labels"), "{planned}");
     assert_contains(&planned.ok(), &["+ secret app_users", "+ Routes: admin.localhost:90,basic-auth=app_users"]);
-    stack("deploy", admin, "").ok();
+    let deployed = stack("deploy", admin, "");
+    assert_contains(&deployed.stderr, &["the proxy is off"]);
+    deployed.ok();
     swarm::wait_running(node, "app_web", 1);
 
     // Only the first route replaces tasks.

@@ -199,10 +199,12 @@ impl Swarm {
     ) -> Result<docker::CreateResponse> {
         let warning = self.pin_service_image(spec.task.get_or_insert_default(), registries, pinning).await?;
         let unbalanced = self.load_balancing_warning(&ServiceSpec::default(), &spec).await?;
+        let unserved = self.route_warning(&ServiceSpec::default(), &spec).await?;
         let warnings: Vec<String> = check::start_first_warning(&spec)
             .into_iter()
             .chain(check::cpu_limit_warning(&spec))
             .chain(unbalanced)
+            .chain(unserved)
             .chain(warning)
             .collect();
         let id = self.create_service_with_default_name(spec).await?.id;
@@ -331,6 +333,7 @@ impl Swarm {
         }
         let turned_round = check::start_first_warning(spec).filter(|_| check::start_first_warning(&present).is_none());
         let unbalanced = self.load_balancing_warning(&present, spec).await?;
+        let unserved = self.route_warning(&present, spec).await?;
         if pinning.with_previous_auth && !pinning.with_auth {
             let name = present.annotations.clone().unwrap_or_default().name;
             copy_registry_auth(spec, require_previous_spec(service, &name)?);
@@ -349,6 +352,7 @@ impl Swarm {
             .chain(turned_round)
             .chain(check::cpu_limit_warning(spec))
             .chain(unbalanced)
+            .chain(unserved)
             .chain(warning)
             .collect())
     }

@@ -63,8 +63,15 @@ impl Swarm {
             unresolved.map(|warning| super::image::keep_previous_image_digest(task, present.task.as_ref(), warning));
         let turned_round = check::start_first_warning(&spec).filter(|_| check::start_first_warning(&present).is_none());
         let unbalanced = self.load_balancing_warning(&present, &spec).await?;
-        warnings
-            .extend(turned_round.into_iter().chain(check::cpu_limit_warning(&spec)).chain(unbalanced).chain(warning));
+        let unserved = self.route_warning(&present, &spec).await?;
+        warnings.extend(
+            turned_round
+                .into_iter()
+                .chain(check::cpu_limit_warning(&spec))
+                .chain(unbalanced)
+                .chain(unserved)
+                .chain(warning),
+        );
         Ok((spec, warnings))
     }
 

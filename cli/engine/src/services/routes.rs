@@ -1,9 +1,13 @@
 //! Adds routes to a service and removes them.
 
+use skep_cluster::api::ServiceSpec;
+use skep_routes::Tls;
+
 use super::UpdatePurpose;
 use super::edit::{Change, upsert_in_place};
 use crate::client::Swarm;
-use crate::convert::routes::{route_name, to_canonical_routes};
+use crate::convert::routes::{resolve_own_routes, route_name, to_canonical_routes};
+use crate::convert::service_to_docker::to_docker_spec;
 use crate::error::{Error, Result};
 
 impl Swarm {
@@ -15,6 +19,24 @@ impl Swarm {
             .spec
             .and_then(|spec| spec.proxy)
             .is_some_and(|proxy| proxy.traefik_labels))
+    }
+
+    /// Warns if a service gains a route that the swarm's settings keep from being served.
+    pub(super) async fn route_warning(&self, before: &ServiceSpec, spec: &ServiceSpec) -> Result<Option<String>> {
+        if spec.routes.iter().all(|route| before.routes.contains(route)) {
+            return Ok(None);
+        }
+        let proxy = self.fetch_cluster_object().await?.spec.and_then(|spec| spec.proxy).unwrap_or_default();
+        if !proxy.enabled {
+            return Ok(Some("the proxy is off, so no route is served: run `skep swarm update --proxy on`".to_owned()));
+        }
+        let certificates = resolve_own_routes(&to_docker_spec(Some(spec)), false).certificates;
+        let public = certificates.into_iter().find(|(_, tls)| *tls == Tls::Acme && proxy.acme_email.is_empty());
+        Ok(public.map(|(host, _)| {
+            format!(
+                "ACME is off, so no certificate is ordered for {host}: run `skep swarm update --acme-email ADDRESS`"
+            )
+        }))
     }
 
     /// Removes the routes of these names if the service has them, and changes nothing else.
@@ -32,7 +54,11 @@ pub(super) fn edit_routes(routes: &mut Vec<String>, change: &Change<String, Stri
     let names = |routes: &[String]| routes.iter().map(|route| route_name(route)).collect::<Vec<_>>();
     let (existing, removed) = (names(routes), names(&change.removed));
     if let Some(unknown) = removed.iter().find(|name| !existing.contains(name)) {
-        let has = if existing.is_empty() { "no routes".to_owned() } else { format!("only {}", existing.join(", ")) };
+        let has = if existing.is_empty() {
+            "no routes; those from Traefik's labels go with --label-rm".to_owned()
+        } else {
+            format!("only {}", existing.join(", "))
+        };
         return Err(Error::bad_argument(format!("cannot remove route {unknown:?}: the service's spec has {has}")));
     }
     routes.retain(|route| !removed.contains(&route_name(route)));

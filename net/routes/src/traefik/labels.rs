@@ -89,7 +89,10 @@ impl Labels {
     pub(super) fn finish(&self) -> Result<()> {
         match self.values.keys().next() {
             Some(key) => {
-                bail!("label {} is not supported: remove it if the route is safe without it", self.full_key(key))
+                bail!(
+                    "label {} is not supported: check its spelling, or remove it if the route is safe without it",
+                    self.full_key(key)
+                )
             }
             None => Ok(()),
         }

@@ -28,6 +28,9 @@ fn a_worker_answers_http_01_and_tls_alpn_01_challenges() {
     // The allow list must not keep the ACME server out.
     site.create("shop", "--route shop.example.com:80 --route closed.example.com:80,allow=192.0.2.0/24");
     wait_route_error(one, HOST, "--acme-email");
+    let updated = skep(one, "service update -d --route-add shop.example.com/api:80 shop");
+    assert!(updated.stderr.contains("ACME is off"), "{updated}");
+    site.run("service update -d --route-rm shop.example.com/api shop");
     let pebble = site.start_acme(DAY);
     site.wait_everywhere(URL);
     site.wait(one, "https://closed.example.com/", 403);
