@@ -231,7 +231,10 @@ fn outdated_tasks_serve_through_added_routes_further_updates_and_rollbacks() {
     assert_eq!(backends(&mut directory, &world, 8080), [80, 80, 8080]);
     update_with_canary(&mut world, "z", &["a.localhost:9000"]);
     assert_eq!(backends(&mut directory, &world, 9000), [80, 80, 8080]);
+    world.ticks(20);
+    let serving = backends(&mut directory, &world, 9000);
+    assert!(serving.len() == 3 && serving.contains(&9000), "{serving:?}");
     // Like an automatic rollback, this leaves no previous spec.
     world.abort_service("s").unwrap();
-    assert_eq!(backends(&mut directory, &world, 80), [80, 80, 8080]);
+    assert_eq!(backends(&mut directory, &world, 80), serving);
 }
