@@ -62,12 +62,13 @@ const CGROUP_V1: &str = "mount -t tmpfs cgroups /sys/fs/cgroup\n\
     mkdir /sys/fs/cgroup/$name; mount -t cgroup -o $name cgroup /sys/fs/cgroup/$name; done\n\
     for pair in cpu,cpuacct net_cls,net_prio; do ln -s $pair /sys/fs/cgroup/${pair%,*}; ln -s $pair /sys/fs/cgroup/${pair#*,}; done";
 /// Debian's programs that the lab calls; the rest is busybox.
-const PROGRAMS: [&str; 19] = [
+const PROGRAMS: [&str; 20] = [
     "curl",
     "nsenter",
     "setsid",
     "ip",
     "bridge",
+    "ss",
     "nft",
     "ipvsadm",
     "conntrack",
