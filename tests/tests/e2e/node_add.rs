@@ -21,6 +21,9 @@ fn start_sshd(lab: &Lab, host: &Host) {
     fs::write(host.path("/etc/sshd_config"), config).unwrap();
     fs::write(host.path("/etc/sudoers"), "Defaults env_keep += \"SKEP_* CONTAINERS_*\"\nops ALL=(ALL) NOPASSWD: ALL\n")
         .unwrap();
+    // sudo resolves the host's name, and would wait for a DNS server that the lab does not reach.
+    fs::remove_file(host.path("/etc/hosts")).ok();
+    fs::write(host.path("/etc/hosts"), format!("127.0.0.1 localhost\n127.0.1.1 {}\n", host.node.name)).unwrap();
     let users = "root:*:0:0::/:/bin/sh\nsshd:*:990:990::/:/bin/false\nops:*:4242:4242::/:/bin/sh\n";
     fs::write(host.path("/etc/passwd"), users).unwrap();
     host.sh(&format!(
