@@ -157,6 +157,10 @@ impl TaskBody {
 
     fn poll_frame(&mut self, context: &mut Context<'_>) -> NextFrame {
         let frame = match Pin::new(&mut self.incoming).poll_frame(context) {
+            // hyper reports a stream that was reset with NO_ERROR as complete.
+            Poll::Ready(None) if self.lease.as_ref().is_some_and(Lease::is_http2) && !self.incoming.is_end_stream() => {
+                Some(Err("the task has reset the stream".into()))
+            }
             Poll::Ready(frame) => frame.map(|frame| frame.map_err(BodyError::from)),
             Poll::Pending => {
                 let exchange = self.exchange.clone();

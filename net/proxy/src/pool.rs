@@ -109,6 +109,10 @@ impl Lease {
         }
     }
 
+    pub(crate) fn is_http2(&self) -> bool {
+        self.kind == Kind::Http2
+    }
+
     /// Returns the connection to the pool.
     pub(crate) fn release(self) {
         let Sender::Http1(sender) = self.sender else { return };

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use skep_proxy::{Limits, Update};
-use skep_routes::{Route, StickyCookie};
+use skep_routes::{Protocol, Route, StickyCookie};
+use tokio::io::AsyncReadExt;
 use tokio::net::TcpSocket;
 
 use crate::fixture::*;
@@ -111,6 +112,34 @@ async fn bodies_stream_both_ways_and_a_cut_response_stays_incomplete() {
     }
     drop(server);
     assert_eq!(read_to_end(&mut client).await, "\r\n");
+}
+
+#[tokio::test]
+async fn an_http2_response_that_is_reset_without_an_error_is_complete_only_if_it_has_ended() {
+    let (data, headers, reset, settings, end_stream, end_headers) = (0, 1, 3, 4, 1, 4);
+    let frame = |kind, flags, stream, payload: &[u8]| {
+        [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
+    };
+    let mut h2c = route("a.test", []);
+    h2c.target.as_mut().unwrap().protocol = Protocol::H2c;
+    let proxy = Fixture::new([h2c]).await;
+    for (flags, rest) in [(0, "\r\n"), (end_stream, "\r\n0\r\n\r\n")] {
+        let task = proxy.become_task("web").await;
+        let mut client = proxy.open("GET / HTTP/1.1\r\nHost: a.test\r\nConnection: close\r\n\r\n").await;
+        let (mut server, _) = accept(&task).await;
+        read_until(&mut server, "SM\r\n\r\n").await;
+        write(&mut server, frame(settings, 0, 0, b"")).await;
+        let mut head = [0; 9];
+        while head[3] != headers {
+            soon(server.read_exact(&mut head)).await.unwrap();
+            soon(server.read_exact(&mut vec![0; u16::from_be_bytes([head[1], head[2]]).into()])).await.unwrap();
+        }
+        // HPACK's static entry 8 is `:status: 200`.
+        write(&mut server, [frame(headers, end_headers, 1, &[0x88]), frame(data, 0, 1, b"part")].concat()).await;
+        read_until(&mut client, "part").await;
+        write(&mut server, [frame(data, flags, 1, b""), frame(reset, 0, 1, &[0; 4])].concat()).await;
+        assert_eq!(read_to_end(&mut client).await, rest);
+    }
 }
 
 #[tokio::test]
