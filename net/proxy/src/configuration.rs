@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
@@ -11,6 +12,7 @@ use crate::lock;
 use crate::metrics::RouteMetrics;
 use crate::middleware::CompileError;
 use crate::router::{CompiledRoute, Router};
+use crate::state::State;
 use crate::tls::{self, Certificates};
 use crate::upstream::{Upstream, Upstreams};
 
@@ -51,13 +53,14 @@ enum Compiled {
 pub(crate) struct Configuration {
     entries: BTreeMap<String, (Arc<Entry>, Compiled)>,
     pub upstreams: Upstreams,
+    tombstones: Vec<Arc<CompiledRoute>>,
     /// By service and route.
     metrics: BTreeMap<(String, String), Arc<Mutex<RouteMetrics>>>,
 }
 
 impl Configuration {
     /// Returns the problems. A certificate that cannot be used leaves the previous one in place.
-    pub(crate) fn apply(&mut self, mut update: Update, tables: &Mutex<Arc<Tables>>) -> Vec<String> {
+    pub(crate) fn apply(&mut self, mut update: Update, state: &State) -> Vec<String> {
         if update.complete {
             let kept: BTreeSet<String> = update.put.iter().map(|entry| entry.key()).collect();
             // A new agent may not have resolved the external servers yet.
@@ -65,6 +68,7 @@ impl Configuration {
             update.remove = removable.map(|(key, _)| key).filter(|key| !kept.contains(*key)).cloned().collect();
         }
         let (mut problems, mut emptied, mut is_stale) = (Vec::new(), Vec::new(), false);
+        let mut outdated_routes = Vec::new();
         for entry in update.put {
             let key = entry.key();
             if self.entries.get(&key).is_some_and(|(known, _)| *known == entry) {
@@ -73,7 +77,9 @@ impl Configuration {
             match self.compile(&entry, &mut problems) {
                 Ok(compiled) => {
                     is_stale |= !matches!(compiled, Compiled::Upstream(_));
-                    self.entries.insert(key, (entry, compiled));
+                    if let Some((_, Compiled::Routes(routes))) = self.entries.insert(key, (entry, compiled)) {
+                        outdated_routes.extend(routes);
+                    }
                 }
                 Err(error) => problems.push(format!("{key}: {error}")),
             }
@@ -81,12 +87,20 @@ impl Configuration {
         for (_, compiled) in update.remove.iter().filter_map(|key| self.entries.remove(key)) {
             match compiled {
                 Compiled::Upstream(upstream) => emptied.push(upstream),
+                Compiled::Routes(routes) => {
+                    outdated_routes.extend(routes);
+                    is_stale = true;
+                }
                 _ => is_stale = true,
             }
         }
         if is_stale {
+            // The tombstone of a route that still exists has no effect.
+            let expires_at = Instant::now() + state.limits.removed_route_hold;
+            self.tombstones.extend(outdated_routes.into_iter().filter_map(|it| it.tombstone(expires_at)).map(Arc::new));
+            self.tombstones.retain(|tombstone| !tombstone.has_expired());
             let new = Arc::new(self.build_tables());
-            let old = std::mem::replace(&mut *lock(tables), new);
+            let old = std::mem::replace(&mut *lock(&state.tables), new);
             drop(old);
             self.metrics.retain(|_, metrics| Arc::strong_count(metrics) > 1);
         }
@@ -136,6 +150,7 @@ impl Configuration {
 
     fn build_tables(&self) -> Tables {
         let mut tables = Tables::default();
+        self.tombstones.iter().for_each(|tombstone| tables.router.insert(tombstone));
         for (_, compiled) in self.entries.values() {
             match compiled {
                 Compiled::Settings(settings) => tables.settings = settings.clone(),

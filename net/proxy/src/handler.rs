@@ -23,6 +23,7 @@ use crate::router::CompiledRoute;
 use crate::{Scheme, stream_timeout, tunnel};
 
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+const MOVING_ROUTE: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "This route is being changed.\n");
 const BROKEN_ROUTE: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "This route is not configured correctly.\n");
 const TIMED_OUT: Refusal = Refusal(StatusCode::GATEWAY_TIMEOUT, "The request was idle for too long.\n");
 
@@ -113,7 +114,7 @@ async fn serve_route(mut call: Call<'_>, route: &CompiledRoute) -> Response<Resp
         Ok(steps) => steps,
         Err(error) => {
             exchange.progress().error = Some(error.clone());
-            return BROKEN_ROUTE.into();
+            return if route.is_tombstone() { MOVING_ROUTE } else { BROKEN_ROUTE }.into();
         }
     };
     if !route.serves(exchange.connection.scheme) {

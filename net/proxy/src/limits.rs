@@ -26,6 +26,8 @@ pub struct Limits {
     pub tunnel_idle: Duration,
     /// For how long after a service's tasks have changed a request waits for one that accepts it.
     pub task_wait: Duration,
+    /// For how long after a protected route was removed its requests are kept from a less specific, unprotected one.
+    pub removed_route_hold: Duration,
 }
 
 impl Default for Limits {
@@ -47,6 +49,7 @@ impl Limits {
             request_idle: Duration::from_secs(300),
             tunnel_idle: Duration::from_secs(3600),
             task_wait: Duration::from_secs(10),
+            removed_route_hold: Duration::from_secs(30),
         }
     }
 }

@@ -3,11 +3,12 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use regex::Regex;
 use skep_routes::{
-    HostMatch, Matcher, PathMatch, Precedence, Route, Schemes, StickyCookie, compile_regex, contains_address,
+    HostMatch, Matcher, Middleware, PathMatch, Precedence, Route, Schemes, StickyCookie, compile_regex,
+    contains_address,
 };
 
 use crate::Scheme;
@@ -21,6 +22,10 @@ pub(crate) struct CompiledRoute {
     precedence: Precedence,
     host_regex: Option<Regex>,
     path_regex: Option<Regex>,
+    /// It has authentication or an allow list.
+    is_protected: bool,
+    /// Only for a tombstone.
+    expires_at: Option<Instant>,
     /// Its middlewares, or why it cannot be served.
     pub steps: Result<Vec<Step>, String>,
     pub destination: Option<Destination>,
@@ -48,12 +53,42 @@ impl CompiledRoute {
                 PathMatch::Regex(text) => Some(compile_regex(text)?),
                 _ => None,
             },
+            is_protected: route.middlewares.iter().any(|middleware| {
+                matches!(middleware, Middleware::Allow(_) | Middleware::BasicAuth(_) | Middleware::ForwardAuth(_))
+            }),
+            expires_at: None,
             steps: route.error.clone().map_or_else(|| route.middlewares.iter().map(compile).collect(), Err),
             destination: route.target.as_ref().map(|target| upstreams.service(target)),
             sticky: route.sticky.clone(),
             idle_timeout: route.idle_timeout_seconds.map(|seconds| Duration::from_secs(seconds.into())),
             metrics,
         })
+    }
+
+    /// What refuses the requests of a protected route after its removal. Moving a route to another service takes two updates, and
+    /// between them a less specific route would serve its paths without authentication.
+    pub(crate) fn tombstone(&self, expires_at: Instant) -> Option<Self> {
+        self.is_protected.then(|| Self {
+            matcher: self.matcher.clone(),
+            precedence: self.precedence,
+            host_regex: self.host_regex.clone(),
+            path_regex: self.path_regex.clone(),
+            is_protected: true,
+            expires_at: Some(expires_at),
+            steps: Err("this protected route was just removed, and may be moving to another service".to_owned()),
+            destination: None,
+            sticky: None,
+            idle_timeout: None,
+            metrics: self.metrics.clone(),
+        })
+    }
+
+    pub(crate) fn is_tombstone(&self) -> bool {
+        self.expires_at.is_some()
+    }
+
+    pub(crate) fn has_expired(&self) -> bool {
+        self.expires_at.is_some_and(|at| at <= Instant::now())
     }
 
     /// Whether it serves this listener's requests, rather than redirecting or ignoring them.
@@ -107,13 +142,31 @@ struct PathIndex {
 
 #[derive(Default)]
 pub(crate) struct Router {
+    routes: HostIndex,
+    tombstones: HostIndex,
+}
+
+impl Router {
+    pub(crate) fn insert(&mut self, route: &Arc<CompiledRoute>) {
+        if route.is_tombstone() { self.tombstones.insert(route) } else { self.routes.insert(route) }
+    }
+
+    pub(crate) fn find(&self, host: &str, path: &str, scheme: Scheme, client: IpAddr) -> Option<&Arc<CompiledRoute>> {
+        let route = self.routes.find(host, path, scheme, client)?;
+        let tombstone = self.tombstones.find(host, path, scheme, client);
+        tombstone.filter(|tombstone| !route.is_protected && tombstone.precedence > route.precedence).or(Some(route))
+    }
+}
+
+#[derive(Default)]
+struct HostIndex {
     exact: HashMap<String, PathIndex>,
     wildcards: HashMap<String, PathIndex>,
     others: PathIndex,
 }
 
-impl Router {
-    pub(crate) fn insert(&mut self, route: &Arc<CompiledRoute>) {
+impl HostIndex {
+    fn insert(&mut self, route: &Arc<CompiledRoute>) {
         let index = match &route.matcher.host {
             HostMatch::Exact(host) => self.exact.entry(host.clone()).or_default(),
             HostMatch::Wildcard(domain) => self.wildcards.entry(domain.clone()).or_default(),
@@ -123,13 +176,13 @@ impl Router {
         index.routes.entry(route.path_prefix().to_owned()).or_default().push(route.clone());
     }
 
-    pub(crate) fn find(&self, host: &str, path: &str, scheme: Scheme, client: IpAddr) -> Option<&Arc<CompiledRoute>> {
+    fn find(&self, host: &str, path: &str, scheme: Scheme, client: IpAddr) -> Option<&Arc<CompiledRoute>> {
         let wildcard = host.split_once('.').and_then(|(_, domain)| self.wildcards.get(domain));
         let indexes = [self.exact.get(host), wildcard, Some(&self.others)].into_iter().flatten();
         indexes
             .flat_map(|index| index.lengths.iter().filter_map(|length| index.routes.get(path.get(..*length)?)))
             .flatten()
-            .filter(|route| route.matches(host, path, scheme, client))
+            .filter(|route| route.matches(host, path, scheme, client) && !route.has_expired())
             .max_by_key(|route| (route.precedence, route.serves(scheme), route.steps.is_err()))
     }
 }

@@ -83,7 +83,7 @@ impl Proxy {
 
     /// Changes the configuration for all later requests. Returns why entries could not be used.
     pub fn apply(&self, update: Update) -> Vec<String> {
-        lock(&self.0.configuration).apply(update, &self.0.state.tables)
+        lock(&self.0.configuration).apply(update, &self.0.state)
     }
 
     /// Serves until [`Proxy::retire`] was called and the last connection has ended.

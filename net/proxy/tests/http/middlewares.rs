@@ -1,7 +1,9 @@
 //! Each middleware, through the proxy.
 
 use std::io::Write;
+use std::time::Duration;
 
+use skep_proxy::Limits;
 use skep_routes::{BasicAuth, Cors, ForwardAuth, Headers, Middleware, RateLimit, Redacted, Redirect, Rewrite};
 use tokio::io::AsyncReadExt;
 
@@ -155,4 +157,24 @@ async fn text_is_compressed_as_it_arrives() {
     soon(client.read_to_end(&mut rest)).await.unwrap();
     decoder.write_all(&rest).unwrap();
     assert!(decoder.finish().unwrap() == format!("first{}", "abc".repeat(100_000)).as_bytes());
+}
+
+#[tokio::test]
+async fn a_removed_protected_route_does_not_fall_through_at_once() {
+    let allow = |network: &str| [Middleware::Allow(vec![network.parse().unwrap()])];
+    for (seconds, status) in [(600, "503 Service"), (0, "200 OK")] {
+        let limits = Limits { removed_route_hold: Duration::from_secs(seconds), ..Limits::default() };
+        let routes = [route("a.test", []), route("a.test/open", []), route("a.test/admin", allow("10.0.0.0/8"))];
+        let proxy = Fixture::with_limits(routes, limits).await;
+        proxy.set_routes([route("a.test", [])]);
+        check(&proxy.get("a.test/admin/users", "").await, &[status]);
+        check(&proxy.get("a.test/open", "").await, &["200 OK"]);
+        // The same route without protection, and a wider one with it, are deliberate.
+        for successor in [route("a.test/admin", []), route("a.test", allow("127.0.0.0/8"))] {
+            proxy.set_routes([successor]);
+            check(&proxy.get("a.test/admin/users", "").await, &["200 OK"]);
+        }
+        proxy.set_routes([]);
+        check(&proxy.get("a.test/admin/users", "").await, &["404 Not"]);
+    }
 }

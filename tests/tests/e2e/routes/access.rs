@@ -21,6 +21,9 @@ fn tasks_get_the_client_address_and_only_named_balancers_can_set_it() {
     response.assert(200, &[&format!("for={client}"), &format!("real-ip={client}"), "forwarded=", "proto=https"]);
     response.assert(200, &["host=web.internal", "forwarded-host=web.internal", "forwarded-port=443"]);
     site.request(one, &format!("{forged} https://web.internal/office")).assert(403, &[]);
+    let over_ipv6 =
+        one.namespace.tool(&["curl", "-sS", "--noproxy", "*", "-H", "Host:web.internal", "http://[::1]/"]).unwrap();
+    assert!(over_ipv6.lines().any(|line| line == "for=::1"), "{over_ipv6}");
 
     // curl names its own address in the PROXY header. With source NAT, the connection comes from another, as from a balancer.
     lab.switch.tool(&["ip", "address", "add", "192.0.2.7/32", "dev", "lo"]).unwrap();
@@ -52,6 +55,22 @@ fn basic_auth_follows_its_secret() {
     site.run_with_file("secret update admins", &site.htpasswd("new"));
     site.wait(one, "-u alice:new https://web.internal/admin", 200);
     site.request(one, "-u alice:old https://web.internal/admin").assert(401, &[]);
+}
+
+#[test]
+fn a_protected_route_is_not_public_while_it_moves_to_another_service() {
+    let lab = Lab::new(1).unwrap().patient();
+    let (site, one, url) = (Site::new(&lab, 1), lab.node(1), "https://web.internal/admin");
+    let route = "--route web.internal/admin:80,allow=192.0.2.0/24";
+    site.create("web", &format!("--route web.internal:80 {route}"));
+    site.wait(one, WEB, 200);
+    site.run("service update -d --route-rm web.internal/admin web");
+    let between = wait_until(LIMIT, "the removal", || {
+        Some(site.request(one, url)).filter(|response| response.status() != 403).ok_or(String::new())
+    });
+    between.assert(503, &["This route is being changed."]);
+    site.create("admin", route);
+    site.wait(one, url, 403);
 }
 
 #[test]
