@@ -86,7 +86,7 @@ test-vm: deps compiled ## virtual machines by name, or tests in one: make test-v
 	$(TOOLS) $(LINTED) "$(QUICK)/skep-vm" $(or $(ONLY),networks ipvs mixed balancer containers smoke modules reboots cgroup-v1 labels)
 
 fuzz: ## hostile messages, documents and archives for what reads them, as in the tests but many more: make fuzz CASES=1000000
-	PROPTEST_CASES=$(or $(CASES),100000) $(TEST) --lib -- hostile fuzz_tests no_archive no_bytes
+	PROPTEST_CASES=$(or $(CASES),100000) $(TEST) --lib -- hostile fuzz_tests no_archive no_bytes tests::properties
 
 check: ## format, lints of Rust and shell, documentation; changes nothing
 	$(CARGO) fmt --all --check

@@ -336,6 +336,10 @@ fn split_options(text: &str) -> Result<Vec<(String, String)>> {
         let (name, value) = field.split_once('=').unwrap_or((field, ""));
         let is_option =
             if field.contains('=') { !name.contains('/') } else { FLAGS.contains(&name) && fields.len() > 1 };
+        // An unset variable must not turn a flag on.
+        if field.contains('=') && value.is_empty() && FLAGS.iter().any(|flag| flag.eq_ignore_ascii_case(name.trim())) {
+            bail!("the route option {name} needs a value after =: write true or false");
+        }
         if index > 0 || is_option {
             options.push((name.trim().to_ascii_lowercase(), value.to_owned()));
         } else {

@@ -45,6 +45,7 @@ fn invalid_routes_are_refused_with_the_remedy() {
         ("a:80,compres", "mean compress"),
         ("a:80,compress=maybe", "true"),
         ("a:80,allow=", "needs a value"),
+        ("a:80,compress=", "needs a value"),
         ("a:80,allow=::1,::2", "repeat allow="),
         ("a:80,strip-prefix", "needs path"),
         ("a:80,redirect=/b", "both"),
