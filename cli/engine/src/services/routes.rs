@@ -23,14 +23,20 @@ impl Swarm {
 
     /// Warns if a service gains a route that the swarm's settings keep from being served.
     pub(super) async fn route_warning(&self, before: &ServiceSpec, spec: &ServiceSpec) -> Result<Option<String>> {
-        if spec.routes.iter().all(|route| before.routes.contains(route)) {
+        let has_new_route = spec.routes.iter().any(|route| !before.routes.contains(route));
+        let [before, spec] = [before, spec].map(|spec| to_docker_spec(Some(spec)));
+        let count = |spec| resolve_own_routes(spec, true).services.iter().map(|it| it.routes.len()).sum::<usize>();
+        if !has_new_route && (before.labels == spec.labels || count(&spec) <= count(&before)) {
             return Ok(None);
         }
         let proxy = self.fetch_cluster_object().await?.spec.and_then(|spec| spec.proxy).unwrap_or_default();
+        if !has_new_route && !proxy.traefik_labels {
+            return Ok(None);
+        }
         if !proxy.enabled {
             return Ok(Some("the proxy is off, so no route is served: run `skep swarm update --proxy on`".to_owned()));
         }
-        let certificates = resolve_own_routes(&to_docker_spec(Some(spec)), false).certificates;
+        let certificates = resolve_own_routes(&spec, proxy.traefik_labels).certificates;
         let public = certificates.into_iter().find(|(_, tls)| *tls == Tls::Acme && proxy.acme_email.is_empty());
         Ok(public.map(|(host, _)| {
             format!(
