@@ -150,7 +150,9 @@ fn normalize_route(node: Node) -> Result<Node> {
     }
     // An empty `allow` would admit every client.
     let allow: Normalizer = |node| match to_list(node)? {
-        list if list.as_list().is_some_and(<[Node]>::is_empty) => Err(Error::at(&list.place, "must not be empty")),
+        list if list.as_list().is_some_and(|items| items.iter().all(|item| item.mark == MergeMark::Reset)) => {
+            Err(Error::at(&list.place, "must not be empty"))
+        }
         list => Ok(list),
     };
     normalize_fields(

@@ -31,8 +31,8 @@ pub(crate) fn merge_with_override(below: Node, above: Node, path: &[&str]) -> Re
         (Value::List(mut below), Value::List(above)) => {
             // Not in `dedup_key_for_path`: a duplicate within one list is an error, as only one may have authentication.
             if matches!(path, ["services", _, extensions::KEY, "routes"]) {
-                let replaced: BTreeSet<String> = above.iter().map(extensions::route::merge_key).collect();
-                below.retain(|route| !replaced.contains(&extensions::route::merge_key(route)));
+                let replaced: BTreeSet<String> = above.iter().filter_map(extensions::route::merge_key).collect();
+                below.retain(|route| extensions::route::merge_key(route).is_none_or(|name| !replaced.contains(&name)));
             }
             below.extend(above);
             Value::List(below)

@@ -61,7 +61,7 @@ fn crates_use_only_what_is_below_them() {
         ("net/routes", &["skep-common"]),
         ("net/proxy", &["skep-common", "skep-routes"]),
         ("cluster", &["skep-common", "skep-routes"]),
-        ("cli/compose", &["skep-common"]),
+        ("cli/compose", &["skep-common", "skep-routes"]),
         ("cli/base", &["skep-cluster", "skep-common", "skep-image", "skep-net", "skep-runtime"]),
         ("cli/docker-types", &["skep-base", "skep-cluster", "skep-common", "skep-image"]),
         ("cli/buildkit", &["skep-base", "skep-common", "skep-image", "skep-runtime"]),

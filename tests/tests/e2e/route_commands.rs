@@ -178,3 +178,40 @@ fn a_stack_plans_moves_and_removes_routes() {
     assert_eq!(skep(node, "secret ls -q").ok(), "");
     wait_listed(node, "-q", "taken.localhost");
 }
+
+#[test]
+fn traefik_labels_cause_warnings_only_if_the_swarm_reads_them() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    let warnings = |name: &str| {
+        let labels = format!(
+            "-l traefik.enable=true -l traefik.http.routers.{name}.rule=Host(`{name}.example.com`) \
+             -l traefik.http.routers.{name}.tls.certresolver=le -l traefik.http.services.{name}.loadbalancer.server.port=80"
+        );
+        let created = skep(node, &format!("service create -d --replicas 0 {labels} busybox"));
+        assert_eq!(created.code, 0, "{created}");
+        created.stderr
+    };
+    assert_eq!(warnings("a"), "");
+    skep(node, "swarm update --proxy-labels traefik").ok();
+    assert_contains(&warnings("b"), &["the proxy is off"]);
+    skep(node, "swarm update --proxy on").ok();
+    assert_contains(&warnings("c"), &["ACME is off", "c.example.com"]);
+}
+
+#[test]
+fn an_override_file_replaces_only_the_same_route_however_it_is_spelled() {
+    let lab = Lab::without_images(1).unwrap();
+    let merged = |base: &str, later: &str| {
+        let [base, later] = [("base.yaml", base), ("later.yaml", later)].map(|(name, routes)| {
+            write_file(&lab, name, &format!("services: {{web: {{image: i, x-skep: {{routes: [{routes}]}}}}}}"))
+        });
+        lab.node(1).skep(&["stack", "config", "-c", &base, "-c", &later])
+    };
+    for other in ["'a:81,Path=/admin'", "'a:81,path = /admin'", "{host: a, path: /admin, target: 81}"] {
+        assert_contains(&merged(other, "'a:80'").ok(), &["/admin", "a:80"]);
+        assert!(!merged(other, "'A/%61dmin/:80'").ok().contains("81"), "{other}");
+    }
+    merged("{host: a, target: 80, allow: [!reset x]}", "").fails_saying(1, &["must not be empty"]);
+}

@@ -109,26 +109,9 @@ impl<'de> Visitor<'de> for RouteVisitor {
     }
 }
 
-/// The `HOST[/PATH]` by which a later file replaces a route. Other spellings of one name both stay, and the engine refuses them.
-pub(crate) fn merge_key(route: &Node) -> String {
-    let (mut host, mut path) = (route.text_at_key("host"), route.text_at_key("path"));
-    let mut is_quoted = false;
-    let fields = route.as_text().unwrap_or_default().split(|character| {
-        is_quoted ^= character == '"';
-        character == ',' && !is_quoted
-    });
-    for (index, field) in fields.map(|field| field.trim().trim_matches('"')).enumerate() {
-        match field.split_once('=') {
-            Some(("host", value)) => host = value,
-            Some(("path", value)) => path = value,
-            Some((option, _)) if !option.contains('/') => {}
-            _ if index == 0 && !field.is_empty() => {
-                let with_port = field.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
-                let name = with_port.map_or(field, |(name, _)| name);
-                (host, path) = name.split_at(name.find('/').unwrap_or(name.len()));
-            }
-            _ => {}
-        }
-    }
-    host.to_lowercase() + path.trim_end_matches('/')
+/// The `HOST[/PATH]` by which a later file replaces a route. An invalid name has none, so the route stays and the engine refuses it.
+pub(crate) fn merge_key(route: &Node) -> Option<String> {
+    let quoted = |name: &&str| format!("\"{name}={}\"", route.text_at_key(name).replace('"', "\"\""));
+    let options = ["host", "path"].iter().filter(|name| !route.text_at_key(name).is_empty()).map(quoted);
+    skep_routes::route_name(route.as_text().unwrap_or(&options.collect::<Vec<_>>().join(","))).ok()
 }
