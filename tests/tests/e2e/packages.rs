@@ -83,6 +83,9 @@ mod in_vm {
 
     use super::*;
 
+    const GET: &str = "curl -fsS --cacert /tmp/root.pem -o /tmp/response https://web.localhost/etc/hostname";
+    const PROXIES: &str = "pgrep -f '^skep __proxy'";
+
     fn sh(script: &str) -> String {
         sh_in(&PathBuf::from("/packages"), script).ok()
     }
@@ -109,7 +112,7 @@ mod in_vm {
         assert_eq!(sh("curl -s --unix-socket /var/run/docker.sock http://d/_ping"), "OK");
         let begun = Instant::now();
         sh(
-            "tar -c -C /usr bin/busybox | docker import - box; docker run -d --init --name app -p 80:80 -v data:/data box /bin/busybox sleep 9999",
+            "tar -c -C /usr bin/busybox | docker import - box; docker run -d --init --name app -p 8080:80 -v data:/data box /bin/busybox sleep 9999",
         );
         println!("package install to first container: {:.1?}", installation + begun.elapsed());
         let container = || sh("skep inspect -f '{{.State.Pid}}' app");
@@ -119,14 +122,25 @@ mod in_vm {
         sh("echo SKEP_LOG=debug >/etc/skep/skep.env; dpkg -i skep_$V-1_amd64.deb");
         let second_agent = agent();
         assert_ne!(second_agent, first_agent, "the agent of a host that is no manager is restarted");
-        sh("skep swarm init --advertise-addr 192.0.2.1; dpkg -i skep_$V-1_amd64.deb");
+        sh("skep swarm init --advertise-addr 192.0.2.1 --proxy on; skep route ca >/tmp/root.pem
+            skep service create -d --init --no-resolve-image --route web.localhost:80 box /bin/busybox httpd -f");
+        sh(&format!("{GET} --retry 120 --retry-delay 1 --retry-all-errors"));
+        let first_proxy = sh(PROXIES);
+        sh("dpkg -i skep_$V-1_amd64.deb");
         assert_eq!((container(), agent()), (process.clone(), second_agent));
         sh(
             "timeout 60 sh -c \"until skep node ls | grep 'restart pending'; do sleep 1; done\"; skep swarm upgrade --from /packages; systemctl restart skep-agent",
         );
         assert_eq!((container(), sh("cat /etc/skep/skep.env")), (process, "SKEP_LOG=debug".to_owned()));
 
+        // The new binary's proxy takes over. It is not in the agent's unit, so systemd does not stop it with the agent.
+        sh(&format!("while kill -0 {first_proxy}; do {GET}; done"));
+        let second_proxy = sh(PROXIES);
+        sh(&format!("systemctl stop skep-agent; {GET}; systemctl start skep-agent; {GET}"));
+        assert_eq!(sh(PROXIES), second_proxy);
+
         assert!(sh("dpkg --purge skep-docker skep").contains("volume data"));
+        sh(&format!("! {PROXIES}"));
         assert_eq!(footprint(), before);
     }
 }
