@@ -1,5 +1,6 @@
 //! No request fails, and no WebSocket to another service closes, while tasks, agents and proxies are replaced.
 
+use std::process::Command;
 use std::sync::mpsc::{TryRecvError, channel};
 use std::thread;
 
@@ -9,8 +10,7 @@ use skep_tests::{Lab, Node, program, swarm, wait_until};
 use super::fixture::{LIMIT, Site, WEB, wait_proxies};
 
 /// Each is a run of curl that takes two or three seconds. The last keeps a request in flight at all times.
-const CLIENTS: [&str; 4] = [
-    "--rate 20/s --http1.1 -d order https://web.internal/?[1-60]",
+const CLIENTS: [&str; 3] = [
     "--rate 20/s --http2 -d order https://web.internal/?[1-60]",
     "--rate 10/s --http1.1 -H Connection:close https://web.internal/?[1-30]",
     "--http2 -d order https://web.internal/slow?[1-2]",
@@ -25,21 +25,36 @@ fn start_site(lab: &Lab) -> Site<'_> {
     site
 }
 
-/// Runs `work` while all clients send requests through each of `nodes`, and returns their failed runs.
-fn failures_during(site: &Site<'_>, nodes: &[Node], clients: &[&str], work: impl FnOnce()) -> Vec<String> {
+fn curl(site: &Site<'_>, node: &Node, line: &str) -> Command {
+    site.curl(node, &format!("--fail --fail-early -o /dev/null {line}"))
+}
+
+/// For each node, [`CLIENTS`] and an HTTP/1.1 client that never retries.
+fn all_clients(site: &Site<'_>, nodes: &[Node]) -> Vec<Command> {
+    let mut clients = Vec::new();
+    for node in nodes {
+        let mut strict = site.python("keep_alive_client.py");
+        strict.args(["web.internal", &node.address.to_string()]);
+        clients.push(strict);
+        clients.extend(CLIENTS.map(|line| curl(site, node, line)));
+    }
+    clients
+}
+
+/// Runs the clients repeatedly during `work`, and returns their failed runs.
+fn failures_during(clients: impl IntoIterator<Item = Command>, work: impl FnOnce()) -> Vec<String> {
     thread::scope(|scope| {
         // Dropping these stops the clients, also if `work` panics.
         let mut stoppers = Vec::new();
         let mut threads = Vec::new();
-        for (node, client) in nodes.iter().flat_map(|node| clients.iter().map(move |client| (node, client))) {
+        for mut client in clients {
             let (stopper, stopped) = channel::<()>();
             stoppers.push(stopper);
-            let mut curl = site.curl(node, &format!("--fail --fail-early -o /dev/null {client}"));
-            let first = program::start(&mut curl).unwrap();
+            let first = program::start(&mut client).unwrap();
             threads.push(scope.spawn(move || {
                 let mut finished = first.finish(LIMIT).unwrap();
                 while finished.code == 0 && stopped.try_recv() == Err(TryRecvError::Empty) {
-                    finished = finish(&mut curl);
+                    finished = finish(&mut client);
                 }
                 (finished.code != 0).then(|| finished.to_string())
             }));
@@ -52,7 +67,7 @@ fn failures_during(site: &Site<'_>, nodes: &[Node], clients: &[&str], work: impl
 
 fn assert_undisturbed(site: &Site<'_>, what: &str, work: impl FnOnce()) {
     site.with_websockets(|| {
-        let failures = failures_during(site, &site.lab.nodes, &CLIENTS, work);
+        let failures = failures_during(all_clients(site, &site.lab.nodes), work);
         assert!(failures.is_empty(), "requests failed during {what}:\n{}", failures.join("\n"));
     });
 }
@@ -137,7 +152,8 @@ mod extended {
         let (site, one) = (Site::new(&lab, 1), lab.node(1));
         site.create("web", "--mode global --route web.internal:80");
         site.wait_tasks(WEB, 3);
-        let failures = failures_during(&site, &lab.nodes[..2], &["--rate 20/s https://web.internal/?[1-40]"], || {
+        let readers = lab.nodes[..2].iter().map(|node| curl(&site, node, "--rate 20/s https://web.internal/?[1-40]"));
+        let failures = failures_during(readers, || {
             lab.node(3).partition().unwrap();
             swarm::wait_status(one, "node3", "Down");
             wait_until(LIMIT, "two tasks", || {
@@ -146,7 +162,7 @@ mod extended {
             });
         });
         assert!(failures.is_empty(), "{}", failures.join("\n"));
-        let failures = failures_during(&site, &lab.nodes[..2], &CLIENTS, || {
+        let failures = failures_during(all_clients(&site, &lab.nodes[..2]), || {
             site.run("service update -d --route-add new.internal:80 web");
             site.wait(one, "https://new.internal/", 200);
         });
