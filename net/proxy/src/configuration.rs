@@ -11,7 +11,8 @@ use skep_routes::config::{Challenge, ChallengeResponse, Entry, ServiceRoutes, Se
 use crate::lock;
 use crate::metrics::RouteMetrics;
 use crate::middleware::CompileError;
-use crate::router::{CompiledRoute, Router};
+use crate::route::CompiledRoute;
+use crate::router::Router;
 use crate::state::State;
 use crate::tls::{self, Certificates};
 use crate::upstream::{Upstream, Upstreams};

@@ -10,7 +10,7 @@ use crate::access_log::Record;
 use crate::connection::Connection;
 use crate::lock;
 use crate::refusal::Refusal;
-use crate::router::CompiledRoute;
+use crate::route::CompiledRoute;
 
 /// nginx's status for a client that left before the response.
 const CLIENT_CLOSED: u16 = 499;

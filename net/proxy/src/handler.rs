@@ -16,10 +16,11 @@ use crate::connection::Connection;
 use crate::exchange::Exchange;
 use crate::forward::forward;
 use crate::middleware::{self, Call};
-use crate::path::{is_plain, other_readings, other_spellings};
+use crate::path::is_plain;
 use crate::refusal::{Refusal, respond};
 use crate::request::{self, Host};
-use crate::router::CompiledRoute;
+use crate::route::{CompiledRoute, Lookup};
+use crate::router::Selected;
 use crate::{Scheme, stream_timeout, tunnel};
 
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
@@ -28,7 +29,7 @@ const BROKEN_ROUTE: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "This rou
 const TIMED_OUT: Refusal = Refusal(StatusCode::GATEWAY_TIMEOUT, "The request was idle for too long.\n");
 
 enum Selection {
-    Route(Host, Arc<CompiledRoute>),
+    Route { host: Host, route: Arc<CompiledRoute>, needs_https: bool },
     Challenge(String),
 }
 
@@ -48,14 +49,14 @@ pub(crate) async fn handle(
         (logged, select(&mut head, &connection, &tables))
     };
     let is_malformed = matches!(selection, Err(Refusal(StatusCode::BAD_REQUEST, _)));
-    let route = if let Ok(Selection::Route(_, route)) = &selection { Some(route.clone()) } else { None };
+    let route = if let Ok(Selection::Route { route, .. }) = &selection { Some(route.clone()) } else { None };
     let exchange = Exchange::begin(connection, route, logged);
     let mut response = match selection {
-        Ok(Selection::Route(host, route)) => {
+        Ok(Selection::Route { host, route, needs_https }) => {
             let call = Call { head, body: RequestBody::new(incoming, version, &exchange), host, exchange: &exchange };
             tokio::select! {
                 biased;
-                response = serve_route(call, &route) => response,
+                response = serve_route(call, &route, needs_https) => response,
                 () = exchange.idle() => TIMED_OUT.into(),
             }
         }
@@ -90,25 +91,17 @@ fn select(head: &mut Parts, connection: &Connection, tables: &Tables) -> Result<
     {
         return Ok(Selection::Challenge(response.clone()));
     }
-    let find = |path: &str| tables.router.find(&host.name, path, connection.scheme, connection.client);
-    let route = find(path).ok_or(Refusal::NO_ROUTE)?;
-    let has_same_route = |path: &str| find(path).is_some_and(|other| Arc::ptr_eq(other, route));
-    // Otherwise `/public/..%2Fadmin` and `/ADMIN` would avoid the authentication of `/admin`.
-    let readings = other_readings(path);
-    let spellings = || readings.iter().map(String::as_str).chain([path]).flat_map(other_spellings);
-    if !readings.iter().all(|path| has_same_route(path))
-        || spellings().any(|path| find(&path).is_some_and(|other| other.restricts_part_of(route)))
-    {
-        return Err(Refusal::BAD_PATH);
-    }
+    let lookup = Lookup { host: &host.name, path, scheme: connection.scheme, client: connection.client };
+    let Selected { route, needs_https } = tables.router.select(lookup)?;
+    let has_same_route = |path| tables.router.leads_to(Lookup { path, ..lookup }, route);
     // The client's spelling is kept where it is safe: S3 keys contain `//`, and signatures cover the exact path.
     if path != original && (route.inspects_path() || !is_plain(original) || !has_same_route(original)) {
         head.uri = request::with_path(&head.uri, path)?;
     }
-    Ok(Selection::Route(host, route.clone()))
+    Ok(Selection::Route { host, route: route.clone(), needs_https })
 }
 
-async fn serve_route(mut call: Call<'_>, route: &CompiledRoute) -> Response<ResponseBody> {
+async fn serve_route(mut call: Call<'_>, route: &CompiledRoute, needs_https: bool) -> Response<ResponseBody> {
     let exchange = call.exchange;
     let steps = match &route.steps {
         Ok(steps) => steps,
@@ -117,7 +110,7 @@ async fn serve_route(mut call: Call<'_>, route: &CompiledRoute) -> Response<Resp
             return if route.is_tombstone() { MOVING_ROUTE } else { BROKEN_ROUTE }.into();
         }
     };
-    if !route.serves(exchange.connection.scheme) {
+    if needs_https || !route.serves(exchange.connection.scheme) {
         return match exchange.connection.scheme {
             Scheme::Http => middleware::redirect_to_https(&call, None, true),
             Scheme::Https => Refusal::NO_ROUTE.into(),

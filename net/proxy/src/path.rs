@@ -1,5 +1,7 @@
 //! The ways in which servers read one path. A request must not select one route here and mean another to the task.
 
+use std::borrow::Cow;
+
 use percent_encoding::percent_decode_str;
 use skep_routes::normalize_path;
 
@@ -19,13 +21,19 @@ pub(crate) fn other_readings(path: &str) -> Vec<String> {
         .collect()
 }
 
-/// The path for servers that decode it before routing, and for those that ignore case too.
-pub(crate) fn other_spellings(path: &str) -> Vec<String> {
+/// The path for servers that decode it before routing.
+pub(crate) fn decode(path: &str) -> Cow<'_, str> {
+    percent_decode_str(path).decode_utf8_lossy()
+}
+
+/// The one form of all the paths that differ only in case and escapes. Both sides of a comparison need it.
+pub(crate) fn fold(path: &str) -> Cow<'_, str> {
     if !path.bytes().any(|byte| byte == b'%' || byte.is_ascii_uppercase()) {
-        return Vec::new();
+        return Cow::Borrowed(path);
     }
-    let decoded = percent_decode_str(path).decode_utf8_lossy();
-    [&*decoded, &decoded.to_lowercase()].map(|path| normalize_path(path).into_owned()).into()
+    // Some servers compare in upper case, where `ſ` is `S`. Java takes `İ` for `i`.
+    let upper = decode(path).replace('İ', "i").to_lowercase().to_uppercase();
+    Cow::Owned(normalize_path(&upper).to_ascii_lowercase())
 }
 
 /// Whether no server can find a dot segment or a host name in a path that is not normalised.

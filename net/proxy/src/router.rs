@@ -1,188 +1,161 @@
-//! Selects a request's route. The cost does not grow with the number of routes, except for those with regular expressions.
+//! Selects a request's route, such that no other spelling or scheme avoids a restriction.
 
-use std::collections::{BTreeSet, HashMap};
-use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
-use regex::Regex;
-use skep_routes::{
-    HostMatch, Matcher, Middleware, PathMatch, Precedence, Route, Schemes, StickyCookie, compile_regex,
-    contains_address,
-};
+use skep_routes::{PathMatch, normalize_path};
 
 use crate::Scheme;
-use crate::metrics::RouteMetrics;
-use crate::middleware::{CompileError, Step};
-use crate::upstream::{Destination, Upstreams};
-
-/// A route in the form that requests use.
-pub(crate) struct CompiledRoute {
-    matcher: Matcher,
-    precedence: Precedence,
-    host_regex: Option<Regex>,
-    path_regex: Option<Regex>,
-    /// It has authentication or an allow list.
-    is_protected: bool,
-    /// Only for a tombstone.
-    expires_at: Option<Instant>,
-    /// Its middlewares, or why it cannot be served.
-    pub steps: Result<Vec<Step>, String>,
-    pub destination: Option<Destination>,
-    pub sticky: Option<StickyCookie>,
-    pub idle_timeout: Option<Duration>,
-    pub metrics: Arc<Mutex<RouteMetrics>>,
-}
-
-impl CompiledRoute {
-    /// Fails only if the matcher is invalid. Any other error is kept in `steps`.
-    pub(crate) fn new(
-        route: &Route,
-        metrics: Arc<Mutex<RouteMetrics>>,
-        upstreams: &mut Upstreams,
-    ) -> Result<Self, CompileError> {
-        let compile = |middleware| Step::new(middleware, upstreams).map_err(|error| error.to_string());
-        Ok(Self {
-            matcher: route.matcher.clone(),
-            precedence: route.matcher.precedence(),
-            host_regex: match &route.matcher.host {
-                HostMatch::Regex(text) => Some(compile_regex(text)?),
-                _ => None,
-            },
-            path_regex: match &route.matcher.path {
-                PathMatch::Regex(text) => Some(compile_regex(text)?),
-                _ => None,
-            },
-            is_protected: route.middlewares.iter().any(|middleware| {
-                matches!(middleware, Middleware::Allow(_) | Middleware::BasicAuth(_) | Middleware::ForwardAuth(_))
-            }),
-            expires_at: None,
-            steps: route.error.clone().map_or_else(|| route.middlewares.iter().map(compile).collect(), Err),
-            destination: route.target.as_ref().map(|target| upstreams.service(target)),
-            sticky: route.sticky.clone(),
-            idle_timeout: route.idle_timeout_seconds.map(|seconds| Duration::from_secs(seconds.into())),
-            metrics,
-        })
-    }
-
-    /// What refuses the requests of a protected route after its removal. Moving a route to another service takes two updates, and
-    /// between them a less specific route would serve its paths without authentication.
-    pub(crate) fn tombstone(&self, expires_at: Instant) -> Option<Self> {
-        self.is_protected.then(|| Self {
-            matcher: self.matcher.clone(),
-            precedence: self.precedence,
-            host_regex: self.host_regex.clone(),
-            path_regex: self.path_regex.clone(),
-            is_protected: true,
-            expires_at: Some(expires_at),
-            steps: Err("this protected route was just removed, and may be moving to another service".to_owned()),
-            destination: None,
-            sticky: None,
-            idle_timeout: None,
-            metrics: self.metrics.clone(),
-        })
-    }
-
-    pub(crate) fn is_tombstone(&self) -> bool {
-        self.expires_at.is_some()
-    }
-
-    pub(crate) fn has_expired(&self) -> bool {
-        self.expires_at.is_some_and(|at| at <= Instant::now())
-    }
-
-    /// Whether it serves this listener's requests, rather than redirecting or ignoring them.
-    pub(crate) fn serves(&self, scheme: Scheme) -> bool {
-        !matches!((self.matcher.schemes, scheme), (Schemes::Https, Scheme::Http) | (Schemes::Http, Scheme::Https))
-    }
-
-    /// Whether it is more specific than `other`, and may refuse requests.
-    pub(crate) fn restricts_part_of(&self, other: &Self) -> bool {
-        let is_guard = |step: &Step| {
-            matches!(step, Step::Allow(_) | Step::RateLimit(_) | Step::BasicAuth(_) | Step::ForwardAuth(_))
-        };
-        self.precedence > other.precedence && self.steps.as_ref().map_or(true, |steps| steps.iter().any(is_guard))
-    }
-
-    /// Whether a middleware depends on the path.
-    pub(crate) fn inspects_path(&self) -> bool {
-        self.steps.iter().flatten().any(|step| matches!(step, Step::Path(_) | Step::Redirect(_) | Step::ForwardAuth(_)))
-    }
-
-    /// The text with which every matching path starts.
-    fn path_prefix(&self) -> &str {
-        match &self.matcher.path {
-            PathMatch::Segments(text) | PathMatch::Prefix(text) | PathMatch::Exact(text) => text,
-            PathMatch::Any | PathMatch::Regex(_) => "",
-        }
-    }
-
-    /// Checks the conditions that the index does not.
-    fn matches(&self, host: &str, path: &str, scheme: Scheme, client: IpAddr) -> bool {
-        let next = path.as_bytes().get(self.path_prefix().len());
-        let is_path = match self.matcher.path {
-            PathMatch::Segments(_) => matches!(next, None | Some(b'/')),
-            PathMatch::Exact(_) => next.is_none(),
-            _ => self.path_regex.as_ref().is_none_or(|regex| regex.is_match(path)),
-        };
-        is_path
-            // A route with `tls=off` keeps its paths from other routes over HTTPS too. Traefik's routers do not.
-            && (scheme == Scheme::Http || self.serves(scheme) || self.matcher.priority.is_none())
-            && self.host_regex.as_ref().is_none_or(|regex| regex.is_match(host))
-            && (self.matcher.clients.is_empty() || contains_address(&self.matcher.clients, client))
-    }
-}
-
-/// The routes of one host, by path prefix.
-#[derive(Default)]
-struct PathIndex {
-    lengths: BTreeSet<usize>,
-    routes: HashMap<String, Vec<Arc<CompiledRoute>>>,
-}
+use crate::guard::Difference;
+use crate::index::HostIndex;
+use crate::path::{decode, fold, other_readings};
+use crate::refusal::Refusal;
+use crate::route::{CompiledRoute, Lookup};
 
 #[derive(Default)]
 pub(crate) struct Router {
     routes: HostIndex,
     tombstones: HostIndex,
+    /// The routes and tombstones that have a guard, by folded path.
+    guarded: HostIndex,
+    /// The few of those that a path without capitals and escapes must be compared with.
+    guarded_when_folded: HostIndex,
+}
+
+pub(crate) struct Selected<'a> {
+    pub route: &'a Arc<CompiledRoute>,
+    /// The request is redirected, although the route is for HTTP.
+    pub needs_https: bool,
 }
 
 impl Router {
     pub(crate) fn insert(&mut self, route: &Arc<CompiledRoute>) {
-        if route.is_tombstone() { self.tombstones.insert(route) } else { self.routes.insert(route) }
+        let index = if route.is_tombstone() { &mut self.tombstones } else { &mut self.routes };
+        index.insert(route.path_prefix(), route);
+        if let Some(guard) = &route.guard {
+            self.guarded.insert(guard.prefix(), route);
+            if guard.applies_to_folded_paths {
+                self.guarded_when_folded.insert(guard.prefix(), route);
+            }
+        }
     }
 
-    pub(crate) fn find(&self, host: &str, path: &str, scheme: Scheme, client: IpAddr) -> Option<&Arc<CompiledRoute>> {
-        let route = self.routes.find(host, path, scheme, client)?;
-        let tombstone = self.tombstones.find(host, path, scheme, client);
-        tombstone.filter(|tombstone| !route.is_protected && tombstone.precedence > route.precedence).or(Some(route))
+    /// The route of a request with a normalised path.
+    pub(crate) fn select(&self, lookup: Lookup<'_>) -> Result<Selected<'_>, Refusal> {
+        let route = self.select_by_path(lookup)?;
+        Ok(match self.avoided_https_route(lookup, route) {
+            // Browsers would remember a redirect for longer than a tombstone lasts.
+            Some(twin) if twin.is_tombstone() => Selected { route: twin, needs_https: false },
+            twin => Selected { route, needs_https: twin.is_some() },
+        })
     }
-}
 
-#[derive(Default)]
-struct HostIndex {
-    exact: HashMap<String, PathIndex>,
-    wildcards: HashMap<String, PathIndex>,
-    others: PathIndex,
-}
+    /// Whether exactly this spelling of the path has this route.
+    pub(crate) fn leads_to(&self, lookup: Lookup<'_>, route: &Arc<CompiledRoute>) -> bool {
+        self.find(lookup).is_some_and(|other| Arc::ptr_eq(other, route))
+    }
 
-impl HostIndex {
-    fn insert(&mut self, route: &Arc<CompiledRoute>) {
-        let index = match &route.matcher.host {
-            HostMatch::Exact(host) => self.exact.entry(host.clone()).or_default(),
-            HostMatch::Wildcard(domain) => self.wildcards.entry(domain.clone()).or_default(),
-            HostMatch::Any | HostMatch::Regex(_) => &mut self.others,
+    fn find(&self, lookup: Lookup<'_>) -> Option<&Arc<CompiledRoute>> {
+        let matching = self.routes.candidates(lookup.host, lookup.path).filter(|route| route.matches(lookup));
+        let route = matching.max_by_key(|route| {
+            (route.precedence, route.serves(lookup.scheme), route.steps.is_err(), !route.protection.is_empty())
+        })?;
+        let mut tombstones = self.tombstones.candidates(lookup.host, lookup.path);
+        tombstones
+            .find(|it| it.precedence > route.precedence && it.matches(lookup) && !route.covers(it))
+            .or(Some(route))
+    }
+
+    /// Keeps `/public/..%2Fadmin` and `/ADMIN` from avoiding the authentication of `/admin`.
+    fn select_by_path(&self, lookup: Lookup<'_>) -> Result<&Arc<CompiledRoute>, Refusal> {
+        let route = self.find(lookup).ok_or(Refusal::NO_ROUTE)?;
+        let selected = self.apply_guards(lookup, route)?;
+        for path in &other_readings(lookup.path) {
+            let reading = Lookup { path, ..lookup };
+            if !self.leads_to(reading, route) || !Arc::ptr_eq(self.apply_guards(reading, route)?, selected) {
+                return Err(Refusal::BAD_PATH);
+            }
+        }
+        // An escape must not hide a character that a pattern excludes.
+        if matches!(&route.matcher.path, PathMatch::Regex(text) if lookup.path.contains('%') && !text.contains('%'))
+            && self
+                .find(Lookup { path: &normalize_path(&decode(lookup.path)), ..lookup })
+                .is_some_and(|it| !route.covers(it))
+        {
+            return Err(Refusal::BAD_PATH);
+        }
+        Ok(selected)
+    }
+
+    /// Refuses another spelling of a restricted path. If only a final slash differs, the restricted route takes the request, since
+    /// people do type `/admin` for `/admin/`.
+    fn apply_guards<'a>(
+        &'a self,
+        lookup: Lookup<'_>,
+        route: &'a Arc<CompiledRoute>,
+    ) -> Result<&'a Arc<CompiledRoute>, Refusal> {
+        if self.guarded.is_empty() {
+            return Ok(route);
+        }
+        let folded = fold(lookup.path);
+        let index =
+            if folded == lookup.path && !folded.contains('%') { &self.guarded_when_folded } else { &self.guarded };
+        let mut selected = route;
+        for other in index.candidates(lookup.host, &folded) {
+            // `find` has already decided between the routes that match.
+            if other.precedence < route.precedence
+                || !other.may_refuse()
+                || !other.matches_connection(lookup)
+                || other.matches(lookup)
+            {
+                continue;
+            }
+            let is_exposed = || selected.shares_service_with(other) && !selected.covers(other);
+            match other.compare(lookup, &folded) {
+                Some(Difference::Spelling) if other.precedence > route.precedence || is_exposed() => {
+                    return Err(Refusal::BAD_PATH);
+                }
+                Some(Difference::FinalSlash) if !other.is_tombstone() && is_exposed() => {
+                    selected = Some(other).filter(|other| other.covers(selected)).ok_or(Refusal::BAD_PATH)?;
+                }
+                // The route may still exist, and then its tombstone has no effect.
+                Some(Difference::FinalSlash) if is_exposed() && !self.has_successor(lookup, other) => return Ok(other),
+                _ => {}
+            }
+        }
+        Ok(selected)
+    }
+
+    fn has_successor(&self, lookup: Lookup<'_>, tombstone: &CompiledRoute) -> bool {
+        self.routes.candidates(lookup.host, tombstone.path_prefix()).any(|route| route.matcher == tombstone.matcher)
+    }
+
+    /// The HTTPS route whose restriction an HTTP router would avoid, or whose credentials it would ask for in the clear. Their rules
+    /// may overlap in any way, so this is decided for each request.
+    fn avoided_https_route(&self, lookup: Lookup<'_>, route: &CompiledRoute) -> Option<&Arc<CompiledRoute>> {
+        if !route.is_http_router || self.guarded.is_empty() {
+            return None;
+        }
+        let secure = Lookup { scheme: Scheme::Https, ..lookup };
+        let is_safe = |twin: &CompiledRoute| {
+            route.covers(twin)
+                && twin.matches_connection(secure)
+                && (twin.is_tombstone() || !twin.protection.needs_credentials())
         };
-        index.lengths.insert(route.path_prefix().len());
-        index.routes.entry(route.path_prefix().to_owned()).or_default().push(route.clone());
-    }
-
-    fn find(&self, host: &str, path: &str, scheme: Scheme, client: IpAddr) -> Option<&Arc<CompiledRoute>> {
-        let wildcard = host.split_once('.').and_then(|(_, domain)| self.wildcards.get(domain));
-        let indexes = [self.exact.get(host), wildcard, Some(&self.others)].into_iter().flatten();
-        indexes
-            .flat_map(|index| index.lengths.iter().filter_map(|length| index.routes.get(path.get(..*length)?)))
-            .flatten()
-            .filter(|route| route.matches(host, path, scheme, client) && !route.has_expired())
-            .max_by_key(|route| (route.precedence, route.serves(scheme), route.steps.is_err()))
+        let mut twins = Vec::new();
+        for path in other_readings(lookup.path).iter().map(String::as_str).chain([lookup.path]) {
+            let folded = fold(path);
+            twins.extend(self.guarded.candidates(lookup.host, &folded).filter(|twin| {
+                twin.serves(Scheme::Https)
+                    && route.shares_service_with(twin)
+                    && !is_safe(twin)
+                    && twin.compare(Lookup { path, ..lookup }, &folded).is_some()
+            }));
+        }
+        let twin = twins.into_iter().min_by_key(|twin| twin.is_tombstone())?;
+        // Another route may make this request an exception over HTTPS too.
+        let is_exception = self
+            .select_by_path(secure)
+            .is_ok_and(|it| it.serves(Scheme::Https) && route.shares_service_with(it) && is_safe(it));
+        (!is_exception).then_some(twin)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::config::ServiceRoutes;
 use crate::conflicts::Claims;
 use crate::link::Linker;
-use crate::{Declaration, Middleware, Route, Target, Tls};
+use crate::{Declaration, Middleware, Route, Schemes, Target, Tls};
 
 /// The result of [`resolve`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -66,12 +66,20 @@ pub fn resolve(services: &[&Declaration]) -> Resolved {
             |holder: &Declaration, message| Conflict { service_ids: [holder.id.clone(), service.id.clone()], message };
         resolved.problems.extend(service.problems.iter().cloned().map(|(name, message)| problem(name, message)));
         let mut routes = Vec::new();
-        for declared in &service.routes {
-            let mut route = linker.link(service, declared);
-            for (target, usage) in port_uses(&route) {
+        let linked = link_routes(&linker, service);
+        let has_restricted = linked.iter().any(is_restricted);
+        // Of two routes that conflict the first is kept, and that must not be the open one.
+        let mut order = Vec::from_iter(0..linked.len());
+        order.sort_by_cached_key(|&index| !is_restricted(&linked[index]));
+        let claim = |index: usize| (index, claims.claim_requests(service, &service.routes[index].route.matcher));
+        let outcomes: BTreeMap<_, _> = order.into_iter().map(claim).collect();
+        for ((declared, mut route), outcome) in service.routes.iter().zip(linked).zip(outcomes.into_values()) {
+            // The proxy redirects the requests of an HTTP router that are restricted over HTTPS.
+            let may_redirect = has_restricted && is_router(&route) && route.matcher.schemes == Schemes::Http;
+            for (target, usage) in port_uses(&route, outcome.is_ok() && !may_redirect && !is_restricted(&route)) {
                 resolved.ports.entry(target.service_id.clone()).or_default().insert(usage);
             }
-            if let Err((holder, message)) = claims.claim_requests(service, &declared.route.matcher) {
+            if let Err((holder, message)) = outcome {
                 resolved.conflicts.push(conflict(holder, message.clone()));
                 resolved.problems.push(problem(route.matcher.to_string(), message));
                 continue;
@@ -102,14 +110,39 @@ pub fn resolve(services: &[&Declaration]) -> Resolved {
     resolved
 }
 
-fn port_uses(route: &Route) -> impl Iterator<Item = (&Target, PortUse)> {
+/// Links a service's routes, and applies the rules for Traefik's routers that depend on their middlewares.
+fn link_routes(linker: &Linker<'_>, service: &Declaration) -> Vec<Route> {
+    let mut routes: Vec<Route> = service.routes.iter().map(|declared| linker.link(service, declared)).collect();
+    let lost_restriction =
+        service.v1_restriction.as_ref().filter(|_| !routes.iter().any(|it| is_router(it) && is_restricted(it)));
+    for route in routes.iter_mut().filter(|route| is_router(route)) {
+        if let Some(error) = lost_restriction {
+            route.error = Some(error.to_string());
+        }
+        // Traefik's own configuration may have redirected the whole HTTP entrypoint.
+        if route.matcher.schemes == Schemes::Both
+            && route.protection().needs_credentials()
+            && !route.redirects_to_https()
+        {
+            route.matcher.schemes = Schemes::Https;
+        }
+    }
+    routes
+}
+
+fn is_router(route: &Route) -> bool {
+    route.matcher.priority.is_some()
+}
+
+fn is_restricted(route: &Route) -> bool {
+    route.error.is_some() || !route.matcher.clients.is_empty() || !route.protection().is_empty()
+}
+
+fn port_uses(route: &Route, public: bool) -> impl Iterator<Item = (&Target, PortUse)> {
     let auth_servers = route.middlewares.iter().filter_map(|middleware| match middleware {
         Middleware::ForwardAuth(auth) => auth.target.as_ref(),
         _ => None,
     });
-    let restricts =
-        |it: &Middleware| matches!(it, Middleware::Allow(_) | Middleware::BasicAuth(_) | Middleware::ForwardAuth(_));
-    let public = route.error.is_none() && route.matcher.clients.is_empty() && !route.middlewares.iter().any(restricts);
     let own = route.target.as_ref().map(|it| (it, PortUse { port: it.port, route: route.matcher.to_string(), public }));
     auth_servers
         .map(|it| (it, PortUse { port: it.port, route: format!("forward-auth:{}", it.port), public: false }))

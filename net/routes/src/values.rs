@@ -171,8 +171,13 @@ pub(crate) fn protocol(text: &str) -> Result<Protocol> {
 pub(crate) fn network(text: &str) -> Result<IpNet> {
     let network =
         text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(|address| address.to_canonical().into()));
+    // Client addresses are canonical too, so an IPv4-mapped network would contain none.
+    let canonical = |network: IpNet| match (network.addr().to_canonical(), network.prefix_len().checked_sub(96)) {
+        (address @ IpAddr::V4(_), Some(length)) => IpNet::new(address, length).unwrap_or(network),
+        _ => network,
+    };
     network
-        .map(|network| network.trunc())
+        .map(|network| canonical(network.trunc()))
         .map_err(|_| error!("{text:?} is not an IP address or a network, such as 10.0.0.0/8"))
 }
 

@@ -6,5 +6,6 @@ mod fixture;
 mod forwarding;
 mod limits;
 mod middlewares;
+mod protection;
 mod requests;
 mod tls;

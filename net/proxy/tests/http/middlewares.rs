@@ -169,10 +169,14 @@ async fn a_removed_protected_route_does_not_fall_through_at_once() {
         proxy.set_routes([route("a.test", [])]);
         check(&proxy.get("a.test/admin/users", "").await, &[status]);
         check(&proxy.get("a.test/open", "").await, &["200 OK"]);
-        // The same route without protection, and a wider one with it, are deliberate.
-        for successor in [route("a.test/admin", []), route("a.test", allow("127.0.0.0/8"))] {
+        // The same route without protection is deliberate. A wider one must be as strict.
+        for (successor, status) in [
+            (route("a.test/admin", []), "200 OK"),
+            (route("a.test", allow("10.1.0.0/16")), "403 Forbidden"),
+            (route("a.test", allow("127.0.0.0/8")), status),
+        ] {
             proxy.set_routes([successor]);
-            check(&proxy.get("a.test/admin/users", "").await, &["200 OK"]);
+            check(&proxy.get("a.test/admin/users", "").await, &[status]);
         }
         proxy.set_routes([]);
         check(&proxy.get("a.test/admin/users", "").await, &["404 Not"]);

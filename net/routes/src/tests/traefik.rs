@@ -212,3 +212,82 @@ fn version_2_routers_replace_version_1_labels() {
     let v2 = format!("R.r.rule=Host(`a`)\nR.r.middlewares=m\nM.m.basicauth.users={USER}");
     assert_eq!(served(&format!("{v2}\nport=1\nfrontend.rule=Host:a\nfrontend.auth.basic={USER}")), served(&v2));
 }
+
+/// The names of the routes, with a `!` before those that are blocked.
+fn outcome(labels: &str) -> String {
+    let name = |route: &Route| format!("{}{}", if route.error.is_some() { "!" } else { "" }, route.matcher);
+    Vec::from_iter(routes(&[&service("web", &[], labels)]).iter().map(name)).join(" ")
+}
+
+#[test]
+fn a_rule_is_read_in_one_syntax_and_ambiguous_hosts_are_blocked() {
+    for (rule, syntax, expected) in [
+        ("HostRegexp(`a.b`, `{s:www}.a.b`)", "", r"a.b ~(?i)^(?:www)\.a\.b$"),
+        ("HostRegexp(`A.b`) || HostRegexp(`{1:www}.b.`)", "", r"a.b ~(?i)^(?:www)\.b$"),
+        ("HostRegexp(`a.b`) && Path(`/x`, `/y`)", "default", "a.b/x a.b/y"),
+        ("HostRegexp(`a.b`)", "v2", "a.b"),
+        ("HostRegexp(`a.b`)", "v3", "~a.b"),
+        ("HostRegexp(`a.b`) || Host(`c`)", "", "!~a.b a.b c"),
+        ("HostRegexp(`.+`)", "", "~.+"),
+        ("HostRegexp(`.+`)", "v2", "!~.+"),
+        ("HostRegexp(`{s:a}:8080`)", "", "!~(?i)^(?:a)$"),
+        ("Path(`/{0:a}`)", "", "*/~^/(?:a)$"),
+        ("Path(`/{id:a}`)", "v3", "!*/~^/(?:a)$"),
+        ("Host(`a`)", "v4", "!a"),
+    ] {
+        let labels = format!("R.r.rule={rule}\nR.r.ruleSyntax={syntax}");
+        assert_eq!(outcome(&labels), expected, "{labels}");
+        assert_eq!(service("web", &[], &labels).errors().is_empty(), !expected.contains('!'), "{labels}");
+    }
+    assert_eq!(outcome("frontend.rule=HostRegexp:a.b"), "a.b");
+    assert_eq!(outcome("frontend.rule=HostRegexp:*.a.b"), "");
+}
+
+#[test]
+fn a_router_on_both_entrypoints_asks_for_credentials_over_https_only() {
+    for (middlewares, expected) in [
+        ("basic", Schemes::Https),
+        ("sso", Schemes::Https),
+        ("basic,redirect", Schemes::Https),
+        ("redirect,basic", Schemes::Both),
+        ("office", Schemes::Both),
+    ] {
+        let all = served(&format!(
+            "R.r.rule=Host(`a`)
+            R.r.entrypoints=web,websecure
+            R.r.middlewares={middlewares}
+            M.basic.basicauth.users={USER}
+            M.sso.forwardauth.address=https://b.com
+            M.redirect.redirectscheme.scheme=https
+            M.office.ipallowlist.sourcerange=::1"
+        ));
+        assert_eq!(all[0].matcher.schemes, expected, "{middlewares}");
+    }
+    let v1 = served(&format!("frontend.rule=Host:a\nfrontend.entryPoints=http,https\nfrontend.auth.basic={USER}"));
+    assert_eq!(v1[0].matcher.schemes, Schemes::Https);
+}
+
+#[test]
+fn an_open_twin_neither_displaces_a_protected_router_nor_makes_its_port_public() {
+    for entrypoints in ["web", "web,websecure"] {
+        let labels = format!(
+            "R.a.rule=Host(`a`)\nR.a.entrypoints={entrypoints}
+            R.b.rule=Host(`a`)\nR.b.entrypoints=websecure\nR.b.middlewares=m\nM.m.basicauth.users={USER}"
+        );
+        let resolved = resolve(&[&service("web", &[], &labels)]);
+        assert!(resolved.services[0].routes.iter().any(|route| !route.protection().is_empty()), "{entrypoints}");
+        assert!(resolved.ports["web"].iter().all(|usage| !usage.public), "{entrypoints}");
+    }
+}
+
+#[test]
+fn an_unrelated_middleware_does_not_replace_a_version_1_password() {
+    let labels = format!("R.r.rule=Host(`a`)\nR.r.middlewares=m\nM.m.compress=true\nfrontend.auth.basic={USER}");
+    assert_eq!(outcome(&labels), "!a");
+}
+
+#[test]
+fn an_ipv4_mapped_network_contains_ipv4_clients() {
+    let clients = |network: &str| served(&format!("R.r.rule=!ClientIP(`{network}`)")).remove(0).matcher.clients;
+    assert_eq!(clients("::ffff:10.0.0.0/104"), clients("10.0.0.0/8"));
+}

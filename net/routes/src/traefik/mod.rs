@@ -41,13 +41,15 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, declaration: &mut Declarat
     }
     if routers.is_empty() {
         routers = v1::read(service, labels);
-    } else if let Some(key) = v1::restriction(&labels)
-        && routers.iter().all(|router| router.middleware_names.is_empty())
-    {
+    } else if let Some(key) = v1::restriction(&labels) {
         let error = error!(
-            "this restriction of Traefik 1 does not apply to traefik.http.routers: give those a middleware, or remove it"
+            "this restriction of Traefik 1 does not apply to traefik.http.routers: give those a middleware for it, or remove it"
         );
-        valid = valid.and(Err(labels.error(key, error)));
+        let error = labels.error(key, error);
+        if routers.iter().all(|router| router.middleware_names.is_empty()) {
+            valid = valid.and(Err(error.clone()));
+        }
+        declaration.v1_restriction = Some(error);
     }
     if let Err(error) = valid {
         // It cannot be told which router or middleware the label was meant for.

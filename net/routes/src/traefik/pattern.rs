@@ -26,7 +26,8 @@ pub(super) fn go_regex(text: &str) -> Result<String> {
 /// Whether the text has a `{name}` or `{name:regex}`, as opposed to a regular expression's `{1,3}` or `\p{L}`.
 pub(super) fn is_template(text: &str) -> bool {
     text.match_indices('{').any(|(at, _)| {
-        text[at + 1..].starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+        let after_count = text[at + 1..].trim_start_matches(|c: char| c.is_ascii_digit() || c == ' ');
+        after_count.starts_with(|c: char| c.is_ascii_alphabetic() || matches!(c, '_' | ':'))
             && !["\\", "\\p", "\\P", "\\x"].iter().any(|escape| text[..at].ends_with(escape))
     })
 }

@@ -7,7 +7,7 @@ use crate::error::{Error, Result, bail, error};
 use crate::{Declaration, HostMatch, Matcher, Middleware, PathMatch, Route, Schemes, ServiceInput, values};
 
 /// Reading continues after an error, so that the router blocks exactly the requests that it would have served.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Router {
     name: String,
     matchers: Vec<Matcher>,
@@ -46,6 +46,16 @@ impl Router {
             router.matchers.retain(|matcher| matches!(matcher.host, HostMatch::Exact(_) | HostMatch::Wildcard(_)));
         }
         router
+    }
+
+    /// A refused copy of the router for those host patterns among `matchers` that it lacks.
+    pub(super) fn blocker(&self, mut matchers: Vec<Matcher>, error: Error) -> Option<Self> {
+        matchers.retain(|matcher| matches!(matcher.host, HostMatch::Regex(_)) && !self.matchers.contains(matcher));
+        (self.entrypoints.is_some() && !matchers.is_empty()).then(|| Self {
+            matchers,
+            error: Some(error),
+            ..self.clone()
+        })
     }
 
     /// Refuses the router. The first error is kept.

@@ -11,6 +11,17 @@ const ALTERNATIVES_MAX: usize = 256;
 /// For one alternative. The complement of one IPv6 address has 129.
 const NETWORKS_MAX: usize = 1024;
 
+/// How the arguments of a condition are read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Syntax {
+    /// Literal text with `{name:regex}`, as in Traefik 1 and 2.
+    Templates,
+    /// Regular expressions for `HostRegexp`, and literal paths, as in Traefik 3.
+    Regexes,
+    /// Each argument has the only meaning in which it can match. A plain name in `HostRegexp` has two, and gets the narrower.
+    Unknown,
+}
+
 /// The requests that match any of `matchers`.
 #[derive(Default)]
 pub(super) struct Rule {
@@ -29,7 +40,7 @@ impl Rule {
     }
 
     /// One condition, such as `Host`, with alternative arguments.
-    pub(super) fn condition(name: &str, arguments: &[String]) -> Self {
+    pub(super) fn condition(name: &str, arguments: &[String], syntax: Syntax) -> Self {
         let lower = name.to_ascii_lowercase();
         let host = |host| Matcher { host, ..Matcher::default() };
         let path = |path| Matcher { path, ..Matcher::default() };
@@ -40,10 +51,11 @@ impl Rule {
         let alternative = |text: &String| {
             let matcher = match lower.as_str() {
                 "host" | "hostheader" => values::host(text).map(host),
-                "hostregexp" => host_regex(text).map(HostMatch::Regex).map(host),
-                "path" if is_template(text) => path_template(text, "$").map(path),
+                "hostregexp" if syntax != Syntax::Regexes && is_plain_name(text) => values::host(text).map(host),
+                "hostregexp" => host_regex(text, has_template(&lower, text)).map(HostMatch::Regex).map(host),
+                "path" if has_template(&lower, text) => path_template(text, "$").map(path),
                 "path" => values::path(text).map(PathMatch::Exact).map(path),
-                "pathprefix" if is_template(text) => path_template(text, "").map(path),
+                "pathprefix" if has_template(&lower, text) => path_template(text, "").map(path),
                 "pathprefix" if text == "/" => Ok(Matcher::default()),
                 "pathprefix" => values::path_prefix(text).map(PathMatch::Prefix).map(path),
                 "pathregexp" => path_regex(text).map(path),
@@ -52,7 +64,7 @@ impl Rule {
                 )),
             };
             match matcher {
-                Ok(matcher) => Self { matchers: vec![matcher], error: None },
+                Ok(matcher) => Self { matchers: vec![matcher], error: check_syntax(&lower, text, syntax).err() },
                 // An invalid host must not block its path on all other hosts.
                 Err(error) if lower.starts_with("host") => Self { matchers: Vec::new(), error: Some(error) },
                 Err(error) => Self::unsupported(error),
@@ -122,11 +134,42 @@ fn too_many() -> Error {
     error!("the rule has more than {ALTERNATIVES_MAX} alternatives: split the router")
 }
 
-fn host_regex(text: &str) -> Result<String> {
+/// Whether an argument of the condition `name`, in lower case, has a `{name:regex}`.
+pub(super) fn has_template(name: &str, text: &str) -> bool {
+    match name {
+        "hostregexp" => is_template(text),
+        "path" | "pathprefix" => text.contains('{'),
+        _ => false,
+    }
+}
+
+fn is_plain_name(text: &str) -> bool {
+    !text.contains(':') && values::host_name(text).is_ok()
+}
+
+/// Refuses an argument that matches other requests here than in Traefik.
+fn check_syntax(name: &str, text: &str, syntax: Syntax) -> Result<()> {
+    match (name, has_template(name, text), syntax) {
+        (_, true, Syntax::Regexes) => bail!("{text:?} is a template of Traefik 2: set rulesyntax to v2"),
+        ("hostregexp", true, _) if without_port(text) != text => bail!("{text:?} has a port: leave it out"),
+        ("hostregexp", false, Syntax::Templates) if !is_plain_name(text) => {
+            bail!("the rule has the syntax of Traefik 1 or 2, where {text:?} matches no host: write {{name:REGEX}}")
+        }
+        _ => Ok(()),
+    }
+}
+
+fn without_port(host: &str) -> &str {
+    host.rsplit_once(':').filter(|(_, port)| values::is_digits(port)).map_or(host, |(name, _)| name)
+}
+
+fn host_regex(text: &str, is_template: bool) -> Result<String> {
     if text.is_empty() || !text.is_ascii() {
         bail!("HostRegexp needs an expression in ASCII: write international names in Punycode");
     }
-    if is_template(text) {
+    if is_template {
+        // A request's host is compared without these.
+        let text = without_port(text).trim_end_matches('.');
         return go_regex(&format!("(?i)^{}$", expand_template(text, "[^.]+", str::to_ascii_lowercase)?));
     }
     go_regex(text)

@@ -2,7 +2,7 @@
 
 use skep_common::human::ellipsis;
 
-use super::rule::Rule;
+use super::rule::{Rule, Syntax, has_template};
 use crate::error::{Error, Result, bail, error};
 
 const LENGTH_MAX: usize = 8192;
@@ -15,9 +15,9 @@ pub(super) fn check_length(text: &str) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn parse(text: &str) -> Result<Rule> {
+pub(super) fn parse(text: &str, syntax: Syntax) -> Result<Rule> {
     check_length(text)?;
-    let mut parser = Parser { rest: text };
+    let mut parser = Parser { rest: text, syntax, has_v2_call: false };
     let mut rule = parser.disjunction(0)?;
     if !parser.rest.is_empty() {
         rule.error = Some(parser.expected("&&, || or the end"));
@@ -25,8 +25,18 @@ pub(super) fn parse(text: &str) -> Result<Rule> {
     Ok(rule)
 }
 
+/// The syntax of a rule without `rulesyntax`. Traefik reads a whole rule in one syntax, so one call decides for all.
+pub(super) fn detect_syntax(text: &str) -> Syntax {
+    let mut parser = Parser { rest: text, syntax: Syntax::Unknown, has_v2_call: false };
+    let is_v2 = check_length(text).is_ok() && parser.disjunction(0).is_ok() && parser.has_v2_call;
+    if is_v2 { Syntax::Templates } else { Syntax::Unknown }
+}
+
 struct Parser<'a> {
     rest: &'a str,
+    syntax: Syntax,
+    /// A call so far is valid only in Traefik 2.
+    has_v2_call: bool,
 }
 
 impl Parser<'_> {
@@ -86,7 +96,11 @@ impl Parser<'_> {
             arguments.push(self.string()?);
         }
         self.require(")")?;
-        Ok(Rule::condition(name, &arguments))
+        let lower = name.to_ascii_lowercase();
+        let takes_pair = lower.starts_with("header") || lower.starts_with("query");
+        self.has_v2_call |=
+            (arguments.len() > 1 && !takes_pair) || arguments.iter().any(|text| has_template(&lower, text));
+        Ok(Rule::condition(name, &arguments, self.syntax))
     }
 
     fn string(&mut self) -> Result<String> {

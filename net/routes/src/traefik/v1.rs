@@ -2,9 +2,9 @@
 
 use super::labels::{Labels, list};
 use super::middlewares::{add_prefix, replace_path, steps};
-use super::pattern::{go_regex, is_template};
+use super::pattern::go_regex;
 use super::router::{Router, container_port, entrypoint};
-use super::rule::Rule;
+use super::rule::{Rule, Syntax};
 use super::rule_parser::check_length;
 use crate::declaration::Backend;
 use crate::error::{Result, bail, error};
@@ -91,13 +91,9 @@ fn condition(text: &str, modifiers: &mut Vec<Middleware>) -> Result<Rule> {
             let mut prefixes = list(value, values::path_prefix)?;
             prefixes.sort_by_key(|prefix| std::cmp::Reverse(prefix.len()));
             modifiers.push(Middleware::StripPrefix(prefixes));
-            return Ok(Rule::condition(name.trim_end_matches("Strip"), &arguments));
+            return Ok(Rule::condition(name.trim_end_matches("Strip"), &arguments, Syntax::Templates));
         }
-        "HostRegexp" => {
-            let host = |text: String| Rule::condition(if is_template(&text) { name } else { "Host" }, &[text]);
-            return Ok(arguments.into_iter().map(host).fold(Rule::default(), Rule::or));
-        }
-        _ => return Ok(Rule::condition(name, &arguments)),
+        _ => return Ok(Rule::condition(name, &arguments, Syntax::Templates)),
     }
     Ok(Rule::any())
 }

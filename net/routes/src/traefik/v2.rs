@@ -2,6 +2,7 @@
 
 use super::labels::{Labels, reference};
 use super::router::{Router, container_port};
+use super::rule::Syntax;
 use super::{middlewares, rule_parser};
 use crate::declaration::Backend;
 use crate::error::{Result, bail, error};
@@ -17,16 +18,40 @@ pub(super) fn read(service: &ServiceInput<'_>, http: &mut Labels, declaration: &
         let backend = backend(service, labels).inspect_err(|error| declaration.refuse(error));
         declaration.backends.insert(name, backend);
     }
-    let routers = http.subtree("routers").children().into_iter().map(|(name, mut labels)| {
-        let mut router = Router::new(&name, &mut labels, rule_parser::parse);
+    let routers = http.subtree("routers").children().into_iter().flat_map(|(name, mut labels)| {
+        let rule = labels.values.get("rule").cloned().unwrap_or_default();
+        let declared = labels.optional("rulesyntax", rule_syntax).map(Option::flatten);
+        let syntax = declared.clone().ok().flatten().unwrap_or_else(|| rule_parser::detect_syntax(&rule));
+        let mut router = Router::new(&name, &mut labels, |text| rule_parser::parse(text, syntax));
+        router.check(declared);
         let tls = read_tls(&mut router, labels.subtree("tls"));
         let backend = choose_backend(&mut router, &mut labels, service, declaration);
         router.middleware_names = router.check(labels.list("middlewares", reference)).unwrap_or_default();
-        labels.ignore(&["observability", "rulesyntax"]);
+        labels.ignore(&["observability"]);
         router.check(tls.and(backend).and(labels.finish()));
-        router
+        let blocker = (syntax == Syntax::Unknown).then(|| block_ambiguous_hosts(&router, &rule, &labels)).flatten();
+        std::iter::once(router).chain(blocker)
     });
     routers.collect()
+}
+
+fn rule_syntax(text: &str) -> Result<Option<Syntax>> {
+    match text {
+        "v2" => Ok(Some(Syntax::Templates)),
+        "v3" => Ok(Some(Syntax::Regexes)),
+        "default" => Ok(None),
+        _ => bail!("{text:?} is neither v2 nor v3"),
+    }
+}
+
+/// Blocks the hosts that a rule matches only in Traefik 3. Serving them could avoid another router's password, and leaving them to
+/// other routers could avoid this one's.
+fn block_ambiguous_hosts(router: &Router, rule: &str, labels: &Labels) -> Option<Router> {
+    let error = error!(
+        "a plain name in HostRegexp is one host in Traefik 2, and every host that contains it in Traefik 3: use Host, or set \
+         rulesyntax to v2 or v3"
+    );
+    router.blocker(rule_parser::parse(rule, Syntax::Regexes).ok()?.matchers, labels.error("rule", error))
 }
 
 fn read_tls(router: &mut Router, mut tls: Labels) -> Result<()> {

@@ -101,3 +101,32 @@ fn a_route_is_never_served_without_its_middleware() {
     site.run("service update -d --label-add traefik.http.middlewares.waiting-guard.headers.framedeny=true waiting");
     site.wait(one, "https://waiting.web.internal/", 200).assert(200, &["x-frame-options: DENY"]);
 }
+
+#[test]
+fn no_spelling_host_pattern_or_http_router_avoids_a_password() {
+    let lab = Lab::new(1).unwrap().patient();
+    let (site, one) = (Site::new(&lab, 1), lab.node(1));
+    let labels = [
+        "middlewares.staff.basicauth.users=alice:$apr1$labsalt1$.R6bQMDEmHYiQoDHH12zx0",
+        "services.web.loadbalancer.server.port=80",
+        "routers.site.rule=HostRegexp(`web.internal`,`{sub:www}.web.internal`)",
+        "routers.admin.rule=Host(`admin.web.internal`)",
+        "routers.admin.middlewares=staff",
+        "routers.plain.rule=Host(`twin.internal`)",
+        "routers.plain.entrypoints=web",
+        "routers.secure.rule=Host(`twin.internal`)",
+        "routers.secure.entrypoints=websecure",
+        "routers.secure.middlewares=staff",
+        "routers.both.rule=Host(`both.internal`)",
+        "routers.both.entrypoints=web,websecure",
+        "routers.both.middlewares=staff",
+    ];
+    let labels = labels.map(|label| format!("-l traefik.http.{label}")).join(" ");
+    site.run("swarm update --proxy-labels traefik");
+    site.create("web", &format!("{labels} --route a.internal:80 --route a.internal/Admin:80,allow=192.0.2.0/24"));
+    site.wait(one, "https://a.internal/", 200);
+    site.wait(one, "-u alice:swordfish https://admin.web.internal/", 200);
+    let urls =
+        ["https://a.internal/admin/", "https://admin.web.internal/", "http://twin.internal/", "http://both.internal/"];
+    assert_eq!(urls.map(|url| site.request(one, url).status()), [400, 401, 301, 301]);
+}

@@ -1,0 +1,179 @@
+//! A route, compiled for requests.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use regex::Regex;
+use skep_routes::{
+    HostMatch, Matcher, Middleware, PathMatch, Precedence, Protection, Route, Schemes, StickyCookie, compile_regex,
+    contains_address,
+};
+
+use crate::Scheme;
+use crate::guard::{Difference, Guard};
+use crate::metrics::RouteMetrics;
+use crate::middleware::{CompileError, Step};
+use crate::upstream::{Destination, Upstreams};
+
+/// A route in the form that requests use.
+pub(crate) struct CompiledRoute {
+    pub matcher: Matcher,
+    pub precedence: Precedence,
+    host_regex: Option<Regex>,
+    path_regex: Option<Regex>,
+    pub protection: Protection,
+    /// For a route that does not serve every request of its host and path.
+    pub guard: Option<Guard>,
+    /// A router of Traefik for HTTP only, which may rely on a redirect in Traefik's own configuration.
+    pub is_http_router: bool,
+    has_rate_limit: bool,
+    service_id: Option<String>,
+    /// Only for a tombstone.
+    expires_at: Option<Instant>,
+    /// Its middlewares, or why it cannot be served.
+    pub steps: Result<Vec<Step>, String>,
+    pub destination: Option<Destination>,
+    pub sticky: Option<StickyCookie>,
+    pub idle_timeout: Option<Duration>,
+    pub metrics: Arc<Mutex<RouteMetrics>>,
+}
+
+impl CompiledRoute {
+    /// Fails only if the matcher is invalid. Any other error is kept in `steps`.
+    pub(crate) fn new(
+        route: &Route,
+        metrics: Arc<Mutex<RouteMetrics>>,
+        upstreams: &mut Upstreams,
+    ) -> Result<Self, CompileError> {
+        let compile = |middleware| Step::new(middleware, upstreams).map_err(|error| error.to_string());
+        let mut compiled = Self {
+            matcher: route.matcher.clone(),
+            precedence: route.matcher.precedence(),
+            host_regex: match &route.matcher.host {
+                HostMatch::Regex(text) => Some(compile_regex(text)?),
+                _ => None,
+            },
+            path_regex: match &route.matcher.path {
+                PathMatch::Regex(text) => Some(compile_regex(text)?),
+                _ => None,
+            },
+            protection: route.protection(),
+            guard: None,
+            is_http_router: route.matcher.priority.is_some()
+                && route.matcher.schemes == Schemes::Http
+                && route.target.is_some()
+                && !route.redirects_to_https(),
+            has_rate_limit: route.middlewares.iter().any(|middleware| matches!(middleware, Middleware::RateLimit(_))),
+            service_id: route.target.as_ref().map(|target| target.service_id.clone()),
+            expires_at: None,
+            steps: route.error.clone().map_or_else(|| route.middlewares.iter().map(compile).collect(), Err),
+            destination: route.target.as_ref().map(|target| upstreams.service(target)),
+            sticky: route.sticky.clone(),
+            idle_timeout: route.idle_timeout_seconds.map(|seconds| Duration::from_secs(seconds.into())),
+            metrics,
+        };
+        if compiled.may_refuse() || !route.matcher.clients.is_empty() {
+            compiled.guard = Some(Guard::new(&route.matcher)?);
+        }
+        Ok(compiled)
+    }
+
+    /// What refuses the requests of a protected route after its removal. Moving a route to another service takes two updates, and
+    /// between them a less specific route would serve its paths without authentication.
+    pub(crate) fn tombstone(&self, expires_at: Instant) -> Option<Self> {
+        (!self.protection.is_empty()).then(|| Self {
+            matcher: self.matcher.clone(),
+            precedence: self.precedence,
+            host_regex: self.host_regex.clone(),
+            path_regex: self.path_regex.clone(),
+            protection: self.protection.clone(),
+            guard: self.guard.clone(),
+            is_http_router: false,
+            has_rate_limit: false,
+            service_id: self.service_id.clone(),
+            expires_at: Some(expires_at),
+            steps: Err("this protected route was just removed, and may be moving to another service".to_owned()),
+            destination: None,
+            sticky: None,
+            idle_timeout: None,
+            metrics: self.metrics.clone(),
+        })
+    }
+
+    pub(crate) fn is_tombstone(&self) -> bool {
+        self.expires_at.is_some()
+    }
+
+    pub(crate) fn has_expired(&self) -> bool {
+        self.expires_at.is_some_and(|at| at <= Instant::now())
+    }
+
+    /// Whether it serves this listener's requests, rather than redirecting or ignoring them.
+    pub(crate) fn serves(&self, scheme: Scheme) -> bool {
+        !matches!((self.matcher.schemes, scheme), (Schemes::Https, Scheme::Http) | (Schemes::Http, Scheme::Https))
+    }
+
+    pub(crate) fn may_refuse(&self) -> bool {
+        !self.protection.is_empty() || self.has_rate_limit || self.steps.is_err()
+    }
+
+    /// Whether it keeps out every client that `other` does. The protection of a broken route is unknown.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        (other.steps.is_ok() || other.is_tombstone()) && self.protection.covers(&other.protection)
+    }
+
+    /// Whether it may lead to the same content as `other`. A broken route may not know its service.
+    pub(crate) fn shares_service_with(&self, other: &Self) -> bool {
+        self.service_id == other.service_id || (other.service_id.is_none() && other.steps.is_err())
+    }
+
+    /// Whether a middleware depends on the path.
+    pub(crate) fn inspects_path(&self) -> bool {
+        self.steps.iter().flatten().any(|step| matches!(step, Step::Path(_) | Step::Redirect(_) | Step::ForwardAuth(_)))
+    }
+
+    /// The text with which every matching path starts.
+    pub(crate) fn path_prefix(&self) -> &str {
+        match &self.matcher.path {
+            PathMatch::Segments(text) | PathMatch::Prefix(text) | PathMatch::Exact(text) => text,
+            PathMatch::Any | PathMatch::Regex(_) => "",
+        }
+    }
+
+    /// Checks the conditions that the index does not.
+    pub(crate) fn matches(&self, lookup: Lookup<'_>) -> bool {
+        let Some(rest) = lookup.path.strip_prefix(self.path_prefix()) else { return false };
+        let is_path = match self.matcher.path {
+            PathMatch::Segments(_) => rest.is_empty() || rest.starts_with('/'),
+            PathMatch::Exact(_) => rest.is_empty(),
+            _ => self.path_regex.as_ref().is_none_or(|regex| regex.is_match(lookup.path)),
+        };
+        is_path && self.matches_connection(lookup) && self.matches_host(lookup.host)
+    }
+
+    pub(crate) fn matches_connection(&self, Lookup { scheme, client, .. }: Lookup<'_>) -> bool {
+        // A route with `tls=off` keeps its paths from other routes over HTTPS too. Traefik's routers do not.
+        (scheme == Scheme::Http || self.serves(scheme) || self.matcher.priority.is_none())
+            && (self.matcher.clients.is_empty() || contains_address(&self.matcher.clients, client))
+    }
+
+    fn matches_host(&self, host: &str) -> bool {
+        self.host_regex.as_ref().is_none_or(|regex| regex.is_match(host))
+    }
+
+    /// `None` unless it has a guard, and a server could take the host and path for its own.
+    pub(crate) fn compare(&self, lookup: Lookup<'_>, folded: &str) -> Option<Difference> {
+        let has_host = |guard: &&Guard| self.matches_host(lookup.host) || guard.matches_host_ignoring_case(lookup.host);
+        self.guard.as_ref().filter(has_host)?.compare(lookup.path, folded)
+    }
+}
+
+/// The parts of a request that select its route.
+#[derive(Clone, Copy)]
+pub(crate) struct Lookup<'a> {
+    pub host: &'a str,
+    pub path: &'a str,
+    pub scheme: Scheme,
+    pub client: IpAddr,
+}

@@ -1,0 +1,73 @@
+//! Which middlewares keep clients out, and whether one route keeps out all the clients that another does.
+
+use crate::{Middleware, Redirect, Route};
+
+/// The authentication and the allow lists of a route.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Protection(Vec<Middleware>);
+
+impl Protection {
+    /// Whether it admits every client.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether clients send a password or a session cookie.
+    pub fn needs_credentials(&self) -> bool {
+        self.0.iter().any(|middleware| check_of(middleware) == Some(Check::Credentials))
+    }
+
+    /// Whether it is known to refuse every request that `other` refuses.
+    pub fn covers(&self, other: &Self) -> bool {
+        other.0.iter().all(|required| self.0.iter().any(|present| is_as_strict(present, required)))
+    }
+}
+
+impl Route {
+    /// Its middlewares that decide who is admitted.
+    pub fn protection(&self) -> Protection {
+        Protection(self.middlewares.iter().filter(|middleware| check_of(middleware).is_some()).cloned().collect())
+    }
+
+    /// Whether a middleware redirects every HTTP request to HTTPS before another asks for credentials.
+    pub fn redirects_to_https(&self) -> bool {
+        let mut early = self.middlewares.iter().take_while(|it| check_of(it) != Some(Check::Credentials));
+        early.any(|it| matches!(it, Middleware::Redirect { to: Redirect::Https(_), .. }))
+    }
+}
+
+#[derive(PartialEq)]
+enum Check {
+    Address,
+    Credentials,
+}
+
+/// The one list of protecting middlewares. It has no wildcard, so that a new middleware must be classified.
+fn check_of(middleware: &Middleware) -> Option<Check> {
+    match middleware {
+        Middleware::Allow(_) => Some(Check::Address),
+        Middleware::BasicAuth(_) | Middleware::ForwardAuth(_) => Some(Check::Credentials),
+        Middleware::RateLimit(_)
+        | Middleware::MaxBody(_)
+        | Middleware::Redirect { .. }
+        | Middleware::StripPrefix(_)
+        | Middleware::AddPrefix(_)
+        | Middleware::ReplacePath(_)
+        | Middleware::Headers(_)
+        | Middleware::Cors(_)
+        | Middleware::Compress => None,
+    }
+}
+
+fn is_as_strict(present: &Middleware, required: &Middleware) -> bool {
+    match (present, required) {
+        (Middleware::Allow(inner), Middleware::Allow(outer)) => {
+            inner.iter().all(|network| outer.iter().any(|other| other.contains(network)))
+        }
+        // Without `user_header`, a client could send that header itself.
+        (Middleware::BasicAuth(a), Middleware::BasicAuth(b)) => {
+            (&a.secret, &a.users, &a.user_header) == (&b.secret, &b.users, &b.user_header)
+        }
+        _ => present == required,
+    }
+}
