@@ -337,7 +337,9 @@ fn normalize_ports(node: Node) -> Result<Node> {
             .add_within_limits(TreeSize { values: 6 * ports.len(), ..TreeSize::default() }, &item.place)?;
         match item.as_text() {
             Some(text) => ports.extend(short_syntax::expand_ports(&item.place, text)?),
-            None if item.text_at_key("target").contains('-') => ports.extend(short_syntax::expand_port_range(&item)?),
+            None if item.text_at_key("target").contains('-') && !item.text_at_key("target").contains('$') => {
+                ports.extend(short_syntax::expand_port_range(&item)?)
+            }
             None => ports.push(item),
         }
     }

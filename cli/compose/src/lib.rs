@@ -15,6 +15,8 @@
 //! - Parsing is bounded in depth and size, so a malicious file cannot exhaust resources.
 
 mod canonical;
+mod config;
+mod deferred;
 mod dotenv;
 mod enums;
 mod extends;
@@ -40,6 +42,7 @@ pub mod values;
 mod yaml;
 
 pub use crate::text::decode;
+pub use config::Config;
 #[allow(deprecated)]
 pub use load::complete;
 pub use load::{Loaded, Request, load, load_env_files};

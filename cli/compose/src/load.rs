@@ -12,13 +12,13 @@ use crate::location::{Error, Result, Warning};
 use crate::node::{Entry, Map, Node, TreeSize, Value};
 use crate::paths::PathBase;
 use crate::project::{self, Project};
-use crate::{Environment, canonical, dotenv, merge, short_syntax, yaml};
+use crate::{Environment, canonical, deferred, dotenv, merge, short_syntax, yaml};
 
 /// The file in the project directory that supplies variables for interpolation.
 const ENV_FILE: &str = ".env";
 
 /// The variable that holds the project name.
-const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
+pub(crate) const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
 /// Reads a file.
 type ReadFileFn<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
@@ -59,22 +59,40 @@ pub struct Loaded {
 /// # Errors
 /// A file cannot be read or is invalid. The error has its name and line.
 pub fn load(request: &Request<'_>) -> Result<Loaded> {
-    let mut loader =
-        Loader { request, warnings: Vec::new(), includes: Includes::default(), copied: TreeSize::default() };
+    let (tree, context, mut warnings) = load_tree(request, request.name.as_deref(), false)?;
+    let project = Project::new(tree, context, &mut warnings)?;
+    Ok(Loaded { project, warnings: without_repetitions(warnings) })
+}
+
+pub(crate) fn without_repetitions(mut warnings: Vec<Warning>) -> Vec<Warning> {
+    let mut seen = BTreeSet::new();
+    warnings.retain(|warning| seen.insert(warning.message.clone()));
+    warnings
+}
+
+/// Merges the files of a project. `name` replaces the request's.
+pub(crate) fn load_tree<'a>(
+    request: &'a Request<'a>,
+    name: Option<&str>,
+    defers_variables: bool,
+) -> Result<(Node, project::LoadContext<'a>, Vec<Warning>)> {
+    let mut loader = Loader {
+        request,
+        defers_variables,
+        warnings: Vec::new(),
+        includes: Includes::default(),
+        copied: TreeSize::default(),
+    };
     let mut environment = request.environment.clone();
     let base = loader.path_base_for_directory(&request.directory);
     read_env_files(&mut environment, &request.directory, &request.env_files, request.read, &mut loader.warnings)?;
-    let name = loader.resolve_project_name(&environment)?;
+    let name = name.map_or_else(|| loader.resolve_project_name(&environment), |name| Ok(name.to_owned()))?;
     let usual_name = environment.insert(PROJECT_NAME.to_owned(), name.clone());
     let mut tree = loader.load_and_merge_files(&request.files, &base, &environment)?;
     merge::finalize_merged_tree(&mut tree, &[]);
     canonical::wrap_single_backups(&mut tree);
     loader.remove_obsolete_keys(&mut tree);
-    let context = project::LoadContext { request, name, usual_name, environment };
-    let project = Project::new(tree, context, &mut loader.warnings)?;
-    let mut seen = BTreeSet::new();
-    loader.warnings.retain(|warning| seen.insert(warning.message.clone()));
-    Ok(Loaded { project, warnings: loader.warnings })
+    Ok((tree, project::LoadContext { request, name, usual_name, environment }, loader.warnings))
 }
 
 /// Reads a file that a project names.
@@ -148,6 +166,8 @@ pub(crate) fn read_env_files(
 /// The state of one [`load`].
 pub(crate) struct Loader<'a> {
     pub(crate) request: &'a Request<'a>,
+    /// See [`deferred`].
+    defers_variables: bool,
     pub(crate) warnings: Vec<Warning>,
     pub(crate) includes: Includes,
     /// What `extends` and `include` have copied so far.
@@ -157,14 +177,11 @@ pub(crate) struct Loader<'a> {
 impl Loader<'_> {
     pub(crate) fn path_base_for_directory(&self, directory: &Path) -> PathBase {
         let home = self.request.environment.get("HOME").map(PathBuf::from);
-        PathBase { directory: directory.to_owned(), home }
+        PathBase { directory: directory.to_owned(), home, defers_variables: self.defers_variables }
     }
 
     /// Determines the project name. It is needed first, because interpolation can refer to it.
     fn resolve_project_name(&self, environment: &Environment) -> Result<String> {
-        if let Some(name) = &self.request.name {
-            return Ok(name.clone());
-        }
         let mut name = None;
         for path in &self.request.files {
             let file = Arc::from(path.display().to_string());
@@ -218,6 +235,9 @@ impl Loader<'_> {
             if !self.request.is_raw {
                 self.warnings.extend(Interpolation::interpolate_document(environment, document)?);
                 self.warnings.extend(short_syntax::unknown_volume_option_warnings(document));
+            }
+            if self.defers_variables {
+                deferred::wrap_short_syntax(document, &[], base);
             }
             canonical::normalize_document(document)?;
             base.resolve_document_paths(document);

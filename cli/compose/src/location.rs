@@ -71,6 +71,10 @@ impl Error {
         self
     }
 
+    pub(crate) fn map_message(self, change: impl Fn(&str) -> String) -> Self {
+        Self { message: change(&self.message), ..self }
+    }
+
     /// Prepends `key` to the error's key path.
     pub(crate) fn prepend_path_key(mut self, key: &str) -> Self {
         self.path.push(key.to_owned());

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use skep_common::mount_point;
 
-use crate::extensions;
 use crate::location::{Error, Result};
 use crate::node::{Map, MergeMark, Node, Value};
+use crate::{deferred, extensions};
 
 /// Merges `above` over `below`. `path` is their key path from the document root.
 ///
@@ -95,7 +95,10 @@ pub(crate) fn finalize_merged_tree(node: &mut Node, path: &[&str]) {
         Value::List(list) => {
             list.retain(|item| item.mark != MergeMark::Reset);
             list.iter_mut().for_each(|item| finalize_merged_tree(item, path));
-            if let Some(identity) = dedup_key_for_path(path) {
+            // The key of a deferred item is unknown until the list is loaded again.
+            if let Some(identity) = dedup_key_for_path(path)
+                && !list.iter().any(|item| deferred::short_syntax(item).is_some())
+            {
                 *list = dedup_by_key(std::mem::take(list), identity);
             }
         }

@@ -1,15 +1,17 @@
 //! Renders a project as a single document, for the `config` command.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::Project;
 use crate::location::{Error, Result};
-use crate::node::Node;
+use crate::node::{self, Node};
 use crate::read;
 
 /// Keys with user-defined values, which are printed unchanged even if empty.
-const VERBATIM_KEYS: [&str; 13] = [
+const VERBATIM_KEYS: [&str; 11] = [
     "annotations",
     "additional_contexts",
     "args",
@@ -21,25 +23,6 @@ const VERBATIM_KEYS: [&str; 13] = [
     "ssh",
     "storage_opt",
     "sysctls",
-    "command",
-    "entrypoint",
-];
-
-/// Keys for which `false` is meaningful and is printed.
-const KEEP_FALSE_KEYS: [&str; 13] = [
-    "attach",
-    "compress",
-    "create_host_path",
-    "enable_ipv4",
-    "enable_ipv6",
-    "https-redirect",
-    "init",
-    "permanent",
-    "rebalance",
-    "required",
-    "single",
-    "strip-prefix",
-    "volume_affinity",
 ];
 
 /// The project in long syntax, without unset values.
@@ -47,16 +30,13 @@ pub(crate) fn project_to_json(project: &Project, tree: &Node) -> Result<Value> {
     let mut top = Map::new();
     top.insert("name".to_owned(), json!(project.name));
     let sections = [
-        ("services", section_to_json(&project.services)?),
-        ("networks", section_to_json(&project.networks)?),
-        ("volumes", section_to_json(&project.volumes)?),
-        ("secrets", section_to_json(&project.secrets)?),
-        ("configs", section_to_json(&project.configs)?),
+        ("services", section_to_json(&project.services, tree.get("services"))?),
+        ("networks", section_to_json(&project.networks, tree.get("networks"))?),
+        ("volumes", section_to_json(&project.volumes, tree.get("volumes"))?),
+        ("secrets", section_to_json(&project.secrets, tree.get("secrets"))?),
+        ("configs", section_to_json(&project.configs, tree.get("configs"))?),
     ];
     for (name, section) in sections {
-        let Value::Object(entries) = section else { continue };
-        let section: Map<String, Value> =
-            entries.into_iter().map(|(key, entry)| (key, prune_collection_item(entry))).collect();
         if !section.is_empty() || name == "services" {
             top.insert(name.to_owned(), Value::Object(section));
         }
@@ -81,39 +61,66 @@ pub(crate) fn to_yaml(whole: &Value) -> Result<String> {
     yaml_serde::to_string(whole).map_err(|error| Error::new(error.to_string()))
 }
 
-fn section_to_json(section: &impl Serialize) -> Result<Value> {
-    serde_json::to_value(section).map_err(|error| Error::new(error.to_string()))
+/// A mapping as a list of `NAME[=VALUE]`, in which the names are interpolated too.
+pub(crate) fn to_pair_list(pairs: impl Iterator<Item = (String, Value)>) -> Result<Value> {
+    let item = |(name, value): (String, Value)| match value {
+        Value::String(text) => Ok(format!("{name}={text}")),
+        value if value.is_null() || value == json!({"condition": "service_started", "required": true}) => Ok(name),
+        _ => Err(Error::new(format!(
+            "{name} has options, so the names beside it cannot keep their variables: write them out"
+        ))),
+    };
+    pairs.map(item).collect()
+}
+
+fn section_to_json(section: &BTreeMap<String, impl Serialize>, source: Option<&Node>) -> Result<Map<String, Value>> {
+    let sources = source.and_then(Node::as_map).into_iter().flat_map(|map| &map.0);
+    let sources: BTreeMap<_, _> = sources.map(|entry| (&entry.key, &entry.value)).collect();
+    section.iter().map(|(key, entry)| Ok((key.clone(), entry_to_json(entry, sources.get(key).copied())?))).collect()
+}
+
+/// A service or a resource, which `source` defines.
+pub(crate) fn entry_to_json(entry: &impl Serialize, source: Option<&Node>) -> Result<Value> {
+    Ok(prune_collection_item(serde_json::to_value(entry).map_err(|error| Error::new(error.to_string()))?, source))
 }
 
 /// Prunes an element of a collection, keeping it even if it is empty.
-fn prune_collection_item(value: Value) -> Value {
+fn prune_collection_item(value: Value, source: Option<&Node>) -> Value {
     match value {
         Value::String(text) => Value::String(text),
-        value => remove_empty_values("", value).unwrap_or(Value::Null),
+        value => remove_empty_values("", value, source).unwrap_or(Value::Null),
     }
 }
 
-/// Removes empty and default values. `None` if nothing remains.
-fn remove_empty_values(key: &str, value: Value) -> Option<Value> {
+/// Removes the empty values that the files do not have. `None` if nothing remains. One that they have may differ from its absence,
+/// as `init: false` and `restart_policy: {}` do.
+fn remove_empty_values(key: &str, value: Value, source: Option<&Node>) -> Option<Value> {
+    let is_explicit = source.is_some_and(|node| node.value != node::Value::Null);
+    let items = source.and_then(Node::as_list);
     match value {
         Value::Null => None,
-        Value::Bool(false) if !KEEP_FALSE_KEYS.contains(&key) => None,
-        Value::String(text) if text.is_empty() => None,
-        Value::Array(list) if list.is_empty() && !VERBATIM_KEYS.contains(&key) => None,
-        Value::Array(list) => Some(Value::Array(list.into_iter().map(prune_collection_item).collect())),
-        Value::Object(fields) if VERBATIM_KEYS.contains(&key) => (!fields.is_empty()).then_some(Value::Object(fields)),
-        // A name alone says that it is used.
-        Value::Object(fields) if matches!(key, "networks" | "depends_on") => {
-            let fields: Map<String, Value> =
-                fields.into_iter().map(|(name, field)| (name, prune_collection_item(field))).collect();
-            (!fields.is_empty()).then_some(Value::Object(fields))
+        Value::Bool(false) if !is_explicit => None,
+        Value::String(text) if text.is_empty() && !is_explicit => None,
+        // The loader empties the lists of files that it has read.
+        Value::Array(list) if list.is_empty() && !items.is_some_and(<[Node]>::is_empty) => None,
+        Value::Array(list) => {
+            let item =
+                |(index, value): (usize, Value)| prune_collection_item(value, items.and_then(|items| items.get(index)));
+            Some(list.into_iter().enumerate().map(item).collect())
         }
+        Value::Object(fields) if VERBATIM_KEYS.contains(&key) => (!fields.is_empty()).then_some(Value::Object(fields)),
         Value::Object(fields) => {
-            let fields: Map<String, Value> = fields
-                .into_iter()
-                .filter_map(|(name, field)| remove_empty_values(&name, field).map(|field| (name, field)))
-                .collect();
-            (!fields.is_empty()).then_some(Value::Object(fields))
+            let field = |(name, value): (String, Value)| {
+                let source = source.and_then(|node| node.get(&name));
+                let value = match key {
+                    // A name alone says that it is used.
+                    "networks" | "depends_on" => prune_collection_item(value, source),
+                    _ => remove_empty_values(&name, value, source)?,
+                };
+                Some((name, value))
+            };
+            let fields: Map<String, Value> = fields.into_iter().filter_map(field).collect();
+            (is_explicit || !fields.is_empty()).then_some(Value::Object(fields))
         }
         value => Some(value),
     }

@@ -2,6 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
+use crate::deferred::starts_with_variable;
 use crate::node::{Node, Value};
 
 /// The directory that relative paths are resolved against, and the home directory for `~`.
@@ -9,6 +10,8 @@ use crate::node::{Node, Value};
 pub(crate) struct PathBase {
     pub(crate) directory: PathBuf,
     pub(crate) home: Option<PathBuf>,
+    /// The document is interpolated later, so a `$` of these directories is escaped.
+    pub(crate) defers_variables: bool,
 }
 
 impl PathBase {
@@ -20,6 +23,24 @@ impl PathBase {
             Some((rest, home)) => home.join(rest.trim_start_matches('/')),
             None => self.directory.join(path),
         })
+    }
+
+    /// Makes a path of a document absolute, unless a variable that is still to be interpolated decides where it starts.
+    pub(crate) fn resolve(&self, path: &str) -> String {
+        if !self.defers_variables {
+            return self.to_absolute_path(path).display().to_string();
+        }
+        if starts_with_variable(path) {
+            return path.to_owned();
+        }
+        let escape = |path: &PathBuf| PathBuf::from(path.display().to_string().replace('$', "$$"));
+        let base =
+            Self { directory: escape(&self.directory), home: self.home.as_ref().map(escape), defers_variables: false };
+        // Only the directories before the first variable are normalised.
+        match path.find('$').map(|at| path[..at].rfind('/').map_or(0, |slash| slash + 1)) {
+            Some(at) => format!("{}/{}", base.resolve(&path[..at]).trim_end_matches('/'), &path[at..]),
+            None => base.resolve(path),
+        }
     }
 
     /// Resolves every host path in a document.
@@ -43,7 +64,7 @@ impl PathBase {
     pub(crate) fn set_default_build_contexts(&self, project: &mut Node) {
         for_each_in_section(project, "services", |service| {
             let Some(build) = field(service, "build").filter(|build| build.get("context").is_none()) else { return };
-            let context = Node::text(&build.place, self.directory.display().to_string());
+            let context = Node::text(&build.place, self.resolve("."));
             if let Some(build) = build.as_map_mut() {
                 build.set("context", context);
             }
@@ -82,7 +103,7 @@ impl PathBase {
         if let Value::Text(text) = &mut node.value
             && !text.is_empty()
         {
-            *text = self.to_absolute_path(text).display().to_string();
+            *text = self.resolve(text);
         }
     }
 }
@@ -130,7 +151,7 @@ mod tests {
 
     #[test]
     fn paths_are_beside_their_file() {
-        let base = PathBase { directory: "/srv/shop".into(), home: Some("/root".into()) };
+        let base = PathBase { directory: "/srv/shop".into(), home: Some("/root".into()), defers_variables: false };
         for (path, expected) in [
             (".", "/srv/shop"),
             ("./a/../b", "/srv/shop/b"),

@@ -57,6 +57,7 @@ pub enum Source {
 }
 
 /// Inputs other than the files.
+#[derive(Clone)]
 pub(crate) struct LoadContext<'a> {
     pub(crate) request: &'a Request<'a>,
     pub(crate) name: String,
@@ -65,9 +66,19 @@ pub(crate) struct LoadContext<'a> {
     pub(crate) environment: Environment,
 }
 
+impl LoadContext<'_> {
+    pub(crate) fn enables_profile(&self, profile: &str) -> bool {
+        let enables = |name: &str| name == profile || name == "*";
+        match self.request.profiles.as_slice() {
+            [] => self.environment.get(PROFILES).is_some_and(|list| list.split(',').map(str::trim).any(enables)),
+            names => names.iter().map(String::as_str).any(enables),
+        }
+    }
+}
+
 impl Project {
     pub(crate) fn new(tree: Node, context: LoadContext<'_>, warnings: &mut Vec<Warning>) -> Result<Self> {
-        let LoadContext { request, name, usual_name, environment } = context;
+        let LoadContext { request, name, usual_name, environment } = context.clone();
         if !request.is_raw {
             crate::enums::validate_enum_values(&tree)?;
         }
@@ -78,14 +89,11 @@ impl Project {
         }
         let usual_name = usual_name.into_iter().chain([said]).find(|name| !name.is_empty());
         let usual_name = usual_name.unwrap_or_else(|| project_name_from_directory(&request.directory));
-        let profiles: Vec<&str> = match request.profiles.as_slice() {
-            [] => environment.get(PROFILES).map(|list| list.split(',').map(str::trim).collect()).unwrap_or_default(),
-            named => named.iter().map(String::as_str).collect(),
-        };
         let named = with_same_profile_dependencies(&services, &request.services);
         let is_active = |name: &String, service: &Service| {
-            let asked = |profile: &String| profiles.iter().any(|wanted| wanted == profile || *wanted == "*");
-            service.profiles.is_empty() || named.contains(name) || service.profiles.iter().any(asked)
+            service.profiles.is_empty()
+                || named.contains(name)
+                || service.profiles.iter().any(|it| context.enables_profile(it))
         };
         let (services, inactive) = services.into_iter().partition(|(name, service)| is_active(name, service));
         let (directory, files) = (request.directory.clone(), request.files.clone());
@@ -121,11 +129,13 @@ impl Project {
     /// The source position of the key at `path`. In a list, the key is an index.
     pub fn place(&self, path: &[&str]) -> Option<&Place> {
         match path {
-            ["services", name, rest @ ..] if !rest.is_empty() => {
-                service_entries(&self.tree).get(*self.positions.get(*name)?)?.value.position_of_key_path(rest)
-            }
+            ["services", name, rest @ ..] if !rest.is_empty() => self.service_source(name)?.position_of_key_path(rest),
             _ => self.tree.position_of_key_path(path),
         }
+    }
+
+    pub(crate) fn service_source(&self, name: &str) -> Option<&Node> {
+        Some(&service_entries(&self.tree).get(*self.positions.get(name)?)?.value)
     }
 
     /// An error about the key at `path`.
@@ -243,7 +253,7 @@ impl Project {
     }
 
     /// The project as a document that loads as the same project.
-    fn to_document(&self) -> Result<serde_json::Value> {
+    pub(crate) fn to_document(&self) -> Result<serde_json::Value> {
         let mut whole = output::project_to_json(self, &self.tree)?;
         if !self.is_raw {
             output::escape_dollars(&mut whole);
@@ -432,7 +442,7 @@ fn add_implicit_dependencies(service: &mut Service) {
 }
 
 /// Merges `env_file` variables under the service's own. A variable without a value takes the caller's.
-fn resolve_service_variables(
+pub(crate) fn resolve_service_variables(
     service: &mut Service,
     environment: &Environment,
     request: &Request<'_>,

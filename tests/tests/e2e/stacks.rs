@@ -1,5 +1,7 @@
 //! Compose files as people have them, by skep alone: on one machine, and on a swarm.
 
+mod config;
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;

@@ -21,12 +21,19 @@ pub(crate) fn project(text: &str) -> Project {
     loaded(text).unwrap().project
 }
 
-fn loaded(text: &str) -> Result<Loaded, String> {
-    let read = |path: &Path| match path.to_str() {
-        Some("/p/compose.yaml") => Ok(text.to_owned()),
+/// The files that [`EVERY_KEY`] refers to.
+pub(crate) fn read_neighbour(path: &Path) -> io::Result<String> {
+    match path.to_str() {
         Some("/p/base.yaml") => Ok("services:\n  base: {labels: {from: base}}\n".to_owned()),
         Some("/p/words.env") => Ok("WORD='a'\n".to_owned()),
         _ => Err(io::Error::from(io::ErrorKind::NotFound)),
+    }
+}
+
+fn loaded(text: &str) -> Result<Loaded, String> {
+    let read = |path: &Path| match path.to_str() {
+        Some("/p/compose.yaml") => Ok(text.to_owned()),
+        _ => read_neighbour(path),
     };
     let request = Request {
         files: vec!["/p/compose.yaml".into()],
@@ -42,27 +49,30 @@ fn loaded(text: &str) -> Result<Loaded, String> {
     load(&request).map_err(|error| error.to_string())
 }
 
+/// The lines of [`EVERY_KEY`] without the keys that `convert` refuses. Each refusal must name its line.
+pub(crate) fn accepted_keys(convert: impl Fn(&Project) -> Result<()>) -> Vec<&'static str> {
+    let mut lines: Vec<&str> = EVERY_KEY.lines().collect();
+    // None is unknown.
+    project(EVERY_KEY);
+    while let Err(message) =
+        loaded(&lines.join("\n")).and_then(|it| convert(&it.project).map_err(|error| error.to_string()))
+    {
+        let index = line_in(&message) - 1;
+        assert!(!lines[index].is_empty(), "{message}");
+        lines = without(&lines, index);
+    }
+    lines
+}
+
 /// The specification keys that `ask` silently ignores: removing them changes neither the result nor the warnings.
 pub(crate) fn dropped(ask: impl Fn(&Project) -> Result<Asked>) -> Vec<String> {
+    let lines = accepted_keys(|project| ask(project).map(drop));
     let ask = |lines: &[&str]| -> Result<Asked, String> {
         let Loaded { project, warnings } = loaded(&lines.join("\n"))?;
         let (asked, more) = ask(&project).map_err(|error| error.to_string())?;
         Ok((asked, warnings.iter().map(Warning::to_string).chain(more).collect()))
     };
-    let mut lines: Vec<&str> = EVERY_KEY.lines().collect();
-    // None is unknown.
-    project(EVERY_KEY);
-    // What is refused is named with its line, and the rest is looked at without it.
-    let (asked, told) = loop {
-        match ask(&lines) {
-            Ok(whole) => break whole,
-            Err(words) => {
-                let index = line_in(&words) - 1;
-                assert!(!lines[index].is_empty(), "{words}");
-                lines = without(&lines, index);
-            }
-        }
-    };
+    let (asked, told) = ask(&lines).unwrap();
     told.iter().for_each(|words| _ = line_in(words));
 
     let (mut heard, mut silent, mut above) = (BTreeSet::new(), BTreeSet::new(), Vec::<(usize, &str)>::new());

@@ -27,6 +27,9 @@ mod order;
 mod plan;
 mod privileges;
 mod remove;
+mod renamed_volumes;
+#[cfg(test)]
+mod round_trip_tests;
 mod routes;
 mod single_service;
 mod spec;
@@ -177,6 +180,7 @@ impl Swarm {
         let state = self.fetch_stack_state(&project.name).await?;
         // Fail before waiting for a registry.
         state.require_external_objects_exist(&wanted)?;
+        self.check_renamed_volumes(project, &mut wanted, &state).await?;
         self.require_built_images_exist(project).await?;
         let misplaced = routes::misplaced_label_warnings(project);
         if !misplaced.is_empty() && self.reads_traefik_labels().await? {

@@ -99,17 +99,17 @@ fn find_running_container<'a>(members: &'a [Member], service: &str, index: Optio
 
 /// `compose config`
 fn print_resolved_config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
-    let project = project::load_from_flags(flags, &args.named, args.no_interpolate)?;
-    if args.quiet {
-        return Ok(0);
-    }
-    if args.services || args.images {
+    if (args.services || args.images) && !args.quiet {
+        let project = project::load_from_flags(flags, &args.named, args.no_interpolate)?;
         let shown = |name: &&str| if args.services { (*name).to_owned() } else { service_image_name(&project, name) };
         project.services_in_dependency_order().iter().map(shown).try_for_each(output::print_line)?;
         return Ok(0);
     }
-    let text = if args.format.as_deref() == Some("json") { project.to_json() } else { project.to_yaml() };
-    output::print(&text.map_err(|error| anyhow!(error))?)?;
+    let config = project::config_from_flags(flags, &args.named, args.no_interpolate)?;
+    if !args.quiet {
+        let text = if args.format.as_deref() == Some("json") { Ok(config.to_json()) } else { config.to_yaml() };
+        output::print(&text.map_err(|error| anyhow!(error))?)?;
+    }
     Ok(0)
 }
 

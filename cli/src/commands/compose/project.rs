@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use skep_compose::{Environment, Loaded, Project, Request, is_valid_project_name, load, load_env_files};
+use skep_compose::{Config, Environment, Loaded, Project, Request, is_valid_project_name, load, load_env_files};
 
 use crate::args::compose::ProjectFlags;
 
@@ -38,6 +38,28 @@ pub(crate) struct LoadOptions<'a> {
 /// # Errors
 /// No Compose file is found, or one is invalid.
 pub(crate) fn load_from_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Project> {
+    let project = with_options_from_flags(flags, services, is_raw, load_project)?;
+    check_project_name(&project.name)?;
+    Ok(project)
+}
+
+/// The same project as one document.
+///
+/// # Errors
+/// As [`load_from_flags`].
+pub(crate) fn config_from_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Config> {
+    with_options_from_flags(flags, services, is_raw, |options| {
+        options.name.as_deref().map(check_project_name).transpose()?;
+        load_config(options, Config::for_compose)
+    })
+}
+
+fn with_options_from_flags<T>(
+    flags: &ProjectFlags,
+    services: &[String],
+    is_raw: bool,
+    load: impl FnOnce(LoadOptions<'_>) -> Result<T>,
+) -> Result<T> {
     let mut environment = process_environment();
     let env_files = flag_or_env_list(&flags.env_file, &environment, "COMPOSE_ENV_FILES", ",");
     let given = flags.project_directory.as_deref();
@@ -54,7 +76,7 @@ pub(crate) fn load_from_flags(flags: &ProjectFlags, services: &[String], is_raw:
     };
     complete_beside(&files, &mut environment)?;
     let name = flags.project_name.clone().or_else(|| non_empty_variable(&environment, "COMPOSE_PROJECT_NAME"));
-    let wanted = LoadOptions {
+    load(LoadOptions {
         files,
         directory: given,
         name,
@@ -63,14 +85,15 @@ pub(crate) fn load_from_flags(flags: &ProjectFlags, services: &[String], is_raw:
         services: services.to_vec(),
         is_raw,
         environment,
-    };
-    let project = load_project(wanted)?;
-    match is_valid_project_name(&project.name) {
-        true => Ok(project),
+    })
+}
+
+fn check_project_name(name: &str) -> Result<()> {
+    match is_valid_project_name(name) {
+        true => Ok(()),
         false => bail!(
-            "invalid project name {:?}: must consist only of lowercase alphanumeric characters, hyphens, and underscores as well \
-             as start with a letter or number",
-            project.name
+            "invalid project name {name:?}: must consist only of lowercase alphanumeric characters, hyphens, and underscores as well \
+             as start with a letter or number"
         ),
     }
 }
@@ -125,9 +148,30 @@ fn resolve_project_directory(files: &[PathBuf], given: Option<&str>) -> Result<P
 ///
 /// # Errors
 /// As [`load_from_flags`].
-pub(crate) fn load_project(wanted: LoadOptions<'_>) -> Result<Project> {
-    let directory = resolve_project_directory(&wanted.files, wanted.directory)?;
-    let files = wanted.files;
+pub(crate) fn load_project(options: LoadOptions<'_>) -> Result<Project> {
+    let Loaded { mut project, warnings } = with_request(options, load)?;
+    // `compose ls` may run in another directory.
+    for file in project.files.iter_mut().filter(|file| file.as_path() != Path::new(STDIN)) {
+        *file = std::path::absolute(&*file)?;
+    }
+    print_warnings(&warnings);
+    Ok(project)
+}
+
+/// Loads a project as one document, and prints its warnings to stderr.
+///
+/// # Errors
+/// As [`load_from_flags`].
+pub(crate) fn load_config(
+    options: LoadOptions<'_>,
+    load: fn(&Request<'_>) -> skep_compose::Result<Config>,
+) -> Result<Config> {
+    with_request(options, load).inspect(|config| print_warnings(config.warnings()))
+}
+
+fn with_request<T>(options: LoadOptions<'_>, load: fn(&Request<'_>) -> skep_compose::Result<T>) -> Result<T> {
+    let directory = resolve_project_directory(&options.files, options.directory)?;
+    let files = options.files;
     // It can be read once only.
     let mut input = Vec::new();
     if files.iter().any(|file| file == Path::new(STDIN)) {
@@ -140,21 +184,15 @@ pub(crate) fn load_project(wanted: LoadOptions<'_>) -> Result<Project> {
     let request = Request {
         files,
         directory,
-        name: wanted.name,
-        environment: wanted.environment,
-        env_files: to_absolute_paths(wanted.env_files)?,
-        profiles: wanted.profiles.to_vec(),
-        services: wanted.services,
-        is_raw: wanted.is_raw,
+        name: options.name,
+        environment: options.environment,
+        env_files: to_absolute_paths(options.env_files)?,
+        profiles: options.profiles.to_vec(),
+        services: options.services,
+        is_raw: options.is_raw,
         read: &read,
     };
-    let Loaded { mut project, warnings } = load(&request).map_err(|error| anyhow!(error))?;
-    // `compose ls` may run in another directory.
-    for file in project.files.iter_mut().filter(|file| file.as_path() != Path::new(STDIN)) {
-        *file = std::path::absolute(&*file)?;
-    }
-    print_warnings(&warnings);
-    Ok(project)
+    load(&request).map_err(|error| anyhow!(error))
 }
 
 /// Finds the default Compose files in the working directory or the nearest ancestor that has one.

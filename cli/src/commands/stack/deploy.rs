@@ -41,7 +41,7 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
     let how = deploy_options(&args.deploy, args.with_registry_auth)?;
     let source = match &args.apply {
         Some(file) => load_saved_plan(file, args)?,
-        None => DeploySource::Files(Box::new(load_stack_project(&args.deploy.files, Some(&args.stack), false)?)),
+        None => DeploySource::Files(Box::new(load_stack_project(&args.deploy.files, &args.stack)?)),
     };
     context::block_on(async {
         let swarm = node.engine().swarm().await?;

@@ -27,25 +27,28 @@ pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
 
 /// `stack config`
 fn print_stack_config(args: &Config) -> Result<i32> {
-    let project = load_stack_project(&args.files, None, args.skip_interpolation)?;
-    if !args.skip_interpolation {
-        skep_engine::stacks::validate_routes(&project)?;
+    let options = LoadOptions { is_raw: args.skip_interpolation, ..load_options(&args.files)? };
+    let config = project::load_config(options, skep_compose::Config::for_stack)?;
+    if let Some(project) = config.project() {
+        skep_engine::stacks::validate_routes(project)?;
     }
-    output::print(&project.to_yaml().map_err(anyhow::Error::new)?)?;
+    output::print(&config.to_yaml().map_err(anyhow::Error::new)?)?;
     Ok(0)
 }
 
 /// The stack that the files describe.
-fn load_stack_project(flags: &FileFlags, name: Option<&str>, is_raw: bool) -> Result<Project> {
+fn load_stack_project(flags: &FileFlags, name: &str) -> Result<Project> {
+    project::load_project(LoadOptions { name: Some(name.to_owned()), ..load_options(flags)? })
+}
+
+fn load_options(flags: &FileFlags) -> Result<LoadOptions<'_>> {
     if flags.compose_file.is_empty() {
         bail!("Please specify a Compose file (with --compose-file)");
     }
-    project::load_project(LoadOptions {
+    Ok(LoadOptions {
         files: project::names_to_paths(&flags.compose_file),
-        name: name.map(str::to_owned),
         env_files: &flags.env_file,
         profiles: &flags.profile,
-        is_raw,
         environment: project::process_environment(),
         ..LoadOptions::default()
     })

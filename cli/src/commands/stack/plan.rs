@@ -25,7 +25,7 @@ const PLAN_FILE_MODE: u32 = 0o600;
 pub(super) fn plan_stack_deployment(node: &Node, args: &Flags) -> Result<i32> {
     let how = deploy::deploy_options(&args.deploy, false)?;
     let out = args.out.as_deref().map(archive::resolve_output_path).transpose()?;
-    let project = load_stack_project(&args.deploy.files, Some(&args.stack), false)?;
+    let project = load_stack_project(&args.deploy.files, &args.stack)?;
     let (prepared, plan) = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let registries = PullOptions::for_environment(&context::registry_environment())?;

@@ -1,0 +1,239 @@
+//! The output of `stack config` and `compose config`: one document that means the same as the files.
+
+use std::path::Path;
+
+use serde_json::{Map, Value, json};
+
+use crate::load::{PROJECT_NAME, load_tree, without_repetitions};
+use crate::location::{Result, Warning};
+use crate::model::Service;
+use crate::project::{self, LoadContext};
+use crate::{Project, Request, deferred, output};
+
+/// Stands for the stack's name, which `stack config` does not know. It is valid wherever a name is.
+const STACK_PLACEHOLDER: &str = "stack7f3c9a1e5d";
+const RESOURCES: [&str; 4] = ["networks", "volumes", "secrets", "configs"];
+
+/// A project's files as one document.
+#[derive(Debug)]
+pub struct Config {
+    document: Value,
+    warnings: Vec<Warning>,
+    project: Option<Project>,
+}
+
+impl Config {
+    /// For `compose config`. As in Compose, the document has the names of the project and of all its resources.
+    ///
+    /// # Errors
+    /// As [`load`](crate::load()).
+    pub fn for_compose(request: &Request<'_>) -> Result<Self> {
+        let (mut config, context) = Self::load(request, request.name.as_deref())?;
+        let document = &mut config.document;
+        set_name(document, Some(&context.name));
+        for section in RESOURCES {
+            for (key, resource) in entries(document, section).filter(|(_, it)| it.is_object() || it.is_null()) {
+                if resource["name"].is_null() && (resource["external"].is_null() || resource["external"] == false) {
+                    resource["name"] = json!(format!("{}_{key}", context.name));
+                }
+            }
+        }
+        for build in entries(document, "services").filter_map(|(_, service)| service.get_mut("build")?.as_object_mut())
+        {
+            build.entry("context").or_insert_with(|| escaped(&request.directory.display().to_string()));
+        }
+        Ok(config)
+    }
+
+    /// For `stack config`. Deploying the document under any name has the same effect as deploying the files under that name.
+    /// The request's name is not used.
+    ///
+    /// # Errors
+    /// As [`load`](crate::load()).
+    pub fn for_stack(request: &Request<'_>) -> Result<Self> {
+        let (mut config, context) =
+            Self::load(request, Some(STACK_PLACEHOLDER)).map_err(|error| error.map_message(with_stack_variable))?;
+        let Self { document, warnings, project } = &mut config;
+        // The image of a service that is only built is named after the Compose project.
+        let needs_name = entries(document, "services").any(|(_, service)| service["image"].is_null());
+        if let Some(project) = project {
+            remove_derived_values(project, document);
+            pin_environment(project, &context, document, warnings);
+            add_referenced_inactive_services(project, document)?;
+            set_name(document, needs_name.then_some(&project.usual_name));
+        } else if needs_name && (context.usual_name.is_some() || document["name"].is_null()) {
+            let directory = project::project_name_from_directory(&request.directory);
+            set_name(document, Some(context.usual_name.as_ref().unwrap_or(&directory)));
+        }
+        // Otherwise a deploy without `--profile` would leave these services out, and `--prune` would remove them.
+        for (_, service) in entries(document, "services") {
+            let mut profiles = service["profiles"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            if profiles.any(|profile| context.enables_profile(profile)) {
+                remove(service, "profiles");
+            }
+        }
+        for section in RESOURCES {
+            entries(document, section).filter(|(_, it)| it.is_null()).for_each(|(_, it)| *it = json!({}));
+        }
+        restore_stack_variable(document)?;
+        warnings.iter_mut().for_each(|warning| warning.message = with_stack_variable(&warning.message));
+        Ok(config)
+    }
+
+    fn load<'a>(request: &'a Request<'a>, name: Option<&str>) -> Result<(Self, LoadContext<'a>)> {
+        let (tree, context, mut warnings) = load_tree(request, name, request.is_raw)?;
+        let (document, project) = if request.is_raw {
+            let mut document = deferred::to_document(&tree)?;
+            deferred::warn_of_unresolved_paths(&tree, "", &mut warnings);
+            entries(&mut document, "services").try_for_each(|(_, service)| inline_literal_files(service, &context))?;
+            (document, None)
+        } else {
+            let project = Project::new(tree, context.clone(), &mut warnings)?;
+            (project.to_document()?, Some(project))
+        };
+        Ok((Self { document, warnings: without_repetitions(warnings), project }, context))
+    }
+
+    /// The project, for further validation; `None` without interpolation.
+    pub fn project(&self) -> Option<&Project> {
+        self.project.as_ref()
+    }
+
+    /// Warnings for the user.
+    pub fn warnings(&self) -> &[Warning] {
+        &self.warnings
+    }
+
+    /// The document as YAML.
+    ///
+    /// # Errors
+    /// It cannot be written as YAML.
+    pub fn to_yaml(&self) -> Result<String> {
+        output::to_yaml(&self.document)
+    }
+
+    /// The document as JSON.
+    pub fn to_json(&self) -> String {
+        format!("{:#}\n", self.document)
+    }
+}
+
+fn entries<'a>(parent: &'a mut Value, key: &str) -> impl Iterator<Item = (&'a String, &'a mut Value)> + use<'a> {
+    parent.get_mut(key).and_then(Value::as_object_mut).into_iter().flatten()
+}
+
+fn remove(parent: &mut Value, key: &str) -> Option<Value> {
+    parent.as_object_mut()?.shift_remove(key)
+}
+
+/// Filters the mapping at `key`, and removes it if nothing is left.
+fn retain(parent: &mut Value, key: &str, keep: impl FnMut(&String, &mut Value) -> bool) {
+    let Some(fields) = parent.get_mut(key).and_then(Value::as_object_mut) else { return };
+    fields.retain(keep);
+    if fields.is_empty() {
+        remove(parent, key);
+    }
+}
+
+fn escaped(text: &str) -> Value {
+    json!(text.replace('$', "$$"))
+}
+
+fn set_name(document: &mut Value, name: Option<&String>) {
+    remove(document, "name");
+    if let Some((top, name)) = document.as_object_mut().zip(name) {
+        top.shift_insert(0, "name".to_owned(), escaped(name));
+    }
+}
+
+/// Leaves out what the loader has added to the files. A deploy derives it again, from the stack's name.
+fn remove_derived_values(project: &Project, document: &mut Value) {
+    retain(document, "networks", |key, _| project.place(&["networks", key]).is_some());
+    for section in RESOURCES {
+        for (key, resource) in entries(document, section) {
+            if project.place(&[section, key, "name"]).is_none() {
+                remove(resource, "name");
+            }
+        }
+    }
+    for (key, service) in entries(document, "services") {
+        for field in ["networks", "depends_on"] {
+            retain(service, field, |name, _| project.place(&["services", key, field, name]).is_some());
+        }
+    }
+}
+
+/// Keeps the environment of the deploy from changing the stack. Secrets are the exception, because they are never printed.
+fn pin_environment(project: &Project, context: &LoadContext<'_>, document: &mut Value, warnings: &mut Vec<Warning>) {
+    for (key, service) in entries(document, "services") {
+        retain(service, "environment", |name, value| {
+            let path = ["services", key, "environment", name];
+            warnings
+                .extend(value.is_null().then(|| project.warning(&path, "the variable is not set, and is left out")));
+            !value.is_null()
+        });
+    }
+    for (_, config) in entries(document, "configs").filter(|(_, config)| config["content"].is_null()) {
+        if let Some(text) = config["environment"].as_str().and_then(|name| context.environment.get(name)) {
+            remove(config, "environment");
+            config["content"] = escaped(text);
+        }
+    }
+}
+
+/// An affinity or a backup is valid only if its service is defined, even if the service is not deployed.
+fn add_referenced_inactive_services(project: &Project, document: &mut Value) -> Result<()> {
+    for (key, service) in &project.inactive {
+        let mut affinities =
+            project.services.values().flat_map(|it| it.extensions.affinity.iter().chain(&it.extensions.anti_affinity));
+        let mut volumes = service.volumes.iter().filter_map(|mount| project.volumes.get(mount.source.as_ref()?));
+        if affinities.any(|it| it.service == *key) || volumes.any(|it| !it.extensions.backup.is_empty()) {
+            let mut printed = output::entry_to_json(service, project.service_source(key))?;
+            output::escape_dollars(&mut printed);
+            document["services"][key] = printed;
+        }
+    }
+    Ok(())
+}
+
+/// Inlines `env_file` and `label_file` in a document that is not interpolated, unless they may refer to variables.
+fn inline_literal_files(service: &mut Value, context: &LoadContext<'_>) -> Result<()> {
+    let is_literal = |path: &String| {
+        !path.contains('$') && (context.request.read)(Path::new(path)).is_ok_and(|text| !text.contains('$'))
+    };
+    for (source, target) in [("env_file", "environment"), ("label_file", "labels")] {
+        // This fails if the key is absent, or if a variable stands for a boolean.
+        let Ok(mut files) = serde_json::from_value::<Service>(json!({source: service[source]})) else { continue };
+        if service[target].is_array()
+            || !files.env_file.iter().map(|file| &file.path).chain(&files.label_file).all(is_literal)
+        {
+            continue;
+        }
+        project::resolve_service_variables(&mut files, &context.environment, context.request, &mut Vec::new())?;
+        let mut merged = json!(files)[target].take();
+        output::escape_dollars(&mut merged);
+        entries(service, target).for_each(|(name, value)| merged[name] = value.take());
+        service[target] = merged;
+        remove(service, source);
+    }
+    Ok(())
+}
+
+fn with_stack_variable(text: &str) -> String {
+    text.replace(STACK_PLACEHOLDER, &format!("${{{PROJECT_NAME}}}"))
+}
+
+fn restore_stack_variable(value: &mut Value) -> Result<()> {
+    // Only the names in a list are interpolated.
+    if let Some(fields) = value.as_object_mut().filter(|it| it.keys().any(|key| key.contains(STACK_PLACEHOLDER))) {
+        let fields: Map<_, _> = std::mem::take(fields);
+        *value = output::to_pair_list(fields.into_iter().map(|(key, value)| (key.replace('$', "$$"), value)))?;
+    }
+    match value {
+        Value::String(text) => *text = with_stack_variable(text),
+        Value::Array(items) => items.iter_mut().try_for_each(restore_stack_variable)?,
+        Value::Object(fields) => fields.values_mut().try_for_each(restore_stack_variable)?,
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+    Ok(())
+}

@@ -1,0 +1,140 @@
+//! Merges and prints files without interpolating them. Short syntax with a variable, such as `${PORT:-80}:80`, can only be expanded
+//! after interpolation, so it passes through normalisation in a wrapper and is printed as it was written.
+
+use serde_json::{Map, Value as Json, json};
+
+use crate::location::{Error, Result, Warning};
+use crate::model::Model;
+use crate::node::{Node, Value};
+use crate::output::to_pair_list;
+use crate::paths::PathBase;
+use crate::read;
+
+/// Marks a wrapper. No name or path can contain it.
+const MARK: &str = "\0";
+
+pub(crate) fn starts_with_variable(text: &str) -> bool {
+    text.strip_prefix('$').is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_alphabetic() || "{_".contains(c)))
+}
+
+/// Wraps the short syntax with variables below `path`, in which the items of a list are `-`.
+pub(crate) fn wrap_short_syntax(node: &mut Node, path: &[&str], base: &PathBase) {
+    if matches!(path, [key] if key.starts_with("x-")) {
+        return;
+    }
+    let wrap = |text: &str| Node::string_map(&node.place, [(MARK, text)]).value;
+    match &mut node.value {
+        Value::Map(map) => map
+            .0
+            .iter_mut()
+            .for_each(|entry| wrap_short_syntax(&mut entry.value, &[path, &[&entry.key]].concat(), base)),
+        Value::List(items) => items.iter_mut().for_each(|item| wrap_short_syntax(item, &[path, &["-"]].concat(), base)),
+        Value::Text(text) if text.contains('$') => {
+            let name = text.split('=').next().unwrap_or_default();
+            node.value = match path {
+                ["services", _, "volumes", "-"] if text.starts_with(['.', '~']) => {
+                    let (start, rest) = text.split_at(text.find(['/', ':']).unwrap_or(text.len()));
+                    wrap(&format!("{}{rest}", base.resolve(start)))
+                }
+                ["services", _, "volumes" | "ports" | "devices", "-"]
+                | ["services", _, "command" | "entrypoint"]
+                | ["services", _, "post_start" | "pre_stop", "-", "command"] => wrap(text),
+                [.., "extra_hosts", "-"] => Value::Text(format!("{MARK}={text}")),
+                // These lists become mappings, whose keys are never interpolated.
+                [
+                    ..,
+                    "additional_contexts"
+                    | "annotations"
+                    | "args"
+                    | "depends_on"
+                    | "environment"
+                    | "labels"
+                    | "networks"
+                    | "options"
+                    | "ssh"
+                    | "sysctls",
+                    "-",
+                ] if name.contains('$') => Value::Text(format!("{MARK}{name}={text}")),
+                _ => return,
+            };
+        }
+        Value::Text(_) | Value::Null => {}
+    }
+}
+
+/// The text in a wrapper.
+pub(crate) fn short_syntax(node: &Node) -> Option<&str> {
+    node.get(MARK).and_then(Node::as_text).or_else(|| node.as_text()?.strip_prefix(MARK)?.strip_prefix('='))
+}
+
+/// Validates everything that has no variable, and returns the document.
+pub(crate) fn to_document(tree: &Node) -> Result<Json> {
+    let mut sample = tree.clone();
+    replace_variables(&mut sample, "");
+    to_json(tree, &json!(read::deserialize_from_node::<Model>(&sample)?))
+}
+
+/// Puts a value that is valid for `key` wherever there is a variable.
+fn replace_variables(node: &mut Node, key: &str) {
+    if short_syntax(node).is_some() || key.starts_with(MARK) {
+        node.value = Value::Null;
+    }
+    match &mut node.value {
+        Value::Map(map) => map.0.iter_mut().for_each(|entry| replace_variables(&mut entry.value, &entry.key)),
+        Value::List(items) => items.iter_mut().for_each(|item| replace_variables(item, key)),
+        Value::Text(text) if text.contains('$') && key != "routes" => {
+            *text = if key == "condition" { "service_started" } else { "0" }.to_owned();
+        }
+        Value::Text(_) | Value::Null => {}
+    }
+}
+
+/// `typed` is the same part of the model, which tells numbers and booleans from strings.
+fn to_json(node: &Node, typed: &Json) -> Result<Json> {
+    if let Some(text) = short_syntax(node) {
+        return Ok(json!(text));
+    }
+    Ok(match &node.value {
+        Value::Null => Json::Null,
+        Value::Text(text) if text.contains('$') => json!(text),
+        // An extension field.
+        Value::Text(_) if typed.is_null() => read::deserialize_from_node(node)?,
+        Value::Text(_) => typed.clone(),
+        Value::List(items) => {
+            items.iter().enumerate().map(|(index, item)| to_json(item, &typed[index])).collect::<Result<_>>()?
+        }
+        Value::Map(map) => {
+            let fields = map.0.iter().map(|entry| Ok((entry.key.clone(), to_json(&entry.value, &typed[&entry.key])?)));
+            let fields: Map<_, _> = fields.collect::<Result<_>>()?;
+            if !fields.keys().any(|key| key.starts_with(MARK)) {
+                return Ok(Json::Object(fields));
+            }
+            let pairs = fields.into_iter().map(|(key, value)| match value {
+                Json::String(item) if key.starts_with(MARK) => (item, Json::Null),
+                value => (key.replace('$', "$$"), value),
+            });
+            to_pair_list(pairs).map_err(|error: Error| error.with_default_position(&node.place))?
+        }
+    })
+}
+
+/// Warns of the paths that start with a variable, which could not be made absolute.
+pub(crate) fn warn_of_unresolved_paths(node: &Node, key: &str, warnings: &mut Vec<Warning>) {
+    let path = match key {
+        "volumes" if node.text_at_key("type") == "bind" => Some(node.text_at_key("source")),
+        "volumes" => short_syntax(node),
+        "env_file" => Some(node.text_at_key("path")),
+        "file" | "label_file" | "context" | "device" => node.as_text(),
+        _ => None,
+    };
+    if let Some(path) = path.filter(|path| starts_with_variable(path)) {
+        let message =
+            format!("if {path} becomes a relative path, it depends on the directory in which the output is used");
+        warnings.push(Warning { place: Some(node.place.clone()), message });
+    }
+    match &node.value {
+        Value::Map(map) => map.0.iter().for_each(|entry| warn_of_unresolved_paths(&entry.value, &entry.key, warnings)),
+        Value::List(items) => items.iter().for_each(|item| warn_of_unresolved_paths(item, key, warnings)),
+        Value::Text(_) | Value::Null => {}
+    }
+}

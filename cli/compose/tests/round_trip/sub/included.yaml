@@ -1,0 +1,5 @@
+services:
+  included:
+    image: included
+    label_file: literal.env
+    volumes: ["./files:/files", "..:${PARENT:-/parent}"]

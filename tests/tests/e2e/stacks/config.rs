@@ -1,0 +1,77 @@
+//! `stack config | stack deploy -c -`.
+
+use std::fs::File;
+
+use skep_tests::api::finish;
+use skep_tests::{Finished, Lab, swarm};
+
+use super::Project;
+
+const FILE: &str = "services:
+  db:
+    image: busybox
+    command: sleep 1000
+    stop_signal: SIGKILL
+    volumes: ['data:/data']
+    secrets: [password]
+volumes:
+  data: {}
+secrets:
+  password: {file: password}
+";
+
+fn start(lab: &Lab) -> Project<'_> {
+    swarm::form(lab, 1);
+    let project = Project::written(lab, "app", FILE);
+    project.file("password", "swordfish");
+    project
+}
+
+/// Deploys the output of a command from standard input, in another directory.
+fn deploy_output(project: &Project<'_>, command: &str, stack: &str) -> Finished {
+    project.file("output", &project.run(&Vec::from_iter(command.split(' '))).ok());
+    let output = File::open(project.directory.join("output")).unwrap();
+    finish(project.node.command(&["stack", "deploy", "-c", "-", stack]).stdin(output).current_dir("/"))
+}
+
+fn volume(project: &Project<'_>, service: &str) -> String {
+    let format = "{{range .Spec.TaskTemplate.ContainerSpec.Mounts}}{{.Source}}{{end}}";
+    project.run(&["service", "inspect", "--format", format, service]).ok()
+}
+
+#[test]
+fn the_output_of_stack_config_keeps_each_stack_on_its_volumes() {
+    let lab = Lab::new(1).unwrap();
+    let project = start(&lab);
+    project.run(&["stack", "deploy", "-c", "compose.yaml", "prod"]).ok();
+    for command in ["stack config -c compose.yaml", "stack config -c compose.yaml --skip-interpolation"] {
+        assert_eq!(deploy_output(&project, command, "prod").ok(), "");
+        deploy_output(&project, command, "staging").ok();
+        assert_eq!([volume(&project, "prod_db"), volume(&project, "staging_db")], ["prod_data", "staging_data"]);
+    }
+    deploy_output(&project, "compose config", "prod").fails_saying(1, &["set `name: prod_data`"]);
+}
+
+#[test]
+fn a_stack_on_volumes_named_after_its_directory_does_not_lose_them() {
+    let lab = Lab::new(1).unwrap();
+    let project = start(&lab);
+    // It prints the same names as `stack config` of 0.2.0.
+    deploy_output(&project, "compose config", "prod").ok();
+    let exec = |program| {
+        swarm::wait_running(project.node, "prod_db", 1);
+        project.run(&["exec", &swarm::container_of(project.node, "prod_db"), program, "/data/row"]).ok()
+    };
+    exec("touch");
+    project.run(&["stack", "deploy", "-c", "compose.yaml", "prod"]).fails_saying(1, &["set `name: app_data`"]);
+    project.run(&["stack", "rm", "--detach=false", "prod"]).ok();
+    let deploy = || deploy_output(&project, "stack config -c compose.yaml", "prod");
+    deploy().fails_saying(1, &["set `name: app_data`", "previous-data: {name: app_data}"]);
+
+    project.file("compose.yaml", &FILE.replace("data: {}", "data: {name: app_data}"));
+    deploy().ok();
+    assert_eq!(exec("ls"), "/data/row");
+    project.file("compose.yaml", &FILE.replace("data: {}", "data: {}\n  previous-data: {name: app_data}"));
+    deploy().ok();
+    assert_eq!(volume(&project, "prod_db"), "prod_data");
+}
