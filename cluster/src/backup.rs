@@ -4,6 +4,12 @@
 //! encrypted state. The state contains the swarm's keys, so it is encrypted as on the managers' disks, with a key
 //! stored in a separate file.
 
+mod key_file;
+mod upgrade;
+
+pub use key_file::{decode_key, is_key_locked};
+pub use upgrade::UpgradeSnapshots;
+
 use prost::Message;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};

@@ -14,8 +14,8 @@ use crate::store::{AllocationLock, Store};
 use crate::timing::Timing;
 use crate::volumes::VolumeReconciler;
 
-/// Runs the reconcilers until `cancel`; returns when all have stopped. `turn` is shared with the control API, `hearsay`
-/// with the services that receive the nodes' reports.
+/// Runs the reconcilers until `cancel`, or until one of them ends; returns when all have stopped. `turn` is shared with the
+/// control API, `hearsay` with the services that receive the nodes' reports.
 pub(crate) async fn run_leader(
     store: Arc<dyn Store>,
     turn: AllocationLock,
@@ -24,6 +24,8 @@ pub(crate) async fn run_leader(
     surroundings: AgentEnv,
     cancel: CancellationToken,
 ) {
+    // A reconciler that ends cancels the others, which the caller must not mistake for the end of the term.
+    let cancel = cancel.child_token();
     let pace = ReconcileTiming::default();
     let orchestrator = Orchestrator::new(timing, surroundings.clock.now_ns());
     tokio::join!(

@@ -107,7 +107,8 @@ impl Default for ReconcileTiming {
     }
 }
 
-/// Runs the reconciler until `cancel` fires (when this manager loses leadership) or the store stops.
+/// Runs the reconciler until `cancel` fires (when this manager loses leadership). If it cannot continue, for example
+/// because the store has stopped, it fires `cancel` itself.
 pub(crate) async fn run_reconciler(
     reconciler: impl Reconciler,
     store: Arc<dyn Store>,
@@ -116,7 +117,11 @@ pub(crate) async fn run_reconciler(
     cancel: CancellationToken,
 ) {
     let span = tracing::info_span!("brain", brain.name = reconciler.name());
-    reconcile_loop(reconciler, store, surroundings, timing, cancel).instrument(span).await;
+    reconcile_loop(reconciler, store, surroundings, timing, cancel.clone()).instrument(span.clone()).await;
+    if !cancel.is_cancelled() {
+        tracing::error!(parent: &span, "the reconciler cannot continue");
+        cancel.cancel();
+    }
 }
 
 async fn reconcile_loop(
@@ -312,7 +317,7 @@ async fn commit_decision(
                 return CommitOutcome::Retry;
             }
             Err(error @ ProposeError::Stopped(_)) => {
-                tracing::info!(error = format_error_chain(&error), "stopping");
+                tracing::error!(error = format_error_chain(&error), "cannot commit the reconciler's changes");
                 return CommitOutcome::Stop;
             }
         }

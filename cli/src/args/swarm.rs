@@ -285,6 +285,8 @@ pub(crate) struct Recover {
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Snapshot {
+    /// Decrypt the key of an upgrade snapshot with the unlock key
+    ExportKey(SnapshotExportKey),
     /// Download a snapshot of the swarm from a backup repository
     Fetch(super::backup::SnapshotFetch),
     /// Display the contents of a snapshot
@@ -293,6 +295,18 @@ pub(crate) enum Snapshot {
     Restore(SnapshotRestore),
     /// Save a snapshot of the swarm's state to a file or a backup target
     Save(SnapshotSave),
+}
+
+/// `swarm snapshot export-key`
+#[derive(Debug, Args)]
+#[command(override_usage = "KEY OUTPUT")]
+pub(crate) struct SnapshotExportKey {
+    /// The snapshot's key file
+    #[arg(value_name = "KEY")]
+    pub key: PathBuf,
+    /// A new file for the unencrypted key
+    #[arg(value_name = "OUTPUT")]
+    pub output: PathBuf,
 }
 
 /// `swarm snapshot inspect`

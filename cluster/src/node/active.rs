@@ -6,9 +6,11 @@ mod certificate;
 mod metrics;
 mod quorum;
 mod recovery;
+mod snapshots;
 mod upgrade;
 mod volumes;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::future::join3;
@@ -16,7 +18,6 @@ use skep_common::ErrorKind;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::bootstrap::DEFAULT_SNAPSHOT_INTERVAL;
 use super::layout::{Layout, file_error, remove_dir};
@@ -25,6 +26,7 @@ use super::local::StartResponder;
 use super::manager::{Manager, ManagerDeps, Membership};
 use super::setup::bind_manager_port;
 use super::state::{NodeFiles, State, StoredManager as KnownManager};
+use super::task_group::TaskGroup;
 use super::{NodeConfig, NodeError};
 use crate::agent::{Agent, AgentConfig};
 use crate::api::control_client::ControlClient;
@@ -65,6 +67,10 @@ pub(super) struct ActiveNode {
     worker_error: Mutex<String>,
     /// Why other nodes cannot reach this one.
     address_trouble: Mutex<String>,
+    /// Why the upgrade snapshots cannot be protected.
+    snapshot_error: Mutex<String>,
+    /// A forced leave is in progress.
+    is_leaving: AtomicBool,
     /// Held while the manager is being replaced by hand.
     replacing: tokio::sync::Mutex<()>,
     /// Cancels the current worker, which is then restarted.
@@ -72,7 +78,7 @@ pub(super) struct ActiveNode {
     /// Signals that the certificate's key was stored unencrypted and must be replaced.
     fresh_certificate: Arc<Notify>,
     stop: CancellationToken,
-    tasks: TaskTracker,
+    tasks: TaskGroup,
 }
 
 impl ActiveNode {
@@ -94,6 +100,7 @@ impl ActiveNode {
             let managers = Managers::new(peers.clone(), &state.node_id, state.manager_peers(), config.timing, clock);
             Arc::new(managers.with_fallback_addrs(state.detours.clone()))
         };
+        let stop = CancellationToken::new();
         let active = Arc::new(Self {
             config: config.clone(),
             files,
@@ -109,12 +116,15 @@ impl ActiveNode {
             error: Mutex::default(),
             worker_error: Mutex::default(),
             address_trouble: Mutex::default(),
+            snapshot_error: Mutex::default(),
+            is_leaving: AtomicBool::new(false),
             replacing: tokio::sync::Mutex::default(),
             worker: Mutex::default(),
             fresh_certificate: Arc::default(),
-            stop: CancellationToken::new(),
-            tasks: TaskTracker::new(),
+            tasks: TaskGroup::new(stop.clone()),
+            stop,
         });
+        active.protect_upgrade_snapshots().await;
         if let Err(error) = active.self_issue_certificate_if_invalid().await {
             tracing::error!(error = %format_error_chain(&error), "the node's certificate cannot be used");
         }
@@ -126,18 +136,22 @@ impl ActiveNode {
             active.set_error(format_error_chain(&error));
         }
         active.publish_trust_status();
-        active.start_worker();
-        active.tasks.spawn(active.clone().reconcile_role());
-        active.tasks.spawn(active.clone().run_certificate_renewal());
-        active.tasks.spawn(active.clone().watch_host_address_changes());
+        active.tasks.spawn("worker", active.clone().supervise_worker());
+        active.tasks.spawn("role supervisor", active.clone().reconcile_role());
+        active.tasks.spawn("certificate renewal", active.clone().run_certificate_renewal());
+        active.tasks.spawn("address monitor", active.clone().watch_host_address_changes());
+        active.tasks.spawn("upgrade snapshot monitor", active.clone().watch_upgrade_snapshots());
         Ok(active)
+    }
+
+    /// Waits until one of the node's tasks has failed, and returns the reason. Cancel safe.
+    pub(super) async fn wait_for_failure(&self) -> String {
+        self.tasks.wait_for_failure().await
     }
 
     /// Stops everything. Containers stay.
     pub(super) async fn stop(&self) {
-        self.stop.cancel();
-        self.tasks.close();
-        self.tasks.wait().await;
+        self.tasks.stop().await;
         self.stop_manager().await;
     }
 
@@ -205,6 +219,9 @@ impl ActiveNode {
             info.error = manager.as_ref().map(|manager| manager.address_error()).unwrap_or_default();
         }
         if info.error.is_empty() {
+            info.error = manager.as_ref().and_then(|manager| manager.term_error()).unwrap_or_default();
+        }
+        if info.error.is_empty() {
             info.error = self.session_trouble.borrow().clone().unwrap_or_default();
         }
         if let Some(manager) = manager {
@@ -227,6 +244,9 @@ impl ActiveNode {
         }
         if info.error.is_empty() {
             info.error = crate::model::Node::disk_error_message(&self.disk_trouble.borrow());
+        }
+        if info.error.is_empty() {
+            info.error = get_locked_string(&self.snapshot_error);
         }
         info
     }
@@ -312,6 +332,7 @@ impl ActiveNode {
     /// If a manager would leave without `force`, or files cannot be removed: then [`ActiveNode::is_stopped`], and the node is
     /// still in the swarm.
     pub(super) async fn leave_swarm(&self, force: bool, layout: &Layout) -> Result<Option<String>, NodeError> {
+        self.is_leaving.store(force, Ordering::SeqCst);
         if !force {
             self.wait_for_demotion().await;
         }
@@ -471,10 +492,6 @@ impl ActiveNode {
 
     fn set_error(&self, error: String) {
         set_locked_string(&self.error, error);
-    }
-
-    fn start_worker(self: &Arc<Self>) {
-        self.tasks.spawn(self.clone().supervise_worker());
     }
 
     /// Runs the worker and retries after a delay if it fails, since causes such as a full disk may be temporary.
@@ -661,12 +678,12 @@ impl ActiveNode {
                     self.stop_manager().await;
                     // With it, the node would found a swarm of its own.
                     super::bootstrap::remove_bootstrap_file(&self.files.bootstrap_path())?;
-                    return remove_dir(&self.files.raft_dir());
+                    remove_dir(&self.files.raft_dir())?;
+                    return self.remove_upgrade_snapshots();
                 }
-                let failed = manager.raft().leadership().borrow().failed.clone();
-                if let Some(reason) = failed {
+                if let Some(reason) = manager.failure() {
                     self.stop_manager().await;
-                    return Err(NodeError::refused(ErrorKind::Internal, format!("raft has stopped: {reason}")));
+                    return Err(NodeError::refused(ErrorKind::Internal, reason));
                 }
                 manager.raft().recheck_disk_space().await;
                 Ok(())
@@ -679,7 +696,8 @@ impl ActiveNode {
     fn remove_raft_state(&self) -> Result<(), NodeError> {
         super::bootstrap::remove_bootstrap_file(&self.files.bootstrap_path())?;
         remove_dir(&self.files.raft_dir())?;
-        self.files.keys().reset_to_unlocked_key()
+        self.files.keys().reset_to_unlocked_key()?;
+        self.remove_upgrade_snapshots()
     }
 
     /// Loads the swarm state from this manager's Raft files while Raft is not running.

@@ -1,12 +1,11 @@
 //! Encryption-at-rest keys in `certificates/raft.key`. They encrypt the node's other files, and are themselves
 //! encrypted with the unlock key when autolock is on.
 //!
-//! Only this file depends on the unlock key, so rotating that key replaces one file. When autolock is turned on, a
-//! fresh key is put in front of the one that was stored in plaintext, which is dropped once no file is encrypted with
-//! it.
+//! Only this file and the keys of the upgrade snapshots depend on the unlock key. When autolock is turned on, a fresh key is
+//! put in front of the one that was stored in plaintext, which is dropped once no file is encrypted with it.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -15,6 +14,7 @@ use tokio::sync::watch;
 
 use super::NodeError;
 use super::layout::{file_error, write_private_file};
+use crate::backup::UpgradeSnapshots;
 use crate::ca::{CaError, UnlockKey};
 use crate::model::Cluster;
 use crate::raft::DiskKey;
@@ -60,6 +60,8 @@ pub(super) struct Keys {
     path: PathBuf,
     disk: Arc<DiskKey>,
     lock: watch::Sender<Autolock>,
+    /// Held while the keys of the upgrade snapshots are rewritten.
+    rewriting: Mutex<()>,
 }
 
 impl Keys {
@@ -67,10 +69,11 @@ impl Keys {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub(super) fn create(path: PathBuf) -> Result<Self, NodeError> {
+    pub(super) fn create(path: PathBuf, lock: Autolock) -> Result<Self, NodeError> {
         let bytes = DiskKey::generate();
-        write_private_file(&path, &bytes)?;
-        Self::new(path, &bytes, Autolock::default())
+        let keys = Self::new(path, &bytes, lock.clone())?;
+        keys.write_key_file(&bytes, &lock)?;
+        Ok(keys)
     }
 
     /// Loads the keys from the file.
@@ -100,7 +103,7 @@ impl Keys {
 
     fn new(path: PathBuf, bytes: &[u8], lock: Autolock) -> Result<Self, NodeError> {
         let disk = DiskKey::new(bytes).map_err(|error| damaged_file_error(&path, &error))?;
-        Ok(Self { path, disk: Arc::new(disk), lock: watch::Sender::new(lock) })
+        Ok(Self { path, disk: Arc::new(disk), lock: watch::Sender::new(lock), rewriting: Mutex::default() })
     }
 
     /// The keys that encrypt the other files.
@@ -131,14 +134,34 @@ impl Keys {
     /// Encrypts the keys with another unlock key, or with none. If they were in plaintext before, the other files must
     /// be re-encrypted: a fresh key is added, and [`DiskKey::has_older_keys`] holds until [`Keys::drop_older_keys`].
     ///
+    /// After a crash at any step, the unlock key that opens this file also opens the keys of `snapshots`.
+    ///
     /// # Errors
-    /// If the file cannot be written. Nothing changes in that case.
-    pub(super) fn set_autolock(&self, lock: Autolock) -> Result<(), NodeError> {
+    /// If a file cannot be written.
+    pub(super) fn set_autolock(&self, lock: Autolock, snapshots: &UpgradeSnapshots) -> Result<(), NodeError> {
+        let _rewriting = self.rewriting.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(old) = self.autolock_setting().key {
+            let interim = lock.key.clone().map(|new| vec![old.clone(), new]).unwrap_or_default();
+            snapshots.encrypt_keys(&[old], &interim).map_err(NodeError::from_cluster_error)?;
+        }
         let mut bytes = self.disk.bytes();
         if lock.key.is_some() && !self.is_autolock_enabled() {
             bytes = [DiskKey::generate().as_slice(), &bytes].concat();
         }
-        self.write_key_file(&bytes, lock)
+        self.write_key_file(&bytes, &lock)?;
+        // Before the version is published, because commands wait for that.
+        let encrypted = snapshots.encrypt_keys(&[], lock.key.as_slice());
+        self.lock.send_replace(lock);
+        encrypted.map_err(NodeError::from_cluster_error)
+    }
+
+    /// Applies the current setting to the keys of `snapshots`.
+    ///
+    /// # Errors
+    /// If a file cannot be read or written.
+    pub(super) fn encrypt_snapshot_keys(&self, snapshots: &UpgradeSnapshots) -> Result<(), NodeError> {
+        let _rewriting = self.rewriting.lock().unwrap_or_else(PoisonError::into_inner);
+        snapshots.encrypt_keys(&[], self.autolock_setting().key.as_slice()).map_err(NodeError::from_cluster_error)
     }
 
     /// Drops the older keys, once no file is encrypted with them.
@@ -146,7 +169,7 @@ impl Keys {
     /// # Errors
     /// As [`Keys::set_autolock`].
     pub(super) fn drop_older_keys(&self) -> Result<(), NodeError> {
-        self.write_key_file(&self.disk.newest_key_bytes(), self.autolock_setting())
+        self.replace(&self.disk.newest_key_bytes(), self.autolock_setting())
     }
 
     /// Resets the autolock version and leaves the encryption as it is: a swarm recreated from an older state counts
@@ -155,7 +178,7 @@ impl Keys {
     /// # Errors
     /// As [`Keys::set_autolock`].
     pub(super) fn reset_lock_version(&self) -> Result<(), NodeError> {
-        self.write_key_file(&self.disk.bytes(), Autolock { version: 0, ..self.autolock_setting() })
+        self.replace(&self.disk.bytes(), Autolock { version: 0, ..self.autolock_setting() })
     }
 
     /// Switches to a new plaintext key, for a node that is no longer a manager and has no encrypted files.
@@ -163,11 +186,17 @@ impl Keys {
     /// # Errors
     /// As [`Keys::set_autolock`].
     pub(super) fn reset_to_unlocked_key(&self) -> Result<(), NodeError> {
-        self.write_key_file(&DiskKey::generate(), Autolock::default())
+        self.replace(&DiskKey::generate(), Autolock::default())
+    }
+
+    fn replace(&self, bytes: &[u8], lock: Autolock) -> Result<(), NodeError> {
+        self.write_key_file(bytes, &lock)?;
+        self.lock.send_replace(lock);
+        Ok(())
     }
 
     /// Writes the file before using the keys: data encrypted with an unsaved key would be lost.
-    fn write_key_file(&self, bytes: &[u8], lock: Autolock) -> Result<(), NodeError> {
+    fn write_key_file(&self, bytes: &[u8], lock: &Autolock) -> Result<(), NodeError> {
         let written = match (&lock.key, lock.version) {
             (None, 0) if bytes.len() == PLAIN_BYTES => bytes.to_vec(),
             (key, version) => {
@@ -183,9 +212,7 @@ impl Keys {
             }
         };
         write_private_file(&self.path, &written)?;
-        self.disk.replace_keys(bytes).map_err(|error| damaged_file_error(&self.path, &error))?;
-        self.lock.send_replace(lock);
-        Ok(())
+        self.disk.replace_keys(bytes).map_err(|error| damaged_file_error(&self.path, &error))
     }
 }
 
@@ -211,12 +238,13 @@ mod tests {
     fn the_file_can_be_read_after_every_step_of_every_change() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("raft.key");
-        let keys = Keys::create(path.clone()).unwrap();
+        let keys = Keys::create(path.clone(), Autolock::default()).unwrap();
+        let snapshots = UpgradeSnapshots::new(directory.path());
         let first = keys.disk_encryption_key().encrypt(b"p", b"in the clear".to_vec()).unwrap();
         let (one, two) = (UnlockKey::generate(), UnlockKey::generate());
         assert!(opened(&path, Some(&one)).is_ok(), "a key that is not needed does no harm");
 
-        keys.set_autolock(Autolock { key: Some(one.clone()), version: 1 }).unwrap();
+        keys.set_autolock(Autolock { key: Some(one.clone()), version: 1 }, &snapshots).unwrap();
         assert!(matches!(opened(&path, None), Err(NodeError::Locked)));
         assert!(matches!(opened(&path, Some(&two)), Err(NodeError::Ca(CaError::UnlockKey))));
         let after = opened(&path, Some(&one)).unwrap();
@@ -229,15 +257,44 @@ mod tests {
         assert!(after.disk_encryption_key().decrypt(b"p", &first).is_err(), "what was in the clear opens nothing");
         assert_eq!(after.disk_encryption_key().decrypt(b"p", &second).unwrap(), b"fresh");
 
-        keys.set_autolock(Autolock { key: Some(two.clone()), version: 2 }).unwrap();
+        keys.set_autolock(Autolock { key: Some(two.clone()), version: 2 }, &snapshots).unwrap();
         assert!(matches!(opened(&path, Some(&one)), Err(NodeError::Ca(CaError::UnlockKey))));
         let after = opened(&path, Some(&two)).unwrap();
         assert_eq!((after.autolock_version(), after.disk_encryption_key().has_older_keys()), (2, false));
         assert_eq!(after.disk_encryption_key().decrypt(b"p", &second).unwrap(), b"fresh");
 
-        keys.set_autolock(Autolock { key: None, version: 3 }).unwrap();
+        keys.set_autolock(Autolock { key: None, version: 3 }, &snapshots).unwrap();
         let after = opened(&path, None).unwrap();
         assert_eq!((after.autolock_version(), after.is_autolock_enabled()), (3, false));
         assert_eq!(after.disk_encryption_key().decrypt(b"p", &second).unwrap(), b"fresh");
+    }
+
+    #[test]
+    fn snapshot_keys_follow_the_unlock_key_through_an_interrupted_rotation() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, snapshots) = (directory.path().join("raft.key"), UpgradeSnapshots::new(directory.path()));
+        let unlock_keys = [(); 3].map(|()| UnlockKey::generate());
+        let lock = |index: usize| Autolock { key: unlock_keys.get(index).cloned(), version: index as u64 + 1 };
+        let keys = Keys::create(path.clone(), lock(0)).unwrap();
+        assert!(matches!(opened(&path, None), Err(NodeError::Locked)));
+        let snapshot_key = snapshots.directory().join("20260101T000000Z.key");
+        std::fs::create_dir(snapshots.directory()).unwrap();
+        std::fs::write(&snapshot_key, [7; 32]).unwrap();
+        let content = || std::fs::read(&snapshot_key).unwrap();
+        let opens = |key: &UnlockKey| crate::backup::decode_key(&content(), Some(&key.to_string())).is_ok();
+        keys.encrypt_snapshot_keys(&snapshots).unwrap();
+        assert_eq!(unlock_keys.each_ref().map(opens), [true, false, false]);
+
+        let obstacle = directory.path().join(".raft.key.tmp");
+        std::fs::create_dir(&obstacle).unwrap();
+        keys.set_autolock(lock(1), &snapshots).unwrap_err();
+        assert_eq!(unlock_keys.each_ref().map(opens), [true, true, false]);
+        std::fs::remove_dir(&obstacle).unwrap();
+
+        let keys = opened(&path, Some(&unlock_keys[0])).unwrap();
+        keys.set_autolock(lock(2), &snapshots).unwrap();
+        assert_eq!(unlock_keys.each_ref().map(opens), [false, false, true]);
+        keys.set_autolock(lock(3), &snapshots).unwrap();
+        assert_eq!(content(), [7; 32]);
     }
 }

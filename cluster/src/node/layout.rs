@@ -151,8 +151,5 @@ pub(super) fn write_private_file(path: &Path, content: &[u8]) -> Result<(), Node
 /// # Errors
 /// If something in it cannot be removed.
 pub(super) fn remove_dir(path: &Path) -> Result<(), NodeError> {
-    match std::fs::remove_dir_all(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(file_error("remove", path)(error)),
-        _ => Ok(()),
-    }
+    Ok(files::remove_tree(path)?)
 }

@@ -93,7 +93,7 @@ async fn sync_autolock(
 /// Re-encrypts the node's files. After every step they can still be decrypted with the key file.
 fn reencrypt_node_files(raft: &RaftNode, files: &NodeFiles, wanted: Option<Autolock>) -> Result<(), NodeError> {
     if let Some(lock) = wanted {
-        files.keys().set_autolock(lock)?;
+        files.keys().set_autolock(lock, &files.upgrade_snapshots())?;
     }
     files.reencrypt_certificate()?;
     let disk = files.keys().disk_encryption_key();

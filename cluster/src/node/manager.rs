@@ -1,14 +1,13 @@
 //! The manager role: runs Raft, the TCP listener and, while it is the leader, all reconcilers. They start when it wins
-//! the leadership and stop when it loses it, and at no other time.
+//! the leadership and stop when it loses it. If one of them ends earlier, the term ends with it.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
 use super::NodeError;
@@ -18,6 +17,7 @@ use super::lock;
 use super::node_link::{GrpcStepTransport, NodeDialer};
 use super::roles;
 use super::state::{NodeFiles, State};
+use super::task_group::TaskGroup;
 use crate::api::ca_server::CaServer;
 use crate::api::control_server::ControlServer;
 use crate::api::dispatcher_server::DispatcherServer;
@@ -40,11 +40,22 @@ use crate::raft::{
     FileSystem, Leadership, Member, MembershipService, Node, RaftNode, RaftSettings, ReachabilityMonitor,
 };
 use crate::scheduler::{HintSource, PlacementHints};
-use crate::store::{LEVEL, ProposeError, Store};
+use crate::store::{LEVEL, Store};
 use crate::timing::Timing;
 use crate::transport;
 use crate::transport::{ConnectionKind, Managers, Peers, Tls};
 use crate::volumes::driver::Driver;
+
+/// How long `info` and `/health` report a failed term, in milliseconds before scaling.
+const TERM_FAILURE_REPORT_MS: u64 = 30_000;
+/// The pause between a failed term and the next one, in milliseconds before scaling.
+const TERM_RESTART_DELAY_MS: u64 = 1000;
+
+/// Why and when a term ended before the leadership did.
+struct TermFailure {
+    reason: String,
+    time: Instant,
+}
 
 /// A manager's dependencies and settings.
 #[derive(Clone)]
@@ -71,7 +82,8 @@ pub(super) struct Manager {
     raft: Arc<RaftNode>,
     gate: LeaderProxy,
     stop: CancellationToken,
-    tasks: TaskTracker,
+    tasks: TaskGroup,
+    term_failure: watch::Receiver<Option<TermFailure>>,
     parts: ManagerDeps,
     membership: watch::Sender<Membership>,
     unannounced: watch::Receiver<String>,
@@ -117,7 +129,8 @@ impl Manager {
             raft.shutdown().await;
             return Err(error);
         }
-        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let stop = CancellationToken::new();
+        let tasks = TaskGroup::new(stop.clone());
         let (leading_sender, leading) = watch::channel(None);
         let ca = CaService::new(raft.clone(), parts.surroundings.clone(), parts.files.read_root_ca_pem()?);
         let ca = ca.with_external_ca(parts.outside.clone());
@@ -132,16 +145,26 @@ impl Manager {
         let membership = watch::Sender::new(Membership::Joining(String::new()));
         let known = initialized || !raft.started_with_empty_log();
         let (refusal, unannounced) = watch::channel(String::new());
-        tasks.spawn(join_raft(raft.clone(), parts.clone(), known, membership.clone(), refusal, stop.clone()));
-        tasks.spawn(lock::run_autolock_sync(raft.clone(), parts.clone(), membership.subscribe(), stop.clone()));
-        tasks.spawn(run_leadership_loop(raft.clone(), parts.clone(), first, leading_sender, stop.clone()));
-        Ok(Arc::new(Self { raft, gate, stop, tasks, parts, membership, unannounced }))
+        let (failures, term_failure) = watch::channel(None);
+        tasks.spawn_finite(
+            "raft membership task",
+            join_raft(raft.clone(), parts.clone(), known, membership.clone(), refusal, stop.clone()),
+        );
+        tasks.spawn(
+            "autolock task",
+            lock::run_autolock_sync(raft.clone(), parts.clone(), membership.subscribe(), stop.clone()),
+        );
+        tasks.spawn(
+            "leadership loop",
+            run_leadership_loop(raft.clone(), parts.clone(), first, leading_sender, failures, stop.clone()),
+        );
+        Ok(Arc::new(Self { raft, gate, stop, tasks, term_failure, parts, membership, unannounced }))
     }
 
     /// Serves the port.
     pub(super) fn serve_manager_port(&self, listener: TcpListener) {
-        let (parts, gate, stop) = (self.parts.clone(), self.gate.clone(), self.stop.clone());
-        self.tasks.spawn(async move {
+        let (parts, gate, stop) = (self.parts.clone(), self.gate.clone(), self.stop.child_token());
+        self.tasks.spawn("server on the manager's port", async move {
             let clock = parts.surroundings.clock;
             if let Err(error) =
                 transport::serve_grpc_over_tls(listener, parts.tls, parts.timing, clock, gate, stop).await
@@ -189,11 +212,23 @@ impl Manager {
         }
     }
 
+    /// Why this manager must be restarted.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.raft.failure().map(|reason| format!("raft has stopped: {reason}")).or_else(|| self.tasks.failure())
+    }
+
+    /// Why this manager has recently ended its term as leader.
+    pub(super) fn term_error(&self) -> Option<String> {
+        let failure = self.term_failure.borrow();
+        let TermFailure { reason, time } = failure.as_ref()?;
+        let age = self.parts.surroundings.clock.instant().saturating_duration_since(*time);
+        (age < self.parts.timing.scaled_millis(TERM_FAILURE_REPORT_MS))
+            .then(|| format!("this manager ended its term as leader because {reason}; see the agent's log"))
+    }
+
     /// Stops everything and waits for it.
     pub(super) async fn stop(&self) {
-        self.stop.cancel();
-        self.tasks.close();
-        self.tasks.wait().await;
+        self.tasks.stop().await;
         self.raft.shutdown().await;
     }
 }
@@ -329,6 +364,7 @@ async fn run_leadership_loop(
     parts: ManagerDeps,
     mut first: Option<StoreTransaction>,
     routes: watch::Sender<Option<Routes>>,
+    failures: watch::Sender<Option<TermFailure>>,
     stop: CancellationToken,
 ) {
     let mut leadership = raft.leadership();
@@ -349,7 +385,7 @@ async fn run_leadership_loop(
         }
         if let Err(error) = prepare_leadership(&raft, &parts, &mut first).await {
             tracing::warn!(
-                error = crate::error::format_error_chain(&error),
+                error = crate::error::format_error_chain(error.as_ref()),
                 "won the leader election, but cannot act as leader yet"
             );
             parts.surroundings.clock.sleep(parts.timing.scaled_millis(200)).await;
@@ -357,18 +393,39 @@ async fn run_leadership_loop(
         }
         tracing::info!("this manager leads");
         let term = stop.child_token();
-        let brains = TaskTracker::new();
-        routes.send_replace(Some(start_reconcilers(&raft, &parts, &port, predecessor, &brains, &term)));
-        // Cancel safe: both arms only wait.
-        tokio::select! {
-            () = stop.cancelled() => {}
-            _ = leadership.wait_for(|now| !now.leading) => tracing::info!("this manager lost leadership"),
-        }
+        let tasks = TaskGroup::new(term.clone());
+        routes.send_replace(Some(start_reconcilers(&raft, &parts, &port, predecessor, &tasks, &term)));
+        // Cancel safe: all arms only wait.
+        let failure = tokio::select! {
+            biased;
+            () = stop.cancelled() => None,
+            _ = leadership.wait_for(|now| !now.leading) => {
+                tracing::info!("this manager lost leadership");
+                None
+            }
+            reason = tasks.wait_for_failure() => Some(reason),
+        };
         routes.send_replace(None);
-        term.cancel();
-        brains.close();
-        brains.wait().await;
+        if let Some(reason) = failure.clone() {
+            tracing::error!(reason, "this manager ends its term as leader");
+            failures.send_replace(Some(TermFailure { reason, time: parts.surroundings.clock.instant() }));
+        }
+        tasks.stop().await;
+        if failure.is_some() {
+            stop.run_until_cancelled(step_down(&raft, &parts)).await;
+        }
     }
+}
+
+/// Hands the leadership over after a failed term. If no other manager takes it, this one starts the next term.
+async fn step_down(raft: &RaftNode, parts: &ManagerDeps) {
+    if raft.is_leader()
+        && raft.members().iter().any(|member| member.voter && member.raft_id != raft.id())
+        && let Err(error) = raft.transfer_leadership().await
+    {
+        tracing::warn!(%error, "cannot hand the leadership to another manager");
+    }
+    parts.surroundings.clock.sleep(parts.timing.scaled_millis(TERM_RESTART_DELAY_MS)).await;
 }
 
 /// Ensures that the view is complete and contains the swarm's bootstrap objects.
@@ -379,7 +436,7 @@ async fn prepare_leadership(
     raft: &Arc<RaftNode>,
     parts: &ManagerDeps,
     first: &mut Option<StoreTransaction>,
-) -> Result<(), ProposeError> {
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     raft.propose(Vec::new()).await?;
     if let Some(transaction) = first.clone() {
         for mut part in bootstrap::uncommitted_transactions(&raft.view(), transaction) {
@@ -394,11 +451,8 @@ async fn prepare_leadership(
         }
         *first = None;
     }
-    let prepared = async {
-        raft.finish_joint_config().await?;
-        raft.raise_schema_version().await
-    };
-    prepared.await.map_err(|error| ProposeError::Stopped(error.to_string()))
+    raft.finish_joint_config().await?;
+    Ok(raft.raise_schema_version().await?)
 }
 
 fn set_raft_id(action: &mut crate::api::StoreAction, node_id: &str, raft_id: u64) {
@@ -446,7 +500,7 @@ fn start_reconcilers(
     parts: &ManagerDeps,
     port: &Arc<ReachabilityMonitor>,
     predecessor: Option<Member>,
-    tasks: &TaskTracker,
+    tasks: &TaskGroup,
     stop: &CancellationToken,
 ) -> Routes {
     let store: Arc<dyn Store> = raft.clone();
@@ -458,6 +512,7 @@ fn start_reconcilers(
     let volume_steps =
         Arc::new(GrpcStepTransport { dialer, store: store.clone(), own_id: parts.state.node_id.clone() });
     tasks.spawn(
+        "volume driver",
         Driver { store: store.clone(), transport: volume_steps.clone(), clock: given().clock }.run(stop.clone()),
     );
     let control =
@@ -467,31 +522,39 @@ fn start_reconcilers(
             .with_usage_watchers(dispatcher.usage_watchers());
     let images = Broker::new(store.clone(), given().clock).with_read_barrier(raft.clone());
     let hearsay = placement_hints(&images, &dispatcher);
-    tasks.spawn(crate::leader::run_leader(
-        store.clone(),
-        control.allocation_lock(),
-        hearsay,
-        parts.timing,
-        given(),
-        stop.clone(),
-    ));
+    tasks.spawn(
+        "reconciler group",
+        crate::leader::run_leader(
+            store.clone(),
+            control.allocation_lock(),
+            hearsay,
+            parts.timing,
+            given(),
+            stop.clone(),
+        ),
+    );
     let acme = parts.outside.machine.acme_client();
-    tasks.spawn(crate::certificates::run(store.clone(), acme, Arc::new(dispatcher.clone()), given(), stop.clone()));
-    tasks.spawn(roles::run_role_reconciler(raft.clone(), parts.timing, given().clock, stop.clone()));
-    tasks.spawn({
+    tasks.spawn(
+        "certificate issuer",
+        crate::certificates::run(store.clone(), acme, Arc::new(dispatcher.clone()), given(), stop.clone()),
+    );
+    tasks.spawn("role reconciler", roles::run_role_reconciler(raft.clone(), parts.timing, given().clock, stop.clone()));
+    tasks.spawn_finite("schema upgrade", {
         let (raft, stop) = (raft.clone(), stop.clone());
         async move { raft.run_schema_version_upgrade(&stop).await }
     });
-    tasks.spawn({
+    tasks.spawn("reachability monitor", {
         let (port, stop) = (port.clone(), stop.clone());
-        async move { stop.run_until_cancelled(port.run_periodic_checks()).await }
+        async move {
+            stop.run_until_cancelled(port.run_periodic_checks()).await;
+        }
     });
-    tasks.spawn(control.clone().resolve_proposals_until_stopped());
-    tasks.spawn({
+    tasks.spawn("control API", control.clone().resolve_proposals_until_stopped());
+    tasks.spawn("log broker", {
         let logs = logs.clone();
         async move { logs.wait_for_shutdown().await }
     });
-    tasks.spawn({
+    tasks.spawn("dispatcher", {
         let (dispatcher, fallen) =
             (dispatcher.clone(), find_unreachable_previous_leader(raft.clone(), parts.clone(), predecessor));
         async move { dispatcher.run(fallen).await }
@@ -509,14 +572,5 @@ fn start_reconcilers(
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_leader_keeps_its_log_whoever_says_that_it_was_removed() {
-        let removed = tonic::Status::aborted("removed");
-        assert!(!must_rejoin_raft(&removed, true));
-        assert!(must_rejoin_raft(&removed, false));
-        assert!(!must_rejoin_raft(&tonic::Status::unavailable("no leader"), false));
-    }
-}
+#[path = "manager_tests.rs"]
+mod tests;

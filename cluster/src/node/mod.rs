@@ -22,6 +22,7 @@ mod setup;
 #[cfg(any(test, feature = "sim"))]
 mod sim_manager;
 mod state;
+mod task_group;
 
 pub use self::health::Vitals;
 #[cfg(any(test, feature = "sim"))]
@@ -41,6 +42,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::api::{LeaveResponse, UnlockResponse};
+use crate::backup::UpgradeSnapshots;
 use crate::ca::{ExternalCaClient, UnlockKey};
 use crate::env::AgentEnv;
 use crate::executor::Executor;
@@ -50,6 +52,7 @@ use active::ActiveNode;
 use layout::Layout;
 use local::{Command, LocalService, SwarmStatus};
 use state::NodeFiles;
+use task_group::TaskGroup;
 
 /// The configuration of a host's agent.
 #[derive(Clone)]
@@ -151,6 +154,10 @@ impl NodeError {
         Self::Refused { kind, reason: reason.into() }
     }
 
+    fn from_cluster_error(error: crate::Error) -> Self {
+        Self::refused(error.kind(), error.to_string())
+    }
+
     /// The error kind.
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -211,18 +218,11 @@ pub async fn run_until(config: NodeConfig, stop: CancellationToken) -> Result<()
     let (commands, inbox) = mpsc::channel(8);
     let service = LocalService::new(commands, config.vitals.clone());
     let (serving, clock) = (CancellationToken::new(), config.surroundings.clock.clone());
-    #[expect(clippy::disallowed_methods, reason = "awaited below")]
-    let server = tokio::spawn(local::serve_control_socket(
-        layout.control_socket_path(),
-        service.clone(),
-        clock,
-        serving.clone(),
-    )?);
-    let outcome = Node { config, layout, service, inbox }.run_command_loop(stop).await;
-    serving.cancel();
-    if let Err(error) = server.await {
-        tracing::error!(%error, "the control socket's task failed");
-    }
+    let server = TaskGroup::new(serving.clone());
+    let serve = local::serve_control_socket(layout.control_socket_path(), service.clone(), clock, serving)?;
+    server.spawn("control socket server", serve);
+    let outcome = Node { config, layout, service, inbox }.run_command_loop(&server, stop).await;
+    server.stop().await;
     outcome
 }
 
@@ -244,10 +244,13 @@ enum Transition {
 }
 
 impl Node {
-    async fn run_command_loop(mut self, stop: CancellationToken) -> Result<(), NodeError> {
+    /// Runs until `stop`. It fails if a task that nothing else restarts has ended, so that the service manager restarts the
+    /// agent.
+    async fn run_command_loop(mut self, server: &TaskGroup, stop: CancellationToken) -> Result<(), NodeError> {
         let mut standing = match self.layout.is_joined() {
             true => self.resume_membership().await?,
             false => {
+                self.warn_of_upgrade_snapshots();
                 self.service.set_swarm_status(SwarmStatus::Outside);
                 SwarmStatus::Outside
             }
@@ -255,15 +258,23 @@ impl Node {
         // Pending requests are told that the agent is stopping when it exits.
         let mut answering = JoinSet::new();
         let mut idle = self.config.surroundings.clock.sleep(self.config.timing.idle_exit_timeout());
-        loop {
+        let failure = loop {
+            let node_failure = async {
+                match &standing {
+                    SwarmStatus::Member(active) => active.wait_for_failure().await,
+                    _ => std::future::pending().await,
+                }
+            };
             let is_outside = matches!(standing, SwarmStatus::Outside);
             // Cancel safe: a command is taken only when `recv` returns it, the rest only wait.
             let command = tokio::select! {
-                () = stop.cancelled() => break,
-                () = &mut idle, if self.config.idle_exit && is_outside => break,
+                () = stop.cancelled() => break None,
+                () = &mut idle, if self.config.idle_exit && is_outside => break None,
+                reason = server.wait_for_failure() => break Some(reason),
+                reason = node_failure => break Some(reason),
                 command = self.inbox.recv() => command,
             };
-            let Some(command) = command else { break };
+            let Some(command) = command else { break None };
             let span = command.span();
             match self.execute_command(command, &standing).instrument(span).await {
                 Transition::Stay => {}
@@ -271,7 +282,7 @@ impl Node {
                 Transition::Become(other) => standing = other,
                 Transition::Activate(prepared) => {
                     let answer = prepared.answer.clone();
-                    match self.start_active_node(None, prepared.listener).await {
+                    match self.start_active_node(prepared.setup.unlock_key.as_ref(), prepared.setup.listener).await {
                         Ok(started) => {
                             answering.spawn(started.clone().respond_when_ready(answer));
                             standing = SwarmStatus::Member(started);
@@ -285,12 +296,23 @@ impl Node {
                 }
                 Transition::Left => return Ok(()),
             }
-        }
+        };
         answering.shutdown().await;
         if let SwarmStatus::Member(active) = standing {
             active.stop().await;
         }
-        Ok(())
+        failure.map_or(Ok(()), |reason| Err(NodeError::refused(ErrorKind::Internal, reason)))
+    }
+
+    /// Outside a swarm the snapshots are kept: they may be the only copy of a swarm that is about to be restored.
+    fn warn_of_upgrade_snapshots(&self) {
+        let snapshots = UpgradeSnapshots::new(&self.config.root);
+        if std::fs::read_dir(snapshots.directory()).is_ok_and(|mut entries| entries.next().is_some()) {
+            tracing::warn!(
+                path = %snapshots.directory().display(),
+                "snapshots with the secrets of a former swarm remain; delete them unless you will restore one"
+            );
+        }
     }
 
     /// Restores the node's earlier role. A locked manager waits for the unlock key; its containers keep running.
@@ -418,7 +440,7 @@ impl Node {
         answer: local::StartResponder,
     ) -> Transition {
         match outcome {
-            Ok(ready) => Transition::Activate(Box::new(setup::PendingActivation { listener: ready.listener, answer })),
+            Ok(setup) => Transition::Activate(Box::new(setup::PendingActivation { setup, answer })),
             Err(error) => {
                 answer.send_error(&error);
                 Transition::Stay

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use skep_common::ErrorKind;
 
+use super::keys::Autolock;
 use super::layout::{Layout, file_error};
 use super::setup::{SetupOutcome, bind_manager_port, create_state_dir, parse_addresses};
 use super::state::{NodeFiles, State, StoredManager, parse_availability};
@@ -65,11 +66,14 @@ pub(super) async fn restore_swarm_from_backup(
     let issued = IssuedCertificate { node_id: id.clone(), role: caller.role, chain_pem, cluster_id: caller.cluster_id };
     let this = StoredManager { node_id: id, addr: addresses.advertise.clone() };
     let state = State::new(&issued, addresses, vec![this]);
+    // The secrets of an autolocked swarm must not reach the disk under a plaintext key, however briefly.
+    let lock = view.cluster().map(|cluster| Autolock::from_cluster(cluster)).transpose()?.unwrap_or_default();
+    let unlock_key = lock.key.clone();
     create_state_dir(layout, |dir| {
-        let files = NodeFiles::create(dir, &root.cert_pem, &key, &issued.chain_pem, &state)?;
+        let files = NodeFiles::create_with_autolock(dir, lock, &root.cert_pem, &key, &issued.chain_pem, &state)?;
         bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &first)
     })?;
-    Ok(SetupOutcome { listener: Some(listener) })
+    Ok(SetupOutcome { listener: Some(listener), unlock_key })
 }
 
 /// This host's node in the backup. The host inherits its labels and the volumes that tasks are pinned to.

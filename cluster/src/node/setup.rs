@@ -31,11 +31,13 @@ pub(super) struct Addresses {
 pub(super) struct SetupOutcome {
     /// For a manager: bound before anything was written.
     pub listener: Option<TcpListener>,
+    /// The key that opens the new files, if they are locked.
+    pub unlock_key: Option<crate::ca::UnlockKey>,
 }
 
 /// A node that is ready to start, and the request that waits for it.
 pub(super) struct PendingActivation {
-    pub listener: Option<TcpListener>,
+    pub setup: SetupOutcome,
     pub answer: StartResponder,
 }
 
@@ -96,7 +98,7 @@ pub(super) async fn create_first_manager_state(
         let files = NodeFiles::create(dir, &authority.cert_pem, &key, &issued.chain_pem, &state)?;
         bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &transaction)
     })?;
-    Ok(SetupOutcome { listener: Some(listener) })
+    Ok(SetupOutcome { listener: Some(listener), unlock_key: None })
 }
 
 /// Obtains a certificate from one of the given managers and creates the node's files.
@@ -141,7 +143,7 @@ pub(super) async fn create_joining_node_state(
                 create_state_dir(layout, |dir| {
                     NodeFiles::create(dir, &root, &key, &issued.chain_pem, &state).map(drop)
                 })?;
-                return Ok(SetupOutcome { listener });
+                return Ok(SetupOutcome { listener, unlock_key: None });
             }
             // Another manager may be reachable, but none would judge the token differently.
             Err(error @ CaError::Unreachable { .. }) => failure = Some(error),

@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 use skep_common::files;
 
 use super::NodeError;
-use super::keys::Keys;
+use super::keys::{Autolock, Keys};
 use super::layout::{create_private_dir, file_error, remove_dir, write_private_file};
 use crate::api::ManagerPeer;
+use crate::backup::UpgradeSnapshots;
 use crate::ca::{IssuedCertificate, NodeKey, UnlockKey};
 use crate::env::Clock;
 use crate::model::NodeAvailability;
@@ -133,7 +134,7 @@ impl NodeFiles {
                 if is_worker_certificate(&std::fs::read(dir.join("certificates/node.pem")).unwrap_or_default()) =>
             {
                 remove_dir(&dir.join("raft"))?;
-                Keys::create(path)?
+                Keys::create(path, Autolock::default())?
             }
             keys => keys?,
         };
@@ -151,8 +152,20 @@ impl NodeFiles {
         chain_pem: &[u8],
         state: &State,
     ) -> Result<Self, NodeError> {
+        Self::create_with_autolock(dir, Autolock::default(), root_pem, key, chain_pem, state)
+    }
+
+    /// As [`NodeFiles::create`], with `lock` in effect from the first write.
+    pub(super) fn create_with_autolock(
+        dir: PathBuf,
+        lock: Autolock,
+        root_pem: &[u8],
+        key: &NodeKey,
+        chain_pem: &[u8],
+        state: &State,
+    ) -> Result<Self, NodeError> {
         create_private_dir(&dir.join("certificates"))?;
-        let keys = Keys::create(dir.join("certificates/raft.key"))?;
+        let keys = Keys::create(dir.join("certificates/raft.key"), lock)?;
         let files = Self { dir, keys: Arc::new(keys), replacing: Arc::default() };
         write_private_file(&files.certificate_path("root-ca.crt"), root_pem)?;
         files.save_certificate(key, chain_pem)?;
@@ -163,6 +176,11 @@ impl NodeFiles {
     /// The keys that encrypt the other files.
     pub(super) fn keys(&self) -> &Keys {
         &self.keys
+    }
+
+    /// The upgrade snapshots. They are beside the state directory, because a restore replaces that.
+    pub(super) fn upgrade_snapshots(&self) -> UpgradeSnapshots {
+        UpgradeSnapshots::new(self.dir.parent().unwrap_or(&self.dir))
     }
 
     pub(super) fn raft_dir(&self) -> PathBuf {
@@ -361,7 +379,7 @@ mod tests {
     fn either_the_old_log_or_the_new_first_transaction_is_left_by_a_kill() {
         for steps in 0..=4 {
             let (directory, beside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-            let keys = Arc::new(Keys::create(beside.path().join("raft.key")).unwrap());
+            let keys = Arc::new(Keys::create(beside.path().join("raft.key"), Autolock::default()).unwrap());
             let files = NodeFiles { dir: directory.path().to_owned(), keys, replacing: Arc::default() };
             std::fs::create_dir(files.raft_dir()).unwrap();
             std::fs::write(files.raft_dir().join("log"), "old").unwrap();

@@ -346,6 +346,12 @@ impl RaftNode {
         self.log.close().await;
     }
 
+    /// Why this member must be restarted: openraft or one of the tasks that drive it has ended.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let error = self.raft.metrics().borrow().running_state.as_ref().err().map(ToString::to_string);
+        error.or_else(|| self.helpers.iter().any(JoinHandle::is_finished).then(|| "one of its tasks ended".to_owned()))
+    }
+
     /// Bytes of the entries that its log keeps.
     pub(crate) fn log_bytes(&self) -> usize {
         self.log.total_entry_bytes()
@@ -411,7 +417,11 @@ impl RaftNode {
             Err(error) if disk_full::is_disk_full(&error) => {
                 Err(ProposeError::Full(disk_full::disk_full_message(&self.settings.dir.join("log"))))
             }
-            Err(error) => Err(ProposeError::Stopped(error.to_string())),
+            // The append decides: it succeeds, or it stops Raft, so that a manager with a working disk takes over.
+            Err(error) => {
+                tracing::warn!(%error, "cannot preallocate space for the raft log");
+                Ok(())
+            }
             Ok(()) => Ok(()),
         }
     }

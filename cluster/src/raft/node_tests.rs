@@ -22,7 +22,7 @@ use crate::model::{Cluster, ClusterSpec, NodeRole, Task};
 use crate::raft::membership::MembershipError;
 use crate::raft::types::TypeConfig;
 use crate::raft::{MembershipService, SystemFiles, codec};
-use crate::sim::managers::Disk;
+use crate::sim::managers::{Disk, Ill};
 use crate::store::{LEVEL, create};
 use crate::transport::{Caller, Credentials, Peer, Tls};
 
@@ -201,6 +201,22 @@ async fn a_snapshot_that_takes_its_time_is_asked_for_once() {
     }
     assert!(reports < 20, "raft had {reports} things to report");
     node.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_error_is_reported_as_a_stop_only_if_raft_stops() {
+    for seed in 0..8 {
+        let disk = Disk::new(Arc::new(SeededRng::new(seed)), AgentEnv::system().clock);
+        let node = lonely(Arc::new(disk.mounted(CancellationToken::new(), TaskTracker::new()))).await;
+        node.propose(Vec::new()).await.unwrap();
+        disk.set_ill(Ill::Failing);
+        // The preallocation for this entry takes many writes, so one of them fails.
+        let result = node.propose(vec![create(Task { id: "t".repeat(1 << 20).into(), ..Task::default() })]).await;
+        disk.heal();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(matches!(result, Err(ProposeError::Stopped(_))), node.failure().is_some(), "{seed}: {result:?}");
+        node.shutdown().await;
+    }
 }
 
 async fn listener() -> TcpListener {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::Write;
+use std::process::Command;
 use std::time::Duration;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -268,4 +269,37 @@ fn workers_follow_the_only_manager_to_another_address() {
     one.start_agent().unwrap();
     three.start_agent().unwrap();
     finds_it(three);
+}
+
+#[test]
+fn the_orchestrator_works_again_after_a_write_error_in_the_raft_log() {
+    let lab = Lab::without_images(1).unwrap();
+    let (node, log) = (lab.node(1), lab.directory().join("limited-agent.log"));
+    // With SIGXFSZ ignored, a write beyond the file size limit fails with EFBIG.
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", r#"trap '' XFSZ; exec "$@" >"$0" 2>&1"#]).arg(&log);
+    let _agent = skep_tests::program::start(&mut node.command_by(shell, &["agent"])).unwrap();
+    let read_log = || fs::read_to_string(&log).unwrap_or_default();
+    let timeout = Duration::from_secs(60);
+    wait_until(timeout, "the agent", || {
+        node.run_root.join("swarm/control.sock").exists().then_some(()).ok_or_else(read_log)
+    });
+    swarm::init(node);
+    let limit_file_size = |limit: &str| {
+        let arguments = [format!("--pid={}", node.agents()[0]), format!("--fsize={limit}:")];
+        assert!(Command::new("prlimit").args(arguments).status().unwrap().success());
+    };
+
+    // The service fits into the preallocated part of the log, but its tasks do not.
+    limit_file_size(&fs::metadata(node.root.join("swarm/raft/log")).unwrap().len().to_string());
+    let create = format!(
+        "service create -d --name big --no-resolve-image --replicas 40 --constraint node.id==none -e A={} busybox",
+        "x".repeat(50_000)
+    );
+    node.skep(&create.split(' ').collect::<Vec<_>>()).ok();
+    wait_until(timeout, "the write error", || read_log().contains("has stopped").then_some(()).ok_or_else(read_log));
+    limit_file_size("unlimited");
+    wait_until(timeout, "all tasks", || {
+        (node.skep(&["service", "ps", "-q", "big"]).stdout.lines().count() == 40).then_some(()).ok_or_else(read_log)
+    });
 }

@@ -6,8 +6,9 @@ use std::time::Duration;
 use skep_tests::host::{Host, INSTALLED};
 use skep_tests::releases::{marked_binary, write_release};
 use skep_tests::swarm::{self, wait_running};
-use skep_tests::{Lab, wait_until};
+use skep_tests::{Finished, Lab, Node, program, wait_until};
 
+use crate::keys::restart;
 use crate::upgrade::processes;
 
 /// A swarm of installed binaries.
@@ -90,4 +91,100 @@ fn a_failed_upgrade_leaves_the_old_version_running_and_can_be_run_again() {
     assert!(upgrade().ok().contains("restart the agent into"));
     assert!(hosts.iter().all(runs_new_binary));
     assert!(!manager.skep(&["node", "ls"]).ok().contains("pending"));
+}
+
+/// Runs `skep` with a line on its standard input.
+fn with_input(node: &Node, arguments: &[&str], line: &str) -> Finished {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, format!("{line}\n")).unwrap();
+    let mut command = node.command(arguments);
+    program::start(command.stdin(file.reopen().unwrap())).unwrap().finish(Duration::from_secs(120)).unwrap()
+}
+
+fn inspect(node: &Node, snapshot: &str, unlock_key: &str) -> Finished {
+    with_input(node, &["swarm", "snapshot", "inspect", "--key", &format!("{snapshot}.key"), snapshot], unlock_key)
+}
+
+/// Saves a snapshot with a plaintext key, as `swarm upgrade` of 0.2.0 does.
+fn save_plain_snapshot(node: &Node, day: u8) -> String {
+    let directory = node.root.join("upgrade-snapshots");
+    fs::create_dir_all(&directory).unwrap();
+    node.skep(&["swarm", "snapshot", "save", &format!("{}/202601{day:02}T000000Z", directory.display())]).ok()
+}
+
+#[test]
+fn upgrade_snapshots_follow_autolock_and_stay_restorable() {
+    let (_hosts, lab) = form(2, 1);
+    let (node, release) = (lab.node(1), lab.directory().join("release"));
+    with_input(node, &["secret", "create", "db", "-"], "x").ok();
+    let early = save_plain_snapshot(node, 1);
+    node.skep(&["swarm", "update", "--autolock=true"]).ok();
+    let first_key = node.skep(&["swarm", "unlock-key", "-q"]).ok();
+    inspect(node, &early, "").fails_saying(1, &["provide the swarm's unlock key"]);
+
+    let late = save_plain_snapshot(node, 2);
+    wait_until(Duration::from_secs(60), "the agent to encrypt the key", || {
+        let output = inspect(node, &late, "").to_string();
+        output.contains("provide the swarm's unlock key").then_some(()).ok_or(output)
+    });
+
+    write_release(&release, "x86_64", &marked_binary("new").unwrap()).unwrap();
+    let output = node.skep(&["swarm", "upgrade", "--from", release.to_str().unwrap()]).stdout;
+    let saved = output.lines().find_map(|line| line.strip_prefix("Saved a snapshot of the swarm: ")).unwrap();
+    let restore = ["swarm", "snapshot", "restore", "--force", "--advertise-addr", &node.address.to_string(), saved];
+    node.skep(&restore).fails_saying(1, &["provide the swarm's unlock key"]);
+
+    let second_key = node.skep(&["swarm", "unlock-key", "--rotate", "-q"]).ok();
+    for snapshot in [&early, &late, saved] {
+        inspect(node, snapshot, &first_key).fails_saying(1, &["invalid unlock key"]);
+        inspect(node, snapshot, &second_key).ok();
+    }
+    let exported = node.root.join("exported.key");
+    let export = ["swarm", "snapshot", "export-key", &format!("{saved}.key"), exported.to_str().unwrap()];
+    with_input(node, &export, &second_key).ok();
+    with_input(node, &export, &second_key).fails_saying(1, &["already exists"]);
+    node.skep(&["swarm", "update", "--autolock=false"]).ok();
+    assert_eq!(fs::read(format!("{saved}.key")).unwrap(), fs::read(&exported).unwrap());
+
+    node.skep(&["swarm", "update", "--autolock=true"]).ok();
+    let third_key = node.skep(&["swarm", "unlock-key", "-q"]).ok();
+    assert!(with_input(node, &restore, &third_key).ok().contains(&first_key));
+    node.skep(&["secret", "inspect", "db"]).ok();
+    inspect(node, saved, &third_key).ok();
+
+    // The agent that this starts is locked.
+    node.kill_agent();
+    node.skep(&["swarm", "leave"]).fails_saying(1, &["needs to be unlocked"]);
+    inspect(node, saved, &third_key).ok();
+    node.skep(&["swarm", "leave", "--force"]).ok();
+    assert!(!node.root.join("upgrade-snapshots").exists());
+}
+
+#[test]
+fn a_former_manager_keeps_no_upgrade_snapshot() {
+    let lab = Lab::without_images(2).unwrap();
+    swarm::form(&lab, 2);
+    let (manager, demoted) = (lab.node(1), lab.node(2));
+    let (kept, removed) = (save_plain_snapshot(manager, 1), save_plain_snapshot(demoted, 1));
+    let directory = demoted.root.join("upgrade-snapshots");
+    let wait_for_removal = || {
+        wait_until(Duration::from_secs(60), "the snapshots to be removed", || {
+            (!directory.exists()).then_some(()).ok_or_else(|| directory.display().to_string())
+        });
+    };
+    manager.skep(&["node", "demote", "node2"]).ok();
+    wait_for_removal();
+
+    // A node that was demoted under 0.2.0, and was removed while it was down.
+    demoted.kill_agent();
+    fs::create_dir(&directory).unwrap();
+    fs::copy(&kept, removed).unwrap();
+    manager.skep(&["node", "rm", "--force", "node2"]).ok();
+    demoted.start_agent().unwrap();
+    wait_for_removal();
+
+    restart(manager);
+    inspect(manager, &kept, "").ok();
+    manager.skep(&["swarm", "leave", "--force"]).ok();
+    assert!(!manager.root.join("upgrade-snapshots").exists());
 }

@@ -192,7 +192,7 @@ impl Engine {
         }
     }
 
-    /// Leaves the swarm; returns a warning about the remaining nodes, if any.
+    /// Leaves the swarm and removes its upgrade snapshots; returns a warning about the remaining nodes, if any.
     ///
     /// # Errors
     /// [`ErrorKind::NotInSwarm`], or the agent's error if the swarm needs this manager.
@@ -203,7 +203,16 @@ impl Engine {
         }
         // Also with an agent that does not run: leaving has to be possible then.
         let agent = Agent::connect_or_spawn(self, program).await?;
+        // The agent cannot do this: a restore sends the same request, also from older clients, and reads a snapshot next.
+        let snapshots = skep_cluster::backup::UpgradeSnapshots::new(&self.roots().root);
+        if force {
+            // First, in case this process is killed. A failure is reported below, and does not prevent leaving.
+            snapshots.remove_all().ok();
+        }
         let left = agent.client.leave(LeaveRequest { force }).await?;
+        snapshots.remove_all().map_err(|error| {
+            Error::from(error).because("this node left the swarm, but a snapshot with its secrets remains: delete it")
+        })?;
         Ok(Some(left.warning).filter(|warning| !warning.is_empty()))
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures::TryStreamExt;
-use skep_cluster::api::{InitRequest, NodeAvailability, RestoreFrom, SaveSnapshotRequest, UnlockRequest};
+use skep_cluster::api::{InitRequest, LeaveRequest, NodeAvailability, RestoreFrom, SaveSnapshotRequest, UnlockRequest};
 use skep_cluster::client::Client;
 use skep_cluster::{backup, node};
 use skep_common::files::{self, Durability, FileLock};
@@ -61,8 +61,47 @@ fn write_private_file(path: &Path, content: &[u8]) -> Result<()> {
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] if the snapshot is unreadable or corrupt, or the key does not decrypt it.
 pub fn describe(path: &Path, key: Option<&Path>) -> Result<Description> {
-    let key = key.map(read_file).transpose()?;
-    let described = backup::describe(&read_file(path)?, key.as_deref());
+    describe_with_unlock_key(path, key, None)
+}
+
+/// As [`describe`], for a key file that may be [locked](is_key_locked).
+///
+/// # Errors
+/// As [`describe`]; also if the unlock key is needed, and is missing or wrong.
+pub fn describe_with_unlock_key(path: &Path, key: Option<&Path>, unlock_key: Option<&str>) -> Result<Description> {
+    describe_file(path, key.map(|key| read_key(key, unlock_key)).transpose()?.as_deref())
+}
+
+/// Whether a key file is encrypted with an unlock key, as that of an upgrade snapshot in an autolocked swarm is.
+///
+/// # Errors
+/// [`crate::ErrorKind::BadArgument`] if the file is unreadable.
+pub fn is_key_locked(path: &Path) -> Result<bool> {
+    Ok(backup::is_key_locked(&read_file(path)?))
+}
+
+/// Writes the key in the file `key` to the new file `output` without encryption, which is the form that 0.2.0 reads.
+///
+/// # Errors
+/// The unlock key is missing or wrong, `key` is not a key file, or `output` exists or cannot be written.
+pub fn export_key(key: &Path, unlock_key: Option<&str>, output: &Path) -> Result<()> {
+    if output.symlink_metadata().is_ok() {
+        return Err(Error::conflict(format!("{} already exists: remove it, or name another file", output.display())));
+    }
+    let content = read_key(key, unlock_key)?;
+    if content.len() != backup::new_key().len() {
+        return Err(Error::bad_argument(format!("{} is not a snapshot key: name the .key file", key.display())));
+    }
+    write_private_file(output, &content)
+}
+
+fn read_key(path: &Path, unlock_key: Option<&str>) -> Result<Vec<u8>> {
+    let key = backup::decode_key(&read_file(path)?, unlock_key);
+    key.map_err(|error| Error::new(error.kind(), format!("{}: {error}", path.display())))
+}
+
+fn describe_file(path: &Path, key: Option<&[u8]>) -> Result<Description> {
+    let described = backup::describe(&read_file(path)?, key);
     described.map_err(|error| Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
@@ -91,15 +130,43 @@ impl Swarm {
             let words = format!("{} exists and is not a snapshot key: name another file", key_path.display());
             return Err(Error::bad_argument(words));
         }
-        let parts = self.client().save_snapshot(SaveSnapshotRequest { key: key.clone() }).await?;
-        let parts: Vec<_> = parts.map_ok(|part| part.data).try_collect().await?;
-        let content = parts.concat();
-        let description = backup::describe(&content, Some(&key))?;
+        let (content, description) = self.download_snapshot(&key).await?;
         if is_new {
             write_private_file(key_path, &key)?;
         }
         write_private_file(path, &content)?;
         Ok(description)
+    }
+
+    /// Saves the swarm's current state among the upgrade snapshots below `root`, and returns its path. In an autolocked
+    /// swarm, its key is encrypted with the unlock key.
+    ///
+    /// # Errors
+    /// The manager's error, or a file cannot be written.
+    pub async fn save_upgrade_snapshot(&self, root: &Path) -> Result<PathBuf> {
+        let (snapshots, key) = (backup::UpgradeSnapshots::new(root), backup::new_key());
+        let (content, _) = self.download_snapshot(&key).await?;
+        let mut unlock_key = self.own_unlock_key().await?;
+        let path = snapshots.add(&content, &key, unlock_key.as_deref())?;
+        // The agent follows only those changes of the unlock key that come after the write. The first pass also encrypts
+        // earlier keys, which an agent of 0.2.0 does not.
+        loop {
+            let current = self.own_unlock_key().await?;
+            snapshots.change_unlock_key(unlock_key.as_deref(), current.as_deref())?;
+            if current == unlock_key {
+                return Ok(path);
+            }
+            unlock_key = current;
+        }
+    }
+
+    /// The current state, encrypted with `key` and verified.
+    async fn download_snapshot(&self, key: &[u8]) -> Result<(Vec<u8>, Description)> {
+        let parts = self.client().save_snapshot(SaveSnapshotRequest { key: key.to_vec() }).await?;
+        let parts: Vec<_> = parts.map_ok(|part| part.data).try_collect().await?;
+        let content = parts.concat();
+        let description = backup::describe(&content, Some(key))?;
+        Ok((content, description))
     }
 }
 
@@ -110,9 +177,23 @@ impl Engine {
     /// [`crate::ErrorKind::BadArgument`] if the snapshot is unusable, [`crate::ErrorKind::Conflict`] if this node is in
     /// a swarm and `force` is not set, or the agent's error.
     pub async fn swarm_restore(&self, restore: &Restore, program: &AgentProgram) -> Result<Founded> {
+        self.swarm_restore_with_unlock_key(restore, None, program).await
+    }
+
+    /// As [`Engine::swarm_restore`], for a key file that may be [locked](is_key_locked).
+    ///
+    /// # Errors
+    /// As [`Engine::swarm_restore`]; also if the unlock key is needed, and is missing or wrong.
+    pub async fn swarm_restore_with_unlock_key(
+        &self,
+        restore: &Restore,
+        unlock_key: Option<&str>,
+        program: &AgentProgram,
+    ) -> Result<Founded> {
         self.require_root()?;
         // Validate the snapshot before leaving the current swarm.
-        describe(&restore.file, Some(&restore.key))?;
+        let key = read_key(&restore.key, unlock_key)?;
+        describe_file(&restore.file, Some(&key))?;
         let at = resolve_node_addresses(
             &restore.listen_addr,
             non_empty(&restore.advertise_addr),
@@ -131,7 +212,8 @@ impl Engine {
                      with the saved one.",
                 ));
             }
-            self.swarm_leave(true, program).await?;
+            // Unlike `swarm_leave`, this keeps the upgrade snapshots: the file may be one of them.
+            Agent::connect_or_spawn(self, program).await?.client.leave(LeaveRequest { force: true }).await?;
             self.wait_for_agent_exit().await;
         }
         let path = std::path::absolute(&restore.file)
@@ -141,7 +223,7 @@ impl Engine {
             advertise_addr: at.advertise.to_string(),
             data_path_addr: at.data_path,
             availability: NodeAvailability::Active.into(),
-            restore: Some(RestoreFrom { path: path.to_string_lossy().into_owned(), key: read_file(&restore.key)? }),
+            restore: Some(RestoreFrom { path: path.to_string_lossy().into_owned(), key }),
             ..InitRequest::default()
         };
         let founded = self.init_swarm_via_agent(request, program).await;

@@ -19,7 +19,7 @@ pub(super) fn unlock_swarm(node: &Node) -> Result<i32> {
     Ok(0)
 }
 
-fn read_unlock_key() -> Result<String> {
+pub(super) fn read_unlock_key() -> Result<String> {
     let stdin = std::io::stdin();
     if stdin.is_terminal() {
         return terminal::prompt_for_line("Enter unlock key: ", true).context("cannot read the unlock key");

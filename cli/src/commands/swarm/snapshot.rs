@@ -1,11 +1,13 @@
 //! `skep swarm snapshot …`: backs up, inspects and restores the swarm's state.
 
+use std::path::Path;
+
 use anyhow::{Context, Result};
 use skep_engine::swarm::snapshot::{self, Restore};
 
 use super::{agent_launch_settings, print_init_result};
 use crate::args::backup::SnapshotFetch;
-use crate::args::swarm::{Snapshot, SnapshotInspect, SnapshotRestore, SnapshotSave};
+use crate::args::swarm::{Snapshot, SnapshotExportKey, SnapshotInspect, SnapshotRestore, SnapshotSave};
 use crate::commands::backup::repository_files;
 use crate::commands::volume::operations::back_up_swarm;
 use crate::context::{self, Node};
@@ -14,6 +16,7 @@ use crate::format::output;
 /// Runs a `swarm snapshot` subcommand.
 pub(super) fn dispatch(node: &Node, command: Snapshot) -> Result<i32> {
     match command {
+        Snapshot::ExportKey(args) => export_key(&args),
         Snapshot::Fetch(args) => fetch_snapshot(node, &args),
         Snapshot::Inspect(args) => inspect_snapshot(&args),
         Snapshot::Restore(args) => restore_snapshot(node, args),
@@ -21,8 +24,22 @@ pub(super) fn dispatch(node: &Node, command: Snapshot) -> Result<i32> {
     }
 }
 
+/// Reads the unlock key from the terminal or standard input, if the key file needs it.
+fn unlock_key_for(key_file: &Path) -> Result<Option<String>> {
+    // A pipe can be read only once.
+    (key_file.is_file() && snapshot::is_key_locked(key_file)?).then(super::lock::read_unlock_key).transpose()
+}
+
+fn export_key(args: &SnapshotExportKey) -> Result<i32> {
+    snapshot::export_key(&args.key, unlock_key_for(&args.key)?.as_deref(), &args.output)?;
+    eprintln!("Anyone with both the snapshot and {} has full control of the swarm.", args.output.display());
+    output::print_line(args.output.display())?;
+    Ok(0)
+}
+
 fn inspect_snapshot(args: &SnapshotInspect) -> Result<i32> {
-    let description = snapshot::describe(&args.file, args.key.as_deref())?;
+    let unlock_key = args.key.as_deref().map(unlock_key_for).transpose()?.flatten();
+    let description = snapshot::describe_with_unlock_key(&args.file, args.key.as_deref(), unlock_key.as_deref())?;
     output::print_line(serde_json::to_string_pretty(&description)?)?;
     Ok(0)
 }
@@ -37,7 +54,10 @@ fn restore_snapshot(node: &Node, args: SnapshotRestore) -> Result<i32> {
         data_path_addr: args.data_path_addr.unwrap_or_default(),
     };
     let program = agent_launch_settings(node)?;
-    let founded = context::block_on(async { Ok(node.engine().swarm_restore(&restore, &program).await?) })?;
+    let unlock_key = unlock_key_for(&restore.key)?;
+    let founded = context::block_on(async {
+        Ok(node.engine().swarm_restore_with_unlock_key(&restore, unlock_key.as_deref(), &program).await?)
+    })?;
     output::print_line("Restored the swarm. Run `skep swarm leave --force` on the other nodes, and join them again.")?;
     print_init_result(&founded)
 }

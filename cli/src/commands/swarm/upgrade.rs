@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use futures::future::join_all;
-use skep_common::files::{FileLock, make_directory};
+use skep_common::files::FileLock;
 use skep_engine::release::Release;
+use skep_engine::swarm::Swarm;
 use skep_engine::swarm::upgrade::{Action, Rank, Step};
-use skep_engine::swarm::{Swarm, snapshot};
 
 use crate::args::swarm::Upgrade;
 use crate::context::{self, Node};
@@ -59,15 +59,9 @@ fn print_plan(plan: &[Step], version: &str) -> Result<()> {
     output::print(&table::format_aligned_rows(&std::iter::once(header).chain(plan.iter().map(row)).collect::<Vec<_>>()))
 }
 
-/// Each run has a file of its own: only the first is certain to be readable by the old version.
 async fn save_snapshot(node: &Node, swarm: &Swarm) -> Result<()> {
-    let directory = node.engine().roots().root.join("upgrade-snapshots");
-    let path = directory.join(jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string());
-    let save = async {
-        make_directory(&directory)?;
-        anyhow::Ok(swarm.save_snapshot(&path, &snapshot::key_path(&path)).await?)
-    };
-    save.await.context("cannot save a snapshot of the swarm; no node was changed")?;
+    let saved = swarm.save_upgrade_snapshot(&node.engine().roots().root).await;
+    let path = saved.context("cannot save a snapshot of the swarm; no node was changed")?;
     output::print_line(format!("Saved a snapshot of the swarm: {}", path.display()))
 }
 

@@ -74,10 +74,13 @@ impl NodeVolumes for ActiveNode {
         let (output, mut input) =
             tokio::io::split(opened.map_err(|error| Status::failed_precondition(error.to_string()))?);
         // A task of its own: the response is not polled while the peer's window is full.
-        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(async move {
-            tokio::io::copy(&mut chunk_reader(chunks), &mut input).await?;
-            input.shutdown().await
-        }));
+        self.tasks.spawn_finite(
+            "volume step",
+            self.stop.clone().run_until_cancelled_owned(async move {
+                tokio::io::copy(&mut chunk_reader(chunks), &mut input).await?;
+                input.shutdown().await
+            }),
+        );
         Ok(Response::new(chunk_stream(output).map(Ok).take_until(self.stop.clone().cancelled_owned()).boxed()))
     }
 

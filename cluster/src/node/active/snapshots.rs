@@ -1,0 +1,55 @@
+//! Keeps a node's upgrade snapshots in line with its role and with autolock. They are polled, because a client writes them,
+//! and that of 0.2.0 stores their keys unencrypted.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::{ActiveNode, get_locked_string, set_locked_string};
+use crate::error::format_error_chain;
+use crate::model::NodeRole;
+use crate::node::NodeError;
+
+/// The poll interval, in milliseconds before scaling.
+const POLL_MS: u64 = 1000;
+
+impl ActiveNode {
+    /// Calls [`Self::protect_upgrade_snapshots`] until the node stops.
+    pub(super) async fn watch_upgrade_snapshots(self: Arc<Self>) {
+        let interval = self.config.timing.scaled_millis(POLL_MS);
+        while self.stop.run_until_cancelled(self.clock().sleep(interval)).await.is_some() {
+            self.protect_upgrade_snapshots().await;
+        }
+    }
+
+    /// Removes the snapshots of a worker, and encrypts the keys of an autolocked manager. `info` shows a failure.
+    pub(super) async fn protect_upgrade_snapshots(self: &Arc<Self>) {
+        let (node, snapshots, role) = (self.clone(), self.files.upgrade_snapshots(), self.role());
+        let has_rule = role == NodeRole::Worker || self.files.keys().is_autolock_enabled();
+        if !has_rule || !snapshots.directory().exists() {
+            return set_locked_string(&self.snapshot_error, String::new());
+        }
+        let protect = move || match role {
+            NodeRole::Worker => node.remove_upgrade_snapshots(),
+            NodeRole::Manager => node.files.keys().encrypt_snapshot_keys(&snapshots),
+        };
+        let cause = match self.config.surroundings.run_blocking(protect).await {
+            Ok(Ok(())) => return set_locked_string(&self.snapshot_error, String::new()),
+            Ok(Err(error)) => format_error_chain(&error),
+            Err(error) => error.to_string(),
+        };
+        let error = format!("an upgrade snapshot may expose the swarm's secrets ({cause}): fix that, or delete it");
+        if error != get_locked_string(&self.snapshot_error) {
+            tracing::error!("{error}");
+        }
+        set_locked_string(&self.snapshot_error, error);
+    }
+
+    /// Removes the snapshots, except during a forced leave: that demotes the node too, and may be the first step of restoring
+    /// one of them.
+    pub(super) fn remove_upgrade_snapshots(&self) -> Result<(), NodeError> {
+        if self.is_leaving.load(Ordering::SeqCst) {
+            return Ok(());
+        }
+        self.files.upgrade_snapshots().remove_all().map_err(NodeError::from_cluster_error)
+    }
+}
