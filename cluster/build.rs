@@ -1,5 +1,4 @@
-//! Compiles the protobuf files without protoc, and generates the table of the release that introduced each field of the
-//! swarm's state.
+//! Generates the table of the release that introduced each field of the swarm's state.
 #![allow(
     clippy::disallowed_methods,
     reason = "Cargo passes the output directory to build scripts in an environment \
@@ -17,23 +16,7 @@ use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescri
 const EARLIER_RELEASES: [&str; 2] = ["tests/formats/first/wire", "tests/formats/second/wire"];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let files = [
-        "proto/types.proto",
-        "proto/control.proto",
-        "proto/node.proto",
-        "proto/volumes.proto",
-        "proto/routes.proto",
-        "proto/certificates.proto",
-    ];
-    for file in files {
-        println!("cargo:rerun-if-changed={file}");
-    }
-    let mut descriptors = protox::compile(files, ["proto"])?;
-    // The same on the wire, but with parts that are encoded once for all nodes (`src/api.rs`).
-    let calls = descriptors.file.iter_mut().flat_map(|file| &mut file.service).flat_map(|service| &mut service.method);
-    for call in calls.filter(|call| call.output_type() == ".skep.v1.AssignmentsMessage") {
-        call.output_type = Some(".skep.v1.SplicedAssignments".to_owned());
-    }
+    println!("cargo:rerun-if-changed=proto");
     let pool = |directory| {
         Ok::<_, Box<dyn Error>>(DescriptorPool::from_file_descriptor_set(protox::compile(
             ["node.proto"],
@@ -43,31 +26,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let earlier = EARLIER_RELEASES.into_iter().map(pool).collect::<Result<Vec<_>, _>>()?;
     let levels = std::path::Path::new(&std::env::var("OUT_DIR")?).join("levels.rs");
     std::fs::write(levels, generate_schema_tables(&pool("proto")?, &earlier)?)?;
-    // Secret payloads are shared rather than copied, and never printed (see the `Debug` impls in `src/api.rs`).
-    let secret = ["BlobVersion", "AssignedBlob", "CreateBlobRequest", "UpdateBlobRequest"]
-        .map(|name| format!(".skep.v1.{name}"));
-    let builder = tonic_prost_build::configure().btree_map(".").skip_debug(&secret).skip_debug([
-        ".skep.v1.NetworkKey",
-        ".skep.v1.ProxyEntry",
-        ".skep.v1.RouteAuthority",
-        ".skep.v1.RouteCertificate",
-        ".skep.v1.RepositoryAccess",
-        ".skep.v1.VolumeStep",
-    ]);
-    let builder = secret.iter().fold(builder, |builder, name| builder.bytes(format!("{name}.data")));
-    // Layer data is large, so it is not copied.
-    let builder = builder.bytes(".skep.v1.LayerPart.data").bytes(".skep.v1.TransferChunk.data");
-    // Box these variants: each takes kilobytes, which would inflate every other variant, such as each of a network's
-    // endpoints.
-    let large = [
-        "Assignment.item.task",
-        "Object.object.service",
-        "Object.object.task",
-        "Object.object.volume_operation",
-        "Object.object.route_certificate",
-    ];
-    let builder = large.iter().fold(builder, |builder, field| builder.boxed(format!(".skep.v1.{field}")));
-    builder.codec_path("crate::transport::Protobuf").compile_fds(descriptors)?;
     Ok(())
 }
 

@@ -14,7 +14,7 @@ use crate::api::{
 };
 use crate::error::Error;
 use crate::model::calendar::Calendar;
-use crate::model::{Blob, Cluster, Mode, ServiceSpec};
+use crate::model::{Blob, Cluster, Mode, Schedule, ServiceSpec};
 use crate::store::{View, remove, update};
 use crate::volumes::requests::find_target;
 use crate::volumes::steps::{LEADER, repository_access};
@@ -124,7 +124,7 @@ fn cluster_without_target(view: &View, name: &str) -> Result<Cluster, Error> {
 }
 
 fn check_schedule(policy: &BackupPolicy) -> Result<(), Error> {
-    Calendar::new(&policy.cron_schedule())
+    Calendar::new(&Schedule::of_backup(policy))
         .map(drop)
         .map_err(|error| Error::bad_argument(format!("backup schedule: {error}")))
 }

@@ -16,7 +16,7 @@ const REPORT_MS: u64 = 500;
 /// # Errors
 /// What holds one of the ports, or why it is unavailable.
 pub(super) fn check_published_ports(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
-    if let Some(port) = view.enabled_proxy().and_then(|proxy| ports.iter().find(|port| proxy.occupies(port))) {
+    if let Some(port) = view.enabled_proxy().and_then(|proxy| ports.iter().find(|port| port.is_used_by(proxy))) {
         return Err(Error::bad_argument(format!(
             "port '{}' is already in use by the proxy: use --route instead, or publish another port",
             port.published_port

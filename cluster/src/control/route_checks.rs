@@ -155,7 +155,7 @@ pub(super) fn check_proxy_can_start(view: &View, proxy: &ProxySpec) -> Result<()
         )));
     }
     for service in view.services().values().filter(|service| !service.pending_delete) {
-        if let Some(port) = service.ports().find(|port| proxy.occupies(port)) {
+        if let Some(port) = service.ports().find(|port| port.is_used_by(proxy)) {
             return Err(Error::conflict(format!(
                 "the proxy's port '{}' is already in use by service '{}': free it by `service update --publish-rm`, or \
                  set --proxy-http-port and --proxy-https-port",

@@ -16,7 +16,7 @@ use crate::api::{
 };
 use crate::certificates;
 use crate::error::Error;
-use crate::model::{Node, ROUTES_SINCE};
+use crate::model::{Node, ROUTES_SINCE, proxy_node_filter};
 use crate::routes::secrets::{SecretUse, find_secret, secret_uses, users_from_secret};
 use crate::routes::{parse_declaration, serving_port};
 use crate::store::{ServiceGroup, View, require_min_schema_level};
@@ -86,7 +86,7 @@ fn list_routes(view: &View, resolved: &Resolved, now_ns: i64) -> ListRoutesRespo
     let mut routes: Vec<_> = served.chain(refused).collect();
     routes.sort_by(|a, b| a.name.split('/').cmp(b.name.split('/')));
     let mut warnings = match view.enabled_proxy() {
-        Some(proxy) => node_warnings(view, proxy.node_filter()),
+        Some(proxy) => node_warnings(view, proxy_node_filter(proxy)),
         None => {
             vec!["the proxy is off, so no route is served: turn it on with `skep swarm update --proxy on`".to_owned()]
         }

@@ -12,7 +12,7 @@ use crate::api::tunnel_part::Part;
 use crate::api::tunnel_target::End;
 use crate::error::Error;
 use crate::logs::Parts;
-use crate::model::{NodeState, Service, Task, TaskId, TaskState};
+use crate::model::{NodeState, Service, Task, TaskId, TaskState, TunnelEnd};
 use crate::store::View;
 
 impl ControlService {
@@ -30,10 +30,13 @@ impl ControlService {
                 let reason = format!("node {} is down: see `skep node ls`", node.hostname());
                 return Err(Error::new(ErrorKind::Unavailable, reason));
             }
-            return self.logs.open_tunnel(&node.id, TaskId::default(), target.into_tunnel_end(), parts.boxed()).await;
+            return self
+                .logs
+                .open_tunnel(&node.id, TaskId::default(), TunnelEnd::from_target(target), parts.boxed())
+                .await;
         }
         let task = resolve_running_task(&*self.read_linearizable_view().await?, &target.r#ref)?;
-        self.logs.open_tunnel(&task.node_id, task.id.clone(), target.into_tunnel_end(), parts.boxed()).await
+        self.logs.open_tunnel(&task.node_id, task.id.clone(), TunnelEnd::from_target(target), parts.boxed()).await
     }
 }
 

@@ -29,7 +29,7 @@ impl AssignmentUpdate {
 
 impl From<AssignmentUpdate> for SplicedAssignments {
     fn from(given: AssignmentUpdate) -> Self {
-        Self { message: given.batch.into(), shared: given.shared }
+        Self::new(given.batch.into(), given.shared)
     }
 }
 

@@ -26,7 +26,7 @@ use super::proxy::ProxyConfig;
 use crate::api::{AssignmentsMessage, EncodedChanges, ManagerPeer};
 use crate::model::{
     AssignedNetwork, Assignment, AssignmentKey as Key, Assignments, BlobId, Change, IpamConfig, Network, NetworkId,
-    NetworkKey, Node, NodeId, RootCa, Task, TaskId, TaskState, blob_references,
+    NetworkKey, Node, NodeId, RootCa, Task, TaskId, TaskState, blob_references, proxy_node_filter,
 };
 use crate::store::{ChangeLog, ChangedObjects, View};
 
@@ -374,7 +374,7 @@ impl Directory {
             }
             return std::mem::take(proxy_nodes).into_iter().collect();
         };
-        let (is_selected, mut affected) = (spec.node_filter(), Vec::new());
+        let (is_selected, mut affected) = (proxy_node_filter(spec), Vec::new());
         for id in changed.cluster.then(|| view.nodes().keys()).into_iter().flatten().chain(&changed.nodes) {
             let has_changed = match view.node(id).is_some_and(|node| node.supports_routes() && is_selected(node)) {
                 true => proxy_nodes.insert(id.clone()).is_none(),

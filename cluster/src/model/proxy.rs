@@ -1,11 +1,8 @@
 //! The HTTP proxy's settings, and the ports at which it reaches tasks.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use ipnet::IpNet;
-use skep_routes::PortUse;
-use skep_routes::config::{Entry, Settings};
+use skep_routes::config::Entry;
 
 use super::{NetworkEndpoint, Node, PortConfig, PortProtocol, ProxySpec, RoutePort, Service, ServiceSpec, constraints};
 
@@ -15,49 +12,17 @@ pub(crate) const ROUTES_SINCE: u32 = 2;
 /// The leader's part of a proxy's configuration, by [`Entry::key`]. Unchanged entries are shared between versions.
 pub type ProxyEntries = imbl::OrdMap<String, Arc<Entry>>;
 
-impl ProxySpec {
-    /// The HTTP port and the HTTPS port.
-    pub fn ports(&self) -> [u32; 2] {
-        [(self.http_port, 80), (self.https_port, 443)].map(|(port, default)| if port == 0 { default } else { port })
-    }
-
+impl PortConfig {
     /// Whether the proxy is on, and listens at this published port.
-    pub(crate) fn occupies(&self, port: &PortConfig) -> bool {
-        self.enabled && port.protocol == PortProtocol::Tcp && self.ports().contains(&port.published_port)
-    }
-
-    /// A predicate for the nodes that meet the constraints. Invalid constraints admit none.
-    pub(crate) fn node_filter(&self) -> impl Fn(&Node) -> bool + use<> {
-        let rules = constraints::parse(&self.constraints).ok();
-        move |node| rules.as_ref().is_some_and(|rules| rules.iter().all(|rule| rule.matches(node)))
-    }
-
-    /// The settings that the proxies receive.
-    ///
-    /// # Errors
-    /// A port or a network is invalid.
-    pub(crate) fn settings(&self) -> Result<Settings, String> {
-        let [http_port, https_port] = self
-            .ports()
-            .map(|port| u16::try_from(port).map_err(|_| format!("invalid proxy port {port}: ports are 1 to 65535")));
-        let network = |text: &String| {
-            text.parse::<IpNet>()
-                .or_else(|_| text.parse::<IpAddr>().map(IpNet::from))
-                .map_err(|_| format!("invalid --proxy-protocol-from {text:?}: give a network such as 10.0.0.0/8"))
-        };
-        Ok(Settings {
-            http_port: http_port?,
-            https_port: https_port?,
-            proxy_protocol_from: self.proxy_protocol_from.iter().map(network).collect::<Result<_, _>>()?,
-            access_log: !self.no_access_log,
-        })
+    pub(crate) fn is_used_by(&self, proxy: &ProxySpec) -> bool {
+        proxy.enabled && self.protocol == PortProtocol::Tcp && proxy.ports().contains(&self.published_port)
     }
 }
 
-impl From<PortUse> for RoutePort {
-    fn from(usage: PortUse) -> Self {
-        Self { port: usage.port.into(), route: usage.route, is_public: usage.public }
-    }
+/// A predicate for the nodes that meet the proxy's constraints. Invalid constraints admit none.
+pub(crate) fn proxy_node_filter(proxy: &ProxySpec) -> impl Fn(&Node) -> bool + use<> {
+    let rules = constraints::parse(&proxy.constraints).ok();
+    move |node| rules.as_ref().is_some_and(|rules| rules.iter().all(|rule| rule.matches(node)))
 }
 
 /// The port that proxies dial to reach a container port of a task, whose rules translate it back. It depends on the task, so

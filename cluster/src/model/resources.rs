@@ -3,16 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_common::names;
-
-use super::{Device, ResourceUnits, Resources, Task};
-
-impl Device {
-    /// Whether the device is requested by name rather than by host path.
-    pub fn is_named(&self) -> bool {
-        names::is_cdi_device(&self.source)
-    }
-}
+use super::{ResourceUnits, Resources, Task};
 
 /// A kind of host resource.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

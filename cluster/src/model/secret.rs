@@ -1,15 +1,11 @@
 //! A secret or a config: data that the swarm stores, and gives to tasks as a file or an environment variable.
 
-use std::fmt;
-
 use skep_common::{mount_point, signal};
 
 use super::{Annotations, AssignedBlob, BlobId, BlobKind, BlobReference, BlobVersion, ContainerSpec, Meta};
 
 /// The largest valid file mode.
 const MODE_MAX: u32 = 0o7777;
-/// The largest secret that nodes pass as an environment variable.
-const ENV_BYTES_MAX: usize = 64 << 10;
 /// Kernel file systems are mounted at these paths and hide any file below them.
 const HIDDEN: [&str; 2] = ["/proc", "/sys"];
 
@@ -63,7 +59,7 @@ impl Blob {
             "secret {} is used as an environment variable, so it must be UTF-8 text of at most {} KiB without NUL \
              bytes: encode it, or mount it as a file",
             self.name(),
-            ENV_BYTES_MAX >> 10
+            BlobReference::ENV_BYTES_MAX >> 10
         ))
     }
 
@@ -82,65 +78,6 @@ impl Blob {
             data: found.data.clone(),
             on_change: if is_in_force { self.on_change.clone() } else { String::new() },
         })
-    }
-}
-
-impl fmt::Display for BlobKind {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Self::Secret => "secret",
-            Self::Config => "config",
-            Self::Login => "registry login",
-        })
-    }
-}
-
-impl BlobKind {
-    /// Exclusive upper limit on the data size, in bytes.
-    pub fn bytes_max(self) -> usize {
-        match self {
-            Self::Secret | Self::Login => 500 << 10,
-            Self::Config => 1000 << 10,
-        }
-    }
-}
-
-impl BlobReference {
-    /// Whether a secret with this content can be passed as an environment variable.
-    pub fn is_valid_env_value(data: &[u8]) -> bool {
-        data.len() <= ENV_BYTES_MAX && !data.contains(&0) && str::from_utf8(data).is_ok()
-    }
-
-    /// Whether the file is updated in the running task for every new version.
-    pub fn updates_in_running_task(&self) -> bool {
-        !self.on_change.is_empty()
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `updates_in_running_task`")]
-    pub fn is_live(&self) -> bool {
-        self.updates_in_running_task()
-    }
-
-    /// The signal that notifies the process of the file's new content.
-    pub fn reload_signal<'a>(&'a self, new: &'a AssignedBlob) -> Option<&'a str> {
-        let on_change = if new.on_change.is_empty() { &self.on_change } else { &new.on_change };
-        on_change.strip_prefix("signal=")
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `reload_signal`")]
-    pub fn signal<'a>(&'a self, new: &'a AssignedBlob) -> Option<&'a str> {
-        self.reload_signal(new)
-    }
-
-    /// Where in the container the file is.
-    pub fn path(&self, kind: BlobKind) -> String {
-        match kind {
-            _ if self.target.starts_with('/') => self.target.clone(),
-            BlobKind::Secret | BlobKind::Login => format!("/run/secrets/{}", self.target),
-            BlobKind::Config => format!("/{}", self.target),
-        }
     }
 }
 
@@ -328,8 +265,8 @@ mod tests {
         }
         assert!(check("SET", "").contains("also sets"));
         assert!(check("DB", "none").contains("remove on-change"));
-        assert!(BlobReference::is_valid_env_value(&vec![b'a'; ENV_BYTES_MAX]));
-        for value in [vec![b'a', 0], vec![0xff], vec![b'a'; ENV_BYTES_MAX + 1]] {
+        assert!(BlobReference::is_valid_env_value(&vec![b'a'; BlobReference::ENV_BYTES_MAX]));
+        for value in [vec![b'a', 0], vec![0xff], vec![b'a'; BlobReference::ENV_BYTES_MAX + 1]] {
             assert!(!BlobReference::is_valid_env_value(&value));
         }
     }

@@ -1,11 +1,11 @@
-//! Rules about named volumes, their copies on nodes, and the operations on them.
+//! Rules about named volumes and their copies on nodes.
 
 use std::borrow::Cow;
 
 use skep_common::template;
 
 use super::{Mount, Node, Schedule, Service, Task, TaskSpec};
-use crate::api::{BackupPolicy, MountType, VolumeCopy, VolumeOperation, VolumeOperationKind, VolumePhase};
+use crate::api::{BackupPolicy, MountType, VolumeCopy};
 
 impl TaskSpec {
     /// The mounts of named volumes that are on the node's own disk, and that a later task can mount again.
@@ -65,118 +65,21 @@ impl Service {
     }
 }
 
-impl BackupPolicy {
-    pub(crate) fn cron_schedule(&self) -> Schedule {
-        Schedule { cron: self.schedule.clone(), time_zone: self.time_zone.clone(), ..Schedule::default() }
+impl Schedule {
+    pub(crate) fn of_backup(policy: &BackupPolicy) -> Self {
+        Self { cron: policy.schedule.clone(), time_zone: policy.time_zone.clone(), ..Self::default() }
     }
 }
 
-impl VolumeCopy {
-    pub(crate) fn id_of(name: &str, node_id: &str) -> String {
-        format!("{name}@{node_id}")
-    }
-
-    pub(crate) fn on_node(name: &str, node: &Node) -> Self {
-        Self {
-            id: Self::id_of(name, &node.id),
+impl Node {
+    /// An unstored record of a volume's copy on this node.
+    pub(crate) fn new_volume_copy(&self, name: &str) -> VolumeCopy {
+        VolumeCopy {
+            id: VolumeCopy::id_of(name, &self.id),
             name: name.to_owned(),
-            node_id: node.id.to_string(),
-            hostname: node.hostname().to_owned(),
-            ..Self::default()
-        }
-    }
-
-    /// Its slots as service name and number.
-    pub(crate) fn parsed_slots(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.slots.iter().filter_map(|slot| {
-            let (service, number) = slot.rsplit_once('.')?;
-            Some((service, number.parse().ok()?))
-        })
-    }
-
-    /// The [`VolumeOperation::series`] of its backups.
-    pub fn series(&self) -> String {
-        match self.parsed_slots().map(|(_, number)| number).min() {
-            None => format!("host-{}", self.hostname),
-            Some(0) => format!("node-{}", self.hostname),
-            Some(number) => format!("slot-{number}"),
-        }
-    }
-}
-
-impl VolumeOperation {
-    /// Whether it is complete or has failed. Nodes may still have to clean up.
-    pub fn has_ended(&self) -> bool {
-        self.phase() >= VolumePhase::Complete
-    }
-
-    /// The name of its backup target; empty for a move.
-    pub fn target(&self) -> &str {
-        self.backup.as_ref().map_or("", |policy| &policy.target)
-    }
-
-    /// Whether it saves a volume or the swarm's state.
-    pub fn is_backup(&self) -> bool {
-        matches!(self.kind(), VolumeOperationKind::Backup | VolumeOperationKind::SwarmBackup)
-    }
-
-    /// Equal for the successive runs of one backup.
-    pub fn history_key(&self) -> (VolumeOperationKind, &[String], &str, &str) {
-        (self.kind(), &self.volumes, &self.series, self.target())
-    }
-
-    /// What it does, as a noun.
-    pub fn kind_name(&self) -> &'static str {
-        match self.kind() {
-            VolumeOperationKind::Move => "move",
-            VolumeOperationKind::Backup => "backup",
-            VolumeOperationKind::Restore => "restore",
-            VolumeOperationKind::SwarmBackup => "swarm backup",
-            VolumeOperationKind::Prune => "prune",
-        }
-    }
-
-    /// Its phase in lower case.
-    pub fn phase_name(&self) -> String {
-        self.phase().as_str_name().trim_start_matches("VOLUME_PHASE_").to_ascii_lowercase()
-    }
-
-    pub(crate) fn is_running(&self) -> bool {
-        self.phase() != VolumePhase::Scheduled && !self.has_ended()
-    }
-
-    /// Whether a cron schedule has created it.
-    pub(crate) fn is_recurring(&self) -> bool {
-        self.backup.as_ref().is_some_and(|policy| !policy.schedule.is_empty())
-    }
-
-    /// Whether tasks that use its volumes must stay stopped.
-    pub(crate) fn holds_tasks(&self) -> bool {
-        matches!(self.phase(), VolumePhase::Stopping | VolumePhase::Finalizing)
-    }
-
-    /// A restore in this phase may have replaced the volume already, so it must go on.
-    pub(crate) fn is_installing_restore(&self) -> bool {
-        self.kind() == VolumeOperationKind::Restore && self.phase() == VolumePhase::Finalizing
-    }
-
-    /// The nodes whose tasks it affects.
-    pub(crate) fn nodes(&self) -> impl Iterator<Item = &str> {
-        [self.source.as_str(), &self.destination].into_iter().filter(|node| !node.is_empty())
-    }
-
-    /// The nodes that execute its steps. The source of a restore is a lost node.
-    pub(crate) fn working_nodes(&self) -> impl Iterator<Item = &str> {
-        self.nodes().filter(|node| self.kind() != VolumeOperationKind::Restore || *node == self.destination)
-    }
-
-    pub(crate) fn has_any_volume(&self, names: &[String]) -> bool {
-        self.volumes.iter().any(|name| names.contains(name))
-    }
-
-    pub(crate) fn add_note(&mut self, note: &str) {
-        if !self.note.contains(note) {
-            self.note = if self.note.is_empty() { note.to_owned() } else { format!("{}; {note}", self.note) };
+            node_id: self.id.to_string(),
+            hostname: self.hostname().to_owned(),
+            ..VolumeCopy::default()
         }
     }
 }

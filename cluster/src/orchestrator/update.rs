@@ -278,7 +278,7 @@ fn drop_reassigned_endpoints(view: &View, service: &mut Service) -> String {
     let others = || view.services().values().filter(|other| other.id != *id);
     let mut said = String::new();
     spec.endpoint.ports.retain(|port| {
-        if view.enabled_proxy().is_some_and(|proxy| proxy.occupies(port)) {
+        if view.enabled_proxy().is_some_and(|proxy| port.is_used_by(proxy)) {
             said += &format!("; the proxy has its port {} now", port.published_port);
             return false;
         }

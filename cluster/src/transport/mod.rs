@@ -5,7 +5,6 @@
 
 pub(crate) mod access;
 mod address;
-mod codec;
 mod handshake_limit;
 pub(crate) mod https;
 mod identity;
@@ -19,7 +18,6 @@ pub(crate) use self::handshake_limit::EvictingLimiter;
 pub(crate) use self::log_throttle::LogThrottle;
 pub use address::address_towards;
 pub(crate) use address::{join_host_port, parse as parse_address};
-pub(crate) use codec::Protobuf;
 pub use identity::Caller;
 pub(crate) use identity::{IdentityError, organizational_unit, parse_certificate_identity};
 pub(crate) use managers::Managers;

@@ -19,8 +19,7 @@ impl<'a> CopyEdits<'a> {
 
     /// The copy on a node, which is created if there is none.
     pub(super) fn on_node(&mut self, name: &str, node: &Node) -> &mut VolumeCopy {
-        let stored =
-            || self.view.volume_copy(name, &node.id).cloned().unwrap_or_else(|| VolumeCopy::on_node(name, node));
+        let stored = || self.view.volume_copy(name, &node.id).cloned().unwrap_or_else(|| node.new_volume_copy(name));
         self.edited.entry(VolumeCopy::id_of(name, &node.id)).or_insert_with(stored)
     }
 

@@ -49,7 +49,7 @@ pub(crate) fn plan_operations(
             let name = volume()?;
             let copies = match from {
                 Some(node) => {
-                    vec![view.volume_copy(name, &node.id).cloned().unwrap_or_else(|| VolumeCopy::on_node(name, node))]
+                    vec![view.volume_copy(name, &node.id).cloned().unwrap_or_else(|| node.new_volume_copy(name))]
                 }
                 None => located_copies(view, name)?.into_iter().cloned().collect(),
             };

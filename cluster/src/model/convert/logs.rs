@@ -1,6 +1,6 @@
 //! Protobuf conversions of container log lines and log requests.
 
-use super::super::{BrokerRequest, LogBatch, LogLine, LogOptions, LogStream, TaskId, TaskLine};
+use super::super::{BrokerRequest, LogBatch, LogLine, LogOptions, LogStream, TaskId, TaskLine, TunnelEnd};
 use crate::api;
 
 /// The stream number that marks a line as stderr.
@@ -82,7 +82,11 @@ impl From<api::SubscriptionMessage> for BrokerRequest {
             return Self::Close { id: given.id };
         }
         if let Some(target) = given.tunnel {
-            return Self::Tunnel { id: given.id, task_id: target.r#ref.as_str().into(), end: target.into_tunnel_end() };
+            return Self::Tunnel {
+                id: given.id,
+                task_id: target.r#ref.as_str().into(),
+                end: TunnelEnd::from_target(target),
+            };
         }
         let options = LogOptions {
             follow: given.follow,

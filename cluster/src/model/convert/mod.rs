@@ -6,7 +6,7 @@ use super::{
     NetworkSpec, Node, NodeAttachment, NodeSpec, NodeStatus, PortConfig, PortStatus, ResourceRequirements,
     RestartPolicy, Schedule, Service, ServiceSpec, Task, TaskSpec, TaskStatus, UpdateConfig, UpdateStatus, VirtualIp,
 };
-use crate::api::{self, RouteAuthority, RouteCertificate, VolumeCopy, VolumeOperation, service_spec};
+use crate::api::{self, service_spec};
 
 /// Generates conversions between a model type and its protobuf message. `plain` fields use `into()`, a `part` is a
 /// message that the model requires, a `kind` is an enum, and `maybe` and `many` are optional and repeated messages.
@@ -226,7 +226,7 @@ macro_rules! object {
     )*};
 }
 
-object! { Cluster Node Service Task Network Attachment Blob VolumeCopy VolumeOperation RouteCertificate RouteAuthority }
+object! { Cluster Node Service Task Network Attachment Blob }
 
 #[cfg(test)]
 mod tests {

@@ -61,16 +61,16 @@ impl From<TunnelEnd> for End {
     }
 }
 
-impl api::TunnelTarget {
+impl TunnelEnd {
     /// The tunnel's target; `None` if it is invalid or unknown to this release.
-    pub(crate) fn into_tunnel_end(self) -> Option<TunnelEnd> {
-        Some(match self.end? {
-            End::Program(program) => TunnelEnd::Program(program.into()),
-            End::Attach(api::TunnelAttach { stdin }) => TunnelEnd::Attach { stdin },
-            End::Port(port) => TunnelEnd::Port(u16::try_from(port).ok().filter(|port| *port > 0)?),
-            End::CopyOut(api::TunnelCopyOut { path, follow_link }) => TunnelEnd::CopyOut { path, follow_link },
-            End::CopyIn(api::TunnelCopyIn { path, within }) => TunnelEnd::CopyIn { path, within },
-            End::Examination(api::TunnelExamination { repair }) => TunnelEnd::Examination { repair },
+    pub(crate) fn from_target(target: api::TunnelTarget) -> Option<Self> {
+        Some(match target.end? {
+            End::Program(program) => Self::Program(program.into()),
+            End::Attach(api::TunnelAttach { stdin }) => Self::Attach { stdin },
+            End::Port(port) => Self::Port(u16::try_from(port).ok().filter(|port| *port > 0)?),
+            End::CopyOut(api::TunnelCopyOut { path, follow_link }) => Self::CopyOut { path, follow_link },
+            End::CopyIn(api::TunnelCopyIn { path, within }) => Self::CopyIn { path, within },
+            End::Examination(api::TunnelExamination { repair }) => Self::Examination { repair },
         })
     }
 }

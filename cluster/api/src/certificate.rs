@@ -2,16 +2,16 @@
 
 use std::fmt;
 
-use crate::api::{RouteAuthority, RouteCertificate};
+use crate::{RouteAuthority, RouteCertificate};
 
 impl RouteCertificate {
     /// The record of a host that has no certificate yet.
-    pub(crate) fn for_host(host: &str) -> Self {
+    pub fn for_host(host: &str) -> Self {
         Self { id: host.to_owned(), ..Self::default() }
     }
 
     /// Forgets the order and its challenge. The current certificate stays.
-    pub(crate) fn clear_order(&mut self) {
+    pub fn clear_order(&mut self) {
         self.order_url.clear();
         self.order_account_url.clear();
         self.order_key_pem.clear();
@@ -25,7 +25,7 @@ impl RouteCertificate {
 
 impl RouteAuthority {
     /// The ID of the internal CA.
-    pub(crate) const INTERNAL: &'static str = "internal";
+    pub const INTERNAL: &'static str = "internal";
 }
 
 /// Omits the keys.

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use ring::hkdf::{HKDF_SHA256, KeyType, Salt};
 
-use super::NetworkKey;
+use crate::NetworkKey;
 
 /// Octets of a key for AES-GCM in ESP: 16 for AES, and 4 of salt (RFC 4106, section 8.1).
 const ESP_KEY_LENGTH: usize = 20;
@@ -33,23 +33,5 @@ impl NetworkKey {
     #[deprecated(since = "0.2.0", note = "use `derive_esp_key`")]
     pub fn between(&self, from: Ipv4Addr, to: Ipv4Addr) -> [u8; ESP_KEY_LENGTH] {
         self.derive_esp_key(from, to)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_direction_of_each_pair_has_its_own_key() {
-        let nodes = [Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(10, 0, 0, 2), Ipv4Addr::new(10, 0, 0, 3)];
-        let key = |secret: &str| NetworkKey { secret: secret.to_owned(), ..NetworkKey::default() };
-        let mut seen = std::collections::BTreeSet::new();
-        for secret in ["a", "b"] {
-            for (from, to) in nodes.iter().flat_map(|from| nodes.iter().map(move |to| (*from, *to))) {
-                assert!(seen.insert(key(secret).derive_esp_key(from, to)));
-                assert_eq!(key(secret).derive_esp_key(from, to), key(secret).derive_esp_key(from, to));
-            }
-        }
     }
 }

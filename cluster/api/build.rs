@@ -1,0 +1,38 @@
+//! Compiles the protobuf files without protoc.
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let files = ["types.proto", "control.proto", "node.proto", "volumes.proto", "routes.proto", "certificates.proto"];
+    println!("cargo:rerun-if-changed=../proto");
+    let mut descriptors = protox::compile(files, ["../proto"])?;
+    // The same on the wire, but with parts that are encoded once for all nodes (`src/spliced.rs`).
+    let calls = descriptors.file.iter_mut().flat_map(|file| &mut file.service).flat_map(|service| &mut service.method);
+    for call in calls.filter(|call| call.output_type() == ".skep.v1.AssignmentsMessage") {
+        call.output_type = Some(".skep.v1.SplicedAssignments".to_owned());
+    }
+    // Secret payloads are shared rather than copied, and never printed (see the `Debug` impls in `src/redact.rs`).
+    let secret = ["BlobVersion", "AssignedBlob", "CreateBlobRequest", "UpdateBlobRequest"]
+        .map(|name| format!(".skep.v1.{name}"));
+    let builder = tonic_prost_build::configure().btree_map(".").skip_debug(&secret).skip_debug([
+        ".skep.v1.NetworkKey",
+        ".skep.v1.ProxyEntry",
+        ".skep.v1.RouteAuthority",
+        ".skep.v1.RouteCertificate",
+        ".skep.v1.RepositoryAccess",
+        ".skep.v1.VolumeStep",
+    ]);
+    let builder = secret.iter().fold(builder, |builder, name| builder.bytes(format!("{name}.data")));
+    // Layer data is large, so it is not copied.
+    let builder = builder.bytes(".skep.v1.LayerPart.data").bytes(".skep.v1.TransferChunk.data");
+    // Box these variants: each takes kilobytes, which would inflate every other variant, such as each of a network's
+    // endpoints.
+    let large = [
+        "Assignment.item.task",
+        "Object.object.service",
+        "Object.object.task",
+        "Object.object.volume_operation",
+        "Object.object.route_certificate",
+    ];
+    let builder = large.iter().fold(builder, |builder, field| builder.boxed(format!(".skep.v1.{field}")));
+    builder.codec_path("crate::codec::Protobuf").compile_fds(descriptors)?;
+    Ok(())
+}

@@ -1,0 +1,24 @@
+//! The swarm's protobuf messages and gRPC services, generated from `cluster/proto`, and the methods of those messages.
+//!
+//! `skep-cluster` re-exports this crate as `api`. It is separate so that an edit there does not compile the generated code again.
+
+mod authority;
+mod certificate;
+mod codec;
+mod container;
+mod network_key;
+mod proxy;
+mod redact;
+mod spliced;
+mod stored;
+mod volume;
+
+#[allow(missing_docs, clippy::all, clippy::pedantic, rustdoc::all)]
+mod generated {
+    use crate::SplicedAssignments;
+
+    tonic::include_proto!("skep.v1");
+}
+
+pub use generated::*;
+pub use spliced::{EncodedChanges, SplicedAssignments};

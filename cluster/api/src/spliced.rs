@@ -1,0 +1,51 @@
+//! Assignments with parts that are encoded once for all nodes.
+
+use crate::AssignmentsMessage;
+
+/// An [`AssignmentsMessage`] that has nothing but changes, encoded. Not `Arc<[u8]>`, whose memory a `Weak` would hold.
+pub type EncodedChanges = std::sync::Arc<Vec<u8>>;
+
+/// An [`AssignmentsMessage`] whose trailing changes are already encoded. Protobuf merges concatenated messages,
+/// appending their repeated fields.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct SplicedAssignments {
+    /// On the receiving side, the whole message.
+    pub message: AssignmentsMessage,
+    /// Encoded changes that are also sent to other nodes.
+    pub shared: Vec<EncodedChanges>,
+}
+
+impl SplicedAssignments {
+    /// A message followed by encoded changes.
+    pub fn new(message: AssignmentsMessage, shared: Vec<EncodedChanges>) -> Self {
+        Self { message, shared }
+    }
+}
+
+impl prost::Message for SplicedAssignments {
+    fn encode_raw(&self, buffer: &mut impl bytes::BufMut) {
+        prost::Message::encode_raw(&self.message, buffer);
+        for changes in &self.shared {
+            bytes::BufMut::put_slice(buffer, changes.as_slice());
+        }
+    }
+
+    fn merge_field(
+        &mut self,
+        tag: u32,
+        wire_type: prost::encoding::WireType,
+        buffer: &mut impl bytes::Buf,
+        context: prost::encoding::DecodeContext,
+    ) -> Result<(), prost::DecodeError> {
+        prost::Message::merge_field(&mut self.message, tag, wire_type, buffer, context)
+    }
+
+    fn encoded_len(&self) -> usize {
+        prost::Message::encoded_len(&self.message) + self.shared.iter().map(|changes| changes.len()).sum::<usize>()
+    }
+
+    fn clear(&mut self) {
+        *self = Self::default();
+    }
+}
