@@ -15,26 +15,32 @@ use tracing_subscriber::EnvFilter;
 /// What tokio and the hash maps of std take for chance, from the seed.
 mod chance {
     use std::cell::Cell;
+    use std::fs::File;
+    use std::io::Read;
 
     thread_local! {
-        static STATE: Cell<u64> = const { Cell::new(0) };
+        static STATE: Cell<Option<u64>> = const { Cell::new(None) };
     }
 
     /// What this thread draws from here on follows from `seed`.
     pub(crate) fn begin(seed: u64) {
-        STATE.set(seed);
+        STATE.set(Some(seed));
     }
 
-    /// Takes the place of the C library's, which std asks.
+    /// Replaces the C library's function, which std calls. Threads without a seed get the kernel's random bytes.
     #[allow(unsafe_code, reason = "std has no other way to be given its chance")]
     #[unsafe(no_mangle)]
     extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
         // SAFETY: whoever calls getrandom(2) has a buffer of this length, and nobody else writes to it meanwhile.
         let bytes = unsafe { std::slice::from_raw_parts_mut(buffer, length) };
+        let Some(mut state) = STATE.get() else {
+            return File::open("/dev/urandom").and_then(|mut file| file.read(bytes)).map_or(-1, usize::cast_signed);
+        };
         for byte in bytes {
-            STATE.set(STATE.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407));
-            *byte = STATE.get().to_be_bytes()[0];
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            *byte = state.to_be_bytes()[0];
         }
+        STATE.set(Some(state));
         length.cast_signed()
     }
 }
@@ -48,7 +54,7 @@ fn number(at: usize, otherwise: u64) -> Result<u64, String> {
 
 fn main() -> ExitCode {
     let told = match (number(1, 1), number(2, 1)) {
-        (Ok(seed), Ok(1)) => one(seed),
+        (Ok(seed), Ok(1)) => run_seed(seed),
         (Ok(first), Ok(count)) => many(first, count),
         (Err(reason), _) | (_, Err(reason)) => Err(reason),
     };
@@ -65,7 +71,7 @@ fn main() -> ExitCode {
 }
 
 /// In a thread that has drawn nothing yet.
-fn one(seed: u64) -> Result<String, String> {
+pub(crate) fn run_seed(seed: u64) -> Result<String, String> {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("off"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     let lived = std::thread::spawn(move || {

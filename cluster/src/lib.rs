@@ -6,6 +6,10 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods))]
 
+// For the programs in examples/, which the unit tests include.
+#[cfg(test)]
+extern crate self as skep_cluster;
+
 mod agent;
 mod allocator;
 pub mod api;
@@ -37,6 +41,8 @@ mod scheduler;
 pub mod sim;
 mod store;
 mod streams;
+#[cfg(test)]
+mod tests;
 pub mod timing;
 pub mod traces;
 pub mod transport;

@@ -43,6 +43,8 @@ mod placement;
 #[cfg(test)]
 mod platform;
 #[cfg(test)]
+mod programs;
+#[cfg(test)]
 mod routes;
 #[cfg(test)]
 mod services;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use skep_cluster::api::{ClusterSpec, InitRequest, LocalState, NodeRole};
+use crate::api::{ClusterSpec, InitRequest, LocalState, NodeRole};
 
-use crate::lab::{TestNode, eventually, is_ready};
-use crate::spans::Log;
+use super::lab::{TestNode, eventually, is_ready};
+use super::spans::Log;
 
 const HOUR: Duration = Duration::from_secs(3600);
 

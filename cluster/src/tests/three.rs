@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use skep_cluster::api::{
+use crate::api::{
     ClusterSpec, GetClusterRequest, InitRequest, Node, NodeRole, NodeState, QuorumRequest, Reachability,
     RemoveNodeRequest, UpdateClusterRequest,
 };
 
-use crate::lab::{TestNode, eventually, is_ready, set_role, swarm};
+use super::lab::{TestNode, eventually, is_ready, set_role, swarm};
 
 async fn leader(nodes: &[TestNode]) -> usize {
     eventually("a leader", || async {
@@ -53,12 +53,12 @@ async fn the_leader_is_killed_and_then_all_of_them() {
     assert_eq!((web_again.id, web_again.spec), (web.id, web.spec));
     assert_eq!(nodes[1].service("second").await.unwrap().spec, back.spec);
     let again = nodes[2].nodes().await.unwrap();
-    let ids = |nodes: &[skep_cluster::api::Node]| nodes.iter().map(|node| node.id.clone()).collect::<Vec<_>>();
+    let ids = |nodes: &[crate::api::Node]| nodes.iter().map(|node| node.id.clone()).collect::<Vec<_>>();
     assert_eq!(ids(&again), ids(&listed));
 }
 
-fn are_reachable(listed: &[skep_cluster::api::Node], count: usize) -> Option<()> {
-    let reachable = |node: &&skep_cluster::api::Node| {
+fn are_reachable(listed: &[crate::api::Node], count: usize) -> Option<()> {
+    let reachable = |node: &&crate::api::Node| {
         node.manager_status.as_ref().is_some_and(|status| status.reachability() == Reachability::Reachable)
     };
     (listed.iter().filter(reachable).count() == count).then_some(())
@@ -229,7 +229,7 @@ async fn without_a_majority_there_is_an_error_and_no_hang() {
 async fn a_manager_that_slept_through_its_demotion_and_promotion_begins_anew() {
     let mut nodes = swarm(&["m1", "m2", "m3"]).await;
     let id = nodes[2].id().await;
-    let raft_id = |node: skep_cluster::api::Node| node.manager_status.map(|status| status.raft_id);
+    let raft_id = |node: crate::api::Node| node.manager_status.map(|status| status.raft_id);
     let before = eventually("it is a manager", || async { nodes[0].node(&id).await.and_then(raft_id) }).await;
     nodes[2].kill();
     for role in [NodeRole::Worker, NodeRole::Manager] {

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use skep_cluster::api::{ListNetworksRequest, ListServicesRequest};
+use crate::api::{ListNetworksRequest, ListServicesRequest};
 
-use crate::lab::{TestNode, eventually, files};
+use super::lab::{TestNode, eventually, files};
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").join(name)
@@ -40,7 +40,7 @@ async fn a_manager_goes_on_with_the_files_of_the_first_release() {
 
 /// Every field, value and call with all that counts on the wire.
 fn protocol(directory: &Path) -> BTreeMap<String, String> {
-    let compiled = protox::compile(["node.proto", "control.proto", "types.proto"], [directory]).unwrap();
+    let compiled = protox::compile(files(directory), [directory]).unwrap();
     let mut known = BTreeMap::new();
     for file in &compiled.file {
         for message in file.message_type.iter().flat_map(|message| std::iter::once(message).chain(&message.nested_type))
@@ -51,7 +51,12 @@ fn protocol(directory: &Path) -> BTreeMap<String, String> {
             }
         }
         for values in &file.enum_type {
-            known.extend(values.value.iter().map(|value| (value.name().to_owned(), value.number().to_string())));
+            known.extend(
+                values
+                    .value
+                    .iter()
+                    .map(|value| (format!("{}.{}", values.name(), value.name()), value.number().to_string())),
+            );
         }
         for (service, method) in file.service.iter().flat_map(|s| s.method.iter().map(move |method| (s, method))) {
             let kind =
@@ -65,9 +70,11 @@ fn protocol(directory: &Path) -> BTreeMap<String, String> {
 #[test]
 fn the_protocol_is_only_added_to() {
     let now = protocol(&Path::new(env!("CARGO_MANIFEST_DIR")).join("proto"));
-    let first = protocol(&fixture("first/wire"));
-    assert!(first.len() > 300);
-    for (name, kind) in first {
-        assert_eq!(now.get(&name), Some(&kind), "{name} means something else to nodes of the first release");
+    for release in ["first", "second", "third"] {
+        let released = protocol(&fixture(release).join("wire"));
+        assert!(released.len() > 300);
+        for (name, kind) in released {
+            assert_eq!(now.get(&name), Some(&kind), "{name} means something else to nodes of the {release} release");
+        }
     }
 }

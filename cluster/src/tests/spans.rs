@@ -3,11 +3,11 @@
 use std::io::Write;
 use std::sync::{Arc, LazyLock, Mutex};
 
-use skep_cluster::api::{ListTasksRequest, RemoveServiceRequest};
+use crate::api::{ListTasksRequest, RemoveServiceRequest};
 use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, Level};
 
-use crate::lab::{TestNode, eventually};
+use super::lab::{TestNode, eventually};
 
 /// While only one is listening, tracing asks whoever meets a place in the code first whether it is of interest, and that
 /// may be another test's thread, on which nobody listens.

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE;
-use skep_cluster::api::{
+use crate::api::{
     Annotations, BlobKind, BlobReference, CreateBlobRequest, CreateServiceRequest, RemoveServiceRequest,
     ReplicatedService, ServiceSpec, UpdateBlobRequest, UpdateServiceRequest, service_spec,
 };
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE;
 
-use crate::lab::{TestNode, eventually, files, service};
+use super::lab::{TestNode, eventually, files, service};
 
 const VALUE: &str = "hunter2, which nobody finds on a disk";
 

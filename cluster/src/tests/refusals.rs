@@ -4,23 +4,23 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use http_body_util::StreamBody;
-use skep_cluster::Error;
-use skep_cluster::api::ca_client::CaClient;
-use skep_cluster::api::control_client::ControlClient;
-use skep_cluster::api::dispatcher_client::DispatcherClient;
-use skep_cluster::api::raft_client::RaftClient;
-use skep_cluster::api::raft_membership_client::RaftMembershipClient;
-use skep_cluster::api::{
+use crate::Error;
+use crate::api::ca_client::CaClient;
+use crate::api::control_client::ControlClient;
+use crate::api::dispatcher_client::DispatcherClient;
+use crate::api::raft_client::RaftClient;
+use crate::api::raft_membership_client::RaftMembershipClient;
+use crate::api::{
     CreateAttachmentRequest, CreateJoinTokenRequest, GetRootCaRequest, GetTaskRequest, HeartbeatRequest,
     IssueCertificateRequest, JoinRaftRequest, ListNodesRequest, ListTasksRequest, NodeRole, RaftMessage,
     RemoveJoinTokenRequest, RemoveNodeRequest, SessionRequest, TakeOverRequest, Task, TaskState, TaskStatus,
     TaskStatusUpdate, UpdateTaskStatusRequest,
 };
-use skep_cluster::ca::{NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
-use skep_cluster::env::AgentEnv;
-use skep_cluster::timing::Timing;
-use skep_cluster::transport::{Caller, Credentials, Peers, Tls};
+use crate::ca::{NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
+use crate::env::AgentEnv;
+use crate::timing::Timing;
+use crate::transport::{Caller, Credentials, Peers, Tls};
+use http_body_util::StreamBody;
 use skep_common::ErrorKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -28,7 +28,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tower::ServiceExt;
 
-use crate::lab::{TestNode, eventually, is_ready, set_role};
+use super::lab::{TestNode, eventually, is_ready, set_role};
 
 /// A connection that shows the certificate in a node's files.
 pub(crate) fn as_node(node: &TestNode, to: &TestNode) -> Channel {
@@ -88,14 +88,10 @@ async fn every_kind_of_call_is_checked_against_the_certificate() {
     worker.join(&token, &manager).await.unwrap();
 
     let trusted = std::fs::read(manager.root().join("swarm/certificates/root-ca.crt")).unwrap();
-    let nobody = skep_cluster::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
-    let nobody = skep_cluster::transport::channel_with_tls_config(
-        &manager.addr,
-        Timing::default(),
-        &AgentEnv::system().clock,
-        nobody,
-    )
-    .unwrap();
+    let nobody = crate::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
+    let nobody =
+        crate::transport::channel_with_tls_config(&manager.addr, Timing::default(), &AgentEnv::system().clock, nobody)
+            .unwrap();
     let (out, not) = (Code::Unauthenticated, Code::PermissionDenied);
     assert_eq!(codes(nobody.clone()).await, [Code::Ok, out, out, out, out, out]);
 
@@ -175,14 +171,10 @@ async fn without_a_certificate_a_request_is_short_and_sent_at_once() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let trusted = std::fs::read(manager.root().join("swarm/certificates/root-ca.crt")).unwrap();
-    let nobody = skep_cluster::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
-    let nobody = skep_cluster::transport::channel_with_tls_config(
-        &manager.addr,
-        Timing::default(),
-        &AgentEnv::system().clock,
-        nobody,
-    )
-    .unwrap();
+    let nobody = crate::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
+    let nobody =
+        crate::transport::channel_with_tls_config(&manager.addr, Timing::default(), &AgentEnv::system().clock, nobody)
+            .unwrap();
     let issue = IssueCertificateRequest { csr_pem: vec![b'x'; 100 << 10], ..IssueCertificateRequest::default() };
     let refused = CaClient::new(nobody.clone()).issue_certificate(issue).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused:?}");
@@ -226,7 +218,7 @@ async fn wrong_tokens_are_refused_and_leave_nothing() {
     assert_eq!(manager.nodes().await.unwrap().len(), 1, "a refused join makes no node");
 
     // Rotated tokens end the old ones; the node can still join afterwards.
-    let rotate = skep_cluster::api::UpdateClusterRequest { rotate_worker_token: true, ..Default::default() };
+    let rotate = crate::api::UpdateClusterRequest { rotate_worker_token: true, ..Default::default() };
     manager.client().await.update_cluster(rotate).await.unwrap();
     let refused = node.join(&token, &manager).await.unwrap_err();
     assert!(refused.message().starts_with("invalid join token: "), "{refused}");

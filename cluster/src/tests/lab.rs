@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use futures::future::BoxFuture;
-use skep_cluster::Error;
-use skep_cluster::api::{
+use crate::Error;
+use crate::api::{
     Annotations, ClusterSpec, ContainerSpec, CreateServiceRequest, GetClusterRequest, GetServiceRequest, InfoRequest,
     InfoResponse, InitRequest, JoinRequest, LeaveRequest, ListNodesRequest, ListServicesRequest, Node, NodeRole,
     NodeSpec, NodeState, ReplicatedService, Service, ServiceSpec, TaskSpec, UpdateNodeRequest, service_spec,
 };
-use skep_cluster::client::Client;
-use skep_cluster::env::{AgentEnv, Clock};
-use skep_cluster::node::{NodeConfig, NodeError, Vitals, run_until, socket_path};
-use skep_cluster::sim::Machine;
-use skep_cluster::timing::Timing;
+use crate::client::Client;
+use crate::env::{AgentEnv, Clock};
+use crate::node::{NodeConfig, NodeError, Vitals, run_until, socket_path};
+use crate::sim::Machine;
+use crate::timing::Timing;
+use futures::future::BoxFuture;
 use skep_common::ErrorKind;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;

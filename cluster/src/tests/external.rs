@@ -4,6 +4,9 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use crate::api::{ClusterSpec, ExternalCa, GetClusterRequest, NodeRole, RootCa, RotateRoot, UpdateClusterRequest};
+use crate::ca::{NODE_VALIDITY, RootKey, new_root, sign_node};
+use crate::transport::Caller;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -17,17 +20,12 @@ use rcgen::{
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
-use skep_cluster::api::{
-    ClusterSpec, ExternalCa, GetClusterRequest, NodeRole, RootCa, RotateRoot, UpdateClusterRequest,
-};
-use skep_cluster::ca::{NODE_VALIDITY, RootKey, new_root, sign_node};
-use skep_cluster::transport::Caller;
 use skep_common::ErrorKind;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 
-use crate::lab::{TestNode, eventually, is_ready};
+use super::lab::{TestNode, eventually, is_ready};
 
 /// cfssl, as far as managers ask it: `POST /api/v1/cfssl/sign`.
 struct Authority {
@@ -122,7 +120,7 @@ async fn update(
     node: &TestNode,
     external_cas: Vec<ExternalCa>,
     rotate_root: Option<RotateRoot>,
-) -> Result<ClusterSpec, skep_cluster::Error> {
+) -> Result<ClusterSpec, crate::Error> {
     let client = node.client().await;
     let cluster = client.get_cluster(GetClusterRequest {}).await?.cluster.unwrap();
     let spec = Some(ClusterSpec { external_cas, ..cluster.spec.unwrap() });

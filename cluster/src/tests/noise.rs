@@ -1,13 +1,13 @@
 //! Tests of malformed messages, frames and non-TLS input: each is rejected and logged once, and other clients are still
 //! served.
 
+use crate::api::{CreateNetworkRequest, NetworkSpec};
+use crate::env::AgentEnv;
+use crate::node::socket_path;
+use crate::transport::pinned_client;
 use bytes::Bytes;
 use http_body_util::Full;
 use prost::Message;
-use skep_cluster::api::{CreateNetworkRequest, NetworkSpec};
-use skep_cluster::env::AgentEnv;
-use skep_cluster::node::socket_path;
-use skep_cluster::transport::pinned_client;
 use skep_common::ErrorKind;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
@@ -17,9 +17,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use crate::lab::{LIMIT, TestNode, service};
-use crate::refusals::as_node;
-use crate::spans::Log;
+use super::lab::{LIMIT, TestNode, service};
+use super::refusals::as_node;
+use super::spans::Log;
 
 const METHODS: [&str; 5] =
     ["Ca/IssueCertificate", "Control/CreateService", "Dispatcher/Heartbeat", "Images/Tell", "Raft/AppendEntries"];

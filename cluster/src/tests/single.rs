@@ -1,15 +1,15 @@
 //! Tests of a single-node swarm.
 
-use skep_cluster::api::{
+use crate::api::{
     Annotations, BlobKind, ClusterSpec, CreateBlobRequest, CreateServiceRequest, GetBlobRequest, GetServiceRequest,
     InfoRequest, InitRequest, ListNetworksRequest, ListServicesRequest, RemoveServiceRequest, UpdateServiceRequest,
     service_spec,
 };
-use skep_cluster::client::{Client, ClientError};
-use skep_cluster::node::{NodeConfig, NodeError, is_joined, run_until, socket_path};
+use crate::client::{Client, ClientError};
+use crate::node::{NodeConfig, NodeError, is_joined, run_until, socket_path};
 use tokio_util::sync::CancellationToken;
 
-use crate::lab::{TestNode, eventually, files, is_ready, service};
+use super::lab::{TestNode, eventually, files, is_ready, service};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_makes_a_swarm_runs_a_service_and_leaves() {

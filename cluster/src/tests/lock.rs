@@ -1,14 +1,14 @@
 //! Tests of managers whose keys are encrypted on disk (`--autolock`).
 
-use futures::TryStreamExt;
-use skep_cluster::api::{
+use crate::api::{
     ClusterSpec, GetClusterRequest, GetUnlockKeyRequest, InitRequest, LocalState, NodeRole, QuorumRequest, RestoreFrom,
     SaveSnapshotRequest, UnlockRequest, UpdateClusterRequest,
 };
-use skep_cluster::{Error, backup};
+use crate::{Error, backup};
+use futures::TryStreamExt;
 use skep_common::ErrorKind;
 
-use crate::lab::{TestNode, eventually, files, set_role, swarm};
+use super::lab::{TestNode, eventually, files, set_role, swarm};
 
 const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"skep swarm unlock\" \
                       to unlock it.";

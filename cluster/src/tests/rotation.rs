@@ -2,24 +2,24 @@
 
 use std::sync::Arc;
 
-use skep_cluster::api::ca_client::CaClient;
-use skep_cluster::api::control_client::ControlClient;
-use skep_cluster::api::{
+use crate::api::ca_client::CaClient;
+use crate::api::control_client::ControlClient;
+use crate::api::{
     GetClusterRequest, GetRootCaRequest, ListNodesRequest, Node, NodeRole, RemoveNodeRequest, RootCa, RotateRoot,
     UpdateClusterRequest,
 };
-use skep_cluster::env::AgentEnv;
-use skep_cluster::timing::Timing;
-use skep_cluster::transport::{Credentials, Peers, Tls};
+use crate::env::AgentEnv;
+use crate::timing::Timing;
+use crate::transport::{Credentials, Peers, Tls};
 use skep_common::ErrorKind;
 
-use crate::lab::{TestNode, eventually, is_ready, swarm};
+use super::lab::{TestNode, eventually, is_ready, swarm};
 
 async fn root(node: &TestNode) -> Option<RootCa> {
     node.client().await.get_cluster(GetClusterRequest {}).await.ok()?.cluster?.root_ca
 }
 
-async fn rotate(node: &TestNode, next: RotateRoot) -> Result<(), skep_cluster::Error> {
+async fn rotate(node: &TestNode, next: RotateRoot) -> Result<(), crate::Error> {
     let request = UpdateClusterRequest { rotate_root: Some(next), ..UpdateClusterRequest::default() };
     let changed = node.client().await.update_cluster(request).await?.cluster.unwrap().root_ca.unwrap();
     assert!(changed.signer().key_pem.is_empty(), "the next root's key must never leave the managers");
@@ -129,8 +129,8 @@ async fn a_given_root_is_taken_and_a_wrong_one_refused() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let former = root(&manager).await.unwrap();
-    let given = skep_cluster::ca::new_root(std::time::SystemTime::now()).unwrap();
-    let other = skep_cluster::ca::new_root(std::time::SystemTime::now()).unwrap();
+    let given = crate::ca::new_root(std::time::SystemTime::now()).unwrap();
+    let other = crate::ca::new_root(std::time::SystemTime::now()).unwrap();
     let next = |key: &str| RotateRoot { cert_pem: given.cert_pem.clone().into(), key_pem: key.to_owned().into() };
     let refused = rotate(&manager, next(&other.key_pem)).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::BadArgument);

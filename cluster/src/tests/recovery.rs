@@ -1,13 +1,13 @@
 //! Disaster recovery tests: a lost quorum, a changed address, and a forced leave.
 
-use futures::TryStreamExt;
-use skep_cluster::api::{
+use crate::api::{
     ClusterSpec, InitRequest, Node, NodeRole, Reachability, RestoreFrom, SaveSnapshotRequest, UpdateServiceRequest,
 };
-use skep_cluster::backup;
-use skep_cluster::node::is_joined;
+use crate::backup;
+use crate::node::is_joined;
+use futures::TryStreamExt;
 
-use crate::lab::{TestNode, eventually, files, is_ready, service, swarm};
+use super::lab::{TestNode, eventually, files, is_ready, service, swarm};
 
 /// The same machine on another network.
 fn elsewhere(node: &TestNode) -> String {
@@ -193,7 +193,7 @@ async fn a_worker_comes_back_by_the_address_at_which_it_has_joined() {
         }
     });
     let (listen_addr, token) = (worker.addr.clone(), manager.tokens().await.0);
-    let request = skep_cluster::api::JoinRequest { listen_addr, token, remote_addrs, ..Default::default() };
+    let request = crate::api::JoinRequest { listen_addr, token, remote_addrs, ..Default::default() };
     worker.client().await.join(request).await.unwrap();
     let knows = || async { std::fs::read_to_string(worker.root().join("swarm/state.json")).ok() };
     eventually("the manager's own address", || async { knows().await?.contains(&manager.addr).then_some(()) }).await;

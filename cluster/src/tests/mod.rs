@@ -1,7 +1,5 @@
 //! Swarms in one process: real raft, real TLS over loopback, real files, and machines without a kernel.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods)]
-
 mod expiry;
 mod external;
 mod formats;

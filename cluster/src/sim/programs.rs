@@ -1,0 +1,41 @@
+//! The simulators' programs as a part of the unit tests, which lints them without a second compilation of this crate.
+
+#![allow(dead_code, reason = "the tests do not call `main`")]
+
+#[path = "../../examples/growth.rs"]
+mod growth;
+#[path = "../../examples/managers.rs"]
+mod managers;
+#[path = "../../examples/sim.rs"]
+mod sim;
+
+/// What programs of earlier releases use of the simulator.
+#[allow(warnings, clippy::all, clippy::restriction, reason = "generated code")]
+#[path = "../../../tests/compat/src"]
+mod released {
+    #[macro_use]
+    mod macros;
+    #[rustfmt::skip]
+    mod sim_paths;
+}
+
+use std::process::Command;
+
+/// Set in the child process that runs one seed.
+const SEED: &str = "SKEP_TEST_SEED";
+
+/// Each seed gets a new process, as in `make sim-managers`, because Tokio's random numbers depend on a process-wide counter.
+#[test]
+fn answers_fit_together_whatever_power_networks_and_disks_do() {
+    if let Ok(seed) = std::env::var(SEED) {
+        println!("{}", managers::run_seed(seed.parse().unwrap()).unwrap());
+        return;
+    }
+    for seed in 1..=20 {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["sim::programs::answers_fit_together", "--nocapture"]);
+        let output = command.env(SEED, seed.to_string()).env_remove("RUST_LOG").output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert!(String::from_utf8_lossy(&output.stdout).contains(&format!("seed {seed}: ")), "seed {seed} did not run");
+    }
+}
