@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use hyper_util::rt::TokioIo;
 use prost::Message;
@@ -219,6 +220,7 @@ impl Client {
     }
 }
 
+/// The futures are boxed because an `async fn` is compiled again in each crate that awaits it.
 macro_rules! calls {
     ($($(#[$doc:meta])* $service:ident $method:ident($request:ident) -> $response:ident;)*) => {
         impl Client {
@@ -228,9 +230,11 @@ macro_rules! calls {
                 /// # Errors
                 /// The agent or manager rejects the request; [`ErrorKind::Unavailable`] if the agent exits during the
                 /// call.
-                pub async fn $method(&self, request: $request) -> Result<$response, Error> {
-                    check_request_size(stringify!($method), request.encoded_len())?;
-                    self.$service().$method(request).await.map(Response::into_inner).map_err(Error::from)
+                pub fn $method(&self, request: $request) -> BoxFuture<'_, Result<$response, Error>> {
+                    Box::pin(async move {
+                        check_request_size(stringify!($method), request.encoded_len())?;
+                        self.$service().$method(request).await.map(Response::into_inner).map_err(Error::from)
+                    })
                 }
             )*
         }

@@ -1,5 +1,6 @@
 //! Calls about volumes and backups, through this manager's agent.
 
+use futures::future::BoxFuture;
 use tonic::{Code, Response, Status};
 
 use super::upgrade::request_targeting_node;
@@ -20,9 +21,9 @@ macro_rules! calls {
             ///
             /// # Errors
             /// The leader is unreachable, or refuses. The kind is `NotSupported` if its release has no such call.
-            pub async fn $method(&self, request: $request) -> Result<$response, Error> {
+            pub fn $method(&self, request: $request) -> BoxFuture<'_, Result<$response, Error>> {
                 let mut client = VolumeControlClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                unwrap_response(client.$method(request).await, "a manager")
+                Box::pin(async move { unwrap_response(client.$method(request).await, "a manager") })
             }
         )*}
     };
