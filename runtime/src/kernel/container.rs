@@ -139,6 +139,7 @@ fn create_container(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Resul
     let inside = PostPivotConfig {
         own_mqueue: late.iter().any(|late| late.target.trim_matches('/') == "dev")
             || config.mounts.iter().any(|mount| mount.target.trim_end_matches('/') == "/dev/mqueue"),
+        private_ipc: config.namespaces.ipc == super::config::Namespace::Private,
         late,
         cgroups: cgroups.container_mount_layout(),
         masked_paths: config.masked_paths.clone(),
@@ -306,12 +307,7 @@ pub fn delete(config: &KernelConfig) -> Result<()> {
 
 fn remove_libcontainer_state(config: &KernelConfig) -> Result<()> {
     let path = config.state_dir.join(&config.id);
-    match fs::remove_dir_all(&path) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(KernelError::File { action: "remove", path, source })
-        }
-        _ => Ok(()),
-    }
+    skep_common::files::remove_tree(&path).map_err(|error| mounts::file_error("remove", &path, error.source))
 }
 
 /// Sends `signal` to every process in the container's cgroup. No cgroup is no error.

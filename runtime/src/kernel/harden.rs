@@ -2,19 +2,21 @@
 //! [`prepare_process`] in the process itself, or [`Helper::new_hardened`](super::helper::Helper::sealed) in its parent.
 
 use std::ffi::{CString, OsString};
+use std::fs::{File, Permissions};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{OFlag, open};
-use nix::mount::{MsFlags, mount};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::{Mode, stat};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{chroot, fchdir};
 
 use super::error::{KernelError, Result};
+use super::lsm::selinux;
 use super::mounts::current_mount_flags;
 use super::walk::descriptor_path;
 use crate::kernel::sys;
@@ -65,7 +67,8 @@ pub(super) fn hardened_exec_params() -> Result<Option<(PathBuf, String)>> {
 
 /// Gives this process a mount namespace of its own and executes its own program again from a
 /// read-only mount, so that nothing in a container can overwrite the program on the host
-/// through /proc/self/exe (CVE-2019-5736).
+/// through /proc/self/exe (CVE-2019-5736). It also drops the caller's SELinux
+/// categories, so that containers can open the pipes that this process creates.
 ///
 /// Has to be the first thing that the shim and the process behind `exec` do, while
 /// single-threaded: it returns in the second execution only, with the same arguments.
@@ -74,8 +77,9 @@ pub(super) fn hardened_exec_params() -> Result<Option<(PathBuf, String)>> {
 /// # Errors
 /// Not root, or a system call failed.
 pub fn prepare_process() -> Result<()> {
+    let needs_exec = selinux::drop_categories().map_err(syscall_error("setcon (to the SELinux level s0)"))?;
     if is_process_hardened() {
-        return Ok(());
+        return if needs_exec { Err(reexec_self(Path::new("/proc/self/exe"), &own_environment())) } else { Ok(()) };
     }
     if !nix::unistd::geteuid().is_root() {
         return Err(KernelError::NotRoot);
@@ -85,7 +89,7 @@ pub fn prepare_process() -> Result<()> {
     let mut environment = own_environment();
     environment.retain(|entry| !entry.as_bytes().starts_with(format!("{ORIGINAL_NAMESPACE_VAR}=").as_bytes()));
     environment.push(to_cstring(format!("{ORIGINAL_NAMESPACE_VAR}={left}").into_bytes())?);
-    Err(reexec_self(&program, &environment))
+    Err(reexec_self(Path::new(&descriptor_path(&program)), &environment))
 }
 
 /// As [`prepare_process`], but the second execution is in the mount namespace of the first: for a container whose mounts are
@@ -108,21 +112,19 @@ pub(crate) fn reexec_in_same_namespace() -> Result<()> {
     };
     let (namespace, root, directory) = (keep("/proc/self/ns/mnt")?, keep("/")?, keep(".")?);
     let program = protect_executable_in_namespace()?;
-    let back = || -> nix::Result<OwnedFd> {
-        // The mount goes on without its namespace, as long as the program runs.
-        let program = open(&program, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+    // The mount goes on without its namespace, as long as the program runs.
+    let back = || -> nix::Result<()> {
         setns(&namespace, CloneFlags::CLONE_NEWNS)?;
         fchdir(&root)?;
         chroot(".")?;
-        fchdir(&directory)?;
-        Ok(program)
+        fchdir(&directory)
     };
-    let program = back().map_err(|error| syscall_error("setns (back to the caller's mounts)")(error.into()))?;
+    back().map_err(|error| syscall_error("setns (back to the caller's mounts)")(error.into()))?;
     Err(reexec_self(Path::new(&descriptor_path(&program)), &own_environment()))
 }
 
-/// Mounts this executable read-only in a new mount namespace.
-fn protect_executable_in_namespace() -> Result<PathBuf> {
+/// Mounts this executable read-only in a new mount namespace, and opens it there.
+fn protect_executable_in_namespace() -> Result<OwnedFd> {
     unshare(CloneFlags::CLONE_NEWNS).map_err(|error| syscall_error("unshare (mount namespace)")(error.into()))?;
     let flags = MsFlags::MS_REC | MsFlags::MS_SLAVE;
     mount(None::<&str>, "/", None::<&str>, flags, None::<&str>)
@@ -155,7 +157,7 @@ pub(super) fn own_environment() -> Vec<CString> {
 
 /// Binds the program read-only over itself. Where its file was replaced or removed meanwhile (an
 /// upgrade), the running one is copied to memory, for this process and its container only.
-fn bind_executable_read_only() -> Result<PathBuf> {
+fn bind_executable_read_only() -> Result<OwnedFd> {
     let path = std::env::current_exe().map_err(syscall_error("readlink (/proc/self/exe)"))?;
     // The running program's own mount stayed behind in the host's namespace, so it is by its
     // path that it is found in this one.
@@ -168,7 +170,12 @@ fn bind_executable_read_only() -> Result<PathBuf> {
     let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | MsFlags::MS_NOSUID;
     let flags = flags | current_mount_flags(&path.display().to_string());
     bind(flags).map_err(|error| syscall_error("mount (making the skep executable read-only)")(error.into()))?;
-    Ok(path)
+    open_executable(&path)
+}
+
+fn open_executable(path: &Path) -> Result<OwnedFd> {
+    open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())
+        .map_err(|error| syscall_error("open (the skep executable)")(error.into()))
 }
 
 /// Whether the file at a path is the one that this process executes.
@@ -180,22 +187,33 @@ fn is_running_program(path: &Path) -> bool {
     same().unwrap_or(false)
 }
 
-/// Copies the program into a read-only tmpfs that only this mount namespace has.
-fn copy_executable_to_tmpfs() -> Result<PathBuf> {
-    let base = ["/mnt", "/media", "/tmp"].into_iter().find(|path| Path::new(path).is_dir()).unwrap_or("/tmp");
-    let place = |flags: MsFlags| {
-        mount(Some("tmpfs"), base, Some("tmpfs"), flags, Some("mode=700"))
+/// Copies the program into a read-only tmpfs, which is then detached: it must not hide a path that a container may mount.
+fn copy_executable_to_tmpfs() -> Result<OwnedFd> {
+    /// The one directory that is certain to exist. No other process is in this mount namespace yet.
+    const MOUNT_POINT: &str = "/proc";
+    let mut running = File::open("/proc/self/exe").map_err(syscall_error("open (/proc/self/exe)"))?;
+    let has_selinux = selinux::is_enabled();
+    let mount_tmpfs = |flags: MsFlags| {
+        mount(Some("tmpfs"), MOUNT_POINT, Some("tmpfs"), flags, Some("mode=700"))
             .map_err(|error| syscall_error("mount (tmpfs for the skep executable)")(error.into()))
     };
-    place(MsFlags::empty())?;
-    let path = Path::new(base).join("skep");
-    let copy = || -> std::io::Result<()> {
+    mount_tmpfs(MsFlags::empty())?;
+    let path = Path::new(MOUNT_POINT).join("skep");
+    let mut copy = || -> std::io::Result<()> {
+        let mut to = File::create_new(&path)?;
+        std::io::copy(&mut running, &mut to)?;
+        if has_selinux {
+            // The label makes it an entry point, for a change of level and for a container's init. If the policy refuses the
+            // label, those executions report the error, and other containers still start.
+            selinux::copy_label(&running, &to).ok();
+        }
         // For everyone: a container's init runs as the container's user.
-        let mut to = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o555).open(&path)?;
-        std::io::copy(&mut std::fs::File::open("/proc/self/exe")?, &mut to)?;
-        Ok(())
+        to.set_permissions(Permissions::from_mode(0o555))
     };
     copy().map_err(syscall_error("write (a copy of the skep executable)"))?;
-    place(MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY)?;
-    Ok(path)
+    mount_tmpfs(MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY)?;
+    let program = open_executable(&path)?;
+    umount2(MOUNT_POINT, MntFlags::MNT_DETACH)
+        .map_err(|error| syscall_error("umount (tmpfs for the skep executable)")(error.into()))?;
+    Ok(program)
 }

@@ -18,6 +18,7 @@ use nix::sys::stat::{Mode, SFlag, fstat, lstat, makedev, stat};
 use super::cgroup::Layout;
 use super::config::DeviceNode;
 use super::error::ProcessError;
+use super::lsm::selinux;
 use super::mounts::{
     DeferredMount, STAGE, current_mount_flags, remount_with_flags, resolve_mount_target, with_selinux_label,
 };
@@ -50,6 +51,8 @@ pub(crate) struct PostPivotConfig {
     pub(crate) borrowed_proc: bool,
     /// A user's mount takes the place of /dev/mqueue.
     pub(crate) own_mqueue: bool,
+    /// The IPC namespace is new, and so are its message queues.
+    pub(crate) private_ipc: bool,
     pub(crate) device_nodes: Vec<DeviceNode>,
     /// The SELinux label of the container's files.
     pub(crate) label: String,
@@ -87,17 +90,20 @@ pub(crate) fn mount_kernel_file_systems(inside: &PostPivotConfig) -> Result<(), 
     // Of a namespace that is the host's, a user gets neither message queues nor cgroups.
     let unless_hosts = |mounted: Result<(), ProcessError>| if inside.of_user { Ok(()) } else { mounted };
     if !inside.own_mqueue {
-        let labelled =
-            mount_file_system("mqueue", "/dev/mqueue", hardened_mount_flags(), &with_selinux_label("", &inside.label));
-        // Not every kernel labels this one.
-        unless_hosts(labelled.or_else(|_| mount_file_system("mqueue", "/dev/mqueue", hardened_mount_flags(), "")))?;
+        let mounted = mount_file_system("mqueue", "/dev/mqueue", hardened_mount_flags(), "");
+        if mounted.is_ok() && inside.private_ipc && !inside.label.is_empty() {
+            // The file system exists as long as its namespace, so a mount option cannot label it.
+            selinux::set_file_label(Path::new("/dev/mqueue"), &inside.label)
+                .map_err(|error| setup_error("cannot label /dev/mqueue", error))?;
+        }
+        unless_hosts(mounted)?;
     }
     let replaced = inside
         .late
         .iter()
         .any(|late| matches!(late.target.trim_end_matches('/'), "/sys" | "/sys/fs" | "/sys/fs/cgroup"));
     if !replaced && Path::new(CGROUPS).exists() {
-        unless_hosts(mount_cgroups(CGROUPS, &inside.cgroups, inside.writable_cgroups))?;
+        unless_hosts(mount_cgroups(CGROUPS, &inside.cgroups, inside.writable_cgroups, &inside.label))?;
     }
     for late in inside.late.iter().filter(|late| !is_dev_mount(late)) {
         move_deferred_mount(late)?;
@@ -108,7 +114,7 @@ pub(crate) fn mount_kernel_file_systems(inside: &PostPivotConfig) -> Result<(), 
     for path in &inside.read_only_paths {
         make_read_only(path)?;
     }
-    mask_paths(&inside.masked_paths)
+    mask_paths(&inside.masked_paths, &inside.label)
 }
 
 /// Replaces the host's bind-mounted proc or sysfs with a fresh one; the kernel allows that only while the host's is
@@ -189,13 +195,13 @@ fn move_deferred_mount(late: &DeferredMount) -> Result<(), ProcessError> {
 }
 
 /// Mounts the hierarchies of the cgroup namespace that this process is in on or below the directory `base`.
-pub(super) fn mount_cgroups(base: &str, layout: &Layout, writable: bool) -> Result<(), ProcessError> {
+pub(super) fn mount_cgroups(base: &str, layout: &Layout, writable: bool, label: &str) -> Result<(), ProcessError> {
     let mut flags = hardened_mount_flags() | MsFlags::MS_RELATIME;
     flags.set(MsFlags::MS_RDONLY, !writable);
     match layout {
         Layout::Unified => mount_file_system("cgroup2", base, flags, ""),
         Layout::Legacy(hierarchies) => {
-            mount_file_system("tmpfs", base, hardened_mount_flags(), "mode=755,size=64k")?;
+            mount_file_system("tmpfs", base, hardened_mount_flags(), &with_selinux_label("mode=755,size=64k", label))?;
             for hierarchy in hierarchies {
                 let path = format!("{base}/{}", hierarchy.directory);
                 std::fs::create_dir(&path).map_err(|error| setup_error(&path, error))?;
@@ -255,7 +261,7 @@ pub(super) fn make_read_only(path: &str) -> Result<(), ProcessError> {
 }
 
 /// Hides files behind /dev/null and directories behind one empty, read-only tmpfs.
-pub(super) fn mask_paths(paths: &[String]) -> Result<(), ProcessError> {
+pub(super) fn mask_paths(paths: &[String], label: &str) -> Result<(), ProcessError> {
     if paths.is_empty() {
         return Ok(());
     }
@@ -273,7 +279,7 @@ pub(super) fn mask_paths(paths: &[String]) -> Result<(), ProcessError> {
                 Some(source) => bind(source).map_err(mount_failure(path))?,
                 None => {
                     let flags = MsFlags::MS_RDONLY | hardened_mount_flags();
-                    mount_file_system("tmpfs", &target, flags, "size=0k,nr_inodes=2")?;
+                    mount_file_system("tmpfs", &target, flags, &with_selinux_label("size=0k,nr_inodes=2", label))?;
                     empty = Some(path.clone());
                 }
             },

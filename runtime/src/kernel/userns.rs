@@ -63,7 +63,7 @@ impl PendingStart {
         if let Some(failure) = said {
             return Err(KernelError::Process(failure));
         }
-        let surroundings = HookEnvironment { directory: Some(self.bundle.directory.clone()), environment: None };
+        let surroundings = HookEnvironment { directory: Some(self.bundle.directory.clone()), ..Default::default() };
         let state = self.bundle.hook_state("running", pid);
         Ok(hooks::run_hooks("poststart", self.bundle.hooks.poststart().as_ref(), &state, &surroundings)?)
     }

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use crate::error::{Error, Result};
 use crate::files;
-use crate::kernel::Shm;
 use crate::kernel::filesystem::mount_device;
+use crate::kernel::{Shm, selinux};
 use crate::launch::Launch;
 use crate::records::config::ContainerRecord;
 use crate::runtime::Runtime;
@@ -24,7 +24,9 @@ impl Runtime {
             "shareable" => {
                 let path = self.container_paths(&record.id).shared_memory();
                 files::make_directory(&path)?;
-                mount_device("shm", "tmpfs", &format!("nosuid,nodev,noexec,mode=1777,size={size}"), &path)?;
+                // The containers that join have other SELinux categories.
+                let label = selinux::shared_label().map(|label| format!(",context=\"{label}\"")).unwrap_or_default();
+                mount_device("shm", "tmpfs", &format!("nosuid,nodev,noexec,mode=1777,size={size}{label}"), &path)?;
                 Shm::Path(path)
             }
             mode => match mode.strip_prefix("container:") {

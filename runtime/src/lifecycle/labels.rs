@@ -15,14 +15,21 @@ impl Runtime {
     }
 
     /// Labels the files of a starting container and returns its labels. This covers its own directory, so that new
-    /// files there inherit the label, and bind sources marked private (`Z`) or shared (`z`).
+    /// files there inherit the label, its images, and bind sources marked private (`Z`) or shared (`z`).
     pub(super) fn label_files(&self, record: &ContainerRecord) -> Result<Option<Labels>> {
         let Some(labels) = self.selinux_labels(record)? else { return Ok(None) };
         let directory = self.container_paths(&record.id).directory;
         selinux::set_file_label(&directory, &labels.shared).map_err(Error::file_error("label", &directory))?;
         // The kernel asks for the label of the file itself, too, where a program is mapped into memory.
-        let layers = self.build_rootfs_config(record)?;
-        for layer in layers.lower.iter().map(|name| layers.lower_base.join(name)) {
+        let rootfs = self.build_rootfs_config(record)?;
+        let mut layers: Vec<_> = rootfs.lower.iter().map(|name| rootfs.lower_base.join(name)).collect();
+        for point in &record.mounts {
+            if let MountType::Image { id, .. } = &point.kind {
+                let image = self.image_layers_by_id(id)?;
+                layers.extend(image.names.iter().map(|name| image.base.join(name)));
+            }
+        }
+        for layer in layers {
             selinux::relabel_unless_labelled(&layer, &labels.read_only).map_err(Error::file_error("label", &layer))?;
         }
         for point in &record.mounts {

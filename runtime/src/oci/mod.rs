@@ -410,7 +410,7 @@ fn hook_state<'a>(record: &'a Record, status: &'a str, pid: i32) -> HookState<'a
 
 /// Hooks run in the bundle directory, if it still exists.
 fn hook_environment(bundle: &Path) -> HookEnvironment {
-    HookEnvironment { directory: Some(bundle.to_owned()).filter(|bundle| bundle.is_dir()), environment: None }
+    HookEnvironment { directory: Some(bundle.to_owned()).filter(|bundle| bundle.is_dir()), ..Default::default() }
 }
 
 fn thaw_container_cgroup(record: &Record) {

@@ -28,7 +28,8 @@ pub(super) fn unmount_other_containers_mounts<'a>(
     if let Err(error) = release_netns_directory(own, &namespaces) {
         tracing::warn!(%error, "cannot remount the container's network namespace");
     }
-    let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let table = String::from_utf8_lossy(&table);
     // The table has no symbolic links in its paths.
     let plain = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let (own, used) = (own.map(plain), used.map(plain).collect::<Vec<_>>());

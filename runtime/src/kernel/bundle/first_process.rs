@@ -118,7 +118,7 @@ fn set_up_after_pivot(bundle: &Bundle, read_only: &[&str], channel: &OwnedFd) ->
         tree::remount_read_only("/")?;
     }
     bundle.read_only_paths.iter().try_for_each(|path| make_read_only(path))?;
-    mask_paths(&bundle.masked_paths)?;
+    mask_paths(&bundle.masked_paths, bundle.file_label())?;
     Ok(terminal)
 }
 
@@ -137,7 +137,11 @@ fn wait_for_start(
     environment: Vec<CString>,
 ) -> Result<Vec<CString>, ProcessError> {
     gate.wait().map_err(|error| setup_error("cannot wait on the start FIFO for the OCI start command", error))?;
-    let surroundings = HookEnvironment { directory: None, environment: Some(environment.clone()) };
+    let surroundings = HookEnvironment {
+        directory: None,
+        environment: Some(environment.clone()),
+        stream_label: bundle.mount_label.clone(),
+    };
     let state = bundle.hook_state("created", getpid().as_raw());
     hooks::run_hooks("startContainer", bundle.hooks.start_container().as_ref(), &state, &surroundings)?;
     Ok(environment)

@@ -16,6 +16,7 @@ use skep_common::subprocess::wait_or_kill;
 
 use super::super::error::ProcessError;
 use crate::kernel::pre_exec::setup_error;
+use crate::kernel::selinux;
 
 /// A container's state, as the OCI runtime specification has it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -37,6 +38,8 @@ pub(crate) struct HookEnvironment {
     pub(crate) directory: Option<PathBuf>,
     /// `None` inherits the caller's environment.
     pub(crate) environment: Option<Vec<CString>>,
+    /// The SELinux label of the standard streams, for hooks that are confined like the container.
+    pub(crate) stream_label: Option<String>,
 }
 
 /// Runs hooks in order, stopping at the first failure.
@@ -57,6 +60,9 @@ pub(crate) fn run_hooks(
 fn run_hook(hook: &Hook, state: &State<'_>, surroundings: &HookEnvironment) -> io::Result<()> {
     let file = |name| memfd_create(name, MFdFlags::MFD_CLOEXEC).map(File::from);
     let (mut input, mut output) = (file(c"state")?, file(c"output")?);
+    if let Some(label) = &surroundings.stream_label {
+        [&input, &output].into_iter().try_for_each(|stream| selinux::set_open_file_label(stream, label))?;
+    }
     input.write_all(&serde_json::to_vec(state)?)?;
     input.rewind()?;
     let mut command = Command::new(hook.path());

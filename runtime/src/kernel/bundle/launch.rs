@@ -129,7 +129,7 @@ fn supervise_setup(bundle: &Bundle, joiner: i32, channel: &OwnedFd, report: &mut
             .map_err(|error| KernelError::Reported(DisplayChain(&error).to_string()))?;
     }
     let (state, hooks) = (bundle.hook_state("created", pid), &bundle.hooks);
-    let surroundings = HookEnvironment { directory: Some(bundle.directory.clone()), environment: None };
+    let surroundings = HookEnvironment { directory: Some(bundle.directory.clone()), ..Default::default() };
     hooks::run_hooks("prestart", hooks.prestart().as_ref(), &state, &surroundings)?;
     hooks::run_hooks("createRuntime", hooks.create_runtime().as_ref(), &state, &surroundings)?;
     status::resume_child(channel).map_err(syscall_error("sendmsg"))?;

@@ -120,4 +120,9 @@ impl Bundle {
     pub(crate) fn find_namespace(&self, kind: CloneFlags) -> Option<&Namespace> {
         self.namespaces.iter().find(|namespace| namespace.kind == kind)
     }
+
+    /// The SELinux label of the container's files; empty if there is none.
+    fn file_label(&self) -> &str {
+        self.mount_label.as_deref().unwrap_or_default()
+    }
 }

@@ -21,11 +21,14 @@ use nix::unistd::{chdir, chroot, fchdir, pivot_root};
 use super::super::cgroup::{Paths, unescape_mount_path};
 use super::super::copy_tree;
 use super::super::error::ProcessError;
-use super::super::mounts::{current_mount_flags, remount_with_flags, resolve_mount_target, validate_mount_target};
+use super::super::mounts::{
+    current_mount_flags, remount_with_flags, resolve_mount_target, validate_mount_target, with_selinux_label,
+};
 use super::super::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 use super::{Bundle, Mount, MountSourceKind};
 use crate::kernel::post_pivot::mount_cgroups;
 use crate::kernel::pre_exec::setup_error;
+use crate::kernel::selinux;
 use crate::kernel::sys::mount_api;
 
 /// The files below `/proc` that may be mounted over.
@@ -149,10 +152,16 @@ impl<'a> RootfsBuilder<'a> {
             let mode = fstat(target)?.st_mode & 0o7777;
             data = format!("mode={mode:o}{}{data}", if data.is_empty() { "" } else { "," });
         }
-        if let Some(label) = self.bundle.mount_label.as_ref().filter(|_| !matches!(kind, "proc" | "sysfs")) {
-            data = format!("{data}{}context={label:?}", if data.is_empty() { "" } else { "," });
+        let label = self.bundle.file_label();
+        // The kernel refuses the option for these.
+        if !matches!(kind, "proc" | "sysfs" | "mqueue") {
+            data = with_selinux_label(&data, label);
         }
         mount_trusted_path(Some(source), stage, Some(kind), flags, &data)?;
+        let private_ipc = self.bundle.find_namespace(CloneFlags::CLONE_NEWIPC).is_some_and(|ipc| ipc.path.is_none());
+        if kind == "mqueue" && private_ipc && !label.is_empty() && !flags.contains(MsFlags::MS_RDONLY) {
+            selinux::set_file_label(Path::new(stage), label)?;
+        }
         if wanted.options.copies_up {
             let stage = open(stage, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
             copy_tree::copy_directory_tree(target.as_fd(), stage.as_fd())?;
@@ -163,11 +172,18 @@ impl<'a> RootfsBuilder<'a> {
     /// Mounts the container's cgroups: through its cgroup namespace if it has one, otherwise directory by directory.
     fn mount_own_cgroups(&self, wanted: &Mount, cgroups: &Paths, stage: &str) -> io::Result<()> {
         let writable = !wanted.options.flags.contains(MsFlags::MS_RDONLY);
+        let label = self.bundle.file_label();
         if cgroups.version() == 2 || self.bundle.find_namespace(CloneFlags::CLONE_NEWCGROUP).is_some() {
-            return mount_cgroups(stage, &cgroups.container_mount_layout(), writable).map_err(io::Error::other);
+            return mount_cgroups(stage, &cgroups.container_mount_layout(), writable, label).map_err(io::Error::other);
         }
         let quiet = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-        mount_trusted_path(Some("tmpfs"), stage, Some("tmpfs"), quiet, "mode=755,size=64k")?;
+        mount_trusted_path(
+            Some("tmpfs"),
+            stage,
+            Some("tmpfs"),
+            quiet,
+            &with_selinux_label("mode=755,size=64k", label),
+        )?;
         let mut flags = quiet;
         flags.set(MsFlags::MS_RDONLY, !writable);
         for (name, directory) in cgroups.v1_directories() {

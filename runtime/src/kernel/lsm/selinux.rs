@@ -5,15 +5,17 @@
 //! runs outside that domain, containers are labelled like any other process.
 
 use std::ffi::OsStr;
-use std::fs::{self, read_to_string};
+use std::fs::{self, File, read_to_string};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use nix::dir::Dir;
-use nix::fcntl::{AtFlags, OFlag, open, openat};
-use nix::sys::stat::{Mode, SFlag, fstatat};
+use nix::fcntl::{OFlag, open, openat};
+use nix::sys::stat::{Mode, SFlag, fstat};
+use skep_common::files::open_unless_mounted;
+use xattr::FileExt;
 
 use crate::kernel::walk::{descriptor_path, file_type_of};
 
@@ -50,6 +52,42 @@ pub(crate) struct Labels {
 pub fn is_enabled() -> bool {
     let own = read_to_string("/proc/self/attr/current").unwrap_or_default();
     own.split(':').nth(2) == Some(DOMAIN) && Path::new("/sys/fs/selinux/status").exists()
+}
+
+/// Drops the MCS categories of this single-threaded process. Returns whether that takes effect only at its next exec.
+///
+/// A pipe has the context of its creator, and a container can open one again, as /dev/stdout, only if it has all of the pipe's
+/// categories. A login shell has every category.
+pub(crate) fn drop_categories() -> io::Result<bool> {
+    const CURRENT: &str = "/proc/self/attr/current";
+    let Some(context) = context_without_categories(&read_to_string(CURRENT).unwrap_or_default()) else {
+        return Ok(false);
+    };
+    match fs::write(CURRENT, &context) {
+        // Without the policy module `unconfined`, a runtime has `setexec` but not `setcurrent`. That way is the second choice,
+        // because on a nosuid mount the kernel audits a denial before it allows the exec.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            fs::write("/proc/self/attr/exec", context).map(|()| true)
+        }
+        written => written.map(|()| false),
+    }
+}
+
+/// `None` if there is nothing to drop, outside the runtime's domain, and for an MLS range, whose clearance the runtime needs.
+fn context_without_categories(context: &str) -> Option<String> {
+    let parts: Vec<&str> = context.trim_end_matches(['\0', '\n']).splitn(4, ':').collect();
+    let [user, role, DOMAIN, range] = parts[..] else { return None };
+    range.rsplit('-').next()?.starts_with("s0:").then(|| format!("{user}:{role}:{DOMAIN}:s0"))
+}
+
+/// Gives `to` the label of `from`, if that has one.
+pub(crate) fn copy_label(from: &File, to: &File) -> io::Result<()> {
+    from.get_xattr(ATTRIBUTE)?.map_or(Ok(()), |label| to.set_xattr(ATTRIBUTE, &label))
+}
+
+/// Labels an open file.
+pub(crate) fn set_open_file_label(file: &File, label: &str) -> io::Result<()> {
+    file.set_xattr(ATTRIBUTE, label.as_bytes())
 }
 
 /// The labels of the container `id`; `None` where there are none, or it is to have none.
@@ -101,7 +139,7 @@ fn mcs_categories_for_id(id: &str) -> String {
     format!("c{},c{}", one.min(other), one.max(other))
 }
 
-/// Labels a file, or a directory with all that is below it but for other file systems. Links are labelled, not followed.
+/// Labels a file, or a directory with all that is below it except for mounts. Links are labelled, not followed.
 ///
 /// # Errors
 /// The kernel rejects the label, or this is a system directory: relabelling it would keep the host from booting.
@@ -112,8 +150,7 @@ pub(crate) fn relabel_recursively(path: &Path, label: &str) -> io::Result<()> {
     }
     if path.is_dir() {
         let directory = open(&path, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
-        let device = fstatat(&directory, ".", AtFlags::empty())?.st_dev;
-        relabel_children(directory, device, label)?;
+        relabel_children(directory, label)?;
     }
     // The last one: where it has the label, all below it have.
     set_file_label(&path, label)
@@ -137,7 +174,7 @@ fn has_label(path: &Path, label: &str) -> io::Result<bool> {
     Ok(now.is_some_and(|now| now.strip_suffix(b"\0").unwrap_or(&now) == label.as_bytes()))
 }
 
-fn relabel_children(directory: OwnedFd, device: libc::dev_t, label: &str) -> io::Result<()> {
+fn relabel_children(directory: OwnedFd, label: &str) -> io::Result<()> {
     let own = directory.try_clone()?;
     for entry in Dir::from_fd(directory)?.iter() {
         let entry = entry?;
@@ -145,15 +182,12 @@ fn relabel_children(directory: OwnedFd, device: libc::dev_t, label: &str) -> io:
         if matches!(name.to_bytes(), b"." | b"..") {
             continue;
         }
-        let status = fstatat(&own, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
-        if status.st_dev != device {
-            continue;
-        }
+        let Some(child) = open_unless_mounted(own.as_fd(), OsStr::from_bytes(name.to_bytes()))? else { continue };
         // Never through a link: the directory is open, and what is in it may change.
         set_file_label(&Path::new(&descriptor_path(&own)).join(OsStr::from_bytes(name.to_bytes())), label)?;
-        if file_type_of(&status) == SFlag::S_IFDIR {
+        if file_type_of(&fstat(&child)?) == SFlag::S_IFDIR {
             let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-            relabel_children(openat(&own, name, flags, Mode::empty())?, device, label)?;
+            relabel_children(openat(&child, ".", flags, Mode::empty())?, label)?;
         }
     }
     Ok(())
@@ -211,6 +245,34 @@ mod tests {
             assert!(has_label(&directory.path().join(path), "u:r:t:s0").unwrap(), "{path}");
         }
         assert!(!has_label(Path::new("/etc/passwd"), "u:r:t:s0").unwrap());
+    }
+
+    #[test]
+    fn relabelling_stops_at_a_bind_mount_of_the_same_file_system() {
+        let directory = tempfile::tempdir_in("/var/tmp").unwrap();
+        let [tree, mount_point, outside] = ["tree", "tree/mounted", "outside"].map(|name| directory.path().join(name));
+        fs::create_dir_all(&mount_point).unwrap();
+        fs::create_dir(&outside).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                crate::kernel::filesystem::unshare_mounts().unwrap();
+                crate::kernel::filesystem::mount_device(outside.to_str().unwrap(), "", "bind", &mount_point).unwrap();
+                relabel_recursively(&tree, "u:r:t:s0").unwrap();
+            });
+        });
+        assert!(has_label(&tree, "u:r:t:s0").unwrap() && !has_label(&outside, "u:r:t:s0").unwrap());
+    }
+
+    #[test]
+    fn only_the_runtime_drops_its_categories_and_only_once() {
+        let lowered = "u:r:container_runtime_t:s0";
+        for range in ["s0-s0:c0.c1023\0", "s0:c1,c2", "s0:c1-s0:c1.c5\n"] {
+            assert_eq!(context_without_categories(&format!("u:r:container_runtime_t:{range}")).unwrap(), lowered);
+        }
+        let mls = "u:r:container_runtime_t:s0-s15:c0.c1023";
+        for context in [lowered, mls, "u:r:unconfined_t:s0-s0:c0.c1023", "unconfined\n", ""] {
+            assert_eq!(context_without_categories(context), None, "{context}");
+        }
     }
 
     #[test]
