@@ -10,6 +10,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
@@ -21,6 +22,7 @@ use skep_image::PullOptions;
 
 use crate::args::system::Agent;
 use crate::context::{self, Node};
+use crate::install::servers;
 
 /// How often freed heap memory is returned to the kernel.
 const TRIM_INTERVAL: Duration = Duration::from_secs(60);
@@ -41,6 +43,7 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     }
     skep_net::raise_open_file_limit();
     spawn_memory_trimmer(TRIM_INTERVAL);
+    spawn_server_restart(binary.clone())?;
     if args.api {
         api_child::spawn_api_supervisor(node, args)?;
     } else if args.api_group.is_some() || args.api_mode.is_some() {
@@ -73,6 +76,15 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
         AgentExit::Restart => Err(Command::new(&binary).args(std::env::args_os().skip(1)).exec())
             .with_context(|| format!("cannot execute the upgraded binary {}", binary.display())),
     }
+}
+
+/// Completes an upgrade. The new agent does it, because `swarm upgrade` is carried out by an agent of any earlier version.
+fn spawn_server_restart(binary: PathBuf) -> Result<()> {
+    let restart = move || match servers::restart_outdated(&binary) {
+        Ok(warnings) => warnings.iter().for_each(|warning| tracing::warn!("{warning}")),
+        Err(error) => tracing::warn!(%error, "cannot look for outdated API servers"),
+    };
+    thread::Builder::new().name("upgrade".to_owned()).spawn(restart).map(drop).context("cannot start a thread")
 }
 
 /// As sd_notify(3).

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::context::{self, Node};
+use crate::install::servers::DIAL_STDIO_SOCKET;
 
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -48,7 +49,7 @@ fn copy_without_splice(mut from: impl Read, mut to: impl Write) -> io::Result<()
 /// client have to reach the same process, which keeps its exec sessions.
 fn connect_or_start_api(node: &Node) -> Result<UnixStream> {
     let run_root = &node.engine().roots().run_root;
-    let (public, private) = (run_root.join("docker.sock"), run_root.join("dial-stdio.sock"));
+    let (public, private) = (run_root.join("docker.sock"), run_root.join(DIAL_STDIO_SOCKET));
     match UnixStream::connect(&public) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             bail!("permission denied for {}: log in as root, or as a member of the group docker", public.display())

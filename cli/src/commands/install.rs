@@ -17,7 +17,7 @@ use crate::failure;
 use crate::format::output;
 use crate::install::layout::Layout;
 use crate::install::state::State;
-use crate::install::{SETTINGS_DIRECTORY, firewall, kernel, migrate, selinux, systemd, warn_if_step_failed};
+use crate::install::{SETTINGS_DIRECTORY, firewall, kernel, migrate, selinux, servers, systemd, warn_if_step_failed};
 
 /// `system install`
 pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
@@ -29,6 +29,11 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     require_root()?;
     let layout = Layout::detect_on_host(prefix)?;
     let mut state = State::lock_and_load()?;
+    let is_upgrade = state.existed || migrate::has_earlier_installation(&node.engine().roots().root);
+    if is_upgrade {
+        // Before the traces of that installation are replaced, in case this run is killed.
+        state.save()?;
+    }
     let mut units_moved = false;
     if layout.is_packaged() {
         ensure!(
@@ -46,6 +51,9 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     state.save()?;
     systemd::enable_units(&mut state, units_moved)?;
     if !systemd::is_systemd_running() {
+        if !args.no_start {
+            restart_outdated_servers(&layout);
+        }
         output::print_line(format!(
             "Installed skep {VERSION} as {}. systemd is not running, so kernel modules, sysctls, the firewall and \
              services were left alone: run `skep system install` again once it is.",
@@ -57,14 +65,21 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     warn_if_step_failed("apply sysctls", kernel::apply_sysctls());
     warn_if_step_failed("update the AppArmor profile", kernel::update_apparmor_profile());
     warn_if_step_failed("label the binary for SELinux", selinux::label_binary(&mut state, &layout.binary_path()));
-    warn_if_step_failed("open the swarm's ports", firewall::open_swarm_ports(&mut state));
+    warn_if_step_failed("open the swarm's ports", firewall::open_swarm_ports(&mut state, is_upgrade));
     warn_if_step_failed("provide /var/run/docker.sock", layout.link_docker_socket());
     systemd::reload_systemd_config()?;
     if !args.no_start {
         start_services(node, &mut state, &layout)?;
+        restart_outdated_servers(&layout);
     }
     output::print_line(format!("Installed skep {VERSION} as {}.", layout.binary_path().display()))?;
     Ok(0)
+}
+
+/// Also on a manager: the API has no part in the quorum.
+fn restart_outdated_servers(layout: &Layout) {
+    let print = |warnings: Vec<String>| warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+    warn_if_step_failed("look for outdated API servers", servers::restart_outdated(&layout.binary_path()).map(print));
 }
 
 /// Never restarts `skep.service`, whose stop halts all containers, nor a manager's agent: unattended upgrades could restart all

@@ -1,4 +1,4 @@
-//! Opens the swarm's ports in firewalld or ufw, and closes them again.
+//! Opens the swarm's ports in firewalld or ufw at the first installation, and closes them again.
 //!
 //! Nothing else is needed: published ports are translated before the firewall sees them, and skep lets its bridges through and
 //! masquerades by itself. The firewall is never reloaded, which would drop the runtime rules of other programs.
@@ -21,8 +21,30 @@ pub(crate) enum Rule {
     Ufw { port: String },
 }
 
-/// Does nothing where no firewall is active; a later installation then looks again.
-pub(crate) fn open_swarm_ports(state: &mut State) -> Result<()> {
+impl Rule {
+    /// The commands that open the port for the swarm's subnet only.
+    fn commands_for_subnet(&self) -> Vec<String> {
+        let (Self::Firewalld { port, .. } | Self::Ufw { port }) = self;
+        match self {
+            Self::Firewalld { zone, .. } => {
+                let rule = format!("rule family=\"ipv4\" source address=\"SUBNET\" {} accept", rich_rule_port(port));
+                ["", " --permanent"]
+                    .map(|flag| format!("firewall-cmd{flag} --zone {zone} --add-rich-rule='{rule}'"))
+                    .into()
+            }
+            Self::Ufw { .. } => vec![format!("ufw allow from SUBNET to any port {}", port.replace('/', " proto "))],
+        }
+    }
+}
+
+/// `PORT/PROTOCOL` in the syntax of firewalld's rich rules.
+fn rich_rule_port(port: &str) -> String {
+    format!("port port=\"{}\"", port.replace('/', "\" protocol=\""))
+}
+
+/// Does nothing where no firewall is active. An upgrade only prints the missing rules: the operator may have admitted the nodes by
+/// subnet or interface, and an open port would admit everyone.
+pub(crate) fn open_swarm_ports(state: &mut State, is_upgrade: bool) -> Result<()> {
     if state.record.no_firewall || state.record.firewall_opened {
         return Ok(());
     }
@@ -30,6 +52,8 @@ pub(crate) fn open_swarm_ports(state: &mut State) -> Result<()> {
         let zone = firewalld.run_for_stdout(&["--get-default-zone"])?;
         let open = firewalld.run_for_stdout(&["--permanent", "--zone", &zone, "--list-ports"])?;
         let missing = PORTS.into_iter().filter(|port| !open.split_whitespace().any(|known| known == *port));
+        let rich_rules = firewalld.run_for_stdout(&["--permanent", "--zone", &zone, "--list-rich-rules"])?;
+        let missing = missing.filter(|port| !rich_rules.contains(&rich_rule_port(port)));
         let rules = missing.map(|port| Rule::Firewalld { zone: zone.clone(), port: port.to_owned() }).collect();
         (format!("firewalld's zone {zone}"), rules)
     } else if let Some(status) = Tool::find_in_path("ufw").map(|ufw| ufw.run_for_stdout(&["status"])).transpose()?
@@ -41,8 +65,18 @@ pub(crate) fn open_swarm_ports(state: &mut State) -> Result<()> {
     } else {
         return Ok(());
     };
-    let new: Vec<Rule> = missing.into_iter().filter(|rule| !state.record.firewall_rules.contains(rule)).collect();
-    state.record.firewall_rules.extend(new);
+    if is_upgrade {
+        let commands: Vec<String> = missing.iter().flat_map(Rule::commands_for_subnet).collect();
+        if !commands.is_empty() {
+            eprintln!(
+                "WARNING: {name} lacks rules for the swarm's ports, and only a first installation adds them. If no other rule \
+                 admits the swarm's nodes, run this with their SUBNET (--no-firewall turns this warning off):\n  {}",
+                commands.join("\n  ")
+            );
+        }
+        return Ok(());
+    }
+    state.record.firewall_rules = missing;
     state.save()?;
     for rule in &state.record.firewall_rules {
         let (Rule::Firewalld { port, .. } | Rule::Ufw { port }) = rule;

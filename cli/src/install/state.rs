@@ -13,6 +13,8 @@ use super::firewall::Rule;
 /// The record, locked against other installations for as long as this value lives.
 pub(crate) struct State {
     pub record: Record,
+    /// An earlier run of the installer has left the record.
+    pub existed: bool,
     _lock: File,
 }
 
@@ -41,7 +43,7 @@ impl State {
         let lock = lock.with_context(|| format!("cannot lock {SETTINGS_DIRECTORY}"))?;
         let record = files::load(&record_path());
         let record = record.with_context(|| format!("repair or delete {}", record_path().display()))?;
-        Ok(Self { record: record.unwrap_or_default(), _lock: lock })
+        Ok(Self { existed: record.is_some(), record: record.unwrap_or_default(), _lock: lock })
     }
 
     pub(crate) fn save(&self) -> Result<()> {

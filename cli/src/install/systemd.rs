@@ -78,6 +78,19 @@ pub(crate) fn restart_agent() -> Result<()> {
     Tool::find_or_fail("systemctl")?.run_for_stdout(&["try-restart", AGENT, API]).map(drop)
 }
 
+/// The process of `skep-api.service`.
+pub(super) fn api_pid() -> Result<Option<i32>> {
+    if !is_systemd_running() {
+        return Ok(None);
+    }
+    Ok(Tool::find_or_fail("systemctl")?.run_for_stdout(&["show", "--value", "--property=MainPID", API])?.parse().ok())
+}
+
+/// Clients wait at the socket meanwhile.
+pub(super) fn restart_api() -> Result<()> {
+    Tool::find_or_fail("systemctl")?.run_for_stdout(&["try-restart", API]).map(drop)
+}
+
 /// `skep.service` refuses to be stopped; [`unload_removed_units`] does that once its file is gone.
 pub(crate) fn stop_and_disable_units() -> Result<()> {
     let Some(systemctl) = Tool::find_in_path("systemctl") else { return Ok(()) };

@@ -5,7 +5,10 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use skep_tests::host::Host;
+use skep_tests::api::Api;
+use skep_tests::host::{Host, INSTALLED};
+use skep_tests::http::Connection;
+use skep_tests::lab::words;
 use skep_tests::program::{self, run, tool};
 use skep_tests::releases::{marked_binary, write_release};
 use skep_tests::{Lab, leaks, skep, swarm, sweep, wait_until};
@@ -52,22 +55,9 @@ fn a_staged_tree_is_complete_and_loses_the_files_of_an_earlier_version() {
 fn the_host_is_prepared_once_and_the_operators_settings_stay() {
     let lab = Lab::without_images(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
-    let answers =
-        "case $* in --get-default-zone) echo work;; *--list-ports) echo 2377/tcp;; *is-active*) exit 3;; esac";
-    for name in ["systemctl", "modprobe", "systemd-sysctl", "firewall-cmd", "semanage", "restorecon"] {
-        program::script(
-            &host.path(&format!("/run/stubs/{name}")),
-            &format!("echo {name} \"$@\" >>/run/calls\n{answers}"),
-        )
-        .unwrap();
-    }
-    host.sh("mkdir -p /run/systemd/system && mount -t tmpfs fs /sys/fs && mkdir /sys/fs/selinux && touch /sys/fs/selinux/enforce").ok();
-    fs::write(
-        host.path("/etc/systemd/system/skep-agent.service"),
-        include_str!("../../fixtures/skep-agent-0.1.0.service"),
-    )
-    .unwrap();
-    fs::write(host.path("/etc/systemd/system/skep.service"), "# edited").unwrap();
+    let responses = "case $* in --get-default-zone) echo work;; *--list-ports) echo 2377/tcp;; esac";
+    stub_tools(&host, &["firewall-cmd", "semanage", "restorecon"], responses);
+    host.sh("mount -t tmpfs fs /sys/fs && mkdir /sys/fs/selinux && touch /sys/fs/selinux/enforce").ok();
     let calls = |words: &str| {
         let done = host.sh(&format!(
             "rm -f /run/calls; PATH=/run/stubs:$PATH '{}' system {words}",
@@ -77,7 +67,7 @@ fn the_host_is_prepared_once_and_the_operators_settings_stay() {
         (fs::read_to_string(host.path("/run/calls")).unwrap(), done.stderr)
     };
 
-    let (first, warnings) = calls("install");
+    let (first, _) = calls("install");
     for call in [
         "systemctl start skep-agent.service",
         "modprobe --use-blacklist ip_vs",
@@ -87,16 +77,138 @@ fn the_host_is_prepared_once_and_the_operators_settings_stay() {
         assert!(first.contains(call), "{call} is not in:\n{first}");
     }
     assert!(!first.contains("masquerade") && !first.contains("--add-port=2377"), "{first}");
-    assert!(!host.path("/etc/systemd/system/skep-agent.service").exists(), "the old unit would override the new one");
-    assert!(warnings.contains("/etc/systemd/system/skep.service overrides"), "{warnings}");
 
     fs::write(host.path("/etc/skep/skep.env"), "SKEP_LOG=debug\r\n").unwrap();
     let (second, _) = calls("install");
     assert!(["enable ", "start", "firewall-cmd", "semanage"].iter().all(|word| !second.contains(word)), "{second}");
+
+    fs::write(
+        host.path("/etc/systemd/system/skep-agent.service"),
+        include_str!("../../fixtures/skep-agent-0.1.0.service"),
+    )
+    .unwrap();
+    fs::write(host.path("/etc/systemd/system/skep.service"), "# edited").unwrap();
+    let (_, warnings) = calls("install");
+    assert!(!host.path("/etc/systemd/system/skep-agent.service").exists(), "the old unit would override the new one");
+    assert!(warnings.contains("/etc/systemd/system/skep.service overrides"), "{warnings}");
+
     let (removal, _) = calls("uninstall --force");
     assert!(removal.contains("--remove-port=4789/udp") && !removal.contains("--remove-port=2377"), "{removal}");
     assert!(removal.contains("semanage fcontext --delete /usr/local/bin/skep"), "{removal}");
     assert_eq!(fs::read_to_string(host.path("/etc/skep/skep.env")).unwrap(), "SKEP_LOG=debug\r\n");
+}
+
+/// Makes the host look as if systemd ran. The programs in /run/stubs log their calls to /run/calls, and then run `script`.
+fn stub_tools(host: &Host, names: &[&str], script: &str) {
+    fs::create_dir_all(host.path("/run/systemd/system")).unwrap();
+    for name in ["systemctl", "modprobe", "systemd-sysctl"].iter().chain(names) {
+        let script = format!("echo {name} \"$@\" >>/run/calls\ncase $* in *is-active*) exit 3;; esac\n{script}");
+        program::script(&host.path(&format!("/run/stubs/{name}")), &script).unwrap();
+    }
+}
+
+#[test]
+fn an_upgrade_prints_the_firewall_rules_and_adds_none() {
+    let lab = Lab::without_images(1).unwrap();
+    let host = Host::new(&lab, 1).unwrap();
+    let responses = r#"case "$FIREWALL $*" in
+        "ufw status") printf 'Status: active\n\nAnywhere ALLOW 10.0.0.0/24\n2377/tcp ALLOW 10.1.0.0/24\n';;
+        *--state) [ "$FIREWALL" = firewalld ];;
+        *--get-default-zone) echo work;;
+        *--list-rich-rules) echo 'rule family="ipv4" source address="10.1.0.0/24" port port="2377" protocol="tcp" accept';;
+        esac"#;
+    stub_tools(&host, &["firewall-cmd", "ufw"], responses);
+    let install = format!("'{}' system install --no-start", skep::binary().unwrap().display());
+    let install_after = |preparation: &str, firewall: &str| {
+        let done = host.sh(&format!(
+            "set -e; PATH=/run/stubs:$PATH
+             rm -rf /run/calls /etc/skep /etc/systemd/system/skep* {INSTALLED} \"${{SKEP_ROOT:?}}/swarm\"
+             {preparation}; FIREWALL={firewall} {install}"
+        ));
+        assert_eq!(done.code, 0, "{done}");
+        (fs::read_to_string(host.path("/run/calls")).unwrap(), done.stderr)
+    };
+    let ufw = ("ufw", "ufw allow from SUBNET to any port 4789 proto udp");
+    let firewalld = ("firewalld", r#"source address="SUBNET" port port="4789" protocol="udp" accept'"#);
+    // The installer's record from a time without a firewall, and then what version 0.1.0 leaves.
+    for (earlier, (firewall, rule)) in [
+        (format!("{install}; rm {INSTALLED}").as_str(), ufw),
+        ("echo edited >/etc/systemd/system/skep-agent.service", firewalld),
+        ("echo old >/usr/local/bin/skep", ufw),
+        ("mkdir -p $SKEP_ROOT/swarm", firewalld),
+    ] {
+        let (calls, warnings) = install_after(earlier, firewall);
+        assert!(!calls.contains("ufw allow") && !calls.contains("--add-"), "{earlier}:\n{calls}");
+        assert!(warnings.contains(rule) && !warnings.contains("2377"), "{earlier}:\n{warnings}");
+    }
+    let (first, _) = install_after("true", "ufw");
+    assert!(first.contains("ufw allow 4789/udp"), "{first}");
+}
+
+/// Puts a new file at the installed binary's path, as a package manager does.
+fn replace_binary(host: &Host) {
+    host.sh(&format!(
+        "install -D '{}' {INSTALLED}.new && mv {INSTALLED}.new {INSTALLED}",
+        skep::binary().unwrap().display()
+    ))
+    .ok();
+}
+
+#[test]
+fn a_process_whose_binary_was_replaced_hides_no_host_path_from_containers() {
+    let lab = Lab::new(1).unwrap();
+    let host = Host::new(&lab, 1).unwrap();
+    replace_binary(&host);
+    let output = host.sh(&format!(
+        "set -e; mount -t tmpfs disk /mnt; mkdir /mnt/data; echo kept >/mnt/data/file
+         exec 3<{INSTALLED}; rm {INSTALLED}; umask 077
+         /proc/self/fd/3 run --rm --init -u 1000 -v /mnt/data:/data -v /proc:/host busybox cat /data/file /host/sys/kernel/ostype"
+    ));
+    assert_eq!(output.ok(), "kept\nLinux");
+}
+
+#[test]
+fn the_installer_and_the_new_agent_restart_outdated_api_servers() {
+    let lab = Lab::new(1).unwrap();
+    let host = Host::new(&lab, 1).unwrap();
+    replace_binary(&host);
+    let systemctl = r#"read -r pid </run/api.pid
+        case $* in *MainPID\ skep-api.service) echo $pid;; "try-restart skep-api.service") kill $pid;; esac"#;
+    let mut node = host.installed();
+    let mount = "/var/run/docker.sock:/api.sock";
+    node.skep(&["run", "-d", "--name", "client", "-v", mount, "busybox", "sleep", "1000"]).ok();
+    let socket = format!("/proc/{}/root/api.sock", node.skep(&["inspect", "-f", "{{.State.Pid}}", "client"]).ok());
+    let ping = |connection: &mut Connection| connection.ask("GET", "/_ping", "").is_ok();
+    let connect = |socket: &std::path::Path| {
+        let mut connection = Connection::open(socket).unwrap();
+        assert!(ping(&mut connection));
+        connection
+    };
+    let manual = Api::serve(&node, "manual").unwrap();
+    stub_tools(&host, &["firewall-cmd"], systemctl);
+    node.environment.push(("PATH".into(), "/run/stubs".into()));
+
+    for by_agent in [false, true] {
+        let unit = Api::serve(&node, "unit").unwrap();
+        fs::write(host.path("/run/api.pid"), format!("{}\n", unit.pid())).unwrap();
+        let mut client = connect(socket.as_ref());
+        replace_binary(&host);
+        if by_agent {
+            // The steps of `swarm upgrade`.
+            node.skep(&["system", "install", "--no-start"]).ok();
+            assert!(ping(&mut client));
+            node.start_agent().unwrap();
+        } else {
+            let done = node.skep(&["system", "install"]);
+            assert!(done.stderr.contains(&format!("restart `skep api` (pid {})", manual.pid())), "{done}");
+        }
+        wait_until(Duration::from_secs(20), "the old servers to exit", || {
+            let running = [ping(&mut client), words(unit.pid().cast_signed(), "cmdline").iter().any(|it| it == "api")];
+            (running == [false; 2]).then_some(()).ok_or(format!("{running:?}"))
+        });
+        connect(socket.as_ref());
+        connect(&manual.socket);
+    }
 }
 
 #[test]

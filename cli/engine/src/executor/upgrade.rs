@@ -159,7 +159,7 @@ fn finalize_hex_digest(hasher: Sha256) -> String {
     hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Runs the new binary, which has to succeed.
+/// Runs the new binary, which has to succeed, and logs its warnings.
 fn run_new_binary(binary: &Path, arguments: &[&str]) -> Result<(), ExecutorError> {
     let mut attempts = 0..50;
     let output = loop {
@@ -171,10 +171,11 @@ fn run_new_binary(binary: &Path, arguments: &[&str]) -> Result<(), ExecutorError
             output => break output.map_err(file_error_mapper("execute the new binary", binary))?,
         }
     };
+    let (arguments, stderr) = (arguments.join(" "), String::from_utf8_lossy(&output.stderr));
     if output.status.success() {
+        stderr.lines().for_each(|line| tracing::warn!("skep {arguments}: {line}"));
         return Ok(());
     }
-    let (arguments, stderr) = (arguments.join(" "), String::from_utf8_lossy(&output.stderr));
     Err(ExecutorError::Fatal(format!(
         "`skep {arguments}` of the new binary failed ({}): {}",
         output.status,

@@ -1,0 +1,114 @@
+//! Restarts the API servers that still run a binary which an upgrade has replaced.
+//!
+//! A server never becomes idle while a client follows its events, and an old one drops the settings that it does not know. They are
+//! found in /proc, because servers of earlier versions keep no record of themselves.
+
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{Pid, geteuid};
+use skep_common::procfs::start_ticks;
+
+use super::systemd;
+use crate::args::Command;
+use crate::args::usage::parse_command_line;
+use crate::parse::listen::Address;
+
+/// The socket in the run root of the server that `system dial-stdio` starts on demand.
+pub(crate) const DIAL_STDIO_SOCKET: &str = "dial-stdio.sock";
+/// Well above the time that a server gives its requests to finish.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A `skep api` or `skep dashboard` whose binary was replaced.
+struct OutdatedServer {
+    pid: i32,
+    start_ticks: u64,
+    command: &'static str,
+    /// An agent, a socket activator or the next client starts a new one when it exits.
+    is_respawned: bool,
+}
+
+/// Restarts this user's servers that `binary` supersedes. Returns a warning for each one that keeps running.
+pub(crate) fn restart_outdated(binary: &Path) -> Result<Vec<String>> {
+    let binary = fs::canonicalize(binary)?;
+    let pids = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    let servers: Vec<OutdatedServer> = pids.filter_map(|pid| OutdatedServer::inspect(pid, &binary)).collect();
+    // All of them drain their connections at the same time.
+    let requests: Vec<Result<()>> = servers.iter().map(OutdatedServer::request_restart).collect();
+    let warnings = servers.iter().zip(requests).filter_map(|(server, request)| {
+        let error = request.and_then(|()| server.wait_for_exit()).err()?;
+        Some(format!(
+            "restart `skep {}` (pid {}), which still runs the old version: {error:#}",
+            server.command, server.pid
+        ))
+    });
+    Ok(warnings.collect())
+}
+
+impl OutdatedServer {
+    fn inspect(pid: i32, binary: &Path) -> Option<Self> {
+        let start_ticks = start_ticks(pid)?;
+        let process = Path::new("/proc").join(pid.to_string());
+        if !is_superseded(&process, binary) {
+            return None;
+        }
+        let command_line = fs::read(process.join("cmdline")).ok()?;
+        let arguments = command_line.strip_suffix(b"\0")?.split(|byte| *byte == 0);
+        let arguments: Vec<OsString> = arguments.map(|argument| OsStr::from_bytes(argument).to_owned()).collect();
+        // Parsing is slow, and a host may have thousands of helpers.
+        arguments.iter().find(|argument| *argument == "api" || *argument == "dashboard")?;
+        let (command, is_respawned) = match parse_command_line(&arguments).ok()?.command? {
+            Command::Api(api) => {
+                let is_on_demand =
+                    matches!(&api.listen[..], [Address::Unix(path)] if path.ends_with(DIAL_STDIO_SOCKET));
+                ("api", api.listen_stdin || api.agent.is_some() || is_on_demand)
+            }
+            Command::Dashboard(_) => ("dashboard", false),
+            _ => return None,
+        };
+        Some(Self { pid, start_ticks, command, is_respawned })
+    }
+
+    fn is_running(&self) -> bool {
+        start_ticks(self.pid) == Some(self.start_ticks)
+    }
+
+    fn request_restart(&self) -> Result<()> {
+        if !self.is_respawned && systemd::api_pid()? == Some(self.pid) {
+            return systemd::restart_api();
+        }
+        if !self.is_running() {
+            return Ok(());
+        }
+        ensure!(self.is_respawned, "skep did not start it");
+        match kill(Pid::from_raw(self.pid), Signal::SIGTERM) {
+            Ok(()) | Err(Errno::ESRCH) => Ok(()),
+            Err(error) => bail!("cannot signal it: {error}"),
+        }
+    }
+
+    fn wait_for_exit(&self) -> Result<()> {
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        while self.is_running() {
+            ensure!(Instant::now() < deadline, "it does not exit");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(())
+    }
+}
+
+/// Whether the process is this user's, and `binary` has replaced its executable. In a container, the same path names another file.
+fn is_superseded(process: &Path, binary: &Path) -> bool {
+    let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
+    let deleted = [binary.as_os_str().as_bytes(), b" (deleted)"].concat();
+    fs::read_link(process.join("exe")).is_ok_and(|link| link.as_os_str().as_bytes() == deleted)
+        && fs::metadata(process).is_ok_and(|directory| directory.uid() == geteuid().as_raw())
+        && identity(&process.join("root").join(binary.strip_prefix("/").unwrap_or(binary))) == identity(binary)
+}
