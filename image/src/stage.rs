@@ -141,9 +141,7 @@ pub(crate) struct StagedLayer {
 pub(crate) fn stage(incoming: &mut LayerStream<impl Read>, directory: &Path) -> Result<StagedLayer, StageError> {
     let root = directory.join("diff");
     // An earlier attempt with a damaged blob may have left a partial tree.
-    if directory.exists() {
-        fs::remove_dir_all(directory).during("remove", directory)?;
-    }
+    skep_common::files::remove_tree(directory).map_err(|error| error.source).during("remove", directory)?;
     fs::create_dir_all(&root).during("create directory", &root)?;
     let (decoded, unpacked) = std::thread::scope(|scope| {
         let (sender, reader) = chunk_channel();

@@ -13,7 +13,7 @@
 //! Copies keep owners, modes, modification times, extended attributes (except the SELinux label), special files, hard links and
 //! holes. Pages of zeros become holes. Archives and backups leave out sockets.
 
-#![cfg_attr(test, allow(clippy::unwrap_used, clippy::panic))]
+#![cfg_attr(test, allow(clippy::unwrap_used, clippy::panic, clippy::disallowed_methods))]
 
 mod archive;
 mod backup;

@@ -102,7 +102,7 @@ impl Driver {
             if backoff == BACKOFF_MIN {
                 tracing::warn!(operation.id, error = result.error, "a volume step failed; retrying");
             }
-            self.set_status(&job, |operation| operation.error.clone_from(&result.error)).await;
+            self.commit(|view| job.record_retry(view, &result.error)).await;
             self.clock.sleep(backoff).await;
             backoff = BACKOFF_MAX.min(backoff * 2);
         }

@@ -30,6 +30,33 @@ impl Job {
         pending_jobs(operation).contains(self).then_some(operation)
     }
 
+    /// The change that shows users why the job is being repeated, unless they see that already.
+    pub(crate) fn record_retry(&self, view: &View, error: &str) -> Option<StoreAction> {
+        let stored = self.operation(view)?;
+        let mut operation = stored.clone();
+        if operation.has_ended() {
+            // Its `error` is the outcome. Notes are separated by semicolons.
+            let note = self.cleanup_note_prefix() + &error.replace(';', ",");
+            if !operation.note.contains(&note) {
+                self.remove_cleanup_note(&mut operation);
+                operation.add_note(&note);
+            }
+        } else {
+            error.clone_into(&mut operation.error);
+        }
+        (operation != *stored).then(|| update(operation))
+    }
+
+    fn cleanup_note_prefix(&self) -> String {
+        format!("the cleanup on node {} is blocked: ", self.steps.first().map_or("", |(node, _)| node))
+    }
+
+    fn remove_cleanup_note(&self, operation: &mut VolumeOperation) {
+        let prefix = self.cleanup_note_prefix();
+        operation.note =
+            Vec::from_iter(operation.note.split("; ").filter(|note| !note.starts_with(&prefix))).join("; ");
+    }
+
     /// The change that stores the job's final outcome.
     pub(crate) fn record_result(
         &self,
@@ -41,6 +68,7 @@ impl Job {
         let mut operation = self.operation(view)?.clone();
         operation.add_note(&result.note);
         if operation.has_ended() {
+            self.remove_cleanup_note(&mut operation);
             operation.cleanup_nodes.retain(|node| self.steps.iter().all(|(done, _)| done != node));
         } else if result.error.is_empty() {
             (operation.is_phase_done, operation.bytes) = (true, operation.bytes.max(bytes));

@@ -8,11 +8,13 @@
 //! usually needs no step at all. The stack holds real directories only, never a link.
 
 use std::collections::VecDeque;
+use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use rustix::fs::{self, AtFlags, Dir, FileType, Mode, OFlags};
+use rustix::fs::{self, AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 /// Maximum directory depth, which also bounds the open directories per layer.
@@ -136,22 +138,9 @@ fn directory_flags() -> OFlags {
 
 /// Removes an entry, recursively if it is a directory. A missing entry is not an error.
 pub(super) fn remove_entry_recursively(directory: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno> {
-    match fs::unlinkat(directory, name, AtFlags::empty()) {
-        Err(Errno::NOENT) => Ok(()),
-        Err(Errno::ISDIR | Errno::PERM) => {
-            let child = fs::openat(directory, name, directory_flags(), Mode::empty())?;
-            let mut names = Vec::new();
-            for entry in Dir::read_from(&child)? {
-                let entry = entry?;
-                if !matches!(entry.file_name().to_bytes(), b"." | b"..") {
-                    names.push(entry.file_name().to_bytes().to_vec());
-                }
-            }
-            names.iter().try_for_each(|name| remove_entry_recursively(child.as_fd(), name))?;
-            fs::unlinkat(directory, name, AtFlags::REMOVEDIR)
-        }
-        other => other,
-    }
+    // Only the check for mount points fails without an error number.
+    skep_common::files::remove_tree_at(directory, OsStr::from_bytes(name))
+        .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::BUSY))
 }
 
 /// Whether a name is an overlayfs whiteout: a character device 0:0.

@@ -1,9 +1,10 @@
 //! Unpacks a tar archive into files, safely even if it is malicious.
 
-use std::ffi::CString;
+use std::ffi::{CString, OsStr};
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat};
@@ -12,11 +13,10 @@ use nix::sys::stat::{
     utimensat,
 };
 use nix::sys::time::TimeSpec;
-use nix::unistd::{Gid, Uid, UnlinkatFlags, fchownat, linkat, symlinkat, unlinkat};
+use nix::unistd::{Gid, Uid, fchownat, linkat, symlinkat};
 use tar::{Archive, Entry, EntryType};
 use xattr::FileExt;
 
-use super::pack::{open_directory, sorted_directory_names};
 use super::{LEVELS_MAX, SplitPath, nesting_too_deep_error, with_path_context};
 use crate::kernel::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 
@@ -361,48 +361,12 @@ fn remove_conflicting_entry(
         (false, true) if !replaces => return refused("cannot overwrite a non-directory with a directory"),
         _ => {}
     }
-    match remove_tree_unless_mounted(parent, own, is_directory, LEVELS_MAX) {
+    match skep_common::files::remove_tree_at(parent.as_fd(), OsStr::from_bytes(own.as_bytes())) {
         Ok(()) => Ok(false),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
             let words = "device or resource busy: something is mounted there, and cannot be replaced";
             Err(io::Error::new(io::ErrorKind::ResourceBusy, words))
         }
         Err(error) => Err(error),
     }
-}
-
-/// Removes a file or directory tree, but nothing mounted in it: a volume may be shared.
-fn remove_tree_unless_mounted(parent: &OwnedFd, own: &CString, is_directory: bool, levels: usize) -> io::Result<()> {
-    if is_mount_point(parent, own)? {
-        return Err(Errno::EBUSY.into());
-    }
-    if !is_directory {
-        return Ok(unlinkat(parent, own.as_c_str(), UnlinkatFlags::NoRemoveDir)?);
-    }
-    let levels = levels.checked_sub(1).ok_or_else(nesting_too_deep_error)?;
-    let directory = OwnedFd::from(open_directory(parent.as_fd(), own)?);
-    for name in sorted_directory_names(directory.as_fd())? {
-        let status = fstatat(&directory, name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
-        remove_tree_unless_mounted(&directory, &name, file_type_of(&status) == SFlag::S_IFDIR, levels)?;
-    }
-    Ok(unlinkat(parent, own.as_c_str(), UnlinkatFlags::RemoveDir)?)
-}
-
-/// Whether a file is a mount point. The kernel blocks its removal only within the same mount namespace: a running
-/// container would lose the mount with the file.
-fn is_mount_point(parent: &OwnedFd, own: &CString) -> io::Result<bool> {
-    let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    match openat(parent, own.as_c_str(), flags, Mode::empty()) {
-        Ok(found) => Ok(mount_id(&found)? != mount_id(parent)?),
-        Err(Errno::ENOENT) => Ok(false),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// The ID of the mount through which a file was opened.
-fn mount_id(file: &OwnedFd) -> io::Result<String> {
-    let told = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
-    let id = told.lines().find_map(|line| line.strip_prefix("mnt_id:"));
-    id.map(|id| id.trim().to_owned()).ok_or_else(|| io::Error::other("the kernel does not report mount IDs"))
 }

@@ -4,7 +4,7 @@
 //! remove whatever it likes in the target at any moment. So no path is ever handed to the kernel: each entry is made by
 //! its name in a directory that is held open, never through a link, never over anything, and owner, mode, attributes
 //! and times are set on the descriptor of what was made. What is there already stays as it is; a directory that is
-//! there is filled.
+//! there is filled, unless it is a mount point. Mounts in the source are copied like other files.
 //!
 //! Directories, regular files (preserving holes and hard links) and symbolic links are copied, with owner, mode, times,
 //! access control lists, file capabilities and the user's extended attributes; nothing else is.
@@ -23,6 +23,7 @@ use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat, readlinkat};
 use nix::sys::stat::{FileStat, Mode, SFlag, UtimensatFlags, fchmod, fstat, fstatat, futimens, mkdirat, utimensat};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid, Whence, fchown, fchownat, linkat, lseek, symlinkat};
+use skep_common::files::mount_id;
 use xattr::FileExt;
 
 use super::walk::{Links, Missing, Root, descriptor_path, file_type_of};
@@ -84,6 +85,7 @@ impl TreeCopier {
             Err(error) => return Err(error.into()),
         };
         match open_directory(target, name) {
+            Ok(to) if !made && mount_id(&to)? != mount_id(target)? => Ok(()),
             Ok(to) => {
                 self.copy_children(from.as_fd(), to.as_fd())?;
                 if made {
@@ -256,6 +258,20 @@ mod tests {
             fs::create_dir(path).unwrap();
         }
         (directory, paths)
+    }
+
+    #[test]
+    fn a_mount_in_the_target_is_not_filled() {
+        let (_directory, [image, volume, host]) = fixture();
+        fs::create_dir_all(image.join("media/inside")).unwrap();
+        fs::create_dir(volume.join("media")).unwrap();
+        let test = std::thread::spawn(move || {
+            crate::kernel::filesystem::unshare_mounts().unwrap();
+            crate::kernel::filesystem::mount_device(host.to_str().unwrap(), "", "bind", &volume.join("media")).unwrap();
+            copied(&image, &volume).unwrap();
+            assert!(!host.join("inside").exists());
+        });
+        test.join().unwrap();
     }
 
     #[test]

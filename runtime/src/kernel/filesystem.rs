@@ -8,9 +8,10 @@ use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
+use skep_common::files::{FileError, mounts_in_tree, remove_tree};
 
 use super::error::{KernelError, Result};
-use super::mounts::{mount_error, mount_points, mounts_below, remount_with_flags};
+use super::mounts::{file_error, mount_error, mount_points, remount_with_flags};
 use super::sys;
 
 /// Gives the calling thread a private mount namespace and working directory, which end with it.
@@ -61,15 +62,10 @@ pub(crate) fn enable_ext4_directory_spreading(directory: &Path) {
 /// # Errors
 /// Something cannot be unmounted or removed.
 pub fn remove_with_mounts(directory: &Path) -> Result<()> {
-    let mut points = mounts_below(&directory.display().to_string());
+    let failed = |error: FileError| file_error(error.action, &error.path, error.source);
     // What was mounted last lies on top.
-    points.reverse();
-    points.iter().try_for_each(|point| unmount(Path::new(point)))?;
-    skep_common::files::remove_tree(directory).map_err(|error| KernelError::File {
-        action: "remove",
-        path: error.path,
-        source: error.source,
-    })
+    mounts_in_tree(directory).map_err(failed)?.iter().rev().try_for_each(|point| unmount(point))?;
+    remove_tree(directory).map_err(failed)
 }
 
 /// Whether a path is a mount point, even if the mounted file system is unresponsive.

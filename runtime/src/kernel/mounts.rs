@@ -289,11 +289,8 @@ fn mount_overlay_with_options(rootfs: &Rootfs, options: &str) -> nix::Result<()>
     // Left by an earlier volatile mount, and forbids the next one: after a crash of the machine
     // the files may not be what they were. A container that is thrown away does not care.
     let mark = rootfs.work.join("work/incompat/volatile");
-    match std::fs::remove_dir_all(&mark) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::debug!(%error, "cannot remove the overlay's volatile marker")
-        }
-        _ => {}
+    if let Err(error) = skep_common::files::remove_tree(&mark) {
+        tracing::debug!(error = %error.source, "cannot remove the overlay's volatile marker");
     }
     if rootfs.volatile {
         match overlay(&format!("{options},volatile")) {
@@ -650,16 +647,10 @@ pub(crate) fn current_mount_flags(path: &str) -> MsFlags {
     .fold(MsFlags::empty(), |flags, (_, flag)| flags | flag)
 }
 
-pub(super) fn mounts_below(path: &str) -> Vec<String> {
-    let prefix = format!("{}/", path.trim_end_matches('/'));
-    let mut points = mount_points();
-    points.retain(|mount_point| mount_point.starts_with(&prefix));
-    points
-}
-
 /// The mount points in the calling thread's mount namespace.
 pub(super) fn mount_points() -> Vec<String> {
-    let table = std::fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
+    let table = std::fs::read("/proc/thread-self/mountinfo").unwrap_or_default();
+    let table = String::from_utf8_lossy(&table);
     table.lines().filter_map(|line| line.split(' ').nth(4)).map(super::cgroup::unescape_mount_path).collect()
 }
 

@@ -7,13 +7,14 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use nix::fcntl::{OFlag, open};
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, fstat, stat};
+use skep_common::files::mount_id;
 
 use super::cgroup::unescape_mount_path;
 use super::config::{Mount, MountKind, Propagation};
@@ -146,13 +147,6 @@ fn join_under_root(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
-/// The mountinfo ID of the mount through which a file was opened.
-fn mount_id(file: &OwnedFd) -> io::Result<u64> {
-    let text = fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd()))?;
-    let number = text.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
-    number.ok_or_else(|| io::Error::other("the kernel reports no mount ID for it"))
-}
-
 impl MountInfoEntry {
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split(' ');
@@ -203,7 +197,7 @@ mod tests {
 
     #[test]
     fn a_file_tells_on_which_mount_it_is() {
-        let id = mount_id(&fs::File::open("/proc/self/status").unwrap().into()).unwrap();
+        let id = mount_id(fs::File::open("/proc/self/status").unwrap()).unwrap();
         let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
         let found = table.lines().filter_map(MountInfoEntry::parse).find(|entry| entry.id == id);
         assert_eq!(found.unwrap().point, "/proc");

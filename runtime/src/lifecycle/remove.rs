@@ -29,7 +29,8 @@ impl Runtime {
     /// Removes a container.
     ///
     /// # Errors
-    /// [`Error::RemoveRunning`], [`Error::RemovePaused`], [`Error::NoSuchContainer`].
+    /// [`Error::RemoveRunning`], [`Error::RemovePaused`], [`Error::NoSuchContainer`]; [`Error::VolumeConflict`] if the container was
+    /// removed, but one of its volumes was kept because of a mount in it.
     pub fn remove(&self, name_or_id: &str, options: &RemoveOptions) -> Result<()> {
         let (record, state) = match self.record(name_or_id) {
             // Whatever keeps it from being healed: a damaged file, a full disk, a network that is gone.
@@ -65,10 +66,10 @@ impl Runtime {
             None => return Ok(()),
         }
         self.tear_down_container(&id, false)?;
-        self.delete_container_files(&id, options.volumes)?;
+        let kept = self.delete_files_and_volumes(&id, options.volumes)?;
         drop(lock);
         tracing::info!(container.id = %id, "removed");
-        Ok(())
+        check_no_volume_kept(&kept)
     }
 
     /// Removes a container that cannot be repaired: its record cannot be read, or its state cannot be written.
@@ -84,10 +85,10 @@ impl Runtime {
             lock => lock?,
         };
         self.tear_down_container(id, false)?;
-        self.delete_container_files(id, options.volumes)?;
+        let kept = self.delete_files_and_volumes(id, options.volumes)?;
         drop(lock);
         tracing::info!(container.id = %id, "removed, though damaged");
-        Ok(())
+        check_no_volume_kept(&kept)
     }
 
     /// Gives a container another name.
@@ -121,6 +122,12 @@ impl Runtime {
 
     /// Removes a container's files. A removal that was killed is resumed with its original options.
     pub(crate) fn delete_container_files(&self, id: &str, volumes: bool) -> Result<()> {
+        self.delete_files_and_volumes(id, volumes)?.iter().for_each(|reason| tracing::error!("{reason}"));
+        Ok(())
+    }
+
+    /// Returns the reason for each anonymous volume that was kept because of a mount. That must not leave the container half removed.
+    fn delete_files_and_volumes(&self, id: &str, volumes: bool) -> Result<Vec<String>> {
         let paths = self.container_paths(id);
         if paths.config_file().exists() {
             // Before the record goes: a resumed removal would treat the container as half-created and its volumes as
@@ -143,10 +150,12 @@ impl Runtime {
         } else {
             self.release_names_of(id)?;
         }
+        let mut kept = Vec::new();
         for point in record.iter().flat_map(|record| &record.mounts).filter(|point| volumes && point.anonymous) {
             if let MountType::Volume { name, .. } = &point.kind {
                 match self.volumes().remove(name, true) {
                     Ok(()) | Err(Error::VolumeInUse { .. }) => {}
+                    Err(Error::VolumeConflict(reason)) => kept.push(reason),
                     Err(error) => return Err(error),
                 }
             }
@@ -158,7 +167,7 @@ impl Runtime {
         if let Some(record) = &record {
             self.journal().record_container_event(record, "destroy", &[]);
         }
-        Ok(())
+        Ok(kept)
     }
 
     /// Releases the name of a container whose creation was killed before the name was recorded.
@@ -173,5 +182,12 @@ impl Runtime {
             }
         }
         Ok(())
+    }
+}
+
+fn check_no_volume_kept(reasons: &[String]) -> Result<()> {
+    match reasons {
+        [] => Ok(()),
+        _ => Err(Error::VolumeConflict(format!("removed the container, but {}", reasons.join("; ")))),
     }
 }

@@ -29,10 +29,11 @@ use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use skep_common::files::sync_directory;
+use skep_common::files::{mounts_in_tree, sync_directory};
 use skep_common::names;
 
 use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
 use crate::files::{self, FileLock};
 use crate::kernel::filesystem::unmount;
 use crate::kernel::{KernelError, copy_tree, quota, selinux};
@@ -191,7 +192,7 @@ impl Volumes {
     /// Removes a volume; with `force`, one that does not exist is fine.
     ///
     /// # Errors
-    /// [`Error::VolumeInUse`], [`Error::NoSuchVolume`].
+    /// [`Error::VolumeInUse`], [`Error::NoSuchVolume`]; [`Error::VolumeConflict`] if something is mounted in it.
     pub fn remove(&self, name: &str, force: bool) -> Result<()> {
         let _lock = self.lock()?;
         match self.get(name) {
@@ -207,9 +208,23 @@ impl Volumes {
         self.delete_volume_files(name)
     }
 
+    /// Fails with [`Error::VolumeConflict`] if anything is mounted on the volume's directory or below it.
+    fn check_no_mounts(&self, name: &str, action: &str) -> Result<()> {
+        match mounts_in_tree(&self.directory().join(name))?.last() {
+            None => Ok(()),
+            Some(point) => Err(Error::VolumeConflict(format!(
+                "cannot {action} volume {name}: {} is a mount point: unmount it first",
+                point.display()
+            ))),
+        }
+    }
+
     fn delete_volume_files(&self, name: &str) -> Result<()> {
-        // What is mounted there is not the volume's to remove.
-        unmount(&self.data(name))?;
+        // The mount that its options describe is skep's. Any other is the user's.
+        if matches!(VolumeMountSource::from_options(&self.get(name)?.options), Ok(Some(_))) {
+            unmount(&self.data(name))?;
+        }
+        self.check_no_mounts(name, "remove")?;
         files::remove_tree(&self.runtime.roots().mounted_volumes_dir().join(name))?;
         let directory = self.directory().join(name);
         quota::release_project_quota(&directory, &self.data(name));
@@ -232,12 +247,12 @@ impl Volumes {
             if (name.starts_with(REMOVING_PREFIX) || is_unmade())
                 && let Err(error) = files::remove_tree(&path)
             {
-                tracing::warn!(path = %path.display(), %error, "left behind");
+                tracing::error!("{}", DisplayChain(&error));
             }
         }
     }
 
-    /// Removes unused volumes: anonymous ones, or all. Returns what was removed.
+    /// Removes unused volumes: anonymous ones, or all. Returns what was removed. A volume with a mount in it is logged and kept.
     ///
     /// # Errors
     /// The directory cannot be read, or a volume cannot be removed.
@@ -252,8 +267,11 @@ impl Volumes {
                     Err(Error::VolumeInUse { .. }) => continue,
                     claimed => claimed?,
                 };
-                self.delete_volume_files(&volume.name)?;
-                removed.push(volume);
+                match self.delete_volume_files(&volume.name) {
+                    Ok(()) => removed.push(volume),
+                    Err(Error::VolumeConflict(reason)) => tracing::error!("{reason}"),
+                    Err(error) => return Err(error),
+                }
             }
         }
         Ok(removed)

@@ -15,6 +15,26 @@ fn sh_in(directory: &std::path::Path, script: &str) -> Finished {
     program::start(&mut command).unwrap().finish(Duration::from_secs(300)).unwrap()
 }
 
+#[test]
+fn purge_deletes_nothing_through_a_mount() {
+    let directory = tempfile::tempdir().unwrap();
+    let sh = |script: &str| sh_in(directory.path(), script);
+    // With relative paths, the script works in the temporary directory.
+    let script =
+        include_str!("../../../cli/packaging/deb/skep.postrm").replace("/var/", "var/").replace("/etc/", "etc/");
+    std::fs::write(directory.path().join("postrm"), script).unwrap();
+    sh("mkdir -p var/lib 'disk 1' && ln -s '../../disk 1' var/lib/skep").ok();
+    for point in ["var/lib/skep/volumes/db/_data", "var/lib/skep/volumes", "etc/skep/certs"] {
+        sh("mkdir -p var/lib/skep/volumes/db/_data var/lib/skep/.hidden").ok();
+        let share = crate::volume_moves::Share::mount(directory.path(), directory.path().join(point));
+        let finished = sh("sh postrm purge");
+        share.assert_intact();
+        finished.fails_saying(1, &["is a mount point"]);
+        drop(share);
+        assert_eq!(sh("sh postrm purge >&2; ls -A var/lib/skep/; test ! -e etc/skep").ok(), "");
+    }
+}
+
 /// Only in `make test-all`.
 mod extended {
     use super::*;

@@ -1,6 +1,7 @@
 //! Volumes in a swarm: affinity and its warnings, moves under a database that keeps committing, and export and import.
 
 use std::fs::{self, File};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use skep_tests::database::Database;
@@ -32,6 +33,34 @@ pub(crate) fn wait_output(node: &Node, line: &str, text: &str) {
 fn assert_warns(finished: &Finished, words: &[&str]) {
     let output = format!("{}{}", finished.stdout, finished.stderr);
     assert!(finished.code == 0 && words.iter().all(|word| output.contains(word)), "expected {words:?}:\n{finished}");
+}
+
+/// A directory with one file, bind-mounted within its file system until this is dropped.
+pub(crate) struct Share {
+    source: tempfile::TempDir,
+    point: PathBuf,
+}
+
+impl Share {
+    /// Creates the directory in `parent`, and mounts it at `point`.
+    pub(crate) fn mount(parent: &Path, point: PathBuf) -> Self {
+        let source = tempfile::tempdir_in(parent).unwrap();
+        fs::write(source.path().join("shared"), "kept").unwrap();
+        tool(&["mount", "--mkdir", "--bind", source.path().to_str().unwrap(), point.to_str().unwrap()]).unwrap();
+        Self { source, point }
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_intact(&self) {
+        assert!(self.source.path().join("shared").exists(), "the mounted files were deleted");
+        assert!(self.point.join("shared").exists(), "the mount was moved or removed");
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        nix::mount::umount2(&self.point, nix::mount::MntFlags::MNT_DETACH).ok();
+    }
 }
 
 /// A manager and a worker.
@@ -102,6 +131,32 @@ fn a_move_keeps_commits_and_metadata() {
     assert_eq!(database.writers(), 3, "each move restarts the task once");
     let listed = skep(one, "volume ps --format {{.Kind}},{{.Node}},{{.Destination}},{{.State}}").ok();
     assert!(listed.starts_with("move,node2,node1,complete\nmove,node1,node2,complete\n"), "{listed}");
+}
+
+#[test]
+fn a_mount_in_a_volume_refuses_a_move_or_blocks_its_cleanup() {
+    let (lab, database) = sqlite_swarm();
+    let (one, two) = (lab.node(1), lab.node(2));
+    database.create_service(one, one, &[MONITOR]);
+    let mount = || Share::mount(&one.root, path(one, "data").join("media"));
+    let share = mount();
+    let refused = skep(one, "volume move data --to node2");
+    share.assert_intact();
+    refused.fails_saying(1, &["volume data", "_data/media is a mount point"]);
+    assert_eq!(database.writers(), 1);
+    drop(share);
+
+    let mut late = None;
+    let id = interrupt_move(one, &database, [one, two], "finalizing", || late = Some(mount()));
+    wait_output(one, "volume ps --format {{.Message}}", "is blocked: node1: cannot remove volume data");
+    assert!(path(one, "data").join("db").exists());
+    late.unwrap().assert_intact();
+    wait_names(one, &[]);
+    wait_until(LIMIT, "the note to disappear", || {
+        let (_, message) = wait_state(one, &id, &["complete"]);
+        message.is_empty().then_some(()).ok_or(message)
+    });
+    database.assert_intact_on(two);
 }
 
 #[test]

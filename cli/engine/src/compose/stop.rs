@@ -149,7 +149,7 @@ impl Engine {
         for name in nameless {
             let engine = self.clone();
             match run_blocking(move || engine.remove_volume(&name, true)).await {
-                Err(error) if !matches!(error.kind(), ErrorKind::InUse | ErrorKind::Conflict) => return Err(error),
+                Err(error) if error.kind() != ErrorKind::InUse => return Err(error),
                 _ => {}
             }
         }
@@ -178,7 +178,11 @@ impl Engine {
         for volume in listed.volumes.iter().filter(|volume| !is_external(&volume.name)) {
             let (engine, name) = (self.clone(), volume.name.clone());
             let removed = run_blocking(move || engine.remove_volume(&name, true)).await;
-            report_resource_removal(removed, "Volume", &volume.name, news)?;
+            match removed {
+                // Something is mounted in it, which the user has to resolve.
+                Err(error) if error.kind() == ErrorKind::Conflict => return Err(error),
+                removed => report_resource_removal(removed, "Volume", &volume.name, news)?,
+            }
         }
         Ok(())
     }

@@ -582,6 +582,11 @@ impl Executor for NodeExecutor {
 fn remove_container(runtime: &Runtime, id: &str) -> Result<(), ExecutorError> {
     match runtime.remove(id, &RemoveOptions { force: true, volumes: true }) {
         Ok(()) => Ok(()),
+        // The container is gone, so the task is too.
+        Err(skep_runtime::Error::VolumeConflict(reason)) => {
+            tracing::error!(container.id = id, "{reason}");
+            Ok(())
+        }
         Err(error) if error.is_not_found() => Ok(()),
         Err(error) => Err(from_runtime_error(error)),
     }

@@ -1,4 +1,4 @@
-//! Opens, creates and removes the entries of one directory, without following symbolic links.
+//! Opens and creates the entries of one directory, without following symbolic links.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
@@ -8,12 +8,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use rustix::fs::{self, AtFlags, FileType, Mode, OFlags};
+use rustix::fs::{self, FileType, Mode, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use super::path::{DEPTH_MAX, too_deep};
 use crate::error::{Context, Error, Result, invalid_data};
 
 const PRIVATE: Mode = Mode::RUSR.union(Mode::WUSR);
@@ -157,21 +156,6 @@ pub(crate) fn list_descending(directory: &File) -> io::Result<Vec<OsString>> {
     // A concurrent rename can make a name appear twice.
     names.dedup();
     Ok(names)
-}
-
-/// Removes an entry and everything below it. `depth` is that of the entry.
-pub(crate) fn remove_all(directory: &File, name: &OsStr, depth: usize) -> io::Result<()> {
-    match fs::unlinkat(directory, name, AtFlags::empty()) {
-        Err(Errno::ISDIR) if depth > DEPTH_MAX => Err(too_deep()),
-        Err(Errno::ISDIR) => {
-            let inner = open_directory(directory, name)?;
-            for child in list_descending(&inner)? {
-                remove_all(&inner, &child, depth + 1)?;
-            }
-            Ok(fs::unlinkat(directory, name, AtFlags::REMOVEDIR)?)
-        }
-        result => Ok(result?),
-    }
 }
 
 /// Turns the errors that mean "removed or replaced" into `None`.

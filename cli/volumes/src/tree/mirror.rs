@@ -4,14 +4,16 @@ use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use rustix::fs::{self, AtFlags, Mode};
+use skep_common::files::{open_unless_mounted, remove_tree_at};
 
 use super::attributes::Attributes;
 use super::cursor::Cursor;
-use super::inode::{Inode, create_file, create_special, list_descending, open_directory, remove_all};
+use super::inode::{Inode, create_file, create_special, list_descending, open_directory};
 use super::path::TreePath;
 use super::walk::Structure;
 use crate::error::{Context, Result, invalid_data};
@@ -109,7 +111,7 @@ impl Mirror {
     ) -> io::Result<Option<Inode>> {
         match existing {
             Some(inode) if !fits(self, &inode)? => {
-                remove_all(parent(&self.stack)?, path.name(), path.depth()).map(|()| None)
+                remove_tree_at(parent(&self.stack)?.as_fd(), path.name()).map(|()| None)
             }
             existing => Ok(existing),
         }
@@ -128,9 +130,11 @@ impl Mirror {
         let level = level.ok_or_else(out_of_order).context("create", path)?;
         while let Some(name) = level.unvisited.pop_if(|name| name.as_os_str() <= path.name()) {
             if name == path.name() {
-                return Inode::open(&level.directory, &name).map(Some).context("open", path);
+                let entry = open_unless_mounted(level.directory.as_fd(), &name).context("open", path)?;
+                let entry = entry.ok_or_else(|| invalid_data("it is a mount point: unmount it first"));
+                return entry.and_then(|entry| Inode::new(entry.into())).map(Some).context("replace", path);
             }
-            remove_all(&level.directory, &name, path.depth()).context("remove", &level.path.join(&name))?;
+            remove_tree_at(level.directory.as_fd(), &name).context("remove", &level.path.join(&name))?;
         }
         Ok(None)
     }
@@ -140,7 +144,7 @@ impl Mirror {
             self.stack.pop_if(|level| level.path.depth() >= depth)
         {
             for name in unvisited {
-                remove_all(&directory, &name, path.depth() + 1).context("remove", &path.join(&name))?;
+                remove_tree_at(directory.as_fd(), &name).context("remove", &path.join(&name))?;
             }
             attributes.apply(&directory).context("set the attributes of", &path)?;
         }

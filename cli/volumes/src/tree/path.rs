@@ -12,7 +12,7 @@ use serde_bytes::ByteBuf;
 use crate::error::invalid_data;
 
 /// Each level costs a descriptor in the source and in the target, and the usual limit is 1024.
-pub(crate) const DEPTH_MAX: usize = 256;
+const DEPTH_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 255;
 
 /// A relative path without `.` or `..`; empty for the root. Paths sort in the order of a walk.
@@ -59,7 +59,7 @@ impl TreePath {
     }
 }
 
-pub(crate) fn too_deep() -> io::Error {
+fn too_deep() -> io::Error {
     invalid_data(format!("directories are nested more than {DEPTH_MAX} levels deep; move or remove the deepest ones"))
 }
 

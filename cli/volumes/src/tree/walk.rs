@@ -1,4 +1,4 @@
-//! Walks a tree depth first, with names in byte order.
+//! Walks a tree depth first, with names in byte order. It enters mounts, so that a copy has every file that a container sees.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry as MapEntry;

@@ -8,6 +8,8 @@
 mod cache;
 mod json;
 mod lock;
+mod mounts;
+mod remove;
 mod replace;
 mod size;
 mod tree;
@@ -20,9 +22,11 @@ pub use cache::Cache;
 pub use json::store_news;
 pub use json::{load, load_all, store, store_if_changed, store_with_reserve};
 pub use lock::FileLock;
+pub use mounts::{mount_id, mounts_in_tree, open_unless_mounted, unescape_mount_path};
+pub use remove::{remove_tree, remove_tree_at};
 pub use replace::{Durability, replace, replace_by, replace_with_reserve, reserve, sync_directory};
 pub use size::{DirectorySize, directory_size};
-pub use tree::{is_own, make_directory, make_directory_for_all, remove_file, remove_replaced, remove_tree};
+pub use tree::{is_own, make_directory, make_directory_for_all, remove_file, remove_replaced};
 
 /// A failed operation on a file or directory.
 #[derive(Debug, thiserror::Error)]

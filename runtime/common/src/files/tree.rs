@@ -1,18 +1,14 @@
-//! Creates and removes directories and files.
+//! Creates directories and removes single files.
 
 use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::Path;
-use std::time::Duration;
 
 use nix::unistd::geteuid;
 
 use super::FileError;
 use super::replace::temporary_path;
-
-/// How many times removal is attempted while another process creates files in the directory.
-const REMOVAL_ATTEMPTS: u32 = 100;
 
 /// Makes a directory and its parents, for its owner only.
 ///
@@ -44,27 +40,6 @@ pub fn is_own(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|found| found.uid() == geteuid().as_raw())
 }
 
-/// Removes a directory tree; that it is gone already is fine.
-///
-/// A process waiting for a lock recreates its file in a directory that is being emptied, so removal is retried.
-///
-/// # Errors
-/// Something in it cannot be removed.
-pub fn remove_tree(path: &Path) -> Result<(), FileError> {
-    for _ in 0..REMOVAL_ATTEMPTS {
-        match fs::remove_dir_all(path) {
-            Err(failure) if failure.kind() == io::ErrorKind::DirectoryNotEmpty => {
-                std::thread::sleep(Duration::from_millis(1));
-            }
-            Err(failure) if failure.kind() != io::ErrorKind::NotFound => {
-                return Err(FileError::context("remove", path)(failure));
-            }
-            _ => return Ok(()),
-        }
-    }
-    Err(FileError::context("remove", path)(io::ErrorKind::DirectoryNotEmpty.into()))
-}
-
 /// Removes a file; that it is gone already is fine.
 ///
 /// # Errors
@@ -88,22 +63,7 @@ pub fn remove_replaced(path: &Path) -> Result<(), FileError> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::fs::File;
-
     use super::*;
-
-    #[test]
-    fn a_directory_is_removed_though_locks_are_made_in_it() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("container");
-        fs::create_dir(&path).unwrap();
-        let lock = path.join("lock");
-        let maker = std::thread::spawn(move || while File::create(&lock).is_ok() {});
-        remove_tree(&path).unwrap();
-        maker.join().unwrap();
-        assert!(!path.exists());
-        remove_tree(&path).unwrap();
-    }
 
     #[test]
     fn directories_have_the_mode_that_is_said() {

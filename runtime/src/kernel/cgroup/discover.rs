@@ -198,26 +198,7 @@ fn parse_mountinfo_line(line: &str) -> Option<Hierarchy> {
 
 /// Mount points are written with octal escapes for blanks.
 pub(crate) fn unescape_mount_path(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, after)) = rest.split_first() {
-        let octal = after
-            .get(..3)
-            .filter(|_| first == b'\\')
-            .and_then(|digits| std::str::from_utf8(digits).ok())
-            .and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        match octal {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &after[3..];
-            }
-            None => {
-                bytes.push(first);
-                rest = after;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    skep_common::files::unescape_mount_path(text.as_bytes()).to_string_lossy().into_owned()
 }
 
 #[cfg(test)]

@@ -23,7 +23,6 @@ use super::{REMOVING_PREFIX, Volumes};
 use crate::error::{Error, Result};
 use crate::error_chain::DisplayChain;
 use crate::files;
-use crate::kernel::filesystem::{is_mount_point, unmount};
 use crate::kernel::quota;
 
 const LOCAL_SUFFIX: &str = ".local";
@@ -278,7 +277,7 @@ impl VolumeOperation {
 
     /// Removes a volume atomically; [`Self::clean_up`] then deletes its files.
     pub(super) fn move_to_trash(&self, name: &str) -> Result<()> {
-        unmount(&self.volumes.data(name))?;
+        self.volumes.check_no_mounts(name, "remove")?;
         let volumes = self.volumes.directory();
         let trash = volumes.join(self.trash_prefix() + names::short_id(&names::random_id()));
         self.volumes.rename_directory(&volumes.join(name), &trash, RenameFlags::empty())?;
@@ -289,10 +288,11 @@ impl VolumeOperation {
     /// Fails unless this operation may rename an existing volume to `new_name`.
     pub(super) fn check_renamable(&self, name: &str, new_name: &str) -> Result<()> {
         self.volumes.check_no_own_mount(name)?;
+        self.volumes.check_no_mounts(name, "move or replace")?;
         let paths = [self.volumes.directory().join(name), self.volumes.data(name)];
-        if let Some(path) = paths.iter().find(|path| path.is_symlink() || is_mount_point(path)) {
+        if let Some(path) = paths.iter().find(|path| path.is_symlink()) {
             return Err(Error::VolumeConflict(format!(
-                "cannot move or replace volume {name}: {} is a mount point or a symbolic link; copy its files yourself",
+                "cannot move or replace volume {name}: {} is a symbolic link; copy its files yourself",
                 path.display()
             )));
         }
