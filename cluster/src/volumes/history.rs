@@ -5,13 +5,28 @@ use std::collections::BTreeMap;
 use itertools::Itertools;
 use skep_common::duration::SECOND_NS;
 
-use crate::api::{ObjectKind, VolumeOperation, VolumePhase};
+use super::CLOCK_TOLERANCE_NS;
+use crate::api::{ObjectKind, StoreAction, VolumeOperation, VolumePhase};
 use crate::reconciler::Decision;
-use crate::store::{View, remove};
+use crate::store::{View, remove, update};
 
 /// For an operation after which another of its kind had the same outcome. A client may still be waiting for it.
 const SUPERSEDED_RETENTION_NS: i64 = 600 * SECOND_NS;
 const RETENTION_NS: i64 = 7 * 24 * 3600 * SECOND_NS;
+
+/// After the clock was set back, dates the operations that ended "in the future" just before now, in the same order. They would otherwise
+/// pass for the latest ones, and hide and displace the outcomes of later backups.
+pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> Vec<Vec<StoreAction>> {
+    if view.operations().all(|operation| operation.ended_ns <= now_ns.saturating_add(CLOCK_TOLERANCE_NS)) {
+        return Vec::new();
+    }
+    let future = view.operations().filter(|operation| operation.ended_ns > now_ns).sorted_by_key(|it| it.ended_ns);
+    let correct = |(operation, rank): (&VolumeOperation, i64)| {
+        let ended_ns = now_ns.saturating_sub(rank);
+        vec![update(VolumeOperation { ended_ns, started_ns: operation.started_ns.min(ended_ns), ..operation.clone() })]
+    };
+    future.rev().zip(1..).map(correct).collect()
+}
 
 /// The latest outcomes of a backup stay for as long as its volume and its target exist.
 pub(super) fn remove_old_operations(view: &View, now_ns: i64, decision: &mut Decision) {

@@ -22,6 +22,9 @@ use crate::model::{Service, ServiceId};
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{ChangeReader, VOLUMES_SINCE, View, schema_level};
 
+/// Leaders whose clocks differ by less than this accept each other's dates.
+const CLOCK_TOLERANCE_NS: i64 = 600 * skep_common::duration::SECOND_NS;
+
 /// The reconciler of volume copies and operations.
 #[derive(Debug, Default)]
 pub(crate) struct VolumeReconciler {
@@ -73,6 +76,10 @@ impl Reconciler for VolumeReconciler {
         if schema_level(view) < VOLUMES_SINCE {
             return decision;
         }
+        decision.changes = history::correct_future_dates(view, now_ns);
+        if !decision.changes.is_empty() {
+            return decision;
+        }
         for operation in view.operations() {
             phases::advance_operation(view, operation, now_ns, ids, &mut decision);
             if !decision.changes.is_empty() {
@@ -109,4 +116,43 @@ pub(crate) fn with_current_copies(view: &View) -> View {
     let mut current = view.clone();
     current.apply_speculatively(&copies::reconcile_copies(view, &stateful).concat(), 0);
     current
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::{BackupPolicy, BackupTarget, VolumeOperation, VolumeOperationKind, VolumePhase};
+    use crate::model::Cluster;
+    use crate::store::{LEVEL, create};
+
+    const DAY_NS: i64 = 24 * 3600 * skep_common::duration::SECOND_NS;
+
+    #[test]
+    fn a_clock_that_was_ahead_neither_suspends_backups_nor_hides_their_outcome() {
+        let policy = BackupPolicy { target: "offsite".into(), schedule: "0 0 * * *".into(), ..BackupPolicy::default() };
+        let backup = |id: &str| VolumeOperation {
+            id: id.into(),
+            kind: VolumeOperationKind::SwarmBackup.into(),
+            backup: Some(policy.clone()),
+            ..VolumeOperation::default()
+        };
+        let ended = |id, phase: VolumePhase, day: i64| {
+            create(VolumeOperation { phase: phase.into(), ended_ns: day * DAY_NS, ..backup(id) })
+        };
+        let target =
+            BackupTarget { name: "offsite".into(), swarm_snapshots: Some(policy.clone()), ..BackupTarget::default() };
+        let cluster = Cluster { level: LEVEL, backup_targets: vec![target], ..Cluster::default() };
+        let mut view = View::default();
+        view.apply_speculatively(&[create(cluster), ended("ahead", VolumePhase::Complete, 20)], 0);
+        for (day, next_day) in [(20, 21), (10, 11)] {
+            for _ in 0..4 {
+                let decision = VolumeReconciler::default().decide(&view, day * DAY_NS + 1, &mut || format!("run{day}"));
+                view.apply_speculatively(&decision.changes.concat(), 0);
+            }
+            let due: Vec<_> = view.operations().filter(|it| !it.has_ended()).map(|it| it.due_ns).collect();
+            assert_eq!(due, [next_day * DAY_NS]);
+        }
+        view.apply_speculatively(&[ended("later", VolumePhase::Failed, 11)], 0);
+        assert_eq!(history::backup_health(&view)[0].0.id, "later");
+    }
 }

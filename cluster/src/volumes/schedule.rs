@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use skep_common::duration::SECOND_NS;
 
+use super::CLOCK_TOLERANCE_NS;
 use crate::api::{BackupPolicy, ObjectKind, StoreAction, VolumeCopy, VolumeOperation, VolumeOperationKind};
-use crate::model::Service;
 use crate::model::calendar::Calendar;
+use crate::model::{Schedule, Service};
 use crate::reconciler::{Decision, IdSource};
 use crate::store::{ServiceSlot, View, create, remove, update};
 
@@ -73,7 +74,7 @@ pub(super) fn reconcile_scheduled_backups(
         if stored.is_running() {
             continue;
         }
-        match desired.filter(|desired| desired.backup == stored.backup) {
+        match desired.filter(|desired| desired.backup == stored.backup && !skips_runs(stored, now_ns)) {
             None => decision.push_action(remove(ObjectKind::VolumeOperation, &stored.id)),
             Some(desired) if desired.source != stored.source => {
                 decision.push_action(update(VolumeOperation { source: desired.source.clone(), ..stored.clone() }));
@@ -84,7 +85,7 @@ pub(super) fn reconcile_scheduled_backups(
     for desired in missing.into_values() {
         let Some(policy) = &desired.backup else { continue };
         let operation = VolumeOperation { id: ids(), ..desired.clone() };
-        decision.push_action(create(match Calendar::new(&policy.cron_schedule()) {
+        decision.push_action(create(match Calendar::new(&Schedule::of_backup(policy)) {
             Ok(calendar) => {
                 VolumeOperation { due_ns: calendar.next_run_after(now_ns).unwrap_or(i64::MAX), ..operation }
             }
@@ -95,6 +96,13 @@ pub(super) fn reconcile_scheduled_backups(
             }
         }));
     }
+}
+
+/// Whether a waiting backup was scheduled by a clock that was ahead, so that none would run until that date.
+fn skips_runs(waiting: &VolumeOperation, now_ns: i64) -> bool {
+    let calendar = waiting.backup.as_ref().and_then(|policy| Calendar::new(&Schedule::of_backup(policy)).ok());
+    let next_ns = calendar.and_then(|calendar| calendar.next_run_after(now_ns.saturating_add(CLOCK_TOLERANCE_NS)));
+    next_ns.is_some_and(|next_ns| next_ns < waiting.due_ns)
 }
 
 /// Schedules a prune of the repository after a backup with a retention policy, unless one is scheduled.

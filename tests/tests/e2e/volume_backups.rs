@@ -14,7 +14,7 @@ use skep_tests::volumes::{self, Sample, path, wait_names, wait_state, write_rand
 use skep_tests::{Lab, Node, swarm, wait_until};
 
 use crate::recovery::SmallDisk;
-use crate::volume_moves::{LIMIT, skep, sqlite_swarm, wait_output};
+use crate::volume_moves::{LIMIT, Share, skep, sqlite_swarm, wait_output};
 
 const DEBIAN_RESTIC: &str = "/usr/bin/restic";
 const BACKUP: &str = "volume backup data --target offsite";
@@ -214,6 +214,80 @@ fn backups_without_a_swarm_are_incremental_and_restic_reads_them() {
     skep(node, &repository.local("volume restore data")).ok();
     sample.assert_in(&data);
     assert_eq!(database.commits_in(node, "data"), saved);
+}
+
+#[test]
+fn a_mount_in_a_volume_is_backed_up_and_never_deleted() {
+    let lab = Lab::new(1).unwrap();
+    let (node, repository) = (lab.node(1), Repository::directory(&lab));
+    let [archive, project] = ["data.tar", "compose.yaml"].map(|name| lab.directory().join(name).display().to_string());
+    fs::write(&project, "{name: shop, services: {app: {image: busybox, network_mode: none, volumes: ['data:/data']}}, volumes: {data: {name: data}}}").unwrap();
+    skep(node, &format!("compose -f {project} create")).ok();
+    fs::write(path(node, "data").join("file"), "").unwrap();
+    for below in ["media", ""] {
+        let share = Share::mount(&node.root, path(node, "data").join(below));
+        skep(node, &repository.local("volume backup data")).ok();
+        skep(node, &repository.local("volume restore data --as restored")).ok();
+        skep(node, &format!("volume export data -o {archive}")).ok();
+        skep(node, &format!("volume import imported {archive}")).ok();
+        assert!(["restored", "imported"].iter().all(|name| path(node, name).join(below).join("shared").exists()));
+        for (line, code) in [
+            (format!("compose -f {project} down -v"), 1),
+            ("volume rm -f data".to_owned(), 1),
+            (repository.local("volume restore data"), 1),
+            (format!("volume import --replace data {archive}"), 1),
+            ("volume prune -af".to_owned(), 0),
+        ] {
+            let finished = skep(node, &line);
+            share.assert_intact();
+            finished.fails_saying(code, &["volume data", "is a mount point"]);
+        }
+        wait_names(node, &["data"]);
+        fs::remove_file(&archive).unwrap();
+    }
+    assert!(path(node, "data").join("file").exists());
+    skep(node, "volume rm data").ok();
+
+    for flag in ["--rm", ""] {
+        skep(node, &format!("create {flag} --name app --network none -v /data busybox true")).ok();
+        let anonymous = skep(node, "volume ls -q").ok();
+        let share = Share::mount(&node.root, path(node, &anonymous).join("media"));
+        if flag.is_empty() {
+            skep(node, "rm -v app").fails_saying(1, &["removed the container", &anonymous, "is a mount point"]);
+        } else {
+            skep(node, "start -a app").ok();
+        }
+        wait_until(LIMIT, "the removal", || skep(node, "ps -aq").ok().is_empty().then_some(()).ok_or(String::new()));
+        share.assert_intact();
+        drop(share);
+        skep(node, &format!("volume rm {anonymous}")).ok();
+    }
+}
+
+#[test]
+fn a_snapshot_from_the_future_displaces_no_backup() {
+    let lab = Lab::without_images(1).unwrap();
+    let (node, repository) = (lab.node(1), Repository::directory(&lab));
+    skep(node, "volume create data").ok();
+    let file = path(node, "data").join("file");
+    let back_up = |content: &str| {
+        fs::write(&file, content).unwrap();
+        skep(node, &repository.local("volume backup data --keep-daily 1"))
+    };
+    back_up("old").ok();
+    // restic can choose the date. In a chroot, it also records the same path as skep.
+    let script = "cd $0 && mkdir -p volumes/data tmp && echo old >volumes/data/file && \
+                  cp --parents $1 $(ldd $1 | grep -o '/[^ ]*') . && \
+                  TMPDIR=/tmp TZ=UTC /usr/sbin/chroot . $1 --no-cache -r repository -p password backup /volumes/data \
+                  --time '2200-01-01 00:00:00' --tag skep,manual,volume=data,series=node-node1";
+    tool(&["sh", "-c", script, lab.directory().to_str().unwrap(), DEBIAN_RESTIC]).unwrap();
+    let ambiguous = skep(node, &repository.local("volume restore data"));
+
+    let saved = back_up("new");
+    skep(node, &repository.local("volume restore data")).ok();
+    assert_eq!(fs::read_to_string(&file).unwrap(), "new");
+    saved.fails_saying(0, &["2200-01-01", "check the clock"]);
+    ambiguous.fails_saying(1, &["in the future", "--at ID"]);
 }
 
 #[test]

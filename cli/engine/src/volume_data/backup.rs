@@ -88,7 +88,8 @@ impl Backup<'_> {
         if let Some(message) = self.load_state()?.post_hook_error {
             return Err(Error::conflict(message));
         }
-        Ok((snapshot, repository.apply_retention(identity, self.policy)?))
+        let forgotten = repository.apply_retention(&snapshot, identity, self.policy)?;
+        Ok((snapshot, forgotten))
     }
 
     fn upload(&self, repository: &mut RepositoryClient, identity: &SnapshotIdentity) -> Result<Snapshot> {

@@ -10,7 +10,7 @@ use super::backup::Backup;
 use super::hooks::HookTarget;
 use super::repository::RepositoryClient;
 use super::restore::Destination;
-use super::snapshots::{SnapshotIdentity, SnapshotQuery, to_api_snapshot};
+use super::snapshots::{SnapshotIdentity, SnapshotQuery, clock_note, to_api_snapshot};
 use super::{from_volumes_error, swarm_state};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -84,6 +84,19 @@ impl Engine {
         repository: &RepositoryFiles,
         policy: &BackupPolicy,
     ) -> Result<BackupSnapshot> {
+        Ok(self.back_up_volume_with_note(name, repository, policy)?.0)
+    }
+
+    /// As [`Self::back_up_volume`], and also returns a note if the snapshots' dates show that a clock is wrong, or "".
+    ///
+    /// # Errors
+    /// As [`Self::back_up_volume`].
+    pub fn back_up_volume_with_note(
+        &self,
+        name: &str,
+        repository: &RepositoryFiles,
+        policy: &BackupPolicy,
+    ) -> Result<(BackupSnapshot, String)> {
         let (runtime, progress) = (&self.runtime()?, &Progress::default());
         let volumes = runtime.volumes();
         let _pin = volumes.pin(name)?;
@@ -101,7 +114,8 @@ impl Engine {
             staged.inspect_err(|_| drop(backup.run_post_hook_if_due()))?;
         }
         let identity = SnapshotIdentity::for_volume(name, &format!("node-{}", hostname()), policy, "");
-        Ok(to_api_snapshot(&backup.save(&mut repository, &identity)?.0))
+        let (snapshot, _) = backup.save(&mut repository, &identity)?;
+        Ok((to_api_snapshot(&snapshot), clock_note(&snapshot)))
     }
 
     /// Restores a snapshot of volume `name` as the volume `restore_as`. `at` is "latest", an ID prefix or a time; an empty

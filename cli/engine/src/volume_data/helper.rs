@@ -29,7 +29,7 @@ pub(super) enum Request {
     List,
     BackUp { source: OsString, is_live: bool, name: String, hostname: String, tags: Vec<String> },
     Restore { id: String, target: OsString },
-    Forget { tags: Vec<String>, keep: [u32; 6] },
+    Forget { tags: Vec<String>, keep: [u32; 6], spared: String },
     Prune,
 }
 
@@ -113,9 +113,12 @@ fn execute(
             outcome.snapshots.push(repository.back_up(Path::new(&source), pass, &new, progress)?);
         }
         (Request::Restore { id, target }, Some(repository)) => repository.restore(&id, Path::new(&target), progress)?,
-        (Request::Forget { tags, keep: [last, hourly, daily, weekly, monthly, yearly] }, Some(repository)) => {
-            outcome.forgotten =
-                repository.forget(&tags, &Retention { last, hourly, daily, weekly, monthly, yearly })?;
+        (Request::Forget { tags, keep: [last, hourly, daily, weekly, monthly, yearly], spared }, Some(repository)) => {
+            outcome.forgotten = repository.forget_except(
+                &tags,
+                &Retention { last, hourly, daily, weekly, monthly, yearly },
+                &spared,
+            )?;
         }
         (Request::Prune, Some(repository)) => repository.prune()?,
     }

@@ -75,11 +75,16 @@ impl RepositoryClient {
         self.call(&Request::Restore { id: snapshot.id.clone(), target: target.into() }).map(drop)
     }
 
-    /// Applies the policy's retention to the group of a new snapshot. Returns how many snapshots it removed.
-    pub(super) fn apply_retention(&mut self, identity: &SnapshotIdentity, policy: &BackupPolicy) -> Result<u64> {
+    /// Applies the policy's retention to the group of the snapshot `saved`, which always stays. Returns how many snapshots it removed.
+    pub(super) fn apply_retention(
+        &mut self,
+        saved: &Snapshot,
+        identity: &SnapshotIdentity,
+        policy: &BackupPolicy,
+    ) -> Result<u64> {
         let Some(BackupRetention { last, hourly, daily, weekly, monthly, yearly }) = policy.keep else { return Ok(0) };
         let keep = [last, hourly, daily, weekly, monthly, yearly];
-        let outcome = self.call(&Request::Forget { tags: identity.group_tags.clone(), keep });
+        let outcome = self.call(&Request::Forget { tags: identity.group_tags.clone(), keep, spared: saved.id.clone() });
         Ok(outcome
             .map_err(|error| error.because("the backup was saved, but old snapshots cannot be removed"))?
             .forgotten)

@@ -53,7 +53,7 @@ impl<'a> Destination<'a> {
         }
         self.staging.check_installable(self.replace)?;
         let mut repository = RepositoryClient::open(access, progress)?;
-        let snapshot = query.select(repository.snapshots()?)?;
+        let snapshot = query.select(repository.snapshots()?, jiff::Timestamp::now())?;
         self.fill(|data| {
             files::store(&self.staging.state(), &snapshot, Durability::Durable)?;
             repository.restore(&snapshot, data)

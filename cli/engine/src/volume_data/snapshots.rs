@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use jiff::Timestamp;
 use jiff::tz::Offset;
+use jiff::{SignedDuration, Timestamp};
 use skep_cluster::api::{BackupPolicy, BackupSnapshot};
 use skep_volumes::Snapshot;
 
@@ -11,6 +11,8 @@ use crate::error::{Error, Result};
 
 pub(super) const SKEP_TAG: &str = "skep";
 const SWARM_TAG: &str = "swarm";
+/// Clocks that differ by less than this are not reported.
+const CLOCK_TOLERANCE: SignedDuration = SignedDuration::from_mins(1);
 
 /// The path and the tags of a new snapshot.
 pub(crate) struct SnapshotIdentity {
@@ -65,6 +67,17 @@ pub(crate) fn to_api_snapshot(snapshot: &Snapshot) -> BackupSnapshot {
     }
 }
 
+/// A note for the user if the date of a new snapshot shows that a clock is or was wrong; otherwise "".
+pub(crate) fn clock_note(saved: &Snapshot) -> String {
+    let other = saved.contradicting_time().filter(|other| other.duration_since(saved.time) > CLOCK_TOLERANCE);
+    other.map_or_else(String::new, |other| {
+        format!(
+            "this snapshot is dated {:.0}, but an older one {other:.0}: check the clock of {}",
+            saved.time, saved.hostname
+        )
+    })
+}
+
 /// Which snapshot to restore.
 #[derive(Default)]
 pub(crate) struct SnapshotQuery<'a> {
@@ -79,7 +92,8 @@ pub(crate) struct SnapshotQuery<'a> {
 }
 
 impl SnapshotQuery<'_> {
-    pub(super) fn select(&self, mut snapshots: Vec<Snapshot>) -> Result<Snapshot> {
+    /// `snapshots` are in the order in which they were saved.
+    pub(super) fn select(&self, mut snapshots: Vec<Snapshot>, now: Timestamp) -> Result<Snapshot> {
         snapshots.retain(|snapshot| {
             self.volume
                 .map_or_else(|| has_tag(snapshot, SWARM_TAG), |name| has_tag(snapshot, &format!("volume={name}")))
@@ -89,6 +103,12 @@ impl SnapshotQuery<'_> {
         let at = self.at;
         let condition = if matches!(at, "" | "latest") {
             self.check_single_replica(&snapshots)?;
+            // Release 0.2.0 does not record the order, so it may have saved another snapshot after this one.
+            if let [_, .., last] = snapshots.as_slice()
+                && last.time.duration_since(now) > CLOCK_TOLERANCE
+            {
+                return Err(self.wrong_date_error(last, "which is in the future by this host's clock"));
+            }
             String::new()
         } else if at.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             snapshots.retain(|snapshot| snapshot.id.starts_with(&at.to_ascii_lowercase()));
@@ -100,14 +120,28 @@ impl SnapshotQuery<'_> {
             let time = parse_time(at)?;
             self.check_single_replica(&snapshots)?;
             snapshots.retain(|snapshot| snapshot.time <= time);
+            if let Some(last) = snapshots.last()
+                && snapshots.iter().any(|other| other.time.duration_since(last.time) > CLOCK_TOLERANCE)
+            {
+                return Err(self.wrong_date_error(last, "but was saved after one with a later date"));
+            }
             format!(" before {time}")
         };
-        snapshots.into_iter().max_by_key(|snapshot| snapshot.time).ok_or_else(|| {
+        snapshots.pop().ok_or_else(|| {
             Error::not_found(format!(
                 "no snapshot of {}{condition}: `skep backup ls` lists the snapshots",
                 self.describe()
             ))
         })
+    }
+
+    fn wrong_date_error(&self, snapshot: &Snapshot, problem: &str) -> Error {
+        Error::conflict(format!(
+            "snapshot {:.8} of {} is dated {:.0}, {problem}: choose one from `skep backup ls` with --at ID",
+            snapshot.id,
+            self.describe(),
+            snapshot.time
+        ))
     }
 
     /// Refuses to guess among replicas whose volumes have the same name.
@@ -166,7 +200,7 @@ mod tests {
             tags: identity.group_tags,
             bytes: 0,
         });
-        query.select(snapshots.into()).map(|snapshot| snapshot.id).map_err(|error| error.to_string())
+        query.select(snapshots.into(), Timestamp::MAX).map(|snapshot| snapshot.id).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -183,6 +217,27 @@ mod tests {
             assert!(at(text).unwrap_err().contains(error), "{text}");
         }
         assert_eq!(select(SnapshotQuery::default()).unwrap(), "cc05");
+    }
+
+    #[test]
+    fn wrong_dates_never_select_old_data_silently() {
+        let time = |day: &str| format!("2026-03-{day}T12:00:00Z").parse().unwrap();
+        let select = |days: [&str; 2], at| {
+            let snapshots = days.map(|day| Snapshot {
+                id: day.to_owned(),
+                time: time(day),
+                hostname: String::new(),
+                tags: vec![SWARM_TAG.to_owned()],
+                bytes: 0,
+            });
+            let selected = SnapshotQuery { at, ..SnapshotQuery::default() }.select(snapshots.into(), time("15"));
+            selected.map_or_else(|error| error.to_string(), |snapshot| snapshot.id)
+        };
+        assert_eq!(select(["20", "10"], "latest"), "10");
+        assert_eq!(select(["10", "01"], "latest"), "01");
+        assert_eq!(select(["10", "20"], "20"), "20");
+        assert!(select(["10", "20"], "latest").contains("in the future"));
+        assert!(select(["10", "01"], "2026-03-11").contains("--at ID"));
     }
 
     #[test]

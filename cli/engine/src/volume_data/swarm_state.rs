@@ -44,7 +44,8 @@ impl SwarmState {
                 repository.back_up(&directory, Pass::Final, &identity)?
             }
         };
-        Ok((snapshot, repository.apply_retention(&identity, policy)?))
+        let forgotten = repository.apply_retention(&snapshot, &identity, policy)?;
+        Ok((snapshot, forgotten))
     }
 }
 
@@ -57,7 +58,8 @@ pub(super) fn fetch(volumes: &Volumes, access: &Access, at: &str, file: &Path, k
     let directory = operation.run_directory().join("swarm");
     files::make_directory(&directory)?;
     let mut repository = RepositoryClient::open(access, &Progress::default())?;
-    let snapshot = SnapshotQuery { at, ..SnapshotQuery::default() }.select(repository.snapshots()?)?;
+    let snapshot =
+        SnapshotQuery { at, ..SnapshotQuery::default() }.select(repository.snapshots()?, jiff::Timestamp::now())?;
     repository.restore(&snapshot, &directory)?;
     for name in [STATE_FILE, KEY_FILE] {
         if !directory.join(name).symlink_metadata().is_ok_and(|status| status.is_file()) {

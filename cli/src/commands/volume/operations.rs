@@ -48,8 +48,8 @@ pub(super) fn back_up_volume(node: &Node, args: Backup) -> Result<i32> {
         ..BackupPolicy::default()
     };
     if let Some(files) = local {
-        output::print_line(short_snapshot_id(&node.engine().back_up_volume(&args.volume, &files, &policy)?.id))?;
-        return Ok(0);
+        let (snapshot, note) = node.engine().back_up_volume_with_note(&args.volume, &files, &policy)?;
+        return print_outcome(short_snapshot_id(&snapshot.id), &note);
     }
     let request = StartOperationRequest {
         kind: VolumeOperationKind::Backup.into(),

@@ -8,6 +8,7 @@ mod crypto;
 mod directory;
 mod keys;
 mod node;
+mod order;
 mod repository;
 mod restore;
 mod s3;
@@ -52,6 +53,14 @@ pub struct Snapshot {
     pub tags: Vec<String>,
     /// The total size of its files; 0 if the program that made it did not record that.
     pub bytes: u64,
+}
+
+impl Snapshot {
+    /// The latest date among the earlier snapshots of the same path, if it is after this one's. One of the two clocks was then wrong.
+    #[must_use]
+    pub fn contradicting_time(&self) -> Option<jiff::Timestamp> {
+        self.tags.iter().filter_map(|tag| order::parse_after_tag(tag)).max()
+    }
 }
 
 /// Describes the snapshot that a backup creates.

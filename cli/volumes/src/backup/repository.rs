@@ -5,15 +5,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use jiff::tz::TimeZone;
-use jiff::{Span, Timestamp, Zoned};
+use jiff::{Span, Timestamp};
 use rustic_core::repofile::{ConfigFile, SnapshotFile};
-use rustic_core::{BackupOptions, FileType, KeepOptions, OpenStatus, PruneOptions};
+use rustic_core::{BackupOptions, FileType, OpenStatus, PruneOptions};
 use skep_image::Environment;
 
 use super::backend::{Backend, PRUNE_DELAY_HOURS};
 use super::blobs::Blobs;
 use super::directory::DirectoryStore;
 use super::keys::{Key, unlock};
+use super::order::{after_tag, expired, sort_as_saved};
 use super::restore::restore;
 use super::s3::S3Store;
 use super::secrets::{parse_credentials, parse_password};
@@ -62,13 +63,13 @@ impl Repository {
         Ok(Self { store, key, config })
     }
 
-    /// Lists the snapshots, oldest first.
+    /// Lists the snapshots, oldest first. Those of one path are in the order in which they were saved, even if their dates are not.
     ///
     /// # Errors
     /// Fails if one cannot be read.
     pub fn snapshots(&self) -> Result<Vec<Snapshot>> {
         let mut files = self.run(|backend, repository| backend.convert(repository.get_all_snapshots()))?;
-        files.sort_by_key(|file| (file.time.timestamp(), file.id));
+        sort_as_saved(&mut files);
         Ok(files.into_iter().map(summarize).collect())
     }
 
@@ -96,6 +97,13 @@ impl Repository {
         options.parent_opts.force = pass == Pass::Final;
         self.run(|backend, repository| {
             self.check_not_replaced()?;
+            let mut snapshot = snapshot.clone();
+            let is_dated_later = |file: &SnapshotFile| {
+                file.time.timestamp() > new.time && file.paths.iter().any(|path| Path::new(path) == name)
+            };
+            for existing in backend.convert(repository.get_matching_snapshots(is_dated_later))? {
+                snapshot.tags.add(after_tag(&existing));
+            }
             let repository = backend.convert(repository.to_indexed_ids())?;
             let source = Source {
                 root: source.to_owned(),
@@ -105,12 +113,8 @@ impl Repository {
                 backend: Arc::clone(backend),
                 progress: progress.clone(),
             };
-            let saved = backend.convert(repository.archive(
-                &options,
-                &source,
-                snapshot.clone(),
-                std::slice::from_ref(&name),
-            ))?;
+            let saved =
+                backend.convert(repository.archive(&options, &source, snapshot, std::slice::from_ref(&name)))?;
             self.check_not_replaced()?;
             Ok(summarize(saved))
         })
@@ -140,29 +144,28 @@ impl Repository {
     }
 
     /// Among the snapshots that have all of `tags`, removes those that `keep` does not select, and returns their number. If all
-    /// counts are 0, it removes none.
+    /// counts are 0, it removes none. Snapshots whose dates contradict their order do not displace each other.
     ///
     /// # Errors
     /// Fails if a snapshot cannot be read or removed.
     pub fn forget(&self, tags: &[String], keep: &Retention) -> Result<u64> {
+        self.forget_except(tags, keep, "")
+    }
+
+    /// As [`Self::forget`], but never removes the snapshot with the full ID `spared`.
+    ///
+    /// # Errors
+    /// As [`Self::forget`].
+    pub fn forget_except(&self, tags: &[String], keep: &Retention, spared: &str) -> Result<u64> {
         if *keep == Retention::default() {
             return Ok(0);
         }
         self.check_deletable()?;
-        let count = |count: u32| i32::try_from(count).unwrap_or(i32::MAX);
-        let options = KeepOptions::default()
-            .keep_last(count(keep.last))
-            .keep_hourly(count(keep.hourly))
-            .keep_daily(count(keep.daily))
-            .keep_weekly(count(keep.weekly))
-            .keep_monthly(count(keep.monthly))
-            .keep_yearly(count(keep.yearly));
         self.run(|backend, repository| {
             let tagged = backend
                 .convert(repository.get_matching_snapshots(|file| tags.iter().all(|tag| file.tags.contains(tag))))?;
-            let decisions = backend.convert(options.apply(tagged, &Zoned::now()))?;
-            let ids: Vec<_> =
-                decisions.iter().filter(|decision| !decision.keep).map(|decision| decision.snapshot.id).collect();
+            let mut ids = Vec::from_iter(backend.convert(expired(&tagged, keep))?);
+            ids.retain(|id| id.to_hex().as_str() != spared);
             backend.convert(repository.delete_snapshots(&ids))?;
             Ok(ids.len() as u64)
         })

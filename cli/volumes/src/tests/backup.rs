@@ -133,6 +133,14 @@ fn forget_applies_the_retention_to_tagged_snapshots() {
     let hours: Vec<_> =
         repository.snapshots().unwrap().iter().map(|snapshot| snapshot.time.as_second() / 3600).collect();
     assert_eq!(hours, [0, 26, 50, 51]);
+
+    // The clock is set back.
+    let spared = repository.snapshots().unwrap().remove(1);
+    let new = back_up(&fixture, &repository, 2).unwrap();
+    repository.forget_except(&tags, &Retention { daily: 1, ..Retention::default() }, &spared.id).unwrap();
+    let snapshots = repository.snapshots().unwrap();
+    assert_eq!(Vec::from_iter(snapshots.iter().map(|snapshot| snapshot.time.as_second() / 3600)), [0, 26, 51, 2]);
+    assert_eq!(new.contradicting_time(), Some(snapshots[2].time));
 }
 
 #[test]

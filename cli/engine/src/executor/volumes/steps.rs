@@ -19,7 +19,7 @@ use crate::volume_data::backup::Backup;
 use crate::volume_data::hooks::HookTarget;
 use crate::volume_data::repository::RepositoryClient;
 use crate::volume_data::restore::Destination;
-use crate::volume_data::snapshots::{SnapshotIdentity, SnapshotQuery, to_api_snapshot};
+use crate::volume_data::snapshots::{SnapshotIdentity, SnapshotQuery, clock_note, to_api_snapshot};
 use crate::volume_data::swarm_state::SwarmState;
 
 /// A step in progress. No other step of its operation runs while this exists.
@@ -189,5 +189,5 @@ fn to_snapshots_result(snapshots: &[Snapshot]) -> VolumeStepResult {
 }
 
 fn to_backup_result((snapshot, forgotten): (Snapshot, u64)) -> VolumeStepResult {
-    VolumeStepResult { forgotten, ..to_snapshots_result(&[snapshot]) }
+    VolumeStepResult { forgotten, note: clock_note(&snapshot), ..to_snapshots_result(&[snapshot]) }
 }

@@ -1,0 +1,117 @@
+//! The order in which snapshots were saved, and the retention that follows from it. No clock is trusted.
+//!
+//! A backup that finds snapshots of its path with later dates than its own gets a tag `after=DATE` for each. Dates and these tags give
+//! the true order. A tag names a date and not an ID, because `restic copy` and `restic tag` change IDs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::{Timestamp, Zoned};
+use rustic_core::repofile::{SnapshotFile, SnapshotId};
+use rustic_core::{KeepOptions, RusticResult};
+
+use super::Retention;
+
+const AFTER_PREFIX: &str = "after=";
+
+/// The path and the date of a snapshot.
+type Key = (String, Timestamp);
+
+fn key(file: &SnapshotFile) -> Key {
+    (file.paths.to_string(), file.time.timestamp())
+}
+
+/// The tag for a new snapshot whose date is before that of `existing`.
+pub(super) fn after_tag(existing: &SnapshotFile) -> String {
+    format!("{AFTER_PREFIX}{}", existing.time.timestamp())
+}
+
+pub(super) fn parse_after_tag(tag: &str) -> Option<Timestamp> {
+    tag.strip_prefix(AFTER_PREFIX)?.parse().ok()
+}
+
+/// The snapshots that were saved before this one in spite of their later dates. Other dates are ignored, which rules out cycles.
+fn later_dated_predecessors(file: &SnapshotFile) -> impl Iterator<Item = Key> {
+    let dates = file.tags.iter().filter_map(|tag| parse_after_tag(tag));
+    dates.filter(|date| *date > file.time.timestamp()).map(|date| (file.paths.to_string(), date))
+}
+
+/// Sorts snapshots so that those of each path are in the order in which they were saved.
+pub(super) fn sort_as_saved(files: &mut [SnapshotFile]) {
+    files.sort_by_key(|file| (file.time.timestamp(), file.id));
+    // An insertion sort: each snapshot moves in front of the first one whose tags name it.
+    let named: BTreeSet<Key> = files.iter().flat_map(later_dated_predecessors).collect();
+    let predecessors: BTreeMap<SnapshotId, BTreeSet<Key>> =
+        files.iter().map(|file| (file.id, later_dated_predecessors(file).collect())).collect();
+    for index in 0..files.len() {
+        let key = key(&files[index]);
+        if named.contains(&key)
+            && let Some(first) = files[..index].iter().position(|file| predecessors[&file.id].contains(&key))
+        {
+            files[first..=index].rotate_right(1);
+        }
+    }
+}
+
+/// The snapshots that `keep` does not select.
+///
+/// If the dates of two snapshots contradict their order, either clock may have been wrong. The policy is therefore applied twice, to
+/// the snapshots that remain if the one or the other is believed. Only what it has judged, and never selected, expires.
+pub(super) fn expired(files: &[SnapshotFile], keep: &Retention) -> RusticResult<BTreeSet<SnapshotId>> {
+    let count = |count: u32| i32::try_from(count).unwrap_or(i32::MAX);
+    let options = KeepOptions::default()
+        .keep_last(count(keep.last))
+        .keep_hourly(count(keep.hourly))
+        .keep_daily(count(keep.daily))
+        .keep_weekly(count(keep.weekly))
+        .keep_monthly(count(keep.monthly))
+        .keep_yearly(count(keep.yearly));
+    let existing: BTreeSet<Key> = files.iter().map(key).collect();
+    let named: BTreeSet<Key> = files.iter().flat_map(later_dated_predecessors).collect();
+    let not_ahead = files.iter().filter(|file| !named.contains(&key(file)));
+    let not_behind = files.iter().filter(|file| !later_dated_predecessors(file).any(|key| existing.contains(&key)));
+    let mut decisions = options.apply(not_ahead.cloned().collect(), &Zoned::now())?;
+    decisions.extend(options.apply(not_behind.cloned().collect(), &Zoned::now())?);
+    let kept: BTreeSet<_> = decisions.iter().filter(|it| it.keep).map(|it| it.snapshot.id).collect();
+    Ok(decisions.iter().map(|it| it.snapshot.id).filter(|id| !kept.contains(id)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::tz::TimeZone;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Backs up on each of these days, with `keep-daily`. Returns the days that remain.
+    fn back_up_on(days: &[i64], daily: u32) -> Vec<i64> {
+        let mut files: Vec<SnapshotFile> = Vec::new();
+        for (number, day) in (1..).zip(days) {
+            let time = Timestamp::from_second(day * 86_400 + number).unwrap().to_zoned(TimeZone::UTC);
+            let id = SnapshotId::from(format!("{number:064x}").parse::<rustic_core::Id>().unwrap());
+            let mut new = SnapshotFile { id, time: time.clone(), ..SnapshotFile::default() };
+            files.iter().filter(|file| file.time > time).for_each(|file| new.tags.add(after_tag(file)));
+            files.push(new);
+            let expired = expired(&files, &Retention { daily, ..Retention::default() }).unwrap();
+            assert!(!expired.contains(&id));
+            files.retain(|file| !expired.contains(&file.id));
+            sort_as_saved(&mut files);
+            assert!(files.is_sorted_by_key(|file| file.id));
+        }
+        files.iter().map(|file| file.time.timestamp().as_second() / 86_400).collect()
+    }
+
+    #[test]
+    fn wrong_dates_take_no_slot_from_good_snapshots() {
+        assert_eq!(back_up_on(&[90, 91, 50, 51, 52], 2), [90, 91, 51, 52]);
+        assert_eq!(back_up_on(&[50, 51, 1, 2, 3, 55], 2), [51, 3, 55]);
+        assert_eq!(back_up_on(&[90, 50, 51, 1], 2), [90, 50, 51, 1]);
+        assert_eq!(back_up_on(&[90, 50, 51, 1, 91, 92, 93], 2), [92, 93]);
+    }
+
+    proptest! {
+        #[test]
+        fn the_new_snapshot_stays_and_is_last_whatever_the_clock_says(days in prop::collection::vec(0..9_i64, 1..12), daily in 1..5_u32) {
+            prop_assert_eq!(back_up_on(&days, daily).pop(), days.last().copied());
+        }
+    }
+}
