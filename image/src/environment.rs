@@ -1,12 +1,14 @@
 //! The environment variables of a user that affect registry access: credential files, configuration and trusted
 //! certificates.
 //!
-//! The application creates it. This library reads no variable itself, so that a server can pull for many users. Passed
+//! The application creates it. No operation reads these variables, so that a server can pull for many users. Passed
 //! to [`PullOptions::for_environment`](crate::PullOptions::for_environment) and to
 //! [`LoginOptions::for_environment`](crate::LoginOptions::for_environment).
 
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
+
+use skep_common::id_map::IdMap;
 
 /// The variables that matter, as paths; one that is empty counts as not set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,6 +51,14 @@ impl Environment {
             program_directories: variable("PATH").map(|value| absolute_path_entries(&value)).unwrap_or_default(),
             user_id,
         }
+    }
+
+    /// The environment of this process. It has the host UID, even in a user namespace where the user is root.
+    #[must_use]
+    #[allow(clippy::disallowed_methods, reason = "the application requests this explicitly")]
+    pub fn of_current_process() -> Environment {
+        let uid = rustix::process::getuid().as_raw();
+        Environment::new(|name| std::env::var_os(name), IdMap::of_users().outside(uid).unwrap_or(uid))
     }
 
     /// The path of Docker's `config.json`, which `login` writes, if the environment determines it.

@@ -68,6 +68,12 @@ impl PullOptions {
         })
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.1.0", note = "use `for_environment`")]
+    pub fn from_environment() -> Result<PullOptions, PullError> {
+        PullOptions::for_environment(&Environment::of_current_process())
+    }
+
     /// The endpoints for a reference, with the credentials for each.
     pub(crate) async fn repository_client(&self, reference: &Reference) -> Result<Repository, PullError> {
         self.repository_client_at(reference, self.registries.endpoints(reference).map_err(PullError::Registries)?).await

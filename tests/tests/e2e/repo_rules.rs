@@ -60,7 +60,8 @@ fn crates_use_only_what_is_below_them() {
         ("runtime", &["skep-common", "skep-image", "skep-net"]),
         ("net/routes", &["skep-common"]),
         ("net/proxy", &["skep-common", "skep-routes"]),
-        ("cluster", &["skep-common", "skep-routes"]),
+        ("cluster/api", &["skep-common", "skep-routes"]),
+        ("cluster", &["skep-cluster-api", "skep-common", "skep-routes"]),
         ("cli/compose", &["skep-common", "skep-routes"]),
         ("cli/base", &["skep-cluster", "skep-common", "skep-image", "skep-net", "skep-runtime"]),
         ("cli/docker-types", &["skep-base", "skep-cluster", "skep-common", "skep-image"]),
@@ -101,7 +102,8 @@ fn crates_use_only_what_is_below_them() {
         ),
         ("tests", &[]),
     ];
-    for member in members() {
+    // The programs of earlier releases use every library.
+    for member in members().into_iter().filter(|member| member != "tests/compat") {
         let manifest: toml::Value = toml::from_str(&read(&format!("{member}/Cargo.toml"))).unwrap();
         let used = manifest.get("dependencies").and_then(toml::Value::as_table).into_iter().flatten();
         let used: BTreeSet<&str> =
@@ -125,7 +127,7 @@ const LAYERS: [(&str, &str); 3] = [
     (
         "cli/engine",
         "time host ports filters mount release reconnect engine agent client convert advertised blobs logins log_details volumes \
-         networks images streams containers volume_data usage info nodes services compose maintenance swarm_volumes proxy executor stacks swarm events migrate uninstall",
+         networks images streams containers volume_data usage info nodes services compose maintenance swarm_volumes proxy executor stacks swarm events migrate uninstall reexec",
     ),
 ];
 

@@ -1,0 +1,113 @@
+//! `make sim-managers`: real managers agree while machines lose power, networks are cut and disks fail, in virtual time.
+//!
+//! `managers [SEED] [COUNT]`. The same seed tells the same story; so many are told, beginning with that one. What the managers
+//! of a single one say meanwhile is shown as RUST_LOG wants it.
+#![allow(clippy::disallowed_methods, reason = "a program of its own")]
+
+use std::process::{Command, ExitCode};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use skep_cluster::sim::managers::live;
+use tracing_subscriber::EnvFilter;
+
+/// What tokio and the hash maps of std take for chance, from the seed.
+mod chance {
+    use std::cell::Cell;
+
+    thread_local! {
+        static STATE: Cell<u64> = const { Cell::new(0) };
+    }
+
+    /// What this thread draws from here on follows from `seed`.
+    pub(crate) fn begin(seed: u64) {
+        STATE.set(seed);
+    }
+
+    /// Takes the place of the C library's, which std asks.
+    #[allow(unsafe_code, reason = "std has no other way to be given its chance")]
+    #[unsafe(no_mangle)]
+    extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
+        // SAFETY: whoever calls getrandom(2) has a buffer of this length, and nobody else writes to it meanwhile.
+        let bytes = unsafe { std::slice::from_raw_parts_mut(buffer, length) };
+        for byte in bytes {
+            STATE.set(STATE.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407));
+            *byte = STATE.get().to_be_bytes()[0];
+        }
+        length.cast_signed()
+    }
+}
+
+fn number(at: usize, otherwise: u64) -> Result<u64, String> {
+    match std::env::args().nth(at) {
+        None => Ok(otherwise),
+        Some(text) => text.parse().map_err(|_| format!("{text:?} is not a number: managers [SEED] [COUNT]")),
+    }
+}
+
+fn main() -> ExitCode {
+    let told = match (number(1, 1), number(2, 1)) {
+        (Ok(seed), Ok(1)) => one(seed),
+        (Ok(first), Ok(count)) => many(first, count),
+        (Err(reason), _) | (_, Err(reason)) => Err(reason),
+    };
+    match told {
+        Ok(told) => {
+            println!("{told}");
+            ExitCode::SUCCESS
+        }
+        Err(reason) => {
+            eprintln!("{reason}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// In a thread that has drawn nothing yet.
+fn one(seed: u64) -> Result<String, String> {
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("off"));
+    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    let lived = std::thread::spawn(move || {
+        chance::begin(seed);
+        live(seed)
+    });
+    match lived.join() {
+        Ok(Ok(life)) => Ok(format!("seed {seed}: {life}")),
+        Ok(Err(reason)) => Err(format!("seed {seed}: {reason}\nAgain: make sim-managers SEED={seed}")),
+        Err(_) => Err(format!("seed {seed}: a part of it has panicked\nAgain: make sim-managers SEED={seed}")),
+    }
+}
+
+/// Each in a process that has drawn nothing yet.
+fn many(first: u64, count: u64) -> Result<String, String> {
+    let program = std::env::current_exe().map_err(|error| error.to_string())?;
+    let (next, failed, began) = (AtomicU64::new(first), AtomicU64::new(0), Instant::now());
+    let work = || {
+        loop {
+            let seed = next.fetch_add(1, Ordering::Relaxed);
+            if seed >= first + count {
+                return;
+            }
+            let ended = Command::new(&program).arg(seed.to_string()).output();
+            let reason = match ended {
+                Ok(ended) if ended.status.success() => {
+                    print!("{}", String::from_utf8_lossy(&ended.stdout));
+                    continue;
+                }
+                Ok(ended) => String::from_utf8_lossy(&ended.stderr).into_owned(),
+                Err(error) => error.to_string(),
+            };
+            eprint!("{reason}");
+            failed.fetch_add(1, Ordering::Relaxed);
+        }
+    };
+    std::thread::scope(|scope| {
+        let threads = std::thread::available_parallelism().map_or(1, usize::from);
+        (0..threads).for_each(|_| drop(scope.spawn(work)));
+    });
+    let seconds = began.elapsed().as_secs_f64();
+    match failed.into_inner() {
+        0 => Ok(format!("{count} seeds from {first} on have held, in {seconds:.1} s")),
+        number => Err(format!("{number} of {count} seeds from {first} on have not held")),
+    }
+}
