@@ -5,7 +5,6 @@ use std::future::Future;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
-use skep_common::id_map::IdMap;
 use skep_engine::Engine;
 use skep_net::Backend;
 use skep_runtime::{Roots, Runtime};
@@ -71,7 +70,9 @@ fn load_balancer_from_env() -> Option<Backend> {
 
 /// The path of this binary, for running it again.
 pub(crate) fn current_binary() -> Result<PathBuf> {
-    std::env::current_exe().context("cannot find the path of the skep binary")
+    let path = std::env::current_exe().context("cannot find the path of the skep binary")?;
+    // After an upgrade, the kernel appends this to the path of the old binary.
+    Ok(path.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from).unwrap_or(path))
 }
 
 /// The number of sockets passed by socket activation; see sd_listen_fds(3).
@@ -123,8 +124,7 @@ pub(crate) fn registry_options() -> Result<skep_image::PullOptions> {
     Ok(skep_image::PullOptions::for_environment(&registry_environment())?)
 }
 
-/// The user's environment for registry access. It uses the host UID, even in a user namespace where the user is root.
+/// The user's environment for registry access.
 pub(crate) fn registry_environment() -> skep_image::Environment {
-    let own = rustix::process::getuid().as_raw();
-    skep_image::Environment::new(|name| std::env::var_os(name), IdMap::of_users().outside(own).unwrap_or(own))
+    skep_image::Environment::of_current_process()
 }

@@ -2,7 +2,7 @@
 //!
 //! The only crate that prints. Command logic is in the libraries; this crate has the flags, messages and tables.
 //!
-//! Invariant: only the panic hook comes before [`skep_runtime::dispatch`], which turns this process into a shim or another helper
+//! Invariant: only the panic hook comes before [`skep_engine::dispatch_hidden_commands`], which turns this process into a helper
 //! while it is single-threaded; and commands that touch this machine only never start an async runtime.
 
 mod args;
@@ -24,17 +24,10 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     panic::install_hook();
-    if let Some(code) = skep_runtime::dispatch() {
+    if let Some(code) = skep_engine::dispatch_hidden_commands() {
         return to_process_exit_code(code);
     }
     let words: Vec<std::ffi::OsString> = std::env::args_os().collect();
-    if words.get(1).is_some_and(|word| word == skep_engine::volume_data::HELPER_COMMAND) {
-        let environment = context::registry_environment();
-        return to_process_exit_code(skep_engine::volume_data::run_helper(std::io::stdin(), environment));
-    }
-    if words.get(1).is_some_and(|word| word == skep_engine::proxy::COMMAND) {
-        return run_proxy(&words[2..]);
-    }
     if let Some((name, words)) = commands::oci::detect_invocation(&words) {
         return to_process_exit_code(commands::oci::main(name, words));
     }
@@ -63,19 +56,6 @@ fn main() -> ExitCode {
                 eprintln!("{}", failure.message);
             }
             to_process_exit_code(failure.code)
-        }
-    }
-}
-
-/// The HTTP proxy, which redirects its standard error to its log.
-fn run_proxy(arguments: &[std::ffi::OsString]) -> ExitCode {
-    logging::init_stderr_logging("warn").ok();
-    skep_runtime::kernel::cgroup::leave_callers_unit();
-    match skep_engine::proxy::run_process(arguments) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            tracing::error!(%error, "the proxy exits");
-            ExitCode::FAILURE
         }
     }
 }

@@ -74,7 +74,7 @@ pub use records::volumes::staging::StagingVolume;
 pub use records::volumes::users::VolumeUser;
 pub use records::volumes::{Volume, Volumes};
 pub use records::{config, state};
-pub use reexec::dispatch;
+pub use reexec::{EngineHelper, dispatch, dispatch_hidden_commands, register_engine_helpers};
 pub use runtime::Runtime;
 pub use streams::attach::Attach;
 pub use streams::codec::{Input, Output, OutputDecoder};

@@ -10,26 +10,85 @@
 //! | `__keeper ROOT RUN_ROOT` | the first command of an ordinary user | [`crate::rootless`] |
 //! | `__compress FILE` | the process that rotated it | [`crate::logs::file`] |
 //! | `-- PROGRAM ARGUMENT…`, called `/sbin/docker-init` | a container's first process | [`crate::kernel::init`] |
+//! | `__proxy ROOT RUN_ROOT NAMESPACE` | the agent | [`EngineHelper::Proxy`] |
+//! | `__backup` | a backup, restore or prune | [`EngineHelper::Backup`] |
+//! | `FLAGS agent --exit-when-idle` | creating or joining a swarm | [`EngineHelper::Agent`] |
+//! | `FLAGS api --listen-stdin` | the socket activator | [`crate::docker_paths::installed_api`] |
 
 use std::ffi::OsString;
+use std::io::Write;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 
-use crate::docker_paths::activator;
+use crate::docker_paths::{activator, installed_api};
 use crate::kernel::{init, sys};
 use crate::logs::{file, remote};
 use crate::records::roots::Roots;
 use crate::streams::exec::helper;
 use crate::{rootless, shim};
 
-/// Runs a hidden command, if the arguments of this process name one; the result is the exit code.
+/// A helper whose code is in `skep-engine`. Only for that crate.
+#[doc(hidden)]
+#[derive(Debug)]
+pub enum EngineHelper<'a> {
+    /// The HTTP proxy, with the arguments after its command.
+    Proxy(&'a [OsString]),
+    /// The backup helper.
+    Backup,
+    /// The swarm agent.
+    Agent { roots: Roots, log_level: &'a str },
+}
+
+static RUN_ENGINE_HELPER: OnceLock<fn(EngineHelper<'_>) -> i32> = OnceLock::new();
+
+/// Sets the function that runs the helpers of `skep-engine`. Only for that crate.
+#[doc(hidden)]
+pub fn register_engine_helpers(run: fn(EngineHelper<'_>) -> i32) {
+    RUN_ENGINE_HELPER.set(run).ok();
+}
+
+/// Runs a helper and returns its exit code, if skep has started this process as one.
 ///
 /// Must be called first in `main`: a shim forks, so no thread may have been started. From here on, child processes do
 /// not inherit the caller's descriptors above the standard streams.
+#[expect(clippy::disallowed_methods, reason = "the arguments of this process name the helper")]
+pub fn dispatch() -> Option<i32> {
+    if let Some(code) = dispatch_hidden_commands() {
+        return Some(code);
+    }
+    installed_api::require();
+    let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
+    // Paths need not be UTF-8, and are taken from `arguments`.
+    match arguments.iter().map(|argument| argument.to_str().unwrap_or_default()).collect::<Vec<_>>()[..] {
+        ["--root", _, "--run-root", _, "--cgroup-parent", _, "--log-level", _, "api", "--listen-stdin"] => {
+            Some(report_failure(&format!("cannot serve the Engine API: {}", installed_api::exec(&arguments))))
+        }
+        [
+            "--log-level",
+            log_level,
+            "--root",
+            _,
+            "--run-root",
+            _,
+            "--cgroup-parent",
+            parent,
+            "agent",
+            "--exit-when-idle",
+        ] => {
+            let (root, run_root) = (PathBuf::from(&arguments[3]), PathBuf::from(&arguments[5]));
+            let roots = Roots { root, run_root, cgroup_parent: parent.to_owned() };
+            Some(run_engine_helper(EngineHelper::Agent { roots, log_level }))
+        }
+        _ => None,
+    }
+}
+
+/// As [`dispatch`], for a program that implements the commands `agent` and `api` itself, as `skep` does.
 #[expect(
     clippy::disallowed_methods,
     reason = "hidden commands are arguments of this process, before any other is read"
 )]
-pub fn dispatch() -> Option<i32> {
+pub fn dispatch_hidden_commands() -> Option<i32> {
     // If this fails, the long-lived helpers still close them.
     sys::set_close_on_exec_from(3).ok();
     sys::reset_sigchld();
@@ -66,8 +125,23 @@ pub fn dispatch() -> Option<i32> {
             Some(Ok(())) => 0,
             _ => 1,
         }),
+        "__proxy" => Some(run_engine_helper(EngineHelper::Proxy(&arguments[1..]))),
+        "__backup" => Some(run_engine_helper(EngineHelper::Backup)),
         _ => None,
     }
+}
+
+fn run_engine_helper(helper: EngineHelper<'_>) -> i32 {
+    match RUN_ENGINE_HELPER.get() {
+        Some(run) => run(helper),
+        None => report_failure("this program cannot run the agent, the proxy or backups: link it with skep-engine"),
+    }
+}
+
+/// Prints why a helper cannot run, and returns its exit code.
+fn report_failure(message: &str) -> i32 {
+    writeln!(std::io::stderr(), "{message}").ok();
+    125
 }
 
 fn parse_roots_and_id(arguments: &[OsString]) -> Option<(Roots, String)> {

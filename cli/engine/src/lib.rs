@@ -10,7 +10,8 @@
 //! implemented here).
 //!
 //! Invariants:
-//! - **It prints nothing, reads no environment, knows no command line, keeps no global state, ends no process.**
+//! - **It prints nothing, reads no environment, knows no command line, keeps no global state, ends no process.** The
+//!   exceptions are the helper processes that [`dispatch`] runs.
 //! - Requests and answers are docker's JSON, read and written.
 //! - Operations on this host are blocking and need no async runtime; those that contact the swarm or a registry are
 //!   async.
@@ -42,6 +43,7 @@ pub mod nodes;
 mod ports;
 pub mod proxy;
 mod reconnect;
+mod reexec;
 pub mod release;
 pub mod services;
 pub mod stacks;
@@ -62,6 +64,7 @@ pub use skep_base::error;
 pub use skep_cluster::traces::TRACED;
 pub use skep_common::{ErrorKind, template};
 pub use skep_docker_types as docker;
+pub use skep_runtime::{dispatch, dispatch_hidden_commands};
 
 /// This program's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -17,6 +17,7 @@ use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use super::installed_api;
 use crate::error::{Error, Result};
 use crate::kernel::helper::Helper;
 use crate::kernel::{self, cgroup, inherited};
@@ -37,6 +38,7 @@ pub(crate) fn start_socket_activator(roots: &Roots, id: &str, source: &Path) -> 
         like.map_or_else(|| (docker_group_id(), 0o660), |found| (Some(found.gid()), found.mode() & 0o777));
     files::remove_file(&path)?;
     let listen = || {
+        installed_api::check_available()?;
         let listener = files::open_socket(&paths.run, API_SOCKET, UnixListener::bind)?;
         chown(&path, None, group)?;
         fs::set_permissions(&path, Permissions::from_mode(mode))?;
@@ -96,6 +98,7 @@ fn run_activator_loop(roots: &Roots, id: &str) -> io::Result<()> {
     Ok(())
 }
 
+/// `dispatch` recognises exactly these arguments.
 fn start_api(program: &str, roots: &Roots, listener: &OwnedFd) -> io::Result<Child> {
     let mut command = Command::new(program);
     command.arg("--root").arg(&roots.root).arg("--run-root").arg(&roots.run_root);

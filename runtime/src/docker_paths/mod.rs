@@ -3,6 +3,7 @@
 //! Unless Docker itself uses such a path, a container gets skep's equivalent. Records keep the path that was requested.
 
 pub(crate) mod activator;
+pub(crate) mod installed_api;
 
 use std::fs;
 use std::os::unix::net::UnixStream;

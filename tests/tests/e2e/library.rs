@@ -1,11 +1,13 @@
 //! The use cases without the command line: the engine's example, a program of its own, does on a node what `skep` does.
 
+use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use skep_tests::program::{Finished, start};
-use skep_tests::{Lab, Node, skep, swarm};
+use skep_tests::http::Connection;
+use skep_tests::program::{self, Finished, start};
+use skep_tests::{Lab, Node, skep, swarm, wait_until};
 
 /// An example program of the engine. Cargo makes them with the tests of the workspace, beside them.
 pub(crate) fn example(name: &str) -> PathBuf {
@@ -48,4 +50,57 @@ fn a_program_of_its_own_runs_containers_and_services() {
     assert!(node.skep(&["service", "inspect", "-f", "json", "example"]).ok().starts_with("[{"));
     assert!(node.skep(&["info", "-f", "json"]).ok().starts_with('{'));
     swarm::wait_running(node, "example", 1);
+}
+
+#[test]
+fn the_manual_shows_the_tested_example() {
+    let page = include_str!("../../../docs/library.md");
+    let (shown, _) = page.split_once("```rust\n").unwrap().1.split_once("```").unwrap();
+    let (_header, source) = include_str!("../../../cli/engine/examples/embedded.rs").split_once("\n\n").unwrap();
+    assert_eq!(shown, source);
+}
+
+/// The example's `main` exits with its usage if it sees the arguments of a helper.
+#[test]
+fn dispatch_runs_the_api_the_agent_the_proxy_and_backups_of_a_library_program() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let cli = |line: &str| node.skep(&line.split(' ').collect::<Vec<_>>()).ok();
+    cli("pull -q busybox");
+    // The lab recognises an agent by the name of its file.
+    let binary = node.home.join("skep-embedded");
+    program::copy(&example("embedded"), &binary).unwrap();
+    let run_example = || {
+        let mut command = node.clone().with_binary(binary.clone()).command(&[&node.address.to_string()]);
+        command.arg(&node.root).arg(&node.run_root).arg(&node.cgroup_parent).env("PATH", &node.home);
+        program::run(&mut command).unwrap()
+    };
+    run_example().fails_saying(1, &["the skep command is not in PATH", "install skep"]);
+    assert_eq!(cli("ps -q"), "");
+
+    std::os::unix::fs::symlink(skep::binary().unwrap(), node.home.join("skep")).unwrap();
+    let id = run_example().ok();
+    let pid = node.skep(&["inspect", "-f", "{{.State.Pid}}", &id]).ok();
+    let mut api = Connection::open(format!("/proc/{pid}/root/var/run/docker.sock").as_ref()).unwrap();
+    assert!(api.ask("GET", "/containers/json", "").unwrap().text().contains(&id));
+    drop(api);
+
+    cli("swarm update --proxy on");
+    cli("service create -d --name web --route web.internal:80,tls=off --mount src=data,dst=/data nginx");
+    let url = format!("http://{}/", node.address);
+    wait_until(Duration::from_secs(90), "the route", || {
+        let curl = ["curl", "-q", "-fsS", "--noproxy", "*", "--max-time", "10", "-H", "Host: web.internal", &url];
+        lab.switch.tool(&curl).map_err(|error| error.to_string())
+    });
+    for pid in [node.agents()[0], node.proxies()[0]] {
+        assert_eq!(fs::read_link(format!("/proc/{pid}/exe")).unwrap(), binary);
+    }
+
+    let (password, repository) = (node.home.join("password"), node.home.join("repository"));
+    fs::write(&password, "sesame").unwrap();
+    fs::create_dir(&repository).unwrap();
+    cli(&format!("secret create password {}", password.display()));
+    cli(&format!("backup target create local --url {} --password password", repository.display()));
+    cli("volume backup data --target local");
+    assert_eq!(fs::read_dir(repository.join("snapshots")).unwrap().count(), 1);
 }

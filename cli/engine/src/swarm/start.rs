@@ -17,7 +17,8 @@ use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-/// The binary that runs an agent when given the arguments of `skep agent`.
+/// The binary that runs an agent when given the arguments of `skep agent`: `skep`, or a program that calls
+/// [`crate::dispatch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentProgram {
     /// Its file.
@@ -101,6 +102,7 @@ fn spawn_agent_process(engine: &Engine, agent: &AgentProgram, log: &Path) -> Res
         .open(log)
         .map_err(|failure| internal_error(&format!("cannot open the agent's log {}", log.display()), &failure))?;
     let level = if agent.log_level == "error" { "info" } else { &agent.log_level };
+    // `dispatch` recognises exactly these arguments.
     let mut command = Command::new(&agent.path);
     command
         .arg("--log-level")

@@ -1,0 +1,73 @@
+//! The engine's helper processes, which [`crate::dispatch`] runs: the HTTP proxy, the backup helper and the agent.
+#![expect(clippy::disallowed_methods, reason = "a helper process owns its standard streams")]
+
+use std::ffi::OsString;
+
+use skep_image::{Environment, PullOptions};
+use skep_runtime::kernel::cgroup;
+use skep_runtime::{EngineHelper, Roots};
+use tracing_subscriber::EnvFilter;
+
+use crate::docker::swarm::Advertised;
+use crate::engine::Engine;
+use crate::swarm::serve::AgentOptions;
+use crate::{proxy, volume_data};
+
+/// Registers the helpers before `main`. Programs call `skep_runtime::dispatch` before any function of the engine, and
+/// the runtime cannot depend on this crate.
+// SAFETY: the C library calls each entry of this section as a C function. This one ignores its arguments, only stores a
+// function pointer, and cannot unwind.
+#[expect(unsafe_code, reason = "Rust has no safe way to run code before main")]
+#[unsafe(link_section = ".init_array")]
+#[used]
+static REGISTER: extern "C" fn() = register;
+
+extern "C" fn register() {
+    skep_runtime::register_engine_helpers(run_helper);
+}
+
+fn run_helper(helper: EngineHelper<'_>) -> i32 {
+    let result = match helper {
+        EngineHelper::Backup => return volume_data::run_helper(std::io::stdin(), Environment::of_current_process()),
+        EngineHelper::Proxy(arguments) => run_proxy(arguments),
+        EngineHelper::Agent { roots, log_level } => run_agent(roots, log_level),
+    };
+    i32::from(result.inspect_err(|message| tracing::error!("{message}")).is_err())
+}
+
+/// Logs to the standard error, which is the helper's log file.
+fn init_logging(level: &str) {
+    let filter = EnvFilter::new(format!("error,{level},h2=warn,hyper=warn,tower=warn,rustls=warn,openraft=off"));
+    // Reporting a failed write on the same full disk would abort the process.
+    let log = tracing_subscriber::fmt().log_internal_errors(false).with_env_filter(filter);
+    // This fails only if the program has already installed a subscriber.
+    log.with_ansi(false).with_writer(std::io::stderr).try_init().ok();
+}
+
+fn run_proxy(arguments: &[OsString]) -> Result<(), String> {
+    init_logging("warn");
+    cgroup::leave_callers_unit();
+    proxy::run_process(arguments).map_err(|error| format!("the proxy exits: {error}"))
+}
+
+fn run_agent(roots: Roots, log_level: &str) -> Result<(), String> {
+    init_logging(log_level);
+    tracing::info!("dispatch() runs this agent with default options; use dispatch_hidden_commands() to set others");
+    nix::unistd::setsid().ok();
+    cgroup::leave_callers_unit();
+    skep_net::raise_open_file_limit();
+    skep_image::install_crypto_provider();
+    let options = AgentOptions {
+        registries: Box::new(|| PullOptions::for_environment(&Environment::of_current_process())),
+        time_scale: None,
+        advertised: Advertised::default(),
+        exit_when_idle: true,
+        stays: false,
+        metrics: None,
+        started: Box::new(|| ()),
+    };
+    let runtime = tokio::runtime::Runtime::new().map_err(|error| format!("cannot start the async runtime: {error}"))?;
+    let result = runtime.block_on(Engine::new(roots).serve_swarm(options));
+    runtime.shutdown_background();
+    result.map_err(|error| format!("the agent exits: {}", crate::error::chain_of(&error)))
+}

@@ -1,0 +1,72 @@
+//! The Engine API for programs that use skep as a library. They do not contain its server, so an installed `skep` runs it.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{env, fs, io};
+
+/// Searched if `PATH` is not set.
+const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin";
+
+static IS_REQUIRED: AtomicBool = AtomicBool::new(false);
+
+/// Records that this program has no `api` command.
+pub(crate) fn require() {
+    IS_REQUIRED.store(true, Ordering::Relaxed);
+}
+
+/// Fails if no program could serve a container's socket.
+pub(super) fn check_available() -> io::Result<()> {
+    if IS_REQUIRED.load(Ordering::Relaxed) { find_skep().map(drop) } else { Ok(()) }
+}
+
+/// Replaces this process with the installed `skep`. Returns only on failure.
+pub(crate) fn exec(arguments: &[OsString]) -> io::Error {
+    match find_skep() {
+        Ok(path) => {
+            let error = Command::new(&path).args(arguments).exec();
+            io::Error::new(error.kind(), format!("cannot execute {}: {error}", path.display()))
+        }
+        Err(error) => error,
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "a helper process has no caller that could pass the search path")]
+fn find_skep() -> io::Result<PathBuf> {
+    find_in(&env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into()))
+}
+
+fn find_in(search_path: &OsStr) -> io::Result<PathBuf> {
+    let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let directories = env::split_paths(search_path).filter(|directory| directory.is_absolute());
+    directories
+        .map(|directory| directory.join("skep"))
+        .find(|path| fs::metadata(path).is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0))
+        // A program that is installed under that name would execute itself forever.
+        .filter(|path| identity(path) != identity(Path::new("/proc/self/exe")))
+        .ok_or_else(|| {
+            io::Error::other(format!(
+                "this program has no API server, and the skep command is not in PATH ({}): install skep, or do not \
+                 mount the API socket",
+                search_path.display()
+            ))
+        })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_another_executable_counts_as_the_installed_skep() {
+        for (target, is_found) in [("/bin/sh", true), ("/proc/self/exe", false), ("/etc/passwd", false), ("/", false)] {
+            let directory = tempfile::tempdir().unwrap();
+            std::os::unix::fs::symlink(target, directory.path().join("skep")).unwrap();
+            assert_eq!(find_in(directory.path().as_os_str()).is_ok(), is_found, "{target}");
+        }
+    }
+}
