@@ -1,5 +1,7 @@
 //! Releases for the upgrade tests: the earlier ones and the data that they leave, and release directories of the binary under test.
 
+mod routes_and_backups;
+
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,12 +22,18 @@ pub struct Earlier {
     pub commit: &'static str,
     /// It has secrets and stacks.
     pub has_stacks: bool,
+    /// It has HTTP routes and backups.
+    pub has_routes_and_backups: bool,
 }
 
 /// The first format.
-pub const FIRST: Earlier = Earlier { commit: "f541cdc8", has_stacks: false };
-/// The second.
-pub const SECOND: Earlier = Earlier { commit: "34976054", has_stacks: true };
+pub const FIRST: Earlier = Earlier { commit: "f541cdc8", has_stacks: false, has_routes_and_backups: false };
+/// Release 0.1.0.
+pub const SECOND: Earlier = Earlier { commit: "34976054", has_stacks: true, has_routes_and_backups: false };
+/// Release 0.2.0.
+pub const THIRD: Earlier = Earlier { commit: "b8c88208", has_stacks: true, has_routes_and_backups: true };
+/// All of them, oldest first.
+pub const ALL: [Earlier; 3] = [FIRST, SECOND, THIRD];
 
 /// The image of [`Earlier::populate`]. It has no programs, so that a fixture is small: containers mount the machine's busybox.
 pub const IMAGE: &str = "stored:1";
@@ -95,10 +103,25 @@ impl Earlier {
             node.skep(&["stack", "deploy", "-c", &stack.to_string_lossy(), "shop"]).ok();
             swarm::wait_running(node, "shop_app", 1);
         }
+        if self.has_routes_and_backups {
+            routes_and_backups::populate(lab, node, &busybox)?;
+        }
         Ok(())
     }
 
-    /// Checks all that [`Self::populate`] has stored. The container `box` is running, and was started `starts` times.
+    /// Uses the routes, certificates, backup target and repository that [`Self::populate`] has stored. This adds a
+    /// backup, so it can be called only once.
+    ///
+    /// # Panics
+    /// One of them does not work.
+    pub fn verify_routes_and_backups(self, lab: &crate::Lab, node: &Node) {
+        if self.has_routes_and_backups {
+            routes_and_backups::verify_routes(lab, node);
+            routes_and_backups::verify_backups(node);
+        }
+    }
+
+    /// Checks the containers and services of [`Self::populate`]. The container `box` is running, and was started `starts` times.
     ///
     /// # Panics
     /// Something is missing.

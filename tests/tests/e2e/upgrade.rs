@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use skep_tests::images::tutorial::welcome;
-use skep_tests::releases::{Earlier, FIRST, FIXTURE_ADDRESS, SECOND};
+use skep_tests::releases::{Earlier, FIRST, FIXTURE_ADDRESS, SECOND, THIRD};
 use skep_tests::swarm::{self, containers, wait_mesh, wait_running, wait_status};
 use skep_tests::{Lab, Node, skep, wait_until};
 
@@ -118,12 +118,18 @@ fn upgrade_a_running_swarm(earlier: Earlier) {
         assert!(node.skep(&["logs", &name]).ok().contains("GET / HTTP"));
     }
     earlier.verify(one, 1);
+    earlier.verify_routes_and_backups(&lab, one);
     one.skep(&["update", "--restart", "always", "--pids-limit", "50", "box"]).ok();
     one.skep(&["run", "--rm", "--network", "container:box", "busybox", "true"]).ok();
     one.skep(&["restart", "-t", "0", "box"]).ok();
     earlier.verify(one, 2);
-    // The old shim would delete it.
-    one.skep(&["restart", "-t", "0", "temporary"]).fails_saying(1, &["--rm"]);
+    let restart = one.skep(&["restart", "-t", "0", "temporary"]);
+    if [FIRST.commit, SECOND.commit].contains(&earlier.commit) {
+        // The shims of these releases would delete the container.
+        restart.fails_saying(1, &["--rm"]);
+    } else {
+        restart.ok();
+    }
     one.skep(&["exec", "temporary", "true"]).ok();
     one.skep(&["rm", "-f", "box", "temporary"]).ok();
     let services = one.skep(&["service", "ls", "-q"]).ok();
@@ -145,6 +151,7 @@ fn open_stored_data(earlier: Earlier) {
     wait_status(node, "node1", "Ready");
     node.skep(&["start", "box"]).ok();
     earlier.verify(node, 2);
+    earlier.verify_routes_and_backups(&lab, node);
 }
 
 #[test]
@@ -155,6 +162,11 @@ fn data_stored_by_the_first_release_opens_whole() {
 #[test]
 fn data_stored_by_the_second_release_opens_whole() {
     open_stored_data(SECOND);
+}
+
+#[test]
+fn data_stored_by_the_third_release_opens_whole() {
+    open_stored_data(THIRD);
 }
 
 /// Only in `make test-all`, which builds the earlier releases.
@@ -169,5 +181,10 @@ mod extended {
     #[test]
     fn a_running_swarm_of_the_second_release_is_upgraded() {
         upgrade_a_running_swarm(SECOND);
+    }
+
+    #[test]
+    fn a_running_swarm_of_the_third_release_is_upgraded() {
+        upgrade_a_running_swarm(THIRD);
     }
 }
