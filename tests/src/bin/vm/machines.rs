@@ -3,9 +3,9 @@
 use skep_tests::lab::{MIXED, TIME_SCALE};
 
 /// The test programs, as they are called in /tests.
-pub(crate) const TESTS: [&str; 3] = [E2E, OVERLAY, MODULES];
+pub(crate) const TESTS: [&str; 3] = [E2E, NETWORK, MODULES];
 const E2E: &str = "e2e";
-const OVERLAY: &str = "overlay";
+const NETWORK: &str = "network";
 /// It spoils the machine.
 const MODULES: &str = "missing_modules";
 
@@ -58,7 +58,7 @@ const ABOUT_ONE_BALANCER: [&str; 10] = [
     "a_backend_that_is_back",
     "a_sender_over_udp",
     "applying_again_does_nothing",
-    "datagrams::",
+    "overlay::datagrams::",
     "idle::",
     "sizes::",
     "transports::",
@@ -129,13 +129,14 @@ pub(crate) fn chosen(words: &[String]) -> Vec<Machine> {
     machines
 }
 
-/// Those that take longest come first.
+/// Those that take longest come first. Each belongs to a part of `make test-all`.
 fn all() -> Vec<Machine> {
     let skipped =
         ABOUT_BALANCING.into_iter().chain(ABOUT_ONE_BALANCER).chain(ABOUT_NO_KERNEL).flat_map(|test| ["--skip", test]);
     let networks: Vec<&str> = ABOUT_NETWORKS.into_iter().chain(skipped).collect();
     let slow = format!("export {TIME_SCALE}=4");
     let labels = Machine::new("labels")
+        .shell(&slow)
         .shell("mount -t selinuxfs selinuxfs /sys/fs/selinux\ndd if=/etc/selinux/policy of=/sys/fs/selinux/load bs=1M")
         .tests(&[E2E], &["labels::"])
         .shell("[ $result = 0 ] || dmesg | grep denied | tail -n 20");
@@ -151,9 +152,9 @@ fn all() -> Vec<Machine> {
     let v1 = Machine::new("cgroup-v1").tests(&[E2E], &["oci_cases::in_vm::cases_for_cgroup_v1"]);
     vec![
         Machine::new("networks").tests(&[E2E], &networks),
-        Machine::new("ipvs").shell(&slow).tests(&[E2E, OVERLAY], &ABOUT_BALANCING),
-        Machine::new("mixed").shell(&format!("{slow} {MIXED}=yes")).tests(&[E2E, OVERLAY], &ABOUT_BALANCING),
-        Machine::new("balancer").tests(&[E2E, OVERLAY], &ABOUT_ONE_BALANCER),
+        Machine::new("ipvs").shell(&slow).tests(&[E2E, NETWORK], &ABOUT_BALANCING),
+        Machine::new("mixed").shell(&format!("{slow} {MIXED}=yes")).tests(&[E2E, NETWORK], &ABOUT_BALANCING),
+        Machine::new("balancer").tests(&[E2E, NETWORK], &ABOUT_ONE_BALANCER),
         Machine { system: System::Systemd, ..packages },
         Machine { system: System::Aarch64, ..Machine::new("aarch64").shell(&slow).tests(&[E2E], &[TUTORIAL]) },
         Machine::new("containers").tests(&[E2E], &ABOUT_CONTAINERS),
@@ -161,7 +162,7 @@ fn all() -> Vec<Machine> {
         Machine::new("modules").tests(&[MODULES], &[]),
         reboots,
         Machine { options: "cgroups=v1", ..v1 },
-        // A kernel has either that or AppArmor.
-        Machine { options: "security=selinux enforcing=1", ..labels },
+        // A kernel has either SELinux or AppArmor. RHEL 8 has cgroup v1.
+        Machine { options: "security=selinux enforcing=1 cgroups=v1", ..labels },
     ]
 }

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use super::common::{Listener, ask_patiently, inside, on_a_host, run, send};
 use super::{APP, app, app_ipv6, connect, ingress, leave_quietly, running, serve};
+use crate::common::{Listener, ask_patiently, inside, on_a_host, run, send};
 
 #[test]
 fn nobody_takes_an_address_on_an_overlay() {

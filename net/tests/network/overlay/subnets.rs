@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 
 use skep_net::OverlayEndpoint;
 
-use super::common::{Listener, Server, ask_in, ask_patiently, inside, on_a_host, send};
 use super::{APP, Node, TASKS, app, connect, half_each, intent, leave_quietly, network, spread, wire};
+use crate::common::{Listener, Server, ask_in, ask_patiently, inside, on_a_host, send};
 
 fn further(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 20, 0, last)

@@ -1,9 +1,5 @@
 //! Bridge networks on a real kernel.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
-
-#[path = "../common/mod.rs"]
-mod common;
 mod datagrams;
 mod resolver;
 
@@ -11,9 +7,9 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
 use std::path::Path;
 
-use common::{
-    Machine, Outside, Server, ask, ask_in, ask_patiently, connect_web, container, id, inside, on_a_host, published,
-    run, until_links_are_gone,
+use crate::common::{
+    self, Machine, Outside, Server, ask, ask_in, ask_patiently, connect_web, container, id, inside, on_a_host,
+    published, run, until_links_are_gone,
 };
 use skep_net::{
     EndpointIntent, Error, Ipv6Pool, NetworkDriver, NetworkId, NetworkRef, NetworkSpec, SandboxIntent, in_namespace,

@@ -3,13 +3,9 @@
 //! The load balancer is the one the kernel has: nftables here, IPVS where ip_vs is loaded. With `SKEP_LAB_MIXED`, as in the
 //! lab, the first machine has nftables all the same.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
-
 mod changes;
 mod checksums;
 mod churn;
-#[path = "../common/mod.rs"]
-mod common;
 mod datagrams;
 mod guard;
 mod idle;
@@ -26,7 +22,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, U
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use common::{
+use crate::common::{
     Machine, Server, ask, ask_in, ask_patiently, id, inside, make_namespace, move_link, on_a_host, run,
     until_links_are_gone,
 };

@@ -1,15 +1,11 @@
 //! Tests with killed callers and concurrent callers.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
-
-mod common;
-
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use common::{Machine, Outside, Server, ask_patiently, container, id, on_a_host, run, until_links_are_gone};
+use crate::common::{Machine, Outside, Server, ask_patiently, container, id, on_a_host, run, until_links_are_gone};
 use skep_net::{
     Balance, Net, NetworkId, NodeIntent, OverlayIntent, PortProtocol, PublishedPort, ServiceId, ServiceIntent,
 };

@@ -6,10 +6,10 @@ use std::time::Duration;
 use skep_net::{PortProtocol, PublishedPort, in_namespace};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::common::on_a_host;
 use super::{
     APP, INGRESS, TASKS, app, apply, connect, ingress, intent, leave_quietly, network, running, sandbox, wire,
 };
+use crate::common::on_a_host;
 
 const SCTP: i32 = 132;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use skep_net::{EndpointIntent, NetworkSpec, PortMapping, PortProtocol, SandboxIntent, in_namespace};
 
-use super::common::udp::{sender, socket_in, soon_echoes};
-use super::common::{Machine, Outside, container, on_a_host, published};
+use crate::common::udp::{sender, socket_in, soon_echoes};
+use crate::common::{Machine, Outside, container, on_a_host, published};
 
 #[test]
 fn a_sender_over_udp_reaches_a_port_published_meanwhile() {

@@ -9,10 +9,10 @@ use nix::mount::{MntFlags, umount2};
 use skep_common::files::FileLock;
 use skep_net::{DnsPorts, Error, Net, NodeIntent, in_namespace};
 
-use super::common::{ask, ask_patiently, id, inside, on_a_host};
 use super::{
     APP, TASKS, Task, app, apply, connect, connect_task, half_each, intent, leave_quietly, running, serve, spread, wire,
 };
+use crate::common::{ask, ask_patiently, id, inside, on_a_host};
 
 #[test]
 fn applying_again_does_nothing_and_damage_is_repaired() {

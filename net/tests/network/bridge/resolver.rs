@@ -10,7 +10,7 @@ use std::time::Duration;
 use skep_net::{DnsPorts, in_namespace};
 use socket2::SockRef;
 
-use super::common::{Machine, container, id, inside, on_a_host};
+use crate::common::{Machine, container, id, inside, on_a_host};
 
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const PORTS: DnsPorts = DnsPorts { udp: 5301, tcp: 5302 };

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use skep_net::{PublishedPort, in_namespace};
 use socket2::{Domain, Socket, Type};
 
-use super::common::{ask_patiently, on_a_host};
 use super::{APP, INGRESS, TASKS, Task, app, apply, connect, intent, leave_quietly, network, running, serve};
+use crate::common::{ask_patiently, on_a_host};
 
 /// Long enough for a packet that is lost to be sent again, several times.
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -1,16 +1,12 @@
 //! Tests of coexistence with other firewalls: those that are not a separate nftables chain and must be configured, by
 //! skep or by the administrator, and those that flush all rules.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
-
-mod common;
-
 use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-use common::udp::{echoes, sender, socket_in, soon_echoes};
-use common::{Machine, Outside, container, on_a_host, published, run};
+use crate::common::udp::{echoes, sender, socket_in, soon_echoes};
+use crate::common::{self, Machine, Outside, container, on_a_host, published, run};
 use nix::mount::{MsFlags, mount};
 use skep_net::{NetworkSpec, PortMapping, PortProtocol, in_namespace};
 

@@ -2,8 +2,8 @@
 
 use skep_net::Net;
 
-use super::common::{inside, on_a_host};
 use super::{TASKS, apply, intent, leave_quietly, wire};
+use crate::common::{inside, on_a_host};
 
 #[test]
 fn where_only_pings_come_through_the_kernel_makes_the_checksums() {

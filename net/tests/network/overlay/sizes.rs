@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use skep_net::in_namespace;
 
-use super::common::udp::{sender, socket_in, soon_echoes};
-use super::common::{Outside, inside, on_a_host, run};
 use super::datagrams::{publish, udp};
 use super::{APP, Node, TASKS, app, app_ipv6, apply, connect, leave_quietly, running};
+use crate::common::udp::{sender, socket_in, soon_echoes};
+use crate::common::{Outside, inside, on_a_host, run};
 
 /// Gives the wire IPv6, and the nodes a router there. Returns their addresses of both families.
 fn routed(nodes: &[Node; 2]) -> Vec<IpAddr> {

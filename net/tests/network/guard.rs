@@ -1,12 +1,8 @@
 //! Anti-spoofing tests: what a container with full control of its own network stack can do to others on a bridge.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
-
-mod common;
-
 use std::net::{IpAddr, Ipv4Addr};
 
-use common::{Listener, Machine, Server, ask_in, ask_patiently, id, inside, leg, on_a_host, send};
+use crate::common::{self, Listener, Machine, Server, ask_in, ask_patiently, id, inside, leg, on_a_host, send};
 use skep_net::{Ipv6Pool, NetworkSpec, Sandbox, SandboxIntent};
 
 fn connect(machine: &Machine, number: u32, networks: &[&str]) -> Sandbox {

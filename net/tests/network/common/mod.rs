@@ -1,7 +1,5 @@
 //! Test harness: each test gets its own host, a thread in a fresh network and mount namespace.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, dead_code)]
-
 pub(crate) mod udp;
 
 use std::io::{Read, Write};
@@ -10,7 +8,6 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::mount::{MsFlags, mount};
@@ -131,7 +128,6 @@ pub(crate) fn connect_web(machine: &Machine, network: &str, host_ip: Option<Ipv4
 /// A TCP server that answers each connection with its name and the peer's address, for as long as this lives: its socket holds
 /// the namespace that it is in.
 pub(crate) struct Server {
-    pub connections: Arc<AtomicUsize>,
     listener: TcpListener,
 }
 
@@ -162,14 +158,11 @@ impl Server {
 
     fn serve(listener: TcpListener, name: &str) -> Self {
         let name = name.to_owned();
-        let connections = Arc::new(AtomicUsize::new(0));
-        let counter = connections.clone();
         let own = listener.try_clone().unwrap();
         std::thread::spawn(move || {
             let mut open = Vec::new();
             for stream in listener.incoming().map_while(Result::ok).map(Arc::new) {
                 open.push(Arc::downgrade(&stream));
-                counter.fetch_add(1, Ordering::SeqCst);
                 let name = name.clone();
                 std::thread::spawn(move || {
                     let (peer, mut stream) = (stream.peer_addr().unwrap(), &*stream);
@@ -184,7 +177,7 @@ impl Server {
                 let _ = stream.shutdown(std::net::Shutdown::Both);
             }
         });
-        Self { connections, listener: own }
+        Self { listener: own }
     }
 }
 

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use skep_net::NodeIntent;
 
-use super::common::{Server, ask, ask_in, ask_patiently, filter_bridged, inside, on_a_host, run};
 use super::{APP, TASKS, Task, app, app_ipv6, apply, connect, half_each, intent, leave_quietly, running, spread, wire};
+use crate::common::{Server, ask, ask_in, ask_patiently, filter_bridged, inside, on_a_host, run};
 
 #[test]
 fn tasks_and_virtual_addresses_are_reached_over_ipv6() {

@@ -4,11 +4,11 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
 use skep_net::{NodeIntent, PortProtocol, PublishedPort, Sandbox, ServiceId, ServiceIntent, in_namespace};
 
-use super::common::udp::{echoes, sender, socket_in, soon_echoes};
-use super::common::{Server, ask, ask_patiently, inside, on_a_host, run};
 use super::{
     APP, INGRESS, Node, TASKS, Task, app, apply, connect, ingress, intent, leave_quietly, network, running, wire,
 };
+use crate::common::udp::{echoes, sender, socket_in, soon_echoes};
+use crate::common::{Server, ask, ask_patiently, inside, on_a_host, run};
 
 pub(super) fn udp(published: u16, target: u16) -> PublishedPort {
     PublishedPort { host_ip: None, published, target, protocol: PortProtocol::Udp, masquerade: false }

@@ -15,10 +15,10 @@ use skep_net::{
     Balance, Net, NodeIntent, OverlayEndpoint, PortProtocol, PublishedPort, ServiceId, ServiceIntent, in_namespace,
 };
 
-use super::common::{ask_patiently, id, inside, on_a_host};
 use super::{
     APP, INGRESS, Node, TASKS, Task, app, apply, connect, connect_task, intent, leave_quietly, network, running, wire,
 };
+use crate::common::{ask_patiently, id, inside, on_a_host};
 
 /// An intent for each number: every bit decides one thing.
 fn any(nodes: &[Node; 2], number: u32) -> NodeIntent {

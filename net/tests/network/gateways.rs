@@ -1,12 +1,10 @@
 //! Tests of Docker's bridge options that control traffic between a network and the outside.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, clippy::disallowed_methods)]
-
-mod common;
-
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use common::{Machine, Outside, Server, ask, ask_in, ask_patiently, connect_web, container, inside, on_a_host, run};
+use crate::common::{
+    Machine, Outside, Server, ask, ask_in, ask_patiently, connect_web, container, inside, on_a_host, run,
+};
 use skep_net::{Error, Ipv6Pool, NetworkDefinition, NetworkSpec};
 
 const HERE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);

@@ -7,8 +7,8 @@ use std::time::Duration;
 use skep_net::{Backend, Balance, PortProtocol, PublishedPort, ServiceIntent, in_namespace};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::common::{ask, ask_in, ask_patiently, inside, on_a_host};
 use super::{APP, TASKS, app, apply, connect, half_each, intent, leave_quietly, running, serve, spread};
+use crate::common::{ask, ask_in, ask_patiently, inside, on_a_host};
 
 #[test]
 fn idle_connections_of_a_service_have_its_time_out() {
