@@ -12,7 +12,6 @@
 //! | `-- PROGRAM ARGUMENT…`, called `/sbin/docker-init` | a container's first process | [`crate::kernel::init`] |
 //! | `__proxy ROOT RUN_ROOT NAMESPACE` | the agent | [`EngineHelper::Proxy`] |
 //! | `__backup` | a backup, restore or prune | [`EngineHelper::Backup`] |
-//! | `FLAGS agent --exit-when-idle` | creating or joining a swarm | [`EngineHelper::Agent`] |
 //! | `FLAGS api --listen-stdin` | the socket activator | [`crate::docker_paths::installed_api`] |
 
 use std::ffi::OsString;
@@ -35,8 +34,6 @@ pub enum EngineHelper<'a> {
     Proxy(&'a [OsString]),
     /// The backup helper.
     Backup,
-    /// The swarm agent.
-    Agent { roots: Roots, log_level: &'a str },
 }
 
 static RUN_ENGINE_HELPER: OnceLock<fn(EngineHelper<'_>) -> i32> = OnceLock::new();
@@ -47,7 +44,8 @@ pub fn register_engine_helpers(run: fn(EngineHelper<'_>) -> i32) {
     RUN_ENGINE_HELPER.set(run).ok();
 }
 
-/// Runs a helper and returns its exit code, if skep has started this process as one.
+/// Runs a helper and returns its exit code, if skep has started this process as one. A program that names itself as
+/// the agent's binary gets the command `agent`, unless it calls `skep_engine::dispatch` instead.
 ///
 /// Must be called first in `main`: a shim forks, so no thread may have been started. From here on, child processes do
 /// not inherit the caller's descriptors above the standard streams.
@@ -63,27 +61,11 @@ pub fn dispatch() -> Option<i32> {
         ["--root", _, "--run-root", _, "--cgroup-parent", _, "--log-level", _, "api", "--listen-stdin"] => {
             Some(report_failure(&format!("cannot serve the Engine API: {}", installed_api::exec(&arguments))))
         }
-        [
-            "--log-level",
-            log_level,
-            "--root",
-            _,
-            "--run-root",
-            _,
-            "--cgroup-parent",
-            parent,
-            "agent",
-            "--exit-when-idle",
-        ] => {
-            let (root, run_root) = (PathBuf::from(&arguments[3]), PathBuf::from(&arguments[5]));
-            let roots = Roots { root, run_root, cgroup_parent: parent.to_owned() };
-            Some(run_engine_helper(EngineHelper::Agent { roots, log_level }))
-        }
         _ => None,
     }
 }
 
-/// As [`dispatch`], for a program that implements the commands `agent` and `api` itself, as `skep` does.
+/// As [`dispatch`], for a program that implements the command `api` itself, as `skep` does.
 #[expect(
     clippy::disallowed_methods,
     reason = "hidden commands are arguments of this process, before any other is read"
@@ -134,7 +116,7 @@ pub fn dispatch_hidden_commands() -> Option<i32> {
 fn run_engine_helper(helper: EngineHelper<'_>) -> i32 {
     match RUN_ENGINE_HELPER.get() {
         Some(run) => run(helper),
-        None => report_failure("this program cannot run the agent, the proxy or backups: link it with skep-engine"),
+        None => report_failure("this program cannot run the proxy or backups: link it with skep-engine"),
     }
 }
 

@@ -59,12 +59,13 @@ pub mod volumes;
 pub use blocking::spawn_blocking;
 pub use engine::Engine;
 pub use error::{Error, Result};
+pub use reexec::dispatch;
 use skep_base::blocking;
 pub use skep_base::error;
 pub use skep_cluster::traces::TRACED;
 pub use skep_common::{ErrorKind, template};
 pub use skep_docker_types as docker;
-pub use skep_runtime::{dispatch, dispatch_hidden_commands};
+pub use skep_runtime::dispatch_hidden_commands;
 
 /// This program's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,5 +1,5 @@
 //! The engine's helper processes, which [`crate::dispatch`] runs: the HTTP proxy, the backup helper and the agent.
-#![expect(clippy::disallowed_methods, reason = "a helper process owns its standard streams")]
+#![expect(clippy::disallowed_methods, reason = "a helper process owns its arguments and standard streams")]
 
 use std::ffi::OsString;
 
@@ -26,12 +26,43 @@ extern "C" fn register() {
     skep_runtime::register_engine_helpers(run_helper);
 }
 
+/// Runs a helper or the agent, and returns its exit code, if skep has started this process as one.
+///
+/// Must be called first in `main`, before any thread is started. A program that implements the command `agent` itself calls
+/// [`skep_runtime::dispatch`], which runs everything else.
+pub fn dispatch() -> Option<i32> {
+    skep_runtime::dispatch().or_else(|| {
+        let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
+        // Paths need not be UTF-8, and are taken from `arguments`.
+        let text: Vec<&str> = arguments.iter().map(|argument| argument.to_str().unwrap_or_default()).collect();
+        let [
+            "--log-level",
+            level,
+            "--root",
+            _,
+            "--run-root",
+            _,
+            "--cgroup-parent",
+            parent,
+            "agent",
+            "--exit-when-idle",
+        ] = text[..]
+        else {
+            return None;
+        };
+        let (root, run_root) = (arguments[3].clone().into(), arguments[5].clone().into());
+        Some(exit_code(run_agent(Roots { root, run_root, cgroup_parent: parent.to_owned() }, level)))
+    })
+}
+
 fn run_helper(helper: EngineHelper<'_>) -> i32 {
-    let result = match helper {
-        EngineHelper::Backup => return volume_data::run_helper(std::io::stdin(), Environment::of_current_process()),
-        EngineHelper::Proxy(arguments) => run_proxy(arguments),
-        EngineHelper::Agent { roots, log_level } => run_agent(roots, log_level),
-    };
+    match helper {
+        EngineHelper::Backup => volume_data::run_helper(std::io::stdin(), Environment::of_current_process()),
+        EngineHelper::Proxy(arguments) => exit_code(run_proxy(arguments)),
+    }
+}
+
+fn exit_code(result: Result<(), String>) -> i32 {
     i32::from(result.inspect_err(|message| tracing::error!("{message}")).is_err())
 }
 
@@ -52,7 +83,6 @@ fn run_proxy(arguments: &[OsString]) -> Result<(), String> {
 
 fn run_agent(roots: Roots, log_level: &str) -> Result<(), String> {
     init_logging(log_level);
-    tracing::info!("dispatch() runs this agent with default options; use dispatch_hidden_commands() to set others");
     nix::unistd::setsid().ok();
     cgroup::leave_callers_unit();
     skep_net::raise_open_file_limit();
