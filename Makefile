@@ -12,32 +12,44 @@ TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 RELEASE := $(TARGET)/$(TRIPLE)/release/skep
 QUICK := $(TARGET)/$(TRIPLE)/quick
 CARGO ?= cargo
-# The binary that the demo and the end-to-end tests drive.
-export SKEP_BIN ?= $(QUICK)/skep
+# The binary that the demo and the end-to-end tests drive. Only `make SKEP_BIN=FILE` selects another: a variable that was left in the
+# environment would test a stale binary unnoticed.
+export SKEP_BIN := $(QUICK)/skep
 # Tests wait more than they compute: for each other's programs, for elections, for the kernel.
 export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
 BUILD := $(CARGO) build --locked --release
-# Lints, documentation, tests and the binary under test are one compilation. The whole workspace is named each time, whichever of its
-# tests are run: cargo compiles the dependencies once more for each other set of their features.
-LINTED := env RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.ci/rustc"
-TEST := $(LINTED) $(CARGO) test --locked --workspace --profile quick
+# The demo, the tests and the lints share one compilation: see .ci/rustc. Only `make check` insists on clippy.
+LINTED := env $(if $(shell clippy-driver --version 2>/dev/null),RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.ci/rustc")
+# Cargo compiles a dependency again for each set of features. So the whole workspace is selected each time, with an example, which
+# adds the features of the dev-dependencies.
+COMPILE := $(LINTED) $(CARGO) build --locked --workspace --profile quick --example lab
+BINARY_UNDER_TEST := $(if $(subst $(QUICK)/skep,,$(SKEP_BIN)),,--bin skep)
+EVERYTHING := --lib --bins --tests --examples
+RUN_TESTS := $(LINTED) $(CARGO) test --locked --workspace --profile quick
 TOOLS := .ci/with-tools
+CRATE_TESTS := $(RUN_TESTS) --no-fail-fast
+E2E := .ci/require-tests $(RUN_TESTS) --test e2e -- --skip ::in_vm::
+VM := $(LINTED) "$(QUICK)/skep-vm"
+PARTS := host clients upgrades vm-containers vm-networks vm-balancing dist-x86_64 dist-aarch64 packages
 SCRIPTS := .ci/* cli/packaging/{cargo-for,dist,install.sh,notices} cli/packaging/deb/*.{postinst,postrm,prerm} vagrant/provision.sh tests/clients/database.sh
 # Where Debian keeps nft, ipvsadm and mkfs.ext4; a plain `su` leaves it out.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-.PHONY: help compiler deps deps-bench build dist man demo sim sim-managers compiled test test-all test-vm fuzz check audit bench \
-	apparmor-profile clean
+.PHONY: help compiler deps deps-all deps-bench build dist man demo sim sim-managers compiled unit e2e test test-all test-vm fuzz check \
+	audit bench apparmor-profile clean $(PARTS:%=test-all-%)
+.NOTPARALLEL:
 
 help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 compiler:
 	@.ci/deps compiler
 
 deps: compiler ## unpack what `make check` and `make test` need below target/
-	@.ci/deps check
 	@.ci/deps test
+
+deps-all: compiler
+	@.ci/deps all
 
 deps-bench: compiler ## the same for `make bench`
 	@.ci/deps bench
@@ -53,9 +65,9 @@ dist: compiler ## deb, rpm, tarball and checksums in target/packages; for one ar
 man: build ## a manual page for each command, in target/man
 	"$(RELEASE)" man "$(TARGET)/man"
 
-demo: compiler ## three nodes, a registry and the tutorial, on this machine
+demo: compiler ## three nodes, a registry and the tutorial, on this machine; with an installed skep: make demo SKEP_BIN=/usr/bin/skep
 	@.ci/deps demo
-	$(CARGO) build --locked --profile quick -p skep-cli -p skep-tests --bin skep --bin skep-demo
+	$(COMPILE) --bin skep-demo $(BINARY_UNDER_TEST)
 	$(TOOLS) "$(QUICK)/skep-demo"
 
 SIM := $(CARGO) run --locked --profile sim -p skep-cluster --features sim --example
@@ -67,32 +79,71 @@ sim-managers: ## managers agree through power cuts, partitions, failing disks an
 	$(SIM) managers -- $(or $(SEED),1) $(or $(SEEDS),1)
 
 compiled: compiler
-	$(TEST) --no-run
-	$(TEST) --no-run --test e2e --test missing_modules
-	$(LINTED) $(CARGO) build --locked --workspace --profile quick --bins --test e2e
+	$(COMPILE) $(EVERYTHING)
+	$(COMPILE) --test e2e --test missing_modules
 
-test: deps compiled ## unit tests, the lab, Debian's docker CLI and Compose, and one virtual machine
-	@.ci/timed "tests on this machine" $(TOOLS) .ci/beside '$(TEST) --no-fail-fast' \
-		'$(TEST) --test e2e -- --skip ::extended:: --skip ::in_vm::'
-	@.ci/timed "tests in the virtual machine" $(TOOLS) $(LINTED) "$(QUICK)/skep-vm" smoke
+# skep-cli has no library, so selecting it as well only adds its features, which are those of the workspace.
+UNIT_TESTS = $(if $(filter cli skep-cli,$(CRATE)),--bin skep,-p skep-$(CRATE:skep-%=%) $(if $(SUITE),--test $(SUITE),--lib))
+unit: deps ## tests of one crate: make unit CRATE=routes TEST=traefik; of a program in its tests/: make unit CRATE=net SUITE=network
+	$(if $(CRATE),,$(error name a crate, as in `make unit CRATE=routes`))
+	$(if $(filter e2e missing_modules,$(SUITE)),$(error `make e2e` and `make test-vm` run these tests))
+	$(if $(filter network,$(SUITE)),$(COMPILE) --example apply --example connect)
+	$(TOOLS) .ci/require-tests $(LINTED) $(CARGO) test --locked --profile quick -p skep-cli $(UNIT_TESTS) -- $(TEST)
 
-test-all: compiled dist ## all that, the other clients and virtual machines, the packages, and upgrades from earlier releases
-	@.ci/deps all
+e2e: $(if $(EXTENDED),deps-all,deps) ## end-to-end tests with a current binary: make e2e TEST=stacks::; EXTENDED=1 adds those of test-all
+	$(COMPILE) $(BINARY_UNDER_TEST) --test e2e --example container --example embedded --example history
+	$(if $(EXTENDED),SKEP_TEST_ALL=1) $(TOOLS) $(E2E) $(if $(EXTENDED),,--skip ::extended::) $(TEST)
+
+test: deps compiled ## unit tests, the lab, Debian's docker CLI and Compose, and two virtual machines
+	@.ci/timed "tests, of which side by side:" $(TOOLS) .ci/beside \
+		'.ci/timed "- virtual machines" $(VM) smoke labels' \
+		'.ci/timed "- crates" $(CRATE_TESTS)' \
+		'.ci/timed "- end to end" $(E2E) --skip ::extended::'
+
+test-all: $(addprefix test-all-,$(or $(PART),$(PARTS))) ## all tests, or parts that CONTRIBUTING.md lists: make test-all PART=upgrades
+
+test-all-host: deps-all compiled
+	SKEP_TEST_ALL=1 $(TOOLS) .ci/beside '$(CRATE_TESTS)' '$(E2E) --skip ::extended::'
+	$(CARGO) check --locked -p skep-compat --features sim
+
+test-all-clients: deps-all compiled
+	SKEP_TEST_ALL=1 $(TOOLS) $(E2E) ::extended:: --skip upgrade::extended:: --skip packages::extended::
+
+test-all-upgrades: deps compiled
 	.ci/releases
-	SKEP_TEST_ALL=1 $(TOOLS) .ci/beside '$(TEST) --no-fail-fast' '$(TEST) --test e2e -- --skip ::in_vm::'
-	$(TOOLS) $(LINTED) "$(QUICK)/skep-vm"
+	$(TOOLS) $(E2E) upgrade::extended::
+
+test-all-vm-containers: deps compiled
+	$(TOOLS) $(VM) containers smoke modules reboots cgroup-v1 labels
+
+test-all-vm-networks: deps compiled
+	$(TOOLS) $(VM) networks balancer
+
+test-all-vm-balancing: deps compiled
+	$(TOOLS) $(VM) ipvs mixed
+
+test-all-dist-x86_64 test-all-dist-aarch64: test-all-dist-%:
+	$(MAKE) dist ARCHES=$*
+
+test-all-packages: deps-all compiled dist
+	$(TOOLS) $(E2E) packages::extended::
+	$(TOOLS) $(VM) packages $(filter aarch64,$(or $(ARCHES),aarch64))
 
 test-vm: deps compiled ## virtual machines by name, or tests in one: make test-vm ONLY="ipvs network::"
-	$(TOOLS) $(LINTED) "$(QUICK)/skep-vm" $(or $(ONLY),networks ipvs mixed balancer containers smoke modules reboots cgroup-v1 labels)
+	$(TOOLS) $(VM) $(or $(ONLY),networks ipvs mixed balancer containers smoke modules reboots cgroup-v1 labels)
 
 fuzz: ## hostile messages, documents and archives for what reads them, as in the tests but many more: make fuzz CASES=1000000
-	PROPTEST_CASES=$(or $(CASES),100000) $(TEST) --lib -- hostile fuzz_tests no_archive no_bytes tests::properties
+	PROPTEST_CASES=$(or $(CASES),100000) $(RUN_TESTS) --lib -- hostile fuzz_tests no_archive no_bytes tests::properties
 
 check: ## format, lints of Rust and shell, documentation; changes nothing
 	$(CARGO) fmt --all --check
 	@.ci/deps check
 	$(TOOLS) shellcheck $(SCRIPTS)
+	clippy-driver --version
 	@$(MAKE) --no-print-directory compiled
+	@{ $(COMPILE) -q --message-format json $(EVERYTHING); $(COMPILE) -q --message-format json --test e2e --test missing_modules; } \
+		>"$(QUICK)/messages.json"
+	$(TOOLS) .ci/lint "$(QUICK)/messages.json"
 
 audit: ## security advisories and licences of the dependencies; needs cargo-deny and the internet
 	$(CARGO) deny check

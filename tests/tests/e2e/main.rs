@@ -37,6 +37,7 @@ mod faults;
 mod filters;
 mod firewalls;
 mod flags;
+mod gate;
 mod golden;
 mod hooks;
 mod images;

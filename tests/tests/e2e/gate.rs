@@ -1,0 +1,90 @@
+//! Tests of the scripts that decide whether `make check`, `make test` and CI pass.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::process::Command;
+
+use skep_tests::program::{self, Finished};
+
+const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+fn shell(script: &str) -> Finished {
+    let mut command = Command::new("bash");
+    command.args(["-ec", script]).current_dir(REPOSITORY).env("CI_SCRIPTS", format!("{REPOSITORY}/.ci"));
+    program::run(command.env_remove("CARGO_TARGET_DIR").env_remove("MAKEFLAGS")).unwrap()
+}
+
+#[test]
+fn warnings_fail_the_lint_but_not_the_build() {
+    for (source, problem) in [
+        ("pub fn f() {}", None),
+        ("#![deny(dead_code)] fn f() {}", Some("is never used")),
+        ("/// [`Missing`]\npub fn f() {}", Some("unresolved link")),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let manifest = "[package]\nname = 'sample'\nedition = '2024'\n[lib]\npath = 'lib.rs'\n[workspace]\n";
+        fs::write(directory.path().join("Cargo.toml"), manifest).unwrap();
+        fs::write(directory.path().join("lib.rs"), source).unwrap();
+        let run = |script| shell(&format!("cd '{}'; {script}", directory.path().display()));
+        // The second build compiles nothing, as in `make check` after `make demo`.
+        run("unset CARGO_BUILD_TARGET; export RUSTC_WORKSPACE_WRAPPER=$CI_SCRIPTS/rustc; cargo build --offline; \
+             cargo build --offline --message-format json >target/debug/messages.json")
+        .ok();
+        for _ in 0..2 {
+            let lint = run("\"$CI_SCRIPTS/lint\" target/debug/messages.json");
+            assert_eq!(lint.code != 0, problem.is_some(), "{source}: {}", lint.stderr);
+            assert!(lint.stderr.contains(problem.unwrap_or_default()), "{source}: {}", lint.stderr);
+        }
+    }
+}
+
+#[test]
+fn any_failing_command_fails_a_parallel_run() {
+    assert_eq!(shell(".ci/beside 'echo a' 'echo b' 'echo c'").ok(), "c\na\nb");
+    for commands in ["false true true", "true false true", "true true false"] {
+        assert_eq!(shell(&format!(".ci/beside {commands}")).code, 1, "{commands}");
+    }
+}
+
+#[test]
+fn a_filter_that_matches_no_test_fails() {
+    let program = std::env::current_exe().unwrap();
+    let run = |filter| shell(&format!(".ci/require-tests '{}' {filter}", program.display()));
+    run("gate::any_failing_command").ok();
+    let mistyped = run("gate::mistyped");
+    assert!(mistyped.code == 1 && mistyped.stderr.contains("no test matches"), "{}", mistyped.stderr);
+}
+
+#[test]
+fn the_cache_keeps_only_current_dependencies() {
+    let cache = tempfile::tempdir().unwrap();
+    let run = |script| {
+        let directory = "$CARGO_TARGET_DIR/$(uname -m)-unknown-linux-gnu/quick/.fingerprint";
+        let script = format!("mkdir -p {directory}; cd {directory}; {script}");
+        shell(&format!("SKEP_CI_CACHE='{}' .ci/with-cache sh -ec '{script}'", cache.path().display()))
+    };
+    run("mkdir tokio-1 skep-net-1").ok();
+    run("test $(ls) = tokio-1; echo outdated >$CARGO_TARGET_DIR/dependencies.key").ok();
+    run("test ! -e tokio-1").ok();
+    assert_eq!(run("exit 3").code, 3);
+}
+
+/// Otherwise `make unit` compiles dependencies a second time. The remedy is a dev-dependency in cli/Cargo.toml.
+#[test]
+fn the_binary_package_selects_the_features_of_the_workspace() {
+    let features = |selection| -> BTreeSet<String> {
+        let tree = shell(&format!("cargo tree --locked --offline --prefix none --format '{{p}} {{f}}' {selection}"));
+        tree.ok().lines().map(|line| line.replace("(*)", "").trim().to_owned()).collect()
+    };
+    assert_eq!(&features("-p skep-cli") - &features("--workspace"), BTreeSet::new());
+}
+
+#[test]
+fn every_virtual_machine_is_in_a_part_of_test_all() {
+    let commands = shell("ARCHES= PART= make --dry-run test-all | grep skep-vm").ok();
+    let source = fs::read_to_string(format!("{REPOSITORY}/tests/src/bin/vm/machines.rs")).unwrap();
+    let (_, list) = source.split_once("fn all()").unwrap();
+    let names = list.split("Machine::new(\"").skip(1).map(|rest| rest.split('"').next().unwrap());
+    let booted = commands.lines().flat_map(|line| line.split_once("skep-vm\"").unwrap().1.split_whitespace());
+    assert_eq!(names.collect::<BTreeSet<_>>(), booted.collect());
+}
