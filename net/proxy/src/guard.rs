@@ -8,7 +8,7 @@ use crate::path::{decode, fold};
 /// A route's matcher, without regard to case and escapes.
 #[derive(Clone)]
 pub(crate) struct Guard {
-    /// Folded, unless it is a regular expression.
+    /// Decoded and folded, unless it is a regular expression.
     path: PathMatch,
     /// Alternatives.
     path_regexes: Vec<Regex>,
@@ -28,20 +28,19 @@ pub(crate) enum Difference {
 }
 
 impl Guard {
-    pub(crate) fn new(matcher: &Matcher) -> Result<Self, regex::Error> {
+    pub(crate) fn new(matcher: &Matcher, has_only_limits: bool) -> Result<Self, regex::Error> {
         let ignoring_case = |text: &str| RegexBuilder::new(text).case_insensitive(true).build();
         let mut path = matcher.path.clone();
         let mut path_regexes = Vec::new();
         match &mut path {
             PathMatch::Any => {}
-            PathMatch::Segments(text) | PathMatch::Exact(text) => *text = fold(text).into_owned(),
-            PathMatch::Prefix(text) => {
-                // The last segment is incomplete, so `/.` must stay.
-                *text = fold(&format!("{text}_")).into_owned();
-                text.pop();
+            PathMatch::Segments(text) | PathMatch::Prefix(text) | PathMatch::Exact(text) => {
+                *text = fold(&decode(text)).into_owned()
             }
             PathMatch::Regex(text) => {
-                path_regexes.push(ignoring_case(text)?);
+                // A range of capitals selects paths by their case. Only access control is worth overruling that.
+                let keeps_case = has_only_limits && text.contains("A-Z") && !text.contains("a-z");
+                path_regexes.push(RegexBuilder::new(text).case_insensitive(!keeps_case).build()?);
                 // Ignoring case narrows a negated class.
                 if text.contains("[^") {
                     path_regexes.push(Regex::new(text)?);
@@ -90,14 +89,18 @@ impl Guard {
             PathMatch::Prefix(_) | PathMatch::Exact(_) => matches!(rest, "" | "/").then_some(Difference::FinalSlash),
             PathMatch::Regex(_) => {
                 let is_match = |path: &str| self.path_regexes.iter().any(|regex| regex.is_match(path));
-                let any_form = |test: &dyn Fn(&str) -> bool| {
-                    test(path) || (path.contains('%') && (test(&decode(path)) || test(&decode(folded)) || test(folded)))
-                };
+                let any_form = |test: &dyn Fn(&str) -> bool| test(path) || (folded != path && test(folded));
                 if any_form(&is_match) {
                     return Some(Difference::Spelling);
                 }
-                any_form(&|path| path.strip_suffix('/').map_or_else(|| is_match(&format!("{path}/")), is_match))
-                    .then_some(Difference::FinalSlash)
+                // A pattern such as `/$` selects directories at any depth. With a slash added, it would take every file too.
+                let selects_directories =
+                    |path: &str| is_match(&format!("{path}/_/")) && !is_match(&format!("{path}/_"));
+                any_form(&|path| match path.strip_suffix('/') {
+                    Some(path) => is_match(path),
+                    None => is_match(&format!("{path}/")) && !selects_directories(path),
+                })
+                .then_some(Difference::FinalSlash)
             }
         }
     }

@@ -29,7 +29,7 @@ const BROKEN_ROUTE: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "This rou
 const TIMED_OUT: Refusal = Refusal(StatusCode::GATEWAY_TIMEOUT, "The request was idle for too long.\n");
 
 enum Selection {
-    Route { host: Host, route: Arc<CompiledRoute>, needs_https: bool },
+    Route { host: Host, selected: Selected },
     Challenge(String),
 }
 
@@ -49,14 +49,15 @@ pub(crate) async fn handle(
         (logged, select(&mut head, &connection, &tables))
     };
     let is_malformed = matches!(selection, Err(Refusal(StatusCode::BAD_REQUEST, _)));
-    let route = if let Ok(Selection::Route { route, .. }) = &selection { Some(route.clone()) } else { None };
+    let route =
+        if let Ok(Selection::Route { selected, .. }) = &selection { Some(selected.route.clone()) } else { None };
     let exchange = Exchange::begin(connection, route, logged);
     let mut response = match selection {
-        Ok(Selection::Route { host, route, needs_https }) => {
+        Ok(Selection::Route { host, selected }) => {
             let call = Call { head, body: RequestBody::new(incoming, version, &exchange), host, exchange: &exchange };
             tokio::select! {
                 biased;
-                response = serve_route(call, &route, needs_https) => response,
+                response = serve_route(call, &selected) => response,
                 () = exchange.idle() => TIMED_OUT.into(),
             }
         }
@@ -92,16 +93,18 @@ fn select(head: &mut Parts, connection: &Connection, tables: &Tables) -> Result<
         return Ok(Selection::Challenge(response.clone()));
     }
     let lookup = Lookup { host: &host.name, path, scheme: connection.scheme, client: connection.client };
-    let Selected { route, needs_https } = tables.router.select(lookup)?;
+    let selected = tables.router.select(lookup)?;
+    let route = &selected.route;
     let has_same_route = |path| tables.router.leads_to(Lookup { path, ..lookup }, route);
     // The client's spelling is kept where it is safe: S3 keys contain `//`, and signatures cover the exact path.
     if path != original && (route.inspects_path() || !is_plain(original) || !has_same_route(original)) {
         head.uri = request::with_path(&head.uri, path)?;
     }
-    Ok(Selection::Route { host, route: route.clone(), needs_https })
+    Ok(Selection::Route { host, selected })
 }
 
-async fn serve_route(mut call: Call<'_>, route: &CompiledRoute, needs_https: bool) -> Response<ResponseBody> {
+async fn serve_route(mut call: Call<'_>, selected: &Selected) -> Response<ResponseBody> {
+    let Selected { route, needs_https, limited_by } = selected;
     let exchange = call.exchange;
     let steps = match &route.steps {
         Ok(steps) => steps,
@@ -110,7 +113,7 @@ async fn serve_route(mut call: Call<'_>, route: &CompiledRoute, needs_https: boo
             return if route.is_tombstone() { MOVING_ROUTE } else { BROKEN_ROUTE }.into();
         }
     };
-    if needs_https || !route.serves(exchange.connection.scheme) {
+    if *needs_https || !route.serves(exchange.connection.scheme) {
         return match exchange.connection.scheme {
             Scheme::Http => middleware::redirect_to_https(&call, None, true),
             Scheme::Https => Refusal::NO_ROUTE.into(),
@@ -119,7 +122,8 @@ async fn serve_route(mut call: Call<'_>, route: &CompiledRoute, needs_https: boo
     let upgrade = request::requested_upgrade(&call.head);
     request::rewrite_headers(&mut call.head, &call.host, &exchange.connection);
     let mut edits = Vec::new();
-    let mut response = match middleware::run(steps, &mut call, &mut edits).await {
+    let limits = Vec::from_iter(limited_by.iter().flat_map(|other| other.limits()));
+    let mut response = match middleware::run(limits.into_iter().chain(steps), &mut call, &mut edits).await {
         Some(response) => response,
         None => send_to_task(call, upgrade, route).await.unwrap_or_else(Response::from),
     };

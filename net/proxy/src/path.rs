@@ -5,13 +5,17 @@ use std::borrow::Cow;
 use percent_encoding::percent_decode_str;
 use skep_routes::normalize_path;
 
+use crate::refusal::Refusal;
+
+/// Bounds the work for one request.
+const READINGS_MAX: usize = 64;
+
 /// Other splits of a normalised path into segments: some servers decode `%2F`, take `%5C` for `/`, or drop `;parameters`.
 pub(crate) fn other_readings(path: &str) -> Vec<String> {
     if !path.bytes().any(|byte| matches!(byte, b'%' | b';')) {
         return Vec::new();
     }
-    let without_parameters =
-        path.split('/').filter_map(|segment| segment.split(';').next()).collect::<Vec<_>>().join("/");
+    let without_parameters = drop_parameters(path);
     let readings = [path, &without_parameters].into_iter().flat_map(|path| [path.to_owned(), path.replace("%2F", "/")]);
     let readings = readings.flat_map(|path| [path.replace("%5C", "/"), path]);
     // Servers also differ in whether they resolve the dot segments that this reveals.
@@ -21,19 +25,50 @@ pub(crate) fn other_readings(path: &str) -> Vec<String> {
         .collect()
 }
 
+/// A normalised path, and all that servers can make of it by any steps in any order. A server may stop after each step.
+pub(crate) fn all_readings(path: &str) -> Result<Vec<Cow<'_, str>>, Refusal> {
+    let mut readings = vec![Cow::Borrowed(path)];
+    if !path.contains(['%', ';']) {
+        return Ok(readings);
+    }
+    let mut pending = other_readings(path);
+    pending.extend(next_readings(path));
+    while let Some(reading) = pending.pop() {
+        if readings.iter().all(|known| *known != reading) {
+            if readings.len() == READINGS_MAX {
+                return Err(Refusal::BAD_PATH);
+            }
+            pending.extend(next_readings(&reading));
+            readings.push(reading.into());
+        }
+    }
+    Ok(readings)
+}
+
+fn next_readings(path: &str) -> [String; 5] {
+    let mut merged = Vec::from_iter(path.chars());
+    merged.dedup_by(|a, b| (*a, *b) == ('/', '/'));
+    // The extra escape keeps `normalize_path` from decoding.
+    let resolved = decode(&normalize_path(&path.replace('%', "%25"))).into_owned();
+    [decode(path).into_owned(), drop_parameters(path), path.replace('\\', "/"), String::from_iter(merged), resolved]
+}
+
+fn drop_parameters(path: &str) -> String {
+    path.split('/').filter_map(|segment| segment.split(';').next()).collect::<Vec<_>>().join("/")
+}
+
 /// The path for servers that decode it before routing.
 pub(crate) fn decode(path: &str) -> Cow<'_, str> {
     percent_decode_str(path).decode_utf8_lossy()
 }
 
-/// The one form of all the paths that differ only in case and escapes. Both sides of a comparison need it.
+/// The one form of all the paths that differ only in case. Both sides of a comparison need it.
 pub(crate) fn fold(path: &str) -> Cow<'_, str> {
-    if !path.bytes().any(|byte| byte == b'%' || byte.is_ascii_uppercase()) {
+    if !path.bytes().any(|byte| !byte.is_ascii() || byte.is_ascii_uppercase()) {
         return Cow::Borrowed(path);
     }
     // Some servers compare in upper case, where `ſ` is `S`. Java takes `İ` for `i`.
-    let upper = decode(path).replace('İ', "i").to_lowercase().to_uppercase();
-    Cow::Owned(normalize_path(&upper).to_ascii_lowercase())
+    Cow::Owned(path.replace('İ', "i").to_lowercase().to_uppercase().to_ascii_lowercase())
 }
 
 /// Whether no server can find a dot segment or a host name in a path that is not normalised.

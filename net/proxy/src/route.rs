@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use regex::Regex;
 use skep_routes::{
-    HostMatch, Matcher, Middleware, PathMatch, Precedence, Protection, Route, Schemes, StickyCookie, compile_regex,
+    HostMatch, Matcher, PathMatch, Precedence, Protection, Route, Schemes, StickyCookie, compile_regex,
     contains_address,
 };
 
@@ -27,8 +27,8 @@ pub(crate) struct CompiledRoute {
     pub guard: Option<Guard>,
     /// A router of Traefik for HTTP only, which may rely on a redirect in Traefik's own configuration.
     pub is_http_router: bool,
-    has_rate_limit: bool,
-    service_id: Option<String>,
+    /// The service and its port.
+    target: Option<(String, u16)>,
     /// Only for a tombstone.
     expires_at: Option<Instant>,
     /// Its middlewares, or why it cannot be served.
@@ -64,8 +64,7 @@ impl CompiledRoute {
                 && route.matcher.schemes == Schemes::Http
                 && route.target.is_some()
                 && !route.redirects_to_https(),
-            has_rate_limit: route.middlewares.iter().any(|middleware| matches!(middleware, Middleware::RateLimit(_))),
-            service_id: route.target.as_ref().map(|target| target.service_id.clone()),
+            target: route.target.as_ref().map(|target| (target.service_id.clone(), target.port)),
             expires_at: None,
             steps: route.error.clone().map_or_else(|| route.middlewares.iter().map(compile).collect(), Err),
             destination: route.target.as_ref().map(|target| upstreams.service(target)),
@@ -73,8 +72,8 @@ impl CompiledRoute {
             idle_timeout: route.idle_timeout_seconds.map(|seconds| Duration::from_secs(seconds.into())),
             metrics,
         };
-        if compiled.may_refuse() || !route.matcher.clients.is_empty() {
-            compiled.guard = Some(Guard::new(&route.matcher)?);
+        if compiled.restricts_access() || compiled.limits().next().is_some() {
+            compiled.guard = Some(Guard::new(&route.matcher, !compiled.restricts_access())?);
         }
         Ok(compiled)
     }
@@ -90,8 +89,7 @@ impl CompiledRoute {
             protection: self.protection.clone(),
             guard: self.guard.clone(),
             is_http_router: false,
-            has_rate_limit: false,
-            service_id: self.service_id.clone(),
+            target: self.target.clone(),
             expires_at: Some(expires_at),
             steps: Err("this protected route was just removed, and may be moving to another service".to_owned()),
             destination: None,
@@ -115,7 +113,16 @@ impl CompiledRoute {
     }
 
     pub(crate) fn may_refuse(&self) -> bool {
-        !self.protection.is_empty() || self.has_rate_limit || self.steps.is_err()
+        !self.protection.is_empty() || self.steps.is_err()
+    }
+
+    pub(crate) fn restricts_access(&self) -> bool {
+        self.may_refuse() || !self.matcher.clients.is_empty()
+    }
+
+    /// Its rate and body limits.
+    pub(crate) fn limits(&self) -> impl Iterator<Item = &Step> {
+        self.steps.iter().flatten().filter(|step| matches!(step, Step::RateLimit(_) | Step::MaxBody(_)))
     }
 
     /// Whether it keeps out every client that `other` does. The protection of a broken route is unknown.
@@ -124,8 +131,8 @@ impl CompiledRoute {
     }
 
     /// Whether it may lead to the same content as `other`. A broken route may not know its service.
-    pub(crate) fn shares_service_with(&self, other: &Self) -> bool {
-        self.service_id == other.service_id || (other.service_id.is_none() && other.steps.is_err())
+    pub(crate) fn shares_target_with(&self, other: &Self) -> bool {
+        self.target == other.target || (other.target.is_none() && other.steps.is_err())
     }
 
     /// Whether a middleware depends on the path.

@@ -7,7 +7,7 @@ use skep_routes::{PathMatch, normalize_path};
 use crate::Scheme;
 use crate::guard::Difference;
 use crate::index::HostIndex;
-use crate::path::{decode, fold, other_readings};
+use crate::path::{all_readings, decode, fold, other_readings};
 use crate::refusal::Refusal;
 use crate::route::{CompiledRoute, Lookup};
 
@@ -21,10 +21,21 @@ pub(crate) struct Router {
     guarded_when_folded: HostIndex,
 }
 
-pub(crate) struct Selected<'a> {
-    pub route: &'a Arc<CompiledRoute>,
+pub(crate) struct Selected {
+    pub route: Arc<CompiledRoute>,
     /// The request is redirected, although the route is for HTTP.
     pub needs_https: bool,
+    /// The routes whose limits apply too, because they would take the request in another spelling or over HTTPS.
+    pub limited_by: Vec<Arc<CompiledRoute>>,
+}
+
+impl Selected {
+    fn add_limits_of(&mut self, other: &Arc<CompiledRoute>) {
+        let is_known = self.limited_by.iter().chain([&self.route]).any(|it| Arc::ptr_eq(it, other));
+        if !is_known && other.limits().next().is_some() && self.route.shares_target_with(other) {
+            self.limited_by.push(other.clone());
+        }
+    }
 }
 
 impl Router {
@@ -40,13 +51,12 @@ impl Router {
     }
 
     /// The route of a request with a normalised path.
-    pub(crate) fn select(&self, lookup: Lookup<'_>) -> Result<Selected<'_>, Refusal> {
-        let route = self.select_by_path(lookup)?;
-        Ok(match self.avoided_https_route(lookup, route) {
-            // Browsers would remember a redirect for longer than a tombstone lasts.
-            Some(twin) if twin.is_tombstone() => Selected { route: twin, needs_https: false },
-            twin => Selected { route, needs_https: twin.is_some() },
-        })
+    pub(crate) fn select(&self, lookup: Lookup<'_>) -> Result<Selected, Refusal> {
+        let mut selected = self.select_by_path(lookup)?;
+        if selected.route.is_http_router && !self.guarded.is_empty() {
+            self.apply_https_routes(lookup, &mut selected)?;
+        }
+        Ok(selected)
     }
 
     /// Whether exactly this spelling of the path has this route.
@@ -66,14 +76,10 @@ impl Router {
     }
 
     /// Keeps `/public/..%2Fadmin` and `/ADMIN` from avoiding the authentication of `/admin`.
-    fn select_by_path(&self, lookup: Lookup<'_>) -> Result<&Arc<CompiledRoute>, Refusal> {
+    fn select_by_path(&self, lookup: Lookup<'_>) -> Result<Selected, Refusal> {
         let route = self.find(lookup).ok_or(Refusal::NO_ROUTE)?;
-        let selected = self.apply_guards(lookup, route)?;
-        for path in &other_readings(lookup.path) {
-            let reading = Lookup { path, ..lookup };
-            if !self.leads_to(reading, route) || !Arc::ptr_eq(self.apply_guards(reading, route)?, selected) {
-                return Err(Refusal::BAD_PATH);
-            }
+        if !other_readings(lookup.path).iter().all(|path| self.leads_to(Lookup { path, ..lookup }, route)) {
+            return Err(Refusal::BAD_PATH);
         }
         // An escape must not hide a character that a pattern excludes.
         if matches!(&route.matcher.path, PathMatch::Regex(text) if lookup.path.contains('%') && !text.contains('%'))
@@ -83,79 +89,95 @@ impl Router {
         {
             return Err(Refusal::BAD_PATH);
         }
+        let mut selected = Selected { route: route.clone(), needs_https: false, limited_by: Vec::new() };
+        if !self.guarded.is_empty() {
+            for reading in all_readings(lookup.path)? {
+                self.apply_guards(lookup, &reading, route, &mut selected)?;
+            }
+        }
         Ok(selected)
     }
 
     /// Refuses another spelling of a restricted path. If only a final slash differs, the restricted route takes the request, since
     /// people do type `/admin` for `/admin/`.
-    fn apply_guards<'a>(
-        &'a self,
+    fn apply_guards(
+        &self,
         lookup: Lookup<'_>,
-        route: &'a Arc<CompiledRoute>,
-    ) -> Result<&'a Arc<CompiledRoute>, Refusal> {
-        if self.guarded.is_empty() {
-            return Ok(route);
-        }
-        let folded = fold(lookup.path);
-        let index =
-            if folded == lookup.path && !folded.contains('%') { &self.guarded_when_folded } else { &self.guarded };
-        let mut selected = route;
-        for other in index.candidates(lookup.host, &folded) {
+        reading: &str,
+        route: &CompiledRoute,
+        selected: &mut Selected,
+    ) -> Result<(), Refusal> {
+        let folded = fold(reading);
+        let index = if folded == lookup.path { &self.guarded_when_folded } else { &self.guarded };
+        let prefix = route.path_prefix();
+        let leaves_route = !reading.starts_with(prefix) && !fold(&decode(reading)).starts_with(&*fold(&decode(prefix)));
+        for other in index.candidates(lookup.host, &folded).filter(|other| other.matches_connection(lookup)) {
             // `find` has already decided between the routes that match.
-            if other.precedence < route.precedence
-                || !other.may_refuse()
-                || !other.matches_connection(lookup)
-                || other.matches(lookup)
-            {
+            if !leaves_route && (other.precedence < route.precedence || other.matches(lookup)) {
                 continue;
             }
-            let is_exposed = || selected.shares_service_with(other) && !selected.covers(other);
-            match other.compare(lookup, &folded) {
-                Some(Difference::Spelling) if other.precedence > route.precedence || is_exposed() => {
+            let Some(difference) = other.compare(Lookup { path: reading, ..lookup }, &folded) else { continue };
+            let is_exposed = selected.route.shares_target_with(other) && !selected.route.covers(other);
+            match difference {
+                Difference::Spelling if is_exposed || (other.may_refuse() && other.precedence > route.precedence) => {
                     return Err(Refusal::BAD_PATH);
                 }
-                Some(Difference::FinalSlash) if !other.is_tombstone() && is_exposed() => {
-                    selected = Some(other).filter(|other| other.covers(selected)).ok_or(Refusal::BAD_PATH)?;
-                }
                 // The route may still exist, and then its tombstone has no effect.
-                Some(Difference::FinalSlash) if is_exposed() && !self.has_successor(lookup, other) => return Ok(other),
-                _ => {}
+                Difference::FinalSlash
+                    if is_exposed && !(other.is_tombstone() && self.has_successor(lookup, other)) =>
+                {
+                    if !other.is_tombstone() && !other.covers(&selected.route) {
+                        return Err(Refusal::BAD_PATH);
+                    }
+                    selected.route = other.clone();
+                }
+                _ => selected.add_limits_of(other),
             }
         }
-        Ok(selected)
+        Ok(())
     }
 
     fn has_successor(&self, lookup: Lookup<'_>, tombstone: &CompiledRoute) -> bool {
         self.routes.candidates(lookup.host, tombstone.path_prefix()).any(|route| route.matcher == tombstone.matcher)
     }
 
-    /// The HTTPS route whose restriction an HTTP router would avoid, or whose credentials it would ask for in the clear. Their rules
-    /// may overlap in any way, so this is decided for each request.
-    fn avoided_https_route(&self, lookup: Lookup<'_>, route: &CompiledRoute) -> Option<&Arc<CompiledRoute>> {
-        if !route.is_http_router || self.guarded.is_empty() {
-            return None;
-        }
+    /// Keeps an HTTP router from avoiding the restrictions and limits of an HTTPS route, or asking for its credentials in the clear.
+    /// Their rules may overlap in any way, so this is decided for each request.
+    fn apply_https_routes(&self, lookup: Lookup<'_>, selected: &mut Selected) -> Result<(), Refusal> {
+        let route = selected.route.clone();
         let secure = Lookup { scheme: Scheme::Https, ..lookup };
+        let is_twin = |other: &CompiledRoute| other.serves(Scheme::Https) && route.shares_target_with(other);
         let is_safe = |twin: &CompiledRoute| {
             route.covers(twin)
-                && twin.matches_connection(secure)
-                && (twin.is_tombstone() || !twin.protection.needs_credentials())
+                && if twin.matches_connection(secure) {
+                    twin.is_tombstone() || !twin.protection.needs_credentials()
+                } else {
+                    // The twin is for other clients, and this router has its own rule for whom it admits.
+                    route.restricts_access()
+                }
         };
         let mut twins = Vec::new();
-        for path in other_readings(lookup.path).iter().map(String::as_str).chain([lookup.path]) {
+        for path in &all_readings(lookup.path)? {
             let folded = fold(path);
-            twins.extend(self.guarded.candidates(lookup.host, &folded).filter(|twin| {
-                twin.serves(Scheme::Https)
-                    && route.shares_service_with(twin)
-                    && !is_safe(twin)
-                    && twin.compare(Lookup { path, ..lookup }, &folded).is_some()
-            }));
+            let candidates = self.guarded.candidates(lookup.host, &folded);
+            twins.extend(
+                candidates.filter(|it| is_twin(it) && it.compare(Lookup { path, ..lookup }, &folded).is_some()),
+            );
         }
-        let twin = twins.into_iter().min_by_key(|twin| twin.is_tombstone())?;
+        if twins.is_empty() {
+            return Ok(());
+        }
         // Another route may make this request an exception over HTTPS too.
-        let is_exception = self
-            .select_by_path(secure)
-            .is_ok_and(|it| it.serves(Scheme::Https) && route.shares_service_with(it) && is_safe(it));
-        (!is_exception).then_some(twin)
+        if let Some(https) = self.select_by_path(secure).ok().filter(|it| is_twin(&it.route) && is_safe(&it.route)) {
+            https.limited_by.iter().chain([&https.route]).for_each(|twin| selected.add_limits_of(twin));
+            return Ok(());
+        }
+        match twins.iter().copied().filter(|twin| !is_safe(twin)).min_by_key(|twin| twin.is_tombstone()) {
+            // Browsers would remember a redirect for longer than a tombstone lasts.
+            Some(twin) if twin.is_tombstone() => selected.route = twin.clone(),
+            Some(_) => selected.needs_https = true,
+            None => twins.iter().filter(|it| it.matches_connection(secure)).for_each(|it| selected.add_limits_of(it)),
+        }
+        Ok(())
     }
 }

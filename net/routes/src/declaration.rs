@@ -37,8 +37,8 @@ pub struct Declaration {
     pub(crate) backends: BTreeMap<String, Result<Backend>>,
     /// The name and the reason for each router or route that yields no [`Route`].
     pub(crate) problems: Vec<(String, String)>,
-    /// Labels of Traefik 1 restrict access. This is the error of its newer routers if none of them does.
-    pub(crate) v1_restriction: Option<Error>,
+    /// Labels of Traefik 1 restrict access, but newer routers supersede them.
+    pub(crate) v1_restriction: Option<crate::traefik::SupersededFrontends>,
     errors: Vec<String>,
 }
 

@@ -67,7 +67,8 @@ pub fn resolve(services: &[&Declaration]) -> Resolved {
         resolved.problems.extend(service.problems.iter().cloned().map(|(name, message)| problem(name, message)));
         let mut routes = Vec::new();
         let linked = link_routes(&linker, service);
-        let has_restricted = linked.iter().any(is_restricted);
+        let port = |route: &Route| route.target.as_ref().map(|target| target.port);
+        let restricted_ports: BTreeSet<_> = linked.iter().filter(|it| is_restricted(it)).map(port).collect();
         // Of two routes that conflict the first is kept, and that must not be the open one.
         let mut order = Vec::from_iter(0..linked.len());
         order.sort_by_cached_key(|&index| !is_restricted(&linked[index]));
@@ -75,6 +76,7 @@ pub fn resolve(services: &[&Declaration]) -> Resolved {
         let outcomes: BTreeMap<_, _> = order.into_iter().map(claim).collect();
         for ((declared, mut route), outcome) in service.routes.iter().zip(linked).zip(outcomes.into_values()) {
             // The proxy redirects the requests of an HTTP router that are restricted over HTTPS.
+            let has_restricted = restricted_ports.contains(&port(&route)) || restricted_ports.contains(&None);
             let may_redirect = has_restricted && is_router(&route) && route.matcher.schemes == Schemes::Http;
             for (target, usage) in port_uses(&route, outcome.is_ok() && !may_redirect && !is_restricted(&route)) {
                 resolved.ports.entry(target.service_id.clone()).or_default().insert(usage);
@@ -113,11 +115,14 @@ pub fn resolve(services: &[&Declaration]) -> Resolved {
 /// Links a service's routes, and applies the rules for Traefik's routers that depend on their middlewares.
 fn link_routes(linker: &Linker<'_>, service: &Declaration) -> Vec<Route> {
     let mut routes: Vec<Route> = service.routes.iter().map(|declared| linker.link(service, declared)).collect();
-    let lost_restriction =
-        service.v1_restriction.as_ref().filter(|_| !routes.iter().any(|it| is_router(it) && is_restricted(it)));
+    let restricted =
+        Vec::from_iter(routes.iter().filter(|it| is_router(it) && is_restricted(it)).map(|it| it.matcher.clone()));
     for route in routes.iter_mut().filter(|route| is_router(route)) {
-        if let Some(error) = lost_restriction {
-            route.error = Some(error.to_string());
+        if let Some(frontends) = &service.v1_restriction
+            && !is_restricted(route)
+            && frontends.are_exposed_by(&route.matcher, &restricted)
+        {
+            route.error = Some(frontends.error.to_string());
         }
         // Traefik's own configuration may have redirected the whole HTTP entrypoint.
         if route.matcher.schemes == Schemes::Both

@@ -104,7 +104,11 @@ impl ResponseEdit<'_> {
 }
 
 /// Runs the steps until one answers.
-pub(crate) async fn run<'a>(steps: &'a [Step], call: &mut Call<'_>, edits: &mut Vec<ResponseEdit<'a>>) -> Answer {
+pub(crate) async fn run<'a>(
+    steps: impl Iterator<Item = &'a Step>,
+    call: &mut Call<'_>,
+    edits: &mut Vec<ResponseEdit<'a>>,
+) -> Answer {
     let client = call.exchange.connection.client;
     for step in steps {
         let answer = match step {

@@ -11,6 +11,10 @@ fn routers(routers: &[&str]) -> Vec<Route> {
     let middlewares = [
         ("password.basicauth.users", "ann:$apr1$Zx3.k9/Q$M90Z3Nn7jTYtqatdZ4Rfk0"),
         ("local.ipallowlist.sourcerange", "127.0.0.0/8"),
+        ("rate.ratelimit.average", "1"),
+        ("rate.ratelimit.period", "1h"),
+        ("rate.ratelimit.burst", "1"),
+        ("body.buffering.maxrequestbodybytes", "1"),
         ("redirect.redirectscheme.scheme", "https"),
     ];
     let mut labels =
@@ -48,11 +52,19 @@ async fn the_spelling_of_a_protected_route_does_not_matter() {
         ("PathPrefix(`/Über`)", "/%C3%9Cber=401 /%C3%BCber=400 /uber=200"),
         ("PathPrefix(`/ski`)", "/%C5%BFki=400 /s%E2%84%AAi=400 /sk%C4%B1=400 /sk%C4%B0=400 /%2553ki=400"),
         ("PathPrefix(`/A/.`)", "/a/.git=400 /a/b=200"),
-        ("PathPrefix(`/admin/`)", "/admin=401 /ADMIN=401 /admin;x=400 /admins=200"),
+        ("PathPrefix(`/admin/`)", "/admin=401 /ADMIN=401 /admin;x=401 /admins=200"),
         ("Path(`/Metrics`)", "/metrics=400 /Metrics/=401 /Metrics/x=200"),
         ("Path(`/{id}/Édit`)", "/1/%C3%89dit=401 /1/%C3%A9dit=400 /1/view=200"),
         ("PathRegexp(`^/Admin$`)", "/Admin=401 /admin=400 /Admin/=401 /admins=200"),
         (r"PathRegexp(`^/a\sb`)", "/a%20b=400 /ab=200"),
+        ("PathPrefix(`/@me`)", "/%40me/x/%252e%252e/%252e%252e=400 /@ME/x;%252f..%252f..=400 /%2540me=400"),
+        (
+            "PathPrefix(`/b`)",
+            "/x/%252e%252e/B/%25252e%25252e=400 /%252Fb/%252e%252e=400 /x/http%253A%252F%252Fb;c%2F=200",
+        ),
+        ("PathRegexp(`/$`)", "/a/=401 /a.txt=200"),
+        ("PathRegexp(`^/a/.*/$`)", "/a/b/=401 /a/b.txt=200"),
+        ("Path(`/a/{id}/`)", "/a/1=401 /a/1/b=200"),
         ("HostRegexp(`^A[.]test$`)", "/=400"),
     ] {
         for weaker in ["", "local"] {
@@ -81,6 +93,8 @@ async fn an_open_route_does_not_expose_a_protected_one() {
     assert_statuses(&Fixture::new(routes).await, "/a%20b=200 /a:b=401 /a%3Ab=400", "a pattern").await;
     let routes = routers(&["web;password;1;Host(`a.test`)", "web;local;;Path(`/a`)"]);
     assert_statuses(&Fixture::new(routes).await, "/a=200 /a/=400", "a final slash").await;
+    let routes = routers(&["web;password;1;Host(`a.test`)", "web;;;PathPrefix(`/é`)"]);
+    assert_statuses(&Fixture::new(routes).await, "/%C3%A9/a%2520b=200 /%C3%A9/%252e%252e/a=400", "two decodings").await;
 }
 
 #[tokio::test]
@@ -100,12 +114,35 @@ async fn http_is_redirected_where_https_is_protected() {
         (&[open, "websecure;;;Host(`a.test`)"], "/=200"),
         (&["web;local;;Host(`a.test`)", "websecure;local;;Host(`a.test`)"], "/=200"),
         (&["web;password;;Host(`a.test`)"], "/=401"),
+        (&["web;password;;Host(`a.test`)", "websecure;;;Host(`a.test`) && ClientIP(`192.0.2.0/24`)"], "/=401"),
     ] {
         assert_statuses(&Fixture::new(routers(all)).await, expected, &format!("{all:?}")).await;
     }
     let mut routes = routers(&[open, protected]);
     routes[1].target = target("other");
     assert_statuses(&Fixture::new(routes).await, "/=200", "another service").await;
+    let mut routes = routers(&[open, protected]);
+    routes[1].target.as_mut().unwrap().port = 81;
+    assert_statuses(&Fixture::new(routes).await, "/=200", "another port").await;
+}
+
+#[tokio::test]
+async fn limits_apply_to_every_spelling_and_scheme() {
+    let open = "web;;1;Host(`a.test`)";
+    for (limited, expected) in [
+        ("web;rate;;Path(`/login`)", "/LOGIN/=200 /login=429 /login/=429 /Login=429 /other=200"),
+        ("websecure;rate;99;Host(`a.test`)", "/=301"),
+        ("websecure;rate;1;Host(`a.test`)", "/=200 /=429"),
+        ("websecure;rate;-1;Path(`/login`)", "/login=200 /login/=429 /x/..;/login=429 /other=200"),
+        ("web;rate;;PathPrefix(`/{c:[A-Z]+}/`)", "/DE/x=200 /docs/x=200 /DE/x=429"),
+    ] {
+        assert_statuses(&Fixture::new(routers(&[open, limited])).await, expected, limited).await;
+    }
+    let proxy = Fixture::new(routers(&[open, "web;body;;Path(`/@up`)"])).await;
+    for path in ["/@up", "/@UP", "/%40up", "/@up/"] {
+        let response = proxy.get(&format!("a.test{path}"), "Content-Length: 2\r\n").await;
+        assert_eq!(response.split(' ').nth(1), Some("413"), "{path}");
+    }
 }
 
 #[tokio::test]

@@ -291,3 +291,20 @@ fn an_ipv4_mapped_network_contains_ipv4_clients() {
     let clients = |network: &str| served(&format!("R.r.rule=!ClientIP(`{network}`)")).remove(0).matcher.clients;
     assert_eq!(clients("::ffff:10.0.0.0/104"), clients("10.0.0.0/8"));
 }
+
+#[test]
+fn only_a_router_for_the_whole_frontend_replaces_a_version_1_password() {
+    for (frontend, open, restricted, expected) in [
+        ("Host:a", "Host(`a`)", "Host(`a`) && Path(`/metrics`)", "!a a/metrics"),
+        ("Host:a", "Host(`a`)", "Host(`b`)", "!a b"),
+        ("Host:a", "Host(`b`)", "Host(`a`)", "b a"),
+        ("Host:a", "Host(`a`) && Path(`/health`)", "Host(`a`)", "a/health a"),
+        ("Host:a;PathPrefix:/admin", "Host(`a`)", "Host(`a`) && PathPrefix(`/admin`)", "a a/admin"),
+    ] {
+        let labels = format!(
+            "frontend.rule={frontend}\nfrontend.auth.basic.users={USER}
+            R.a.rule={open}\nR.b.rule={restricted}\nR.b.middlewares=m\nM.m.ipallowlist.sourcerange=::1"
+        );
+        assert_eq!(outcome(&labels), expected, "{labels}");
+    }
+}

@@ -7,6 +7,7 @@ mod pattern;
 mod router;
 mod rule;
 mod rule_parser;
+mod superseded;
 mod v1;
 mod v2;
 
@@ -14,6 +15,7 @@ use std::collections::HashSet;
 
 use self::labels::Labels;
 use self::router::Router;
+pub(crate) use self::superseded::SupersededFrontends;
 use crate::error::{Result, error};
 use crate::{Declaration, ServiceInput, values};
 
@@ -49,7 +51,7 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, declaration: &mut Declarat
         if routers.iter().all(|router| router.middleware_names.is_empty()) {
             valid = valid.and(Err(error.clone()));
         }
-        declaration.v1_restriction = Some(error);
+        declaration.v1_restriction = Some(SupersededFrontends::new(v1::read(service, labels), error));
     }
     if let Err(error) = valid {
         // It cannot be told which router or middleware the label was meant for.

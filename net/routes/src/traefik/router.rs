@@ -10,7 +10,7 @@ use crate::{Declaration, HostMatch, Matcher, Middleware, PathMatch, Route, Schem
 #[derive(Clone, Default)]
 pub(super) struct Router {
     name: String,
-    matchers: Vec<Matcher>,
+    pub(super) matchers: Vec<Matcher>,
     priority: i64,
     /// `None` if one is unknown.
     entrypoints: Option<Vec<Schemes>>,
@@ -65,6 +65,11 @@ impl Router {
 
     pub(super) fn check<T>(&mut self, result: Result<T>) -> Option<T> {
         result.map_err(|error| self.fail(error)).ok()
+    }
+
+    /// Whether its own steps keep clients out, or could not be read.
+    pub(super) fn may_restrict(&self) -> bool {
+        self.error.is_some() || !Route { middlewares: self.steps.clone(), ..Route::default() }.protection().is_empty()
     }
 
     /// The matchers for which it explicitly asks for TLS.
