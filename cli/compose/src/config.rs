@@ -1,17 +1,20 @@
 //! The output of `stack config` and `compose config`: one document that means the same as the files.
 
+use std::cell::Cell;
 use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
-use crate::load::{PROJECT_NAME, load_tree, without_repetitions};
-use crate::location::{Result, Warning};
+use crate::load::{PROJECT_NAME, load_tree, read_env_files, without_repetitions};
+use crate::location::{Error, Result, Warning};
 use crate::model::Service;
 use crate::project::{self, LoadContext};
 use crate::{Project, Request, deferred, output};
 
 /// Stands for the stack's name, which `stack config` does not know. It is valid wherever a name is.
 const STACK_PLACEHOLDER: &str = "stack7f3c9a1e5d";
+const LOST_VARIABLE: &str = "this value needs a variable from the env file of an include, which the output cannot refer to: \
+                             set the variable in the project's .env or in the environment, or allow interpolation";
 const RESOURCES: [&str; 4] = ["networks", "volumes", "secrets", "configs"];
 
 /// A project's files as one document.
@@ -29,6 +32,9 @@ impl Config {
     /// As [`load`](crate::load()).
     pub fn for_compose(request: &Request<'_>) -> Result<Self> {
         let (mut config, context) = Self::load(request, request.name.as_deref())?;
+        for place in context.include_dependent_values {
+            config.warnings.push(Warning { place: Some(place), message: LOST_VARIABLE.to_owned() });
+        }
         let document = &mut config.document;
         set_name(document, Some(&context.name));
         for section in RESOURCES {
@@ -46,16 +52,54 @@ impl Config {
     }
 
     /// For `stack config`. Deploying the document under any name has the same effect as deploying the files under that name.
-    /// The request's name is not used.
+    /// If the files cannot be loaded without the name, the document is for the Compose project's name, with a warning.
     ///
     /// # Errors
     /// As [`load`](crate::load()).
     pub fn for_stack(request: &Request<'_>) -> Result<Self> {
-        let (mut config, context) =
-            Self::load(request, Some(STACK_PLACEHOLDER)).map_err(|error| error.map_message(with_stack_variable))?;
+        let selects_file = Cell::new(false);
+        let read = |path: &Path| {
+            selects_file.set(selects_file.get() || path.to_string_lossy().contains(STACK_PLACEHOLDER));
+            (request.read)(path)
+        };
+        let watched = Request {
+            files: request.files.clone(),
+            directory: request.directory.clone(),
+            name: request.name.clone(),
+            environment: request.environment.clone(),
+            env_files: request.env_files.clone(),
+            profiles: request.profiles.clone(),
+            services: request.services.clone(),
+            is_raw: request.is_raw,
+            read: &read,
+        };
+        let loaded = Self::load(&watched, Some(STACK_PLACEHOLDER));
+        let assumes_name =
+            selects_file.get() || loaded.as_ref().is_err_and(|error| error.to_string().contains(STACK_PLACEHOLDER));
+        let remedy = format!("set {PROJECT_NAME} to the stack's name");
+        let (mut config, context) = if assumes_name {
+            let mut environment = request.environment.clone();
+            read_env_files(&mut environment, &request.directory, &request.env_files, request.read, &mut Vec::new())?;
+            Self::load(&watched, environment.get(PROJECT_NAME).map(String::as_str).filter(|name| !name.is_empty()))
+                .map_err(|error| error.map_message(|message| format!("{message} (if the name is wrong, {remedy})")))?
+        } else {
+            loaded?
+        };
+        if let Some(place) = context.include_dependent_values.first() {
+            return Err(Error::at(place, LOST_VARIABLE));
+        }
         let Self { document, warnings, project } = &mut config;
-        // The image of a service that is only built is named after the Compose project.
-        let needs_name = entries(document, "services").any(|(_, service)| service["image"].is_null());
+        if assumes_name {
+            let message = format!(
+                "{PROJECT_NAME} selects a file or a key, so the output is only for the stack {}: for another, {remedy}",
+                context.name
+            );
+            warnings.push(Warning { place: None, message });
+        }
+        // A deploy recognises volumes that are named after the Compose project, and so is the image of a service that is only built.
+        let needs_name = assumes_name
+            || project.as_ref().is_some_and(|project| project.place(&["name"]).is_some())
+            || entries(document, "services").any(|(_, service)| service["image"].is_null());
         if let Some(project) = project {
             remove_derived_values(project, document);
             pin_environment(project, &context, document, warnings);

@@ -3,12 +3,13 @@
 
 use serde_json::{Map, Value as Json, json};
 
-use crate::location::{Error, Result, Warning};
+use crate::interpolate::Interpolation;
+use crate::location::{Error, Place, Result, Warning};
 use crate::model::Model;
 use crate::node::{Node, Value};
 use crate::output::to_pair_list;
 use crate::paths::PathBase;
-use crate::read;
+use crate::{Environment, read};
 
 /// Marks a wrapper. No name or path can contain it.
 const MARK: &str = "\0";
@@ -59,6 +60,19 @@ pub(crate) fn wrap_short_syntax(node: &mut Node, path: &[&str], base: &PathBase)
             };
         }
         Value::Text(_) | Value::Null => {}
+    }
+}
+
+/// The positions of the values that two environments interpolate differently.
+pub(crate) fn differing_values(node: &Node, environments: [&Environment; 2]) -> Vec<Place> {
+    match &node.value {
+        Value::Map(map) => map.0.iter().flat_map(|entry| differing_values(&entry.value, environments)).collect(),
+        Value::List(items) => items.iter().flat_map(|item| differing_values(item, environments)).collect(),
+        Value::Text(text) => {
+            let [a, b] = environments.map(|environment| Interpolation::new(environment).interpolate(text));
+            Vec::from_iter((a != b).then(|| node.place.clone()))
+        }
+        Value::Null => Vec::new(),
     }
 }
 

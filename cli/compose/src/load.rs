@@ -79,6 +79,8 @@ pub(crate) fn load_tree<'a>(
     let mut loader = Loader {
         request,
         defers_variables,
+        project_environment: Environment::new(),
+        include_dependent_values: Vec::new(),
         warnings: Vec::new(),
         includes: Includes::default(),
         copied: TreeSize::default(),
@@ -88,11 +90,17 @@ pub(crate) fn load_tree<'a>(
     read_env_files(&mut environment, &request.directory, &request.env_files, request.read, &mut loader.warnings)?;
     let name = name.map_or_else(|| loader.resolve_project_name(&environment), |name| Ok(name.to_owned()))?;
     let usual_name = environment.insert(PROJECT_NAME.to_owned(), name.clone());
+    loader.project_environment = environment.clone();
     let mut tree = loader.load_and_merge_files(&request.files, &base, &environment)?;
     merge::finalize_merged_tree(&mut tree, &[]);
     canonical::wrap_single_backups(&mut tree);
     loader.remove_obsolete_keys(&mut tree);
-    Ok((tree, project::LoadContext { request, name, usual_name, environment }, loader.warnings))
+    let include_dependent_values = loader.include_dependent_values;
+    Ok((
+        tree,
+        project::LoadContext { request, name, usual_name, environment, include_dependent_values },
+        loader.warnings,
+    ))
 }
 
 /// Reads a file that a project names.
@@ -168,6 +176,9 @@ pub(crate) struct Loader<'a> {
     pub(crate) request: &'a Request<'a>,
     /// See [`deferred`].
     defers_variables: bool,
+    /// Without the variables that includes add.
+    project_environment: Environment,
+    include_dependent_values: Vec<crate::Place>,
     pub(crate) warnings: Vec<Warning>,
     pub(crate) includes: Includes,
     /// What `extends` and `include` have copied so far.
@@ -237,6 +248,8 @@ impl Loader<'_> {
                 self.warnings.extend(short_syntax::unknown_volume_option_warnings(document));
             }
             if self.defers_variables {
+                self.include_dependent_values
+                    .extend(deferred::differing_values(document, [environment, &self.project_environment]));
                 deferred::wrap_short_syntax(document, &[], base);
             }
             canonical::normalize_document(document)?;

@@ -64,6 +64,8 @@ pub(crate) struct LoadContext<'a> {
     /// The project name that the variables specify.
     pub(crate) usual_name: Option<String>,
     pub(crate) environment: Environment,
+    /// The values that were not interpolated, and need a variable from the env file of an `include`.
+    pub(crate) include_dependent_values: Vec<Place>,
 }
 
 impl LoadContext<'_> {
@@ -78,7 +80,7 @@ impl LoadContext<'_> {
 
 impl Project {
     pub(crate) fn new(tree: Node, context: LoadContext<'_>, warnings: &mut Vec<Warning>) -> Result<Self> {
-        let LoadContext { request, name, usual_name, environment } = context.clone();
+        let LoadContext { request, name, usual_name, environment, .. } = context.clone();
         if !request.is_raw {
             crate::enums::validate_enum_values(&tree)?;
         }

@@ -180,7 +180,7 @@ impl Swarm {
         let state = self.fetch_stack_state(&project.name).await?;
         // Fail before waiting for a registry.
         state.require_external_objects_exist(&wanted)?;
-        self.check_renamed_volumes(project, &mut wanted, &state).await?;
+        self.check_renamed_volumes(project, &mut wanted, &state, how.prune).await?;
         self.require_built_images_exist(project).await?;
         let misplaced = routes::misplaced_label_warnings(project);
         if !misplaced.is_empty() && self.reads_traefik_labels().await? {

@@ -3,9 +3,8 @@
 //! `compose config`, and `stack config` of 0.2.0, name volumes after the directory. A stack that starts or stops using such output
 //! would otherwise run on empty volumes.
 
-use std::collections::BTreeSet;
-
-use skep_cluster::api::ListVolumesRequest;
+use skep_cluster::api::{ListVolumesRequest, VolumeCopy};
+use skep_cluster::model::{Annotations, Task};
 use skep_compose::Project;
 
 use super::desired::DesiredStack;
@@ -13,109 +12,201 @@ use super::state::State;
 use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::compose::shared::invalid_project_error;
+use crate::convert::template::TemplateContext;
 use crate::docker::service::ServiceSpec;
 use crate::error::Result;
 
 impl Swarm {
-    /// A renamed bind mount only gets a warning, since the file has no way to confirm it.
+    /// Any other change of a mount's source gets a warning.
     pub(super) async fn check_renamed_volumes(
         &self,
         project: &Project,
         desired: &mut DesiredStack,
         state: &State,
+        prune: bool,
     ) -> Result<()> {
-        let current = || state.services.values().map(|service| &service.spec);
-        let (before, after) = (sources(current(), "bind"), sources(&desired.services, "bind"));
-        for (old, new) in renames(project, &before, &after) {
-            desired.warnings.push(format!("the stack mounts {new} instead of {old}, whose data is not moved"));
+        let current = state.services.values().map(|service| &service.spec);
+        let replaced = current.filter(|old| prune || desired.services.iter().any(|new| new.name == old.name));
+        let (before, mut after) = (mounts(replaced), mounts(&desired.services));
+        desired.warnings.extend(compare_mounts(project, &before, &after)?);
+        after.retain(|new| new.is_volume && !state.services.contains_key(new.service_name()));
+        if after.is_empty() {
+            return Ok(());
         }
-        let (mut before, after) = (sources(current(), "volume"), sources(&desired.services, "volume"));
-        let names = desired.services.iter().filter_map(|spec| spec.name.as_deref());
-        let created: BTreeSet<&str> = names.filter(|name| !state.services.contains_key(*name)).collect();
-        if !created.is_empty() && !after.is_subset(&before) {
-            before.extend(self.volumes_last_used_by(&created).await?);
-        }
-        refuse_renames(project, &before, &after)
-    }
-
-    /// The managers remember these after `stack rm`.
-    async fn volumes_last_used_by(&self, services: &BTreeSet<&str>) -> Result<Vec<String>> {
         let volumes = match self.client().list_volumes(ListVolumesRequest {}).await {
             // A leader of 0.1.0 does not record volumes.
             Err(error) if error.kind() == ErrorKind::NotSupported => Vec::new(),
             listed => listed?.volumes,
         };
-        let is_listed = |slot: &String| slot.rsplit_once('.').is_some_and(|(service, _)| services.contains(service));
-        let copies = volumes.into_iter().filter_map(|volume| volume.copy);
-        Ok(copies.filter(|copy| copy.slots.iter().any(is_listed)).map(|copy| copy.name).collect())
+        compare_copies(project, &Vec::from_iter(volumes.into_iter().filter_map(|volume| volume.copy)), &after)
     }
 }
 
-fn sources<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>, kind: &str) -> BTreeSet<String> {
-    let mounts = services.into_iter().filter_map(|spec| spec.task_template.container_spec.as_ref()?.mounts.as_ref());
-    mounts.flatten().filter(|mount| mount.kind == kind).map(|mount| mount.source.clone()).collect()
+/// A service's volume or bind mount.
+struct Mount<'a> {
+    service: &'a ServiceSpec,
+    source: &'a str,
+    target: &'a str,
+    is_volume: bool,
 }
 
-fn refuse_renames(project: &Project, before: &BTreeSet<String>, after: &BTreeSet<String>) -> Result<()> {
-    let key_of = |name: &str| project.volumes.iter().find(|(_, volume)| volume.name == name).map(|(key, _)| key);
-    for (old, new) in renames(project, before, after) {
-        if let (None, Some(key)) = (key_of(old), key_of(new)) {
-            let message = format!(
-                "the stack has its data in the volume {old}, and would now mount {new}. The output of `compose config`, and of \
-                 `stack config` in 0.2.0, names volumes after the directory. To keep the data, set `name: {old}` here. To switch to \
-                 {new}, add `previous-{key}: {{name: {old}}}` to the volumes for one deploy"
-            );
-            return Err(invalid_project_error(project.key_error(&["volumes", key], message)));
+impl Mount<'_> {
+    fn service_name(&self) -> &str {
+        self.service.name.as_deref().unwrap_or_default()
+    }
+
+    /// The template data of its service's task on this copy; `None` if the service did not use the copy last.
+    fn last_task_on(&self, copy: &VolumeCopy) -> Option<TemplateContext> {
+        let name = self.service_name().to_owned();
+        let slot = copy.slots.iter().find_map(|slot| slot.strip_prefix(&name)?.strip_prefix('.')?.parse().ok())?;
+        let service_annotations = Annotations { name, labels: self.service.labels.clone().unwrap_or_default() };
+        let task = Task { slot, node_id: copy.node_id.clone().into(), service_annotations, ..Task::default() };
+        Some(TemplateContext::new(&task, &copy.hostname))
+    }
+}
+
+fn mounts<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) -> Vec<Mount<'a>> {
+    let mut all = Vec::new();
+    for service in services {
+        let mounts =
+            service.task_template.container_spec.iter().flat_map(|container| container.mounts.iter().flatten());
+        for mount in mounts.filter(|mount| mount.kind == "volume" || mount.kind == "bind") {
+            all.push(Mount {
+                service,
+                source: &mount.source,
+                target: &mount.target,
+                is_volume: mount.kind == "volume",
+            });
+        }
+    }
+    all
+}
+
+/// Returns the warnings. `before` has the mounts of the services that the deploy updates or removes.
+fn compare_mounts(project: &Project, before: &[Mount<'_>], after: &[Mount<'_>]) -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    for old in before.iter().filter(|old| !old.source.is_empty()) {
+        for new in after.iter().filter(|new| new.source != old.source) {
+            let (same_service, same_target) = (old.service.name == new.service.name, old.target == new.target);
+            if same_service && same_target {
+                let source = if new.source.is_empty() { "an anonymous volume" } else { new.source };
+                warnings.push(format!(
+                    "{} mounts {source} at {} instead of {}, whose data is not moved",
+                    new.service_name(),
+                    new.target,
+                    old.source
+                ));
+            } else if !(same_service || same_target) || differ_only_in_key(project, old.source, new.source) {
+                continue;
+            }
+            if old.is_volume && new.is_volume && before.iter().all(|other| other.source != new.source) {
+                refuse_rename(project, old.source, new.source, str::to_owned)?;
+            }
+        }
+    }
+    Ok(warnings)
+}
+
+/// Whether both volumes are named after the stack, as `shop_db_data` and `shop_data` are.
+fn differ_only_in_key(project: &Project, old: &str, new: &str) -> bool {
+    [old, new].iter().all(|name| name.starts_with(&format!("{}_", project.name)))
+}
+
+/// Compares the mounts of new services with the volumes that the managers remember for them after `stack rm`.
+fn compare_copies(project: &Project, copies: &[VolumeCopy], after: &[Mount<'_>]) -> Result<()> {
+    // A template that cannot be expanded is reported by its task.
+    let expand = |task: &TemplateContext, name: &str| task.expand(name).unwrap_or_else(|_| name.to_owned());
+    for new in after {
+        let used = Vec::from_iter(copies.iter().filter_map(|copy| Some((&copy.name, new.last_task_on(copy)?))));
+        if used.iter().all(|(old, task)| **old != expand(task, new.source)) {
+            used.iter()
+                .try_for_each(|(old, task)| refuse_rename(project, old, new.source, |name| expand(task, name)))?;
         }
     }
     Ok(())
 }
 
-/// The pairs of a dropped and an added source that differ only in a project name.
-fn renames<'a>(
-    project: &Project,
-    before: &'a BTreeSet<String>,
-    after: &'a BTreeSet<String>,
-) -> Vec<(&'a str, &'a str)> {
-    let is_rename = |&(old, new): &(&str, &str)| {
-        replacement_of(&project.name, new, old).is_some()
-            || replacement_of(&project.name, old, new) == Some(&project.usual_name)
-    };
-    let pairs = before.difference(after).flat_map(|old| after.difference(before).map(move |new| (&**old, &**new)));
-    pairs.filter(is_rename).collect()
+/// Fails if the names differ only in a project name, and the file does not declare `old`. `expand` gives a name the form of `old`.
+fn refuse_rename(project: &Project, old: &str, new: &str, expand: impl Fn(&str) -> String) -> Result<()> {
+    let from_other_project = around_word(new, &project.name).find_map(|(start, end)| {
+        let name = old.strip_prefix(&expand(start))?.strip_suffix(&expand(end))?;
+        skep_compose::is_valid_project_name(name).then(|| format!("{start}{name}{end}"))
+    });
+    let mut from_stack =
+        around_word(new, &project.usual_name).map(|(start, end)| format!("{start}{}{end}", project.name));
+    if let Some(previous) = from_other_project.or_else(|| from_stack.find(|name| expand(name) == old))
+        && project.volumes.values().all(|volume| expand(&volume.name) != old)
+        && let Some((key, _)) = project.volumes.iter().find(|(_, volume)| volume.name == new)
+    {
+        let name = if previous.contains('{') {
+            format!("'{}'", previous.replace('\'', "''").replace('$', "$$"))
+        } else {
+            previous
+        };
+        let message = format!(
+            "the stack has its data in the volume {old}, and would now mount {new}. The output of `compose config`, and of \
+             `stack config` in 0.2.0, names volumes after the directory. To keep the data, set `name: {name}` here. To switch to \
+             {new}, add `previous-{key}: {{name: {name}}}` to the volumes for one deploy"
+        );
+        return Err(invalid_project_error(project.key_error(&["volumes", key], message)));
+    }
+    Ok(())
 }
 
-/// The project name that `other` has where `source` has the word `stack`, if the rest is the same.
-fn replacement_of<'a>(stack: &str, source: &str, other: &'a str) -> Option<&'a str> {
-    source.match_indices(stack).find_map(|(at, _)| {
-        let (start, end) = (&source[..at], &source[at + stack.len()..]);
-        let is_word = !start.ends_with(char::is_alphanumeric) && !end.starts_with(char::is_alphanumeric);
-        other.strip_prefix(start)?.strip_suffix(end).filter(|name| is_word && skep_compose::is_valid_project_name(name))
-    })
+/// The text before and after each occurrence of a whole word.
+fn around_word<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let parts = text.match_indices(word).map(move |(at, _)| (&text[..at], &text[at + word.len()..]));
+    parts.filter(|(start, end)| !start.ends_with(char::is_alphanumeric) && !end.starts_with(char::is_alphanumeric))
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::compose::fixture::project;
+    use crate::stacks::desired::build_desired_stack;
+
+    /// The stack is `app`, in the directory `p`.
+    fn stack(service: &str, volumes: &str) -> (Project, Vec<ServiceSpec>) {
+        let project =
+            project(&format!("services: {{{service}: {{image: i, volumes: ['data:/d']}}}}\nvolumes: {{{volumes}}}"));
+        let services = build_desired_stack(&project).unwrap().services;
+        (project, services)
+    }
 
     #[test]
-    fn only_an_unconfirmed_change_of_the_project_name_is_refused() {
-        // The stack is `app`, in the directory `p`.
-        for (old, volumes, is_refused) in [
-            ("checkout_data", "data: {}", true),
-            ("data-checkout", "data: {name: 'data-${COMPOSE_PROJECT_NAME}'}", true),
-            ("app_data", "data: {name: p_data}", true),
-            ("checkout_data", "data: {name: checkout_data}", false),
-            ("checkout_data", "data: {}, previous-data: {name: checkout_data}", false),
-            ("app_data", "data: {}", false),
-            ("app_data", "data: {name: restored_data}", false),
-            ("app_cache", "data: {}", false),
+    fn an_unconfirmed_change_of_the_project_name_is_refused_and_others_get_a_warning() {
+        for (old, service, volumes, warnings) in [
+            ("checkout_data", "db", "data: {}", None),
+            ("checkout_data", "renamed", "data: {}", None),
+            ("data-checkout", "db", "data: {name: 'data-${COMPOSE_PROJECT_NAME}'}", None),
+            ("app_data", "db", "data: {name: p_data}", None),
+            ("checkout_data", "db", "data: {name: checkout_data}", Some(0)),
+            ("checkout_data", "db", "data: {}, previous-data: {name: checkout_data}", Some(1)),
+            ("app_data", "db", "data: {name: restored_data}", Some(1)),
+            ("app_cache", "db", "data: {}", Some(1)),
+            ("app_db_data", "web", "data: {}", Some(0)),
         ] {
-            let project = project(&format!("services: {{db: {{image: i}}}}\nvolumes: {{{volumes}}}"));
-            let outcome =
-                refuse_renames(&project, &[old.to_owned()].into(), &[project.volumes["data"].name.clone()].into());
-            assert_eq!(outcome.is_err(), is_refused, "{old} to {volumes}: {outcome:?}");
+            let ((_, before), (project, after)) =
+                (stack("db", &format!("data: {{name: {old}}}")), stack(service, volumes));
+            let outcome = compare_mounts(&project, &mounts(&before), &mounts(&after));
+            assert_eq!(outcome.ok().map(|it| it.len()), warnings, "{old} to {volumes}");
         }
+    }
+
+    #[test]
+    fn a_removed_stack_keeps_its_volumes_per_slot_and_both_remedies_work() {
+        let copies = [VolumeCopy { name: "old_s2".into(), slots: vec!["app_db.2".into()], ..VolumeCopy::default() }];
+        let deploy = |service, volumes: &str| {
+            let (project, services) = stack(service, volumes);
+            compare_copies(&project, &copies, &mounts(&services))
+        };
+        let volumes = "data: {name: '${COMPOSE_PROJECT_NAME}_s{{.Task.Slot}}'}";
+        deploy("web", volumes).unwrap();
+        let message = deploy("db", volumes).unwrap_err().to_string();
+        let remedies = Vec::from_iter(message.split('`').filter(|part| part.contains("name: ")));
+        assert_eq!(remedies[0], "name: 'old_s{{.Task.Slot}}'");
+        deploy("db", &format!("data: {{{}}}", remedies[0])).unwrap();
+        deploy("db", &format!("{volumes}, {}", remedies[1])).unwrap();
     }
 }

@@ -136,3 +136,42 @@ fn stack_config_prints_no_default_and_no_secret() {
         assert_eq!(warnings, usize::from(is_raw));
     }
 }
+
+#[test]
+fn stack_config_keeps_the_project_name_of_the_files() {
+    for is_raw in [false, true] {
+        let config = elsewhere("name: app\nservices: {db: {image: i}}".to_owned()).run(None, is_raw, Config::for_stack);
+        assert_eq!(elsewhere(config.unwrap().to_yaml().unwrap()).project(Some("prod")).usual_name, "app");
+    }
+}
+
+#[test]
+fn stack_config_assumes_the_project_name_where_it_selects_a_file_or_a_key() {
+    for setting in [
+        "env_file: [{path: '/p/${COMPOSE_PROJECT_NAME}.env', required: false}]",
+        "env_file: '/p/${COMPOSE_PROJECT_NAME}.env'",
+        "label_file: '/p/${COMPOSE_PROJECT_NAME}.env'",
+        "volumes: ['${COMPOSE_PROJECT_NAME}_data:/d']",
+    ] {
+        let text = format!("services: {{db: {{image: i, {setting}}}}}\nvolumes: {{words_data: }}");
+        let original = Input::new(vec!["/words/compose.yaml".into()], Some(text));
+        let config = original.run(None, false, Config::for_stack).unwrap();
+        let mut named = elsewhere(original.text.clone().unwrap());
+        named.environment.insert("COMPOSE_PROJECT_NAME".to_owned(), "words".to_owned());
+        assert_eq!(named.run(None, false, Config::for_stack).unwrap().to_json(), config.to_json());
+        assert!(config.warnings()[0].message.contains("only for the stack words"), "{setting}");
+        assert_eq!(elsewhere(config.to_yaml().unwrap()).desired("words").unwrap(), original.desired("words").unwrap());
+    }
+}
+
+#[test]
+fn a_variable_of_an_include_is_not_lost_without_interpolation() {
+    let text = "include: [{path: sub/variable.yaml, env_file: sub/literal.env}]\nservices: {db: {image: i}}";
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../compose/tests/round_trip/-");
+    let mut input = Input::new(vec![file], Some(text.to_owned()));
+    assert!(input.run(None, true, Config::for_stack).unwrap_err().to_string().contains("variable.yaml:2"));
+    assert_eq!(input.run(None, true, Config::for_compose).unwrap().warnings().len(), 1);
+    input.run(None, false, Config::for_stack).unwrap();
+    input.environment.insert("A".to_owned(), "2".to_owned());
+    input.run(None, true, Config::for_stack).unwrap();
+}
