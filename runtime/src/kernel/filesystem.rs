@@ -8,7 +8,7 @@ use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
-use skep_common::files::{FileError, mounts_in_tree, remove_tree};
+use skep_common::files::{mounts_in_tree, remove_tree};
 
 use super::error::{KernelError, Result};
 use super::mounts::{file_error, mount_error, mount_points, remount_with_flags};
@@ -51,6 +51,27 @@ pub(crate) fn unmount(path: &Path) -> Result<()> {
     }
 }
 
+/// As [`unmount`], for a path that may be a recursive bind mount. Its submounts are peers of the host's, which an unmount would
+/// propagate to.
+pub(crate) fn unmount_tree(path: &Path) -> Result<()> {
+    loop {
+        let points = mounts_in_tree(path).map_err(|error| file_error(error.action, &error.path, error.source))?;
+        // The outermost mount takes those below it along.
+        let Some(outermost) = points.iter().min() else { return Ok(()) };
+        let failed = |error: nix::Error| file_error("unmount", outermost, error.into());
+        // Only where needed, because mount(2) waits for an unresponsive file server, unlike umount(2).
+        if points.iter().any(|point| point != outermost && point.starts_with(outermost)) {
+            mount(None::<&str>, outermost, None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
+                .map_err(failed)?;
+        }
+        match umount2(outermost, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+            // The table also lists mounts that another one hides.
+            Err(nix::Error::EINVAL | nix::Error::ENOENT) => return Ok(()),
+            result => result.map_err(failed)?,
+        }
+    }
+}
+
 /// Makes ext4 spread new subdirectories across the disk. Otherwise their files share one inode group, where each
 /// allocation scans past all recently freed inodes. Other file systems reject this and do not need it.
 pub(crate) fn enable_ext4_directory_spreading(directory: &Path) {
@@ -62,10 +83,8 @@ pub(crate) fn enable_ext4_directory_spreading(directory: &Path) {
 /// # Errors
 /// Something cannot be unmounted or removed.
 pub fn remove_with_mounts(directory: &Path) -> Result<()> {
-    let failed = |error: FileError| file_error(error.action, &error.path, error.source);
-    // What was mounted last lies on top.
-    mounts_in_tree(directory).map_err(failed)?.iter().rev().try_for_each(|point| unmount(point))?;
-    remove_tree(directory).map_err(failed)
+    unmount_tree(directory)?;
+    remove_tree(directory).map_err(|error| file_error(error.action, &error.path, error.source))
 }
 
 /// Whether a path is a mount point, even if the mounted file system is unresponsive.
@@ -109,4 +128,37 @@ pub(super) fn parse_mount_options(mut flags: MsFlags, options: &str) -> (MsFlags
         flags.set(flag, set);
     }
     (flags, data.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+
+    #[test]
+    fn removing_a_recursive_bind_leaves_the_mounts_of_its_source() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        let mount_tmpfs = |name| {
+            fs::create_dir(path(name)).unwrap();
+            mount_device("tmpfs", "tmpfs", "", &path(name)).unwrap();
+        };
+        let set_propagation =
+            |target: &Path, flag| mount(None::<&str>, target, None::<&str>, flag | MsFlags::MS_REC, None::<&str>);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                unshare(CloneFlags::CLONE_NEWNS).unwrap();
+                set_propagation(Path::new("/"), MsFlags::MS_PRIVATE).unwrap();
+                mount_tmpfs("source");
+                mount_tmpfs("source/nested");
+                set_propagation(&path("source"), MsFlags::MS_SHARED).unwrap();
+                fs::write(path("source/nested/file"), "").unwrap();
+                fs::create_dir_all(path("volume/data")).unwrap();
+                mount_device(path("source").to_str().unwrap(), "none", "rbind", &path("volume/data")).unwrap();
+                remove_with_mounts(&path("volume")).unwrap();
+                assert!(path("source/nested/file").exists() && !path("volume").exists());
+            });
+        });
+    }
 }

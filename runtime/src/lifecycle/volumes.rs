@@ -21,7 +21,7 @@ use skep_common::names;
 use crate::error::{Error, Result};
 use crate::files::{self, FileLock};
 use crate::kernel::KernelError;
-use crate::kernel::filesystem::{is_mount_point, mount_device, unmount};
+use crate::kernel::filesystem::{is_mount_point, mount_device, unmount_tree};
 use crate::records::config::{ContainerRecord, MountType};
 use crate::records::volume_options::VolumeMountSource;
 use crate::records::volumes::Volume;
@@ -69,7 +69,7 @@ impl Runtime {
             let others =
                 list_directory_or_empty(&users)?.into_iter().filter(|path| *path != user && is_other(path)).count();
             if let Some(name) = users.file_name().and_then(|name| name.to_str()).filter(|_| others == 0) {
-                unmount(&self.volumes().data(name))?;
+                unmount_tree(&self.volumes().data(name))?;
             }
             files::remove_file(&user)?;
         }

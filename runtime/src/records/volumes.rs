@@ -35,7 +35,7 @@ use skep_common::names;
 use crate::error::{Error, Result};
 use crate::error_chain::DisplayChain;
 use crate::files::{self, FileLock};
-use crate::kernel::filesystem::unmount;
+use crate::kernel::filesystem::{is_mount_point, unmount_tree};
 use crate::kernel::{KernelError, copy_tree, quota, selinux};
 use crate::records::config::{self, MountType};
 use crate::records::volume_options::{VolumeMountSource, volume_size_limit};
@@ -221,8 +221,10 @@ impl Volumes {
 
     fn delete_volume_files(&self, name: &str) -> Result<()> {
         // The mount that its options describe is skep's. Any other is the user's.
-        if matches!(VolumeMountSource::from_options(&self.get(name)?.options), Ok(Some(_))) {
-            unmount(&self.data(name))?;
+        if matches!(VolumeMountSource::from_options(&self.get(name)?.options), Ok(Some(_)))
+            && is_mount_point(&self.data(name))
+        {
+            unmount_tree(&self.data(name))?;
         }
         self.check_no_mounts(name, "remove")?;
         files::remove_tree(&self.runtime.roots().mounted_volumes_dir().join(name))?;
