@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep_common::files::{FileLock, directory_size};
+use skep_common::files::{FileLock, directory_size, mounts_in_tree};
 use skep_runtime::Runtime;
 use skep_runtime::kernel::remove_with_mounts;
 
@@ -48,6 +48,9 @@ const OWN_ENTRIES: [&str; 28] = [
     "volumes",
     "waiting",
 ];
+
+/// What follows a dot in the names of those that are files.
+const OWN_SUFFIXES: [&str; 6] = ["1", "json", "lock", "log", "pid", "sock"];
 
 /// What a purge would delete.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -121,27 +124,41 @@ impl Engine {
     }
 }
 
-/// A directory that is not called `skep` may have been given by `--root`, and shared with other data.
+/// A root may be shared with other data if it is not called `skep`, or is a link or a mount point.
 fn remove_skep_directory_entries(root: &Path) -> Result<Vec<PathBuf>> {
     // Mount points are listed by their real paths.
     let Ok(real) = fs::canonicalize(root) else { return Ok(Vec::new()) };
-    let is_own = |path: &PathBuf| {
-        let name = file_name_lossy(path);
-        root.ends_with("skep")
-            || name.trim_start_matches('.').split('.').next().is_some_and(|it| OWN_ENTRIES.contains(&it))
-    };
-    let (own, others): (Vec<PathBuf>, Vec<PathBuf>) = sorted_directory_entries(&real).into_iter().partition(is_own);
-    for path in own {
-        // One may be a mount point itself. Failing that, it is not.
-        nix::mount::umount2(&path, nix::mount::MntFlags::MNT_DETACH | nix::mount::MntFlags::UMOUNT_NOFOLLOW).ok();
-        match fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
-            true => remove_with_mounts(&path).map_err(skep_runtime::Error::from)?,
-            false => fs::remove_file(&path).map_err(Error::file("remove", &path))?,
+    let is_dedicated = root.ends_with("skep")
+        && !root.components().as_path().is_symlink()
+        && mounts_in_tree(&real).is_ok_and(|points| !points.contains(&real));
+    let (removable, others): (Vec<PathBuf>, Vec<PathBuf>) =
+        sorted_directory_entries(&real).into_iter().partition(|path| is_dedicated || is_skep_entry(path));
+    for path in removable {
+        if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
+            remove_with_mounts(&path).map_err(skep_runtime::Error::from)?;
+        } else {
+            // A file may be a mount point too. Failing that, it is not.
+            nix::mount::umount2(&path, nix::mount::MntFlags::MNT_DETACH | nix::mount::MntFlags::UMOUNT_NOFOLLOW).ok();
+            fs::remove_file(&path).map_err(Error::file("remove", &path))?;
         }
     }
     // It stays if it has other entries, or is a mount point.
     fs::remove_dir(root).ok();
     Ok(others)
+}
+
+/// Whether skep creates an entry of this name in a root. `volumes.bak`, `images.tar` and Docker's own data root are the user's.
+fn is_skep_entry(path: &Path) -> bool {
+    let name = file_name_lossy(path);
+    let mut parts = name.trim_start_matches('.').split('.');
+    let has_known_stem = parts.next().is_some_and(|stem| OWN_ENTRIES.contains(&stem));
+    let is_temporary_file = name.starts_with('.') && !path.is_dir();
+    let has_known_suffixes = parts.all(|suffix| !path.is_dir() && OWN_SUFFIXES.contains(&suffix));
+    match name.as_str() {
+        "docker" | ".docker" => false,
+        "proxy.empty" | "swarm.new" | "swarm.old" => true,
+        _ => has_known_stem && (is_temporary_file || has_known_suffixes),
+    }
 }
 
 fn sorted_directory_entries(directory: &Path) -> Vec<PathBuf> {
@@ -152,4 +169,26 @@ fn sorted_directory_entries(directory: &Path) -> Vec<PathBuf> {
 
 fn file_name_lossy(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_purge_through_a_link_keeps_the_other_data_of_the_disk() {
+        let directory = tempfile::tempdir().unwrap();
+        let (disk, root) = (directory.path().join("disk"), directory.path().join("skep"));
+        for name in ["docker", "photos", "swarm.old", "volumes", "volumes.bak"] {
+            fs::create_dir_all(disk.join(name)).unwrap();
+        }
+        for name in ["agent.log.1", "swarm.lock", "swarm.snapshot"] {
+            fs::write(disk.join(name), "").unwrap();
+        }
+        std::os::unix::fs::symlink(&disk, &root).unwrap();
+        let kept = remove_skep_directory_entries(&root.join("")).unwrap();
+        assert_eq!(kept, ["docker", "photos", "swarm.snapshot", "volumes.bak"].map(|name| disk.join(name)));
+        assert_eq!(sorted_directory_entries(&disk), kept);
+    }
 }

@@ -31,8 +31,14 @@ fn purge_deletes_nothing_through_a_mount() {
         share.assert_intact();
         finished.fails_saying(1, &["is a mount point"]);
         drop(share);
-        assert_eq!(sh("sh postrm purge >&2; ls -A var/lib/skep/; test ! -e etc/skep").ok(), "");
+        assert_eq!(sh("sh postrm purge >&2; ls -A var/lib/skep/; test ! -e etc/skep").ok(), ".hidden");
     }
+    sh("rm var/lib/skep").ok();
+    let share = crate::volume_moves::Share::mount(directory.path(), directory.path().join("var/lib/skep"));
+    assert!(sh("sh postrm purge").ok().contains("Keeping var/lib/skep/shared"));
+    share.assert_intact();
+    drop(share);
+    sh("mkdir var/lib/skep/.hidden; sh postrm purge; test ! -e var/lib/skep").ok();
 }
 
 /// Only in `make test-all`.
