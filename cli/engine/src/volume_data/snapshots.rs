@@ -119,12 +119,9 @@ impl SnapshotQuery<'_> {
         } else {
             let time = parse_time(at)?;
             self.check_single_replica(&snapshots)?;
-            snapshots.retain(|snapshot| snapshot.time <= time);
-            if let Some(last) = snapshots.last()
-                && snapshots.iter().any(|other| other.time.duration_since(last.time) > CLOCK_TOLERANCE)
-            {
-                return Err(self.wrong_date_error(last, "but was saved after one with a later date"));
-            }
+            let count = snapshots.iter().rposition(|snapshot| snapshot.time <= time).map_or(0, |index| index + 1);
+            self.check_dates_around(&snapshots, count, now)?;
+            snapshots.truncate(count);
             format!(" before {time}")
         };
         snapshots.pop().ok_or_else(|| {
@@ -133,6 +130,27 @@ impl SnapshotQuery<'_> {
                 self.describe()
             ))
         })
+    }
+
+    /// Refuses to choose the last of the first `count` snapshots if its date, or that of the next one, contradicts the order.
+    fn check_dates_around(&self, snapshots: &[Snapshot], count: usize, now: Timestamp) -> Result<()> {
+        let is_later = |snapshot: &Snapshot, time| snapshot.time.duration_since(time) > CLOCK_TOLERANCE;
+        let (before, after) = snapshots.split_at(count);
+        // A date in the future is certainly wrong, so it casts no doubt on another.
+        if let Some(chosen) = before.last()
+            && before.iter().any(|other| is_later(other, chosen.time) && !is_later(other, now))
+        {
+            return Err(self.wrong_date_error(chosen, "but was saved after one with a later date"));
+        }
+        match after.first() {
+            Some(next) if is_later(next, now) => {
+                Err(self.wrong_date_error(next, "which is in the future by this host's clock"))
+            }
+            Some(next) if after.iter().any(|other| is_later(next, other.time)) => {
+                Err(self.wrong_date_error(next, "but was saved before one with an earlier date"))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn wrong_date_error(&self, snapshot: &Snapshot, problem: &str) -> Error {
@@ -222,22 +240,26 @@ mod tests {
     #[test]
     fn wrong_dates_never_select_old_data_silently() {
         let time = |day: &str| format!("2026-03-{day}T12:00:00Z").parse().unwrap();
-        let select = |days: [&str; 2], at| {
-            let snapshots = days.map(|day| Snapshot {
+        let select = |days: &[&str], at| {
+            let snapshots = days.iter().map(|&day| Snapshot {
                 id: day.to_owned(),
                 time: time(day),
                 hostname: String::new(),
                 tags: vec![SWARM_TAG.to_owned()],
                 bytes: 0,
             });
-            let selected = SnapshotQuery { at, ..SnapshotQuery::default() }.select(snapshots.into(), time("15"));
+            let selected = SnapshotQuery { at, ..SnapshotQuery::default() }.select(snapshots.collect(), time("15"));
             selected.map_or_else(|error| error.to_string(), |snapshot| snapshot.id)
         };
-        assert_eq!(select(["20", "10"], "latest"), "10");
-        assert_eq!(select(["10", "01"], "latest"), "01");
-        assert_eq!(select(["10", "20"], "20"), "20");
-        assert!(select(["10", "20"], "latest").contains("in the future"));
-        assert!(select(["10", "01"], "2026-03-11").contains("--at ID"));
+        assert_eq!(select(&["20", "10"], "latest"), "10");
+        assert_eq!(select(&["10", "01"], "latest"), "01");
+        assert_eq!(select(&["10", "20"], "20"), "20");
+        assert!(select(&["10", "20"], "latest").contains("in the future"));
+        assert!(select(&["10", "01"], "2026-03-11").contains("--at ID"));
+        for days in [["01", "20", "14"], ["01", "14", "12"], ["01", "13", "09"]] {
+            assert!(select(&days, "2026-03-11").contains("--at ID"), "{days:?}");
+        }
+        assert_eq!(select(&["20", "10", "14"], "2026-03-11"), "10");
     }
 
     #[test]
