@@ -209,6 +209,10 @@ impl Field {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use protox::prost_reflect::DescriptorPool;
+
     use super::*;
     use crate::model::{Affinity, Blob, Cluster, Dependency, Hook, Node, NodeAuthority, Service};
     use crate::store::{remove, update};
@@ -229,8 +233,32 @@ mod tests {
     #[test]
     fn every_release_that_changed_the_state_has_a_level() {
         let directories = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats")).unwrap();
-        let wires = directories.flatten().filter(|entry| entry.path().join("wire").exists());
-        assert_eq!(u32::try_from(wires.count()), Ok(LEVEL), "EARLIER in build.rs names them");
+        let wires = directories.flatten().map(|entry| entry.path().join("wire")).filter(|path| path.exists());
+        // The protocol only grows, so two versions of the state are the same if they have equally many fields and enum values.
+        let count_parts = |directory| {
+            let pool = DescriptorPool::from_file_descriptor_set(protox::compile(["node.proto"], [directory]).unwrap())
+                .unwrap();
+            let (mut parts, mut pending) =
+                (BTreeSet::new(), vec![pool.get_message_by_name("skep.v1.StoreTransaction").unwrap()]);
+            while let Some(message) = pending.pop() {
+                for field in message.fields() {
+                    if parts.insert(field.full_name().to_owned()) {
+                        pending.extend(field.kind().as_message().cloned());
+                    }
+                    if let Some(kind) = field.kind().as_enum() {
+                        parts.extend(kind.values().map(|value| value.full_name().to_owned()));
+                    }
+                }
+            }
+            parts.len()
+        };
+        let current = concat!(env!("CARGO_MANIFEST_DIR"), "/proto").into();
+        let versions: BTreeSet<usize> = wires.chain([current]).map(count_parts).collect();
+        assert_eq!(
+            u32::try_from(versions.len()),
+            Ok(LEVEL + 1),
+            "add the last release to EARLIER_RELEASES in build.rs"
+        );
     }
 
     #[test]
