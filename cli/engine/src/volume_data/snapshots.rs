@@ -134,19 +134,23 @@ impl SnapshotQuery<'_> {
 
     /// Refuses to choose the last of the first `count` snapshots if its date, or that of the next one, contradicts the order.
     fn check_dates_around(&self, snapshots: &[Snapshot], count: usize, now: Timestamp) -> Result<()> {
-        let is_later = |snapshot: &Snapshot, time| snapshot.time.duration_since(time) > CLOCK_TOLERANCE;
+        let is_later = |time: Timestamp, other| time.duration_since(other) > CLOCK_TOLERANCE;
         let (before, after) = snapshots.split_at(count);
         // A date in the future is certainly wrong, so it casts no doubt on another.
         if let Some(chosen) = before.last()
-            && before.iter().any(|other| is_later(other, chosen.time) && !is_later(other, now))
+            && before
+                .iter()
+                .map(|other| other.time)
+                .chain(chosen.contradicting_time())
+                .any(|other| is_later(other, chosen.time) && !is_later(other, now))
         {
             return Err(self.wrong_date_error(chosen, "but was saved after one with a later date"));
         }
         match after.first() {
-            Some(next) if is_later(next, now) => {
+            Some(next) if is_later(next.time, now) => {
                 Err(self.wrong_date_error(next, "which is in the future by this host's clock"))
             }
-            Some(next) if after.iter().any(|other| is_later(next, other.time)) => {
+            Some(next) if after.iter().any(|other| is_later(next.time, other.time)) => {
                 Err(self.wrong_date_error(next, "but was saved before one with an earlier date"))
             }
             _ => Ok(()),
@@ -260,6 +264,12 @@ mod tests {
             assert!(select(&days, "2026-03-11").contains("--at ID"), "{days:?}");
         }
         assert_eq!(select(&["20", "10", "14"], "2026-03-11"), "10");
+
+        // The snapshot that contradicted its date has expired.
+        let tags = vec![SWARM_TAG.to_owned(), "after=2026-03-14T12:00:00Z".to_owned()];
+        let backdated = Snapshot { id: "01".to_owned(), time: time("01"), hostname: String::new(), tags, bytes: 0 };
+        let query = SnapshotQuery { at: "2026-03-11", ..SnapshotQuery::default() };
+        assert!(query.select(vec![backdated], time("15")).is_err_and(|error| error.to_string().contains("--at ID")));
     }
 
     #[test]

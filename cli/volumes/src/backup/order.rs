@@ -65,10 +65,10 @@ pub(super) fn expired(files: &[SnapshotFile], keep: &Retention) -> RusticResult<
         .keep_weekly(count(keep.weekly))
         .keep_monthly(count(keep.monthly))
         .keep_yearly(count(keep.yearly));
-    let existing: BTreeSet<Key> = files.iter().map(key).collect();
     let named: BTreeSet<Key> = files.iter().flat_map(later_dated_predecessors).collect();
     let not_ahead = files.iter().filter(|file| !named.contains(&key(file)));
-    let not_behind = files.iter().filter(|file| !later_dated_predecessors(file).any(|key| existing.contains(&key)));
+    // A date stays in doubt when the snapshot that contradicted it has expired.
+    let not_behind = files.iter().filter(|file| later_dated_predecessors(file).next().is_none());
     let mut decisions = options.apply(not_ahead.cloned().collect(), &Zoned::now())?;
     decisions.extend(options.apply(not_behind.cloned().collect(), &Zoned::now())?);
     let kept: BTreeSet<_> = decisions.iter().filter(|it| it.keep).map(|it| it.snapshot.id).collect();
@@ -106,6 +106,7 @@ mod tests {
         assert_eq!(back_up_on(&[50, 51, 1, 2, 3, 55], 2), [51, 3, 55]);
         assert_eq!(back_up_on(&[90, 50, 51, 1], 2), [90, 50, 51, 1]);
         assert_eq!(back_up_on(&[90, 50, 51, 1, 91, 92, 93], 2), [92, 93]);
+        assert_eq!(back_up_on(&[27, 28, 31, 28, 31, 31], 7), [27, 28, 28, 31]);
     }
 
     proptest! {
