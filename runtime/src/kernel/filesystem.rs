@@ -35,7 +35,13 @@ pub(crate) fn mount_device(device: &str, kind: &str, options: &str, target: &Pat
     let mut bind = MsFlags::MS_BIND;
     bind.set(MsFlags::MS_REC, recursive);
     mount(Some(device), target, None::<&str>, bind, None::<&str>).map_err(failed)?;
+    // What the user mounts on the source later also appears here, and unmounting it here must not unmount it there.
+    make_slave(target).map_err(mount_error(device, &path))?;
     if flags.is_empty() { Ok(()) } else { remount_with_flags(&path, flags, recursive) }
+}
+
+fn make_slave(tree: &Path) -> nix::Result<()> {
+    mount(None::<&str>, tree, None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
 }
 
 /// Unmounts everything at a path, even with open files. Succeeds if nothing is mounted.
@@ -61,8 +67,7 @@ pub(crate) fn unmount_tree(path: &Path) -> Result<()> {
         let failed = |error: nix::Error| file_error("unmount", outermost, error.into());
         // Only where needed, because mount(2) waits for an unresponsive file server, unlike umount(2).
         if points.iter().any(|point| point != outermost && point.starts_with(outermost)) {
-            mount(None::<&str>, outermost, None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
-                .map_err(failed)?;
+            make_slave(outermost).map_err(failed)?;
         }
         match umount2(outermost, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
             // The table also lists mounts that another one hides.
@@ -131,6 +136,7 @@ pub(super) fn parse_mount_options(mut flags: MsFlags, options: &str) -> (MsFlags
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use nix::sched::{CloneFlags, unshare};
 
@@ -141,7 +147,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = |name| directory.path().join(name);
         let mount_tmpfs = |name| {
-            fs::create_dir(path(name)).unwrap();
+            fs::create_dir_all(path(name)).unwrap();
             mount_device("tmpfs", "tmpfs", "", &path(name)).unwrap();
         };
         let set_propagation =
@@ -155,9 +161,17 @@ mod tests {
                 set_propagation(&path("source"), MsFlags::MS_SHARED).unwrap();
                 fs::write(path("source/nested/file"), "").unwrap();
                 fs::create_dir_all(path("volume/data")).unwrap();
-                mount_device(path("source").to_str().unwrap(), "none", "rbind", &path("volume/data")).unwrap();
+                let rbind = MsFlags::MS_BIND | MsFlags::MS_REC;
+                mount(Some(&path("source")), &path("volume/data"), None::<&str>, rbind, None::<&str>).unwrap();
+                // A disk that is mounted on the source of a volume which is in use.
+                for name in ["source/late", "volume/bound"] {
+                    fs::create_dir(path(name)).unwrap();
+                }
+                mount_device(path("source/late").to_str().unwrap(), "none", "bind", &path("volume/bound")).unwrap();
+                mount_tmpfs("source/late");
                 remove_with_mounts(&path("volume")).unwrap();
                 assert!(path("source/nested/file").exists() && !path("volume").exists());
+                assert_eq!(mounts_in_tree(&path("source/late")).unwrap().len(), 1);
             });
         });
     }
