@@ -17,40 +17,13 @@ use crate::error::{Error, Result};
 /// How long an agent may take to exit after SIGTERM.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The names of what skep creates in its two roots, up to the first dot.
-const OWN_ENTRIES: [&str; 28] = [
-    "advertised",
-    "agent",
-    "ahead",
-    "boot_id",
-    "build-cache",
-    "builds",
-    "cdi",
-    "containers",
-    "dns",
-    "docker",
-    "docker-sockets",
-    "ended",
-    "events",
-    "filters",
-    "images",
-    "known",
-    "leases",
-    "net",
-    "netns",
-    "networks",
-    "proxy",
-    "recover",
-    "shims",
-    "swarm",
-    "upgrade",
-    "upgrade-snapshots",
-    "volumes",
-    "waiting",
-];
-
-/// What follows a dot in the names of those that are files.
-const OWN_SUFFIXES: [&str; 6] = ["1", "json", "lock", "log", "pid", "sock"];
+/// The entries that skep creates in its data root. The Debian package's postrm has the same list.
+const DATA_ENTRIES: &str = "advertised.json agent.log agent.log.1 build-cache builds cdi containers images leases networks proxy \
+    shims.log shims.log.1 swarm swarm.lock swarm.new swarm.old upgrade-snapshots volumes";
+/// The same for its run root.
+const RUN_ENTRIES: &str = "ahead boot_id build-cache builds containers dashboard.sock dial-stdio.sock dns docker-sockets docker.sock \
+    ended events filters known.json leases net netns proxy proxy.empty recover.json recover.lock swarm upgrade.lock \
+    volume-operations volumes waiting.json";
 
 /// What a purge would delete.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -106,7 +79,7 @@ impl Engine {
         if roots.root.join("containers").exists() {
             Runtime::shut_down(roots.clone())?;
         }
-        remove_skep_directory_entries(&roots.run_root).map(drop)
+        remove_skep_directory_entries(&roots.run_root, RUN_ENTRIES).map(drop)
     }
 
     /// Deletes containers, images, volumes, networks and the swarm's state, after [`Self::shut_down`]. Whatever is mounted below
@@ -116,7 +89,7 @@ impl Engine {
     /// Something cannot be removed. Calling it again continues.
     pub fn delete_stored_data(&self) -> Result<Vec<PathBuf>> {
         self.require_root()?;
-        remove_skep_directory_entries(&self.roots().root)
+        remove_skep_directory_entries(&self.roots().root, DATA_ENTRIES)
     }
 
     fn agent_lock_path(&self) -> PathBuf {
@@ -125,14 +98,14 @@ impl Engine {
 }
 
 /// A root may be shared with other data if it is not called `skep`, or is a link or a mount point.
-fn remove_skep_directory_entries(root: &Path) -> Result<Vec<PathBuf>> {
+fn remove_skep_directory_entries(root: &Path, entries: &str) -> Result<Vec<PathBuf>> {
     // Mount points are listed by their real paths.
     let Ok(real) = fs::canonicalize(root) else { return Ok(Vec::new()) };
     let is_dedicated = root.ends_with("skep")
         && !root.components().as_path().is_symlink()
         && mounts_in_tree(&real).is_ok_and(|points| !points.contains(&real));
     let (removable, others): (Vec<PathBuf>, Vec<PathBuf>) =
-        sorted_directory_entries(&real).into_iter().partition(|path| is_dedicated || is_skep_entry(path));
+        sorted_directory_entries(&real).into_iter().partition(|path| is_dedicated || is_listed(path, entries));
     for path in removable {
         if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
             remove_with_mounts(&path).map_err(skep_runtime::Error::from)?;
@@ -147,18 +120,10 @@ fn remove_skep_directory_entries(root: &Path) -> Result<Vec<PathBuf>> {
     Ok(others)
 }
 
-/// Whether skep creates an entry of this name in a root. `volumes.bak`, `images.tar` and Docker's own data root are the user's.
-fn is_skep_entry(path: &Path) -> bool {
+/// Whether the path is one of `entries`, or its lock file or temporary file.
+fn is_listed(path: &Path, entries: &str) -> bool {
     let name = file_name_lossy(path);
-    let mut parts = name.trim_start_matches('.').split('.');
-    let has_known_stem = parts.next().is_some_and(|stem| OWN_ENTRIES.contains(&stem));
-    let is_temporary_file = name.starts_with('.') && !path.is_dir();
-    let has_known_suffixes = parts.all(|suffix| !path.is_dir() && OWN_SUFFIXES.contains(&suffix));
-    match name.as_str() {
-        "docker" | ".docker" => false,
-        "proxy.empty" | "swarm.new" | "swarm.old" => true,
-        _ => has_known_stem && (is_temporary_file || has_known_suffixes),
-    }
+    entries.split(' ').any(|entry| [entry.to_owned(), format!("{entry}.lock"), format!(".{entry}.tmp")].contains(&name))
 }
 
 fn sorted_directory_entries(directory: &Path) -> Vec<PathBuf> {
@@ -177,18 +142,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_debian_package_purges_the_same_entries() {
+        let (_, rest) = include_str!("../../packaging/deb/skep.postrm").split_once("for name in").unwrap();
+        let names = rest.split(';').next().unwrap().split_whitespace().filter(|name| *name != "\\");
+        assert_eq!(Vec::from_iter(names).join(" "), DATA_ENTRIES);
+    }
+
+    #[test]
     fn a_purge_through_a_link_keeps_the_other_data_of_the_disk() {
         let directory = tempfile::tempdir().unwrap();
         let (disk, root) = (directory.path().join("disk"), directory.path().join("skep"));
-        for name in ["docker", "photos", "swarm.old", "volumes", "volumes.bak"] {
+        for name in ["docker", "events", "swarm.old", "volumes", "volumes.bak"] {
             fs::create_dir_all(disk.join(name)).unwrap();
         }
         for name in ["agent.log.1", "swarm.lock", "swarm.snapshot"] {
             fs::write(disk.join(name), "").unwrap();
         }
         std::os::unix::fs::symlink(&disk, &root).unwrap();
-        let kept = remove_skep_directory_entries(&root.join("")).unwrap();
-        assert_eq!(kept, ["docker", "photos", "swarm.snapshot", "volumes.bak"].map(|name| disk.join(name)));
+        let kept = remove_skep_directory_entries(&root.join(""), DATA_ENTRIES).unwrap();
+        assert_eq!(kept, ["docker", "events", "swarm.snapshot", "volumes.bak"].map(|name| disk.join(name)));
         assert_eq!(sorted_directory_entries(&disk), kept);
     }
 }
