@@ -96,7 +96,8 @@ fn compare_mounts(project: &Project, before: &[Mount<'_>], after: &[Mount<'_>]) 
                     new.target,
                     old.source
                 ));
-            } else if !(same_service || same_target) || differ_only_in_key(project, old.source, new.source) {
+            }
+            if !(same_service || same_target) || differ_only_in_key(project, old.source, new.source) {
                 continue;
             }
             if old.is_volume && new.is_volume && before.iter().all(|other| other.source != new.source) {
@@ -136,7 +137,7 @@ fn refuse_rename(project: &Project, old: &str, new: &str, expand: impl Fn(&str) 
         around_word(new, &project.usual_name).map(|(start, end)| format!("{start}{}{end}", project.name));
     if let Some(previous) = from_other_project.or_else(|| from_stack.find(|name| expand(name) == old))
         && project.volumes.values().all(|volume| expand(&volume.name) != old)
-        && let Some((key, _)) = project.volumes.iter().find(|(_, volume)| volume.name == new)
+        && let Some((key, _)) = project.volumes.iter().find(|(_, volume)| volume.name == new && !volume.external)
     {
         let name = if previous.contains('{') {
             format!("'{}'", previous.replace('\'', "''").replace('$', "$$"))
@@ -185,6 +186,8 @@ mod tests {
             ("checkout_data", "db", "data: {}, previous-data: {name: checkout_data}", Some(1)),
             ("app_data", "db", "data: {name: restored_data}", Some(1)),
             ("app_cache", "db", "data: {}", Some(1)),
+            ("app_db_data", "db", "data: {}", Some(1)),
+            ("old_data", "db", "data: {name: app_data, external: true}", Some(1)),
             ("app_db_data", "web", "data: {}", Some(0)),
         ] {
             let ((_, before), (project, after)) =
