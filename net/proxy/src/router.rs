@@ -83,9 +83,9 @@ impl Router {
         }
         // An escape must not hide a character that a pattern excludes.
         if matches!(&route.matcher.path, PathMatch::Regex(text) if lookup.path.contains('%') && !text.contains('%'))
-            && self
-                .find(Lookup { path: &normalize_path(&decode(lookup.path)), ..lookup })
-                .is_some_and(|it| !route.covers(it))
+            && all_readings(lookup.path)?.iter().any(|reading| {
+                self.find(Lookup { path: &normalize_path(reading), ..lookup }).is_some_and(|it| !route.covers(it))
+            })
         {
             return Err(Refusal::BAD_PATH);
         }

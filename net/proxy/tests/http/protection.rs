@@ -114,6 +114,10 @@ async fn http_is_redirected_where_https_is_protected() {
         (&[open, "websecure;;;Host(`a.test`)"], "/=200"),
         (&["web;local;;Host(`a.test`)", "websecure;local;;Host(`a.test`)"], "/=200"),
         (&["web;password;;Host(`a.test`)"], "/=401"),
+        (
+            &["web;password;;Host(`a.test`)", "web;;;Host(`a.test`) && PathRegexp(`[.]css$`)"],
+            "/a%20b.css=200 /a%3B.css=400",
+        ),
         (&["web;password;;Host(`a.test`)", "websecure;;;Host(`a.test`) && ClientIP(`192.0.2.0/24`)"], "/=401"),
     ] {
         assert_statuses(&Fixture::new(routers(all)).await, expected, &format!("{all:?}")).await;
