@@ -152,7 +152,12 @@ mod in_vm {
             skep service create -d --init --no-resolve-image --route web.localhost:80 box /bin/busybox httpd -f");
         sh(&format!("{GET} --retry 120 --retry-delay 1 --retry-all-errors"));
         let first_proxy = sh(PROXIES);
-        sh("dpkg -i skep_$V-1_amd64.deb");
+        // A client that follows the events keeps the API from exiting when idle.
+        sh("curl -s --unix-socket /var/run/docker.sock http://d/_ping
+            setsid -f curl -s --unix-socket /var/run/docker.sock http://d/events >/dev/null 2>&1");
+        let first_api = sh("systemctl show --value -p MainPID skep-api.service");
+        sh(&format!("test -e /proc/{first_api}; dpkg -i skep_$V-1_amd64.deb; test ! -e /proc/{first_api}"));
+        assert_eq!(sh("curl -s --unix-socket /var/run/docker.sock http://d/_ping"), "OK");
         assert_eq!((container(), agent()), (process.clone(), second_agent));
         sh(
             "timeout 60 sh -c \"until skep node ls | grep 'restart pending'; do sleep 1; done\"; skep swarm upgrade --from /packages; systemctl restart skep-agent",
