@@ -88,7 +88,11 @@ fn compare_mounts(project: &Project, before: &[Mount<'_>], after: &[Mount<'_>]) 
     for old in before.iter().filter(|old| !old.source.is_empty()) {
         for new in after.iter().filter(|new| new.source != old.source) {
             let (same_service, same_target) = (old.service.name == new.service.name, old.target == new.target);
-            if same_service && same_target {
+            let is_renamed_service = || {
+                after.iter().all(|other| other.service.name != old.service.name)
+                    && before.iter().all(|other| other.service.name != new.service.name)
+            };
+            if same_target && (same_service || is_renamed_service()) {
                 let source = if new.source.is_empty() { "an anonymous volume" } else { new.source };
                 warnings.push(format!(
                     "{} mounts {source} at {} instead of {}, whose data is not moved",
@@ -97,7 +101,9 @@ fn compare_mounts(project: &Project, before: &[Mount<'_>], after: &[Mount<'_>]) 
                     old.source
                 ));
             }
-            if !(same_service || same_target) || differ_only_in_key(project, old.source, new.source) {
+            // For the same mount, `shop_prod_data` may be the key `data` of the directory `shop_prod`.
+            let is_other_key = !(same_service && same_target) && differ_only_in_key(project, old.source, new.source);
+            if !(same_service || same_target) || is_other_key {
                 continue;
             }
             if old.is_volume && new.is_volume && before.iter().all(|other| other.source != new.source) {
@@ -186,9 +192,9 @@ mod tests {
             ("checkout_data", "db", "data: {}, previous-data: {name: checkout_data}", Some(1)),
             ("app_data", "db", "data: {name: restored_data}", Some(1)),
             ("app_cache", "db", "data: {}", Some(1)),
-            ("app_db_data", "db", "data: {}", Some(1)),
+            ("app_prod_data", "db", "data: {}", None),
             ("old_data", "db", "data: {name: app_data, external: true}", Some(1)),
-            ("app_db_data", "web", "data: {}", Some(0)),
+            ("app_db_data", "web", "data: {}", Some(1)),
         ] {
             let ((_, before), (project, after)) =
                 (stack("db", &format!("data: {{name: {old}}}")), stack(service, volumes));
