@@ -8,7 +8,7 @@ use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
-use skep_common::files::{mounts_in_tree, remove_tree};
+use skep_common::files::{mounts_in_tree, remove_tree, unescape_mount_path};
 
 use super::error::{KernelError, Result};
 use super::mounts::{file_error, mount_error, mount_points, remount_with_flags};
@@ -58,12 +58,16 @@ pub(crate) fn unmount(path: &Path) -> Result<()> {
 }
 
 /// As [`unmount`], for a path that may be a recursive bind mount. Its submounts are peers of the host's, which an unmount would
-/// propagate to.
+/// propagate to. If that cannot be prevented, the mounts stay, and a later removal refuses them by name.
 pub(crate) fn unmount_tree(path: &Path) -> Result<()> {
     loop {
         let points = mounts_in_tree(path).map_err(|error| file_error(error.action, &error.path, error.source))?;
         // The outermost mount takes those below it along.
         let Some(outermost) = points.iter().min() else { return Ok(()) };
+        if covers_shared_mount(outermost)? {
+            tracing::warn!(path = %outermost.display(), "keeping a mount, because unmounting it could unmount its source too");
+            return Ok(());
+        }
         let failed = |error: nix::Error| file_error("unmount", outermost, error.into());
         // Only where needed, because mount(2) waits for an unresponsive file server, unlike umount(2).
         if points.iter().any(|point| point != outermost && point.starts_with(outermost)) {
@@ -75,6 +79,16 @@ pub(crate) fn unmount_tree(path: &Path) -> Result<()> {
             result => result.map_err(failed)?,
         }
     }
+}
+
+/// Whether a mount at `point` is stacked on a shared one, whose propagation can then no longer be changed.
+fn covers_shared_mount(point: &Path) -> Result<bool> {
+    let path = Path::new("/proc/thread-self/mountinfo");
+    let table = fs::read(path).map_err(|error| file_error("read", path, error))?;
+    let rows = table.split(|byte| *byte == b'\n').map(|line| Vec::from_iter(line.split(|byte| *byte == b' ')));
+    // The fields are the mount's ID, its parent's ID, two others, the mount point, the options, and the peer group.
+    let stack = Vec::from_iter(rows.filter(|row| row.len() > 6 && unescape_mount_path(row[4]) == point));
+    Ok(stack.iter().any(|lower| lower[6].starts_with(b"shared:") && stack.iter().any(|upper| upper[1] == lower[0])))
 }
 
 /// Makes ext4 spread new subdirectories across the disk. Otherwise their files share one inode group, where each
@@ -172,6 +186,13 @@ mod tests {
                 remove_with_mounts(&path("volume")).unwrap();
                 assert!(path("source/nested/file").exists() && !path("volume").exists());
                 assert_eq!(mounts_in_tree(&path("source/late")).unwrap().len(), 1);
+
+                // Release 0.2.0 left its binds shared.
+                fs::create_dir(path("volume")).unwrap();
+                mount(Some(&path("source/late")), &path("volume"), None::<&str>, rbind, None::<&str>).unwrap();
+                mount_tmpfs("source/late");
+                remove_with_mounts(&path("volume")).unwrap_err();
+                assert_eq!(mounts_in_tree(&path("source/late")).unwrap().len(), 2);
             });
         });
     }
