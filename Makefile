@@ -15,6 +15,10 @@ CARGO ?= cargo
 # The binary that the demo and the end-to-end tests drive. Only `make SKEP_BIN=FILE` selects another: a variable that was left in the
 # environment would test a stale binary unnoticed.
 export SKEP_BIN := $(QUICK)/skep
+# Likewise, only `make SKEP_GOLDEN=write` replaces the expected output instead of comparing it.
+ifeq ($(origin SKEP_GOLDEN),environment)
+unexport SKEP_GOLDEN
+endif
 # Tests wait more than they compute: for each other's programs, for elections, for the kernel.
 export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
 BUILD := $(CARGO) build --locked --release
