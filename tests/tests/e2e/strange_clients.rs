@@ -176,11 +176,19 @@ fn descriptors(api: &Api) -> usize {
     fs::read_dir(format!("/proc/{}/fd", api.pid())).unwrap().count()
 }
 
-/// The server's own memory in KiB: without its program, which it has in common with every container's shim.
+/// The server's anonymous memory in KiB, without its threads' stacks: their use depends on the optimisation level, and the size of
+/// the blocking pool on the machine's load.
 fn memory(api: &Api) -> u32 {
-    let status = fs::read_to_string(format!("/proc/{}/status", api.pid())).unwrap();
-    let own = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
-    own.trim().trim_end_matches(" kB").parse().unwrap()
+    const STACK_KIB: u32 = 2048;
+    let mappings = fs::read_to_string(format!("/proc/{}/smaps", api.pid())).unwrap();
+    let values = |key: &'static str| {
+        let lines = mappings.lines().filter_map(move |line| line.strip_prefix(key));
+        lines.map(|value| value.trim().trim_end_matches(" kB").parse::<u32>().unwrap())
+    };
+    let used: u32 =
+        values("Size:").zip(values("Anonymous:")).filter(|(size, _)| *size != STACK_KIB).map(|(_, used)| used).sum();
+    assert!(used > 0, "{mappings}");
+    used
 }
 
 /// Waits until the server has no more descriptors than it had `before` its clients came.
@@ -246,7 +254,11 @@ fn two_hundred_clients_are_told_at_once_and_leave_nothing() {
         assert!(told.contains("\"create\"") && told.contains("many"), "{told}");
     }
     let used = memory(&api);
-    assert!(used < 14 << 10, "{used} KiB");
+    assert!(used < 12 << 10, "{used} KiB");
+    wait_until(Duration::from_secs(60), "fewer threads than clients of the events", || {
+        let threads = fs::read_dir(format!("/proc/{}/task", api.pid())).unwrap().count();
+        (threads < clients.len()).then_some(()).ok_or(format!("{threads} threads"))
+    });
     drop((clients, others));
     wait_left(&api, before);
     api.docker(&["rm", "-f", "many"]).ok();
@@ -287,7 +299,7 @@ fn a_flood_is_not_kept_for_who_never_reads() {
         clients.push(client);
     }
     let used = memory(&api);
-    assert!(used < 20 << 10, "{used} KiB");
+    assert!(used < 18 << 10, "{used} KiB");
     drop(clients);
     wait_left(&api, before);
     api.docker(&["rm", "-f", "flood"]).ok();
