@@ -13,7 +13,8 @@ use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescri
 
 /// The protobuf definitions of earlier releases, oldest first. A release that adds to the state adds its predecessor's
 /// here.
-const EARLIER_RELEASES: [&str; 2] = ["tests/formats/first/wire", "tests/formats/second/wire"];
+const EARLIER_RELEASES: [&str; 3] =
+    ["tests/formats/first/wire", "tests/formats/second/wire", "tests/formats/third/wire"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");

@@ -1,7 +1,15 @@
 //! Compiles the protobuf files without protoc.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let files = ["types.proto", "control.proto", "node.proto", "volumes.proto", "routes.proto", "certificates.proto"];
+    let files = [
+        "types.proto",
+        "control.proto",
+        "node.proto",
+        "volumes.proto",
+        "backups.proto",
+        "routes.proto",
+        "certificates.proto",
+    ];
     println!("cargo:rerun-if-changed=../proto");
     let mut descriptors = protox::compile(files, ["../proto"])?;
     // The same on the wire, but with parts that are encoded once for all nodes (`src/spliced.rs`).
@@ -29,6 +37,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "Assignment.item.task",
         "Object.object.service",
         "Object.object.task",
+        "Object.record",
         "Object.object.volume_operation",
         "Object.object.route_certificate",
     ];

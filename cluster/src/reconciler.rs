@@ -248,8 +248,8 @@ enum CommitOutcome {
 /// The tasks that the actions create or update, with their new states.
 fn task_states_in_actions(actions: &[StoreAction]) -> Vec<(String, api::TaskState)> {
     let task = |action: &StoreAction| match action.action.as_ref()? {
-        store_action::Action::Create(Object { object: Some(object::Object::Task(task)) })
-        | store_action::Action::Update(Object { object: Some(object::Object::Task(task)) }) => {
+        store_action::Action::Create(Object { object: Some(object::Object::Task(task)), .. })
+        | store_action::Action::Update(Object { object: Some(object::Object::Task(task)), .. }) => {
             let state = task.status.as_ref().map_or(api::TaskState::New, api::TaskStatus::state);
             Some((task.id.clone(), state))
         }

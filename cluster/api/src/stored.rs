@@ -13,3 +13,15 @@ macro_rules! into_object {
 }
 
 into_object! { VolumeCopy VolumeOperation RouteCertificate RouteAuthority }
+
+impl From<Object> for crate::Object {
+    fn from(object: Object) -> Self {
+        Self { object: Some(object), record: None }
+    }
+}
+
+impl From<crate::Record> for crate::Object {
+    fn from(record: crate::Record) -> Self {
+        Self { object: None, record: Some(Box::new(record)) }
+    }
+}

@@ -103,9 +103,10 @@ impl WriteScope<'_> {
     /// Whether the decision is the same before and after `action`.
     fn is_unaffected_by_action(self, action: &StoreAction) -> bool {
         match (self, &action.action) {
-            (Self::BlobsCalled(name), Some(Action::Create(Object { object: Some(object::Object::Blob(blob)) }))) => {
-                blob.annotations.as_ref().is_some_and(|annotations| annotations.name != name)
-            }
+            (
+                Self::BlobsCalled(name),
+                Some(Action::Create(Object { object: Some(object::Object::Blob(blob)), .. })),
+            ) => blob.annotations.as_ref().is_some_and(|annotations| annotations.name != name),
             _ => false,
         }
     }

@@ -47,6 +47,7 @@ impl ControlService {
             volumes: view.volume_copies().values().map(|copy| volume_status(&view, copy)).collect(),
             operations: view.operations().cloned().collect(),
             targets: view.backup_targets().to_vec(),
+            ..ListVolumesResponse::default()
         })
     }
 
@@ -127,7 +128,7 @@ fn volume_status(view: &View, copy: &VolumeCopy) -> VolumeStatus {
         .has_volume_affinity_with(&service.spec),
         moves_on_drain: service.has_volume_affinity() && service.spec.move_volumes_on_drain,
     });
-    VolumeStatus { users: users.collect(), copy: Some(copy.clone()) }
+    VolumeStatus { users: users.collect(), copy: Some(copy.clone()), ..VolumeStatus::default() }
 }
 
 /// By ID, by the name of a volume that it is working on, or by a prefix of its ID.

@@ -210,7 +210,7 @@ pub(super) fn uncommitted_transactions(view: &View, first: StoreTransaction) -> 
     let StoreTransaction { actions, version_base, .. } = first;
     let (last, mut all): (Vec<_>, Vec<_>) = actions.into_iter().partition(is_cluster);
     // A part of them was committed before the agent was killed.
-    all.retain(|action| !created_object(action).is_some_and(|object| object_exists_in_view(view, object)));
+    all.retain(|action| !matches!(view.check_action_conflicts(action), Err(ApplyError::Exists { .. })));
     all.extend(last);
     let units = all.into_iter().map(|action| vec![action]);
     let parts = batch_into_transactions(units, TRANSACTION_ACTIONS_MAX).into_iter();
@@ -224,28 +224,12 @@ fn created_object(action: &StoreAction) -> Option<&object::Object> {
     }
 }
 
-fn object_exists_in_view(view: &View, object: &object::Object) -> bool {
-    match object {
-        object::Object::Cluster(o) => view.cluster().is_some_and(|cluster| cluster.id == o.id),
-        object::Object::Node(o) => view.nodes().contains_key(o.id.as_str()),
-        object::Object::Service(o) => view.services().contains_key(o.id.as_str()),
-        object::Object::Task(o) => view.tasks().contains_key(o.id.as_str()),
-        object::Object::Network(o) => view.networks().contains_key(o.id.as_str()),
-        object::Object::Attachment(o) => view.attachments().contains_key(o.id.as_str()),
-        object::Object::Blob(o) => view.blobs().contains_key(o.id.as_str()),
-        object::Object::VolumeCopy(o) => view.volume_copies().contains_key(&o.id),
-        object::Object::VolumeOperation(o) => view.volume_operations().contains_key(&o.id),
-        object::Object::RouteCertificate(o) => view.route_certificates().contains_key(&o.id),
-        object::Object::RouteAuthority(o) => view.route_authorities().contains_key(&o.id),
-    }
-}
-
 /// Converts a surviving manager's state into the bootstrap transaction of a single-manager swarm.
 pub(super) fn build_recovery_transaction(view: &View, node_id: &str, addr: &str, now_ns: i64) -> StoreTransaction {
-    let objects = view.to_snapshot().objects.into_iter().filter_map(|object| object.object);
+    let objects = view.to_snapshot().objects.into_iter();
     let actions = objects
         .map(|mut kept| {
-            if let object::Object::Node(node) = &mut kept {
+            if let Some(object::Object::Node(node)) = &mut kept.object {
                 let own = node.id == node_id;
                 node.manager_status = own.then(|| ManagerStatus { addr: addr.to_owned(), ..ManagerStatus::default() });
                 // The others left raft without knowing: they come back as workers. Its own promotion may not have reached it.
@@ -253,12 +237,12 @@ pub(super) fn build_recovery_transaction(view: &View, node_id: &str, addr: &str,
                 node.set_role(role);
                 node.spec.get_or_insert_default().set_desired_role(role);
             }
-            if let object::Object::Cluster(cluster) = &mut kept {
+            if let Some(object::Object::Cluster(cluster)) = &mut kept.object {
                 // One that is promoted before it has heard of that must not come with the log of before.
                 let others = view.nodes().values().filter(|node| node.id != node_id);
                 cluster.removed_raft_ids.extend(others.filter_map(|node| Some(node.manager_status.as_ref()?.raft_id)));
             }
-            create(kept)
+            StoreAction { action: Some(store_action::Action::Create(kept)) }
         })
         .collect();
     // Its objects carry versions from the old log, and a new log restarts its indexes.

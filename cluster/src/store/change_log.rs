@@ -76,6 +76,7 @@ pub(crate) enum ObjectId {
     VolumeOperation(String),
     RouteCertificate(String),
     RouteAuthority(String),
+    Record(String),
 }
 
 impl ObjectId {
@@ -83,7 +84,7 @@ impl ObjectId {
     pub(crate) fn from_action(action: &StoreAction) -> Option<Self> {
         let (kind, id) = match action.action.as_ref()? {
             store_action::Action::Create(object) | store_action::Action::Update(object) => {
-                let (kind, id, _) = object_identity(object.object.as_ref()?);
+                let (kind, id, _) = object_identity(object)?;
                 (kind, id)
             }
             store_action::Action::Remove(reference) => (reference.kind(), reference.id.as_str()),
@@ -100,6 +101,7 @@ impl ObjectId {
             ObjectKind::VolumeOperation => Self::VolumeOperation(id.into()),
             ObjectKind::RouteCertificate => Self::RouteCertificate(id.into()),
             ObjectKind::RouteAuthority => Self::RouteAuthority(id.into()),
+            ObjectKind::Record => Self::Record(id.into()),
             ObjectKind::Unspecified => return None,
         })
     }
@@ -116,7 +118,7 @@ pub(crate) struct ChangedObjects {
     pub(crate) networks: BTreeSet<NetworkId>,
     pub(crate) attachments: BTreeSet<AttachmentId>,
     pub(crate) blobs: BTreeSet<BlobId>,
-    /// Any volume copy or operation.
+    /// Any volume copy, operation or record.
     pub(crate) volumes: bool,
     /// Any certificate of a route, or authority that issues them.
     pub(crate) certificates: bool,
@@ -149,7 +151,7 @@ impl ChangedObjects {
                 ObjectId::Network(id) => _ = all.networks.insert(id.clone()),
                 ObjectId::Attachment(id) => _ = all.attachments.insert(id.clone()),
                 ObjectId::Blob(id) => _ = all.blobs.insert(id.clone()),
-                ObjectId::VolumeCopy(_) | ObjectId::VolumeOperation(_) => all.volumes = true,
+                ObjectId::VolumeCopy(_) | ObjectId::VolumeOperation(_) | ObjectId::Record(_) => all.volumes = true,
                 ObjectId::RouteCertificate(_) | ObjectId::RouteAuthority(_) => all.certificates = true,
             }
         }

@@ -39,7 +39,8 @@ impl EventSubject {
             | ObjectId::VolumeCopy(_)
             | ObjectId::VolumeOperation(_)
             | ObjectId::RouteCertificate(_)
-            | ObjectId::RouteAuthority(_) => None,
+            | ObjectId::RouteAuthority(_)
+            | ObjectId::Record(_) => None,
         }
     }
 
@@ -97,7 +98,8 @@ pub(super) fn event_for_change(
         | ObjectId::VolumeCopy(_)
         | ObjectId::VolumeOperation(_)
         | ObjectId::RouteCertificate(_)
-        | ObjectId::RouteAuthority(_) => {
+        | ObjectId::RouteAuthority(_)
+        | ObjectId::Record(_) => {
             return None;
         }
     };

@@ -9,6 +9,7 @@ mod memory;
 mod names;
 mod queries;
 mod reader;
+mod records;
 mod requests;
 mod routes;
 mod schema_version;
@@ -28,6 +29,7 @@ pub(crate) use self::schema_version::{
 pub(crate) use groups::{NodeGroup, ServiceGroup};
 pub(crate) use memory::MemoryStore;
 pub(crate) use reader::{ChangeReader, ViewChanges};
+pub(crate) use records::{RECORDS_SINCE, remove_record};
 pub(crate) use view::{ApplyError, Table, View};
 pub(crate) use volumes::{ServiceSlot, VOLUMES_SINCE};
 
@@ -100,12 +102,12 @@ pub(crate) type AllocationLock = Arc<tokio::sync::Mutex<()>>;
 
 /// A create action.
 pub(crate) fn create(object: impl Into<object::Object>) -> StoreAction {
-    StoreAction { action: Some(store_action::Action::Create(Object { object: Some(object.into()) })) }
+    StoreAction { action: Some(store_action::Action::Create(Object::from(object.into()))) }
 }
 
 /// An update action; applied only if the object's `meta.version` is still the stored one.
 pub(crate) fn update(object: impl Into<object::Object>) -> StoreAction {
-    StoreAction { action: Some(store_action::Action::Update(Object { object: Some(object.into()) })) }
+    StoreAction { action: Some(store_action::Action::Update(Object::from(object.into()))) }
 }
 
 /// A remove action; removing what is gone is no error.

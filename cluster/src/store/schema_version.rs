@@ -135,7 +135,7 @@ pub(crate) fn downgrade_for_managers(
     }
     let mut known = downgrade_to_level(&transaction, level)?;
     known.actions.retain(|action| match &action.action {
-        Some(store_action::Action::Update(Object { object: Some(new) })) => {
+        Some(store_action::Action::Update(Object { object: Some(new), .. })) => {
             ObjectId::from_action(action).and_then(|id| view.object_as_proto(&id)).is_none_or(|stored| stored != *new)
         }
         _ => true,

@@ -12,7 +12,7 @@ use super::groups::{NodeGroup, ServiceGroup};
 use super::names::NamedTable;
 use super::requests::CompletedRequests;
 use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
-use crate::api::{RouteAuthority, RouteCertificate, VolumeCopy, VolumeOperation};
+use crate::api::{Record, RouteAuthority, RouteCertificate, VolumeCopy, VolumeOperation};
 use crate::model::{
     Attachment, AttachmentId, Blob, BlobId, Cluster, ClusterId, Meta, Network, NetworkId, Node, NodeId, Service,
     ServiceId, Task, TaskId, TaskState,
@@ -91,6 +91,7 @@ pub(crate) struct View {
     pub(super) volume_operations: Table<String, VolumeOperation>,
     pub(super) route_certificates: Table<String, RouteCertificate>,
     pub(super) route_authorities: Table<String, RouteAuthority>,
+    pub(super) records: Table<String, Record>,
     blobs: NamedTable<BlobId, Blob>,
     requests: CompletedRequests,
     recent: ChangeLog<ObjectId>,
@@ -326,7 +327,7 @@ impl View {
     /// Serializes the whole state, for writing to disk or sending to a follower.
     pub(crate) fn to_snapshot(&self) -> StoreSnapshot {
         fn all<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>) -> impl Iterator<Item = Object> {
-            table.values().map(|found| Object { object: Some(V::clone(found).into()) })
+            table.values().map(|found| Object::from(V::clone(found).into()))
         }
         let objects = all(&self.clusters)
             .chain(all(&self.nodes))
@@ -338,6 +339,7 @@ impl View {
             .chain(all(&self.volume_operations))
             .chain(all(&self.route_certificates))
             .chain(all(&self.route_authorities))
+            .chain(self.records.values().map(|record| Record::clone(record).into()))
             .chain(all(self.blobs.objects_by_id()));
         StoreSnapshot {
             objects: objects.collect(),
@@ -358,13 +360,13 @@ impl View {
             task_events: ChangeLog::starting_after(snapshot.version),
             ..Self::default()
         };
-        for object in snapshot.objects.into_iter().filter_map(|o| o.object) {
+        for object in snapshot.objects {
             view.insert_object(object);
         }
         view
     }
 
-    /// The object in its protobuf form.
+    /// The object in its protobuf form; `None` for a record.
     pub(super) fn object_as_proto(&self, id: &ObjectId) -> Option<object::Object> {
         fn to_proto<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>, id: &K) -> Option<object::Object> {
             table.get(id).map(|found| V::clone(found).into())
@@ -380,6 +382,7 @@ impl View {
             ObjectId::VolumeCopy(id) => to_proto(&self.volume_copies, id),
             ObjectId::RouteCertificate(id) => to_proto(&self.route_certificates, id),
             ObjectId::RouteAuthority(id) => to_proto(&self.route_authorities, id),
+            ObjectId::Record(_) => None,
             ObjectId::Blob(id) => to_proto(self.blobs.objects_by_id(), id),
         }
     }
@@ -404,21 +407,22 @@ impl View {
             ObjectKind::RouteCertificate => {
                 self.route_certificates.get(id).map(|found| found.meta.unwrap_or_default().version)
             }
+            ObjectKind::Record => self.records.get(id).map(|found| found.meta.unwrap_or_default().version),
             ObjectKind::Unspecified => None,
         }
     }
 
-    fn check_action_conflicts(&self, action: &StoreAction) -> Result<(), ApplyError> {
+    pub(crate) fn check_action_conflicts(&self, action: &StoreAction) -> Result<(), ApplyError> {
         match &action.action {
-            Some(store_action::Action::Create(Object { object: Some(object) })) => {
-                let (kind, id, _) = object_identity(object);
+            Some(store_action::Action::Create(object)) => {
+                let (kind, id, _) = object_identity(object).ok_or(ApplyError::Unknown)?;
                 match self.stored_version(kind, id) {
                     Some(_) => Err(ApplyError::Exists { kind: kind_name(kind), id: id.to_owned() }),
                     None => Ok(()),
                 }
             }
-            Some(store_action::Action::Update(Object { object: Some(object) })) => {
-                let (kind, id, meta) = object_identity(object);
+            Some(store_action::Action::Update(object)) => {
+                let (kind, id, meta) = object_identity(object).ok_or(ApplyError::Unknown)?;
                 let expected = meta.map_or(0, |meta| meta.version);
                 match self.stored_version(kind, id) {
                     None => Err(ApplyError::NotFound { kind: kind_name(kind), id: id.to_owned() }),
@@ -434,8 +438,8 @@ impl View {
     }
 
     fn put_object(&mut self, object: &Object, version: u64, time_ns: i64) {
-        let Some(mut object) = object.object.clone() else { return };
-        let meta = match &mut object {
+        let mut object = object.clone();
+        let meta = object.object.as_mut().map(|object| match object {
             object::Object::Cluster(o) => &mut o.meta,
             object::Object::Node(o) => &mut o.meta,
             object::Object::Service(o) => &mut o.meta,
@@ -447,7 +451,8 @@ impl View {
             object::Object::VolumeOperation(o) => &mut o.meta,
             object::Object::RouteCertificate(o) => &mut o.meta,
             object::Object::RouteAuthority(o) => &mut o.meta,
-        };
+        });
+        let Some(meta) = object.record.as_mut().map(|record| &mut record.meta).or(meta) else { return };
         let created_at_ns = meta.as_ref().map_or(0, |m| m.created_at_ns);
         *meta = Some(Meta {
             version,
@@ -457,7 +462,11 @@ impl View {
         self.insert_object(object);
     }
 
-    fn insert_object(&mut self, object: object::Object) {
+    fn insert_object(&mut self, object: Object) {
+        if let Some(record) = object.record {
+            return put_object(&mut self.records, *record, |record| &record.id);
+        }
+        let Some(object) = object.object else { return };
         match object {
             object::Object::Cluster(o) => put_object(&mut self.clusters, Cluster::from(o), |o| &o.id),
             object::Object::Node(o) => self.insert_node(Node::from(o)),
@@ -522,6 +531,7 @@ impl View {
                 let before = self.tasks.remove(id);
                 self.reindex_task(before.as_ref(), None);
             }
+            ObjectKind::Record => _ = self.records.remove(id),
             ObjectKind::Unspecified => {}
         }
     }
@@ -599,13 +609,17 @@ fn kind_name(kind: ObjectKind) -> &'static str {
         ObjectKind::VolumeOperation => "volume operation",
         ObjectKind::RouteCertificate => "certificate",
         ObjectKind::RouteAuthority => "certificate authority",
+        ObjectKind::Record => "record",
         ObjectKind::Unspecified => "object",
     }
 }
 
 /// An object's kind, ID and metadata.
-pub(super) fn object_identity(object: &object::Object) -> (ObjectKind, &str, Option<&Meta>) {
-    match object {
+pub(super) fn object_identity(object: &Object) -> Option<(ObjectKind, &str, Option<&Meta>)> {
+    if let Some(record) = &object.record {
+        return Some((ObjectKind::Record, &record.id, record.meta.as_ref()));
+    }
+    Some(match object.object.as_ref()? {
         object::Object::Cluster(o) => (ObjectKind::Cluster, &o.id, o.meta.as_ref()),
         object::Object::Node(o) => (ObjectKind::Node, &o.id, o.meta.as_ref()),
         object::Object::Service(o) => (ObjectKind::Service, &o.id, o.meta.as_ref()),
@@ -617,7 +631,7 @@ pub(super) fn object_identity(object: &object::Object) -> (ObjectKind, &str, Opt
         object::Object::VolumeOperation(o) => (ObjectKind::VolumeOperation, &o.id, o.meta.as_ref()),
         object::Object::RouteCertificate(o) => (ObjectKind::RouteCertificate, &o.id, o.meta.as_ref()),
         object::Object::RouteAuthority(o) => (ObjectKind::RouteAuthority, &o.id, o.meta.as_ref()),
-    }
+    })
 }
 
 #[cfg(test)]

@@ -1,0 +1,94 @@
+//! Typed access to records: the store objects of the kinds in `records.proto`, which share one table.
+
+use super::{View, remove};
+use crate::api::record::Body;
+use crate::api::store_action::Action;
+use crate::api::{self, Object, ObjectKind, Record, StoreAction};
+
+/// The schema level that introduced records.
+pub(crate) const RECORDS_SINCE: u32 = 3;
+
+/// A message that is stored as a record.
+pub(crate) trait RecordBody: Sized + 'static {
+    /// The stored prefix of its IDs.
+    const PREFIX: &'static str;
+
+    fn into_body(self) -> Body;
+
+    fn from_record(record: &Record) -> Option<&Self>;
+}
+
+macro_rules! record_bodies {
+    ($($name:ident $prefix:literal,)*) => {$(
+        impl RecordBody for api::$name {
+            const PREFIX: &'static str = concat!($prefix, "/");
+
+            fn into_body(self) -> Body {
+                Body::$name(self)
+            }
+
+            fn from_record(record: &Record) -> Option<&Self> {
+                if let Some(Body::$name(body)) = &record.body { Some(body) } else { None }
+            }
+        }
+    )*};
+}
+
+record_bodies! {
+    VolumeData "volume-data",
+    OperationDetails "operation-details",
+    BackupRole "backup-role",
+}
+
+fn record_id<T: RecordBody>(key: &str) -> String {
+    [T::PREFIX, key].concat()
+}
+
+pub(crate) fn remove_record<T: RecordBody>(key: &str) -> StoreAction {
+    remove(ObjectKind::Record, record_id::<T>(key))
+}
+
+impl View {
+    pub(crate) fn record<T: RecordBody>(&self, key: &str) -> Option<&T> {
+        T::from_record(self.records.get(&record_id::<T>(key))?)
+    }
+
+    /// All records of one kind, with their keys.
+    pub(crate) fn records<T: RecordBody>(&self) -> impl Iterator<Item = (&str, &T)> {
+        let rest = self.records.range(T::PREFIX.to_owned()..);
+        rest.map_while(|(id, record)| id.strip_prefix(T::PREFIX).zip(T::from_record(record)))
+    }
+
+    /// The action that creates or replaces a record. It conflicts if the record has changed since this view.
+    pub(crate) fn put_record<T: RecordBody>(&self, key: &str, body: T) -> StoreAction {
+        let id = record_id::<T>(key);
+        let stored = self.records.get(&id);
+        let record = Record { id, meta: stored.and_then(|stored| stored.meta), body: Some(body.into_body()) };
+        let action = if stored.is_some() { Action::Update } else { Action::Create };
+        StoreAction { action: Some(action(Object::from(record))) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::{BackupRole, StoreTransaction, VolumeData};
+    use crate::store::check_actions_fit_level;
+
+    #[test]
+    fn records_are_versioned_listed_by_kind_and_kept_in_snapshots() {
+        let transaction = |actions| StoreTransaction { actions, ..StoreTransaction::default() };
+        let mut view = View::default();
+        let created = vec![view.put_record("a", BackupRole::default()), view.put_record("b", VolumeData::default())];
+        assert!(check_actions_fit_level(RECORDS_SINCE - 1, &created).is_err());
+        view.apply_transaction(&transaction(created), 1).unwrap();
+        let undecided = BackupRole { is_undecided: true, ..BackupRole::default() };
+        let change = transaction(vec![view.put_record("a", undecided.clone())]);
+        view.apply_transaction(&change, 2).unwrap();
+        assert!(view.apply_transaction(&change, 3).is_err());
+        let mut view = View::from_snapshot(view.to_snapshot());
+        assert_eq!(Vec::from_iter(view.records::<BackupRole>()), [("a", &undecided)]);
+        view.apply_transaction(&transaction(vec![remove_record::<VolumeData>("b")]), 4).unwrap();
+        assert_eq!(view.record::<VolumeData>("b"), None);
+    }
+}
