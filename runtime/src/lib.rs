@@ -68,6 +68,7 @@ pub use records::name_generator::generate_name;
 #[allow(deprecated)]
 pub use records::name_generator::made_up_name;
 pub use records::roots::Roots;
+pub use records::volumes::identity::StoredIdentity;
 pub use records::volumes::locks::VolumeGuard;
 pub use records::volumes::operation::{OperationEnd, VolumeOperation};
 pub use records::volumes::staging::StagingVolume;

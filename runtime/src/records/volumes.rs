@@ -7,16 +7,20 @@
 //! ROOT/volumes/.copy/              that volume, until it is whole
 //! ROOT/volumes/.gone-<id>/         a volume whose files are being removed
 //! ROOT/volumes/.operations/        moves, backups and restores: see `operation`
+//! ROOT/volumes/.host-id            names this host in backups without a swarm
 //! ROOT/volumes/<name>/volume.json
+//! ROOT/volumes/<name>/identity.json
 //! ROOT/volumes/<name>/_data/
 //! ```
 //! Where it has options, `_data` is where [something else](crate::lifecycle::volumes) is mounted.
 //! Invariant: a volume that a container's record names is not removed, except by a move. That container never starts again.
 
+pub(crate) mod identity;
 pub(crate) mod locks;
 mod move_source;
 pub(crate) mod operation;
 mod reserve;
+mod scratch;
 pub(crate) mod staging;
 pub(crate) mod users;
 
@@ -71,6 +75,8 @@ struct VolumeRecord {
     options: BTreeMap<String, String>,
     #[serde(default)]
     anonymous: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    data_id: Option<String>,
 }
 
 impl VolumeRecord {
@@ -81,6 +87,7 @@ impl VolumeRecord {
             labels: labels.clone(),
             options: options.clone(),
             anonymous,
+            data_id: Some(format!("{:.32}", names::random_id())),
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::records::config::{ContainerRecord, MountType};
 use crate::records::volume_options::VolumeMountSource;
 
-/// Marks the source of a move.
+/// Marks the source of a move, and the members of a set until all are installed.
 pub(super) const LOCKED: &str = "locked";
 /// Marks a volume that an operation has created. Until its task exists, nothing else protects it from a prune.
 pub(super) const INSTALLED: &str = "installed";
@@ -174,6 +174,12 @@ impl Volumes {
     /// [`Error::NoSuchVolume`]; [`Error::VolumeConflict`] if it is backed by its own mount.
     pub fn pin(&self, name: &str) -> Result<VolumeGuard> {
         self.check_no_own_mount(name)?;
+        // It is part of a set that is only half installed.
+        if let Some(operation) = read_marker(&self.directory().join(name).join(LOCKED))?
+            && read_marker(&self.directory().join(name).join(INSTALLED))?.is_some()
+        {
+            return Err(busy_error(name, locked_reason(name, &operation)));
+        }
         VolumeGuard::acquire(
             &self.directory().join(name).join("volume.json"),
             File::try_lock_shared,

@@ -134,7 +134,10 @@ impl Volumes {
             match name.ends_with(TOMBSTONE_SUFFIX) {
                 true if age > TOMBSTONE_LIFETIME => files::remove_file(&path),
                 false if is_local_operation(name) => self.claim_local_operation(name).map(drop),
-                false if age > STAGING_LIFETIME => self.operation(name)?.remove_staging_volumes(),
+                false if age > STAGING_LIFETIME && !self.operation(name)?.is_half_installed()? => {
+                    self.operation(name)?.remove_scratch()?;
+                    self.operation(name)?.remove_staging_volumes()
+                }
                 _ => Ok(()),
             }
         };
@@ -166,6 +169,7 @@ impl Volumes {
     /// [`Error::NoSuchVolume`], or a file cannot be changed.
     pub fn unlock(&self, name: &str) -> Result<()> {
         self.get(name)?;
+        self.remove_operation_leftovers();
         let Some(id) = self.holder(name)? else { return Ok(()) };
         let operation = self.operation(&id)?;
         // Not `end`, which would resume an interrupted deletion.
@@ -242,8 +246,10 @@ impl VolumeOperation {
             let path = self.run_directory().join(name);
             if path.is_dir() { files::remove_tree(&path)? } else { files::remove_file(&path)? }
         }
+        self.remove_scratch()?;
         let volumes = self.volumes.directory();
         let lock = self.volumes.with_reserve(|| self.volumes.lock())?;
+        let end = if self.is_half_installed()? { OperationEnd::Discard } else { end };
         for name in list_names(&volumes)? {
             let has = |marker| self.has_marker(&volumes.join(&name), marker);
             match end {
@@ -263,11 +269,25 @@ impl VolumeOperation {
         }
         // Deleting many files must not block the creation of containers.
         drop(lock);
-        for name in list_all_names(&volumes)?.iter().filter(|name| name.starts_with(&self.trash_prefix())) {
-            remove_volume_directory(&volumes.join(name))?;
-        }
+        self.empty_trash()?;
         self.remove_staging_volumes()?;
         files::remove_tree(&self.run_directory())
+    }
+
+    /// Whether [`Self::install_all`] has begun, and a member is not in place yet.
+    fn is_half_installed(&self) -> Result<bool> {
+        for name in list_names(&self.directory())? {
+            if self.has_marker(&self.staging(&name)?.staged(), LOCKED)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    pub(super) fn empty_trash(&self) -> Result<()> {
+        let volumes = self.volumes.directory();
+        let mut trash = list_all_names(&volumes)?.into_iter().filter(|name| name.starts_with(&self.trash_prefix()));
+        trash.try_for_each(|name| remove_volume_directory(&volumes.join(name)))
     }
 
     fn remove_staging_volumes(&self) -> Result<()> {

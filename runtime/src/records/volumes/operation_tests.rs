@@ -99,7 +99,11 @@ impl Node {
 }
 
 fn stage(operation: &VolumeOperation) {
-    let staging = operation.staging("data").unwrap();
+    stage_as(operation, "data");
+}
+
+fn stage_as(operation: &VolumeOperation, name: &str) {
+    let staging = operation.staging(name).unwrap();
     staging.open(&BTreeMap::from([("team".to_owned(), "shop".to_owned())]), &BTreeMap::new()).unwrap();
     fs::write(staging.data().join("file"), "new").unwrap();
     staging.mark_complete().unwrap();
@@ -310,4 +314,48 @@ fn source_is_locked_and_deleted_without_free_blocks_or_inodes() {
         node.operation.check_not_ended().unwrap_err();
     });
     test.join().unwrap();
+}
+
+#[test]
+fn a_half_installed_set_admits_no_container_and_is_finished_or_undone() {
+    for is_repeated in [true, false] {
+        let node = Node::new().with_old_volume().with_complete_copy();
+        let (container, set) = (node.create_container(false), ["data", "wal"].map(String::from));
+        node.volumes.create(Some("wal"), &BTreeMap::new(), &BTreeMap::new()).unwrap();
+        node.operation.install_all(&set, true).unwrap_err();
+        node.assert_volumes(&[("data", "old"), ("wal", "")]);
+
+        stage_as(&node.operation, "wal");
+        // The pin stops the installation between the two volumes.
+        let pin = node.volumes.pin("wal").unwrap();
+        node.operation.install_all(&set, true).unwrap_err();
+        drop(pin);
+        node.assert_volumes(&[("data", "new"), (REPLACED, "old"), ("wal", "")]);
+        node.volumes.admit_container(&container).unwrap_err();
+        node.volumes.pin("data").unwrap_err();
+        if is_repeated {
+            node.operation.install_all(&set, true).unwrap();
+            node.volumes.admit_container(&container).unwrap();
+            node.end(OperationEnd::Release);
+            node.assert_volumes(&[("data", "new"), (REPLACED, "old"), ("wal", "new")]);
+        } else {
+            node.end(OperationEnd::Release);
+            node.assert_volumes(&[("data", "old"), ("wal", "")]);
+            node.volumes.admit_container(&container).unwrap();
+        }
+    }
+}
+
+#[test]
+fn the_identity_stays_with_the_files_also_for_a_volume_without_an_id() {
+    let node = Node::new().with_old_volume().with_complete_copy();
+    let record = node.volumes.directory().join("data/volume.json");
+    fs::write(record, r#"{"version": 1, "created": "2026-01-01T00:00:00.123456789Z"}"#).unwrap();
+    let identity = |name| node.volumes.identity::<u32>(name).unwrap();
+    let id = identity("data").first_id;
+    node.volumes.update_identity("data", |_| 7).unwrap();
+    node.install(true).unwrap();
+    let [old, new] = [REPLACED, "data"].map(identity);
+    assert_eq!((old.first_id == id, old.predates_ids, old.value), (true, true, Some(7)));
+    assert_eq!((new.first_id == id, new.predates_ids, new.value), (false, false, None));
 }

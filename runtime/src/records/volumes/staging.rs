@@ -19,7 +19,7 @@ use rustix::fs::RenameFlags;
 use skep_common::files::sync_directory;
 use skep_common::names;
 
-use super::locks::{INSTALLED, USED, busy_error};
+use super::locks::{INSTALLED, LOCKED, USED, busy_error};
 use super::operation::{VolumeOperation, remove_volume_directory};
 use super::{VolumeRecord, Volumes, store_record};
 use crate::error::{Error, Result};
@@ -33,8 +33,8 @@ const COMPLETE: &str = "complete";
 #[derive(Debug)]
 pub struct StagingVolume<'a> {
     operation: &'a VolumeOperation,
-    volumes: &'a Volumes,
-    name: &'a str,
+    pub(super) volumes: &'a Volumes,
+    pub(super) name: &'a str,
     directory: PathBuf,
 }
 
@@ -46,6 +46,28 @@ impl VolumeOperation {
     pub fn staging<'a>(&'a self, name: &'a str) -> Result<StagingVolume<'a>> {
         names::check_volume_name(name).map_err(Error::InvalidVolumeName)?;
         Ok(StagingVolume { operation: self, volumes: &self.volumes, name, directory: self.directory().join(name) })
+    }
+
+    /// Installs several staging volumes as a unit: each stays locked until all are in place, and if the operation ends before that,
+    /// the previous volumes come back. Returns the result of [`StagingVolume::install`] for each.
+    ///
+    /// # Errors
+    /// As [`StagingVolume::install`].
+    pub fn install_all(&self, names: &[String], replace: bool) -> Result<Vec<Option<String>>> {
+        self.check_not_ended()?;
+        let set = names.iter().map(|name| self.staging(name)).collect::<Result<Vec<_>>>()?;
+        if let [only] = &set[..] {
+            return Ok(vec![only.install(replace)?]);
+        }
+        set.iter().try_for_each(|staging| staging.lock_for_install(replace))?;
+        let kept = set.iter().map(|staging| staging.install(replace)).collect::<Result<_>>()?;
+        for directory in set.iter().map(StagingVolume::target) {
+            if self.has_marker(&directory, LOCKED)? {
+                files::remove_file(&directory.join(LOCKED))?;
+                sync_directory(&directory)?;
+            }
+        }
+        Ok(kept)
     }
 }
 
@@ -167,10 +189,26 @@ impl StagingVolume<'_> {
         Ok(self.volumes.directory().join(&replaced).exists().then_some(replaced))
     }
 
-    fn rename_into_place(&self, replace: bool) -> Result<()> {
-        if !self.is_complete()? {
-            return Err(busy_error(self.name, "not completely copied to this node yet"));
+    /// Has it arrive locked, unless it is installed already.
+    fn lock_for_install(&self, replace: bool) -> Result<()> {
+        if self.is_installed()? {
+            return Ok(());
         }
+        self.check_complete()?;
+        self.check_installable(replace)?;
+        self.volumes.check_stopped(self.name, |_| true)?;
+        self.volumes.write_marker(&self.staged(), LOCKED, &self.operation.id)
+    }
+
+    fn check_complete(&self) -> Result<()> {
+        match self.is_complete()? {
+            true => Ok(()),
+            false => Err(busy_error(self.name, "not completely copied to this node yet")),
+        }
+    }
+
+    fn rename_into_place(&self, replace: bool) -> Result<()> {
+        self.check_complete()?;
         self.check_target(replace)?;
         if self.target().exists() {
             // Adopts the empty directory of a killed `volume create`.
@@ -254,7 +292,7 @@ impl StagingVolume<'_> {
         path.try_exists().map_err(Error::file_error("read", &path))
     }
 
-    fn staged(&self) -> PathBuf {
+    pub(super) fn staged(&self) -> PathBuf {
         self.directory.join("volume")
     }
 
