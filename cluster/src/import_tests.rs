@@ -6,13 +6,28 @@ use std::path::{Path, PathBuf};
 
 /// What every part may use: the generated types, the model, errors, time and chance as they are handed in, and with them where
 /// it is counted and traced what was done.
-const GROUND: [&str; 11] =
-    ["api", "error", "id", "metrics", "model", "chunking", "streams", "env", "timing", "traces", "tunnel"];
+const GROUND: [&str; 13] = [
+    "api",
+    "catalog",
+    "data_guard",
+    "error",
+    "id",
+    "metrics",
+    "model",
+    "chunking",
+    "streams",
+    "env",
+    "timing",
+    "traces",
+    "tunnel",
+];
 
 /// What each part may use beyond the ground and itself.
-const RULES: [(&str, &[&str]); 15] = [
+const RULES: [(&str, &[&str]); 17] = [
     ("api", &[]),
     ("model", &[]),
+    ("catalog", &[]),
+    ("data_guard", &[]),
     ("store", &[]),
     ("reconciler", &["store"]),
     ("orchestrator", &["reconciler", "routes", "store"]),

@@ -22,3 +22,4 @@ mod generated {
 
 pub use generated::*;
 pub use spliced::{EncodedChanges, SplicedAssignments};
+pub use volume::OperationPurpose;

@@ -2,6 +2,44 @@
 
 use crate::{VolumeCopy, VolumeOperation, VolumeOperationKind, VolumePhase};
 
+/// What a [`VolumeOperation`] does.
+///
+/// [`VolumeOperationKind`] cannot get more variants, so a check or a verification is stored as a prune with its [name](Self::name) in
+/// `series`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum OperationPurpose {
+    /// Moves volumes to another node.
+    Move,
+    /// Saves volumes.
+    Backup,
+    /// Restores volumes.
+    Restore,
+    /// Saves the swarm's state.
+    SwarmBackup,
+    /// Deletes unreferenced data from a repository.
+    Prune,
+    /// Looks for missing and damaged objects in a repository.
+    Check,
+    /// Restores snapshots into scratch volumes, and runs a command on them.
+    Verify,
+}
+
+impl OperationPurpose {
+    /// Its name in lists and messages.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Move => "move",
+            Self::Backup => "backup",
+            Self::Restore => "restore",
+            Self::SwarmBackup => "swarm backup",
+            Self::Prune => "prune",
+            Self::Check => "check",
+            Self::Verify => "verify",
+        }
+    }
+}
+
 impl VolumeCopy {
     /// The ID of the copy of a volume on a node.
     pub fn id_of(name: &str, node_id: &str) -> String {
@@ -27,6 +65,33 @@ impl VolumeCopy {
 }
 
 impl VolumeOperation {
+    /// An otherwise empty operation.
+    pub fn with_purpose(purpose: OperationPurpose) -> Self {
+        let (kind, series) = match purpose {
+            OperationPurpose::Move => (VolumeOperationKind::Move, ""),
+            OperationPurpose::Backup => (VolumeOperationKind::Backup, ""),
+            OperationPurpose::Restore => (VolumeOperationKind::Restore, ""),
+            OperationPurpose::SwarmBackup => (VolumeOperationKind::SwarmBackup, ""),
+            OperationPurpose::Prune => (VolumeOperationKind::Prune, ""),
+            OperationPurpose::Check | OperationPurpose::Verify => (VolumeOperationKind::Prune, purpose.name()),
+        };
+        Self { kind: kind.into(), series: series.to_owned(), ..Self::default() }
+    }
+
+    /// What it does. Unlike its kind, this tells checks and verifications from prunes.
+    pub fn purpose(&self) -> OperationPurpose {
+        match self.kind() {
+            VolumeOperationKind::Move => OperationPurpose::Move,
+            VolumeOperationKind::Backup => OperationPurpose::Backup,
+            VolumeOperationKind::Restore => OperationPurpose::Restore,
+            VolumeOperationKind::SwarmBackup => OperationPurpose::SwarmBackup,
+            VolumeOperationKind::Prune => [OperationPurpose::Check, OperationPurpose::Verify]
+                .into_iter()
+                .find(|purpose| purpose.name() == self.series)
+                .unwrap_or(OperationPurpose::Prune),
+        }
+    }
+
     /// Whether it is complete or has failed. Nodes may still have to clean up.
     pub fn has_ended(&self) -> bool {
         self.phase() >= VolumePhase::Complete
@@ -49,13 +114,7 @@ impl VolumeOperation {
 
     /// What it does, as a noun.
     pub fn kind_name(&self) -> &'static str {
-        match self.kind() {
-            VolumeOperationKind::Move => "move",
-            VolumeOperationKind::Backup => "backup",
-            VolumeOperationKind::Restore => "restore",
-            VolumeOperationKind::SwarmBackup => "swarm backup",
-            VolumeOperationKind::Prune => "prune",
-        }
+        self.purpose().name()
     }
 
     /// Its phase in lower case.
@@ -68,7 +127,7 @@ impl VolumeOperation {
         self.phase() != VolumePhase::Scheduled && !self.has_ended()
     }
 
-    /// Whether a cron schedule has created it.
+    /// Whether a schedule has created it.
     pub fn is_recurring(&self) -> bool {
         self.backup.as_ref().is_some_and(|policy| !policy.schedule.is_empty())
     }

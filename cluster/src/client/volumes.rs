@@ -5,24 +5,27 @@ use tonic::{Code, Response, Status};
 
 use super::upgrade::request_targeting_node;
 use super::{Client, MESSAGE_BYTES_MAX};
+use crate::api::backup_control_client::BackupControlClient;
 use crate::api::node_volumes_client::NodeVolumesClient;
 use crate::api::volume_control_client::VolumeControlClient;
 use crate::api::{
-    BackupTargetRequest, BackupTargetResponse, CancelOperationResponse, ListBackupsResponse, ListVolumesRequest,
-    ListVolumesResponse, MaintenanceMessage, OperationRequest, PutBackupTargetRequest, StartOperationRequest,
-    StartOperationResponse, VolumeOperation,
+    AcceptLossRequest, AcceptLossResponse, BackupRole, BackupTargetRequest, BackupTargetResponse,
+    CancelOperationResponse, DescribeOperationResponse, ListBackupsResponse, ListCatalogResponse, ListVolumesRequest,
+    ListVolumesResponse, MaintenanceMessage, OperationRequest, PutBackupTargetRequest, ResumeBackupsRequest,
+    StartCheckRequest, StartOperationRequest, StartOperationResponse, StartRestoreRequest, StartRestoreResponse,
+    StartVerificationRequest, VolumeOperation,
 };
 use crate::error::Error;
 
 macro_rules! calls {
-    ($($(#[$doc:meta])* $method:ident($request:ident) -> $response:ident;)*) => {
+    ($client:ident: $($(#[$doc:meta])* $method:ident($request:ident) -> $response:ident;)*) => {
         impl Client {$(
             $(#[$doc])*
             ///
             /// # Errors
             /// The leader is unreachable, or refuses. The kind is `NotSupported` if its release has no such call.
             pub fn $method(&self, request: $request) -> BoxFuture<'_, Result<$response, Error>> {
-                let mut client = VolumeControlClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                let mut client = $client::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
                 Box::pin(async move { unwrap_response(client.$method(request).await, "a manager") })
             }
         )*}
@@ -30,6 +33,7 @@ macro_rules! calls {
 }
 
 calls! {
+    VolumeControlClient:
     /// The volumes that tasks have used, the operations on them, and the backup targets.
     list_volumes(ListVolumesRequest) -> ListVolumesResponse;
     /// Queues a move, backup or restore.
@@ -44,6 +48,24 @@ calls! {
     remove_backup_target(BackupTargetRequest) -> BackupTargetResponse;
     /// The snapshots in a target's repository.
     list_backups(BackupTargetRequest) -> ListBackupsResponse;
+}
+
+calls! {
+    BackupControlClient:
+    /// The snapshots in a target's repository, with the tags that say whose data they are.
+    list_catalog(BackupTargetRequest) -> ListCatalogResponse;
+    /// Chooses the snapshots of a restore, and queues it unless it is a dry run.
+    start_restore(StartRestoreRequest) -> StartRestoreResponse;
+    /// Queues a check of a target's repository.
+    start_check(StartCheckRequest) -> StartOperationResponse;
+    /// Queues a restore into scratch volumes, and a command that tests them.
+    start_verification(StartVerificationRequest) -> StartOperationResponse;
+    /// An operation with its snapshots, report and output.
+    describe_operation(OperationRequest) -> DescribeOperationResponse;
+    /// Lets a restored swarm write to its repositories.
+    resume_backups(ResumeBackupsRequest) -> BackupRole;
+    /// Lets the tasks that wait for missing or outdated data start without it.
+    accept_loss(AcceptLossRequest) -> AcceptLossResponse;
 }
 
 impl Client {

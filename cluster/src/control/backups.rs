@@ -9,15 +9,16 @@ use skep_common::names::check_swarm_name;
 use super::ControlService;
 use crate::api::{
     BackupConsistency, BackupPolicy, BackupTarget, BackupTargetRequest, BackupTargetResponse, BlobKind,
-    ListBackupsResponse, ObjectKind, PutBackupTargetRequest, VolumeAction, VolumeOperation, VolumeStep,
-    VolumeStepResult,
+    ListBackupsResponse, PutBackupTargetRequest, VolumeAction, VolumeOperation, VolumeStep, VolumeStepResult,
 };
 use crate::error::Error;
 use crate::model::calendar::Calendar;
 use crate::model::{Blob, Cluster, Mode, Schedule, ServiceSpec};
-use crate::store::{View, remove, update};
+use crate::store::{View, update};
+use crate::volumes::checks::doubt_saved_backups;
 use crate::volumes::requests::find_target;
 use crate::volumes::steps::{LEADER, repository_access};
+use crate::volumes::{check_backup_labels, remove_operation};
 
 impl ControlService {
     pub(super) async fn put_backup_target(
@@ -54,7 +55,16 @@ impl ControlService {
                 )));
             }
             cluster.backup_targets.push(target.clone());
-            Ok((vec![update(cluster)], ()))
+            let mut actions = vec![update(cluster)];
+            if !find_target(view, name).is_ok_and(|stored| stored.url == target.url) {
+                actions.extend(doubt_saved_backups(
+                    view,
+                    name,
+                    self.surroundings.chance.id(),
+                    self.surroundings.clock.now_ns(),
+                ));
+            }
+            Ok((actions, ()))
         })
         .await?;
         Ok(BackupTargetResponse {})
@@ -81,8 +91,8 @@ impl ControlService {
                     "backup target {name} is in use by a running operation: see `skep volume ps`"
                 )));
             }
-            let prunes = open().filter(|operation| operation.volumes.is_empty());
-            let removals = prunes.map(|operation| remove(ObjectKind::VolumeOperation, &operation.id));
+            let maintenance = open().filter(|operation| operation.volumes.is_empty());
+            let removals = maintenance.flat_map(|operation| remove_operation(view, &operation.id));
             Ok((removals.chain([update(cluster_without_target(view, name)?)]).collect(), ()))
         })
         .await?;
@@ -90,10 +100,12 @@ impl ControlService {
     }
 
     pub(super) async fn list_backups(&self, request: BackupTargetRequest) -> Result<ListBackupsResponse, Error> {
-        let target = find_target(&*self.read_linearizable_view().await?, &request.name)?.clone();
-        Ok(ListBackupsResponse {
-            snapshots: self.run_repository_step(&target, VolumeAction::ListSnapshots).await?.snapshots,
-        })
+        Ok(ListBackupsResponse { snapshots: self.list_snapshots(&request.name).await?.snapshots })
+    }
+
+    pub(super) async fn list_snapshots(&self, target: &str) -> Result<VolumeStepResult, Error> {
+        let view = self.read_linearizable_view().await?;
+        self.run_repository_step(find_target(&view, target)?, VolumeAction::ListSnapshots).await
     }
 
     /// Runs a step on the leader's node. Clients cannot, because the control API never returns a secret's data.
@@ -154,7 +166,7 @@ pub(super) fn check_not_a_repository_password(view: &View, blob: &Blob) -> Resul
     }
 }
 
-/// Validates `--volume-on-drain` and `--volume-backup`.
+/// Validates `--volume-on-drain`, `--volume-backup` and the labels about backups.
 pub(super) fn check_volume_settings(view: &View, spec: &ServiceSpec) -> Result<(), Error> {
     if spec.move_volumes_on_drain {
         if !matches!(spec.mode, Mode::Replicated(_)) || spec.task.data_mounts().all(|mount| mount.read_only) {
@@ -186,5 +198,5 @@ pub(super) fn check_volume_settings(view: &View, spec: &ServiceSpec) -> Result<(
         find_target(view, &policy.target)?;
         check_schedule(policy)?;
     }
-    Ok(())
+    check_backup_labels(view, spec)
 }

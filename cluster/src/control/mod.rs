@@ -2,6 +2,7 @@
 //! call sees all that was committed before it.
 
 mod attachments;
+mod backup_operations;
 mod backups;
 mod container;
 mod converged;

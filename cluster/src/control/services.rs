@@ -22,7 +22,7 @@ use crate::api::{
 use crate::chunking;
 use crate::error::Error;
 use crate::logs::LogOutput;
-use crate::model::calendar::Calendar;
+use crate::model::calendar::timetable::Timetable;
 use crate::model::{
     LogOptions, Mode, Overlap, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, RoutePort, Schedule,
     Service, ServiceSpec, Task,
@@ -314,7 +314,7 @@ fn start_or_schedule_job(service: &mut Service, previous: Option<&Service>, is_f
     let times = |schedule: &Schedule| (schedule.cron.clone(), schedule.time_zone.clone());
     let before = previous.and_then(|previous| previous.spec.schedule.as_ref());
     if before.map(times) != Some(times(&schedule)) {
-        let next = Calendar::new(&schedule).ok().and_then(|calendar| calendar.next_run_after(now_ns));
+        let next = Timetable::from_schedule(&schedule).map(|timetable| timetable.next_run_after(now_ns));
         service.job_status.get_or_insert_default().next_execution_ns = next.unwrap_or(i64::MAX);
     }
     if is_forced {

@@ -1,7 +1,5 @@
 //! The `VolumeControl` service: lists volumes, and starts and cancels operations on them.
 
-use std::sync::Arc;
-
 use itertools::Itertools;
 use tonic::{Request, Response, Status};
 
@@ -11,17 +9,20 @@ use crate::api::volume_control_server::VolumeControl;
 use crate::api::{
     BackupTargetRequest, BackupTargetResponse, CancelOperationResponse, ListBackupsResponse, ListVolumesRequest,
     ListVolumesResponse, OperationRequest, PutBackupTargetRequest, StartOperationRequest, StartOperationResponse,
-    VolumeCopy, VolumeOperation, VolumeOperationKind, VolumeStatus, VolumeUser,
+    StartRestoreRequest, VolumeCopy, VolumeOperation, VolumeOperationKind, VolumeStatus, VolumeUser,
 };
 use crate::error::Error;
 use crate::model::{Node, NodeState, Service};
 use crate::store::{VOLUMES_SINCE, View, create, require_min_schema_level, update};
 use crate::volumes::requests::plan_operations;
+use crate::volumes::role::backup_role;
+use crate::volumes::{backup_health, with_current_copies};
 
-macro_rules! delegate {
-    ($($method:ident($request:ident) -> $response:ident;)*) => {
+/// Implements a gRPC service with the inherent methods of the same names.
+macro_rules! delegate_unary {
+    ($service:ident: $($method:ident($request:ident) -> $response:ident;)*) => {
         #[tonic::async_trait]
-        impl VolumeControl for ControlService {
+        impl $service for ControlService {
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let key = IdempotencyKey::from_request(&request);
                 Ok(key.run_with_key(self.$method(request.into_inner())).await.map(Response::new)?)
@@ -29,8 +30,10 @@ macro_rules! delegate {
         }
     };
 }
+pub(super) use delegate_unary;
 
-delegate! {
+delegate_unary! {
+    VolumeControl:
     list_volumes(ListVolumesRequest) -> ListVolumesResponse;
     start_operation(StartOperationRequest) -> StartOperationResponse;
     get_operation(OperationRequest) -> VolumeOperation;
@@ -42,12 +45,13 @@ delegate! {
 
 impl ControlService {
     async fn list_volumes(&self, _: ListVolumesRequest) -> Result<ListVolumesResponse, Error> {
-        let view = crate::volumes::with_current_copies(&*self.read_linearizable_view().await?);
+        let view = with_current_copies(&*self.read_linearizable_view().await?);
         Ok(ListVolumesResponse {
             volumes: view.volume_copies().values().map(|copy| volume_status(&view, copy)).collect(),
             operations: view.operations().cloned().collect(),
             targets: view.backup_targets().to_vec(),
-            ..ListVolumesResponse::default()
+            health: backup_health(&view, self.surroundings.clock.now_ns()),
+            role: Some(backup_role(&view)),
         })
     }
 
@@ -56,18 +60,15 @@ impl ControlService {
         if VolumeOperationKind::try_from(request.kind).is_err() {
             return Err(Error::not_supported("the leader does not know this volume operation: upgrade it"));
         }
+        if request.kind() == VolumeOperationKind::Restore {
+            let request = StartRestoreRequest { restore: Some(request), ..StartRestoreRequest::default() };
+            return Ok(StartOperationResponse { ids: vec![self.start_restore(request).await?.id] });
+        }
         let ids = self.decide_and_commit(|view| {
-            require_min_schema_level(view, VOLUMES_SINCE, "a volume operation")
-                .map_err(|error| Error::conflict(error.to_string()))?;
-            let node = |name: &str| (!name.is_empty()).then(|| resolve_current_node(view, name)).transpose();
-            let from = match request.kind() {
-                // It may name a host that is no longer a node.
-                VolumeOperationKind::Restore => node(&request.from).unwrap_or_default(),
-                _ => node(&request.from)?,
-            };
-            let to = node(&request.to)?;
-            let planned =
-                plan_operations(view, &request, (from.as_deref(), to.as_deref()), self.surroundings.clock.now_ns())?;
+            require_level(view, VOLUMES_SINCE, "a volume operation")?;
+            let view = &with_current_copies(view);
+            let nodes = (resolve_current_node(view, &request.from)?, resolve_current_node(view, &request.to)?);
+            let planned = plan_operations(view, &request, nodes, self.surroundings.clock.now_ns())?;
             let with_id = |operation| {
                 let id = self.surroundings.chance.id();
                 (create(VolumeOperation { id: id.clone(), ..operation }), id)
@@ -89,6 +90,13 @@ impl ControlService {
                 () if operation.is_installing_restore() => {
                     "it is already replacing the volume; if its node is lost, run `skep node rm`"
                 }
+                () if operation.is_recurring()
+                    && !operation.is_running()
+                    && !operation.is_backup()
+                    && operation.volumes.is_empty() =>
+                {
+                    "it has not started, and runs daily for as long as its target exists"
+                }
                 () if operation.is_recurring() && !operation.is_running() => {
                     "it has not started; remove its schedule instead"
                 }
@@ -105,13 +113,21 @@ impl ControlService {
     }
 }
 
-/// A host that has joined again has two nodes with its name. This finds the new one.
-fn resolve_current_node(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
-    refs::resolve_node(view, reference).or_else(|error| {
+pub(super) fn require_level(view: &View, level: u32, feature: &str) -> Result<(), Error> {
+    require_min_schema_level(view, level, feature).map_err(|error| Error::conflict(error.to_string()))
+}
+
+/// A host that has joined again has two nodes with its name. This finds the new one. `None` for an empty reference.
+pub(super) fn resolve_current_node<'a>(view: &'a View, reference: &str) -> Result<Option<&'a Node>, Error> {
+    if reference.is_empty() {
+        return Ok(None);
+    }
+    let node = refs::resolve_node(view, reference).or_else(|error| {
         let ready =
             view.nodes().values().filter(|node| node.hostname() == reference && node.status.state == NodeState::Ready);
         ready.exactly_one().cloned().map_err(|_| error)
-    })
+    })?;
+    Ok(view.node(&node.id))
 }
 
 fn volume_status(view: &View, copy: &VolumeCopy) -> VolumeStatus {
@@ -128,11 +144,17 @@ fn volume_status(view: &View, copy: &VolumeCopy) -> VolumeStatus {
         .has_volume_affinity_with(&service.spec),
         moves_on_drain: service.has_volume_affinity() && service.spec.move_volumes_on_drain,
     });
-    VolumeStatus { users: users.collect(), copy: Some(copy.clone()), ..VolumeStatus::default() }
+    VolumeStatus {
+        users: users.collect(),
+        copy: Some(copy.clone()),
+        data_id: view.data_identity(copy).map(|data| data.id.clone()).unwrap_or_default(),
+        kept_for: view.prune_protection(copy).unwrap_or_default(),
+        problem: view.data_problem(copy).unwrap_or_default(),
+    }
 }
 
 /// By ID, by the name of a volume that it is working on, or by a prefix of its ID.
-fn resolve_operation<'a>(view: &'a View, reference: &str) -> Result<&'a VolumeOperation, Error> {
+pub(super) fn resolve_operation<'a>(view: &'a View, reference: &str) -> Result<&'a VolumeOperation, Error> {
     if let Some(operation) = view.volume_operations().get(reference) {
         return Ok(operation);
     }

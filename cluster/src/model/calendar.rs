@@ -3,6 +3,8 @@
 //! Zones come from the host's /usr/share/zoneinfo. A time skipped by a daylight saving change is due right after the
 //! change; a repeated time is due once. Intervals of minutes or hours follow elapsed time.
 
+pub(crate) mod timetable;
+
 use std::cmp::Ordering;
 
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};

@@ -430,6 +430,7 @@ impl ForwardFailure {
         matches!(self, Self::Never)
             || call.path.starts_with("/skep.v1.Control/")
             || call.path.starts_with("/skep.v1.VolumeControl/")
+            || call.path.starts_with("/skep.v1.BackupControl/")
             || call.path.starts_with("/skep.v1.Routes/")
     }
 
@@ -449,7 +450,13 @@ fn is_streaming_method(path: &str) -> bool {
 /// Whether a mutating request has fields from a later release, which would be dropped silently. Read-only requests and
 /// requests that nodes make themselves are not checked.
 fn uses_unknown_fields(path: &str, framed: &Bytes) -> bool {
-    match path.strip_prefix("/skep.v1.Control/").or(path.strip_prefix("/skep.v1.VolumeControl/")).unwrap_or_default() {
+    let services = ["/skep.v1.Control/", "/skep.v1.VolumeControl/", "/skep.v1.BackupControl/"];
+    match services.iter().find_map(|service| path.strip_prefix(service)).unwrap_or_default() {
+        "AcceptLoss" => has_unknown_fields::<api::AcceptLossRequest>(framed),
+        "ResumeBackups" => has_unknown_fields::<api::ResumeBackupsRequest>(framed),
+        "StartCheck" => has_unknown_fields::<api::StartCheckRequest>(framed),
+        "StartRestore" => has_unknown_fields::<api::StartRestoreRequest>(framed),
+        "StartVerification" => has_unknown_fields::<api::StartVerificationRequest>(framed),
         "PutBackupTarget" => has_unknown_fields::<api::PutBackupTargetRequest>(framed),
         "StartOperation" => has_unknown_fields::<api::StartOperationRequest>(framed),
         "CreateBlob" => has_unknown_fields::<api::CreateBlobRequest>(framed),

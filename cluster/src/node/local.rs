@@ -319,9 +319,15 @@ impl SocketRouter {
         }
         let attachment =
             ["/CreateAttachment", "/UpdateAttachment", "/RemoveAttachment"].iter().any(|call| path.ends_with(call));
-        let is_control = ["/skep.v1.Control/", "/skep.v1.VolumeControl/", "/skep.v1.Routes/", "/skep.v1.Images/"]
-            .iter()
-            .any(|service| path.starts_with(service));
+        let is_control = [
+            "/skep.v1.Control/",
+            "/skep.v1.VolumeControl/",
+            "/skep.v1.BackupControl/",
+            "/skep.v1.Routes/",
+            "/skep.v1.Images/",
+        ]
+        .iter()
+        .any(|service| path.starts_with(service));
         let is_for_other_node = path.starts_with("/skep.v1.Upgrade/") || path == "/skep.v1.NodeVolumes/Maintain";
         if !is_control && !is_for_other_node {
             return Err(Status::unimplemented(format!("unknown method {path}")));

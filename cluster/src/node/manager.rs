@@ -18,6 +18,7 @@ use super::node_link::{GrpcStepTransport, NodeDialer};
 use super::roles;
 use super::state::{NodeFiles, State};
 use super::task_group::TaskGroup;
+use crate::api::backup_control_server::BackupControlServer;
 use crate::api::ca_server::CaServer;
 use crate::api::control_server::ControlServer;
 use crate::api::dispatcher_server::DispatcherServer;
@@ -562,6 +563,7 @@ fn start_reconcilers(
     let ca = CaService::new(store, given(), parts.files.read_root_ca_pem().unwrap_or_default());
     Routes::new(ControlServer::new(control.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(RoutesServer::new(control.clone()))
+        .add_service(BackupControlServer::new(control.clone()))
         .add_service(VolumeControlServer::new(control))
         .add_service(DispatcherServer::new(dispatcher).max_decoding_message_size(8 << 20))
         .add_service(LogBrokerServer::new(logs).max_decoding_message_size(8 << 20))

@@ -220,3 +220,15 @@ fn what_a_wrong_clock_has_planned_is_planned_anew_before_the_first_run() {
     world.ticks(70);
     assert_eq!((iteration(&world), states(&world)), (Some(0), vec![TaskState::Running]));
 }
+
+#[test]
+fn an_update_does_not_hide_what_a_wrong_clock_has_planned() {
+    let mut world = World::new(1, 0);
+    world.pass(24 * 60 * MINUTE);
+    until_second(&mut world, 5);
+    world.add_service("c", every_minute("work", Overlap::Allow)).unwrap();
+    world.set_clock_back(24 * 60 * MINUTE);
+    world.update_service("c", image("other")).unwrap();
+    world.ticks(70);
+    assert_eq!(iteration(&world), Some(0));
+}

@@ -1,6 +1,11 @@
 //! Simulation tests of moves, backups and restores: the real reconcilers and step plans, over simulated disks that follow the
 //! nodes' rules. Each running task appends a transaction to its volume in every round.
 
+mod checks;
+mod fixture;
+mod restores;
+mod schedules;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::FutureExt;
@@ -10,13 +15,14 @@ use super::volumes::stateful;
 use super::*;
 use crate::api::volume_control_server::VolumeControl;
 use crate::api::{
-    BackupConsistency, BackupPolicy, BackupTarget, OperationRequest, StartOperationRequest, VolumeAction,
-    VolumeOperation, VolumeOperationKind, VolumePhase, VolumeStepResult,
+    BackupConsistency, BackupPolicy, OperationRequest, StartOperationRequest, VolumeAction, VolumeOperation,
+    VolumeOperationKind, VolumePhase, VolumeStepResult,
 };
 use crate::model::{Cluster, NodeAvailability, ServiceSpec};
 use crate::store::{LEVEL, update};
 use crate::volumes::distrust_saved_volumes;
-use crate::volumes::steps::{Job, pending_jobs, record_probe};
+use crate::volumes::probes::record_existence;
+use crate::volumes::steps::{Job, pending_jobs};
 
 /// A volume's content: the number of transactions in it.
 type Data = u64;
@@ -47,12 +53,7 @@ struct Swarm {
 impl Swarm {
     fn new(seed: u64, spec: ServiceSpec) -> Self {
         let mut world = World::new(3, seed);
-        let backup_targets = vec![BackupTarget { name: "offsite".into(), ..BackupTarget::default() }];
-        world.commit(vec![update(Cluster {
-            level: LEVEL,
-            backup_targets,
-            ..Cluster::clone(world.view.cluster().unwrap())
-        })]);
+        fixture::add_target(&mut world, LEVEL).0.lock().unwrap().push(fixture::legacy_entry("aa", "data", 0));
         world.add_service("s", spec).unwrap();
         let disks = world.machines.keys().map(|node| (node.clone(), Disk::default())).collect();
         let mut swarm =
@@ -88,7 +89,7 @@ impl Swarm {
             let Some((node, action)) = job.steps.get(index).cloned() else {
                 let recorded =
                     job.record_result(&self.world.view, &VolumeStepResult::default(), 0, self.world.now_ns());
-                self.world.commit(recorded.into_iter().collect());
+                self.world.commit(recorded);
                 continue;
             };
             if self.execute(&operation, &node, action).is_some() {
@@ -337,8 +338,10 @@ fn after_a_swarm_restore_a_task_waits_until_its_volume_is_confirmed() {
     assert!(swarm.world.running().is_empty());
     assert!(swarm.world.view.unassigned_tasks().any(|task| task.status.err.contains("volume data was not found")));
     let copy = swarm.world.view.volume_copy("data", &home).unwrap().clone();
-    assert!(record_probe(&copy, false).is_empty());
-    swarm.world.commit(record_probe(&copy, true));
+    swarm.world.commit(record_existence(&swarm.world.view, &copy, false));
+    swarm.ticks(5);
+    assert!(swarm.world.running().is_empty());
+    swarm.world.commit(record_existence(&swarm.world.view, &copy, true));
     swarm.assert_settled();
 }
 
@@ -396,17 +399,4 @@ fn a_restore_gives_way_to_a_lost_node_that_returns() {
     swarm.assert_settled();
     assert!(swarm.last_operation().error.contains("is back with the volume"));
     assert_eq!(swarm.home(), lost);
-}
-
-#[test]
-fn a_restore_chooses_the_backups_of_a_replica_and_not_of_its_node() {
-    let mut swarm = Swarm::new(0, stateful(1));
-    swarm.world.update_service("s", scale(2)).unwrap();
-    swarm.world.ticks(10);
-    let from = swarm.world.view.services()["s"].volume_nodes[&2].clone();
-    let (kind, backup) = (VolumeOperationKind::Restore.into(), Some(policy("")));
-    let request =
-        Request::new(StartOperationRequest { kind, volume: "data".into(), from, backup, ..Default::default() });
-    swarm.world.asked(|control| VolumeControl::start_operation(control, request).now_or_never()).unwrap();
-    assert_eq!([&swarm.last_operation().series, &swarm.last_operation().snapshot_host], ["slot-2", ""]);
 }

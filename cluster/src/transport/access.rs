@@ -70,7 +70,9 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
         }
         ("RaftMembership", "JoinRaft" | "LeaveRaft")
         | ("Images", "List")
-        | ("Control" | "VolumeControl" | "Routes", _) => (Access::Manager, HandledBy::Leader, Failover::Nobody),
+        | ("Control" | "VolumeControl" | "BackupControl" | "Routes", _) => {
+            (Access::Manager, HandledBy::Leader, Failover::Nobody)
+        }
         _ => return None,
     })
 }
@@ -96,7 +98,13 @@ mod tests {
     #[test]
     fn every_method_of_the_protocol_has_a_rule_and_nothing_else_has() {
         let descriptors = protox::compile(
-            ["proto/node.proto", "proto/control.proto", "proto/volumes.proto", "proto/routes.proto"],
+            [
+                "proto/node.proto",
+                "proto/control.proto",
+                "proto/volumes.proto",
+                "proto/backups.proto",
+                "proto/routes.proto",
+            ],
             ["proto"],
         )
         .unwrap();
@@ -130,6 +138,7 @@ mod tests {
         assert!(worker("/skep.v1.Dispatcher/Session") && worker("/skep.v1.LogBroker/PublishLogs"));
         assert!(worker("/skep.v1.LogBroker/ServeTunnel") && !worker("/skep.v1.Control/OpenTunnel"));
         assert!(!worker("/skep.v1.Routes/ListRoutes") && !worker("/skep.v1.Routes/RetryCertificate"));
+        assert!(!worker("/skep.v1.BackupControl/StartVerification"));
         assert!(!worker("/skep.v1.Raft/Vote") && !worker("/skep.v1.Control/GetCluster"));
         assert!(!worker("/skep.v1.RaftMembership/JoinRaft") && !worker("/skep.v1.RaftMembership/TakeOver"));
     }

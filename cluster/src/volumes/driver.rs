@@ -6,14 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::stream::{self, FuturesUnordered, StreamExt};
+use futures::stream::{FuturesUnordered, StreamExt};
 use tokio_util::sync::CancellationToken;
 
-use super::requests::supports_volume_steps;
-use super::steps::{Job, build_step, pending_jobs, record_probe};
-use crate::api::{StoreAction, VolumeAction, VolumeCopy, VolumeOperation, VolumeStep, VolumeStepResult};
+use super::probes;
+use super::steps::{Job, build_step, pending_jobs};
+use crate::api::{StoreAction, VolumeOperation, VolumeStep, VolumeStepResult};
 use crate::env::Clock;
-use crate::model::NodeState;
 use crate::store::{Store, View, update};
 
 /// An operation fails once its steps have failed for this long without getting any further.
@@ -24,11 +23,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// Bounds the cost of scanning the operations while the store is busy.
 const SCAN_INTERVAL: Duration = Duration::from_millis(20);
-/// For unconfirmed copies. Those that no task uses are probed in every [`IDLE_PROBE_ROUNDS`]th round.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-const IDLE_PROBE_ROUNDS: u32 = 30;
-const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-const CONCURRENT_PROBES: usize = 16;
 
 /// How the leader reaches nodes.
 #[async_trait]
@@ -46,7 +40,7 @@ pub(crate) struct Driver {
 impl Driver {
     /// Runs until `stop`, which cancels the steps in progress.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        stop.run_until_cancelled(futures::future::join(self.run_jobs(), self.probe_copies())).await;
+        stop.run_until_cancelled(futures::future::join(self.run_jobs(), probes::run(&self))).await;
     }
 
     async fn run_jobs(&self) {
@@ -146,60 +140,15 @@ impl Driver {
     }
 
     /// Commits a change, deciding it again after each failure.
-    async fn commit(&self, decide: impl Fn(&View) -> Option<StoreAction>) {
-        while let Some(action) = decide(&self.store.view()) {
-            let Err(error) = self.store.propose(vec![action]).await else { return };
+    async fn commit<A: IntoIterator<Item = StoreAction>>(&self, decide: impl Fn(&View) -> A) {
+        loop {
+            let actions = Vec::from_iter(decide(&self.store.view()));
+            if actions.is_empty() {
+                return;
+            }
+            let Err(error) = self.store.propose(actions).await else { return };
             tracing::debug!(%error, "cannot store the state of a volume operation; retrying");
             self.clock.sleep(BACKOFF_MIN).await;
         }
     }
-
-    /// Confirms copies, and forgets those that users have removed.
-    async fn probe_copies(&self) {
-        for round in (1..=IDLE_PROBE_ROUNDS).cycle() {
-            self.clock.sleep(PROBE_INTERVAL).await;
-            let due = copies_to_probe(&self.store.view(), round == IDLE_PROBE_ROUNDS);
-            stream::iter(due)
-                .for_each_concurrent(CONCURRENT_PROBES, |(node, copies)| self.probe_node(node, copies))
-                .await;
-        }
-    }
-
-    async fn probe_node(&self, node: String, copies: Vec<VolumeCopy>) {
-        let mut volumes: Vec<String> = copies.iter().map(|copy| copy.name.clone()).collect();
-        // An older agent cannot be asked, and is taken to have them.
-        if self.store.view().node(&node).is_some_and(supports_volume_steps) {
-            let operation = Some(VolumeOperation { volumes, ..VolumeOperation::default() });
-            let step = VolumeStep { action: VolumeAction::Probe.into(), operation, ..VolumeStep::default() };
-            let progress = AtomicU64::new(0);
-            match self.clock.timeout(PROBE_TIMEOUT, self.transport.run_step(&node, step, &progress)).await {
-                Ok(result) if result.error.is_empty() => volumes = result.volumes,
-                other => return tracing::debug!(node, result = ?other, "cannot ask a node for its volumes"),
-            }
-        }
-        for copy in copies {
-            let actions = record_probe(&copy, volumes.contains(&copy.name));
-            if !actions.is_empty()
-                && let Err(error) = self.store.propose(actions).await
-            {
-                tracing::debug!(%error, volume = copy.id, "cannot store the result of a volume probe");
-            }
-        }
-    }
-}
-
-/// By node ID.
-fn copies_to_probe(view: &View, includes_idle: bool) -> BTreeMap<String, Vec<VolumeCopy>> {
-    let mut due: BTreeMap<String, Vec<VolumeCopy>> = BTreeMap::new();
-    for copy in view.volume_copies().values() {
-        let names = std::slice::from_ref(&copy.name);
-        let is_idle = || !view.tasks_using_volumes(names, &copy.node_id).iter().any(|task| task.is_desired_to_run());
-        if (copy.is_unconfirmed || includes_idle && is_idle())
-            && view.node(&copy.node_id).is_some_and(|node| node.status.state == NodeState::Ready)
-            && !view.operations().any(|operation| operation.holds_tasks() && operation.has_any_volume(names))
-        {
-            due.entry(copy.node_id.clone()).or_default().push(VolumeCopy::clone(copy));
-        }
-    }
-    due
 }

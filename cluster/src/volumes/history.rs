@@ -1,67 +1,172 @@
-//! Ended operations: how long they are kept, and what they say about the health of each backup.
+//! Ended operations: whose data each was about, and how long it is kept.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
 use skep_common::duration::SECOND_NS;
 
-use super::CLOCK_TOLERANCE_NS;
-use crate::api::{ObjectKind, StoreAction, VolumeOperation, VolumePhase};
+use super::checks::{is_lost, last_report};
+use super::requests::is_left_behind;
+use super::sets::has_hooks;
+use crate::api::{
+    ObjectKind, OperationDetails, OperationPurpose, StoreAction, VolumeCopy, VolumeOperation, VolumePhase,
+};
+use crate::model::calendar::timetable::RETRY_DELAYS;
 use crate::reconciler::Decision;
-use crate::store::{View, remove, update};
+use crate::store::{View, remove, remove_record, update};
 
 /// For an operation after which another of its kind had the same outcome. A client may still be waiting for it.
 const SUPERSEDED_RETENTION_NS: i64 = 600 * SECOND_NS;
 const RETENTION_NS: i64 = 7 * 24 * 3600 * SECOND_NS;
 
-/// After the clock was set back, dates the operations that ended "in the future" just before now, in the same order. They would otherwise
-/// pass for the latest ones, and hide and displace the outcomes of later backups.
-pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> Vec<Vec<StoreAction>> {
-    if view.operations().all(|operation| operation.ended_ns <= now_ns.saturating_add(CLOCK_TOLERANCE_NS)) {
-        return Vec::new();
+/// The data that an operation is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject<'a> {
+    /// The swarm's state, or the repository.
+    Swarm,
+    /// The data that is now in the copy with this ID.
+    Copy(&'a str),
+    /// Data that no copy has: it was removed or replaced, or no task has used it.
+    Untracked { volume: &'a str, node: &'a str },
+}
+
+/// A purpose, a target and a subject.
+pub(super) type HistoryKey<'a> = (OperationPurpose, &'a str, Subject<'a>);
+
+/// The ended operations, newest first. One with several volumes is listed for each.
+pub(super) struct History<'a> {
+    pub view: &'a View,
+    pub by_key: BTreeMap<HistoryKey<'a>, Vec<&'a VolumeOperation>>,
+}
+
+impl<'a> History<'a> {
+    pub(super) fn new(view: &'a View) -> Self {
+        let mut by_key: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for run in view.operations().filter(|it| it.has_ended()).sorted_by_key(|it| it.ended_ns).rev() {
+            for subject in subjects(view, run) {
+                by_key.entry((run.purpose(), run.target(), subject)).or_default().push(run);
+            }
+        }
+        Self { view, by_key }
     }
-    let future = view.operations().filter(|operation| operation.ended_ns > now_ns).sorted_by_key(|it| it.ended_ns);
+
+    pub(super) fn runs(&self, key: HistoryKey<'a>) -> impl Iterator<Item = &'a VolumeOperation> {
+        self.by_key.get(&key).into_iter().flatten().copied()
+    }
+
+    pub(super) fn last_good(&self, key: HistoryKey<'a>) -> Option<&'a VolumeOperation> {
+        self.runs(key).find(|run| run.phase() == VolumePhase::Complete)
+    }
+
+    /// The earlier runs that decide whether a scheduled run is a retry. The outcome of another policy, or of a user's experiment with
+    /// hooks, says nothing about it.
+    fn predecessors(&self, next: &'a VolumeOperation) -> impl Iterator<Item = &'a VolumeOperation> {
+        let subject = subjects(self.view, next).first().copied().unwrap_or(Subject::Swarm);
+        let counts = |run: &&VolumeOperation| match next.purpose() {
+            OperationPurpose::Check | OperationPurpose::Prune => true,
+            _ if is_lost(run) => true,
+            _ if !run.is_recurring() => run.phase() == VolumePhase::Complete,
+            OperationPurpose::Backup if !next.backup.as_ref().is_some_and(has_hooks) => run.backup == next.backup,
+            _ => run.backup == next.backup && run.service == next.service,
+        };
+        self.runs((next.purpose(), next.target(), subject)).filter(counts).take(RETRY_DELAYS.len())
+    }
+
+    /// The failures in a row that a scheduled run has to make up for, newest first.
+    pub(super) fn failures_before(&self, next: &'a VolumeOperation) -> Vec<&'a VolumeOperation> {
+        self.predecessors(next).take_while(|run| needs_retry(run)).collect()
+    }
+}
+
+fn needs_retry(run: &VolumeOperation) -> bool {
+    run.phase() == VolumePhase::Failed && !run.is_cancelled
+}
+
+/// The runs of schedules that are waiting or in progress.
+pub(super) fn next_runs(view: &View) -> impl Iterator<Item = &VolumeOperation> {
+    view.operations().filter(|operation| operation.is_recurring() && !operation.has_ended())
+}
+
+pub(super) fn subjects<'a>(view: &'a View, run: &'a VolumeOperation) -> Vec<Subject<'a>> {
+    let subject = |volume: &'a String| match copy_with_data(view, run, volume) {
+        Some(copy) => Subject::Copy(&copy.id),
+        None => Subject::Untracked { volume, node: &run.source },
+    };
+    if run.volumes.is_empty() { vec![Subject::Swarm] } else { run.volumes.iter().map(subject).collect() }
+}
+
+/// The ID of the data that a run has saved, or was to save or verify.
+pub(super) fn data_id_of_run<'a>(view: &'a View, run: &VolumeOperation, volume: &str) -> Option<&'a str> {
+    let details = view.record::<OperationDetails>(&run.id)?;
+    Some(&details.identities.get(volume).or(details.expected.get(volume))?.id)
+}
+
+/// The copy that now has the data of a run's volume.
+fn copy_with_data<'a>(view: &'a View, run: &VolumeOperation, volume: &str) -> Option<&'a VolumeCopy> {
+    if let Some(id) = data_id_of_run(view, run, volume) {
+        let known = view
+            .copies_of_volume(volume)
+            .filter(|copy| !is_left_behind(view, copy))
+            .filter_map(|copy| Some((copy, view.data_identity(copy)?)));
+        let current = known
+            .filter(|(_, data)| data.id == id)
+            .max_by_key(|(copy, data)| (!copy.slots.is_empty(), data.generation));
+        return current.map(|(copy, _)| copy);
+    }
+    let on_source = view.volume_copy(volume, &run.source);
+    if run.snapshot_id.is_empty() {
+        return on_source.filter(|copy| !copy.slots.is_empty() || copy.series() == run.series);
+    }
+    // Release 0.2.0 knew only the volume's name and the slot's number.
+    let has_slot = |copy: &&VolumeCopy| {
+        copy.series() == run.series && copy.parsed_slots().any(|(service, _)| service == run.service)
+    };
+    let moved = || view.copies_of_volume(volume).filter(has_slot).exactly_one().ok().filter(|_| on_source.is_none());
+    let copy = on_source.filter(|copy| copy.series() == run.series).or_else(moved)?;
+    view.data_identity(copy)
+        .is_none_or(|data| data.predates_ids || data.parent_snapshot == run.snapshot_id)
+        .then_some(copy)
+}
+
+/// After the clock was set back, dates the operations "from the future" just before now, in the same order. They would otherwise pass for
+/// the latest ones, hide the outcomes of later backups, and not time out.
+pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> Vec<Vec<StoreAction>> {
+    let future = view.operations().filter(|it| it.ended_ns.max(it.started_ns) > now_ns).sorted_by_key(|it| it.ended_ns);
     let correct = |(operation, rank): (&VolumeOperation, i64)| {
-        let ended_ns = now_ns.saturating_sub(rank);
-        vec![update(VolumeOperation { ended_ns, started_ns: operation.started_ns.min(ended_ns), ..operation.clone() })]
+        let [started_ns, ended_ns] =
+            [operation.started_ns, operation.ended_ns].map(|time_ns| time_ns.min(now_ns - rank));
+        vec![update(VolumeOperation { started_ns, ended_ns, ..operation.clone() })]
     };
     future.rev().zip(1..).map(correct).collect()
 }
 
-/// The latest outcomes of a backup stay for as long as its volume and its target exist.
-pub(super) fn remove_old_operations(view: &View, now_ns: i64, decision: &mut Decision) {
-    let ended =
-        view.operations().filter(|operation| operation.has_ended()).sorted_by_key(|it| it.ended_ns).collect_vec();
-    let latest: BTreeMap<_, _> = ended.iter().map(|it| ((it.history_key(), it.phase), &it.id)).collect();
-    for operation in ended.iter().filter(|operation| operation.cleanup_nodes.is_empty()) {
-        let is_latest = latest.get(&(operation.history_key(), operation.phase)) == Some(&&operation.id);
-        if is_latest && operation.is_backup() && is_still_relevant(view, operation) {
-            continue;
-        }
-        let expiry_ns =
-            operation.ended_ns.saturating_add(if is_latest { RETENTION_NS } else { SUPERSEDED_RETENTION_NS });
-        if now_ns >= expiry_ns {
-            decision.push_action(remove(ObjectKind::VolumeOperation, &operation.id));
-        } else {
-            decision.schedule_wakeup(expiry_ns);
+/// What the health of backups and their retries depend on stays for as long as the data and the target exist.
+pub(super) fn remove_old_operations(history: &History<'_>, now_ns: i64, decision: &mut Decision) {
+    let view = history.view;
+    let (mut latest, mut needed) = (BTreeSet::new(), BTreeSet::new());
+    for ((purpose, target, subject), runs) in &history.by_key {
+        let is_needed = *purpose != OperationPurpose::Restore
+            && !matches!(subject, Subject::Untracked { .. })
+            && view.backup_targets().iter().any(|known| known.name == *target);
+        let outcomes = runs.iter().unique_by(|run| (run.phase, run.is_cancelled)).map(|run| &run.id);
+        if is_needed { needed.extend(outcomes) } else { latest.extend(outcomes) }
+    }
+    for next in next_runs(view) {
+        needed.extend(history.predecessors(next).take_while_inclusive(|run| needs_retry(run)).map(|run| &run.id));
+    }
+    needed.extend(view.backup_targets().iter().filter_map(|target| Some(&last_report(view, &target.name)?.0.id)));
+    for run in view.operations().filter(|it| it.has_ended() && it.cleanup_nodes.is_empty() && !needed.contains(&it.id))
+    {
+        let retention_ns = if latest.contains(&run.id) { RETENTION_NS } else { SUPERSEDED_RETENTION_NS };
+        match run.ended_ns.saturating_add(retention_ns) {
+            expiry_ns if now_ns < expiry_ns => decision.schedule_wakeup(expiry_ns),
+            _ => decision.changes.push(remove_operation(view, &run.id)),
         }
     }
 }
 
-fn is_still_relevant(view: &View, backup: &VolumeOperation) -> bool {
-    view.backup_targets().iter().any(|target| target.name == backup.target())
-        && backup.volumes.iter().all(|name| view.copies_of_volume(name).any(|copy| copy.series() == backup.series))
-}
-
-/// For each backup, its latest run and when its latest good run started.
-pub(crate) fn backup_health(view: &View) -> Vec<(&VolumeOperation, Option<i64>)> {
-    let mut health = BTreeMap::new();
-    for run in view.operations().filter(|it| it.is_backup() && it.has_ended()).sorted_by_key(|it| it.ended_ns) {
-        let (latest, good_ns) = health.entry(run.history_key()).or_insert((run, None));
-        *latest = run;
-        if run.phase() == VolumePhase::Complete {
-            *good_ns = Some(run.started_ns);
-        }
-    }
-    health.into_values().collect()
+/// Removes an operation with its details.
+pub(crate) fn remove_operation(view: &View, id: &str) -> Vec<StoreAction> {
+    let details = view.record::<OperationDetails>(id).map(|_| remove_record::<OperationDetails>(id));
+    details.into_iter().chain([remove(ObjectKind::VolumeOperation, id)]).collect()
 }

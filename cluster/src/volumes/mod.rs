@@ -3,27 +3,39 @@
 //! [`VolumeReconciler`] makes every decision, as a pure function of the store. The [`driver`] only has nodes execute the [`steps`] of
 //! each operation's current phase, and stores the outcome. `docs/design/volumes.md` has the phases and their invariants.
 
+pub(crate) mod checks;
 mod copies;
+pub(crate) mod data;
 mod drain;
 pub(crate) mod driver;
+mod health;
 mod history;
+mod labels;
+pub(crate) mod loss;
 mod phases;
+pub(crate) mod probes;
 mod recovery;
 pub(crate) mod requests;
+pub(crate) mod restore;
+pub(crate) mod role;
 mod schedule;
+mod sets;
 pub(crate) mod steps;
 mod tasks;
+pub(crate) mod verify;
 
 use std::collections::BTreeSet;
 
-pub(crate) use self::history::backup_health;
+pub(crate) use self::health::backup_health;
+use self::history::History;
+pub(crate) use self::history::remove_operation;
+pub(crate) use self::labels::check_backup_labels;
 pub(crate) use self::recovery::distrust_saved_volumes;
+use crate::api::{VolumeOperation, VolumePhase};
+use crate::model::calendar::timetable::RECHECK_NS;
 use crate::model::{Service, ServiceId};
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{ChangeReader, VOLUMES_SINCE, View, schema_level};
-
-/// Leaders whose clocks differ by less than this accept each other's dates.
-const CLOCK_TOLERANCE_NS: i64 = 600 * skep_common::duration::SECOND_NS;
 
 /// The reconciler of volume copies and operations.
 #[derive(Debug, Default)]
@@ -80,8 +92,12 @@ impl Reconciler for VolumeReconciler {
         if !decision.changes.is_empty() {
             return decision;
         }
-        for operation in view.operations() {
-            phases::advance_operation(view, operation, now_ns, ids, &mut decision);
+        if view.operations().next().is_some() {
+            decision.schedule_wakeup(now_ns.saturating_add(RECHECK_NS));
+        }
+        let history = History::new(view);
+        for operation in view.operations().filter(|operation| !is_waiting_run(operation)) {
+            phases::advance_operation(&history, operation, now_ns, ids, &mut decision);
             if !decision.changes.is_empty() {
                 return decision;
             }
@@ -94,15 +110,32 @@ impl Reconciler for VolumeReconciler {
             return decision;
         }
         self.dirty.clear();
+        decision.changes = data::reconcile_data(view, now_ns, ids);
+        if !decision.changes.is_empty() {
+            return decision;
+        }
         let stateful = services(&self.stateful);
         if !self.is_schedule_current {
-            schedule::reconcile_scheduled_backups(view, &stateful, now_ns, ids, &mut decision);
+            schedule::reconcile_schedules(&history, &stateful, now_ns, ids, &mut decision);
             self.is_schedule_current = decision.changes.is_empty();
         }
+        // Only now, so that none starts with an outdated node, set or policy.
+        for run in view.operations().filter(|operation| is_waiting_run(operation)) {
+            if decision.changes.is_empty() {
+                phases::advance_operation(&history, run, now_ns, ids, &mut decision);
+            }
+        }
+        if !decision.changes.is_empty() {
+            return decision;
+        }
         drain::move_off_drained_nodes(view, &stateful, now_ns, ids, &mut decision);
-        history::remove_old_operations(view, now_ns, &mut decision);
+        history::remove_old_operations(&history, now_ns, &mut decision);
         decision
     }
+}
+
+fn is_waiting_run(operation: &VolumeOperation) -> bool {
+    operation.is_recurring() && operation.phase() == VolumePhase::Scheduled
 }
 
 /// The view with the copies that the reconciler is about to record, for clients that ask right after a task has started.
@@ -116,43 +149,4 @@ pub(crate) fn with_current_copies(view: &View) -> View {
     let mut current = view.clone();
     current.apply_speculatively(&copies::reconcile_copies(view, &stateful).concat(), 0);
     current
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::api::{BackupPolicy, BackupTarget, VolumeOperation, VolumeOperationKind, VolumePhase};
-    use crate::model::Cluster;
-    use crate::store::{LEVEL, create};
-
-    const DAY_NS: i64 = 24 * 3600 * skep_common::duration::SECOND_NS;
-
-    #[test]
-    fn a_clock_that_was_ahead_neither_suspends_backups_nor_hides_their_outcome() {
-        let policy = BackupPolicy { target: "offsite".into(), schedule: "0 0 * * *".into(), ..BackupPolicy::default() };
-        let backup = |id: &str| VolumeOperation {
-            id: id.into(),
-            kind: VolumeOperationKind::SwarmBackup.into(),
-            backup: Some(policy.clone()),
-            ..VolumeOperation::default()
-        };
-        let ended = |id, phase: VolumePhase, day: i64| {
-            create(VolumeOperation { phase: phase.into(), ended_ns: day * DAY_NS, ..backup(id) })
-        };
-        let target =
-            BackupTarget { name: "offsite".into(), swarm_snapshots: Some(policy.clone()), ..BackupTarget::default() };
-        let cluster = Cluster { level: LEVEL, backup_targets: vec![target], ..Cluster::default() };
-        let mut view = View::default();
-        view.apply_speculatively(&[create(cluster), ended("ahead", VolumePhase::Complete, 20)], 0);
-        for (day, next_day) in [(20, 21), (10, 11)] {
-            for _ in 0..4 {
-                let decision = VolumeReconciler::default().decide(&view, day * DAY_NS + 1, &mut || format!("run{day}"));
-                view.apply_speculatively(&decision.changes.concat(), 0);
-            }
-            let due: Vec<_> = view.operations().filter(|it| !it.has_ended()).map(|it| it.due_ns).collect();
-            assert_eq!(due, [next_day * DAY_NS]);
-        }
-        view.apply_speculatively(&[ended("later", VolumePhase::Failed, 11)], 0);
-        assert_eq!(history::backup_health(&view)[0].0.id, "later");
-    }
 }

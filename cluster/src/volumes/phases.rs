@@ -2,12 +2,15 @@
 
 use skep_common::duration::{self, SECOND_NS};
 
-use super::requests::check_tasks_can_stop;
-use super::schedule::plan_prune;
+use super::history::History;
+use super::requests::{check_tasks_can_stop, find_obstacle, wrong_source_data};
+use super::restore::has_current_data;
+use super::steps::store_details;
 use super::tasks::{self, Verdict};
-use crate::api::VolumeOperationKind::{Backup, Move, Prune, Restore};
+use super::{checks, sets, verify};
+use crate::api::OperationPurpose::{Backup, Check, Move, Prune, Restore, SwarmBackup, Verify};
 use crate::api::{BackupConsistency, StoreAction, VolumeOperation, VolumePhase};
-use crate::model::{NodeAvailability, Task};
+use crate::model::{Node, NodeAvailability, Task};
 use crate::reconciler::{Decision, IdSource};
 use crate::store::{View, update};
 
@@ -18,13 +21,14 @@ const NODE_GRACE_NS: i64 = 30 * SECOND_NS;
 const BACKUPS_PER_NODE: usize = 2;
 
 /// Adds the operation's next change to `decision`, or the time at which there may be one.
-pub(super) fn advance_operation(
-    view: &View,
-    operation: &VolumeOperation,
+pub(super) fn advance_operation<'a>(
+    history: &History<'a>,
+    operation: &'a VolumeOperation,
     now_ns: i64,
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) {
+    let view = history.view;
     if operation.has_ended() {
         if operation.cleanup_nodes.iter().any(|node| view.node(node).is_none()) {
             let mut operation = operation.clone();
@@ -33,62 +37,75 @@ pub(super) fn advance_operation(
         }
         return;
     }
+    if operation.phase() == VolumePhase::Scheduled && operation.is_recurring() {
+        if now_ns < operation.due_ns {
+            return decision.schedule_wakeup(operation.due_ns);
+        }
+        // One failure is enough to show the problem. The retry waits for it to go away.
+        if let Some(obstacle) =
+            find_obstacle(view, operation).filter(|_| !history.failures_before(operation).is_empty())
+        {
+            return decision.changes.extend(wait(operation, obstacle));
+        }
+    }
     if let Some(error) = failure_reason(view, operation, now_ns, decision) {
         return decision.push_action(update(failed(operation, error, now_ns)));
     }
     if operation.holds_tasks() {
         decision.changes = tasks::stop_tasks(view, operation, now_ns, ids);
-        if !decision.changes.is_empty() {
-            return;
-        }
+    } else if operation.purpose() == Check && operation.is_phase_done {
+        decision.changes = checks::apply_findings(view, operation);
     }
-    let unit = next_phase(view, operation, now_ns, ids, decision);
-    decision.changes.extend(unit);
+    if decision.changes.is_empty() {
+        let unit = next_phase(history, operation, now_ns, decision);
+        decision.changes.extend(unit);
+    }
 }
 
-fn next_phase(
-    view: &View,
-    operation: &VolumeOperation,
+/// The change that shows users what an operation waits for, unless they see that already.
+fn wait(operation: &VolumeOperation, error: String) -> Option<Vec<StoreAction>> {
+    (operation.error != error).then(|| vec![update(VolumeOperation { error, ..operation.clone() })])
+}
+
+fn next_phase<'a>(
+    history: &History<'a>,
+    operation: &'a VolumeOperation,
     now_ns: i64,
-    ids: IdSource<'_>,
     decision: &mut Decision,
 ) -> Option<Vec<StoreAction>> {
+    let view = history.view;
     let enter = |phase| vec![update(in_phase(operation, phase, now_ns))];
-    let wait = |error: String| {
-        (operation.error != error).then(|| vec![update(VolumeOperation { error, ..operation.clone() })])
-    };
     let may_run = |task: &&Task| task.is_on_its_node() && operation.working_nodes().any(|node| task.node_id == node);
     let live_tasks = || tasks::affected_tasks(view, operation).into_iter().filter(may_run);
     match operation.phase() {
-        VolumePhase::Scheduled if now_ns < operation.due_ns => {
-            decision.schedule_wakeup(operation.due_ns);
-            None
+        VolumePhase::Scheduled => {
+            match find_obstacle(view, operation).or_else(|| queue_reason(view, operation, now_ns)) {
+                None => start(history, operation, now_ns),
+                Some(reason) => wait(operation, reason),
+            }
         }
-        VolumePhase::Scheduled => match queue_reason(view, operation) {
-            None => Some(vec![update(started(operation, now_ns))]),
-            Some(reason) => wait(reason),
-        },
         VolumePhase::Stopping => live_tasks().next().is_none().then(|| enter(VolumePhase::Finalizing)),
         VolumePhase::Verifying => verify_move(view, operation, now_ns, decision).map(|ended| vec![update(ended)]),
         _ if !operation.is_phase_done => None,
         // A job cannot be restarted, so the other tasks keep running until it has ended.
         VolumePhase::Copying => match live_tasks().find(|task| task.job_iteration.is_some()) {
             None => Some(enter(VolumePhase::Stopping)),
-            Some(job) => wait(format!("waits for the job {}, which uses the volume", job.service_annotations.name)),
+            Some(job) => {
+                wait(operation, format!("waits for the job {}, which uses the volume", job.service_annotations.name))
+            }
         },
-        VolumePhase::Finalizing if operation.kind() == Backup => Some(enter(VolumePhase::Uploading)),
+        VolumePhase::Finalizing if operation.purpose() == Backup => Some(enter(VolumePhase::Uploading)),
         VolumePhase::Finalizing => {
             let mut unit = tasks::switch_to_destination(view, operation, view.node(&operation.destination)?);
-            let has_switched = operation.kind() == Move;
+            let has_switched = operation.purpose() == Move;
             let phase = if has_switched { VolumePhase::Verifying } else { VolumePhase::Complete };
             unit.push(update(VolumeOperation { has_switched, ..in_phase(operation, phase, now_ns) }));
             Some(unit)
         }
-        VolumePhase::Uploading => {
-            let mut unit = enter(VolumePhase::Complete);
-            unit.extend(plan_prune(view, operation, now_ns, ids));
-            Some(unit)
-        }
+        VolumePhase::Uploading => Some(match checks::summarize_findings(view, operation) {
+            Some(error) => vec![update(failed(operation, error, now_ns))],
+            None => enter(VolumePhase::Complete),
+        }),
         VolumePhase::Complete | VolumePhase::Failed => None,
     }
 }
@@ -100,7 +117,7 @@ fn in_phase(operation: &VolumeOperation, phase: VolumePhase, now_ns: i64) -> Vol
 
 /// The operation after a failure. A move that has switched stays switched, because the destination may have new writes.
 pub(super) fn failed(operation: &VolumeOperation, error: String, now_ns: i64) -> VolumeOperation {
-    let failed_while_finalizing = operation.phase() == VolumePhase::Finalizing && operation.kind() != Backup;
+    let failed_while_finalizing = operation.phase() == VolumePhase::Finalizing && operation.purpose() != Backup;
     VolumeOperation {
         error,
         failed_while_finalizing,
@@ -112,22 +129,59 @@ pub(super) fn failed(operation: &VolumeOperation, error: String, now_ns: i64) ->
 /// Whether the operation has a phase in which the volume's tasks are stopped.
 pub(super) fn stops_tasks(operation: &VolumeOperation) -> bool {
     let is_stop = operation.backup.as_ref().is_some_and(|policy| policy.consistency() == BackupConsistency::Stop);
-    matches!(operation.kind(), Move | Restore) || operation.kind() == Backup && is_stop
+    matches!(operation.purpose(), Move | Restore) || operation.purpose() == Backup && is_stop
 }
 
-fn started(operation: &VolumeOperation, now_ns: i64) -> VolumeOperation {
+fn start<'a>(history: &History<'a>, operation: &'a VolumeOperation, now_ns: i64) -> Option<Vec<StoreAction>> {
+    let view = history.view;
     let phase = if stops_tasks(operation) { VolumePhase::Copying } else { VolumePhase::Uploading };
     let cleanup_nodes = operation.working_nodes().map(str::to_owned).collect();
-    VolumeOperation { started_ns: now_ns, cleanup_nodes, ..in_phase(operation, phase, now_ns) }
+    let mut started = VolumeOperation { started_ns: now_ns, cleanup_nodes, ..in_phase(operation, phase, now_ns) };
+    let details = match operation.purpose() {
+        Backup => {
+            sets::add_compatibility_notes(view, &mut started);
+            sets::source_details(view, operation)
+        }
+        Verify if operation.is_recurring() => match verify::scheduled_details(history, operation) {
+            Some(details) => details,
+            None => return wait(operation, "waits for the next backup".to_owned()),
+        },
+        _ => return Some(vec![update(started)]),
+    };
+    Some(store_details(view, &operation.id, details).into_iter().chain([update(started)]).collect())
 }
 
-/// Why it has to wait for another operation: on the same copy of a volume, or because a prune needs the repository alone.
-fn queue_reason(view: &View, operation: &VolumeOperation) -> Option<String> {
+/// Whether `operation` has to wait for `other`, which works on the same repository.
+fn conflicts_in_repository(operation: &VolumeOperation, other: &VolumeOperation, now_ns: i64) -> bool {
+    let is_about_to_start =
+        || other.phase() == VolumePhase::Scheduled && other.due_ns <= now_ns && other.error.is_empty();
+    match (operation.purpose(), other.purpose()) {
+        (Prune, _) | (_, Prune) | (Check, Check | Backup | SwarmBackup) | (Backup | SwarmBackup, Check) => {
+            other.is_running()
+        }
+        // The backup's retention could remove the snapshots that the other has chosen.
+        (Backup, Restore) => {
+            other.phase() <= VolumePhase::Copying
+                && operation.volumes.contains(&other.snapshot_volume)
+                && other.nodes().any(|node| node == operation.source)
+        }
+        (Verify, Backup) => {
+            operation.is_recurring()
+                && other.source == operation.source
+                && other.has_any_volume(&operation.volumes)
+                && is_about_to_start()
+        }
+        _ => false,
+    }
+}
+
+/// Why it has to wait for another operation on the same copy of a volume, or on the same repository.
+fn queue_reason(view: &View, operation: &VolumeOperation, now_ns: i64) -> Option<String> {
     let conflicts = |other: &VolumeOperation| {
-        let is_busy = |node: &str| other.cleanup_nodes.iter().any(|busy| busy == node);
-        let involves_prune = [operation.kind(), other.kind()].contains(&Prune);
+        // A verification works on scratch volumes.
+        let is_busy = |node: &str| other.purpose() != Verify && other.cleanup_nodes.iter().any(|busy| busy == node);
         operation.working_nodes().any(is_busy) && other.has_any_volume(&operation.volumes)
-            || other.is_running() && involves_prune && other.target() == operation.target()
+            || other.target() == operation.target() && conflicts_in_repository(operation, other, now_ns)
     };
     let is_neighbour =
         |other: &&VolumeOperation| other.is_running() && other.is_backup() && other.source == operation.source;
@@ -149,9 +203,6 @@ fn failure_reason(view: &View, operation: &VolumeOperation, now_ns: i64, decisio
     if operation.is_cancelled {
         return Some("cancelled".to_owned());
     }
-    if !operation.is_running() && now_ns < operation.due_ns {
-        return None;
-    }
     let mut has_passed = |time_ns: i64| {
         if now_ns < time_ns {
             decision.schedule_wakeup(time_ns);
@@ -159,8 +210,8 @@ fn failure_reason(view: &View, operation: &VolumeOperation, now_ns: i64, decisio
         now_ns >= time_ns
     };
     let timeout_ns = if operation.timeout_ns > 0 { operation.timeout_ns } else { TIMEOUT_DEFAULT_NS };
-    // A run that was missed while the swarm was down is made up, however late it is.
-    let is_waiting_or_running = operation.is_running() || !operation.error.is_empty();
+    // A scheduled run is made up, however late it is.
+    let is_waiting_or_running = operation.is_running() || !operation.error.is_empty() && !operation.is_recurring();
     let since_ns =
         if operation.is_running() { operation.started_ns } else { operation.meta.unwrap_or_default().updated_at_ns };
     if is_waiting_or_running && has_passed(since_ns.saturating_add(timeout_ns)) {
@@ -174,13 +225,16 @@ fn failure_reason(view: &View, operation: &VolumeOperation, now_ns: i64, decisio
     for id in operation.working_nodes().filter(|node| !operation.has_switched || *node == operation.destination) {
         let Some(node) = view.node(id) else { return Some(format!("node {id} was removed")) };
         // The stopped tasks could be running on the source instead.
-        let costs_downtime = operation.kind() == Move && operation.holds_tasks() && id == operation.destination;
+        let costs_downtime = operation.purpose() == Move && operation.holds_tasks() && id == operation.destination;
         if node.is_down() && (costs_downtime || has_passed(node.status.since_ns.saturating_add(NODE_GRACE_NS))) {
             return Some(format!("node {} is down", node.hostname()));
         }
     }
-    (operation.is_running() && operation.phase() <= VolumePhase::Finalizing)
-        .then(|| changed_precondition(view, operation))?
+    if !operation.is_running() {
+        let is_in_grace = operation.working_nodes().filter_map(|id| view.node(id)).any(Node::is_down);
+        return find_obstacle(view, operation).filter(|_| !is_in_grace);
+    }
+    (operation.phase() <= VolumePhase::Finalizing).then(|| changed_precondition(view, operation))?
 }
 
 /// What has changed since the request, so that the tasks could not start with their data afterwards.
@@ -188,12 +242,14 @@ fn changed_precondition(view: &View, operation: &VolumeOperation) -> Option<Stri
     if let Err(error) = check_tasks_can_stop(view, operation) {
         return Some(error.to_string());
     }
-    let source = view.node(&operation.source).filter(|node| operation.kind() == Restore && !node.is_down());
-    let has_volume = |name: &String| view.volume_copy(name, &operation.source).is_some_and(|copy| !copy.is_unconfirmed);
-    if let Some(node) = source.filter(|_| operation.volumes.iter().any(has_volume)) {
-        return Some(format!("node {} is back with the volume, whose data is newer than the backup", node.hostname()));
+    if operation.purpose() == Restore && has_current_data(view, &operation.volumes, &operation.source) {
+        let node = view.node_name(&operation.source);
+        return Some(format!("node {node} is back with the volume, whose data is newer than the backup"));
     }
-    if operation.kind() != Move {
+    if let Some(problem) = wrong_source_data(view, operation) {
+        return Some(problem);
+    }
+    if operation.purpose() != Move {
         return None;
     }
     let (source, destination) = (view.node(&operation.source)?, view.node(&operation.destination)?);

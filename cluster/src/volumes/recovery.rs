@@ -1,20 +1,26 @@
 //! Adjusts a restored snapshot of the swarm, whose picture of the volumes may be out of date.
 
+use super::history::remove_operation;
 use super::phases::failed;
+use super::role::suspend_writes;
 use crate::api::{ObjectKind, StoreAction, VolumeCopy, VolumeOperation};
-use crate::model::TaskState;
-use crate::store::{View, remove, update};
+use crate::model::{Cluster, TaskState};
+use crate::store::{LEVEL, View, remove, update};
 
-/// Makes tasks wait until their nodes confirm the volumes, and ends the operations without deleting any copy.
+/// Makes tasks wait until their nodes confirm the volumes, ends the operations without deleting any copy, and suspends all writes to
+/// repositories.
 pub(crate) fn distrust_saved_volumes(view: &View, now_ns: i64) -> Vec<StoreAction> {
     let unconfirmed = |copy: &VolumeCopy| update(VolumeCopy { is_unconfirmed: true, ..copy.clone() });
     let mut actions: Vec<_> = view.volume_copies().values().map(|copy| unconfirmed(copy)).collect();
+    // This is the only manager, and a snapshot of release 0.2.0 is at a level without records.
+    actions.extend(view.cluster().map(|cluster| update(Cluster { level: LEVEL, ..Cluster::clone(cluster) })));
+    actions.push(suspend_writes(view));
     for operation in view.operations() {
         let kept = |operation| update(VolumeOperation { keeps_source: true, ..operation });
         if operation.has_ended() {
             actions.push(kept(operation.clone()));
         } else if operation.cleanup_nodes.is_empty() {
-            actions.push(remove(ObjectKind::VolumeOperation, &operation.id));
+            actions.extend(remove_operation(view, &operation.id));
         } else {
             actions.push(kept(failed(operation, "the swarm was restored from a snapshot".to_owned(), now_ns)));
         }

@@ -1,9 +1,13 @@
-//! Validates a request for a move, backup or restore, and resolves it to operations.
+//! Validates a request for a move, backup or prune, and resolves it to operations. Has the checks that all operations share.
 
 use itertools::Itertools;
 use skep_common::names::check_volume_name;
 
+use super::labels::EXCLUDE;
 use super::phases::stops_tasks;
+use super::role::write_refusal;
+use super::sets::{backup_set, for_set, merged_policies, source_copies, supports_data_ids};
+use crate::api::OperationPurpose::{Backup, Move, Restore, Verify};
 use crate::api::{BackupPolicy, BackupTarget, StartOperationRequest, VolumeCopy, VolumeOperation, VolumeOperationKind};
 use crate::error::Error;
 use crate::model::{Node, NodeAvailability};
@@ -12,6 +16,8 @@ use crate::store::{VOLUMES_SINCE, View};
 
 /// The switch changes the service and the pending task of each slot in one transaction.
 const SLOTS_MAX: usize = 40;
+/// It also changes two copies of each volume, and their records.
+const VOLUMES_MAX: usize = 25;
 
 /// The operations for a request, without IDs. `from` and `to` are the nodes that it names.
 ///
@@ -56,21 +62,7 @@ pub(crate) fn plan_operations(
             copies.iter().map(|copy| plan_backup(view, copy, request.inherit_consistency, base.clone())).collect()
         }
         VolumeOperationKind::Restore => {
-            let host = from.map_or(request.from.as_str(), Node::hostname);
-            let name = if request.restore_as.is_empty() { volume()? } else { valid_name(&request.restore_as)? };
-            vec![plan_restore(
-                view,
-                to,
-                VolumeOperation {
-                    volumes: vec![name.to_owned()],
-                    snapshot: request.snapshot.clone(),
-                    snapshot_volume: volume()?.to_owned(),
-                    snapshot_host: host.to_owned(),
-                    replace: request.replace || name == request.volume,
-                    ..base
-                },
-                now_ns,
-            )?]
+            return Err(Error::bad_argument("a restore needs the listing of its repository"));
         }
         VolumeOperationKind::SwarmBackup | VolumeOperationKind::Prune => vec![base],
     };
@@ -91,14 +83,21 @@ pub(super) fn supports_volume_steps(node: &Node) -> bool {
     node.description.as_ref().is_some_and(|description| description.level >= VOLUMES_SINCE)
 }
 
-fn valid_name(name: &str) -> Result<&str, Error> {
+pub(super) fn valid_name(name: &str) -> Result<&str, Error> {
     check_volume_name(name).map(|()| name).map_err(|error| Error::bad_argument(error.to_string()))
 }
 
+/// Whether a restore on another node has replaced this copy, and no slot has come back to it.
+pub(super) fn is_left_behind(view: &View, copy: &VolumeCopy) -> bool {
+    view.is_superseded(copy) && copy.slots.is_empty()
+}
+
 /// The copies that services use or, if there is none, the others.
-fn relevant_copies<'a>(view: &'a View, name: &str) -> Vec<&'a VolumeCopy> {
-    let (unused, used): (Vec<_>, Vec<_>) =
-        view.copies_of_volume(name).partition(|copy| view.recorded_users(copy).is_empty());
+pub(super) fn relevant_copies<'a>(view: &'a View, name: &str) -> Vec<&'a VolumeCopy> {
+    let (unused, used): (Vec<_>, Vec<_>) = view
+        .copies_of_volume(name)
+        .filter(|copy| !is_left_behind(view, copy))
+        .partition(|copy| view.recorded_users(copy).is_empty());
     if used.is_empty() { unused } else { used }
 }
 
@@ -107,7 +106,7 @@ fn located_copies<'a>(view: &'a View, name: &str) -> Result<Vec<&'a VolumeCopy>,
     copies.ok_or_else(|| Error::not_found(format!("no such volume: {name}: see `skep volume ls --all-nodes`")))
 }
 
-fn only_copy<'a>(copies: &[&'a VolumeCopy], flag: &str) -> Result<&'a VolumeCopy, Error> {
+pub(super) fn only_copy<'a>(copies: &[&'a VolumeCopy], flag: &str) -> Result<&'a VolumeCopy, Error> {
     copies.iter().copied().exactly_one().map_err(|all| {
         let nodes = all.map(|copy| &copy.hostname).sorted().join(", ");
         Error::bad_argument(format!("the volume exists on several nodes ({nodes}): choose one with {flag}"))
@@ -143,7 +142,7 @@ pub(super) fn plan_move(
 }
 
 /// Checks that the source's slots can run on the destination, with the same volumes.
-fn check_slots_fit(view: &View, operation: &VolumeOperation, to: &Node, now_ns: i64) -> Result<(), Error> {
+pub(super) fn check_slots_fit(view: &View, operation: &VolumeOperation, to: &Node, now_ns: i64) -> Result<(), Error> {
     let source = &operation.source;
     let mut users = view.volume_users(&view.connected_volumes(&operation.volumes, source), source);
     users.retain(|(_, slot)| *slot != 0);
@@ -160,92 +159,67 @@ fn check_slots_fit(view: &View, operation: &VolumeOperation, to: &Node, now_ns: 
 }
 
 fn plan_backup(view: &View, copy: &VolumeCopy, inherits: bool, mut operation: VolumeOperation) -> VolumeOperation {
-    let users = view.recorded_users(copy);
-    let policy =
-        users.iter().find_map(|user| Some((user.0, super::schedule::policies_for_copy(view, *user, copy).pop()?)));
-    if let (Some((_, policy)), Some(own)) = (policy, &mut operation.backup) {
+    let set = backup_set(view, copy);
+    let policies = merged_policies(view, &set);
+    let inherited = policies.iter().max_by_key(|(_, it)| (it.target == operation.target(), it.volume == copy.name));
+    if let (Some((_, policy)), Some(requested)) = (inherited, &mut operation.backup) {
         if inherits {
-            own.consistency = policy.consistency;
+            requested.consistency = policy.consistency;
         }
-        for (hook, inherited) in [(&mut own.pre_hook, &policy.pre_hook), (&mut own.post_hook, &policy.post_hook)] {
+        for (hook, inherited) in
+            [(&mut requested.pre_hook, &policy.pre_hook), (&mut requested.post_hook, &policy.post_hook)]
+        {
             if hook.is_empty() {
                 hook.clone_from(inherited);
             }
         }
     }
-    let service = policy.map(|(service, _)| service).or(users.first().map(|user| user.0));
+    let service = inherited.map(|(service, _)| *service).or(view.recorded_users(copy).first().map(|user| user.0));
     VolumeOperation {
-        volumes: vec![copy.name.clone()],
-        source: copy.node_id.clone(),
         series: copy.series(),
+        snapshot_volume: copy.name.clone(),
         service: service.map(|service| service.name().to_owned()).unwrap_or_default(),
-        ..operation
+        ..for_set(&set, operation)
     }
 }
 
-/// Fills in the nodes. Slots follow the restored volume only if their own copy is lost.
-fn plan_restore(
-    view: &View,
-    to: Option<&Node>,
-    mut operation: VolumeOperation,
-    now_ns: i64,
-) -> Result<VolumeOperation, Error> {
-    let mut copies = relevant_copies(view, &operation.snapshot_volume);
-    let has_replicas = copies.len() > 1;
-    let is_on_destination = |copy: &&VolumeCopy| to.is_some_and(|node| node.id == copy.node_id.as_str());
-    if has_replicas && !operation.snapshot_host.is_empty() {
-        copies.retain(|copy| copy.hostname == operation.snapshot_host);
-    } else if copies.iter().any(is_on_destination) {
-        copies.retain(is_on_destination);
-    }
-    let copy = if copies.is_empty() { None } else { Some(only_copy(&copies, "--from")?) };
-    let own_node = || view.node(&copy?.node_id).filter(|node| !node.is_down());
-    let only_node = || view.nodes().values().map(AsRef::as_ref).exactly_one().ok();
-    let to = to.or_else(own_node).or_else(only_node).ok_or_else(|| {
-        Error::bad_argument(format!(
-            "cannot tell on which running node to restore volume {}: pass --node",
-            operation.snapshot_volume
-        ))
-    })?;
-    operation.destination = to.id.to_string();
-    let Some(copy) = copy.filter(|copy| !copy.slots.is_empty()) else { return Ok(operation) };
-    if has_replicas {
-        // The replica may have moved since the backup, and another one may have been on its node.
-        operation.snapshot_host.clear();
-        operation.series = copy.series();
-    }
-    if copy.node_id == operation.destination || !operation.volumes.contains(&copy.name) {
-        return Ok(operation);
-    }
-    if copy.is_unconfirmed || view.node(&copy.node_id).is_none_or(Node::is_down) {
-        let needed = view.connected_volumes(&operation.volumes, &copy.node_id);
-        if let Some(name) = needed.iter().find(|name| **name != copy.name && view.volume_copy(name, &to.id).is_some()) {
-            let node = to.hostname();
-            return Err(Error::conflict(format!(
-                "the task also needs volume {name}, and {node} has a different one: choose another node"
-            )));
-        }
-        operation.source.clone_from(&copy.node_id);
-        check_slots_fit(view, &operation, to, now_ns)?;
-    } else {
-        operation.note = format!("{} still uses the volume on {}", copy.slots.join(", "), copy.hostname);
-    }
-    Ok(operation)
-}
-
-fn check_operation(view: &View, operation: &VolumeOperation) -> Result<(), Error> {
-    for id in operation.working_nodes() {
+/// What keeps an operation from starting, apart from other operations.
+pub(super) fn find_obstacle(view: &View, operation: &VolumeOperation) -> Option<String> {
+    let of_node = |id: &str| {
         let name = view.node_name(id);
-        let Some(node) = view.node(id).filter(|node| !node.is_down()) else {
-            return Err(Error::conflict(format!("node {name} is down or removed: see `skep node ls`")));
-        };
-        if !supports_volume_steps(node) {
-            return Err(Error::conflict(format!("node {name} runs a release without volume operations: upgrade it")));
+        match view.node(id).filter(|node| !node.is_down()) {
+            None => Some(format!("node {name} is down or removed: see `skep node ls`")),
+            Some(node) if !supports_volume_steps(node) => {
+                Some(format!("node {name} runs a release without volume operations: upgrade it"))
+            }
+            Some(_) => (operation.purpose() == Verify && !supports_data_ids(view, id))
+                .then(|| format!("node {name} runs a release that cannot verify backups: upgrade it")),
         }
+    };
+    let too_many = || {
+        (operation.purpose() == Backup && operation.volumes.len() > VOLUMES_MAX).then(|| {
+            format!("more than {VOLUMES_MAX} volumes would be saved together: leave some out with the service label {EXCLUDE}")
+        })
+    };
+    write_refusal(view, operation)
+        .or_else(|| operation.working_nodes().find_map(of_node))
+        .or_else(|| wrong_source_data(view, operation))
+        .or_else(too_many)
+}
+
+/// Why the volumes that a move or a backup would read are not the current data.
+pub(super) fn wrong_source_data(view: &View, operation: &VolumeOperation) -> Option<String> {
+    let copies = matches!(operation.purpose(), Move | Backup).then(|| source_copies(view, operation))?;
+    copies.into_iter().find_map(|copy| view.data_problem(copy))
+}
+
+pub(super) fn check_operation(view: &View, operation: &VolumeOperation) -> Result<(), Error> {
+    if let Some(obstacle) = find_obstacle(view, operation) {
+        return Err(Error::conflict(obstacle));
     }
     let conflicts = |other: &&VolumeOperation| {
         !other.has_ended()
-            && !other.is_backup()
+            && matches!(other.purpose(), Move | Restore)
             && other.has_any_volume(&operation.volumes)
             && other.nodes().any(|node| operation.nodes().contains(&node))
     };
@@ -264,9 +238,9 @@ pub(super) fn check_tasks_can_stop(view: &View, operation: &VolumeOperation) -> 
     for node in operation.nodes().filter(|_| stops_tasks(operation)) {
         let users = view.volume_users(&operation.volumes, node);
         let (volumes, leaves) = (operation.volumes.join(", "), node == operation.source && !operation.is_backup());
-        if users.len().max(operation.volumes.len()) > SLOTS_MAX {
+        if users.len() > SLOTS_MAX || operation.volumes.len() > VOLUMES_MAX {
             return Err(Error::conflict(format!(
-                "more than {SLOTS_MAX} slots or volumes depend on {volumes} on one node"
+                "more than {SLOTS_MAX} slots or {VOLUMES_MAX} volumes depend on {volumes} on one node"
             )));
         }
         for (service, slot) in users {

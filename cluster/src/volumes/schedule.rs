@@ -1,123 +1,175 @@
-//! Scheduled backups. The next run of each is a stored operation, so a new leader neither skips nor repeats it.
+//! Scheduled backups, verifications, checks and prunes. The next run of each is a stored operation, so a new leader neither skips nor
+//! repeats it.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
+use itertools::Itertools;
 use skep_common::duration::SECOND_NS;
 
-use super::CLOCK_TOLERANCE_NS;
-use crate::api::{BackupPolicy, ObjectKind, StoreAction, VolumeCopy, VolumeOperation, VolumeOperationKind};
-use crate::model::calendar::Calendar;
+use super::checks::{is_lost, repository_operation, saved_backups};
+use super::history::{History, next_runs, remove_operation};
+use super::labels::EXCLUDE;
+use super::requests::find_obstacle;
+use super::role::maintains_repositories;
+use super::sets::{backup_set, for_set, merged_policies, policies_of_copy, retention};
+use super::verify::scheduled_verifications;
+use crate::api::OperationPurpose::{Backup, Check, Prune, SwarmBackup};
+use crate::api::{BackupPolicy, BackupTarget, VolumeCopy, VolumeOperation};
+use crate::model::calendar::timetable::{RETRY_DELAYS, Timetable, retry_time};
 use crate::model::{Schedule, Service};
 use crate::reconciler::{Decision, IdSource};
-use crate::store::{ServiceSlot, View, create, remove, update};
+use crate::store::{RECORDS_SINCE, View, create, schema_level, update};
 
-const PRUNE_INTERVAL_NS: i64 = 24 * 3600 * SECOND_NS;
+const HOUR_NS: i64 = 3600 * SECOND_NS;
+/// The schedule of checks and prunes. Users cannot choose it.
+const DAILY: &str = "@every 24h";
 /// A first backup of a large volume over a slow link takes long, and a policy has no setting for this.
-const TIMEOUT_NS: i64 = 48 * 3600 * SECOND_NS;
+const TIMEOUT_NS: i64 = 48 * HOUR_NS;
+/// Leaders whose clocks differ by less than this accept each other's plans. It is short, because a second backup does no harm.
+const CLOCK_TOLERANCE_NS: i64 = 60 * SECOND_NS;
 
-/// The backup policies of a slot's service that apply to a copy.
-pub(super) fn policies_for_copy<'a>(
-    view: &View,
-    (service, slot): ServiceSlot<'a>,
-    copy: &VolumeCopy,
-) -> Vec<&'a BackupPolicy> {
-    let applies = |policy: &&BackupPolicy| {
-        let expanded = || service.sample_task(slot).volume_name(&policy.volume, view.node(&copy.node_id));
-        policy.volume == copy.name || expanded().is_some_and(|name| name == copy.name)
-    };
-    service.spec.backups.iter().filter(applies).collect()
-}
-
-/// One operation for each policy and copy, without an ID or a time.
-fn desired_backups(view: &View, services: &[&Service]) -> Vec<VolumeOperation> {
-    let backup = |kind: VolumeOperationKind, policy| VolumeOperation {
-        kind: kind.into(),
-        backup: Some(policy),
-        timeout_ns: TIMEOUT_NS,
-        ..VolumeOperation::default()
-    };
-    let mut desired = Vec::new();
-    for target in view.backup_targets() {
-        let policy = target.swarm_snapshots.clone().filter(|policy| !policy.schedule.is_empty());
-        let policy = policy.map(|policy| BackupPolicy { target: target.name.clone(), ..policy });
-        desired.extend(policy.map(|policy| backup(VolumeOperationKind::SwarmBackup, policy)));
-    }
+/// The next run of each schedule, without an ID or a time.
+fn desired_runs(view: &View, services: &[&Service]) -> Vec<VolumeOperation> {
+    let mut desired = view.backup_targets().iter().flat_map(|target| runs_of_target(view, target)).collect_vec();
     if services.iter().all(|service| service.spec.backups.is_empty()) {
         return desired;
     }
+    let mut covered = BTreeSet::new();
     for copy in view.volume_copies().values() {
-        for user in view.recorded_users(copy) {
-            desired.extend(policies_for_copy(view, user, copy).into_iter().map(|policy| VolumeOperation {
-                volumes: vec![copy.name.clone()],
-                source: copy.node_id.clone(),
-                series: copy.series(),
-                service: user.0.name().to_owned(),
-                ..backup(VolumeOperationKind::Backup, policy.clone())
-            }));
+        if !covered.contains(&copy.id) && !policies_of_copy(view, copy).is_empty() {
+            let set = backup_set(view, copy);
+            covered.extend(set.iter().map(|member| &member.id));
+            desired.extend(backups_of_set(view, &set, &copy.series()));
+            desired.extend(scheduled_verifications(view, &set));
         }
     }
     desired
 }
 
-/// Creates, changes and removes waiting operations so that each policy has exactly one next run.
-pub(super) fn reconcile_scheduled_backups(
-    view: &View,
+fn backups_of_set(view: &View, set: &[&VolumeCopy], series: &str) -> Vec<VolumeOperation> {
+    let mut base = for_set(set, VolumeOperation::with_purpose(Backup));
+    let unnamed = set.iter().filter(|copy| policies_of_copy(view, copy).is_empty()).map(|copy| &copy.name).join(", ");
+    if !unnamed.is_empty() {
+        base.note = format!("includes {unnamed} of the same task, which the service label {EXCLUDE} can leave out");
+    }
+    let backup = |(service, policy): (&Service, BackupPolicy)| VolumeOperation {
+        backup: Some(policy),
+        service: service.name().to_owned(),
+        series: series.to_owned(),
+        timeout_ns: TIMEOUT_NS,
+        ..base.clone()
+    };
+    merged_policies(view, set).into_iter().map(backup).collect()
+}
+
+fn runs_of_target(view: &View, target: &BackupTarget) -> Vec<VolumeOperation> {
+    let name = &target.name;
+    let policy = target.swarm_snapshots.clone().filter(|policy| !policy.schedule.is_empty());
+    let mut runs = Vec::from_iter(policy.map(|policy| VolumeOperation {
+        backup: Some(BackupPolicy { target: name.clone(), ..policy }),
+        timeout_ns: TIMEOUT_NS,
+        ..VolumeOperation::with_purpose(SwarmBackup)
+    }));
+    // Once begun, maintenance goes on: the snapshots outlive the operations that saved them.
+    let has_begun = |purpose| view.operations().any(|run| run.purpose() == purpose && run.target() == name);
+    let is_in_use = schema_level(view) >= RECORDS_SINCE && saved_backups(view, name).next().is_some();
+    let has_garbage = saved_backups(view, name).any(|run| run.backup.as_ref().and_then(retention).is_some());
+    for (purpose, is_needed) in [(Check, is_in_use), (Prune, has_garbage)] {
+        if (is_needed || has_begun(purpose)) && maintains_repositories(view) {
+            runs.push(repository_operation(purpose, name, DAILY));
+        }
+    }
+    runs
+}
+
+/// Creates, changes and removes waiting operations so that each schedule has exactly one next run.
+pub(super) fn reconcile_schedules(
+    history: &History<'_>,
     services: &[&Service],
     now_ns: i64,
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) {
-    let desired = desired_backups(view, services);
-    let mut missing: BTreeMap<_, _> = desired.iter().map(|it| ((it.history_key(), &it.service), it)).collect();
-    for stored in view.operations().filter(|operation| operation.is_recurring() && !operation.has_ended()) {
-        let desired = missing.remove(&(stored.history_key(), &stored.service));
-        if stored.is_running() {
-            continue;
-        }
-        match desired.filter(|desired| desired.backup == stored.backup && !skips_runs(stored, now_ns)) {
-            None => decision.push_action(remove(ObjectKind::VolumeOperation, &stored.id)),
-            Some(desired) if desired.source != stored.source => {
-                decision.push_action(update(VolumeOperation { source: desired.source.clone(), ..stored.clone() }));
-            }
-            Some(_) => {}
-        }
+    let mut missing = desired_runs(history.view, services);
+    let mut unmatched = next_runs(history.view).collect_vec();
+    // A run keeps its time if its volumes have moved, or if its policy has changed in anything but the schedule.
+    let matchers: [fn(&VolumeOperation, &VolumeOperation) -> bool; 3] = [
+        |a, b| a.source == b.source && a.service == b.service && a.backup == b.backup,
+        |a, b| a.source == b.source,
+        |a, b| a.service == b.service && a.series == b.series,
+    ];
+    for matches in matchers {
+        unmatched.retain(|stored| {
+            let found =
+                missing.iter().position(|desired| matches(stored, desired) && has_same_schedule(stored, desired));
+            let Some(desired) = found.map(|index| missing.swap_remove(index)) else { return true };
+            let next = (!stored.is_running()).then(|| plan_run(history, desired, Some(stored), now_ns));
+            decision.changes.extend(next.filter(|next| next != *stored).map(|next| vec![update(next)]));
+            false
+        });
     }
-    for desired in missing.into_values() {
-        let Some(policy) = &desired.backup else { continue };
-        let operation = VolumeOperation { id: ids(), ..desired.clone() };
-        decision.push_action(create(match Calendar::new(&Schedule::of_backup(policy)) {
-            Ok(calendar) => {
-                VolumeOperation { due_ns: calendar.next_run_after(now_ns).unwrap_or(i64::MAX), ..operation }
-            }
-            // This leader lacks the time zone. A backup at the wrong hour is better than none.
-            Err(error) => {
-                let note = format!("runs hourly because the leader cannot read the schedule: {error}");
-                VolumeOperation { due_ns: now_ns.saturating_add(3600 * SECOND_NS), note, ..operation }
-            }
-        }));
+    let obsolete = unmatched.into_iter().filter(|stored| !stored.is_running());
+    decision.changes.extend(obsolete.map(|stored| remove_operation(history.view, &stored.id)));
+    for desired in missing {
+        decision.push_action(create(VolumeOperation { id: ids(), ..plan_run(history, desired, None, now_ns) }));
     }
 }
 
-/// Whether a waiting backup was scheduled by a clock that was ahead, so that none would run until that date.
-fn skips_runs(waiting: &VolumeOperation, now_ns: i64) -> bool {
-    let calendar = waiting.backup.as_ref().and_then(|policy| Calendar::new(&Schedule::of_backup(policy)).ok());
-    let next_ns = calendar.and_then(|calendar| calendar.next_run_after(now_ns.saturating_add(CLOCK_TOLERANCE_NS)));
-    next_ns.is_some_and(|next_ns| next_ns < waiting.due_ns)
+fn has_same_schedule(a: &VolumeOperation, b: &VolumeOperation) -> bool {
+    a.purpose() == b.purpose()
+        && a.target() == b.target()
+        && (a.volumes.is_empty() || a.has_any_volume(&b.volumes))
+        && a.backup.as_ref().map(Schedule::of_backup) == b.backup.as_ref().map(Schedule::of_backup)
 }
 
-/// Schedules a prune of the repository after a backup with a retention policy, unless one is scheduled.
-pub(super) fn plan_prune(view: &View, backup: &VolumeOperation, now_ns: i64, ids: IdSource<'_>) -> Option<StoreAction> {
-    let policy = backup.backup.as_ref().filter(|policy| policy.keep.is_some_and(|keep| keep != Default::default()))?;
-    let is_planned = |other: &VolumeOperation| {
-        other.kind() == VolumeOperationKind::Prune && other.target() == policy.target && !other.has_ended()
+/// The times of a recurring operation, and a note if they are not those of its schedule.
+pub(super) fn timetable(run: &VolumeOperation) -> (Timetable, String) {
+    let schedule = run.backup.as_ref().map(Schedule::of_backup).unwrap_or_default();
+    if schedule.cron == DAILY {
+        return (Timetable::Interval(24 * HOUR_NS), String::new());
+    }
+    match Timetable::from_schedule(&schedule) {
+        Ok(timetable) => (timetable, String::new()),
+        // This leader lacks the time zone. A backup at the wrong hour is better than none.
+        Err(error) => {
+            (Timetable::Interval(HOUR_NS), format!("runs hourly because the leader cannot read the schedule: {error}"))
+        }
+    }
+}
+
+/// Gives a run its time. That of the `stored` one only ever moves closer.
+fn plan_run(
+    history: &History<'_>,
+    mut run: VolumeOperation,
+    stored: Option<&VolumeOperation>,
+    now_ns: i64,
+) -> VolumeOperation {
+    let (timetable, note) = timetable(&run);
+    run.add_note(&note);
+    let regular_ns = match stored {
+        Some(stored) if !timetable.skips_runs(stored.due_ns, now_ns, CLOCK_TOLERANCE_NS) => stored.due_ns,
+        // The same clock has dated the last backup, so its age is unknown.
+        Some(_) if run.is_backup() => now_ns,
+        _ => timetable.next_run_after(now_ns),
     };
-    (!view.operations().any(is_planned)).then(|| {
-        create(VolumeOperation {
-            id: ids(),
-            kind: VolumeOperationKind::Prune.into(),
-            backup: Some(BackupPolicy { target: policy.target.clone(), ..BackupPolicy::default() }),
-            due_ns: now_ns.saturating_add(PRUNE_INTERVAL_NS),
-            ..VolumeOperation::default()
-        })
-    })
+    run.due_ns = regular_ns.min(time_of_retry(history, &run).unwrap_or(i64::MAX));
+    match stored {
+        Some(stored) => {
+            VolumeOperation { id: stored.id.clone(), meta: stored.meta, error: stored.error.clone(), ..run }
+        }
+        None => run,
+    }
+}
+
+/// When `next` has to make up for a failure, if there is one.
+fn time_of_retry<'a>(history: &History<'a>, next: &'a VolumeOperation) -> Option<i64> {
+    let failures = history.failures_before(next);
+    let last = failures.first()?;
+    // The limit keeps a repository that loses every upload from causing backups and checks without a pause.
+    let may_be_healed = next.purpose() == Check
+        && failures.len() < RETRY_DELAYS.len()
+        && saved_backups(history.view, next.target()).any(|backup| backup.ended_ns > last.ended_ns);
+    // A retry that is due waits for its obstacle, and so starts as soon as that is gone.
+    let is_due = may_be_healed || is_lost(last) || find_obstacle(history.view, next).is_some();
+    Some(retry_time(last.ended_ns, if is_due { 0 } else { failures.len() }))
 }

@@ -1,15 +1,24 @@
 //! The steps that nodes execute in each phase of an operation, and how their outcome is stored. Pure.
 
+use itertools::Itertools;
+use prost::Message;
+
 use super::phases::failed;
 use super::requests::find_target;
-use crate::api::VolumeOperationKind::{Backup, Move, Prune, Restore, SwarmBackup};
+use super::role::{backup_role, maintains_repositories, write_refusal};
+use super::sets::{expires_by_name, source_details};
+use super::{checks, data, verify};
+use crate::api::OperationPurpose::{Backup, Check, Move, Prune, Restore, SwarmBackup, Verify};
 use crate::api::{
-    BackupTarget, BlobKind, ObjectKind, RepositoryAccess, StoreAction, VolumeAction, VolumeCopy, VolumeOperation,
-    VolumePhase, VolumeStep, VolumeStepResult,
+    BackupTarget, BlobKind, ContainerSpec, OperationDetails, RepositoryAccess, StoreAction, VolumeAction,
+    VolumeOperation, VolumePhase, VolumeStep, VolumeStepResult,
 };
 use crate::error::Error;
-use crate::model::{Blob, Node};
-use crate::store::{View, remove, update};
+use crate::model::{Blob, Node, blob_references};
+use crate::store::{RECORDS_SINCE, View, schema_level, update};
+
+/// Details must fit into a transaction, whatever a node returns.
+const DETAILS_BYTES_MAX: usize = 900 << 10;
 
 /// Stands for the leader's own node.
 pub(crate) const LEADER: &str = "";
@@ -57,30 +66,65 @@ impl Job {
             Vec::from_iter(operation.note.split("; ").filter(|note| !note.starts_with(&prefix))).join("; ");
     }
 
-    /// The change that stores the job's final outcome.
+    /// The changes that store the job's final outcome.
     pub(crate) fn record_result(
         &self,
         view: &View,
         result: &VolumeStepResult,
         bytes: u64,
         now_ns: i64,
-    ) -> Option<StoreAction> {
-        let mut operation = self.operation(view)?.clone();
+    ) -> Vec<StoreAction> {
+        let Some(mut operation) = self.operation(view).cloned() else { return Vec::new() };
         operation.add_note(&result.note);
         if operation.has_ended() {
             self.remove_cleanup_note(&mut operation);
             operation.cleanup_nodes.retain(|node| self.steps.iter().all(|(done, _)| done != node));
-        } else if result.error.is_empty() {
+            return vec![update(operation)];
+        }
+        let details = details_with_result(view, &operation, result);
+        if details.encoded_len() > DETAILS_BYTES_MAX {
+            return vec![update(failed(&operation, "the node's result is too large to store".to_owned(), now_ns))];
+        }
+        let mut actions = Vec::new();
+        if result.error.is_empty() {
             (operation.is_phase_done, operation.bytes) = (true, operation.bytes.max(bytes));
             operation.error.clear();
-            if let Some(snapshot) = result.snapshots.first() {
+            let named = result.snapshots.iter().find_or_first(|snapshot| snapshot.volume == operation.snapshot_volume);
+            if let Some(snapshot) = named.filter(|_| operation.purpose() != Check) {
                 operation.snapshot_id.clone_from(&snapshot.id);
+            }
+            if operation.purpose() == Backup && schema_level(view) >= RECORDS_SINCE {
+                actions = data::record_identities(view, &operation.source, &details.identities);
             }
         } else {
             operation = failed(&operation, result.error.clone(), now_ns);
         }
-        Some(update(operation))
+        actions.extend(store_details(view, &operation.id, details));
+        actions.push(update(operation));
+        actions
     }
+}
+
+fn details_with_result(view: &View, operation: &VolumeOperation, result: &VolumeStepResult) -> OperationDetails {
+    let mut details: OperationDetails = view.record(&operation.id).cloned().unwrap_or_default();
+    details.output.clone_from(&result.output);
+    if result.error.is_empty() {
+        details
+            .identities
+            .extend(result.identities.clone().into_iter().filter(|(name, _)| operation.volumes.contains(name)));
+        match operation.purpose() {
+            Backup | SwarmBackup => details.saved.clone_from(&result.entries),
+            Check => checks::record_findings(view, operation.target(), result, &mut details),
+            _ => {}
+        }
+    }
+    details
+}
+
+/// The change that stores an operation's details, if they have changed and every manager can read them.
+pub(crate) fn store_details(view: &View, id: &str, details: OperationDetails) -> Option<StoreAction> {
+    let has_changed = *view.record(id).unwrap_or(&OperationDetails::default()) != details;
+    (has_changed && schema_level(view) >= RECORDS_SINCE).then(|| view.put_record(id, details))
 }
 
 /// What nodes have to do for an operation now. The jobs are independent of each other.
@@ -96,7 +140,7 @@ pub(crate) fn pending_jobs(operation: &VolumeOperation) -> Vec<Job> {
         return operation.cleanup_nodes.iter().map(|node| job(&[(node, cleanup_action(operation, node))])).collect();
     }
     let (from, to) = (operation.source.as_str(), operation.destination.as_str());
-    vec![match (operation.kind(), operation.phase()) {
+    vec![match (operation.purpose(), operation.phase()) {
         _ if operation.is_phase_done => return Vec::new(),
         (Move, Copying) => job(&[(from, Action::Offer), (to, Action::Receive)]),
         (Move, Finalizing) => {
@@ -108,12 +152,14 @@ pub(crate) fn pending_jobs(operation: &VolumeOperation) -> Vec<Job> {
         (Backup, Uploading) => job(&[(from, Action::BackUp)]),
         (SwarmBackup, Uploading) => job(&[(LEADER, Action::BackUpSwarm)]),
         (Prune, Uploading) => job(&[(LEADER, Action::Prune)]),
+        (Check, Uploading) => job(&[(LEADER, Action::Check)]),
+        (Verify, Uploading) => job(&[(from, Action::Verify)]),
         _ => return Vec::new(),
     }]
 }
 
 fn cleanup_action(operation: &VolumeOperation, node: &str) -> VolumeAction {
-    match (operation.kind(), operation.has_switched, node == operation.source) {
+    match (operation.purpose(), operation.has_switched, node == operation.source) {
         (Move, true, true) if operation.keeps_source => VolumeAction::KeepSource,
         (Move, true, true) => VolumeAction::DeleteSource,
         (Move, false, false) if !operation.keeps_source => VolumeAction::Discard,
@@ -123,23 +169,54 @@ fn cleanup_action(operation: &VolumeOperation, node: &str) -> VolumeAction {
 
 /// The request for a step, with the secrets that this step needs and no others.
 pub(crate) fn build_step(view: &View, operation: &VolumeOperation, action: VolumeAction) -> Result<VolumeStep, Error> {
-    let mut step = VolumeStep { action: action.into(), operation: Some(operation.clone()), ..VolumeStep::default() };
+    use VolumeAction as Action;
+    let mut step = VolumeStep {
+        action: action.into(),
+        operation: Some(operation.clone()),
+        details: view
+            .record(&operation.id)
+            .cloned()
+            .or_else(|| matches!(operation.purpose(), Backup | Move).then(|| source_details(view, operation))),
+        writer: backup_role(view).writer,
+        is_read_only: !maintains_repositories(view),
+        ..VolumeStep::default()
+    };
+    if matches!(
+        action,
+        Action::BackUp | Action::BackUpSwarm | Action::Download | Action::Prune | Action::Check | Action::Verify
+    ) {
+        write_refusal(view, operation).map_or(Ok(()), |refusal| Err(Error::conflict(refusal)))?;
+        step.repository = Some(repository_access(view, find_target(view, operation.target())?)?);
+    }
     match action {
-        VolumeAction::BackUp | VolumeAction::BackUpSwarm | VolumeAction::Download | VolumeAction::Prune => {
-            step.repository = Some(repository_access(view, find_target(view, operation.target())?)?);
+        Action::BackUp if expires_by_name(view, &operation.source) => {
+            step.operation.iter_mut().flat_map(|operation| &mut operation.backup).for_each(|policy| policy.keep = None);
         }
-        VolumeAction::Receive => {
+        Action::Receive => {
             step.peer_addr = view.node(&operation.source).and_then(Node::data_path).unwrap_or_default().to_owned();
-            for (service, _) in view.volume_users(&operation.volumes, &operation.source) {
-                let container = &service.spec.task.container;
-                let login = view.blobs().get(container.registry_login.as_str()).and_then(|blob| current_data(blob));
-                let login = login.and_then(|data| String::from_utf8(data).ok());
-                step.images.insert(container.image.clone(), login.unwrap_or_else(|| container.registry_auth.clone()));
+            let users = view.volume_users(&operation.volumes, &operation.source);
+            step.images.extend(users.iter().map(|(service, _)| image_with_login(view, &service.spec.task.container)));
+        }
+        Action::Verify => {
+            let task = verify::build_task(view, operation, step.details.get_or_insert_default())?;
+            for (_, reference) in blob_references(&task.spec.container) {
+                let blob = view.blobs().get(reference.blob_id.as_str());
+                step.blobs.push(blob.and_then(|blob| blob.to_node_assignment(reference.version)).ok_or_else(|| {
+                    Error::not_found(format!("a secret or config of service {} no longer exists", operation.service))
+                })?);
             }
+            step.images.extend([image_with_login(view, &task.spec.container)]);
+            step.task = Some(task.into());
         }
         _ => {}
     }
     Ok(step)
+}
+
+fn image_with_login(view: &View, container: &ContainerSpec) -> (String, String) {
+    let login = view.blobs().get(container.registry_login.as_str()).and_then(|blob| current_data(blob));
+    let login = login.and_then(|data| String::from_utf8(data).ok());
+    (container.image.clone(), login.unwrap_or_else(|| container.registry_auth.clone()))
 }
 
 fn current_data(blob: &Blob) -> Option<Vec<u8>> {
@@ -158,17 +235,4 @@ pub(crate) fn repository_access(view: &View, target: &BackupTarget) -> Result<Re
     let credentials =
         if target.credentials_secret.is_empty() { Vec::new() } else { secret(&target.credentials_secret)? };
     Ok(RepositoryAccess { url: target.url.clone(), password: secret(&target.password_secret)?, credentials })
-}
-
-/// The changes after a node was asked whether it has a volume. They conflict if the copy was changed meanwhile.
-pub(crate) fn record_probe(copy: &VolumeCopy, exists: bool) -> Vec<StoreAction> {
-    let confirmed = || update(VolumeCopy { is_unconfirmed: false, ..copy.clone() });
-    match (exists, copy.is_unconfirmed) {
-        (true, true) => vec![confirmed()],
-        (true, false) => Vec::new(),
-        // Its slots wait for a restore.
-        (false, true) if !copy.slots.is_empty() => Vec::new(),
-        // A user has removed it. The update is there for its version check.
-        (false, _) => vec![confirmed(), remove(ObjectKind::VolumeCopy, &copy.id)],
-    }
 }

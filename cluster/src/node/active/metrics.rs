@@ -8,7 +8,7 @@ use prometheus_client::registry::Registry;
 use skep_common::duration::SECOND_NS;
 
 use super::ActiveNode;
-use crate::api::{LocalState, VolumePhase};
+use crate::api::LocalState;
 use crate::control::count_service_tasks;
 use crate::metrics::{register_gauge, register_gauges};
 use crate::store::{Store, View};
@@ -69,20 +69,24 @@ fn register_swarm_metrics(view: &View, registry: &mut Registry) {
 }
 
 fn register_backup_metrics(view: &View, now_ns: i64, registry: &mut Registry) {
-    let [age, failed]: [Family<[(&str, String); 3], Gauge>; 2] = Default::default();
-    for (latest, good_ns) in backup_health(view) {
-        let labels = [
-            ("volume", latest.volumes.concat()),
-            ("series", latest.series.escape_default().to_string()),
-            ("target", latest.target().to_owned()),
-        ];
-        failed.get_or_create(&labels).set((latest.phase() == VolumePhase::Failed).into());
-        if let Some(good_ns) = good_ns {
-            age.get_or_create(&labels).set(now_ns.saturating_sub(good_ns).max(0) / SECOND_NS);
+    let [age, failed]: [Family<[(&str, String); 4], Gauge>; 2] = Default::default();
+    for health in backup_health(view, now_ns) {
+        let data = if health.data_id.is_empty() { health.copy_id } else { health.data_id };
+        let labels = [("volume", health.volume), ("series", health.series), ("target", health.target), ("data", data)]
+            .map(|(name, value)| (name, value.escape_default().to_string()));
+        let age_seconds = now_ns.saturating_sub(health.last_good_ns) / SECOND_NS;
+        // A date in the future says nothing about the age.
+        failed.get_or_create(&labels).set((!health.problem.is_empty() || age_seconds < 0).into());
+        if health.last_good_ns != 0 && age_seconds >= 0 {
+            age.get_or_create(&labels).set(age_seconds);
         }
     }
     registry.register("skep_volume_backup_age_seconds", "Time since the last successful backup started", age);
-    registry.register("skep_volume_backup_failed", "Whether the latest backup failed", failed);
+    registry.register(
+        "skep_volume_backup_failed",
+        "Whether the latest backup failed, is overdue or cannot be restored",
+        failed,
+    );
 }
 
 /// A state's name without its enum's common prefix.
@@ -102,9 +106,37 @@ mod tests {
     use prometheus_client::encoding::text::encode;
 
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::{Mode, Service, Task, TaskState, TaskStatus};
+    use crate::api::{BackupPolicy, BackupTarget, OperationPurpose, StoreTransaction, VolumeOperation, VolumePhase};
+    use crate::model::{Cluster, Mode, Service, Task, TaskState, TaskStatus};
     use crate::store::create;
+
+    #[test]
+    fn backups_of_one_name_have_separate_series_and_a_future_date_is_no_age() {
+        let backup_targets = vec![BackupTarget { name: "t".into(), ..BackupTarget::default() }];
+        let backup = |node: &str, seconds: i64| {
+            create(VolumeOperation {
+                id: node.into(),
+                phase: VolumePhase::Complete.into(),
+                volumes: vec!["v".into()],
+                source: node.into(),
+                backup: Some(BackupPolicy { target: "t".into(), ..BackupPolicy::default() }),
+                started_ns: seconds * SECOND_NS,
+                ..VolumeOperation::with_purpose(OperationPurpose::Backup)
+            })
+        };
+        let (mut view, mut registry, mut text) = (View::default(), Registry::default(), String::new());
+        view.apply_speculatively(
+            &[create(Cluster { backup_targets, ..Cluster::default() }), backup("a", 40), backup("b", 900)],
+            0,
+        );
+        register_backup_metrics(&view, 100 * SECOND_NS, &mut registry);
+        encode(&mut text, &registry).unwrap();
+        let mut lines = Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix("skep_volume_backup_")));
+        lines.sort_unstable();
+        let line =
+            |(name, node, value)| format!(r#"{name}{{volume="v",series="",target="t",data="v@{node}"}} {value}"#);
+        assert_eq!(lines, [("age_seconds", "a", 60), ("failed", "a", 0), ("failed", "b", 1)].map(line));
+    }
 
     #[test]
     fn a_swarm_of_a_thousand_tasks_is_told_in_a_few_lines() {

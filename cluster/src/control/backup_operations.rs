@@ -1,0 +1,150 @@
+//! The `BackupControl` service: restores, checks and verifications, and the operator's decisions after a loss.
+
+use prost::Message;
+use skep_common::ErrorKind;
+use tonic::{Request, Response, Status};
+
+use super::ControlService;
+use super::idempotency::IdempotencyKey;
+use super::spec::check_encoded_size;
+use super::volumes::{delegate_unary, require_level, resolve_current_node, resolve_operation};
+use crate::api::backup_control_server::BackupControl;
+use crate::api::{
+    AcceptLossRequest, AcceptLossResponse, BackupRole, BackupTargetRequest, DescribeOperationResponse,
+    ListCatalogResponse, OperationDetails, OperationPurpose, OperationRequest, ResumeBackupsRequest, StartCheckRequest,
+    StartOperationResponse, StartRestoreRequest, StartRestoreResponse, StartVerificationRequest, StoreAction,
+    VolumeOperation,
+};
+use crate::error::Error;
+use crate::model::Node;
+use crate::store::{RECORDS_SINCE, VOLUMES_SINCE, View, create};
+use crate::volumes::checks::{damaged_snapshots, repository_operation};
+use crate::volumes::requests::find_target;
+use crate::volumes::restore::{Replica, plan_restore};
+use crate::volumes::role::{backup_role, resume_writes};
+use crate::volumes::steps::store_details;
+use crate::volumes::verify::plan_verification;
+use crate::volumes::{loss, with_current_copies};
+
+delegate_unary! {
+    BackupControl:
+    list_catalog(BackupTargetRequest) -> ListCatalogResponse;
+    start_restore(StartRestoreRequest) -> StartRestoreResponse;
+    start_check(StartCheckRequest) -> StartOperationResponse;
+    start_verification(StartVerificationRequest) -> StartOperationResponse;
+    describe_operation(OperationRequest) -> DescribeOperationResponse;
+    resume_backups(ResumeBackupsRequest) -> BackupRole;
+    accept_loss(AcceptLossRequest) -> AcceptLossResponse;
+}
+
+impl ControlService {
+    async fn list_catalog(&self, request: BackupTargetRequest) -> Result<ListCatalogResponse, Error> {
+        let listed = self.list_snapshots(&request.name).await?;
+        let view = self.store.view();
+        Ok(ListCatalogResponse {
+            entries: listed.entries,
+            writer: backup_role(&view).writer,
+            damaged_snapshots: damaged_snapshots(&view, &request.name).to_vec(),
+        })
+    }
+
+    pub(super) async fn start_restore(&self, request: StartRestoreRequest) -> Result<StartRestoreResponse, Error> {
+        check_encoded_size("a restore", &request)?;
+        let restore = request.restore.clone().unwrap_or_default();
+        let name = restore.backup.clone().unwrap_or_default().target;
+        let listed = self.list_snapshots(&name).await?;
+        let plan = |view: &View| {
+            require_level(view, VOLUMES_SINCE, "a restore")?;
+            let view = with_current_copies(view);
+            let replica = find_replica(&view, &restore.volume, &restore.from, &restore.to)?;
+            plan_restore(&replica, &request, &listed, self.surroundings.clock.now_ns())
+        };
+        if request.is_dry_run {
+            return Ok(plan(&self.store.view())?.1);
+        }
+        self.commit_and_respond(|view| {
+            let (operation, response) = plan(view)?;
+            let details = OperationDetails { items: response.items.clone(), ..OperationDetails::default() };
+            let (actions, id) = self.create_operation(view, operation, details);
+            Ok((actions, StartRestoreResponse { id, ..response }))
+        })
+        .await
+    }
+
+    async fn start_check(&self, request: StartCheckRequest) -> Result<StartOperationResponse, Error> {
+        let id = self.decide_and_commit(|view| {
+            require_level(view, RECORDS_SINCE, "a check")?;
+            let check = VolumeOperation {
+                timeout_ns: request.timeout_ns,
+                due_ns: self.surroundings.clock.now_ns(),
+                ..repository_operation(OperationPurpose::Check, &find_target(view, &request.target)?.name, "")
+            };
+            let details = OperationDetails { reads_data: request.reads_data, ..OperationDetails::default() };
+            Ok(self.create_operation(view, check, details))
+        });
+        Ok(StartOperationResponse { ids: vec![id.await?] })
+    }
+
+    async fn start_verification(&self, request: StartVerificationRequest) -> Result<StartOperationResponse, Error> {
+        check_encoded_size("a verification", &request)?;
+        let listed = self.list_snapshots(&request.target).await?;
+        let id = self.decide_and_commit(|view| {
+            require_level(view, RECORDS_SINCE, "a verification")?;
+            let view = with_current_copies(view);
+            let replica = find_replica(&view, &request.volume, &request.from, &request.node)?;
+            let (operation, details) =
+                plan_verification(&replica, &request, &listed, self.surroundings.clock.now_ns())?;
+            Ok(self.create_operation(&view, operation, details))
+        });
+        Ok(StartOperationResponse { ids: vec![id.await?] })
+    }
+
+    async fn describe_operation(&self, request: OperationRequest) -> Result<DescribeOperationResponse, Error> {
+        let view = self.read_linearizable_view().await?;
+        let operation = resolve_operation(&view, &request.r#ref)?;
+        Ok(DescribeOperationResponse {
+            details: view.record(&operation.id).cloned(),
+            operation: Some(operation.clone()),
+        })
+    }
+
+    async fn resume_backups(&self, request: ResumeBackupsRequest) -> Result<BackupRole, Error> {
+        let id = self.surroundings.chance.id();
+        self.decide_and_commit(|view| Ok((Vec::from_iter(resume_writes(view, request.is_drill, id.clone())?), ())))
+            .await?;
+        Ok(backup_role(&*self.read_linearizable_view().await?))
+    }
+
+    async fn accept_loss(&self, request: AcceptLossRequest) -> Result<AcceptLossResponse, Error> {
+        self.commit_and_respond(|view| loss::accept(view, &request)).await
+    }
+
+    /// The actions that store a new operation, and its ID.
+    fn create_operation(
+        &self,
+        view: &View,
+        operation: VolumeOperation,
+        details: OperationDetails,
+    ) -> (Vec<StoreAction>, String) {
+        let id = self.surroundings.chance.id();
+        let created = create(VolumeOperation { id: id.clone(), ..operation });
+        (store_details(view, &id, details).into_iter().chain([created]).collect(), id)
+    }
+
+    /// As `decide_and_commit`, for a response that is a protobuf message.
+    async fn commit_and_respond<T: Message + Default>(
+        &self,
+        mut decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
+    ) -> Result<T, Error> {
+        let encoded =
+            self.decide_and_commit(|view| decide(view).map(|(actions, it)| (actions, it.encode_to_vec()))).await?;
+        T::decode(encoded.as_slice())
+            .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot decode the stored response: {error}")))
+    }
+}
+
+fn find_replica<'a>(view: &'a View, volume: &'a str, from: &'a str, to: &str) -> Result<Replica<'a>, Error> {
+    // It may name a host that is no longer a node.
+    let host = resolve_current_node(view, from).unwrap_or_default().map_or(from, Node::hostname);
+    Replica::find(view, volume, host, resolve_current_node(view, to)?)
+}

@@ -1,0 +1,62 @@
+//! When recurring work is due. Cron jobs, backups, prunes, checks and verifications all plan their runs here.
+//!
+//! The time of the next run is stored, so that a new leader neither skips nor repeats it. A wrong clock may have chosen that time, so
+//! whoever waits for it asks [`Timetable::skips_runs`] at least every [`RECHECK_NS`].
+
+use skep_common::duration::SECOND_NS;
+
+use super::{Calendar, CalendarError};
+use crate::model::Schedule;
+
+/// The longest that a stored time is trusted without another look at the clock.
+pub(crate) const RECHECK_NS: i64 = 60 * SECOND_NS;
+/// The pause after the first, second and each further failure in a row, in seconds.
+pub(crate) const RETRY_DELAYS: [i64; 5] = [30, 120, 480, 1920, 7200];
+
+/// The times at which something runs.
+#[derive(Debug)]
+pub(crate) enum Timetable {
+    Cron(Box<Calendar>),
+    /// This many nanoseconds after the last run.
+    Interval(i64),
+}
+
+impl Timetable {
+    pub(crate) fn from_schedule(schedule: &Schedule) -> Result<Self, CalendarError> {
+        Ok(Self::Cron(Box::new(Calendar::new(schedule)?)))
+    }
+
+    /// `i64::MAX` if there is none.
+    pub(crate) fn next_run_after(&self, time_ns: i64) -> i64 {
+        match self {
+            Self::Cron(calendar) => calendar.next_run_after(time_ns).unwrap_or(i64::MAX),
+            Self::Interval(interval_ns) => time_ns.saturating_add(*interval_ns),
+        }
+    }
+
+    /// Whether `planned_ns` was chosen by a clock that was more than `tolerance_ns` ahead, so that waiting for it would skip runs.
+    pub(crate) fn skips_runs(&self, planned_ns: i64, now_ns: i64, tolerance_ns: i64) -> bool {
+        self.next_run_after(now_ns.saturating_add(tolerance_ns)) < planned_ns
+    }
+
+    /// The last run from `planned_ns` on that is due, and late by less than `deadline_ns`.
+    pub(crate) fn last_due_run(&self, planned_ns: i64, now_ns: i64, deadline_ns: i64) -> Option<i64> {
+        let too_late_ns = now_ns.saturating_sub(deadline_ns);
+        let first_ns = if planned_ns > too_late_ns { planned_ns } else { self.next_run_after(too_late_ns) };
+        let runs = std::iter::successors(Some(first_ns), |time_ns| Some(self.next_run_after(*time_ns)));
+        runs.take_while(|time_ns| *time_ns <= now_ns).last()
+    }
+
+    /// Formats a time in the schedule's time zone.
+    pub(crate) fn format_time(&self, time_ns: i64) -> String {
+        match self {
+            Self::Cron(calendar) => calendar.format_time(time_ns),
+            Self::Interval(_) => jiff::Timestamp::from_nanosecond(time_ns.into()).unwrap_or_default().to_string(),
+        }
+    }
+}
+
+/// When to try again after this many failures in a row, the last of which was at `failed_ns`.
+pub(crate) fn retry_time(failed_ns: i64, failures: usize) -> i64 {
+    failed_ns.saturating_add(RETRY_DELAYS.iter().take(failures).max().unwrap_or(&0) * SECOND_NS)
+}

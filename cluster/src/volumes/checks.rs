@@ -1,0 +1,130 @@
+//! What a check of a repository means for the backups in it.
+//!
+//! A backup whose snapshot is damaged or gone is *lost*: its operation turns from complete to failed. So it no longer counts as the last
+//! good one, and its schedule repeats it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_common::human::ellipsis;
+
+use super::history::History;
+use crate::api::{
+    BackupPolicy, CheckReport, OperationDetails, OperationPurpose, StoreAction, VolumeOperation, VolumePhase,
+    VolumeStepResult,
+};
+use crate::store::{RECORDS_SINCE, TRANSACTION_ACTIONS_MAX, View, create, schema_level, update};
+
+/// A report has to fit into a transaction.
+const PROBLEMS_MAX: usize = 50;
+const PROBLEM_CHARS_MAX: usize = 500;
+const DAMAGED_SNAPSHOTS_MAX: usize = 10_000;
+
+/// A check or a prune of a target, without an ID or a time.
+pub(crate) fn repository_operation(purpose: OperationPurpose, target: &str, schedule: &str) -> VolumeOperation {
+    let policy = BackupPolicy { target: target.to_owned(), schedule: schedule.to_owned(), ..BackupPolicy::default() };
+    VolumeOperation { backup: Some(policy), ..VolumeOperation::with_purpose(purpose) }
+}
+
+/// The backups that have saved a snapshot in a target, including lost ones.
+pub(super) fn saved_backups<'a>(view: &'a View, target: &str) -> impl Iterator<Item = &'a VolumeOperation> {
+    view.operations()
+        .filter(move |it| it.is_backup() && it.has_ended() && it.target() == target && !it.snapshot_id.is_empty())
+}
+
+pub(super) fn is_lost(run: &VolumeOperation) -> bool {
+    run.is_backup() && run.phase() == VolumePhase::Failed && !run.snapshot_id.is_empty()
+}
+
+fn mark_lost(backup: &VolumeOperation, cause: &str) -> StoreAction {
+    let error = format!("snapshot {:.8} {cause}: make a new backup", backup.snapshot_id);
+    update(VolumeOperation { phase: VolumePhase::Failed.into(), error, is_cancelled: false, ..backup.clone() })
+}
+
+/// The latest check of a target that has got as far as a report.
+pub(super) fn last_report<'a>(view: &'a View, target: &str) -> Option<(&'a VolumeOperation, &'a CheckReport)> {
+    let checks = view.operations().filter(|it| it.purpose() == OperationPurpose::Check && it.target() == target);
+    let reports = checks.filter_map(|check| Some((check, view.record::<OperationDetails>(&check.id)?.check.as_ref()?)));
+    reports.max_by_key(|(check, _)| (!check.has_ended(), check.ended_ns))
+}
+
+pub(crate) fn damaged_snapshots<'a>(view: &'a View, target: &str) -> &'a [String] {
+    last_report(view, target).map_or(&[], |(_, report)| &report.damaged_snapshots)
+}
+
+/// Adds a check's findings to its details. No backup runs during a check, so the listing has every snapshot that should exist.
+pub(super) fn record_findings(view: &View, target: &str, result: &VolumeStepResult, details: &mut OperationDetails) {
+    let mut report = result.check.clone().unwrap_or_default();
+    let damaged = BTreeSet::from_iter(std::mem::take(&mut report.damaged_snapshots));
+    let listed: BTreeMap<&String, usize> = result.entries.iter().map(|entry| &entry.id).zip(0..).collect();
+    let is_unusable = |id: &String| damaged.contains(id) || !listed.contains_key(id);
+    let is_affected = |backup: &&VolumeOperation| {
+        let set = view.record::<OperationDetails>(&backup.id).into_iter().flat_map(|details| &details.saved);
+        set.map(|entry| &entry.id).chain([&backup.snapshot_id]).any(is_unusable)
+    };
+    let (history, mut lost) = (History::new(view), BTreeSet::new());
+    for runs in history.by_key.values() {
+        let saved =
+            runs.iter().copied().filter(|it| it.is_backup() && it.target() == target && !it.snapshot_id.is_empty());
+        // Retention may have removed those before an intact one.
+        lost.extend(saved.take_while(is_affected).filter(|run| is_tracked(view, run)).map(|run| &run.id));
+    }
+    let still_lost = saved_backups(view, target).filter(|run| is_lost(run)).filter(is_affected);
+    lost.extend(still_lost.map(|run| &run.id));
+    let is_new = |run: &&VolumeOperation| lost.contains(&run.id) && !is_lost(run);
+    if let Some(run) = saved_backups(view, target).filter(is_new).max_by_key(|run| run.ended_ns) {
+        report.problems.push(format!("the backup with snapshot {:.8} is damaged or missing", run.snapshot_id));
+    }
+    details.lost_backups = lost.into_iter().cloned().collect();
+    let omitted = report.problems.len().saturating_sub(PROBLEMS_MAX);
+    report.problems = report.problems.iter().take(PROBLEMS_MAX).map(|it| ellipsis(it, PROBLEM_CHARS_MAX)).collect();
+    report.problems.extend((omitted > 0).then(|| format!("{omitted} more problems are not shown")));
+    report.damaged_snapshots = damaged.into_iter().collect();
+    report.damaged_snapshots.sort_by_key(|id| std::cmp::Reverse(listed.get(id).copied()));
+    report.damaged_snapshots.truncate(DAMAGED_SNAPSHOTS_MAX);
+    details.check = Some(report);
+}
+
+/// Whether anything is shown as backed up because of this run.
+fn is_tracked(view: &View, run: &VolumeOperation) -> bool {
+    super::history::subjects(view, run).into_iter().any(|subject| super::health::is_reported(view, subject, run))
+}
+
+/// The units that mark the backups that a check has found lost, or intact again.
+pub(super) fn apply_findings(view: &View, check: &VolumeOperation) -> Vec<Vec<StoreAction>> {
+    let Some(details) = view.record::<OperationDetails>(&check.id) else { return Vec::new() };
+    let change = |backup: &VolumeOperation| match (is_lost(backup), details.lost_backups.contains(&backup.id)) {
+        (false, true) => Some(mark_lost(backup, &format!("is damaged or missing in {}", check.target()))),
+        (true, false) => Some(update(VolumeOperation {
+            phase: VolumePhase::Complete.into(),
+            error: String::new(),
+            ..backup.clone()
+        })),
+        _ => None,
+    };
+    saved_backups(view, check.target()).filter_map(change).map(|action| vec![action]).collect()
+}
+
+/// The error of a check that has found a problem.
+pub(super) fn summarize_findings(view: &View, check: &VolumeOperation) -> Option<String> {
+    let report = view.record::<OperationDetails>(&check.id)?.check.as_ref()?;
+    let first = report.problems.first();
+    if report.damaged_snapshots.is_empty() {
+        return first.cloned();
+    }
+    Some(format!(
+        "{}: `skep backup ls {}` marks the damaged snapshots; make a new backup, and remove those that stay damaged with `restic forget`",
+        first.map_or("the repository is damaged", String::as_str),
+        check.target()
+    ))
+}
+
+/// The changes after a target has got another URL, where its backups may not be.
+pub(crate) fn doubt_saved_backups(view: &View, target: &str, id: String, now_ns: i64) -> Vec<StoreAction> {
+    if schema_level(view) < RECORDS_SINCE {
+        let saved = saved_backups(view, target).filter(|run| !is_lost(run)).take(TRANSACTION_ACTIONS_MAX - 1);
+        return saved.map(|run| mark_lost(run, &format!("was saved before the URL of {target} changed"))).collect();
+    }
+    let is_used = view.operations().any(|run| run.is_backup() && run.target() == target && run.started_ns != 0);
+    let check = VolumeOperation { id, due_ns: now_ns, ..repository_operation(OperationPurpose::Check, target, "") };
+    Vec::from_iter(is_used.then(|| create(check)))
+}

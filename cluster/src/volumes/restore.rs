@@ -1,0 +1,279 @@
+//! Plans a restore: which replica is meant, which snapshots it gets, and on which node.
+
+use itertools::Itertools;
+use skep_common::duration::SECOND_NS;
+
+use super::checks::damaged_snapshots;
+use super::requests::{check_operation, check_slots_fit, find_target, only_copy, relevant_copies, valid_name};
+use super::role::backup_role;
+use super::sets::{supports_data_ids, unit_of_copy};
+use crate::api::{
+    BackupPolicy, CatalogEntry, OperationPurpose, RestoreItem, StartRestoreRequest, StartRestoreResponse, VolumeCopy,
+    VolumeOperation, VolumeStepResult,
+};
+use crate::catalog::{self, RestoreQuery, Selection, Snapshot};
+use crate::error::Error;
+use crate::model::Node;
+use crate::store::View;
+
+/// Snapshots of release 0.2.0 have no sets. Those of one task count as one backup if their dates are this close.
+const LEGACY_SET_SPAN_NS: u64 = 3600 * SECOND_NS.unsigned_abs();
+
+/// The replica whose backups a user means.
+pub(crate) struct Replica<'a> {
+    pub(super) view: &'a View,
+    pub(super) volume: &'a str,
+    /// Absent if no task has used the volume, or none of several is on the named nodes.
+    pub(super) copy: Option<&'a VolumeCopy>,
+    /// Set if the user has named a host without a replica, and so means the backups made there.
+    host: &'a str,
+    /// Where the snapshots are downloaded.
+    pub(super) node: &'a Node,
+}
+
+impl<'a> Replica<'a> {
+    /// `host` and `to` are what `--from` and `--node` name.
+    pub(crate) fn find(view: &'a View, volume: &'a str, host: &'a str, to: Option<&'a Node>) -> Result<Self, Error> {
+        let mut copies = relevant_copies(view, valid_name(volume)?);
+        let is_on_host = |copy: &&VolumeCopy| copy.hostname == host || view.node_name(&copy.node_id) == host;
+        let is_on_destination = |copy: &&VolumeCopy| to.is_some_and(|node| node.id == copy.node_id.as_str());
+        let names_replica = copies.iter().any(is_on_host);
+        if names_replica {
+            copies.retain(is_on_host);
+        } else if copies.iter().any(is_on_destination) || copies.len() > 1 && !host.is_empty() {
+            copies.retain(is_on_destination);
+        }
+        let copy = if copies.is_empty() { None } else { Some(only_copy(&copies, "--from")?) };
+        let home = || view.node(&copy?.node_id).filter(|node| !node.is_down());
+        let only_node = || view.nodes().values().map(AsRef::as_ref).exactly_one().ok();
+        let node = to.or_else(home).or_else(only_node).ok_or_else(|| {
+            Error::bad_argument(format!("cannot tell on which running node to restore volume {volume}: pass --node"))
+        })?;
+        Ok(Self { view, volume, copy, host: if names_replica { "" } else { host }, node })
+    }
+
+    /// The snapshots of the volume and of its task's others. `query` has the user's choices.
+    pub(super) fn select(
+        &self,
+        target: &str,
+        listing: &VolumeStepResult,
+        query: RestoreQuery<'_>,
+    ) -> Result<Selection, Error> {
+        let view = self.view;
+        let is_other =
+            |other: &&VolumeCopy| !other.slots.is_empty() && self.copy.is_some_and(|copy| copy.id != other.id);
+        let replicas = view.copies_of_volume(self.volume).filter(is_other).collect_vec();
+        let current = self.copy.and_then(|copy| view.data_identity(copy));
+        let identities = replicas.iter().filter_map(|copy| view.data_identity(copy));
+        let mut others = identities.flat_map(|data| data.replaced_ids.iter().chain([&data.id])).cloned().collect_vec();
+        others.retain(|id| current.is_none_or(|data| data.id != *id));
+        let series = self.copy.filter(|_| !replicas.is_empty() && self.host.is_empty()).map(VolumeCopy::series);
+        let writer = backup_role(view).writer;
+        let query = RestoreQuery {
+            volume: self.volume,
+            host: self.host,
+            current,
+            current_host: self.copy.map_or("", |copy| &copy.hostname),
+            others: &others,
+            writer: writer.as_ref(),
+            series: series.as_deref().unwrap_or_default(),
+            damaged: damaged_snapshots(view, target),
+            ..query
+        };
+        let mut selection = catalog::select(&listing.entries, &query)?;
+        selection.notes.extend(Some(listing.note.clone()).filter(|note| !note.is_empty()));
+        if !query.is_single_volume {
+            self.drop_foreign_volumes(&mut selection);
+            self.add_legacy_siblings(&listing.entries, &mut selection);
+        }
+        Ok(selection)
+    }
+
+    /// Since the backup, a volume of the set may have been unmounted, or handed to another service.
+    fn drop_foreign_volumes(&self, selection: &mut Selection) {
+        let home = self.copy.map_or(self.node.id.as_str(), |copy| &copy.node_id);
+        let is_used = |name: &str, node: &str| !self.view.volume_users(&[name.to_owned()], node).is_empty();
+        let [at_home, at_destination] =
+            [home, &self.node.id].map(|node| self.view.connected_volumes(&[self.volume.to_owned()], node));
+        selection.entries.retain(|entry| {
+            let name = volume_of(entry);
+            let belongs = (at_home.contains(&name) || !is_used(self.volume, home))
+                && (at_destination.contains(&name) || !is_used(&name, &self.node.id));
+            if !belongs {
+                selection.notes.push(format!(
+                    "volume {name} is left out, because no task mounts it with {} on {}",
+                    self.volume,
+                    self.node.hostname()
+                ));
+            }
+            belongs
+        });
+    }
+
+    /// The volumes that must be consistent with this one, and have no snapshot in the selection.
+    pub(super) fn missing_volumes(&self, selection: &Selection) -> Vec<&'a str> {
+        let unit = self.copy.into_iter().flat_map(|copy| unit_of_copy(self.view, copy)).map(|copy| copy.name.as_str());
+        unit.filter(|name| selection.entries.iter().all(|entry| volume_of(entry) != *name)).collect()
+    }
+
+    fn add_legacy_siblings(&self, entries: &[CatalogEntry], selection: &mut Selection) {
+        let Some(first) = selection.entries.first().filter(|it| Snapshot::parse(it).is_legacy()).cloned() else {
+            return;
+        };
+        let (chosen, distance) =
+            (Snapshot::parse(&first), |entry: &&CatalogEntry| entry.time_ns.abs_diff(first.time_ns));
+        for name in self.missing_volumes(selection) {
+            let is_sibling = |entry: &&CatalogEntry| {
+                let other = Snapshot::parse(entry);
+                other.is_legacy()
+                    && other.volume() == name
+                    && other.series() == chosen.series()
+                    && entry.hostname == first.hostname
+            };
+            let nearest = entries.iter().filter(is_sibling).min_by_key(distance);
+            if let Some(sibling) = nearest.filter(|entry| distance(entry) <= LEGACY_SET_SPAN_NS) {
+                selection.entries.push(sibling.clone());
+                selection.notes.push(format!(
+                    "volumes {} and {name} were saved separately, so they match only if the task did not write in between",
+                    self.volume
+                ));
+            }
+        }
+    }
+
+    /// Release 0.2.0 restores one volume at a time, and would start the task in between.
+    fn limit_to_one_volume(&self, selection: &mut Selection) -> Result<(), Error> {
+        let names = selection.entries.iter().map(volume_of).collect_vec();
+        let node = self.node.hostname();
+        if self.view.tasks_using_volumes(&names, &self.node.id).iter().any(|task| task.is_desired_to_run()) {
+            return Err(Error::conflict(format!(
+                "volumes {} cannot be restored together until {node} and all managers are upgraded: scale the service to 0 and \
+                 restore each, or pass --only",
+                names.join(", ")
+            )));
+        }
+        selection.entries.truncate(1);
+        selection.notes.push(format!(
+            "{node} or a manager runs an older release: restore each of {} separately",
+            names.join(", ")
+        ));
+        Ok(())
+    }
+
+    /// Slots follow the restored volumes to another node only if their copies are lost.
+    fn hand_over_slots(
+        &self,
+        operation: &mut VolumeOperation,
+        notes: &mut Vec<String>,
+        now_ns: i64,
+    ) -> Result<(), Error> {
+        let (view, to) = (self.view, self.node);
+        let Some(copy) = self.copy.filter(|copy| !copy.slots.is_empty() && to.id != copy.node_id.as_str()) else {
+            return Ok(());
+        };
+        if has_current_data(view, &operation.volumes, &copy.node_id) {
+            notes.push(format!("{} still uses the volume on {}", copy.slots.join(", "), copy.hostname));
+            return Ok(());
+        }
+        let mut needed = view.connected_volumes(&operation.volumes, &copy.node_id);
+        needed.retain(|name| !operation.volumes.contains(name));
+        if let Some(name) = needed.iter().find(|name| view.volume_copy(name, &to.id).is_some()) {
+            return Err(Error::conflict(format!(
+                "the task also needs volume {name}, and {} has a different one: choose another node",
+                to.hostname()
+            )));
+        }
+        notes.extend(needed.iter().map(|name| {
+            format!("the task waits for volume {name}: restore it too, or run `skep volume accept-loss {name}`")
+        }));
+        operation.source.clone_from(&copy.node_id);
+        check_slots_fit(view, operation, to, now_ns)
+    }
+}
+
+pub(super) fn volume_of(entry: &CatalogEntry) -> String {
+    Snapshot::parse(entry).volume().to_owned()
+}
+
+/// Whether a running node has the data that the store expects in all of these volumes.
+pub(super) fn has_current_data(view: &View, volumes: &[String], node: &str) -> bool {
+    let copies = volumes.iter().filter_map(|name| view.volume_copy(name, node)).collect_vec();
+    view.node(node).is_some_and(|node| !node.is_down())
+        && !copies.is_empty()
+        && copies.iter().all(|copy| !copy.is_unconfirmed && view.data_problem(copy).is_none())
+}
+
+/// The operation, without an ID, and what it will do. `listing` has the snapshots of the request's target.
+///
+/// # Errors
+/// The request is ambiguous, or cannot succeed.
+pub(crate) fn plan_restore(
+    replica: &Replica<'_>,
+    request: &StartRestoreRequest,
+    listing: &VolumeStepResult,
+    now_ns: i64,
+) -> Result<(VolumeOperation, StartRestoreResponse), Error> {
+    let (view, restore) = (replica.view, request.restore.clone().unwrap_or_default());
+    let target = find_target(view, &restore.backup.unwrap_or_default().target)?.name.clone();
+    let new_name = Some(restore.restore_as).filter(|name| !name.is_empty() && name != replica.volume);
+    let is_single_volume = request.is_single_volume || new_name.is_some();
+    let query = RestoreQuery {
+        at: &restore.snapshot,
+        origin: &request.origin,
+        is_single_volume,
+        now_ns,
+        ..RestoreQuery::default()
+    };
+    let mut selection = replica.select(&target, listing, query)?;
+    if selection.entries.len() > 1 && !supports_data_ids(view, &replica.node.id) {
+        replica.limit_to_one_volume(&mut selection)?;
+    }
+    let names = selection.entries.iter().map(|it| new_name.clone().unwrap_or_else(|| volume_of(it))).collect_vec();
+    names.iter().try_for_each(|name| valid_name(name).map(drop))?;
+    let mut operation = VolumeOperation {
+        volumes: names.clone(),
+        destination: replica.node.id.to_string(),
+        backup: Some(BackupPolicy { target, ..BackupPolicy::default() }),
+        snapshot: selection.entries.first().map(|entry| entry.id.clone()).unwrap_or_default(),
+        snapshot_volume: replica.volume.to_owned(),
+        replace: restore.replace || new_name.is_none(),
+        timeout_ns: restore.timeout_ns,
+        due_ns: now_ns,
+        ..VolumeOperation::with_purpose(OperationPurpose::Restore)
+    };
+    if new_name.is_none() {
+        for name in replica.missing_volumes(&selection) {
+            selection
+                .notes
+                .push(format!("the task's volume {name} is not restored, and may not match the restored data"));
+        }
+        replica.hand_over_slots(&mut operation, &mut selection.notes, now_ns)?;
+    }
+    check_operation(view, &operation)?;
+    selection.notes.iter().for_each(|note| operation.add_note(note));
+    let users = operation.nodes().flat_map(|node| view.volume_users(&operation.volumes, node));
+    let response = StartRestoreResponse {
+        id: String::new(),
+        items: names
+            .into_iter()
+            .zip(selection.entries)
+            .map(|(name, entry)| plan_item(view, &operation, name, entry))
+            .collect(),
+        node: replica.node.hostname().to_owned(),
+        slots: users.map(|(service, slot)| format!("{}.{slot}", service.name())).unique().collect(),
+        notes: selection.notes,
+    };
+    Ok((operation, response))
+}
+
+fn plan_item(view: &View, restore: &VolumeOperation, volume: String, entry: CatalogEntry) -> RestoreItem {
+    let snapshot = Snapshot::parse(&entry);
+    let keeps_data = |copy: &VolumeCopy| {
+        let data =
+            view.data_identity(copy).filter(|_| !copy.slots.is_empty() && !restore.nodes().contains(&&*copy.node_id));
+        data.is_some_and(|data| data.replaced_ids.iter().chain([&data.id]).any(|id| id == snapshot.data_id()))
+    };
+    let is_fork = snapshot.volume() != volume || view.copies_of_volume(&volume).any(keeps_data);
+    let replaces = restore.nodes().find_map(|node| view.data_identity(view.volume_copy(&volume, node)?)).cloned();
+    RestoreItem { volume, is_fork, replaces, snapshot: Some(entry) }
+}

@@ -1,0 +1,158 @@
+//! Which volumes are backed up together, and under which policies.
+//!
+//! A task's volumes are one unit, whichever of them has the policy: a database cannot be restored without its log. The exceptions are
+//! *standalone* volumes, which are saved alone and only if they are named.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use itertools::Itertools;
+
+use super::labels::excluded_volumes;
+use crate::api::{BackupConsistency, BackupPolicy, BackupRetention, OperationDetails, VolumeCopy, VolumeOperation};
+use crate::model::Service;
+use crate::store::{RECORDS_SINCE, ServiceSlot, View, schema_level};
+
+/// Whether the managers and this node know data IDs and sets. A removed node is no obstacle.
+pub(super) fn supports_data_ids(view: &View, node: &str) -> bool {
+    let description = view.node(node).and_then(|node| node.description.as_ref());
+    schema_level(view) >= RECORDS_SINCE && description.is_none_or(|description| description.level >= RECORDS_SINCE)
+}
+
+/// Whether a mount source of the slot, which may be a template, names this copy.
+fn names_copy(view: &View, (service, slot): ServiceSlot<'_>, source: &str, copy: &VolumeCopy) -> bool {
+    let expanded = || service.sample_task(slot).volume_name(source, view.node(&copy.node_id));
+    source == copy.name || source.contains("{{") && expanded().is_some_and(|name| name == copy.name)
+}
+
+/// The backup policies that name a copy, with their services.
+pub(super) fn policies_of_copy<'a>(view: &'a View, copy: &VolumeCopy) -> Vec<(&'a Service, &'a BackupPolicy)> {
+    let of_user = |user: ServiceSlot<'a>| {
+        let policies = user.0.spec.backups.iter().filter(move |policy| names_copy(view, user, &policy.volume, copy));
+        policies.map(move |policy| (user.0, policy))
+    };
+    view.recorded_users(copy).into_iter().flat_map(of_user).collect()
+}
+
+/// A volume that a label excludes, that no task writes to, or whose policies ask for no consistency, as for a dump.
+fn is_standalone(view: &View, copy: &VolumeCopy) -> bool {
+    let (users, policies) = (view.recorded_users(copy), policies_of_copy(view, copy));
+    let excludes = |user: &ServiceSlot<'_>| excluded_volumes(&user.0.spec).any(|it| names_copy(view, *user, it, copy));
+    let writes = |user: &ServiceSlot<'_>| {
+        user.0.spec.task.data_mounts().any(|mount| !mount.read_only && names_copy(view, *user, &mount.source, copy))
+    };
+    users.iter().any(excludes)
+        || !users.iter().any(writes)
+        || !policies.is_empty() && policies.iter().all(|(_, policy)| policy.consistency() == BackupConsistency::None)
+}
+
+/// This copy and, transitively, the others that must be consistent with it. Sorted by name.
+pub(super) fn unit_of_copy<'a>(view: &'a View, copy: &'a VolumeCopy) -> Vec<&'a VolumeCopy> {
+    let mut unit = BTreeMap::from([(&copy.name, copy)]);
+    let mut pending = Vec::from_iter(Some(copy).filter(|copy| !is_standalone(view, copy)));
+    while let Some(member) = pending.pop() {
+        let users = view.recorded_users(member).into_iter();
+        let names = users.flat_map(|(service, slot)| service.sample_task(slot).volume_names(view.node(&copy.node_id)));
+        for other in names.filter_map(|name| view.volume_copy(&name, &copy.node_id)) {
+            if !unit.contains_key(&other.name) && !is_standalone(view, other) {
+                unit.insert(&other.name, other);
+                pending.push(other);
+            }
+        }
+    }
+    unit.into_values().collect()
+}
+
+/// The copies that one backup of this copy saves.
+pub(super) fn backup_set<'a>(view: &'a View, copy: &'a VolumeCopy) -> Vec<&'a VolumeCopy> {
+    if supports_data_ids(view, &copy.node_id) { unit_of_copy(view, copy) } else { vec![copy] }
+}
+
+/// `operation` with the volumes and the node of a set.
+pub(super) fn for_set(set: &[&VolumeCopy], operation: VolumeOperation) -> VolumeOperation {
+    let source = set.first().map(|copy| copy.node_id.clone()).unwrap_or_default();
+    VolumeOperation { volumes: set.iter().map(|copy| copy.name.clone()).collect(), source, ..operation }
+}
+
+/// The policies of a set, each with the service that runs its hooks. Those that are due together become one, unless their hooks differ.
+pub(super) fn merged_policies<'a>(view: &'a View, set: &[&VolumeCopy]) -> Vec<(&'a Service, BackupPolicy)> {
+    let mut merged: Vec<(&Service, BackupPolicy)> = Vec::new();
+    let policies = set.iter().flat_map(|copy| policies_of_copy(view, copy));
+    for (service, policy) in policies.sorted_by_key(|(_, policy)| !has_hooks(policy)) {
+        let partner = merged.iter_mut().find(|(runner, run)| {
+            (&run.target, &run.schedule, &run.time_zone) == (&policy.target, &policy.schedule, &policy.time_zone)
+                && (!has_hooks(policy)
+                    || (&runner.id, &run.pre_hook, &run.post_hook)
+                        == (&service.id, &policy.pre_hook, &policy.post_hook))
+        });
+        let Some((_, run)) = partner else {
+            merged.push((service, policy.clone()));
+            continue;
+        };
+        run.keep = longest_retention(run, policy);
+        if run.consistency() == BackupConsistency::None || policy.consistency() == BackupConsistency::Stop {
+            run.consistency = policy.consistency;
+        }
+    }
+    merged
+}
+
+pub(super) fn has_hooks(policy: &BackupPolicy) -> bool {
+    !policy.pre_hook.is_empty() || !policy.post_hook.is_empty()
+}
+
+/// `None` if the policy keeps every snapshot.
+pub(super) fn retention(policy: &BackupPolicy) -> Option<BackupRetention> {
+    policy.keep.filter(|keep| *keep != BackupRetention::default())
+}
+
+fn longest_retention(a: &BackupPolicy, b: &BackupPolicy) -> Option<BackupRetention> {
+    let (a, b) = (retention(a)?, retention(b)?);
+    Some(BackupRetention {
+        last: a.last.max(b.last),
+        hourly: a.hourly.max(b.hourly),
+        daily: a.daily.max(b.daily),
+        weekly: a.weekly.max(b.weekly),
+        monthly: a.monthly.max(b.monthly),
+        yearly: a.yearly.max(b.yearly),
+    })
+}
+
+/// The stored copies of an operation's volumes on its source node.
+pub(super) fn source_copies<'a>(view: &'a View, operation: &VolumeOperation) -> Vec<&'a VolumeCopy> {
+    operation.volumes.iter().filter_map(|name| view.volume_copy(name, &operation.source)).collect()
+}
+
+/// What a node needs to know about the source of a backup or a move that starts now.
+pub(super) fn source_details(view: &View, operation: &VolumeOperation) -> OperationDetails {
+    let set = source_copies(view, operation);
+    let users = set.iter().flat_map(|copy| view.recorded_users(copy));
+    let slots: BTreeSet<String> = users.map(|(service, slot)| format!("{}.{slot}", service.name())).collect();
+    let is_other = |policy: &BackupPolicy| {
+        operation.is_recurring() && policy.target == operation.target() && Some(policy) != operation.backup.as_ref()
+    };
+    // A user may replace any other volume, and the store learns that only later.
+    let guarded = set.iter().filter(|copy| view.is_guarded(copy));
+    OperationDetails {
+        expected: guarded.filter_map(|copy| Some((copy.name.clone(), view.data_identity(copy)?.clone()))).collect(),
+        slots: slots.into_iter().collect(),
+        other_policies: merged_policies(view, &set).into_iter().map(|(_, policy)| policy).filter(is_other).collect(),
+        ..OperationDetails::default()
+    }
+}
+
+/// Tells the user what a backup does differently on a node, or with a manager, of release 0.2.0.
+pub(super) fn add_compatibility_notes(view: &View, backup: &mut VolumeOperation) {
+    let node = view.node_name(&backup.source).to_owned();
+    let is_part = |copy: &&VolumeCopy| unit_of_copy(view, copy).len() > backup.volumes.len();
+    if !supports_data_ids(view, &backup.source) && source_copies(view, backup).iter().any(is_part) {
+        backup.add_note(&format!("saved without the task's other volumes until {node} and all managers are upgraded"));
+    }
+    if expires_by_name(view, &backup.source) && backup.backup.as_ref().and_then(retention).is_some() {
+        backup.add_note(&format!("no snapshot expires until {node} is upgraded"));
+    }
+}
+
+/// Whether the node's retention would remove the snapshots of any data with the same volume name and slot number.
+pub(super) fn expires_by_name(view: &View, node: &str) -> bool {
+    view.node(node).and_then(|node| node.description.as_ref()).is_some_and(|it| it.level < RECORDS_SINCE)
+}

@@ -1,0 +1,157 @@
+//! Plans verifications: restores into scratch volumes, which a command then tests in the service's image.
+
+use itertools::Itertools;
+
+use super::history::{History, subjects};
+use super::labels::{VERIFY_COMMAND, VerifySettings};
+use super::requests::{check_operation, valid_name};
+use super::restore::{Replica, volume_of};
+use super::sets::{for_set, policies_of_copy, source_copies};
+use crate::api::{
+    BackupPolicy, CatalogEntry, DataIdentity, MountType, OperationDetails, OperationPurpose, RestoreItem,
+    StartVerificationRequest, VolumeCopy, VolumeOperation, VolumeStepResult,
+};
+use crate::catalog::{RestoreQuery, Snapshot};
+use crate::error::Error;
+use crate::model::{Service, Task};
+use crate::store::{RECORDS_SINCE, ServiceSlot, View, schema_level};
+
+/// The operation for a user's request, without an ID. `listing` has the snapshots of the request's target.
+///
+/// # Errors
+/// The request is ambiguous, or cannot succeed.
+pub(crate) fn plan_verification(
+    replica: &Replica<'_>,
+    request: &StartVerificationRequest,
+    listing: &VolumeStepResult,
+    now_ns: i64,
+) -> Result<(VolumeOperation, OperationDetails), Error> {
+    let (service, slot) = choose_slot(replica, &request.service)?;
+    let settings = VerifySettings::of(&service.spec);
+    let command = if request.command.is_empty() { settings.command } else { request.command.clone() };
+    if command.is_empty() {
+        return Err(Error::bad_argument(format!(
+            "no command to verify the backup with: pass one after --, or give service {} the label {VERIFY_COMMAND}",
+            service.name()
+        )));
+    }
+    let query = RestoreQuery { at: &request.snapshot, origin: &request.origin, now_ns, ..RestoreQuery::default() };
+    let selection = replica.select(&request.target, listing, query)?;
+    let mut operation = VolumeOperation {
+        volumes: selection.entries.iter().map(volume_of).collect(),
+        source: replica.node.id.to_string(),
+        backup: Some(BackupPolicy { target: request.target.clone(), ..BackupPolicy::default() }),
+        service: service.name().to_owned(),
+        timeout_ns: if request.timeout_ns > 0 { request.timeout_ns } else { settings.timeout_ns },
+        due_ns: now_ns,
+        note: selection.notes.join("; "),
+        ..VolumeOperation::with_purpose(OperationPurpose::Verify)
+    };
+    for name in replica.missing_volumes(&selection) {
+        operation.add_note(&format!("the task's volume {name} is not in this backup"));
+    }
+    operation.volumes.iter().try_for_each(|name| valid_name(name).map(drop))?;
+    check_operation(replica.view, &operation)?;
+    let home = replica.copy.map_or(&operation.source, |copy| &copy.node_id);
+    let details = build_details((service, slot), home, command, &selection.entries);
+    Ok((operation, details))
+}
+
+/// A slot of the one service that mounts the volume, or of the named one.
+fn choose_slot<'a>(replica: &Replica<'a>, name: &str) -> Result<ServiceSlot<'a>, Error> {
+    let (view, volume) = (replica.view, replica.volume);
+    let is_named = |(service, _): &ServiceSlot<'_>| name.is_empty() || service.name() == name || service.id == name;
+    let mut users = replica.copy.iter().flat_map(|copy| view.recorded_users(copy)).filter(is_named).collect_vec();
+    if users.is_empty() {
+        let mounts = |service: &&Service| {
+            !service.pending_delete
+                && service.sample_task(1).volume_names(Some(replica.node)).iter().any(|it| it == volume)
+        };
+        users.extend(view.services().values().map(AsRef::as_ref).filter(mounts).map(|it| (it, 1)).filter(is_named));
+    }
+    users.dedup_by_key(|(service, _)| service.id.clone());
+    match users[..] {
+        [user] => Ok(user),
+        [] if name.is_empty() => Err(Error::bad_argument(format!(
+            "no service mounts volume {volume}, so there is no image for the command: use `skep volume restore --as`"
+        ))),
+        [] => Err(Error::bad_argument(format!("no service {name} mounts volume {volume}: see `skep service ls`"))),
+        _ => Err(Error::bad_argument(format!(
+            "several services mount volume {volume} ({}): choose one with --service",
+            users.iter().map(|(service, _)| service.name()).join(", ")
+        ))),
+    }
+}
+
+fn build_details(
+    (service, slot): ServiceSlot<'_>,
+    home: &str,
+    command: Vec<String>,
+    set: &[CatalogEntry],
+) -> OperationDetails {
+    let item = |entry: &CatalogEntry| RestoreItem {
+        volume: volume_of(entry),
+        snapshot: Some(entry.clone()),
+        is_fork: true,
+        replaces: None,
+    };
+    let data = |entry: &CatalogEntry| {
+        let id = Snapshot::parse(entry).data_id().to_owned();
+        (!id.is_empty()).then(|| (volume_of(entry), DataIdentity { id, ..DataIdentity::default() }))
+    };
+    OperationDetails {
+        items: set.iter().map(item).collect(),
+        expected: set.iter().filter_map(data).collect(),
+        slots: vec![format!("{}.{slot}", service.name())],
+        slot_node: home.to_owned(),
+        command,
+        ..OperationDetails::default()
+    }
+}
+
+/// The verifications of a set that its services' labels ask for, one for each target, without IDs or times.
+pub(super) fn scheduled_verifications(view: &View, set: &[&VolumeCopy]) -> Vec<VolumeOperation> {
+    let verification = |(service, policy): (&Service, &BackupPolicy)| {
+        let VerifySettings { command, schedule, time_zone, timeout_ns } = VerifySettings::of(&service.spec);
+        (schema_level(view) >= RECORDS_SINCE && !schedule.is_empty() && !command.is_empty()).then(|| VolumeOperation {
+            backup: Some(BackupPolicy {
+                target: policy.target.clone(),
+                schedule: schedule.to_owned(),
+                time_zone: time_zone.to_owned(),
+                ..BackupPolicy::default()
+            }),
+            service: service.name().to_owned(),
+            timeout_ns,
+            ..for_set(set, VolumeOperation::with_purpose(OperationPurpose::Verify))
+        })
+    };
+    let policies = set.iter().flat_map(|copy| policies_of_copy(view, copy));
+    policies.unique_by(|&(service, policy)| (service.name(), &policy.target)).filter_map(verification).collect()
+}
+
+/// The details of a scheduled verification that starts now. It tests the backup that users see as the last good one, if there is any.
+pub(super) fn scheduled_details<'a>(history: &History<'a>, run: &'a VolumeOperation) -> Option<OperationDetails> {
+    let view = history.view;
+    let last_good = |subject| history.last_good((OperationPurpose::Backup, run.target(), subject));
+    let backup = subjects(view, run).into_iter().filter_map(last_good).max_by_key(|backup| backup.ended_ns)?;
+    let saved = &view.record::<OperationDetails>(&backup.id)?.saved;
+    let mut users = source_copies(view, run).into_iter().flat_map(|copy| view.recorded_users(copy));
+    let user = users.find(|(service, _)| service.name() == run.service)?;
+    let command = VerifySettings::of(&user.0.spec).command;
+    (!saved.is_empty() && !command.is_empty()).then(|| build_details(user, &run.source, command, saved))
+}
+
+/// The task whose image and settings the command runs with. Its volumes have the names that they have on the slot's node.
+pub(super) fn build_task(view: &View, run: &VolumeOperation, details: &OperationDetails) -> Result<Task, Error> {
+    let service = view.services_named(&run.service).find(|service| !service.pending_delete);
+    let service = service.ok_or_else(|| Error::not_found(format!("service {} was removed", run.service)))?;
+    let slot = details.slots.iter().find_map(|slot| slot.rsplit('.').next()?.parse().ok()).unwrap_or(1);
+    let sample = service.sample_task(slot);
+    let mut task = Task { id: run.id.as_str().into(), node_id: run.source.as_str().into(), ..sample.clone() };
+    for mount in task.spec.container.mounts.iter_mut().filter(|mount| mount.r#type() == MountType::Volume) {
+        if let Some(name) = sample.volume_name(&mount.source, view.node(&details.slot_node)) {
+            mount.source = name.into_owned();
+        }
+    }
+    Ok(task)
+}
