@@ -175,7 +175,8 @@ impl TaskManager {
         let observed = if self.state() < TaskState::Preparing && self.task.is_desired_to_run() {
             Ok(ContainerObservation::default())
         } else {
-            self.controller.observe().await
+            // This may wait behind calls that wait for the disk.
+            self.run_while_forwarding_lease(self.controller.observe()).await
         };
         let observed = match observed {
             Ok(observed) => observed,

@@ -173,15 +173,21 @@ impl Runtime {
         }
         // An already paused container may be unpaused by another caller before this finishes.
         let can_stand = matches!(state.status, Status::Running | Status::Paused);
-        let held = (pause && can_stand).then(|| self.freeze_until_stream_closes(&record.id)).transpose();
+        let held = (pause && can_stand).then(|| self.hold(&record.id, std::time::Duration::MAX)).transpose();
         // As docker: what cannot stand still is packed as it goes.
-        let _held = held.inspect_err(|error| {
+        let held = held.inspect_err(|error| {
             tracing::warn!(
                 container.id = %record.id, %error,
                 "cannot pause the container; archiving its files while it runs"
             )
         });
         pack()?;
+        if held.ok().flatten().is_some_and(|hold| hold.has_expired()) {
+            return Err(Error::Refused(format!(
+                "container {} was unpaused while its files were read, because this process was suspended: try again",
+                record.name
+            )));
+        }
         self.ensure_not_removed(&record.id)
     }
 

@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::path::Path;
 use std::rc::Rc;
 
@@ -33,7 +33,7 @@ use super::status::{self, Message, Report, read_messages, send_message};
 use super::user::{self, Identity};
 use super::userns;
 use super::userns::CreatedContainer;
-use super::{harden, inherited, propagation, pty, seccomp, spec};
+use super::{fence, harden, inherited, propagation, pty, seccomp, spec};
 use crate::kernel::sys;
 
 /// What a container's process gets as its standard streams.
@@ -65,6 +65,8 @@ pub struct Created {
     pub warnings: Vec<String>,
     /// The container's files in memory, to be changed later.
     pub(crate) memory_files: Option<MemoryFiles>,
+    /// The enclosing fence, if any. It is the caller's child in place of the first process.
+    pub(crate) fence_pid: Option<i32>,
     made_by: Creator,
     channel: OwnedFd,
 }
@@ -99,13 +101,23 @@ impl std::fmt::Debug for Created {
 /// [`KernelError::Process`], with Docker's message, for errors that the user can fix (user, working directory,
 /// program).
 pub fn create(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
+    create_fenced(config, bundle, stdio, None)
+}
+
+/// As [`create`]. With a timer, a container that has its own PID namespace and no user namespace is enclosed in a [`fence`].
+pub(crate) fn create_fenced(
+    config: &KernelConfig,
+    bundle: &Path,
+    stdio: Stdio,
+    timer: Option<BorrowedFd<'_>>,
+) -> Result<Created> {
     if !harden::is_process_hardened() {
         return Err(KernelError::Config("the process has no mount namespace of its own".to_owned()));
     }
     spec::validate_kernel_config(config)?;
     // Directories made for mounts are for everyone in the container, whatever the caller's mask.
     umask(Mode::from_bits_truncate(0o022));
-    let made = create_container(config, bundle, stdio);
+    let made = create_container(config, bundle, stdio, timer);
     if made.is_err()
         && let Err(error) = delete(config)
     {
@@ -114,7 +126,12 @@ pub fn create(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Crea
     made
 }
 
-fn create_container(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
+fn create_container(
+    config: &KernelConfig,
+    bundle: &Path,
+    stdio: Stdio,
+    timer: Option<BorrowedFd<'_>>,
+) -> Result<Created> {
     let mut warnings = Vec::new();
     let peers = match config.namespaces.user {
         None => propagation::find_host_peers(&config.mounts, &mut warnings)?,
@@ -130,6 +147,7 @@ fn create_container(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Resul
             pty_master: launched.terminal,
             warnings,
             memory_files,
+            fence_pid: None,
             made_by: Creator::Us(Box::new(waiting)),
             channel: launched.channel,
         });
@@ -155,7 +173,9 @@ fn create_container(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Resul
     };
 
     let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
+    let fence_timer = timer.filter(|_| config.namespaces.pid == Namespace::Private).map(|timer| timer.as_raw_fd());
     let executor = InitExecutor {
+        fence_timer,
         channel: far_end.as_raw_fd(),
         cgroup_handles: cgroup_handles.iter().map(AsRawFd::as_raw_fd).collect(),
         cgroup_namespace: CgroupNamespace::open(&config.namespaces.cgroup)?,
@@ -183,13 +203,16 @@ fn create_container(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Resul
         read_messages(&channel, &mut report, |report| report.terminal.is_some()).map_err(syscall_error("recvmsg"))?;
     }
     let gone = || KernelError::NotRunning(config.id.clone());
-    let init_pid = container.pid().ok_or_else(gone)?.as_raw();
+    let child = container.pid().ok_or_else(gone)?.as_raw();
+    let fence_pid = fence_timer.map(|_| child);
+    let init_pid = fence_pid.map_or(Some(child), fence::find_enclosed).ok_or_else(gone)?;
     Ok(Created {
         init_pid,
         init_start_time: super::start_time(init_pid).ok_or_else(gone)?,
         pty_master: report.terminal,
         warnings,
         memory_files,
+        fence_pid,
         made_by: Creator::Libcontainer(Box::new(container)),
         channel,
     })
@@ -356,6 +379,7 @@ impl CgroupNamespace {
 /// descriptors belong to the shim, from which this process was forked.
 #[derive(Clone)]
 struct InitExecutor {
+    fence_timer: Option<RawFd>,
     channel: RawFd,
     cgroup_handles: Vec<RawFd>,
     cgroup_namespace: CgroupNamespace,
@@ -369,6 +393,10 @@ struct InitExecutor {
 
 impl InitExecutor {
     fn set_up_after_pivot(&self) -> Result<(), ProcessError> {
+        if let Some(timer) = self.fence_timer {
+            fence::enclose(sys::borrow_fd(timer))
+                .map_err(|error| setup_error("cannot start the container's fence", error))?;
+        }
         let handles: Vec<_> = self.cgroup_handles.iter().map(|fd| sys::borrow_fd(*fd)).collect();
         cgroup::join_cgroups(&handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
         self.cgroup_namespace.enter().map_err(|error| setup_error("cannot enter a cgroup namespace", error))?;

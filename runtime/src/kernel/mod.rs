@@ -1,7 +1,7 @@
 //! Kernel-level setup of one container: namespaces, mounts, cgroups, the seccomp filter, and the pre-exec setup of its
 //! process.
 //!
-//! Called by the shim, which is single-threaded, and by the process behind `exec`; what only
+//! Called by the shim and by the process behind `exec`; what only
 //! looks at or changes cgroups ([`cgroup`], [`delete`], [`kill_all`]) may be called by
 //! anyone.
 //!
@@ -14,7 +14,8 @@
 //!   fallback.
 //! - **A process executed later is confined exactly as the first one**: both go through the same pre-exec setup.
 //! - **No path inside the container is followed through a symbolic link on the host's side.**
-//! - **The process that forks is single-threaded.**
+//! - **The process that creates a container is single-threaded.** The shim's other forks share no lock with its disk
+//!   thread but the allocator's, which fork(3) handles.
 
 pub(crate) mod bundle;
 pub(crate) mod capabilities;
@@ -25,6 +26,7 @@ pub(crate) mod copy_tree;
 pub(crate) mod descriptors;
 mod error;
 pub mod exec;
+pub(crate) mod fence;
 pub(crate) mod filesystem;
 pub(crate) mod harden;
 pub(crate) mod helper;
@@ -54,6 +56,7 @@ pub use self::harden::prepare_process;
 pub use self::subids::OwnIds;
 pub(crate) use cgroup::stat_device_node;
 pub use config::*;
+pub(crate) use container::create_fenced;
 pub use container::{Created, Stdio, create, delete, kill_all, start};
 #[allow(deprecated)]
 pub use descriptors::handed_over;

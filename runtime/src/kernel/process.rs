@@ -43,6 +43,14 @@ pub(crate) fn signal_if_alive(process: ProcessId, number: i32) -> io::Result<()>
     }
 }
 
+/// As [`signal_if_alive`], but also to a zombie: a process whose main thread has exited may have others.
+pub(crate) fn signal_unless_reaped(process: ProcessId, number: i32) -> io::Result<()> {
+    match ProcessStat::of(process.pid) {
+        Some(stat) if stat.start_ticks == process.start_time => sys::kill(process.pid, number),
+        _ => Ok(()),
+    }
+}
+
 /// This process.
 pub(crate) fn current_process_id() -> ProcessId {
     let pid = std::process::id() as i32;

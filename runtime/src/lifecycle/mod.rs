@@ -4,6 +4,7 @@ mod connect;
 pub(crate) mod copy_up;
 pub(crate) mod create;
 mod dependencies;
+pub(crate) mod hold;
 pub(crate) mod hosts;
 mod ipc;
 mod labels;

@@ -419,6 +419,9 @@ impl Runtime {
         };
         let rebooted = !state.boot_id.is_empty() && state.boot_id != skep_common::procfs::boot_id();
         let was_active = state.status.is_active();
+        if !rebooted {
+            self.kill_processes(&record, &state);
+        }
         tracing::warn!(container.id = %id, rebooted, "healing");
         if let Some(ended) = self.load_fallback_exit_state(id, &state) {
             state = ended;
@@ -429,12 +432,6 @@ impl Runtime {
         let died = is_cut_short && !rebooted;
         let remove =
             record.config.auto_remove && state.started_at.is_some() && !self.container_paths(id).is_being_restarted();
-        // An ordinary user's containers may have no cgroup by which their processes would be found.
-        if let Some(init) = state.init.filter(|_| !rebooted)
-            && let Err(error) = process::signal_if_alive(init, libc::SIGKILL)
-        {
-            tracing::warn!(container.id = %id, %error, "cannot kill the container's init process");
-        }
         self.tear_down_container(id, remove)?;
         if remove {
             if died {

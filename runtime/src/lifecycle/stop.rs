@@ -16,7 +16,7 @@ use crate::kernel::BlockLimitKind;
 use crate::kernel::cgroup::Paths as Cgroup;
 use crate::kernel::process::ProcessId;
 use crate::kernel::secret_files::ContentsMemfd;
-use crate::kernel::{process, sys};
+use crate::kernel::{fence, process, sys};
 use crate::launch::Launch;
 use crate::records::config::{ContainerRecord, Limits, RestartPolicy};
 use crate::records::resolve;
@@ -105,7 +105,7 @@ impl Runtime {
                 let patience = u64::try_from(timeout.unwrap_or(record.resolved.stop_timeout)).ok();
                 let patience = patience.map(|seconds| Duration::from_secs(seconds).saturating_add(KILL_TIMEOUT));
                 if !self.stops_within_timeout(&record.id, state.shim, &stream, patience)? {
-                    self.kill_unresponsive_shim(&record, state.shim)?;
+                    self.kill_unresponsive_shim(&record, &state)?;
                 }
             }
             // It ended meanwhile.
@@ -146,14 +146,19 @@ impl Runtime {
         self.stop_with_signal(id, Some(libc::SIGKILL), Some(0), true).map(drop)
     }
 
-    /// Kills a container whose shim fails to stop it: first the shim, then what remains.
-    fn kill_unresponsive_shim(&self, record: &ContainerRecord, shim: Option<ProcessId>) -> Result<()> {
+    /// Kills a container whose shim fails to stop it, and that shim. Both may be waiting for the disk, so nothing is
+    /// written or logged before.
+    fn kill_unresponsive_shim(&self, record: &ContainerRecord, state: &ContainerState) -> Result<()> {
         let id = &record.id;
-        tracing::warn!(container.id = %id, "killing the container's shim because it does not respond");
-        if let Some(shim) = shim.filter(|shim| shim.is_alive()) {
+        if let Some(shim) = state.shim.filter(|shim| shim.is_alive()) {
             sys::kill(shim.pid, libc::SIGKILL).ok();
+            self.kill_processes(record, state);
             shim.wait_for_exit(KILL_TIMEOUT);
+        } else {
+            // The cgroup may belong to a later run.
+            fence::kill_container(state.init, None);
         }
+        tracing::warn!(container.id = %id, "killed the container's shim because it did not respond");
         let lock = match self.lock_container(id) {
             Err(Error::NoSuchContainer(_)) => return Ok(()),
             lock => lock?,
@@ -173,6 +178,11 @@ impl Runtime {
             Err(_) if hangs() => Err(Error::WillNotDie(record.name.clone())),
             other => other.map(drop),
         }
+    }
+
+    /// Kills a container's processes without its shim, and without using the disk.
+    pub(super) fn kill_processes(&self, record: &ContainerRecord, state: &ContainerState) {
+        fence::kill_container(state.init, Cgroup::find(&self.container_cgroup_path(record)).ok().as_ref());
     }
 
     /// Sends a signal to the container's first process. After SIGKILL it returns once the container has ended and is torn
@@ -360,11 +370,7 @@ impl Runtime {
     /// Connects to a container's shim and sends a request.
     pub(crate) fn send_shim_request(&self, id: &str, request: &Request) -> Result<UnixStream> {
         let mut stream = self.connect_to_shim(id)?;
-        // A stopped shim would not read the request until it is continued.
-        if let Ok(shim) = getsockopt(&stream, PeerCredentials) {
-            sys::kill(shim.pid(), libc::SIGCONT).ok();
-        }
-        control::send_request(&mut stream, request).map_err(|source| shim_unreachable_error(id, source))?;
+        send_request_on(&mut stream, id, request)?;
         Ok(stream)
     }
 
@@ -384,13 +390,7 @@ impl Runtime {
         self.read_shim_response(id, &mut self.send_shim_request(id, request)?)
     }
 
-    /// Freezes a container's processes until the returned stream is closed, which also happens if the caller dies.
-    pub(crate) fn freeze_until_stream_closes(&self, id: &str) -> Result<UnixStream> {
-        let mut stream = self.send_shim_request(id, &Request::Hold)?;
-        self.read_shim_response(id, &mut stream).map(|_| stream)
-    }
-
-    fn read_shim_response(&self, id: &str, stream: &mut UnixStream) -> Result<Vec<u8>> {
+    pub(super) fn read_shim_response(&self, id: &str, stream: &mut UnixStream) -> Result<Vec<u8>> {
         let failed = |source: std::io::Error| match source.kind() {
             ErrorKind::WouldBlock => Error::ShimHangs(id.to_owned()),
             _ => Error::Shim { id: id.to_owned(), source },
@@ -432,6 +432,18 @@ impl Runtime {
                 None => return self.exit_code_after_disconnect(id, shim),
             }
         }
+    }
+}
+
+pub(super) fn send_request_on(stream: &mut UnixStream, id: &str, request: &Request) -> Result<()> {
+    continue_shim(stream);
+    control::send_request(stream, request).map_err(|source| shim_unreachable_error(id, source))
+}
+
+/// A stopped shim reads nothing until it is continued.
+pub(super) fn continue_shim(stream: &UnixStream) {
+    if let Ok(shim) = getsockopt(stream, PeerCredentials) {
+        sys::kill(shim.pid(), libc::SIGCONT).ok();
     }
 }
 

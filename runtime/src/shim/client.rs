@@ -7,6 +7,8 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 
+use super::alarm::Alarm;
+use super::disk::Ticket;
 use crate::streams::control::Request;
 use crate::streams::framed::FramedSocket;
 
@@ -21,6 +23,10 @@ pub(super) struct Client {
     socket: FramedSocket,
     /// Its request, once received.
     pub(super) request: Option<Request>,
+    /// The write that its reply waits for, and the reply's kind and payload.
+    pub(super) pending_reply: Option<(Ticket, u8, Vec<u8>)>,
+    /// When its hold ends without another keepalive.
+    pub(super) keepalive: Option<Alarm>,
     /// Whether this client started the container.
     first: bool,
     /// It has detached.
@@ -29,7 +35,14 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(stream: UnixStream, first: bool) -> io::Result<Self> {
-        Ok(Self { socket: FramedSocket::new(stream)?, request: None, first, left: false })
+        Ok(Self {
+            socket: FramedSocket::new(stream)?,
+            request: None,
+            pending_reply: None,
+            keepalive: None,
+            first,
+            left: false,
+        })
     }
 
     pub(super) fn is_disconnected(&self) -> bool {

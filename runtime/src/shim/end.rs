@@ -7,6 +7,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::Signal;
 
 use super::Shim;
+use super::lease::Lease;
 use super::run_state::Phase;
 use crate::error::{Error, Result};
 use crate::error_chain::DisplayChain;
@@ -29,6 +30,8 @@ impl Shim {
         if let Ok(cgroup) = &cgroup {
             cgroup.signal_all_processes(Signal::SIGKILL).ok();
         }
+        self.end_holds();
+        self.disk.finish();
         self.output.drain_remaining_output(&mut life.ends, &mut self.clients);
         let kills = cgroup.map_or(0, |cgroup| cgroup.oom_kills());
         self.state.init = None;
@@ -50,10 +53,13 @@ impl Shim {
         }
         let (exit_code, seconds) = (exit_code.to_string(), life.began.elapsed().as_secs().to_string());
         self.emit_event("die", &[("exitCode", &exit_code), ("execDuration", &seconds)]);
+        self.send_recorded_replies();
     }
 
     /// Releases the container's kernel and network resources. Its exit status is already recorded.
     pub(super) fn tear_down_container(&mut self) {
+        self.disk.finish();
+        self.lease = Lease::default();
         // Its sockets hold the container's network namespace, whose links would outlive it.
         self.dns = None;
         // The next container to start checks that the ports are free.

@@ -22,6 +22,8 @@ impl Shim {
             for (source, events) in self.poll_events() {
                 self.dispatch_event(source, events);
             }
+            self.output.log.submit(&mut self.disk);
+            self.expire_holds();
             self.clients.remove_disconnected();
             if self.handle_expired_timers() {
                 return;
@@ -49,7 +51,7 @@ impl Shim {
         watched.add(EventSource::Dns, self.dns.as_ref().map(AsFd::as_fd), PollFlags::POLLIN);
         watched.add(EventSource::Ports, self.ports.proxy_exit_fd(), PollFlags::POLLIN);
         watched.add(EventSource::Door, self.ports.pending_client_fd(), PollFlags::POLLIN);
-        watched.add(EventSource::Lease, self.lease.as_ref().map(AsFd::as_fd), PollFlags::POLLIN);
+        watched.add(EventSource::Disk, self.disk.completion_fd(), PollFlags::POLLIN);
         let input_is_full = life.is_some_and(|life| life.ends.input_is_full());
         for (index, client) in self.clients.iter().enumerate() {
             let mut flags = PollFlags::empty();
@@ -79,7 +81,7 @@ impl Shim {
     fn next_timer_deadline(&self) -> Option<Instant> {
         let of_phase = match &self.phase {
             Phase::Running(life) => {
-                let probing = life.prober.as_ref().filter(|_| self.state.status == Status::Running);
+                let probing = life.prober.as_ref().filter(|_| self.can_probe());
                 [life.kill_at, probing.and_then(Prober::next_probe_deadline)]
             }
             Phase::Between(next) => [Some(*next), None],
@@ -87,7 +89,7 @@ impl Shim {
         };
         let of_helpers =
             [self.dns.as_ref().and_then(Server::next_deadline), self.ports.proxy_restart_deadline(), self.trim_at];
-        of_phase.into_iter().chain(of_helpers).flatten().min()
+        of_phase.into_iter().chain(of_helpers).chain([self.lease.kill_at]).flatten().min()
     }
 
     fn dispatch_event(&mut self, source: EventSource, events: PollFlags) {
@@ -107,7 +109,7 @@ impl Shim {
             EventSource::Dns => _ = self.dns.as_mut().map(|dns| dns.process_ready_events(Instant::now())),
             EventSource::Ports => self.ports.on_proxy_exit(&self.place),
             EventSource::Door => self.ports.start_proxy(&self.place),
-            EventSource::Lease => self.on_lease_expired(),
+            EventSource::Disk => self.on_disk_progress(),
             EventSource::Client(index) => {
                 if events.contains(PollFlags::POLLOUT) {
                     self.clients.client_mut(index).flush();
@@ -122,11 +124,9 @@ impl Shim {
     /// Handles expired timers; true when the last run has ended.
     fn handle_expired_timers(&mut self) -> bool {
         let now = Instant::now();
-        if let Some(life) = self.phase.current_run_mut()
-            && life.kill_at.is_some_and(|at| now >= at)
-        {
-            life.kill_at = None;
-            self.signal_container(libc::SIGKILL);
+        let stop_deadline = self.phase.current_run_mut().and_then(|life| life.kill_at.take_if(|at| now >= *at));
+        if stop_deadline.or(self.lease.kill_at.take_if(|at| now >= *at)).is_some() {
+            self.kill_all_processes();
         }
         if let Some(dns) = self.dns.as_mut()
             && dns.next_deadline().is_some_and(|at| now >= at)
@@ -134,7 +134,7 @@ impl Shim {
             dns.process_ready_events(now);
         }
         self.ports.restart_proxy_if_due(&self.place, now);
-        if self.state.status == Status::Running {
+        if self.can_probe() {
             self.drive_health_probe(now);
         }
         match self.phase {
@@ -143,6 +143,11 @@ impl Shim {
             Phase::Between(next) => now >= next && !self.restart_container_process(),
             Phase::Beginning | Phase::Over => true,
         }
+    }
+
+    /// Probes wait for the disk thread's records: a fork would inherit their file locks, and may be frozen with them.
+    fn can_probe(&self) -> bool {
+        self.state.status == Status::Running && self.disk.is_complete(self.last_record)
     }
 
     /// Begins a probe that is due, and ends one that takes too long.

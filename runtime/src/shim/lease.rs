@@ -1,67 +1,108 @@
 //! Container leases: the shim stops a container unless its lease is renewed, so that it cannot outlive its supervisor.
-//! The timer also counts time during which the host is suspended.
+//! If the shim hangs or dies, the container's [fence](crate::kernel::fence) kills it.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
+use skep_common::error::LEASE_EXPIRED;
 
 use super::Shim;
+use super::alarm::Alarm;
 use crate::error::{Error, Result};
+use crate::kernel::cgroup::Paths as Cgroup;
+use crate::kernel::fence::ExternalFence;
 
-/// The error recorded for a container whose lease expired.
-const LEASE_EXPIRED_MESSAGE: &str = skep_common::error::LEASE_EXPIRED;
+/// How long after the grace period the fence acts in place of the shim.
+const FENCE_DELAY: Duration = Duration::from_secs(1);
 
-/// The timer of a container's lease.
-pub(super) struct Lease(TimerFd);
-
-impl Lease {
-    /// A lease that expires at this time, in milliseconds since boot.
-    ///
-    /// # Errors
-    /// The kernel has no more descriptors.
-    pub(super) fn expiring_at(until_ms: u64) -> io::Result<Self> {
-        let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK)?;
-        // 0 would mean never.
-        let at = TimeSpec::from(Duration::from_millis(until_ms.max(1)));
-        timer.set(Expiration::OneShot(at), TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
-        Ok(Self(timer))
-    }
+/// A container's lease, if it has one.
+#[derive(Default)]
+pub(super) struct Lease {
+    alarm: Option<Alarm>,
+    /// Shared with the fence, and therefore never replaced.
+    fence_timer: Option<TimerFd>,
+    has_expired: bool,
+    /// The end of the grace period after the expiry. No later `stop` postpones it.
+    pub(super) kill_at: Option<Instant>,
 }
 
-impl AsFd for Lease {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
+impl Lease {
+    /// Sets the deadline, in milliseconds since boot, or removes it. After an error the previous one stays in force.
+    pub(super) fn set(&mut self, until_ms: Option<u64>, grace: Option<Duration>) -> io::Result<()> {
+        let alarm = until_ms.map(Alarm::at).transpose()?;
+        if alarm.is_some() && self.fence_timer.is_none() {
+            self.fence_timer = Some(TimerFd::new(ClockId::CLOCK_BOOTTIME, TimerFlags::TFD_CLOEXEC)?);
+        }
+        match (&self.fence_timer, until_ms.zip(grace)) {
+            (Some(timer), Some((until_ms, grace))) => {
+                let at = (Duration::from_millis(until_ms) + FENCE_DELAY).saturating_add(grace);
+                let at = at.min(Duration::from_millis(u64::MAX));
+                timer.set(Expiration::OneShot(at.into()), TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
+            }
+            (Some(timer), None) => timer.unset()?,
+            (None, _) => {}
+        }
+        self.alarm = alarm;
+        Ok(())
+    }
+
+    /// Fails if the lease has run out, as when a start has waited for the disk.
+    pub(super) fn require_valid(&self) -> Result<()> {
+        match self.alarm.as_ref().and_then(Alarm::overdue) {
+            Some(_) => Err(Error::InvalidConfig(LEASE_EXPIRED.to_owned())),
+            None => Ok(()),
+        }
+    }
+
+    /// The timer for a new fence; `None` without a lease.
+    pub(super) fn fence_timer(&self) -> Option<BorrowedFd<'_>> {
+        self.alarm.as_ref().and(self.fence_timer.as_ref()).map(AsFd::as_fd)
     }
 }
 
 impl Shim {
-    /// Sets the container's lease deadline, or removes it.
-    ///
-    /// # Errors
-    /// As [`Lease::expiring_at`]; the previous lease then stays in force.
+    /// Sets the container's lease deadline, or removes it. An expiry is final.
     pub(super) fn set_lease(&mut self, until_ms: Option<u64>) -> Result<()> {
-        self.lease = until_ms.map(Lease::expiring_at).transpose().map_err(Error::syscall_error("timerfd"))?;
-        if self.state.leased != self.lease.is_some() {
-            self.state.leased = self.lease.is_some();
+        self.enforce_lease();
+        if self.lease.has_expired {
+            return Ok(());
+        }
+        self.lease.set(until_ms, self.rules.grace_period()).map_err(Error::syscall_error("set the lease's timer"))?;
+        if self.state.leased != until_ms.is_some() {
+            self.state.leased = until_ms.is_some();
             self.save_state_unsynced();
+        }
+        self.ensure_fence()
+    }
+
+    /// Starts an external fence for a leased container that has no other.
+    pub(super) fn ensure_fence(&mut self) -> Result<()> {
+        let (Some(run), Some(timer)) = (self.phase.current_run_mut(), self.lease.fence_timer()) else { return Ok(()) };
+        if run.fence_pid.is_none() && !run.external_fence.as_ref().is_some_and(ExternalFence::is_alive) {
+            let fence = ExternalFence::spawn(timer, run.init, &Cgroup::find(&self.rules.cgroup)?);
+            run.external_fence = Some(fence.map_err(Error::syscall_error("start the container's fence"))?);
         }
         Ok(())
     }
 
-    /// Handles the expiry of the lease.
-    pub(super) fn on_lease_expired(&mut self) {
-        self.lease = None;
+    /// Stops the container if its lease has expired.
+    pub(super) fn enforce_lease(&mut self) {
+        let Some(overdue) = self.lease.alarm.as_ref().and_then(Alarm::overdue) else { return };
+        if std::mem::replace(&mut self.lease.has_expired, true) {
+            return;
+        }
+        let grace = self.rules.grace_period().map(|grace| grace.saturating_sub(overdue));
+        self.lease.kill_at = grace.and_then(|grace| Instant::now().checked_add(grace));
         if self.is_stop_requested() {
             return;
         }
-        tracing::warn!(container.id = %self.place.id, LEASE_EXPIRED_MESSAGE);
         // As after `stop`: no restart policy brings it back.
         self.state.stopped_by_user = true;
-        LEASE_EXPIRED_MESSAGE.clone_into(&mut self.state.error);
+        LEASE_EXPIRED.clone_into(&mut self.state.error);
         self.stop_container(None, None);
         self.save_state();
+        self.log_warning(LEASE_EXPIRED);
     }
 }

@@ -1,6 +1,6 @@
 //! Routes a container's output from the shim to its log.
 //!
-//! The shim itself only writes to a file. Anything that may block is done by `skep __log` ([`crate::logs::remote`]),
+//! The shim only writes to a file, on its disk thread. The rest is done by `skep __log` ([`crate::logs::remote`]),
 //! which gets lines as fast as it accepts them, and by `skep __compress`, for which the container waits if necessary.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -9,6 +9,8 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use super::ShimContext;
+use super::disk::DiskQueue;
+use super::log_file::QueuedLogFile;
 use crate::error::{Error, Result};
 use crate::kernel::helper::Helper;
 use crate::kernel::process;
@@ -43,7 +45,7 @@ pub(super) struct Log {
 enum LogSink {
     Nobody,
     /// The shim writes the log itself.
-    Here(LogFile),
+    Here(Box<QueuedLogFile>),
     There(Box<LogProcess>),
 }
 
@@ -51,7 +53,7 @@ impl Log {
     pub(super) fn new(settings: &LogSettings, place: &ShimContext) -> Self {
         let keeper = match settings.file_settings() {
             _ if settings.needs_log_process() => LogSink::There(Box::new(LogProcess::new(settings, place))),
-            Some(kept) => LogSink::Here(LogFile::new(kept)),
+            Some(kept) => LogSink::Here(Box::new(QueuedLogFile::new(LogFile::new(kept)))),
             None => LogSink::Nobody,
         };
         Self { lines: LineSplitter::default(), keeper }
@@ -76,6 +78,13 @@ impl Log {
         }
     }
 
+    /// Passes the lines for a file to the disk thread.
+    pub(super) fn submit(&mut self, disk: &mut DiskQueue) {
+        if let LogSink::Here(file) = &mut self.keeper {
+            file.submit(disk);
+        }
+    }
+
     /// Writes unterminated lines after the container has exited.
     pub(super) fn flush_at_container_exit(&mut self) {
         let Self { lines, keeper } = self;
@@ -89,7 +98,9 @@ impl Log {
     pub(super) fn applies_backpressure(&self) -> bool {
         match &self.keeper {
             LogSink::There(passage) => passage.room.is_none() && passage.waiting.len() > BACKPRESSURE_THRESHOLD,
-            LogSink::Here(file) => file.blocking_compressor_fd().is_some(),
+            LogSink::Here(file) => {
+                file.pending_bytes() > BACKPRESSURE_THRESHOLD || file.blocking_compressor_fd().is_some()
+            }
             LogSink::Nobody => false,
         }
     }
@@ -107,7 +118,7 @@ impl Log {
     pub(super) fn flush(&mut self) {
         match &mut self.keeper {
             LogSink::There(passage) => passage.flush(),
-            LogSink::Here(file) => file.resume_after_compression(),
+            LogSink::Here(file) => file.on_compressor_exit(),
             LogSink::Nobody => {}
         }
     }
@@ -124,7 +135,7 @@ impl LogSink {
     fn write_line(&mut self, stream: LogStream, line: &[u8]) {
         match self {
             Self::Nobody => {}
-            Self::Here(file) => file.write(process::now(), stream, line),
+            Self::Here(file) => file.push(process::now(), stream, line),
             Self::There(passage) => passage.queue_log_line(stream, line),
         }
     }

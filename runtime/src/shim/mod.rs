@@ -13,27 +13,35 @@
 //! | – output | to the log file or log process, and to the clients | `output`, `log` |
 //! | – clients | attach, wait, stop, kill, pause, resize | `clients`, `client`, `requests` |
 //! | – signals | child exits, host shutdown | `signals` |
-//! | – lease | lease expiry | `lease` |
+//! | – lease | lease expiry | `lease`, `alarm` |
+//! | – freezing | `pause`, and holds for backups and commits | `freeze` |
+//! | – disk | state, events and the log file, on a second thread | `disk`, `record`, `log_file` |
 //! | – ports | reserved on the host, or proxied in rootless mode | `ports` |
 //! | – health | probes and what they conclude | `prober`, `health` |
 //! | exit | records the exit and applies the restart policy | `end` |
 //! | teardown | releases resources, notifies clients and exits | `end` |
 //!
-//! Invariants: single-threaded; never blocks on a client or on the log collector; the only writer of state.json while
-//! it lives, and of the log unless a log process is; holds nothing that is not needed until the end.
+//! Invariants: single-threaded between runs; the event loop never blocks on a client, on the log collector or on a write
+//! of the state or the log; the only writer of state.json while it lives, and of the log unless a log process is; holds
+//! nothing that is not needed until the end.
 
+mod alarm;
 mod client;
 mod clients;
+mod disk;
 mod end;
 mod event_loop;
+mod freeze;
 mod health;
 mod lease;
 mod log;
+mod log_file;
 mod namespaces;
 mod output;
 mod poll;
 pub(crate) mod ports;
 mod prober;
+mod record;
 mod requests;
 mod run_state;
 mod secret_env;
@@ -50,13 +58,13 @@ use nix::sys::signalfd::SignalFd;
 use skep_net::dns::Server;
 
 use self::clients::Clients;
+use self::disk::{DiskQueue, Ticket};
 use self::lease::Lease;
 use self::output::Output;
 use self::ports::Ports;
 use self::run_state::{Phase, SupervisionSettings};
 use self::start_request::StartInputs;
 use crate::error::{Error, Result};
-use crate::events::Journal;
 use crate::files::{self, Durability};
 use crate::kernel::secret_files::ContentsMemfd;
 use crate::kernel::{self, MountKind, Namespace, Shm, cgroup, inherited, process};
@@ -105,8 +113,12 @@ struct Shim {
     ports: Ports,
     /// Keeps the rootless namespaces alive while the shim runs.
     _presence: Option<Presence>,
-    /// `None` if the container's run time is unlimited.
-    lease: Option<Lease>,
+    lease: Lease,
+    disk: DiskQueue,
+    /// The last queued write of the state or of an event.
+    last_record: Ticket,
+    /// The state changed while the disk queue was full.
+    is_state_unsaved: bool,
     /// The contents of the container's in-memory files, for every run.
     files: ContentsMemfd,
     secret_env: secret_env::SecretEnv,
@@ -171,8 +183,10 @@ fn supervise_container(given: StartInputs) -> Result<()> {
     let waiting = early_attach::connect_waiting_clients(&place.roots, &place.id);
     drop(lock);
     let clients = Clients::listen(&place.paths)?;
+    let (rules, mut lease) = (SupervisionSettings::from_launch(&launch), Lease::default());
+    lease.set(order.lease_until_ms, rules.grace_period()).map_err(Error::syscall_error("set the lease's timer"))?;
     let mut shim = Shim {
-        rules: SupervisionSettings::from_launch(&launch),
+        rules,
         phase: Phase::Beginning,
         backoff: Backoff::default(),
         going_down: false,
@@ -182,7 +196,10 @@ fn supervise_container(given: StartInputs) -> Result<()> {
         dns: launch.dns.as_ref().zip(dns).and_then(|(settings, sockets)| start::start_dns_server(settings, sockets)),
         ports: Ports::default(),
         _presence: presence,
-        lease: order.lease_until_ms.map(Lease::expiring_at).transpose().map_err(Error::syscall_error("timerfd"))?,
+        lease,
+        disk: DiskQueue::default(),
+        last_record: Ticket::default(),
+        is_state_unsaved: false,
         files,
         secret_env,
         place,
@@ -242,34 +259,6 @@ fn register_shim(paths: &ContainerPaths, restarted: bool) -> Result<ContainerSta
 }
 
 impl Shim {
-    /// Writes state.json. A write failure must not stop the container.
-    fn save_state(&self) {
-        self.log_write_error(self.write_state_file(Durability::Durable));
-    }
-
-    /// As [`Self::save_state`], but a power cut may bring back what state.json said before.
-    fn save_state_unsynced(&self) {
-        self.log_write_error(self.write_state_file(Durability::Whole));
-    }
-
-    /// Skips the disk sync for a container that is removed on exit: it is also removed after a power cut, whatever its
-    /// recorded state.
-    fn write_state_file(&self, durability: Durability) -> Result<()> {
-        let is_passing = self.rules.auto_remove || self.is_being_removed;
-        self.state.store(&self.place.paths, if is_passing { Durability::Volatile } else { durability })
-    }
-
-    fn log_write_error(&self, written: Result<()>) {
-        if let Err(error) = written {
-            tracing::error!(container.id = %self.place.id, %error, "cannot write the container's state");
-        }
-    }
-
-    /// Writes a container event to the journal.
-    fn emit_event(&self, action: &str, more: &[(&str, &str)]) {
-        Journal::new(&self.place.roots).record_container_event_from_disk(&self.place.paths, action, more);
-    }
-
     /// Whether the container must not be restarted.
     fn is_stop_requested(&self) -> bool {
         self.state.stopped_by_user || self.going_down

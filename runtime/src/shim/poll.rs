@@ -27,8 +27,8 @@ pub(super) enum EventSource {
     Ports,
     /// A client has connected to a published port that has no proxy process yet.
     Door,
-    /// The container's lease has expired.
-    Lease,
+    /// The disk thread has completed a write.
+    Disk,
     /// A client has sent data, can receive again, or has disconnected.
     Client(usize),
 }

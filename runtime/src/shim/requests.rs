@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::error_chain::DisplayChain;
 use crate::kernel::Namespace;
 use crate::kernel::cgroup::Paths as Cgroup;
-use crate::kernel::sys;
+use crate::kernel::{fence, process, sys};
 use crate::launch::Launch;
 use crate::lifecycle::start::DnsSockets;
 use crate::records::state::Status;
@@ -54,6 +54,7 @@ impl Shim {
                         self.resize_terminal(u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])).ok();
                     }
                 }
+                kind::KEEPALIVE => self.on_keepalive(index),
                 kind::LEAVE => {
                     self.clients.client_mut(index).detach();
                     self.emit_event("detach", &[]);
@@ -65,17 +66,14 @@ impl Shim {
         if client.is_disconnected() && client.wants_stdin() && self.rules.stdin_once {
             self.close_container_stdin();
         }
-        let client = self.clients.client_mut(index);
-        let lets_go = client.is_disconnected() && client.request == Some(Request::Hold);
-        if lets_go && !self.is_frozen_by_client() && self.state.status == Status::Paused {
-            self.set_container_frozen(false).inspect(|()| self.emit_event("unpause", &[])).ok();
-        }
+        self.thaw_if_released_by(index);
     }
 
     fn on_request(&mut self, index: usize, request: Request) {
         if request == Request::Hold && (self.state.status != Status::Paused || self.is_frozen_by_client()) {
             return self.freeze_for_client(index);
         }
+        let is_renewal = self.state.leased && matches!(request, Request::Lease { until_ms: Some(_) });
         let mut answer = Vec::new();
         let outcome = match &request {
             Request::Attach { .. } => {
@@ -91,11 +89,11 @@ impl Shim {
                 None
             }
             Request::Kill { signal } => {
+                self.signal_container(*signal);
                 if [libc::SIGKILL, self.rules.stop_signal].contains(signal) {
                     self.state.stopped_by_user = true;
                     self.save_state();
                 }
-                self.signal_container(*signal);
                 Some(Ok(()))
             }
             Request::Pause => Some(self.set_container_frozen(true).inspect(|()| self.emit_event("pause", &[]))),
@@ -115,29 +113,9 @@ impl Shim {
         client.request = Some(request);
         match outcome {
             None => {}
-            Some(Ok(())) => client.send_final_frame(kind::DONE, &answer),
+            Some(Ok(())) if is_renewal => client.send_final_frame(kind::DONE, &answer),
+            Some(Ok(())) => self.reply_when_recorded(index, kind::DONE, answer),
             Some(Err(error)) => client.send_final_frame(kind::REFUSED, DisplayChain(&error).to_string().as_bytes()),
-        }
-    }
-
-    /// Whether a connected client holds the container frozen.
-    fn is_frozen_by_client(&self) -> bool {
-        self.clients.iter().any(|client| !client.is_disconnected() && client.request == Some(Request::Hold))
-    }
-
-    /// Freezes the container for as long as the client stays connected.
-    fn freeze_for_client(&mut self, index: usize) {
-        let held = match self.state.status {
-            Status::Paused => Ok(()),
-            _ => self.set_container_frozen(true).inspect(|()| self.emit_event("pause", &[])),
-        };
-        let client = self.clients.client_mut(index);
-        match held {
-            Ok(()) => {
-                client.request = Some(Request::Hold);
-                client.send(kind::DONE, b"");
-            }
-            Err(error) => client.send_final_frame(kind::REFUSED, DisplayChain(&error).to_string().as_bytes()),
         }
     }
 
@@ -187,7 +165,7 @@ impl Shim {
         }
     }
 
-    fn resize_terminal(&self, rows: u16, columns: u16) -> Result<()> {
+    fn resize_terminal(&mut self, rows: u16, columns: u16) -> Result<()> {
         match &self.phase {
             Phase::Running(life) => {
                 life.ends.resize(rows, columns).map_err(Error::syscall_error("resize the terminal"))?;
@@ -215,44 +193,23 @@ impl Shim {
     /// Sends a signal to the program, if there is one.
     pub(super) fn signal_container(&mut self, signal: i32) {
         let Some(life) = self.phase.current_run() else { return };
-        // The pid cannot be another's: only this process can reap it.
-        sys::kill(life.init.pid, signal).ok();
+        match life.fence_pid {
+            // The pid cannot be another's: only this process can reap it.
+            None => sys::kill(life.init.pid, signal).ok(),
+            // A stopped fence would not pass on the exit.
+            Some(fence) => process::signal_unless_reaped(life.init, signal).and(sys::kill(fence, libc::SIGCONT)).ok(),
+        };
         self.emit_event("kill", &[("signal", &signal.to_string())]);
         if signal == libc::SIGKILL {
             self.thaw_if_frozen();
         }
     }
 
-    /// A frozen process handles no signal, so it is thawed regardless of what froze it.
-    fn thaw_if_frozen(&mut self) {
-        if self.state.status == Status::Paused || Cgroup::find(&self.rules.cgroup).is_ok_and(|own| own.is_frozen()) {
-            self.set_container_frozen(false).ok();
+    /// Kills every process at the end of a grace period.
+    pub(super) fn kill_all_processes(&mut self) {
+        self.signal_container(libc::SIGKILL);
+        if self.phase.current_run().is_some() {
+            fence::kill_container(None, Cgroup::find(&self.rules.cgroup).ok().as_ref());
         }
-    }
-
-    fn set_container_frozen(&mut self, frozen: bool) -> Result<()> {
-        let cgroup = Cgroup::find(&self.rules.cgroup)?;
-        let asked = Instant::now();
-        if frozen {
-            cgroup.freeze()?;
-            self.state.status = Status::Paused;
-        } else {
-            cgroup.thaw()?;
-            self.state.status = Status::Running;
-        }
-        match self.phase.current_run_mut().and_then(|life| life.prober.as_mut()) {
-            Some(prober) if frozen => prober.pause_probe_timeout(asked),
-            Some(prober) => prober.resume_probe_timeout(Instant::now()),
-            None => {}
-        }
-        // Any earlier hold ends here.
-        for index in self.clients.indices() {
-            let client = self.clients.client_mut(index);
-            if client.request == Some(Request::Hold) {
-                client.request = None;
-            }
-        }
-        self.save_state();
-        Ok(())
     }
 }

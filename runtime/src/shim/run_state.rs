@@ -1,9 +1,10 @@
 //! The shim's run state. A run is one execution of the container's program, from a start to its exit.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::prober::Prober;
 use crate::kernel::CgroupPath;
+use crate::kernel::fence::ExternalFence;
 use crate::kernel::process::ProcessId;
 use crate::kernel::secret_files::MemoryFiles;
 use crate::launch::Launch;
@@ -26,6 +27,9 @@ pub(super) enum Phase {
 pub(super) struct ContainerRun {
     /// The program: the container's first process.
     pub(super) init: ProcessId,
+    /// The enclosing fence, if any: the program's parent, which exits with the program's exit code.
+    pub(super) fence_pid: Option<i32>,
+    pub(super) external_fence: Option<ExternalFence>,
     pub(super) began: Instant,
     /// Its standard streams.
     pub(super) ends: HostStdio,
@@ -73,6 +77,11 @@ pub(super) struct SupervisionSettings {
 }
 
 impl SupervisionSettings {
+    /// The time between the stop signal and SIGKILL; `None` is unlimited.
+    pub(super) fn grace_period(&self) -> Option<Duration> {
+        u64::try_from(self.stop_timeout).ok().map(Duration::from_secs)
+    }
+
     pub(super) fn from_launch(launch: &Launch) -> Self {
         Self {
             policy: launch.restart,

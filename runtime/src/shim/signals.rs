@@ -1,4 +1,4 @@
-//! The shim's signal handling: child exits and host shutdown.
+//! The shim's signal handling: child exits, alarms and host shutdown.
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -15,7 +15,7 @@ use crate::kernel::process;
 /// The kernel has no more descriptors.
 pub(super) fn block_and_open_signalfd() -> Result<SignalFd> {
     let mut mask = SigSet::empty();
-    for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGPIPE] {
+    for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGPIPE, Signal::SIGCONT] {
         mask.add(signal);
     }
     mask.thread_block().map_err(|errno| Error::syscall_error("block signals")(errno.into()))?;
@@ -37,9 +37,11 @@ impl Shim {
                 self.stop_container(None, None);
             }
         }
+        // Before the exit is recorded, because the fence may have acted first.
+        self.enforce_lease();
         while let Ok(Some((pid, exit_code))) = process::try_reap_child(None) {
             let Phase::Running(life) = &mut self.phase else { continue };
-            if life.init.pid == pid {
+            if life.fence_pid.unwrap_or(life.init.pid) == pid {
                 self.handle_container_exit(exit_code);
             } else if let Some(result) = life.prober.as_mut().and_then(|prober| prober.on_child_exit(pid, exit_code)) {
                 self.handle_probe_result(result);

@@ -14,6 +14,7 @@ use super::prober::Prober;
 use super::run_state::{ContainerRun, Phase};
 use crate::error::{Error, Result};
 use crate::error_chain::DisplayChain;
+use crate::events::Journal;
 use crate::files::{self, Durability};
 use crate::kernel::cgroup::Paths as Cgroup;
 use crate::kernel::process::ProcessId;
@@ -68,20 +69,26 @@ impl Shim {
             self.files.read().map_err(Error::syscall_error("read the contents of the in-memory files"))?;
         let (mut ends, stdio) = HostStdio::new(launch.container.process.terminal, launch.stdin_open)
             .map_err(Error::syscall_error("pipe2"))?;
-        let mut created = kernel::create(&launch.container, &self.place.paths.bundle(), stdio)?;
+        let mut created =
+            kernel::create_fenced(&launch.container, &self.place.paths.bundle(), stdio, self.lease.fence_timer())?;
         if let Some(master) = created.pty_master.take() {
             ends.set_terminal(master, launch.stdin_open).map_err(Error::syscall_error("open the terminal"))?;
         }
         // Checked again, in case a PID was reused before its namespace was joined.
-        let started = require_namespace_owners_alive(&launch).and_then(|()| Ok(kernel::start(&mut created)?));
+        let started = require_namespace_owners_alive(&launch)
+            .and_then(|()| self.lease.require_valid())
+            .and_then(|()| Ok(kernel::start(&mut created)?));
         if let Err(error) = started {
-            kill(Pid::from_raw(created.init_pid), Signal::SIGKILL).ok();
-            waitpid(Pid::from_raw(created.init_pid), None).ok();
+            let child = Pid::from_raw(created.fence_pid.unwrap_or(created.init_pid));
+            kill(child, Signal::SIGKILL).ok();
+            waitpid(child, None).ok();
             return Err(error);
         }
         let init = ProcessId { pid: created.init_pid, start_time: created.init_start_time };
         self.phase = Phase::Running(Box::new(ContainerRun {
             init,
+            fence_pid: created.fence_pid,
+            external_fence: None,
             began: Instant::now(),
             ends,
             memory_files: created.memory_files.take(),
@@ -92,6 +99,7 @@ impl Shim {
             oom_kills: Cgroup::find(&self.rules.cgroup).map_or(0, |cgroup| cgroup.oom_kills()),
             kill_at: None,
         }));
+        self.ensure_fence()?;
         self.state.status = Status::Running;
         self.state.init = Some(init);
         self.state.started_at = Some(process::now());
@@ -102,7 +110,7 @@ impl Shim {
         // Left by the previous run.
         files::remove_file_and_temporary(&self.place.paths.health_file())?;
         self.write_state_file(Durability::Durable)?;
-        self.emit_event("start", &[]);
+        Journal::new(&self.place.roots).record_container_event_from_disk(&self.place.paths, "start", &[]);
         self.trim_at = Some(Instant::now() + TRIM_DELAY);
         Ok(created.warnings)
     }
@@ -150,6 +158,10 @@ impl Shim {
 
     /// Records why a run failed to start, with Docker's message.
     pub(super) fn record_start_failure(&mut self, error: &Error) -> (String, i32) {
+        // The program may have been started: kill it before anything is written.
+        if let Phase::Running(run) = std::mem::replace(&mut self.phase, Phase::Over) {
+            kernel::fence::kill_container(Some(run.init), Cgroup::find(&self.rules.cgroup).ok().as_ref());
+        }
         let (message, exit_code) = match error {
             Error::Kernel(source) => {
                 let message = DisplayChain(error).to_string();

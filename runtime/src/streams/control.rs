@@ -13,6 +13,7 @@
 //! | `w` | from the client | terminal size: rows, columns, two bytes each, big endian |
 //! | `o` | from the client | nobody reads the output any more |
 //! | `l` | from the client | it leaves, and the input stays open |
+//! | `h` | from the client | keepalive of a hold; shims up to 0.2.0 ignore it |
 //! | `1` `2` | to the client | standard output, standard error |
 //! | `b` | to the client | [`ExecStarted`] as JSON: the program that was ordered runs |
 //! | `f` | to the client | [`ExecStartError`] as JSON: it does not |
@@ -34,6 +35,10 @@ use crate::streams::exec::ExecOptions;
 pub(crate) const PAYLOAD_MAX: usize = 64 << 10;
 const HEADER_LEN: usize = 5;
 
+/// The reply to [`Request::Hold`] of a shim that sends another frame before the container runs again: `REFUSED` if the
+/// keepalives have stopped, otherwise `DONE`.
+pub(crate) const HOLD_TRACKED: &[u8] = b"tracked";
+
 /// Kinds of frames.
 pub(crate) mod kind {
     pub(crate) const REQUEST: u8 = b'R';
@@ -44,6 +49,7 @@ pub(crate) mod kind {
     pub(crate) const WINDOW: u8 = b'w';
     pub(crate) const END_OF_OUTPUT: u8 = b'o';
     pub(crate) const LEAVE: u8 = b'l';
+    pub(crate) const KEEPALIVE: u8 = b'h';
     pub(crate) const EXEC_STARTED: u8 = b'b';
     pub(crate) const EXEC_FAILED: u8 = b'f';
     pub(crate) const DONE: u8 = b'k';

@@ -434,7 +434,7 @@ impl Paths {
     }
 
     /// Kills every process. They are frozen meanwhile, so that forks cannot outrun the kills, and die when thawed.
-    fn freeze_and_kill(&self) -> Result<()> {
+    pub(super) fn freeze_and_kill(&self) -> Result<()> {
         if let Err(error) = self.set_frozen(true) {
             tracing::debug!(%error, "cannot freeze the processes before killing them");
         }

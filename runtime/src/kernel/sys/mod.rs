@@ -34,18 +34,17 @@ fn check_syscall_result(result: libc::c_long) -> io::Result<libc::c_long> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
-/// fork(2). The caller has to be single-threaded, so that the child can go on using the
-/// allocator and everything else; or else the child may only make system calls.
+/// fork(2). If the caller has other threads, the child must take no lock that they use, except the allocator's.
 pub(crate) fn fork() -> io::Result<Fork> {
-    // SAFETY: the process is single-threaded (a rule of every caller), so no lock can be held by
-    // a thread that does not exist in the child; or the child takes none.
+    // SAFETY: glibc resets the allocator's locks in the child, which takes no other lock that a thread of the parent
+    // may hold (a rule of every caller).
     match check_syscall_result(unsafe { libc::fork() }.into())? {
         0 => Ok(Fork::Child),
         pid => Ok(Fork::Parent(pid as i32)),
     }
 }
 
-/// Forks a sibling: a child of this process' parent. Same rule as for [`fork`].
+/// Forks a sibling: a child of this process' parent. The caller has to be single-threaded.
 pub(crate) fn fork_sibling() -> io::Result<Fork> {
     let flags = (libc::CLONE_PARENT | libc::SIGCHLD) as libc::c_ulong;
     // SAFETY: without CLONE_VM and with a null stack, clone(2) behaves as fork(2): the child runs
@@ -63,6 +62,18 @@ pub(crate) fn fork_sibling() -> io::Result<Fork> {
 pub fn share_heaps() {
     // SAFETY: mallopt(3) sets a number of the allocator.
     unsafe { libc::mallopt(libc::M_ARENA_MAX, 2) };
+}
+
+/// Makes all threads allocate from the main heap, which [`trim_memory`] can shrink.
+pub(crate) fn use_one_heap() {
+    // SAFETY: mallopt(3) sets a number of the allocator.
+    unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
+}
+
+/// Keeps each page of this process in memory once it has been used.
+pub(crate) fn lock_used_pages() -> io::Result<()> {
+    // SAFETY: mlockall(2) takes an integer, and changes the contents of no memory.
+    check_syscall_result(unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_ONFAULT) }.into()).map(drop)
 }
 
 /// Does nothing.

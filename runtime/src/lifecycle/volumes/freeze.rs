@@ -1,12 +1,11 @@
 //! Freezes the containers that can write to a volume, for a crash-consistent copy.
-//!
-//! Each shim thaws its container when the connection that asked for the freeze closes, so a killed caller leaves nothing frozen.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::os::unix::net::UnixStream;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use crate::error::{Error, Result};
+use crate::lifecycle::hold::Hold;
 use crate::records::state::Status;
 use crate::records::volumes::locks::VolumeGuard;
 use crate::runtime::Runtime;
@@ -17,16 +16,22 @@ use crate::streams::control::Request;
 #[derive(Debug)]
 pub struct FrozenVolume {
     runtime: Runtime,
-    /// Each writer's ID and [`Runtime::suspended_since`].
-    writers: Vec<(String, SystemTime)>,
-    _connections: Vec<UnixStream>,
-    _gate: VolumeGuard,
+    /// The ID and [`Runtime::suspended_since`] of each writer that has no tracked hold.
+    untracked: Vec<(String, SystemTime)>,
+    holds: Vec<Hold>,
+    _gates: Vec<VolumeGuard>,
 }
 
 impl FrozenVolume {
     /// Whether no writer has run since the freeze. A stop or an `unpause` thaws a container, and a restart policy starts one.
     pub fn is_intact(&self) -> bool {
-        self.writers.iter().all(|(id, since)| self.runtime.suspended_since(id) == Some(*since))
+        self.holds.iter().filter(|hold| hold.is_tracked).all(Hold::is_intact)
+            && self.untracked.iter().all(|(id, since)| self.runtime.suspended_since(id) == Some(*since))
+    }
+
+    /// Whether a shim has thawed its container because this process was suspended.
+    pub fn has_expired(&self) -> bool {
+        self.holds.iter().any(Hold::has_expired)
     }
 }
 
@@ -36,35 +41,50 @@ impl Runtime {
     /// # Errors
     /// [`Error::NoSuchVolume`], or a container cannot be frozen.
     pub fn freeze_volume(&self, name: &str) -> Result<Option<FrozenVolume>> {
-        let volumes = self.volumes();
-        volumes.get(name)?;
-        volumes.repair_users(name)?;
-        let gate = match volumes.close_start_gate(name) {
-            Err(Error::VolumeBusy { .. }) => return Ok(None),
-            gate => gate?,
-        };
-        let mut users = volumes.read_users(name)?;
-        users.retain(|user| user.is_active && user.can_write);
-        if users.iter().any(|user| !user.state.status.is_active()) {
+        self.freeze_volumes(&[name], Duration::MAX)
+    }
+
+    /// As [`Runtime::freeze_volume`], for several volumes at once. The writers are thawed after `limit`, whatever the caller does.
+    ///
+    /// # Errors
+    /// As [`Runtime::freeze_volume`].
+    pub fn freeze_volumes(&self, names: &[&str], limit: Duration) -> Result<Option<FrozenVolume>> {
+        let (volumes, names) = (self.volumes(), BTreeSet::from_iter(names));
+        // A repair may start a container, which a closed gate would block.
+        for name in &names {
+            volumes.get(name)?;
+            volumes.repair_users(name)?;
+        }
+        let (mut gates, mut writers) = (Vec::new(), BTreeMap::new());
+        for name in names {
+            match volumes.close_start_gate(name) {
+                Err(Error::VolumeBusy { .. }) => return Ok(None),
+                gate => gates.push(gate?),
+            }
+            let users = volumes.read_users(name)?.into_iter().filter(|user| user.is_active && user.can_write);
+            writers.extend(users.map(|user| (user.record.id, user.state.status)));
+        }
+        if writers.values().any(|status| !status.is_active()) {
             return Ok(None);
         }
-        let (mut writers, mut connections) = (Vec::new(), Vec::new());
-        for user in users {
-            if user.state.status != Status::Restarting {
-                match self.freeze_until_stream_closes(&user.record.id) {
-                    Err(Error::NotRunning(_)) => return Ok(None),
-                    connection => connections.push(connection?),
-                }
+        let (mut untracked, mut holds) = (Vec::new(), Vec::new());
+        for (id, status) in writers {
+            let hold = match (status != Status::Restarting).then(|| self.hold(&id, limit)).transpose() {
+                Err(Error::NotRunning(_)) => return Ok(None),
+                hold => hold?,
+            };
+            if !hold.as_ref().is_some_and(|hold| hold.is_tracked) {
+                let Some(since) = self.suspended_since(&id) else { return Ok(None) };
+                untracked.push((id, since));
             }
-            let Some(since) = self.suspended_since(&user.record.id) else { return Ok(None) };
-            writers.push((user.record.id, since));
+            holds.extend(hold);
         }
-        Ok(Some(FrozenVolume { runtime: self.clone(), writers, _connections: connections, _gate: gate }))
+        Ok(Some(FrozenVolume { runtime: self.clone(), untracked, holds, _gates: gates }))
     }
 
     /// When the state of a container that is paused or waiting to restart last changed; `None` if it may be executing.
     fn suspended_since(&self, id: &str) -> Option<SystemTime> {
-        // The shim records a thaw or a start after the fact. It has one thread, so it has done that once it answers a request.
+        // The shim records a thaw or a start after the fact. It has done that once it answers a request.
         self.query_shim(id, &Request::Reload).ok()?;
         let status = self.load_container_state(id).ok()??.status;
         let modified = fs::metadata(self.container_paths(id).state_file()).ok()?.modified().ok()?;

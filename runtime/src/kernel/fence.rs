@@ -1,0 +1,121 @@
+//! The fence: a process that kills a container when a timer expires or its shim dies. It never uses the disk.
+//!
+//! Where possible, the fence is PID 1 of a PID namespace around the container's, so the kernel kills the container even
+//! if the fence itself is killed. A parent-death signal on the container's program would not do: the kernel clears it
+//! when the program changes its user or its SELinux domain. The container cannot see the fence, and has its own PID 1.
+//!
+//! The fence is outside the container's cgroups, so it is never frozen. Under cgroup v1, a frozen process that is killed
+//! exits only when it is thawed, but executes nothing more.
+
+use std::io::{self, PipeWriter, Read};
+use std::os::fd::{AsFd, BorrowedFd};
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::prctl;
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use skep_common::procfs::ProcessStat;
+
+use super::cgroup::Paths;
+use super::process::{self, ProcessId};
+use super::sys::{self, Fork};
+
+const EXIT_CODE_KILLED: i32 = 128 + libc::SIGKILL;
+
+/// Makes the caller, which is PID 1 of a new namespace and a child of the shim, the fence. Returns only in its child,
+/// which is PID 1 of a nested namespace. The fence exits with that child's exit code.
+pub(super) fn enclose(timer: BorrowedFd<'_>) -> io::Result<()> {
+    // A shim that has died before this never starts the program.
+    prctl::set_pdeathsig(Signal::SIGKILL)?;
+    let mask = SigSet::from(Signal::SIGCHLD);
+    mask.thread_block()?;
+    let exits = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+    let (mut ready, ready_writer) = io::pipe()?;
+    unshare(CloneFlags::CLONE_NEWPID)?;
+    let Fork::Parent(child) = sys::fork()? else {
+        // Before Linux 5.9 the fence finds its descriptors in /proc, which this process is about to replace.
+        drop(ready_writer);
+        ready.read_to_end(&mut Vec::new())?;
+        nix::unistd::setsid()?;
+        return Ok(());
+    };
+    if detach(timer, exits.as_fd()).is_ok() {
+        while !wait_for_either(timer, exits.as_fd()) {
+            exits.read_signal().ok();
+            if let Ok(Some((_, exit_code))) = process::try_reap_child(Some(child)) {
+                sys::exit_now(exit_code);
+            }
+        }
+    }
+    sys::exit_now(EXIT_CODE_KILLED)
+}
+
+/// The PID of the container's first process, which is the only child of an enclosing fence.
+pub(super) fn find_enclosed(fence: i32) -> Option<i32> {
+    let mut pids = std::fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    pids.find(|pid| ProcessStat::of(*pid).is_some_and(|stat| stat.parent == fence))
+}
+
+/// A fence beside a container that was not created inside one. It has to be alive to act. Dropping it ends it.
+pub(crate) struct ExternalFence {
+    process: ProcessId,
+    /// Closes when the shim dies.
+    _lifeline: PipeWriter,
+}
+
+impl ExternalFence {
+    pub(crate) fn spawn(timer: BorrowedFd<'_>, init: ProcessId, cgroup: &Paths) -> io::Result<Self> {
+        let (shim_exit, lifeline) = io::pipe()?;
+        if let Fork::Parent(pid) = sys::fork()? {
+            let process = ProcessId { pid, start_time: super::start_time(pid).unwrap_or_default() };
+            return Ok(Self { process, _lifeline: lifeline });
+        }
+        if detach(timer, shim_exit.as_fd()).is_ok() {
+            wait_for_either(timer, shim_exit.as_fd());
+            // Otherwise the cgroup may belong to a later run.
+            if init.is_alive() {
+                kill_container(Some(init), Some(cgroup));
+            }
+        }
+        sys::exit_now(0)
+    }
+
+    pub(crate) fn is_alive(&self) -> bool {
+        self.process.is_alive()
+    }
+}
+
+impl Drop for ExternalFence {
+    fn drop(&mut self) {
+        process::signal_if_alive(self.process, libc::SIGKILL).ok();
+    }
+}
+
+/// Kills every process of a container, without using the disk. Killing the first is not enough: while that waits for a
+/// disk, the others go on. A rootless container may have no cgroup.
+pub(crate) fn kill_container(init: Option<ProcessId>, cgroup: Option<&Paths>) {
+    if let Some(init) = init {
+        process::signal_if_alive(init, libc::SIGKILL).ok();
+    }
+    if let Some(cgroup) = cgroup {
+        cgroup.freeze_and_kill().ok();
+    }
+}
+
+/// Closes every other descriptor, including the container's standard streams.
+fn detach(timer: BorrowedFd<'_>, event: BorrowedFd<'_>) -> io::Result<()> {
+    prctl::set_name(c"skep-fence")?;
+    (0..3).try_for_each(|standard| sys::dup_onto(event, standard))?;
+    sys::close_all_but(&[timer, event])?;
+    // The executable may be on the disk that hangs. This needs a privilege.
+    sys::lock_used_pages().ok();
+    Ok(())
+}
+
+/// Returns whether the timer has expired.
+fn wait_for_either(timer: BorrowedFd<'_>, event: BorrowedFd<'_>) -> bool {
+    let mut fds = [timer, event].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+    while poll(&mut fds, PollTimeout::NONE) == Err(nix::Error::EINTR) {}
+    fds[0].any() != Some(false)
+}

@@ -1,0 +1,94 @@
+//! Keeps a container frozen while its files are copied. Its shim thaws it if this process dies or is stopped, and a thread
+//! ends the hold at its limit if the caller hangs.
+
+use std::net::Shutdown;
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use nix::errno::Errno;
+use nix::sys::socket::{MsgFlags, recv, send};
+
+use super::stop::{continue_shim, send_request_on};
+use crate::error::{Error, Result};
+use crate::runtime::Runtime;
+use crate::streams::control::{self, HOLD_TRACKED, Request, kind};
+
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The container is thawed when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Hold {
+    stream: UnixStream,
+    /// The shim reports the end of the hold. It does not if it is of release 0.2.0, or if the user has paused the container.
+    pub(crate) is_tracked: bool,
+    /// Ends the thread that sends the keepalives.
+    _keepalives: Sender<()>,
+}
+
+impl Runtime {
+    /// Freezes a container's processes for at most `limit`.
+    pub(crate) fn hold(&self, id: &str, limit: Duration) -> Result<Hold> {
+        let mut stream = self.connect_to_shim(id)?;
+        send_keepalive(&stream);
+        send_request_on(&mut stream, id, &Request::Hold)?;
+        let keepalives = spawn_keepalives(&stream, limit).map_err(Error::syscall_error("start a thread"))?;
+        let mut hold = Hold { stream, is_tracked: false, _keepalives: keepalives };
+        hold.is_tracked = self.read_shim_response(id, &mut hold.stream)? == HOLD_TRACKED;
+        Ok(hold)
+    }
+}
+
+impl Hold {
+    /// Whether the container has certainly not run since the hold began.
+    pub(crate) fn is_intact(&self) -> bool {
+        self.is_tracked && self.next_frame_kind() == Err(Errno::EAGAIN)
+    }
+
+    /// Whether the shim ended the hold because this process was silent.
+    pub(crate) fn has_expired(&self) -> bool {
+        self.next_frame_kind() == Ok(kind::REFUSED)
+    }
+
+    fn next_frame_kind(&self) -> nix::Result<u8> {
+        let mut byte = [0];
+        recv(self.stream.as_raw_fd(), &mut byte, MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT).map(|_| byte[0])
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        release(&self.stream);
+    }
+}
+
+fn spawn_keepalives(stream: &UnixStream, limit: Duration) -> std::io::Result<Sender<()>> {
+    let (stream, started, (sender, dropped)) = (stream.try_clone()?, Instant::now(), mpsc::channel());
+    thread::Builder::new().spawn(move || {
+        while dropped.recv_timeout(KEEPALIVE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            if started.elapsed() >= limit {
+                return release(&stream);
+            }
+            send_keepalive(&stream);
+        }
+    })?;
+    Ok(sender)
+}
+
+/// Returns whether the shim is still connected.
+fn send_keepalive(stream: &UnixStream) -> bool {
+    let frame = control::encode_frame(kind::KEEPALIVE, b"");
+    matches!(
+        send(stream.as_raw_fd(), &frame, MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT),
+        Ok(_) | Err(Errno::EAGAIN)
+    )
+}
+
+fn release(stream: &UnixStream) {
+    if send_keepalive(stream) {
+        continue_shim(stream);
+    }
+    stream.shutdown(Shutdown::Both).ok();
+}

@@ -1,0 +1,97 @@
+//! Passes a container's lines to its log file in batches, on the disk thread.
+
+use std::mem;
+use std::os::fd::BorrowedFd;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::disk::DiskQueue;
+use crate::logs::LogStream;
+use crate::logs::file::LogFile;
+
+/// A log file and the lines that wait for it.
+pub(super) struct QueuedLogFile {
+    /// `None` while the disk thread has it.
+    file: Option<LogFile>,
+    /// Where that thread puts it back.
+    returned: Arc<Mutex<Option<LogFile>>>,
+    batch: Batch,
+    has_compressor_exited: bool,
+}
+
+#[derive(Default)]
+struct Batch {
+    text: Vec<u8>,
+    /// Each line's time, stream and end in the text.
+    lines: Vec<(Timestamp, LogStream, usize)>,
+}
+
+impl Batch {
+    fn write_to(self, file: &mut LogFile) {
+        let mut start = 0;
+        for (time, stream, end) in self.lines {
+            file.write(time, stream, &self.text[mem::replace(&mut start, end)..end]);
+        }
+    }
+}
+
+impl QueuedLogFile {
+    pub(super) fn new(file: LogFile) -> Self {
+        Self { file: Some(file), returned: Arc::default(), batch: Batch::default(), has_compressor_exited: false }
+    }
+
+    pub(super) fn push(&mut self, time: Timestamp, stream: LogStream, line: &[u8]) {
+        self.batch.text.extend_from_slice(line);
+        self.batch.lines.push((time, stream, self.batch.text.len()));
+    }
+
+    pub(super) fn pending_bytes(&self) -> usize {
+        self.batch.text.len() + size_of_val(self.batch.lines.as_slice())
+    }
+
+    pub(super) fn blocking_compressor_fd(&self) -> Option<BorrowedFd<'_>> {
+        self.file.as_ref()?.blocking_compressor_fd()
+    }
+
+    pub(super) fn on_compressor_exit(&mut self) {
+        self.has_compressor_exited = self.blocking_compressor_fd().is_some();
+    }
+
+    /// Queues the pending lines, unless the file is busy.
+    pub(super) fn submit(&mut self, disk: &mut DiskQueue) {
+        self.take_file_back();
+        let resumes = mem::take(&mut self.has_compressor_exited);
+        let has_work = resumes || (!self.batch.lines.is_empty() && self.blocking_compressor_fd().is_none());
+        let Some(mut file) = self.file.take_if(|_| has_work) else { return };
+        // The lines that the file holds back may fill it again, so it gets no more until they are written.
+        let batch = if resumes { Batch::default() } else { mem::take(&mut self.batch) };
+        let returned = Arc::clone(&self.returned);
+        disk.submit(move || {
+            if resumes {
+                file.resume_after_compression();
+            }
+            batch.write_to(&mut file);
+            *returned.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
+        });
+        // Without a thread the write is already done, and no completion follows.
+        self.submit(disk);
+    }
+
+    /// Writes the rest. The disk thread must have finished.
+    pub(super) fn flush_at_exit(&mut self, compression_timeout: Duration) {
+        self.take_file_back();
+        self.has_compressor_exited = false;
+        if let Some(file) = &mut self.file {
+            mem::take(&mut self.batch).write_to(file);
+            file.flush_at_exit(compression_timeout);
+        }
+    }
+
+    fn take_file_back(&mut self) {
+        if self.file.is_none() {
+            self.file = self.returned.lock().unwrap_or_else(PoisonError::into_inner).take();
+        }
+    }
+}

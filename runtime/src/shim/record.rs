@@ -1,0 +1,97 @@
+//! Records the container's state and events. While the container runs, the shim acts first and the disk thread records
+//! it afterwards. A client gets its reply once the records before it are written.
+
+use super::Shim;
+use crate::error::Result;
+use crate::events::Journal;
+use crate::files::Durability;
+
+impl Shim {
+    /// Writes state.json. A write failure must not stop the container.
+    pub(super) fn save_state(&mut self) {
+        self.record_state(Durability::Durable);
+    }
+
+    /// As [`Self::save_state`], but a power cut may bring back what state.json said before.
+    pub(super) fn save_state_unsynced(&mut self) {
+        self.record_state(Durability::Whole);
+    }
+
+    fn record_state(&mut self, durability: Durability) {
+        self.is_state_unsaved = self.disk.is_full();
+        let (state, paths, id) = (self.state.clone(), self.place.paths.clone(), self.place.id.clone());
+        let durability = self.needed_durability(durability);
+        self.record(move || log_write_error(&id, state.store(&paths, durability)));
+    }
+
+    /// Writes state.json and waits for it. The disk thread must be idle.
+    pub(super) fn write_state_file(&self, durability: Durability) -> Result<()> {
+        self.state.store(&self.place.paths, self.needed_durability(durability))
+    }
+
+    /// Skips the disk sync for a container that is removed on exit: it is also removed after a power cut, whatever its
+    /// recorded state.
+    fn needed_durability(&self, durability: Durability) -> Durability {
+        if self.rules.auto_remove || self.is_being_removed { Durability::Volatile } else { durability }
+    }
+
+    pub(super) fn log_write_error(&mut self, written: Result<()>) {
+        if written.is_err() {
+            let id = self.place.id.clone();
+            self.record(move || log_write_error(&id, written));
+        }
+    }
+
+    pub(super) fn log_warning(&mut self, message: &'static str) {
+        let id = self.place.id.clone();
+        self.record(move || tracing::warn!(container.id = %id, "{message}"));
+    }
+
+    /// Writes a container event to the journal.
+    pub(super) fn emit_event(&mut self, action: &str, more: &[(&'static str, &str)]) {
+        let (journal, paths, action) = (Journal::new(&self.place.roots), self.place.paths.clone(), action.to_owned());
+        let more: Vec<_> = more.iter().map(|(key, value)| (*key, (*value).to_owned())).collect();
+        self.record(move || {
+            let more: Vec<_> = more.iter().map(|(key, value)| (*key, value.as_str())).collect();
+            journal.record_container_event_from_disk(&paths, &action, &more);
+        });
+    }
+
+    /// If the disk hangs for so long that the queue is full, events are lost, and the state is saved later.
+    fn record(&mut self, write: impl FnOnce() + Send + 'static) {
+        if self.phase.current_run().is_none() {
+            write();
+        } else if !self.disk.is_full() {
+            self.last_record = self.disk.submit(write);
+        }
+    }
+
+    /// Sends a client its last frame, once everything that has happened so far is recorded.
+    pub(super) fn reply_when_recorded(&mut self, index: usize, kind: u8, payload: Vec<u8>) {
+        self.clients.client_mut(index).pending_reply = Some((self.last_record, kind, payload));
+        self.send_recorded_replies();
+    }
+
+    pub(super) fn send_recorded_replies(&mut self) {
+        for index in self.clients.indices() {
+            let client = self.clients.client_mut(index);
+            if let Some((_, kind, payload)) = client.pending_reply.take_if(|reply| self.disk.is_complete(reply.0)) {
+                client.send_final_frame(kind, &payload);
+            }
+        }
+    }
+
+    pub(super) fn on_disk_progress(&mut self) {
+        self.disk.collect_completions();
+        if self.is_state_unsaved {
+            self.save_state();
+        }
+        self.send_recorded_replies();
+    }
+}
+
+fn log_write_error(id: &str, written: Result<()>) {
+    if let Err(error) = written {
+        tracing::error!(container.id = %id, %error, "cannot write the container's state");
+    }
+}
