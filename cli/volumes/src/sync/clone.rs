@@ -1,6 +1,6 @@
 //! Incremental copies on one host, with reflinks where the file system has them.
 
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -8,17 +8,21 @@ use std::path::Path;
 use rustix::fs::{self, Mode, OFlags};
 use rustix::io::Errno;
 
+use super::fingerprints::{self, Fingerprints};
+use super::patch::{Buffers, Patch};
 use super::state::{Record, State, UPDATED};
 use crate::error::{Context, Result};
 use crate::tree::attributes::Attributes;
-use crate::tree::content::{
-    PAGE_BYTES, SEGMENT_BYTES, next_segment, read_segment, select_runs, set_size, write_sparse,
-};
-use crate::tree::inode::create_root;
+use crate::tree::content::{PAGE_BYTES, set_size};
+use crate::tree::inode::{Inode, create_root};
 use crate::tree::mirror::Mirror;
 use crate::tree::stamp::Stamper;
 use crate::tree::walk::Walk;
 use crate::{Pass, Progress};
+
+/// From this size on, a file has fingerprints, and several threads copy it in the final pass.
+const LARGE_FILE_BYTES: u64 = 4 << 20;
+const THREADS_MAX: usize = 8;
 
 /// Whether files in the directory `source` can be reflinked into the directory `target`. Changes neither.
 #[must_use]
@@ -41,7 +45,8 @@ pub fn clone_tree(source: &Path, target: &Path, state: &Path, pass: Pass, progre
     // The old records stay readable through their descriptor.
     state.remove_list(UPDATED)?;
     let mut records = state.create_list(UPDATED)?;
-    let mut buffers = [Vec::new(), Vec::new()];
+    let threads = if pass == Pass::Final { skep_common::procfs::processor_count().min(THREADS_MAX) } else { 1 };
+    let mut copier = Copier { threads, buffers: Buffers::default(), device_without_reflinks: None, progress };
     while let Some((path, inode)) = walk.next_entry()? {
         progress.check_cancelled()?;
         if let Some(structure) = walk.classify(&path, &inode)? {
@@ -63,12 +68,17 @@ pub fn clone_tree(source: &Path, target: &Path, state: &Path, pass: Pass, progre
             // A flush would add to the pause.
             Pass::Final => None,
         };
-        copy_content(&from, &inode.status, &to, copy.status.len(), &mut buffers, progress).context("copy", &path)?;
+        let open_fingerprints =
+            |size| Fingerprints::open(state.open_fingerprints(&copy)?, stamper.stamp(&copy.status), size);
+        let fingerprints = copier.copy((&inode, &from), (&copy, &to), open_fingerprints).context("copy", &path)?;
         Attributes::read(&inode)
             .and_then(|attributes| attributes.apply(&to))
             .context("copy the attributes of", &path)?;
         if pass == Pass::Final {
             inode.check_unchanged(&path)?;
+        }
+        if let Some(fingerprints) = fingerprints {
+            to.metadata().and_then(|status| fingerprints.publish(stamper.stamp(&status))).context("copy", &path)?;
         }
         if source.is_some() {
             let target = stamp_target(&stamper, &to.metadata().context("copy", &path)?);
@@ -79,43 +89,48 @@ pub fn clone_tree(source: &Path, target: &Path, state: &Path, pass: Pass, progre
     records.publish()
 }
 
-/// Reflinks the file, or else writes the pages that differ.
-fn copy_content(
-    from: &File,
-    status: &Metadata,
-    to: &File,
-    old_size: u64,
-    [new, old]: &mut [Vec<u8>; 2],
-    progress: &Progress,
-) -> io::Result<()> {
-    let size = status.len();
-    if old_size > size {
-        to.set_len(size)?;
-    }
-    match fs::ioctl_ficlone(to, from) {
-        Ok(()) => {
-            progress.add_bytes(size);
-            return set_size(to, size);
+/// Copies the content of the files of one pass.
+struct Copier<'a> {
+    threads: usize,
+    buffers: Buffers,
+    device_without_reflinks: Option<u64>,
+    progress: &'a Progress,
+}
+
+impl Copier<'_> {
+    /// Reflinks the file, or else writes the pages that differ. Returns the fingerprints to publish.
+    fn copy(
+        &mut self,
+        (source, from): (&Inode, &File),
+        (copy, to): (&Inode, &File),
+        open_fingerprints: impl FnOnce(u64) -> io::Result<Fingerprints>,
+    ) -> io::Result<Option<Fingerprints>> {
+        let size = source.status.len();
+        if copy.status.len() > size {
+            to.set_len(size)?;
         }
-        // btrfs answers EINVAL for a file without copy-on-write.
-        Err(
-            Errno::NOTSUP | Errno::XDEV | Errno::INVAL | Errno::NOTTY | Errno::NOSYS | Errno::AGAIN | Errno::TXTBSY,
-        ) => {}
-        Err(error) => return Err(error.into()),
-    }
-    let next = |position| {
-        io::Result::Ok([next_segment(from, position, size)?, next_segment(to, position, old_size.min(size))?])
-    };
-    let mut position = 0;
-    while let Some(offset) = next(position)?.into_iter().flatten().min() {
-        progress.check_cancelled().map_err(io::Error::other)?;
-        read_segment(from, offset, size, new)?;
-        read_segment(to, offset, size, old)?;
-        for run in select_runs(new.len(), PAGE_BYTES, |page| new[page.clone()] != old[page]) {
-            progress.add_bytes(run.len() as u64);
-            write_sparse(to, offset + run.start as u64, &new[run], old_size)?;
+        if self.reflink(source.status.dev(), from, to)? {
+            self.progress.add_bytes(size);
+            return set_size(to, size).map(|()| None);
         }
-        position = offset + SEGMENT_BYTES;
+        let (old_size, is_large) = (copy.status.len().min(size), size >= LARGE_FILE_BYTES);
+        let fingerprints = (is_large && fingerprints::are_fast()).then(|| open_fingerprints(size)).transpose()?;
+        let patch = Patch { from, size, to, old_size, fingerprints: fingerprints.as_ref(), progress: self.progress };
+        patch.apply(if is_large { self.threads } else { 1 }, &mut self.buffers)?;
+        Ok(fingerprints)
     }
-    set_size(to, size)
+
+    fn reflink(&mut self, device: u64, from: &File, to: &File) -> io::Result<bool> {
+        if self.device_without_reflinks == Some(device) {
+            return Ok(false);
+        }
+        match fs::ioctl_ficlone(to, from) {
+            Ok(()) => return Ok(true),
+            Err(Errno::NOTSUP | Errno::NOTTY | Errno::NOSYS) => self.device_without_reflinks = Some(device),
+            // btrfs answers EINVAL for a file without copy-on-write.
+            Err(Errno::XDEV | Errno::INVAL | Errno::AGAIN | Errno::TXTBSY) => {}
+            Err(error) => return Err(error.into()),
+        }
+        Ok(false)
+    }
 }

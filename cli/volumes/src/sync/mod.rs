@@ -1,6 +1,8 @@
 //! Incremental copies of a tree: over a stream, or on one host.
 
 mod clone;
+mod fingerprints;
+mod patch;
 pub(crate) mod protocol;
 mod receive;
 mod send;

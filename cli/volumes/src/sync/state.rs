@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `unchanged`, `updated` | the records of the files that the last pass skipped and wrote, each in walk order |
 //! | `DEVICE-INODE.hashes` | the block hashes of a large target file; valid only while a record says so |
+//! | `DEVICE-INODE.fingerprints` | their counterpart for a local copy, which says itself when it is valid |
 //!
 //! A file's record is dropped before its content changes, and is published again only once that content is complete.
 
@@ -87,13 +88,21 @@ impl State {
     }
 
     pub(super) fn open_hashes(&self, target: &Inode) -> std::io::Result<File> {
+        self.open_for_target(target, "hashes")
+    }
+
+    pub(super) fn open_fingerprints(&self, target: &Inode) -> std::io::Result<File> {
+        self.open_for_target(target, "fingerprints")
+    }
+
+    fn open_for_target(&self, target: &Inode, extension: &str) -> std::io::Result<File> {
         let (device, inode) = target.id();
         File::options()
             .read(true)
             .write(true)
             .create(true)
             .truncate(false)
-            .open(self.path.join(format!("{device}-{inode}.hashes")))
+            .open(self.path.join(format!("{device}-{inode}.{extension}")))
     }
 }
 

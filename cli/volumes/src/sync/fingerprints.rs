@@ -1,0 +1,90 @@
+//! Fingerprints of the blocks of a large local copy, so that a later pass reads the source and not the copy as well.
+//!
+//! A fingerprint is the block's AES-GCM tag under a random key, which is several times faster than a cryptographic hash.
+//! Neither key nor tags leave the private state directory, so two blocks collide with a probability below 2^-115,
+//! whoever chooses them. The ciphertext is discarded, which is why the nonce may be constant.
+//!
+//! The file holds the copy's stamp, the key, and one tag for each block. The stamp is zero while the copy changes.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use ring::aead::{AES_128_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::error::Unspecified;
+use ring::rand::{SecureRandom, SystemRandom};
+
+use crate::tree::content::{SEGMENT_BYTES, read_up_to};
+use crate::tree::stamp::Stamp;
+
+pub(super) const BLOCK_BYTES: usize = 64 << 10;
+const SEGMENT_BLOCKS: usize = SEGMENT_BYTES as usize / BLOCK_BYTES;
+
+/// A stamp, a key or a tag.
+type Field = [u8; 16];
+
+pub(super) struct Fingerprints {
+    file: File,
+    key: LessSafeKey,
+}
+
+/// Without AES instructions, reading the copy is faster.
+pub(super) fn are_fast() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    return std::arch::is_x86_feature_detected!("aes");
+    #[cfg(target_arch = "aarch64")]
+    return std::arch::is_aarch64_feature_detected!("aes");
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    false
+}
+
+impl Fingerprints {
+    /// Keeps the tags of the first `size` bytes if the copy still has the stamp that they were published with.
+    pub(super) fn open(file: File, copy: Stamp, size: u64) -> io::Result<Self> {
+        let mut header = [Field::default(); 2];
+        read_up_to(&file, 0, header.as_flattened_mut())?;
+        let [stamp, mut key] = header;
+        if stamp != copy.to_le_bytes() {
+            // No earlier tag matches under a new key.
+            SystemRandom::new().fill(&mut key).map_err(cipher_error)?;
+        }
+        file.write_all_at([Field::default(), key].as_flattened(), 0)?;
+        file.set_len(tag_position(size))?;
+        Ok(Self { file, key: LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &key).map_err(cipher_error)?) })
+    }
+
+    /// Stores the tags of a segment, and returns which of its blocks had another. The caller has to copy those.
+    pub(super) fn update(
+        &self,
+        offset: u64,
+        segment: &[u8],
+        scratch: &mut Vec<u8>,
+    ) -> io::Result<[bool; SEGMENT_BLOCKS]> {
+        let mut old = [Field::default(); SEGMENT_BLOCKS];
+        read_up_to(&self.file, tag_position(offset), old.as_flattened_mut())?;
+        let mut new = old;
+        for (block, field) in segment.chunks(BLOCK_BYTES).zip(&mut new) {
+            block.clone_into(scratch);
+            let nonce = Nonce::assume_unique_for_key([0; NONCE_LEN]);
+            let tag = self.key.seal_in_place_separate_tag(nonce, Aad::empty(), scratch).map_err(cipher_error)?;
+            field.copy_from_slice(tag.as_ref());
+        }
+        if new != old {
+            self.file.write_all_at(new.as_flattened(), tag_position(offset))?;
+        }
+        Ok(std::array::from_fn(|index| new[index] != old[index]))
+    }
+
+    /// Declares the tags valid for the complete copy with this stamp.
+    pub(super) fn publish(self, copy: Stamp) -> io::Result<()> {
+        self.file.write_all_at(&copy.to_le_bytes(), 0)
+    }
+}
+
+fn tag_position(offset: u64) -> u64 {
+    (2 + offset / BLOCK_BYTES as u64) * size_of::<Field>() as u64
+}
+
+fn cipher_error(_: Unspecified) -> io::Error {
+    io::Error::other("cannot compute a fingerprint")
+}

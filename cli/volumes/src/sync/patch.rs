@@ -1,0 +1,145 @@
+//! Brings a local copy of a file up to date by writing the pages that differ.
+//!
+//! The whole source is read. The kernel does not say which pages have changed: stores through a mapping and direct I/O
+//! leave no lasting trace but the file's times.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::sync::{Mutex, PoisonError};
+use std::thread;
+
+use super::fingerprints::{BLOCK_BYTES, Fingerprints};
+use crate::Progress;
+use crate::tree::content::{
+    PAGE_BYTES, SEGMENT_BYTES, is_zero, next_segment, read_segment, select_runs, set_size, write_sparse,
+};
+
+/// For the source and for the copy.
+pub(super) type Buffers = [Vec<u8>; 2];
+
+/// The update of one file.
+pub(super) struct Patch<'a> {
+    pub(super) from: &'a File,
+    pub(super) size: u64,
+    pub(super) to: &'a File,
+    /// At most `size`.
+    pub(super) old_size: u64,
+    pub(super) fingerprints: Option<&'a Fingerprints>,
+    pub(super) progress: &'a Progress,
+}
+
+impl Patch<'_> {
+    /// The threads take segments in turn, so that the disk is still read in order.
+    pub(super) fn apply(&self, threads: usize, buffers: &mut Buffers) -> io::Result<()> {
+        let position = &Mutex::new(0);
+        thread::scope(|scope| {
+            let work = || self.copy_segments(position, &mut Buffers::default());
+            let helpers: Vec<_> = (1..threads).flat_map(|_| thread::Builder::new().spawn_scoped(scope, work)).collect();
+            self.copy_segments(position, buffers)?;
+            helpers
+                .into_iter()
+                .try_for_each(|helper| helper.join().map_err(|_| io::Error::other("a thread panicked"))?)
+        })?;
+        set_size(self.to, self.size)
+    }
+
+    fn copy_segments(&self, position: &Mutex<u64>, [new, old]: &mut Buffers) -> io::Result<()> {
+        while let Some(offset) = self.take_segment(position)? {
+            self.progress.check_cancelled().map_err(io::Error::other)?;
+            read_segment(self.from, offset, self.size, new)?;
+            let changed = self.fingerprints.map(|stored| stored.update(offset, new, old)).transpose()?;
+            for run in select_runs(new.len(), BLOCK_BYTES, |block| {
+                changed.is_none_or(|changed| changed[block.start / BLOCK_BYTES])
+            }) {
+                self.write_differences(offset + run.start as u64, &new[run], old)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The next segment in which either file has data.
+    fn take_segment(&self, position: &Mutex<u64>) -> io::Result<Option<u64>> {
+        let mut position = position.lock().unwrap_or_else(PoisonError::into_inner);
+        let next = [next_segment(self.from, *position, self.size)?, next_segment(self.to, *position, self.old_size)?];
+        Ok(next.into_iter().flatten().min().inspect(|offset| *position = offset + SEGMENT_BYTES))
+    }
+
+    fn write_differences(&self, offset: u64, new: &[u8], old: &mut Vec<u8>) -> io::Result<()> {
+        let is_new = offset >= self.old_size;
+        if !is_new {
+            read_segment(self.to, offset, offset + new.len() as u64, old)?;
+        }
+        let differs = |page: Range<usize>| if is_new { !is_zero(&new[page]) } else { new[page.clone()] != old[page] };
+        for run in select_runs(new.len(), PAGE_BYTES, differs) {
+            self.progress.add_bytes(run.len() as u64);
+            write_sparse(self.to, offset + run.start as u64, &new[run], self.old_size)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// The source, the copy and the fingerprints.
+    fn files() -> [File; 3] {
+        std::array::from_fn(|_| tempfile::tempfile_in("/dev/shm").unwrap())
+    }
+
+    fn content(file: &File) -> Vec<u8> {
+        let mut bytes = vec![0; file.metadata().unwrap().len() as usize];
+        file.read_exact_at(&mut bytes, 0).unwrap();
+        bytes
+    }
+
+    fn patch([from, to, stored]: &[File; 3], stamp: u128) -> Fingerprints {
+        let size = from.metadata().unwrap().len();
+        let old_size = to.metadata().unwrap().len().min(size);
+        to.set_len(old_size).unwrap();
+        let fingerprints = Fingerprints::open(stored.try_clone().unwrap(), stamp, size).unwrap();
+        let patch =
+            Patch { from, size, to, old_size, fingerprints: Some(&fingerprints), progress: &Progress::default() };
+        patch.apply(3, &mut Buffers::default()).unwrap();
+        fingerprints
+    }
+
+    #[test]
+    fn unchanged_blocks_are_skipped_only_after_a_complete_pass_with_the_same_stamp() {
+        for (is_interrupted, stamp, is_skipped) in [(false, 1, true), (false, 2, false), (true, 1, false)] {
+            let files = files();
+            files[0].write_all_at(&vec![7; BLOCK_BYTES], 0).unwrap();
+            patch(&files, 1).publish(1).unwrap();
+            if is_interrupted {
+                patch(&files, 1);
+            }
+            files[1].write_all_at(&[8], 0).unwrap();
+            patch(&files, stamp);
+            assert_eq!(content(&files[1])[0] == 8, is_skipped);
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn fingerprinted_copy_is_exact_after_writes_and_truncations(
+            edits in prop::collection::vec((0..4_u8, 0..2_200_000_u64, 1..1_200_000_usize), 1..12),
+        ) {
+            let files = files();
+            for (value, offset, length) in edits {
+                match value {
+                    3 => files[0].set_len(offset).unwrap(),
+                    _ => files[0].write_all_at(&vec![value; length], offset).unwrap(),
+                }
+                patch(&files, 1).publish(1).unwrap();
+                prop_assert!(content(&files[0]) == content(&files[1]));
+            }
+        }
+    }
+}
