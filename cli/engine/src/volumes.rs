@@ -12,6 +12,7 @@ use crate::docker::{reject_unknown_fields, volume as docker};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
+use crate::maintenance::volume_marks::Mark;
 use crate::mount::validate_volume_driver;
 
 /// Selects the unused volumes to prune.
@@ -40,6 +41,12 @@ impl PruneVolumes {
     pub fn includes_named_volumes(&self) -> Result<bool> {
         self.filters.reject_unknown_keys(&["label", "label!", "all"])?;
         Ok(self.filters.flag("all")?.unwrap_or(false))
+    }
+
+    fn selects(&self, volume: &Volume, includes_named: bool) -> bool {
+        volume.options.is_empty()
+            && (includes_named || volume.anonymous)
+            && self.filters.matches_label_filters(&docker_labels(volume))
     }
 
     #[doc(hidden)]
@@ -79,15 +86,7 @@ impl Engine {
         let runtime = self.runtime()?;
         filters.reject_unknown_keys(&["dangling", "driver", "label", "name"])?;
         let (dangling, names) = (filters.flag("dangling")?, filters.names("name")?);
-        let mut used = Vec::new();
-        if dangling.is_some() {
-            for container in runtime.list(true)? {
-                used.extend(container.mounts.into_iter().filter_map(|mount| match mount.kind {
-                    MountType::Volume { name, .. } => Some(name),
-                    MountType::Bind { .. } | MountType::Image { .. } | MountType::Tmpfs { .. } => None,
-                }));
-            }
-        }
+        let used = if dangling.is_some() { self.volumes_of_containers()? } else { BTreeSet::new() };
         let wanted = |volume: &Volume| {
             filters.all_labels_match("label", &docker_labels(volume))
                 && names.has(&volume.name)
@@ -125,12 +124,50 @@ impl Engine {
         Ok(self.runtime()?.volumes().remove(name, force)?)
     }
 
-    /// Removes the volumes that no container uses. Those whose files are elsewhere stay: it would free nothing.
+    /// Removes the volumes that no container uses. Those whose files are elsewhere stay: it would free nothing. So do those
+    /// with the current data of a service; see [`Self::volumes_kept_by_prune`].
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
     pub fn prune_volumes(&self, request: &PruneVolumes) -> Result<PrunedVolumes> {
         self.prune_volumes_except(request, &BTreeSet::new())
+    }
+
+    /// One sentence for each unused volume that this prune selects, but keeps for the swarm.
+    ///
+    /// # Errors
+    /// As [`Self::prune_volumes`].
+    pub fn volumes_kept_by_prune(&self, request: &PruneVolumes) -> Result<Vec<String>> {
+        self.describe_kept_volumes(request, &BTreeSet::new())
+    }
+
+    pub(crate) fn describe_kept_volumes(
+        &self,
+        request: &PruneVolumes,
+        spared: &BTreeSet<String>,
+    ) -> Result<Vec<String>> {
+        let (all, used) = (request.includes_named_volumes()?, self.volumes_of_containers()?);
+        let mut volumes = self.runtime()?.volumes().list()?;
+        volumes.retain(|volume| request.selects(volume, all) && !used.contains(&volume.name));
+        let note = |volume: &Volume| {
+            Some(format!("volume {} was kept: {}", volume.name, self.reason_to_keep(volume, spared)?))
+        };
+        Ok(volumes.iter().filter_map(note).collect())
+    }
+
+    fn reason_to_keep(&self, volume: &Volume, spared: &BTreeSet<String>) -> Option<String> {
+        let mark = Mark::KeptFor.read(volume).unwrap_or_else(|error| error.to_string());
+        let is_spared = || spared.contains(&volume.name).then(|| "a service or a volume operation needs it".to_owned());
+        Some(mark).filter(|mark| !mark.is_empty() && self.is_in_swarm()).or_else(is_spared)
+    }
+
+    fn volumes_of_containers(&self) -> Result<BTreeSet<String>> {
+        let mounts = self.runtime()?.list(true)?.into_iter().flat_map(|container| container.mounts);
+        let names = mounts.filter_map(|mount| match mount.kind {
+            MountType::Volume { name, .. } => Some(name),
+            MountType::Bind { .. } | MountType::Image { .. } | MountType::Tmpfs { .. } => None,
+        });
+        Ok(names.collect())
     }
 
     /// As [`Self::prune_volumes`], but keeps the volumes in `spared`, and any that are created meanwhile.
@@ -141,12 +178,8 @@ impl Engine {
     ) -> Result<PrunedVolumes> {
         let all = request.includes_named_volumes()?;
         let runtime = self.runtime()?;
-        let is_selected = |volume: &Volume| {
-            volume.options.is_empty()
-                && (all || volume.anonymous)
-                && request.filters.matches_label_filters(&docker_labels(volume))
-                && !spared.contains(&volume.name)
-        };
+        let is_selected =
+            |volume: &Volume| request.selects(volume, all) && self.reason_to_keep(volume, spared).is_none();
         let selected = runtime.volumes().list()?.into_iter().filter(is_selected);
         let sizes: BTreeMap<String, u64> =
             selected.map(|volume| (volume.name, directory_size(&volume.mountpoint).disk_bytes)).collect();

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use skep_common::template;
 
-use super::{Mount, Node, Schedule, Service, Task, TaskSpec};
+use super::{Mode, Mount, Node, Schedule, Service, Task, TaskSpec};
 use crate::api::{BackupPolicy, MountType, VolumeCopy};
 
 impl TaskSpec {
@@ -44,6 +44,18 @@ impl Task {
         self.spec.data_mounts().filter_map(|mount| self.volume_name(&mount.source, node)).map(Cow::into_owned).collect()
     }
 
+    /// Those of them that it can write to.
+    pub(crate) fn writable_volume_names(&self, node: Option<&Node>) -> Vec<String> {
+        let mounts = self.spec.data_mounts().filter(|mount| !mount.read_only);
+        mounts.filter_map(|mount| self.volume_name(&mount.source, node)).map(Cow::into_owned).collect()
+    }
+
+    /// Whether it writes to a volume that `other` also writes to if both are on `node`.
+    pub(crate) fn shares_writable_volume(&self, other: &Self, node: Option<&Node>) -> bool {
+        let names = self.writable_volume_names(node);
+        !names.is_empty() && other.writable_volume_names(node).iter().any(|name| names.contains(name))
+    }
+
     /// Its slot, as [`VolumeCopy::slots`] names it.
     pub(crate) fn slot_name(&self) -> String {
         format!("{}.{}", self.service_annotations.name, self.slot)
@@ -51,6 +63,31 @@ impl Task {
 }
 
 impl Service {
+    /// Whether its tasks wait for their data, and never overlap on it. For a replicated service, that is volume affinity.
+    pub fn guards_data(&self) -> bool {
+        let is_default = self.default_volume_affinity && self.spec.mode == Mode::Global;
+        let is_implied = |mount: &Mount| !self.spec.backups.is_empty() || is_default && !mount.read_only;
+        self.has_volume_affinity() || !self.spec.no_volume_affinity && self.spec.task.data_mounts().any(is_implied)
+    }
+
+    /// 0 unless it is replicated.
+    pub(crate) fn replica_count(&self) -> u64 {
+        if let Mode::Replicated(replicas) = self.spec.mode { self.effective_replicas(replicas) } else { 0 }
+    }
+
+    /// Whether a slot mounts this volume on `node` if it has the task spec `spec`.
+    pub(crate) fn mounts_volume(&self, spec: &TaskSpec, slot: u64, name: &str, node: Option<&Node>) -> bool {
+        let task = || Task {
+            service_id: self.id.clone(),
+            service_annotations: self.spec.annotations.clone(),
+            slot,
+            ..Task::default()
+        };
+        let expands =
+            |source: &str| source.contains("{{") && task().volume_name(source, node).is_some_and(|it| it == name);
+        spec.data_mounts().any(|mount| mount.source == name || expands(&mount.source))
+    }
+
     /// An unstored task of a slot with the current spec, for expanding templates and checking placement.
     pub(crate) fn sample_task(&self, slot: u64) -> Task {
         Task {

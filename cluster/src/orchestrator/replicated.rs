@@ -22,7 +22,10 @@ pub(crate) fn plan_replicated_slots<'a>(
     let (mut kept, foreign): (Vec<_>, Vec<_>) = slots.into_iter().partition(|s| matches!(s.place, TaskSlot::Slot(_)));
     let mut removed = foreign;
     if kept.len() > replicas {
-        let mut order = slot_removal_order(context.view, service, &kept);
+        let mut order = match service.has_volume_affinity() {
+            true => volumes::slot_removal_order(context.view, service, &kept),
+            false => slot_removal_order(context.view, service, &kept),
+        };
         let is_old = |task: &Task| context.view.is_task_outdated(service, task);
         let is_proven =
             |&index: &usize| kept[index].has_running_task() && kept[index].current_task().is_some_and(is_old);

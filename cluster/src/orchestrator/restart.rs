@@ -13,7 +13,7 @@ use super::single::Occupant;
 use super::slots::{Slot, task_may_still_run};
 use super::task::{create_task_action, new_task_for_slot};
 use super::update::is_update_deferred;
-use super::{Context, relocate, shutdown_task_action};
+use super::{Context, relocate, shutdown_task_action, volumes};
 use crate::api::StoreAction;
 use crate::model::{
     Mode, Node, NodeAvailability, Phase, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints,
@@ -245,8 +245,8 @@ fn restart_ended_slot_if_due(
     std::iter::once(update(now)).chain(next).collect()
 }
 
-/// Whether the update in progress starts a slot's new task while the old one runs. If both need the same host port or
-/// the same `max_replicas_per_node` place, the old one must stop first.
+/// Whether the update in progress starts a slot's new task while the old one runs. If both need the same host port,
+/// `max_replicas_per_node` place or guarded volume, the old one must stop first.
 pub(super) fn uses_start_first_order(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let order = service.phase().config().map_or(UpdateOrder::StopFirst, |config| config.order);
     let wanted: Vec<_> = service.spec.endpoint.host_ports().collect();
@@ -255,6 +255,7 @@ pub(super) fn uses_start_first_order(context: &Context<'_>, service: &Service, s
     order == UpdateOrder::StartFirst
         && slot.has_running_task()
         && may_overlap
+        && !volumes::would_have_two_writers(context.view, service, slot)
         && !is_blocked_by_max_replicas(context, service, slot)
 }
 
@@ -364,7 +365,9 @@ fn release_waiting_task(
     let stopped_by = stopping_ns.map_or(0, |wait| task.waits_since_ns().saturating_add(wait));
     let due = task.not_before_ns.max(stopped_by);
     if context.now_ns < due {
-        decision.schedule_wakeup(due);
+        if due < i64::MAX {
+            decision.schedule_wakeup(due);
+        }
         return None;
     }
     let desired_state = TaskState::Running;

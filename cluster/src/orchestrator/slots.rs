@@ -88,7 +88,9 @@ pub(crate) fn stopping_slots(view: &View, service: &Service) -> BTreeMap<TaskSlo
     let mut places = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|t| !t.is_desired_to_run() && task_may_still_run(view, t)) {
         let longest = task.spec.connection_drain_timeout_ns().saturating_add(task.spec.stop_grace_period_ns());
-        let wait = STOP_WAIT_NS.max(longest.saturating_add(STOP_MARGIN_NS));
+        // However long it takes, a successor must not write to the same files. A node that hangs goes down.
+        let is_writer = service.guards_data() && task.spec.data_mounts().any(|mount| !mount.read_only);
+        let wait = if is_writer { i64::MAX } else { STOP_WAIT_NS.max(longest.saturating_add(STOP_MARGIN_NS)) };
         let longest = places.entry(task.task_slot()).or_insert(wait);
         *longest = wait.max(*longest);
     }

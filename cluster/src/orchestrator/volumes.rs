@@ -7,7 +7,9 @@ use itertools::Itertools;
 
 use super::slots::Slot;
 use super::{Context, Plan};
+use crate::data_guard::waits_for_data;
 use crate::model::{Phase, Service, Task, TaskSlot};
+use crate::store::View;
 
 /// The service with corrected volume nodes, if the recorded ones are out of date. A removed node has no volumes.
 pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots: &[Slot<'_>]) -> Option<Service> {
@@ -32,7 +34,16 @@ pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots:
     // A machine that has joined again still has its volumes.
     let moved =
         known.iter().filter_map(|(slot, node)| Some((*slot, context.view.find_rejoined_node(node)?.id.to_string())));
-    let found: Vec<_> = found.chain(moved).collect();
+    let returned = slots.iter().filter_map(Slot::current_task).filter(|task| {
+        let is_elsewhere = known.get(&task.slot).is_some_and(|node| task.node_id != node.as_str());
+        is_elsewhere
+            && task.is_desired_to_run()
+            && task.is_on_its_node()
+            && context.view.node_with_earlier_volumes(service, task) == Some(task.node_id.as_str())
+            && context.view.find_rejoined_node(&task.node_id).is_none()
+    });
+    let returned = returned.map(|task| (task.slot, task.node_id.to_string()));
+    let found: Vec<_> = found.chain(returned).chain(moved).collect();
     if found.is_empty() && known.values().all(|node| is_there(node)) {
         return None;
     }
@@ -59,6 +70,31 @@ pub(super) fn sync_volume_order(service: &Service, plan: &Plan<'_>) -> Option<Se
         volume_order.clear();
     }
     (volume_order != service.volume_order).then(|| Service { volume_order, ..service.clone() })
+}
+
+/// Slot indices in removal order: slots without data, those that cannot run, and then the latest additions. A slot that is only
+/// restarting or moving keeps its rank, so that scaling up and down again leaves the original data in service.
+pub(super) fn slot_removal_order(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec<usize> {
+    let ranks: BTreeMap<u64, usize> = volume_slots_by_recency(service).zip(0..).collect();
+    let key = |slot: &Slot<'_>| {
+        let task = slot.current_task()?;
+        let node = service.node_holding_slot_volumes(task.slot).and_then(|node| view.node(node));
+        let is_stuck = !task.is_desired_to_run()
+            || task.consecutive_failure_count() > 1
+            || waits_for_data(task)
+            || node.is_none_or(|node| !node.may_take_tasks());
+        Some((node.is_none(), is_stuck && !slot.has_running_task(), ranks.get(&task.slot), task.slot))
+    };
+    (0..slots.len()).sorted_by_cached_key(|&index| key(&slots[index])).rev().collect()
+}
+
+/// Whether the slot's next task would write to a guarded volume that its running task writes to.
+pub(super) fn would_have_two_writers(view: &View, service: &Service, slot: &Slot<'_>) -> bool {
+    let had_affinity = || service.previous_spec.as_ref().is_some_and(|spec| service.has_volume_affinity_with(spec));
+    (service.guards_data() || had_affinity())
+        && slot
+            .active_tasks()
+            .any(|task| task.shares_writable_volume(&service.sample_task(task.slot), view.node_of(task)))
 }
 
 /// The tasks of a slot that may have written to its volumes, the newest first.

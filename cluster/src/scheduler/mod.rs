@@ -5,6 +5,7 @@
 //! of tasks cost little more than one. A task that can go nowhere keeps the reason in its status. One that runs is moved
 //! only on request: see [`rebalance`].
 
+mod existing_data;
 mod filters;
 mod neighbours;
 mod nodes;
@@ -21,9 +22,11 @@ use std::sync::Arc;
 
 use skep_common::duration::SECOND_NS;
 
+use crate::data_guard;
 use crate::model::{NodeId, Service, ServiceId, Task, TaskSlot, TaskState};
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{ChangeReader, View, update};
+use existing_data::{SlotNodes, nodes_with_existing_data};
 use filters::{Filter, RejectReason};
 use neighbours::{AffinityPreference, AffinityRules};
 use nodes::{NodeInfo, NodeInfoCache};
@@ -87,12 +90,15 @@ impl Reconciler for Scheduler {
             let Some(first) = tasks.first() else { continue };
             let filter = Filter::new(first, &round.demands);
             let service = view.services().get(&first.service_id).map(AsRef::as_ref);
+            let existing = service.map(|service| nodes_with_existing_data(view, service)).unwrap_or_default();
             let (bound, mut free): (Vec<&Task>, Vec<&Task>) =
-                tasks.into_iter().partition(|task| required_node(view, service, task).is_some());
+                tasks.into_iter().partition(|task| required_node(view, service, task, &existing).is_some());
             let moving = OnceCell::new();
             for task in bound {
-                let other = round.find_fallback_node(service, task, &filter, &moving);
-                let node = other.as_ref().map(NodeId::as_str).or_else(|| required_node(view, service, task));
+                let other = round
+                    .find_fallback_node(service, task, &filter, &moving)
+                    .filter(|_| !existing.contains_key(&task.slot));
+                let node = other.as_ref().map(NodeId::as_str).or_else(|| required_node(view, service, task, &existing));
                 round.assign_to_bound_node(task, node, &filter);
             }
             if claim == SchedulingPriority::Succeeds {
@@ -257,6 +263,11 @@ impl<'a> SchedulingPass<'a> {
             );
         };
         if let Some(reason) = volumes::wait_reason(self.demands.view, task, &info.node) {
+            // It can run nowhere else, so no other task may take its room meanwhile.
+            if filter.reject_reason(info).is_none() {
+                info.account_for_task(task);
+                self.taken.insert(info.node.id.clone());
+            }
             set_pending_reason(task, &reason, self.now_ns, &mut self.decision);
         } else if filter.reject_reason(info).is_some() {
             let mut reason = explain_unschedulable(filter, [&*info]);
@@ -301,25 +312,33 @@ impl<'a> SchedulingPass<'a> {
 }
 
 /// The node on which it has to be. A node that was removed has taken its volumes along.
-fn required_node<'a>(view: &'a View, service: Option<&'a Service>, task: &'a Task) -> Option<&'a str> {
+fn required_node<'a>(
+    view: &'a View,
+    service: Option<&'a Service>,
+    task: &'a Task,
+    existing: &SlotNodes<'a>,
+) -> Option<&'a str> {
     let given = |node: &'a NodeId| Some(node.as_str()).filter(|node| !node.is_empty());
-    let of_volumes = || service?.node_holding_slot_volumes(task.slot).filter(|node| view.nodes().contains_key(*node));
+    let of_slot = || service?.node_holding_slot_volumes(task.slot).or(existing.get(&task.slot).copied());
     // The allocator may prefer the node of the previous task, from which the volumes have since moved.
     given(&task.node_id)
-        .or_else(of_volumes)
+        .or_else(|| view.node_with_earlier_volumes(service?, task))
+        .or_else(|| of_slot().filter(|node| view.nodes().contains_key(*node)))
         .or_else(|| given(&task.preferred_node))
-        .or_else(|| volumes::node_with_existing_data(view, service?, task))
 }
 
 fn build_ranking_preferences(demands: &AffinityRules<'_>, task: &Task, merits: PlacementHints) -> RankingPreferences {
     let packed_by = demands.view.uses_binpack_placement(&task.spec).then(|| task.spec.resources.reservations.clone());
-    RankingPreferences { pulls: demands.preferences_for(task), packed_by, merits }
+    let avoided = volumes::nodes_with_superseded_copies(demands.view, task).into_iter().map(NodeId::from).collect();
+    RankingPreferences { pulls: demands.preferences_for(task), packed_by, merits, avoided }
 }
 
 fn assign_task(view: &View, task: &Task, info: &NodeInfo, now_ns: i64) -> Option<Task> {
-    let task = task.with_later_state(TaskState::Assigned, "scheduler assigned task to node", now_ns)?;
+    let expectations = view.task_expectations(task, &info.node);
+    let mut task = task.with_later_state(TaskState::Assigned, "scheduler assigned task to node", now_ns)?;
+    data_guard::attach_expectations(&mut task, &expectations);
     let assigned_resources = info.available.select_generic_resources(&task.spec.resources.reservations);
-    let volume_warning = volumes::data_left_behind_warning(view, &task, &info.node);
+    let volume_warning = volumes::data_warning(view, &task, info);
     Some(Task {
         node_id: info.node.id.clone(),
         preferred_node: NodeId::default(),

@@ -14,7 +14,7 @@ use crate::model::constraints::node_spread_attribute;
 use crate::model::{FreeResources, NodeId, Resources, ServiceId, Task};
 
 /// A node's score; lower is better. In order: repeated failures or no support for routes, affinity-adjusted task count, utilization (fullest
-/// first), tasks of the service, total tasks.
+/// first) or being avoided, tasks of the service, total tasks.
 type Score = (bool, i64, Reverse<i64>, usize, usize);
 /// Breaks ties between equal scores; lower is better: whether the image is missing, then node load. **Never causes a
 /// task to move.**
@@ -32,6 +32,8 @@ pub(super) struct RankingPreferences {
     pub packed_by: Option<Resources>,
     /// Hints that break ties between otherwise equal nodes.
     pub merits: PlacementHints,
+    /// When tasks are spread, these nodes come after all others that run as many tasks of the service.
+    pub avoided: BTreeSet<NodeId>,
 }
 
 /// The nodes that may take a task of one group, best first.
@@ -183,7 +185,13 @@ impl<'a> NodeQueue<'a> {
             }
             None => {
                 let worth = i64::try_from(tasks).unwrap_or(i64::MAX).saturating_sub(pull);
-                (faulty, worth, Reverse(0), tasks, info.tasks.saturating_sub(fewer))
+                (
+                    faulty,
+                    worth,
+                    Reverse(-i64::from(self.taste.avoided.contains(&info.node.id))),
+                    tasks,
+                    info.tasks.saturating_sub(fewer),
+                )
             }
         }
     }

@@ -84,7 +84,9 @@ fn current_request(service: &Service, now_ns: i64, decision: &mut Decision) -> O
 }
 
 fn may_move_tasks(service: &Service) -> bool {
-    matches!(service.spec.mode, Mode::Replicated(_)) && !service.spec.task.requires_stop_before_replacement()
+    matches!(service.spec.mode, Mode::Replicated(_))
+        && !service.spec.task.requires_stop_before_replacement()
+        && !service.has_volume_affinity()
 }
 
 /// When monitoring ends for tasks that have just moved or restarted after a failure, in nanoseconds since the epoch.

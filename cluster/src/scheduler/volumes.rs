@@ -1,32 +1,14 @@
-//! The scheduler's rules for volumes: where a slot's data is, when its task must wait, and which nodes can take it.
+//! The scheduler's rules for volumes: when a task must wait, what it is warned of, and which nodes can take a slot.
 
+use super::existing_data::{is_same_for_all_slots, rival_copy};
 use super::filters::Filter;
 use super::neighbours::AffinityRules;
 use super::nodes::{NodeInfo, collect_node_infos};
 use super::reasons::explain_unschedulable;
-use crate::api::{VolumeCopy, VolumeOperation};
-use crate::model::constraints::parse_stored_constraints;
-use crate::model::{Mode, Node, NodeId, Service, Task};
+use crate::api::{DataProblem, VolumeCopy, VolumeOperation};
+use crate::data_guard;
+use crate::model::{Node, NodeId, Task, TaskState};
 use crate::store::{ServiceSlot, View};
-
-/// The node to which a slot without a recorded node returns: where a removed service of that name left the slot's data, or where
-/// the only copy of its volume is.
-pub(super) fn node_with_existing_data<'a>(view: &'a View, service: &Service, task: &Task) -> Option<&'a str> {
-    if !service.has_volume_affinity() {
-        return None;
-    }
-    let (names, slot) = (task.volume_names(None), task.slot_name());
-    let own = names.iter().flat_map(|name| view.copies_of_volume(name)).find(|copy| copy.slots.contains(&slot));
-    let only = |name: &String| {
-        let is_shared_by_replicas =
-            service.spec.mode != Mode::Replicated(1) && task.spec.data_mounts().any(|mount| mount.source == *name);
-        let mut copies = view.copies_of_volume(name);
-        copies.next().filter(|_| copies.next().is_none() && !is_shared_by_replicas)
-    };
-    let node = view.node(&own.or_else(|| names.iter().find_map(only))?.node_id)?;
-    let rules = parse_stored_constraints(&task.spec.placement.constraints);
-    rules.iter().all(|rule| rule.matches(node)).then_some(node.id.as_str())
-}
 
 /// Why a task must not start on this node yet.
 pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<String> {
@@ -42,47 +24,110 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<Strin
         let (kind, volumes) = (operation.kind_name(), operation.volumes.join(", "));
         return Some(format!("waits for the {kind} of volume {volumes}: see `skep volume ps`"));
     }
-    let service = view.services().get(&task.service_id)?;
-    let has_backups = !service.spec.backups.is_empty() && !service.spec.no_volume_affinity;
-    if !service.has_volume_affinity() && !has_backups {
-        return None;
+    if let Some(problem) = view.blocking_problem(task, node) {
+        return Some(problem);
     }
-    let slot = task.slot_name();
-    let mut own = names.iter().flat_map(|name| view.copies_of_volume(name)).filter(|copy| copy.slots.contains(&slot));
-    own.find_map(|VolumeCopy { name, node_id, hostname, is_unconfirmed, .. }| {
+    let service = view.services().get(&task.service_id).filter(|service| service.guards_data())?;
+    let is_pinned = service.node_holding_slot_volumes(task.slot).is_some();
+    let mut copies = view.copies_of_slot(task, Some(node));
+    // A renamed service has no slot on the copy that it takes over.
+    copies.extend(names.iter().filter_map(|name| view.volume_copy(name, id)).filter(|copy| !copy.slots.is_empty()));
+    let unavailable = copies.into_iter().find_map(|copy| {
+        let VolumeCopy { name, node_id, hostname, .. } = copy;
         let has_rejoined = || view.find_rejoined_node(node_id).is_some_and(|new| new.id == node.id);
-        if *is_unconfirmed && node_id == id || has_rejoined() {
-            return Some(format!(
-                "volume {name} was not found on {hostname}: use `skep volume restore`, or run `skep volume create {name}` \
-                 there to start empty"
-            ));
+        if copy.is_unconfirmed && node_id == id || has_rejoined() {
+            data_guard::describe(DataProblem::Missing, name, hostname)
+        } else if task.slot != 0 && view.node(node_id).is_none() {
+            view.data_problem(copy)
+        } else {
+            (is_pinned && view.volume_copy(name, id).is_none()).then(|| {
+                let (to, accept) = (node.hostname(), data_guard::accept_command(name, hostname));
+                format!(
+                    "volume {name} is on {hostname}, and the task's other volumes are on {to}: run `skep volume move {name} \
+                     --from {hostname} --to {to}`, or {accept} to start empty"
+                )
+            })
         }
-        (has_backups && task.slot != 0 && view.node(node_id).is_none()).then(|| {
-            format!(
-                "volume {name} was on the removed node {hostname}: use `skep volume restore`, or update the service with \
-                 --volume-affinity=false to start empty"
-            )
-        })
+    });
+    unavailable.or_else(|| {
+        earlier_writer(view, task, node)
+            .map(|it| format!("waits until task {} has stopped writing to its volumes", it.name()))
     })
 }
 
-/// The warning for a task that starts on this node while its data is on another; empty if there is none.
-pub(super) fn data_left_behind_warning(view: &View, task: &Task, node: &Node) -> String {
-    let warning = |name: &String| {
-        let (slot, is_new) = (task.slot_name(), view.volume_copy(name, &node.id).is_none());
-        let elsewhere = || view.copies_of_volume(name).filter(|copy| node.id != copy.node_id.as_str());
-        let unused = || elsewhere().find(|copy| is_new && view.recorded_users(copy).is_empty());
-        let old = elsewhere().find(|copy| copy.slots.contains(&slot)).or_else(unused)?;
-        let (from, to) = (&old.hostname, node.hostname());
-        let remedy = match view.node(&old.node_id) {
-            Some(_) => format!("`skep volume move {name} --from {from} --to {to} --replace` brings it here"),
-            None => "that node was removed; use `skep volume restore` if there is a backup".to_owned(),
-        };
-        let which = if is_new { "a new" } else { "a different" };
-        Some(format!("data left behind on {from}: started on {which} volume {name}; {remedy}"))
+/// A stopping task that still writes to the task's volumes: of a removed service, or of its slot on a node that was down.
+fn earlier_writer<'a>(view: &'a View, task: &Task, node: &Node) -> Option<&'a Task> {
+    let precedes = |other: &Task| match view.services().get(&other.service_id).filter(|it| !it.pending_delete) {
+        None => true,
+        // The orchestrator holds a task back while it is desired to be ready.
+        Some(service) => {
+            (&service.id, other.slot, task.desired_state) == (&task.service_id, task.slot, TaskState::Running)
+                && !other.is_desired_to_run()
+        }
     };
-    let names = if task.slot == 0 { Vec::new() } else { task.volume_names(Some(node)) };
-    names.iter().find_map(warning).unwrap_or_default()
+    let mut others =
+        view.tasks_of_node(&node.id).map(AsRef::as_ref).filter(|it: &&Task| it.is_on_its_node() && !node.is_down());
+    others.find(|other| precedes(other) && task.shares_writable_volume(other, Some(node)))
+}
+
+/// The nodes with a copy of the task's volumes that a restore has replaced.
+pub(super) fn nodes_with_superseded_copies<'a>(view: &'a View, task: &Task) -> Vec<&'a str> {
+    let names = task.volume_names(None);
+    let copies = names.iter().flat_map(|name| view.copies_of_volume(name));
+    copies.filter(|copy| view.is_superseded(copy)).map(|copy| copy.node_id.as_str()).collect()
+}
+
+/// The warning for a task that starts on this node with other data than its slot had; empty if there is none.
+pub(super) fn data_warning(view: &View, task: &Task, info: &NodeInfo) -> String {
+    let warning = |name: &String| {
+        let changed = || view.changed_data_warning(view.volume_copy(name, &info.node.id)?);
+        left_behind_warning(view, task, &info.node, name)
+            .or_else(changed)
+            .or_else(|| sharing_warning(view, task, info, name))
+    };
+    task.volume_names(Some(&info.node)).iter().find_map(warning).unwrap_or_default()
+}
+
+fn left_behind_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
+    let service = view.services().get(&task.service_id).filter(|_| task.slot != 0)?;
+    let (slot, local) = (task.slot_name(), view.volume_copy(name, &node.id));
+    let elsewhere =
+        || view.copies_of_volume(name).filter(|copy| node.id != copy.node_id.as_str() && !view.is_superseded(copy));
+    let unused = || elsewhere().filter(|copy| view.recorded_users(copy).is_empty());
+    let other = || match local {
+        None => unused().max_by_key(|copy| !copy.slots.is_empty()),
+        Some(local) if local.slots.contains(&slot) => None,
+        Some(local) => {
+            let current = unused().find(|copy| local.slots.is_empty() && !copy.slots.is_empty());
+            current.or_else(|| rival_copy(view, service, task, local).filter(|_| !service.spec.mode.is_job()))
+        }
+    };
+    let old = elsewhere().find(|copy| copy.slots.contains(&slot)).or_else(other)?;
+    let (from, to) = (&old.hostname, node.hostname());
+    let remedy = match view.node(&old.node_id) {
+        Some(_) => format!("`skep volume move {name} --from {from} --to {to} --replace` brings it here"),
+        None => "that node was removed; use `skep volume restore` if there is a backup".to_owned(),
+    };
+    let which = if local.is_none() { "a new" } else { "a different" };
+    Some(format!("data left behind on {from}: started on {which} volume {name}; {remedy}"))
+}
+
+/// For the first task of a slot with affinity that writes to the copy of another replica.
+fn sharing_warning(view: &View, task: &Task, info: &NodeInfo, name: &String) -> Option<String> {
+    let service = view.services().get(&task.service_id).filter(|service| service.has_volume_affinity())?;
+    let has_other_slot = info.service_task_count(&service.id) > 0
+        || service.volume_nodes.values().any(|node| info.node.id == node.as_str());
+    let shares = has_other_slot
+        && !service.volume_nodes.contains_key(&task.slot)
+        && is_same_for_all_slots(task, name)
+        && task.writable_volume_names(Some(&info.node)).contains(name);
+    shares.then(|| {
+        format!(
+            "shares volume {name} on {} with another replica; for separate data, use --replicas-max-per-node 1 or put \
+             {{{{.Task.Slot}}}} in the volume's name",
+            info.node.hostname()
+        )
+    })
 }
 
 /// The candidates that can run the tasks of all these slots together, those with the fewest tasks first.

@@ -23,6 +23,8 @@ mod crashes;
 #[cfg(test)]
 mod cron;
 #[cfg(test)]
+mod disks;
+#[cfg(test)]
 mod drains;
 #[cfg(test)]
 mod faults;
@@ -30,6 +32,8 @@ mod faults;
 mod heartbeats;
 #[cfg(test)]
 mod jobs;
+#[cfg(test)]
+mod lineage;
 #[cfg(test)]
 mod live;
 #[cfg(test)]
@@ -56,6 +60,8 @@ mod together;
 mod tunnels;
 #[cfg(test)]
 mod update;
+#[cfg(test)]
+mod volume_identity;
 #[cfg(test)]
 mod volume_operations;
 #[cfg(test)]

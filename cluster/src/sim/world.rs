@@ -124,6 +124,9 @@ pub struct World {
     let_go: BTreeSet<TaskId>,
     leads_since_ns: i64,
     pub(super) brains: Brains,
+    /// The nodes' volumes, if a test simulates them.
+    #[cfg(test)]
+    pub(super) disks: Option<super::disks::Disks>,
 }
 
 /// The reconcilers, with their cached state.
@@ -164,6 +167,8 @@ impl World {
             let_go: BTreeSet::new(),
             leads_since_ns: 0,
             brains: Brains::default(),
+            #[cfg(test)]
+            disks: None,
         };
         let spec = ClusterSpec { task_history_limit: Some(5), ..ClusterSpec::default() };
         world.commit(vec![create(Cluster { id: "cluster".into(), spec, ..Cluster::default() })]);
@@ -190,6 +195,8 @@ impl World {
         self.heard_ns.values_mut().for_each(|heard| *heard += ahead_ns);
         self.leads_since_ns = self.now_ns();
         self.brains = Brains::since(self.leads_since_ns);
+        #[cfg(test)]
+        self.disks.iter_mut().for_each(super::disks::Disks::change_leader);
     }
 
     /// Somebody sets the leader's clock forward; no time passes.
@@ -381,6 +388,8 @@ impl World {
     pub fn tick(&mut self) {
         self.brains();
         self.nodes_act();
+        #[cfg(test)]
+        self.probe_disks();
         self.check();
         self.pass(SECOND);
     }
@@ -428,6 +437,11 @@ impl World {
                 true => self.single.insert(task.id.clone()),
                 false => self.single.remove(&task.id),
             };
+            #[cfg(test)]
+            if let Some(err) = self.disks.as_mut().and_then(|disks| disks.admit(&view, task).err()) {
+                changed.extend(apply_report(task, &TaskStatus { err, ..task.status.clone() }, now));
+                continue;
+            }
             let mut known = Task::clone(task);
             if self.let_go.contains(&task.id) {
                 known.desired_state = known.desired_state.max(TaskState::Shutdown);

@@ -14,6 +14,7 @@ mod requests;
 mod routes;
 mod schema_version;
 mod view;
+mod volume_data;
 mod volumes;
 
 #[cfg(test)]

@@ -54,16 +54,25 @@ impl View {
         self.tasks_of_node(node).map(AsRef::as_ref).filter(mounts).collect()
     }
 
+    /// The service of this name, unless it is being removed.
+    pub(crate) fn existing_service(&self, name: &str) -> Option<&Service> {
+        self.services_named(name).find(|service| !service.pending_delete).map(AsRef::as_ref)
+    }
+
     /// The recorded slots of a copy whose services exist and still mount it.
     pub(crate) fn recorded_users<'a>(&'a self, copy: &VolumeCopy) -> Vec<ServiceSlot<'a>> {
         let node = self.node(&copy.node_id);
-        let user = |(name, slot)| {
-            let service: &Service = self.services_named(name).find(|service| !service.pending_delete)?;
-            let is_mounted = service.spec.task.data_mounts().any(|mount| mount.source == copy.name)
-                || service.sample_task(slot).volume_names(node).contains(&copy.name);
-            is_mounted.then_some((service, slot))
-        };
-        copy.parsed_slots().filter_map(user).collect()
+        let slots = copy.parsed_slots().filter_map(|(name, slot)| Some((self.existing_service(name)?, slot)));
+        slots.filter(|(service, slot)| service.mounts_volume(&service.spec.task, *slot, &copy.name, node)).collect()
+    }
+
+    /// As [`Self::recorded_users`], and the slots that would mount it after a rollback.
+    pub(crate) fn slots_keeping<'a>(&'a self, copy: &'a VolumeCopy) -> impl Iterator<Item = ServiceSlot<'a>> {
+        let slots = copy.parsed_slots().filter_map(|(name, slot)| Some((self.existing_service(name)?, slot)));
+        slots.filter(|(service, slot)| {
+            let mut specs = std::iter::once(&service.spec).chain(&service.previous_spec);
+            specs.any(|spec| service.mounts_volume(&spec.task, *slot, &copy.name, self.node(&copy.node_id)))
+        })
     }
 
     /// The slots that have their data in these volumes on a node, recorded or not yet. Jobs have no such slots.
@@ -85,13 +94,22 @@ impl View {
         users.map(|user| ((user.0.name(), user.1), user)).collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
+    /// A task's volumes, except those that its slot has only on another node, as after a rollback.
+    fn volumes_on_node(&self, task: &Task, node: &str) -> Vec<String> {
+        let (mut names, slot) = (task.volume_names(self.node(node)), task.slot_name());
+        let is_elsewhere =
+            |name: &str| task.slot != 0 && self.copies_of_volume(name).any(|it| it.slots.contains(&slot));
+        names.retain(|name| self.volume_copy(name, node).is_some() || !is_elsewhere(name));
+        names
+    }
+
     /// These volumes and, transitively, the others that their users mount on the node. Sorted.
     pub(crate) fn connected_volumes(&self, names: &[String], node: &str) -> Vec<String> {
         let mut names = names.to_vec();
         loop {
             let users = self.volume_users(&names, node);
             let mounted =
-                users.iter().flat_map(|(service, slot)| service.sample_task(*slot).volume_names(self.node(node)));
+                users.iter().flat_map(|(service, slot)| self.volumes_on_node(&service.sample_task(*slot), node));
             let all = Vec::from_iter(mounted.chain(names.clone()).collect::<BTreeSet<_>>());
             if all == names {
                 return all;

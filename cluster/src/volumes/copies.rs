@@ -1,7 +1,8 @@
 //! Keeps the records of which node has which volume, and which slots last used each copy.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use super::data;
 use crate::api::{ObjectKind, StoreAction, VolumeCopy};
 use crate::model::{Node, Service, Task, TaskSlot};
 use crate::store::{View, create, remove, update};
@@ -46,21 +47,29 @@ pub(super) fn reconcile_copies(view: &View, services: &[&Service]) -> Vec<Vec<St
     }
     let mut edits = CopyEdits::new(view);
     services.iter().for_each(|service| record_started_tasks(view, service, &mut edits));
-    edits.into_actions().map(|action| vec![action]).collect()
+    data::remove_orphaned_records(view).chain(edits.into_actions()).map(|action| vec![action]).collect()
 }
 
 /// Hands a copy to its host's new node after a rejoin. Deletes that of a removed node once no slot misses it.
 fn follow_node_change(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>> {
     let removal = || remove(ObjectKind::VolumeCopy, &copy.id);
     if view.node(&copy.node_id).is_none() {
-        return view.recorded_users(copy).iter().all(|(_, slot)| *slot == 0).then(|| vec![removal()]);
+        return view.slots_keeping(copy).all(|(_, slot)| slot == 0).then(|| vec![removal()]);
     }
     let mut edits = CopyEdits::new(view);
     let inherited = edits.on_node(&copy.name, view.find_rejoined_node(&copy.node_id)?);
     inherited.slots.extend(copy.slots.iter().cloned());
     // The host may have been reinstalled.
     inherited.is_unconfirmed = true;
-    Some(edits.into_actions().chain([removal()]).collect())
+    let record = view.volume_data(copy).and_then(|old| {
+        // The new node may have got the volume from a restore or a move.
+        data::edit_record(view, &inherited.id, |new| {
+            if new.identity.is_none() {
+                new.clone_from(old)
+            }
+        })
+    });
+    Some(edits.into_actions().chain(record).chain([removal()]).collect())
 }
 
 /// Stopped tasks do not count: after a move, the last of them is on a node that no longer has the volume.
@@ -69,8 +78,8 @@ fn record_started_tasks(view: &View, service: &Service, edits: &mut CopyEdits<'_
     started.retain(|task| task.is_desired_to_run() && task.has_started());
     started.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
     let latest: BTreeMap<TaskSlot, &Task> = started.into_iter().map(|task| (task.task_slot(), task)).collect();
-    let mut names = BTreeSet::new();
-    let mut homes = BTreeMap::new();
+    // The node of each slot, by volume: during an update, slots mount different volumes.
+    let mut homes: BTreeMap<String, BTreeMap<u64, &str>> = BTreeMap::new();
     for task in latest.values() {
         let Some(node) = view.node_of(task).filter(|node| view.find_rejoined_node(&node.id).is_none()) else {
             continue;
@@ -80,16 +89,23 @@ fn record_started_tasks(view: &View, service: &Service, edits: &mut CopyEdits<'_
             if !view.volume_copy(&name, &node.id).is_some_and(|copy| copy.slots.contains(&slot)) {
                 edits.on_node(&name, node).slots.push(slot.clone());
             }
-            names.insert(name);
-        }
-        if task.slot != 0 {
-            homes.insert(slot, node.id.as_str());
+            if task.slot != 0 {
+                homes.entry(name).or_default().insert(task.slot, node.id.as_str());
+            }
         }
     }
-    for copy in names.iter().flat_map(|name| view.copies_of_volume(name)) {
-        let has_left = |slot: &String| homes.get(slot).is_some_and(|home| *home != copy.node_id);
-        if copy.slots.iter().any(has_left) {
-            edits.existing(copy).slots.retain(|slot| !has_left(slot));
+    for (name, nodes) in &homes {
+        for copy in view.copies_of_volume(name) {
+            let has_left = |(user, slot): (&str, u64)| {
+                user == service.name() && nodes.get(&slot).is_some_and(|home| *home != copy.node_id)
+            };
+            if copy.parsed_slots().any(has_left) {
+                // The slots of the service's earlier names would make the copy look current.
+                let gone =
+                    copy.parsed_slots().filter(|slot| has_left(*slot) || view.existing_service(slot.0).is_none());
+                let gone: Vec<String> = gone.map(|(user, slot)| format!("{user}.{slot}")).collect();
+                edits.existing(copy).slots.retain(|slot| !gone.contains(slot));
+            }
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::copies::CopyEdits;
+use super::data;
 use crate::api::{ObjectKind, StoreAction, VolumeOperation, VolumeOperationKind};
 use crate::model::{MONITOR_DEFAULT_NS, Node, NodeId, Service, ServiceId, Task, TaskState};
 use crate::orchestrator::{replace_task, shutdown_task_action};
@@ -76,10 +77,11 @@ pub(super) fn switch_to_destination(view: &View, operation: &VolumeOperation, de
     }
     let mut edits = CopyEdits::new(view);
     for name in &names {
+        actions.extend(data::record_switch(view, operation, name));
         let old = view.volume_copy(name, &operation.source);
         let new = edits.on_node(name, destination);
         new.slots.extend(old.iter().flat_map(|old| &old.slots).cloned());
-        // A restore brings one volume. The slot waits for its others.
+        // The slot waits for those of its volumes that a restore does not bring.
         new.is_unconfirmed = !operation.volumes.contains(name);
         match old {
             Some(old) if operation.kind() == VolumeOperationKind::Move => {

@@ -17,6 +17,7 @@ use skep_net::SandboxId;
 use skep_runtime::state::{ContainerState, HealthStatus, Status};
 use skep_runtime::{Error, Runtime, StartOptions, StopOptions, Update};
 
+use super::volumes::probe;
 use super::watch::{self, DirectoryWatch};
 use super::{
     ExecutorState, from_net_error, from_runtime_error, hooks, logs, remove_container, run_blocking_in_span,
@@ -111,19 +112,6 @@ impl TaskController {
         }
     }
 
-    /// Pulls the task's image and its mounted images if needed. The credentials are used only for the main image's
-    /// registry.
-    async fn ensure_images(&self, registry_auth: &str) -> Result<(), ExecutorError> {
-        let image = &self.task.spec.container.image;
-        self.machine.pulls.ensure_image(image, registry_auth).await?;
-        let registry = |image: &str| image.parse::<Reference>().ok().map(|image| image.domain().to_owned());
-        for mounted in task_to_container::mounted_images(&self.task, &hostname())? {
-            let is_there_too = registry(&mounted) == registry(image);
-            self.machine.pulls.ensure_image(&mounted, if is_there_too { registry_auth } else { "" }).await?;
-        }
-        Ok(())
-    }
-
     /// Waits for the task's networks, which are assigned with it. They appear shortly, or their failure is known, or
     /// [`task_to_container::container_config`] reports the missing one.
     async fn wait_for_networks(&self) -> Result<(), ExecutorError> {
@@ -157,7 +145,7 @@ impl Controller for TaskController {
         if self.container_id().await?.is_some() {
             return Ok(());
         }
-        self.ensure_images(registry_auth).await?;
+        ensure_task_images(&self.machine, &self.task, registry_auth).await?;
         self.wait_for_networks().await?;
         let (machine, task, removed) = (Arc::clone(&self.machine), Arc::clone(&self.task), Arc::clone(&self.removed));
         let create = move || {
@@ -168,6 +156,7 @@ impl Controller for TaskController {
                 ));
             }
             machine.run_if_still_in_swarm(|| {
+                probe::check_task_data(&machine.runtime, &task)?;
                 let config = task_to_container::container_config(&task, &hostname(), |network| {
                     machine.assigned_network(network)
                 })?;
@@ -211,6 +200,7 @@ impl Controller for TaskController {
         let contents = TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, blobs);
         let (files, variables) = split_files_and_variables(&self.task, contents);
         let contents = files.into_iter().chain(variables).collect::<Result<Vec<_>, _>>()?;
+        let task = Arc::clone(&self.task);
         let start = self.bind_work_to_container(move |machine, id| {
             let id = id.ok_or_else(|| {
                 ExecutorError::Fatal("cannot start the task: its container no longer exists".to_owned())
@@ -219,6 +209,8 @@ impl Controller for TaskController {
             if state.status.is_active() || state.started_at.is_some() {
                 return Ok(());
             }
+            // The container may have been created long ago, even before a reboot.
+            probe::check_task_data(&machine.runtime, &task)?;
             // The machine may have been busy.
             let lease = lease.map(|lease| lease.saturating_sub(begun.elapsed()));
             let options = StartOptions { contents: &contents, lease };
@@ -279,6 +271,10 @@ impl Controller for TaskController {
                 Err(error) => return Err(from_runtime_error(error)),
             };
             shim.lock().unwrap_or_else(PoisonError::into_inner).seen = state.shim.map(|shim| shim.pid);
+            let has_exited = state.started_at.is_some() && !state.status.is_active();
+            if has_exited && task.spec.data_mounts().next().is_some() {
+                record.mounts.iter().for_each(|mount| probe::record_files_after_exit(&machine.runtime, &mount.kind));
+            }
             let has_health_check = record.resolved.health.is_some();
             let hooks_left = hooks::is_post_start_pending(&machine.container_directory(&id), &task.spec.container);
             let ports =
@@ -363,8 +359,25 @@ impl Controller for TaskController {
     }
 }
 
+/// Pulls the task's image and its mounted images if needed. The credentials are used only for the main image's
+/// registry.
+pub(super) async fn ensure_task_images(
+    machine: &ExecutorState,
+    task: &Task,
+    registry_auth: &str,
+) -> Result<(), ExecutorError> {
+    let image = &task.spec.container.image;
+    machine.pulls.ensure_image(image, registry_auth).await?;
+    let registry = |image: &str| image.parse::<Reference>().ok().map(|image| image.domain().to_owned());
+    for mounted in task_to_container::mounted_images(task, &hostname())? {
+        let is_there_too = registry(&mounted) == registry(image);
+        machine.pulls.ensure_image(&mounted, if is_there_too { registry_auth } else { "" }).await?;
+    }
+    Ok(())
+}
+
 /// Splits values that are in the order of [`blob_references`] into those of files and those of environment variables.
-fn split_files_and_variables<T>(task: &Task, values: Vec<T>) -> (Vec<T>, Vec<T>) {
+pub(super) fn split_files_and_variables<T>(task: &Task, values: Vec<T>) -> (Vec<T>, Vec<T>) {
     let mut references = blob_references(&task.spec.container);
     values.into_iter().partition(|_| references.next().is_none_or(|(_, reference)| !reference.is_env))
 }

@@ -9,7 +9,7 @@ use skep_cluster::api::{ListServicesRequest, ListVolumesRequest, ListVolumesResp
 use skep_common::names::natural_order;
 use tokio::time::timeout;
 
-use super::messages::{NodeDiskUsage, PruneReport, PruneSelection, Request};
+use super::messages::{NodeDiskUsage, NodePrune, PruneReport, PruneSelection, Request};
 use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::docker::node::Node;
@@ -61,6 +61,20 @@ impl Swarm {
     /// # Errors
     /// A filter is invalid, or the nodes or services cannot be listed. Nothing was removed then.
     pub async fn prune_all_nodes(&self, selection: PruneSelection) -> Result<Vec<NodeResult<PruneReport>>> {
+        let results = self.prune_all_nodes_with_notes(selection).await?.into_iter();
+        let report = |it: NodeResult<NodePrune>| NodeResult {
+            node_id: it.node_id,
+            hostname: it.hostname,
+            result: it.result.map(|pruned| pruned.report),
+        };
+        Ok(results.map(report).collect())
+    }
+
+    /// As [`Self::prune_all_nodes`], and reports the volumes that were kept.
+    ///
+    /// # Errors
+    /// As [`Self::prune_all_nodes`].
+    pub async fn prune_all_nodes_with_notes(&self, selection: PruneSelection) -> Result<Vec<NodeResult<NodePrune>>> {
         let selection = &selection.normalize()?;
         let mounted = &match selection.volumes {
             Some(_) => self.list_mounted_volume_names().await?,
@@ -83,7 +97,8 @@ impl Swarm {
 
     async fn list_mounted_volume_names(&self) -> Result<BTreeSet<String>> {
         let services = self.client().list_services(ListServicesRequest::default()).await?.services;
-        let containers = services.into_iter().filter_map(|service| service.spec?.task?.container);
+        let specs = services.into_iter().flat_map(|service| [service.spec, service.previous_spec]);
+        let containers = specs.filter_map(|spec| spec?.task?.container);
         let mounts = containers.flat_map(|container| container.mounts);
         Ok(mounts.filter(|mount| mount.r#type() == MountType::Volume).map(|mount| mount.source).collect())
     }
@@ -131,7 +146,7 @@ async fn await_unless_down<T>(node: Node, answer: impl Future<Output = Result<T>
     NodeResult { node_id: node.id, hostname, result }
 }
 
-/// The volumes that a prune must keep on a node. `mounted` has the names in services' mounts.
+/// The volumes that a prune must keep on a node. `mounted` has the names in services' current and previous mounts.
 fn volumes_to_spare(state: &ListVolumesResponse, mounted: &BTreeSet<String>, node_id: &str) -> BTreeSet<String> {
     let used = state.volumes.iter().filter(|volume| !volume.users.is_empty()).filter_map(|volume| volume.copy.as_ref());
     // The leader does not know where the data is of a service that has run no task since the upgrade: keep every copy.
@@ -140,6 +155,8 @@ fn volumes_to_spare(state: &ListVolumesResponse, mounted: &BTreeSet<String>, nod
         spared.remove(&copy.name);
     }
     spared.extend(used.filter(|copy| copy.node_id == node_id).map(|copy| copy.name.clone()));
+    let protected = state.volumes.iter().filter(|volume| !volume.kept_for.is_empty()).filter_map(|it| it.copy.as_ref());
+    spared.extend(protected.filter(|copy| copy.node_id == node_id).map(|copy| copy.name.clone()));
     for operation in &state.operations {
         let has_ended = matches!(operation.phase(), VolumePhase::Complete | VolumePhase::Failed);
         let is_here = operation.source == node_id || operation.destination == node_id;
@@ -161,6 +178,7 @@ mod tests {
         let copy = |node: &str, users| VolumeStatus {
             copy: Some(VolumeCopy { name: "data".into(), node_id: node.into(), ..VolumeCopy::default() }),
             users: vec![VolumeUser::default(); users],
+            ..VolumeStatus::default()
         };
         let operation = |name: &str, phase: VolumePhase, cleanups| VolumeOperation {
             volumes: vec![name.into()],

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::ServiceImages;
-use super::messages::{NodeDiskUsage, PruneReport, PruneSelection, Request};
+use super::messages::{NodeDiskUsage, NodePrune, PruneReport, PruneSelection, Request};
 use crate::ErrorKind;
 use crate::blocking::run_blocking;
 use crate::containers::PruneContainers;
@@ -63,8 +63,8 @@ impl Engine {
         selection: PruneSelection,
         spared_volumes: BTreeSet<String>,
         service_images: impl Future<Output = Result<ServiceImages>>,
-    ) -> PruneReport {
-        let mut report = PruneReport::default();
+    ) -> NodePrune {
+        let (mut report, mut kept) = (PruneReport::default(), Vec::new());
         if let Some(filters) = selection.containers {
             let engine = self.clone();
             let result = run_blocking(move || engine.prune_containers(&PruneContainers { filters })).await;
@@ -79,8 +79,12 @@ impl Engine {
         }
         if let Some(filters) = selection.volumes {
             let (engine, request) = (self.clone(), PruneVolumes { filters });
-            let result = run_blocking(move || engine.prune_volumes_except(&request, &spared_volumes)).await;
-            let pruned = report.record_error("volumes", result);
+            let result = run_blocking(move || {
+                let kept = engine.describe_kept_volumes(&request, &spared_volumes)?;
+                Ok((engine.prune_volumes_except(&request, &spared_volumes)?, kept))
+            });
+            let (pruned, notes) = report.record_error("volumes", result.await);
+            kept = notes;
             report.volumes = pruned.volumes_deleted;
             report.space_reclaimed += pruned.space_reclaimed;
         }
@@ -100,7 +104,7 @@ impl Engine {
             let reclaimed = report.record_error("the build cache", result);
             report.space_reclaimed += reclaimed;
         }
-        report
+        NodePrune { report, kept }
     }
 }
 

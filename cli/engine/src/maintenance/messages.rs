@@ -25,7 +25,7 @@ pub(super) enum Request {
     DiskUsage { verbose: bool },
     /// Answered with the matching volumes and their sizes.
     VolumeUsage { filters: Filters },
-    /// Answered with a [`PruneReport`].
+    /// Answered with a [`NodePrune`].
     Prune { selection: PruneSelection, spared_volumes: BTreeSet<String> },
 }
 
@@ -92,6 +92,18 @@ pub struct PruneReport {
     pub space_reclaimed: u64,
     /// One for each kind of object that could not be pruned. The other kinds were.
     pub errors: Vec<String>,
+}
+
+/// What a prune removed and kept on one node.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NodePrune {
+    /// What it removed.
+    #[serde(flatten)]
+    pub report: PruneReport,
+    /// One sentence for each unused volume that it kept for the swarm.
+    #[serde(default)]
+    pub kept: Vec<String>,
 }
 
 #[cfg(test)]

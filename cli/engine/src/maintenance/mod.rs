@@ -9,8 +9,9 @@ pub(crate) mod image_gc;
 mod local;
 mod messages;
 mod service_images;
+pub(crate) mod volume_marks;
 
 pub use fan_out::NodeResult;
 pub use image_gc::ImageGcPolicy;
-pub use messages::{NodeDiskUsage, PruneReport, PruneSelection};
+pub use messages::{NodeDiskUsage, NodePrune, PruneReport, PruneSelection};
 pub(crate) use service_images::ServiceImages;

@@ -1,8 +1,9 @@
-//! Warns about replicated services whose tasks can start on another node than the one that has their volumes.
+//! Warns about replicated services whose tasks can start on another node than the one that has their volumes, and about
+//! updates that overlap on a volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_cluster::api::{self, ListNodesRequest, ListServicesRequest, ListVolumesRequest, VolumeCopy};
+use skep_cluster::api::{self, ListNodesRequest, ListServicesRequest, ListVolumesRequest, UpdateOrder, VolumeCopy};
 use skep_cluster::model::{Mode, Node, Service};
 
 use crate::ErrorKind;
@@ -22,38 +23,54 @@ impl Swarm {
     ) -> Result<Vec<String>> {
         let mut after = with_spec(current.cloned().unwrap_or_default(), spec.clone());
         let before = current.cloned().map(Service::from);
+        let mut warnings = self.backup_target_warnings(new_backup_targets(before.as_ref(), &after)).await?;
         let is_unaffected = before.as_ref().is_some_and(|before| {
             writable_volumes(before) == writable_volumes(&after)
                 && before.has_volume_affinity() == after.has_volume_affinity()
                 && before.spec.no_volume_affinity == after.spec.no_volume_affinity
                 && before.spec.task.placement.constraints == after.spec.task.placement.constraints
         });
-        if is_unaffected || writable_volumes(&after).is_empty() {
-            return Ok(Vec::new());
+        if (is_unaffected || writable_volumes(&after).is_empty()) && overlap_warning(&after).is_none() {
+            return Ok(warnings);
         }
         let locations = self.fetch_data_locations().await?;
         after.default_volume_affinity = locations.default_affinity;
         let before = before.map(|before| Service { default_volume_affinity: locations.default_affinity, ..before });
-        Ok(locations.warnings(before.as_ref(), &after))
+        warnings.extend(locations.warnings(before.as_ref(), &after));
+        Ok(warnings)
     }
 
-    /// The warnings for services that will have these specs, whether or not they change. The number of requests is constant.
+    /// The warnings for services that will have these specs, whether or not they change. It makes no request per service.
     pub(crate) async fn volume_warnings_for_specs(&self, specs: &[&docker::ServiceSpec]) -> Result<Vec<String>> {
         // The plan reports invalid specs.
         let specs = specs.iter().filter_map(|spec| to_proto_spec(spec).ok());
         let mut services: Vec<Service> = specs.map(|spec| with_spec(api::Service::default(), spec)).collect();
-        services.retain(|service| !writable_volumes(service).is_empty());
+        services.retain(|service| {
+            !writable_volumes(service).is_empty()
+                || overlap_warning(service).is_some()
+                || !service.spec.backups.is_empty()
+        });
         if services.is_empty() {
             return Ok(Vec::new());
         }
         let locations = self.fetch_data_locations().await?;
         let stored = self.client().list_services(ListServicesRequest {}).await?.services.into_iter().map(Service::from);
         let mut stored: BTreeMap<_, _> = stored.map(|it| (it.spec.annotations.name.clone(), it)).collect();
-        let mut warnings = Vec::new();
+        let targets =
+            services.iter().flat_map(|it| new_backup_targets(stored.get(&it.spec.annotations.name), it)).collect();
+        let mut warnings = self.backup_target_warnings(targets).await?;
         for Service { spec, .. } in services {
             let current = stored.remove(&spec.annotations.name).unwrap_or_default();
             let service = Service { spec, default_volume_affinity: locations.default_affinity, ..current };
             warnings.extend(locations.warnings(None, &service));
+        }
+        Ok(warnings)
+    }
+
+    async fn backup_target_warnings(&self, targets: BTreeSet<String>) -> Result<Vec<String>> {
+        let mut warnings = Vec::new();
+        for target in targets {
+            warnings.extend(self.volume_backup_warning(&target).await?);
         }
         Ok(warnings)
     }
@@ -71,6 +88,11 @@ impl Swarm {
     }
 }
 
+fn new_backup_targets(before: Option<&Service>, after: &Service) -> BTreeSet<String> {
+    let targets = |service: &Service| BTreeSet::from_iter(service.spec.backups.iter().map(|it| it.target.clone()));
+    &targets(after) - &before.map(targets).unwrap_or_default()
+}
+
 fn with_spec(service: api::Service, spec: api::ServiceSpec) -> Service {
     api::Service { spec: Some(spec), ..service }.into()
 }
@@ -80,6 +102,29 @@ fn writable_volumes(service: &Service) -> BTreeSet<&str> {
     let is_replicated = matches!(service.spec.mode, Mode::Replicated(_));
     let mounts = service.spec.task.data_mounts().filter(|mount| is_replicated && !mount.read_only);
     mounts.map(|mount| mount.source.as_str()).collect()
+}
+
+/// The warning for `start-first` with writable volumes. A `--single` service has another one.
+fn overlap_warning(service: &Service) -> Option<String> {
+    let spec = &service.spec;
+    let volumes: BTreeSet<&str> =
+        spec.task.data_mounts().filter(|it| !it.read_only).map(|it| it.source.as_str()).collect();
+    let starts_first =
+        [spec.update, spec.rollback].iter().flatten().any(|config| config.order == UpdateOrder::StartFirst);
+    if !starts_first || volumes.is_empty() || spec.task.single || spec.mode.is_job() {
+        return None;
+    }
+    let (name, volumes) = (&spec.annotations.name, format_volumes(&volumes));
+    let prefix = if name.is_empty() { String::new() } else { format!("{name}: ") };
+    Some(match service.guards_data() {
+        true => format!(
+            "{prefix}start-first is not possible, because two tasks would write to {volumes}: old tasks are stopped first"
+        ),
+        false => format!(
+            "{prefix}with start-first, the old and the new task can write to {volumes} at the same time, which corrupts a \
+             database. Use the order stop-first unless the program allows that"
+        ),
+    })
 }
 
 /// A volume that a slot's latest task used.
@@ -112,8 +157,14 @@ impl DataLocations {
 
     /// The warnings for `service`, without those that already applied to it `before`.
     fn warnings(&self, before: Option<&Service>, service: &Service) -> Vec<String> {
-        let Mode::Replicated(replicas) = service.spec.mode else { return Vec::new() };
-        let mut warnings = self.excluded_node_warnings(before, service);
+        let is_new = |warning: &String| {
+            before.is_none_or(|before| {
+                before.spec.task != service.spec.task || overlap_warning(before).as_ref() != Some(warning)
+            })
+        };
+        let mut warnings = Vec::from_iter(overlap_warning(service).filter(is_new));
+        let Mode::Replicated(replicas) = service.spec.mode else { return warnings };
+        warnings.extend(self.excluded_node_warnings(before, service));
         let known = before.map(|before| self.unprotected_volumes(before)).unwrap_or_default();
         let volumes = &self.unprotected_volumes(service) - &known;
         if !volumes.is_empty() {
@@ -251,6 +302,16 @@ mod tests {
             assert!(locations().warnings(None, &safe).is_empty());
             assert_eq!(locations().warnings(Some(&safe), &unprotected), warnings);
         }
+    }
+
+    #[test]
+    fn start_first_on_a_writable_volume_gets_a_warning() {
+        let config = Some(skep_cluster::model::UpdateConfig { order: UpdateOrder::StartFirst, ..Default::default() });
+        let global = database(|it| (it.spec.mode, it.spec.update) = (Mode::Global, config));
+        assert!(locations().warnings(None, &global)[0].contains("write to volume data at the same time"));
+        let pinned = database(|it| (it.spec.volume_affinity, it.spec.rollback) = (true, config));
+        assert!(locations().warnings(None, &pinned)[0].ends_with("old tasks are stopped first"));
+        assert!(locations().warnings(Some(&pinned), &pinned).is_empty());
     }
 
     #[test]

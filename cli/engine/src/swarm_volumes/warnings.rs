@@ -44,6 +44,10 @@ fn warning(
 ) -> Option<String> {
     let consequence = match departure {
         _ if user.slot == 0 => return None,
+        NodeDeparture::Removal if user.has_affinity => format!(
+            "The task waits for `skep volume restore {name} --target TARGET --node NODE`. To start it empty, or on a volume from \
+             `skep volume export` and `import`, run `skep volume accept-loss {name} --from {hostname}`"
+        ),
         NodeDeparture::Removal => format!(
             "Use `skep volume restore {name} --target TARGET --node NODE`, or `skep volume export {name}` on {hostname} and \
              `skep volume import` on another node"

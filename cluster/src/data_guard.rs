@@ -1,0 +1,181 @@
+//! Decides whether a node's volume has the data that the swarm expects. Pure.
+//!
+//! The scheduler attaches its expectations to a task. The node [`inspect`]s each volume before it creates the task's container, and
+//! again before it starts it. The leader's probes apply the same rules, so both come to the same result.
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use prost::Message;
+
+use crate::api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeProbe};
+use crate::catalog::replacement_identity;
+use crate::error::Error;
+use crate::model::{Task, TaskState};
+
+/// Followed by a volume's name. Users neither set nor see the labels of a task.
+const LABEL_PREFIX: &str = "skep.data/";
+/// Large, so that an old copy does not catch up through local backups, each of which raises its generation by one.
+const GENERATION_STEP: u64 = 256;
+/// Every reason for which a task waits for its data names this command.
+const ACCEPT_COMMAND: &str = "skep volume accept-loss";
+
+/// An existing volume on a node.
+#[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
+pub struct LocalData {
+    /// The node stores any change to it before it answers or starts the task.
+    pub identity: DataIdentity,
+    /// It had files, which vanished while no container ran on it.
+    pub is_emptied: bool,
+}
+
+impl LocalData {
+    /// A volume with this identity.
+    pub fn new(identity: DataIdentity, is_emptied: bool) -> Self {
+        Self { identity, is_emptied }
+    }
+}
+
+/// The problem that remains after the expectation's rule is applied. Data that the rule accepts in place of the expected data may
+/// get `new_id`, so that its backups never displace those of the expected data.
+pub fn inspect(expected: &DataExpectation, local: Option<&mut LocalData>, new_id: &str) -> DataProblem {
+    let Some(local) = local else { return DataProblem::Missing };
+    let problem = find_problem(expected, local);
+    if problem == DataProblem::None || blocks(expected.rule(), problem) {
+        return problem;
+    }
+    if expected.rule() == DataRule::Replace {
+        local.identity = replacement_identity(new_id, expected.identity.as_ref().unwrap_or(&local.identity));
+    } else if problem != DataProblem::OtherData || local.is_emptied {
+        local.identity = DataIdentity { id: new_id.to_owned(), ..DataIdentity::default() };
+    }
+    local.is_emptied = false;
+    DataProblem::None
+}
+
+/// As [`inspect`], and raises the generation of intact data if the probe requests that.
+pub fn probe(request: &VolumeProbe, mut local: Option<&mut LocalData>, new_id: &str) -> DataProblem {
+    let problem = inspect(&request.expected.clone().unwrap_or_default(), local.as_deref_mut(), new_id);
+    if let Some(local) = local.filter(|_| request.raises_generation && problem == DataProblem::None) {
+        local.identity.generation = local.identity.generation.saturating_add(GENERATION_STEP);
+    }
+    problem
+}
+
+fn find_problem(expectation: &DataExpectation, local: &LocalData) -> DataProblem {
+    let found = &local.identity;
+    let expected = expectation.identity.as_ref().unwrap_or(found);
+    if found.id != expected.id && !replaces(found, expected) {
+        DataProblem::OtherData
+    } else if found.id == expected.id && (expectation.is_superseded || found.generation < expected.generation) {
+        DataProblem::Outdated
+    } else if local.is_emptied {
+        DataProblem::Emptied
+    } else {
+        DataProblem::None
+    }
+}
+
+/// Whether an operator has put `new` in the place of `old`, and has not undone that.
+pub(crate) fn replaces(new: &DataIdentity, old: &DataIdentity) -> bool {
+    new.replaced_ids.contains(&old.id) && (!old.replaced_ids.contains(&new.id) || new.generation > old.generation)
+}
+
+/// Whether a task must wait because of this problem.
+pub fn blocks(rule: DataRule, problem: DataProblem) -> bool {
+    match rule {
+        DataRule::Require => problem != DataProblem::None,
+        DataRule::RefuseOutdated => problem == DataProblem::Outdated,
+        DataRule::Adopt | DataRule::Replace => false,
+    }
+}
+
+/// The problem and its remedies, for users; `None` if there is no problem.
+pub fn describe(problem: DataProblem, volume: &str, host: &str) -> Option<String> {
+    let (cause, outcome) = match problem {
+        DataProblem::None => return None,
+        DataProblem::Missing => (format!("was not found on {host}"), "start empty"),
+        DataProblem::Emptied => (format!("on {host} has lost its files"), "start empty"),
+        DataProblem::OtherData => (format!("on {host} has other data than before"), "use it as it is"),
+        DataProblem::Outdated => (format!("on {host} is an outdated copy"), "use it as it is"),
+    };
+    Some(format!(
+        "volume {volume} {cause}: use `skep volume restore`, or {} to {outcome}",
+        accept_command(volume, host)
+    ))
+}
+
+/// In backquotes.
+pub(crate) fn accept_command(volume: &str, host: &str) -> String {
+    format!("`{ACCEPT_COMMAND} {volume} --from {host}`")
+}
+
+/// Whether the scheduler or the task's node keeps it from starting because of its data.
+pub(crate) fn waits_for_data(task: &Task) -> bool {
+    task.is_desired_to_run() && task.state() < TaskState::Running && task.status.err.contains(ACCEPT_COMMAND)
+}
+
+/// What an assigned task expects, by volume. A volume without an entry may be created.
+///
+/// # Errors
+/// An expectation cannot be decoded.
+pub fn expectations(task: &Task) -> Result<BTreeMap<String, DataExpectation>, Error> {
+    let labels =
+        task.annotations.labels.iter().filter_map(|(key, value)| Some((key.strip_prefix(LABEL_PREFIX)?, value)));
+    let decode = |(volume, value): (&str, &String)| {
+        let expected = STANDARD.decode(value).ok().and_then(|bytes| DataExpectation::decode(bytes.as_slice()).ok());
+        let invalid =
+            || Error::bad_argument(format!("cannot read which data volume {volume} must have: upgrade this node"));
+        Ok((volume.to_owned(), expected.ok_or_else(invalid)?))
+    };
+    labels.map(decode).collect()
+}
+
+/// The inverse of [`expectations`].
+pub(crate) fn attach_expectations(task: &mut Task, expectations: &BTreeMap<String, DataExpectation>) {
+    for (volume, expected) in expectations {
+        task.annotations.labels.insert([LABEL_PREFIX, volume].concat(), STANDARD.encode(expected.encode_to_vec()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn data(id: &str, generation: u64, replaced: &[&str]) -> DataIdentity {
+        let replaced_ids = replaced.iter().map(|id| (*id).to_owned()).collect();
+        DataIdentity { id: id.into(), generation, replaced_ids, ..DataIdentity::default() }
+    }
+
+    #[test]
+    fn wrong_data_is_refused_unchanged_or_accepted_once_under_another_id() {
+        for (identity, is_emptied, problem) in [
+            (data("a", 5, &[]), false, DataProblem::None),
+            (data("imported", 0, &["a"]), false, DataProblem::None),
+            (data("a", 4, &[]), false, DataProblem::Outdated),
+            (data("a", 5, &[]), true, DataProblem::Emptied),
+            (data("b", 9, &[]), false, DataProblem::OtherData),
+            (data("undone", 4, &["a"]), false, DataProblem::OtherData),
+        ] {
+            let before = LocalData::new(identity, is_emptied);
+            for rule in [DataRule::Require, DataRule::RefuseOutdated, DataRule::Adopt, DataRule::Replace] {
+                let identity = Some(data("a", 5, &["undone"]));
+                let expected = DataExpectation { identity, rule: rule.into(), is_superseded: false };
+                let mut local = before.clone();
+                let found = inspect(&expected, Some(&mut local), "new");
+                if problem == DataProblem::None || blocks(rule, problem) {
+                    assert_eq!((found, &local), (problem, &before));
+                } else {
+                    assert!(found == DataProblem::None && local.identity.id != "a", "{local:?}");
+                }
+                let settled = local.identity.clone();
+                let request = VolumeProbe { expected: Some(expected), raises_generation: true, ..Default::default() };
+                assert_eq!(probe(&request, Some(&mut local), "newer"), found);
+                assert_eq!(local.identity.id, settled.id);
+                assert_eq!(local.identity.generation > settled.generation, found == DataProblem::None);
+            }
+        }
+    }
+}

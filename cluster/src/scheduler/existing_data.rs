@@ -1,0 +1,96 @@
+//! Finds the data of slots that have no node yet, because their service was renamed, created again or scaled up.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::api::VolumeCopy;
+use crate::model::{Service, Task};
+use crate::store::View;
+
+/// Node IDs, by slot.
+pub(super) type SlotNodes<'a> = BTreeMap<u64, &'a str>;
+
+/// The nodes on which the service's new slots find data. Two slots get the same copy only if two slots have shared it before.
+pub(super) fn nodes_with_existing_data<'a>(view: &'a View, service: &'a Service) -> SlotNodes<'a> {
+    let mut nodes = SlotNodes::new();
+    if !service.has_volume_affinity() {
+        return nodes;
+    }
+    nodes.extend(service.volume_nodes.iter().map(|(slot, node)| (*slot, node.as_str())));
+    let mut candidates = BTreeMap::new();
+    for task in view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()) {
+        if task.is_on_its_node() {
+            nodes.insert(task.slot, task.node_id.as_str());
+        } else if !nodes.contains_key(&task.slot) {
+            let admits = task.spec.constraint_filter();
+            let is_admitted = |copy: &&VolumeCopy| view.node(&copy.node_id).is_some_and(&admits);
+            let used_before = view.copies_of_slot(task, None).into_iter().find(is_admitted);
+            let copies = inheritable_copies(view, service, task);
+            let same_number =
+                || copies.iter().copied().find(|copy| copy.parsed_slots().any(|(_, slot)| slot == task.slot));
+            nodes.extend(used_before.or_else(same_number).map(|copy| (task.slot, copy.node_id.as_str())));
+            candidates.insert(task.slot, (task, copies));
+        }
+    }
+    let mut taken: BTreeSet<&str> = nodes.values().copied().collect();
+    for (slot, (task, copies)) in candidates {
+        let is_free =
+            |copy: &&VolumeCopy| !taken.contains(copy.node_id.as_str()) || !is_same_for_all_slots(task, &copy.name);
+        if let Some(copy) = copies.into_iter().find(is_free).filter(|_| !nodes.contains_key(&slot)) {
+            nodes.insert(slot, &copy.node_id);
+            taken.insert(&copy.node_id);
+        }
+    }
+    nodes
+}
+
+/// The copies that a new slot may take over, the best first. Writable volumes go before read-only ones.
+fn inheritable_copies<'a>(view: &'a View, service: &Service, task: &Task) -> Vec<&'a VolumeCopy> {
+    let (mut names, writable) = (task.volume_names(None), task.writable_volume_names(None));
+    names.sort_by_key(|name| !writable.contains(name));
+    let (mut free, mut shared) = (Vec::new(), Vec::new());
+    for name in names {
+        let copies = current_copies(view, task, &name);
+        let is_for_one_slot = service.replica_count() == 1 || !is_same_for_all_slots(task, &name);
+        shared.extend(copies.first().copied().filter(|_| copies.len() == 1 && is_for_one_slot));
+        free.extend(copies.into_iter().filter(|copy| is_free_for(view, copy, service)));
+    }
+    if free.is_empty() { shared } else { free }
+}
+
+/// Whether no other service uses a copy. Its slots may be those of an earlier service of the same name.
+fn is_free_for(view: &View, copy: &VolumeCopy, service: &Service) -> bool {
+    view.recorded_users(copy).iter().all(|(user, _)| user.id == service.id)
+}
+
+/// The copies on nodes that the task's constraints allow, except those that slots have left. The most recently taken is first.
+fn current_copies<'a>(view: &'a View, task: &Task, name: &str) -> Vec<&'a VolumeCopy> {
+    let admits = task.spec.constraint_filter();
+    let mut copies = Vec::from_iter(view.copies_of_volume(name).filter(|copy| !view.is_superseded(copy)));
+    if copies.iter().any(|copy| !copy.slots.is_empty()) {
+        copies.retain(|copy| !copy.slots.is_empty());
+    }
+    copies.retain(|copy| view.node(&copy.node_id).is_some_and(&admits));
+    copies.sort_by_key(|copy| Reverse(copy.meta.unwrap_or_default().version));
+    copies
+}
+
+/// Another copy that a slot could have taken over instead of `chosen`, if there are more such copies than replicas.
+pub(super) fn rival_copy<'a>(
+    view: &'a View,
+    service: &Service,
+    task: &Task,
+    chosen: &VolumeCopy,
+) -> Option<&'a VolumeCopy> {
+    let mut copies = current_copies(view, task, &chosen.name);
+    copies.retain(|copy| is_free_for(view, copy, service));
+    let slots = if is_same_for_all_slots(task, &chosen.name) { service.replica_count() } else { 1 };
+    let has_surplus = copies.len() as u64 > slots;
+    copies.into_iter().rfind(|copy| has_surplus && copy.id != chosen.id && view.recorded_users(copy).is_empty())
+}
+
+/// Whether the other replicas of the task's service mount a volume of this name too.
+pub(super) fn is_same_for_all_slots(task: &Task, name: &str) -> bool {
+    let mut per_slot = task.spec.data_mounts().filter(|mount| mount.source.contains(".Task.Slot"));
+    !per_slot.any(|mount| task.volume_name(&mount.source, None).is_some_and(|expanded| expanded == name))
+}

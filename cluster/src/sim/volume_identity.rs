@@ -1,0 +1,313 @@
+//! Simulation tests that tasks start on the right data.
+
+use std::collections::BTreeMap;
+
+use super::disks::Disk;
+use super::volumes::stateful;
+use super::*;
+use crate::api::{AcceptLossRequest, ObjectKind, OperationDetails, VolumeOperation, VolumeOperationKind, VolumePhase};
+use crate::data_guard::waits_for_data;
+use crate::model::{
+    Cluster, Mode, Mount, NodeAvailability, RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateOrder,
+};
+use crate::store::{LEVEL, create, remove, update};
+use crate::volumes::{distrust_saved_volumes, loss};
+
+/// Long enough for a restart or the update of one slot.
+const SETTLE: usize = 20;
+
+type Damage = fn(&mut Disk);
+
+const DAMAGES: [(Damage, &str); 4] = [
+    (Disk::clear, "was not found"),
+    (|disk| disk.get_mut("data").unwrap().data.identity.generation -= 1, "is an outdated copy"),
+    (|disk| disk.get_mut("data").unwrap().data.identity.id = "other".into(), "has other data"),
+    (|disk| disk.get_mut("data").unwrap().data.is_emptied = true, "has lost its files"),
+];
+
+fn world_with(nodes: usize, spec: ServiceSpec) -> World {
+    let mut world = World::with_disks(nodes, 0);
+    deploy(&mut world, "s", spec);
+    world
+}
+
+fn deploy(world: &mut World, name: &str, spec: ServiceSpec) {
+    world.add_service(name, spec).unwrap();
+    world.ticks(SETTLE);
+}
+
+fn change(world: &mut World, change: impl Fn(&mut ServiceSpec)) {
+    world.update_service("s", change).unwrap();
+    world.ticks(SETTLE);
+}
+
+fn change_cluster(world: &mut World, change: impl Fn(&mut Cluster)) {
+    let mut cluster = Cluster::clone(world.view.cluster().unwrap());
+    change(&mut cluster);
+    world.commit(vec![update(cluster)]);
+    world.ticks(SETTLE);
+}
+
+/// Restarts node0 with a changed disk.
+fn reboot(world: &mut World, change: impl FnOnce(&mut Disk)) {
+    world.cut("node0");
+    world.machines.insert("node0".into(), Machine::new("node0"));
+    change(world.disk("node0"));
+    world.ticks(2);
+    world.heal("node0");
+    world.ticks(SETTLE);
+}
+
+fn accept_loss(world: &mut World, volume: &str) -> Result<(), String> {
+    let request = AcceptLossRequest { volume: volume.into(), ..AcceptLossRequest::default() };
+    world.commit(loss::accept(&world.view, &request).map_err(|error| error.to_string())?.0);
+    world.ticks(SETTLE);
+    Ok(())
+}
+
+/// The ID of the data in the first volume of each running slot.
+fn data_ids(world: &mut World, service: &str) -> BTreeMap<u64, String> {
+    let tasks: Vec<_> = world.up(service).into_iter().cloned().collect();
+    tasks
+        .iter()
+        .map(|task| (task.slot, world.disk(&task.node_id)[&task.volume_names(None)[0]].data.identity.id.clone()))
+        .collect()
+}
+
+#[track_caller]
+fn assert_waits(world: &World, service: &str, reason: &str) {
+    let tasks = || world.view.tasks_of_service(service);
+    let statuses: Vec<_> = tasks().map(|task| (task.state(), &task.status.err)).collect();
+    assert!(tasks().any(|task| waits_for_data(task) && task.status.err.contains(reason)), "{reason}: {statuses:?}");
+}
+
+/// Ends a move or a restore from node0 to node1, whose nodes have done their steps.
+fn switch(world: &mut World, kind: VolumeOperationKind, volumes: &[&str]) {
+    let mut details = OperationDetails::default();
+    for name in volumes.iter().map(|name| (*name).to_owned()) {
+        let volume = world.disk("node0")[&name].clone();
+        world.disk("node0").retain(|other, _| kind != VolumeOperationKind::Move || *other != name);
+        details.identities.insert(name.clone(), volume.data.identity.clone());
+        world.disk("node1").insert(name, volume);
+    }
+    let operation = VolumeOperation {
+        id: volumes.concat(),
+        kind: kind.into(),
+        volumes: details.identities.keys().cloned().collect(),
+        source: "node0".into(),
+        destination: "node1".into(),
+        phase: VolumePhase::Finalizing.into(),
+        is_phase_done: true,
+        started_ns: world.now_ns(),
+        ..VolumeOperation::default()
+    };
+    world.commit(vec![world.view.put_record(&operation.id, details), create(operation)]);
+    world.ticks(SETTLE);
+}
+
+#[test]
+fn a_task_waits_until_its_data_returns_or_the_loss_is_accepted() {
+    for (mode, (damage, reason)) in itertools::iproduct!([Mode::Replicated(1), Mode::Global], DAMAGES) {
+        let mut world = world_with(1, ServiceSpec { mode, volume_affinity: false, ..stateful(1) });
+        change_cluster(&mut world, |cluster| cluster.spec.default_volume_affinity = true);
+        assert!(accept_loss(&mut world, "data").unwrap_err().contains("not known to be missing"));
+        let (original, intact) = (data_ids(&mut world, "s"), world.disk("node0").clone());
+        reboot(&mut world, damage);
+        assert_waits(&world, "s", reason);
+        *world.disk("node0") = intact;
+        world.ticks(SETTLE);
+        assert_eq!(data_ids(&mut world, "s"), original);
+        reboot(&mut world, damage);
+        world.change_leader(0);
+        accept_loss(&mut world, "data").unwrap();
+        let identity = world.view.data_identity(world.view.volume_copy("data", "node0").unwrap()).unwrap().clone();
+        assert_eq!(identity.replaced_ids, Vec::from_iter(original.into_values()));
+        assert_eq!(Vec::from_iter(data_ids(&mut world, "s").into_values()), [identity.id]);
+        reboot(&mut world, Disk::clear);
+        assert_waits(&world, "s", "was not found");
+    }
+}
+
+#[test]
+fn the_node_holds_back_a_task_and_a_job_before_the_leader_knows_of_the_loss() {
+    let mut spec = stateful(1);
+    spec.task.restart = Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
+    let mut world = world_with(1, spec.clone());
+    change(&mut world, scale(0));
+    world.disk("node0").clear();
+    world.update_service("s", scale(1)).unwrap();
+    deploy(&mut world, "job", ServiceSpec { mode: Mode::GlobalJob, volume_affinity: false, ..spec });
+    for service in ["s", "job"] {
+        assert_waits(&world, service, "was not found");
+        assert_eq!(world.view.tasks_of_service(service).count(), 2, "the assigned task is replaced once");
+    }
+    assert!(world.disk("node0").is_empty());
+    accept_loss(&mut world, "data").unwrap();
+    assert_eq!(world.running().len(), 2);
+}
+
+#[test]
+fn data_gets_its_identity_after_an_upgrade_and_a_revert_is_noticed_with_few_writes() {
+    let mut world = World::with_disks(3, 0);
+    change_cluster(&mut world, |cluster| cluster.level = 2);
+    deploy(&mut world, "s", stateful(3));
+    change_cluster(&mut world, |cluster| cluster.level = LEVEL);
+    let (snapshot, before) = (world.disk("node0").clone(), world.transactions());
+    world.ticks(60);
+    assert_eq!(world.transactions() - before, 2);
+    reboot(&mut world, |disk| *disk = snapshot);
+    assert_waits(&world, "s", "is an outdated copy");
+}
+
+#[test]
+fn without_affinity_a_task_starts_with_a_warning_and_another_data_id() {
+    for (damage, _) in DAMAGES {
+        let mut world = world_with(1, ServiceSpec { volume_affinity: false, ..stateful(1) });
+        let original = data_ids(&mut world, "s");
+        reboot(&mut world, damage);
+        assert!(world.up("s")[0].volume_warning.contains("started although volume data"));
+        assert_ne!(data_ids(&mut world, "s"), original);
+        change(&mut world, image("db2"));
+        assert_eq!(world.up("s")[0].volume_warning, "");
+    }
+}
+
+#[test]
+fn a_task_starts_empty_after_deliberate_steps() {
+    let steps: [fn(&mut World); 3] = [
+        |world| change(world, |spec| spec.volume_affinity = false),
+        |world| {
+            world.remove_service("s").unwrap();
+            world.ticks(5);
+            deploy(world, "s", stateful(1));
+        },
+        |world| {
+            world.commit(distrust_saved_volumes(&world.view, world.now_ns()));
+            world.disk("node0").entry("data".into()).or_default().data.identity.id = "created".into();
+            world.ticks(SETTLE);
+        },
+    ];
+    for step in steps {
+        let mut world = world_with(1, stateful(1));
+        reboot(&mut world, Disk::clear);
+        assert_waits(&world, "s", "was not found");
+        step(&mut world);
+        assert_eq!(world.up("s").len(), 1);
+    }
+}
+
+#[test]
+fn a_task_waits_for_the_data_of_a_removed_node() {
+    let mut world = world_with(2, stateful(1));
+    world.cut("node0");
+    assert!(accept_loss(&mut world, "data").unwrap_err().contains("skep node rm node0"));
+    world.commit(vec![remove(ObjectKind::Node, "node0")]);
+    world.ticks(SETTLE);
+    assert_waits(&world, "s", "was on the removed node node0");
+    accept_loss(&mut world, "data").unwrap();
+    assert_eq!(world.up("s")[0].node_id, "node1");
+}
+
+#[test]
+fn each_replica_of_a_renamed_service_finds_its_data_after_the_old_one_has_stopped() {
+    for source in ["data", "data-{{.Task.Slot}}"] {
+        let mut world = World::with_disks(3, 0);
+        let mut spec = stateful(1);
+        spec.task.container.mounts[0].source = source.into();
+        world.set_availability("node0", NodeAvailability::Pause).unwrap();
+        deploy(&mut world, "s", spec.clone());
+        world.set_availability("node0", NodeAvailability::Active).unwrap();
+        change(&mut world, scale(2));
+        let original = data_ids(&mut world, "s");
+        // Its tasks take long to stop.
+        world.cut_off.insert("node1".into());
+        world.remove_service("s").unwrap();
+        deploy(&mut world, "new", ServiceSpec { mode: Mode::Replicated(2), ..spec });
+        assert!(world.view.unassigned_tasks().any(|task| task.status.err.contains("has stopped writing")));
+        world.cut_off.clear();
+        world.ticks(SETTLE);
+        assert_eq!(data_ids(&mut world, "new"), original);
+        assert!(world.up("new").iter().all(|task| task.volume_warning.is_empty()));
+    }
+}
+
+#[test]
+fn a_choice_between_copies_and_a_shared_copy_are_announced() {
+    let mut world = world_with(2, stateful(2));
+    change(&mut world, scale(3));
+    assert!(world.up("s").iter().all(|task| task.volume_warning.contains("with another replica") == (task.slot == 3)));
+    world.remove_service("s").unwrap();
+    deploy(&mut world, "new", stateful(1));
+    assert!(world.up("new")[0].volume_warning.starts_with("data left behind on node1"));
+}
+
+#[test]
+fn a_copy_that_a_restore_has_replaced_is_neither_used_nor_the_last_to_be_pruned() {
+    let mut world = world_with(3, stateful(1));
+    world.cut("node0");
+    switch(&mut world, VolumeOperationKind::Restore, &["data"]);
+    world.heal("node0");
+    world.remove_service("s").unwrap();
+    world.ticks(SETTLE);
+    assert_eq!(["node0", "node1"].map(|node| world.disk(node)["data"].kept_for.is_empty()), [true, false]);
+    deploy(&mut world, "new", stateful(2));
+    assert_eq!(Vec::from_iter(world.up("new").iter().map(|task| task.node_id.as_str())), ["node1", "node2"]);
+    world.update_service("new", scale(3)).unwrap();
+    world.ticks(SETTLE);
+    assert_waits(&world, "new", "on node0 is an outdated copy");
+    accept_loss(&mut world, "data").unwrap();
+    let ids = data_ids(&mut world, "new");
+    assert_ne!(ids[&1], ids[&3]);
+}
+
+#[test]
+fn a_rollback_finds_the_volumes_of_the_previous_spec() {
+    for (source, name, has_logs) in
+        [("v15", "v15", false), ("v15-{{.Task.Slot}}", "v15-1", false), ("v15", "v15", true)]
+    {
+        let mut spec = stateful(1);
+        let mounts = &mut spec.task.container.mounts;
+        mounts[0].source = source.into();
+        let logs = Mount { source: "logs".into(), target: "/logs".into(), ..mounts[0].clone() };
+        mounts.extend(has_logs.then_some(logs));
+        let mut world = world_with(2, spec);
+        let original = data_ids(&mut world, "s");
+        change(&mut world, |spec| spec.task.container.mounts[0].source = "v16".into());
+        switch(&mut world, VolumeOperationKind::Move, if has_logs { &["logs", "v16"] } else { &["v16"] });
+        assert_eq!(world.up("s")[0].node_id, "node1");
+        assert_eq!(world.disk("node0")[name].kept_for, "it has the data of s.1");
+        world.roll_back_service("s").unwrap();
+        world.ticks(SETTLE);
+        if has_logs {
+            assert_waits(&world, "s", "skep volume move v15 --from node0 --to node1");
+            switch(&mut world, VolumeOperationKind::Move, &["v15"]);
+        }
+        assert_eq!(data_ids(&mut world, "s"), original);
+        assert_eq!(world.up("s")[0].node_id, world.view.services()["s"].volume_nodes[&1].as_str());
+    }
+}
+
+#[test]
+fn start_first_never_runs_two_writers_with_affinity() {
+    for (canary, volume_affinity) in [(0, true), (1, true), (0, false)] {
+        let config = UpdateConfig { parallelism: 1, order: UpdateOrder::StartFirst, ..UpdateConfig::default() };
+        let (update, rollback) = (Some(UpdateConfig { canary, ..config }), Some(config));
+        let mut world = world_with(2, ServiceSpec { update, rollback, volume_affinity, ..stateful(2) });
+        change(&mut world, image("db2"));
+        assert!(world.images("s").contains_key("db2"));
+        world.roll_back_service("s").unwrap();
+        world.ticks(SETTLE);
+        assert_eq!((world.images("s")["db"], world.doubles.is_empty()), (2, volume_affinity));
+    }
+}
+
+#[test]
+fn scaling_down_keeps_the_original_slot_while_it_restarts() {
+    let mut world = world_with(2, stateful(1));
+    let original = data_ids(&mut world, "s");
+    change(&mut world, scale(2));
+    world.machines["node0"].stop(&world.up("s")[0].id);
+    world.ticks(2);
+    change(&mut world, scale(1));
+    assert_eq!(data_ids(&mut world, "s"), original);
+}

@@ -1,0 +1,146 @@
+//! Queries about the data in a volume's copies: what the swarm expects there, what is wrong with it, and who needs it.
+
+use std::collections::BTreeMap;
+
+use itertools::Itertools;
+
+use super::{RECORDS_SINCE, View, schema_level};
+use crate::api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeCopy, VolumeData};
+use crate::data_guard;
+use crate::model::{Node, Service, Task};
+
+/// How many slots a message names.
+const NAMED_SLOTS_MAX: usize = 3;
+
+impl View {
+    /// Whether all managers can store [`VolumeData`].
+    pub(crate) fn tracks_data(&self) -> bool {
+        schema_level(self) >= RECORDS_SINCE
+    }
+
+    pub(crate) fn volume_data(&self, copy: &VolumeCopy) -> Option<&VolumeData> {
+        self.record(&copy.id)
+    }
+
+    /// The data that belongs in a copy, also while it is lost.
+    pub(crate) fn data_identity(&self, copy: &VolumeCopy) -> Option<&DataIdentity> {
+        self.volume_data(copy)?.identity.as_ref()
+    }
+
+    /// Whether a restore has put the copy's data on another node.
+    pub(crate) fn is_superseded(&self, copy: &VolumeCopy) -> bool {
+        self.volume_data(copy).is_some_and(|data| data.is_superseded && !data.is_loss_accepted)
+    }
+
+    /// What the last probe found, unless an operator has accepted it.
+    pub(crate) fn probed_problem(&self, copy: &VolumeCopy) -> DataProblem {
+        self.volume_data(copy).filter(|data| !data.is_loss_accepted).map_or(DataProblem::None, VolumeData::problem)
+    }
+
+    /// Why a copy is not the current data, with the remedy.
+    pub(crate) fn data_problem(&self, copy: &VolumeCopy) -> Option<String> {
+        let VolumeCopy { name, hostname, .. } = copy;
+        let accept = || data_guard::accept_command(name, hostname);
+        match self.probed_problem(copy) {
+            _ if self.node(&copy.node_id).is_none() => Some(format!(
+                "volume {name} was on the removed node {hostname}: use `skep volume restore`, or {} to start empty",
+                accept()
+            )),
+            DataProblem::Outdated if self.is_superseded(copy) => Some(format!(
+                "volume {name} on {hostname} is an outdated copy, which `skep volume restore` has replaced: remove it, or run {} \
+                 to use it as separate data",
+                accept()
+            )),
+            problem => data_guard::describe(problem, name, hostname),
+        }
+    }
+
+    /// Whether a service needs exactly this data. No task of any service then starts on a substitute, which it would create.
+    pub(crate) fn is_guarded(&self, copy: &VolumeCopy) -> bool {
+        self.slots_keeping(copy).any(|(service, _)| service.guards_data())
+    }
+
+    pub(crate) fn data_expectation(&self, copy: &VolumeCopy, is_guarded: bool) -> DataExpectation {
+        let data = self.volume_data(copy).cloned().unwrap_or_default();
+        let rule = match () {
+            () if data.is_loss_accepted => DataRule::Replace,
+            () if !is_guarded => DataRule::Adopt,
+            () if data.is_released => DataRule::RefuseOutdated,
+            () => DataRule::Require,
+        };
+        let identity = data.identity.map(|DataIdentity { id, generation, replaced_ids, .. }| DataIdentity {
+            id,
+            generation,
+            replaced_ids,
+            ..DataIdentity::default()
+        });
+        DataExpectation { identity, rule: rule.into(), is_superseded: data.is_superseded }
+    }
+
+    /// What a task must find on a node, by volume.
+    pub(crate) fn task_expectations(&self, task: &Task, node: &Node) -> BTreeMap<String, DataExpectation> {
+        let guards = || self.services().get(&task.service_id).is_some_and(|service| service.guards_data());
+        let expectation = |name: String| {
+            let copy = self.volume_copy(&name, &node.id).filter(|_| self.tracks_data())?;
+            Some((name, self.data_expectation(copy, guards() || self.is_guarded(copy))))
+        };
+        task.volume_names(Some(node)).into_iter().filter_map(expectation).collect()
+    }
+
+    /// Why a task must not start on a node's copies, as far as the leader knows.
+    pub(crate) fn blocking_problem(&self, task: &Task, node: &Node) -> Option<String> {
+        self.task_expectations(task, node).iter().find_map(|(name, expected)| {
+            let copy = self.volume_copy(name, &node.id)?;
+            self.data_problem(copy).filter(|_| data_guard::blocks(expected.rule(), self.probed_problem(copy)))
+        })
+    }
+
+    /// The warning for a task that starts on a copy although its data is not what it was.
+    pub(crate) fn changed_data_warning(&self, copy: &VolumeCopy) -> Option<String> {
+        let data = self.volume_data(copy)?;
+        let state = match self.probed_problem(copy) {
+            DataProblem::None if !data.needs_warning => return None,
+            DataProblem::Outdated => "is an outdated copy",
+            _ => "no longer has its earlier data",
+        };
+        let VolumeCopy { name, hostname, .. } = copy;
+        Some(format!(
+            "started although volume {name} on {hostname} {state}; use `skep volume restore` if there is a backup"
+        ))
+    }
+
+    /// The copies, on any node, that a task's slot last used of the volumes that it would mount on `node`.
+    pub(crate) fn copies_of_slot(&self, task: &Task, node: Option<&Node>) -> Vec<&VolumeCopy> {
+        let (names, slot) = (task.volume_names(node), task.slot_name());
+        names.iter().flat_map(|name| self.copies_of_volume(name)).filter(|copy| copy.slots.contains(&slot)).collect()
+    }
+
+    /// The node with a task's volumes, if its slot has moved on with other volumes, as before a rollback.
+    pub(crate) fn node_with_earlier_volumes(&self, service: &Service, task: &Task) -> Option<&str> {
+        let home = self.node(service.node_holding_slot_volumes(task.slot)?)?;
+        let is_at_home = |copy: &VolumeCopy| home.id == copy.node_id.as_str();
+        let copies = self.copies_of_slot(task, Some(home));
+        let earlier = *copies.first().filter(|_| !copies.iter().any(|copy| is_at_home(copy)))?;
+        let slot = task.slot_name();
+        // Otherwise the slot has run elsewhere without affinity, and returns to its copy at home.
+        let has_moved_on = self.volume_copy(&earlier.name, &home.id).is_none()
+            || self.volume_copies().values().any(|copy| is_at_home(copy) && copy.slots.contains(&slot));
+        self.node(&earlier.node_id).filter(|_| has_moved_on).map(|node| node.id.as_str())
+    }
+
+    /// Why no prune may remove a copy.
+    pub(crate) fn prune_protection(&self, copy: &VolumeCopy) -> Option<String> {
+        let slots = self.slots_keeping(copy).take(NAMED_SLOTS_MAX).map(|(service, slot)| match slot {
+            0 => service.name().to_owned(),
+            _ => format!("{}.{slot}", service.name()),
+        });
+        let slots = slots.collect_vec();
+        if !slots.is_empty() {
+            return Some(format!("it has the data of {}", slots.join(", ")));
+        }
+        let is_older =
+            |other: &&VolumeCopy| self.is_superseded(other) || other.slots.is_empty() && !copy.slots.is_empty();
+        let older = self.copies_of_volume(&copy.name).find(is_older).filter(|_| !self.is_superseded(copy))?;
+        Some(format!("it is the current copy, and {} still has an older one", older.hostname))
+    }
+}

@@ -1,0 +1,119 @@
+//! Keeps the records of which data each copy has, and updates the tasks that they concern.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::api::{DataIdentity, DataProblem, OperationDetails, StoreAction, VolumeCopy, VolumeData, VolumeOperation};
+use crate::data_guard;
+use crate::model::Task;
+use crate::orchestrator::replace_task;
+use crate::reconciler::IdSource;
+use crate::store::{View, remove_record, update};
+
+/// The action that edits a copy's record, unless the edit changes nothing or cannot be stored yet.
+pub(super) fn edit_record(view: &View, copy_id: &str, edit: impl FnOnce(&mut VolumeData)) -> Option<StoreAction> {
+    let stored = view.record::<VolumeData>(copy_id).cloned().unwrap_or_default();
+    let mut data = stored.clone();
+    edit(&mut data);
+    (data != stored && view.tracks_data()).then(|| view.put_record(copy_id, data))
+}
+
+/// Stores the identities that a node has reported after a backup, by volume, unless a probe has seen later ones.
+pub(crate) fn record_identities(
+    view: &View,
+    node_id: &str,
+    identities: &BTreeMap<String, DataIdentity>,
+) -> Vec<StoreAction> {
+    let record = |(name, found): (&String, &DataIdentity)| {
+        edit_record(view, &view.volume_copy(name, node_id)?.id, |data| {
+            let is_later = |known: &DataIdentity| match known.id == found.id {
+                true => found.generation >= known.generation,
+                false => data_guard::replaces(found, known),
+            };
+            if data.identity.as_ref().is_none_or(is_later) {
+                data.identity = Some(found.clone());
+            }
+        })
+    };
+    identities.iter().filter_map(record).collect()
+}
+
+/// The records of one volume after an operation has switched its slots to the destination.
+pub(super) fn record_switch(view: &View, operation: &VolumeOperation, name: &String) -> Vec<StoreAction> {
+    let destination = VolumeCopy::id_of(name, &operation.destination);
+    let set = |identity: Option<&DataIdentity>| {
+        edit_record(view, &destination, |data| {
+            *data = VolumeData { identity: identity.cloned(), ..VolumeData::default() }
+        })
+    };
+    if !operation.volumes.contains(name) {
+        return Vec::from_iter(set(view
+            .volume_copy(name, &operation.source)
+            .and_then(|copy| view.data_identity(copy))));
+    }
+    let installed = view.record::<OperationDetails>(&operation.id).and_then(|details| details.identities.get(name));
+    let is_replaced = |copy: &&VolumeCopy| {
+        let has_same_data = view.data_identity(copy).zip(installed).is_some_and(|(old, new)| old.id == new.id);
+        let is_left = copy.node_id == operation.source || has_same_data && copy.slots.is_empty();
+        operation.is_installing_restore() && copy.id != destination && is_left
+    };
+    let superseded = view.copies_of_volume(name).filter(is_replaced).filter_map(|copy| {
+        edit_record(view, &copy.id, |data| {
+            (data.is_superseded, data.is_loss_accepted) = (true, false);
+            data.set_problem(DataProblem::Outdated);
+        })
+    });
+    superseded.chain(set(installed)).collect()
+}
+
+/// The actions that remove the records of copies that no longer exist.
+pub(super) fn remove_orphaned_records(view: &View) -> impl Iterator<Item = StoreAction> {
+    let orphaned = view.records::<VolumeData>().filter(|(id, _)| !view.volume_copies().contains_key(*id));
+    orphaned.map(|(id, _)| remove_record::<VolumeData>(id))
+}
+
+/// The units that follow from the records. The copies must be up to date.
+pub(super) fn reconcile_data(view: &View, now_ns: i64, ids: IdSource<'_>) -> Vec<Vec<StoreAction>> {
+    let copies = || view.volume_copies().values().filter(|_| view.tracks_data());
+    let unused = copies().filter(|copy| view.slots_keeping(copy).next().is_none());
+    let mut units: Vec<_> = unused
+        .filter_map(|copy| edit_record(view, &copy.id, |data| data.is_released = true))
+        .map(|it| vec![it])
+        .collect();
+    if units.is_empty() {
+        units.extend(copies().find_map(|copy| warn_started_task(view, copy)));
+    }
+    if units.is_empty() {
+        let nodes: BTreeSet<&str> = copies().map(|copy| copy.node_id.as_str()).collect();
+        let tasks = nodes.into_iter().flat_map(|node| view.tasks_of_node(node));
+        units.extend(tasks.filter_map(|task| reschedule_waiting_task(view, task, now_ns, ids)));
+    }
+    units
+}
+
+/// Warns one task after the other that has started on changed data before the leader knew of the change.
+fn warn_started_task(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>> {
+    view.volume_data(copy).filter(|data| data.needs_warning)?;
+    let mut tasks = view.tasks_using_volumes(std::slice::from_ref(&copy.name), &copy.node_id);
+    tasks.retain(|task| task.is_desired_to_run() && task.has_started());
+    let action = match tasks.iter().find(|task| task.volume_warning.is_empty()) {
+        Some(task) => update(Task { volume_warning: view.changed_data_warning(copy)?, ..Task::clone(task) }),
+        None => edit_record(view, &copy.id, |data| data.needs_warning = tasks.is_empty())?,
+    };
+    Some(vec![action])
+}
+
+/// Replaces a task that its node holds back. The expectations of an assigned task never change, whereas a pending task gets the
+/// current ones, and follows a restore to another node.
+fn reschedule_waiting_task(view: &View, task: &Task, now_ns: i64, ids: IdSource<'_>) -> Option<Vec<StoreAction>> {
+    if !task.is_on_its_node() || !data_guard::waits_for_data(task) {
+        return None;
+    }
+    let service = view.services().get(&task.service_id).filter(|service| !service.pending_delete)?;
+    let node = view.node_of(task)?;
+    let (attached, current) = (data_guard::expectations(task).ok()?, view.task_expectations(task, node));
+    let is_stale = attached.iter().any(|(name, old)| {
+        let id = |identity: &Option<DataIdentity>| identity.as_ref().map(|identity| identity.id.clone());
+        current.get(name).is_none_or(|new| new.rule != old.rule || id(&new.identity) != id(&old.identity))
+    });
+    (is_stale || view.blocking_problem(task, node).is_some()).then(|| replace_task(view, service, task, now_ns, ids))
+}

@@ -1,0 +1,108 @@
+//! `volume accept-loss`: lets tasks start without the data that they wait for.
+
+use itertools::Itertools;
+
+use super::data::edit_record;
+use crate::api::{AcceptLossRequest, AcceptLossResponse, DataProblem, ObjectKind, StoreAction, VolumeCopy};
+use crate::data_guard::{accept_command, waits_for_data};
+use crate::error::Error;
+use crate::model::Node;
+use crate::store::{View, remove, update};
+
+/// The actions for a request. They delete no file and no snapshot.
+///
+/// # Errors
+/// No copy or several copies are affected, or the data may still return.
+pub(crate) fn accept(
+    view: &View,
+    request: &AcceptLossRequest,
+) -> Result<(Vec<StoreAction>, AcceptLossResponse), Error> {
+    let copy = find_affected_copy(view, request)?;
+    let VolumeCopy { name, hostname, .. } = copy;
+    let mut operations = view.operations().filter(|it| !it.has_ended() && !it.is_backup() && it.volumes.contains(name));
+    if let Some(operation) = operations.find(|it| it.nodes().contains(&copy.node_id.as_str())) {
+        let (kind, id) = (operation.kind_name(), &operation.id);
+        return Err(Error::conflict(format!(
+            "a {kind} of volume {name} is in progress: wait, or run `skep volume cancel {id}`"
+        )));
+    }
+    let without = format!("tasks start without the data that volume {name} had on {hostname}");
+    let (actions, outcome) = if view.node(&copy.node_id).is_none() {
+        (vec![remove(ObjectKind::VolumeCopy, &copy.id)], without)
+    } else if let stranded @ [_, ..] = stranded_slots(view, copy).as_slice() {
+        let slots = copy.slots.iter().filter(|slot| !stranded.contains(slot)).cloned().collect();
+        (vec![update(VolumeCopy { slots, ..copy.clone() })], without)
+    } else {
+        check_node_is_up(view, copy)?;
+        let mut actions = vec![update(VolumeCopy { is_unconfirmed: false, ..copy.clone() })];
+        actions.extend(edit_record(view, &copy.id, |data| data.is_loss_accepted = true));
+        let has_files = matches!(view.probed_problem(copy), DataProblem::Outdated | DataProblem::OtherData);
+        (actions, if has_files { format!("tasks use volume {name} on {hostname} as it is") } else { without })
+    };
+    let backups = "the backups of the earlier data are kept: see `skep backup ls`".to_owned();
+    Ok((actions, AcceptLossResponse { notes: vec![outcome, backups] }))
+}
+
+fn find_affected_copy<'a>(view: &'a View, request: &AcceptLossRequest) -> Result<&'a VolumeCopy, Error> {
+    let AcceptLossRequest { volume, from } = request;
+    let is_named = |copy: &&VolumeCopy| {
+        from.is_empty() || [&copy.hostname, &copy.node_id, view.node_name(&copy.node_id)].contains(&from.as_str())
+    };
+    let copies = view.copies_of_volume(volume).filter(is_named).collect_vec();
+    let location = if from.is_empty() { String::new() } else { format!(" on {from}") };
+    if copies.is_empty() {
+        return Err(Error::not_found(format!("no such volume: {volume}{location}: see `skep volume ls --all-nodes`")));
+    }
+    let is_affected = |copy: &&VolumeCopy| {
+        // A task may report the problem before a probe does.
+        let is_reported = || {
+            let command = accept_command(volume, &copy.hostname);
+            view.tasks_of_node(&copy.node_id).any(|task| waits_for_data(task) && task.status.err.contains(&command))
+        };
+        copy.is_unconfirmed
+            || view.data_problem(copy).is_some()
+            || is_reported()
+            || !stranded_slots(view, copy).is_empty()
+    };
+    let mut affected = copies.iter().copied().filter(is_affected).collect_vec();
+    // A removed node may have the same host name as a later one.
+    if affected.iter().map(|copy| &copy.hostname).all_equal() {
+        affected.sort_by_key(|copy| view.node(&copy.node_id).is_some());
+        affected.truncate(1);
+    }
+    match affected[..] {
+        [copy] => Ok(copy),
+        [] => {
+            copies.iter().try_for_each(|copy| check_node_is_up(view, copy))?;
+            Err(Error::conflict(format!(
+                "volume {volume}{location} is not known to be missing or outdated: see `skep volume ls --all-nodes`"
+            )))
+        }
+        _ => {
+            let nodes = affected.iter().map(|copy| &copy.hostname).sorted().join(", ");
+            Err(Error::bad_argument(format!(
+                "volume {volume} has a problem on several nodes ({nodes}): choose one with --from"
+            )))
+        }
+    }
+}
+
+fn check_node_is_up(view: &View, copy: &VolumeCopy) -> Result<(), Error> {
+    let VolumeCopy { name, hostname, node_id, .. } = copy;
+    match view.node(node_id).is_some_and(Node::is_down) {
+        false => Ok(()),
+        true => Err(Error::conflict(format!(
+            "node {hostname} is down, and may return with volume {name}: if it is lost, run `skep node rm {hostname}` first"
+        ))),
+    }
+}
+
+/// The slots that need this copy, but have their other volumes on another node.
+fn stranded_slots(view: &View, copy: &VolumeCopy) -> Vec<String> {
+    let stranded = view.recorded_users(copy).into_iter().filter_map(|(service, slot)| {
+        let task = service.sample_task(slot);
+        let node = view.node_with_earlier_volumes(service, &task).or(service.node_holding_slot_volumes(slot))?;
+        (node != copy.node_id).then(|| task.slot_name())
+    });
+    stranded.collect()
+}

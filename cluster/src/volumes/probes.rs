@@ -1,0 +1,306 @@
+//! Probes: the leader has nodes compare their volumes with the store, raise their generations, and protect them from prunes.
+//!
+//! A generation rises on the node's disk first and in the store afterwards, so only an older copy is ever behind the store.
+//! [`ProbePlanner`] makes the decisions, and [`run`] does the I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt};
+
+use super::data::edit_record;
+use super::driver::Driver;
+use super::requests::supports_volume_steps;
+use crate::api::{
+    DataFinding, DataProbe, DataProblem, DataRule, ObjectKind, StoreAction, VolumeAction, VolumeCopy, VolumeData,
+    VolumeOperation, VolumeProbe, VolumeStep, VolumeStepResult,
+};
+use crate::data_guard;
+use crate::model::{Node, NodeState, Task, TaskId};
+use crate::store::{TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, remove, update};
+
+/// A copy is probed in every round while it has a problem, and for [`FOLLOW_UP_ROUNDS`] after a change.
+const ROUND: Duration = Duration::from_secs(2);
+/// They show the node the first files that a new task writes.
+const FOLLOW_UP_ROUNDS: u64 = 5;
+/// Every copy is probed once in this many rounds. A node that is reverted by less than that may go unnoticed.
+const ROUNDS_PER_PERIOD: u64 = 15;
+/// Results within this time share a Raft entry. It also bounds the cost of planning while the store is busy.
+const BATCH_WINDOW: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(10);
+const CONCURRENT_NODES: usize = 64;
+
+/// A request to one node.
+pub(crate) struct Probe {
+    pub node_id: String,
+    /// By volume.
+    pub volumes: BTreeMap<String, VolumeProbe>,
+    /// A result counts only if the store still has these.
+    basis: Vec<(VolumeCopy, Option<VolumeData>)>,
+}
+
+/// What causes a probe at once when it changes.
+#[derive(PartialEq)]
+struct Trigger {
+    copy_version: u64,
+    node_since_ns: i64,
+    rule: DataRule,
+    kept_for: String,
+    /// The tasks that have started and not ended, and whether each is running.
+    started: Vec<(TaskId, bool)>,
+    has_waiting_task: bool,
+}
+
+struct LastProbe {
+    trigger: Trigger,
+    round: u64,
+    /// The copy is probed in every round up to this one.
+    repeats_until: u64,
+    /// A task may have written, and no higher generation is known since.
+    owes_generation: bool,
+}
+
+/// Decides which copies to probe, and what to store. A new planner probes all of them.
+#[derive(Default)]
+pub(crate) struct ProbePlanner {
+    /// By copy ID.
+    last: BTreeMap<String, LastProbe>,
+    busy_nodes: BTreeSet<String>,
+}
+
+impl ProbePlanner {
+    /// The probes to send now. `elapsed` is monotonic. Each must be passed to [`Self::finish`].
+    pub(crate) fn plan(&mut self, view: &View, elapsed: Duration) -> Vec<Probe> {
+        let round = elapsed.as_secs() / ROUND.as_secs();
+        let held = copies_of_operations(view, VolumeOperation::holds_tasks);
+        // The destination's generation is derived from the present one.
+        let frozen = copies_of_operations(view, |it| it.is_running() && !it.destination.is_empty() && !it.has_switched);
+        self.last.retain(|id, _| view.volume_copies().contains_key(id) && !held.contains(id));
+        let mut by_node: BTreeMap<&str, Vec<&VolumeCopy>> = BTreeMap::new();
+        for copy in view.volume_copies().values().filter(|copy| !held.contains(&copy.id)) {
+            by_node.entry(&copy.node_id).or_default().push(copy);
+        }
+        let mut probes = Vec::new();
+        for (id, copies) in by_node {
+            let is_free = self.busy_nodes.len() < CONCURRENT_NODES && !self.busy_nodes.contains(id);
+            let Some(node) = view.node(id).filter(|node| is_free && node.status.state == NodeState::Ready) else {
+                continue;
+            };
+            let tasks = live_tasks_by_volume(view, node);
+            let mut probe = Probe { node_id: id.to_owned(), volumes: BTreeMap::new(), basis: Vec::new() };
+            for copy in copies {
+                let tasks = tasks.get(&copy.name).map_or(&[][..], Vec::as_slice);
+                let Some(mut request) = self.request_if_due(view, node, copy, tasks, round) else { continue };
+                request.raises_generation &= !frozen.contains(&copy.id);
+                probe.volumes.insert(copy.name.clone(), request);
+                probe.basis.push((copy.clone(), view.volume_data(copy).cloned()));
+            }
+            if !probe.volumes.is_empty() {
+                self.busy_nodes.insert(id.to_owned());
+                probes.push(probe);
+            }
+        }
+        probes
+    }
+
+    fn request_if_due(
+        &mut self,
+        view: &View,
+        node: &Node,
+        copy: &VolumeCopy,
+        tasks: &[&Task],
+        round: u64,
+    ) -> Option<VolumeProbe> {
+        let started = tasks.iter().filter(|task| task.has_started() && !data_guard::waits_for_data(task));
+        let started: Vec<_> = started.map(|task| (task.id.clone(), task.is_running_as_desired())).collect();
+        let (is_guarded, is_in_use, problem) = (view.is_guarded(copy), !started.is_empty(), view.probed_problem(copy));
+        let mut expected = view.data_expectation(copy, is_guarded);
+        // After a rejoin or a restore of the swarm, an operator may create or import a missing volume.
+        let may_be_created = copy.is_unconfirmed && problem == DataProblem::Missing;
+        if may_be_created || expected.rule() == DataRule::Adopt && !is_in_use {
+            expected.set_rule(DataRule::RefuseOutdated);
+        }
+        let kept_for = view.prune_protection(copy).unwrap_or_default();
+        let trigger = Trigger {
+            copy_version: copy.meta.unwrap_or_default().version,
+            node_since_ns: node.status.since_ns,
+            rule: expected.rule(),
+            kept_for: kept_for.clone(),
+            started,
+            has_waiting_task: tasks.iter().any(|task| data_guard::waits_for_data(task)),
+        };
+        let last = self.last.get(&copy.id);
+        let (repeats_until, has_written) = match last.filter(|last| last.trigger == trigger) {
+            None => (round + FOLLOW_UP_ROUNDS, is_in_use || last.is_some_and(|last| !last.trigger.started.is_empty())),
+            Some(last) if round / ROUNDS_PER_PERIOD > last.round / ROUNDS_PER_PERIOD => {
+                (last.repeats_until, is_in_use && is_guarded)
+            }
+            Some(last) => {
+                let is_unsettled = copy.is_unconfirmed || problem != DataProblem::None || trigger.has_waiting_task;
+                (round > last.round && (is_unsettled || last.round < last.repeats_until))
+                    .then_some((last.repeats_until, false))?
+            }
+        };
+        let owes_generation = has_written || last.is_some_and(|last| last.owes_generation);
+        self.last.insert(copy.id.clone(), LastProbe { trigger, round, repeats_until, owes_generation });
+        Some(VolumeProbe {
+            expected: Some(expected),
+            raises_generation: owes_generation && view.tracks_data(),
+            kept_for,
+        })
+    }
+
+    /// The units that store a probe's result. A copy without a usable result is probed again in the next round.
+    pub(crate) fn finish(
+        &mut self,
+        view: &View,
+        probe: &Probe,
+        result: Option<&VolumeStepResult>,
+    ) -> Vec<Vec<StoreAction>> {
+        self.busy_nodes.remove(&probe.node_id);
+        let held = copies_of_operations(view, VolumeOperation::holds_tasks);
+        let mut units = Vec::new();
+        for (copy, data) in &probe.basis {
+            let Some(last) = self.last.get_mut(&copy.id).filter(|_| !held.contains(&copy.id)) else { continue };
+            let is_current =
+                view.volume_copy(&copy.name, &copy.node_id) == Some(copy) && view.volume_data(copy) == data.as_ref();
+            let unit = result.filter(|_| is_current).and_then(|result| match &result.probe {
+                Some(findings) => findings.volumes.get(&copy.name).map(|finding| record_finding(view, copy, finding)),
+                None => Some(record_existence(view, copy, result.volumes.contains(&copy.name))),
+            });
+            match unit {
+                Some(_) => last.owes_generation = false,
+                None => last.repeats_until = last.repeats_until.max(last.round + 1),
+            }
+            units.extend(unit.filter(|unit| !unit.is_empty()));
+        }
+        units
+    }
+
+    /// Has every copy probed again in the next round.
+    fn repeat_all(&mut self) {
+        self.last.values_mut().for_each(|last| last.repeats_until = last.repeats_until.max(last.round + 1));
+    }
+}
+
+/// The IDs of the copies that the selected operations affect.
+fn copies_of_operations(view: &View, is_selected: impl Fn(&VolumeOperation) -> bool) -> BTreeSet<String> {
+    let mut ids = BTreeSet::new();
+    for operation in view.operations().filter(|operation| is_selected(operation)) {
+        for node in operation.nodes() {
+            ids.extend(operation.volumes.iter().map(|name| VolumeCopy::id_of(name, node)));
+        }
+    }
+    ids
+}
+
+fn live_tasks_by_volume<'a>(view: &'a View, node: &Node) -> BTreeMap<String, Vec<&'a Task>> {
+    let mut tasks: BTreeMap<String, Vec<&Task>> = BTreeMap::new();
+    for task in view.tasks_of_node(&node.id).filter(|task| task.is_on_its_node()) {
+        for name in task.volume_names(Some(node)) {
+            tasks.entry(name).or_default().push(task);
+        }
+    }
+    tasks
+}
+
+/// The changes after a node of 0.2.0, which knows no identities, has reported whether it has a volume.
+pub(crate) fn record_existence(view: &View, copy: &VolumeCopy, exists: bool) -> Vec<StoreAction> {
+    let problem = match exists {
+        false => DataProblem::Missing,
+        true if view.is_superseded(copy) && copy.slots.is_empty() => DataProblem::Outdated,
+        true => DataProblem::None,
+    };
+    record_finding(view, copy, &DataFinding { identity: None, problem: problem.into() })
+}
+
+/// The changes conflict if the copy or its record is changed meanwhile.
+fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<StoreAction> {
+    let mut tasks = view.tasks_using_volumes(std::slice::from_ref(&copy.name), &copy.node_id);
+    tasks.retain(|task| task.is_desired_to_run() && task.is_on_its_node());
+    let is_kept = view.slots_keeping(copy).next().is_some();
+    let is_missed = is_kept && view.tracks_data() || !tasks.is_empty() || copy.is_unconfirmed && !copy.slots.is_empty();
+    if finding.problem() == DataProblem::Missing && !is_missed {
+        // A user has removed it. The update is there for its version check.
+        return vec![update(copy.clone()), remove(ObjectKind::VolumeCopy, &copy.id)];
+    }
+    // Compares the number, because a later release may report a problem that this one does not know.
+    if finding.problem != i32::from(DataProblem::None) {
+        return Vec::from_iter(edit_record(view, &copy.id, |data| data.problem = finding.problem));
+    }
+    let record = edit_record(view, &copy.id, |data| {
+        let identities = data.identity.as_ref().zip(finding.identity.as_ref());
+        let has_changed = identities.is_some_and(|(old, new)| old.id != new.id && !data_guard::replaces(new, old));
+        // Docker's way to start afresh: remove the service and its volume, and create the service again.
+        let is_fresh_start = data.is_released && is_kept && !view.is_guarded(copy);
+        *data = VolumeData {
+            identity: finding.identity.clone(),
+            is_released: data.is_released && !(is_kept && tasks.iter().any(|task| task.has_started())),
+            needs_warning: data.needs_warning || has_changed && !is_fresh_start,
+            ..VolumeData::default()
+        };
+    });
+    let confirmation = copy.is_unconfirmed.then(|| update(VolumeCopy { is_unconfirmed: false, ..copy.clone() }));
+    record.into_iter().chain(confirmation).collect()
+}
+
+/// Probes for as long as the store exists. A node that hangs delays no other.
+pub(crate) async fn run(driver: &Driver) {
+    let (mut planner, mut views, began) = (ProbePlanner::default(), driver.store.watch(), driver.clock.instant());
+    let mut running = FuturesUnordered::new();
+    loop {
+        views.mark_unchanged();
+        let due = planner.plan(&driver.store.view(), driver.clock.instant().duration_since(began));
+        running.extend(due.into_iter().map(|probe| send(driver, probe)));
+        let mut results = Vec::new();
+        // Cancel safe: the probes stay in `running`.
+        tokio::select! {
+            biased;
+            Some(result) = running.next() => results.push(result),
+            changed = views.changed() => if changed.is_err() { return },
+            () = driver.clock.sleep(ROUND) => continue,
+        }
+        let mut window = driver.clock.sleep(BATCH_WINDOW);
+        loop {
+            tokio::select! {
+                biased;
+                Some(result) = running.next() => results.push(result),
+                () = &mut window => break,
+            }
+        }
+        let (view, mut units) = (driver.store.view(), Vec::new());
+        for (probe, result) in results {
+            units.extend(planner.finish(&view, &probe, result.as_ref()));
+        }
+        for batch in batch_into_transactions(units, TRANSACTION_ACTIONS_MAX) {
+            if let Err(error) = driver.store.propose(batch.actions).await {
+                tracing::debug!(%error, "cannot store the results of volume probes; repeating them");
+                planner.repeat_all();
+            }
+        }
+    }
+}
+
+async fn send(driver: &Driver, probe: Probe) -> (Probe, Option<VolumeStepResult>) {
+    let volumes = Vec::from_iter(probe.volumes.keys().cloned());
+    // An agent of 0.1.0 cannot be probed, and is taken to have them.
+    if !driver.store.view().node(&probe.node_id).is_some_and(supports_volume_steps) {
+        return (probe, Some(VolumeStepResult { volumes, ..VolumeStepResult::default() }));
+    }
+    let step = VolumeStep {
+        action: VolumeAction::Probe.into(),
+        operation: Some(VolumeOperation { volumes, ..VolumeOperation::default() }),
+        probe: Some(DataProbe { volumes: probe.volumes.clone() }),
+        ..VolumeStep::default()
+    };
+    let progress = AtomicU64::new(0);
+    let result = driver.clock.timeout(TIMEOUT, driver.transport.run_step(&probe.node_id, step, &progress)).await;
+    match result {
+        Ok(result) if result.error.is_empty() => (probe, Some(result)),
+        other => {
+            tracing::debug!(node = probe.node_id, result = ?other, "cannot probe the volumes of a node");
+            (probe, None)
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Tasks start on the right data, and prunes keep it.
+
+use std::fs;
+
+use skep_tests::program::tool;
+use skep_tests::volumes::{names, path};
+use skep_tests::{Lab, Node, swarm, wait_until};
+
+use crate::volume_moves::{LIMIT, skep, wait_output};
+
+/// Each task appends a line to `starts`.
+const COUNT_STARTS: &str = "echo >>/data/starts; exec sleep 1000";
+
+/// Creates the service `db` with affinity, and returns the warnings.
+fn create(node: &Node, options: &str, script: &str) -> String {
+    let line = format!(
+        "service create -d --init --name db --volume-affinity --mount src=data,dst=/data {options} busybox sh -c"
+    );
+    let created = node.skep(&Vec::from_iter(line.split_whitespace().chain([script])));
+    assert_eq!(created.code, 0, "{created}");
+    swarm::wait_running(node, "db", 1);
+    created.stderr
+}
+
+#[track_caller]
+fn wait_starts(node: &Node, count: usize) {
+    wait_until(LIMIT, &format!("{count} starts on the volume"), || {
+        let found = fs::read(path(node, "data").join("starts")).unwrap_or_default().len();
+        (found == count).then_some(()).ok_or(format!("{found}\n{}", skep(node, "service ps --no-trunc db")))
+    });
+    swarm::wait_running(node, "db", 1);
+    wait_output(node, "volume ls --all-nodes", "db.1");
+}
+
+fn wait_no_containers(node: &Node) {
+    wait_until(LIMIT, "the containers to be removed", || {
+        let left = skep(node, "ps -aq").ok();
+        left.is_empty().then_some(()).ok_or(left)
+    });
+}
+
+fn scale_to_zero(node: &Node) {
+    skep(node, "service scale -d db=0").ok();
+    wait_no_containers(node);
+}
+
+#[track_caller]
+fn assert_next_task_waits(node: &Node, reason: &str) {
+    skep(node, "service scale -d db=1").ok();
+    wait_until(LIMIT, reason, || {
+        assert!(swarm::running(node, "db").is_empty(), "the task runs although its volume {reason}");
+        let tasks = skep(node, "service ps --no-trunc db").ok();
+        tasks.contains(reason).then_some(()).ok_or(tasks)
+    });
+    wait_output(node, "volume ls --all-nodes --format {{.Problem}}", "accept-loss data --from node1");
+}
+
+/// Waits until the leader's probe has protected the volume from prunes.
+fn wait_probed(node: &Node) {
+    wait_until(LIMIT, "a probe", || {
+        fs::read(path(node, "data").with_file_name("kept-for")).map_err(|it| it.to_string())
+    });
+}
+
+#[test]
+fn a_task_waits_for_missing_outdated_and_emptied_data() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    let (volume, aside, old) = (node.root.join("volumes/data"), node.root.join("aside"), node.root.join("old"));
+    create(node, "--restart-condition none", COUNT_STARTS);
+    wait_starts(node, 1);
+    scale_to_zero(node);
+    fs::rename(&volume, &aside).unwrap();
+    tool(&["cp", "-a", aside.to_str().unwrap(), old.to_str().unwrap()]).unwrap();
+    assert_next_task_waits(node, "was not found on node1");
+    assert!(names(node).is_empty());
+    fs::rename(&aside, &volume).unwrap();
+    wait_starts(node, 2);
+    // A second change of the identity shows that the leader has stored the first.
+    let identity = || fs::read(volume.join("identity.json")).ok();
+    let wait_change =
+        |before| wait_until(LIMIT, "a new generation", || (identity() != before).then_some(()).ok_or(String::new()));
+    wait_change(fs::read(old.join("identity.json")).ok());
+    let running = identity();
+    scale_to_zero(node);
+    wait_change(running);
+
+    fs::rename(&volume, &aside).unwrap();
+    fs::rename(&old, &volume).unwrap();
+    assert_next_task_waits(node, "is an outdated copy");
+    skep(node, "volume accept-loss data").ok();
+    wait_starts(node, 2);
+    let running = identity();
+    scale_to_zero(node);
+    wait_change(running);
+
+    fs::remove_file(path(node, "data").join("starts")).unwrap();
+    assert_next_task_waits(node, "has lost its files");
+    skep(node, "volume accept-loss data --from node1").ok();
+    wait_starts(node, 1);
+
+    skep(node, "service rm db").ok();
+    wait_no_containers(node);
+    skep(node, "volume rm data").ok();
+    create(node, "", COUNT_STARTS);
+    wait_starts(node, 1);
+}
+
+#[test]
+fn an_update_stops_the_writer_first_and_a_task_may_empty_its_volume() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    let script = "mkdir /data/lock || exit 1; trap 'rmdir /data/lock; exit' TERM; sleep 1000 & wait";
+    let warnings = create(node, "--update-order start-first --update-monitor 500ms", script);
+    skep(node, "service update --env-add A=1 db").ok();
+    assert!(warnings.contains("old tasks are stopped first"), "{warnings}");
+    scale_to_zero(node);
+    skep(node, "service scale -d db=1").ok();
+    assert_eq!(swarm::wait_running(node, "db", 1)[0].error, "");
+}
+
+#[test]
+fn no_prune_takes_the_data_of_a_stopped_service_or_of_its_previous_spec() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    create(node, "", COUNT_STARTS);
+    wait_starts(node, 1);
+    wait_probed(node);
+    scale_to_zero(node);
+    let assert_keeps = |command: &str| {
+        skep(node, "volume create unused").ok();
+        let pruned = skep(node, command);
+        assert_eq!(names(node), ["data"], "{pruned}");
+        assert!(pruned.stderr.contains("volume data was kept: it has the data of db.1"), "{pruned}");
+    };
+    assert_keeps("volume prune -af");
+    skep(node, "service update -d --mount-add src=next,dst=/data db").ok();
+    assert_keeps("volume prune -af --all-nodes");
+    node.stop_agent();
+    assert_keeps("volume prune -af");
+    node.start_agent().unwrap();
+    swarm::wait_leader(&lab);
+    skep(node, "service rm db").ok();
+    wait_output(node, "volume prune -af", "data");
+}
