@@ -1,174 +1,180 @@
-//! Connects rustic to a store for one operation, and keeps that operation's first error.
-//!
-//! rustic logs some errors and continues. Here every call fails after the first error, so rustic can neither save a snapshot that
-//! lacks files nor delete data on the basis of an incomplete read.
-//!
-//! rustic never sees the stored config. It is handed one in memory, which lets us choose the pack size for any repository.
+//! Reads and writes the encrypted objects of an unlocked repository, and distinguishes damage from a failed read.
 
-use std::collections::VecDeque;
-use std::ops::Range;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
-use rustic_core::repofile::{ConfigFile, MasterKey};
-use rustic_core::{
-    BytesList, ConfigOptions, Credentials, ErrorKind, FileType, Id, KeyOptions, OpenStatus, ReadBackend, Repository,
-    RepositoryBackends, RepositoryOptions, RusticError, RusticResult, WriteBackend,
-};
+use rustic_core::repofile::{ConfigFile, SnapshotFile};
+use rustic_core::{FileType, Id};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use super::crypto::sha256;
-use super::store::{Store, object_name};
-use crate::error::{Error, Result, printable};
+use super::crypto::{Cipher, sha256};
+use super::store::{CONFIG, Object, Store, object_name};
+use crate::error::{Error, Result};
 
-/// The time between marking a pack as unused and deleting it. Just under a day, so that the next daily prune deletes it.
-pub(super) const PRUNE_DELAY_HOURS: u32 = 23;
-/// A longer backup could refer to packs that were marked and deleted meanwhile. It starts again, and reuses what it has uploaded.
-const BACKUP_DURATION_MAX: Duration = Duration::from_secs((PRUNE_DELAY_HOURS as u64 - 1) * 3600);
-/// rustic holds about six packs in memory.
-const PACK_BYTES: u32 = 12 << 20;
-/// Trees are small, so their packs are read in cached windows instead of once for each directory.
-const WINDOW_BYTES: u64 = 256 << 10;
-const WINDOWS_MAX: usize = 64;
+/// How often an operation starts again because another node has changed the repository.
+const RESTARTS_MAX: u32 = 9;
+const RESTART_DELAY_FIRST: Duration = Duration::from_millis(50);
+const READERS: usize = 4;
+/// The first byte of a compressed index or snapshot file.
+const COMPRESSED: u8 = 2;
 
 pub(super) struct Backend {
     pub(super) store: Arc<dyn Store>,
-    failure: OnceLock<Error>,
-    started: SystemTime,
-    /// By pack and offset; the most recently used comes last.
-    windows: Mutex<VecDeque<((Id, u64), Bytes)>>,
+    pub(super) cipher: Cipher,
+    pub(super) config: ConfigFile,
+}
+
+#[derive(Default)]
+pub(super) struct Snapshots {
+    pub(super) files: Vec<SnapshotFile>,
+    pub(super) unreadable: Vec<Object>,
 }
 
 impl Backend {
-    pub(super) fn new(store: &Arc<dyn Store>) -> Arc<Self> {
-        Arc::new(Self {
-            store: Arc::clone(store),
-            failure: OnceLock::new(),
-            started: SystemTime::now(),
-            windows: Mutex::default(),
-        })
+    /// The zstd level; `None` if the repository is not compressed.
+    pub(super) fn compression(&self) -> Option<i32> {
+        self.config.zstd().ok().flatten()
     }
 
-    fn new_repository(self: &Arc<Self>) -> Result<Repository<()>> {
-        let backends = RepositoryBackends::new(Arc::<Self>::clone(self), None);
-        self.convert(Repository::new(&RepositoryOptions::default().no_cache(true), &backends))
-    }
-
-    /// A config with a random ID and chunker polynomial. Nothing is stored.
-    pub(super) fn generate_config(self: &Arc<Self>, key: &MasterKey) -> Result<ConfigFile> {
-        let credentials = Credentials::Masterkey(key.clone());
-        let repository = self.new_repository()?.init(&credentials, &KeyOptions::default(), &ConfigOptions::default());
-        Ok(self.convert(repository)?.config().clone())
-    }
-
-    pub(super) fn open_repository(
-        self: &Arc<Self>,
-        key: &MasterKey,
-        mut config: ConfigFile,
-    ) -> Result<Repository<OpenStatus>> {
-        (config.datapack_size_limit, config.treepack_size_limit) = (Some(PACK_BYTES), Some(PACK_BYTES));
-        let credentials = Credentials::Masterkey(key.clone());
-        self.convert(self.new_repository()?.init_with_config(&credentials, &KeyOptions::default(), config))
-    }
-
-    /// Fails the operation, unless it has failed already.
-    pub(super) fn fail(&self, error: Error) {
-        self.failure.get_or_init(|| error);
-    }
-
-    pub(super) fn check_failure(&self) -> Result<()> {
-        self.failure.get().cloned().map_or(Ok(()), Err)
-    }
-
-    /// Runs a step unless the operation has failed, and records the step's error.
-    pub(super) fn guard<T>(&self, step: impl FnOnce() -> Result<T>) -> Result<T> {
-        self.check_failure()?;
-        step().inspect_err(|error| self.fail(error.clone()))
-    }
-
-    /// Prefers the recorded error. Without one, rustic has rejected data that the store delivered.
-    pub(super) fn convert<T>(&self, result: RusticResult<T>) -> Result<T> {
-        self.check_failure()?;
-        result.map_err(|error| self.store.damaged(&printable(error.display_log().trim_start_matches("Error: "))))
-    }
-
-    fn guard_for_rustic<T>(&self, step: impl FnOnce() -> Result<T>) -> RusticResult<T> {
-        self.guard(step).map_err(|error| RusticError::new(ErrorKind::Backend, error.to_string()))
-    }
-
-    /// Reads exactly this range of a pack.
-    pub(super) fn read_pack(&self, pack: &Id, range: Range<u64>, is_tree: bool) -> Result<Bytes> {
-        let name = object_name(FileType::Pack, pack);
-        let read = |range| {
-            self.store.read(&name, Some(range))?.ok_or_else(|| self.store.damaged(&format!("{name} is missing")))
-        };
-        let window = range.start - range.start % WINDOW_BYTES;
-        let (start, data) = if is_tree && range.end <= window + WINDOW_BYTES {
-            (window, self.cached_window((*pack, window), || read(window..window + WINDOW_BYTES))?)
-        } else {
-            (range.start, read(range.clone())?)
-        };
-        let part = data.get((range.start - start) as usize..(range.end - start) as usize);
-        Ok(data.slice_ref(part.ok_or_else(|| self.store.damaged(&format!("{name} is truncated")))?))
-    }
-
-    fn cached_window(&self, key: (Id, u64), read: impl FnOnce() -> Result<Bytes>) -> Result<Bytes> {
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
-        let data = match windows.iter().position(|(cached, _)| *cached == key).and_then(|index| windows.remove(index)) {
-            Some((_, data)) => data,
-            None => self.guard(read)?,
-        };
-        if windows.len() == WINDOWS_MAX {
-            windows.pop_front();
-        }
-        windows.push_back((key, data.clone()));
-        Ok(data)
-    }
-}
-
-impl ReadBackend for Backend {
-    fn location(&self) -> String {
-        self.store.url().to_owned()
-    }
-
-    fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        self.guard_for_rustic(|| if kind == FileType::Config { Ok(Vec::new()) } else { self.store.list(kind) })
-    }
-
-    fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
-        let name = object_name(kind, id);
-        self.guard_for_rustic(|| match self.store.read(&name, None)? {
-            Some(data) if sha256(&data) == *id => Ok(data),
-            Some(_) => Err(self.store.damaged(&format!("{name} does not match its hash"))),
-            // Another node has run forget or prune since the listing.
-            None => Err(Error::stale(format!(
-                "{name} was removed from the backup repository {}: try again",
-                self.store.url()
-            ))),
-        })
-    }
-
-    fn read_partial(&self, _: FileType, id: &Id, cacheable: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
-        self.guard_for_rustic(|| self.read_pack(id, offset.into()..u64::from(offset) + u64::from(length), cacheable))
-    }
-
-    fn warmup_path(&self, kind: FileType, id: &Id) -> String {
-        object_name(kind, id)
-    }
-}
-
-impl WriteBackend for Backend {
-    fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
-        self.guard_for_rustic(|| match kind {
-            FileType::Config => Ok(()),
-            FileType::Snapshot if self.started.elapsed().is_ok_and(|time| time > BACKUP_DURATION_MAX) => {
-                Err(Error::stale("the backup took so long that a prune may have deleted some of its data: try again"))
+    /// Reads a listed object, and says whether it matches its hash. A mismatch counts only if two reads and the listing agree.
+    pub(super) fn read_object(&self, kind: FileType, object: &Object) -> Result<(Bytes, bool)> {
+        let (name, url) = (object_name(kind, &object.id), self.store.url());
+        let removed = || Error::stale(format!("{name} was removed from the backup repository {url}: try again"));
+        let mut previous = None;
+        for _ in 0..3 {
+            let data = self.store.read(&name, None)?.ok_or_else(removed)?;
+            let hash = sha256(&data);
+            if hash == object.id || (previous.replace(hash) == Some(hash) && data.len() as u64 == object.size) {
+                return Ok((data, hash == object.id));
             }
-            _ => self.store.write(&object_name(kind, id), content.slice()),
+        }
+        Err(self.unreliable(&name))
+    }
+
+    pub(super) fn unreliable(&self, name: &str) -> Error {
+        Error::retryable(format!(
+            "the backup repository {} gives inconsistent answers for {name}: check the server and the network",
+            self.store.url()
+        ))
+    }
+
+    /// Reads an index or snapshot file; `None` if it is damaged.
+    pub(super) fn read_json<T: DeserializeOwned>(&self, kind: FileType, object: &Object) -> Result<Option<T>> {
+        let (data, is_intact) = self.read_object(kind, object)?;
+        let Some(plain) = self.cipher.decrypt(&data).filter(|_| is_intact) else {
+            return self.check_not_replaced().map(|()| None);
+        };
+        let parsed = match plain.split_first() {
+            Some((&COMPRESSED, rest)) => zstd::Decoder::with_buffer(rest)
+                .ok()
+                .and_then(|json| serde_json::from_reader(std::io::BufReader::new(json)).ok()),
+            _ => serde_json::from_slice(&plain).ok(),
+        };
+        parsed.map(Some).ok_or_else(|| self.unsupported(&object_name(kind, &object.id)))
+    }
+
+    /// For authentic content that cannot be parsed. It is not damage, so nothing may be repaired or deleted because of it.
+    pub(super) fn unsupported(&self, name: &str) -> Error {
+        Error::new(format!(
+            "{name} in the backup repository {} has an unknown format: use the program that wrote it",
+            self.store.url()
+        ))
+    }
+
+    pub(super) fn write_json(&self, kind: FileType, value: &impl Serialize) -> Result<Id> {
+        let encode = || {
+            let json = serde_json::to_vec(value)?;
+            let Some(level) = self.compression() else { return Ok(json) };
+            zstd::bulk::compress(&json, level).map(|compressed| [&[COMPRESSED], &compressed[..]].concat())
+        };
+        let plain = encode().map_err(|error| Error::io("encode a repository file", &error))?;
+        self.write_object(kind, self.cipher.encrypt(&plain)?)
+    }
+
+    pub(super) fn write_object(&self, kind: FileType, data: Vec<u8>) -> Result<Id> {
+        let id = sha256(&data);
+        self.store.write(&object_name(kind, &id), &data.into()).map(|()| id)
+    }
+
+    pub(super) fn remove(&self, kind: FileType, id: &Id) -> Result<()> {
+        self.check_deletable()?;
+        self.store.remove(&object_name(kind, id))
+    }
+
+    pub(super) fn read_snapshots(&self, select: impl Fn(&Id) -> bool) -> Result<Snapshots> {
+        restart_if_stale(|| {
+            let mut listed = self.store.list(FileType::Snapshot)?;
+            listed.retain(|object| select(&object.id));
+            let files = map_in_parallel(&listed, |object| self.read_json(FileType::Snapshot, object))?;
+            let mut snapshots = Snapshots::default();
+            for (object, file) in listed.into_iter().zip(files) {
+                match file {
+                    Some(file) => snapshots.files.push(SnapshotFile { id: object.id.into(), ..file }),
+                    None => snapshots.unreadable.push(object),
+                }
+            }
+            Ok(snapshots)
         })
     }
 
-    fn remove(&self, kind: FileType, id: &Id, _: bool) -> RusticResult<()> {
-        self.guard_for_rustic(|| self.store.remove(&object_name(kind, id)))
+    pub(super) fn check_deletable(&self) -> Result<()> {
+        if self.config.append_only == Some(true) {
+            let url = self.store.url();
+            return Err(Error::new(format!("cannot delete from the backup repository {url}: it is append-only")));
+        }
+        Ok(())
     }
+
+    /// Detects a removed or unmounted repository, and a lost race to create one on a server without conditional writes.
+    pub(super) fn check_not_replaced(&self) -> Result<()> {
+        let config = self.store.read(CONFIG, None)?.and_then(|config| self.cipher.decrypt(&config));
+        config.map(drop).ok_or_else(|| {
+            Error::new(format!("the backup repository {} was removed or replaced: try again", self.store.url()))
+        })
+    }
+
+    pub(super) fn changed(&self) -> Error {
+        Error::stale(format!("a prune or a repair has changed the backup repository {}: try again", self.store.url()))
+    }
+}
+
+pub(super) fn restart_if_stale<T>(mut operation: impl FnMut() -> Result<T>) -> Result<T> {
+    for restarts in 0..RESTARTS_MAX {
+        match operation() {
+            Err(error) if error.is_stale() => std::thread::sleep(RESTART_DELAY_FIRST * (1 << restarts)),
+            result => return result,
+        }
+    }
+    // An enclosing call must not multiply the attempts.
+    operation().map_err(|error| if error.is_stale() { Error::retryable(error.to_string()) } else { error })
+}
+
+/// Hides the latency of a store. The results are in the order of the items, and the first error ends the work.
+pub(super) fn map_in_parallel<T: Sync, R: Send>(items: &[T], map: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
+    let (next, results) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let work = || {
+        loop {
+            let number = next.fetch_add(1, Ordering::Relaxed);
+            let Some(item) = items.get(number) else { break };
+            let result = map(item).inspect_err(|_| next.store(items.len(), Ordering::Relaxed));
+            lock(&results).push((number, result));
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 1..READERS.min(items.len()) {
+            // This thread does the work of one that cannot start.
+            std::thread::Builder::new().spawn_scoped(scope, work).ok();
+        }
+        work();
+    });
+    let mut results = std::mem::take(&mut *lock(&results));
+    results.sort_by_key(|(number, _)| *number);
+    results.into_iter().map(|(_, result)| result).collect()
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,109 +1,135 @@
-//! Finds, decrypts and verifies blobs for a restore.
+//! Finds, reads and verifies blobs. A blob may have copies in several packs.
 
-use std::num::NonZeroU32;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
+use std::sync::Mutex;
 
 use bytes::Bytes;
-use rustic_core::repofile::{IndexFile, Node, Tree};
-use rustic_core::{Id, OpenStatus, Repository};
+use rustic_core::Id;
+use rustic_core::repofile::{BlobType, Node, Tree};
 use zstd::bulk::Decompressor;
 
-use super::backend::Backend;
-use super::crypto::{Cipher, OVERHEAD_BYTES, sha256};
+use super::backend::lock;
+use super::index::{Index, State};
+use super::pack::{Blob, BlobKey};
 use crate::error::{Error, Result};
 
-/// Where a blob is stored.
-#[derive(Clone, Copy)]
-pub(super) struct Blob {
-    pub(super) id: Id,
-    /// An index into the list of packs.
-    pub(super) pack: u32,
-    offset: u32,
-    length: u32,
-    uncompressed_length: Option<NonZeroU32>,
-}
+/// Trees are small, so their packs are read in cached windows instead of once for each directory.
+const WINDOW_BYTES: u64 = 256 << 10;
+const WINDOWS_MAX: usize = 64;
 
-impl Blob {
-    pub(super) fn range_in_pack(&self) -> Range<u64> {
-        self.offset.into()..u64::from(self.offset) + u64::from(self.length)
-    }
-
-    pub(super) fn content_length(&self) -> u64 {
-        self.uncompressed_length.map_or(self.length.saturating_sub(OVERHEAD_BYTES), NonZeroU32::get).into()
-    }
-}
-
-/// The index of a repository. Unlike rustic's, it includes packs that are marked for deletion: a backup that ran during a prune may
-/// use them, until the next prune removes the mark.
+/// A pack is identified by its position in [`Index::packs`].
 pub(super) struct Blobs<'a> {
-    pub(super) backend: &'a Backend,
-    cipher: &'a Cipher,
-    /// Each with whether it is marked.
-    packs: Vec<(Id, bool)>,
-    /// Sorted by ID.
-    blobs: Vec<Blob>,
+    pub(super) index: Index<'a>,
+    /// Packs and positions in them, sorted by blob, with the best copy first. Every node chooses the same one.
+    sorted: Vec<(u32, u32)>,
+    /// The packs in which a read has failed unexpectedly.
+    pub(super) suspects: Mutex<BTreeSet<usize>>,
+    /// By pack and offset; the most recently used comes last.
+    windows: Mutex<VecDeque<((usize, u64), Bytes)>>,
 }
 
 impl<'a> Blobs<'a> {
-    pub(super) fn load(backend: &'a Backend, cipher: &'a Cipher, repository: &Repository<OpenStatus>) -> Result<Self> {
-        let (mut packs, mut blobs) = (Vec::new(), Vec::new());
-        for file in backend.convert(repository.stream_files::<IndexFile>())? {
-            let (_, file) = backend.convert(file)?;
-            for (list, is_marked) in [(file.packs, false), (file.packs_to_delete, true)] {
-                for pack in list {
-                    blobs.extend(pack.blobs.iter().map(|blob| Blob {
-                        id: *blob.id,
-                        pack: packs.len() as u32,
-                        offset: blob.location.offset,
-                        length: blob.location.length,
-                        uncompressed_length: blob.location.uncompressed_length,
-                    }));
-                    packs.push((*pack.id, is_marked));
-                }
-            }
+    pub(super) fn new(index: Index<'a>) -> Self {
+        let mut sorted = Vec::new();
+        for (number, pack) in (0..).zip(&index.packs) {
+            sorted.extend((0..pack.blobs.len() as u32).map(|position| (number, position)));
         }
-        blobs.sort_unstable_by_key(|blob| (blob.id, packs[blob.pack as usize].1));
-        blobs.dedup_by_key(|blob| blob.id);
-        Ok(Self { backend, cipher, packs, blobs })
+        sorted.sort_unstable_by_key(|&(number, position): &(u32, u32)| {
+            let pack = &index.packs[number as usize];
+            let blob = &pack.blobs[position as usize];
+            (blob.key(), blob.is_lost, pack.is_faulty, pack.state, number, position)
+        });
+        Self { index, sorted, suspects: Mutex::default(), windows: Mutex::default() }
+    }
+
+    fn copies(&self, key: BlobKey) -> impl Iterator<Item = (usize, Blob)> {
+        let resolve = move |&(pack, position): &(u32, u32)| {
+            (pack as usize, self.index.packs[pack as usize].blobs[position as usize])
+        };
+        let start = self.sorted.partition_point(|entry| resolve(entry).1.key() < key);
+        self.sorted[start..].iter().map(resolve).take_while(move |(_, blob)| blob.key() == key)
+    }
+
+    /// The pack with the best copy, even if that is lost.
+    pub(super) fn find(&self, key: BlobKey) -> Result<(usize, Blob)> {
+        self.copies(key).next().ok_or_else(|| self.unreadable(key))
+    }
+
+    /// The pack with the best copy that is not lost.
+    pub(super) fn holder(&self, key: BlobKey) -> Option<usize> {
+        self.copies(key).find(|(_, blob)| !blob.is_lost).map(|(pack, _)| pack)
+    }
+
+    /// Whether a new snapshot may refer to the blob without storing it.
+    pub(super) fn is_reusable(&self, key: BlobKey) -> bool {
+        self.copies(key).any(|(number, _)| {
+            let pack = &self.index.packs[number];
+            pack.state == State::Live && !pack.is_faulty && !lock(&self.suspects).contains(&number)
+        })
     }
 
     pub(super) fn damaged(&self, reason: &str) -> Error {
-        self.backend.store.damaged(reason)
+        self.index.backend.store.damaged(reason)
     }
 
-    pub(super) fn find(&self, id: &Id) -> Result<Blob> {
-        let index = self.blobs.binary_search_by(|blob| blob.id.cmp(id));
-        index.map(|index| self.blobs[index]).map_err(|_| self.damaged(&format!("blob {id} is not in the index")))
+    pub(super) fn unreadable(&self, key: BlobKey) -> Error {
+        self.damaged(&match self.copies(key).next().map(|(pack, _)| &self.index.packs[pack]) {
+            None => format!("blob {} is missing", key.0),
+            Some(pack) if pack.object.is_none() => format!("{} is missing", pack.name()),
+            Some(pack) => format!("blob {} in pack {} does not match its hash", key.0, pack.id),
+        })
     }
 
-    pub(super) fn read_pack(&self, pack: u32, range: Range<u64>, is_tree: bool) -> Result<Bytes> {
-        self.backend.read_pack(&self.packs[pack as usize].0, range, is_tree)
+    /// Returns less than the range if the pack is truncated or missing.
+    pub(super) fn read_pack(&self, pack: usize, range: Range<u64>) -> Result<Bytes> {
+        Ok(self.index.backend.store.read(&self.index.packs[pack].name(), Some(range))?.unwrap_or_default())
     }
 
-    /// Returns the content of a stored blob, if it matches the blob's ID.
-    pub(super) fn decode(&self, blob: &Blob, stored: &[u8], decompressor: &mut Decompressor<'_>) -> Result<Vec<u8>> {
-        let content = self.cipher.decrypt(stored).and_then(|data| match blob.uncompressed_length {
-            Some(length) => decompressor.decompress(&data, length.get() as usize).ok(),
-            None => Some(data),
-        });
-        content
-            .filter(|content| content.len() as u64 == blob.content_length() && sha256(content) == blob.id)
-            .ok_or_else(|| {
-                self.damaged(&format!(
-                    "blob {} in pack {} does not match its hash",
-                    blob.id, self.packs[blob.pack as usize].0
-                ))
-            })
+    fn read_window(&self, pack: usize, start: u64) -> Result<Bytes> {
+        let mut windows = lock(&self.windows);
+        let data = match windows.iter().position(|(key, _)| *key == (pack, start)).and_then(|at| windows.remove(at)) {
+            Some((_, data)) => data,
+            None => self.read_pack(pack, start..start + WINDOW_BYTES)?,
+        };
+        if windows.len() == WINDOWS_MAX {
+            windows.pop_front();
+        }
+        windows.push_back(((pack, start), data.clone()));
+        Ok(data)
     }
 
-    /// The entries of a directory, in walk order.
-    pub(super) fn read_tree(&self, id: &Id) -> Result<Vec<Node>> {
-        let blob = self.find(id)?;
-        let json =
-            self.decode(&blob, &self.read_pack(blob.pack, blob.range_in_pack(), true)?, &mut Decompressor::default())?;
+    /// The content of the first intact copy, if there is one.
+    pub(super) fn read(&self, key: BlobKey) -> Result<Option<Vec<u8>>> {
+        for (pack, blob) in self.copies(key) {
+            let range = blob.range_in_pack();
+            let window = range.start - range.start % WINDOW_BYTES;
+            let (start, part) = if blob.kind == BlobType::Tree && range.end <= window + WINDOW_BYTES {
+                (window, self.read_window(pack, window)?)
+            } else {
+                (range.start, self.read_pack(pack, range)?)
+            };
+            let cipher = &self.index.backend.cipher;
+            if let Some(content) = blob.decode(blob.stored_in(&part, start), cipher, &mut Decompressor::default()) {
+                return Ok(Some(content));
+            }
+            if !blob.is_lost {
+                lock(&self.suspects).insert(pack);
+            }
+        }
+        Ok(None)
+    }
+
+    /// The entries of a directory, in walk order; `None` if its tree is lost.
+    pub(super) fn try_read_tree(&self, id: &Id) -> Result<Option<Vec<Node>>> {
+        let Some(json) = self.read((*id, BlobType::Tree))? else { return Ok(None) };
         let mut tree: Tree =
-            serde_json::from_slice(&json).map_err(|_| self.damaged(&format!("tree {id} is invalid")))?;
+            serde_json::from_slice(&json).map_err(|_| self.index.backend.unsupported(&format!("tree {id}")))?;
         tree.nodes.sort_unstable_by(|left, right| left.name().cmp(&right.name()));
-        Ok(tree.nodes)
+        Ok(Some(tree.nodes))
+    }
+
+    pub(super) fn read_tree(&self, id: &Id) -> Result<Vec<Node>> {
+        self.try_read_tree(id)?.ok_or_else(|| self.unreadable((*id, BlobType::Tree)))
     }
 }

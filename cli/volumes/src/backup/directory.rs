@@ -1,26 +1,31 @@
 //! A repository in a directory, which several nodes may share over NFS.
+//!
+//! Every node can write to it, and skep works in it as root. No operation therefore follows a symbolic link below the root. The
+//! root's path comes from the operator, and may have links.
 
-use std::fs::{self, File};
-use std::io::{self, BufWriter, Write};
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata};
+use std::io::{self, Write};
 use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use bytes::Bytes;
-use rustic_core::{FileType, Id};
+use jiff::{SignedDuration, Timestamp};
+use rustic_core::FileType;
+use rustix::fs::{AtFlags, Mode, mkdirat, unlinkat};
+use rustix::io::Errno;
+use tempfile::NamedTempFile;
 
-use super::store::{CONFIG, Store, listed_object};
-use crate::error::{Context, Result};
+use super::store::{CONFIG, OBJECT_BYTES_MAX, Object, Store, parse_object_name};
+use crate::error::{Context, Result, invalid_data};
 use crate::tree::content::read_up_to;
-use crate::tree::cursor::Cursor;
-use crate::tree::inode::{if_present, open_root};
-use crate::tree::path::TreePath;
+use crate::tree::inode::{Inode, open_directory, open_root, proc_path};
 
 /// Objects are written here, and then renamed.
 const TEMPORARY_DIRECTORY: &str = "tmp";
 const TEMPORARY_PREFIX: &str = "skep-upload-";
-const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
+const ABANDONED_AFTER: SignedDuration = SignedDuration::from_hours(24);
 
 pub(super) struct DirectoryStore {
     url: String,
@@ -32,21 +37,47 @@ impl DirectoryStore {
         Self { url: url.to_owned(), root: url.into() }
     }
 
-    fn write_object(&self, name: &str, parts: &[Bytes]) -> io::Result<()> {
-        let (path, temporary) = (self.root.join(name), self.root.join(TEMPORARY_DIRECTORY));
-        let parent = path.parent().unwrap_or(&self.root);
-        // A root that has been unmounted or removed is not created again.
-        fs::metadata(&self.root)?;
-        create_directories(&temporary)?;
-        create_directories(parent)?;
-        let file = tempfile::Builder::new().prefix(TEMPORARY_PREFIX).tempfile_in(temporary)?;
-        let mut output = BufWriter::with_capacity(256 << 10, file.as_file());
-        parts.iter().try_for_each(|part| output.write_all(part))?;
-        output.into_inner()?.sync_all()?;
-        match if name == CONFIG { file.persist_noclobber(&path) } else { file.persist(&path) } {
-            Err(failure) if failure.error.kind() != io::ErrorKind::AlreadyExists => Err(failure.error),
-            _ => sync_parent(&path),
+    /// Every access passes here. A root that has been removed is not created again.
+    fn open_directory(&self, path: &str, create: bool) -> io::Result<File> {
+        let mut directory = File::open(self.root.join("."))?;
+        for name in path.split_terminator('/') {
+            if create && if_found(open_entry(&directory, name))?.is_none() {
+                match mkdirat(&directory, name, Mode::RWXU) {
+                    Ok(()) | Err(Errno::EXIST) => sync_directory(&directory)?,
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            directory = open_directory(&open_entry(&directory, name)?.handle, OsStr::new("."))?;
         }
+        Ok(directory)
+    }
+
+    fn open_parent<'a>(&self, path: &'a str, create: bool) -> io::Result<(File, &'a str)> {
+        let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
+        Ok((self.open_directory(parent, create)?, name))
+    }
+
+    fn with_temporary_file<T>(&self, operation: impl FnOnce(NamedTempFile) -> io::Result<T>) -> Result<T> {
+        let run = || {
+            let directory = self.open_directory(TEMPORARY_DIRECTORY, true)?;
+            operation(tempfile::Builder::new().prefix(TEMPORARY_PREFIX).tempfile_in(proc_path(&directory))?)
+        };
+        run().context("write to the backup repository", &self.root)
+    }
+
+    /// The paths and statuses of the entries. A missing directory counts as empty: copies of a bucket have no empty directories.
+    fn list_directory(&self, path: &str) -> Result<Vec<(String, Metadata)>> {
+        let list = || {
+            let mut entries = Vec::new();
+            let Some(directory) = if_found(self.open_directory(path, false))? else { return Ok(entries) };
+            for entry in fs::read_dir(proc_path(&directory))? {
+                let entry = entry?;
+                let name = entry.file_name().to_str().map(|name| format!("{path}/{name}"));
+                entries.extend(name.zip(if_found(entry.metadata())?));
+            }
+            io::Result::Ok(entries)
+        };
+        list().context("list", &self.root.join(path))
     }
 }
 
@@ -57,75 +88,110 @@ impl Store for DirectoryStore {
 
     fn create(&self) -> Result<()> {
         let mut names = ["data", "index", "keys", "locks", "snapshots"].into_iter();
-        names
-            .try_for_each(|name| create_directories(&self.root.join(name)))
+        create_root(&self.root)
+            .and_then(|()| names.try_for_each(|name| self.open_directory(name, true).map(drop)))
             .context("create the backup repository", &self.root)
     }
 
-    fn list(&self, kind: FileType) -> Result<Vec<(Id, u32)>> {
+    fn list(&self, kind: FileType) -> Result<Vec<Object>> {
         open_root(&self.root)?;
-        let path = self.root.join(kind.dirname());
-        let mut files = list_directory(&path)?;
+        let mut entries = self.list_directory(kind.dirname())?;
         if kind == FileType::Pack {
-            files =
-                files.iter().map(|(name, _)| list_directory(&path.join(name))).collect::<Result<Vec<_>>>()?.concat();
+            entries.retain(|(path, status)| path.len() == "data/00".len() && !status.is_file());
+            entries = entries.iter().map(|(path, _)| self.list_directory(path)).collect::<Result<Vec<_>>>()?.concat();
         }
-        Ok(files.iter().filter_map(|(name, status)| listed_object(name, status.len())).collect())
+        let mut objects = Vec::new();
+        for (path, status) in entries {
+            let Some(id) = parse_object_name(kind, &path) else { continue };
+            refuse_link(&path, &status).context("list", &self.root)?;
+            if status.is_file() {
+                objects.push(Object { id, size: status.len(), modified: modified(&status).ok(), is_archived: false });
+            }
+        }
+        Ok(objects)
     }
 
     fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let read = || {
-            let inode = Cursor::new(File::open(self.root.join("."))?).open(&TreePath::parse(name.as_bytes())?)?;
-            // Offsets in a repository have 32 bits.
-            let range = range.unwrap_or(0..u32::MAX.into());
+            let (directory, name) = self.open_parent(name, false)?;
+            let (inode, range) = (open_entry(&directory, name)?, range.unwrap_or(0..OBJECT_BYTES_MAX));
             let mut data = vec![0; range.end.min(inode.status.len()).saturating_sub(range.start) as usize];
             let length = read_up_to(&inode.open_for_reading()?, range.start, &mut data)?;
             Ok(Bytes::from(data).slice(..length))
         };
-        match read() {
-            Err(error) if io::Error::kind(&error) == io::ErrorKind::NotFound => Ok(None),
-            result => result.map(Some).context("read", &self.root.join(name)),
-        }
+        if_found(read()).context("read", &self.root.join(name))
     }
 
-    fn write(&self, name: &str, parts: &[Bytes]) -> Result<()> {
-        self.write_object(name, parts).context("write to the backup repository", &self.root)
+    fn write(&self, name: &str, data: &Bytes) -> Result<()> {
+        self.with_temporary_file(|file| {
+            let (directory, file_name) = self.open_parent(name, true)?;
+            file.as_file().write_all(data)?;
+            file.as_file().sync_all()?;
+            let path = Path::new(&proc_path(&directory)).join(file_name);
+            match if name == CONFIG { file.persist_noclobber(path) } else { file.persist(path) } {
+                Err(failure) if failure.error.kind() != io::ErrorKind::AlreadyExists => Err(failure.error),
+                _ => sync_directory(&directory),
+            }
+        })
     }
 
     fn remove(&self, name: &str) -> Result<()> {
-        let path = self.root.join(name);
-        if_present(fs::remove_file(&path).and_then(|()| sync_parent(&path))).map(drop).context("remove", &path)
+        let remove = || {
+            let (directory, name) = self.open_parent(name, false)?;
+            unlinkat(&directory, name, AtFlags::empty())?;
+            sync_directory(&directory)
+        };
+        if_found(remove()).map(drop).context("remove", &self.root.join(name))
+    }
+
+    fn now(&self) -> Result<Timestamp> {
+        self.with_temporary_file(|file| modified(&file.as_file().metadata()?))
     }
 
     fn remove_abandoned_writes(&self) -> Result<()> {
-        for (name, status) in list_directory(&self.root.join(TEMPORARY_DIRECTORY))? {
-            let age = status.modified().ok().and_then(|time| time.elapsed().ok());
-            if name.starts_with(TEMPORARY_PREFIX) && age > Some(ABANDONED_AFTER) {
-                self.remove(&format!("{TEMPORARY_DIRECTORY}/{name}"))?;
+        let (now, prefix) = (self.now()?, format!("{TEMPORARY_DIRECTORY}/{TEMPORARY_PREFIX}"));
+        for (path, status) in self.list_directory(TEMPORARY_DIRECTORY)? {
+            if path.starts_with(&prefix) && modified(&status).is_ok_and(|at| now.duration_since(at) > ABANDONED_AFTER) {
+                self.remove(&path)?;
             }
         }
         Ok(())
     }
 }
 
-/// A missing directory counts as empty: copies of a bucket have no empty directories.
-fn list_directory(path: &Path) -> Result<Vec<(String, fs::Metadata)>> {
-    let mut files = Vec::new();
-    for entry in if_present(fs::read_dir(path)).context("list", path)?.into_iter().flatten() {
-        let entry = entry.context("list", path)?;
-        files.extend(entry.file_name().into_string().ok().zip(if_present(entry.metadata()).context("list", path)?));
-    }
-    Ok(files)
+fn open_entry(directory: &File, name: &str) -> io::Result<Inode> {
+    let inode = Inode::open(directory, OsStr::new(name))?;
+    refuse_link(name, &inode.status).map(|()| inode)
 }
 
-fn create_directories(path: &Path) -> io::Result<()> {
+fn refuse_link(name: &str, status: &Metadata) -> io::Result<()> {
+    if status.is_symlink() {
+        return Err(invalid_data(format!(
+            "{name:?} is a symbolic link, and skep follows none inside a backup repository; move or bind-mount its target there"
+        )));
+    }
+    Ok(())
+}
+
+fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn modified(status: &Metadata) -> io::Result<Timestamp> {
+    Timestamp::try_from(status.modified()?).map_err(io::Error::other)
+}
+
+fn create_root(path: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|ancestor| !ancestor.is_dir()).collect();
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    missing.into_iter().try_for_each(sync_parent)
+    missing.into_iter().filter_map(Path::parent).try_for_each(|parent| sync_directory(&File::open(parent)?))
 }
 
-fn sync_parent(path: &Path) -> io::Result<()> {
-    match File::open(path.parent().unwrap_or(path))?.sync_all() {
+fn sync_directory(directory: &File) -> io::Result<()> {
+    match directory.sync_all() {
         // Some network file systems cannot flush a directory.
         Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
         result => result,

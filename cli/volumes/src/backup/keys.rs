@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustic_core::FileType;
 use rustic_core::repofile::{ConfigFile, KeyFile, MasterKey};
+use rustic_core::{FileType, Id};
 
-use super::backend::Backend;
+use super::chunker::random_polynomial;
 use super::crypto::{Cipher, random_bytes, sha256};
 use super::store::{CONFIG, Store, object_name};
 use crate::error::{Error, Result};
@@ -23,7 +23,6 @@ const SCRYPT_WORK_MAX: u128 = 1 << 26;
 /// A master key, and the name of the key file that holds it.
 pub(super) struct Key {
     name: String,
-    pub(super) master: MasterKey,
     pub(super) cipher: Cipher,
 }
 
@@ -33,7 +32,7 @@ pub(super) fn unlock(store: &Arc<dyn Store>, password: &[u8], create: bool) -> R
         store.create()?;
         let is_unused = store.list(FileType::Snapshot)?.is_empty() && store.list(FileType::Index)?.is_empty();
         own_key = is_unused.then(|| initialize(store, password)).transpose()?;
-        config = Some(store.read(CONFIG, None)?.ok_or_else(|| store.damaged("its config file is missing"))?);
+        config = Some(store.read(CONFIG, None)?.ok_or_else(|| store.cannot_unlock("its config file is missing"))?);
     }
     let config = config.ok_or_else(|| {
         Error::new(format!(
@@ -50,22 +49,22 @@ pub(super) fn unlock(store: &Arc<dyn Store>, password: &[u8], create: bool) -> R
         None => find_key(store.as_ref(), password, fits)??,
     };
     let parsed = key.cipher.decrypt(&config).and_then(|json| serde_json::from_slice(&json).ok());
-    Ok((key, parsed.ok_or_else(|| store.damaged("its config file is invalid"))?))
+    Ok((key, parsed.ok_or_else(|| store.cannot_unlock("its config file is invalid"))?))
 }
 
 fn initialize(store: &Arc<dyn Store>, password: &[u8]) -> Result<Key> {
     // An interrupted or concurrent creation may have left a key.
     let key = find_key(store.as_ref(), password, |_| true)?.or_else(|_| write_new_key(store.as_ref(), password))?;
-    let config = Backend::new(store).generate_config(&key.master)?;
-    store.write(CONFIG, &[key.cipher.encrypt(&to_json(&config)?)?.into()])?;
+    let config = ConfigFile::new(2, Id::new(random_bytes()?).into(), random_polynomial()?);
+    store.write(CONFIG, &key.cipher.encrypt(&to_json(&config)?)?.into())?;
     Ok(key)
 }
 
 /// The outer error is the store's. The inner one says why no key fits.
 fn find_key(store: &dyn Store, password: &[u8], fits: impl Fn(&Key) -> bool) -> Result<Result<Key>> {
-    let listed = store.list(FileType::Key)?;
+    let listed = store.list_ids(FileType::Key)?;
     let mut damage = listed.is_empty().then(|| "it has no key file".to_owned());
-    for (id, _) in listed {
+    for id in listed {
         let name = object_name(FileType::Key, &id);
         let Some(json) = store.read(&name, None)? else { continue };
         let file = serde_json::from_slice::<KeyFile>(&json).ok().filter(|_| sha256(&json) == id);
@@ -75,13 +74,13 @@ fn find_key(store: &dyn Store, password: &[u8], fits: impl Fn(&Key) -> bool) -> 
         };
         let Some(json) = decrypted else { continue };
         let master = serde_json::from_slice(&json).ok();
-        match master.and_then(|master| Some(Key { name, cipher: Cipher::for_master_key(&master)?, master })) {
+        match master.and_then(|master| Some(Key { name, cipher: Cipher::for_master_key(&master)? })) {
             Some(key) if fits(&key) => return Ok(Ok(key)),
             _ => damage = Some("its config file cannot be decrypted".to_owned()),
         }
     }
     Ok(Err(match damage {
-        Some(reason) => store.damaged(&reason),
+        Some(reason) => store.cannot_unlock(&reason),
         None => Error::new(format!(
             "wrong password for the backup repository {}: use the password that it was created with",
             store.url()
@@ -112,8 +111,8 @@ fn write_new_key(store: &dyn Store, password: &[u8]) -> Result<Key> {
     file.data = derived.encrypt(&to_json(&master)?)?;
     let json = to_json(&file)?;
     let name = object_name(FileType::Key, &sha256(&json));
-    store.write(&name, &[json])?;
-    Ok(Key { name, master, cipher })
+    store.write(&name, &json)?;
+    Ok(Key { name, cipher })
 }
 
 fn to_json(value: &impl serde::Serialize) -> Result<Bytes> {

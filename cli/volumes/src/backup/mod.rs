@@ -1,26 +1,43 @@
 //! Backups in restic repositories.
 //!
-//! rustic_core chunks, packs, indexes and prunes. The storage, the key files, the reading of the source and the restore are ours.
+//! rustic_core provides the types of the config, key, snapshot and tree files, and rustic_cdc the fingerprint. These parts of
+//! rustic_core 0.13 are not used:
+//!
+//! | part | reason |
+//! |---|---|
+//! | archiver | `ChunkIter::from_config` computes the Rabin tables for every file, and `BasicPacker::has` scans the pack for every blob. Both are private |
+//! | prune | `PrunePlan` compares the local clock with the writers' clocks, fails on one missing blob or pack, and deletes a copy of a blob without verifying the other |
+//! | index | it fails on one damaged file, and a backup trusts it without listing the packs |
 
+mod archiver;
 mod backend;
 mod blobs;
+mod check;
+mod chunker;
 mod crypto;
 mod directory;
+mod index;
 mod keys;
 mod node;
 mod order;
+mod pack;
+mod packer;
+mod prune;
+mod repair;
 mod repository;
 mod restore;
 mod s3;
+mod s3_address;
 mod s3_http;
 mod secrets;
-mod source;
 mod store;
+mod survey;
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use check::{CheckOptions, CheckReport};
 pub use repository::Repository;
 
 /// Where a repository is, and the secrets that open it.
@@ -61,6 +78,16 @@ impl Snapshot {
     pub fn contradicting_time(&self) -> Option<jiff::Timestamp> {
         self.tags.iter().filter_map(|tag| order::parse_after_tag(tag)).max()
     }
+}
+
+/// The snapshots of a repository.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Listing {
+    /// As [`Repository::snapshots`] returns them.
+    pub snapshots: Vec<Snapshot>,
+    /// The IDs of damaged snapshot files. Nothing else is known about them.
+    pub unreadable: Vec<String>,
 }
 
 /// Describes the snapshot that a backup creates.

@@ -36,6 +36,11 @@ pub(super) fn timestamp(nanoseconds: i128) -> io::Result<Timestamp> {
     time.ok_or_else(|| invalid_data("restic cannot store a time outside the years 1 to 9999; correct it with `touch`"))
 }
 
+/// A directory above the one that is backed up.
+pub(super) fn ancestor_node(name: &OsStr) -> Node {
+    Node::new_node(name, NodeType::Dir, Metadata { mode: Some(0o755), ..Metadata::default() })
+}
+
 /// A node without content, ctime or inode number.
 pub(super) fn to_node(name: &OsStr, inode: &Inode) -> io::Result<Node> {
     let (kind, type_bits) = match inode.special()? {

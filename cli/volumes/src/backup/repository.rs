@@ -5,39 +5,34 @@ use std::path::Path;
 use std::sync::Arc;
 
 use jiff::tz::TimeZone;
-use jiff::{Span, Timestamp};
-use rustic_core::repofile::{ConfigFile, SnapshotFile};
-use rustic_core::{BackupOptions, FileType, OpenStatus, PruneOptions};
+use rustic_core::repofile::SnapshotFile;
+use rustic_core::{FileType, Id};
 use skep_image::Environment;
 
-use super::backend::{Backend, PRUNE_DELAY_HOURS};
-use super::blobs::Blobs;
+use super::archiver::{Source, archive};
+use super::backend::{Backend, restart_if_stale};
+use super::check::{CheckOptions, CheckReport, check};
 use super::directory::DirectoryStore;
-use super::keys::{Key, unlock};
+use super::keys::unlock;
 use super::order::{after_tag, expired, sort_as_saved};
 use super::restore::restore;
 use super::s3::S3Store;
 use super::secrets::{parse_credentials, parse_password};
-use super::source::Source;
-use super::store::{CONFIG, Store};
-use super::{Access, NewSnapshot, Retention, Snapshot};
+use super::store::{Store, to_hex};
+use super::survey::Inspector;
+use super::{Access, Listing, NewSnapshot, Retention, Snapshot, prune};
 use crate::error::{Error, Result};
 use crate::tree::path::TreePath;
 use crate::{Pass, Progress};
 
-/// How often an operation starts again because another node has removed a snapshot or an index file.
-const RESTARTS_MAX: usize = 5;
-
 /// An unlocked restic repository. It keeps no cache on disk and takes no locks, and several nodes may use it at once.
 pub struct Repository {
-    store: Arc<dyn Store>,
-    key: Key,
-    config: ConfigFile,
+    backend: Backend,
 }
 
 impl fmt::Debug for Repository {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_tuple("Repository").field(&self.store.url()).finish()
+        formatter.debug_tuple("Repository").field(&self.backend.store.url()).finish()
     }
 }
 
@@ -60,17 +55,29 @@ impl Repository {
                 access.url, config.version
             )));
         }
-        Ok(Self { store, key, config })
+        Ok(Self { backend: Backend { store, cipher: key.cipher, config } })
     }
 
     /// Lists the snapshots, oldest first. Those of one path are in the order in which they were saved, even if their dates are not.
+    /// Damaged snapshot files are left out.
     ///
     /// # Errors
-    /// Fails if one cannot be read.
+    /// Fails if the store cannot be read.
     pub fn snapshots(&self) -> Result<Vec<Snapshot>> {
-        let mut files = self.run(|backend, repository| backend.convert(repository.get_all_snapshots()))?;
-        sort_as_saved(&mut files);
-        Ok(files.into_iter().map(summarize).collect())
+        Ok(self.list()?.snapshots)
+    }
+
+    /// As [`Self::snapshots`], but also names the damaged snapshot files.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub fn list(&self) -> Result<Listing> {
+        let mut found = self.backend.read_snapshots(|_| true)?;
+        sort_as_saved(&mut found.files);
+        Ok(Listing {
+            snapshots: found.files.into_iter().map(summarize).collect(),
+            unreadable: found.unreadable.iter().map(|object| to_hex(&object.id)).collect(),
+        })
     }
 
     /// Backs up the directory `source`. Only new content is uploaded.
@@ -81,9 +88,24 @@ impl Repository {
     /// # Errors
     /// Fails, and saves no snapshot, if any file cannot be read or stored.
     pub fn back_up(&self, source: &Path, pass: Pass, new: &NewSnapshot, progress: &Progress) -> Result<Snapshot> {
+        self.back_up_after(None, source, pass, new, progress)
+    }
+
+    /// As [`Self::back_up`], but compares the files with the snapshot that has the full ID `parent`, if that exists with the same name.
+    ///
+    /// # Errors
+    /// As [`Self::back_up`].
+    pub fn back_up_after(
+        &self,
+        parent: Option<&str>,
+        source: &Path,
+        pass: Pass,
+        new: &NewSnapshot,
+        progress: &Progress,
+    ) -> Result<Snapshot> {
         let name = TreePath::parse(new.name.as_bytes()).ok().filter(|name| name.depth() > 0);
         let name = name.ok_or_else(|| Error::new(format!("{:?} is not a valid path in a snapshot", new.name)))?;
-        let name = Path::new("/").join(&*name);
+        let path = format!("/{}", name.display());
         let mut snapshot = SnapshotFile {
             time: new.time.to_zoned(TimeZone::UTC),
             hostname: new.hostname.clone(),
@@ -91,32 +113,20 @@ impl Repository {
             ..SnapshotFile::default()
         };
         new.tags.iter().for_each(|tag| snapshot.tags.add(tag.clone()));
-        let mut options = BackupOptions::default().no_scan(true);
-        // rustic_core 0.13 has this inverted: it compares inode numbers only if told to ignore them.
-        options.parent_opts.ignore_inode = true;
-        options.parent_opts.force = pass == Pass::Final;
-        self.run(|backend, repository| {
-            self.check_not_replaced()?;
-            let mut snapshot = snapshot.clone();
-            let is_dated_later = |file: &SnapshotFile| {
-                file.time.timestamp() > new.time && file.paths.iter().any(|path| Path::new(path) == name)
-            };
-            for existing in backend.convert(repository.get_matching_snapshots(is_dated_later))? {
-                snapshot.tags.add(after_tag(&existing));
-            }
-            let repository = backend.convert(repository.to_indexed_ids())?;
-            let source = Source {
-                root: source.to_owned(),
-                name: name.clone(),
-                pass,
-                started: Timestamp::now(),
-                backend: Arc::clone(backend),
-                progress: progress.clone(),
-            };
-            let saved =
-                backend.convert(repository.archive(&options, &source, snapshot, std::slice::from_ref(&name)))?;
-            self.check_not_replaced()?;
-            Ok(summarize(saved))
+        snapshot.paths.add(path.clone());
+        let mut earlier = self.backend.read_snapshots(|_| true)?.files;
+        earlier.retain(|file| file.paths.contains(&path));
+        sort_as_saved(&mut earlier);
+        for file in earlier.iter().filter(|file| file.time.timestamp() > new.time) {
+            snapshot.tags.add(after_tag(file));
+        }
+        let named = earlier.iter().find(|file| Some(file.id.to_hex().as_str()) == parent);
+        let parent = named.or_else(|| earlier.iter().rfind(|file| file.hostname == new.hostname));
+        snapshot.parent = parent.map(|file| file.id);
+        let source = Source { root: source, name: &name, pass, parent: parent.map(|file| file.tree), progress };
+        restart_if_stale(|| {
+            self.backend.check_not_replaced()?;
+            archive(&self.backend, &source, snapshot.clone()).map(summarize)
         })
     }
 
@@ -126,21 +136,16 @@ impl Repository {
     /// # Errors
     /// Fails if the snapshot is missing or damaged, or the target cannot be written. The caller removes what was restored until then.
     pub fn restore(&self, id: &str, target: &Path, progress: &Progress) -> Result<()> {
-        self.run(|backend, repository| {
-            let mut matches = self.store.list(FileType::Snapshot)?;
-            matches.retain(|(candidate, _)| !id.is_empty() && candidate.to_hex().starts_with(id));
-            let [(found, _)] = matches[..] else {
-                let (count, url) = (if matches.is_empty() { "no" } else { "more than one" }, self.store.url());
-                return Err(Error::new(format!(
-                    "the backup repository {url} has {count} snapshot {id:?}: see `skep backup ls`"
-                )));
-            };
-            let snapshot = SnapshotFile {
-                id: found.into(),
-                ..backend.convert(repository.get_file::<SnapshotFile>(&found.into()))?
-            };
-            restore(&Blobs::load(backend, &self.key.cipher, &repository)?, &snapshot, target, progress)
-        })
+        let found = self.backend.read_snapshots(|candidate| !id.is_empty() && candidate.to_hex().starts_with(id))?;
+        let store = &self.backend.store;
+        let count = match (found.files.as_slice(), found.unreadable.len()) {
+            ([snapshot], 0) => return restore(&self.backend, snapshot, target, progress),
+            ([], 1) => return Err(store.damaged(&format!("the file of snapshot {id} cannot be decrypted"))),
+            ([], 0) => "no",
+            _ => "more than one",
+        };
+        let url = store.url();
+        Err(Error::new(format!("the backup repository {url} has {count} snapshot {id:?}: see `skep backup ls`")))
     }
 
     /// Among the snapshots that have all of `tags`, removes those that `keep` does not select, and returns their number. If all
@@ -160,75 +165,71 @@ impl Repository {
         if *keep == Retention::default() {
             return Ok(0);
         }
-        self.check_deletable()?;
-        self.run(|backend, repository| {
-            let tagged = backend
-                .convert(repository.get_matching_snapshots(|file| tags.iter().all(|tag| file.tags.contains(tag))))?;
-            let mut ids = Vec::from_iter(backend.convert(expired(&tagged, keep))?);
-            ids.retain(|id| id.to_hex().as_str() != spared);
-            backend.convert(repository.delete_snapshots(&ids))?;
-            Ok(ids.len() as u64)
-        })
+        self.backend.check_deletable()?;
+        let mut tagged = self.backend.read_snapshots(|_| true)?.files;
+        tagged.retain(|file| tags.iter().all(|tag| file.tags.contains(tag)));
+        let expired = expired(&tagged, keep)
+            .map_err(|error| Error::new(format!("cannot apply the retention: {}", error.display_log())))?;
+        let ids = Vec::from_iter(expired.iter().map(|id| to_hex(id)).filter(|id| id != spared));
+        self.remove_snapshots(&ids).map(|()| ids.len() as u64)
     }
 
-    /// Marks unreferenced data, and deletes what was marked a day ago and is still unreferenced. Backups may run meanwhile.
+    /// Removes snapshots by their full IDs, in this order. A missing one is no error. Their data stays until it is pruned.
     ///
     /// # Errors
-    /// Fails if the repository is damaged or cannot be written.
-    pub fn prune(&self) -> Result<()> {
-        let delay = Span::new().hours(i64::from(PRUNE_DELAY_HOURS));
-        self.prune_after(delay, delay)
+    /// Fails if an ID is invalid, or the store refuses.
+    pub fn remove_snapshots(&self, ids: &[String]) -> Result<()> {
+        parse_ids(ids)?.iter().try_for_each(|id| self.backend.remove(FileType::Snapshot, id))
     }
 
-    /// Packs younger than `mark_delay` are left alone, because they may belong to a running backup.
-    pub(crate) fn prune_after(&self, mark_delay: Span, delete_delay: Span) -> Result<()> {
-        self.check_deletable()?;
-        let options = PruneOptions::default().keep_pack(mark_delay).keep_delete(delete_delay);
-        self.run(|backend, repository| {
-            let plan = backend.convert(repository.prune_plan(&options))?;
-            backend.convert(repository.prune(&options, plan))
-        })?;
-        self.store.remove_abandoned_writes()
+    /// Looks for missing and damaged objects. Backups, prunes and other checks may run meanwhile.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read, or has no intact key. Other damage is in the report.
+    pub fn check(&self, options: &CheckOptions, progress: &Progress) -> Result<CheckReport> {
+        check(&self.backend, options, progress)
     }
 
-    fn check_deletable(&self) -> Result<()> {
-        if self.config.append_only == Some(true) {
-            return Err(Error::new(format!(
-                "cannot delete from the backup repository {}: it is append-only",
-                self.store.url()
-            )));
+    /// Returns those of these full IDs whose snapshots exist but cannot be restored, as a check that reads no data would.
+    ///
+    /// # Errors
+    /// Fails if an ID is invalid, or the store cannot be read.
+    pub fn damaged_among(&self, ids: &[String], progress: &Progress) -> Result<Vec<String>> {
+        if ids.is_empty() {
+            return Ok(Vec::new());
         }
-        Ok(())
-    }
-
-    /// Detects a removed repository, and a lost race to create one on a server without conditional writes.
-    fn check_not_replaced(&self) -> Result<()> {
-        let config = self.store.read(CONFIG, None)?.and_then(|config| self.key.cipher.decrypt(&config));
-        config.map(drop).ok_or_else(|| {
-            Error::new(format!(
-                "the backup repository {} was removed or replaced: run the backup again",
-                self.store.url()
-            ))
+        let (ids, mut inspector) = (parse_ids(ids)?, Inspector::new(&self.backend, progress));
+        restart_if_stale(|| {
+            let survey = inspector.survey(self.backend.read_snapshots(|id| ids.contains(id))?, |_| false)?;
+            Ok(survey.damaged.iter().map(to_hex).collect())
         })
     }
 
-    fn run<T>(&self, operation: impl Fn(&Arc<Backend>, rustic_core::Repository<OpenStatus>) -> Result<T>) -> Result<T> {
-        let mut restarts = 0;
-        loop {
-            let backend = Backend::new(&self.store);
-            // The guard also stops the threads that rustic leaves running after an error.
-            match backend.guard(|| operation(&backend, backend.open_repository(&self.key.master, self.config.clone())?))
-            {
-                Err(error) if error.is_stale() && restarts < RESTARTS_MAX => restarts += 1,
-                result => return result,
-            }
-        }
+    /// Marks unreferenced data, and deletes what was marked a day ago and is still unreferenced; 30 days ago while a snapshot is
+    /// damaged. Backups, checks and other prunes may run meanwhile.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read or written.
+    pub fn prune(&self) -> Result<()> {
+        prune::prune(&self.backend)
     }
+
+    /// Whether no prune has finished for a day, by the store's clock.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read or written.
+    pub fn is_prune_due(&self) -> Result<bool> {
+        prune::is_due(&self.backend)
+    }
+}
+
+fn parse_ids(ids: &[String]) -> Result<Vec<Id>> {
+    ids.iter().map(|id| id.parse().map_err(|_| Error::new(format!("{id:?} is not a full snapshot ID")))).collect()
 }
 
 fn summarize(file: SnapshotFile) -> Snapshot {
     Snapshot {
-        id: file.id.to_hex().as_str().to_owned(),
+        id: to_hex(&file.id),
         time: file.time.timestamp(),
         tags: file.tags.iter().cloned().collect(),
         bytes: file.summary.map_or(0, |summary| summary.total_bytes_processed),

@@ -6,13 +6,17 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
-use rustic_core::repofile::{Node, SnapshotFile};
+use rustic_core::FileType;
+use rustic_core::repofile::{BlobType, Node, SnapshotFile};
 use zstd::bulk::Decompressor;
 
-use super::blobs::{Blob, Blobs};
+use super::backend::{Backend, restart_if_stale};
+use super::blobs::Blobs;
+use super::index::Index;
 use super::node::{to_attributes, to_special};
+use super::pack::Blob;
 use crate::Progress;
 use crate::error::{Context, Error, Result};
 use crate::tree::attributes::Attributes;
@@ -41,12 +45,14 @@ struct PendingFile {
 /// A blob, and a place that it belongs in.
 #[derive(Clone)]
 struct Part {
+    pack: usize,
     blob: Blob,
     file: Arc<PendingFile>,
     offset: u64,
 }
 
-pub(super) fn restore(blobs: &Blobs<'_>, snapshot: &SnapshotFile, target: &Path, progress: &Progress) -> Result<()> {
+pub(super) fn restore(backend: &Backend, snapshot: &SnapshotFile, target: &Path, progress: &Progress) -> Result<()> {
+    let (blobs, failure) = (&Blobs::new(restart_if_stale(|| load_index(backend))?), &OnceLock::new());
     let root = find_root(blobs, snapshot)?;
     let mirror = Mirror::new(create_empty_root(target)?);
     std::thread::scope(|scope| {
@@ -54,18 +60,27 @@ pub(super) fn restore(blobs: &Blobs<'_>, snapshot: &SnapshotFile, target: &Path,
         let queue = Arc::new(Mutex::new(queue));
         // The queue closes when the last worker ends, which unblocks the planner.
         for queue in vec![queue; WORKERS] {
-            let work = move || blobs.backend.guard(|| run_worker(blobs, &queue, target, progress));
+            let work = move || run_worker(blobs, &queue, target, progress, failure).map_err(|error| failure.set(error));
             if let Err(error) = std::thread::Builder::new().spawn_scoped(scope, work) {
-                blobs.backend.fail(Error::io("start a thread", &error));
+                failure.get_or_init(|| Error::io("start a thread", &error));
             }
         }
         let planner = Planner { blobs, mirror, links: HardLinks::default(), batch: Vec::new(), requests };
         if let Err(error) = planner.run(root, progress) {
-            blobs.backend.fail(error);
+            failure.get_or_init(|| error);
         }
     });
-    blobs.backend.check_failure()?;
-    sync_file_system(target)
+    failure.get().cloned().map_or_else(|| sync_file_system(target), Err)
+}
+
+fn load_index(backend: &Backend) -> Result<Index<'_>> {
+    let mut index = Index::read_files(backend)?;
+    let listed = backend.store.list(FileType::Pack);
+    match listed.and_then(|listed| index.add_listing(listed)).and_then(|()| index.read_headers()) {
+        Err(error) if error.is_retryable() => Err(error),
+        // A pack that cannot be accessed matters only if the snapshot needs it, and reading it then fails.
+        _ => Ok(index),
+    }
 }
 
 /// The node of the directory that was backed up.
@@ -98,7 +113,6 @@ impl Planner<'_> {
         let mut stack = vec![(self.add_directory(&TreePath::default(), &root)?, TreePath::default())];
         while let Some((children, parent)) = stack.last_mut() {
             progress.check_cancelled()?;
-            self.blobs.backend.check_failure()?;
             let Some(node) = children.next() else {
                 stack.pop();
                 continue;
@@ -136,12 +150,15 @@ impl Planner<'_> {
             return attributes.apply(&inode.handle).context("set the attributes of", &path);
         }
         // The node states a larger size if the file shrank during a live backup.
-        let size = content.iter().map(|id| Ok(self.blobs.find(id)?.content_length())).sum::<Result<u64>>()?;
+        let size = content
+            .iter()
+            .map(|id| Ok(self.blobs.find((**id, BlobType::Data))?.1.content_length()))
+            .sum::<Result<u64>>()?;
         let file = Arc::new(PendingFile { path, attributes, size, missing_parts: content.len().into() });
         let mut offset = 0;
         for id in content {
-            let blob = self.blobs.find(&id)?;
-            self.batch.push(Part { blob, file: Arc::clone(&file), offset });
+            let (pack, blob) = self.blobs.find((*id, BlobType::Data))?;
+            self.batch.push(Part { pack, blob, file: Arc::clone(&file), offset });
             offset += blob.content_length();
             if self.batch.len() == BATCH_BLOBS {
                 self.send_batch()?;
@@ -151,10 +168,10 @@ impl Planner<'_> {
     }
 
     fn send_batch(&mut self) -> Result<()> {
-        self.batch.sort_by_key(|part| (part.blob.pack, part.blob.range_in_pack().start));
+        self.batch.sort_by_key(|part| (part.pack, part.blob.range_in_pack().start));
         let share_request = |left: &Part, right: &Part| {
             let (first, second) = (left.blob.range_in_pack(), right.blob.range_in_pack());
-            left.blob.pack == right.blob.pack
+            left.pack == right.pack
                 && first.start / REQUEST_BYTES == second.start / REQUEST_BYTES
                 && second.start <= first.end + GAP_BYTES_MAX
         };
@@ -165,18 +182,25 @@ impl Planner<'_> {
     }
 }
 
-fn run_worker(blobs: &Blobs<'_>, queue: &Mutex<Receiver<Vec<Part>>>, target: &Path, progress: &Progress) -> Result<()> {
+fn run_worker(
+    blobs: &Blobs<'_>,
+    queue: &Mutex<Receiver<Vec<Part>>>,
+    target: &Path,
+    progress: &Progress,
+    failure: &OnceLock<Error>,
+) -> Result<()> {
     let (mut cursor, mut decompressor) = (Cursor::new(open_root(target)?), Decompressor::default());
-    let next_request = || queue.lock().ok()?.recv().ok();
+    let next_request = || queue.lock().ok()?.recv().ok().filter(|_| failure.get().is_none());
     while let Some(parts) = next_request() {
-        blobs.backend.check_failure()?;
         let start = parts[0].blob.range_in_pack().start;
         let end = parts.iter().map(|part| part.blob.range_in_pack().end).fold(start, u64::max);
-        let stored = blobs.read_pack(parts[0].blob.pack, start..end, false)?;
+        let stored = blobs.read_pack(parts[0].pack, start..end)?;
         for uses in parts.chunk_by(|left, right| left.blob.id == right.blob.id) {
-            let range = uses[0].blob.range_in_pack();
-            let stored = &stored[(range.start - start) as usize..(range.end - start) as usize];
-            let content = blobs.decode(&uses[0].blob, stored, &mut decompressor)?;
+            let (blob, cipher) = (&uses[0].blob, &blobs.index.backend.cipher);
+            let content = match blob.decode(blob.stored_in(&stored, start), cipher, &mut decompressor) {
+                Some(content) => content,
+                None => blobs.read(blob.key())?.ok_or_else(|| blobs.unreadable(blob.key()))?,
+            };
             for part in uses {
                 progress.check_cancelled()?;
                 write_part(&mut cursor, part, &content).context("write", &part.file.path)?;

@@ -2,22 +2,30 @@
 
 use std::collections::HashSet;
 use std::ops::Range;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use reqwest::{Method, Url};
-use rustic_core::{FileType, Id};
+use jiff::{SignedDuration, Timestamp};
+use md5::{Digest, Md5};
+use reqwest::Method;
+use rustic_core::FileType;
 use rusty_s3::actions::ListObjectsV2;
-use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
+use rusty_s3::{Bucket, Credentials, S3Action};
 use skep_image::Environment;
 
+use super::backend::lock;
+use super::s3_address::parse_url;
 use super::s3_http::{HttpClient, Request, Response};
 use super::secrets::Account;
-use super::store::{CONFIG, Store, listed_object, object_name};
+use super::store::{CONFIG, Object, Store, parse_object_name};
 use crate::error::{Error, Result};
 
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(3600);
-const DEFAULT_REGION: &str = "us-east-1";
+/// A refused request is signed again with the server's time if that differs by more.
+const CLOCK_TOLERANCE: SignedDuration = SignedDuration::from_mins(1);
 
 pub(super) struct S3Store {
     url: String,
@@ -26,42 +34,53 @@ pub(super) struct S3Store {
     prefix: String,
     credentials: Option<Credentials>,
     client: HttpClient,
-}
-
-/// The bucket and the prefix. The error does not quote the URL, which may hold a password.
-fn parse_url(url: &str, region: Option<&str>) -> Result<(Bucket, String)> {
-    let parse = || {
-        let rest = url
-            .strip_prefix("s3:")
-            .filter(|rest| !rest.contains(['?', '#', '\\']) && !rest.contains(char::is_control))?;
-        let (scheme, rest) = rest.split_once("://").unwrap_or(("https", rest.strip_prefix("//").unwrap_or(rest)));
-        let (authority, path) = rest.split_once('/').filter(|(authority, _)| !authority.contains('@'))?;
-        let endpoint = Url::parse(&format!("{scheme}://{authority}")).ok()?;
-        let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
-        let (bucket, prefix) = names.split_first().filter(|_| !names.contains(&".."))?;
-        let region = region.or(region_in_host(endpoint.host_str()?)).unwrap_or(DEFAULT_REGION).to_owned();
-        let bucket = Bucket::new(endpoint, UrlStyle::Path, (*bucket).to_owned(), region).ok()?;
-        Some((bucket, prefix.iter().flat_map(|name| [*name, "/"]).collect()))
-    };
-    parse().ok_or_else(|| {
-        Error::new("invalid backup repository URL: use s3:https://HOST/BUCKET[/PREFIX], without a user or a query, or an absolute directory")
-    })
-}
-
-fn region_in_host(host: &str) -> Option<&str> {
-    let (_, region) = host.strip_suffix(".amazonaws.com")?.rsplit_once('.')?;
-    Some(region)
+    /// How far the server's clock is ahead.
+    clock_offset: Mutex<SignedDuration>,
+    /// The server's ETags are not MD5 digests, as with some kinds of encryption.
+    has_opaque_etags: AtomicBool,
 }
 
 impl S3Store {
     pub(super) fn new(url: &str, account: Account, environment: &Environment) -> Result<Self> {
-        let (bucket, prefix) = parse_url(url, account.region.as_deref())?;
+        let (bucket, prefix) = parse_url(url, &account)?;
         let client = HttpClient::new(bucket.base_url().authority(), environment)?;
-        Ok(Self { url: url.to_owned(), bucket, prefix, credentials: account.credentials, client })
+        Ok(Self {
+            url: url.to_owned(),
+            bucket,
+            prefix,
+            credentials: account.credentials,
+            client,
+            clock_offset: Mutex::default(),
+            has_opaque_etags: false.into(),
+        })
     }
 
     fn key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
+    }
+
+    fn send<'a>(
+        &self,
+        method: Method,
+        action: &impl S3Action<'a>,
+        headers: &[(&'static str, String)],
+        body: &Bytes,
+    ) -> Result<Response> {
+        let send_at = |time: Timestamp| {
+            // rusty-s3 uses another version of jiff.
+            let time = std::time::SystemTime::from(time).try_into().unwrap_or_default();
+            let url = action.sign_with_time(SIGNATURE_LIFETIME, &time);
+            self.client.send(&Request { method: method.clone(), url, headers, body })
+        };
+        let time = Timestamp::now().checked_add(*lock(&self.clock_offset)).unwrap_or_default();
+        let response = send_at(time)?;
+        match response.date() {
+            Some(date) if matches!(response.status, 400..=403) && date.duration_since(time).abs() > CLOCK_TOLERANCE => {
+                *lock(&self.clock_offset) = date.duration_since(Timestamp::now());
+                send_at(date)
+            }
+            _ => Ok(response),
+        }
     }
 
     fn request_page(&self, kind: FileType, token: Option<&str>) -> Result<Response> {
@@ -70,7 +89,39 @@ impl S3Store {
         if let Some(token) = token {
             action.with_continuation_token(token);
         }
-        self.client.send(&Request::new(Method::GET, action.sign(SIGNATURE_LIFETIME)))
+        self.send(Method::GET, &action, &[], &Bytes::new())
+    }
+
+    fn put(&self, name: &str, data: &Bytes, digest: [u8; 16], is_conditional: bool) -> Result<Response> {
+        let (key, checksum) = (self.key(name), BASE64_STANDARD.encode(digest));
+        let mut action = self.bucket.put_object(self.credentials.as_ref(), &key);
+        action.headers_mut().insert("content-md5", checksum.clone());
+        let mut headers = vec![("content-md5", checksum)];
+        headers.extend(is_conditional.then(|| ("if-none-match", "*".to_owned())));
+        self.send(Method::PUT, &action, &headers, data)
+    }
+
+    /// Some servers ignore `Content-MD5`, so an object whose ETag does not confirm the digest is read back.
+    fn confirm_write(&self, name: &str, data: &Bytes, digest: [u8; 16], response: Response) -> Result<()> {
+        let etag = response.header("etag").map(|etag| u128::from_str_radix(etag.trim_matches('"'), 16));
+        self.check_response("write to", response)?;
+        if etag == Some(Ok(u128::from_be_bytes(digest)))
+            || (etag.is_some() && self.has_opaque_etags.load(Ordering::Relaxed))
+        {
+            return Ok(());
+        }
+        if self.read(name, None)?.as_ref() == Some(data) {
+            self.has_opaque_etags.fetch_or(etag.is_some(), Ordering::Relaxed);
+            return Ok(());
+        }
+        // The config may be another node's. Any other object is unreferenced, and a check finds it if it stays.
+        if name != CONFIG {
+            self.remove(name).ok();
+        }
+        Err(Error::retryable(format!(
+            "cannot write to the backup repository {}: the server did not store {name} as it was sent; check the server and the network",
+            self.url
+        )))
     }
 
     /// Returns the body of a successful response, and explains any other.
@@ -78,29 +129,53 @@ impl S3Store {
         if response.is_success() {
             return Ok(response.body);
         }
-        let status = format!("HTTP {} {}", response.status, response.code());
-        let status = status.trim_end();
-        let region = response.region.as_deref().or(response.error_field("Region"));
-        let reason = match (response.status, response.code(), region) {
-            (301 | 307 | 400, _, Some(region)) if region != self.bucket.region() => {
-                format!(
-                    "the bucket is in the region {region}; use that region's host, and set AWS_DEFAULT_REGION in the credentials"
-                )
-            }
-            (507, ..) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded", _) => {
-                format!("the store is full ({status}); free some space or raise the quota")
-            }
-            (_, "RequestTimeTooSkewed", _) => "this host's clock differs from the server's; set the time".to_owned(),
-            (401 | 403, ..) if self.credentials.is_none() => {
-                format!("access denied ({status}); the bucket needs credentials")
-            }
-            (401 | 403, ..) | (_, "ExpiredToken" | "InvalidToken", _) => {
-                format!("access denied ({status}); check the credentials, their permissions and this host's clock")
-            }
-            _ => format!("the server answered {status}; check the URL and the server's log"),
-        };
-        let message = format!("cannot {action} the backup repository {}: {reason}", self.url);
+        let message = format!("cannot {action} the backup repository {}: {}", self.url, self.explain(&response));
         Err(if response.is_transient() { Error::retryable(message) } else { Error::new(message) })
+    }
+
+    fn explain(&self, response: &Response) -> String {
+        let region = response.header("x-amz-bucket-region").or(response.error_field("Region"));
+        if let (301 | 307 | 400, Some(region)) = (response.status, region)
+            && region != self.bucket.region()
+        {
+            return format!(
+                "the bucket is in the region {region}; use that region's host, and set AWS_DEFAULT_REGION in the credentials"
+            );
+        }
+        let has_token = self.credentials.as_ref().is_some_and(|credentials| credentials.token().is_some());
+        let (cause, remedy) = match (response.status, response.code()) {
+            _ if response.is_throttled() => ("the server limits the request rate", "try again later"),
+            (507, _) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded") => {
+                ("the store is full", "free some space or raise the quota")
+            }
+            (_, "RequestTimeTooSkewed") => ("this host's clock differs from the server's", "set the time"),
+            (_, "BadDigest") => ("the data was corrupted on its way", "check the network and any proxy"),
+            (_, "SecondLevelDomainForbidden" | "PathStyleDomainForbidden" | "VirtualHostDomainRequired") => {
+                ("the server needs virtual-host addresses", "set AWS_S3_ADDRESSING_STYLE=virtual in the credentials")
+            }
+            (
+                _,
+                "ExpiredToken" | "InvalidToken" | "InvalidTokenId" | "TokenRefreshRequired" | "SecurityTokenExpired",
+            ) => ("the session token has expired or is invalid", "skep cannot renew it, so replace the credentials"),
+            (_, "InvalidObjectState") => {
+                ("an object is in archive storage", "retrieve it, and remove the bucket's lifecycle rule")
+            }
+            (_, "ObjectLocked" | "ObjectLockedByBucketPolicy" | "RetentionPolicyNotMet" | "FileImmutable") => {
+                ("the bucket's retention rule protects an object", "use Object Lock with versioning instead")
+            }
+            (_, "NoSuchBucket") => ("the bucket does not exist", "check the URL"),
+            (_, "SignatureDoesNotMatch") => ("access denied", "check the secret key and the region in the credentials"),
+            (401 | 403, _) if self.credentials.is_none() => {
+                ("access denied", "the bucket needs credentials, and skep does not use instance roles")
+            }
+            (401 | 403, _) if has_token => {
+                ("access denied", "check the credentials' permissions, and whether their session token has expired")
+            }
+            (401 | 403, _) => ("access denied", "check the credentials and their permissions"),
+            _ => ("the request failed", "check the URL and the server's log"),
+        };
+        let status = format!("HTTP {} {}", response.status, response.code());
+        format!("{cause} ({}); {remedy}", status.trim_end())
     }
 }
 
@@ -111,22 +186,21 @@ impl Store for S3Store {
 
     fn create(&self) -> Result<()> {
         // Credentials for an existing bucket often may not create one.
-        let url = self.bucket.head_bucket(self.credentials.as_ref()).sign(SIGNATURE_LIFETIME);
-        if self.client.send(&Request::new(Method::HEAD, url))?.status != 404 {
+        let empty = &Bytes::new();
+        if self.send(Method::HEAD, &self.bucket.head_bucket(self.credentials.as_ref()), &[], empty)?.status != 404 {
             return Ok(());
         }
-        let (url, body) = match self.credentials.as_ref().map(|credentials| self.bucket.create_bucket(credentials)) {
-            Some(action) => (action.sign(SIGNATURE_LIFETIME), action.body()),
-            None => (self.bucket.base_url().clone(), String::new()),
+        let response = match self.credentials.as_ref().map(|credentials| self.bucket.create_bucket(credentials)) {
+            Some(action) => self.send(Method::PUT, &action, &[], &action.body().into())?,
+            None => self.send(Method::PUT, &self.bucket.put_object(None, ""), &[], empty)?,
         };
-        let response = self.client.send(&Request { body: &[body.into()], ..Request::new(Method::PUT, url) })?;
         if matches!(response.code(), "BucketAlreadyOwnedByYou" | "BucketAlreadyExists") {
             return Ok(());
         }
         self.check_response("create the bucket of", response).map(drop)
     }
 
-    fn list(&self, kind: FileType) -> Result<Vec<(Id, u32)>> {
+    fn list(&self, kind: FileType) -> Result<Vec<Object>> {
         let invalid = || {
             Error::new(format!(
                 "cannot list the backup repository {}: the response is not a valid S3 listing; check the URL",
@@ -138,9 +212,14 @@ impl Store for S3Store {
             let body = self.check_response("list", self.request_page(kind, token.as_deref())?)?;
             let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(&body)).map_err(|_| invalid())?;
             for object in page.contents {
-                // Another repository may have a prefix below ours.
-                let listed = listed_object(&object.key, object.size.unwrap_or(0));
-                objects.extend(listed.filter(|(id, _)| object.key == self.key(&object_name(kind, id))));
+                let name = object.key.strip_prefix(&self.prefix);
+                let Some(id) = name.and_then(|name| parse_object_name(kind, name)) else { continue };
+                objects.push(Object {
+                    id,
+                    size: object.size.unwrap_or(0),
+                    modified: object.last_modified.and_then(|time| time.parse().ok()),
+                    is_archived: matches!(object.storage_class.as_deref(), Some("GLACIER" | "DEEP_ARCHIVE")),
+                });
             }
             token = page.next_continuation_token;
             if token.is_none() {
@@ -150,16 +229,29 @@ impl Store for S3Store {
         Err(invalid())
     }
 
+    fn now(&self) -> Result<Timestamp> {
+        let response = self.request_page(FileType::Key, None)?;
+        let date = response.date();
+        self.check_response("list", response)?;
+        date.ok_or_else(|| {
+            Error::new(format!(
+                "the server of the backup repository {} sends no Date header: check any proxy before it",
+                self.url
+            ))
+        })
+    }
+
     fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
-        let url = self.bucket.get_object(self.credentials.as_ref(), &self.key(name)).sign(SIGNATURE_LIFETIME);
+        let key = self.key(name);
+        let action = self.bucket.get_object(self.credentials.as_ref(), &key);
         let header =
             range.as_ref().map(|range| ("range", format!("bytes={}-{}", range.start, range.end.saturating_sub(1))));
-        let response = self.client.send(&Request { header, ..Request::new(Method::GET, url) })?;
+        let response = self.send(Method::GET, &action, header.as_slice(), &Bytes::new())?;
         match (response.status, range) {
-            (404, _) => Ok(None),
+            (404, _) if name == CONFIG || response.is_missing_object() => Ok(None),
             (416, _) => Ok(Some(Bytes::new())),
             // The server has ignored the range.
-            (200, Some(range)) => {
+            (200, Some(range)) if response.is_success() => {
                 let [start, end] = [range.start, range.end].map(|at| response.body.len().min(at as usize));
                 Ok(Some(Bytes::copy_from_slice(&response.body[start..end])))
             }
@@ -167,28 +259,29 @@ impl Store for S3Store {
         }
     }
 
-    fn write(&self, name: &str, parts: &[Bytes]) -> Result<()> {
-        let url = self.bucket.put_object(self.credentials.as_ref(), &self.key(name)).sign(SIGNATURE_LIFETIME);
-        let put = |header| self.client.send(&Request { method: Method::PUT, url: url.clone(), header, body: parts });
+    fn write(&self, name: &str, data: &Bytes) -> Result<()> {
+        let digest: [u8; 16] = Md5::digest(data).into();
         if name == CONFIG {
             // Not every server has conditional writes: some ignore the header, and some refuse it.
             if self.read(CONFIG, None)?.is_some() {
                 return Ok(());
             }
-            let response = put(Some(("if-none-match", "*".to_owned())))?;
+            let response = self.put(name, data, digest, true)?;
             match response.status {
                 412 => return Ok(()),
                 400 | 501 if !response.is_transient() => {}
-                _ => return self.check_response("write to", response).map(drop),
+                _ => return self.confirm_write(name, data, digest, response),
             }
         }
-        self.check_response("write to", put(None)?).map(drop)
+        self.confirm_write(name, data, digest, self.put(name, data, digest, false)?)
     }
 
     fn remove(&self, name: &str) -> Result<()> {
-        let url = self.bucket.delete_object(self.credentials.as_ref(), &self.key(name)).sign(SIGNATURE_LIFETIME);
-        let response = self.client.send(&Request::new(Method::DELETE, url))?;
-        if response.status == 404 { Ok(()) } else { self.check_response("delete from", response).map(drop) }
+        // Without a version ID, so a bucket with Object Lock accepts it and keeps the locked version.
+        let key = self.key(name);
+        let action = self.bucket.delete_object(self.credentials.as_ref(), &key);
+        let response = self.send(Method::DELETE, &action, &[], &Bytes::new())?;
+        if response.is_missing_object() { Ok(()) } else { self.check_response("delete from", response).map(drop) }
     }
 }
 
@@ -198,30 +291,6 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
-
-    #[test]
-    fn urls_are_parsed_as_by_restic() {
-        for (url, expected) in [
-            ("s3:host/b", ("https://host/b/", "", "us-east-1")),
-            ("s3:http://[::1]:9000/b//p/q/", ("http://[::1]:9000/b/", "p/q/", "us-east-1")),
-            ("s3:s3.eu-west-1.amazonaws.com/b/p", ("https://s3.eu-west-1.amazonaws.com/b/", "p/", "eu-west-1")),
-        ] {
-            let (bucket, prefix) = parse_url(url, None).unwrap();
-            assert_eq!((bucket.base_url().as_str(), prefix.as_str(), bucket.region()), expected);
-        }
-        for url in [
-            "",
-            "relative/path",
-            "s3:host",
-            "s3:host/",
-            "s3:/b",
-            "s3:ftp://h/b",
-            "s3:h/b/../c",
-            "s3:https://u:hunter2@h/b",
-        ] {
-            assert!(!parse_url(url, None).unwrap_err().to_string().contains("hunter2"));
-        }
-    }
 
     /// A store whose server gives these responses in turn. `REQUEST` in a body becomes the request line.
     fn scripted_store(responses: Vec<(u16, String)>) -> S3Store {
@@ -244,7 +313,7 @@ mod tests {
                 .unwrap();
             }
         });
-        let account = Account { credentials: Some(Credentials::new("key", "secret")), region: None };
+        let account = Account { credentials: Some(Credentials::new("key", "secret")), ..Account::default() };
         S3Store::new(&url, account, &Environment::default()).unwrap()
     }
 
@@ -257,6 +326,24 @@ mod tests {
             let error = scripted_store(vec![(status, body.into())]).read(CONFIG, None).unwrap_err();
             let message = error.to_string();
             assert!(message.contains(expected) && !message.contains("X-Amz") && !error.is_retryable(), "{message}");
+        }
+    }
+
+    #[test]
+    fn provider_errors_name_their_remedy() {
+        for (status, code, expected) in [
+            (403, "SecondLevelDomainForbidden", "AWS_S3_ADDRESSING_STYLE=virtual"),
+            (400, "ExpiredToken", "cannot renew"),
+            (403, "InvalidObjectState", "lifecycle rule"),
+            (404, "NoSuchBucket", "bucket does not exist"),
+            (404, "", "HTTP 404"),
+            (200, "AccessDenied", "HTTP 200 AccessDenied"),
+        ] {
+            let body = format!("<?xml version=\"1.0\"?>\n<Error><Code>{code}</Code></Error>");
+            let store = scripted_store(vec![(status, body); 3]);
+            for result in [store.read("a", Some(0..1)).map(drop), store.remove("a"), store.write("a", &Bytes::new())] {
+                assert!(result.unwrap_err().to_string().contains(expected), "{code}");
+            }
         }
     }
 

@@ -6,12 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use reqwest::header::CONTENT_LENGTH;
+use jiff::Timestamp;
+use reqwest::header::{CONTENT_LENGTH, HeaderMap};
 use reqwest::{Body, Client, Method, Url};
 use skep_image::{Environment, RegistrySettings};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::timeout;
 
+use super::crypto::random_bytes;
 use crate::error::{Error, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(7);
@@ -21,6 +23,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// No attempt starts later than this after the first.
 const RETRY_PERIOD: Duration = Duration::from_secs(13);
+/// The same for a server that asks for fewer requests.
+const THROTTLED_RETRY_PERIOD: Duration = Duration::from_secs(120);
 const BACKOFF_FIRST: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
 const UPLOAD_CHUNK_BYTES: usize = 64 << 10;
@@ -31,26 +35,39 @@ const BYTES_PER_SECOND_MIN: u64 = 1024;
 pub(super) struct Request<'a> {
     pub(super) method: Method,
     pub(super) url: Url,
-    pub(super) header: Option<(&'static str, String)>,
-    pub(super) body: &'a [Bytes],
-}
-
-impl Request<'_> {
-    pub(super) fn new(method: Method, url: Url) -> Self {
-        Self { method, url, header: None, body: &[] }
-    }
+    pub(super) headers: &'a [(&'static str, String)],
+    pub(super) body: &'a Bytes,
 }
 
 pub(super) struct Response {
     pub(super) status: u16,
-    /// The bucket's region, if the server names it.
-    pub(super) region: Option<String>,
+    headers: HeaderMap,
     pub(super) body: Bytes,
 }
 
 impl Response {
+    /// A server that fails after it has sent the status 200 sends an error document as the body.
     pub(super) fn is_success(&self) -> bool {
-        (200..300).contains(&self.status)
+        let text = str::from_utf8(&self.body).unwrap_or_default().trim_start();
+        let root = text.strip_prefix("<?xml").and_then(|rest| rest.split_once("?>")).map_or(text, |(_, rest)| rest);
+        (200..300).contains(&self.status) && !root.trim_start().starts_with("<Error")
+    }
+
+    /// The 404 of a proxy, or that for a missing bucket, says nothing about the object.
+    pub(super) fn is_missing_object(&self) -> bool {
+        self.status == 404 && (self.body.is_empty() || !matches!(self.code(), "" | "NoSuchBucket"))
+    }
+
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+
+    pub(super) fn date(&self) -> Option<Timestamp> {
+        jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(self.header("date")?).ok()
+    }
+
+    pub(super) fn is_throttled(&self) -> bool {
+        self.status == 429 || self.code().starts_with("SlowDown")
     }
 
     /// A one-word element of an error document. Free text is never used, because servers echo the signed request in it.
@@ -65,7 +82,9 @@ impl Response {
     }
 
     pub(super) fn is_transient(&self) -> bool {
-        matches!(self.status, 408 | 429 | 500 | 502..=504)
+        matches!(self.status, 408 | 500 | 502..=504 | 520..=524)
+            || self.is_throttled()
+            || matches!(self.code(), "InternalError" | "ServiceUnavailable" | "BadDigest" | "IncompleteBody")
             || matches!(self.code(), "RequestTimeout" | "OperationAborted" | "ConditionalRequestConflict")
     }
 }
@@ -97,11 +116,16 @@ impl HttpClient {
             let result = self.handle.block_on(self.attempt(request));
             // One stalled connection to a working server must not end a long backup.
             let has_answered = self.has_answered.fetch_or(result.is_ok(), Ordering::Relaxed);
-            let has_time = start.elapsed() + backoff < RETRY_PERIOD || (has_answered && backoff == BACKOFF_FIRST);
+            let period =
+                if result.as_ref().is_ok_and(Response::is_throttled) { THROTTLED_RETRY_PERIOD } else { RETRY_PERIOD };
+            let has_time = start.elapsed() + backoff < period || (has_answered && backoff == BACKOFF_FIRST);
             if !has_time || !result.as_ref().map_or_else(Error::is_retryable, Response::is_transient) {
                 return result;
             }
-            std::thread::sleep(backoff);
+            let requested = result.ok().and_then(|response| response.header("retry-after")?.parse().ok());
+            // Nodes that were refused together must not return together.
+            let delay = backoff / 2 + backoff * u32::from(random_bytes::<1>()?[0]) / 512;
+            std::thread::sleep(delay.max(Duration::from_secs(requested.unwrap_or(0)).min(period / 4)));
             backoff = BACKOFF_MAX.min(backoff * 2);
         }
     }
@@ -123,19 +147,18 @@ impl HttpClient {
                 return Err(self.timed_out());
             }
         }
-        let region =
-            response.headers().get("x-amz-bucket-region").and_then(|value| value.to_str().ok()).map(str::to_owned);
-        Ok(Response { status: response.status().as_u16(), region, body: body.into() })
+        let headers = std::mem::take(response.headers_mut());
+        Ok(Response { status: response.status().as_u16(), headers, body: body.into() })
     }
 
     async fn send_request(&self, request: &Request<'_>) -> Result<reqwest::Response> {
         let mut builder = self.client.request(request.method.clone(), request.url.clone());
-        if let Some((name, value)) = &request.header {
+        for (name, value) in request.headers {
             builder = builder.header(*name, value);
         }
         let has_advanced = Arc::new(AtomicBool::new(false));
         if request.method == Method::PUT {
-            let length: usize = request.body.iter().map(Bytes::len).sum();
+            let length = request.body.len();
             builder = builder.header(CONTENT_LENGTH, length).body(upload_body(request.body, Arc::clone(&has_advanced)));
         }
         let limit = if request.body.is_empty() { STALL_TIMEOUT } else { UPLOAD_STALL_TIMEOUT };
@@ -195,10 +218,9 @@ impl Drop for HttpClient {
     }
 }
 
-/// Streams the parts without copying them, and sets the flag whenever the connection takes a chunk.
-fn upload_body(parts: &[Bytes], has_advanced: Arc<AtomicBool>) -> Body {
-    let chunks: Vec<Bytes> =
-        parts.iter().flat_map(|part| part.chunks(UPLOAD_CHUNK_BYTES).map(|chunk| part.slice_ref(chunk))).collect();
+/// Streams the data without copying it, and sets the flag whenever the connection takes a chunk.
+fn upload_body(data: &Bytes, has_advanced: Arc<AtomicBool>) -> Body {
+    let chunks: Vec<Bytes> = data.chunks(UPLOAD_CHUNK_BYTES).map(|chunk| data.slice_ref(chunk)).collect();
     Body::wrap_stream(futures::stream::iter(chunks.into_iter().map(move |chunk| {
         has_advanced.store(true, Ordering::Relaxed);
         io::Result::Ok(chunk)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rusty_s3::Credentials;
+use rusty_s3::{Credentials, UrlStyle};
 
 use crate::error::{Error, Result};
 
@@ -30,6 +30,7 @@ pub(super) fn parse_password(file: &[u8]) -> Result<Vec<u8>> {
 pub(super) struct Account {
     pub(super) credentials: Option<Credentials>,
     pub(super) region: Option<String>,
+    pub(super) style: Option<UrlStyle>,
 }
 
 /// Reads an environment file, or the default or only profile of an AWS credentials file.
@@ -61,7 +62,13 @@ pub(super) fn parse_credentials(file: &[u8]) -> Result<Account> {
         None => Credentials::new(key, secret),
     };
     let region = ["AWS_DEFAULT_REGION", "AWS_REGION", "REGION"].into_iter().find_map(get).map(str::to_owned);
-    Ok(Account { credentials: Some(credentials), region })
+    let style = match ["AWS_S3_ADDRESSING_STYLE", "ADDRESSING_STYLE"].into_iter().find_map(get) {
+        None | Some("auto") => None,
+        Some("path") => Some(UrlStyle::Path),
+        Some("virtual") => Some(UrlStyle::VirtualHost),
+        Some(_) => return Err(invalid("AWS_S3_ADDRESSING_STYLE must be virtual, path or auto")),
+    };
+    Ok(Account { credentials: Some(credentials), region, style })
 }
 
 fn decode_utf8(file: &[u8]) -> Result<&str> {
@@ -115,7 +122,7 @@ mod tests {
             "[default]\naws_access_key_id = k\naws_secret_access_key = s=#\nregion = r\n[b]\naws_access_key_id = x",
             "[only]\naws_access_key_id = k\naws_secret_access_key = s=#\nregion = r",
         ] {
-            let Account { credentials, region } = parse_credentials(file.as_bytes()).unwrap();
+            let Account { credentials, region, .. } = parse_credentials(file.as_bytes()).unwrap();
             let credentials = credentials.unwrap();
             assert_eq!((credentials.key(), credentials.secret(), region.as_deref()), ("k", "s=#", Some("r")));
         }

@@ -1,14 +1,29 @@
 //! The storage of a repository: named objects in restic's layout.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
+use jiff::Timestamp;
 use rustic_core::{FileType, Id};
 
 use crate::error::{Error, Result};
 
 /// The name of the object that makes a store a repository.
 pub(super) const CONFIG: &str = "config";
+/// Offsets in a repository have 32 bits.
+pub(super) const OBJECT_BYTES_MAX: u64 = u32::MAX as u64;
+
+/// An entry of a listing.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Object {
+    pub(super) id: Id,
+    pub(super) size: u64,
+    /// By the store's clock.
+    pub(super) modified: Option<Timestamp>,
+    /// It is in a storage class that cannot be read directly.
+    pub(super) is_archived: bool,
+}
 
 /// Writes are atomic and durable.
 pub(super) trait Store: Send + Sync {
@@ -18,14 +33,21 @@ pub(super) trait Store: Send + Sync {
     /// Creates the bucket or the directories, if they are missing.
     fn create(&self) -> Result<()>;
 
-    /// The IDs and sizes of the objects of one type.
-    fn list(&self, kind: FileType) -> Result<Vec<(Id, u32)>>;
+    /// The objects of one type.
+    fn list(&self, kind: FileType) -> Result<Vec<Object>>;
+
+    fn list_ids(&self, kind: FileType) -> Result<BTreeSet<Id>> {
+        Ok(self.list(kind)?.iter().map(|object| object.id).collect())
+    }
+
+    /// The time of the clock that dates the objects.
+    fn now(&self) -> Result<Timestamp>;
 
     /// `None` if the object is missing. A range is cut off at the object's end.
     fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>>;
 
-    /// Writes the concatenation of `parts`. An existing [`CONFIG`] is left as it is.
-    fn write(&self, name: &str, parts: &[Bytes]) -> Result<()>;
+    /// An existing [`CONFIG`] is left as it is.
+    fn write(&self, name: &str, data: &Bytes) -> Result<()>;
 
     /// Succeeds if the object is missing.
     fn remove(&self, name: &str) -> Result<()>;
@@ -35,9 +57,17 @@ pub(super) trait Store: Send + Sync {
         Ok(())
     }
 
+    /// For damage that no check can repair.
+    fn cannot_unlock(&self, reason: &str) -> Error {
+        Error::new(format!(
+            "the backup repository {} is damaged: {reason}; put back `config` and `keys` from a copy or an earlier version, or use a new repository",
+            self.url()
+        ))
+    }
+
     fn damaged(&self, reason: &str) -> Error {
         Error::new(format!(
-            "the backup repository {} is damaged: {reason}; examine it with `restic check --read-data`",
+            "the backup repository {} is damaged: {reason}; examine it with `skep backup check --read-data`",
             self.url()
         ))
     }
@@ -52,7 +82,11 @@ pub(super) fn object_name(kind: FileType, id: &Id) -> String {
     }
 }
 
-/// An entry of a listing; `None` for a file that is no part of the repository.
-pub(super) fn listed_object(name: &str, size: u64) -> Option<(Id, u32)> {
-    Some((name.rsplit('/').next()?.parse().ok()?, size.try_into().unwrap_or(u32::MAX)))
+/// `None` for a file that is no part of the repository, such as one of another repository below ours.
+pub(super) fn parse_object_name(kind: FileType, name: &str) -> Option<Id> {
+    name.rsplit('/').next()?.parse().ok().filter(|id| object_name(kind, id) == name)
+}
+
+pub(super) fn to_hex(id: &Id) -> String {
+    id.to_hex().as_str().to_owned()
 }

@@ -1,10 +1,12 @@
 //! Backups to a directory.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use jiff::{Span, Timestamp};
+use jiff::Timestamp;
 use skep_image::Environment;
 
 use super::fixture::{Fixture, assert_fails, list_paths, noise, wait_for_stamps_to_settle};
@@ -35,6 +37,12 @@ fn assert_restores(fixture: &Fixture, repository: &Repository, snapshot: &Snapsh
 
 fn objects(fixture: &Fixture, directory: &str) -> Vec<PathBuf> {
     list_paths(&fixture.state.join(directory)).into_iter().filter(|path| path.is_file()).collect()
+}
+
+fn pass_a_day(fixture: &Fixture) {
+    for file in objects(fixture, "").iter().map(|path| fs::File::open(path).unwrap()) {
+        file.set_modified(file.metadata().unwrap().modified().unwrap() - Duration::from_secs(24 * 3600)).unwrap();
+    }
 }
 
 #[test]
@@ -73,8 +81,8 @@ fn failed_backup_saves_no_snapshot() {
     rustix::fs::fsetxattr(fixture.open("last"), &b"user.\xff"[..], b"", rustix::fs::XattrFlags::empty()).unwrap();
     assert_fails(back_up(&fixture, &repository, 0), "cannot back up \"last\"");
     fs::remove_file(fixture.source.join("last")).unwrap();
-    fs::rename(fixture.state.join("data"), fixture.outside.join("data")).unwrap();
-    fs::write(fixture.state.join("data"), "").unwrap();
+    fs::rename(fixture.state.join("tmp"), fixture.outside.join("tmp")).unwrap();
+    fs::write(fixture.state.join("tmp"), "").unwrap();
     assert_fails(back_up(&fixture, &repository, 0), "cannot write");
     assert_eq!(repository.snapshots().unwrap(), []);
 }
@@ -88,7 +96,7 @@ fn missing_repository_wrong_password_and_damage_are_distinguished() {
     assert_fails(open(&fixture, "other", true), "wrong password");
     let restore = |id: &str| open(&fixture, "password", false)?.restore(id, &fixture.target, &Progress::default());
     assert_fails(restore("latest"), "no snapshot");
-    for path in objects(&fixture, "") {
+    for path in objects(&fixture, "").into_iter().filter(|path| !path.starts_with(fixture.state.join("index"))) {
         let mut bytes = fs::read(&path).unwrap();
         bytes[40] ^= 1;
         fs::write(&path, &bytes).unwrap();
@@ -156,12 +164,41 @@ fn prune_deletes_only_marked_data_that_is_still_unused() {
     // As with a concurrent backup, the snapshot appears only after its packs were marked.
     let (stored, hidden) = (fixture.state.join("snapshots").join(&snapshot.id), fixture.state.join("hidden"));
     fs::rename(&stored, &hidden).unwrap();
-    repository.prune_after(Span::new(), Span::new()).unwrap();
+    pass_a_day(&fixture);
+    repository.prune().unwrap();
     repository.prune().unwrap();
     fs::rename(&hidden, &stored).unwrap();
     assert!(old_packs.iter().all(|pack| pack.exists()));
     assert_restores(&fixture, &repository, &snapshot);
-    repository.prune_after(Span::new(), Span::new()).unwrap();
+    // This removes the marks of the snapshot's packs, and thereby renews the others.
+    repository.prune().unwrap();
+    pass_a_day(&fixture);
+    repository.prune().unwrap();
     assert!(!old_packs.iter().any(|pack| pack.exists()));
     assert_restores(&fixture, &repository, &snapshot);
+}
+
+#[test]
+fn symbolic_links_are_followed_to_the_repository_but_not_inside_it() {
+    let mut fixture = Fixture::new();
+    open(&fixture, "password", true).unwrap();
+    let (link, moved) = (fixture.outside.join("link"), fixture.outside.join("moved"));
+    symlink(&fixture.state, &link).unwrap();
+    fixture.state = link;
+    let repository = open(&fixture, "password", false).unwrap();
+    back_up(&fixture, &repository, 0).unwrap();
+    let pack = objects(&fixture, "data").remove(0);
+    let directories = ["tmp", "index", "snapshots"].map(|name| fixture.state.join(name));
+    for path in pack.ancestors().take(3).map(PathBuf::from).chain(directories) {
+        fs::rename(&path, &moved).unwrap();
+        symlink(&moved, &path).unwrap();
+        assert_fails(back_up(&fixture, &repository, 1), "is a symbolic link");
+        assert_fails(repository.prune(), "is a symbolic link");
+        fs::remove_file(&path).unwrap();
+        fs::rename(&moved, &path).unwrap();
+    }
+    // A link that a snapshot does not need does not prevent its restore.
+    symlink(&moved, fixture.state.join("data/zz")).unwrap();
+    let [snapshot] = &repository.snapshots().unwrap()[..] else { panic!("a refused backup has left a snapshot") };
+    repository.restore(&snapshot.id, &fixture.target, &Progress::default()).unwrap();
 }

@@ -2,5 +2,8 @@
 
 mod archive;
 mod backup;
+mod faults;
 mod fixture;
+mod rustic;
+mod s3_server;
 mod sync;

@@ -1,0 +1,245 @@
+//! Turns a directory into blobs and trees, and saves its snapshot.
+
+use std::collections::HashSet;
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::Path;
+
+use jiff::Timestamp;
+use rustic_core::repofile::{BlobType, Node, SnapshotFile, SnapshotSummary, Tree};
+use rustic_core::{DataId, FileType, Id, TreeId};
+
+use super::backend::{Backend, restart_if_stale};
+use super::blobs::Blobs;
+use super::chunker::{CHUNK_BYTES_MAX, Chunker};
+use super::crypto::sha256;
+use super::index::Index;
+use super::node::{ancestor_node, timestamp, to_node};
+use super::pack::BlobKey;
+use super::packer::{BlobQueue, store_blobs};
+use crate::error::{Context, Error, Result};
+use crate::tree::attributes::nanoseconds;
+use crate::tree::content::read_up_to;
+use crate::tree::inode::Inode;
+use crate::tree::path::TreePath;
+use crate::tree::stamp::Stamper;
+use crate::tree::walk::Walk;
+use crate::{Pass, Progress};
+
+/// Lengths in a pack have 32 bits.
+const TREE_BYTES_MAX: usize = 3 << 30;
+
+pub(super) struct Source<'a> {
+    pub(super) root: &'a Path,
+    /// The root's path in the snapshot.
+    pub(super) name: &'a TreePath,
+    pub(super) pass: Pass,
+    /// The tree of the parent snapshot.
+    pub(super) parent: Option<TreeId>,
+    pub(super) progress: &'a Progress,
+}
+
+pub(super) fn archive(backend: &Backend, source: &Source<'_>, mut snapshot: SnapshotFile) -> Result<SnapshotFile> {
+    let chunker = backend.config.poly().ok().and_then(Chunker::new);
+    let chunker = chunker.ok_or_else(|| backend.unsupported("the chunker polynomial"))?;
+    let used = store_blobs(backend, |queue| {
+        let mut archiver = Archiver {
+            source,
+            blobs: Blobs::new(Index::load(backend)?),
+            queue,
+            chunker,
+            stamper: Stamper::new()?,
+            buffer: vec![0; 2 * CHUNK_BYTES_MAX],
+            directories: Vec::new(),
+            used: HashSet::new(),
+            summary: SnapshotSummary::default(),
+        };
+        snapshot.tree = archiver.run()?;
+        archiver.summary.backup_end = jiff::Zoned::now();
+        snapshot.summary = Some(archiver.summary);
+        Ok(archiver.used)
+    })?;
+    snapshot.id = commit(backend, &snapshot, &used)?.into();
+    Ok(snapshot)
+}
+
+/// Saves the snapshot if all its blobs are in live packs, both before and afterwards. A prune that finds one of those packs marked
+/// will therefore find the snapshot too, whatever the clocks say.
+fn commit(backend: &Backend, snapshot: &SnapshotFile, used: &HashSet<BlobKey>) -> Result<Id> {
+    let load_if_complete = || {
+        let blobs = Blobs::new(restart_if_stale(|| Index::load(backend))?);
+        Result::Ok(used.iter().all(|key| blobs.is_reusable(*key)).then_some(blobs.index))
+    };
+    let incomplete = || {
+        let url = backend.store.url();
+        Error::stale(format!("data was removed from the backup repository {url} during the backup: try again"))
+    };
+    let index = load_if_complete()?.ok_or_else(incomplete)?;
+    let id = backend.write_json(FileType::Snapshot, snapshot)?;
+    if !index.is_current()? && load_if_complete()?.is_none() {
+        backend.remove(FileType::Snapshot, &id)?;
+        return Err(incomplete());
+    }
+    backend.check_not_replaced().map(|()| id)
+}
+
+/// A directory whose entries are still being read.
+struct Directory {
+    node: Node,
+    nodes: Vec<Node>,
+    /// Its entries in the parent snapshot that the walk has not passed, in descending order.
+    previous: Vec<Node>,
+}
+
+struct Archiver<'a> {
+    source: &'a Source<'a>,
+    blobs: Blobs<'a>,
+    queue: &'a mut BlobQueue,
+    chunker: Chunker,
+    stamper: Stamper,
+    buffer: Vec<u8>,
+    directories: Vec<Directory>,
+    used: HashSet<BlobKey>,
+    summary: SnapshotSummary,
+}
+
+impl Archiver<'_> {
+    fn run(&mut self) -> Result<TreeId> {
+        let source = self.source;
+        self.open_directory(Node::default(), source.parent)?;
+        for name in source.name.iter().take(source.name.depth() - 1) {
+            let previous = self.take_previous(name);
+            self.open_directory(ancestor_node(name), previous.and_then(|node| node.subtree))?;
+        }
+        let mut walk = Walk::new(source.root, source.pass)?;
+        while let Some((path, inode)) = walk.next_entry()? {
+            source.progress.check_cancelled()?;
+            self.close_directories(source.name.depth() + path.depth())?;
+            if !inode.status.file_type().is_socket() {
+                self.add_entry(&path, inode)?;
+            }
+        }
+        self.close_directories(0)
+    }
+
+    fn take_previous(&mut self, name: &OsStr) -> Option<Node> {
+        let previous = &mut self.directories.last_mut()?.previous;
+        std::iter::from_fn(|| previous.pop_if(|node| *node.name() <= *name)).find(|node| *node.name() == *name)
+    }
+
+    fn open_directory(&mut self, node: Node, previous: Option<TreeId>) -> Result<()> {
+        let mut previous = previous.map(|id| self.blobs.try_read_tree(&id)).transpose()?.flatten().unwrap_or_default();
+        previous.reverse();
+        self.directories.push(Directory { node, nodes: Vec::new(), previous });
+        Ok(())
+    }
+
+    /// Stores the trees of all but the first `depth` directories, and returns the last of them.
+    fn close_directories(&mut self, depth: usize) -> Result<TreeId> {
+        let mut id = TreeId::default();
+        while self.directories.len() > depth
+            && let Some(Directory { node, nodes, .. }) = self.directories.pop()
+        {
+            let json = serde_json::to_vec(&Tree { nodes }).ok().filter(|json| json.len() < TREE_BYTES_MAX);
+            let too_large = || Error::new(format!("cannot back up {:?}: it has too many entries", node.name));
+            let mut json = json.ok_or_else(too_large)?;
+            json.push(b'\n');
+            id = self.add_blob(BlobType::Tree, &json)?.into();
+            self.summary.total_dirs_processed += 1;
+            self.add_node(Node { subtree: Some(id), ..node });
+        }
+        Ok(id)
+    }
+
+    fn add_node(&mut self, node: Node) {
+        if let Some(directory) = self.directories.last_mut() {
+            directory.nodes.push(node);
+        }
+    }
+
+    fn add_entry(&mut self, path: &TreePath, mut inode: Inode) -> Result<()> {
+        let name = if path.depth() == 0 { self.source.name.name() } else { path.name() };
+        let previous = self.take_previous(name);
+        let mut node = self.describe(name, &mut inode).context("back up", path)?;
+        if node.is_dir() {
+            return self.open_directory(node, previous.and_then(|node| node.subtree));
+        }
+        if node.is_file() {
+            let reused = previous.and_then(|previous| self.reuse_content(previous, &node));
+            node.content = Some(reused.map_or_else(|| self.read_content(path, &inode), Ok)?);
+            self.summary.total_files_processed += 1;
+            self.summary.total_bytes_processed = self.summary.total_bytes_processed.saturating_add(node.meta.size);
+        }
+        self.add_node(node);
+        Ok(())
+    }
+
+    /// Also opens a regular file for reading.
+    fn describe(&mut self, name: &OsStr, inode: &mut Inode) -> io::Result<Node> {
+        let (mut node, is_live) = (to_node(name, inode)?, self.source.pass == Pass::Live);
+        if (node.is_file() && is_live) || node.meta.links > 1 {
+            node.meta.inode = self.stamper.unique_inode_number(&inode.status);
+        }
+        if node.is_file() {
+            inode.handle = inode.open_for_reading()?;
+            let status = &inode.status;
+            // Only a reliable ctime is stored. A constant lets the unchanged directories of a new clone deduplicate.
+            node.meta.ctime = Some(if is_live && self.stamper.reliable_stamp(&inode.handle, status)?.is_some() {
+                timestamp(nanoseconds(status.ctime(), status.ctime_nsec()))?
+            } else {
+                Timestamp::UNIX_EPOCH
+            });
+        }
+        Ok(node)
+    }
+
+    /// The blobs of a file that is provably unchanged, if the repository still has them all.
+    fn reuse_content(&mut self, previous: Node, node: &Node) -> Option<Vec<DataId>> {
+        let stamp = |node: &Node| (node.is_file(), node.meta.inode, node.meta.size, node.meta.mtime, node.meta.ctime);
+        if node.meta.ctime == Some(Timestamp::UNIX_EPOCH) || stamp(&previous) != stamp(node) {
+            return None;
+        }
+        let key = |id: &DataId| (**id, BlobType::Data);
+        let content = previous.content.filter(|ids| ids.iter().all(|id| self.blobs.is_reusable(key(id))))?;
+        self.used.extend(content.iter().map(key));
+        self.summary.files_unmodified += 1;
+        Some(content)
+    }
+
+    /// Reads up to the size that the file had when it was opened.
+    fn read_content(&mut self, path: &TreePath, inode: &Inode) -> Result<Vec<DataId>> {
+        let (mut buffer, mut content) = (std::mem::take(&mut self.buffer), Vec::new());
+        let (mut offset, mut filled, mut is_at_end) = (0, 0, false);
+        while !is_at_end {
+            let limit = (buffer.len() - filled).min((inode.status.len() - offset) as usize);
+            let count = read_up_to(&inode.handle, offset, &mut buffer[filled..filled + limit]).context("read", path)?;
+            (offset, filled) = (offset + count as u64, filled + count);
+            is_at_end = filled < buffer.len();
+            let mut start = 0;
+            while filled - start >= if is_at_end { 1 } else { CHUNK_BYTES_MAX } {
+                self.source.progress.check_cancelled()?;
+                let length = self.chunker.first_chunk(&buffer[start..filled]);
+                content.push(self.add_blob(BlobType::Data, &buffer[start..start + length])?.into());
+                self.source.progress.add_bytes(length as u64);
+                start += length;
+            }
+            buffer.copy_within(start..filled, 0);
+            filled -= start;
+        }
+        self.buffer = buffer;
+        if self.source.pass == Pass::Final {
+            inode.check_unchanged(path)?;
+        }
+        Ok(content)
+    }
+
+    fn add_blob(&mut self, kind: BlobType, content: &[u8]) -> Result<Id> {
+        let key = (sha256(content), kind);
+        if self.used.insert(key) && !self.blobs.is_reusable(key) {
+            self.summary.data_added += content.len() as u64;
+            self.queue.push(key, content)?;
+        }
+        Ok(key.0)
+    }
+}

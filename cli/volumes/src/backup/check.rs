@@ -1,0 +1,123 @@
+//! Checks a repository, and reports its damage.
+
+use rustic_core::FileType;
+use serde::{Deserialize, Serialize};
+
+use super::backend::{Backend, restart_if_stale};
+use super::index::State;
+use super::pack::pack_size;
+use super::repair::{repair_index, set_aside};
+use super::store::{Object, object_name, to_hex};
+use super::survey::{Inspector, Survey};
+use crate::Progress;
+use crate::error::Result;
+
+const PROBLEMS_MAX: usize = 100;
+
+/// What a check does besides reading the keys, the snapshots, the index and the trees, and comparing the sizes of the packs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CheckOptions {
+    /// Downloads and verifies all data.
+    pub reads_data: bool,
+    /// Saves what is readable, and makes the next backup upload the rest again. Otherwise the check writes nothing.
+    pub repairs: bool,
+}
+
+/// The result of a check.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CheckReport {
+    /// What was wrong before any repair; empty if the repository is intact. A long list is cut off.
+    pub problems: Vec<String>,
+    /// The full IDs of the snapshots that cannot be restored.
+    pub damaged_snapshots: Vec<String>,
+    /// The number of snapshots.
+    pub snapshots: u64,
+    /// The number of packs in use.
+    pub packs: u64,
+    /// The size of the packs that were verified in full.
+    pub bytes_read: u64,
+}
+
+pub(super) fn check(backend: &Backend, options: &CheckOptions, progress: &Progress) -> Result<CheckReport> {
+    let mut inspector = Inspector::new(backend, progress);
+    restart_if_stale(|| {
+        // A retired pack may have been replaced with a good copy.
+        let survey = inspector
+            .survey(backend.read_snapshots(|_| true)?, |pack| options.reads_data || pack.state == State::Retired)?;
+        let keys = find_damaged_keys(backend)?;
+        let mut problems = describe_problems(&survey, &keys);
+        if options.repairs {
+            let repaired = repair_index(&survey, progress)
+                .and_then(|_| set_aside(backend, FileType::Key, &keys))
+                .and_then(|()| set_aside(backend, FileType::Snapshot, &survey.snapshots.unreadable));
+            match repaired {
+                // A store that refuses the repair must not hide the report.
+                Err(error) if !error.is_stale() && !problems.is_empty() => {
+                    problems.push(format!("the repair is incomplete: {error}"));
+                }
+                result => result?,
+            }
+        }
+        Ok(CheckReport {
+            problems,
+            damaged_snapshots: survey.damaged.iter().map(to_hex).collect(),
+            snapshots: (survey.snapshots.files.len() + survey.snapshots.unreadable.len()) as u64,
+            packs: survey.blobs.index.packs.iter().filter(|pack| pack.state == State::Live).count() as u64,
+            bytes_read: inspector.bytes_read,
+        })
+    })
+}
+
+fn find_damaged_keys(backend: &Backend) -> Result<Vec<Object>> {
+    let (listed, mut damaged) = (backend.store.list(FileType::Key)?, Vec::new());
+    for object in &listed {
+        if let (_, false) = backend.read_object(FileType::Key, object)? {
+            damaged.push(*object);
+        }
+    }
+    if damaged.len() == listed.len() {
+        Err(backend.store.cannot_unlock("it has no intact key file"))
+    } else {
+        Ok(damaged)
+    }
+}
+
+fn describe_problems(survey: &Survey<'_>, keys: &[Object]) -> Vec<String> {
+    let mut problems = Vec::new();
+    for (kind, objects) in [
+        (FileType::Key, keys),
+        (FileType::Snapshot, &survey.snapshots.unreadable[..]),
+        (FileType::Index, &survey.blobs.index.damaged_files[..]),
+    ] {
+        problems.extend(objects.iter().map(|object| format!("{} is damaged", object_name(kind, &object.id))));
+    }
+    problems.extend(describe_packs(survey));
+    if problems.is_empty() && !survey.damaged.is_empty() {
+        problems.push("data that a snapshot needs is missing".to_owned());
+    }
+    if problems.len() > PROBLEMS_MAX {
+        let omitted = problems.split_off(PROBLEMS_MAX - 1).len();
+        problems.push(format!("there are {omitted} more problems"));
+    }
+    problems
+}
+
+fn describe_packs(survey: &Survey<'_>) -> impl Iterator<Item = String> {
+    let needed = survey.needed_packs();
+    survey.blobs.index.packs.iter().enumerate().filter_map(move |(number, pack)| {
+        let problem = match pack.object {
+            _ if pack.state != State::Live && !needed.contains(&number) => return None,
+            None => "is missing".to_owned(),
+            Some(object) if !pack.has_expected_size() => {
+                format!("has {} bytes instead of {}", object.size, pack_size(&pack.blobs))
+            }
+            Some(_) if pack.is_faulty => "is damaged".to_owned(),
+            Some(object) if object.is_archived => "is in archive storage, where a restore cannot read it".to_owned(),
+            Some(_) if pack.state == State::Unindexed => "is in no index file".to_owned(),
+            Some(_) => return None,
+        };
+        Some(format!("{} {problem}", pack.name()))
+    })
+}

@@ -1,0 +1,126 @@
+//! The format of a pack: encrypted blobs, an encrypted header that lists them, and the header's length.
+
+use std::num::NonZeroU32;
+use std::ops::Range;
+
+use rustic_core::repofile::BlobType;
+use rustic_core::{FileType, Id};
+use serde::{Deserialize, Serialize};
+use zstd::bulk::Decompressor;
+
+use super::backend::Backend;
+use super::crypto::{Cipher, OVERHEAD_BYTES, sha256};
+use super::store::{Object, object_name};
+use crate::error::Result;
+
+const HEADER_BYTES_MAX: u64 = 16 << 20;
+/// The bits of a header entry's first byte.
+const TREE: u8 = 1;
+const COMPRESSED: u8 = 2;
+
+/// A file may have the same content as a tree, so the ID alone does not identify a blob.
+pub(super) type BlobKey = (Id, BlobType);
+
+/// A blob in a pack, as an index file lists it.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Blob {
+    pub(super) id: Id,
+    #[serde(rename = "type")]
+    pub(super) kind: BlobType,
+    pub(super) offset: u32,
+    pub(super) length: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) uncompressed_length: Option<NonZeroU32>,
+    /// Its pack is missing or damaged, and this copy has not been proved readable.
+    #[serde(skip)]
+    pub(super) is_lost: bool,
+}
+
+impl Blob {
+    pub(super) fn key(&self) -> BlobKey {
+        (self.id, self.kind)
+    }
+
+    pub(super) fn range_in_pack(&self) -> Range<u64> {
+        self.offset.into()..u64::from(self.offset) + u64::from(self.length)
+    }
+
+    pub(super) fn content_length(&self) -> u64 {
+        self.uncompressed_length.map_or(self.length.saturating_sub(OVERHEAD_BYTES), NonZeroU32::get).into()
+    }
+
+    /// Its bytes within the part of its pack that begins at `start`; empty if that part is too short.
+    pub(super) fn stored_in<'a>(&self, part: &'a [u8], start: u64) -> &'a [u8] {
+        let range = self.range_in_pack();
+        part.get((range.start - start) as usize..(range.end - start) as usize).unwrap_or_default()
+    }
+
+    /// Its content, if that matches its ID.
+    pub(super) fn decode(
+        &self,
+        stored: &[u8],
+        cipher: &Cipher,
+        decompressor: &mut Decompressor<'_>,
+    ) -> Option<Vec<u8>> {
+        let mut content = cipher.decrypt(stored)?;
+        if let Some(length) = self.uncompressed_length {
+            content = decompressor.decompress(&content, length.get() as usize).ok()?;
+        }
+        (content.len() as u64 == self.content_length() && sha256(&content) == self.id).then_some(content)
+    }
+}
+
+/// The size of a pack with these blobs.
+pub(super) fn pack_size(blobs: &[Blob]) -> u64 {
+    let with_entry = |blob: &Blob| u64::from(blob.length) + if blob.uncompressed_length.is_some() { 41 } else { 37 };
+    blobs.iter().map(with_entry).sum::<u64>() + u64::from(OVERHEAD_BYTES) + 4
+}
+
+pub(super) fn append_header(pack: &mut Vec<u8>, blobs: &[Blob], cipher: &Cipher) -> Result<()> {
+    let mut header = Vec::new();
+    for blob in blobs {
+        let kind = if blob.kind == BlobType::Tree { TREE } else { 0 };
+        header.push(kind | blob.uncompressed_length.map_or(0, |_| COMPRESSED));
+        header.extend(blob.length.to_le_bytes());
+        header.extend(blob.uncompressed_length.iter().flat_map(|length| length.get().to_le_bytes()));
+        // `Id` does not expose its bytes.
+        let hex = blob.id.to_hex();
+        header.extend((0..64).step_by(2).filter_map(|at| u8::from_str_radix(&hex.as_str()[at..at + 2], 16).ok()));
+    }
+    let header = cipher.encrypt(&header)?;
+    pack.extend(&header);
+    pack.extend((header.len() as u32).to_le_bytes());
+    Ok(())
+}
+
+/// The blobs that a pack's header lists; none if the header is damaged.
+pub(super) fn read_header(backend: &Backend, pack: &Object) -> Result<Vec<Blob>> {
+    let name = object_name(FileType::Pack, &pack.id);
+    let read = |range| backend.store.read(&name, Some(range))?.ok_or_else(|| backend.changed());
+    let Some(end) = pack.size.checked_sub(4) else { return Ok(Vec::new()) };
+    let length = read(end..pack.size)?.first_chunk().map_or(0, |bytes| u64::from(u32::from_le_bytes(*bytes)));
+    if length == 0 || length > end.min(HEADER_BYTES_MAX) {
+        return Ok(Vec::new());
+    }
+    let header = backend.cipher.decrypt(&read(end - length..end)?);
+    Ok(header.and_then(|header| parse_header(&header)).unwrap_or_default())
+}
+
+fn parse_header(mut header: &[u8]) -> Option<Vec<Blob>> {
+    fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+        bytes.split_off(..N)?.try_into().ok()
+    }
+    let (mut blobs, mut offset) = (Vec::new(), 0);
+    while let Some([flags]) = take(&mut header) {
+        let kind = if flags & TREE == 0 { BlobType::Data } else { BlobType::Tree };
+        let length = u32::from_le_bytes(take(&mut header)?);
+        let uncompressed_length = match flags & !TREE {
+            0 => None,
+            COMPRESSED => NonZeroU32::new(u32::from_le_bytes(take(&mut header)?)),
+            _ => return None,
+        };
+        blobs.push(Blob { id: Id::new(take(&mut header)?), kind, offset, length, uncompressed_length, is_lost: false });
+        offset = offset.checked_add(length)?;
+    }
+    Some(blobs)
+}

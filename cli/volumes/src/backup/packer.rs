@@ -1,0 +1,156 @@
+//! Compresses and encrypts blobs, collects them in packs, and uploads the packs and their index files.
+
+use std::mem::take;
+use std::num::{NonZero, NonZeroU32};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use jiff::Timestamp;
+use rustic_core::FileType;
+use rustic_core::repofile::BlobType;
+use zstd::bulk::{Compressor, Decompressor};
+
+use super::backend::{Backend, lock};
+use super::index::{INDEX_FILE_BLOBS, IndexEntry, IndexFile, Pack};
+use super::pack::{Blob, BlobKey, append_header};
+use crate::error::{Error, Result};
+
+/// Each worker holds at most one full pack in memory.
+const PACK_BYTES: usize = 12 << 20;
+pub(super) const PACK_BLOBS: usize = 10_000;
+/// After a kill, at most this many packs are uploaded again.
+const INDEX_FILE_PACKS: usize = 32;
+/// Small blobs go to the workers in batches, because waking a thread costs more than encoding one.
+const BATCH_BYTES: usize = 256 << 10;
+
+type Batch = Vec<(BlobKey, Vec<u8>)>;
+
+#[derive(Default)]
+struct OpenPack {
+    data: Vec<u8>,
+    blobs: Vec<Blob>,
+}
+
+pub(super) struct Packer<'a> {
+    backend: &'a Backend,
+    /// One for data and one for trees.
+    open: [Mutex<OpenPack>; 2],
+    unindexed: Mutex<IndexFile>,
+}
+
+impl<'a> Packer<'a> {
+    pub(super) fn new(backend: &'a Backend) -> Self {
+        Self { backend, open: Default::default(), unindexed: Mutex::default() }
+    }
+
+    /// Copies blobs of an existing pack, which the caller has found readable.
+    pub(super) fn copy_from(&self, pack: &Pack, blobs: &[Blob]) -> Result<()> {
+        if blobs.is_empty() {
+            return Ok(());
+        }
+        let data = self.backend.store.read(&pack.name(), None)?.ok_or_else(|| self.backend.changed())?;
+        let mut decompressor = Decompressor::default();
+        blobs.iter().try_for_each(|blob| {
+            let stored = blob.stored_in(&data, 0);
+            match blob.decode(stored, &self.backend.cipher, &mut decompressor) {
+                Some(_) => self.add(*blob, stored),
+                None => Err(self.backend.unreliable(&pack.name())),
+            }
+        })
+    }
+
+    fn add(&self, blob: Blob, stored: &[u8]) -> Result<()> {
+        let mut pack = lock(&self.open[usize::from(blob.kind == BlobType::Tree)]);
+        let offset = pack.data.len() as u32;
+        pack.blobs.push(Blob { offset, ..blob });
+        pack.data.extend_from_slice(stored);
+        let full = (pack.data.len() >= PACK_BYTES || pack.blobs.len() >= PACK_BLOBS).then(|| take(&mut *pack));
+        drop(pack);
+        full.map_or(Ok(()), |pack| self.upload(pack))
+    }
+
+    fn upload(&self, OpenPack { mut data, blobs }: OpenPack) -> Result<()> {
+        append_header(&mut data, &blobs, &self.backend.cipher)?;
+        let id = self.backend.write_object(FileType::Pack, data)?;
+        let mut file = lock(&self.unindexed);
+        file.packs.push(IndexEntry::new(id, blobs, Timestamp::now()));
+        let is_full = file.packs.len() >= INDEX_FILE_PACKS
+            || file.packs.iter().map(|entry| entry.blobs.len()).sum::<usize>() >= INDEX_FILE_BLOBS;
+        drop(file);
+        if is_full { self.write_index() } else { Ok(()) }
+    }
+
+    fn write_index(&self) -> Result<()> {
+        let file = take(&mut *lock(&self.unindexed));
+        if file.packs.is_empty() { Ok(()) } else { self.backend.write_json(FileType::Index, &file).map(drop) }
+    }
+
+    /// On return, every blob is stored and indexed.
+    pub(super) fn finish(&self) -> Result<()> {
+        let open = self.open.iter().map(|pack| take(&mut *lock(pack)));
+        open.filter(|pack| !pack.blobs.is_empty()).try_for_each(|pack| self.upload(pack))?;
+        self.write_index()
+    }
+
+    fn encode_batches(&self, batches: &Mutex<Receiver<Batch>>, failure: &OnceLock<Error>) -> Result<()> {
+        let failed = |error| Error::io("compress a blob", &error);
+        let mut compressor = self.backend.compression().map(Compressor::new).transpose().map_err(failed)?;
+        let (cipher, mut decompressor) = (&self.backend.cipher, Decompressor::default());
+        let next = || lock(batches).recv().ok().filter(|_| failure.get().is_none());
+        for ((id, kind), mut content) in std::iter::from_fn(next).flatten() {
+            let mut uncompressed_length = None;
+            if let Some(compressor) = &mut compressor {
+                uncompressed_length = NonZeroU32::new(content.len() as u32);
+                content = compressor.compress(&content).map_err(failed)?;
+            }
+            let stored = cipher.encrypt(&take(&mut content))?;
+            let blob = Blob { id, kind, offset: 0, length: stored.len() as u32, uncompressed_length, is_lost: false };
+            if blob.decode(&stored, cipher, &mut decompressor).is_none() {
+                return Err(Error::new("data was corrupted while it was encrypted: test this host's memory"));
+            }
+            self.add(blob, &stored)?;
+        }
+        Ok(())
+    }
+}
+
+/// Takes new blobs to the workers.
+pub(super) struct BlobQueue {
+    sender: SyncSender<Batch>,
+    batch: Batch,
+    bytes: usize,
+}
+
+impl BlobQueue {
+    pub(super) fn push(&mut self, key: BlobKey, content: &[u8]) -> Result<()> {
+        self.batch.push((key, content.to_vec()));
+        self.bytes += content.len() + size_of::<BlobKey>();
+        if self.bytes >= BATCH_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        self.bytes = 0;
+        self.sender.send(take(&mut self.batch)).map_err(|_| Error::new("the backup's workers have failed"))
+    }
+}
+
+/// Stores and indexes the blobs that `produce` queues.
+pub(super) fn store_blobs<T>(backend: &Backend, produce: impl FnOnce(&mut BlobQueue) -> Result<T>) -> Result<T> {
+    let (packer, failure) = (&Packer::new(backend), &OnceLock::new());
+    let workers = std::thread::available_parallelism().map_or(1, NonZero::get).clamp(2, 4);
+    let produced = std::thread::scope(|scope| {
+        let (sender, batches) = sync_channel(workers);
+        let batches = Arc::new(Mutex::new(batches));
+        // The channel closes when the last worker ends, which unblocks the producer.
+        for batches in vec![batches; workers] {
+            let work = move || packer.encode_batches(&batches, failure).map_err(|error| failure.set(error));
+            let thread = std::thread::Builder::new().spawn_scoped(scope, work);
+            thread.map_err(|error| Error::io("start a thread", &error))?;
+        }
+        let mut queue = BlobQueue { sender, batch: Vec::new(), bytes: 0 };
+        let value = produce(&mut queue)?;
+        queue.flush().map(|()| value)
+    });
+    let value = failure.get().cloned().map_or(produced, Err)?;
+    packer.finish().map(|()| value)
+}

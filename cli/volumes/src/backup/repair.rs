@@ -1,0 +1,57 @@
+//! Makes the index agree with what is readable, so that the next backup uploads what is lost. It deletes no pack.
+
+use rustic_core::FileType;
+
+use super::backend::Backend;
+use super::index::{Changes, State};
+use super::packer::Packer;
+use super::store::{Object, object_name};
+use super::survey::Survey;
+use crate::Progress;
+use crate::error::Result;
+
+/// Damaged index, snapshot and key files are moved here, because restic and release 0.2.0 fail on them.
+const DAMAGED_DIRECTORY: &str = "damaged";
+
+/// Returns whether anything was changed. A missing pack that returns is found by its header, and indexed again.
+pub(super) fn repair_index(survey: &Survey<'_>, progress: &Progress) -> Result<bool> {
+    let (index, changes) = (&survey.blobs.index, plan(survey));
+    if changes.is_empty() && index.damaged_files.is_empty() {
+        return Ok(false);
+    }
+    let packer = Packer::new(index.backend);
+    for (number, _) in changes.iter().filter(|(_, state)| **state == State::Retired) {
+        progress.check_cancelled()?;
+        let pack = &index.packs[*number];
+        packer.copy_from(pack, &Vec::from_iter(pack.blobs.iter().copied().filter(|blob| !blob.is_lost)))?;
+    }
+    packer.finish()?;
+    index.rewrite(&changes)?;
+    set_aside(index.backend, FileType::Index, &index.damaged_files).map(|()| true)
+}
+
+fn plan(survey: &Survey<'_>) -> Changes {
+    let (needed, mut changes) = (survey.needed_packs(), Changes::new());
+    for (number, pack) in survey.blobs.index.packs.iter().enumerate() {
+        let state = match (pack.state, pack.is_faulty, needed.contains(&number)) {
+            _ if pack.object.is_none() => State::Unindexed,
+            (State::Live, true, _) | (_, true, true) => State::Retired,
+            (State::Retired, false, _) | (State::Marked | State::Unindexed, false, true) => State::Live,
+            _ => continue,
+        };
+        changes.insert(number, state);
+    }
+    changes
+}
+
+pub(super) fn set_aside(backend: &Backend, kind: FileType, objects: &[Object]) -> Result<()> {
+    for object in objects {
+        let (data, matches_hash) = backend.read_object(kind, object)?;
+        // A good copy may have been put back during a long check.
+        if !matches_hash || (kind != FileType::Key && backend.cipher.decrypt(&data).is_none()) {
+            backend.store.write(&format!("{DAMAGED_DIRECTORY}/{}", object_name(kind, &object.id)), &data)?;
+            backend.remove(kind, &object.id)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,166 @@
+//! The repository format: restic accepts what skep writes, repairs and prunes.
+
+use std::fs;
+use std::os::unix::fs::{FileExt, symlink};
+use std::path::PathBuf;
+
+use skep_tests::Lab;
+use skep_tests::program::{Finished, tool};
+use skep_tests::volumes::{path, write_random};
+
+use crate::volume_moves::skep;
+
+const BACKUP: &str = "volume backup data --consistency=none";
+
+/// A host with the volume `data`, and a repository in a directory.
+struct Host {
+    lab: Lab,
+    volume: PathBuf,
+    url: String,
+}
+
+impl Host {
+    fn new() -> Self {
+        let lab = Lab::without_images(1).unwrap();
+        skep(lab.node(1), "volume create data").ok();
+        let (volume, url) = (path(lab.node(1), "data"), lab.directory().join("repository").display().to_string());
+        fs::write(format!("{url}.password"), "password").unwrap();
+        write_random(&volume.join("first"), 1).unwrap();
+        Self { lab, volume, url }
+    }
+
+    fn skep(&self, command: &str) -> Finished {
+        skep(self.lab.node(1), &format!("{command} --url {0} --password-file {0}.password", self.url))
+    }
+
+    fn restic(&self, command: &str) -> String {
+        let restic = self.lab.node(1).clone().with_binary("/usr/bin/restic".into());
+        skep(&restic, &format!("--no-cache -r {0} -p {0}.password {command}", self.url)).ok()
+    }
+
+    /// The sizes and paths of the files in a directory of the repository, the largest first.
+    fn objects(&self, directory: &str) -> Vec<(u64, String)> {
+        let listed = tool(&["find", &format!("{}/{directory}", self.url), "-type", "f"]).unwrap();
+        let mut objects = Vec::from_iter(listed.lines().map(|path| (fs::metadata(path).unwrap().len(), path.into())));
+        objects.sort_by_key(|(size, _)| std::cmp::Reverse(*size));
+        objects
+    }
+
+    fn damage(&self, directory: &str) {
+        let file = fs::File::options().write(true).open(&self.objects(directory)[0].1).unwrap();
+        file.write_all_at(b"damage", 40).unwrap();
+    }
+
+    fn stored_mib(&self) -> u64 {
+        self.objects("data").iter().map(|(size, _)| size).sum::<u64>() >> 20
+    }
+
+    fn prune_after_a_day(&self) {
+        tool(&["find", &self.url, "-exec", "touch", "-d", "2 days ago", "{}", "+"]).unwrap();
+        self.skep("backup prune").ok();
+        self.restic("check --read-data");
+    }
+
+    fn assert_restic_restores(&self, path_in_snapshot: &str) {
+        let target = self.lab.directory().join("restic").display().to_string();
+        self.restic(&format!("restore latest --path {path_in_snapshot} --target {target}"));
+        tool(&["diff", "-r", self.volume.to_str().unwrap(), &(target + path_in_snapshot)]).unwrap();
+    }
+
+    fn assert_new_backup_restores(&self) {
+        let id = self.skep(BACKUP).ok();
+        self.skep(&format!("volume restore data --at {id} --as copy")).ok();
+        let copy = path(self.lab.node(1), "copy");
+        tool(&["diff", "-r", self.volume.to_str().unwrap(), copy.to_str().unwrap()]).unwrap();
+    }
+}
+
+#[test]
+fn backup_after_a_lost_pack_can_be_restored() {
+    let host = Host::new();
+    host.skep(BACKUP).ok();
+    fs::remove_file(&host.objects("data")[0].1).unwrap();
+    host.assert_new_backup_restores();
+}
+
+#[test]
+fn backup_through_a_symbolic_link_is_refused() {
+    let host = Host::new();
+    host.skep(BACKUP).ok();
+    let (data, moved) = (format!("{}/data", host.url), host.lab.directory().join("disk2"));
+    fs::rename(&data, &moved).unwrap();
+    symlink(moved, data).unwrap();
+    host.skep("volume backup data").fails_saying(1, &["symbolic link", "bind-mount"]);
+}
+
+#[test]
+fn restic_accepts_a_repository_after_repairs_and_prunes() {
+    let host = Host::new();
+    write_random(&host.volume.join("second"), 2).unwrap();
+    host.skep(BACKUP).ok();
+    host.damage("snapshots");
+    host.skep(BACKUP).ok();
+    host.damage("index");
+    host.damage("data");
+    assert_eq!(host.skep("backup check --read-data").code, 1);
+    host.assert_new_backup_restores();
+    host.restic("check --read-data");
+
+    fs::remove_file(host.volume.join("second")).unwrap();
+    host.skep(BACKUP).ok();
+    host.restic("forget --keep-last 1");
+    (0..2).for_each(|_| host.prune_after_a_day());
+    host.assert_restic_restores("/volumes/data");
+    assert_eq!(host.stored_mib(), 1);
+    host.skep("backup check --read-data").ok();
+}
+
+#[test]
+fn restic_shares_data_with_skep_in_format_version_1() {
+    let host = Host::new();
+    let (large, volume) = (host.volume.join("large"), host.volume.to_str().unwrap());
+    host.restic("init --repository-version 1");
+    write_random(&large, 20).unwrap();
+    host.restic(&format!("backup {volume}"));
+    host.assert_new_backup_restores();
+    assert_eq!(host.stored_mib(), 21);
+
+    // Only a snapshot of restic remains.
+    write_random(&large, 1).unwrap();
+    host.skep(BACKUP).ok();
+    host.restic(&format!("backup {volume}"));
+    host.restic("forget --keep-last 1 --group-by=");
+    (0..2).for_each(|_| host.prune_after_a_day());
+    assert_eq!(host.stored_mib(), 2);
+    host.assert_restic_restores(volume);
+}
+
+mod upgrade {
+    mod extended {
+        use skep_tests::releases::THIRD;
+
+        use super::super::*;
+
+        #[test]
+        fn third_release_shares_a_repository_that_was_repaired_and_pruned() {
+            let host = Host::new();
+            let node = host.lab.node(1).clone().with_binary(THIRD.binary().unwrap());
+            let earlier = |command: &str| {
+                skep(&node, &format!("{command} --url {0} --password-file {0}.password", host.url)).ok()
+            };
+            write_random(&host.volume.join("second"), 2).unwrap();
+            earlier(BACKUP);
+            host.skep("volume backup data").ok();
+            assert_eq!(host.stored_mib(), 3);
+            host.damage("data");
+            assert_eq!(host.skep("backup check --read-data").code, 1);
+            earlier(BACKUP);
+            write_random(&host.volume.join("second"), 1).unwrap();
+            let id = host.skep(BACKUP).ok();
+            host.restic("forget --keep-last 1");
+            host.prune_after_a_day();
+            earlier(&format!("volume restore data --at {id} --as copy"));
+            tool(&["diff", "-r", host.volume.to_str().unwrap(), path(&node, "copy").to_str().unwrap()]).unwrap();
+        }
+    }
+}
