@@ -232,6 +232,26 @@ fn each_replica_of_a_renamed_service_finds_its_data_after_the_old_one_has_stoppe
 }
 
 #[test]
+fn a_gap_in_the_slot_numbers_leaves_no_copy_behind_and_none_shared() {
+    for name in ["s", "new"] {
+        let mut world = world_with(3, stateful(3));
+        world.cut("node1");
+        world.ticks(2);
+        change(&mut world, scale(2));
+        let original = Vec::from_iter(data_ids(&mut world, "s").into_values());
+        world.remove_service("s").unwrap();
+        world.commit(vec![remove(ObjectKind::Node, "node1")]);
+        world.add_node("node3");
+        world.ticks(SETTLE);
+        deploy(&mut world, name, stateful(2));
+        assert_eq!(Vec::from_iter(data_ids(&mut world, name).into_values()), original);
+        world.update_service(name, scale(3)).unwrap();
+        world.ticks(SETTLE);
+        assert!(!original.contains(&data_ids(&mut world, name)[&3]));
+    }
+}
+
+#[test]
 fn a_choice_between_copies_and_a_shared_copy_are_announced() {
     let mut world = world_with(2, stateful(2));
     change(&mut world, scale(3));

@@ -72,6 +72,19 @@ fn follow_node_change(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>
     Some(edits.into_actions().chain(record).chain([removal()]).collect())
 }
 
+/// Forgets the slots of a removed service whose copy a slot with another number takes over. A later replica with the old number
+/// would otherwise join it there.
+fn forget_renumbered_slots(view: &View, service: &Service, number: u64, copy: &mut VolumeCopy) {
+    let is_gone = |(name, slot): (&str, u64)| {
+        let has_slot =
+            || service.volume_nodes.contains_key(&slot) || view.tasks_of_service(&service.id).any(|it| it.slot == slot);
+        slot != number && view.existing_service(name).is_none_or(|user| user.id == service.id && !has_slot())
+    };
+    if service.has_volume_affinity() && copy.parsed_slots().all(is_gone) {
+        copy.slots.clear();
+    }
+}
+
 /// Stopped tasks do not count: after a move, the last of them is on a node that no longer has the volume.
 fn record_started_tasks(view: &View, service: &Service, edits: &mut CopyEdits<'_>) {
     let mut started: Vec<&Task> = view.tasks_of_service(&service.id).map(AsRef::as_ref).collect();
@@ -87,7 +100,9 @@ fn record_started_tasks(view: &View, service: &Service, edits: &mut CopyEdits<'_
         let slot = task.slot_name();
         for name in task.volume_names(Some(node)) {
             if !view.volume_copy(&name, &node.id).is_some_and(|copy| copy.slots.contains(&slot)) {
-                edits.on_node(&name, node).slots.push(slot.clone());
+                let copy = edits.on_node(&name, node);
+                forget_renumbered_slots(view, service, task.slot, copy);
+                copy.slots.push(slot.clone());
             }
             if task.slot != 0 {
                 homes.entry(name).or_default().insert(task.slot, node.id.as_str());
