@@ -1,5 +1,7 @@
 //! Volumes: create, inspect, list, remove, prune.
 
+pub(crate) mod marks;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -7,12 +9,12 @@ use skep_common::files::directory_size;
 use skep_runtime::config::MountType;
 use skep_runtime::{Subject, Volume};
 
+use self::marks::Mark;
 use crate::docker::container::Summary;
 use crate::docker::{reject_unknown_fields, volume as docker};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::maintenance::volume_marks::Mark;
 use crate::mount::validate_volume_driver;
 
 /// Selects the unused volumes to prune.

@@ -556,7 +556,7 @@ impl Executor for NodeExecutor {
         run_blocking_in_span(move || {
             let mut left = machine.left.write().unwrap_or_else(PoisonError::into_inner);
             *left = true;
-            crate::maintenance::volume_marks::end_prune_protection(&machine.runtime);
+            crate::volumes::marks::end_prune_protection(&machine.runtime);
             let stopped = machine.proxy.stop();
             machine.runtime.net().drain_local_tasks();
             // A container that cannot be removed does not block the removal of the others or of the networks.

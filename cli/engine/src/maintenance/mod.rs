@@ -9,7 +9,6 @@ pub(crate) mod image_gc;
 mod local;
 mod messages;
 mod service_images;
-pub(crate) mod volume_marks;
 
 pub use fan_out::NodeResult;
 pub use image_gc::ImageGcPolicy;

@@ -12,8 +12,8 @@ use skep_runtime::{Runtime, Volume};
 
 use crate::error::{Error, Result, chain_of};
 use crate::host::hostname;
-use crate::maintenance::volume_marks::Mark;
 use crate::volume_data::identity;
+use crate::volumes::marks::Mark;
 
 /// Of a container whose end was noticed only after a reboot.
 const EXIT_CODE_LOST: i32 = 255;
