@@ -1,0 +1,185 @@
+//! Decides which origin a new snapshot belongs to, and writes its tags.
+
+use super::identity::{advance, position_of};
+use super::snapshot::{SKEP_TAG, Sets, Snapshot, heads, snapshots_of};
+use super::{describe_volume, is_clearly_later, short_digest, to_timestamp};
+use crate::api::{BackupPolicy, BackupWriter, CatalogEntry, DataIdentity, OriginPosition};
+
+/// One attempt to save a set of snapshots.
+#[derive(Debug, Clone, Copy)]
+pub struct BackupRequest<'a> {
+    /// Who saves them.
+    pub writer: &'a BackupWriter,
+    /// Its schedule is empty for a backup on request.
+    pub policy: &'a BackupPolicy,
+    /// The other scheduled policies of these volumes in this repository.
+    pub other_policies: &'a [BackupPolicy],
+    /// The members of the set.
+    pub volumes: &'a [String],
+    /// The slots that use them.
+    pub slots: &'a [String],
+    /// The replica, for nodes of release 0.2.0 that restore it.
+    pub series: &'a str,
+    /// Empty without a swarm.
+    pub operation_id: &'a str,
+    /// A new ID for each attempt, so that a set never mixes two instants.
+    pub set: &'a str,
+    /// The date of the snapshots.
+    pub now_ns: i64,
+}
+
+/// How to save one snapshot.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct SnapshotPlan {
+    /// Its tags.
+    pub tags: Vec<String>,
+    /// The ID of the previous snapshot of its origin.
+    pub parent: Option<String>,
+    /// For the user.
+    pub notes: Vec<String>,
+}
+
+impl BackupRequest<'_> {
+    /// The complete set that an earlier attempt of the operation has saved. `identity` is that of the first volume.
+    pub fn find_saved(&self, entries: &[CatalogEntry], identity: &DataIdentity) -> Option<Vec<CatalogEntry>> {
+        let sets = Sets::new(entries);
+        // A restored or cloned swarm has the same scheduled operations as the original.
+        let is_saved = |snapshot: &Snapshot<'_>| {
+            snapshot.values("operation").any(|id| id == self.operation_id)
+                && self.has_written(snapshot, identity)
+                && identity.positions.iter().any(|it| it.set == snapshot.set() || it.pending_set == snapshot.set())
+                && sets.missing_member(snapshot).is_none()
+        };
+        let saved =
+            snapshots_of(entries, self.volumes.first().map_or("", String::as_str)).into_iter().rfind(is_saved)?;
+        Some(sets.entries(&saved).into_iter().cloned().collect())
+    }
+
+    /// Plans the snapshot of one volume. The caller stores `identity` before it saves the snapshot, so that the copy recognizes the
+    /// snapshot after a kill.
+    pub fn plan(&self, entries: &[CatalogEntry], volume: &str, identity: &mut DataIdentity) -> SnapshotPlan {
+        let snapshots = snapshots_of(entries, volume);
+        for snapshot in snapshots.iter().filter(|snapshot| !snapshot.is_legacy()) {
+            if identity.positions.iter().any(|it| it.origin == snapshot.origin() && it.pending_set == snapshot.set()) {
+                self.record_saved(identity, snapshot.entry);
+            }
+        }
+        let heads = heads(&snapshots);
+        let continued = identity.positions.iter().rev().find_map(|position| {
+            let head = heads.get(position.origin.as_str()).filter(|head| self.has_written(head, identity))?;
+            // Backups that overlap have the same sequence number.
+            let is_at_head = snapshots.iter().any(|it| it.sequence() == head.sequence() && it.set() == position.set);
+            (is_at_head || head.sequence() < position.sequence).then_some((position, head))
+        });
+        let (position, parent) = match continued {
+            Some((position, head)) => (position.clone(), Some(head.entry.id.clone())),
+            None => (OriginPosition { origin: short_digest(&[self.set, volume]), ..OriginPosition::default() }, None),
+        };
+        let mut notes = Vec::from_iter(self.clock_note(&snapshots));
+        if parent.is_none() {
+            notes.extend(self.branch_note(&snapshots, identity, &position.origin));
+        }
+        // Only the swarm checks that this is the current copy. An outdated one must not catch up through local backups.
+        if !self.operation_id.is_empty() {
+            identity.generation = identity.generation.saturating_add(1);
+        }
+        let mut tags = self.owner_tags(volume, identity);
+        tags.extend(self.lineage_tags(&snapshots, identity, &position.origin));
+        advance(identity, OriginPosition { pending_set: self.set.to_owned(), ..position });
+        SnapshotPlan { tags, parent, notes }
+    }
+
+    /// Records that the data was saved as this snapshot.
+    pub fn record_saved(&self, identity: &mut DataIdentity, saved: &CatalogEntry) {
+        identity.parent_snapshot.clone_from(&saved.id);
+        advance(identity, position_of(&Snapshot::parse(saved)));
+    }
+
+    fn has_written(&self, snapshot: &Snapshot<'_>, identity: &DataIdentity) -> bool {
+        !snapshot.is_legacy() && snapshot.writer() == self.writer.id && snapshot.data_id() == identity.id
+    }
+
+    /// The retention of release 0.2.0 matches the bare tags `manual` and `scheduled`, so those must not appear.
+    fn owner_tags(&self, volume: &str, identity: &DataIdentity) -> Vec<String> {
+        let flags = [
+            (SKEP_TAG, true),
+            ("swarm", volume.is_empty()),
+            ("drill", self.writer.is_drill),
+            ("migrated", identity.predates_ids),
+        ];
+        let (generation, policy) = (identity.generation.to_string(), policy_key(self.policy));
+        let mut values = vec![
+            ("volume", volume),
+            ("series", self.series),
+            ("data", &identity.id),
+            ("generation", &generation),
+            ("parent", &identity.parent_snapshot),
+            ("writer", &self.writer.id),
+            ("set", self.set),
+            ("operation", self.operation_id),
+            ("trigger", if policy.is_empty() { "manual" } else { "scheduled" }),
+            ("policy", &policy),
+        ];
+        for (key, list) in [("member", self.volumes), ("slot", self.slots), ("replaces", self.predecessors())] {
+            values.extend(list.iter().map(|value| (key, value.as_str())));
+        }
+        let values = values.iter().filter(|(_, value)| !value.is_empty()).map(|(key, value)| format!("{key}={value}"));
+        flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| (*flag).to_owned()).chain(values).collect()
+    }
+
+    fn lineage_tags(&self, snapshots: &[Snapshot<'_>], identity: &DataIdentity, origin: &str) -> Vec<String> {
+        let positions = || identity.positions.iter();
+        let last = snapshots.iter().map(Snapshot::sequence).chain(positions().map(|it| it.sequence)).max();
+        let sequence = last.unwrap_or_default().saturating_add(1);
+        let mut tags = vec![format!("origin={origin}"), format!("sequence={sequence}")];
+        let is_listed = |position: &&OriginPosition| snapshots.iter().any(|it| it.origin() == position.origin);
+        let ancestors = positions().filter(|position| position.origin != origin).filter(is_listed);
+        tags.extend(ancestors.map(|position| format!("from={}:{}", position.origin, position.sequence)));
+        let dates = snapshots.iter().filter(|it| it.origin() == origin).map(|it| it.entry.time_ns);
+        tags.extend(dates.max().filter(|date| *date > self.now_ns).map(|date| format!("behind={date}")));
+        tags
+    }
+
+    pub(super) fn predecessors(&self) -> &[String] {
+        if self.writer.is_drill { &[] } else { &self.writer.predecessors }
+    }
+
+    fn clock_note(&self, snapshots: &[Snapshot<'_>]) -> Option<String> {
+        let other = snapshots.iter().max_by_key(|snapshot| snapshot.entry.time_ns)?;
+        is_clearly_later(other.entry.time_ns, self.now_ns).then(|| {
+            format!(
+                "this snapshot is dated {:.0}, but an older one from {} is dated {:.0}: check the clocks",
+                to_timestamp(self.now_ns),
+                other.entry.hostname,
+                other.time()
+            )
+        })
+    }
+
+    /// Explains a new origin, if the user may expect the backup to continue another.
+    fn branch_note(&self, snapshots: &[Snapshot<'_>], identity: &DataIdentity, origin: &str) -> Option<String> {
+        if let Some(other) = snapshots.iter().rfind(|snapshot| self.has_written(snapshot, identity)) {
+            return Some(format!(
+                "{} does not descend from its newest snapshot {:.8}, as on a reverted or cloned host: this backup starts the new \
+                 origin {origin}, and the snapshots of origin {} stay",
+                describe_volume(other.volume()),
+                other.entry.id,
+                other.origin()
+            ));
+        }
+        let is_unrelated = |it: &&Snapshot<'_>| it.data_id() != identity.id && it.series() == self.series;
+        let other = snapshots.iter().rfind(is_unrelated)?;
+        Some(format!(
+            "this backup of {} starts the new origin {origin}: its retention leaves the snapshots of {} (origin {})",
+            describe_volume(other.volume()),
+            if other.is_legacy() { "release 0.2.0" } else { "other data with that name" },
+            other.origin()
+        ))
+    }
+}
+
+/// Distinguishes the schedules of one volume. Empty for a backup on request.
+pub(super) fn policy_key(policy: &BackupPolicy) -> String {
+    if policy.schedule.is_empty() { String::new() } else { short_digest(&[&policy.schedule, &policy.time_zone]) }
+}

@@ -1,0 +1,140 @@
+//! How moves, restores and replacements change the identity of a volume's data.
+
+use super::snapshot::{Snapshot, heads, snapshots_of};
+use crate::api::{BackupWriter, CatalogEntry, DataIdentity, OriginPosition, RestoreItem};
+use crate::data_guard;
+use crate::error::Error;
+
+/// How far a new copy's generation is above the old one's, which may have risen on a lost node without the store's knowledge.
+const GENERATION_STEP: u64 = 1024;
+const POSITIONS_MAX: usize = 16;
+const REPLACED_IDS_MAX: usize = 16;
+
+/// Checks that a volume has the data that the store expects there.
+///
+/// # Errors
+/// It has other data, or an older copy.
+pub fn check_expected(volume: &str, found: &DataIdentity, expected: Option<&DataIdentity>) -> Result<(), Error> {
+    let problem = match expected.filter(|expected| !expected.id.is_empty() && !data_guard::replaces(found, expected)) {
+        Some(expected) if expected.id != found.id => "other data",
+        Some(expected) if expected.generation > found.generation => "older data",
+        _ => return Ok(()),
+    };
+    Err(Error::conflict(format!(
+        "volume {volume} has {problem} than the swarm has recorded: run `skep volume restore {volume}`, or \
+         `skep volume accept-loss {volume}` to go on with it"
+    )))
+}
+
+/// The identity of the destination of a move.
+pub fn moved_identity(source: &DataIdentity) -> DataIdentity {
+    DataIdentity { generation: source.generation.saturating_add(GENERATION_STEP), ..source.clone() }
+}
+
+/// The identity of unrelated data that an operator puts in the place of `previous`.
+pub fn replacement_identity(new_id: &str, previous: &DataIdentity) -> DataIdentity {
+    let mut identity = DataIdentity { id: new_id.to_owned(), ..DataIdentity::default() };
+    succeed(&mut identity, previous);
+    identity
+}
+
+/// The identity of a restored volume. `local` is that of the volume that it replaces on the node.
+pub fn restored_identity(
+    item: &RestoreItem,
+    entries: &[CatalogEntry],
+    local: Option<&DataIdentity>,
+    new_id: &str,
+) -> DataIdentity {
+    let entry = item.snapshot.clone().unwrap_or_default();
+    let snapshot = Snapshot::parse(&entry);
+    let previous = || item.replaces.iter().chain(local).filter(|previous| !previous.id.is_empty());
+    let id = match (item.is_fork, snapshot.is_legacy()) {
+        (true, _) => new_id,
+        (false, false) => snapshot.data_id(),
+        (false, true) => previous().next().filter(|it| it.predates_ids).map_or(new_id, |it| &it.id),
+    };
+    let mut identity = DataIdentity {
+        id: id.to_owned(),
+        generation: snapshot.value("generation").parse().unwrap_or(0_u64).saturating_add(GENERATION_STEP),
+        parent_snapshot: entry.id.clone(),
+        predates_ids: !item.is_fork && (snapshot.is_legacy() || snapshot.has_tag("migrated")),
+        ..DataIdentity::default()
+    };
+    inherit_ancestors(&mut identity, &snapshot);
+    previous().for_each(|previous| succeed(&mut identity, previous));
+    // Going back on purpose continues the origin, also from an older snapshot.
+    let snapshots = snapshots_of(entries, snapshot.volume());
+    let head = snapshots.iter().rfind(|other| !item.is_fork && other.origin() == snapshot.origin());
+    advance(&mut identity, position_of(head.unwrap_or(&snapshot)));
+    identity
+}
+
+/// The identity of the swarm's state. It is not stored, because the writer determines it.
+pub fn swarm_identity(entries: &[CatalogEntry], writer: &BackupWriter) -> DataIdentity {
+    let mut identity = DataIdentity { id: "swarm".to_owned(), ..DataIdentity::default() };
+    let snapshots = snapshots_of(entries, "");
+    if let Some(head) = snapshots.iter().rfind(|it| !it.is_legacy() && it.writer() == writer.id) {
+        inherit_ancestors(&mut identity, head);
+        advance(&mut identity, position_of(head));
+    } else {
+        for head in heads(&snapshots).into_values().filter(|head| is_ancestor(writer, head)) {
+            advance(&mut identity, position_of(head));
+        }
+    }
+    identity
+}
+
+/// Has the swarm's state descend from those that release 0.2.0 saved on one of its nodes, given as host name and time of joining.
+/// This only decides which is the latest: retention never removes them.
+pub fn adopt_legacy_states(identity: &mut DataIdentity, entries: &[CatalogEntry], nodes: &[(String, i64)]) {
+    for head in heads(&snapshots_of(entries, "")).into_values().filter(|head| head.is_legacy()) {
+        if nodes.iter().any(|(name, joined_ns)| *name == head.entry.hostname && *joined_ns < head.entry.time_ns) {
+            advance(identity, position_of(head));
+        }
+    }
+}
+
+/// Whether `writer` was restored from the swarm that saved the snapshot.
+pub(super) fn is_ancestor(writer: &BackupWriter, snapshot: &Snapshot<'_>) -> bool {
+    writer.predecessors.iter().chain(&writer.ancestors).any(|id| id == snapshot.writer())
+}
+
+/// Makes `identity` the successor of `previous` in the same volume.
+fn succeed(identity: &mut DataIdentity, previous: &DataIdentity) {
+    identity.generation = identity.generation.max(previous.generation.saturating_add(GENERATION_STEP));
+    if identity.id == previous.id {
+        previous.positions.iter().for_each(|position| advance(identity, position.clone()));
+    }
+    for id in previous.replaced_ids.iter().chain([&previous.id]) {
+        if !id.is_empty() && *id != identity.id && !identity.replaced_ids.contains(id) {
+            identity.replaced_ids.push(id.clone());
+        }
+    }
+    identity.replaced_ids.drain(..identity.replaced_ids.len().saturating_sub(REPLACED_IDS_MAX));
+}
+
+fn inherit_ancestors(identity: &mut DataIdentity, snapshot: &Snapshot<'_>) {
+    for (origin, sequence) in snapshot.ancestors() {
+        advance(identity, OriginPosition { origin: origin.to_owned(), sequence, ..OriginPosition::default() });
+    }
+}
+
+pub(super) fn position_of(snapshot: &Snapshot<'_>) -> OriginPosition {
+    OriginPosition {
+        origin: snapshot.origin().to_owned(),
+        sequence: snapshot.sequence(),
+        set: snapshot.set().to_owned(),
+        pending_set: String::new(),
+    }
+}
+
+/// Records a position as the most recent one, unless the copy is further along in that origin.
+pub(super) fn advance(identity: &mut DataIdentity, position: OriginPosition) {
+    let positions = &mut identity.positions;
+    let known = positions.iter().position(|known| known.origin == position.origin).map(|index| positions.remove(index));
+    if positions.len() >= POSITIONS_MAX {
+        // Backups that keep failing in one repository must not displace the position in another.
+        positions.remove(positions.iter().position(|known| known.sequence == 0).unwrap_or_default());
+    }
+    positions.push(known.filter(|known| known.sequence > position.sequence).unwrap_or(position));
+}

@@ -1,0 +1,134 @@
+//! Decides which origin a restore means. An origin is represented by its newest snapshot, its head.
+
+use itertools::Itertools;
+
+use super::describe_volume;
+use super::identity::is_ancestor;
+use super::select::RestoreQuery;
+use super::snapshot::{Snapshot, heads};
+use crate::error::Error;
+
+/// How many origins an error lists.
+const LISTED_MAX: usize = 20;
+
+impl RestoreQuery<'_> {
+    /// The head of the only origin that can be meant.
+    pub(super) fn choose_origin<'s, 'a>(&self, snapshots: &'s [Snapshot<'a>]) -> Result<&'s Snapshot<'a>, Error> {
+        let all = Vec::from_iter(heads(snapshots).into_values());
+        let candidates = if self.origin.is_empty() { self.candidates(&all) } else { all.clone() };
+        match candidates[..] {
+            [] if all.is_empty() => Err(self.not_found_error("")),
+            [head] if !self.may_be_another_slots(head) => match all.iter().find(|it| self.was_restored_after(it, head))
+            {
+                Some(source) => Err(self.choice_error("has backups of several origins", &[head, source])),
+                None => Ok(head),
+            },
+            [] | [_] => Err(self.choice_error("has no backup that is known to be of this data", &all)),
+            _ => Err(self.choice_error("has backups of several origins", &candidates)),
+        }
+    }
+
+    fn candidates<'s, 'a>(&self, all: &[&'s Snapshot<'a>]) -> Vec<&'s Snapshot<'a>> {
+        let mut heads = Vec::from_iter(all.iter().copied().filter(|head| !self.is_excluded(head)));
+        let is_replaced = |head: &Snapshot<'_>| {
+            self.current.is_some_and(|current| current.replaced_ids.iter().any(|id| id == head.data_id()))
+        };
+        let has_lineage = heads.iter().any(|head| self.is_in_lineage(head));
+        if has_lineage {
+            heads.retain(|head| self.is_in_lineage(head) || !is_replaced(head));
+        }
+        let judges = Vec::from_iter(heads.iter().copied().filter(|head| !has_lineage || self.is_in_lineage(head)));
+        heads.retain(|head| !judges.iter().any(|later| self.continues(later, head)));
+        let written = Vec::from_iter(heads.iter().copied().filter(|it| self.is_in_lineage(it) && self.has_written(it)));
+        heads.retain(|head| !written.iter().any(|ours| self.is_relative(ours, head)));
+        heads
+    }
+
+    /// Whether the snapshot is known to belong to another slot, or to another swarm's drill.
+    pub(super) fn is_excluded(&self, snapshot: &Snapshot<'_>) -> bool {
+        if snapshot.is_legacy() {
+            return !self.series.is_empty() && snapshot.series() != self.series && !self.is_in_lineage(snapshot);
+        }
+        !self.is_current_data(snapshot) && self.others.iter().any(|id| id == snapshot.data_id())
+            || snapshot.is_drill() && !self.has_written(snapshot) && !self.is_in_lineage(snapshot)
+    }
+
+    /// Whether the current data comes from the origin of `source`, and `head` is of what the volume had before.
+    fn was_restored_after(&self, source: &Snapshot<'_>, head: &Snapshot<'_>) -> bool {
+        let position = self.current.and_then(|it| it.positions.iter().find(|it| it.origin == source.origin()));
+        source.origin() != head.origin()
+            && position.is_some_and(|it| it.sequence > head.sequence() || !self.is_in_lineage(head))
+    }
+
+    /// Release 0.2.0 gave the same series to the volumes of different services.
+    fn may_be_another_slots(&self, head: &Snapshot<'_>) -> bool {
+        let is_chosen = !self.origin.is_empty() || !self.host.is_empty() || self.is_in_lineage(head);
+        head.is_legacy() && !is_chosen && !self.others.is_empty() && head.entry.hostname != self.current_host
+    }
+
+    /// Whether the current data has been saved in, or restored from, the snapshot's origin.
+    pub(super) fn is_in_lineage(&self, snapshot: &Snapshot<'_>) -> bool {
+        self.current.is_some_and(|current| current.positions.iter().any(|it| it.origin == snapshot.origin()))
+            || self.is_current_data(snapshot) && (self.has_written(snapshot) || self.is_by_ancestor(snapshot))
+    }
+
+    fn is_current_data(&self, snapshot: &Snapshot<'_>) -> bool {
+        !snapshot.is_legacy() && self.current.is_some_and(|current| current.id == snapshot.data_id())
+    }
+
+    fn has_written(&self, snapshot: &Snapshot<'_>) -> bool {
+        !snapshot.is_legacy() && self.writer.is_some_and(|writer| writer.id == snapshot.writer())
+    }
+
+    fn is_by_ancestor(&self, snapshot: &Snapshot<'_>) -> bool {
+        self.writer.is_some_and(|writer| is_ancestor(writer, snapshot))
+    }
+
+    /// Whether the origin of `later` takes over where that of `head` ends.
+    fn continues(&self, later: &Snapshot<'_>, head: &Snapshot<'_>) -> bool {
+        if later.sequence() <= head.sequence() {
+            return false;
+        }
+        if head.is_legacy() && head.is_swarm() {
+            return later.descends_from(head) && later.entry.time_ns > head.entry.time_ns;
+        }
+        if head.is_legacy() {
+            let is_same_copy = later.series() == head.series()
+                && later.entry.hostname == head.entry.hostname
+                && self.current.is_none_or(|current| !current.predates_ids);
+            return later.has_tag("migrated")
+                && (self.is_in_lineage(later) || is_same_copy && later.entry.time_ns > head.entry.time_ns);
+        }
+        let is_successor = later.writer() == head.writer() || later.values("replaces").any(|id| id == head.writer());
+        later.descends_from(head) && (self.is_in_lineage(later) || is_successor && later.data_id() == head.data_id())
+    }
+
+    /// Whether `head` is of a copy that was restored from ours, or that ours was restored from.
+    fn is_relative(&self, ours: &Snapshot<'_>, head: &Snapshot<'_>) -> bool {
+        let is_related = head.branches_from(ours) || ours.branches_from(head) || self.is_in_lineage(head);
+        is_related && self.is_current_data(ours) && (head.writer(), head.data_id()) != (ours.writer(), ours.data_id())
+    }
+
+    pub(super) fn choice_error(&self, problem: &str, heads: &[&Snapshot<'_>]) -> Error {
+        let newest_first = heads.iter().sorted_by_key(|head| head.sequence()).rev();
+        Error::bad_argument(format!(
+            "{} {problem}: choose one with --origin ORIGIN or --at ID (see `skep backup ls`)\n{}",
+            describe_volume(self.volume),
+            newest_first.take(LISTED_MAX).map(|head| self.describe_origin(head)).join("\n")
+        ))
+    }
+
+    fn describe_origin(&self, head: &Snapshot<'_>) -> String {
+        let remarks = [
+            ("the data that the volume has now", self.is_current_data(head)),
+            ("by another swarm or host", self.writer.is_some() && !head.is_legacy() && !self.has_written(head)),
+            ("a drill", head.is_drill()),
+            ("by release 0.2.0", head.is_legacy()),
+        ];
+        let remarks = remarks.into_iter().filter(|(_, applies)| *applies).map(|(remark, _)| remark);
+        let details = [head.entry.hostname.as_str()].into_iter().chain(head.slots()).chain(remarks).join(", ");
+        let (origin, entry) = (head.origin(), head.entry);
+        format!("  {origin}: snapshot {:.8} of {:.0}, {} bytes, from {details}", entry.id, head.time(), entry.bytes)
+            .replace(char::is_control, " ")
+    }
+}

@@ -1,0 +1,141 @@
+//! Decides which snapshots expire after a backup.
+
+use std::collections::BTreeSet;
+
+use itertools::Itertools;
+use jiff::tz::TimeZone;
+
+use super::backup::{BackupRequest, policy_key};
+use super::snapshot::{Sets, Snapshot, heads, snapshots_of};
+use crate::api::{BackupPolicy, BackupRetention, CatalogEntry};
+use crate::error::Error;
+
+impl BackupRequest<'_> {
+    /// The IDs of the snapshots to remove now that the set `saved` is among `entries`. A set expires only as a whole.
+    ///
+    /// # Errors
+    /// This host does not know a policy's time zone.
+    pub fn expired(
+        &self,
+        entries: &[CatalogEntry],
+        saved: &[CatalogEntry],
+        damaged: &[String],
+    ) -> Result<Vec<String>, Error> {
+        let sets = Sets::new(entries);
+        let is_good = |snapshot: &Snapshot<'_>| {
+            sets.missing_member(snapshot).is_none() && sets.entries(snapshot).iter().all(|it| !damaged.contains(&it.id))
+        };
+        let mut candidates = Vec::new();
+        for newest in saved.iter().map(Snapshot::parse) {
+            let governed = self.governed(entries, &newest);
+            let kept = self.kept(&governed, is_good)?;
+            candidates.extend(governed.into_iter().filter(|it| !kept.contains(it.entry.id.as_str())));
+        }
+        let ids: BTreeSet<_> = candidates.iter().map(|snapshot| &snapshot.entry.id).collect();
+        candidates.retain(|snapshot| sets.entries(snapshot).iter().all(|entry| ids.contains(&entry.id)));
+        Ok(candidates.iter().map(|snapshot| snapshot.entry.id.clone()).collect())
+    }
+
+    /// The IDs of all snapshots whose damage can change the result of [`Self::expired`].
+    pub fn governed_ids(&self, entries: &[CatalogEntry], saved: &[CatalogEntry]) -> Vec<String> {
+        let sets = Sets::new(entries);
+        let governed = saved.iter().flat_map(|newest| self.governed(entries, &Snapshot::parse(newest)));
+        governed.flat_map(|snapshot| sets.entries(&snapshot)).map(|entry| entry.id.clone()).unique().collect()
+    }
+
+    /// The snapshots that the retention may remove, oldest first, and then `newest`.
+    fn governed<'a>(&self, entries: &'a [CatalogEntry], newest: &Snapshot<'a>) -> Vec<Snapshot<'a>> {
+        let snapshots = snapshots_of(entries, newest.volume());
+        let takeover = snapshots.iter().find(|it| it.writer() == self.writer.id && it.origin() == newest.origin());
+        // A predecessor that has written since the takeover is still running, and keeps its snapshots.
+        let mut inherited = heads(&snapshots);
+        inherited.retain(|_, head| {
+            self.predecessors().iter().any(|id| id == head.writer())
+                && takeover.is_some_and(|it| it.descends_from(head))
+        });
+        // Two clones that back up at the same time use the same number.
+        let counts = snapshots.iter().counts_by(|it| (it.origin(), it.sequence()));
+        let is_governed = |it: &&Snapshot<'_>| {
+            (it.origin() == newest.origin() && it.writer() == self.writer.id || inherited.contains_key(it.origin()))
+                && it.data_id() == newest.data_id()
+                && it.value("trigger") == newest.value("trigger")
+                && (1..newest.sequence()).contains(&it.sequence())
+                && counts.get(&(it.origin(), it.sequence())) == Some(&1)
+        };
+        snapshots.iter().filter(is_governed).chain([newest]).cloned().collect()
+    }
+
+    /// What any policy keeps. Each judges its snapshots, and those of schedules that no longer exist.
+    fn kept<'a>(
+        &self,
+        governed: &[Snapshot<'a>],
+        is_good: impl Fn(&Snapshot<'a>) -> bool,
+    ) -> Result<BTreeSet<&'a str>, Error> {
+        let policies = Vec::from_iter(self.other_policies.iter().chain([self.policy]).map(|it| (policy_key(it), it)));
+        let is_orphan = |snapshot: &Snapshot<'_>| policies.iter().all(|(key, _)| key != snapshot.value("policy"));
+        // An empty volume may only lack its disk, so the last snapshot with content stays.
+        let last_with_content = governed.iter().rfind(|snapshot| snapshot.entry.bytes > 0 && is_good(snapshot));
+        let mut kept = BTreeSet::from_iter(last_with_content.map(|snapshot| snapshot.entry.id.as_str()));
+        for (key, policy) in &policies {
+            let mut judged = Vec::from_iter(governed.iter().filter(|it| it.value("policy") == key || is_orphan(it)));
+            // A bad set stays as long as a good one would, but takes the place of none.
+            kept.extend(kept_by_policy(&judged, policy)?);
+            judged.retain(|snapshot| is_good(snapshot));
+            kept.extend(kept_by_policy(&judged, policy)?);
+        }
+        Ok(kept)
+    }
+}
+
+/// If the dates of two snapshots contradict their order, either clock may have been wrong. The periods are therefore counted twice,
+/// among the snapshots that remain if the one or the other is believed. A snapshot that neither count has judged stays.
+fn kept_by_policy<'a>(snapshots: &[&Snapshot<'a>], policy: &BackupPolicy) -> Result<Vec<&'a str>, Error> {
+    let id = |snapshot: &&Snapshot<'a>| snapshot.entry.id.as_str();
+    let Some(keep) = policy.keep.filter(|keep| *keep != BackupRetention::default()) else {
+        return Ok(snapshots.iter().map(id).collect());
+    };
+    let mut kept = Vec::from_iter(snapshots.iter().rev().take(keep.last.max(1) as usize).map(id));
+    let periods = [
+        (keep.hourly, "%F %H%z"),
+        (keep.daily, "%F"),
+        (keep.weekly, "%G %V"),
+        (keep.monthly, "%Y %m"),
+        (keep.yearly, "%Y"),
+    ];
+    if periods.iter().all(|(count, _)| *count == 0) {
+        return Ok(kept);
+    }
+    let zone = load_zone(&policy.time_zone)?;
+    let believed = believed_dates(snapshots);
+    let judged: BTreeSet<_> = believed.iter().flatten().map(id).collect();
+    kept.extend(snapshots.iter().map(id).filter(|id| !judged.contains(id)));
+    for (newest_first, (count, format)) in believed.iter().cartesian_product(periods) {
+        let period = |snapshot: &&&Snapshot<'_>| snapshot.time().to_zoned(zone.clone()).strftime(format).to_string();
+        // As in restic, a count that is not used up also keeps the oldest snapshot.
+        kept.extend(newest_first.iter().unique_by(period).chain(newest_first.last()).take(count as usize).map(id));
+    }
+    Ok(kept)
+}
+
+/// The snapshots that are not dated after a later one, and those not dated before an earlier one; each newest first.
+fn believed_dates<'s, 'a>(snapshots: &[&'s Snapshot<'a>]) -> [Vec<&'s Snapshot<'a>>; 2] {
+    let (mut earliest, mut latest) = (i64::MAX, i64::MIN);
+    let not_ahead = Vec::from_iter(snapshots.iter().copied().rev().filter(|snapshot| {
+        earliest = earliest.min(snapshot.entry.time_ns);
+        earliest == snapshot.entry.time_ns
+    }));
+    let mut not_behind = Vec::from_iter(snapshots.iter().copied().filter(|snapshot| {
+        latest = latest.max(snapshot.entry.time_ns);
+        latest == snapshot.entry.time_ns && snapshot.contradicting_time_ns().is_none()
+    }));
+    not_behind.reverse();
+    [not_ahead, not_behind]
+}
+
+fn load_zone(name: &str) -> Result<TimeZone, Error> {
+    match name {
+        "" | "UTC" => Ok(TimeZone::UTC),
+        name => TimeZone::get(name)
+            .map_err(|_| Error::conflict(format!("this host does not know the time zone {name:?}: install tzdata"))),
+    }
+}

@@ -1,0 +1,229 @@
+//! Chooses the snapshots that a restore takes.
+
+use jiff::Timestamp;
+use jiff::tz::Offset;
+
+use super::snapshot::{Sets, Snapshot, snapshots_of};
+use super::{describe_volume, is_clearly_later};
+use crate::api::{BackupWriter, CatalogEntry, DataIdentity};
+use crate::error::Error;
+
+const IN_THE_FUTURE: &str = "which is in the future by this host's clock";
+
+/// What the user has asked to restore, and what is known about the volume. Empty fields do not restrict the choice.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RestoreQuery<'a> {
+    /// The name of the volume in the snapshots; empty for the swarm's state.
+    pub volume: &'a str,
+    /// "latest" or empty, an ID prefix, or a time or date (UTC without an offset) for the last snapshot up to then.
+    pub at: &'a str,
+    /// A prefix of the origin.
+    pub origin: &'a str,
+    /// The host that made the snapshot.
+    pub host: &'a str,
+    /// The data that the volume has, or has lost.
+    pub current: Option<&'a DataIdentity>,
+    /// The host name of the node of that data.
+    pub current_host: &'a str,
+    /// The IDs of the data that other slots have under this volume name.
+    pub others: &'a [String],
+    /// The swarm or host that restores.
+    pub writer: Option<&'a BackupWriter>,
+    /// The replica, among the snapshots of release 0.2.0.
+    pub series: &'a str,
+    /// The IDs of the snapshots that are known to be damaged.
+    pub damaged: &'a [String],
+    /// Leave out the other volumes of the set.
+    pub is_single_volume: bool,
+    /// The current time.
+    pub now_ns: i64,
+}
+
+/// The snapshots of one set.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Selection {
+    /// That of the named volume comes first.
+    pub entries: Vec<CatalogEntry>,
+    /// For the user.
+    pub notes: Vec<String>,
+}
+
+/// Chooses the set to restore.
+///
+/// # Errors
+/// No snapshot matches, several origins could be meant, or the set is damaged or incomplete.
+pub fn select(entries: &[CatalogEntry], query: &RestoreQuery<'_>) -> Result<Selection, Error> {
+    let mut snapshots = snapshots_of(entries, query.volume);
+    snapshots.retain(|it| it.origin().starts_with(query.origin) && ["", &it.entry.hostname].contains(&query.host));
+    let mut selector = Selector { query, sets: Sets::new(entries), notes: Vec::new() };
+    let chosen = match query.at {
+        "" | "latest" => selector.by_time(&snapshots, None)?,
+        id if id.bytes().all(|byte| byte.is_ascii_hexdigit()) => selector.by_id(&snapshots, id)?,
+        time => selector.by_time(&snapshots, Some(parse_time(time)?))?,
+    };
+    if !chosen.is_legacy() && query.current.is_some_and(|current| current.id != chosen.data_id()) {
+        selector.notes.push(format!(
+            "origin {} is of other data than volume {} has now",
+            chosen.origin(),
+            query.volume
+        ));
+    }
+    Ok(Selection { entries: selector.entries(&chosen).into_iter().cloned().collect(), notes: selector.notes })
+}
+
+struct Selector<'a> {
+    query: &'a RestoreQuery<'a>,
+    sets: Sets<'a>,
+    notes: Vec<String>,
+}
+
+impl<'a> Selector<'a> {
+    fn by_id(&mut self, snapshots: &[Snapshot<'a>], id: &str) -> Result<Snapshot<'a>, Error> {
+        let prefix = id.to_ascii_lowercase();
+        let mut matches = snapshots.iter().filter(|snapshot| snapshot.entry.id.starts_with(&prefix));
+        let chosen = matches.next().ok_or_else(|| self.query.not_found_error(&format!(" with ID {id}")))?;
+        if matches.next().is_some() {
+            return Err(Error::bad_argument(format!("several snapshot IDs start with {id}: give more digits")));
+        }
+        self.check_complete(chosen)?;
+        // The damage may have been repaired since, and the download verifies everything.
+        if self.is_damaged(chosen) {
+            self.notes.push(format!("the last check found the backup {:.8} damaged", chosen.entry.id));
+        }
+        Ok(chosen.clone())
+    }
+
+    fn by_time(&mut self, snapshots: &[Snapshot<'a>], time: Option<Timestamp>) -> Result<Snapshot<'a>, Error> {
+        let query = self.query;
+        let head = query.choose_origin(snapshots)?;
+        let (mut lineage, mut rest): (Vec<_>, Vec<_>) =
+            snapshots.iter().cloned().partition(|it| it.origin() == head.origin() || head.descends_from(it));
+        rest.retain(|snapshot| !query.is_excluded(snapshot));
+        let Some(time) = time else {
+            // Release 0.2.0 does not record the order, so it may have saved another snapshot after this one.
+            if head.is_legacy() && lineage.len() > 1 && is_clearly_later(head.entry.time_ns, query.now_ns) {
+                return Err(query.wrong_date_error(head, IN_THE_FUTURE));
+            }
+            self.note_newer_backups(head, &rest);
+            return self.last_usable(&lineage);
+        };
+        // `backup ls` prints whole seconds.
+        let is_row =
+            |it: &Snapshot<'_>| it.time() == time || Timestamp::from_second(it.time().as_second()).ok() == Some(time);
+        if let Some(index) = lineage.iter().rposition(is_row) {
+            self.check_complete(&lineage[index])?;
+            return self.last_usable(&lineage[..=index]);
+        }
+        let count = lineage.iter().rposition(|snapshot| snapshot.time() <= time).map_or(0, |index| index + 1);
+        if count == 0 && head.has_tag("migrated") && !head.is_legacy() && rest.iter().any(Snapshot::is_legacy) {
+            rest.retain(Snapshot::is_legacy);
+            return self.by_time(&rest, Some(time));
+        }
+        if let Some(row) = rest.iter().rfind(|snapshot| is_row(snapshot)) {
+            return Err(query.choice_error(&format!("has a snapshot of {time} in another origin"), &[head, row]));
+        }
+        query.check_dates_around(&lineage, count)?;
+        lineage.truncate(count);
+        self.last_usable(&lineage)
+    }
+
+    fn note_newer_backups(&mut self, head: &Snapshot<'_>, rest: &[Snapshot<'_>]) {
+        let is_newer =
+            |it: &&Snapshot<'_>| it.sequence() > head.sequence() || it.is_legacy() && it.time() > head.time();
+        self.notes.extend(rest.iter().rfind(is_newer).map(|other| {
+            format!("another copy has a newer backup: pass --origin {} to take that one", other.origin())
+        }));
+        let mut positions = self.query.current.iter().flat_map(|current| &current.positions);
+        if self.query.host.is_empty() && positions.any(|it| it.origin == head.origin() && it.sequence > head.sequence())
+        {
+            self.notes.push("a newer backup of this data is no longer in the repository".to_owned());
+        }
+    }
+
+    /// An incomplete set was never reported as a backup, so it is skipped. A damaged one was, so the user has to decide.
+    fn last_usable(&mut self, lineage: &[Snapshot<'a>]) -> Result<Snapshot<'a>, Error> {
+        let newest = lineage.last().ok_or_else(|| self.query.not_found_error(&format!(" before {}", self.query.at)))?;
+        let complete = || lineage.iter().filter(|snapshot| self.check_complete(snapshot).is_ok());
+        let chosen = complete().next_back().unwrap_or(newest);
+        self.check_complete(chosen)?;
+        if self.is_damaged(chosen) {
+            let remedy = match complete().rfind(|snapshot| !self.is_damaged(snapshot)) {
+                Some(good) => format!("pass --at {:.8} for the last good one, of {:.0}", good.entry.id, good.time()),
+                None => "no earlier one is intact: see `skep backup check`".to_owned(),
+            };
+            let volume = describe_volume(self.query.volume);
+            return Err(Error::conflict(format!("the backup {:.8} of {volume} is damaged: {remedy}", chosen.entry.id)));
+        }
+        if chosen.entry.id != newest.entry.id {
+            self.notes.push(format!("the newer backup {:.8} is incomplete, and was skipped", newest.entry.id));
+        }
+        Ok(chosen.clone())
+    }
+
+    fn check_complete(&self, snapshot: &Snapshot<'a>) -> Result<(), Error> {
+        match self.sets.missing_member(snapshot).filter(|_| !self.query.is_single_volume) {
+            None => Ok(()),
+            Some(volume) => Err(Error::conflict(format!(
+                "the backup {:.8} is incomplete, because it lacks volume {volume}: choose another with --at, or pass --only",
+                snapshot.entry.id
+            ))),
+        }
+    }
+
+    fn is_damaged(&self, snapshot: &Snapshot<'a>) -> bool {
+        self.entries(snapshot).iter().any(|entry| self.query.damaged.contains(&entry.id))
+    }
+
+    fn entries(&self, snapshot: &Snapshot<'a>) -> Vec<&'a CatalogEntry> {
+        if self.query.is_single_volume { vec![snapshot.entry] } else { self.sets.entries(snapshot) }
+    }
+}
+
+impl RestoreQuery<'_> {
+    /// Refuses to choose the last of the first `count` snapshots if its date, or that of the next one, contradicts the order.
+    fn check_dates_around(&self, snapshots: &[Snapshot<'_>], count: usize) -> Result<(), Error> {
+        let date = |snapshot: &Snapshot<'_>| snapshot.entry.time_ns;
+        let (before, after) = snapshots.split_at(count);
+        // A date in the future is certainly wrong, so it casts no doubt on another.
+        if let Some(chosen) = before.last()
+            && (before.iter().map(date).chain(chosen.contradicting_time_ns()))
+                .any(|other| is_clearly_later(other, date(chosen)) && !is_clearly_later(other, self.now_ns))
+        {
+            return Err(self.wrong_date_error(chosen, "but was saved after one with a later date"));
+        }
+        match after.first() {
+            Some(next) if is_clearly_later(date(next), self.now_ns) => Err(self.wrong_date_error(next, IN_THE_FUTURE)),
+            Some(next) if after.iter().any(|other| is_clearly_later(date(next), date(other))) => {
+                Err(self.wrong_date_error(next, "but was saved before one with an earlier date"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn wrong_date_error(&self, snapshot: &Snapshot<'_>, problem: &str) -> Error {
+        Error::conflict(format!(
+            "snapshot {:.8} of {} is dated {:.0}, {problem}: choose one from `skep backup ls` with --at ID",
+            snapshot.entry.id,
+            describe_volume(self.volume),
+            snapshot.time()
+        ))
+    }
+
+    pub(super) fn not_found_error(&self, condition: &str) -> Error {
+        let mut text = describe_volume(self.volume);
+        for (label, value) in [("from host", self.host), ("in origin", self.origin)] {
+            if !value.is_empty() {
+                text = format!("{text} {label} {value}");
+            }
+        }
+        Error::not_found(format!("no snapshot of {text}{condition}: `skep backup ls` lists the snapshots"))
+    }
+}
+
+fn parse_time(text: &str) -> Result<Timestamp, Error> {
+    text.parse::<Timestamp>().or_else(|_| Offset::UTC.to_timestamp(text.parse()?)).map_err(|_| {
+        Error::bad_argument(format!(
+            "invalid snapshot {text:?}: use \"latest\", a snapshot ID, or a time such as 2026-03-01T12:00:00Z"
+        ))
+    })
+}

@@ -1,0 +1,188 @@
+//! Reads the tags of a snapshot. [`super::BackupRequest`] writes them.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+
+use super::{short_digest, to_timestamp};
+use crate::api::{BackupSnapshot, CatalogEntry};
+
+/// The tag of every snapshot that skep saves.
+pub const SKEP_TAG: &str = "skep";
+
+/// A snapshot and what its tags say. A missing tag reads as empty.
+#[derive(Debug, Clone)]
+pub struct Snapshot<'a> {
+    /// The snapshot as the repository lists it.
+    pub entry: &'a CatalogEntry,
+    origin: String,
+    sequence: u64,
+}
+
+impl<'a> Snapshot<'a> {
+    /// Reads the tags. A snapshot that does not name its owner completely counts as one of release 0.2.0.
+    pub fn parse(entry: &'a CatalogEntry) -> Self {
+        let mut snapshot = Self { entry, origin: String::new(), sequence: 0 };
+        if ["data", "writer", "origin", "set"].iter().all(|key| !snapshot.value(key).is_empty()) {
+            snapshot.sequence = parse_sequence(snapshot.value("sequence")).unwrap_or_default();
+        }
+        snapshot.origin = match snapshot.is_legacy() {
+            true => format!("old-{:.8}", short_digest(&[snapshot.series(), &entry.hostname])),
+            false => snapshot.value("origin").to_owned(),
+        };
+        snapshot
+    }
+
+    /// The name of the volume; empty for the swarm's state.
+    pub fn volume(&self) -> &'a str {
+        self.value("volume")
+    }
+
+    /// The ID of the data.
+    pub fn data_id(&self) -> &'a str {
+        self.value("data")
+    }
+
+    /// The ID of the swarm or host that saved it.
+    pub fn writer(&self) -> &'a str {
+        self.value("writer")
+    }
+
+    /// The short name of its chain of snapshots. Those of release 0.2.0 are grouped by series and host.
+    pub fn origin(&self) -> &str {
+        &self.origin
+    }
+
+    /// The ID that it shares with the other snapshots of the same backup.
+    pub fn set(&self) -> &'a str {
+        self.value("set")
+    }
+
+    /// The replica, as release 0.2.0 names it.
+    pub fn series(&self) -> &'a str {
+        self.value("series")
+    }
+
+    /// The slots that used the volume, as `SERVICE.SLOT`.
+    pub fn slots(&self) -> Vec<&'a str> {
+        self.values("slot").collect()
+    }
+
+    /// The volumes of its set.
+    pub fn members(&self) -> Vec<&'a str> {
+        self.values("member").collect()
+    }
+
+    /// Higher than that of every earlier snapshot of this volume name. 0 for release 0.2.0.
+    pub fn sequence(&self) -> u64 {
+        self.sequence
+    }
+
+    /// Whether a recovery drill saved it.
+    pub fn is_drill(&self) -> bool {
+        self.has_tag("drill")
+    }
+
+    /// Whether its owner is unknown, because release 0.2.0 saved it.
+    pub fn is_legacy(&self) -> bool {
+        self.sequence == 0
+    }
+
+    /// Whether it is a snapshot of the swarm's state.
+    pub fn is_swarm(&self) -> bool {
+        self.has_tag("swarm")
+    }
+
+    /// The snapshot without its tags.
+    pub fn to_api(&self) -> BackupSnapshot {
+        let CatalogEntry { id, time_ns, hostname, bytes, .. } = self.entry.clone();
+        BackupSnapshot { id, time_ns, volume: self.volume().to_owned(), hostname, bytes }
+    }
+
+    pub(super) fn time(&self) -> Timestamp {
+        to_timestamp(self.entry.time_ns)
+    }
+
+    /// The later date of a snapshot that it descends from, if there was one.
+    pub(super) fn contradicting_time_ns(&self) -> Option<i64> {
+        self.value("behind").parse().ok()
+    }
+
+    /// The other origins that its data descends from, each with the last sequence number that counts.
+    pub(super) fn ancestors(&self) -> impl Iterator<Item = (&'a str, u64)> {
+        self.values("from").filter_map(|value| {
+            let (origin, sequence) = value.split_once(':')?;
+            Some((origin, parse_sequence(sequence)?))
+        })
+    }
+
+    /// Whether its data descends from `other`, a snapshot of another origin.
+    pub(super) fn descends_from(&self, other: &Snapshot<'_>) -> bool {
+        self.ancestors().any(|(origin, sequence)| origin == other.origin && sequence >= other.sequence)
+    }
+
+    /// Whether its data descends from any snapshot of the origin of `other`.
+    pub(super) fn branches_from(&self, other: &Snapshot<'_>) -> bool {
+        self.ancestors().any(|(origin, _)| origin == other.origin)
+    }
+
+    pub(super) fn has_tag(&self, tag: &str) -> bool {
+        self.entry.tags.iter().any(|other| other == tag)
+    }
+
+    pub(super) fn value(&self, key: &str) -> &'a str {
+        self.values(key).next().unwrap_or_default()
+    }
+
+    pub(super) fn values(&self, key: &str) -> impl Iterator<Item = &'a str> {
+        self.entry.tags.iter().filter_map(move |tag| tag.strip_prefix(key)?.strip_prefix('='))
+    }
+}
+
+/// The limit leaves room for the numbers after it.
+fn parse_sequence(text: &str) -> Option<u64> {
+    text.parse().ok().filter(|sequence| *sequence < u64::MAX / 2)
+}
+
+/// The snapshots of a volume name in the order in which they were saved, those of release 0.2.0 first.
+pub(super) fn snapshots_of<'a>(entries: &'a [CatalogEntry], volume: &str) -> Vec<Snapshot<'a>> {
+    let matches = |snapshot: &Snapshot<'_>| snapshot.volume() == volume && snapshot.is_swarm() == volume.is_empty();
+    let mut snapshots = Vec::from_iter(entries.iter().map(Snapshot::parse).filter(matches));
+    snapshots.sort_by_key(Snapshot::sequence);
+    snapshots
+}
+
+/// The newest snapshot of each origin.
+pub(super) fn heads<'s, 'a>(snapshots: &'s [Snapshot<'a>]) -> BTreeMap<&'s str, &'s Snapshot<'a>> {
+    let mut heads = BTreeMap::new();
+    heads.extend(snapshots.iter().map(|snapshot| (snapshot.origin(), snapshot)));
+    heads
+}
+
+/// The snapshots of a repository by set.
+pub(super) struct Sets<'a>(BTreeMap<&'a str, Vec<Snapshot<'a>>>);
+
+impl<'a> Sets<'a> {
+    pub(super) fn new(entries: &'a [CatalogEntry]) -> Self {
+        let mut sets = BTreeMap::<_, Vec<_>>::new();
+        for snapshot in entries.iter().map(Snapshot::parse).filter(|snapshot| !snapshot.is_legacy()) {
+            sets.entry(snapshot.set()).or_default().push(snapshot);
+        }
+        Self(sets)
+    }
+
+    /// The snapshot, and then those of the other volumes of its set, as far as they exist.
+    pub(super) fn entries(&self, snapshot: &Snapshot<'a>) -> Vec<&'a CatalogEntry> {
+        let others = snapshot.values("member").filter(|volume| *volume != snapshot.volume());
+        std::iter::once(snapshot.entry).chain(others.filter_map(|volume| self.find(snapshot, volume))).collect()
+    }
+
+    /// A volume of the snapshot's set that has no snapshot.
+    pub(super) fn missing_member(&self, snapshot: &Snapshot<'a>) -> Option<&'a str> {
+        snapshot.values("member").find(|volume| self.find(snapshot, volume).is_none())
+    }
+
+    fn find(&self, snapshot: &Snapshot<'a>, volume: &str) -> Option<&'a CatalogEntry> {
+        Some(self.0.get(snapshot.set())?.iter().find(|member| member.volume() == volume)?.entry)
+    }
+}
