@@ -1,4 +1,4 @@
-//! Volumes whose files are elsewhere, by the options of the driver `local`.
+//! Volumes with options of the driver `local`, and backups without a swarm.
 
 use std::fs;
 
@@ -142,4 +142,145 @@ fn each_node_makes_a_services_volume_with_its_options() {
     assert_eq!(shown["DriverConfig"]["Name"], "local");
     assert_eq!(shown["DriverConfig"]["Options"]["o"], "bind");
     assert_eq!(shown["Labels"]["a"], "b");
+}
+
+mod backups {
+    use nix::sys::signal::{Signal, kill};
+    use nix::unistd::Pid;
+    use skep_tests::program::tool;
+    use skep_tests::volumes::{names, path};
+    use skep_tests::wait_until;
+
+    use super::*;
+    use crate::recovery::SmallDisk;
+    use crate::volume_backups::Repository;
+    use crate::volume_moves::{LIMIT, skep};
+
+    fn write(node: &Node, volume: &str, content: &str) {
+        skep(node, &format!("volume create {volume}")).ok();
+        fs::write(path(node, volume).join("file"), content).unwrap();
+    }
+
+    fn read(node: &Node, volume: &str) -> String {
+        fs::read_to_string(path(node, volume).join("file")).unwrap()
+    }
+
+    #[test]
+    fn new_reverted_and_foreign_copies_remove_no_snapshot_of_the_original() {
+        let lab = Lab::without_images(2).unwrap();
+        let (node, spare, repository) = (lab.node(1), lab.node(2), Repository::directory(&lab));
+        let run = |node, line: &str| skep(node, &repository.local(line));
+        let back_up = |node, content| {
+            write(node, "data", content);
+            run(node, "volume backup data --keep-last 1")
+        };
+        let [volume, image] = [node.root.join("volumes/data"), node.root.join("image-of-data")];
+        back_up(node, "first").ok();
+        tool(&["cp", "-a", volume.to_str().unwrap(), image.to_str().unwrap()]).unwrap();
+        let real = back_up(node, "real").ok();
+        run(spare, "volume restore data").ok();
+        let drill = back_up(spare, "drill").ok();
+        run(node, "volume restore data --as copy").ok();
+        assert_eq!(read(node, "copy"), "real");
+
+        skep(node, "volume rm data").ok();
+        fs::rename(image, volume).unwrap();
+        back_up(node, "reverted").fails_saying(0, &["reverted or cloned"]);
+        let reverted = back_up(node, "reverted again").ok();
+        skep(node, "volume rm data").ok();
+        let new = back_up(node, "new").ok();
+        assert_eq!(run(node, "backup ls -q").ok(), [real.as_str(), &drill, &reverted, &new].join("\n"));
+
+        let listed = run(node, "backup ls --format {{.Origin}},{{.Time}}").ok();
+        let (origin, time) = listed.lines().next().unwrap().split_once(',').unwrap();
+        run(node, "volume restore data").fails_saying(1, &["several origins", origin]);
+        let restore = format!("volume restore data --origin {origin} --at {time}");
+        run(node, &format!("{restore} --dry-run")).ok();
+        assert_eq!(read(node, "data"), "new");
+        run(node, &restore).ok();
+        assert_eq!(read(node, "data"), "real");
+        let next = back_up(node, "next").ok();
+        assert_eq!(run(node, "backup ls -q").ok(), [drill, reverted, new, next].join("\n"));
+    }
+
+    #[test]
+    fn a_set_is_saved_verified_checked_and_restored_together() {
+        let lab = Lab::new(1).unwrap();
+        let (node, repository) = (lab.node(1), Repository::directory(&lab));
+        let run = |line: &str| skep(node, &repository.local(line));
+        let write_both = |text| ["data", "wal"].map(|volume| write(node, volume, &format!("{text} {volume}\n")));
+        write_both("saved");
+        skep(node, "run -d --name db --network none -v data:/data -v wal:/wal busybox sleep 1000").ok();
+        run("volume backup data wal --pre-hook echo>>/runs --post-hook echo>>/runs").ok();
+        assert_eq!(skep(node, "exec db wc -l /runs").ok(), "2 /runs");
+        write_both("later");
+        run("volume restore data").fails_saying(1, &["stop it"]);
+        skep(node, "rm -f db").ok();
+
+        let line = repository.local("backup verify data --image busybox --mount /data --mount wal:/wal");
+        let verify = |script| Vec::from_iter(line.split(' ').chain(["--", "sh", "-c", script]));
+        let output = node.skep(&verify("cat /data/file /wal/file && rm /data/file && ! ip link show eth0")).ok();
+        assert!(output.contains("saved data\nsaved wal"), "{output}");
+        let killed = node.spawn(&verify("sleep 1000")).unwrap();
+        wait_until(LIMIT, "the command", || (!skep(node, "ps -q").ok().is_empty()).then_some(()).ok_or(String::new()));
+        kill(Pid::from_raw(killed.pid().try_into().unwrap()), Signal::SIGKILL).unwrap();
+        killed.finish(LIMIT).unwrap();
+        let failed = node.skep(&verify("seq 100000; exit 3"));
+        assert!(failed.code != 0 && failed.stdout.ends_with("100000\n") && failed.stdout.len() < 5000, "{failed}");
+        assert_eq!((names(node).join(" "), skep(node, "ps -aq").ok()), ("data wal".to_owned(), String::new()));
+
+        run("volume restore wal --only").ok();
+        assert_eq!([read(node, "data"), read(node, "wal")], ["later data\n", "saved wal\n"]);
+        run("volume restore wal").ok();
+        assert_eq!(read(node, "data"), "saved data\n");
+
+        repository.packs().iter().for_each(|(_, pack)| fs::remove_file(pack).unwrap());
+        assert_eq!(run("backup check").code, 1);
+        run("volume restore data --dry-run").fails_saying(1, &["damaged"]);
+        run("volume backup data wal --keep-last 1").ok();
+        run("backup prune").ok();
+        run("backup check --read-data").ok();
+        assert_eq!(run("backup ls --format {{.Volume}}").ok().lines().count(), 2);
+    }
+
+    #[test]
+    fn a_volume_and_a_repository_of_0_2_0_keep_working() {
+        let lab = Lab::without_images(1).unwrap();
+        let (node, fixture) = (lab.node(1), concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/b8c88208.tar.gz"));
+        skep(node, "volume ls").ok();
+        tool(&["tar", "-xzf", fixture, "-C", node.root.to_str().unwrap(), "./volumes/saved", "./external/repository"])
+            .unwrap();
+        let repository = Repository::at(&lab, node.root.join("external/repository").to_str().unwrap());
+        fs::write(lab.directory().join("password"), "sesame").unwrap();
+        let run = |line: &str| skep(node, &repository.local(line)).ok();
+        let (old, inspected) = (run("backup ls -q"), skep(node, "volume inspect saved").ok());
+        run("volume restore saved --as old");
+        assert_eq!(read(node, "old"), "before the backup");
+
+        let [_, new] = [(); 2].map(|()| run("volume backup saved --keep-last 1"));
+        assert_eq!(run("backup ls -q"), format!("{old}\n{new}"));
+        assert_eq!(skep(node, "volume inspect saved").ok(), inspected);
+        for (at, content) in [(old.as_str(), "before the backup"), ("latest", "after the backup")] {
+            run(&format!("volume restore saved --at {at}"));
+            assert_eq!(read(node, "saved"), content);
+        }
+    }
+
+    #[test]
+    fn a_full_disk_is_backed_up_and_keeps_its_origin() {
+        let lab = Lab::without_images(1).unwrap();
+        let (node, repository) = (lab.node(1), Repository::directory(&lab));
+        let disk = SmallDisk::under(node);
+        let back_up =
+            |volume| skep(node, &repository.local(&format!("volume backup {volume} --consistency none --keep-last 1")));
+        write(node, "regular", "content");
+        write(node, "never", "content");
+        back_up("regular").ok();
+        disk.fill();
+        back_up("never").fails_saying(0, &["cannot record this backup"]);
+        for _ in 0..2 {
+            back_up("regular").ok();
+        }
+        assert_eq!(skep(node, &repository.local("backup ls --format {{.Volume}}")).ok(), "never\nregular");
+    }
 }

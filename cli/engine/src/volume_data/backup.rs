@@ -1,20 +1,22 @@
-//! Backs up one volume: pre-hook, consistent copy, upload, post-hook and retention.
+//! Backs up a set of volumes: pre-hook, consistent copy, upload, post-hook and retention.
 //!
 //! Every method can be repeated after a kill. Once the pre-hook has started, the post-hook runs whatever else fails.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::{BackupConsistency, BackupPolicy};
+use skep_cluster::api::{BackupConsistency, BackupPolicy, CatalogEntry, DataIdentity};
+use skep_cluster::catalog::{self, BackupRequest, Selection};
 use skep_common::files::{self, Durability};
 use skep_common::procfs::boot_id;
-use skep_runtime::{Runtime, VolumeOperation};
-use skep_volumes::{Pass, Progress, Snapshot};
+use skep_runtime::{Runtime, VolumeGuard, VolumeOperation};
+use skep_volumes::{Pass, Progress};
 
-use super::clone::VolumeCloner;
+use super::clone::{self, VolumeCloner};
 use super::hooks::{Hook, HookTarget};
 use super::repository::RepositoryClient;
-use super::snapshots::SnapshotIdentity;
+use super::{identity, now_ns};
 use crate::error::{Error, Result, chain_of};
 
 /// How long a hook waits for a container that should be running.
@@ -23,6 +25,8 @@ const CONTAINER_TIMEOUT: Duration = Duration::from_secs(10);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 /// The post-hook also runs after a cancellation, so it needs a limit of its own.
 const POST_HOOK_TIMEOUT: Duration = Duration::from_secs(600);
+/// A longer freeze is reported.
+const SHORT_FREEZE: Duration = Duration::from_secs(2);
 
 /// How far a backup has come. It is in the run root, so that a full disk can be backed up.
 #[derive(Default, Serialize, Deserialize)]
@@ -33,53 +37,70 @@ struct BackupState {
     post_hook_error: Option<String>,
     /// The container of the pre-hook.
     container: Option<String>,
-    /// The staging volume is exact. It is not synced, so this holds until the next boot.
+    /// The staging volumes are exact. They are not synced, so this holds until the next boot.
     is_staged: bool,
 }
 
-/// The backup of one volume.
+/// The backup of volumes that belong together.
 pub(crate) struct Backup<'a> {
     pub(crate) runtime: &'a Runtime,
     pub(crate) operation: &'a VolumeOperation,
-    pub(crate) volume: &'a str,
+    pub(crate) volumes: &'a [String],
+    /// The data that the swarm has recorded for them.
+    pub(crate) expected: &'a BTreeMap<String, DataIdentity>,
     pub(crate) policy: &'a BackupPolicy,
     pub(crate) hook_target: HookTarget<'a>,
     pub(crate) progress: &'a Progress,
 }
 
 impl Backup<'_> {
-    /// For consistency `stop`: copies the volume before its tasks stop (`Live`), or afterwards (`Final`).
+    /// For consistency `stop`: copies the volumes before their tasks stop (`Live`), or afterwards (`Final`).
     pub(crate) fn stage(&self, pass: Pass) -> Result<()> {
         let state = self.load_state()?;
         // A late step must not touch an exact copy: the tasks may be running again.
         if state.is_staged {
             return Ok(());
         }
-        let volumes = self.runtime.volumes();
-        let _pin = volumes.pin(self.volume)?;
+        let _pins = self.pin()?;
         if matches!(pass, Pass::Final) {
-            self.cloner()?.copy_stopped()?;
+            clone::copy_stopped(&self.cloners()?)?;
             return self.update_state(|state| state.is_staged = true);
         }
         // Refused before the tasks are stopped in vain.
-        volumes.check_stopped(self.volume, |user| user.can_write && !user.record.is_task())?;
+        for name in self.volumes {
+            self.runtime.volumes().check_stopped(name, |user| user.can_write && !user.record.is_task())?;
+        }
         if !state.is_pre_hook_done {
             self.run_pre_hook()?;
         }
-        self.cloner()?.copy_live()
+        self.cloners()?.iter().try_for_each(VolumeCloner::copy_live)
     }
 
-    /// Saves the snapshot, unless an earlier attempt has. Returns it, and how many snapshots the retention removed.
+    /// Keeps the volumes in place, and checks that they have the expected data.
+    pub(super) fn pin(&self) -> Result<Vec<VolumeGuard>> {
+        let volumes = self.runtime.volumes();
+        if self.volumes.is_empty() {
+            return Err(Error::bad_argument("a backup needs a volume"));
+        }
+        let mut pins = Vec::new();
+        for (index, name) in self.volumes.iter().enumerate() {
+            if self.volumes[..index].contains(name) {
+                return Err(Error::bad_argument(format!("volume {name} is named twice")));
+            }
+            pins.push(volumes.pin(name)?);
+            catalog::check_expected(name, &identity::get(&volumes, name)?, self.expected.get(name))?;
+        }
+        Ok(pins)
+    }
+
+    /// Saves the set, unless an earlier attempt has. Returns it, and how many snapshots the retention removed.
     pub(crate) fn save(
         &self,
         repository: &mut RepositoryClient,
-        identity: &SnapshotIdentity,
-    ) -> Result<(Snapshot, u64)> {
-        let saved = match repository.find_saved(identity)? {
-            Some(snapshot) => Ok(snapshot),
-            None => self.upload(repository, identity),
-        };
-        let snapshot = match (saved, self.run_post_hook_if_due()) {
+        request: &BackupRequest<'_>,
+    ) -> Result<(Selection, u64)> {
+        let entries = repository.list()?.entries;
+        let saved = match (self.find_or_upload(repository, request, &entries), self.run_post_hook_if_due()) {
             (Err(error), Err(hook)) => {
                 return Err(Error::conflict(format!("{}; {}", chain_of(&error), chain_of(&hook))));
             }
@@ -88,32 +109,95 @@ impl Backup<'_> {
         if let Some(message) = self.load_state()?.post_hook_error {
             return Err(Error::conflict(message));
         }
-        let forgotten = repository.apply_retention(&snapshot, identity, self.policy)?;
-        Ok((snapshot, forgotten))
+        let forgotten = repository.apply_retention(request, &saved.entries)?;
+        Ok((saved, forgotten))
     }
 
-    fn upload(&self, repository: &mut RepositoryClient, identity: &SnapshotIdentity) -> Result<Snapshot> {
-        let (volumes, cloner) = (self.runtime.volumes(), self.cloner()?);
-        let _pin = volumes.pin(self.volume)?;
-        match self.policy.consistency() {
-            BackupConsistency::None => {
-                self.run_pre_hook()?;
-                return repository.back_up(&volumes.data(self.volume), Pass::Live, identity);
+    fn find_or_upload(
+        &self,
+        repository: &mut RepositoryClient,
+        request: &BackupRequest<'_>,
+        entries: &[CatalogEntry],
+    ) -> Result<Selection> {
+        let (volumes, _pins) = (self.runtime.volumes(), self.pin()?);
+        let mut saved = match request.find_saved(entries, &identity::get(&volumes, &self.volumes[0])?) {
+            Some(entries) => Selection { entries, notes: Vec::new() },
+            None => self.upload(repository, request, entries)?,
+        };
+        for entry in &saved.entries {
+            let name = catalog::Snapshot::parse(entry).volume();
+            if let Err(error) = identity::update(&volumes, name, |identity| request.record_saved(identity, entry)) {
+                saved.notes.push(format!(
+                    "volume {name} cannot record this backup, so the next one may start a new origin: {}",
+                    chain_of(&error)
+                ));
             }
+        }
+        Ok(saved)
+    }
+
+    fn upload(
+        &self,
+        repository: &mut RepositoryClient,
+        request: &BackupRequest<'_>,
+        entries: &[CatalogEntry],
+    ) -> Result<Selection> {
+        let (volumes, cloners) = (self.runtime.volumes(), self.cloners()?);
+        let mut saved = Selection { entries: Vec::new(), notes: Vec::from_iter(self.capture(&cloners)?) };
+        let request = BackupRequest { now_ns: now_ns(), ..*request };
+        for VolumeCloner { volume, staging, .. } in &cloners {
+            let mut plan = None;
+            let stored =
+                identity::update(&volumes, volume, |identity| plan = Some(request.plan(entries, volume, identity)));
+            // A full or read-only disk needs its backup most. The caller reports if the identity stays unwritable.
+            let mut plan = match stored.ok().and(plan) {
+                Some(plan) => plan,
+                None => request.plan(entries, volume, &mut identity::get(&volumes, volume)?),
+            };
+            saved.notes.append(&mut plan.notes);
+            let (source, pass) = match self.policy.consistency() {
+                BackupConsistency::None => (volumes.data(volume), Pass::Live),
+                BackupConsistency::Pause | BackupConsistency::Stop => (staging.data(), Pass::Final),
+            };
+            saved.entries.push(repository.back_up(
+                &source,
+                pass,
+                format!("/volumes/{volume}"),
+                plan,
+                request.now_ns,
+            )?);
+        }
+        saved.notes.dedup();
+        Ok(saved)
+    }
+
+    /// Prepares the files that are uploaded. Returns a note if the containers were frozen for long.
+    fn capture(&self, cloners: &[VolumeCloner<'_>]) -> Result<Option<String>> {
+        match self.policy.consistency() {
+            BackupConsistency::None => self.run_pre_hook().map(|()| None),
             BackupConsistency::Pause => {
                 self.run_pre_hook()?;
                 // A partial copy may have filled the disk that the containers write to.
-                cloner.copy_paused().inspect_err(|_| drop(cloner.staging.remove()))?;
+                let remove_copies = |_: &Error| cloners.iter().for_each(|cloner| drop(cloner.staging.remove()));
+                let frozen = clone::copy_paused(cloners).inspect_err(remove_copies)?;
+                Ok((frozen > SHORT_FREEZE).then(|| {
+                    format!(
+                        "the containers were paused for {frozen:.1?}: a file system with reflinks, or a dump with consistency \
+                         none, avoids that"
+                    )
+                }))
             }
-            BackupConsistency::Stop if self.load_state()?.is_staged && cloner.staging.exists()? => {}
             BackupConsistency::Stop => {
-                return Err(Error::conflict(format!(
-                    "the copy of volume {} for this backup is missing, as after a reboot: start the backup again",
-                    self.volume
-                )));
+                for VolumeCloner { volume, staging, .. } in cloners {
+                    if !self.load_state()?.is_staged || !staging.exists()? {
+                        return Err(Error::conflict(format!(
+                            "the copy of volume {volume} for this backup is missing, as after a reboot: start the backup again"
+                        )));
+                    }
+                }
+                Ok(None)
             }
         }
-        repository.back_up(&cloner.staging.data(), Pass::Final, identity)
     }
 
     fn run_pre_hook(&self) -> Result<()> {
@@ -123,12 +207,12 @@ impl Backup<'_> {
         // Hooks run in pairs, also if an attempt was killed.
         if let Err(error) = self.run_post_hook_if_due() {
             tracing::warn!(
-                volume = self.volume,
+                volume = self.volumes.join(","),
                 error = chain_of(&error),
                 "the post-hook of an interrupted backup failed"
             );
         }
-        let container = self.hook_target.find_container(self.runtime, self.volume, CONTAINER_TIMEOUT)?;
+        let container = self.hook_target.find_container(self.runtime, self.volumes, CONTAINER_TIMEOUT)?;
         super::check_not_cancelled(self.progress)?;
         self.update_state(|state| {
             *state =
@@ -151,7 +235,7 @@ impl Backup<'_> {
             if self.policy.consistency() == BackupConsistency::Stop { RESTART_TIMEOUT } else { CONTAINER_TIMEOUT };
         let container = match state.container.filter(|id| self.runtime.resolve_exec_target(id).is_ok()) {
             Some(id) => Ok(id),
-            None => self.hook_target.find_container(self.runtime, self.volume, timeout),
+            None => self.hook_target.find_container(self.runtime, self.volumes, timeout),
         };
         let hook = Hook { name: "post-hook", command: &self.policy.post_hook, timeout: POST_HOOK_TIMEOUT };
         let result = container.and_then(|id| hook.run(self.runtime, &id, &Progress::default()));
@@ -162,9 +246,12 @@ impl Backup<'_> {
         result
     }
 
-    fn cloner(&self) -> Result<VolumeCloner<'_>> {
-        let staging = self.operation.staging(self.volume)?;
-        Ok(VolumeCloner { runtime: self.runtime, volume: self.volume, staging, progress: self.progress })
+    fn cloners(&self) -> Result<Vec<VolumeCloner<'_>>> {
+        let Self { runtime, operation, progress, .. } = *self;
+        self.volumes
+            .iter()
+            .map(|volume| Ok(VolumeCloner { runtime, volume, staging: operation.staging(volume)?, progress }))
+            .collect()
     }
 
     /// Named after the boot, because a run root need not be a tmpfs.

@@ -1,17 +1,25 @@
 //! The engine's operations on volume data that need no swarm.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use skep_cluster::api::{BackupConsistency, BackupPolicy, BackupSnapshot};
+use skep_cluster::api::{
+    BackupConsistency, BackupPolicy, BackupRetention, BackupSnapshot, CatalogEntry, CheckReport, ListCatalogResponse,
+    RestoreItem, StartRestoreResponse,
+};
+use skep_cluster::catalog::{BackupRequest, RestoreQuery, Selection, Snapshot};
+use skep_runtime::Volumes;
+use skep_runtime::config::ContainerConfig;
 use skep_volumes::{Access, Pass, Progress, export_tree, import_tree};
 
 use super::backup::Backup;
 use super::hooks::HookTarget;
-use super::repository::RepositoryClient;
-use super::restore::Destination;
-use super::snapshots::{SnapshotIdentity, SnapshotQuery, clock_note, to_api_snapshot};
-use super::{from_volumes_error, swarm_state};
+use super::repository::{Listing, RepositoryClient};
+use super::restore::{Destination, install};
+use super::verify::{Verifier, volume_mount};
+use super::{from_volumes_error, identity, now_ns, swarm_state};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::host::hostname;
@@ -35,6 +43,86 @@ impl RepositoryFiles {
         let credentials = self.credentials_file.as_ref().map(read).transpose()?.unwrap_or_default();
         Ok(Access { url: self.url.clone(), password: read(&self.password_file)?, credentials })
     }
+
+    fn open(&self) -> Result<RepositoryClient> {
+        RepositoryClient::open(&self.read()?, &Progress::default())
+    }
+}
+
+/// What to restore on this host. Empty fields do not restrict the choice.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct RestoreOptions {
+    /// The name of the volume in the snapshots.
+    pub volume: String,
+    /// Restore only that volume, as new data under this name.
+    pub restore_as: String,
+    /// "latest", an ID prefix or a time.
+    pub at: String,
+    /// A prefix of the origin.
+    pub origin: String,
+    /// The host that made the snapshot.
+    pub from_host: String,
+    /// Leave out the volumes that were saved with it.
+    pub is_single_volume: bool,
+    /// Only choose the snapshots.
+    pub is_dry_run: bool,
+}
+
+/// What to verify on this host, and how.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct VerifyOptions {
+    /// As [`RestoreOptions::volume`].
+    pub volume: String,
+    /// As [`RestoreOptions::at`].
+    pub at: String,
+    /// As [`RestoreOptions::origin`].
+    pub origin: String,
+    /// As [`RestoreOptions::from_host`].
+    pub from_host: String,
+    /// An image that is on this host.
+    pub image: String,
+    /// The path in the container, by volume.
+    pub mounts: BTreeMap<String, String>,
+    /// It replaces the image's entrypoint.
+    pub command: Vec<String>,
+    /// How long the command may run.
+    pub timeout: Option<Duration>,
+}
+
+/// The outcome of a verification.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+#[must_use = "the verification has failed unless the exit code is 0"]
+pub struct Verification {
+    /// The snapshots that were restored.
+    pub items: Vec<RestoreItem>,
+    /// For the user.
+    pub notes: Vec<String>,
+    /// The end of the command's output.
+    pub output: String,
+    /// The command's exit code.
+    pub exit_code: i32,
+}
+
+/// Completes `query` with what this host knows, and chooses the snapshots. Also returns the notes.
+fn choose_items(
+    volumes: &Volumes,
+    repository: &mut RepositoryClient,
+    listing: &Listing,
+    query: &RestoreQuery<'_>,
+) -> Result<(Vec<RestoreItem>, Vec<String>)> {
+    skep_common::names::check_volume_name(query.volume).map_err(skep_runtime::Error::InvalidVolumeName)?;
+    let (current, writer) = (identity::read_unless_damaged(volumes, query.volume)?, identity::host_writer(volumes));
+    let selection =
+        repository.select(listing, &RestoreQuery { current: current.as_ref(), writer: Some(&writer), ..*query })?;
+    let to_item = |entry: CatalogEntry| RestoreItem {
+        volume: Snapshot::parse(&entry).volume().to_owned(),
+        snapshot: Some(entry),
+        ..RestoreItem::default()
+    };
+    Ok((selection.entries.into_iter().map(to_item).collect(), selection.notes))
 }
 
 impl Engine {
@@ -60,10 +148,10 @@ impl Engine {
     pub fn import_volume(&self, name: &str, input: impl Read, replace: bool) -> Result<String> {
         let volumes = self.runtime()?.volumes();
         let operation = volumes.start_local_operation()?;
-        let destination = Destination::new(volumes, &operation, name, replace)?;
+        let destination = Destination::new(volumes.clone(), &operation, name, replace)?;
         destination.check_unused()?;
-        destination.fill(|data| import_tree(input, data).map_err(from_volumes_error))?;
-        Ok(destination.install()?.unwrap_or_default())
+        destination.import(|data| import_tree(input, data).map_err(from_volumes_error))?;
+        Ok(install(&volumes, &operation, &[name.to_owned()], replace)?.concat())
     }
 
     /// Ends, on this node, the move or restore that has locked a volume. It is not an error if there is none.
@@ -87,7 +175,7 @@ impl Engine {
         Ok(self.back_up_volume_with_note(name, repository, policy)?.0)
     }
 
-    /// As [`Self::back_up_volume`], and also returns a note if the snapshots' dates show that a clock is wrong, or "".
+    /// As [`Self::back_up_volume`], and also returns the notes for the user, or "".
     ///
     /// # Errors
     /// As [`Self::back_up_volume`].
@@ -97,25 +185,50 @@ impl Engine {
         repository: &RepositoryFiles,
         policy: &BackupPolicy,
     ) -> Result<(BackupSnapshot, String)> {
-        let (runtime, progress) = (&self.runtime()?, &Progress::default());
+        let saved = self.back_up_volumes(&[name.to_owned()], repository, policy)?;
+        Ok((Snapshot::parse(&saved.entries[0]).to_api(), saved.notes.join("; ")))
+    }
+
+    /// Backs up several volumes at the same instant, as one set. With a retention, it also prunes the repository once a day.
+    ///
+    /// # Errors
+    /// As [`Self::back_up_volume`].
+    pub fn back_up_volumes(
+        &self,
+        names: &[String],
+        repository: &RepositoryFiles,
+        policy: &BackupPolicy,
+    ) -> Result<Selection> {
+        let (runtime, progress, expected) = (&self.runtime()?, &Progress::default(), &BTreeMap::new());
         let volumes = runtime.volumes();
-        let _pin = volumes.pin(name)?;
+        let (operation, hook_target) = (&volumes.start_local_operation()?, HookTarget::OnlyContainer);
+        let backup = Backup { runtime, operation, volumes: names, expected, policy, hook_target, progress };
+        let _pins = backup.pin()?;
         let is_stopped = policy.consistency() == BackupConsistency::Stop;
-        if is_stopped {
+        for name in names.iter().filter(|_| is_stopped) {
             let context = "consistency stop does not stop containers without a swarm backup target";
             volumes.exclude_writers(name).map_err(|error| Error::from(error).because(context))?;
         }
-        let operation = &volumes.start_local_operation()?;
+        let request = BackupRequest {
+            writer: &identity::host_writer(&volumes),
+            policy,
+            other_policies: &[],
+            volumes: names,
+            slots: &[],
+            series: &format!("node-{}", hostname()),
+            operation_id: "",
+            set: &identity::new_id(),
+            now_ns: now_ns(),
+        };
         let mut repository = RepositoryClient::open_or_create(&repository.read()?, progress)?;
-        let backup =
-            Backup { runtime, operation, volume: name, policy, hook_target: HookTarget::OnlyContainer, progress };
-        if is_stopped {
-            let staged = backup.stage(Pass::Live).and_then(|()| backup.stage(Pass::Final));
-            staged.inspect_err(|_| drop(backup.run_post_hook_if_due()))?;
+        let staged =
+            if is_stopped { backup.stage(Pass::Live).and_then(|()| backup.stage(Pass::Final)) } else { Ok(()) };
+        let saved = staged.and_then(|()| backup.save(&mut repository, &request));
+        let (saved, _) = saved.inspect_err(|_| drop(backup.run_post_hook_if_due()))?;
+        if policy.keep.is_some_and(|keep| keep != BackupRetention::default()) {
+            repository.prune_if_due().map_err(|error| error.because("the backup was saved, but the prune failed"))?;
         }
-        let identity = SnapshotIdentity::for_volume(name, &format!("node-{}", hostname()), policy, "");
-        let (snapshot, _) = backup.save(&mut repository, &identity)?;
-        Ok((to_api_snapshot(&snapshot), clock_note(&snapshot)))
+        Ok(saved)
     }
 
     /// Restores a snapshot of volume `name` as the volume `restore_as`. `at` is "latest", an ID prefix or a time; an empty
@@ -131,13 +244,76 @@ impl Engine {
         from_host: &str,
         repository: &RepositoryFiles,
     ) -> Result<String> {
+        let [volume, restore_as, at, from_host] = [name, restore_as, at, from_host].map(str::to_owned);
+        let options =
+            RestoreOptions { volume, restore_as, at, from_host, is_single_volume: true, ..RestoreOptions::default() };
+        Ok(self.restore_volumes(&options, repository)?.notes.join("; "))
+    }
+
+    /// Restores a volume and those that were saved with it, all or none. Returns the snapshots that it has taken.
+    ///
+    /// # Errors
+    /// As [`Self::restore_volume`].
+    pub fn restore_volumes(
+        &self,
+        options: &RestoreOptions,
+        repository: &RepositoryFiles,
+    ) -> Result<StartRestoreResponse> {
+        let RestoreOptions { volume, restore_as, at, origin, from_host: host, .. } = options;
         let volumes = self.runtime()?.volumes();
-        let operation = volumes.start_local_operation()?;
-        let destination = Destination::new(volumes, &operation, restore_as, true)?;
-        destination.check_unused()?;
-        let query = SnapshotQuery { volume: Some(name), at, host: from_host, series: "" };
-        destination.download(&repository.read()?, &query, &Progress::default())?;
-        Ok(destination.install()?.unwrap_or_default())
+        let (operation, mut repository) = (volumes.start_local_operation()?, repository.open()?);
+        let listing = repository.list()?;
+        let is_fork = !restore_as.is_empty() && restore_as != volume;
+        let is_single_volume = options.is_single_volume || is_fork;
+        let query = RestoreQuery { volume, at, origin, host, is_single_volume, ..RestoreQuery::default() };
+        let (mut items, mut notes) = choose_items(&volumes, &mut repository, &listing, &query)?;
+        if is_fork {
+            (items[0].volume, items[0].is_fork) = (restore_as.clone(), true);
+        }
+        let names = Vec::from_iter(items.iter().map(|item| item.volume.clone()));
+        let destinations = names.iter().map(|name| Destination::new(volumes.clone(), &operation, name, true));
+        let destinations = destinations.collect::<Result<Vec<_>>>()?;
+        let unused = destinations.iter().try_for_each(Destination::check_unused);
+        if options.is_dry_run {
+            notes.extend(unused.err().map(|error| format!("the restore would be refused now: {error}")));
+        } else {
+            unused?;
+            for (destination, item) in destinations.iter().zip(&items) {
+                destination.download(&mut repository, &listing.entries, item)?;
+            }
+            notes.extend(install(&volumes, &operation, &names, true)?);
+        }
+        Ok(StartRestoreResponse { items, notes, node: hostname(), ..StartRestoreResponse::default() })
+    }
+
+    /// Restores a set into scratch volumes, and runs a command on them in a container without a network.
+    ///
+    /// # Errors
+    /// No single set matches, it cannot be restored, or the command cannot be started or times out.
+    pub fn verify_backup(&self, options: &VerifyOptions, repository: &RepositoryFiles) -> Result<Verification> {
+        let VerifyOptions { volume, at, origin, from_host: host, image, mounts, command, timeout } = options;
+        let (runtime, mut repository) = (&self.runtime()?, repository.open()?);
+        let listing = repository.list()?;
+        let query = RestoreQuery { volume, at, origin, host, ..RestoreQuery::default() };
+        let (items, notes) = choose_items(&runtime.volumes(), &mut repository, &listing, &query)?;
+        if let Some(name) = mounts.keys().find(|name| items.iter().all(|item| item.volume != **name)) {
+            return Err(Error::bad_argument(format!(
+                "cannot mount volume {name}: it was not saved together with {volume}"
+            )));
+        }
+        let mounts = mounts.iter().map(|(name, target)| volume_mount(name, "", target)).collect();
+        let verifier = Verifier {
+            runtime,
+            operation: &runtime.volumes().start_local_operation()?,
+            items: &items,
+            template: ContainerConfig { image: image.clone(), mounts, ..ContainerConfig::default() },
+            contents: &[],
+            command,
+            timeout: *timeout,
+            progress: &Progress::default(),
+        };
+        let (exit_code, output) = verifier.run(&mut repository)?;
+        Ok(Verification { items, notes, output, exit_code })
     }
 
     /// The snapshots that skep has saved in a repository, oldest first.
@@ -145,8 +321,37 @@ impl Engine {
     /// # Errors
     /// The repository cannot be opened or read.
     pub fn list_backups(&self, repository: &RepositoryFiles) -> Result<Vec<BackupSnapshot>> {
-        let snapshots = RepositoryClient::open(&repository.read()?, &Progress::default())?.snapshots()?;
-        Ok(snapshots.iter().map(to_api_snapshot).collect())
+        Ok(repository.open()?.list()?.entries.iter().map(|entry| Snapshot::parse(entry).to_api()).collect())
+    }
+
+    /// As [`Self::list_backups`], with the tags, and with the IDs of the snapshots that are known to be damaged.
+    ///
+    /// # Errors
+    /// As [`Self::list_backups`].
+    pub fn list_backup_catalog(&self, repository: &RepositoryFiles) -> Result<ListCatalogResponse> {
+        let mut repository = repository.open()?;
+        let entries = repository.list()?.entries;
+        Ok(ListCatalogResponse {
+            damaged_snapshots: repository.find_damaged(&entries)?,
+            entries,
+            ..ListCatalogResponse::default()
+        })
+    }
+
+    /// Looks for missing and damaged objects, and has later backups upload their data again.
+    ///
+    /// # Errors
+    /// The repository cannot be used. Damage is not an error, but part of the report.
+    pub fn check_backups(&self, repository: &RepositoryFiles, reads_data: bool) -> Result<CheckReport> {
+        repository.open()?.check(reads_data, true)
+    }
+
+    /// Marks the data that no snapshot needs, and deletes what was marked a day ago.
+    ///
+    /// # Errors
+    /// The repository is damaged or cannot be written.
+    pub fn prune_backups(&self, repository: &RepositoryFiles) -> Result<()> {
+        repository.open()?.prune()
     }
 
     /// Downloads a snapshot of the swarm's state and its key to two new files with mode 0600.
@@ -160,6 +365,22 @@ impl Engine {
         file: &Path,
         key_file: &Path,
     ) -> Result<()> {
-        swarm_state::fetch(&self.runtime()?.volumes(), &repository.read()?, at, file, key_file)
+        self.fetch_swarm_snapshot_from(repository, at, "", file, key_file).map(drop)
+    }
+
+    /// As [`Self::fetch_swarm_snapshot`], among the origins with this prefix. Returns the snapshot that it has taken.
+    ///
+    /// # Errors
+    /// As [`Self::fetch_swarm_snapshot`].
+    pub fn fetch_swarm_snapshot_from(
+        &self,
+        repository: &RepositoryFiles,
+        at: &str,
+        origin: &str,
+        file: &Path,
+        key_file: &Path,
+    ) -> Result<Selection> {
+        let query = RestoreQuery { at, origin, ..RestoreQuery::default() };
+        swarm_state::fetch(&self.runtime()?.volumes(), &repository.read()?, &query, file, key_file)
     }
 }

@@ -15,7 +15,7 @@ use jiff::Timestamp;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use serde::{Deserialize, Serialize};
 use skep_image::Environment;
-use skep_volumes::{Access, NewSnapshot, Pass, Progress, Repository, Retention, Snapshot};
+use skep_volumes::{Access, CheckOptions, CheckReport, NewSnapshot, Pass, Progress, Repository, Snapshot};
 
 /// The first argument with which the engine re-executes the program. Its `main` must then call [`run_helper`].
 pub const HELPER_COMMAND: &str = "__backup";
@@ -27,10 +27,13 @@ pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) enum Request {
     Open { access: Access, create: bool },
     List,
-    BackUp { source: OsString, is_live: bool, name: String, hostname: String, tags: Vec<String> },
+    BackUp { source: OsString, is_live: bool, name: String, parent: Option<String>, tags: Vec<String>, time: Timestamp },
     Restore { id: String, target: OsString },
-    Forget { tags: Vec<String>, keep: [u32; 6], spared: String },
+    FindDamaged { ids: Vec<String> },
+    Remove { ids: Vec<String> },
+    Check(CheckOptions),
     Prune,
+    PruneIfDue,
 }
 
 /// A request gets any number of `Progress` messages, and then one of the others.
@@ -44,7 +47,9 @@ pub(super) enum Response {
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Outcome {
     pub(super) snapshots: Vec<Snapshot>,
-    pub(super) forgotten: u64,
+    /// The IDs of damaged snapshots.
+    pub(super) damaged: Vec<String>,
+    pub(super) check: CheckReport,
 }
 
 pub(super) fn send_message(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()> {
@@ -106,21 +111,29 @@ fn execute(
         (_, None) => {
             return Ok(Response::Failed { message: "the repository is not open".to_owned(), is_retryable: false });
         }
-        (Request::List, Some(repository)) => outcome.snapshots = repository.snapshots()?,
-        (Request::BackUp { source, is_live, name, hostname, tags }, Some(repository)) => {
+        (Request::List, Some(repository)) => {
+            let listing = repository.list()?;
+            (outcome.snapshots, outcome.damaged) = (listing.snapshots, listing.unreadable);
+        }
+        (Request::BackUp { source, is_live, name, parent, tags, time }, Some(repository)) => {
             let pass = if is_live { Pass::Live } else { Pass::Final };
-            let new = NewSnapshot { name, hostname, tags, time: Timestamp::now() };
-            outcome.snapshots.push(repository.back_up(Path::new(&source), pass, &new, progress)?);
+            let new = NewSnapshot { name, hostname: crate::host::hostname(), tags, time };
+            outcome.snapshots.push(repository.back_up_after(
+                parent.as_deref(),
+                Path::new(&source),
+                pass,
+                &new,
+                progress,
+            )?);
         }
         (Request::Restore { id, target }, Some(repository)) => repository.restore(&id, Path::new(&target), progress)?,
-        (Request::Forget { tags, keep: [last, hourly, daily, weekly, monthly, yearly], spared }, Some(repository)) => {
-            outcome.forgotten = repository.forget_except(
-                &tags,
-                &Retention { last, hourly, daily, weekly, monthly, yearly },
-                &spared,
-            )?;
+        (Request::FindDamaged { ids }, Some(repository)) => {
+            outcome.damaged = repository.damaged_among(&ids, progress)?
         }
-        (Request::Prune, Some(repository)) => repository.prune()?,
+        (Request::Remove { ids }, Some(repository)) => repository.remove_snapshots(&ids)?,
+        (Request::Check(options), Some(repository)) => outcome.check = repository.check(&options, progress)?,
+        (Request::PruneIfDue, Some(repository)) if !repository.is_prune_due()? => {}
+        (Request::Prune | Request::PruneIfDue, Some(repository)) => repository.prune()?,
     }
     Ok(Response::Done(outcome))
 }

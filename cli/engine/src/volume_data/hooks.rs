@@ -25,12 +25,16 @@ pub(crate) enum HookTarget<'a> {
 
 impl HookTarget<'_> {
     /// The ID of the container. Waits up to `timeout` for a task to run and to pass its first health check.
-    pub(super) fn find_container(self, runtime: &Runtime, volume: &str, timeout: Duration) -> Result<String> {
+    pub(super) fn find_container(self, runtime: &Runtime, volumes: &[String], timeout: Duration) -> Result<String> {
+        let volume = volumes.join(" or ");
         let deadline = Instant::now() + timeout;
         let is_starting =
             |user: &VolumeUser| user.state.health.as_ref().is_some_and(|it| it.status == HealthStatus::Starting);
         loop {
-            let mut users = runtime.volumes().users(volume)?;
+            let mut users =
+                volumes.iter().map(|name| runtime.volumes().users(name)).collect::<Result<Vec<_>, _>>()?.concat();
+            users.sort_by(|a, b| a.record.id.cmp(&b.record.id));
+            users.dedup_by(|a, b| a.record.id == b.record.id);
             users.retain(|user| matches!(user.state.status, Status::Running | Status::Paused) && self.includes(user));
             if matches!(self, Self::OnlyContainer) && users.len() != 1 {
                 return Err(Error::conflict(format!(

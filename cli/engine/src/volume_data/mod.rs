@@ -8,16 +8,17 @@ mod clone;
 mod commands;
 mod helper;
 pub(crate) mod hooks;
+pub(crate) mod identity;
 pub(crate) mod repository;
 pub(crate) mod restore;
-pub(crate) mod snapshots;
 pub(crate) mod swarm_state;
+pub(crate) mod verify;
 
 use std::sync::atomic::Ordering;
 
 use skep_volumes::Progress;
 
-pub use commands::RepositoryFiles;
+pub use commands::{RepositoryFiles, RestoreOptions, Verification, VerifyOptions};
 pub use helper::{HELPER_COMMAND, run_helper};
 
 use crate::ErrorKind;
@@ -40,4 +41,8 @@ fn check_not_cancelled(progress: &Progress) -> Result<()> {
 
 pub(crate) fn thread_error(error: std::io::Error) -> Error {
     Error::new(ErrorKind::Unavailable, format!("cannot start a thread: {error}"))
+}
+
+pub(crate) fn now_ns() -> i64 {
+    i64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX)
 }

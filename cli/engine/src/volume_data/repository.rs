@@ -8,15 +8,35 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 
-use skep_cluster::api::{BackupPolicy, BackupRetention};
-use skep_volumes::{Access, Pass, Progress, Snapshot};
+use jiff::Timestamp;
+use skep_cluster::api::{CatalogEntry, CheckReport};
+use skep_cluster::catalog::{self, BackupRequest, RestoreQuery, SKEP_TAG, Selection, SnapshotPlan};
+use skep_volumes::{Access, CheckOptions, Pass, Progress, Snapshot};
 
 use super::helper::{HELPER_COMMAND, Outcome, PROGRESS_INTERVAL, Request, Response, send_message};
-use super::snapshots::{SKEP_TAG, SnapshotIdentity, has_tag};
 use super::{check_not_cancelled, to_error};
 use crate::ErrorKind;
 use crate::error::{Error, Result};
-use crate::host::hostname;
+
+/// The snapshots that skep has saved, oldest first.
+pub(crate) struct Listing {
+    pub(crate) entries: Vec<CatalogEntry>,
+    /// Says so if some snapshots cannot be read.
+    pub(crate) note: Option<String>,
+}
+
+pub(super) fn to_entry(Snapshot { id, time, hostname, tags, bytes }: Snapshot) -> CatalogEntry {
+    let limit = if time < Timestamp::UNIX_EPOCH { i64::MIN } else { i64::MAX };
+    CatalogEntry { id, time_ns: i64::try_from(time.as_nanosecond()).unwrap_or(limit), hostname, bytes, tags }
+}
+
+pub(super) fn from_entry(CatalogEntry { id, time_ns, hostname, bytes, tags }: CatalogEntry) -> Snapshot {
+    Snapshot { id, time: to_timestamp(time_ns), hostname, tags, bytes }
+}
+
+fn to_timestamp(time_ns: i64) -> Timestamp {
+    Timestamp::from_nanosecond(time_ns.into()).unwrap_or_default()
+}
 
 /// An open repository. The helper is killed when this is dropped, or when the thread that opened it ends.
 pub(crate) struct RepositoryClient {
@@ -49,45 +69,96 @@ impl RepositoryClient {
         Ok(client)
     }
 
-    /// The snapshots that skep has saved, oldest first.
-    pub(crate) fn snapshots(&mut self) -> Result<Vec<Snapshot>> {
-        Ok(self.call(&Request::List)?.snapshots.into_iter().filter(|it| has_tag(it, SKEP_TAG)).collect())
+    pub(crate) fn list(&mut self) -> Result<Listing> {
+        let Outcome { mut snapshots, damaged, .. } = self.call(&Request::List)?;
+        snapshots.retain(|snapshot| snapshot.tags.iter().any(|tag| tag == SKEP_TAG));
+        let note = damaged.first().map(|id| {
+            format!("snapshot {id:.8} cannot be read, so a newer backup may be lost: run `skep backup check`")
+        });
+        Ok(Listing { entries: snapshots.into_iter().map(to_entry).collect(), note })
     }
 
-    /// The snapshot that an earlier attempt of the same operation has saved.
-    pub(super) fn find_saved(&mut self, identity: &SnapshotIdentity) -> Result<Option<Snapshot>> {
-        let Some(tag) = &identity.operation_tag else { return Ok(None) };
-        Ok(self.snapshots()?.into_iter().find(|snapshot| has_tag(snapshot, tag)))
+    /// Chooses the set to restore. The other snapshots are examined only if that one is damaged.
+    pub(crate) fn select(&mut self, listing: &Listing, query: &RestoreQuery<'_>) -> Result<Selection> {
+        let query = RestoreQuery { now_ns: super::now_ns(), ..*query };
+        let mut selection = catalog::select(&listing.entries, &query)?;
+        if !self.find_damaged(&selection.entries)?.is_empty() {
+            let damaged = &self.find_damaged(&listing.entries)?;
+            selection = catalog::select(&listing.entries, &RestoreQuery { damaged, ..query })?;
+        }
+        selection.notes.extend(listing.note.clone());
+        Ok(selection)
     }
 
-    pub(super) fn back_up(&mut self, source: &Path, pass: Pass, identity: &SnapshotIdentity) -> Result<Snapshot> {
+    pub(super) fn find_damaged(&mut self, entries: &[CatalogEntry]) -> Result<Vec<String>> {
+        Ok(self.call(&Request::FindDamaged { ids: entries.iter().map(|entry| entry.id.clone()).collect() })?.damaged)
+    }
+
+    /// Saves the files in `source` under the path `name`.
+    pub(super) fn back_up(
+        &mut self,
+        source: &Path,
+        pass: Pass,
+        name: String,
+        plan: SnapshotPlan,
+        time_ns: i64,
+    ) -> Result<CatalogEntry> {
         let mut outcome = self.call(&Request::BackUp {
             source: source.into(),
             is_live: matches!(pass, Pass::Live),
-            name: identity.path.clone(),
-            hostname: hostname(),
-            tags: identity.group_tags.iter().chain(&identity.operation_tag).cloned().collect(),
+            name,
+            parent: plan.parent,
+            tags: plan.tags,
+            time: to_timestamp(time_ns),
         })?;
-        outcome.snapshots.pop().ok_or_else(|| Error::new(ErrorKind::Internal, "the backup helper saved no snapshot"))
+        outcome
+            .snapshots
+            .pop()
+            .map(to_entry)
+            .ok_or_else(|| Error::new(ErrorKind::Internal, "the backup helper saved no snapshot"))
     }
 
-    pub(super) fn restore(&mut self, snapshot: &Snapshot, target: &Path) -> Result<()> {
-        self.call(&Request::Restore { id: snapshot.id.clone(), target: target.into() }).map(drop)
+    pub(super) fn restore(&mut self, id: &str, target: &Path) -> Result<()> {
+        self.call(&Request::Restore { id: id.to_owned(), target: target.into() }).map(drop)
     }
 
-    /// Applies the policy's retention to the group of the snapshot `saved`, which always stays. Returns how many snapshots it removed.
-    pub(super) fn apply_retention(
-        &mut self,
-        saved: &Snapshot,
-        identity: &SnapshotIdentity,
-        policy: &BackupPolicy,
-    ) -> Result<u64> {
-        let Some(BackupRetention { last, hourly, daily, weekly, monthly, yearly }) = policy.keep else { return Ok(0) };
-        let keep = [last, hourly, daily, weekly, monthly, yearly];
-        let outcome = self.call(&Request::Forget { tags: identity.group_tags.clone(), keep, spared: saved.id.clone() });
-        Ok(outcome
-            .map_err(|error| error.because("the backup was saved, but old snapshots cannot be removed"))?
-            .forgotten)
+    /// Removes the snapshots that have expired with the set `saved`, and returns their number.
+    pub(super) fn apply_retention(&mut self, request: &BackupRequest<'_>, saved: &[CatalogEntry]) -> Result<u64> {
+        let removed = self.remove_expired(request, saved);
+        removed.map_err(|error| error.because("the backup was saved, but old snapshots cannot be removed"))
+    }
+
+    fn remove_expired(&mut self, request: &BackupRequest<'_>, saved: &[CatalogEntry]) -> Result<u64> {
+        if request.policy.keep.is_none() {
+            return Ok(0);
+        }
+        let entries = self.list()?.entries;
+        if request.expired(&entries, saved, &[])?.is_empty() {
+            return Ok(0);
+        }
+        let damaged = self.call(&Request::FindDamaged { ids: request.governed_ids(&entries, saved) })?.damaged;
+        if let Some(entry) = saved.iter().find(|entry| damaged.contains(&entry.id)) {
+            let id = &entry.id;
+            return Err(Error::conflict(format!(
+                "the new snapshot {id:.8} is damaged: run `skep backup check`, and back up again"
+            )));
+        }
+        let ids = request.expired(&entries, saved, &damaged)?;
+        let count = ids.len() as u64;
+        self.call(&Request::Remove { ids }).map(|_| count)
+    }
+
+    /// Looks for damage. With `repairs`, later backups upload the damaged data again.
+    pub(crate) fn check(&mut self, reads_data: bool, repairs: bool) -> Result<CheckReport> {
+        let mut options = CheckOptions::default();
+        (options.reads_data, options.repairs) = (reads_data, repairs);
+        let skep_volumes::CheckReport { problems, damaged_snapshots, snapshots, packs, bytes_read, .. } =
+            self.call(&Request::Check(options))?.check;
+        Ok(CheckReport { problems, damaged_snapshots, snapshots, packs, bytes_read })
+    }
+
+    pub(super) fn prune_if_due(&mut self) -> Result<()> {
+        self.call(&Request::PruneIfDue).map(drop)
     }
 
     pub(crate) fn prune(&mut self) -> Result<()> {

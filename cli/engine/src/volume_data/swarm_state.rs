@@ -4,14 +4,13 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use skep_cluster::api::BackupPolicy;
+use skep_cluster::catalog::{self, BackupRequest, RestoreQuery, Selection};
 use skep_common::files::{self, Durability};
 use skep_runtime::Volumes;
-use skep_volumes::{Access, Pass, Progress, Snapshot};
+use skep_volumes::{Access, Pass, Progress};
 use tempfile::NamedTempFile;
 
 use super::repository::RepositoryClient;
-use super::snapshots::{SnapshotIdentity, SnapshotQuery};
 use crate::error::{Error, Result};
 
 const STATE_FILE: &str = "swarm.snapshot";
@@ -21,6 +20,8 @@ const KEY_FILE: &str = "swarm.snapshot.key";
 pub(crate) struct SwarmState {
     pub(crate) content: Vec<u8>,
     pub(crate) key: Vec<u8>,
+    /// The host names of the swarm's nodes, and when each joined.
+    pub(crate) nodes: Vec<(String, i64)>,
 }
 
 impl SwarmState {
@@ -29,27 +30,37 @@ impl SwarmState {
         &self,
         volumes: &Volumes,
         repository: &mut RepositoryClient,
-        policy: &BackupPolicy,
-        operation_id: &str,
-    ) -> Result<(Snapshot, u64)> {
-        let identity = SnapshotIdentity::for_swarm(policy, operation_id);
-        let snapshot = match repository.find_saved(&identity)? {
-            Some(snapshot) => snapshot,
+        request: &BackupRequest<'_>,
+    ) -> Result<(Selection, u64)> {
+        let entries = repository.list()?.entries;
+        let mut identity = catalog::swarm_identity(&entries, request.writer);
+        catalog::adopt_legacy_states(&mut identity, &entries, &self.nodes);
+        let saved = match request.find_saved(&entries, &identity) {
+            Some(entries) => Selection { entries, notes: Vec::new() },
             None => {
                 let operation = volumes.start_local_operation()?;
                 let directory = operation.run_directory();
                 for (name, content) in [(STATE_FILE, &self.content), (KEY_FILE, &self.key)] {
                     files::replace(&directory.join(name), content, 0o600, Durability::Volatile)?;
                 }
-                repository.back_up(&directory, Pass::Final, &identity)?
+                let plan = request.plan(&entries, "", &mut identity);
+                let notes = plan.notes.clone();
+                let entry = repository.back_up(&directory, Pass::Final, "/swarm".to_owned(), plan, request.now_ns)?;
+                Selection { entries: vec![entry], notes }
             }
         };
-        let forgotten = repository.apply_retention(&snapshot, &identity, policy)?;
-        Ok((snapshot, forgotten))
+        let forgotten = repository.apply_retention(request, &saved.entries)?;
+        Ok((saved, forgotten))
     }
 }
 
-pub(super) fn fetch(volumes: &Volumes, access: &Access, at: &str, file: &Path, key_file: &Path) -> Result<()> {
+pub(super) fn fetch(
+    volumes: &Volumes,
+    access: &Access,
+    query: &RestoreQuery<'_>,
+    file: &Path,
+    key_file: &Path,
+) -> Result<Selection> {
     if let Some(path) = [file, key_file].into_iter().find(|path| path.symlink_metadata().is_ok()) {
         return Err(Error::conflict(format!("{} already exists: remove it, or name another file", path.display())));
     }
@@ -58,9 +69,10 @@ pub(super) fn fetch(volumes: &Volumes, access: &Access, at: &str, file: &Path, k
     let directory = operation.run_directory().join("swarm");
     files::make_directory(&directory)?;
     let mut repository = RepositoryClient::open(access, &Progress::default())?;
-    let snapshot =
-        SnapshotQuery { at, ..SnapshotQuery::default() }.select(repository.snapshots()?, jiff::Timestamp::now())?;
-    repository.restore(&snapshot, &directory)?;
+    let listing = repository.list()?;
+    let selection = repository.select(&listing, &RestoreQuery { is_single_volume: true, ..*query })?;
+    let snapshot = &selection.entries[0];
+    repository.restore(&snapshot.id, &directory)?;
     for name in [STATE_FILE, KEY_FILE] {
         if !directory.join(name).symlink_metadata().is_ok_and(|status| status.is_file()) {
             return Err(Error::conflict(format!(
@@ -73,7 +85,8 @@ pub(super) fn fetch(volumes: &Volumes, access: &Access, at: &str, file: &Path, k
     copy_to_new_file(&directory.join(STATE_FILE), file).map_err(|error| {
         fs::remove_file(key_file).ok();
         Error::file("write", file)(error)
-    })
+    })?;
+    Ok(selection)
 }
 
 /// Creates `target` with mode 0600, completely or not at all.

@@ -3,8 +3,10 @@
 //! A deposed leader's step can arrive at any time. It waits for the operation's current step, and the state on disk then makes it
 //! a repetition, a no-op or a refusal.
 
+pub(super) mod probe;
 mod steps;
 mod transfer;
+mod verify;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -128,6 +130,9 @@ impl NodeVolumes {
             runtime: self.machine.runtime.clone(),
             policy: operation.backup.clone().unwrap_or_default(),
             operation,
+            details: request.details.clone().unwrap_or_default(),
+            writer: request.writer.clone(),
+            is_read_only: request.is_read_only,
             access: Access { url: repository.url, password: repository.password, credentials: repository.credentials },
             progress: progress.clone(),
             _guard: guard,
@@ -142,7 +147,10 @@ impl NodeVolumes {
         source: &dyn VolumeSource,
     ) -> Result<VolumeStepResult, ExecutorError> {
         let work = match request.action() {
-            VolumeAction::Probe => Step::probe,
+            VolumeAction::Probe => {
+                let request = request.clone();
+                return step.run_blocking(move |step| probe::run(&step.runtime, &request)).await;
+            }
             VolumeAction::Offer => Step::offer,
             VolumeAction::Lock => Step::lock,
             VolumeAction::Install => Step::install,
@@ -152,6 +160,8 @@ impl NodeVolumes {
             VolumeAction::OpenRepository => Step::open_repository,
             VolumeAction::ListSnapshots => Step::list_snapshots,
             VolumeAction::Prune => Step::prune,
+            VolumeAction::Check => Step::check,
+            VolumeAction::Verify => return verify::run(&self.machine, step, request).await,
             VolumeAction::BackUpSwarm => return step.back_up_swarm().await,
             VolumeAction::Receive => {
                 let pulls = async {

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use skep_cluster::api::VolumeAction::{DeleteSource, Discard, Install, Lock, Probe, Receive, Release, Stage};
 use skep_cluster::api::VolumePhase::{self, Complete, Copying, Failed, Finalizing};
+use skep_cluster::api::{DataIdentity, OperationDetails};
 use skep_image::PullOptions;
 use skep_runtime::{Roots, Runtime, Volumes};
 use tempfile::TempDir;
@@ -14,6 +15,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::docker::swarm::Advertised;
 use crate::executor::NodeExecutor;
+use crate::volume_data::identity;
 
 const ID: &str = "operation1";
 
@@ -106,6 +108,10 @@ async fn move_tolerates_early_repeated_and_late_steps() {
         fs::write(destination.file(), "third").unwrap();
     }
 
+    let original = identity::get(&source.volumes, "data").unwrap();
+    let moved = &destination.run(Install, Finalizing).await.unwrap().identities["data"];
+    assert!(moved.id == original.id && moved.generation > original.generation);
+
     source.run(DeleteSource, Complete).await.unwrap();
     destination.run(Release, Complete).await.unwrap();
     destination.run(Discard, Failed).await.unwrap();
@@ -148,4 +154,30 @@ async fn leaving_the_swarm_unlocks_volumes_and_withdraws_offers() {
     assert!(node.connect("data").await.is_err());
     assert!(!node.run(Lock, Finalizing).await.unwrap_err().is_retryable());
     node.volumes.remove("data", false).unwrap();
+}
+
+#[tokio::test]
+async fn a_backup_refuses_other_and_older_data() {
+    let node = Node::with_volume();
+    let found = identity::update(&node.volumes, "data", |identity| identity.generation = 5).unwrap();
+    for (id, generation, error) in
+        [("other", 5, Some("other data")), (&found.id, 6, Some("older data")), (&found.id, 4, None)]
+    {
+        let expected = [("data".to_owned(), DataIdentity { id: id.to_owned(), generation, ..found.clone() })].into();
+        let step = VolumeStep {
+            action: Stage.into(),
+            operation: Some(VolumeOperation {
+                id: ID.to_owned(),
+                volumes: vec!["data".to_owned()],
+                ..Default::default()
+            }),
+            details: Some(OperationDetails { expected, ..OperationDetails::default() }),
+            ..VolumeStep::default()
+        };
+        let result = node.host.run_step(step, Arc::clone(&node.source), Arc::default()).await;
+        match error {
+            Some(error) => assert!(result.unwrap_err().to_string().contains(error)),
+            None => assert_eq!(result.unwrap().error, ""),
+        }
+    }
 }

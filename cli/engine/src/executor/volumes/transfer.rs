@@ -9,7 +9,8 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Weak};
 
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::VolumeOperation;
+use skep_cluster::api::{DataIdentity, VolumeOperation};
+use skep_cluster::catalog;
 use skep_cluster::executor::{Duplex, ExecutorError, VolumeSource};
 use skep_runtime::Volumes;
 use skep_volumes::{Pass, Progress, receive_tree, send_tree};
@@ -20,6 +21,7 @@ use super::{ActiveOperation, CancelOnDrop, to_step_error};
 use crate::ErrorKind;
 use crate::error::{Error, Result, chain_of};
 use crate::executor::run_on_own_thread;
+use crate::volume_data::identity::{self, IdentityRecord};
 use crate::volume_data::{from_volumes_error, thread_error};
 
 const HEADER_BYTES_MAX: u64 = 4 << 20;
@@ -33,6 +35,8 @@ struct Header {
     options: BTreeMap<String, String>,
     /// The operation has locked the volume, so this transfer can be the final pass.
     is_locked: bool,
+    /// Absent if the source runs release 0.2.0.
+    identity: Option<IdentityRecord>,
 }
 
 /// A node's permission to read volumes. Dropping it ends the transfers.
@@ -98,7 +102,8 @@ pub(super) async fn start_sending(
         operation.check_not_ended()?;
         let is_locked = operation.has_locked(&name)?;
         let volume = volumes.get(&name)?;
-        let header = Header { labels: volume.labels, options: volume.options, is_locked };
+        let identity = Some(identity::get(&volumes, &name)?.into());
+        let header = Header { labels: volume.labels, options: volume.options, is_locked, identity };
         let send = move || {
             if let Err(error) = send_volume(&header, &volume.mountpoint, &socket, &progress) {
                 // The destination reports it to the leader.
@@ -155,12 +160,20 @@ fn receive_volume(step: &Step, name: &str, socket: &UnixStream) -> Result<()> {
     if is_final && !header.is_locked {
         return Err(Error::new(ErrorKind::Unavailable, format!("volume {name} is not locked on the source node")));
     }
+    let source = header.identity.map(DataIdentity::from);
+    if let Some(source) = &source {
+        catalog::check_expected(name, source, step.details.expected.get(name))?;
+    }
     let operation = step.open_operation()?;
     let staging = operation.staging(name)?;
     staging.open(&header.labels, &header.options)?;
     receive_tree(&staging.data(), &staging.state(), step.pass(), input, socket, &step.progress)
         .map_err(from_volumes_error)?;
     if is_final {
+        identity::update_staged(&staging, |new| match &source {
+            Some(source) => *new = catalog::moved_identity(source),
+            None => new.predates_ids = true,
+        })?;
         staging.mark_complete()?;
     }
     Ok(())
