@@ -20,7 +20,7 @@ use crate::tree::stamp::Stamper;
 use crate::tree::walk::Walk;
 use crate::{Pass, Progress};
 
-/// From this size on, a file has fingerprints, and several threads copy it in the final pass.
+/// From this size on, a file can have fingerprints, and several threads copy it in the final pass.
 const LARGE_FILE_BYTES: u64 = 4 << 20;
 const THREADS_MAX: usize = 8;
 
@@ -40,19 +40,33 @@ pub fn supports_reflinks(source: &Path, target: &Path) -> bool {
 /// # Errors
 /// Fails if the source cannot be read or the target cannot be written.
 pub fn clone_tree(source: &Path, target: &Path, state: &Path, pass: Pass, progress: &Progress) -> Result<()> {
+    clone_with_cache(source, target, state, pass, progress, skep_common::procfs::memory_total_bytes() / 8)
+}
+
+/// The first `cache_bytes` of the tree get no fingerprints: comparing with a copy in the page cache is faster.
+fn clone_with_cache(
+    source: &Path,
+    target: &Path,
+    state: &Path,
+    pass: Pass,
+    progress: &Progress,
+    cache_bytes: u64,
+) -> Result<()> {
     let (mut walk, mut state, mut stamper) = (Walk::new(source, pass)?, State::open(state)?, Stamper::new()?);
     let mut mirror = Mirror::new(create_root(target)?);
     // The old records stay readable through their descriptor.
     state.remove_list(UPDATED)?;
     let mut records = state.create_list(UPDATED)?;
     let threads = if pass == Pass::Final { skep_common::procfs::processor_count().min(THREADS_MAX) } else { 1 };
-    let mut copier = Copier { threads, buffers: Buffers::default(), device_without_reflinks: None, progress };
+    let mut copier =
+        Copier { threads, cache_bytes, buffers: Buffers::default(), device_without_reflinks: None, progress };
     while let Some((path, inode)) = walk.next_entry()? {
         progress.check_cancelled()?;
         if let Some(structure) = walk.classify(&path, &inode)? {
             mirror.add_structure(&path, structure)?;
             continue;
         }
+        copier.cache_bytes = copier.cache_bytes.saturating_sub(inode.status.len());
         // The file's other names are linked after its record is written.
         let stamp_target = if inode.status.nlink() > 1 { Stamper::stamp_without_ctime } else { Stamper::stamp };
         let copy = mirror.add_file(&path)?;
@@ -92,6 +106,8 @@ pub fn clone_tree(source: &Path, target: &Path, state: &Path, pass: Pass, progre
 /// Copies the content of the files of one pass.
 struct Copier<'a> {
     threads: usize,
+    /// How much more of the tree is expected to fit into the page cache.
+    cache_bytes: u64,
     buffers: Buffers,
     device_without_reflinks: Option<u64>,
     progress: &'a Progress,
@@ -114,7 +130,9 @@ impl Copier<'_> {
             return set_size(to, size).map(|()| None);
         }
         let (old_size, is_large) = (copy.status.len().min(size), size >= LARGE_FILE_BYTES);
-        let fingerprints = (is_large && fingerprints::are_fast()).then(|| open_fingerprints(size)).transpose()?;
+        let fingerprints = (is_large && self.cache_bytes == 0 && fingerprints::are_fast())
+            .then(|| open_fingerprints(size))
+            .transpose()?;
         let patch = Patch { from, size, to, old_size, fingerprints: fingerprints.as_ref(), progress: self.progress };
         patch.apply(if is_large { self.threads } else { 1 }, &mut self.buffers)?;
         Ok(fingerprints)
@@ -132,5 +150,29 @@ impl Copier<'_> {
             Err(error) => return Err(error.into()),
         }
         Ok(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+
+    #[test]
+    fn large_file_is_exact_after_a_change_that_keeps_its_mtime() {
+        for cache_bytes in [0, u64::MAX] {
+            let root = tempfile::tempdir_in("/dev/shm").unwrap();
+            let [source, target, state] = ["source", "target", "state"].map(|name| root.path().join(name));
+            std::fs::create_dir(&source).unwrap();
+            let file = File::create(source.join("file")).unwrap();
+            file.write_all_at(&vec![1; LARGE_FILE_BYTES as usize + 5], 0).unwrap();
+            for (pass, offset) in [(Pass::Live, 0), (Pass::Live, 70_000), (Pass::Final, LARGE_FILE_BYTES)] {
+                file.write_all_at(b"new", offset).unwrap();
+                file.set_modified(std::time::UNIX_EPOCH).unwrap();
+                clone_with_cache(&source, &target, &state, pass, &Progress::default(), cache_bytes).unwrap();
+                assert!(std::fs::read(source.join("file")).unwrap() == std::fs::read(target.join("file")).unwrap());
+            }
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Fingerprints of the blocks of a large local copy, so that a later pass reads the source and not the copy as well.
 //!
-//! A fingerprint is the block's AES-GCM tag under a random key, which is several times faster than a cryptographic hash.
+//! A fingerprint is the block's AES-GCM tag under a random key, which is faster than a cryptographic hash.
 //! Neither key nor tags leave the private state directory, so two blocks collide with a probability below 2^-115,
 //! whoever chooses them. The ciphertext is discarded, which is why the nonce may be constant.
 //!
@@ -64,7 +64,9 @@ impl Fingerprints {
         read_up_to(&self.file, tag_position(offset), old.as_flattened_mut())?;
         let mut new = old;
         for (block, field) in segment.chunks(BLOCK_BYTES).zip(&mut new) {
-            block.clone_into(scratch);
+            scratch.clear();
+            // glibc copies larger pieces with `rep movsb`, which takes three times as long as the cipher on some AMD CPUs.
+            block.chunks(2048).for_each(|piece| scratch.extend_from_slice(piece));
             let nonce = Nonce::assume_unique_for_key([0; NONCE_LEN]);
             let tag = self.key.seal_in_place_separate_tag(nonce, Aad::empty(), scratch).map_err(cipher_error)?;
             field.copy_from_slice(tag.as_ref());
