@@ -1,4 +1,4 @@
-//! The downtime of a volume move, and backup and restore beside restic: for one large file, and for many small ones.
+//! The downtime of a move, the freeze of a backup, and backup and restore beside restic: for one large file, and for many small ones.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -21,6 +21,7 @@ const MIB: usize = 1024;
 const FILES_PER_MIB: usize = 5;
 /// PostgreSQL's.
 const PAGE: usize = 8192;
+const EXT4_MAGIC: rustix::fs::FsWord = 0xef53;
 const POLL: Duration = Duration::from_millis(10);
 const LIMIT: Duration = Duration::from_secs(600);
 const DOWNTIME: &str = "move, downtime";
@@ -44,6 +45,8 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     };
     println!("\nmoving a database and a file of {mib} MiB, of which every 100th page changes after the live copy:");
     moves(mib, rounds)?.print(&[(DOWNTIME, Target::Most(5000.0))]);
+    println!("\na backup with `pause` on ext4, while a container rewrites four pages of a file of {mib} MiB:");
+    freezes(mib, rounds)?.print(&[]);
     println!("\na file of {mib} MiB and a repository in a directory; every time includes a final syncfs:");
     backups(rounds, |volume| files::file(&volume.join("large"), mib))?.print(&TARGETS);
     let small = |count: usize| {
@@ -92,6 +95,52 @@ fn moves(mib: usize, rounds: usize) -> Result<Table> {
         volumes::wait_names(source, &[]);
         database.assert_intact_on(destination);
     }
+    Ok(table)
+}
+
+/// The freeze is the longest time between two writes of the container.
+fn freezes(mib: usize, rounds: usize) -> Result<Table> {
+    const WRITER: &str =
+        "while sleep 0.02; do dd if=/dev/urandom of=/data/large bs=8k count=4 conv=notrunc 2>/dev/null; done";
+    let lab = Lab::new(1)?;
+    let node = lab.node(1);
+    let [disk, password, repository] =
+        ["disk", "password", "repository"].map(|name| node.home.join(name).display().to_string());
+    fs::create_dir_all(&node.root)?;
+    if rustix::fs::statfs(&node.root)?.f_type != EXT4_MAGIC {
+        File::create(&disk)?.set_len((3 * mib as u64 + 512) << 20)?;
+        program::tool(&["mkfs.ext4", "-q", &disk])?;
+        program::tool(&["mount", "-o", "loop", &disk, &node.root.to_string_lossy()])?;
+    }
+    fs::write(&password, "benchmark")?;
+    node.try_skep(&["volume", "create", "data"])?.success()?;
+    let large = volumes::path(node, "data").join("large");
+    files::file(&large, mib)?;
+    node.try_skep(&["run", "-d", "--name", "writer", "-v", "data:/data", "busybox", "sh", "-c", WRITER])?.success()?;
+    let mut table = Table::with_columns(vec!["skep"]);
+    for _ in 0..rounds {
+        sync(node)?;
+        let (begun, mut written, mut longest) = (Instant::now(), large.metadata()?.modified()?, Duration::ZERO);
+        let mut backup = node.spawn(&[
+            "volume",
+            "backup",
+            "data",
+            "--consistency=pause",
+            "--url",
+            &repository,
+            "--password-file",
+            &password,
+        ])?;
+        while backup.is_running() && begun.elapsed() < LIMIT {
+            thread::sleep(POLL);
+            let previous = std::mem::replace(&mut written, large.metadata()?.modified()?);
+            longest = longest.max(written.duration_since(previous)?);
+        }
+        backup.finish(Duration::ZERO)?.success()?;
+        ensure!(!longest.is_zero(), "the container did not write during the backup");
+        table.add("backup, freeze", "skep", longest);
+    }
+    node.try_skep(&["rm", "-f", "writer"])?.success()?;
     Ok(table)
 }
 
