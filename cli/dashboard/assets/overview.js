@@ -178,9 +178,12 @@ function ofService(service, { tone, word, reason, running, wanted, updated }) {
   };
 }
 
-function ofFailedBackup({ id, volume, node, message }) {
-  const name = [volume || "swarm state", node].filter(Boolean).join(" on ");
-  return { id, name, address: "#/volumes", tone: "bad", word: "backup failed", reason: message };
+function ofFailedBackup({ id, kind, volume, node, destination, message }) {
+  const isOfRepository = kind === "check" || kind === "prune";
+  const host = kind === "verify" ? destination : node;
+  const name = isOfRepository ? `target ${destination}` : [volume || "swarm state", host].filter(Boolean).join(" on ");
+  const word = `${kind === "swarm backup" ? "backup" : kind} failed`;
+  return { id, name, address: "#/volumes", tone: "bad", word, reason: message.replace(`${word}: `, "") };
 }
 
 function ofVolumeWarning(task) {

@@ -49,7 +49,7 @@ export function volumes() {
   const operations = table({
     name: "Operations",
     columns: OPERATION_COLUMNS,
-    empty: "No matching moves, backups or restores.",
+    empty: "No matching operations.",
   });
   const status = h("span", { class: "dim" }, "Measuring…");
   const notices = h("div", { class: "notices", role: "status" });

@@ -2,18 +2,29 @@
 
 use std::path::PathBuf;
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
+
+use super::volume::OperationFlags;
 
 /// `backup …`
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
+    /// Look for missing and damaged objects in a backup repository
+    Check(Check),
     /// List the snapshots in a backup repository
     #[command(visible_alias = "list")]
     Ls(List),
+    /// Free the space of removed snapshots in a backup repository
+    Prune(Maintenance),
+    /// Let a swarm that was restored from a snapshot write backups
+    Resume(Resume),
     /// Manage the repositories that the swarm backs up to
     #[command(subcommand, override_usage = "COMMAND")]
     Target(Target),
+    /// Restore a backup into scratch volumes, and test it with a command
+    Verify(Verify),
 }
 
 /// `backup target …`
@@ -59,6 +70,17 @@ pub(crate) struct Repository {
     pub credentials_file: Option<PathBuf>,
 }
 
+/// Which snapshot to take.
+#[derive(Debug, Args)]
+pub(crate) struct SnapshotChoice {
+    /// The snapshot: "latest", an ID, or a time for the last one up to then
+    #[arg(long, value_name = "string", default_value = "latest")]
+    pub at: String,
+    /// Choose among the snapshots of this origin, as "backup ls" shows it
+    #[arg(long, value_name = "string", value_parser = NonEmptyStringValueParser::new())]
+    pub origin: Option<String>,
+}
+
 /// How many snapshots to keep.
 #[derive(Debug, Args)]
 pub(crate) struct Retention {
@@ -93,6 +115,78 @@ pub(crate) struct List {
     /// The backup target
     #[arg(value_name = "TARGET", required_unless_present = "url", conflicts_with = "url")]
     pub target: Option<String>,
+}
+
+/// `backup prune`, and the same flags of `backup check`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] [TARGET]")]
+pub(crate) struct Maintenance {
+    #[command(flatten)]
+    pub repository: Repository,
+    #[command(flatten)]
+    pub operation: OperationFlags,
+    /// The backup target
+    #[arg(value_name = "TARGET", required_unless_present = "url", conflicts_with = "url")]
+    pub target: Option<String>,
+}
+
+/// `backup check`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] [TARGET]")]
+pub(crate) struct Check {
+    /// Also download and authenticate all data
+    #[arg(long)]
+    pub read_data: bool,
+    #[command(flatten)]
+    pub maintenance: Maintenance,
+}
+
+/// `backup resume`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS]")]
+pub(crate) struct Resume {
+    /// The original swarm still runs: write separate snapshots, and remove none of its snapshots
+    #[arg(long)]
+    pub drill: bool,
+    /// The original swarm is gone: continue its backups, and apply the retention to its snapshots
+    #[arg(long)]
+    pub replace_original: bool,
+}
+
+/// `backup verify`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] VOLUME [-- COMMAND [ARG...]]")]
+pub(crate) struct Verify {
+    /// The backup target
+    #[arg(long, value_name = "string", conflicts_with = "url")]
+    pub target: Option<String>,
+    #[command(flatten)]
+    pub snapshot: SnapshotChoice,
+    /// Among replicas, verify the one on this node; otherwise use the backups made on this host
+    #[arg(long, value_name = "string")]
+    pub from: Option<String>,
+    /// The node to run the command on (default: the one that has the volume)
+    #[arg(long, value_name = "string", conflicts_with = "url")]
+    pub node: Option<String>,
+    /// The service whose image and settings to use, if several mount the volume
+    #[arg(long, value_name = "string", conflicts_with = "url")]
+    pub service: Option<String>,
+    /// With --url: the image to run the command in
+    #[arg(long, value_name = "string", conflicts_with = "target")]
+    pub image: Option<String>,
+    /// With --url: the volume's path in the container, or VOLUME:PATH for another volume of the backup
+    #[arg(long, value_name = "list", conflicts_with = "target")]
+    pub mount: Vec<String>,
+    #[command(flatten)]
+    pub repository: Repository,
+    #[command(flatten)]
+    pub operation: OperationFlags,
+    /// The volume that was backed up
+    #[arg(value_name = "VOLUME")]
+    pub volume: String,
+    /// The command (default: the service's label skep.backup.verify.command)
+    #[arg(last = true, value_name = "COMMAND")]
+    pub command: Vec<String>,
 }
 
 /// `backup target create` and `update`
@@ -137,9 +231,8 @@ pub(crate) struct TargetNames {
 pub(crate) struct SnapshotFetch {
     #[command(flatten)]
     pub repository: Repository,
-    /// The snapshot: "latest", an ID, or a time for the last one before it
-    #[arg(long, value_name = "string", default_value = "latest")]
-    pub at: String,
+    #[command(flatten)]
+    pub snapshot: SnapshotChoice,
     /// The file to write; its key goes to FILE.key
     #[arg(value_name = "FILE")]
     pub file: PathBuf,

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use skep_common::duration;
 
 use super::ListFlags;
-use super::backup::{Output, Repository, Retention};
+use super::backup::{Output, Repository, Retention, SnapshotChoice};
 use crate::parse::env;
 use crate::parse::filter::{self, Filter};
 
@@ -14,7 +14,9 @@ use crate::parse::filter::{self, Filter};
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
-    /// Back up a volume
+    /// Let the tasks that wait for a volume's missing or outdated data start without it
+    AcceptLoss(AcceptLoss),
+    /// Back up a volume, together with the other volumes of its task
     Backup(Backup),
     /// Cancel a move, backup or restore, given its volume or its ID
     Cancel(Names),
@@ -33,9 +35,9 @@ pub(crate) enum Command {
     Move(Move),
     /// Remove unused local volumes
     Prune(Prune),
-    /// List the swarm's moves, backups and restores
+    /// List the swarm's moves, backups, restores, checks and verifications
     Ps(Output),
-    /// Restore a volume from a backup
+    /// Restore a volume, and those that were saved with it, from a backup
     Restore(Restore),
     /// Remove one or more volumes
     #[command(visible_alias = "remove")]
@@ -188,7 +190,7 @@ pub(crate) struct Move {
 
 /// `volume backup`
 #[derive(Debug, Args)]
-#[command(override_usage = "[OPTIONS] VOLUME")]
+#[command(override_usage = "[OPTIONS] VOLUME [VOLUME...]")]
 pub(crate) struct Backup {
     /// The backup target
     #[arg(long, value_name = "string", conflicts_with = "url")]
@@ -211,6 +213,18 @@ pub(crate) struct Backup {
     pub repository: Repository,
     #[command(flatten)]
     pub operation: OperationFlags,
+    /// The volume; with --url, several are saved as one set
+    #[arg(required = true, value_name = "VOLUME")]
+    pub volumes: Vec<String>,
+}
+
+/// `volume accept-loss`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] VOLUME")]
+pub(crate) struct AcceptLoss {
+    /// The node that had the data, if several have lost theirs
+    #[arg(long, value_name = "string")]
+    pub from: Option<String>,
     /// The volume
     #[arg(value_name = "VOLUME")]
     pub volume: String,
@@ -223,9 +237,14 @@ pub(crate) struct Restore {
     /// The backup target
     #[arg(long, value_name = "string", conflicts_with = "url")]
     pub target: Option<String>,
-    /// The snapshot: "latest", an ID, or a time for the last one before it
-    #[arg(long, value_name = "string", default_value = "latest")]
-    pub at: String,
+    #[command(flatten)]
+    pub snapshot: SnapshotChoice,
+    /// Print which snapshots would be restored, and change nothing
+    #[arg(long, conflicts_with = "detach")]
+    pub dry_run: bool,
+    /// Restore only this volume, not the others that were saved with it
+    #[arg(long)]
+    pub only: bool,
     /// The node to restore to (default: the one that has the volume)
     #[arg(long, value_name = "string", conflicts_with = "url")]
     pub node: Option<String>,

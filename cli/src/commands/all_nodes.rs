@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use skep_engine::error::chain_of;
-use skep_engine::maintenance::{NodeResult, PruneSelection};
+use skep_engine::maintenance::{NodePrune, NodeResult, PruneSelection};
 use skep_engine::volumes::PruneVolumes;
 
 use super::container::prune::{print_reclaimed_space, print_removed, prompt_confirmation};
@@ -26,10 +26,12 @@ pub(super) fn prune(node: &Node, selection: PruneSelection, warning: &str, force
     }
     // `network prune` reports no space.
     let frees_space = selection.containers.is_some() || selection.volumes.is_some() || selection.images.is_some();
-    let results = context::block_on(async { Ok(node.engine().swarm().await?.prune_all_nodes(selection).await?) })?;
+    let results =
+        context::block_on(async { Ok(node.engine().swarm().await?.prune_all_nodes_with_notes(selection).await?) })?;
     let (reports, mut errors) = split_results(results);
     let mut reclaimed = 0_u64;
-    for (hostname, report) in reports {
+    for (hostname, NodePrune { report, kept, .. }) in reports {
+        kept.iter().for_each(|note| eprintln!("{hostname}: {note}"));
         print_removed(&format!("Deleted Containers on {hostname}:"), &report.containers)?;
         print_removed(&format!("Deleted Networks on {hostname}:"), &report.networks)?;
         print_removed(&format!("Deleted Volumes on {hostname}:"), &report.volumes)?;

@@ -1,21 +1,28 @@
-//! `skep backup …`: manages backup targets and lists their snapshots.
+//! `skep backup …`: manages backup targets, and converts the flags that all backup commands share.
+
+mod maintenance;
+pub(super) mod snapshots;
+mod verify;
 
 use anyhow::{Context, Result, bail};
 use serde_json::json;
-use skep_engine::swarm_volumes::{BackupPolicy, BackupRetention, BackupSnapshot, BackupTarget};
-use skep_engine::time::timestamp;
+use skep_engine::swarm_volumes::{BackupPolicy, BackupRetention, BackupTarget};
 use skep_engine::volume_data::RepositoryFiles;
 
-use crate::args::backup::{Command, List as ListFlags, Output, Repository, Retention, Target, TargetSettings};
+use crate::args::backup::{Command, Output, Repository, Resume, Retention, Target, TargetSettings};
+use crate::args::volume::OperationFlags;
 use crate::context::{self, Node};
 use crate::failure::for_each_name_async;
-use crate::format::human;
 use crate::format::output::{self, List};
 
 /// Runs a `backup` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
-        Command::Ls(args) => list_snapshots(node, &args),
+        Command::Check(args) => maintenance::check_repository(node, args),
+        Command::Ls(args) => snapshots::list_snapshots(node, &args),
+        Command::Prune(args) => maintenance::prune_repository(node, args),
+        Command::Resume(args) => resume_backups(node, &args),
+        Command::Verify(args) => verify::verify_backup(node, args),
         Command::Target(Target::Create(args)) => put_target(node, &args, false),
         Command::Target(Target::Update(args)) => put_target(node, &args, true),
         Command::Target(Target::Ls(args)) => list_targets(node, &args),
@@ -35,6 +42,28 @@ pub(super) fn repository_files(args: &Repository) -> Option<RepositoryFiles> {
     })
 }
 
+/// The repository of `--url`; `None` with a target.
+pub(super) fn local_repository(
+    target: Option<&str>,
+    repository: &Repository,
+    flags: &OperationFlags,
+) -> Result<Option<RepositoryFiles>> {
+    match repository_files(repository) {
+        None if target.is_none() => {
+            bail!("pass --target with a name from `skep backup target ls`, or --url and --password-file")
+        }
+        Some(_) if flags.detach => bail!("--detach needs a backup target instead of --url"),
+        Some(_) if flags.timeout.is_some() => bail!("--timeout needs a backup target instead of --url"),
+        files => Ok(files),
+    }
+}
+
+pub(super) fn print_warning(warning: Option<String>) {
+    if let Some(warning) = warning {
+        eprintln!("WARNING: {warning}");
+    }
+}
+
 /// `stored` with the `--keep-…` flags applied.
 pub(super) fn merge_retention(args: &Retention, stored: Option<BackupRetention>) -> Option<BackupRetention> {
     let stored = stored.unwrap_or_default();
@@ -47,11 +76,6 @@ pub(super) fn merge_retention(args: &Retention, stored: Option<BackupRetention>)
         yearly: args.keep_yearly.unwrap_or(stored.yearly),
     };
     (merged != BackupRetention::default()).then_some(merged)
-}
-
-/// As restic abbreviates it.
-pub(super) fn short_snapshot_id(id: &str) -> &str {
-    id.get(..8).unwrap_or(id)
 }
 
 fn merge_target(args: &TargetSettings, stored: BackupTarget) -> Result<BackupTarget> {
@@ -89,7 +113,13 @@ fn put_target(node: &Node, args: &TargetSettings, replace: bool) -> Result<i32> 
             stored =
                 found.with_context(|| format!("backup target {} not found: see `skep backup target ls`", args.name))?;
         }
-        Ok(swarm.put_backup_target(merge_target(args, stored)?, replace).await?)
+        let target = merge_target(args, stored)?;
+        let saves_state = target.swarm_snapshots.is_some();
+        swarm.put_backup_target(target, replace).await?;
+        if saves_state {
+            print_warning(swarm.swarm_backup_warning(&args.name).await?);
+        }
+        Ok(())
     })?;
     output::print_line(&args.name)?;
     Ok(0)
@@ -115,26 +145,14 @@ fn list_targets(node: &Node, args: &Output) -> Result<i32> {
     Ok(0)
 }
 
-fn list_snapshots(node: &Node, args: &ListFlags) -> Result<i32> {
-    let target = args.target.as_deref().unwrap_or_default();
-    let snapshots = match repository_files(&args.repository) {
-        Some(files) => node.engine().list_backups(&files)?,
-        None => context::block_on(async { Ok(node.engine().swarm().await?.list_backups(target).await?) })?,
-    };
-    let row = |snapshot: &BackupSnapshot| {
-        json!({
-            "ID": short_snapshot_id(&snapshot.id),
-            "Time": timestamp(snapshot.time_ns).map(|time| format!("{time:.0}")).unwrap_or_default(),
-            "Volume": if snapshot.volume.is_empty() { "<swarm>" } else { &snapshot.volume },
-            "Node": snapshot.hostname,
-            "Size": human::size(snapshot.bytes as f64, 4),
-        })
-    };
-    let list = List {
-        columns: &[("ID", "ID"), ("TIME", "Time"), ("VOLUME", "Volume"), ("NODE", "Node"), ("SIZE", "Size")],
-        more: &[],
-        rows: snapshots.iter().map(row).collect(),
-    };
-    list.print(args.output.format.as_deref(), args.output.quiet.then_some("ID"))?;
+fn resume_backups(node: &Node, args: &Resume) -> Result<i32> {
+    if args.drill == args.replace_original {
+        bail!("pass either --replace-original if the original swarm is gone, or --drill if it still runs");
+    }
+    context::block_on(async { Ok(node.engine().swarm().await?.resume_backups(args.drill).await?) })?;
+    output::print_line(match args.drill {
+        true => "Backups resumed as a drill. The original swarm's snapshots stay as they are.",
+        false => "Backups resumed. This swarm's retention now also applies to the original swarm's snapshots.",
+    })?;
     Ok(0)
 }

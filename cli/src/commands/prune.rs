@@ -49,6 +49,7 @@ pub(super) fn prune_system(node: &Node, args: &Prune) -> Result<i32> {
     let networks = network::remove::prune_networks_without_prompt(node, &networks);
     if args.volumes {
         let pruned = node.engine().prune_volumes(&volumes)?;
+        super::volume::follow::print_notes(&node.engine().volumes_kept_by_prune(&volumes)?);
         print_removed("Deleted Volumes:", &pruned.volumes_deleted)?;
         reclaimed += pruned.space_reclaimed;
     }

@@ -1,14 +1,16 @@
 //! `skep volume …`: creates, lists, inspects and removes volumes.
 
 mod archive;
+pub(super) mod follow;
 pub(super) mod operations;
+mod restore;
 
 use anyhow::Result;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_common::names::natural_order;
 use skep_engine::docker::volume::{CreateRequest, Volume};
-use skep_engine::swarm_volumes::NodeVolume;
+use skep_engine::swarm_volumes::IdentifiedVolume;
 use skep_engine::volumes::PruneVolumes;
 
 use super::container::prune::{print_prune_report, prompt_confirmation};
@@ -23,13 +25,14 @@ use crate::parse::{env, filter};
 /// Runs a `volume` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
+        Command::AcceptLoss(args) => restore::accept_loss(node, &args),
         Command::Backup(args) => operations::back_up_volume(node, args),
         Command::Cancel(args) => operations::cancel_operations(node, &args),
         Command::Export(args) => archive::export_volume(node, &args),
         Command::Import(args) => archive::import_volume(node, &args),
         Command::Move(args) => operations::move_volume(node, args),
         Command::Ps(args) => operations::list_operations(node, &args),
-        Command::Restore(args) => operations::restore_volume(node, args),
+        Command::Restore(args) => restore::restore_volume(node, &args),
         Command::Unlock(args) => for_each_name(&args.volumes, |name| {
             node.engine().unlock_volume(name)?;
             Ok(name.to_owned())
@@ -106,9 +109,10 @@ pub(super) fn volume_table_row(volume: &Volume) -> Value {
 
 fn list_volumes_of_all_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
     let filters = filter::to_filters(&args.list.filter);
-    let listed = context::block_on(async { Ok(node.engine().swarm().await?.list_all_volumes(&filters).await?) })?;
+    let (volumes, warnings) =
+        context::block_on(async { Ok(node.engine().swarm().await?.list_identified_volumes(&filters).await?) })?;
     let now = Timestamp::now();
-    let row = |volume: &NodeVolume| {
+    let row = |IdentifiedVolume { volume, data_id, .. }: &IdentifiedVolume| {
         json!({
             "Node": volume.node,
             "Name": volume.name,
@@ -116,6 +120,7 @@ fn list_volumes_of_all_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
             "Service": volume.slots.join(","),
             "LastBackup": volume.last_backup.map_or_else(|| "never".to_owned(), |time| human::format_time_ago(time, now)),
             "Problem": volume.problem.replace(char::is_control, " "),
+            "DataID": data_id,
             "Label": volume.labels,
         })
     };
@@ -128,11 +133,11 @@ fn list_volumes_of_all_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
             ("LAST BACKUP", "LastBackup"),
             ("PROBLEM", "Problem"),
         ],
-        more: &[],
-        rows: listed.volumes.iter().map(row).collect(),
+        more: &[("DATA ID", "DataID")],
+        rows: volumes.iter().map(row).collect(),
     };
     list.print(args.list.format.as_deref(), args.list.quiet.then_some("Name"))?;
-    listed.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+    warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     Ok(0)
 }
 
@@ -160,6 +165,7 @@ fn prune_volumes(node: &Node, args: &Prune) -> Result<i32> {
         return Ok(0);
     }
     let pruned = node.engine().prune_volumes(&request)?;
+    follow::print_notes(&node.engine().volumes_kept_by_prune(&request)?);
     print_prune_report("Deleted Volumes:", &pruned.volumes_deleted, pruned.space_reclaimed)?;
     Ok(0)
 }

@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde::Serialize;
-use skep_cluster::api::{ListVolumesRequest, VolumeCopy, VolumeOperation, VolumePhase, VolumeStatus};
+use skep_cluster::api::{ListVolumesRequest, ListVolumesResponse, VolumeCopy, VolumeStatus};
 
+use super::health::backups_of_copy;
 use crate::Result;
 use crate::client::Swarm;
+use crate::docker::volume::Volume;
 use crate::filters::Filters;
+use crate::maintenance::NodeResult;
 use crate::time::timestamp;
 
 /// The volumes of all nodes.
@@ -35,10 +38,20 @@ pub struct NodeVolume {
     pub slots: Vec<String>,
     /// When its last successful backup started.
     pub last_backup: Option<Timestamp>,
-    /// Why it is unavailable, or why its last backup failed; empty if neither.
+    /// Why its data is unavailable, and why its backup counts as failed; empty if neither.
     pub problem: String,
     /// The volume's labels.
     pub labels: BTreeMap<String, String>,
+}
+
+/// A volume, and which data the swarm expects in it.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct IdentifiedVolume {
+    /// The volume.
+    pub volume: NodeVolume,
+    /// Empty if the managers do not know it.
+    pub data_id: String,
 }
 
 impl Swarm {
@@ -47,62 +60,84 @@ impl Swarm {
     /// # Errors
     /// A filter is invalid, or the managers are unreachable.
     pub async fn list_all_volumes(&self, filters: &Filters) -> Result<SwarmVolumes> {
+        let (listed, warnings) = self.list_identified_volumes(filters).await?;
+        Ok(SwarmVolumes { volumes: listed.into_iter().map(|listed| listed.volume).collect(), warnings })
+    }
+
+    /// The volumes of [`Self::list_all_volumes`] with their data IDs, and its warnings.
+    ///
+    /// # Errors
+    /// A filter is invalid, or the managers are unreachable.
+    pub async fn list_identified_volumes(&self, filters: &Filters) -> Result<(Vec<IdentifiedVolume>, Vec<String>)> {
         let state = self.client().list_volumes(ListVolumesRequest {}).await?;
-        let mut listed = SwarmVolumes::default();
         let nodes = self.volume_usage_of_all_nodes(filters).await?;
+        let recorded = state.volumes.iter().filter_map(|status| Some((status.copy.as_ref()?, status)));
+        let mut recorded: BTreeMap<&str, _> = recorded.map(|pair| (&*pair.0.id, pair)).collect();
+        let (mut volumes, unused) = (Vec::new(), VolumeStatus::default());
         for node in &nodes {
-            let recorded = state.volumes.iter().filter_map(|status| Some((status.copy.as_ref()?, status)));
-            let mut recorded: BTreeMap<&str, _> =
-                recorded.filter(|(copy, _)| copy.node_id == node.node_id).map(|it| (it.0.name.as_str(), it)).collect();
-            let row = |copy: &VolumeCopy, status: &VolumeStatus| NodeVolume {
-                node: node.hostname.clone(),
-                ..describe_copy(copy, status, &state.operations)
-            };
             for volume in node.result.iter().flatten() {
-                let unrecorded =
-                    VolumeCopy { name: volume.name.clone(), hostname: node.hostname.clone(), ..VolumeCopy::default() };
-                let unused = VolumeStatus::default();
-                let (copy, status) = recorded.remove(volume.name.as_str()).unwrap_or((&unrecorded, &unused));
-                listed.volumes.push(NodeVolume {
-                    size: volume.usage_data.and_then(|usage| u64::try_from(usage.size).ok()),
-                    labels: volume.labels.clone().unwrap_or_default(),
-                    ..row(copy, status)
-                });
-            }
-            // The records have too little to apply filters to.
-            for (copy, status) in recorded.into_values().filter(|_| *filters == Filters::default()) {
-                let problem = match &node.result {
-                    Err(_) => "its node does not respond",
-                    Ok(_) if copy.is_unconfirmed => "missing: restore it",
-                    Ok(_) => continue,
+                let unrecorded = VolumeCopy {
+                    id: VolumeCopy::id_of(&volume.name, &node.node_id),
+                    name: volume.name.clone(),
+                    hostname: node.hostname.clone(),
+                    ..VolumeCopy::default()
                 };
-                listed.volumes.push(NodeVolume { problem: problem.to_owned(), ..row(copy, status) });
-            }
-            let has_rejoined = || nodes.iter().any(|other| other.hostname == node.hostname && other.result.is_ok());
-            if let Err(error) = &node.result
-                && !has_rejoined()
-            {
-                listed.warnings.push(format!("cannot list the volumes of {}: {error}", node.hostname));
+                let (copy, status) = recorded.remove(&*unrecorded.id).unwrap_or((&unrecorded, &unused));
+                let mut row = describe_copy(&state, copy, status, &status.problem);
+                row.volume.node.clone_from(&node.hostname);
+                row.volume.size = volume.usage_data.and_then(|usage| u64::try_from(usage.size).ok());
+                row.volume.labels = volume.labels.clone().unwrap_or_default();
+                volumes.push(row);
             }
         }
-        listed.volumes.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
-        Ok(listed)
+        // The records have too little to apply filters to.
+        for (copy, status) in recorded.into_values().filter(|_| *filters == Filters::default()) {
+            let problem = explain_absence(copy, status, nodes.iter().find(|node| node.node_id == copy.node_id));
+            volumes.extend(problem.map(|problem| describe_copy(&state, copy, status, problem)));
+        }
+        volumes.sort_by(|a, b| (&a.volume.name, &a.volume.node).cmp(&(&b.volume.name, &b.volume.node)));
+        Ok((volumes, nodes.iter().filter_map(|node| warn_of_silent_node(node, &nodes)).collect()))
     }
 }
 
-fn describe_copy(copy: &VolumeCopy, status: &VolumeStatus, operations: &[VolumeOperation]) -> NodeVolume {
-    let series = copy.series();
-    let backups =
-        || operations.iter().filter(|it| it.is_backup() && it.volumes.contains(&copy.name) && it.series == series);
-    let good_ns =
-        backups().filter(|backup| backup.phase() == VolumePhase::Complete).map(|backup| backup.started_ns).max();
-    let failed = backups().find(|backup| super::operations::is_unresolved_backup_failure(backup, operations));
+type NodeListing = NodeResult<Vec<Volume>>;
+
+fn warn_of_silent_node(node: &NodeListing, all: &[NodeListing]) -> Option<String> {
+    let error = node.result.as_ref().err()?;
+    let has_rejoined = all.iter().any(|other| other.hostname == node.hostname && other.result.is_ok());
+    (!has_rejoined).then(|| format!("cannot list the volumes of {}: {error}", node.hostname))
+}
+
+/// The problem of a recorded copy that its node has not listed; `None` if nothing misses it.
+fn explain_absence<'a>(copy: &VolumeCopy, status: &'a VolumeStatus, node: Option<&NodeListing>) -> Option<&'a str> {
+    match node.map(|node| &node.result) {
+        _ if !status.problem.is_empty() && !status.users.is_empty() => Some(&status.problem),
+        Some(Err(_)) => Some("its node does not respond"),
+        Some(Ok(_)) if copy.is_unconfirmed => Some("missing: restore it"),
+        _ => None,
+    }
+}
+
+fn describe_copy(
+    state: &ListVolumesResponse,
+    copy: &VolumeCopy,
+    status: &VolumeStatus,
+    data_problem: &str,
+) -> IdentifiedVolume {
+    let (good_ns, mut problems) = backups_of_copy(state, copy);
+    // A backup that fails for lack of the data repeats its problem.
+    problems.retain(|problem| data_problem.is_empty() || !problem.contains(data_problem));
+    problems.insert(0, data_problem.to_owned());
+    problems.retain(|problem| !problem.is_empty());
+    problems.dedup();
     let slot = |service: &str, slot| if slot == 0 { service.to_owned() } else { format!("{service}.{slot}") };
-    NodeVolume {
+    let volume = NodeVolume {
+        node: copy.hostname.clone(),
         name: copy.name.clone(),
         slots: status.users.iter().map(|user| slot(&user.service, user.slot)).collect(),
         last_backup: good_ns.and_then(timestamp),
-        problem: failed.map(|backup| format!("backup failed: {}", backup.error)).unwrap_or_default(),
+        problem: problems.join("; "),
         ..NodeVolume::default()
-    }
+    };
+    IdentifiedVolume { volume, data_id: status.data_id.clone() }
 }

@@ -1,14 +1,20 @@
 //! Volumes across the swarm: listing, moves, backups and restores, and backup targets.
 
+mod health;
 mod list;
 mod operations;
+mod recovery;
+mod shared_password;
+mod snapshots;
 mod targets;
 mod warnings;
 
-pub use list::{NodeVolume, SwarmVolumes};
-pub use operations::Operation;
+pub use list::{IdentifiedVolume, NodeVolume, SwarmVolumes};
+pub use operations::{Operation, Outcome};
 pub use skep_cluster::api::{
-    BackupConsistency, BackupPolicy, BackupRetention, BackupSnapshot, BackupTarget, StartOperationRequest,
-    VolumeOperationKind,
+    BackupConsistency, BackupPolicy, BackupRetention, BackupSnapshot, BackupTarget, CatalogEntry, CheckReport,
+    ListCatalogResponse, OperationDetails, RestoreItem, StartCheckRequest, StartOperationRequest, StartRestoreRequest,
+    StartRestoreResponse, StartVerificationRequest, VolumeOperationKind,
 };
+pub use snapshots::SnapshotSummary;
 pub use warnings::NodeDeparture;

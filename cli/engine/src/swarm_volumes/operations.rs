@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use serde::Serialize;
 use skep_cluster::api::{
-    ListNodesRequest, ListVolumesRequest, OperationRequest, StartOperationRequest, VolumeOperation, VolumePhase,
+    ListNodesRequest, ListVolumesRequest, OperationDetails, OperationPurpose, OperationRequest, StartOperationRequest,
+    VolumeOperation, VolumeOperationKind, VolumePhase,
 };
 use skep_common::ErrorKind;
 
+use super::health::problems_by_operation;
 use crate::client::Swarm;
 use crate::filters::Filters;
 use crate::reconnect::retry_request;
@@ -20,17 +22,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a client waits for the nodes to clean up after an operation has ended.
 const CLEANUP_WAIT: Duration = Duration::from_secs(10);
 
-/// A move, backup, restore or prune.
+/// A move, backup, restore, check, verification or prune.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Operation {
     /// Its ID.
     pub id: String,
-    /// `move`, `backup`, `restore`, `swarm backup` or `prune`.
+    /// `move`, `backup`, `restore`, `swarm backup`, `check`, `verify` or `prune`.
     pub kind: String,
     /// The names of its volumes, separated by commas.
     pub volume: String,
-    /// Where the data comes from: a host name, or the backup target of a restore.
+    /// Where the data comes from: a host name, or the backup target of a restore or a verification.
     pub node: String,
     /// Where it goes: a host name, or a backup target.
     pub destination: String,
@@ -44,8 +46,32 @@ pub struct Operation {
     pub time: Timestamp,
     /// The snapshot that it has saved or restored.
     pub snapshot: String,
-    /// It is a backup that has failed, and has not run again since.
+    /// Its message says why a backup counts as failed now: it, a check, a verification or a prune has failed, or it cannot run.
     pub is_failed_backup: bool,
+}
+
+/// An operation that has ended.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Outcome {
+    /// Its last state.
+    pub operation: Operation,
+    /// Its snapshots, report and output. Empty while a manager runs release 0.2.0.
+    pub details: OperationDetails,
+    /// It has not failed.
+    pub is_complete: bool,
+}
+
+impl Outcome {
+    /// Turns a failure into an error.
+    ///
+    /// # Errors
+    /// The operation has failed.
+    pub fn check(&self) -> Result<()> {
+        let Operation { kind, message, .. } = &self.operation;
+        let noun = if kind == OperationPurpose::Verify.name() { "verification" } else { kind };
+        if self.is_complete { Ok(()) } else { Err(Error::conflict(format!("the {noun} failed: {message}"))) }
+    }
 }
 
 impl Swarm {
@@ -54,8 +80,9 @@ impl Swarm {
     /// # Errors
     /// The managers refuse the request.
     pub async fn start_volume_operation(&self, mut request: StartOperationRequest) -> Result<Vec<String>> {
+        let needs_source = request.from.is_empty() && request.kind() != VolumeOperationKind::Restore;
         let error = match self.client().start_operation(request.clone()).await {
-            Err(error) if error.kind() == ErrorKind::NotFound && request.from.is_empty() => error,
+            Err(error) if error.kind() == ErrorKind::NotFound && needs_source => error,
             started => return Ok(started?.ids),
         };
         // The managers know only the volumes that tasks have used.
@@ -80,7 +107,16 @@ impl Swarm {
     ///
     /// # Errors
     /// The operation has failed, or the managers stay unreachable.
-    pub async fn wait_for_volume_operation(&self, id: &str, mut report: impl FnMut(&Operation)) -> Result<Operation> {
+    pub async fn wait_for_volume_operation(&self, id: &str, report: impl FnMut(&Operation)) -> Result<Operation> {
+        let outcome = self.wait_for_outcome(id, report).await?;
+        outcome.check().map(|()| outcome.operation)
+    }
+
+    /// As [`Self::wait_for_volume_operation`], but also returns an operation that has failed, and its details.
+    ///
+    /// # Errors
+    /// The managers stay unreachable.
+    pub async fn wait_for_outcome(&self, id: &str, mut report: impl FnMut(&Operation)) -> Result<Outcome> {
         let hosts = self.hostnames_by_id().await?;
         let (mut last, mut ended_at) = (Operation::default(), None);
         let get = || self.client().get_operation(OperationRequest { r#ref: id.to_owned() });
@@ -100,12 +136,22 @@ impl Swarm {
             } else if stored.cleanup_nodes.is_empty()
                 || ended_at.get_or_insert_with(Instant::now).elapsed() > CLEANUP_WAIT
             {
-                return match stored.phase() {
-                    VolumePhase::Complete => Ok(operation),
-                    _ => Err(Error::conflict(format!("the {} failed: {}", operation.kind, operation.message))),
-                };
+                let details = self.fetch_operation_details(id).await?;
+                return Ok(Outcome { operation, details, is_complete: stored.phase() == VolumePhase::Complete });
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn fetch_operation_details(&self, id: &str) -> Result<OperationDetails> {
+        let describe = || self.client().describe_operation(OperationRequest { r#ref: id.to_owned() });
+        let response = match describe().await {
+            Err(error) if error.is_retryable() => retry_request(error, describe).await,
+            response => response,
+        };
+        match response {
+            Err(error) if error.kind() == ErrorKind::NotSupported => Ok(OperationDetails::default()),
+            response => Ok(response?.details.unwrap_or_default()),
         }
     }
 
@@ -122,16 +168,22 @@ impl Swarm {
     /// # Errors
     /// The managers are unreachable.
     pub async fn list_volume_operations(&self) -> Result<Vec<Operation>> {
-        let stored = self.client().list_volumes(ListVolumesRequest {}).await?.operations;
-        if stored.is_empty() {
+        let state = self.client().list_volumes(ListVolumesRequest {}).await?;
+        if state.operations.is_empty() {
             return Ok(Vec::new());
         }
-        let hosts = self.hostnames_by_id().await?;
-        let describe = |it| Operation {
-            is_failed_backup: is_unresolved_backup_failure(it, &stored),
-            ..describe_operation(it, &hosts)
+        let (hosts, problems) = (self.hostnames_by_id().await?, problems_by_operation(&state));
+        let describe = |stored: &VolumeOperation| {
+            let mut operation = describe_operation(stored, &hosts);
+            if let Some(&problem) = problems.get(&*stored.id) {
+                operation.is_failed_backup = true;
+                if stored.phase() != VolumePhase::Failed || !problem.ends_with(&stored.error) {
+                    problem.clone_into(&mut operation.message);
+                }
+            }
+            operation
         };
-        let mut operations: Vec<Operation> = stored.iter().map(describe).collect();
+        let mut operations: Vec<Operation> = state.operations.iter().map(describe).collect();
         operations.sort_by_key(|operation| std::cmp::Reverse(operation.time));
         Ok(operations)
     }
@@ -142,17 +194,11 @@ impl Swarm {
     }
 }
 
-/// Whether it is a failed backup after which no other run of that backup has ended.
-pub(super) fn is_unresolved_backup_failure(backup: &VolumeOperation, all: &[VolumeOperation]) -> bool {
-    backup.is_backup()
-        && backup.phase() == VolumePhase::Failed
-        && !all.iter().any(|other| other.history_key() == backup.history_key() && other.ended_ns > backup.ended_ns)
-}
-
 fn describe_operation(stored: &VolumeOperation, hosts: &BTreeMap<String, String>) -> Operation {
     let host = |id: &String| hosts.get(id).unwrap_or(id).clone();
     let (node, destination) = match stored.target() {
         "" => (host(&stored.source), host(&stored.destination)),
+        target if stored.purpose() == OperationPurpose::Verify => (target.to_owned(), host(&stored.source)),
         target if stored.destination.is_empty() => (host(&stored.source), target.to_owned()),
         target => (target.to_owned(), host(&stored.destination)),
     };
@@ -169,7 +215,10 @@ fn describe_operation(stored: &VolumeOperation, hosts: &BTreeMap<String, String>
         volume: stored.volumes.join(","),
         node,
         destination,
-        state: stored.phase_name(),
+        state: match stored.purpose() {
+            OperationPurpose::Check | OperationPurpose::Verify if stored.is_running() => "verifying".to_owned(),
+            _ => stored.phase_name(),
+        },
         message: messages.join("; "),
         bytes: stored.bytes,
         time: [stored.ended_ns, stored.started_ns, stored.due_ns].into_iter().find_map(timestamp).unwrap_or_default(),

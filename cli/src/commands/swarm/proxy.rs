@@ -23,7 +23,19 @@ pub(super) fn proxy_config_from_flags(flags: &ProxyFlags) -> Result<Option<Proxy
         acme_ca_cert: flags.acme_ca.as_deref().map(read_acme_ca).transpose()?,
         acme_challenge: flags.acme_challenge.clone(),
     };
+    for constraint in flags.proxy_constraint.iter().filter(|constraint| is_reported_by_node(constraint)) {
+        eprintln!(
+            "WARNING: a node can make itself match {constraint:?}, and then gets the routes' private keys. Only \
+             node.labels, node.id and node.role are set by the managers."
+        );
+    }
     Ok((config != ProxyConfig::default()).then_some(config))
+}
+
+/// Whether a constraint tests something that a node reports about itself.
+fn is_reported_by_node(constraint: &str) -> bool {
+    let key = constraint.trim_start().to_ascii_lowercase();
+    ["node.hostname", "node.ip", "node.platform.", "engine.labels."].iter().any(|prefix| key.starts_with(prefix))
 }
 
 fn read_acme_ca(path: &str) -> Result<String> {
@@ -42,6 +54,16 @@ fn read_acme_ca(path: &str) -> Result<String> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn constraints_that_a_node_can_make_itself_match_are_recognized() {
+        for constraint in [" Node.Hostname == edge", "engine.labels.edge==1", "node.ip!=10.0.0.0/8"] {
+            assert!(is_reported_by_node(constraint), "{constraint}");
+        }
+        for constraint in ["", "node.labels.node.ip==1", "node.id==abc", "node.role==manager"] {
+            assert!(!is_reported_by_node(constraint), "{constraint}");
+        }
+    }
 
     #[test]
     fn the_acme_ca_file_has_a_certificate_and_no_key() {

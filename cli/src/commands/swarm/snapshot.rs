@@ -9,6 +9,8 @@ use super::{agent_launch_settings, print_init_result};
 use crate::args::backup::SnapshotFetch;
 use crate::args::swarm::{Snapshot, SnapshotExportKey, SnapshotInspect, SnapshotRestore, SnapshotSave};
 use crate::commands::backup::repository_files;
+use crate::commands::backup::snapshots::describe_snapshot;
+use crate::commands::volume::follow::print_notes;
 use crate::commands::volume::operations::back_up_swarm;
 use crate::context::{self, Node};
 use crate::format::output;
@@ -59,7 +61,15 @@ fn restore_snapshot(node: &Node, args: SnapshotRestore) -> Result<i32> {
         Ok(node.engine().swarm_restore_with_unlock_key(&restore, unlock_key.as_deref(), &program).await?)
     })?;
     output::print_line("Restored the swarm. Run `skep swarm leave --force` on the other nodes, and join them again.")?;
-    print_init_result(&founded)
+    let code = print_init_result(&founded)?;
+    let targets = context::block_on(async { Ok(node.engine().swarm().await?.list_backup_targets().await?) });
+    if !targets.is_ok_and(|targets| targets.is_empty()) {
+        eprintln!(
+            "This swarm writes no backups yet. Run `skep backup resume --replace-original` if the original swarm is gone, \
+             or `skep backup resume --drill` if it still runs. In a drill, leave the original's nodes as they are."
+        );
+    }
+    Ok(code)
 }
 
 fn save_snapshot(node: &Node, args: SnapshotSave) -> Result<i32> {
@@ -78,7 +88,10 @@ fn save_snapshot(node: &Node, args: SnapshotSave) -> Result<i32> {
 
 fn fetch_snapshot(node: &Node, args: &SnapshotFetch) -> Result<i32> {
     let files = repository_files(&args.repository).context("name the repository with --url and --password-file")?;
-    node.engine().fetch_swarm_snapshot(&files, &args.at, &args.file, &snapshot::key_path(&args.file))?;
+    let (origin, key) = (args.snapshot.origin.as_deref().unwrap_or_default(), snapshot::key_path(&args.file));
+    let fetched = node.engine().fetch_swarm_snapshot_from(&files, &args.snapshot.at, origin, &args.file, &key)?;
+    fetched.entries.iter().for_each(|entry| eprintln!("Fetched {}", describe_snapshot(entry)));
+    print_notes(&fetched.notes);
     output::print_line(args.file.display())?;
     Ok(0)
 }

@@ -5,10 +5,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use super::operations::print_outcome;
 use crate::args::volume::{Export, Import};
 use crate::context::Node;
-use crate::format::archive;
+use crate::format::{archive, output};
 
 pub(super) fn export_volume(node: &Node, args: &Export) -> Result<i32> {
     let output = args.output.as_deref().filter(|path| *path != "-");
@@ -26,5 +25,9 @@ pub(super) fn import_volume(node: &Node, args: &Import) -> Result<i32> {
         let file = File::open(&args.file).with_context(|| format!("cannot open {}", args.file.display()))?;
         node.engine().import_volume(&args.volume, file, args.replace)?
     };
-    print_outcome(&args.volume, &note)
+    if !note.is_empty() {
+        eprintln!("{note}");
+    }
+    output::print_line(&args.volume)?;
+    Ok(0)
 }

@@ -1,17 +1,18 @@
-//! `skep volume move`, `backup`, `restore`, `ps` and `cancel`.
+//! `skep volume move`, `backup`, `ps` and `cancel`.
 
 use anyhow::{Result, bail};
 use jiff::Timestamp;
 use serde_json::json;
 use skep_common::names::short_id;
 use skep_engine::swarm_volumes::{
-    BackupConsistency, BackupPolicy, Operation, StartOperationRequest, VolumeOperationKind,
+    BackupConsistency, BackupPolicy, Operation, Outcome, SnapshotSummary, StartOperationRequest, VolumeOperationKind,
 };
-use skep_engine::volume_data::RepositoryFiles;
 
-use crate::args::backup::{Output, Repository};
-use crate::args::volume::{Backup, Move, Names, OperationFlags, Restore};
-use crate::commands::backup::{merge_retention, repository_files, short_snapshot_id};
+use super::follow::{Follower, print_notes};
+use crate::args::backup::Output;
+use crate::args::volume::{Backup, Move, Names, OperationFlags};
+use crate::commands::backup::snapshots::{describe_snapshot, short_snapshot_id};
+use crate::commands::backup::{local_repository, merge_retention, print_warning};
 use crate::context::{self, Node};
 use crate::failure::for_each_name_async;
 use crate::format::human;
@@ -26,7 +27,7 @@ pub(super) fn move_volume(node: &Node, args: Move) -> Result<i32> {
         replace: args.replace,
         ..StartOperationRequest::default()
     };
-    run_operation(node, request, &args.operation)
+    Follower::new(&args.operation).run(node, request, |outcome| output::print_line(&outcome.operation.volume))
 }
 
 pub(super) fn back_up_volume(node: &Node, args: Backup) -> Result<i32> {
@@ -48,109 +49,49 @@ pub(super) fn back_up_volume(node: &Node, args: Backup) -> Result<i32> {
         ..BackupPolicy::default()
     };
     if let Some(files) = local {
-        let (snapshot, note) = node.engine().back_up_volume_with_note(&args.volume, &files, &policy)?;
-        return print_outcome(short_snapshot_id(&snapshot.id), &note);
+        let saved = node.engine().back_up_volumes(&args.volumes, &files, &policy)?;
+        print_notes(&saved.notes);
+        saved.entries.iter().try_for_each(|entry| output::print_line(short_snapshot_id(&entry.id)))?;
+        return Ok(0);
     }
+    let [volume] = args.volumes.as_slice() else {
+        bail!("with --target, name one volume: the other volumes of its task are saved with it");
+    };
+    let warning = async { Ok(node.engine().swarm().await?.volume_backup_warning(&policy.target).await?) };
+    print_warning(context::block_on(warning)?);
     let request = StartOperationRequest {
         kind: VolumeOperationKind::Backup.into(),
-        volume: args.volume,
+        volume: volume.clone(),
         from: args.from.unwrap_or_default(),
         backup: Some(policy),
         inherit_consistency,
         ..StartOperationRequest::default()
     };
-    run_operation(node, request, &args.operation)
+    Follower::new(&args.operation).run(node, request, |outcome| print_saved(outcome, volume, args.operation.quiet))
 }
 
-pub(super) fn restore_volume(node: &Node, args: Restore) -> Result<i32> {
-    let (from, restore_as) = (args.from.unwrap_or_default(), args.restore_as.unwrap_or_else(|| args.volume.clone()));
-    // An unset variable in `--as "$NAME"` must not restore over the volume itself.
-    skep_common::names::check_volume_name(&restore_as)?;
-    if let Some(files) = local_repository(args.target.as_deref(), &args.repository, &args.operation)? {
-        if restore_as != args.volume && !args.replace && node.engine().inspect_volume(&restore_as).is_ok() {
-            bail!("volume {restore_as} already exists: choose another name, or pass --replace");
-        }
-        let note = node.engine().restore_volume(&args.volume, &restore_as, &args.at, &from, &files)?;
-        return print_outcome(&restore_as, &note);
+/// Only the snapshot of the named volume goes to standard output, so that scripts can pass it to `--at`.
+fn print_saved(outcome: &Outcome, volume: &str, is_quiet: bool) -> Result<()> {
+    let saved = &outcome.details.saved;
+    if !is_quiet {
+        saved.iter().for_each(|entry| eprintln!("Saved {}", describe_snapshot(entry)));
     }
-    let request = StartOperationRequest {
-        kind: VolumeOperationKind::Restore.into(),
-        volume: args.volume,
-        from,
-        to: args.node.unwrap_or_default(),
-        backup: args.target.map(|target| BackupPolicy { target, ..BackupPolicy::default() }),
-        snapshot: args.at,
-        replace: args.replace,
-        restore_as,
-        ..StartOperationRequest::default()
-    };
-    run_operation(node, request, &args.operation)
+    let named = saved.iter().find(|entry| SnapshotSummary::from(*entry).volume == volume).map(|entry| &entry.id);
+    let only = (outcome.operation.volume == volume).then_some(&outcome.operation.snapshot);
+    named.or(only).map_or(Ok(()), |id| output::print_line(short_snapshot_id(id)))
 }
 
 /// `swarm snapshot save --target`.
 pub(in crate::commands) fn back_up_swarm(node: &Node, target: String) -> Result<i32> {
+    print_warning(context::block_on(async { Ok(node.engine().swarm().await?.swarm_backup_warning(&target).await?) })?);
     let request = StartOperationRequest {
         kind: VolumeOperationKind::SwarmBackup.into(),
         backup: Some(BackupPolicy { target, ..BackupPolicy::default() }),
         ..StartOperationRequest::default()
     };
-    run_operation(node, request, &OperationFlags { quiet: true, ..OperationFlags::default() })
-}
-
-/// The repository of `--url`; `None` with `--target`.
-fn local_repository(
-    target: Option<&str>,
-    repository: &Repository,
-    flags: &OperationFlags,
-) -> Result<Option<RepositoryFiles>> {
-    match repository_files(repository) {
-        None if target.is_none() => {
-            bail!("pass --target with a name from `skep backup target ls`, or --url and --password-file")
-        }
-        Some(_) if flags.detach || flags.timeout.is_some() => bail!("--detach and --timeout need --target"),
-        files => Ok(files),
-    }
-}
-
-pub(super) fn print_outcome(name: &str, note: &str) -> Result<i32> {
-    if !note.is_empty() {
-        eprintln!("{note}");
-    }
-    output::print_line(name)?;
-    Ok(0)
-}
-
-/// Prints the snapshot of a backup, and the volumes of other operations.
-fn run_operation(node: &Node, request: StartOperationRequest, flags: &OperationFlags) -> Result<i32> {
-    let is_backup = matches!(request.kind(), VolumeOperationKind::Backup | VolumeOperationKind::SwarmBackup);
-    let request = StartOperationRequest { timeout_ns: flags.timeout.unwrap_or_default(), ..request };
-    let report = |Operation { volume, node, destination, state, message, bytes, .. }: &Operation| {
-        if !flags.quiet {
-            let size = if *bytes == 0 { String::new() } else { format!(" ({})", human::size(*bytes as f64, 4)) };
-            let separator = if message.is_empty() { "" } else { ": " };
-            eprintln!("{volume}, {node} to {destination}: {state}{size}{separator}{message}");
-        }
-    };
-    context::block_on(async {
-        let swarm = node.engine().swarm().await?;
-        let mut errors = Vec::new();
-        for id in swarm.start_volume_operation(request).await? {
-            if flags.detach {
-                output::print_line(id)?;
-                continue;
-            }
-            match swarm.wait_for_volume_operation(&id, report).await {
-                Ok(done) => {
-                    _ = print_outcome(
-                        if is_backup { short_snapshot_id(&done.snapshot) } else { &done.volume },
-                        &done.message,
-                    )?
-                }
-                Err(error) => errors.push(format!("{:#}", anyhow::Error::from(error))),
-            }
-        }
-        if errors.is_empty() { Ok(0) } else { bail!(errors.join("\n")) }
-    })
+    let flags = OperationFlags { quiet: true, ..OperationFlags::default() };
+    Follower::new(&flags)
+        .run(node, request, |outcome| output::print_line(short_snapshot_id(&outcome.operation.snapshot)))
 }
 
 pub(super) fn cancel_operations(node: &Node, args: &Names) -> Result<i32> {

@@ -1,0 +1,62 @@
+//! Starts restores, checks and verifications, and passes on the operator's decisions after a loss.
+
+use skep_cluster::api::{
+    AcceptLossRequest, ResumeBackupsRequest, StartCheckRequest, StartRestoreRequest, StartRestoreResponse,
+    StartVerificationRequest,
+};
+
+use crate::client::Swarm;
+use crate::{ErrorKind, Result};
+
+impl Swarm {
+    /// Chooses the snapshots of a restore, and queues it unless it is a dry run. A leader of release 0.2.0 names no snapshots.
+    ///
+    /// # Errors
+    /// No snapshot matches, several origins could be meant, or the managers refuse the request.
+    pub async fn start_restore(&self, request: StartRestoreRequest) -> Result<StartRestoreResponse> {
+        let has_new_options = request.is_dry_run || request.is_single_volume || !request.origin.is_empty();
+        match self.client().start_restore(request.clone()).await {
+            Err(error) if error.kind() == ErrorKind::NotSupported && !has_new_options => {
+                let id = self.start_volume_operation(request.restore.unwrap_or_default()).await?.concat();
+                let note =
+                    "a manager runs an older release, so the restore may ignore origins and the task's other volumes";
+                Ok(StartRestoreResponse { id, notes: vec![note.to_owned()], ..StartRestoreResponse::default() })
+            }
+            response => Ok(response?),
+        }
+    }
+
+    /// Queues a check of a target's repository. Returns the operation's ID.
+    ///
+    /// # Errors
+    /// The managers refuse the request.
+    pub async fn start_backup_check(&self, request: StartCheckRequest) -> Result<String> {
+        Ok(self.client().start_check(request).await?.ids.concat())
+    }
+
+    /// Queues a restore into scratch volumes, and a command that tests them. Returns the operation's ID.
+    ///
+    /// # Errors
+    /// As [`Self::start_restore`], or there is no command or no single service to take the image from.
+    pub async fn start_backup_verification(&self, request: StartVerificationRequest) -> Result<String> {
+        Ok(self.client().start_verification(request).await?.ids.concat())
+    }
+
+    /// Lets a restored swarm write to its repositories, as a drill or in place of the original.
+    ///
+    /// # Errors
+    /// The swarm was not restored from a snapshot.
+    pub async fn resume_backups(&self, is_drill: bool) -> Result<()> {
+        self.client().resume_backups(ResumeBackupsRequest { is_drill }).await?;
+        Ok(())
+    }
+
+    /// Lets the tasks that wait for a volume's data start without it. `from` names the node that had it, or is empty. Returns notes.
+    ///
+    /// # Errors
+    /// No copy of the volume has lost its data, or several have and `from` is empty.
+    pub async fn accept_volume_loss(&self, volume: &str, from: &str) -> Result<Vec<String>> {
+        let request = AcceptLossRequest { volume: volume.to_owned(), from: from.to_owned() };
+        Ok(self.client().accept_loss(request).await?.notes)
+    }
+}

@@ -1,0 +1,86 @@
+//! Warns if the nodes that back up volumes can read the snapshots of the swarm's state, which contain its keys.
+
+use skep_cluster::api::{BackupTarget, ListVolumesRequest, ListVolumesResponse, VolumeOperationKind};
+
+use crate::Result;
+use crate::client::Swarm;
+
+impl Swarm {
+    /// The warning for saving the swarm's state to a target, if volumes are backed up with its password.
+    ///
+    /// # Errors
+    /// The managers are unreachable.
+    pub async fn swarm_backup_warning(&self, target: &str) -> Result<Option<String>> {
+        Ok(warning_for_state(&self.client().list_volumes(ListVolumesRequest {}).await?, target))
+    }
+
+    /// The warning for the first backup of a volume to a target, if the swarm's state is saved with its password.
+    ///
+    /// # Errors
+    /// The managers are unreachable.
+    pub async fn volume_backup_warning(&self, target: &str) -> Result<Option<String>> {
+        Ok(warning_for_volumes(&self.client().list_volumes(ListVolumesRequest {}).await?, target))
+    }
+}
+
+fn warning_for_state(state: &ListVolumesResponse, target: &str) -> Option<String> {
+    let volumes = opened_with(state, target).find(|other| has_volumes(state, &other.name))?;
+    Some(format_warning(&volumes.name, target))
+}
+
+fn warning_for_volumes(state: &ListVolumesResponse, target: &str) -> Option<String> {
+    let has_state = |it: &&BackupTarget| {
+        it.swarm_snapshots.is_some() || has_operation(state, VolumeOperationKind::SwarmBackup, &it.name)
+    };
+    let exposed = opened_with(state, target).find(has_state)?;
+    (!has_volumes(state, target)).then(|| format_warning(target, &exposed.name))
+}
+
+/// The targets that the password of this one opens, including itself.
+fn opened_with<'a>(state: &'a ListVolumesResponse, name: &str) -> impl Iterator<Item = &'a BackupTarget> {
+    let target = state.targets.iter().find(|target| target.name == name);
+    state.targets.iter().filter(move |other| {
+        target.is_some_and(|it| it.url == other.url || it.password_secret.eq_ignore_ascii_case(&other.password_secret))
+    })
+}
+
+fn has_volumes(state: &ListVolumesResponse, target: &str) -> bool {
+    has_operation(state, VolumeOperationKind::Backup, target)
+        || state.health.iter().any(|health| health.target == target && !health.volume.is_empty())
+}
+
+fn has_operation(state: &ListVolumesResponse, kind: VolumeOperationKind, target: &str) -> bool {
+    state.operations.iter().any(|operation| operation.kind() == kind && operation.target() == target)
+}
+
+fn format_warning(volume_target: &str, state_target: &str) -> String {
+    format!(
+        "every node that backs up a volume to {volume_target} gets the password for the swarm's state in {state_target}, \
+         which contains the CA key and all secrets. Save the state to a separate target with another password"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_cluster::api::{BackupHealth, BackupPolicy};
+
+    use super::*;
+
+    #[test]
+    fn a_password_for_both_volumes_and_the_state_gets_a_warning_in_either_order() {
+        let target = |(name, secret): (&str, &str)| BackupTarget {
+            name: name.into(),
+            url: name.into(),
+            password_secret: secret.into(),
+            ..Default::default()
+        };
+        let targets = [("a", "shared"), ("b", "shared"), ("c", "separate")].map(target).into();
+        let mut state = ListVolumesResponse { targets, ..Default::default() };
+        state.targets[0].swarm_snapshots = Some(BackupPolicy::default());
+        assert_eq!(warning_for_state(&state, "a"), None);
+        assert_eq!(["a", "b", "c"].map(|name| warning_for_volumes(&state, name).is_some()), [true, true, false]);
+        state.health.push(BackupHealth { target: "b".into(), volume: "data".into(), ..Default::default() });
+        assert_eq!(["a", "b", "c"].map(|name| warning_for_state(&state, name).is_some()), [true, true, false]);
+        assert_eq!(warning_for_volumes(&state, "b"), None);
+    }
+}

@@ -1,0 +1,113 @@
+//! The snapshots in a repository, as `backup ls` shows them.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use skep_cluster::api::{BackupSnapshot, BackupTargetRequest, CatalogEntry, ListCatalogResponse};
+use skep_cluster::catalog::Snapshot;
+
+use crate::client::Swarm;
+use crate::time::timestamp;
+use crate::{ErrorKind, Result};
+
+/// A snapshot, and whose data it is. What release 0.2.0 did not record is empty.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SnapshotSummary {
+    /// Its ID.
+    pub id: String,
+    /// When it was made, by the clock of its host.
+    pub time: Timestamp,
+    /// The volume's name; empty for the swarm's state.
+    pub volume: String,
+    /// The host that made it.
+    pub hostname: String,
+    /// The size of its files.
+    pub bytes: u64,
+    /// The chain of snapshots that it belongs to.
+    pub origin: String,
+    /// The slots that used the volume, as `db.1`.
+    pub slots: Vec<String>,
+    /// The ID of the volume's data.
+    pub data_id: String,
+    /// The ID that it shares with the other snapshots of the same backup.
+    pub set: String,
+    /// A recovery drill made it.
+    pub is_drill: bool,
+    /// A check has found that it cannot be restored.
+    pub is_damaged: bool,
+    /// Another volume of its set has no snapshot.
+    pub is_incomplete: bool,
+}
+
+impl From<BackupSnapshot> for SnapshotSummary {
+    fn from(BackupSnapshot { id, time_ns, volume, hostname, bytes }: BackupSnapshot) -> Self {
+        Self { id, time: timestamp(time_ns).unwrap_or_default(), volume, hostname, bytes, ..Self::default() }
+    }
+}
+
+impl From<&CatalogEntry> for SnapshotSummary {
+    fn from(entry: &CatalogEntry) -> Self {
+        let snapshot = Snapshot::parse(entry);
+        Self {
+            origin: snapshot.origin().to_owned(),
+            slots: snapshot
+                .slots()
+                .into_iter()
+                .map(|slot| slot.strip_suffix(".0").unwrap_or(slot).to_owned())
+                .collect(),
+            data_id: snapshot.data_id().to_owned(),
+            set: snapshot.set().to_owned(),
+            is_drill: snapshot.is_drill(),
+            ..snapshot.to_api().into()
+        }
+    }
+}
+
+impl SnapshotSummary {
+    /// All snapshots of a repository, with the damaged and incomplete ones marked.
+    pub fn list(catalog: &ListCatalogResponse) -> Vec<Self> {
+        let snapshots = Vec::from_iter(catalog.entries.iter().map(Snapshot::parse));
+        let saved = BTreeSet::from_iter(snapshots.iter().map(|snapshot| (snapshot.set(), snapshot.volume())));
+        let damaged = BTreeSet::from_iter(&catalog.damaged_snapshots);
+        let summarize = |snapshot: &Snapshot<'_>| Self {
+            is_damaged: damaged.contains(&snapshot.entry.id),
+            is_incomplete: snapshot.members().into_iter().any(|volume| !saved.contains(&(snapshot.set(), volume))),
+            ..snapshot.entry.into()
+        };
+        snapshots.iter().map(summarize).collect()
+    }
+}
+
+impl Swarm {
+    /// As [`Self::list_backups`], with origins and damage unless the leader runs release 0.2.0.
+    ///
+    /// # Errors
+    /// There is no such target, or the leader cannot read the repository.
+    pub async fn list_backup_snapshots(&self, target: &str) -> Result<Vec<SnapshotSummary>> {
+        match self.client().list_catalog(BackupTargetRequest { name: target.to_owned() }).await {
+            Err(error) if error.kind() == ErrorKind::NotSupported => {
+                Ok(self.list_backups(target).await?.into_iter().map(SnapshotSummary::from).collect())
+            }
+            catalog => Ok(SnapshotSummary::list(&catalog?)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damaged_snapshots_and_incomplete_sets_are_marked() {
+        let entry = |(set, volume): (&str, &str)| CatalogEntry {
+            id: format!("{volume}{set}"),
+            tags: format!("set={set} volume={volume} member=data member=wal").split(' ').map(Into::into).collect(),
+            ..CatalogEntry::default()
+        };
+        let entries = [("1", "data"), ("1", "wal"), ("2", "data")].map(entry).into();
+        let catalog = ListCatalogResponse { entries, damaged_snapshots: vec!["wal1".into()], ..Default::default() };
+        let marks = Vec::from_iter(SnapshotSummary::list(&catalog).iter().map(|it| (it.is_damaged, it.is_incomplete)));
+        assert_eq!(marks, [(false, false), (true, false), (false, true)]);
+    }
+}

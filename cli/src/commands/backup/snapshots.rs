@@ -1,0 +1,74 @@
+//! `skep backup ls`, and the lines that name the snapshots that other commands take.
+
+use anyhow::Result;
+use serde_json::{Value, json};
+use skep_engine::swarm_volumes::{CatalogEntry, SnapshotSummary};
+
+use super::repository_files;
+use crate::args::backup::List as ListFlags;
+use crate::context::{self, Node};
+use crate::format::human;
+use crate::format::output::List;
+
+/// As restic abbreviates it.
+pub(in crate::commands) fn short_snapshot_id(id: &str) -> &str {
+    id.get(..8).unwrap_or(id)
+}
+
+/// `snapshot 1a2b3c4d of data (2026-03-01T03:00:00Z, origin 0f3c9e71b2aa, node2, db.1, 48MB)`
+pub(in crate::commands) fn describe_snapshot(entry: &CatalogEntry) -> String {
+    let SnapshotSummary { id, time, volume, hostname, bytes, origin, slots, .. } = entry.into();
+    let subject = if volume.is_empty() { "the swarm" } else { &volume };
+    let (source, size) = ([vec![hostname], slots].concat().join(", "), human::size(bytes as f64, 4));
+    printable(&format!(
+        "snapshot {} of {subject} ({time:.0}, origin {origin}, {source}, {size})",
+        short_snapshot_id(&id)
+    ))
+}
+
+/// Any node that uses a repository can write its tags.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+pub(super) fn list_snapshots(node: &Node, args: &ListFlags) -> Result<i32> {
+    let target = args.target.as_deref().unwrap_or_default();
+    let snapshots = match repository_files(&args.repository) {
+        Some(files) => SnapshotSummary::list(&node.engine().list_backup_catalog(&files)?),
+        None => context::block_on(async { Ok(node.engine().swarm().await?.list_backup_snapshots(target).await?) })?,
+    };
+    let list = List {
+        columns: &[
+            ("ID", "ID"),
+            ("TIME", "Time"),
+            ("VOLUME", "Volume"),
+            ("NODE", "Node"),
+            ("SIZE", "Size"),
+            ("ORIGIN", "Origin"),
+            ("SERVICE", "Service"),
+            ("NOTE", "Note"),
+        ],
+        more: &[("DATA ID", "DataID"), ("SET", "Set")],
+        rows: snapshots.iter().map(snapshot_row).collect(),
+    };
+    list.print(args.output.format.as_deref(), args.output.quiet.then_some("ID"))?;
+    Ok(0)
+}
+
+fn snapshot_row(snapshot: &SnapshotSummary) -> Value {
+    let marks =
+        [(snapshot.is_damaged, "damaged"), (snapshot.is_incomplete, "incomplete"), (snapshot.is_drill, "drill")];
+    let notes = Vec::from_iter(marks.into_iter().filter_map(|(applies, note)| applies.then_some(note)));
+    json!({
+        "ID": short_snapshot_id(&snapshot.id),
+        "Time": format!("{:.0}", snapshot.time),
+        "Volume": printable(if snapshot.volume.is_empty() { "<swarm>" } else { &snapshot.volume }),
+        "Node": printable(&snapshot.hostname),
+        "Size": human::size(snapshot.bytes as f64, 4),
+        "Origin": printable(&snapshot.origin),
+        "Service": printable(&snapshot.slots.join(",")),
+        "Note": notes.join(","),
+        "DataID": printable(&snapshot.data_id),
+        "Set": printable(&snapshot.set),
+    })
+}
