@@ -36,7 +36,7 @@ pub(crate) type IdSource<'a> = &'a mut dyn FnMut() -> String;
 /// The changes that a reconciler wants, and when to call it again if nothing changes before.
 #[derive(Debug, Default)]
 pub(crate) struct Decision {
-    /// Groups of actions, each applied atomically and no longer than [`TRANSACTION_ACTIONS_MAX`].
+    /// Groups of actions, each applied atomically. One that is longer than [`TRANSACTION_ACTIONS_MAX`] is committed alone.
     pub changes: Vec<Vec<StoreAction>>,
     /// Nanoseconds since the epoch; `None`: only when something changes.
     pub wake_at: Option<i64>,

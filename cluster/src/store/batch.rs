@@ -4,7 +4,7 @@ use prost::Message;
 
 use crate::api::StoreAction;
 
-/// Maximum number of actions in one Raft entry.
+/// Maximum number of actions batched into one Raft entry. The switch of a move with many slots and volumes may have more.
 pub(crate) const TRANSACTION_ACTIONS_MAX: usize = 200;
 /// Maximum bytes of actions batched into one Raft entry; well below the store's limit.
 pub(crate) const TRANSACTION_BYTES_MAX: usize = 2 << 20;
