@@ -72,6 +72,14 @@ impl Runtime {
         check_no_volume_kept(&kept)
     }
 
+    /// Removes the container of a volume operation and its anonymous volumes, if it was ever created.
+    pub(crate) fn remove_scratch_container(&self, id: &str) -> Result<()> {
+        match self.remove(id, &RemoveOptions { force: true, volumes: true }) {
+            Err(error) if error.is_not_found() => Ok(()),
+            removed => removed,
+        }
+    }
+
     /// Removes a container that cannot be repaired: its record cannot be read, or its state cannot be written.
     fn remove_damaged_container(&self, id: &str, options: &RemoveOptions) -> Result<()> {
         let stop = Request::Stop { signal: Some(libc::SIGKILL), timeout: Some(0), for_removal: true };

@@ -6,7 +6,6 @@ use super::locks::read_marker;
 use super::operation::{VolumeOperation, list_names};
 use crate::error::Result;
 use crate::files;
-use crate::lifecycle::remove::RemoveOptions;
 
 /// In the operation's directory: a link to the ID of the container.
 const CONTAINER: &str = ".container";
@@ -33,11 +32,7 @@ impl VolumeOperation {
     pub(super) fn remove_scratch(&self) -> Result<()> {
         let marker = self.directory().join(CONTAINER);
         let Some(id) = read_marker(&marker)? else { return Ok(()) };
-        if let Err(error) = self.volumes.runtime.remove(&id, &RemoveOptions { force: true, volumes: true })
-            && !error.is_not_found()
-        {
-            return Err(error);
-        }
+        self.volumes.runtime.remove_scratch_container(&id)?;
         let lock = self.volumes.lock()?;
         for name in list_names(&self.volumes.directory())? {
             // A user may have mounted one to look at it.
