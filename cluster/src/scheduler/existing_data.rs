@@ -26,8 +26,11 @@ pub(super) fn nodes_with_existing_data<'a>(view: &'a View, service: &'a Service)
             let is_admitted = |copy: &&VolumeCopy| view.node(&copy.node_id).is_some_and(&admits);
             let used_before = view.copies_of_slot(task, None).into_iter().find(is_admitted);
             let copies = inheritable_copies(view, service, task);
-            let same_number =
-                || copies.iter().copied().find(|copy| copy.parsed_slots().any(|(_, slot)| slot == task.slot));
+            // A copy that had other slots too is probably the one that another replica looks for.
+            let same_number = || {
+                let matching = copies.iter().copied().filter(|it| it.parsed_slots().any(|(_, slot)| slot == task.slot));
+                matching.min_by_key(|copy| copy.parsed_slots().any(|(_, slot)| slot != task.slot))
+            };
             nodes.extend(used_before.or_else(same_number).map(|copy| (task.slot, copy.node_id.as_str())));
             candidates.insert(task.slot, (task, copies));
         }

@@ -38,7 +38,8 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<Strin
         if copy.is_unconfirmed && node_id == id || has_rejoined() {
             data_guard::describe(DataProblem::Missing, name, hostname)
         } else if task.slot != 0 && view.node(node_id).is_none() {
-            view.data_problem(copy)
+            // A service that was removed and created again starts afresh, with a warning.
+            view.data_problem(copy).filter(|_| !view.volume_data(copy).is_some_and(|data| data.is_released))
         } else {
             (is_pinned && view.volume_copy(name, id).is_none()).then(|| {
                 let (to, accept) = (node.hostname(), data_guard::accept_command(name, hostname));
@@ -84,6 +85,7 @@ pub(super) fn data_warning(view: &View, task: &Task, info: &NodeInfo) -> String 
         left_behind_warning(view, task, &info.node, name)
             .or_else(changed)
             .or_else(|| sharing_warning(view, task, info, name))
+            .or_else(|| predecessor_warning(view, task, &info.node, name))
     };
     task.volume_names(Some(&info.node)).iter().find_map(warning).unwrap_or_default()
 }
@@ -105,11 +107,38 @@ fn left_behind_warning(view: &View, task: &Task, node: &Node, name: &str) -> Opt
     let old = elsewhere().find(|copy| copy.slots.contains(&slot)).or_else(other)?;
     let (from, to) = (&old.hostname, node.hostname());
     let remedy = match view.node(&old.node_id) {
+        Some(_) if view.is_known_loss(old) => {
+            "it is missing there; use `skep volume restore` if there is a backup".to_owned()
+        }
         Some(_) => format!("`skep volume move {name} --from {from} --to {to} --replace` brings it here"),
         None => "that node was removed; use `skep volume restore` if there is a backup".to_owned(),
     };
     let which = if local.is_none() { "a new" } else { "a different" };
     Some(format!("data left behind on {from}: started on {which} volume {name}; {remedy}"))
+}
+
+/// For a slot's first task on a volume, if the slot with its number in a removed service had another copy. The service may be that
+/// one under a new name.
+fn predecessor_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
+    let local = view.volume_copy(name, &node.id);
+    if task.slot == 0 || task.job_iteration.is_some() || local.is_some_and(|it| it.slots.contains(&task.slot_name())) {
+        return None;
+    }
+    let predecessor = |copy: &VolumeCopy| {
+        let is_predecessor = |(user, slot): &(&str, u64)| *slot == task.slot && view.existing_service(user).is_none();
+        copy.parsed_slots().find(is_predecessor).map(|(user, slot)| format!("{user}.{slot}"))
+    };
+    // Services that are renamed together are told apart by their constraints.
+    let (admits, takes_over) = (task.spec.constraint_filter(), local.and_then(predecessor).is_some());
+    let may_be_meant = |copy: &&VolumeCopy| {
+        node.id != copy.node_id.as_str() && (!takes_over || view.node(&copy.node_id).is_none_or(&admits))
+    };
+    view.copies_of_volume(name).filter(may_be_meant).find_map(|copy| {
+        let (slot, host) = (predecessor(copy)?, &copy.hostname);
+        Some(format!(
+            "started on another volume {name} than the removed {slot} had on {host}; see `skep volume ls --all-nodes`"
+        ))
+    })
 }
 
 /// For the first task of a slot with affinity that writes to the copy of another replica.

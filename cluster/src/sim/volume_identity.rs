@@ -232,6 +232,32 @@ fn each_replica_of_a_renamed_service_finds_its_data_after_the_old_one_has_stoppe
 }
 
 #[test]
+fn a_loss_is_announced_to_a_service_that_is_created_again() {
+    for (name, is_node_removed) in itertools::iproduct!(["s", "new"], [false, true]) {
+        let mut world = world_with(2, stateful(1));
+        match is_node_removed {
+            true => world.commit(vec![remove(ObjectKind::Node, "node0")]),
+            false => reboot(&mut world, Disk::clear),
+        }
+        world.ticks(5);
+        world.remove_service("s").unwrap();
+        world.ticks(SETTLE);
+        deploy(&mut world, name, stateful(1));
+        assert!(world.up(name)[0].volume_warning.contains("skep volume restore"), "{name}, {is_node_removed}");
+    }
+}
+
+#[test]
+fn a_renamed_service_that_leaves_a_shared_copy_is_warned() {
+    let spec = ServiceSpec { volume_affinity: false, ..stateful(1) };
+    let mut world = world_with(2, spec.clone());
+    deploy(&mut world, "sidecar", stateful(1));
+    world.remove_service("s").unwrap();
+    deploy(&mut world, "new", spec);
+    assert!(world.up("new")[0].volume_warning.contains("than the removed s.1 had on node0"));
+}
+
+#[test]
 fn a_gap_in_the_slot_numbers_leaves_no_copy_behind_and_none_shared() {
     for name in ["s", "new"] {
         let mut world = world_with(3, stateful(3));

@@ -37,6 +37,11 @@ impl View {
         self.volume_data(copy).filter(|data| !data.is_loss_accepted).map_or(DataProblem::None, VolumeData::problem)
     }
 
+    /// Whether the copy went missing while a replica needed it. Its record then outlives the service, which may return under any name.
+    pub(crate) fn is_known_loss(&self, copy: &VolumeCopy) -> bool {
+        self.probed_problem(copy) == DataProblem::Missing && copy.parsed_slots().any(|(_, slot)| slot != 0)
+    }
+
     /// Why a copy is not the current data, with the remedy.
     pub(crate) fn data_problem(&self, copy: &VolumeCopy) -> Option<String> {
         let VolumeCopy { name, hostname, .. } = copy;

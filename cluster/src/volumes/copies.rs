@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::data;
-use crate::api::{ObjectKind, StoreAction, VolumeCopy};
+use crate::api::{DataProblem, ObjectKind, StoreAction, VolumeCopy};
 use crate::model::{Node, Service, Task, TaskSlot};
 use crate::store::{View, create, remove, update};
 
@@ -50,11 +50,14 @@ pub(super) fn reconcile_copies(view: &View, services: &[&Service]) -> Vec<Vec<St
     data::remove_orphaned_records(view).chain(edits.into_actions()).map(|action| vec![action]).collect()
 }
 
-/// Hands a copy to its host's new node after a rejoin. Deletes that of a removed node once no slot misses it.
+/// Hands a copy to its host's new node after a rejoin. Deletes that of a removed node unless a slot has lost its data there.
 fn follow_node_change(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>> {
     let removal = || remove(ObjectKind::VolumeCopy, &copy.id);
     if view.node(&copy.node_id).is_none() {
-        return view.slots_keeping(copy).all(|(_, slot)| slot == 0).then(|| vec![removal()]);
+        if view.slots_keeping(copy).any(|(_, slot)| slot != 0) {
+            return Some(vec![data::edit_record(view, &copy.id, |data| data.set_problem(DataProblem::Missing))?]);
+        }
+        return (!view.is_known_loss(copy)).then(|| vec![removal()]);
     }
     let mut edits = CopyEdits::new(view);
     let inherited = edits.on_node(&copy.name, view.find_rejoined_node(&copy.node_id)?);

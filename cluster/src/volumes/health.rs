@@ -9,7 +9,8 @@ use super::history::{History, Subject, data_id_of_run, next_runs, subjects};
 use super::role::{UNDECIDED, backup_role};
 use super::schedule::timetable;
 use crate::api::OperationPurpose::{Backup, Check, Prune, SwarmBackup, Verify};
-use crate::api::{BackupHealth, VolumeCopy, VolumeOperation, VolumePhase};
+use crate::api::{BackupHealth, OperationDetails, VolumeCopy, VolumeOperation, VolumePhase};
+use crate::catalog::Snapshot;
 use crate::store::View;
 
 /// How long a scheduled backup may wait for other operations.
@@ -86,7 +87,7 @@ impl<'a> Backups<'a> {
         let (problem, operation_id) = problem.or_else(overdue).unwrap_or_default();
         BackupHealth {
             target: self.target.to_owned(),
-            last_good_ns: good.map_or(0, |run| run.started_ns),
+            last_good_ns: good.filter(|run| !is_inherited(self.history.view, run)).map_or(0, |run| run.started_ns),
             is_scheduled: self.next.iter().any(|next| next.is_backup()),
             problem,
             operation_id,
@@ -132,6 +133,13 @@ impl<'a> Backups<'a> {
         };
         failure(Check).filter(applies).or_else(|| failure(Prune))
     }
+}
+
+/// Whether the original of this restored swarm made the backup. It may have removed it, or found it damaged, after its state was saved.
+fn is_inherited(view: &View, backup: &VolumeOperation) -> bool {
+    let ancestors = backup_role(view).writer.unwrap_or_default().ancestors;
+    let saved = view.record::<OperationDetails>(&backup.id).and_then(|details| details.saved.first());
+    saved.is_some_and(|entry| ancestors.iter().any(|id| id == Snapshot::parse(entry).writer()))
 }
 
 fn has_failed(run: &&VolumeOperation) -> bool {

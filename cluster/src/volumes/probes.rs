@@ -221,7 +221,7 @@ fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<
     tasks.retain(|task| task.is_desired_to_run() && task.is_on_its_node());
     let is_kept = view.slots_keeping(copy).next().is_some();
     let is_missed = is_kept && view.tracks_data() || !tasks.is_empty() || copy.is_unconfirmed && !copy.slots.is_empty();
-    if finding.problem() == DataProblem::Missing && !is_missed {
+    if finding.problem() == DataProblem::Missing && !is_missed && !view.is_known_loss(copy) {
         // A user has removed it. The update is there for its version check.
         return vec![update(copy.clone()), remove(ObjectKind::VolumeCopy, &copy.id)];
     }
