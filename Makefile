@@ -39,7 +39,7 @@ SCRIPTS := .ci/* cli/packaging/{cargo-for,dist,install.sh,notices} cli/packaging
 # Where Debian keeps nft, ipvsadm and mkfs.ext4; a plain `su` leaves it out.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-.PHONY: help compiler deps deps-all deps-bench build dist man demo sim sim-managers compiled unit e2e test test-all test-vm fuzz check \
+.PHONY: help compiler deps deps-all deps-bench build dist man demo sim sim-managers sim-lineage compiled unit e2e test test-all test-vm fuzz check \
 	audit bench apparmor-profile clean $(PARTS:%=test-all-%)
 .NOTPARALLEL:
 
@@ -81,6 +81,9 @@ sim: ## what a swarm costs as it grows; another lives through seeded faults: mak
 
 sim-managers: ## managers agree through power cuts, partitions, failing disks and role changes: make sim-managers SEED=1 SEEDS=1000
 	$(SIM) managers -- $(or $(SEED),1) $(or $(SEEDS),1)
+
+sim-lineage: ## random operator actions lose and mix up no volume data: make sim-lineage SEED=1 SEEDS=500
+	SKEP_LINEAGE_SEED=$(or $(SEED),1) SKEP_LINEAGE_SEEDS=$(or $(SEEDS),1) $(MAKE) unit CRATE=cluster TEST=sim::lineage::random
 
 compiled: compiler
 	$(COMPILE) $(EVERYTHING)
