@@ -36,7 +36,12 @@ trap stop TERM
 
 if [ "$engine" = postgres ]; then
     chown someone /data
-    [ -d $PGDATA ] || as_postgres 'initdb -U postgres -A trust --no-sync --wal-segsize 1'
+    wal=
+    if [ -d /wal ]; then
+        chown someone /wal
+        wal='--waldir /wal/pg'
+    fi
+    [ -d $PGDATA ] || as_postgres "initdb -U postgres -A trust --no-sync --wal-segsize 1 $wal"
     # After a crash, the process ID in this file may be that of another process in the new container.
     rm -f $PGDATA/postmaster.pid
     as_postgres 'postgres -k /tmp -c listen_addresses= -c shared_buffers=16MB -c max_wal_size=16MB' &

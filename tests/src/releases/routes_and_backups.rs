@@ -80,7 +80,7 @@ pub(super) fn verify_routes(lab: &Lab, node: &Node) {
     }
 }
 
-/// Restores the stored snapshot, then adds one to the same repository and restores that.
+/// The stored data gets an ID, and the stored snapshot stays listed and restorable beside new ones, whatever their retention.
 pub(super) fn verify_backups(node: &Node) {
     let (targets, url) = (skep(node, "backup target ls"), format!("{}/repository", external_directory(node)));
     assert!(targets.contains("offsite") && targets.contains("/external/repository"), "{targets}");
@@ -88,11 +88,21 @@ pub(super) fn verify_backups(node: &Node) {
     if !targets.contains(&url) {
         skep(node, &format!("backup target update offsite --url {url}"));
     }
-    let restore = |volume: &str| {
-        skep(node, &format!("volume restore saved --target offsite --node node1 --as {volume}"));
+    let restore = |volume: &str, at: &str| {
+        skep(node, &format!("volume restore saved --target offsite --node node1 --as {volume} --at {at}"));
         fs::read_to_string(format!("{}/file", mountpoint(node, volume))).map_err(|error| error.to_string())
     };
-    assert_eq!(restore("old").as_deref(), Ok("before the backup"));
-    skep(node, "volume backup saved --target offsite");
-    assert_eq!(restore("new").as_deref(), Ok("after the backup"));
+    let stored = skep(node, "backup ls -q offsite");
+    assert_eq!(restore("old", "latest").as_deref(), Ok("before the backup"));
+    let data_id = wait_until(Duration::from_secs(90), "the stored data to get an ID", || {
+        let id = skep(node, "volume ls --all-nodes --filter name=saved --format {{.DataID}}");
+        if id.is_empty() { Err(skep(node, "volume ls --all-nodes")) } else { Ok(id) }
+    });
+    let [_, newest] = [(); 2].map(|()| skep(node, "volume backup saved --target offsite --keep-last 1"));
+    assert_eq!(skep(node, "backup ls offsite --format {{.ID}}:{{.DataID}}"), format!("{stored}:\n{newest}:{data_id}"));
+    skep(node, "backup prune offsite");
+    skep(node, "backup check offsite --read-data");
+    assert_eq!(restore("new", "latest").as_deref(), Ok("after the backup"));
+    assert_eq!(restore("saved", &stored).as_deref(), Ok("before the backup"));
+    swarm::wait_running(node, "routed", 1);
 }

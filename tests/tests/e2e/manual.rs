@@ -13,14 +13,14 @@ fn repository() -> PathBuf {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).canonicalize().unwrap()
 }
 
-/// A command of the tutorial, and the lines that it is shown to print. In those, `…` matches any text.
+/// A command of the manual, and the lines that it is shown to print. In those, `…` matches any text.
 struct Step {
     node: usize,
     script: String,
     expected: Vec<String>,
 }
 
-fn tutorial_steps(page: &str) -> Vec<Step> {
+fn parse_steps(page: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for block in page.split("```console\n").skip(1) {
         let mut lines = block.split("```").next().unwrap().lines();
@@ -49,20 +49,32 @@ fn matches_line(pattern: &str, line: &str) -> bool {
     }
 }
 
-#[test]
-fn the_tutorial_page_works_as_written() {
-    let lab = Lab::new(3).unwrap();
-    let directory = lab.directory().join("tutorial");
-    fs::create_dir(&directory).unwrap();
-    std::os::unix::fs::symlink(skep::binary().unwrap(), directory.join("skep")).unwrap();
-    let mut page = fs::read_to_string(repository().join("docs/tutorial.md")).unwrap();
+/// A page of the manual, with the addresses of the lab's nodes.
+pub(crate) fn read_page(lab: &Lab, path: &str) -> String {
+    let mut page = fs::read_to_string(repository().join(path)).unwrap();
     for (index, node) in lab.nodes.iter().enumerate() {
         page = page.replace(&format!("10.0.0.1{}", index + 1), &node.address.to_string());
     }
-    let steps = tutorial_steps(&page);
-    assert!(steps.len() > 20, "the page has only {} commands", steps.len());
+    page
+}
+
+#[test]
+fn the_tutorial_page_works_as_written() {
+    let lab = Lab::new(3).unwrap();
+    let page = read_page(&lab, "docs/tutorial.md");
+    assert!(parse_steps(&page).len() > 20, "the page has too few commands");
+    run_commands(&lab, &page);
+}
+
+/// Runs the console blocks of `text`, in a working directory that all nodes and calls share.
+pub(crate) fn run_commands(lab: &Lab, text: &str) {
+    let directory = lab.directory().join("manual");
+    if !directory.exists() {
+        fs::create_dir(&directory).unwrap();
+        std::os::unix::fs::symlink(skep::binary().unwrap(), directory.join("skep")).unwrap();
+    }
     let mut token = String::new();
-    for step in steps {
+    for step in parse_steps(text) {
         // The node's command line ends with the binary, which the shell replaces.
         let template = lab.node(step.node).command(&[]);
         let mut shell = Command::new(template.get_program());

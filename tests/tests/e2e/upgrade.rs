@@ -172,6 +172,29 @@ fn data_stored_by_the_third_release_opens_whole() {
 /// Only in `make test-all`, which builds the earlier releases.
 mod extended {
     use super::*;
+    use crate::backup_origins::{read, write};
+    use crate::volume_backups::{BACKUP, RESTORE, Repository};
+    use crate::volume_moves::skep;
+
+    #[test]
+    fn the_backup_commands_work_with_a_leader_of_the_third_release() {
+        let lab = Lab::without_images(1).unwrap();
+        let node = lab.node(1);
+        swarm::init(&node.clone().with_binary(THIRD.binary().unwrap()));
+        Repository::directory(&lab).registered(node);
+        skep(node, "volume create data").ok();
+        write(node, "data", "saved");
+        let id = skep(node, BACKUP).ok();
+        assert_eq!(skep(node, "backup ls -q offsite").ok(), id);
+        assert!(skep(node, "volume ls --all-nodes --format {{.LastBackup}}").ok().ends_with("ago"));
+        write(node, "data", "changed");
+        for line in [&format!("{RESTORE} --dry-run"), &format!("{RESTORE} --origin abc"), "backup check offsite"] {
+            skep(node, line).fails_saying(1, &["upgrade"]);
+        }
+        assert_eq!(read(node, "data"), "changed");
+        skep(node, RESTORE).fails_saying(0, &[&id]);
+        assert_eq!(read(node, "data"), "saved");
+    }
 
     #[test]
     fn a_running_swarm_of_the_first_release_is_upgraded() {

@@ -11,24 +11,24 @@ use skep_tests::database::Database;
 use skep_tests::program::tool;
 use skep_tests::s3::CREDENTIALS;
 use skep_tests::volumes::{self, Sample, path, wait_names, wait_state, write_random};
-use skep_tests::{Lab, Node, swarm, wait_until};
+use skep_tests::{Finished, Lab, Node, swarm, wait_until};
 
 use crate::recovery::SmallDisk;
 use crate::volume_moves::{LIMIT, Share, skep, sqlite_swarm, wait_output};
 
 const DEBIAN_RESTIC: &str = "/usr/bin/restic";
-const BACKUP: &str = "volume backup data --target offsite";
-const RESTORE: &str = "volume restore data --target offsite";
+pub(crate) const BACKUP: &str = "volume backup data --target offsite";
+pub(crate) const RESTORE: &str = "volume restore data --target offsite";
 
 /// A repository and the files with its secrets.
-struct Repository {
+pub(crate) struct Repository {
     url: String,
     password: String,
     credentials: String,
 }
 
 impl Repository {
-    fn at(lab: &Lab, url: &str) -> Self {
+    pub(crate) fn at(lab: &Lab, url: &str) -> Self {
         let [password, credentials] =
             ["password", "credentials"].map(|name| lab.directory().join(name).display().to_string());
         fs::write(&password, "correct horse\n").unwrap();
@@ -36,12 +36,12 @@ impl Repository {
         Self { url: url.to_owned(), password, credentials }
     }
 
-    fn directory(lab: &Lab) -> Self {
+    pub(crate) fn directory(lab: &Lab) -> Self {
         Self::at(lab, lab.directory().join("repository").to_str().unwrap())
     }
 
     /// Makes it the swarm's target `offsite`.
-    fn registered(self, manager: &Node) -> Self {
+    pub(crate) fn registered(self, manager: &Node) -> Self {
         manager.skep(&["secret", "create", "password", &self.password]).ok();
         manager.skep(&["secret", "create", "credentials", &self.credentials]).ok();
         let credentials = if self.url.starts_with("s3:") { "--credentials credentials" } else { "" };
@@ -51,23 +51,43 @@ impl Repository {
     }
 
     /// The command with the flags that open the repository without a swarm.
-    fn local(&self, command: &str) -> String {
+    pub(crate) fn local(&self, command: &str) -> String {
         let line = format!("{command} --url {} --password-file {}", self.url, self.password);
         if self.url.starts_with("s3:") { format!("{line} --credentials-file {}", self.credentials) } else { line }
     }
 
+    /// Makes `node` the manager of a swarm that is restored from the latest state in the repository.
+    pub(crate) fn restore_swarm(&self, node: &Node) -> Finished {
+        let file = node.home.join("swarm.snapshot").display().to_string();
+        skep(node, &format!("{} {file}", self.local("swarm snapshot fetch"))).ok();
+        skep(node, &format!("swarm snapshot restore --advertise-addr {} {file}", node.address))
+    }
+
     /// Has restic check all data and restore the latest snapshot of `volume`. Returns the directory with its files.
-    fn restore_with_restic(&self, node: &Node, restic: &Path, volume: &str) -> PathBuf {
-        let mut node = node.clone().with_binary(restic.to_owned());
-        node.environment.extend(CREDENTIALS.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        let (access, target) = (format!("--no-cache -r {} -p {}", self.url, self.password), node.home.join("restic"));
-        skep(&node, &format!("{access} check --read-data")).ok();
-        skep(&node, &format!("{access} restore latest --tag volume={volume} --target {}", target.display())).ok();
+    pub(crate) fn restore_with_restic(&self, node: &Node, restic: &Path, volume: &str) -> PathBuf {
+        let target = node.home.join("restic");
+        self.restic(node, restic, "check --read-data");
+        self.restic(node, restic, &format!("restore latest --tag volume={volume} --target {}", target.display()));
         target.join("volumes").join(volume)
     }
 
+    /// Runs a restic command on the repository, and returns its output.
+    pub(crate) fn restic(&self, node: &Node, restic: &Path, command: &str) -> String {
+        let mut node = node.clone().with_binary(restic.to_owned());
+        node.environment.extend(CREDENTIALS.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        skep(&node, &format!("--no-cache -r {} -p {} {command}", self.url, self.password)).ok()
+    }
+
+    /// Deletes an object of a repository on the lab's S3 server.
+    pub(crate) fn delete_from_bucket(&self, lab: &Lab, key: &str) {
+        let object = format!("{}/{key}", self.url.trim_start_matches("s3:"));
+        let user = CREDENTIALS.map(|(_, value)| value).join(":");
+        let sign = ["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", &user, "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"];
+        lab.switch.tool(&[&["curl", "-fsS", "--noproxy", "*", "-X", "DELETE", &object][..], &sign].concat()).unwrap();
+    }
+
     /// The pack files of a directory repository, with their sizes.
-    fn packs(&self) -> Vec<(u64, PathBuf)> {
+    pub(crate) fn packs(&self) -> Vec<(u64, PathBuf)> {
         let listed = tool(&["find", &format!("{}/data", self.url), "-type", "f"]).unwrap();
         listed.lines().map(|pack| (fs::metadata(pack).unwrap().len(), pack.into())).collect()
     }
@@ -274,20 +294,23 @@ fn a_snapshot_from_the_future_displaces_no_backup() {
         fs::write(&file, content).unwrap();
         skep(node, &repository.local("volume backup data --keep-daily 1"))
     };
-    back_up("old").ok();
-    // restic can choose the date. In a chroot, it also records the same path as skep.
+    let old = back_up("old").ok();
+    let restic = |command: &str| repository.restic(node, DEBIAN_RESTIC.as_ref(), command);
+    let snapshot: serde_json::Value = serde_json::from_str(&restic(&format!("-q cat snapshot {old}"))).unwrap();
+    let tags: Vec<String> = serde_json::from_value(snapshot["tags"].clone()).unwrap();
+    restic(&format!("forget {old}"));
+    // restic saves the snapshot again with another date. In a chroot, it records the same path as skep.
     let script = "cd $0 && mkdir -p volumes/data tmp && echo old >volumes/data/file && \
                   cp --parents $1 $(ldd $1 | grep -o '/[^ ]*') . && \
                   TMPDIR=/tmp TZ=UTC /usr/sbin/chroot . $1 --no-cache -r repository -p password backup /volumes/data \
-                  --time '2200-01-01 00:00:00' --tag skep,manual,volume=data,series=node-node1";
-    tool(&["sh", "-c", script, lab.directory().to_str().unwrap(), DEBIAN_RESTIC]).unwrap();
-    let ambiguous = skep(node, &repository.local("volume restore data"));
+                  --time '2200-01-01 00:00:00' --tag $2";
+    tool(&["sh", "-c", script, lab.directory().to_str().unwrap(), DEBIAN_RESTIC, &tags.join(",")]).unwrap();
 
     let saved = back_up("new");
     skep(node, &repository.local("volume restore data")).ok();
     assert_eq!(fs::read_to_string(&file).unwrap(), "new");
     saved.fails_saying(0, &["2200-01-01", "check the clock"]);
-    ambiguous.fails_saying(1, &["in the future", "--at ID"]);
+    skep(node, &repository.local("volume restore data --at 2020-01-01")).fails_saying(1, &["in the future", "--at ID"]);
 }
 
 #[test]
@@ -490,7 +513,6 @@ mod extended {
         }
     }
 
-    /// Follows "On a schedule" and "Restore a whole swarm" in docs/backups.md.
     #[test]
     fn scheduled_backups_restore_a_whole_swarm_on_empty_nodes() {
         let lab = Lab::without_images(4).unwrap().patient();
@@ -519,9 +541,7 @@ mod extended {
             node.crash().unwrap();
         }
 
-        let file = three.home.join("swarm.snapshot").display().to_string();
-        skep(three, &format!("{} {file}", repository.local("swarm snapshot fetch"))).ok();
-        let printed = skep(three, &format!("swarm snapshot restore --advertise-addr {} {file}", three.address)).ok();
+        let printed = repository.restore_swarm(three).ok();
         let join = printed.lines().find(|line| line.contains("swarm join --token")).expect(&printed);
         skep(four, join.trim().trim_start_matches("skep ")).ok();
         swarm::wait_status(three, "node4", "Ready");
@@ -535,6 +555,7 @@ mod extended {
             swarm::wait_status(three, old, "Down");
             skep(three, &format!("node rm {old}")).ok();
         }
+        skep(three, "backup resume --replace-original").ok();
         wait_output(three, "volume ps --format {{.Node}},{{.State}}", "node4,scheduled");
         skep(three, "swarm snapshot save --target offsite").ok();
         database.assert_intact_on(four);
