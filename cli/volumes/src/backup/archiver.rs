@@ -129,6 +129,8 @@ impl Archiver<'_> {
     }
 
     fn open_directory(&mut self, node: Node, previous: Option<TreeId>) -> Result<()> {
+        // Reading a tree in archive storage would fail the backup.
+        let previous = previous.filter(|id| self.blobs.is_reusable((**id, BlobType::Tree)));
         let mut previous = previous.map(|id| self.blobs.try_read_tree(&id)).transpose()?.flatten().unwrap_or_default();
         previous.reverse();
         self.directories.push(Directory { node, nodes: Vec::new(), previous });

@@ -10,7 +10,7 @@ use rustic_core::repofile::{BlobType, Node, Tree};
 use zstd::bulk::Decompressor;
 
 use super::backend::lock;
-use super::index::{Index, State};
+use super::index::Index;
 use super::pack::{Blob, BlobKey};
 use crate::error::{Error, Result};
 
@@ -38,7 +38,7 @@ impl<'a> Blobs<'a> {
         sorted.sort_unstable_by_key(|&(number, position): &(u32, u32)| {
             let pack = &index.packs[number as usize];
             let blob = &pack.blobs[position as usize];
-            (blob.key(), blob.is_lost, pack.is_faulty, pack.state, number, position)
+            (blob.key(), blob.is_lost, pack.is_archived(), pack.is_faulty, pack.state, number, position)
         });
         Self { index, sorted, suspects: Mutex::default(), windows: Mutex::default() }
     }
@@ -65,7 +65,7 @@ impl<'a> Blobs<'a> {
     pub(super) fn is_reusable(&self, key: BlobKey) -> bool {
         self.copies(key).any(|(number, _)| {
             let pack = &self.index.packs[number];
-            pack.state == State::Live && !pack.is_faulty && !lock(&self.suspects).contains(&number)
+            pack.is_live_and_online() && !pack.is_faulty && !lock(&self.suspects).contains(&number)
         })
     }
 

@@ -114,7 +114,9 @@ fn describe_packs(survey: &Survey<'_>) -> impl Iterator<Item = String> {
                 format!("has {} bytes instead of {}", object.size, pack_size(&pack.blobs))
             }
             Some(_) if pack.is_faulty => "is damaged".to_owned(),
-            Some(object) if object.is_archived => "is in archive storage, where a restore cannot read it".to_owned(),
+            Some(_) if pack.is_archived() && needed.contains(&number) => {
+                "is in archive storage, where a restore cannot read it".to_owned()
+            }
             Some(_) if pack.state == State::Unindexed => "is in no index file".to_owned(),
             Some(_) => return None,
         };

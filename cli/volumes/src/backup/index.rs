@@ -85,6 +85,14 @@ impl Pack {
         self.object.is_some_and(|object| object.size == pack_size(&self.blobs))
     }
 
+    pub(super) fn is_archived(&self) -> bool {
+        self.object.is_some_and(|object| object.is_archived)
+    }
+
+    pub(super) fn is_live_and_online(&self) -> bool {
+        self.state == State::Live && self.object.is_some() && !self.is_archived()
+    }
+
     fn compare_with_store(&mut self) {
         self.is_faulty = self.state == State::Retired || !self.has_expected_size();
         self.blobs.iter_mut().for_each(|blob| blob.is_lost = self.is_faulty);

@@ -151,6 +151,7 @@ pub(super) fn store_blobs<T>(backend: &Backend, produce: impl FnOnce(&mut BlobQu
         let value = produce(&mut queue)?;
         queue.flush().map(|()| value)
     });
-    let value = failure.get().cloned().map_or(produced, Err)?;
-    packer.finish().map(|()| value)
+    let stored = failure.get().cloned().map_or(produced, Err).and_then(|value| packer.finish().map(|()| value));
+    // Without an index file, every retry would add another copy of the packs that were uploaded.
+    stored.inspect_err(|_| drop(packer.write_index()))
 }

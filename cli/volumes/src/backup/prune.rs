@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use rustic_core::{FileType, Id};
 
 use super::backend::{Backend, map_in_parallel, restart_if_stale};
-use super::index::{Changes, Index, Pack, State};
+use super::index::{Changes, Index, State};
 use super::pack::{Blob, pack_size};
 use super::packer::{PACK_BLOBS, Packer};
 use super::repair::repair_index;
@@ -45,12 +45,16 @@ pub(super) fn prune(backend: &Backend) -> Result<()> {
     backend.store.remove(LAST_PRUNE)?;
     let progress = Progress::default();
     let mut inspector = Inspector::new(backend, &progress);
-    restart_if_stale(|| attempt(&mut inspector))?;
+    // Repacking needs space, so it comes after the work that frees some.
+    if restart_if_stale(|| attempt(&mut inspector, true))? {
+        restart_if_stale(|| attempt(&mut inspector, false))?;
+    }
     backend.store.remove_abandoned_writes()?;
     backend.store.write(LAST_PRUNE, &backend.store.now()?.to_string().into())
 }
 
-fn attempt(inspector: &mut Inspector<'_>) -> Result<()> {
+/// Returns whether it has postponed the repacking.
+fn attempt(inspector: &mut Inspector<'_>, may_postpone: bool) -> Result<bool> {
     let backend = inspector.backend;
     let (now, earlier_files) = (backend.store.now()?, backend.store.list_ids(FileType::Index)?);
     let mut survey = inspector.survey(backend.read_snapshots(|_| true)?, |_| false)?;
@@ -58,7 +62,7 @@ fn attempt(inspector: &mut Inspector<'_>) -> Result<()> {
     if !are_marks_earlier || repair_index(&survey, inspector.progress)? {
         return Err(backend.changed());
     }
-    let plan = Plan::new(&survey, now);
+    let plan = Plan::new(&survey, now, may_postpone);
     // The next attempt repairs what this finds.
     if !inspector.inspect(&mut survey.blobs.index, &Vec::from_iter(plan.relied_on))? {
         return Err(backend.changed());
@@ -67,20 +71,21 @@ fn attempt(inspector: &mut Inspector<'_>) -> Result<()> {
     map_in_parallel(&plan.repacked, |number| packer.copy_from(&index.packs[*number], &used_blobs(&survey, *number)))?;
     packer.finish()?;
     index.rewrite(&plan.changes)?;
-    map_in_parallel(&plan.deleted, |id| backend.remove(FileType::Pack, id)).map(drop)
+    map_in_parallel(&plan.deleted, |id| backend.remove(FileType::Pack, id)).map(|_| plan.postpones_repacking)
 }
 
 #[derive(Default)]
 struct Plan {
     changes: Changes,
     repacked: Vec<usize>,
+    postpones_repacking: bool,
     deleted: Vec<Id>,
     /// The packs that are copied, or whose blobs lose another copy.
     relied_on: BTreeSet<usize>,
 }
 
 impl Plan {
-    fn new(survey: &Survey<'_>, now: Timestamp) -> Self {
+    fn new(survey: &Survey<'_>, now: Timestamp, may_postpone: bool) -> Self {
         let (index, mut plan, mut in_use) = (&survey.blobs.index, Self::default(), Vec::new());
         let delay = if survey.damaged.is_empty() { DELAY } else { DELAY_WITH_DAMAGE };
         plan.merge_small_index_files(index);
@@ -99,9 +104,12 @@ impl Plan {
                 _ => {}
             }
         }
-        for number in select_for_repacking(index, in_use) {
-            plan.mark(survey, number);
-            plan.repacked.push(number);
+        let selected = select_for_repacking(index, in_use);
+        let frees_space = plan.changes.values().any(|state| *state != State::Live);
+        plan.postpones_repacking = may_postpone && frees_space && !selected.is_empty();
+        if !plan.postpones_repacking {
+            selected.iter().for_each(|number| plan.mark(survey, *number));
+            plan.repacked = selected;
         }
         plan
     }
@@ -123,7 +131,7 @@ impl Plan {
 
     fn delete(&mut self, survey: &Survey<'_>, number: usize) {
         let (packs, holders) = (&survey.blobs.index.packs, holders(survey, number));
-        if holders.iter().all(|holder| holder.is_some_and(|holder| is_live_and_online(&packs[holder]))) {
+        if holders.iter().all(|holder| holder.is_some_and(|holder| packs[holder].is_live_and_online())) {
             self.changes.insert(number, State::Unindexed);
             self.deleted.push(packs[number].id);
             self.relied_on.extend(holders.into_iter().flatten());
@@ -134,10 +142,6 @@ impl Plan {
 /// An object without a time counts as new.
 fn age(time: Option<Timestamp>, now: Timestamp) -> SignedDuration {
     now.duration_since(time.unwrap_or(now))
-}
-
-fn is_live_and_online(pack: &Pack) -> bool {
-    pack.state == State::Live && pack.object.is_some_and(|object| !object.is_archived)
 }
 
 /// The packs with the best copies of this pack's needed blobs. `None` stands for a lost blob.
@@ -159,7 +163,7 @@ fn select_for_repacking(index: &Index<'_>, mut packs: Vec<(usize, u64)>) -> Vec<
         |&(number, used): &(usize, u64)| used < SMALL_PACK_BYTES && index.packs[number].blobs.len() < PACK_BLOBS / 2;
     let merges_small = packs.iter().filter(|pack| is_small(pack)).count() >= SMALL_OBJECTS_MAX;
     let mut budget = REPACK_BYTES.max(packs.iter().map(|(_, used)| used).sum::<u64>() / 10);
-    packs.retain(|pack| is_live_and_online(&index.packs[pack.0]));
+    packs.retain(|pack| index.packs[pack.0].is_live_and_online());
     packs.retain(|pack| percent(pack) < USED_PERCENT_MIN || (merges_small && is_small(pack)));
     packs.sort_by_cached_key(percent);
     let within_budget = |(number, used)| {

@@ -183,6 +183,55 @@ fn backup_uploads_the_data_of_a_damaged_pack_again() {
 }
 
 #[test]
+fn backup_uploads_archived_data_again() {
+    let setup = Setup::new();
+    let first = setup.back_up();
+    let (packs, intact) = (setup.packs(), setup.server.bucket().clone());
+    for archived in [&packs[1..], &packs[..]] {
+        *setup.server.bucket() = intact.clone();
+        setup.server.bucket().archived = archived.to_vec();
+        let report = setup.repository.check(&CheckOptions::default(), &Progress::default());
+        assert!(format!("{report:?}").contains("archive storage"), "{report:?}");
+        setup.assert_restores(&setup.back_up());
+        setup.assert_intact();
+        setup.prune_daily(2);
+        setup.assert_restores(&first);
+        assert_eq!(setup.stored_files(), 2);
+    }
+}
+
+fn is_pack_upload(request: &Request) -> bool {
+    request.method == "PUT" && request.key.starts_with("data/")
+}
+
+#[test]
+fn retry_reuses_the_packs_of_a_failed_backup() {
+    let (setup, uploads) = (Setup::new(), AtomicUsize::new(0));
+    setup.server.intercept(move |request| {
+        (is_pack_upload(request) && uploads.fetch_add(1, SeqCst) == 1).then(|| error(507, "QuotaExceeded"))
+    });
+    assert_fails(setup.back_up_with(Pass::Final), "is full");
+    setup.assert_restores(&setup.back_up());
+    assert_eq!(setup.stored_files(), 2);
+}
+
+#[test]
+fn prune_frees_space_without_room_for_repacking() {
+    let setup = Setup::new();
+    let snapshot = setup.leave_garbage();
+    setup.fixture.write("c", 0, &noise(3, FILE_BYTES));
+    setup.repository.remove_snapshots(&[setup.back_up()]).unwrap();
+    setup.server.intercept(|request| is_pack_upload(request).then(|| error(507, "QuotaExceeded")));
+    for expected in [3, 2] {
+        setup.server.pass_a_day();
+        assert_fails(setup.repository.prune(), "is full");
+        assert_eq!(setup.stored_files(), expected);
+    }
+    assert_eq!(setup.repository.snapshots().unwrap()[0].id, snapshot);
+    setup.assert_intact();
+}
+
+#[test]
 fn repair_keeps_what_is_readable_and_accepts_a_pack_that_returns() {
     let setup = Setup::new();
     let (first, pack) = ([setup.back_up()], setup.packs().remove(1));

@@ -32,6 +32,8 @@ type Hook = Arc<dyn Fn(&mut Request) -> Option<Response> + Send + Sync>;
 pub(super) struct Bucket {
     pub(super) objects: BTreeMap<String, (Vec<u8>, Timestamp)>,
     pub(super) clock_offset: SignedDuration,
+    /// The keys of the objects in archive storage.
+    pub(super) archived: Vec<String>,
     hook: Option<Hook>,
 }
 
@@ -106,6 +108,7 @@ impl Bucket {
             ("HEAD", _) => (200, String::new(), Vec::new()),
             ("GET", _) if request.parameter("list-type") == "2" => self.list(&request),
             ("GET", None) => error(404, "NoSuchKey"),
+            ("GET", _) if self.archived.contains(&request.key) => error(403, "InvalidObjectState"),
             ("GET", Some((data, _))) => {
                 let Some(range) = request.headers.get("range") else { return (200, String::new(), data.clone()) };
                 let (first, last) = range.strip_prefix("bytes=").unwrap().split_once('-').unwrap();
@@ -136,9 +139,10 @@ impl Bucket {
         let mut objects = rest.filter(|(key, _)| key.starts_with(&request.key));
         let mut xml = "<ListBucketResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">".to_owned();
         for (key, (data, time)) in objects.by_ref().take(PAGE_OBJECTS) {
-            let size = data.len();
+            let (size, class) = (data.len(), if self.archived.contains(key) { "GLACIER" } else { "STANDARD" });
             xml += &format!(
-                "<Contents><Key>{key}</Key><LastModified>{time:.3}</LastModified><Size>{size}</Size></Contents>"
+                "<Contents><Key>{key}</Key><LastModified>{time:.3}</LastModified><Size>{size}</Size>\
+                 <StorageClass>{class}</StorageClass></Contents>"
             );
         }
         if let Some((key, _)) = objects.next() {
