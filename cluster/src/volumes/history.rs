@@ -8,8 +8,10 @@ use skep_common::duration::SECOND_NS;
 use super::checks::{is_lost, last_report};
 use super::requests::is_left_behind;
 use super::sets::has_hooks;
+use super::verify::leaves_failure_open;
 use crate::api::{
-    ObjectKind, OperationDetails, OperationPurpose, StoreAction, VolumeCopy, VolumeOperation, VolumePhase,
+    BackupConsistency, ObjectKind, OperationDetails, OperationPurpose, StoreAction, VolumeCopy, VolumeOperation,
+    VolumePhase,
 };
 use crate::model::calendar::timetable::RETRY_DELAYS;
 use crate::reconciler::Decision;
@@ -33,7 +35,8 @@ pub(super) enum Subject<'a> {
 /// A purpose, a target and a subject.
 pub(super) type HistoryKey<'a> = (OperationPurpose, &'a str, Subject<'a>);
 
-/// The ended operations, newest first. One with several volumes is listed for each.
+/// The ended operations, newest first. One with several volumes is listed for each. A verification that has passed is left out if it
+/// would hide the failure of another.
 pub(super) struct History<'a> {
     pub view: &'a View,
     pub by_key: BTreeMap<HistoryKey<'a>, Vec<&'a VolumeOperation>>,
@@ -46,6 +49,10 @@ impl<'a> History<'a> {
             for subject in subjects(view, run) {
                 by_key.entry((run.purpose(), run.target(), subject)).or_default().push(run);
             }
+        }
+        for (_, runs) in by_key.iter_mut().filter(|((purpose, ..), _)| *purpose == OperationPurpose::Verify) {
+            let failures = runs.iter().copied().filter(|run| needs_retry(run)).collect_vec();
+            runs.retain(|run| !failures.iter().any(|failure| leaves_failure_open(view, run, failure)));
         }
         Self { view, by_key }
     }
@@ -65,7 +72,7 @@ impl<'a> History<'a> {
         let counts = |run: &&VolumeOperation| match next.purpose() {
             OperationPurpose::Check | OperationPurpose::Prune => true,
             _ if is_lost(run) => true,
-            _ if !run.is_recurring() => run.phase() == VolumePhase::Complete,
+            _ if !run.is_recurring() => run.phase() == VolumePhase::Complete && can_replace(run, next),
             OperationPurpose::Backup if !next.backup.as_ref().is_some_and(has_hooks) => run.backup == next.backup,
             _ => run.backup == next.backup && run.service == next.service,
         };
@@ -76,6 +83,14 @@ impl<'a> History<'a> {
     pub(super) fn failures_before(&self, next: &'a VolumeOperation) -> Vec<&'a VolumeOperation> {
         self.predecessors(next).take_while(|run| needs_retry(run)).collect()
     }
+}
+
+/// Whether a user's run had the hooks of a scheduled one, and was consistent if that is.
+fn can_replace(manual: &VolumeOperation, scheduled: &VolumeOperation) -> bool {
+    manual.backup.as_ref().zip(scheduled.backup.as_ref()).is_none_or(|(used, policy)| {
+        (!has_hooks(policy) || (&used.pre_hook, &used.post_hook) == (&policy.pre_hook, &policy.post_hook))
+            && (used.consistency() != BackupConsistency::None || policy.consistency() == BackupConsistency::None)
+    })
 }
 
 fn needs_retry(run: &VolumeOperation) -> bool {

@@ -9,7 +9,7 @@ use super::restore::{Replica, volume_of};
 use super::sets::{for_set, policies_of_copy, source_copies};
 use crate::api::{
     BackupPolicy, CatalogEntry, DataIdentity, MountType, OperationDetails, OperationPurpose, RestoreItem,
-    StartVerificationRequest, VolumeCopy, VolumeOperation, VolumeStepResult,
+    StartVerificationRequest, VolumeCopy, VolumeOperation, VolumePhase, VolumeStepResult,
 };
 use crate::catalog::{RestoreQuery, Snapshot};
 use crate::error::Error;
@@ -139,6 +139,29 @@ pub(super) fn scheduled_details<'a>(history: &History<'a>, run: &'a VolumeOperat
     let user = users.find(|(service, _)| service.name() == run.service)?;
     let command = VerifySettings::of(&user.0.spec).command;
     (!saved.is_empty() && !command.is_empty()).then(|| build_details(user, &run.source, command, saved))
+}
+
+/// Whether `run` is a user's verification that has passed after `failure`, but on an older backup, or without the service's command when
+/// that is what failed.
+pub(super) fn leaves_failure_open(view: &View, run: &VolumeOperation, failure: &VolumeOperation) -> bool {
+    if run.is_recurring() || run.phase() != VolumePhase::Complete || run.ended_ns < failure.ended_ns {
+        return false;
+    }
+    let [Some(passed), Some(failed)] = [run, failure].map(|it| view.record::<OperationDetails>(&it.id)) else {
+        return false;
+    };
+    let mut commands = view.services_named(&failure.service).map(|service| VerifySettings::of(&service.spec).command);
+    let required = commands.find(|it| !it.is_empty() && (failure.is_recurring() || *it == failed.command));
+    let [passed_set, failed_set] = [passed, failed].map(|it| it.items.iter().filter_map(|item| item.snapshot.as_ref()));
+    required.is_some_and(|command| command != passed.command)
+        || passed_set.cartesian_product(failed_set).any(|(entry, other)| is_older(entry, other))
+}
+
+/// Whether both snapshots are of one volume, and `entry` is the earlier one. Only dates can order those of different origins.
+fn is_older(entry: &CatalogEntry, other: &CatalogEntry) -> bool {
+    let (a, b) = (Snapshot::parse(entry), Snapshot::parse(other));
+    let is_numbered = a.origin() == b.origin() && !a.is_legacy();
+    a.volume() == b.volume() && if is_numbered { a.sequence() < b.sequence() } else { entry.time_ns < other.time_ns }
 }
 
 /// The task whose image and settings the command runs with. Its volumes have the names that they have on the slot's node.

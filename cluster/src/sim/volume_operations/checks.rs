@@ -137,3 +137,27 @@ fn backup_labels_that_would_be_ignored_are_refused() {
         assert!(refusal.message().contains(reason), "{refusal}");
     }
 }
+
+#[test]
+fn verifying_an_older_backup_or_with_another_command_hides_no_failure() {
+    let mut site = Site::new(with_labels(&[("verify.command", "check-db")]));
+    let older = site.back_up_by_hand().unwrap().snapshot_id;
+    site.back_up_by_hand().unwrap();
+    let problem_after = |site: &mut Site, snapshot: &str, command: Vec<String>| {
+        let (volume, target, snapshot) = ("data".into(), TARGET.into(), snapshot.into());
+        let request =
+            Request::new(StartVerificationRequest { volume, target, snapshot, command, ..Default::default() });
+        call(&mut site.world, async |it| BackupControl::start_verification(it, request).await).unwrap();
+        site.run_after(0);
+        site.problem("data")
+    };
+    site.failing.insert(VolumeAction::Verify);
+    assert_eq!(problem_after(&mut site, "", Vec::new()), "verify failed: refused");
+    site.failing.clear();
+    assert_eq!(problem_after(&mut site, &older, Vec::new()), "verify failed: refused");
+    assert_eq!(problem_after(&mut site, "", vec!["ls".into()]), "verify failed: refused");
+    assert_eq!(problem_after(&mut site, "", Vec::new()), "");
+    assert_eq!(problem_after(&mut site, &older, Vec::new()), "");
+    site.run_after(HOUR / 4);
+    assert_eq!(site.problem("data"), "", "the verification that ended the failure is kept");
+}

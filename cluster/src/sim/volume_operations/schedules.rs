@@ -164,3 +164,24 @@ fn a_policy_without_a_task_is_listed() {
     let health = Site::new(database(0, &["data"])).health("data");
     assert!(matches!(health[..], [BackupHealth { is_scheduled: true, last_good_ns: 0, .. }]));
 }
+
+#[test]
+fn a_backup_with_other_hooks_or_no_consistency_does_not_replace_a_failed_one() {
+    let mut spec = database(1, &["data"]);
+    spec.backups[0].pre_hook = vec!["dump".into()];
+    let mut site = Site::new(spec);
+    site.failing.insert(VolumeAction::BackUp);
+    // After three failures, the next retry is minutes away.
+    (0..3).for_each(|_| site.run_after(HOUR));
+    site.failing.clear();
+    for weaker in [
+        BackupPolicy { pre_hook: vec!["true".into()], ..policy("", "") },
+        BackupPolicy { consistency: BackupConsistency::None.into(), ..policy("", "") },
+    ] {
+        let request = StartOperationRequest { backup: Some(weaker), ..request(VolumeOperationKind::Backup, "", "") };
+        assert_eq!(site.run(request).unwrap().phase(), VolumePhase::Complete);
+        assert_eq!(site.problem("data"), "backup failed: refused");
+    }
+    site.back_up_by_hand().unwrap();
+    assert_eq!(site.problem("data"), "");
+}
