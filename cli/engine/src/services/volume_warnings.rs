@@ -1,5 +1,5 @@
 //! Warns about replicated services whose tasks can start on another node than the one that has their volumes, and about
-//! updates that overlap on a volume.
+//! updates that overlap on a volume or remove its backup policy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,6 +24,7 @@ impl Swarm {
         let mut after = with_spec(current.cloned().unwrap_or_default(), spec.clone());
         let before = current.cloned().map(Service::from);
         let mut warnings = self.backup_target_warnings(new_backup_targets(before.as_ref(), &after)).await?;
+        warnings.extend(before.iter().flat_map(|before| removed_policy_warnings(before, &after)));
         let is_unaffected = before.as_ref().is_some_and(|before| {
             writable_volumes(before) == writable_volumes(&after)
                 && before.has_volume_affinity() == after.has_volume_affinity()
@@ -45,11 +46,7 @@ impl Swarm {
         // The plan reports invalid specs.
         let specs = specs.iter().filter_map(|spec| to_proto_spec(spec).ok());
         let mut services: Vec<Service> = specs.map(|spec| with_spec(api::Service::default(), spec)).collect();
-        services.retain(|service| {
-            !writable_volumes(service).is_empty()
-                || overlap_warning(service).is_some()
-                || !service.spec.backups.is_empty()
-        });
+        services.retain(|service| service.spec.task.data_mounts().next().is_some() || !service.spec.backups.is_empty());
         if services.is_empty() {
             return Ok(Vec::new());
         }
@@ -61,7 +58,8 @@ impl Swarm {
         let mut warnings = self.backup_target_warnings(targets).await?;
         for Service { spec, .. } in services {
             let current = stored.remove(&spec.annotations.name).unwrap_or_default();
-            let service = Service { spec, default_volume_affinity: locations.default_affinity, ..current };
+            let service = Service { spec, default_volume_affinity: locations.default_affinity, ..current.clone() };
+            warnings.extend(removed_policy_warnings(&current, &service));
             warnings.extend(locations.warnings(None, &service));
         }
         Ok(warnings)
@@ -91,6 +89,20 @@ impl Swarm {
 fn new_backup_targets(before: Option<&Service>, after: &Service) -> BTreeSet<String> {
     let targets = |service: &Service| BTreeSet::from_iter(service.spec.backups.iter().map(|it| it.target.clone()));
     &targets(after) - &before.map(targets).unwrap_or_default()
+}
+
+/// One warning for each volume that stays mounted and loses its last policy, as a rollback or an older stack file can cause.
+fn removed_policy_warnings(before: &Service, after: &Service) -> Vec<String> {
+    let volumes = |service: &Service| BTreeSet::from_iter(service.spec.backups.iter().map(|it| it.volume.clone()));
+    let is_mounted = |volume: &&String| after.spec.task.data_mounts().any(|mount| mount.source == **volume);
+    let warning = |volume: &String| {
+        format!(
+            "{}: this removes the backup schedule of volume {volume}. To keep it, use --volume-backup-add, or \
+             `x-skep: {{backup: ...}}` on the volume in a stack file",
+            after.spec.annotations.name
+        )
+    };
+    volumes(before).difference(&volumes(after)).filter(is_mounted).map(warning).collect()
 }
 
 fn with_spec(service: api::Service, spec: api::ServiceSpec) -> Service {
@@ -301,6 +313,19 @@ mod tests {
         ] {
             assert!(locations().warnings(None, &safe).is_empty());
             assert_eq!(locations().warnings(Some(&safe), &unprotected), warnings);
+        }
+    }
+
+    #[test]
+    fn removing_the_last_policy_of_a_mounted_volume_gets_a_warning() {
+        let saved_to = |target: &str| {
+            let policy = api::BackupPolicy { volume: "data".into(), target: target.into(), ..Default::default() };
+            database(|it| it.spec.backups = vec![policy])
+        };
+        let warnings = removed_policy_warnings(&saved_to("a"), &database(|_| {}));
+        assert!(warnings[0].starts_with("db: this removes the backup schedule of volume data"), "{warnings:?}");
+        for after in [saved_to("b"), database(|it| it.spec.task.container.mounts.clear())] {
+            assert!(removed_policy_warnings(&saved_to("a"), &after).is_empty());
         }
     }
 
