@@ -130,6 +130,10 @@ pub fn sweep(number: u32, directory: &Path) {
         for pid in processes {
             kill(Pid::from_raw(pid), Signal::SIGKILL).ok();
         }
+        // Under cgroup v1, a frozen process dies only when it is thawed.
+        for cgroup in cgroups_below(&Path::new("/sys/fs/cgroup/freezer").join(cgroup_name(number))) {
+            fs::write(cgroup.join("freezer.state"), "THAWED").ok();
+        }
         thread::sleep(Duration::from_millis(20));
     }
     for mount in mounts_below(directory).iter().rev() {

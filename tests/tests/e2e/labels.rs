@@ -155,7 +155,7 @@ mod in_vm {
         let secret = lab.directory().join("secret");
         fs::write(&secret, "hunter2").unwrap();
         node.skep(&["secret", "create", "password", secret.to_str().unwrap()]).ok();
-        node.skep(&["service", "create", "-d", "--name", "web", "--secret", "password", "nginx"]).ok();
+        node.skep(&["service", "create", "-d", "--name", "web", "--single", "--secret", "password", "nginx"]).ok();
         swarm::wait_running(node, "web", 1);
         let script = "true >/proc/1/fd/1; cat /run/secrets/password";
         assert_eq!(node.skep(&["exec", &swarm::container_of(node, "web"), "sh", "-ec", script]).ok(), "hunter2");
