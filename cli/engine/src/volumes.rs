@@ -9,7 +9,7 @@ use skep_common::files::directory_size;
 use skep_runtime::config::MountType;
 use skep_runtime::{Subject, Volume};
 
-use self::marks::Mark;
+use self::marks::prune_protection;
 use crate::docker::container::Summary;
 use crate::docker::{reject_unknown_fields, volume as docker};
 use crate::engine::Engine;
@@ -158,7 +158,7 @@ impl Engine {
     }
 
     fn reason_to_keep(&self, volume: &Volume, spared: &BTreeSet<String>) -> Option<String> {
-        let mark = Mark::KeptFor.read(volume).unwrap_or_else(|error| error.to_string());
+        let mark = prune_protection(volume).unwrap_or_else(|error| error.to_string());
         let is_spared = || spared.contains(&volume.name).then(|| "a service or a volume operation needs it".to_owned());
         Some(mark).filter(|mark| !mark.is_empty() && self.is_in_swarm()).or_else(is_spared)
     }

@@ -71,7 +71,7 @@ fn earlier_writer<'a>(view: &'a View, task: &Task, node: &Node) -> Option<&'a Ta
     others.find(|other| precedes(other) && task.shares_writable_volume(other, Some(node)))
 }
 
-/// The nodes with a copy of the task's volumes that a restore has replaced.
+/// The nodes with a copy of the task's volumes that a restore or a move has replaced.
 pub(super) fn nodes_with_superseded_copies<'a>(view: &'a View, task: &Task) -> Vec<&'a str> {
     let names = task.volume_names(None);
     let copies = names.iter().flat_map(|name| view.copies_of_volume(name));
@@ -86,6 +86,8 @@ pub(super) fn data_warning(view: &View, task: &Task, info: &NodeInfo) -> String 
             .or_else(changed)
             .or_else(|| sharing_warning(view, task, info, name))
             .or_else(|| predecessor_warning(view, task, &info.node, name))
+            .or_else(|| other_service_warning(view, task, &info.node, name))
+            .or_else(|| earlier_run_warning(view, task, &info.node, name))
     };
     task.volume_names(Some(&info.node)).iter().find_map(warning).unwrap_or_default()
 }
@@ -138,6 +140,38 @@ fn predecessor_warning(view: &View, task: &Task, node: &Node, name: &str) -> Opt
         Some(format!(
             "started on another volume {name} than the removed {slot} had on {host}; see `skep volume ls --all-nodes`"
         ))
+    })
+}
+
+/// For a task without affinity, such as a job that makes a dump, on a node that lacks another service's volume.
+fn other_service_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
+    view.services().get(&task.service_id).filter(|service| !service.guards_data())?;
+    let owner =
+        |copy: &VolumeCopy| view.recorded_users(copy).into_iter().map(|(user, _)| user).find(|user| user.guards_data());
+    if view.volume_copy(name, &node.id).and_then(owner).is_some() {
+        return None;
+    }
+    view.copies_of_volume(name).find_map(|copy| {
+        let (owner, host) = (owner(copy)?.name(), &copy.hostname);
+        Some(format!(
+            "started on another volume {name} than {owner} has on {host}; to share it, add the constraint node.hostname=={host}"
+        ))
+    })
+}
+
+/// For a job whose slot last wrote to a volume of this name on another node.
+fn earlier_run_warning(view: &View, task: &Task, node: &Node, name: &String) -> Option<String> {
+    // A service's volume may have moved here.
+    if task.job_iteration.is_none() || task.slot == 0 || view.volume_copy(name, &node.id).is_some() {
+        return None;
+    }
+    let runs = view.tasks_of_service(&task.service_id).filter(|it| it.slot == task.slot && it.has_started());
+    let last = runs.max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()))?;
+    (last.node_id != node.id && last.writable_volume_names(view.node_of(last)).contains(name)).then(|| {
+        let host = view.node_name(&last.node_id);
+        format!(
+            "started on another volume {name} than the last run had on {host}; a constraint keeps a job on one node"
+        )
     })
 }
 

@@ -71,6 +71,11 @@ impl Disks {
             let identity = disk.get(name).map(|volume| volume.data.identity.clone());
             findings.volumes.insert(name.clone(), DataFinding { identity, problem });
         }
+        if probe.survey.is_some() {
+            let protected =
+                self.by_node.get(&probe.node_id).into_iter().flatten().filter(|(_, it)| !it.kept_for.is_empty());
+            findings.protected = protected.map(|(name, it)| (name.clone(), it.data.identity.clone())).collect();
+        }
         VolumeStepResult { probe: Some(findings), ..VolumeStepResult::default() }
     }
 }

@@ -307,6 +307,30 @@ fn a_copy_that_a_restore_has_replaced_is_neither_used_nor_the_last_to_be_pruned(
 }
 
 #[test]
+fn the_source_of_a_move_is_outdated_when_a_revert_brings_it_back() {
+    let mut world = world_with(2, stateful(1));
+    let before = world.disk("node0").clone();
+    switch(&mut world, VolumeOperationKind::Move, &["data"]);
+    world.commit(crate::volumes::remove_operation(&world.view, "data"));
+    reboot(&mut world, |disk| *disk = before);
+    world.remove_service("s").unwrap();
+    world.ticks(SETTLE);
+    assert_eq!(["node0", "node1"].map(|node| world.disk(node)["data"].kept_for.is_empty()), [true, false]);
+    deploy(&mut world, "global", ServiceSpec { mode: Mode::GlobalJob, volume_affinity: false, ..stateful(1) });
+    assert!(world.view.tasks_of_service("global").any(|task| task.volume_warning.contains("is an outdated copy")));
+}
+
+#[test]
+fn a_task_is_warned_on_a_node_without_the_volume_of_another_service() {
+    for mode in [Mode::GlobalJob, Mode::Replicated(2)] {
+        let mut world = world_with(2, stateful(1));
+        deploy(&mut world, "dump", ServiceSpec { mode, volume_affinity: false, ..stateful(1) });
+        let warned = world.view.tasks_of_service("dump").filter(|it| it.volume_warning.contains("than s has on node0"));
+        assert_eq!(Vec::from_iter(warned.map(|task| task.node_id.as_str())), ["node1"]);
+    }
+}
+
+#[test]
 fn a_rollback_finds_the_volumes_of_the_previous_spec() {
     for (source, name, has_logs) in
         [("v15", "v15", false), ("v15-{{.Task.Slot}}", "v15-1", false), ("v15", "v15", true)]

@@ -27,7 +27,7 @@ impl View {
         self.volume_data(copy)?.identity.as_ref()
     }
 
-    /// Whether a restore has put the copy's data on another node.
+    /// Whether a restore or a move has put the copy's data on another node.
     pub(crate) fn is_superseded(&self, copy: &VolumeCopy) -> bool {
         self.volume_data(copy).is_some_and(|data| data.is_superseded && !data.is_loss_accepted)
     }
@@ -52,7 +52,7 @@ impl View {
                 accept()
             )),
             DataProblem::Outdated if self.is_superseded(copy) => Some(format!(
-                "volume {name} on {hostname} is an outdated copy, which `skep volume restore` has replaced: remove it, or run {} \
+                "volume {name} on {hostname} is an outdated copy, which a restore or a move has replaced: remove it, or run {} \
                  to use it as separate data",
                 accept()
             )),

@@ -21,6 +21,7 @@ pub(crate) mod role;
 mod schedule;
 mod sets;
 pub(crate) mod steps;
+mod surveys;
 mod tasks;
 pub(crate) mod verify;
 

@@ -12,9 +12,10 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use super::data::edit_record;
 use super::driver::Driver;
 use super::requests::supports_volume_steps;
+use super::surveys::{SurveyPlanner, record_returned_copy};
 use crate::api::{
     DataFinding, DataProbe, DataProblem, DataRule, ObjectKind, StoreAction, VolumeAction, VolumeCopy, VolumeData,
-    VolumeOperation, VolumeProbe, VolumeStep, VolumeStepResult,
+    VolumeOperation, VolumeProbe, VolumeStep, VolumeStepResult, VolumeSurvey,
 };
 use crate::data_guard;
 use crate::model::{Node, NodeState, Task, TaskId};
@@ -36,6 +37,7 @@ pub(crate) struct Probe {
     pub node_id: String,
     /// By volume.
     pub volumes: BTreeMap<String, VolumeProbe>,
+    pub survey: Option<VolumeSurvey>,
     /// A result counts only if the store still has these.
     basis: Vec<(VolumeCopy, Option<VolumeData>)>,
 }
@@ -67,6 +69,7 @@ pub(crate) struct ProbePlanner {
     /// By copy ID.
     last: BTreeMap<String, LastProbe>,
     busy_nodes: BTreeSet<String>,
+    surveys: SurveyPlanner,
 }
 
 impl ProbePlanner {
@@ -77,7 +80,9 @@ impl ProbePlanner {
         // The destination's generation is derived from the present one.
         let frozen = copies_of_operations(view, |it| it.is_running() && !it.destination.is_empty() && !it.has_switched);
         self.last.retain(|id, _| view.volume_copies().contains_key(id) && !held.contains(id));
-        let mut by_node: BTreeMap<&str, Vec<&VolumeCopy>> = BTreeMap::new();
+        self.surveys.refresh(view, round / ROUNDS_PER_PERIOD);
+        let mut by_node: BTreeMap<&str, Vec<&VolumeCopy>> =
+            view.nodes().values().map(|node| (node.id.as_str(), Vec::new())).collect();
         for copy in view.volume_copies().values().filter(|copy| !held.contains(&copy.id)) {
             by_node.entry(&copy.node_id).or_default().push(copy);
         }
@@ -87,8 +92,9 @@ impl ProbePlanner {
             let Some(node) = view.node(id).filter(|node| is_free && node.status.state == NodeState::Ready) else {
                 continue;
             };
-            let tasks = live_tasks_by_volume(view, node);
-            let mut probe = Probe { node_id: id.to_owned(), volumes: BTreeMap::new(), basis: Vec::new() };
+            let tasks = if copies.is_empty() { BTreeMap::new() } else { live_tasks_by_volume(view, node) };
+            let survey = self.surveys.request_if_due(view, node);
+            let mut probe = Probe { node_id: id.to_owned(), volumes: BTreeMap::new(), survey, basis: Vec::new() };
             for copy in copies {
                 let tasks = tasks.get(&copy.name).map_or(&[][..], Vec::as_slice);
                 let Some(mut request) = self.request_if_due(view, node, copy, tasks, round) else { continue };
@@ -96,7 +102,7 @@ impl ProbePlanner {
                 probe.volumes.insert(copy.name.clone(), request);
                 probe.basis.push((copy.clone(), view.volume_data(copy).cloned()));
             }
-            if !probe.volumes.is_empty() {
+            if !probe.volumes.is_empty() || probe.survey.is_some() {
                 self.busy_nodes.insert(id.to_owned());
                 probes.push(probe);
             }
@@ -175,6 +181,8 @@ impl ProbePlanner {
             }
             units.extend(unit.filter(|unit| !unit.is_empty()));
         }
+        let protected = result.and_then(|result| result.probe.as_ref()).into_iter().flat_map(|it| &it.protected);
+        units.extend(protected.filter_map(|(name, found)| record_returned_copy(view, &probe.node_id, name, found)));
         units
     }
 
@@ -291,7 +299,7 @@ async fn send(driver: &Driver, probe: Probe) -> (Probe, Option<VolumeStepResult>
     let step = VolumeStep {
         action: VolumeAction::Probe.into(),
         operation: Some(VolumeOperation { volumes, ..VolumeOperation::default() }),
-        probe: Some(DataProbe { volumes: probe.volumes.clone() }),
+        probe: Some(DataProbe { volumes: probe.volumes.clone(), survey: probe.survey.clone() }),
         ..VolumeStep::default()
     };
     let progress = AtomicU64::new(0);

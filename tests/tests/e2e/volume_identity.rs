@@ -146,3 +146,54 @@ fn no_prune_takes_the_data_of_a_stopped_service_or_of_its_previous_spec() {
     skep(node, "service rm db").ok();
     wait_output(node, "volume prune -af", "data");
 }
+
+#[test]
+fn a_job_keeps_its_volumes_and_is_warned_when_it_leaves_them() {
+    let lab = Lab::new(2).unwrap();
+    let node = lab.node(1);
+    swarm::form(&lab, 1);
+    let options = "--mode replicated-job --constraint node.hostname==node1 --mount src=data,dst=/data";
+    let templated = "--mount src={{.Service.Name}}-{{.Task.Slot}},dst=/slot";
+    skep(node, &format!("service create --name job {options} {templated} busybox touch /data/file")).ok();
+    skep(node, "service update --constraint-rm node.hostname==node1 --constraint-add node.hostname==node2 job").ok();
+    wait_output(node, "service ps --no-trunc job", "another volume data than the last run had on node1");
+    wait_until(LIMIT, "a survey", || fs::read(path(node, "job-1").with_file_name("job")).map_err(|it| it.to_string()));
+    skep(node, "container prune -f").ok();
+    for command in ["volume prune -af", "volume prune -af --all-nodes"] {
+        let pruned = skep(node, command);
+        assert_eq!(names(node), ["data", "job-1"], "{pruned}");
+        assert!(pruned.stderr.contains("volume data was kept: the job job uses it"), "{pruned}");
+    }
+    skep(node, "service rm job").ok();
+    wait_output(node, "volume prune -af", "data");
+}
+
+#[test]
+fn a_prune_keeps_the_current_copy_after_the_source_of_a_move_has_returned() {
+    let lab = Lab::new(2).unwrap();
+    let node = lab.node(1);
+    swarm::form(&lab, 1);
+    skep(node, "node update --availability pause node2").ok();
+    create(node, "--update-monitor 500ms", COUNT_STARTS);
+    wait_starts(node, 1);
+    wait_probed(node);
+    skep(node, "node update --availability active node2").ok();
+    let (volume, old) = (node.root.join("volumes/data"), node.root.join("old"));
+    node.stop_agent();
+    tool(&["cp", "-a", volume.to_str().unwrap(), old.to_str().unwrap()]).unwrap();
+    node.start_agent().unwrap();
+    swarm::wait_leader(&lab);
+    swarm::wait_status(node, "node2", "Ready");
+    swarm::wait_status(node, "node1", "Ready");
+    skep(node, "volume move data --to node2").ok();
+    wait_until(LIMIT, "the source to be deleted", || (!volume.exists()).then_some(()).ok_or(String::new()));
+    node.stop_agent();
+    fs::rename(&old, &volume).unwrap();
+    node.start_agent().unwrap();
+    swarm::wait_leader(&lab);
+    wait_output(node, "volume ls --all-nodes --format {{.Problem}}", "on node1 is an outdated copy");
+    skep(node, "service rm db").ok();
+    wait_no_containers(lab.node(2));
+    skep(node, "volume prune -af --all-nodes").ok();
+    assert_eq!(names(lab.node(2)), ["data"]);
+}

@@ -13,6 +13,8 @@ use crate::error::{Error, Result, chain_of};
 pub(crate) enum Mark {
     /// Why no prune may remove the volume.
     KeptFor,
+    /// The name of a job that mounts the volume. No prune may remove it.
+    Job,
     /// The ID of the volume's data, if that has files.
     HasFiles,
 }
@@ -21,6 +23,7 @@ impl Mark {
     fn path(self, volume: &Volume) -> PathBuf {
         volume.mountpoint.with_file_name(match self {
             Self::KeptFor => "kept-for",
+            Self::Job => "job",
             Self::HasFiles => "has-files",
         })
     }
@@ -59,10 +62,19 @@ impl Mark {
     }
 }
 
+/// Why the swarm needs a volume; empty if it does not.
+pub(crate) fn prune_protection(volume: &Volume) -> Result<String> {
+    let (reason, job) = (Mark::KeptFor.read(volume)?, Mark::Job.read(volume)?);
+    Ok(if reason.is_empty() && !job.is_empty() { format!("the job {job} uses it") } else { reason })
+}
+
 /// Lets prunes remove the swarm's volumes, because this node is leaving it.
 pub(crate) fn end_prune_protection(runtime: &Runtime) {
     match runtime.volumes().list() {
-        Ok(volumes) => volumes.iter().for_each(|volume| Mark::KeptFor.write_or_log(volume, "")),
+        Ok(volumes) => volumes.iter().for_each(|volume| {
+            Mark::KeptFor.write_or_log(volume, "");
+            Mark::Job.write_or_log(volume, "");
+        }),
         Err(error) => tracing::warn!(%error, "cannot remove the swarm's marks from the volumes"),
     }
 }

@@ -1,9 +1,12 @@
 //! Compares this node's volumes with what the swarm expects, before a task starts and for the leader's probes.
 
+use std::collections::BTreeMap;
 use std::fs;
 
 use jiff::Timestamp;
-use skep_cluster::api::{DataFinding, DataProbeResult, DataProblem, VolumeProbe, VolumeStep, VolumeStepResult};
+use skep_cluster::api::{
+    DataFinding, DataIdentity, DataProbeResult, DataProblem, VolumeProbe, VolumeStep, VolumeStepResult, VolumeSurvey,
+};
 use skep_cluster::data_guard::{self, LocalData};
 use skep_cluster::executor::ExecutorError;
 use skep_cluster::model::Task;
@@ -35,7 +38,25 @@ pub(super) fn run(runtime: &Runtime, step: &VolumeStep) -> Result<VolumeStepResu
             Err(error) => tracing::warn!(volume = name, error = chain_of(&error), "cannot examine the volume"),
         }
     }
+    match probe.survey.as_ref().map(|survey| survey_volumes(runtime, survey)).transpose() {
+        Ok(protected) => findings.protected = protected.unwrap_or_default(),
+        Err(error) => tracing::warn!(error = chain_of(&error), "cannot list the volumes"),
+    }
     Ok(VolumeStepResult { probe: Some(findings), ..result })
+}
+
+/// Marks the volumes of jobs, and returns the readable identities of the volumes that are kept for services.
+fn survey_volumes(runtime: &Runtime, survey: &VolumeSurvey) -> Result<BTreeMap<String, DataIdentity>> {
+    let mut protected = BTreeMap::new();
+    for volume in runtime.volumes().list()? {
+        Mark::Job.write_or_log(&volume, survey.jobs.get(&volume.name).map_or("", String::as_str));
+        if Mark::KeptFor.read(&volume).is_ok_and(|reason| !reason.is_empty())
+            && let Ok(Some(identity)) = identity::read(&runtime.volumes(), &volume.name)
+        {
+            protected.insert(volume.name, identity);
+        }
+    }
+    Ok(protected)
 }
 
 fn probe_volume(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<DataFinding> {

@@ -1,0 +1,105 @@
+//! Surveys: the part of a probe about volumes that the store has no copy of.
+//!
+//! Those are the volumes of jobs, and the source of a move that returns when its node is reverted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::api::{DataIdentity, DataProblem, StoreAction, VolumeCopy, VolumeData, VolumeSurvey};
+use crate::model::{Mode, Node, Service, ServiceId, Task, TaskId, TaskSpec};
+use crate::store::{View, create};
+
+/// Decides which nodes to survey. A new planner surveys all of them.
+#[derive(Default)]
+pub(super) struct SurveyPlanner {
+    /// The spec versions of the jobs with volumes.
+    jobs: BTreeMap<ServiceId, u64>,
+    /// Their tasks that have started, and so have created their volumes.
+    started: BTreeSet<TaskId>,
+    period: u64,
+    /// The nodes whose survey is up to date, with the time since which they were ready then.
+    surveyed: BTreeMap<String, i64>,
+}
+
+impl SurveyPlanner {
+    /// Makes the surveys due that the changes in the store, or a new period, call for.
+    pub(super) fn refresh(&mut self, view: &View, period: u64) {
+        let has_volumes = |job: &Service| task_specs(job).any(|spec| spec.data_mounts().next().is_some());
+        let jobs = view.services().values().filter(|it| it.spec.mode.is_job() && !it.pending_delete && has_volumes(it));
+        let jobs: BTreeMap<_, _> = jobs.map(|job| (job.id.clone(), job.spec_version)).collect();
+        let is_periodic = !jobs.is_empty() || view.volume_copies().values().next().is_some();
+        if jobs != self.jobs || is_periodic && period != self.period {
+            self.surveyed.clear();
+        }
+        let known = std::mem::take(&mut self.started);
+        for task in jobs.keys().flat_map(|id| view.tasks_of_service(id)).filter(|task| task.has_started()) {
+            if !known.contains(&task.id) {
+                self.surveyed.remove(task.node_id.as_str());
+            }
+            self.started.insert(task.id.clone());
+        }
+        self.surveyed.retain(|id, since_ns| view.node(id).is_some_and(|node| node.status.since_ns == *since_ns));
+        (self.jobs, self.period) = (jobs, period);
+    }
+
+    pub(super) fn request_if_due(&mut self, view: &View, node: &Node) -> Option<VolumeSurvey> {
+        if self.surveyed.insert(node.id.to_string(), node.status.since_ns).is_some() {
+            return None;
+        }
+        let mut jobs = BTreeMap::new();
+        for job in self.jobs.keys().filter_map(|id| view.services().get(id)) {
+            jobs.extend(volumes_of_job(view, job, node).into_iter().map(|name| (name, job.name().to_owned())));
+        }
+        jobs.retain(|name, _| !view.volume_copy(name, &node.id).is_some_and(|copy| view.is_superseded(copy)));
+        Some(VolumeSurvey { jobs })
+    }
+}
+
+/// The current spec, and the one that a rollback returns to.
+fn task_specs(service: &Service) -> impl Iterator<Item = &TaskSpec> {
+    std::iter::once(&service.spec).chain(&service.previous_spec).map(|spec| &spec.task)
+}
+
+/// The names that a job's volumes have on a node. The task history is too short to tell on which nodes it has run.
+fn volumes_of_job(view: &View, job: &Service, node: &Node) -> Vec<String> {
+    let names = |source: &str| -> Vec<String> {
+        let last_slot = match job.spec.mode {
+            Mode::ReplicatedJob(_) if source.contains(".Task.Slot") => {
+                view.tasks_of_service(&job.id).map(|task| task.slot).max().unwrap_or(1)
+            }
+            _ => 0,
+        };
+        let name = |task: Task| Some(task.volume_name(source, Some(node))?.into_owned());
+        (0..=last_slot).filter_map(|slot| name(job.sample_task(slot))).collect()
+    };
+    task_specs(job).flat_map(TaskSpec::data_mounts).flat_map(|mount| names(&mount.source)).collect()
+}
+
+/// The unit that records a node's volume as superseded, if it is an unknown, older state of data that is intact on another node.
+pub(super) fn record_returned_copy(
+    view: &View,
+    node_id: &str,
+    name: &str,
+    found: &DataIdentity,
+) -> Option<Vec<StoreAction>> {
+    let node = view.node(node_id).filter(|_| view.tracks_data() && view.volume_copy(name, node_id).is_none())?;
+    let is_newer = |copy: &VolumeCopy| {
+        view.data_identity(copy).is_some_and(|data| data.id == found.id && data.generation > found.generation)
+            && view.data_problem(copy).is_none()
+            && !copy.is_unconfirmed
+            && view.find_rejoined_node(&copy.node_id).is_none()
+    };
+    let mut unfinished = view.operations().filter(|it| it.is_running() || !it.cleanup_nodes.is_empty());
+    if !view.copies_of_volume(name).any(is_newer)
+        || unfinished.any(|it| it.nodes().any(|id| id == node_id) && it.volumes.iter().any(|other| other == name))
+    {
+        return None;
+    }
+    let copy = node.new_volume_copy(name);
+    let data = VolumeData {
+        identity: Some(found.clone()),
+        problem: DataProblem::Outdated.into(),
+        is_superseded: true,
+        ..VolumeData::default()
+    };
+    Some(vec![view.put_record(&copy.id, data), create(copy)])
+}
