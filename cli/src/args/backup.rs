@@ -18,8 +18,11 @@ pub(crate) enum Command {
     Ls(List),
     /// Free the space of removed snapshots in a backup repository
     Prune(Maintenance),
-    /// Let a swarm that was restored from a snapshot write backups
+    /// Declare a restored or recovered swarm a drill, or the original's replacement
     Resume(Resume),
+    /// Remove snapshots, with the others of their sets
+    #[command(visible_alias = "remove")]
+    Rm(Remove),
     /// Manage the repositories that the swarm backs up to
     #[command(subcommand, override_usage = "COMMAND")]
     Target(Target),
@@ -139,6 +142,20 @@ pub(crate) struct Check {
     pub read_data: bool,
     #[command(flatten)]
     pub maintenance: Maintenance,
+}
+
+/// `backup rm`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] [TARGET] ID [ID...]")]
+pub(crate) struct Remove {
+    /// Also remove the newest good snapshot of an origin, and those of other swarms, hosts or release 0.2.0
+    #[arg(short, long)]
+    pub force: bool,
+    #[command(flatten)]
+    pub repository: Repository,
+    /// The backup target, unless there is --url, and then the snapshots
+    #[arg(value_name = "ID", required = true)]
+    pub operands: Vec<String>,
 }
 
 /// `backup resume`

@@ -22,6 +22,7 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
         Command::Ls(args) => snapshots::list_snapshots(node, &args),
         Command::Prune(args) => maintenance::prune_repository(node, args),
         Command::Resume(args) => resume_backups(node, &args),
+        Command::Rm(args) => snapshots::remove_snapshots(node, &args),
         Command::Verify(args) => verify::verify_backup(node, args),
         Command::Target(Target::Create(args)) => put_target(node, &args, false),
         Command::Target(Target::Update(args)) => put_target(node, &args, true),

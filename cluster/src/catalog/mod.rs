@@ -9,6 +9,7 @@
 mod backup;
 mod identity;
 mod origins;
+mod removal;
 mod retention;
 mod select;
 mod snapshot;
@@ -19,6 +20,7 @@ pub use backup::{BackupRequest, SnapshotPlan};
 pub use identity::{
     adopt_legacy_states, check_expected, moved_identity, replacement_identity, restored_identity, swarm_identity,
 };
+pub use removal::select_for_removal;
 pub use select::{RestoreQuery, Selection, select};
 pub use snapshot::{SKEP_TAG, Snapshot};
 

@@ -11,9 +11,9 @@ use crate::api::volume_control_client::VolumeControlClient;
 use crate::api::{
     AcceptLossRequest, AcceptLossResponse, BackupRole, BackupTargetRequest, BackupTargetResponse,
     CancelOperationResponse, DescribeOperationResponse, ListBackupsResponse, ListCatalogResponse, ListVolumesRequest,
-    ListVolumesResponse, MaintenanceMessage, OperationRequest, PutBackupTargetRequest, ResumeBackupsRequest,
-    StartCheckRequest, StartOperationRequest, StartOperationResponse, StartRestoreRequest, StartRestoreResponse,
-    StartVerificationRequest, VolumeOperation,
+    ListVolumesResponse, MaintenanceMessage, OperationRequest, PutBackupTargetRequest, RemoveSnapshotsRequest,
+    RemoveSnapshotsResponse, ResumeBackupsRequest, StartCheckRequest, StartOperationRequest, StartOperationResponse,
+    StartRestoreRequest, StartRestoreResponse, StartVerificationRequest, VolumeOperation,
 };
 use crate::error::Error;
 
@@ -62,6 +62,8 @@ calls! {
     start_verification(StartVerificationRequest) -> StartOperationResponse;
     /// An operation with its snapshots, report and output.
     describe_operation(OperationRequest) -> DescribeOperationResponse;
+    /// Removes sets of snapshots from a target's repository.
+    remove_snapshots(RemoveSnapshotsRequest) -> RemoveSnapshotsResponse;
     /// Lets a restored swarm write to its repositories.
     resume_backups(ResumeBackupsRequest) -> BackupRole;
     /// Lets the tasks that wait for missing or outdated data start without it.

@@ -11,9 +11,9 @@ use super::volumes::{delegate_unary, require_level, resolve_current_node, resolv
 use crate::api::backup_control_server::BackupControl;
 use crate::api::{
     AcceptLossRequest, AcceptLossResponse, BackupRole, BackupTargetRequest, DescribeOperationResponse,
-    ListCatalogResponse, OperationDetails, OperationPurpose, OperationRequest, ResumeBackupsRequest, StartCheckRequest,
-    StartOperationResponse, StartRestoreRequest, StartRestoreResponse, StartVerificationRequest, StoreAction,
-    VolumeOperation,
+    ListCatalogResponse, OperationDetails, OperationPurpose, OperationRequest, RemoveSnapshotsRequest,
+    RemoveSnapshotsResponse, ResumeBackupsRequest, StartCheckRequest, StartOperationResponse, StartRestoreRequest,
+    StartRestoreResponse, StartVerificationRequest, StoreAction, VolumeAction, VolumeOperation, VolumeStep,
 };
 use crate::error::Error;
 use crate::model::Node;
@@ -21,7 +21,7 @@ use crate::store::{RECORDS_SINCE, VOLUMES_SINCE, View, create};
 use crate::volumes::checks::{damaged_snapshots, repository_operation};
 use crate::volumes::requests::find_target;
 use crate::volumes::restore::{Replica, plan_restore};
-use crate::volumes::role::{backup_role, resume_writes};
+use crate::volumes::role::{UNDECIDED, backup_role, resume_writes};
 use crate::volumes::steps::store_details;
 use crate::volumes::verify::plan_verification;
 use crate::volumes::{loss, with_current_copies};
@@ -33,6 +33,7 @@ delegate_unary! {
     start_check(StartCheckRequest) -> StartOperationResponse;
     start_verification(StartVerificationRequest) -> StartOperationResponse;
     describe_operation(OperationRequest) -> DescribeOperationResponse;
+    remove_snapshots(RemoveSnapshotsRequest) -> RemoveSnapshotsResponse;
     resume_backups(ResumeBackupsRequest) -> BackupRole;
     accept_loss(AcceptLossRequest) -> AcceptLossResponse;
 }
@@ -106,6 +107,22 @@ impl ControlService {
             details: view.record(&operation.id).cloned(),
             operation: Some(operation.clone()),
         })
+    }
+
+    async fn remove_snapshots(&self, request: RemoveSnapshotsRequest) -> Result<RemoveSnapshotsResponse, Error> {
+        check_encoded_size("a removal", &request)?;
+        let RemoveSnapshotsRequest { target, removal } = request;
+        let view = self.read_linearizable_view().await?;
+        require_level(&view, RECORDS_SINCE, "removing snapshots")?;
+        let BackupRole { writer, is_undecided: false, .. } = backup_role(&view) else {
+            return Err(Error::conflict(UNDECIDED));
+        };
+        let step = VolumeStep { writer, removal, ..VolumeStep::default() };
+        let result =
+            self.run_repository_step(find_target(&view, &target)?, VolumeAction::RemoveSnapshots, step).await?;
+        // It updates which backups count as good, and which snapshots as damaged.
+        self.start_check(StartCheckRequest { target, ..StartCheckRequest::default() }).await?;
+        Ok(RemoveSnapshotsResponse { removed: result.entries })
     }
 
     async fn resume_backups(&self, request: ResumeBackupsRequest) -> Result<BackupRole, Error> {

@@ -35,7 +35,7 @@ impl ControlService {
         let stored = find_target(&view, name).ok();
         let access = repository_access(&view, &target)?;
         if stored.is_none_or(|stored| request.replace && repository_access(&view, stored).ok() != Some(access)) {
-            self.run_repository_step(&target, VolumeAction::OpenRepository).await?;
+            self.run_repository_step(&target, VolumeAction::OpenRepository, VolumeStep::default()).await?;
         }
         self.decide_and_commit(|view| {
             if request.replace {
@@ -105,14 +105,15 @@ impl ControlService {
 
     pub(super) async fn list_snapshots(&self, target: &str) -> Result<VolumeStepResult, Error> {
         let view = self.read_linearizable_view().await?;
-        self.run_repository_step(find_target(&view, target)?, VolumeAction::ListSnapshots).await
+        self.run_repository_step(find_target(&view, target)?, VolumeAction::ListSnapshots, VolumeStep::default()).await
     }
 
     /// Runs a step on the leader's node. Clients cannot, because the control API never returns a secret's data.
-    async fn run_repository_step(
+    pub(super) async fn run_repository_step(
         &self,
         target: &BackupTarget,
         action: VolumeAction,
+        arguments: VolumeStep,
     ) -> Result<VolumeStepResult, Error> {
         let transport = self
             .volume_steps
@@ -122,7 +123,7 @@ impl ControlService {
             action: action.into(),
             operation: Some(VolumeOperation { id: self.surroundings.chance.id(), ..VolumeOperation::default() }),
             repository: Some(repository_access(&self.store.view(), target)?),
-            ..VolumeStep::default()
+            ..arguments
         };
         let result = transport.run_step(LEADER, step, &AtomicU64::new(0)).await;
         if result.error.is_empty() { Ok(result) } else { Err(Error::new(ErrorKind::Conflict, result.error)) }

@@ -453,6 +453,7 @@ fn uses_unknown_fields(path: &str, framed: &Bytes) -> bool {
     let services = ["/skep.v1.Control/", "/skep.v1.VolumeControl/", "/skep.v1.BackupControl/"];
     match services.iter().find_map(|service| path.strip_prefix(service)).unwrap_or_default() {
         "AcceptLoss" => has_unknown_fields::<api::AcceptLossRequest>(framed),
+        "RemoveSnapshots" => has_unknown_fields::<api::RemoveSnapshotsRequest>(framed),
         "ResumeBackups" => has_unknown_fields::<api::ResumeBackupsRequest>(framed),
         "StartCheck" => has_unknown_fields::<api::StartCheckRequest>(framed),
         "StartRestore" => has_unknown_fields::<api::StartRestoreRequest>(framed),

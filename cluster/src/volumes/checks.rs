@@ -18,6 +18,8 @@ use crate::store::{RECORDS_SINCE, TRANSACTION_ACTIONS_MAX, View, create, schema_
 const PROBLEMS_MAX: usize = 50;
 const PROBLEM_CHARS_MAX: usize = 500;
 const DAMAGED_SNAPSHOTS_MAX: usize = 10_000;
+/// Every error about a damaged repository recommends this command.
+const CHECK_ADVICE: &str = "`skep backup check";
 
 /// A check or a prune of a target, without an ID or a time.
 pub(crate) fn repository_operation(purpose: OperationPurpose, target: &str, schedule: &str) -> VolumeOperation {
@@ -49,6 +51,18 @@ pub(super) fn last_report<'a>(view: &'a View, target: &str) -> Option<(&'a Volum
 
 pub(crate) fn damaged_snapshots<'a>(view: &'a View, target: &str) -> &'a [String] {
     last_report(view, target).map_or(&[], |(_, report)| &report.damaged_snapshots)
+}
+
+/// When a restore or a verification met damage in a target, unless a check has run since.
+pub(super) fn time_of_unchecked_damage(view: &View, target: &str) -> Option<i64> {
+    let ended = |purpose| {
+        view.operations().filter(move |it| it.purpose() == purpose && it.has_ended() && it.target() == target)
+    };
+    let readers = ended(OperationPurpose::Restore).chain(ended(OperationPurpose::Verify));
+    let found_ns = readers.filter(|run| run.error.contains(CHECK_ADVICE)).map(|run| run.ended_ns).max()?;
+    let mut attempts =
+        ended(OperationPurpose::Check).map(|it| if it.started_ns == 0 { it.ended_ns } else { it.started_ns });
+    attempts.all(|time_ns| time_ns < found_ns).then_some(found_ns)
 }
 
 /// Adds a check's findings to its details. No backup runs during a check, so the listing has every snapshot that should exist.
@@ -112,7 +126,7 @@ pub(super) fn summarize_findings(view: &View, check: &VolumeOperation) -> Option
         return first.cloned();
     }
     Some(format!(
-        "{}: `skep backup ls {}` marks the damaged snapshots; make a new backup, and remove those that stay damaged with `restic forget`",
+        "{}: `skep backup ls {}` marks the damaged snapshots; make a new backup, and remove those that stay damaged with `skep backup rm`",
         first.map_or("the repository is damaged", String::as_str),
         check.target()
     ))

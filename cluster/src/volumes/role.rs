@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::store::View;
 
 const ROLE_KEY: &str = "swarm";
-pub(super) const UNDECIDED: &str = "this swarm was restored from a snapshot, and writes to no repository yet: run `skep backup resume \
+pub(crate) const UNDECIDED: &str = "this swarm was restored from a snapshot, and writes to no repository yet: run `skep backup resume \
      --replace-original` if the original is gone, or `skep backup resume --drill` if it still runs";
 
 pub(crate) fn backup_role(view: &View) -> BackupRole {
@@ -41,23 +41,52 @@ pub(super) fn write_refusal(view: &View, operation: &VolumeOperation) -> Option<
 /// The change that keeps a restored swarm from writing.
 pub(super) fn suspend_writes(view: &View) -> StoreAction {
     let writer = backup_role(view).writer;
-    view.put_record(ROLE_KEY, BackupRole { original: writer.clone(), writer, is_undecided: true })
+    view.put_record(ROLE_KEY, BackupRole { original: writer.clone(), writer, is_undecided: true, is_recovered: false })
+}
+
+/// The change that makes a swarm a new writer when it is recovered from one manager, whose disk may be a copy. It keeps backing up.
+pub(crate) fn separate_writer(view: &View, new_id: String) -> Option<StoreAction> {
+    let role = backup_role(view);
+    let mut original = role.writer.filter(|_| maintains_repositories(view))?;
+    // One decision covers several recoveries.
+    if let Some(earlier) = role.original.filter(|_| role.is_recovered) {
+        original.predecessors = earlier.predecessors.into_iter().chain([earlier.id]).collect();
+    }
+    let writer = Some(descendant(original.clone(), new_id));
+    Some(
+        view.put_record(
+            ROLE_KEY,
+            BackupRole { writer, original: Some(original), is_undecided: false, is_recovered: true },
+        ),
+    )
+}
+
+fn descendant(parent: BackupWriter, id: String) -> BackupWriter {
+    BackupWriter { id, ancestors: parent.ancestors.into_iter().chain([parent.id]).collect(), ..BackupWriter::default() }
 }
 
 /// The change that stores the operator's decision; none if it is stored already. A later decision may replace it.
 pub(crate) fn resume_writes(view: &View, is_drill: bool, new_id: String) -> Result<Option<StoreAction>, Error> {
-    let BackupRole { writer: Some(current), original: Some(original), is_undecided } = backup_role(view) else {
-        return Err(Error::conflict("this swarm was not restored from a snapshot, so its backups are not suspended"));
+    let BackupRole { writer: Some(current), original: Some(original), is_undecided, is_recovered } = backup_role(view)
+    else {
+        return Err(Error::conflict(
+            "this swarm was neither restored from a snapshot nor recovered, so its backups are not suspended",
+        ));
     };
-    if !is_undecided && current.is_drill == is_drill {
+    if !is_undecided && !is_recovered && current.is_drill == is_drill {
         return Ok(None);
     }
     let mut predecessors = Vec::new();
     if !is_drill {
-        predecessors.extend(original.predecessors.iter().chain([&original.id, &current.id]).cloned());
+        predecessors.extend(original.predecessors.iter().chain([&original.id]).cloned());
+        predecessors.extend((!is_recovered).then(|| current.id.clone()));
         predecessors.dedup();
     }
-    let ancestors = current.ancestors.into_iter().chain([current.id]).collect();
-    let writer = Some(BackupWriter { id: new_id, predecessors, ancestors, is_drill });
-    Ok(Some(view.put_record(ROLE_KEY, BackupRole { writer, original: Some(original), is_undecided: false })))
+    // A recovered swarm has a separate ID already, and continues its origins.
+    let writer = if is_recovered && !is_drill { current } else { descendant(current, new_id) };
+    let writer = Some(BackupWriter { predecessors, is_drill, ..writer });
+    Ok(Some(view.put_record(
+        ROLE_KEY,
+        BackupRole { writer, original: Some(original), is_undecided: false, is_recovered: false },
+    )))
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use itertools::Itertools;
 use skep_common::duration::SECOND_NS;
 
-use super::checks::{is_lost, repository_operation, saved_backups};
+use super::checks::{is_lost, repository_operation, saved_backups, time_of_unchecked_damage};
 use super::history::{History, next_runs, remove_operation};
 use super::labels::EXCLUDE;
 use super::requests::find_obstacle;
@@ -153,6 +153,9 @@ fn plan_run(
         _ => timetable.next_run_after(now_ns),
     };
     run.due_ns = regular_ns.min(time_of_retry(history, &run).unwrap_or(i64::MAX));
+    if run.purpose() == Check {
+        run.due_ns = run.due_ns.min(time_of_unchecked_damage(history.view, run.target()).unwrap_or(i64::MAX));
+    }
     match stored {
         Some(stored) => {
             VolumeOperation { id: stored.id.clone(), meta: stored.meta, error: stored.error.clone(), ..run }

@@ -1,6 +1,7 @@
 //! Backups belong to the data and the swarm that wrote them, whatever the names of volumes, services and nodes are.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use skep_tests::volumes::{path, wait_names, write_random};
@@ -64,7 +65,8 @@ fn a_drill_and_a_rebuilt_swarm_leave_the_original_backups_alone() {
     swarm::wait_status(drill, "node2", "Ready");
     skep(drill, &format!("{RESTORE} --node node2")).ok();
     assert_eq!(read(drill, "data"), "orders");
-    for line in [BACKUP, "swarm snapshot save --target offsite", "backup prune offsite"] {
+    let remove = format!("backup rm --force offsite {original}");
+    for line in [BACKUP, "swarm snapshot save --target offsite", "backup prune offsite", &remove] {
         skep(drill, line).fails_saying(1, &["backup resume"]);
     }
     saved.fails_saying(0, &["WARNING", "offsite", "another password"]);
@@ -80,6 +82,9 @@ fn a_drill_and_a_rebuilt_swarm_leave_the_original_backups_alone() {
     assert_ne!(field(production, &second, "Origin"), origin);
     skep(production, RESTORE).fails_saying(0, &[&original, &origin]);
     assert_eq!(read(production, "data"), "orders");
+    skep(drill, &remove).fails_saying(1, &["is a drill"]);
+    skep(production, &format!("backup rm offsite {second}")).fails_saying(1, &["another swarm", "--force"]);
+    assert_eq!(skep(production, &format!("backup rm --force offsite {second}")).ok(), second);
 
     deploy(rebuilt);
     let empty = back_up_keeping_one(rebuilt, rebuilt);
@@ -92,6 +97,56 @@ fn a_drill_and_a_rebuilt_swarm_leave_the_original_backups_alone() {
     let newest = back_up_keeping_one(rebuilt, rebuilt);
     assert_eq!(field(rebuilt, &original, "Service"), "db.1");
     skep(rebuilt, RESTORE).fails_saying(0, &[&newest]);
+}
+
+fn start_swarm_with_data(lab: &Lab) -> (&Node, Repository) {
+    let node = lab.node(1);
+    swarm::init(node);
+    let repository = Repository::directory(lab).registered(node);
+    create_service(node, "db", &["--volume-affinity"], "");
+    swarm::wait_running(node, "db", 1);
+    write_random(&path(node, "data").join("file"), 1).unwrap();
+    (node, repository)
+}
+
+#[test]
+fn a_recovered_swarm_removes_no_earlier_snapshot_until_it_replaces_the_original() {
+    let lab = Lab::new(1).unwrap().patient();
+    let (node, _) = start_swarm_with_data(&lab);
+    let state_origin = || field(node, &skep(node, "swarm snapshot save --target offsite").ok(), "Origin");
+    let count = || skep(node, "backup ls offsite --format {{.Volume}}").ok().matches("data").count();
+    back_up_keeping_one(node, node);
+    let original = state_origin();
+    for (command, expected) in [("swarm recover --force", 2), ("swarm init --force-new-cluster", 3)] {
+        let recovered = skep(node, command);
+        swarm::wait_status(node, "node1", "Ready");
+        let latest = back_up_keeping_one(node, node);
+        assert_eq!(count(), expected);
+        recovered.fails_saying(0, &["backup resume"]);
+        assert!(skep(node, &format!("{RESTORE} --dry-run")).ok().contains(&latest));
+    }
+    assert_ne!(state_origin(), original);
+    skep(node, "backup resume --replace-original").ok();
+    back_up_keeping_one(node, node);
+    assert_eq!(count(), 1);
+}
+
+#[test]
+fn damage_that_a_restore_or_a_verification_meets_fails_the_backup_until_the_next_one() {
+    let lab = Lab::new(1).unwrap().patient();
+    let (node, repository) = start_swarm_with_data(&lab);
+    for (command, mebibytes) in [(RESTORE, 1), ("backup verify data --target offsite -- true", 2)] {
+        write_random(&path(node, "data").join("file"), mebibytes).unwrap();
+        back_up_keeping_one(node, node);
+        let pack = repository.packs().into_iter().max().unwrap().1;
+        fs::File::options().write(true).open(pack).unwrap().write_all_at(b"damage", 40).unwrap();
+        skep(node, command).fails_saying(1, &["damaged"]);
+        wait_output(node, PROBLEMS, "backup failed");
+        back_up_keeping_one(node, node);
+        skep(node, command).ok();
+    }
+    skep(node, &format!("backup rm --force offsite {}", skep(node, "backup ls -q offsite").ok())).ok();
+    wait_output(node, PROBLEMS, "backup failed");
 }
 
 #[test]

@@ -84,6 +84,52 @@ fn backup_after_a_lost_pack_can_be_restored() {
 }
 
 #[test]
+fn restic_restores_the_backup_after_a_truncated_pack() {
+    let host = Host::new();
+    host.skep(BACKUP).ok();
+    fs::File::options().write(true).open(&host.objects("data")[0].1).unwrap().set_len(100).unwrap();
+    host.skep(BACKUP).ok();
+    host.restic("check");
+    host.assert_restic_restores("/volumes/data");
+}
+
+#[test]
+fn backup_after_a_restore_of_wrong_bytes_can_be_restored() {
+    let host = Host::new();
+    host.skep(BACKUP).ok();
+    host.damage("data");
+    host.skep("volume restore data").fails_saying(1, &["damaged"]);
+    host.assert_new_backup_restores();
+}
+
+#[test]
+fn check_notices_that_the_last_snapshot_was_deleted() {
+    let host = Host::new();
+    let id = host.skep(BACKUP).ok();
+    fs::remove_file(&host.objects("snapshots")[0].1).unwrap();
+    host.skep("backup check").fails_saying(1, &[&id, "missing"]);
+    host.skep(BACKUP).ok();
+    host.skep("backup check").ok();
+}
+
+#[test]
+fn rm_removes_whole_sets_and_protects_the_newest_good_one() {
+    let host = Host::new();
+    skep(host.lab.node(1), "volume create wal").ok();
+    let good = host.skep("volume backup data wal").ok();
+    write_random(&host.volume.join("second"), 2).unwrap();
+    let damaged = host.skep("volume backup data wal").ok();
+    fs::remove_file(&host.objects("data")[0].1).unwrap();
+    host.skep("backup check").fails_saying(1, &["skep backup rm"]);
+    host.skep(&format!("backup rm {damaged:.8} {good:.8}")).fails_saying(1, &["newest good", "--force"]);
+    host.skep(&format!("backup rm --force {good:.2}")).fails_saying(1, &["backup ls"]);
+    assert_eq!(host.skep(&format!("backup rm {damaged:.8}")).ok(), damaged);
+    host.skep("backup check").ok();
+    assert_eq!(host.skep(&format!("backup rm --force {good:.8}")).ok(), good);
+    assert!(host.objects("snapshots").is_empty());
+}
+
+#[test]
 fn backup_through_a_symbolic_link_is_refused() {
     let host = Host::new();
     host.skep(BACKUP).ok();

@@ -45,7 +45,7 @@ impl Swarm {
     /// Lets a restored swarm write to its repositories, as a drill or in place of the original.
     ///
     /// # Errors
-    /// The swarm was not restored from a snapshot.
+    /// The swarm was neither restored from a snapshot nor recovered.
     pub async fn resume_backups(&self, is_drill: bool) -> Result<()> {
         self.client().resume_backups(ResumeBackupsRequest { is_drill }).await?;
         Ok(())

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use skep_cluster::api::{BackupSnapshot, BackupTargetRequest, CatalogEntry, ListCatalogResponse};
+use skep_cluster::api::{
+    BackupSnapshot, BackupTargetRequest, CatalogEntry, ListCatalogResponse, RemoveSnapshotsRequest, SnapshotRemoval,
+};
 use skep_cluster::catalog::Snapshot;
 
 use crate::client::Swarm;
@@ -80,6 +82,15 @@ impl SnapshotSummary {
 }
 
 impl Swarm {
+    /// Removes snapshots with the others of their sets, and returns them all. A check of the target follows.
+    ///
+    /// # Errors
+    /// An ID is unknown, a snapshot is protected, or the leader cannot write to the repository.
+    pub async fn remove_backups(&self, target: &str, removal: SnapshotRemoval) -> Result<Vec<CatalogEntry>> {
+        let request = RemoveSnapshotsRequest { target: target.to_owned(), removal: Some(removal) };
+        Ok(self.client().remove_snapshots(request).await?.removed)
+    }
+
     /// As [`Self::list_backups`], with origins and damage unless the leader runs release 0.2.0.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use skep_cluster::api::{
     BackupConsistency, BackupPolicy, BackupRetention, BackupSnapshot, CatalogEntry, CheckReport, ListCatalogResponse,
-    RestoreItem, StartRestoreResponse,
+    RestoreItem, SnapshotRemoval, StartRestoreResponse,
 };
 use skep_cluster::catalog::{BackupRequest, RestoreQuery, Selection, Snapshot};
 use skep_runtime::Volumes;
@@ -16,12 +16,13 @@ use skep_volumes::{Access, Pass, Progress, export_tree, import_tree};
 
 use super::backup::Backup;
 use super::hooks::HookTarget;
+use super::last_backups::LastBackups;
 use super::repository::{Listing, RepositoryClient};
 use super::restore::{Destination, install};
 use super::verify::{Verifier, volume_mount};
 use super::{from_volumes_error, identity, now_ns, swarm_state};
 use crate::engine::Engine;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, chain_of};
 use crate::host::hostname;
 
 /// A backup repository whose secrets are in files on this host.
@@ -220,11 +221,15 @@ impl Engine {
             set: &identity::new_id(),
             now_ns: now_ns(),
         };
+        let last_backups = LastBackups::new(runtime, &repository.url);
         let mut repository = RepositoryClient::open_or_create(&repository.read()?, progress)?;
         let staged =
             if is_stopped { backup.stage(Pass::Live).and_then(|()| backup.stage(Pass::Final)) } else { Ok(()) };
         let saved = staged.and_then(|()| backup.save(&mut repository, &request));
-        let (saved, _) = saved.inspect_err(|_| drop(backup.run_post_hook_if_due()))?;
+        let (mut saved, _) = saved.inspect_err(|_| drop(backup.run_post_hook_if_due()))?;
+        if let Err(error) = last_backups.record(&saved.entries) {
+            saved.notes.push(format!("a check will not notice if this backup is deleted: {}", chain_of(&error)));
+        }
         if policy.keep.is_some_and(|keep| keep != BackupRetention::default()) {
             repository.prune_if_due().map_err(|error| error.because("the backup was saved, but the prune failed"))?;
         }
@@ -343,7 +348,22 @@ impl Engine {
     /// # Errors
     /// The repository cannot be used. Damage is not an error, but part of the report.
     pub fn check_backups(&self, repository: &RepositoryFiles, reads_data: bool) -> Result<CheckReport> {
-        repository.open()?.check(reads_data, true)
+        let (runtime, mut client) = (self.runtime()?, repository.open()?);
+        let mut report = client.check(reads_data)?;
+        report.problems.extend(LastBackups::new(&runtime, &repository.url).find_lost(|| Ok(client.list()?.entries))?);
+        Ok(report)
+    }
+
+    /// Removes snapshots with the others of their sets, and returns them all. Their data stays until it is pruned.
+    ///
+    /// # Errors
+    /// An ID is unknown, a snapshot is protected, or the repository cannot be written.
+    pub fn remove_backups(&self, repository: &RepositoryFiles, removal: &SnapshotRemoval) -> Result<Vec<CatalogEntry>> {
+        let runtime = self.runtime()?;
+        let removed = repository.open()?.remove(&identity::host_writer(&runtime.volumes()), removal)?;
+        let recorded = LastBackups::new(&runtime, &repository.url).forget(&removed);
+        recorded.map_err(|error| error.because("the snapshots were removed, but this host cannot record that"))?;
+        Ok(removed)
     }
 
     /// Marks the data that no snapshot needs, and deletes what was marked a day ago.

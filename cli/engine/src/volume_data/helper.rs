@@ -32,6 +32,7 @@ pub(super) enum Request {
     FindDamaged { ids: Vec<String> },
     Remove { ids: Vec<String> },
     Check(CheckOptions),
+    RepairNoticedDamage,
     Prune,
     PruneIfDue,
 }
@@ -132,6 +133,7 @@ fn execute(
         }
         (Request::Remove { ids }, Some(repository)) => repository.remove_snapshots(&ids)?,
         (Request::Check(options), Some(repository)) => outcome.check = repository.check(&options, progress)?,
+        (Request::RepairNoticedDamage, Some(repository)) => repository.repair_noticed_damage(progress)?,
         (Request::PruneIfDue, Some(repository)) if !repository.is_prune_due()? => {}
         (Request::Prune | Request::PruneIfDue, Some(repository)) => repository.prune()?,
     }

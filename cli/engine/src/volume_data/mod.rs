@@ -9,6 +9,7 @@ mod commands;
 mod helper;
 pub(crate) mod hooks;
 pub(crate) mod identity;
+mod last_backups;
 pub(crate) mod repository;
 pub(crate) mod restore;
 pub(crate) mod swarm_state;

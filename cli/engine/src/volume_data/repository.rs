@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 
 use jiff::Timestamp;
-use skep_cluster::api::{CatalogEntry, CheckReport};
+use skep_cluster::api::{BackupWriter, CatalogEntry, CheckReport, SnapshotRemoval};
 use skep_cluster::catalog::{self, BackupRequest, RestoreQuery, SKEP_TAG, Selection, SnapshotPlan};
 use skep_volumes::{Access, CheckOptions, Pass, Progress, Snapshot};
 
@@ -43,6 +43,7 @@ pub(crate) struct RepositoryClient {
     helper: Child,
     socket: BufReader<UnixStream>,
     progress: Progress,
+    repairs: bool,
 }
 
 impl RepositoryClient {
@@ -61,12 +62,23 @@ impl RepositoryClient {
             ours.set_read_timeout(Some(PROGRESS_INTERVAL))?;
             let mut command = Command::new("/proc/self/exe");
             command.arg0("skep-backup").arg(HELPER_COMMAND).stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
-            Ok(Self { helper: command.spawn()?, socket: BufReader::new(ours), progress: progress.clone() })
+            Ok(Self {
+                helper: command.spawn()?,
+                socket: BufReader::new(ours),
+                progress: progress.clone(),
+                repairs: true,
+            })
         };
         let mut client =
             spawn().map_err(|error| to_error(format!("cannot start the backup helper: {error}"), false))?;
         client.call(&Request::Open { access: access.clone(), create })?;
         Ok(client)
+    }
+
+    /// Whether checks, backups and restores repair the damage that they meet, as they do by default.
+    pub(crate) fn with_repairs(mut self, repairs: bool) -> Self {
+        self.repairs = repairs;
+        self
     }
 
     pub(crate) fn list(&mut self) -> Result<Listing> {
@@ -103,14 +115,15 @@ impl RepositoryClient {
         plan: SnapshotPlan,
         time_ns: i64,
     ) -> Result<CatalogEntry> {
-        let mut outcome = self.call(&Request::BackUp {
+        let saved = self.call(&Request::BackUp {
             source: source.into(),
             is_live: matches!(pass, Pass::Live),
             name,
             parent: plan.parent,
             tags: plan.tags,
             time: to_timestamp(time_ns),
-        })?;
+        });
+        let mut outcome = self.repair_after(saved)?;
         outcome
             .snapshots
             .pop()
@@ -119,7 +132,29 @@ impl RepositoryClient {
     }
 
     pub(super) fn restore(&mut self, id: &str, target: &Path) -> Result<()> {
-        self.call(&Request::Restore { id: id.to_owned(), target: target.into() }).map(drop)
+        let restored = self.call(&Request::Restore { id: id.to_owned(), target: target.into() });
+        self.repair_after(restored).map(drop)
+    }
+
+    /// Takes the damaged packs that a call has met out of use, so that neither a later backup nor restic relies on them.
+    fn repair_after(&mut self, result: Result<Outcome>) -> Result<Outcome> {
+        let will_be_repeated = result.as_ref().is_err_and(|error| error.kind().is_retryable());
+        if self.repairs
+            && !will_be_repeated
+            && let Err(error) = self.call(&Request::RepairNoticedDamage)
+        {
+            tracing::warn!(%error, "cannot repair the backup repository; run `skep backup check --read-data`");
+        }
+        result
+    }
+
+    /// Removes whole sets, and returns their snapshots.
+    pub(crate) fn remove(&mut self, writer: &BackupWriter, removal: &SnapshotRemoval) -> Result<Vec<CatalogEntry>> {
+        let entries = self.list()?.entries;
+        let damaged = if removal.force { Vec::new() } else { self.find_damaged(&entries)? };
+        let selected = catalog::select_for_removal(&entries, &damaged, writer, removal)?;
+        self.call(&Request::Remove { ids: selected.iter().map(|entry| entry.id.clone()).collect() })?;
+        Ok(selected)
     }
 
     /// Removes the snapshots that have expired with the set `saved`, and returns their number.
@@ -148,10 +183,10 @@ impl RepositoryClient {
         self.call(&Request::Remove { ids }).map(|_| count)
     }
 
-    /// Looks for damage. With `repairs`, later backups upload the damaged data again.
-    pub(crate) fn check(&mut self, reads_data: bool, repairs: bool) -> Result<CheckReport> {
+    /// Looks for damage. After a repair, later backups upload the damaged data again.
+    pub(crate) fn check(&mut self, reads_data: bool) -> Result<CheckReport> {
         let mut options = CheckOptions::default();
-        (options.reads_data, options.repairs) = (reads_data, repairs);
+        (options.reads_data, options.repairs) = (reads_data, self.repairs);
         let skep_volumes::CheckReport { problems, damaged_snapshots, snapshots, packs, bytes_read, .. } =
             self.call(&Request::Check(options))?.check;
         Ok(CheckReport { problems, damaged_snapshots, snapshots, packs, bytes_read })

@@ -68,7 +68,8 @@ pub(super) fn fetch(
     // A subdirectory, because a restore sets the mode of its target.
     let directory = operation.run_directory().join("swarm");
     files::make_directory(&directory)?;
-    let mut repository = RepositoryClient::open(access, &Progress::default())?;
+    // This may be the start of a drill.
+    let mut repository = RepositoryClient::open(access, &Progress::default())?.with_repairs(false);
     let listing = repository.list()?;
     let selection = repository.select(&listing, &RestoreQuery { is_single_volume: true, ..*query })?;
     let snapshot = &selection.entries[0];

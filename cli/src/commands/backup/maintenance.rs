@@ -20,7 +20,7 @@ pub(super) fn check_repository(node: &Node, args: Check) -> Result<i32> {
         ensure!(
             is_clean(&report),
             "the repository is damaged: make a new backup, check again, and remove the snapshots that stay damaged with \
-             `restic forget`"
+             `skep backup rm`"
         );
         return Ok(0);
     }

@@ -1,14 +1,14 @@
-//! `skep backup ls`, and the lines that name the snapshots that other commands take.
+//! `skep backup ls` and `rm`, and the lines that name the snapshots that other commands take.
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use serde_json::{Value, json};
-use skep_engine::swarm_volumes::{CatalogEntry, SnapshotSummary};
+use skep_engine::swarm_volumes::{CatalogEntry, SnapshotRemoval, SnapshotSummary};
 
 use super::repository_files;
-use crate::args::backup::List as ListFlags;
+use crate::args::backup::{List as ListFlags, Remove};
 use crate::context::{self, Node};
 use crate::format::human;
-use crate::format::output::List;
+use crate::format::output::{self, List};
 
 /// As restic abbreviates it.
 pub(in crate::commands) fn short_snapshot_id(id: &str) -> &str {
@@ -52,6 +52,22 @@ pub(super) fn list_snapshots(node: &Node, args: &ListFlags) -> Result<i32> {
         rows: snapshots.iter().map(snapshot_row).collect(),
     };
     list.print(args.output.format.as_deref(), args.output.quiet.then_some("ID"))?;
+    Ok(0)
+}
+
+pub(super) fn remove_snapshots(node: &Node, args: &Remove) -> Result<i32> {
+    let removal = |ids: &[String]| SnapshotRemoval { ids: ids.to_vec(), force: args.force };
+    let removed = match (repository_files(&args.repository), &args.operands[..]) {
+        (Some(files), ids) => node.engine().remove_backups(&files, &removal(ids))?,
+        (None, [target, ids @ ..]) if !ids.is_empty() => {
+            context::block_on(async { Ok(node.engine().swarm().await?.remove_backups(target, removal(ids)).await?) })?
+        }
+        (None, _) => bail!("name a backup target and then the snapshots, or pass --url and --password-file"),
+    };
+    for entry in &removed {
+        eprintln!("Removed {}", describe_snapshot(entry));
+        output::print_line(short_snapshot_id(&entry.id))?;
+    }
     Ok(0)
 }
 

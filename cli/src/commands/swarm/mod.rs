@@ -79,11 +79,15 @@ fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
         advertised: args.advertised.parse_labels_and_resources().map_err(|error| anyhow!(error))?,
         ..InitRequest::default()
     };
-    if args.force_new_cluster && node.engine().is_in_swarm() {
+    let is_recovery = args.force_new_cluster && node.engine().is_in_swarm();
+    if is_recovery {
         warn_ignored_flags(args);
     }
     let program = agent_launch_settings(node)?;
     let founded = context::block_on(async { Ok(node.engine().swarm_init(&request, &program).await?) })?;
+    if is_recovery {
+        recover::print_backup_advice(node);
+    }
     print_init_result(&founded)
 }
 

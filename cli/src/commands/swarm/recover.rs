@@ -54,7 +54,18 @@ pub(super) fn recover_from_quorum_loss(node: &Node, args: Recover) -> Result<i32
         &quorum,
         &format_join_instructions("manager", &to_join.token, &to_join.address),
     ))?;
+    print_backup_advice(node);
     Ok(0)
+}
+
+pub(super) fn print_backup_advice(node: &Node) {
+    let targets = context::block_on(async { Ok(node.engine().swarm().await?.list_backup_targets().await?) });
+    if targets.is_ok_and(|targets| !targets.is_empty()) {
+        eprintln!(
+            "The backups from before this recovery do not expire until you run `skep backup resume --replace-original`. \
+             If this is a copy of a swarm that still runs, run `skep backup resume --drill` instead."
+        );
+    }
 }
 
 /// The table of managers and their reachability.

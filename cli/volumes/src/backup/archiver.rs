@@ -10,11 +10,11 @@ use jiff::Timestamp;
 use rustic_core::repofile::{BlobType, Node, SnapshotFile, SnapshotSummary, Tree};
 use rustic_core::{DataId, FileType, Id, TreeId};
 
-use super::backend::{Backend, restart_if_stale};
+use super::backend::{Backend, lock, restart_if_stale};
 use super::blobs::Blobs;
 use super::chunker::{CHUNK_BYTES_MAX, Chunker};
 use super::crypto::sha256;
-use super::index::Index;
+use super::index::{Index, State};
 use super::node::{ancestor_node, timestamp, to_node};
 use super::pack::BlobKey;
 use super::packer::{BlobQueue, store_blobs};
@@ -76,6 +76,8 @@ fn commit(backend: &Backend, snapshot: &SnapshotFile, used: &HashSet<BlobKey>) -
         Error::stale(format!("data was removed from the backup repository {url} during the backup: try again"))
     };
     let index = load_if_complete()?.ok_or_else(incomplete)?;
+    let faulty = index.packs.iter().filter(|pack| pack.state == State::Live && pack.is_faulty);
+    lock(&backend.suspects).extend(faulty.map(|pack| pack.id));
     let id = backend.write_json(FileType::Snapshot, snapshot)?;
     if !index.is_current()? && load_if_complete()?.is_none() {
         backend.remove(FileType::Snapshot, &id)?;

@@ -25,6 +25,8 @@ pub(super) struct Backend {
     pub(super) store: Arc<dyn Store>,
     pub(super) cipher: Cipher,
     pub(super) config: ConfigFile,
+    /// The packs that seemed damaged to a read or a backup, since the last repair of them.
+    pub(super) suspects: Mutex<Vec<Id>>,
 }
 
 #[derive(Default)]

@@ -113,8 +113,8 @@ impl<'a> Blobs<'a> {
             if let Some(content) = blob.decode(blob.stored_in(&part, start), cipher, &mut Decompressor::default()) {
                 return Ok(Some(content));
             }
-            if !blob.is_lost {
-                lock(&self.suspects).insert(pack);
+            if !blob.is_lost && lock(&self.suspects).insert(pack) {
+                lock(&self.index.backend.suspects).push(self.index.packs[pack].id);
             }
         }
         Ok(None)

@@ -2,16 +2,28 @@
 
 use rustic_core::FileType;
 
-use super::backend::Backend;
+use super::backend::{Backend, lock, restart_if_stale};
 use super::index::{Changes, State};
 use super::packer::Packer;
 use super::store::{Object, object_name};
-use super::survey::Survey;
+use super::survey::{Inspector, Survey};
 use crate::Progress;
 use crate::error::Result;
 
 /// Damaged index, snapshot and key files are moved here, because restic and release 0.2.0 fail on them.
 const DAMAGED_DIRECTORY: &str = "damaged";
+
+pub(super) fn repair_suspects(backend: &Backend, progress: &Progress) -> Result<()> {
+    let suspects = std::mem::take(&mut *lock(&backend.suspects));
+    if suspects.is_empty() {
+        return Ok(());
+    }
+    let mut inspector = Inspector::new(backend, progress);
+    restart_if_stale(|| {
+        let survey = inspector.survey(backend.read_snapshots(|_| true)?, |pack| suspects.contains(&pack.id))?;
+        repair_index(&survey, progress).map(drop)
+    })
+}
 
 /// Returns whether anything was changed. A missing pack that returns is found by its header, and indexed again.
 pub(super) fn repair_index(survey: &Survey<'_>, progress: &Progress) -> Result<bool> {

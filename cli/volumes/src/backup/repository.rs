@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use jiff::tz::TimeZone;
 use rustic_core::repofile::SnapshotFile;
@@ -15,6 +15,7 @@ use super::check::{CheckOptions, CheckReport, check};
 use super::directory::DirectoryStore;
 use super::keys::unlock;
 use super::order::{after_tag, expired, sort_as_saved};
+use super::repair::repair_suspects;
 use super::restore::restore;
 use super::s3::S3Store;
 use super::secrets::{parse_credentials, parse_password};
@@ -55,7 +56,7 @@ impl Repository {
                 access.url, config.version
             )));
         }
-        Ok(Self { backend: Backend { store, cipher: key.cipher, config } })
+        Ok(Self { backend: Backend { store, cipher: key.cipher, config, suspects: Mutex::default() } })
     }
 
     /// Lists the snapshots, oldest first. Those of one path are in the order in which they were saved, even if their dates are not.
@@ -188,6 +189,14 @@ impl Repository {
     /// Fails if the store cannot be read, or has no intact key. Other damage is in the report.
     pub fn check(&self, options: &CheckOptions, progress: &Progress) -> Result<CheckReport> {
         check(&self.backend, options, progress)
+    }
+
+    /// Repairs the packs that seemed damaged to earlier calls, as a check would. If there are none, it sends no request.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read or written.
+    pub fn repair_noticed_damage(&self, progress: &Progress) -> Result<()> {
+        repair_suspects(&self.backend, progress)
     }
 
     /// Returns those of these full IDs whose snapshots exist but cannot be restored, as a check that reads no data would.

@@ -12,7 +12,8 @@ use crate::model::{Cluster, NodeAvailability, NodeRole};
 use crate::node::addresses::{self, AddressChange};
 use crate::node::setup::{Addresses, bind_manager_port, parse_addresses};
 use crate::node::{NodeError, bootstrap};
-use crate::store::{View, create, update};
+use crate::store::{RECORDS_SINCE, View, create, update};
+use crate::volumes::role::separate_writer;
 
 /// Poll interval for the host's addresses, in milliseconds before scaling.
 const ADDRESS_POLL_MS: u64 = 3000;
@@ -64,7 +65,14 @@ impl ActiveNode {
             (cluster.spec.autolock, cluster.unlock_key) = (true, ca::UnlockKey::generate().to_string());
             cluster.unlock_version += 1;
         }
+        let mut role = None;
+        if !cluster.backup_targets.is_empty() {
+            // No manager of an earlier release remains.
+            cluster.level = cluster.level.max(RECORDS_SINCE);
+            role = separate_writer(&view, self.config.surroundings.chance.id());
+        }
         let (mut actions, own) = (vec![update(cluster)], self.identity());
+        actions.extend(role);
         if !view.nodes().contains_key(&own.node_id) {
             actions.push(create(ca::new_node(&own, NodeAvailability::Active)));
         }

@@ -138,7 +138,7 @@ fn restore_swarm(site: &mut Site) {
 fn a_restored_swarm_writes_nothing_until_the_operator_decides() {
     let mut site = Site::at_level(VOLUMES_SINCE, database(1, &["data"]));
     let backup = site.back_up_by_hand().unwrap();
-    assert!(resume(&mut site, false).unwrap_err().contains("was not restored"));
+    assert!(resume(&mut site, false).unwrap_err().contains("neither restored"));
     restore_swarm(&mut site);
     for error in [
         site.problem("data"),

@@ -159,6 +159,10 @@ impl NodeVolumes {
             VolumeAction::Download => Step::download,
             VolumeAction::OpenRepository => Step::open_repository,
             VolumeAction::ListSnapshots => Step::list_snapshots,
+            VolumeAction::RemoveSnapshots => {
+                let removal = request.removal.clone().unwrap_or_default();
+                return step.run_blocking(move |step| step.remove_snapshots(&removal)).await;
+            }
             VolumeAction::Prune => Step::prune,
             VolumeAction::Check => Step::check,
             VolumeAction::Verify => return verify::run(&self.machine, step, request).await,

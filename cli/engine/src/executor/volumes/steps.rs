@@ -183,8 +183,12 @@ impl Step {
 
     pub(super) fn check(&self) -> Result<VolumeStepResult> {
         let mut repository = self.repository()?;
-        let check = Some(repository.check(self.details.reads_data, !self.is_read_only)?);
+        let check = Some(repository.check(self.details.reads_data)?);
         Ok(VolumeStepResult { check, entries: repository.list()?.entries, ..VolumeStepResult::default() })
+    }
+
+    pub(super) fn remove_snapshots(&self, removal: &api::SnapshotRemoval) -> Result<VolumeStepResult> {
+        self.repository()?.remove(&self.writer(), removal).map(to_entries_result)
     }
 
     pub(super) fn prune(&self) -> Result<VolumeStepResult> {
@@ -216,7 +220,7 @@ impl Step {
     }
 
     pub(super) fn repository(&self) -> Result<RepositoryClient> {
-        RepositoryClient::open(&self.access, &self.progress)
+        Ok(RepositoryClient::open(&self.access, &self.progress)?.with_repairs(!self.is_read_only))
     }
 
     fn writer(&self) -> BackupWriter {

@@ -1,0 +1,77 @@
+//! Decides which snapshots `backup rm` removes.
+
+use itertools::Itertools;
+
+use super::snapshot::{Sets, Snapshot, snapshots_of};
+use crate::api::{BackupWriter, CatalogEntry, SnapshotRemoval};
+use crate::error::Error;
+
+/// As `backup ls` prints IDs. A shorter prefix is probably a mistake.
+const ID_CHARS_MIN: usize = 8;
+
+/// The named snapshots, and the others of their sets.
+///
+/// # Errors
+/// An ID does not name exactly one snapshot, or one of the snapshots is protected.
+pub fn select_for_removal(
+    entries: &[CatalogEntry],
+    damaged: &[String],
+    writer: &BackupWriter,
+    removal: &SnapshotRemoval,
+) -> Result<Vec<CatalogEntry>, Error> {
+    let (sets, mut selected) = (Sets::new(entries), Vec::new());
+    for id in &removal.ids {
+        let matches = entries.iter().filter(|entry| id.len() >= ID_CHARS_MIN && entry.id.starts_with(id));
+        let entry = matches.exactly_one().map_err(|_| {
+            Error::not_found(format!("{id:?} is not the ID of exactly one snapshot: see `skep backup ls`"))
+        })?;
+        selected.extend(sets.entries(&Snapshot::parse(entry)));
+    }
+    for snapshot in selected.iter().copied().map(Snapshot::parse) {
+        let id = &snapshot.entry.id;
+        if writer.is_drill && !snapshot.is_drill() {
+            return Err(Error::conflict(format!("this swarm is a drill: remove snapshot {id:.8} from the original")));
+        }
+        if !removal.force
+            && let Some(reason) =
+                foreign_reason(&snapshot, writer).or_else(|| needed_reason(&snapshot, entries, &sets, damaged))
+        {
+            return Err(Error::conflict(format!(
+                "snapshot {id:.8} {reason}, so nothing was removed: pass --force to remove it"
+            )));
+        }
+    }
+    Ok(selected.into_iter().unique_by(|entry| &entry.id).cloned().collect())
+}
+
+fn foreign_reason(snapshot: &Snapshot<'_>, writer: &BackupWriter) -> Option<&'static str> {
+    if snapshot.is_legacy() {
+        return Some("is from release 0.2.0 and may belong to another swarm or host");
+    }
+    writer
+        .predecessors
+        .iter()
+        .chain([&writer.id])
+        .all(|id| id != snapshot.writer())
+        .then_some("was saved by another swarm or host")
+}
+
+fn needed_reason<'a>(
+    snapshot: &Snapshot<'a>,
+    entries: &'a [CatalogEntry],
+    sets: &Sets<'a>,
+    damaged: &[String],
+) -> Option<&'static str> {
+    let mut origin = snapshots_of(entries, snapshot.volume());
+    origin.retain(|other| other.origin() == snapshot.origin() && !damaged.contains(&other.entry.id));
+    let is_good = |other: &&Snapshot<'a>| {
+        sets.missing_member(other).is_none() && sets.entries(other).iter().all(|it| !damaged.contains(&it.id))
+    };
+    let newest = origin.last()?;
+    // Without a good set, this volume can still be restored alone.
+    if origin.iter().rfind(is_good).unwrap_or(newest).entry.id == snapshot.entry.id {
+        return Some("is the newest good one of its origin");
+    }
+    (newest.entry.id == snapshot.entry.id && sets.missing_member(snapshot).is_some())
+        .then_some("may belong to a backup that is still running")
+}
