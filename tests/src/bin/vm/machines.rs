@@ -15,7 +15,7 @@ pub(crate) const POWER_CUT: &str = "VM-POWER-CUT";
 /// The tests of containers that meet another kernel here than on the machine itself. Who may join, and whose images may be pulled, is no
 /// business of a kernel.
 const ABOUT_CONTAINERS: [&str; 11] = [
-    "fencing::single_task",
+    "fencing::single_task_is_pid_1",
     "containers::the_hosts_cgroups_are_seen",
     "connect::containers_are_on_the_nodes_own_network",
     "connect::a_vlan_is_there",
