@@ -293,6 +293,8 @@ fn a_copy_that_a_restore_has_replaced_is_neither_used_nor_the_last_to_be_pruned(
     world.cut("node0");
     switch(&mut world, VolumeOperationKind::Restore, &["data"]);
     world.heal("node0");
+    world.ticks(SETTLE);
+    assert_eq!(world.disk("node0")["data"].kept_for, "");
     world.remove_service("s").unwrap();
     world.ticks(SETTLE);
     assert_eq!(["node0", "node1"].map(|node| world.disk(node)["data"].kept_for.is_empty()), [true, false]);

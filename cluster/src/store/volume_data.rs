@@ -143,9 +143,16 @@ impl View {
         if !slots.is_empty() {
             return Some(format!("it has the data of {}", slots.join(", ")));
         }
+        if self.is_superseded(copy) {
+            return None;
+        }
+        // No move or restore has replaced this copy, so the service's volume may lack its data.
+        if let Some((service, _)) = self.copies_of_volume(&copy.name).find_map(|it| self.slots_keeping(it).next()) {
+            return Some(format!("it may have data that {} left behind", service.name()));
+        }
         let is_older =
             |other: &&VolumeCopy| self.is_superseded(other) || other.slots.is_empty() && !copy.slots.is_empty();
-        let older = self.copies_of_volume(&copy.name).find(is_older).filter(|_| !self.is_superseded(copy))?;
+        let older = self.copies_of_volume(&copy.name).find(is_older)?;
         Some(format!("it is the current copy, and {} still has an older one", older.hostname))
     }
 }

@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use skep_tests::program::tool;
 use skep_tests::volumes::{names, path};
 use skep_tests::{Lab, Node, swarm, wait_until};
@@ -108,6 +110,30 @@ fn a_task_waits_for_missing_outdated_and_emptied_data() {
 }
 
 #[test]
+fn a_task_waits_if_its_volume_was_emptied_after_its_shim_was_killed() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    create(node, "--restart-delay 100ms", COUNT_STARTS);
+    wait_starts(node, 1);
+    let data = path(node, "data");
+    wait_until(LIMIT, "a probe", || fs::read(data.with_file_name("has-files")).map_err(|it| it.to_string()));
+    let init = node.skep(&["inspect", "-f", "{{.State.Pid}}", &skep(node, "ps -q").ok()]).ok();
+    let status = fs::read_to_string(format!("/proc/{init}/status")).unwrap();
+    let shim = status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap();
+    let [shim, init] = [shim, &init].map(|pid| Pid::from_raw(pid.trim().parse().unwrap()));
+    node.kill_agent();
+    kill(shim, Signal::SIGKILL).unwrap();
+    // It may have ended with its shim.
+    kill(init, Signal::SIGKILL).ok();
+    fs::remove_file(data.join("starts")).unwrap();
+    node.start_agent().unwrap();
+    swarm::wait_leader(&lab);
+    wait_output(node, "service ps --no-trunc db", "has lost its files");
+    assert!(!data.join("starts").exists());
+}
+
+#[test]
 fn an_update_stops_the_writer_first_and_a_task_may_empty_its_volume() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
@@ -143,6 +169,30 @@ fn no_prune_takes_the_data_of_a_stopped_service_or_of_its_previous_spec() {
     assert_keeps("volume prune -af");
     node.start_agent().unwrap();
     swarm::wait_leader(&lab);
+    skep(node, "service rm db").ok();
+    wait_output(node, "volume prune -af", "data");
+}
+
+#[test]
+fn no_prune_takes_the_data_that_a_task_left_behind() {
+    let lab = Lab::new(2).unwrap();
+    let node = lab.node(1);
+    swarm::form(&lab, 1);
+    let options = "--constraint node.hostname==node1 --mount src=data,dst=/data";
+    skep(node, &format!("service create -d --init --name db {options} busybox sleep 1000")).ok();
+    swarm::wait_running(node, "db", 1);
+    wait_probed(node);
+    skep(node, "service update -d --constraint-rm node.hostname==node1 --constraint-add node.hostname==node2 db").ok();
+    wait_output(node, "service ps --no-trunc db", "data left behind on node1");
+    wait_probed(lab.node(2));
+    scale_to_zero(node);
+    for command in ["volume prune -af", "volume prune -af --all-nodes"] {
+        wait_until(LIMIT, "the reason to keep the volume", || {
+            let pruned = skep(node, command);
+            assert_eq!(names(node), ["data"], "{pruned}");
+            pruned.stderr.contains("data that db left behind").then_some(()).ok_or(pruned.to_string())
+        });
+    }
     skep(node, "service rm db").ok();
     wait_output(node, "volume prune -af", "data");
 }

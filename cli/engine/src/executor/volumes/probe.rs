@@ -163,7 +163,12 @@ fn was_emptied_by_container(runtime: &Runtime, volume: &Volume) -> Result<bool> 
     let mut users = runtime.list(true)?.into_iter().filter(|it| it.mounts.iter().any(|mount| is_volume(&mount.kind)));
     Ok(users.any(|container| {
         let state = &container.state;
-        let end = state.finished_at.filter(|_| state.exit_code != EXIT_CODE_LOST);
-        container.created <= changed && (state.status.is_active() || end.is_some_and(|end| changed <= end))
+        // After a reboot or the loss of the shim, `finished_at` is only the time at which the end was noticed.
+        let end = state.finished_at.filter(|_| state.exit_code != EXIT_CODE_LOST && state.error.is_empty());
+        // Such a container is listed as active while another thread or process repairs it.
+        let is_running = state.status.is_active()
+            && state.boot_id == skep_common::procfs::boot_id()
+            && state.shim.is_some_and(|shim| shim.is_alive());
+        container.created <= changed && (is_running || end.is_some_and(|end| changed <= end))
     }))
 }
