@@ -72,6 +72,15 @@ impl RestoreQuery<'_> {
             || self.is_current_data(snapshot) && (self.has_written(snapshot) || self.is_by_ancestor(snapshot))
     }
 
+    /// Whether an unrelated writer has saved the snapshot from its copy of the current data, and ours does not descend from it.
+    pub(super) fn has_diverged_from(&self, snapshot: &Snapshot<'_>) -> bool {
+        let mut positions = self.current.iter().flat_map(|current| &current.positions);
+        self.is_current_data(snapshot)
+            && !self.has_written(snapshot)
+            && !self.is_by_ancestor(snapshot)
+            && !positions.any(|it| it.origin == snapshot.origin() && it.sequence >= snapshot.sequence())
+    }
+
     fn is_current_data(&self, snapshot: &Snapshot<'_>) -> bool {
         !snapshot.is_legacy() && self.current.is_some_and(|current| current.id == snapshot.data_id())
     }

@@ -67,6 +67,11 @@ pub fn select(entries: &[CatalogEntry], query: &RestoreQuery<'_>) -> Result<Sele
             chosen.origin(),
             query.volume
         ));
+    } else if query.has_diverged_from(&chosen) {
+        selector.notes.push(format!(
+            "another swarm or host has saved snapshot {:.8} from its copy, which may have other data than volume {} ever had here",
+            chosen.entry.id, query.volume
+        ));
     }
     Ok(Selection { entries: selector.entries(&chosen).into_iter().cloned().collect(), notes: selector.notes })
 }

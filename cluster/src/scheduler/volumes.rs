@@ -87,6 +87,7 @@ pub(super) fn data_warning(view: &View, task: &Task, info: &NodeInfo) -> String 
             .or_else(|| sharing_warning(view, task, info, name))
             .or_else(|| predecessor_warning(view, task, &info.node, name))
             .or_else(|| other_service_warning(view, task, &info.node, name))
+            .or_else(|| ambiguous_copy_warning(view, task, &info.node, name))
             .or_else(|| earlier_run_warning(view, task, &info.node, name))
     };
     task.volume_names(Some(&info.node)).iter().find_map(warning).unwrap_or_default()
@@ -157,6 +158,18 @@ fn other_service_warning(view: &View, task: &Task, node: &Node, name: &str) -> O
             "started on another volume {name} than {owner} has on {host}; to share it, add the constraint node.hostname=={host}"
         ))
     })
+}
+
+/// For a slot's first task on the copy of another slot, if another copy could be meant. A copy forgets the
+/// slots of a removed service when another service takes it over.
+fn ambiguous_copy_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
+    let is_replica = task.slot != 0 && task.job_iteration.is_none();
+    let local = view.volume_copy(name, &node.id).filter(|it| is_replica && !it.slots.contains(&task.slot_name()))?;
+    let is_shared = view.recorded_users(local).iter().any(|(user, _)| user.id != task.service_id);
+    let mut others = view.copies_of_volume(name).filter(|copy| copy.id != local.id && !view.is_superseded(copy));
+    let host = &others.find(|copy| is_shared || copy.slots.is_empty())?.hostname;
+    let user = local.slots.first()?;
+    Some(format!("started on the volume {name} of {user}, and {host} has another; see `skep volume ls --all-nodes`"))
 }
 
 /// For a job whose slot last wrote to a volume of this name on another node.
