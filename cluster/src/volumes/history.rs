@@ -123,9 +123,14 @@ fn copy_with_data<'a>(view: &'a View, run: &VolumeOperation, volume: &str) -> Op
             .copies_of_volume(volume)
             .filter(|copy| !is_left_behind(view, copy))
             .filter_map(|copy| Some((copy, view.data_identity(copy)?)));
-        let current = known
-            .filter(|(_, data)| data.id == id)
-            .max_by_key(|(copy, data)| (!copy.slots.is_empty(), data.generation));
+        // A reverted source of a move can be in use with the same ID. The run then belongs to the copy that descends from its snapshot.
+        let saved = view.record::<OperationDetails>(&run.id).and_then(|it| it.identities.get(volume)?.positions.last());
+        let current = known.filter(|(_, data)| data.id == id).max_by_key(|(copy, data)| {
+            let descends = saved.is_some_and(|saved| {
+                data.positions.iter().any(|it| it.origin == saved.origin && it.sequence >= saved.sequence)
+            });
+            (!copy.slots.is_empty(), descends, data.generation)
+        });
         return current.map(|(copy, _)| copy);
     }
     let on_source = view.volume_copy(volume, &run.source);

@@ -84,8 +84,8 @@ fn random_operator_actions_neither_lose_nor_mix_up_data() {
 }
 
 #[test]
-fn a_copy_that_another_service_or_swarm_has_used_is_announced() {
-    for seed in [1018, 1056, 1069, 1071, 1155, 1187] {
+fn a_copy_that_another_service_or_swarm_has_used_is_recognized() {
+    for seed in [1018, 1056, 1069, 1071, 1155, 1187, 1265] {
         let outcome = run(Release::Current, &Action::generate(seed, ACTIONS_PER_SEED), |_| true);
         assert!(outcome.oracle.violated.is_empty(), "seed {seed}: {}", outcome.report());
     }
