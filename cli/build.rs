@@ -1,10 +1,14 @@
-//! Linker settings of the binary. They are here because `cargo install --git` does not read `.cargo/config.toml`.
+//! The binary's commit and linker settings. The settings are here because `cargo install --git` does not read `.cargo/config.toml`.
 #![allow(clippy::disallowed_methods, reason = "cargo passes the target in the environment")]
 
 use std::path::Path;
+use std::process::Command;
 
 fn main() -> std::io::Result<()> {
     println!("cargo:rerun-if-changed=build.rs");
+    println!("cargo:rerun-if-env-changed=SKEP_COMMIT");
+    let commit = std::env::var("SKEP_COMMIT").ok().or_else(checked_out_commit);
+    println!("cargo:rustc-env=SKEP_BUILD_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
     let variable = |name| std::env::var(name).unwrap_or_default();
     // Folding identical functions saves 7 %. Only for this target does rustc link with lld; GNU ld has no such option.
     if variable("TARGET").starts_with("x86_64") && variable("HOST").starts_with("x86_64") {
@@ -15,6 +19,17 @@ fn main() -> std::io::Result<()> {
         link_statically(Path::new(&variable("OUT_DIR")))?;
     }
     Ok(())
+}
+
+/// `None` for a source archive, even if it was unpacked inside another repository.
+fn checked_out_commit() -> Option<String> {
+    let rev_parse = |arguments: &[&str]| {
+        let output = Command::new("git").args(["--git-dir=../.git", "rev-parse"]).args(arguments).output().ok()?;
+        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    // The reflog grows whenever HEAD moves. Without one, cargo runs this script for every build.
+    println!("cargo:rerun-if-changed={}", rev_parse(&["--git-path", "logs/HEAD"])?);
+    rev_parse(&["--short=12", "HEAD"])
 }
 
 /// The binary is also the init of containers, whose images lack the host's libraries. A build script cannot turn `crt-static` on, so

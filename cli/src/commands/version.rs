@@ -10,15 +10,18 @@ use crate::args::compose;
 use crate::args::system::Version;
 use crate::format::output;
 
+/// The Git commit that this binary was built from.
+const COMMIT: &str = env!("SKEP_BUILD_COMMIT");
+
 /// Whether the command line is only `--version`. Scripts run that often, and building the command tree would take
 /// longer than all the rest.
 pub(crate) fn is_version_only(words: &[OsString]) -> bool {
     matches!(words, [_, word] if word == "--version" || word == "-v")
 }
 
-/// `-v`
+/// `-v`. Scripts take the third word for the version.
 pub(crate) fn print_short_version() -> Result<i32> {
-    output::print_line(format!("skep version {VERSION}"))?;
+    output::print_line(format!("skep version {VERSION} (commit {COMMIT})"))?;
     Ok(0)
 }
 
