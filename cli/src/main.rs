@@ -5,13 +5,16 @@
 //! Invariant: only the panic hook comes before [`skep_engine::dispatch_hidden_commands`], which turns this process into a helper
 //! while it is single-threaded; and commands that touch this machine only never start an async runtime.
 
+// First, so that all modules get its `eprintln!`, which removes control characters.
+#[macro_use]
+mod format;
+
 mod args;
 mod commands;
 mod context;
 mod defaults;
 mod docker_host;
 mod failure;
-mod format;
 mod install;
 mod logging;
 mod panic;
