@@ -26,6 +26,7 @@ pub mod registry;
 pub mod releases;
 pub mod rogue;
 pub mod s3;
+pub mod server;
 pub mod skep;
 pub mod swarm;
 pub mod sweep;
