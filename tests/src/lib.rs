@@ -18,6 +18,7 @@ pub mod http;
 pub mod images;
 pub mod lab;
 pub mod leaks;
+pub mod manual;
 pub mod namespace;
 pub mod pebble;
 pub mod program;

@@ -5,48 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use skep_tests::{Lab, program, skep, wait_until};
-
-const TOKEN_PLACEHOLDER: &str = "SWMTKN-1-…";
+use skep_tests::{Lab, manual, program, skep};
 
 fn repository() -> PathBuf {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).canonicalize().unwrap()
-}
-
-/// A command of the manual, and the lines that it is shown to print. In those, `…` matches any text.
-struct Step {
-    node: usize,
-    script: String,
-    expected: Vec<String>,
-}
-
-fn parse_steps(page: &str) -> Vec<Step> {
-    let mut steps: Vec<Step> = Vec::new();
-    for block in page.split("```console\n").skip(1) {
-        let mut lines = block.split("```").next().unwrap().lines();
-        while let Some(line) = lines.next() {
-            let Some((node, command)) = line.strip_prefix("node").and_then(|rest| rest.split_once("# ")) else {
-                steps.last_mut().unwrap().expected.push(line.to_owned());
-                continue;
-            };
-            let mut script = format!("{command}\n");
-            if command.ends_with("<<'END'") {
-                script.extend(lines.by_ref().take_while(|line| *line != "END").map(|line| format!("{line}\n")));
-                script.push_str("END\n");
-            }
-            steps.push(Step { node: node.parse().unwrap(), script, expected: Vec::new() });
-        }
-    }
-    steps
-}
-
-fn matches_line(pattern: &str, line: &str) -> bool {
-    match pattern.split_once('…') {
-        None => pattern == line,
-        Some((start, rest)) => line.strip_prefix(start).is_some_and(|line| {
-            (0..=line.len()).filter_map(|offset| line.get(offset..)).any(|tail| matches_line(rest, tail))
-        }),
-    }
 }
 
 /// A page of the manual, with the addresses of the lab's nodes.
@@ -62,7 +24,7 @@ pub(crate) fn read_page(lab: &Lab, path: &str) -> String {
 fn the_tutorial_page_works_as_written() {
     let lab = Lab::new(3).unwrap();
     let page = read_page(&lab, "docs/tutorial.md");
-    assert!(parse_steps(&page).len() > 20, "the page has too few commands");
+    assert!(manual::count_commands(&page).unwrap() > 20, "the page has too few commands");
     run_commands(&lab, &page);
 }
 
@@ -73,30 +35,17 @@ pub(crate) fn run_commands(lab: &Lab, text: &str) {
         fs::create_dir(&directory).unwrap();
         std::os::unix::fs::symlink(skep::binary().unwrap(), directory.join("skep")).unwrap();
     }
-    let mut token = String::new();
-    for step in parse_steps(text) {
+    let run_on_node = |node: usize, script: &str| {
         // The node's command line ends with the binary, which the shell replaces.
-        let template = lab.node(step.node).command(&[]);
+        let template = lab.node(node).command(&[]);
         let mut shell = Command::new(template.get_program());
         shell.args(template.get_args().take(template.get_args().len() - 1));
-        shell.args(["/bin/sh", "-ec", &step.script.replace(TOKEN_PLACEHOLDER, &token)]).current_dir(&directory);
+        shell.args(["/bin/sh", "-ec", script]).current_dir(&directory);
         shell.env_clear().envs(template.get_envs().filter_map(|(name, value)| Some((name, value?))));
         shell.env("PATH", format!("{}:/usr/bin:/bin", directory.display()));
-        if step.expected.is_empty() {
-            program::run(&mut shell).unwrap().ok();
-            continue;
-        }
-        // A reader looks again if a result is not there yet.
-        let output = wait_until(Duration::from_secs(60), &step.script, || {
-            let finished = program::run(&mut shell).unwrap();
-            let is_shown = |pattern: &String| finished.stdout.lines().any(|line| matches_line(pattern, line));
-            let is_complete = finished.code == 0 && step.expected.iter().all(is_shown);
-            if is_complete { Ok(finished.stdout) } else { Err(finished.to_string()) }
-        });
-        if step.expected == [TOKEN_PLACEHOLDER] {
-            token = output.trim().to_owned();
-        }
-    }
+        program::run(&mut shell)
+    };
+    manual::run(text, Duration::from_secs(60), run_on_node).unwrap();
 }
 
 /// Appends a section for the command `path` and for each command below it.
