@@ -34,13 +34,14 @@ TOOLS := .ci/with-tools
 CRATE_TESTS := $(RUN_TESTS) --no-fail-fast
 E2E := .ci/require-tests $(RUN_TESTS) --test e2e -- --skip ::in_vm::
 VM := $(LINTED) "$(QUICK)/skep-vm"
-PARTS := host clients upgrades vm-containers vm-networks vm-balancing dist-x86_64 dist-aarch64 packages
-SCRIPTS := .ci/* cli/packaging/{cargo-for,dist,install.sh,notices} cli/packaging/deb/*.{postinst,postrm,prerm} vagrant/provision.sh tests/clients/database.sh
+PARTS := host clients upgrades vm-containers vm-networks vm-balancing dist-x86_64 dist-aarch64 reproducible vagrant packages
+SCRIPTS := .ci/* .github/{in-debian,sign} cli/packaging/{*.sh,cargo-for,dist,notices,package,release-notes,repository,sbom,sign} \
+	cli/packaging/deb/*.{postinst,postrm,prerm} vagrant/provision.sh tests/clients/*.sh tests/server/server tests/vagrant/{host,make-box}
 # Where Debian keeps nft, ipvsadm and mkfs.ext4; a plain `su` leaves it out.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-.PHONY: help compiler deps deps-all deps-bench build dist man demo sim sim-managers sim-lineage compiled unit e2e test test-all test-vm fuzz check \
-	audit bench apparmor-profile clean $(PARTS:%=test-all-%)
+.PHONY: help compiler deps deps-all deps-bench build dist sign repository man demo sim sim-managers sim-lineage compiled unit e2e test test-all test-vm fuzz check \
+	test-vagrant audit bench apparmor-profile clean $(PARTS:%=test-all-%)
 .NOTPARALLEL:
 
 help: ## this list
@@ -62,9 +63,19 @@ build: compiler ## a static binary, without link-time optimisation
 	$(BUILD) -p skep-cli
 	@ls -l "$(RELEASE)"
 
-dist: compiler ## deb, rpm, tarball and checksums in target/packages; for one architecture: make dist ARCHES=x86_64
+dist: compiler ## deb, rpm, tarball, SBOM and checksums in target/packages; for one architecture: make dist ARCHES=x86_64
 	@.ci/deps dist
 	$(TOOLS) cli/packaging/dist
+
+PACKAGES := $(TARGET)/packages
+sign: ## sign what `make dist` has written: make sign SIGNING_KEY=FINGERPRINT
+	@.ci/deps publish
+	$(TOOLS) cli/packaging/sign "$(PACKAGES)"
+
+REPOSITORY := $(TARGET)/repository
+repository: ## add the signed release to a static apt and dnf repository: make repository SIGNING_KEY=FINGERPRINT REPOSITORY=DIRECTORY
+	@.ci/deps publish
+	$(TOOLS) cli/packaging/repository "$(PACKAGES)" "$(REPOSITORY)"
 
 man: build ## a manual page for each command, in target/man
 	"$(RELEASE)" man "$(TARGET)/man"
@@ -132,9 +143,19 @@ test-all-vm-balancing: deps compiled
 test-all-dist-x86_64 test-all-dist-aarch64: test-all-dist-%:
 	$(MAKE) dist ARCHES=$*
 
+test-all-reproducible:
+	.ci/reproduce
+
 test-all-packages: deps-all compiled dist
 	$(TOOLS) $(E2E) packages::extended::
 	$(TOOLS) $(VM) packages $(filter aarch64,$(or $(ARCHES),aarch64))
+
+test-all-vagrant: test-vagrant
+
+test-vagrant: deps-all ## three machines from vagrant/ run the tutorial; on CentOS 8 itself: make test-vagrant SKEP_BOX=skep/centos8
+	$(if $(SKEP_RPM),,$(MAKE) dist ARCHES=x86_64)
+	$(COMPILE) --bin skep-vm $(BINARY_UNDER_TEST)
+	$(TOOLS) $(VM) --vagrant
 
 test-vm: deps compiled ## virtual machines by name, or tests in one: make test-vm ONLY="ipvs network::"
 	$(TOOLS) $(VM) $(or $(ONLY),networks ipvs mixed balancer containers smoke modules reboots cgroup-v1 labels)
