@@ -28,6 +28,7 @@ pub mod releases;
 pub mod rogue;
 pub mod s3;
 pub mod server;
+pub mod signing;
 pub mod skep;
 pub mod swarm;
 pub mod sweep;
