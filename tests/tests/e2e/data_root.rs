@@ -1,0 +1,71 @@
+//! One data root for a host's commands, and the modes of the state below it. `servers` has the units and the packages.
+
+use std::fs;
+
+use skep_tests::Lab;
+use skep_tests::host::Host;
+
+#[test]
+fn roots_commands_read_the_settings_file_unless_overridden() {
+    let lab = Lab::without_images(1).unwrap();
+    let host = Host::new(&lab, 1).unwrap();
+    host.sh("mount -t tmpfs lib /var/lib && mkdir -p /etc/skep").ok();
+    let binary = skep_tests::skep::binary().unwrap();
+    let skep = |variables: &str, arguments: &str| {
+        host.sh(&format!("unset SKEP_ROOT SKEP_RUN_ROOT; {variables} '{}' {arguments}", binary.display()))
+    };
+    let configure = |text: &str| fs::write(host.path("/etc/skep/skep.env"), text).unwrap();
+    configure("\u{feff}SKEP_ROOT=\"/var/lib/my data\"\r\nSKEP_LOG=trace\r\n");
+    assert_eq!(skep("", "volume create kept").stderr, "");
+    assert!(host.path("/var/lib/my data/volumes/kept").exists() && !host.path("/var/lib/skep").exists());
+    skep("SKEP_ROOT=/var/lib/variable", "--run-root /run/a volume create a").ok();
+    skep("SKEP_ROOT=/var/lib/variable", "--run-root /run/b --root /var/lib/flag volume create b").ok();
+    host.sh("ls /var/lib/variable/volumes/a /var/lib/flag/volumes/b").ok();
+
+    configure("SKEP_ROOT=$HOME/skep\n");
+    skep("", "ps").fails_saying(1, &["SKEP_ROOT in /etc/skep/skep.env must be an absolute path"]);
+    configure("export SKEP_ROOT='/var/lib/my data'\n");
+    skep("", "ps").fails_saying(1, &["remove the word `export`", "belongs to the data root /var/lib/my data"]);
+}
+
+#[test]
+fn a_run_directory_refuses_another_data_root_until_it_is_released() {
+    let lab = Lab::new(1).unwrap();
+    let host = Host::new(&lab, 1).unwrap();
+    let (node, mut other) = (&host.node, host.node.clone());
+    other.root = lab.directory().join("other");
+    let flags = ["run", "-d", "--init", "--name", "app", "--restart", "unless-stopped", "-v", "data:/data"];
+    node.skep(&[&flags[..], &["busybox", "sleep", "1000"]].concat()).ok();
+    node.skep(&["exec", "app", "touch", "/data/kept", "/kept"]).ok();
+    let pid = node.skep(&["inspect", "-f", "{{.State.Pid}}", "app"]).ok();
+    let refusal = format!("belongs to the data root {}", node.root.display());
+    let assert_refused = || {
+        for command in ["ps", "swarm init", "agent", "system halt --release", "system uninstall --force"] {
+            other.skep(&Vec::from_iter(command.split(' '))).fails_saying(1, &[&refusal]);
+        }
+    };
+    assert_refused();
+    // As version 0.2.0 leaves it.
+    fs::remove_file(node.run_root.join("data-root")).unwrap();
+    assert_refused();
+    std::os::unix::fs::symlink(&node.root, &other.root).unwrap();
+    assert_eq!(other.skep(&["inspect", "-f", "{{.State.Pid}}", "app"]).ok(), pid);
+
+    node.skep(&["system", "halt", "--release"]).ok();
+    host.sh(&format!("rm '{0}' && mv \"$SKEP_ROOT\" '{0}'", other.root.display())).ok();
+    other.skep(&["exec", "app", "ls", "/data/kept", "/kept"]).ok();
+    node.skep(&["ps"]).fails_saying(1, &["belongs to the data root"]);
+}
+
+#[test]
+fn other_users_cannot_change_or_lock_the_state_whatever_the_umask() {
+    let lab = Lab::new(1).unwrap();
+    let host = Host::new(&lab, 1).unwrap();
+    let exposed = host.sh(&format!(
+        "set -e; umask 000; skep='{}'
+         {{ $skep swarm init; $skep run -d -p 80:80 busybox sleep 1000; }} >&2
+         find $SKEP_ROOT $SKEP_RUN_ROOT -maxdepth 2 ! -type l -perm /022 -print -o -name netns -perm /044 -print || true",
+        skep_tests::skep::binary().unwrap().display()
+    ));
+    assert_eq!(exposed.ok(), "");
+}
