@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs skep's rpm on a CentOS 8 machine. The package runs `skep system install`, which prepares the host.
+# Turns firewalld on and installs skep's rpm on a CentOS 8 machine. The package runs `skep system install`, which prepares the host.
 #
 # Run as root; it can be repeated. SKEP_RPM names the package.
 set -euo pipefail
@@ -15,12 +15,20 @@ done
 
 # skep runs without these, so an unreachable repository must not hold up its installation.
 try_to_install() {
-    timeout 300 dnf install -q -y --setopt=retries=2 --setopt=timeout=20 --setopt='*.skip_if_unavailable=true' "$@"
+    rpm --query --quiet --whatprovides "$@" ||
+        timeout 300 dnf install -q -y --setopt=retries=2 --setopt=timeout=20 --setopt='*.skip_if_unavailable=true' "$@"
 }
 try_to_install container-selinux policycoreutils-python-utils ||
     echo "provision: container-selinux was not installed, so SELinux will not confine containers" >&2
 try_to_install iproute ipvsadm nftables tcpdump bind-utils curl bash-completion ||
     echo "provision: the tools for looking at networks were not installed" >&2
+
+# A CentOS server runs firewalld, but the Vagrant box has it turned off.
+if try_to_install firewalld; then
+    systemctl enable --now firewalld
+else
+    echo "provision: firewalld was not installed, so this machine has no firewall" >&2
+fi
 
 rpm --upgrade --oldpackage --replacefiles --replacepkgs "${SKEP_RPM:-/tmp/skep/skep.rpm}"
 

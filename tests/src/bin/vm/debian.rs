@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use skep_tests::program::tool;
 
 use crate::machines::Machine;
-use crate::{BOOTED, Kernel, init, ram_disk, run_machine, target, test_script, write_program};
+use crate::{BOOTED, Kernel, init, policy, ram_disk, run_machine, target, test_script, vagrant, which, write_program};
 
 /// What the lab calls.
 const LAB: &str = "busybox-static,nginx,docker-registry,iproute2,nftables,ipvsadm,util-linux,kmod,curl,procps";
@@ -21,7 +21,7 @@ const UNIT: &str = "[Unit]\nAfter=firewalld.service\n[Service]\nType=simple\nPas
 pub(crate) fn run_with_systemd(kernel: &Kernel, ram_disk: &Path, minimal: &Path, machine: &Machine) -> Result<()> {
     // firewalld does not start without netbase's /etc/protocols.
     let packages = format!("{LAB},systemd-sysv,dbus,firewalld,netbase,udev");
-    let tree = bootstrap(minimal, "systemd", &["--variant=apt", &format!("--include={packages}")])?;
+    let tree = bootstrap("systemd", &["--variant=apt", &format!("--include={packages}")])?;
     fs::create_dir_all(tree.join("lib/modules"))?;
     copy(&kernel.modules, &tree.join("lib/modules"))?;
     for source in [minimal.join("tests"), minimal.join("images"), target()?.join("packages")] {
@@ -47,7 +47,7 @@ pub(crate) fn run_with_systemd(kernel: &Kernel, ram_disk: &Path, minimal: &Path,
 /// Boots Debian's arm64 kernel, with the release's package unpacked and the tests cross-compiled.
 pub(crate) fn run_on_aarch64(minimal: &Path, machine: &Machine) -> Result<()> {
     let packages = format!("--include={LAB},linux-image-cloud-arm64");
-    let tree = bootstrap(minimal, "aarch64", &["--variant=extract", "--architectures=arm64", &packages])?;
+    let tree = bootstrap("aarch64", &["--variant=extract", "--architectures=arm64", &packages])?;
     let (root, kernel) = (tree.display().to_string(), Kernel::at(&tree)?);
     tool(&["depmod", "-b", &root, &kernel.version])?;
     let package = target()?.join(format!("packages/skep_{}-1_arm64.deb", env!("CARGO_PKG_VERSION")));
@@ -72,9 +72,27 @@ pub(crate) fn run_on_aarch64(minimal: &Path, machine: &Machine) -> Result<()> {
     run_machine(&kernel, &ram_disk(&directory, &kernel, &tree.join("bin/busybox"))?, &tree, machine)
 }
 
+/// Makes the Vagrant box that stands in for CentOS 8's, in `directory`.
+pub(crate) fn make_box(directory: &Path) -> Result<PathBuf> {
+    let packages = "--include=systemd-sysv,udev,dbus,kmod,firewalld,netbase,nftables,openssh-server,sudo,rpm,\
+                    policycoreutils-python-utils,iproute2,ipvsadm,curl,procps";
+    let kernel = Kernel::unpack(&target()?.join("vm"))?;
+    println!("making a box of Debian with Linux {}", kernel.version);
+    let tree = bootstrap("vagrant", &["--variant=essential", packages])?;
+    fs::create_dir_all(tree.join("lib/modules"))?;
+    copy(&kernel.modules, &tree.join("lib/modules"))?;
+    policy(&tree)?;
+    let (initrd, file) = (ram_disk(directory, &kernel, &which("busybox")?)?, directory.join("test.box"));
+    let mut pack = Command::new(Path::new(vagrant::FILES).join("make-box"));
+    ensure!(pack.args([&tree, &kernel.image, &initrd, &file]).status()?.success(), "make-box failed");
+    fs::remove_dir_all(tree)?;
+    Ok(file)
+}
+
 /// A fresh copy of a root that is bootstrapped once for these options.
-fn bootstrap(minimal: &Path, name: &str, options: &[&str]) -> Result<PathBuf> {
-    let (base, tree) = (minimal.with_file_name(format!("{name}-base")), minimal.with_file_name(name));
+fn bootstrap(name: &str, options: &[&str]) -> Result<PathBuf> {
+    let tree = target()?.join("vm").join(name);
+    let base = tree.with_file_name(format!("{name}-base"));
     let stamp = base.with_extension("options");
     if !base.exists() || fs::read_to_string(&stamp).ok() != Some(options.join(" ")) {
         fs::remove_dir_all(&base).ok();

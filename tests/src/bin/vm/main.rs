@@ -5,11 +5,12 @@
 //! handful of Debian's programs that the lab calls. There is cgroup v2, IPVS and every capability.
 //!
 //! Several machines run side by side, each with one processor: emulated ones are slower in company, and now and then wait for each other
-//! for ever. Arguments choose [`machines`], or tests by parts of their names.
+//! for ever. Arguments choose [`machines`], or tests by parts of their names. `--vagrant` runs [`vagrant`] instead.
 #![allow(clippy::print_stdout, reason = "this is a program for people")]
 
 mod debian;
 mod machines;
+mod vagrant;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -96,9 +97,13 @@ fn main() -> ExitCode {
 }
 
 fn test() -> Result<()> {
-    let machines = machines::chosen(&std::env::args().skip(1).collect::<Vec<_>>());
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
     let directory = target()?.join("vm");
     fs::create_dir_all(&directory)?;
+    if arguments == ["--vagrant"] {
+        return vagrant::test(&directory);
+    }
+    let machines = machines::chosen(&arguments);
     let programs = build_tests(&TESTS)?;
     machines.iter().try_for_each(|machine| check_filters(machine, &programs))?;
     let kernel = Kernel::unpack(&directory)?;
