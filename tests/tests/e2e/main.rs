@@ -18,6 +18,7 @@ mod compose;
 mod confined;
 mod connect;
 mod containers;
+mod control_characters;
 mod copy;
 mod dashboard;
 mod data_root;
