@@ -1,13 +1,17 @@
 #!/bin/sh
-# Installs or upgrades skep in /usr/local from a release's tarball, after verifying its checksum.
+# Installs or upgrades skep in /usr/local from a release's tarball, after verifying its signature and checksum.
 set -eu
+
+HOST_KEY=/etc/skep/release-key.asc
 
 usage() {
     cat <<'END'
-Usage: sh install.sh [--from DIRECTORY|URL] [--version VERSION] [--docker] [--no-firewall] [--no-start]
+Usage: sh install.sh [--from DIRECTORY|URL] [--version VERSION] [--key FILE] [--docker] [--no-firewall] [--no-start]
 
   --from         where SHA256SUMS and the tarballs are (default: the directory of this script)
   --version      which version, if there are several
+  --key          the OpenPGP public key that must have signed the release; it is saved for
+                 later upgrades (default: /etc/skep/release-key.asc, if it exists)
   --docker       also provide the docker command and /var/run/docker.sock
   --no-firewall  do not open the swarm's ports in firewalld or ufw
   --no-start     do not start or restart any service
@@ -35,12 +39,66 @@ fetch() {
     esac
 }
 
+# Prints the public keys of a file without their armour, which gpgv does not read.
+decode_key() {
+    case $(od -An -tx1 -N1 "$1" | tr -d ' ') in
+        98 | 99 | 9a | c6) cat "$1" ;;
+        *)
+            ! grep -q 'PRIVATE KEY BLOCK' "$1" && tr -d '\r\t ' <"$1" | LC_ALL=C awk '
+                /-----ENDPGP/ { inside = 0 }
+                inside && !/:/ && !/^=/
+                /-----BEGINPGPPUBLICKEYBLOCK-----/ { inside = 1 }' | base64 -d
+            ;;
+    esac
+}
+
+refuse_signature() {
+    fail "cannot verify the signature $from/SHA256SUMS.asc with the key $key: $*; nothing was changed"
+}
+
+verify_signature() {
+    cat -- "$key" >"$work/key" || fail "cannot read the release key $key"
+    if ! decode_key "$work/key" >"$work/keyring.gpg" || [ ! -s "$work/keyring.gpg" ]; then
+        fail "$key is not an OpenPGP public key: use the output of 'gpg --armor --export'"
+    fi
+    command -v gpgv >/dev/null || refuse_signature "cannot run gpgv. Install the package gpgv or gnupg2"
+    (fetch SHA256SUMS.asc) || refuse_signature "it is missing. Download the signature with the release"
+    code=0
+    gpgv --homedir "$work" --keyring "$work/keyring.gpg" --weak-digest SHA1 --status-fd 1 \
+        "$work/SHA256SUMS.asc" "$work/SHA256SUMS" >"$work/status" 2>"$work/errors" || code=$?
+    # gpgv exits with 0 for some of these.
+    case "$code $(cut -d' ' -f2 "$work/status" | tr '\n' ' ')" in
+        *' BADSIG '*) reason='the checksums were changed after they were signed' ;;
+        *' REVKEYSIG '*) reason='the key is revoked' ;;
+        *' EXPKEYSIG '*) reason='the key has expired' ;;
+        *' EXPSIG '*) reason='the signature has expired' ;;
+        *' NO_PUBKEY '*) reason='it was made with another key' ;;
+        0*' GOODSIG '*'VALIDSIG '*) return ;;
+        *) refuse_signature "$(cat "$work/errors")" ;;
+    esac
+    refuse_signature "$reason. Get the release and the key from the publisher"
+}
+
+require_runnable() {
+    error=$(LC_ALL=C timeout -s KILL 60 "$work/bin/skep" --version 2>&1) && return
+    case $error in
+        *'Operation not permitted'*) error="$error. If fapolicyd is active, it allows only programs from rpms: install the rpm" ;;
+    esac
+    fail "the binary in $tarball does not run on this machine ($architecture)${error:+: $error}"
+}
+
+save_key() {
+    install -m 644 "$work/key" "$HOST_KEY.new" && sync "$HOST_KEY.new" && mv -f "$HOST_KEY.new" "$HOST_KEY"
+}
+
 main() {
-    from=$(dirname -- "$0") version='' flags=''
+    from=$(dirname -- "$0") version='' flags='' key=''
+    if [ -e "$HOST_KEY" ] || [ -L "$HOST_KEY" ]; then key=$HOST_KEY; fi
     while [ $# -gt 0 ]; do
         case $1 in
             --from) from=${2:?--from needs a value} && shift ;;
             --version) version=${2:?--version needs a value} && shift ;;
+            --key) key=${2:?--key needs a value} && shift ;;
             --docker | --no-firewall | --no-start) flags="$flags $1" ;;
             -h | --help) usage && exit ;;
             *) usage >&2 && fail "unknown argument $1" ;;
@@ -56,6 +114,11 @@ main() {
     trap 'exit 1' HUP INT TERM
 
     fetch SHA256SUMS
+    if [ -n "$key" ]; then
+        verify_signature
+    else
+        echo "WARNING: the release's signature was not verified: pass the publisher's key with --key, or save it as $HOST_KEY" >&2
+    fi
     architecture=$(uname -m)
     # Without carriage returns and a byte order mark, which editors add.
     found=$(tr -d '\r\357\273\277' <"$work/SHA256SUMS" | awk -v suffix="-linux-$architecture.tar.gz" -v version="$version" '
@@ -70,9 +133,13 @@ main() {
     [ "$actual" = "$expected" ] || fail "wrong checksum: $tarball has $actual, but SHA256SUMS lists $expected. Download it again"
     tar -xzf "$work/$tarball" -C "$work" --strip-components=1 --no-same-owner || fail "cannot unpack $tarball; nothing was changed"
     rm "$work/$tarball"
-    "$work/bin/skep" --version >/dev/null 2>&1 || fail "the binary in $tarball does not run on this machine ($architecture)"
+    require_runnable
     # shellcheck disable=SC2086 # Each flag is a word.
     "$work/bin/skep" system install $flags
+    if [ -n "$key" ] && [ "$key" != "$HOST_KEY" ]; then
+        save_key || fail "skep is installed, but the key was not saved: copy it to $HOST_KEY"
+        echo "Saved the key as $HOST_KEY: later releases must be signed with it."
+    fi
 }
 
 # Last, so that a truncated download of this script does nothing.

@@ -1,5 +1,7 @@
 //! Reads a release directory, as `make dist` writes it: `SHA256SUMS` and a `skep-VERSION-linux-ARCH.tar.gz` for each architecture.
 
+mod signature;
+
 use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -8,9 +10,11 @@ use bytes::Bytes;
 use flate2::read::GzDecoder;
 use skep_image::Digest;
 
+pub use self::signature::{RELEASE_KEY_PATH, ReleaseKey};
 use crate::error::{Error, Result};
 
 const CHECKSUMS: &str = "SHA256SUMS";
+const SIGNATURE: &str = "SHA256SUMS.asc";
 /// Far above the size of a release; limits the memory that a corrupt archive can make this process allocate.
 pub(crate) const BINARY_BYTES_MAX: u64 = 512 << 20;
 
@@ -20,6 +24,7 @@ pub struct Release {
     directory: PathBuf,
     version: String,
     tarballs: Vec<Tarball>,
+    is_verified: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -57,18 +62,29 @@ impl Binary {
 }
 
 impl Release {
-    /// Reads the list of checksums.
+    /// As [`Self::open_with_key`], with this host's release key if it has one.
     ///
     /// # Errors
-    /// It is missing, or lists no tarball, or tarballs of several versions.
+    /// As [`ReleaseKey::load`] and [`Self::open_with_key`].
     pub fn open(directory: &Path) -> Result<Self> {
+        Self::open_with_key(directory, ReleaseKey::load(None)?.as_ref())
+    }
+
+    /// Reads the list of checksums, which `key` must have signed.
+    ///
+    /// # Errors
+    /// It is missing, lacks a valid signature, or lists no tarball, or tarballs of several versions.
+    pub fn open_with_key(directory: &Path, key: Option<&ReleaseKey>) -> Result<Self> {
         let path = directory.join(CHECKSUMS);
-        let list = fs::read(&path).map_err(|error| {
+        let list = signature::read_small_file(&path).map_err(|error| {
             Error::bad_argument(format!(
                 "cannot read {}: {error}. Name a directory with the tarballs of a release and their {CHECKSUMS}",
                 path.display()
             ))
         })?;
+        if let Some(key) = key {
+            key.verify(&list, &directory.join(SIGNATURE))?;
+        }
         let list = String::from_utf8_lossy(&list);
         let tarballs: Vec<Tarball> = list.trim_start_matches('\u{feff}').lines().filter_map(Tarball::parse).collect();
         let Some(version) = tarballs.first().map(|tarball| tarball.version.clone()) else {
@@ -81,7 +97,14 @@ impl Release {
                 other.version
             )));
         }
-        Ok(Self { directory: directory.to_owned(), version, tarballs })
+        Ok(Self { directory: directory.to_owned(), version, tarballs, is_verified: key.is_some() })
+    }
+
+    /// What to tell the user if the release was opened without a key.
+    pub fn signature_warning(&self) -> Option<String> {
+        (!self.is_verified).then(|| {
+            format!("the release's signature was not verified: pass the publisher's key with --key, or save it as {RELEASE_KEY_PATH}")
+        })
     }
 
     /// The version in the names of its files.
@@ -168,6 +191,17 @@ pub fn prefix_of(binary: &Path) -> Option<&Path> {
     (package_marker(prefix).exists() || manifest(prefix).exists()).then_some(prefix)
 }
 
+/// The file that a restart executes, for a process that was started from `started_from`. A package supersedes /usr/local.
+pub fn installed_binary(started_from: &Path) -> PathBuf {
+    let is_superseded = started_from == Path::new("/usr/local/bin/skep") && package_marker(Path::new("/usr")).exists();
+    if is_superseded { PathBuf::from("/usr/bin/skep") } else { started_from.to_owned() }
+}
+
+/// Where `swarm upgrade` keeps the binary that ran before `binary`.
+pub fn previous_binary(binary: &Path) -> PathBuf {
+    binary.with_file_name(".skep.previous")
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -176,7 +210,7 @@ mod tests {
     fn open(list: &[u8]) -> Result<Release> {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join(CHECKSUMS), list).unwrap();
-        Release::open(directory.path())
+        Release::open_with_key(directory.path(), None)
     }
 
     #[test]

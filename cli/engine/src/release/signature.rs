@@ -1,0 +1,120 @@
+//! The OpenPGP key that releases must be signed with, and the verification of a detached signature by gpgv(1).
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use skep_common::files::{self, Durability};
+
+use crate::error::{Error, Result};
+
+/// Where a host keeps its release key.
+pub const RELEASE_KEY_PATH: &str = "/etc/skep/release-key.asc";
+/// The limit for a key, a signature and a list of checksums.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// gpgv's status keywords that refuse a signature. Its exit code is 0 for some of them. install.sh has the same list.
+const REFUSALS: [(&str, &str); 5] = [
+    ("BADSIG", "the checksums were changed after they were signed"),
+    ("REVKEYSIG", "the key is revoked"),
+    ("EXPKEYSIG", "the key has expired"),
+    ("EXPSIG", "the signature has expired"),
+    ("NO_PUBKEY", "it was made with another key"),
+];
+
+/// One or more trusted OpenPGP public keys, from an armoured or binary file.
+#[derive(Debug, Clone)]
+pub struct ReleaseKey {
+    path: PathBuf,
+    content: Vec<u8>,
+    /// Without armour, which gpgv does not read.
+    keyring: Vec<u8>,
+}
+
+impl ReleaseKey {
+    /// Reads `path`, or else [`RELEASE_KEY_PATH`]. `None` if there is no `path` and that file does not exist.
+    ///
+    /// # Errors
+    /// The file cannot be read, or holds something other than public keys.
+    pub fn load(path: Option<&Path>) -> Result<Option<Self>> {
+        let is_missing =
+            || fs::symlink_metadata(RELEASE_KEY_PATH).is_err_and(|it| it.kind() == io::ErrorKind::NotFound);
+        if path.is_none() && is_missing() {
+            return Ok(None);
+        }
+        let path = path.unwrap_or(Path::new(RELEASE_KEY_PATH));
+        let content = read_small_file(path).map_err(Error::file("read the release key", path))?;
+        let keyring = decode_public_keys(&content).ok_or_else(|| {
+            Error::bad_argument(format!(
+                "{} is not an OpenPGP public key: use the output of `gpg --armor --export`",
+                path.display()
+            ))
+        })?;
+        Ok(Some(Self { path: path.to_owned(), content, keyring }))
+    }
+
+    /// The file as one line, to send it to another host.
+    pub fn to_base64(&self) -> String {
+        STANDARD.encode(&self.content)
+    }
+
+    /// Verifies that the file `signature` is a valid signature of `data` by one of the keys.
+    pub(super) fn verify(&self, data: &[u8], signature: &Path) -> Result<()> {
+        let refusal = |reason: &str| {
+            Error::bad_argument(format!(
+                "cannot verify the signature {} with the key {}: {reason}; nothing was changed",
+                signature.display(),
+                self.path.display()
+            ))
+        };
+        let content = read_small_file(signature)
+            .map_err(|error| refusal(&format!("{error}. Download the signature with the release")))?;
+        // Private copies, so that gpgv sees the bytes that the caller parses, and no other keyring.
+        let home = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
+        let home = home.map_err(|error| refusal(&error.to_string()))?;
+        for (name, content) in [("keyring.gpg", &self.keyring[..]), ("signature", &content), ("data", data)] {
+            let path = home.path().join(name);
+            files::replace(&path, content, 0o600, Durability::Volatile)?;
+        }
+        let output = Command::new("gpgv")
+            .args(["--homedir", ".", "--keyring", "./keyring.gpg", "--weak-digest", "SHA1", "--status-fd", "1"])
+            .args(["signature", "data"])
+            .current_dir(home.path())
+            .stdin(Stdio::null())
+            .output()
+            .map_err(|error| refusal(&format!("cannot run gpgv: {error}. Install the package gpgv or gnupg2")))?;
+        let status = String::from_utf8_lossy(&output.stdout);
+        let has = |keyword: &str| status.lines().any(|line| line.starts_with(&format!("[GNUPG:] {keyword} ")));
+        match REFUSALS.iter().find(|(keyword, _)| has(keyword)) {
+            Some((_, reason)) => Err(refusal(&format!("{reason}. Get the release and the key from the publisher"))),
+            None if output.status.success() && has("GOODSIG") && has("VALIDSIG") => Ok(()),
+            None => Err(refusal(String::from_utf8_lossy(&output.stderr).trim())),
+        }
+    }
+}
+
+pub(super) fn read_small_file(path: &Path) -> io::Result<Vec<u8>> {
+    let mut content = Vec::new();
+    File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut content)?;
+    if content.len() as u64 > FILE_BYTES_MAX { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(content) }
+}
+
+/// Removes the armour (RFC 4880, 6.2). A file with a private key is refused, because `node add` copies it to other hosts.
+fn decode_public_keys(content: &[u8]) -> Option<Vec<u8>> {
+    let is_public_key_packet = |bytes: &[u8]| matches!(bytes.first(), Some(0x98..=0x9a | 0xc6));
+    if is_public_key_packet(content) {
+        return Some(content.to_vec());
+    }
+    let (text, mut keyring) = (String::from_utf8_lossy(content), Vec::new());
+    for block in text.split("-----BEGIN PGP ").skip(1) {
+        let (body, _) = block.strip_prefix("PUBLIC KEY BLOCK-----")?.split_once("-----END PGP ")?;
+        let is_header_or_checksum = |line: &str| line.contains(':') || line.starts_with('=');
+        let encoded: String = body.lines().map(str::trim).filter(|line| !is_header_or_checksum(line)).collect();
+        keyring.extend(STANDARD.decode(encoded).ok()?);
+    }
+    is_public_key_packet(&keyring).then_some(keyring)
+}
