@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 pub use crate::model::ProxyEntries;
 pub use acme::*;
 pub use images::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};
-pub use upgrade::Upgrader;
+pub use upgrade::{Rollback, Upgrader};
 pub use volumes::{VolumeHost, VolumeSource};
 
 use crate::model::{

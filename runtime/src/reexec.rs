@@ -12,6 +12,7 @@
 //! | `-- PROGRAM ARGUMENT…`, called `/sbin/docker-init` | a container's first process | [`crate::kernel::init`] |
 //! | `__proxy ROOT RUN_ROOT NAMESPACE` | the agent | [`EngineHelper::Proxy`] |
 //! | `__backup` | a backup, restore or prune | [`EngineHelper::Backup`] |
+//! | `__watchdog MODE ROOT RUN_ROOT` | an agent that is being upgraded | [`EngineHelper::Watchdog`] |
 //! | `FLAGS api --listen-stdin` | the socket activator | [`crate::docker_paths::installed_api`] |
 
 use std::ffi::OsString;
@@ -34,6 +35,8 @@ pub enum EngineHelper<'a> {
     Proxy(&'a [OsString]),
     /// The backup helper.
     Backup,
+    /// The watchdog of an upgrade, with the arguments after its command.
+    Watchdog(&'a [OsString]),
 }
 
 static RUN_ENGINE_HELPER: OnceLock<fn(EngineHelper<'_>) -> i32> = OnceLock::new();
@@ -108,6 +111,7 @@ pub fn dispatch_hidden_commands() -> Option<i32> {
             _ => 1,
         }),
         "__proxy" => Some(run_engine_helper(EngineHelper::Proxy(&arguments[1..]))),
+        "__watchdog" => Some(run_engine_helper(EngineHelper::Watchdog(&arguments[1..]))),
         "__backup" => Some(run_engine_helper(EngineHelper::Backup)),
         _ => None,
     }

@@ -1,4 +1,4 @@
-//! The engine's helper processes, which [`crate::dispatch`] runs: the HTTP proxy, the backup helper and the agent.
+//! The engine's helper processes, which [`crate::dispatch`] runs: the HTTP proxy, the backup helper, the upgrade watchdog and the agent.
 #![expect(clippy::disallowed_methods, reason = "a helper process owns its arguments and standard streams")]
 
 use std::ffi::OsString;
@@ -10,6 +10,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::docker::swarm::Advertised;
 use crate::engine::Engine;
+use crate::executor::upgrade::watchdog;
 use crate::swarm::serve::AgentOptions;
 use crate::{proxy, volume_data};
 
@@ -59,6 +60,7 @@ fn run_helper(helper: EngineHelper<'_>) -> i32 {
     match helper {
         EngineHelper::Backup => volume_data::run_helper(std::io::stdin(), Environment::of_current_process()),
         EngineHelper::Proxy(arguments) => exit_code(run_proxy(arguments)),
+        EngineHelper::Watchdog(arguments) => exit_code(run_watchdog(arguments)),
     }
 }
 
@@ -79,6 +81,11 @@ fn run_proxy(arguments: &[OsString]) -> Result<(), String> {
     init_logging("warn");
     cgroup::leave_callers_unit();
     proxy::run_process(arguments).map_err(|error| format!("the proxy exits: {error}"))
+}
+
+fn run_watchdog(arguments: &[OsString]) -> Result<(), String> {
+    init_logging("warn");
+    watchdog::run_process(arguments).map_err(|error| format!("the watchdog exits: {}", crate::error::chain_of(&error)))
 }
 
 fn run_agent(roots: Roots, log_level: &str) -> Result<(), String> {

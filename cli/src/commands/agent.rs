@@ -70,6 +70,7 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
         Ok(node.engine().serve_swarm_with_image_gc(serving, binary.clone(), image_gc).await?)
     })?;
     drop(log);
+    let binary = skep_engine::release::installed_binary(&binary);
     match exit {
         AgentExit::Stopped => Ok(0),
         // The process id stays, so this works with and without a service manager.

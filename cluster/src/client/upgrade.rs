@@ -1,5 +1,7 @@
 //! Calls of the `Upgrade` service of any node, through this manager's agent.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::stream;
 use tonic::transport::Channel;
@@ -9,6 +11,7 @@ use super::{Client, TARGET_NODE};
 use crate::api::upgrade_client::UpgradeClient;
 use crate::api::{BinaryChunk, BinaryStatus, GetBinaryRequest, RestartAgentRequest};
 use crate::error::Error;
+use crate::executor::Rollback;
 
 const CHUNK_BYTES: usize = 255 << 10;
 
@@ -18,8 +21,19 @@ impl Client {
     /// # Errors
     /// The node is unreachable, or refuses.
     pub async fn binary_status(&self, node_id: &str) -> Result<Option<BinaryStatus>, Error> {
+        Ok(self.upgrade_status(node_id).await?.map(|(status, _)| status))
+    }
+
+    /// As [`Self::binary_status`], with the state of the node's rollback.
+    ///
+    /// # Errors
+    /// The node is unreachable, or refuses.
+    pub async fn upgrade_status(&self, node_id: &str) -> Result<Option<(BinaryStatus, Rollback)>, Error> {
         match self.upgrade_client().get_binary(request_targeting_node(node_id, GetBinaryRequest {})?).await {
-            Ok(status) => Ok(Some(status.into_inner())),
+            Ok(response) => {
+                let rollback = Rollback::read_from(response.metadata());
+                Ok(Some((response.into_inner(), rollback)))
+            }
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(status.into()),
         }
@@ -45,6 +59,17 @@ impl Client {
     /// The node is unreachable, or its binary does not run.
     pub async fn restart_agent(&self, node_id: &str) -> Result<(), Error> {
         self.upgrade_client().restart_agent(request_targeting_node(node_id, RestartAgentRequest {})?).await?;
+        Ok(())
+    }
+
+    /// As [`Self::restart_agent`]. A node that supports it returns to its old binary unless the new agent connects within `limit`.
+    ///
+    /// # Errors
+    /// As [`Self::restart_agent`].
+    pub async fn restart_agent_within(&self, node_id: &str, limit: Duration) -> Result<(), Error> {
+        let mut request = request_targeting_node(node_id, RestartAgentRequest {})?;
+        request.metadata_mut().insert(Rollback::LIMIT_KEY, u64::try_from(limit.as_millis()).unwrap_or(u64::MAX).into());
+        self.upgrade_client().restart_agent(request).await?;
         Ok(())
     }
 

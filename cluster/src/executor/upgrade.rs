@@ -1,11 +1,57 @@
 //! The interface through which a manager replaces a node's binary and restarts its agent.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use tonic::metadata::{MetadataMap, MetadataValue};
 
 use super::ExecutorError;
 use crate::api::BinaryStatus;
+
+/// The metadata of `GetBinary`'s response. Unlike a new service, it passes through a manager that runs 0.2.0.
+const ROLLBACK_KEY: &str = "skep-rollback-bin";
+
+/// Whether a node returns to its old binary when a new agent fails.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Rollback {
+    /// It does not, as in 0.2.0.
+    Unsupported,
+    /// It does, and no upgrade is in progress.
+    Available,
+    /// An upgrade is in progress, and may still be rolled back.
+    Armed,
+    /// The last upgrade was rolled back, for this reason.
+    Performed(String),
+}
+
+impl Rollback {
+    /// The metadata of `RestartAgent` with the milliseconds that the new agent has to connect.
+    pub(crate) const LIMIT_KEY: &str = "skep-rollback-after";
+
+    pub(crate) fn write_to(&self, metadata: &mut MetadataMap) {
+        let text = match self {
+            Self::Unsupported => return,
+            Self::Available => "available",
+            Self::Armed => "armed",
+            Self::Performed(reason) => &format!("performed {reason}"),
+        };
+        metadata.insert_bin(ROLLBACK_KEY, MetadataValue::from_bytes(text.as_bytes()));
+    }
+
+    pub(crate) fn read_from(metadata: &MetadataMap) -> Self {
+        let bytes = metadata.get_bin(ROLLBACK_KEY).and_then(|value| value.to_bytes().ok()).unwrap_or_default();
+        match &*String::from_utf8_lossy(&bytes) {
+            "available" => Self::Available,
+            "armed" => Self::Armed,
+            text => {
+                text.strip_prefix("performed ").map_or(Self::Unsupported, |reason| Self::Performed(reason.to_owned()))
+            }
+        }
+    }
+}
 
 /// The binary of a node's agent.
 #[async_trait]
@@ -31,4 +77,20 @@ pub trait Upgrader: Send + Sync + 'static {
     /// # Errors
     /// The installed binary does not run here. The agent keeps running then.
     async fn restart(&self) -> Result<(), ExecutorError>;
+
+    /// As [`Self::restart`]. A node that supports it returns to the running binary unless the new agent connects within the limit.
+    ///
+    /// # Errors
+    /// As [`Self::restart`].
+    async fn restart_within(&self, _limit: Duration) -> Result<(), ExecutorError> {
+        self.restart().await
+    }
+
+    /// The state of that rollback.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    async fn rollback(&self) -> Result<Rollback, ExecutorError> {
+        Ok(Rollback::Unsupported)
+    }
 }

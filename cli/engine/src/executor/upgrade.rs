@@ -1,81 +1,124 @@
-//! The node's side of `swarm upgrade`: replaces the agent's binary on disk, and asks for the agent's restart.
+//! The node's side of `swarm upgrade`: replaces the agent's binary on disk, and restarts the agent under a watchdog.
 
-use std::fs::{self, File};
-use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
+mod binaries;
+mod program;
+mod supervisor;
+mod trial;
+pub(crate) mod watchdog;
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
 use sha2::{Digest, Sha256};
 use skep_cluster::api::BinaryStatus;
-use skep_cluster::executor::{ExecutorError, Upgrader};
-use skep_common::files::sync_directory;
+use skep_cluster::executor::{ExecutorError, Rollback, Upgrader};
+use skep_cluster::node::Vitals;
+use skep_common::procfs;
+use skep_runtime::Roots;
 use tokio::io::AsyncWriteExt;
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 
+use self::binaries::StagedFile;
+use self::supervisor::Supervisor;
+use self::trial::{Trial, TrialStore};
 use super::run_blocking_in_span;
+use crate::ErrorKind;
+use crate::engine::Engine;
+use crate::error::{Error, Result, chain_of};
 use crate::release::{self, BINARY_BYTES_MAX};
 
-const RUNNING: &str = "/proc/self/exe";
 /// A sender that stalls for this long is dropped, so that the upgrade can be run again.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a program may take to start, to print its version, or to exit.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
+/// The length of a trial if the manager names none, as in 0.2.0.
+const DEFAULT_TRIAL_LIMIT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How much of a program's output an error quotes. It travels in a gRPC header.
+const MESSAGE_CHARS_MAX: usize = 500;
+
+impl Engine {
+    /// Keeps the watchdog of a running upgrade from restoring and starting the agent. Call it before uninstalling.
+    ///
+    /// # Errors
+    /// The upgrade's record cannot be removed.
+    pub fn cancel_upgrade_rollback(&self) -> Result<()> {
+        let store = TrialStore::new(&self.roots().root);
+        store.end()?;
+        if !wait_until(PROGRAM_TIMEOUT, || !store.is_watched()) {
+            return Err(Error::conflict("a failed upgrade is being rolled back: try again in a minute"));
+        }
+        Ok(())
+    }
+}
 
 /// The binary of this agent.
 pub(crate) struct AgentBinary {
-    /// Where the agent was started from.
-    path: PathBuf,
+    started_from: PathBuf,
+    roots: Roots,
+    trials: TrialStore,
     running_sha256: OnceCell<String>,
-    /// Held while the file is replaced.
-    installing: Mutex<()>,
+    /// Held while the file is replaced, also by blocking work that outlives its request.
+    installing: Arc<Mutex<()>>,
     /// Cancelled when a manager asks for a restart.
     pub(crate) restart: CancellationToken,
 }
 
 impl AgentBinary {
-    pub(crate) fn new(path: PathBuf) -> Self {
-        Self { path, running_sha256: OnceCell::new(), installing: Mutex::new(()), restart: CancellationToken::new() }
-    }
-
-    fn is_owned_by_package(&self) -> bool {
-        release::prefix_of(&self.path).is_some_and(|prefix| release::package_marker(prefix).exists())
-    }
-
-    /// Writes the new binary to `staged`, checks it, and renames it over the installed one.
-    async fn replace_installed_binary(
-        &self,
-        staged: &Path,
-        sha256: &str,
-        content: BoxStream<'static, Bytes>,
-    ) -> Result<(), ExecutorError> {
-        let actual = receive_binary_file(staged, content).await.map_err(file_error_mapper("write", staged))?;
-        if actual != sha256 {
-            return Err(ExecutorError::Fatal(format!("wrong checksum: received {actual}, expected {sha256}")));
+    pub(crate) fn for_node(started_from: PathBuf, roots: Roots) -> Self {
+        Self {
+            started_from,
+            trials: TrialStore::new(&roots.root),
+            roots,
+            running_sha256: OnceCell::new(),
+            installing: Arc::default(),
+            restart: CancellationToken::new(),
         }
-        let (staged, path) = (staged.to_owned(), self.path.clone());
-        run_blocking_in_span(move || {
-            run_new_binary(&staged, &["--version"])?;
-            fs::rename(&staged, &path).map_err(file_error_mapper("replace", &path))?;
-            sync_directory(path.parent().unwrap_or(&path))
-                .map_err(|error| file_error_mapper("sync", &path)(error.source))
-        })
-        .await
+    }
+
+    /// If an upgrade has started this agent, calls off the rollback once the node works.
+    pub(crate) async fn confirm_upgrade(self: Arc<Self>, vitals: Vitals) {
+        self.trials.clone().end_when_ready(vitals).await;
+    }
+
+    fn path(&self) -> PathBuf {
+        release::installed_binary(&self.started_from)
+    }
+
+    async fn running_sha256(&self) -> Result<String, ExecutorError> {
+        let checksum = || blocking(|| binaries::sha256_of(Path::new(binaries::RUNNING)));
+        self.running_sha256.get_or_try_init(checksum).await.cloned()
+    }
+
+    fn is_on_trial(&self) -> bool {
+        self.trials.is_undecided() || self.trials.is_watched()
+    }
+
+    async fn lock_installation(&self) -> Result<OwnedMutexGuard<()>, ExecutorError> {
+        let guard = self.installing.clone().lock_owned().await;
+        if self.is_on_trial() {
+            return Err(ExecutorError::Fatal("an earlier upgrade of this node is still in progress".to_owned()));
+        }
+        Ok(guard)
     }
 }
 
 #[async_trait]
 impl Upgrader for AgentBinary {
     async fn status(&self) -> Result<BinaryStatus, ExecutorError> {
-        let checksum =
-            |path: PathBuf| run_blocking_in_span(move || sha256_of(&path).map_err(file_error_mapper("read", &path)));
-        let running_sha256 = self.running_sha256.get_or_try_init(|| checksum(RUNNING.into())).await?.clone();
+        let (path, running_sha256) = (self.path(), self.running_sha256().await?);
+        let is_packaged = binaries::is_packaged(&path);
         let installed_sha256 = match self.is_restart_pending() {
             // A file that is missing is replaced like any other.
-            true => checksum(self.path.clone()).await.unwrap_or_default(),
+            true => blocking(move || binaries::sha256_of(&path)).await.unwrap_or_default(),
             false => running_sha256.clone(),
         };
         Ok(BinaryStatus {
@@ -83,44 +126,120 @@ impl Upgrader for AgentBinary {
             architecture: std::env::consts::ARCH.to_owned(),
             running_sha256,
             installed_sha256,
-            is_packaged: self.is_owned_by_package(),
+            is_packaged,
             is_connected: false,
         })
     }
 
+    async fn rollback(&self) -> Result<Rollback, ExecutorError> {
+        let running_sha256 = self.running_sha256().await?;
+        if self.is_on_trial() {
+            return Ok(Rollback::Armed);
+        }
+        // The record of another version may have another format.
+        Ok(match self.trials.load_failed() {
+            Ok(Some(trial)) if trial.old_sha256 == running_sha256 && !self.is_restart_pending() => {
+                Rollback::Performed(trial.failure.unwrap_or_else(|| "the new agent did not come up".to_owned()))
+            }
+            _ => Rollback::Available,
+        })
+    }
+
     fn is_restart_pending(&self) -> bool {
-        let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
-        identity(&self.path) != identity(Path::new(RUNNING))
+        !binaries::is_running(&self.path())
     }
 
     async fn install(&self, sha256: &str, content: BoxStream<'static, Bytes>) -> Result<(), ExecutorError> {
-        if self.is_owned_by_package() {
-            let message = format!("a package owns {}: upgrade it with apt or dnf", self.path.display());
-            return Err(ExecutorError::Fatal(message));
+        let (guard, path) = (self.lock_installation().await?, self.path());
+        if binaries::is_packaged(&path) {
+            return Err(ExecutorError::Fatal(format!("a package owns {}: upgrade it with apt or dnf", path.display())));
         }
-        let _installing = self.installing.lock().await;
-        let staged = StagedBinary(self.path.with_file_name(".skep.upgrade"));
-        self.replace_installed_binary(&staged.0, sha256, content).await
+        let staged = StagedFile::beside(&path, ".skep.upgrade").map_err(to_executor_error)?;
+        let received = receive_binary_file(&staged.0, content).await;
+        let actual = received.map_err(Error::file("write", &staged.0)).map_err(to_executor_error)?;
+        if actual != sha256 {
+            return Err(ExecutorError::Fatal(format!("wrong checksum: received {actual}, expected {sha256}")));
+        }
+        blocking(move || {
+            let _guard = guard;
+            require_runnable(&staged.0)?;
+            binaries::keep_running(&path)?;
+            staged.rename_to(&path)
+        })
+        .await
     }
 
     async fn restart(&self) -> Result<(), ExecutorError> {
-        let _installing = self.installing.lock().await;
-        let (path, is_packaged) = (self.path.clone(), self.is_owned_by_package());
-        // The new version brings its own units and manual pages, and the file needs its SELinux label.
-        let refreshes = !is_packaged && release::prefix_of(&path).is_some();
-        let arguments: &[&str] = if refreshes { &["system", "install", "--no-start"] } else { &["--version"] };
-        run_blocking_in_span(move || run_new_binary(&path, arguments)).await?;
-        self.restart.cancel();
-        Ok(())
+        self.restart_within(DEFAULT_TRIAL_LIMIT).await
+    }
+
+    async fn restart_within(&self, limit: Duration) -> Result<(), ExecutorError> {
+        let (guard, old_sha256) = (self.lock_installation().await?, self.running_sha256().await?);
+        let (path, roots, restart) = (self.path(), self.roots.clone(), self.restart.clone());
+        blocking(move || {
+            let _guard = guard;
+            require_runnable(&path)?;
+            let trial = describe_trial(path, old_sha256, limit)?;
+            begin_trial(&trial, &roots).map(|()| restart.cancel()).map_err(|error| abort_trial(&trial, &roots, error))
+        })
+        .await
     }
 }
 
-/// A temporary file, removed also when the call is cancelled. After a kill, the next upgrade reuses its name.
-struct StagedBinary(PathBuf);
+fn require_runnable(binary: &Path) -> Result<()> {
+    let version = program::run(binary, &["--version"], PROGRAM_TIMEOUT);
+    version.map(drop).map_err(|error| error.because("the new binary does not run, so the old agent keeps running"))
+}
 
-impl Drop for StagedBinary {
-    fn drop(&mut self) {
-        fs::remove_file(&self.0).ok();
+fn describe_trial(binary: PathBuf, old_sha256: String, limit: Duration) -> Result<Trial> {
+    let pid = std::process::id().cast_signed();
+    Ok(Trial {
+        new_sha256: binaries::sha256_of(&binary)?,
+        binary,
+        old_sha256,
+        limit,
+        pid,
+        start_ticks: procfs::start_ticks(pid).ok_or_else(|| failure("cannot read /proc/self/stat"))?,
+        boot_id: procfs::boot_id(),
+        arguments: process_arguments()?,
+        failure: None,
+    })
+}
+
+fn process_arguments() -> Result<Vec<OsString>> {
+    let path = Path::new("/proc/self/cmdline");
+    let line = fs::read(path).map_err(Error::file("read", path))?;
+    let arguments = line.strip_suffix(b"\0").unwrap_or(&line).split(|byte| *byte == 0);
+    Ok(arguments.skip(1).map(|argument| OsStr::from_bytes(argument).to_owned()).collect())
+}
+
+/// The watchdog runs before the new binary changes any unit.
+fn begin_trial(trial: &Trial, roots: &Roots) -> Result<()> {
+    let (store, previous) = (TrialStore::new(&roots.root), release::previous_binary(&trial.binary));
+    binaries::keep_running(&trial.binary)?;
+    // systemd would not say why it cannot execute the copy.
+    program::run(&previous, &["--version"], PROGRAM_TIMEOUT)?;
+    store.begin(trial)?;
+    Supervisor::of_this_process().start_watchdog(&previous, roots)?;
+    if !wait_until(PROGRAM_TIMEOUT, || store.is_watched()) {
+        return Err(failure("the upgrade's watchdog does not start: see the node's log"));
+    }
+    // An installer that hangs is killed before the watchdog needs its lock.
+    binaries::refresh_installation(&trial.binary, trial.limit / 4 * 3)
+}
+
+/// Undoes [`begin_trial`], and adds the node's state to its error.
+fn abort_trial(trial: &Trial, roots: &Roots, error: Error) -> Error {
+    let restored = match binaries::is_packaged(&trial.binary) {
+        true => skep_common::files::remove_file(&release::previous_binary(&trial.binary)).map_err(Error::from),
+        false => binaries::restore_running(&trial.binary),
+    };
+    let cancelled = Engine::new(roots.clone()).cancel_upgrade_rollback();
+    match restored.and(cancelled).and(Supervisor::of_this_process().remove_watchdog()) {
+        Ok(()) => error.because("the old agent keeps running"),
+        Err(undo) => {
+            error.because(format!("the old agent keeps running, but its files were not restored ({})", chain_of(&undo)))
+        }
     }
 }
 
@@ -142,50 +261,31 @@ async fn receive_binary_file(path: &Path, mut content: BoxStream<'static, Bytes>
     file.sync_all().await?;
     // Closed now: a file that is open for writing cannot be executed.
     drop(file.into_std().await);
-    Ok(finalize_hex_digest(hasher))
+    Ok(binaries::finalize_hex_digest(hasher))
 }
 
-fn sha256_of(path: &Path) -> io::Result<String> {
-    let (mut file, mut hasher, mut buffer) = (File::open(path)?, Sha256::new(), vec![0; 64 << 10]);
-    loop {
-        match file.read(&mut buffer)? {
-            0 => return Ok(finalize_hex_digest(hasher)),
-            length => hasher.update(&buffer[..length]),
+/// Blocks until `condition` holds, and returns whether it did within `limit`.
+fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
+    let start = Instant::now();
+    while !condition() {
+        if start.elapsed() >= limit {
+            return false;
         }
+        std::thread::sleep(POLL_INTERVAL);
     }
+    true
 }
 
-fn finalize_hex_digest(hasher: Sha256) -> String {
-    hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T, ExecutorError> {
+    run_blocking_in_span(move || work().map_err(to_executor_error)).await
 }
 
-/// Runs the new binary, which has to succeed, and logs its warnings.
-fn run_new_binary(binary: &Path, arguments: &[&str]) -> Result<(), ExecutorError> {
-    let mut attempts = 0..50;
-    let output = loop {
-        match Command::new(binary).args(arguments).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).output() {
-            // A child that another thread has forked still has the file open, until it executes its own program.
-            Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy && attempts.next().is_some() => {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            output => break output.map_err(file_error_mapper("execute the new binary", binary))?,
-        }
-    };
-    let (arguments, stderr) = (arguments.join(" "), String::from_utf8_lossy(&output.stderr));
-    if output.status.success() {
-        stderr.lines().for_each(|line| tracing::warn!("skep {arguments}: {line}"));
-        return Ok(());
-    }
-    Err(ExecutorError::Fatal(format!(
-        "`skep {arguments}` of the new binary failed ({}): {}",
-        output.status,
-        stderr.trim()
-    )))
+fn failure(message: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Internal, message)
 }
 
-fn file_error_mapper(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ExecutorError + use<> {
-    let path = path.to_owned();
-    move |error| ExecutorError::Fatal(format!("cannot {action} {}: {error}", path.display()))
+fn to_executor_error(error: Error) -> ExecutorError {
+    ExecutorError::Fatal(chain_of(&error))
 }
 
 #[cfg(test)]
@@ -200,7 +300,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("skep");
         fs::write(&path, "old").unwrap();
-        let binary = AgentBinary::new(path.clone());
+        let binary = AgentBinary::for_node(path.clone(), Roots { root: directory.path().into(), ..Roots::default() });
         let install = async |checksum_of: &'static str, content: &'static str| {
             let sha256 = skep_image::Digest::of(checksum_of.as_bytes()).hex();
             binary

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use skep_cluster::api::{BinaryStatus, QuorumRequest};
-use tokio::time::{sleep, timeout};
+use skep_cluster::executor::Rollback;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::docker::node::Node;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, chain_of};
 use crate::nodes::ListNodes;
 use crate::release::{Binary, Release};
 
@@ -24,6 +25,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a restarting node is polled, and how long one poll may take.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a node gets to return with its old binary, after the time for the new one.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A node's place in the order of an upgrade. The leader is last, so that there is only one election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,97 +67,189 @@ pub struct Step {
     pub action: Action,
 }
 
+/// The steps of an upgrade, and what the operator should know before it.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Plan {
+    /// A step for each node, in order.
+    pub steps: Vec<Step>,
+    /// Which nodes cannot roll back, and which have done so.
+    pub warnings: Vec<String>,
+}
+
+/// The state of a node after its restart was requested.
+enum Progress {
+    Upgraded,
+    RolledBack(String),
+    Waiting(String),
+}
+
 impl Swarm {
     /// Asks every node which binary it has, verifies the release, and returns the steps in order. Changes nothing.
     ///
     /// # Errors
     /// A node that is Ready does not answer, or the release is damaged or lacks a node's architecture.
     pub async fn plan_upgrade(&self, release: &Release) -> Result<Vec<Step>> {
+        Ok(self.plan_upgrade_with_warnings(release).await?.steps)
+    }
+
+    /// As [`Self::plan_upgrade`], with warnings.
+    ///
+    /// # Errors
+    /// As [`Self::plan_upgrade`].
+    pub async fn plan_upgrade_with_warnings(&self, release: &Release) -> Result<Plan> {
         let is_locked = self.fetch_cluster_object().await?.spec.is_some_and(|spec| spec.autolock);
         let nodes = stream::iter(self.list_nodes(&ListNodes::default()).await?);
         let ask = |node: Node| async move {
-            let status = if is_node_ready(&node) { Some(self.fetch_node_binary_status(&node.id).await) } else { None };
+            let status = if is_node_ready(&node) { Some(self.fetch_settled_status(&node).await) } else { None };
             (node, status)
         };
         let statuses: Vec<_> = nodes.map(ask).buffered(STATUS_CONCURRENCY).collect().await;
-        let (mut binaries, mut steps) = (BTreeMap::new(), Vec::new());
+        let (mut binaries, mut plan) = (BTreeMap::new(), Plan::default());
         for (node, status) in statuses {
             let rank = node_upgrade_rank(&node);
-            let action = match status {
+            let action = match status.transpose()? {
                 None => Action::Skip("it is down; run the upgrade again when it is back".to_owned()),
-                Some(Err(error)) => {
-                    let message =
-                        format!("cannot reach node {} on port 7946/tcp; nothing was changed", node.hostname());
-                    return Err(error.because(message));
-                }
-                Some(Ok(None)) => Action::Skip(
+                Some(None) => Action::Skip(
                     "its version cannot be upgraded remotely; install the release there and restart its agent"
                         .to_owned(),
                 ),
-                Some(Ok(Some(status))) => {
+                // That agent would write the file again, where it hides the package's.
+                Some(Some((status, Rollback::Unsupported))) if status.installed_sha256.is_empty() => Action::Skip(
+                    "its binary was removed, as by a package; run `systemctl restart skep-agent` there".to_owned(),
+                ),
+                Some(Some((status, rollback))) => {
                     let binary = match binaries.entry(status.architecture.clone()) {
                         Entry::Occupied(known) => known.into_mut(),
                         Entry::Vacant(new) => new.insert(release.binary(&status.architecture)?),
                     };
-                    choose_upgrade_action(&status, release.version(), binary, is_locked && rank != Rank::Worker)
+                    let action =
+                        choose_upgrade_action(&status, release.version(), binary, is_locked && rank != Rank::Worker);
+                    let warning = rollback_warning(&status, &rollback, &action);
+                    plan.warnings.extend(warning.map(|warning| format!("{}: {warning}", node.hostname())));
+                    action
                 }
             };
             let version = node.description.engine.engine_version.clone().unwrap_or_default();
-            steps.push(Step { hostname: node.hostname().to_owned(), node_id: node.id, rank, version, action });
+            plan.steps.push(Step { hostname: node.hostname().to_owned(), node_id: node.id, rank, version, action });
         }
-        steps.sort_by(|a, b| (a.rank, &a.hostname).cmp(&(b.rank, &b.hostname)));
-        Ok(steps)
+        plan.steps.sort_by(|a, b| (a.rank, &a.hostname).cmp(&(b.rank, &b.hostname)));
+        Ok(plan)
     }
 
-    /// Carries out one step, and waits until the node is Ready with the new binary. `limit` bounds the transfer and the restart.
+    /// Carries out one step, and waits until the node is Ready with the new binary. `limit` bounds the transfer and the restart;
+    /// a rollback gets 90 seconds more.
     ///
     /// # Errors
-    /// The node refuses the binary, a manager's restart would cost the quorum, or the node does not come back in time.
+    /// The node refuses the binary, a manager's restart would cost the quorum, or the node returns to its old binary or does
+    /// not come back in time.
     pub async fn upgrade_node(&self, step: &Step, limit: Duration) -> Result<()> {
         let (Action::Install(binary) | Action::Restart(binary)) = &step.action else { return Ok(()) };
         let late = |what: &str| Error::new(ErrorKind::Timeout, format!("{what} within {} s", limit.as_secs()));
+        let status = self.fetch_upgrade_status(&step.node_id).await?;
+        let (wait, remedy) = match status.is_some_and(|(_, rollback)| rollback != Rollback::Unsupported) {
+            true => (
+                limit.saturating_add(ROLLBACK_TIMEOUT),
+                "see `journalctl -u skep-agent -u skep-upgrade-watchdog` there",
+            ),
+            false => (limit, "its old version has no rollback, so see `journalctl -u skep-agent` there"),
+        };
         if matches!(step.action, Action::Install(_)) {
+            // Also before the transfer, so that a refusal leaves no untried binary installed.
+            self.require_quorum_without(step).await?;
             let sending = self.client().install_binary(&step.node_id, &binary.sha256, binary.content.clone());
             timeout(limit, sending).await.map_err(|_| late("the binary was not transferred"))??;
         }
-        if step.rank != Rank::Worker {
-            self.require_quorum_without(&step.node_id).await?;
-        }
-        match timeout(limit, self.client().restart_agent(&step.node_id)).await.map_err(|_| late("it did not answer"))? {
+        self.require_quorum_without(step).await?;
+        let restarting = self.client().restart_agent_within(&step.node_id, limit);
+        match timeout(wait, restarting).await.map_err(|_| late("it did not answer"))? {
             // The agent may stop before its answer is out.
             Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error.into()),
             _ => {}
         }
-        let returning = async {
-            while !matches!(timeout(POLL_TIMEOUT, self.is_node_back_after_upgrade(step, binary)).await, Ok(Ok(true))) {
-                sleep(POLL_INTERVAL).await;
+        match self.wait_for_restart(step, binary, wait).await {
+            Progress::Upgraded => Ok(()),
+            Progress::RolledBack(message) => Err(Error::new(ErrorKind::Internal, message)),
+            Progress::Waiting(state) => {
+                let late = late("it was not Ready with the new binary");
+                Err(Error::new(ErrorKind::Timeout, format!("{late}: {state}. Its containers keep running; {remedy}")))
             }
-        };
-        timeout(limit, returning).await.map_err(|_| {
-            let error = late("it was not Ready with the new binary");
-            error.because("its containers keep running; see `journalctl -u skep-agent` there")
-        })
+        }
     }
 
-    async fn fetch_node_binary_status(&self, node_id: &str) -> Result<Option<BinaryStatus>> {
-        let status = timeout(STATUS_TIMEOUT, self.client().binary_status(node_id)).await;
+    async fn fetch_upgrade_status(&self, node_id: &str) -> Result<Option<(BinaryStatus, Rollback)>> {
+        let status = timeout(STATUS_TIMEOUT, self.client().upgrade_status(node_id)).await;
         Ok(status.map_err(|_| Error::new(ErrorKind::Timeout, "no answer in time"))??)
     }
 
-    async fn is_node_back_after_upgrade(&self, step: &Step, binary: &Binary) -> Result<bool> {
-        let status = self.fetch_node_binary_status(&step.node_id).await?.unwrap_or_default();
-        if status.running_sha256 != binary.sha256 || !status.is_connected {
-            return Ok(false);
+    /// Waits for the outcome of an upgrade that an interrupted command has started.
+    async fn fetch_settled_status(&self, node: &Node) -> Result<Option<(BinaryStatus, Rollback)>> {
+        let (name, start) = (node.hostname(), Instant::now());
+        while start.elapsed() < STATUS_TIMEOUT {
+            match self.fetch_upgrade_status(&node.id).await {
+                Ok(Some((_, Rollback::Armed))) => sleep(POLL_INTERVAL).await,
+                Ok(status) => return Ok(status),
+                Err(error) => {
+                    return Err(
+                        error.because(format!("cannot reach node {name} on port 7946/tcp; nothing was changed"))
+                    );
+                }
+            }
+        }
+        Err(Error::conflict(format!("an earlier upgrade of node {name} is still in progress; try again later")))
+    }
+
+    /// Returns the outcome, or the node's last state after `limit`.
+    async fn wait_for_restart(&self, step: &Step, binary: &Binary, limit: Duration) -> Progress {
+        let start = Instant::now();
+        loop {
+            let progress = match timeout(POLL_TIMEOUT, self.fetch_progress(step, binary)).await {
+                Ok(progress) => progress.unwrap_or_else(|error| Progress::Waiting(chain_of(&error))),
+                Err(_) => Progress::Waiting("it does not answer".to_owned()),
+            };
+            if !matches!(progress, Progress::Waiting(_)) || start.elapsed() >= limit {
+                return progress;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn fetch_progress(&self, step: &Step, binary: &Binary) -> Result<Progress> {
+        let waiting = |state: &str| Ok(Progress::Waiting(state.to_owned()));
+        let Some((status, rollback)) = self.fetch_upgrade_status(&step.node_id).await? else {
+            return waiting("its agent does not report its binary");
+        };
+        if let Rollback::Performed(reason) = &rollback {
+            let message = describe_rollback(&status, reason);
+            return match status.is_connected {
+                true => Ok(Progress::RolledBack(message)),
+                false => waiting(&format!("{message}; the old agent has not connected either")),
+            };
+        }
+        if status.running_sha256 != binary.sha256 {
+            return waiting("it still runs the old binary");
+        }
+        if !status.is_connected || rollback == Rollback::Armed {
+            return waiting("the new agent has not connected to the swarm");
         }
         let node = self.node(&step.node_id).await?;
         let reachability = node.manager_status.as_ref().map(|manager| manager.reachability.as_deref());
-        Ok(is_node_ready(&node) && !node.is_restart_pending() && reachability.is_none_or(|it| it == Some("reachable")))
+        match is_node_ready(&node)
+            && !node.is_restart_pending()
+            && reachability.is_none_or(|it| it == Some("reachable"))
+        {
+            true => Ok(Progress::Upgraded),
+            false => waiting("the new agent has connected, but `skep node ls` does not show it as Ready or Reachable"),
+        }
     }
 
     /// One or two managers have no quorum during any restart. With more, it is avoidable.
-    async fn require_quorum_without(&self, node_id: &str) -> Result<()> {
+    async fn require_quorum_without(&self, step: &Step) -> Result<()> {
+        if step.rank == Rank::Worker {
+            return Ok(());
+        }
         let managers = self.client().quorum(QuorumRequest {}).await?.managers;
-        let others = managers.iter().filter(|manager| manager.node_id != node_id);
+        let others = managers.iter().filter(|manager| manager.node_id != step.node_id);
         let (answering, silent): (Vec<_>, Vec<_>) = others.partition(|manager| manager.silence.is_empty());
         if silent.is_empty() || answering.len() * 2 > managers.len() {
             return Ok(());
@@ -164,6 +259,22 @@ impl Swarm {
             "restarting this manager would cost the quorum, because {} does not answer: bring it back or demote it",
             silent.join(", ")
         )))
+    }
+}
+
+fn describe_rollback(status: &BinaryStatus, reason: &str) -> String {
+    let package = "; the package manager still lists the new version, so reinstall the package that you want there";
+    format!("rolled back to {}, because {reason}{}", status.version, if status.is_packaged { package } else { "" })
+}
+
+fn rollback_warning(status: &BinaryStatus, rollback: &Rollback, action: &Action) -> Option<String> {
+    match (rollback, action) {
+        (Rollback::Unsupported, Action::Install(_) | Action::Restart(_)) => Some(format!(
+            "its agent ({}) has no rollback: if the new one fails, reinstall the old version there",
+            status.version
+        )),
+        (Rollback::Performed(reason), _) => Some(format!("its last upgrade was {}", describe_rollback(status, reason))),
+        _ => None,
     }
 }
 

@@ -5,23 +5,25 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use futures::future::join_all;
 use skep_common::files::FileLock;
-use skep_engine::release::Release;
+use skep_engine::release::{Release, ReleaseKey};
 use skep_engine::swarm::Swarm;
-use skep_engine::swarm::upgrade::{Action, Rank, Step};
+use skep_engine::swarm::upgrade::{Action, Plan, Rank, Step};
 
 use crate::args::swarm::Upgrade;
 use crate::context::{self, Node};
 use crate::format::{output, table};
 
 pub(super) fn upgrade_swarm(node: &Node, args: &Upgrade) -> Result<i32> {
-    let release = Release::open(&args.from)?;
+    let release = Release::open_with_key(&args.from, ReleaseKey::load(args.key.as_deref())?.as_ref())?;
+    release.signature_warning().iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     let version = release.version();
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let lock = FileLock::try_exclusive(&node.engine().roots().run_root.join("upgrade.lock"))?;
         let _lock = lock.context("another `skep swarm upgrade` is running on this node")?;
-        let plan = swarm.plan_upgrade(&release).await?;
+        let Plan { steps: plan, warnings, .. } = swarm.plan_upgrade_with_warnings(&release).await?;
         print_plan(&plan, version)?;
+        warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
         let due: Vec<&Step> =
             plan.iter().filter(|step| matches!(step.action, Action::Install(_) | Action::Restart(_))).collect();
         if !args.dry_run && !due.is_empty() {

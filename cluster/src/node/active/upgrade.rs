@@ -4,6 +4,7 @@
 //! for a while after a demotion.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
@@ -16,7 +17,7 @@ use crate::api::{
     BinaryChunk, BinaryStatus, GetBinaryRequest, InstallBinaryResponse, ManagerPeer, RestartAgentRequest,
     RestartAgentResponse,
 };
-use crate::executor::{ExecutorError, Upgrader};
+use crate::executor::{ExecutorError, Rollback, Upgrader};
 use crate::model::NodeRole;
 use crate::node::node_link::NodeDialer;
 use crate::store::Store;
@@ -55,8 +56,12 @@ impl ActiveNode {
 #[tonic::async_trait]
 impl Upgrade for ActiveNode {
     async fn get_binary(&self, request: Request<GetBinaryRequest>) -> Result<Response<BinaryStatus>, Status> {
-        let status = self.authorize_upgrade_request(&request)?.status().await.map_err(executor_error_to_status)?;
-        Ok(Response::new(BinaryStatus { is_connected: self.session.borrow().is_some(), ..status }))
+        let upgrader = self.authorize_upgrade_request(&request)?;
+        let rollback = upgrader.rollback().await.map_err(executor_error_to_status)?;
+        let status = upgrader.status().await.map_err(executor_error_to_status)?;
+        let mut response = Response::new(BinaryStatus { is_connected: self.session.borrow().is_some(), ..status });
+        rollback.write_to(response.metadata_mut());
+        Ok(response)
     }
 
     async fn install_binary(
@@ -79,7 +84,13 @@ impl Upgrade for ActiveNode {
         &self,
         request: Request<RestartAgentRequest>,
     ) -> Result<Response<RestartAgentResponse>, Status> {
-        self.authorize_upgrade_request(&request)?.restart().await.map_err(executor_error_to_status)?;
+        let upgrader = self.authorize_upgrade_request(&request)?;
+        let limit = request.metadata().get(Rollback::LIMIT_KEY).and_then(|limit| limit.to_str().ok()?.parse().ok());
+        let restarted = match limit {
+            Some(milliseconds) => upgrader.restart_within(Duration::from_millis(milliseconds)).await,
+            None => upgrader.restart().await,
+        };
+        restarted.map_err(executor_error_to_status)?;
         tracing::info!("restarting the agent for an upgrade");
         Ok(Response::new(RestartAgentResponse {}))
     }
