@@ -30,6 +30,7 @@ mod engine;
 pub mod events;
 mod executor;
 pub mod filters;
+mod firewall;
 pub mod host;
 pub mod images;
 pub mod info;

@@ -64,6 +64,17 @@ pub(super) fn node_port_address(state: &State) -> String {
     }
 }
 
+/// The host's address at which traffic for `advertised` arrives.
+pub(super) fn address_behind_nat(advertised: IpAddr, listen: IpAddr) -> IpAddr {
+    if is_local_address(advertised) {
+        advertised
+    } else if listen.is_unspecified() {
+        address_towards(SocketAddr::new(advertised, ROUTE_PROBE_ADDR.port())).unwrap_or(advertised)
+    } else {
+        listen
+    }
+}
+
 /// A manager's advertised address, if the host has never had it, and the local address to use instead: not every NAT
 /// router supports hairpinning.
 pub(super) fn hairpin_nat_bypass_address(state: &State) -> Option<(SocketAddr, SocketAddr)> {

@@ -1,9 +1,28 @@
 //! Readiness and metrics of this node's swarm role, for components outside the agent.
 
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 
 use super::local::SwarmStatus;
+
+/// Where a member of a swarm listens, and who connects to it: what a host firewall has to admit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberAddresses {
+    /// The host's address for the tunnels. Behind NAT, it is not the advertised one.
+    pub data_path: IpAddr,
+    /// The host's address for the manager port, if the node is a manager.
+    pub manager: Option<SocketAddr>,
+    /// The TCP port on which every node listens.
+    pub node_port: u16,
+    /// The other managers' addresses and, on a manager, those of all other nodes.
+    pub peers: BTreeSet<IpAddr>,
+    /// Whether the node has a session with the leader. Until then, `peers` may lack some.
+    pub has_session: bool,
+}
 
 /// A handle to the status of an agent's node, available once the agent runs. Clones share it.
 #[derive(Clone, Default)]
@@ -21,6 +40,12 @@ impl Vitals {
     #[deprecated(since = "0.2.0", note = "use `wait_until_started`")]
     pub async fn started(&self) {
         self.wait_until_started().await
+    }
+
+    /// `None` unless the node is an active member of a swarm.
+    pub fn member_addresses(&self) -> Option<MemberAddresses> {
+        let Some(SwarmStatus::Member(active)) = self.0.borrow().clone() else { return None };
+        active.member_addresses()
     }
 
     /// Why this node is not fully functional in a swarm; `None` if it is.

@@ -24,7 +24,7 @@ mod sim_manager;
 mod state;
 mod task_group;
 
-pub use self::health::Vitals;
+pub use self::health::{MemberAddresses, Vitals};
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use self::sim_manager::{SimManager, SimManagerHost, bootstrap_managers};
 pub use layout::{is_joined, socket_path};

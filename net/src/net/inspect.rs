@@ -2,24 +2,24 @@
 //!
 //! Called by `cli` (`network inspect`, `info`).
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
 
 use crate::error::{Error, Result};
 use crate::host::{firewalld, iptables_legacy};
-use crate::kernel::netlink::{NetlinkSocket, Protocol};
+use crate::kernel::netlink::{NetlinkSocket, Protocol, route_lookup};
 use crate::kernel::netns::outside_async_runtime;
 use crate::kernel::nft::foreign;
 use crate::kernel::nft::foreign_chains;
 use crate::kernel::nft::foreign_chains::BlockingChain;
 use crate::kernel::sysctl;
-use crate::model::NetnsId;
 use crate::model::ids::NetworkId;
 use crate::model::intent::OverlayIntent;
 use crate::model::names;
 use crate::model::network::NetworkDefinition;
 use crate::model::results::{EndpointView, Finding, NetworkView, Surroundings};
+use crate::model::{Family, NetnsId};
 use crate::net::Net;
 use crate::node::underlay_link_mtu;
 use crate::plan;
@@ -103,12 +103,11 @@ impl Net {
         let socket = NetlinkSocket::open(Protocol::Netfilter).map_err(failed)?;
         match foreign::list_table_names(&socket) {
             Ok(tables) => {
-                findings.extend(
-                    foreign_chains::find_blocking_chains(&socket)
-                        .map_err(failed)?
-                        .iter()
-                        .filter_map(describe_blocking_chain),
-                );
+                for chain in foreign_chains::find_blocking_chains(&socket).map_err(failed)? {
+                    if !admits_bridges(&socket, &chain, &self.load_state()?).map_err(failed)? {
+                        findings.extend(describe_blocking_chain(&chain));
+                    }
+                }
                 if tables.iter().any(|table| table == firewalld::TABLE) {
                     findings.extend(self.diagnose_firewalld(&socket)?);
                 }
@@ -154,13 +153,13 @@ impl Net {
         Ok(findings)
     }
 
-    /// Reports what firewalld may block.
+    /// Reports the bridges that firewalld blocks.
     fn diagnose_firewalld(&self, socket: &NetlinkSocket) -> Result<Vec<Finding>> {
         let state = self.load_state()?;
         let bridges = plan::bridges_in_use(&state);
         let unknown = foreign::links_absent_from_table(socket, firewalld::TABLE, &bridges);
         let failed = |source| Error::Observe { what: "firewall", place: NetnsId::Host.to_string(), source };
-        let mut findings: Vec<Finding> = unknown
+        let findings: Vec<Finding> = unknown
             .map_err(failed)?
             .into_iter()
             .map(|bridge| {
@@ -170,17 +169,13 @@ impl Net {
                 )
             })
             .collect();
-        if let Some(node) = &state.node {
-            findings.push(Finding::new(
-                "firewalld is active: other nodes can reach this node only on ports that firewalld allows",
-                format!(
-                    "nothing, if they do; else firewall-cmd --permanent --add-port=2377/tcp --add-port=7946/tcp \
-                     --add-port={}/udp, and --reload",
-                    node.intent.data_path_port
-                ),
-            ));
-        }
         Ok(findings)
+    }
+
+    /// The name of the link through which this host reaches `address`; `None` if there is no route.
+    pub fn find_route_link(address: IpAddr) -> Option<String> {
+        let failed = |source| Error::Observe { what: "routes", place: NetnsId::Host.to_string(), source };
+        outside_async_runtime(|| route_lookup::find_route_link(address).map_err(failed)).ok()
     }
 
     /// What other nodes need to know of this host's networks: its routes, and the MTU of the link with `data_path`.
@@ -220,6 +215,14 @@ impl Net {
     }
 }
 
+/// Whether `chain` is iptables' FORWARD chain, and has skep's rules for every bridge in use.
+fn admits_bridges(socket: &NetlinkSocket, chain: &BlockingChain, state: &State) -> std::io::Result<bool> {
+    let family = if chain.family == "ip6" { Family::Ipv6 } else { Family::Ipv4 };
+    let networks = state.bridge_networks_in_use().filter(|network| family == Family::Ipv4 || network.ipv6.is_some());
+    let bridges: Vec<String> = networks.map(plan::bridge_name).collect();
+    Ok(foreign::is_forward_chain(chain) && foreign::has_accept_rules(socket, family, &bridges)?)
+}
+
 fn describe_blocking_chain(barrier: &BlockingChain) -> Option<Finding> {
     if barrier.table == firewalld::TABLE {
         return None;
@@ -228,8 +231,8 @@ fn describe_blocking_chain(barrier: &BlockingChain) -> Option<Finding> {
     if foreign::is_forward_chain(barrier) {
         let how = if *by_policy { "has the policy DROP" } else { "ends with a rule that lets nothing through" };
         return Some(Finding::new(
-            format!("the FORWARD chain of iptables' filter table {how}"),
-            "nothing, as long as it is iptables-nft: rules tagged skep: let the bridges through",
+            format!("the FORWARD chain of iptables' filter table {how}, and lacks the rules for skep's bridges"),
+            "skep network doctor --repair",
         ));
     }
     let how = if *by_policy { "by its policy" } else { "by its last rule" };

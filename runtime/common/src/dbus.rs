@@ -199,6 +199,50 @@ fn saturating_u32_length(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
+/// The body of a reply. The caller knows its signature, and reads the values in order; `None` means that it is malformed.
+#[derive(Debug)]
+pub struct Reply {
+    body: Vec<u8>,
+    position: usize,
+}
+
+impl Reply {
+    fn take(&mut self, alignment: usize, length: usize) -> Option<&[u8]> {
+        let start = self.position.next_multiple_of(alignment);
+        let bytes = self.body.get(start..start.checked_add(length)?)?;
+        self.position = start + length;
+        Some(bytes)
+    }
+
+    /// `u` or `b`
+    pub fn read_u32(&mut self) -> Option<u32> {
+        Some(u32::from_le_bytes(self.take(4, 4)?.try_into().ok()?))
+    }
+
+    /// `s` or `o`
+    pub fn read_string(&mut self) -> Option<String> {
+        let length = self.read_u32()? as usize;
+        String::from_utf8(self.take(1, length.checked_add(1)?)?.strip_suffix(b"\0")?.to_vec()).ok()
+    }
+
+    /// `as`
+    pub fn read_strings(&mut self) -> Option<Vec<String>> {
+        self.read_array(4, Self::read_string)
+    }
+
+    /// An array. The `alignment` of structures and dictionary entries is 8, and that of strings and arrays is 4.
+    pub fn read_array<T>(&mut self, alignment: usize, read: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+        let length = self.read_u32()? as usize;
+        self.take(alignment, 0)?;
+        let (end, mut elements) = (self.position.checked_add(length)?, Vec::new());
+        while self.position < end {
+            self.take(alignment, 0)?;
+            elements.push(read(self)?);
+        }
+        Some(elements)
+    }
+}
+
 /// A connection.
 #[derive(Debug)]
 pub struct Bus {
@@ -248,8 +292,30 @@ impl Bus {
     /// # Errors
     /// The reply is an error, or none arrives.
     pub fn call(&mut self, object: &Object, method: &str, signature: &str, body: Text) -> Result<(), Failure> {
+        self.exchange([object.name, object.path, object.interface], method, signature, body).map(drop)
+    }
+
+    /// Calls a method whose arguments are all strings. `target` is the bus name, the object path and the interface.
+    ///
+    /// # Errors
+    /// The reply is an error, or none arrives.
+    pub fn query(&mut self, target: [&str; 3], method: &str, arguments: &[&str]) -> Result<Reply, Failure> {
+        let mut body = Text::default();
+        arguments.iter().for_each(|argument| body.string(argument));
+        self.exchange(target, method, &"s".repeat(arguments.len()), body)
+    }
+
+    /// Whether a program is connected under this name. Unlike a call to it, this never starts it.
+    ///
+    /// # Errors
+    /// The bus does not reply.
+    pub fn has_owner(&mut self, name: &str) -> Result<bool, Failure> {
+        Ok(self.query([DAEMON.name, DAEMON.path, DAEMON.interface], "NameHasOwner", &[name])?.read_u32() == Some(1))
+    }
+
+    fn exchange(&mut self, target: [&str; 3], method: &str, signature: &str, body: Text) -> Result<Reply, Failure> {
         self.serial += 1;
-        self.stream.write_all(&encode_call(self.serial, object, method, signature, body))?;
+        self.stream.write_all(&encode_call(self.serial, target, method, signature, body))?;
         loop {
             let mut head = [0; 16];
             self.stream.read_exact(&mut head)?;
@@ -262,7 +328,7 @@ impl Bus {
             self.stream.read_exact(&mut rest)?;
             let (fields, body) = rest.split_at(fields_length.next_multiple_of(8));
             match head[1] {
-                RETURN => return Ok(()),
+                RETURN => return Ok(Reply { body: body.to_vec(), position: 0 }),
                 ERROR => return Err(parse_error_reply(fields, body)),
                 // Ignore broadcast signals.
                 _ => {}
@@ -278,15 +344,13 @@ fn parse_error_reply(head: &[u8], body: &[u8]) -> Failure {
     Failure::Refused { head: String::from_utf8_lossy(head).into_owned(), message }
 }
 
-fn encode_call(serial: u32, object: &Object, method: &str, signature: &str, body: Text) -> Vec<u8> {
+fn encode_call(serial: u32, [name, path, interface]: [&str; 3], method: &str, signature: &str, body: Text) -> Vec<u8> {
     const VERSION: u8 = 1;
     let mut message = Text(vec![b'l', CALL, 0, VERSION]);
     message.write_u32(saturating_u32_length(body.0.len()));
     message.write_u32(serial);
     message.write_array(8, |fields| {
-        for (code, kind, text) in
-            [(1, "o", object.path), (3, "s", method), (2, "s", object.interface), (6, "s", object.name)]
-        {
+        for (code, kind, text) in [(1, "o", path), (3, "s", method), (2, "s", interface), (6, "s", name)] {
             fields.pad_to_alignment(8);
             fields.0.push(code);
             fields.write_signature(kind);
@@ -307,6 +371,17 @@ fn encode_call(serial: u32, object: &Object, method: &str, signature: &str, body
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_array_of_structures_is_read_unless_it_is_truncated() {
+        let body = b"\x10\0\0\0\0\0\0\0\x02\0\0\x0022\0\0\x03\0\0\0tcp\0";
+        let read = |length: usize| {
+            let mut reply = Reply { body: body[..length].to_vec(), position: 0 };
+            reply.read_array(8, |pair| Some(format!("{}/{}", pair.read_string()?, pair.read_string()?)))
+        };
+        assert_eq!(read(body.len()), Some(vec!["22/tcp".to_owned()]));
+        assert!((0..body.len()).all(|length| read(length).is_none()));
+    }
 
     /// As busctl(1) writes them.
     #[test]
@@ -330,7 +405,7 @@ mod tests {
             \0\0\0\0\x0d\0\0\0/dev/char/1:3\0\0\0\x03\0\0\0rwm\0\0\0\0\0\x09\0\0\0MemoryMax\0\x01t\0\0\0\0\0\0\0\
             \0\xff\xff\xff\xff\xff\xff\xff\xff\0\0\0\0\0\0\0\0";
         assert_eq!(body.0, expected);
-        let hello = encode_call(1, &DAEMON, "Hello", "", Text::default());
+        let hello = encode_call(1, [DAEMON.name, DAEMON.path, DAEMON.interface], "Hello", "", Text::default());
         let expected: &[u8] =
             b"l\x01\0\x01\0\0\0\0\x01\0\0\0m\0\0\0\x01\x01o\0\x15\0\0\0/org/freedesktop/DBus\0\0\0\x03\x01s\0\x05\
             \0\0\0Hello\0\0\0\x02\x01s\0\x14\0\0\0org.freedesktop.DBus\0\0\0\0\x06\x01s\0\x14\0\0\0org.freedeskt\

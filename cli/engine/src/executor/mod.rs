@@ -58,6 +58,7 @@ use crate::advertised::AdvertisedState;
 use crate::docker::swarm::Advertised;
 use crate::engine::Engine;
 use crate::error::chain_of;
+use crate::firewall::monitor::FirewallMonitor;
 use crate::host::{hostname, load_balancer, memory_bytes};
 use crate::networks::VXLAN_OPTION;
 use crate::proxy::Supervisor;
@@ -101,6 +102,8 @@ struct ExecutorState {
     ports: Mutex<HeldPorts>,
     /// The HTTP proxy.
     proxy: Arc<Supervisor>,
+    /// Keeps the swarm's ports open in the host's firewall.
+    firewall: FirewallMonitor,
     /// Notified when standalone containers, and so their ports, are added or removed.
     stirred: Arc<Notify>,
     /// Wakes tasks that wait for container changes.
@@ -224,6 +227,7 @@ impl NodeExecutor {
             residents: Mutex::default(),
             ports: Mutex::default(),
             proxy,
+            firewall: FirewallMonitor::default(),
             stirred: Arc::default(),
             watcher,
             starts: Limiter::new(STARTS_PER_CPU * processor_count()),
@@ -267,6 +271,11 @@ impl NodeExecutor {
     /// The supervisor of the HTTP proxy.
     pub(crate) fn proxy(&self) -> Arc<Supervisor> {
         Arc::clone(&self.machine.proxy)
+    }
+
+    /// The monitor of the host's firewall, for the caller to run.
+    pub(crate) fn firewall_monitor(&self) -> FirewallMonitor {
+        self.machine.firewall.clone()
     }
 
     /// The pull metrics, which keep updating.
@@ -442,6 +451,7 @@ impl Executor for NodeExecutor {
         let (machine, network) = (Arc::clone(&self.machine), network.clone());
         run_blocking_in_span(move || {
             machine.run_if_still_in_swarm(|| {
+                machine.firewall.set_network(Some(&network));
                 let result = network::configure_data_plane(&machine, &network);
                 machine
                     .lock_networks()
@@ -536,11 +546,12 @@ impl Executor for NodeExecutor {
     }
 
     async fn examine_network(&self, repair: bool) -> Result<Vec<u8>, ExecutorError> {
-        let machine = Arc::clone(&self.machine);
+        let (machine, engine) = (Arc::clone(&self.machine), self.engine.clone());
         run_blocking_in_span(move || {
             let mut found = machine.runtime.examine_network(repair).map_err(from_runtime_error)?;
             found.extend(machine.lock_networks().diagnose_failed_networks());
             found.extend(machine.proxy.diagnose_firewall());
+            found.extend(engine.iter().flat_map(Engine::diagnose_firewall));
             serde_json::to_vec(&found).map_err(|error| ExecutorError::Fatal(error.to_string()))
         })
         .await
@@ -556,6 +567,7 @@ impl Executor for NodeExecutor {
         run_blocking_in_span(move || {
             let mut left = machine.left.write().unwrap_or_else(PoisonError::into_inner);
             *left = true;
+            machine.firewall.set_network(None);
             crate::volumes::marks::end_prune_protection(&machine.runtime);
             let stopped = machine.proxy.stop();
             machine.runtime.net().drain_local_tasks();

@@ -96,7 +96,7 @@ impl Engine {
         binary: PathBuf,
         image_gc: Option<ImageGcPolicy>,
     ) -> Result<AgentExit> {
-        let binary = Arc::new(AgentBinary::new(binary));
+        let binary = Arc::new(AgentBinary::for_node(binary, self.roots().clone()));
         self.run_swarm_agent(serving, Some(binary.clone()), image_gc).await?;
         Ok(if binary.restart.is_cancelled() { AgentExit::Restart } else { AgentExit::Stopped })
     }
@@ -126,9 +126,9 @@ impl Engine {
         .await?;
         let (pulled, stirred) = (executor.pull_metrics(), executor.container_change_notifier());
         let stop = binary.as_ref().map(|binary| binary.restart.child_token()).unwrap_or_default();
-        let executor = executor.with_upgrader(binary.map(|binary| binary as _)).with_maintenance(self.clone());
+        let executor = executor.with_upgrader(binary.clone().map(|binary| binary as _)).with_maintenance(self.clone());
         let collector = executor.image_collector();
-        let proxy = executor.proxy();
+        let (proxy, firewall) = (executor.proxy(), executor.firewall_monitor());
         proxy.scale_timeout(serving.time_scale.unwrap_or(1.0));
         let config = NodeConfig {
             root: self.roots().root.clone(),
@@ -141,12 +141,16 @@ impl Engine {
             vitals: Vitals::default(),
         };
         let mut beside = tokio::task::JoinSet::new();
+        if let Some(binary) = binary {
+            beside.spawn(binary.confirm_upgrade(config.vitals.clone()));
+        }
         let (vitals, started) = (config.vitals.clone(), serving.started);
         beside.spawn(async move {
             vitals.wait_until_started().await;
             started();
         });
         beside.spawn(log::rotate_periodically(log::agent_log_path(self)));
+        beside.spawn(firewall.run(self.clone(), config.vitals.clone()));
         beside.spawn(start_waiting_containers(runtime.clone()));
         beside.spawn(repair_networks_periodically(self.clone()));
         beside.spawn(run_lease_reconciler(self.clone(), runtime, stirred));

@@ -259,7 +259,11 @@ impl Engine {
         // A saved state brings its own.
         let may_be_locked = request.restore.is_some() || request.spec.as_ref().is_some_and(|spec| spec.autolock);
         let agent = Agent::connect_or_spawn(self, program).await?;
-        match agent.client.init(request).await {
+        let outcome = agent.client.init(request).await;
+        if outcome.is_ok() {
+            self.wait_for_firewall().await;
+        }
+        match outcome {
             Ok(answer) => Ok(Founded {
                 node_id: answer.node_id,
                 worker_token: answer.join_tokens.unwrap_or_default().worker,

@@ -3,6 +3,8 @@
 use anyhow::Result;
 use serde_json::{Value, json};
 use skep_engine::networks::Examined;
+use skep_net::Finding;
+use skep_runtime::kernel::selinux;
 
 use crate::args::network::Doctor;
 use crate::args::system::Check;
@@ -31,7 +33,9 @@ fn examine_local_network(node: &Node, repair: bool) -> Result<Examined> {
 
 /// `system check`: exits with 1 if a problem was found.
 pub(crate) fn check_host(node: &Node, args: &Check) -> Result<i32> {
-    print_findings(&[node.engine().examine_machine()?], args.format.as_deref())
+    let mut examined = node.engine().examine_machine()?;
+    examined.findings.extend(selinux::configuration_problem().map(|(problem, remedy)| Finding::new(problem, remedy)));
+    print_findings(&[examined], args.format.as_deref())
 }
 
 fn print_findings(examined: &[Examined], format: Option<&str>) -> Result<i32> {

@@ -5,7 +5,7 @@
 //! the other managers in a session.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt};
@@ -19,6 +19,8 @@ use crate::api::moves_server::{Moves, MovesServer};
 use crate::api::{ManagerPeer, TellAddressRequest, TellAddressResponse};
 use crate::error::format_error_chain;
 use crate::model::{NODE_PORT, Node, NodeId, NodeRole, NodeState};
+use crate::node::MemberAddresses;
+use crate::node::addresses::address_behind_nat;
 use crate::store::Store;
 use crate::transport;
 use crate::transport::Caller;
@@ -31,6 +33,32 @@ const PAUSE_MAX_MS: u64 = 30_000;
 const CALLS_MAX: usize = 32;
 
 impl ActiveNode {
+    /// The current addresses of this node and of its peers.
+    pub(in crate::node) fn member_addresses(&self) -> Option<MemberAddresses> {
+        let state = self.state().clone();
+        let parse = |text: &str| text.parse().ok().or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()));
+        let managers = self.managers.known_managers();
+        let mut peers: BTreeSet<IpAddr> = managers.iter().filter_map(|manager| parse(&manager.addr)).collect();
+        let manager = self.manager.borrow().clone();
+        if let Some(manager) = manager {
+            for node in manager.raft().view().nodes().values() {
+                peers.extend([node.data_path_addr.as_str(), &node.status.addr].into_iter().filter_map(parse));
+            }
+        }
+        let (advertised, data_path) = (parse(&state.advertise_addr)?, parse(&state.data_path_addr)?);
+        peers.retain(|peer| ![advertised, data_path].contains(peer));
+        let listen: SocketAddr = state.listen_addr.parse().ok()?;
+        let local = |ip, was_local| if was_local { ip } else { address_behind_nat(ip, listen.ip()) };
+        let manager = SocketAddr::new(local(advertised, state.own.advertise), listen.port());
+        Some(MemberAddresses {
+            data_path: local(data_path, state.own.data_path),
+            manager: (self.role() == NodeRole::Manager).then_some(manager),
+            node_port: NODE_PORT,
+            peers,
+            has_session: self.session.borrow().is_some(),
+        })
+    }
+
     /// The service that receives managers' new addresses.
     pub(super) fn address_change_routes(self: &Arc<Self>) -> Routes {
         Routes::new(MovesServer::from_arc(Arc::clone(self)))

@@ -7,6 +7,7 @@
 pub(crate) mod monitor;
 pub(crate) mod policy_routing;
 pub(crate) mod route;
+pub(crate) mod route_lookup;
 pub(crate) mod socket;
 pub(crate) mod wire;
 

@@ -75,6 +75,13 @@ pub(crate) fn is_forward_chain(barrier: &BlockingChain) -> bool {
     [Family::Ipv4, Family::Ipv6].iter().any(|family| barrier.matches_chain(*family, TABLE, CHAIN))
 }
 
+/// Whether the FORWARD chain has the tagged rules for both directions of all these links.
+pub(crate) fn has_accept_rules(socket: &NetlinkSocket, family: Family, links: &[String]) -> io::Result<bool> {
+    let chain = read_forward_chain(socket, family)?;
+    let mut subjects = links.iter().flat_map(|link| [format!("i:{link}"), format!("o:{link}")]);
+    Ok(subjects.all(|subject| chain.ours.iter().any(|rule| rule.subject == subject)))
+}
+
 /// Reconciles the tagged rules so that they accept the traffic of exactly these links.
 pub(crate) fn sync_accept_rules(socket: &NetlinkSocket, family: Family, links: &[String]) -> io::Result<()> {
     let chain = read_forward_chain(socket, family)?;

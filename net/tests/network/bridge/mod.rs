@@ -496,7 +496,12 @@ fn a_forward_policy_of_drop_is_let_through() {
         let _server = Server::start(&web.namespace, 80, "web");
         ask_patiently(None, web.endpoints[0].address.addr(), 80);
         assert_eq!(ask_in(&outside.path, Ipv4Addr::new(192, 0, 2, 1), 8080).unwrap(), "web 192.0.2.9");
-        assert!(machine.net.diagnose().unwrap().iter().any(|finding| finding.problem.contains("policy DROP")));
+        let is_reported = || machine.net.diagnose().unwrap().iter().any(|it| it.problem.contains("policy DROP"));
+        assert!(!is_reported());
+        run("nft", &["flush chain ip filter FORWARD"]);
+        assert!(is_reported());
+        machine.restore_rules();
+        assert!(!is_reported());
         assert_eq!(run("nft", &["list", "chain", "ip", "filter", "FORWARD"]).matches("skep:").count(), 2);
         machine.net.disconnect(&id(1)).unwrap();
         assert_eq!(run("nft", &["list", "chain", "ip", "filter", "FORWARD"]).matches("skep:").count(), 0);

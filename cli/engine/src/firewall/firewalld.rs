@@ -1,0 +1,262 @@
+//! Reads and changes firewalld's zones over D-Bus. `firewall-cmd` takes far longer, and exits with 0 if only some of its changes fail.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use skep_common::dbus::{Bus, Failure, Object, Reply, Text};
+
+use super::rules::{Addresses, Entry, Rule, Ruleset, Zones, format_subnet, parse_port_range, parse_subnet};
+use super::{Firewall, tool};
+use crate::ErrorKind;
+use crate::error::{Error, Result};
+
+const NAME: &str = "org.fedoraproject.FirewallD1";
+const PATH: &str = "/org/fedoraproject/FirewallD1";
+const MAIN: [&str; 3] = [NAME, PATH, NAME];
+const ZONE: [&str; 3] = [NAME, PATH, "org.fedoraproject.FirewallD1.zone"];
+const IPSET: [&str; 3] = [NAME, PATH, "org.fedoraproject.FirewallD1.ipset"];
+const CONFIG: [&str; 3] = [NAME, "/org/fedoraproject/FirewallD1/config", "org.fedoraproject.FirewallD1.config"];
+const CONFIG_ZONE: &str = "org.fedoraproject.FirewallD1.config.zone";
+const TIMEOUT: Duration = Duration::from_secs(60);
+const OFFLINE_TOOL: &str = "firewall-offline-cmd";
+/// The error codes for a rule that is not there.
+const ABSENT: [&str; 2] = ["NOT_ENABLED", "INVALID_ZONE"];
+
+fn to_error(failure: Failure) -> Error {
+    Error::new(ErrorKind::Unavailable, format!("a request to firewalld failed: {failure}"))
+}
+
+fn ignore_codes<T>(outcome: Result<T>, codes: &[&str]) -> Result<()> {
+    match outcome {
+        Err(error) if !codes.iter().any(|code| error.to_string().contains(code)) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn is_running() -> Result<bool> {
+    if !tool::is_installed("firewalld") {
+        return Ok(false);
+    }
+    let no_bus = [io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused];
+    match Bus::connect(TIMEOUT) {
+        Err(Failure::Silence(error)) if no_bus.contains(&error.kind()) => Ok(false),
+        bus => bus.and_then(|mut bus| bus.has_owner(NAME)).map_err(to_error),
+    }
+}
+
+/// A rich rule in firewalld's canonical form, or a plain port.
+pub(super) fn rule_text(rule: &Rule) -> String {
+    let (side, subnet) = match (rule.source, rule.destination) {
+        (Some(source), _) => ("source", source),
+        (None, Some(destination)) => ("destination", destination.into()),
+        (None, None) => return format!("port {}", rule.port),
+    };
+    let traffic = match rule.port.number() {
+        Some(number) => format!(r#"port port="{number}" protocol="{}""#, rule.port.protocol()),
+        None => format!(r#"protocol value="{}""#, rule.port.protocol()),
+    };
+    let family = if subnet.addr().is_ipv4() { "ipv4" } else { "ipv6" };
+    format!(r#"rule family="{family}" {side} address="{}" {traffic} accept"#, format_subnet(subnet))
+}
+
+pub(super) fn command(rule: &Rule) -> String {
+    let command = format!("firewall-cmd --zone={} --add-rich-rule='{}'", rule.scope, rule_text(rule));
+    format!("{command} && {command} --permanent")
+}
+
+/// The permanent rule comes first, because the running one marks the work as done.
+pub(super) fn add(rule: &Rule) -> Result<()> {
+    let (mut client, text) = (Client::connect()?, rule_text(rule));
+    ignore_codes(client.change_permanently(&rule.scope, "addRichRule", &[&text]), &["ALREADY_ENABLED"])?;
+    let mut body = Text::default();
+    body.string(&rule.scope);
+    body.string(&text);
+    // A timeout of 0, which has the encoding of `false`.
+    body.write_bool(false);
+    let [name, path, interface] = ZONE;
+    client.0.call(&Object { name, path, interface }, "addRichRule", "ssi", body).map_err(to_error)
+}
+
+pub(super) fn remove(rule: &Rule) -> Result<()> {
+    let (text, port) = (rule_text(rule), rule.port.to_string());
+    let (method, arguments, option) = match rule.is_open_to_all() {
+        true => ("removePort", port.split('/').collect(), format!("--remove-port={port}")),
+        false => ("removeRichRule", vec![text.as_str()], format!("--remove-rich-rule={text}")),
+    };
+    if is_running()? {
+        let mut client = Client::connect()?;
+        let with_zone = [&[rule.scope.as_str()], &arguments[..]].concat();
+        ignore_codes(client.query(ZONE, method, &with_zone, |_| Some(())), &ABSENT)?;
+        ignore_codes(client.change_permanently(&rule.scope, method, &arguments), &ABSENT)
+    } else if tool::is_installed(OFFLINE_TOOL) {
+        ignore_codes(tool::run(OFFLINE_TOOL, &["--zone", &rule.scope, &option]), &ABSENT)
+    } else {
+        Ok(())
+    }
+}
+
+/// The running rules of the default zone and the active ones.
+pub(super) fn read_rules() -> Result<Ruleset> {
+    let mut client = Client::connect()?;
+    let read_binding = |reply: &mut Reply| Some((reply.read_string()?, reply.read_strings()?));
+    let read_zone = |reply: &mut Reply| Some((reply.read_string()?, reply.read_array(8, read_binding)?));
+    let mut active = BTreeMap::from_iter(client.query(ZONE, "getActiveZones", &[], |it| it.read_array(8, read_zone))?);
+    let default = client.query(MAIN, "getDefaultZone", &[], Reply::read_string)?;
+    active.entry(default.clone()).or_default();
+    let (mut zones, mut entries) = (Zones { default, ..Zones::default() }, Vec::new());
+    for (zone, bindings) in active {
+        let mut bindings = BTreeMap::from_iter(bindings);
+        zones.by_interface.extend(bindings.remove("interfaces").into_iter().flatten().map(|it| (it, zone.clone())));
+        entries.extend(client.read_zone(&zone)?.into_iter().map(|entry| Entry { scope: zone.clone(), ..entry }));
+        for source in bindings.remove("sources").unwrap_or_default() {
+            let subnets = Client::resolve_addresses(&source)?;
+            zones.by_source.extend(subnets.iter().map(|subnet| (*subnet, zone.clone())));
+            // This is how an operator bans a source.
+            if matches!(zone.as_str(), "drop" | "block") {
+                let (text, source) = (format!("source {source}"), Addresses::In(subnets));
+                entries.push(Entry { text, scope: zone.clone(), source, ..Entry::default() });
+            }
+        }
+    }
+    Ok(Ruleset { firewall: Firewall::Firewalld, zones: Some(zones), entries })
+}
+
+struct Client(Bus);
+
+impl Client {
+    fn connect() -> Result<Self> {
+        Bus::connect(TIMEOUT).map(Self).map_err(to_error)
+    }
+
+    fn query<T>(
+        &mut self,
+        target: [&str; 3],
+        method: &str,
+        arguments: &[&str],
+        read: impl FnOnce(&mut Reply) -> Option<T>,
+    ) -> Result<T> {
+        let malformed = || Error::new(ErrorKind::Internal, format!("cannot parse firewalld's reply to {method}"));
+        read(&mut self.0.query(target, method, arguments).map_err(to_error)?).ok_or_else(malformed)
+    }
+
+    fn change_permanently(&mut self, zone: &str, method: &str, arguments: &[&str]) -> Result<()> {
+        let path = self.query(CONFIG, "getZoneByName", &[zone], Reply::read_string)?;
+        self.query([NAME, &path, CONFIG_ZONE], method, arguments, |_| Some(()))
+    }
+
+    /// Resolves a subnet or `ipset:NAME`. A MAC address yields nothing.
+    fn resolve_addresses(text: &str) -> Result<Vec<IpNet>> {
+        let Some(name) = text.strip_prefix("ipset:") else { return Ok(Vec::from_iter(parse_subnet(text))) };
+        // A reply that is too long, as for a list of countries, ends its connection. Such a set is taken to have no node.
+        let entries = Self::connect()?.query(IPSET, "getEntries", &[name], Reply::read_strings).unwrap_or_default();
+        Ok(entries.iter().filter_map(|entry| parse_subnet(entry)).collect())
+    }
+
+    /// A zone's rules in the order of evaluation: by priority, and denials first.
+    fn read_zone(&mut self, zone: &str) -> Result<Vec<Entry>> {
+        let accept = |text: String| Entry { text, accepts: true, ..Entry::default() };
+        let mut plain = Vec::new();
+        for port in self.query(ZONE, "getPorts", &[zone], |reply| reply.read_array(4, Reply::read_strings))? {
+            let [ports, protocol] = &port[..] else { continue };
+            plain.extend(with_port(&accept(format!("port {ports}/{protocol}")), ports, protocol));
+        }
+        for protocol in self.query(ZONE, "getProtocols", &[zone], Reply::read_strings)? {
+            plain.extend(with_port(&accept(format!("protocol {protocol}")), "", &protocol));
+        }
+        for service in self.query(ZONE, "getServices", &[zone], Reply::read_strings)? {
+            plain.extend(self.expand_service(&accept(format!("service {service}")), &service)?);
+        }
+        let mut all: Vec<(i32, Entry)> = plain.into_iter().map(|entry| (0, entry)).collect();
+        for text in self.query(ZONE, "getRichRules", &[zone], Reply::read_strings)? {
+            let fields = parse_rich_rule(&text);
+            let priority = fields.get("rule priority").and_then(|it| it.parse().ok()).unwrap_or(0);
+            all.extend(self.expand_rich_rule(&text, &fields)?.into_iter().map(|entry| (priority, entry)));
+        }
+        let read_target = |reply: &mut Reply| {
+            skip_description(reply)?;
+            reply.read_u32()?;
+            reply.read_string()
+        };
+        if self.query(MAIN, "getZoneSettings", &[zone], read_target)? == "ACCEPT" {
+            all.push((i32::MAX, accept("target ACCEPT".to_owned())));
+        }
+        all.sort_by_key(|(priority, entry)| (*priority, entry.accepts));
+        Ok(all.into_iter().map(|(_, entry)| entry).collect())
+    }
+
+    fn expand_service(&mut self, entry: &Entry, service: &str) -> Result<Vec<Entry>> {
+        self.query(MAIN, "getServiceSettings", &[service], |reply| {
+            let read_pair = |reply: &mut Reply| Some((reply.read_string()?, reply.read_string()?));
+            skip_description(reply)?;
+            let mut ports = reply.read_array(8, read_pair)?;
+            let (_modules, _destinations) = (reply.read_strings()?, reply.read_array(8, read_pair)?);
+            ports.extend(reply.read_strings()?.into_iter().map(|protocol| (String::new(), protocol)));
+            Some(ports.iter().filter_map(|(ports, protocol)| with_port(entry, ports, protocol)).collect())
+        })
+    }
+
+    fn expand_rich_rule(&mut self, text: &str, fields: &BTreeMap<String, &str>) -> Result<Vec<Entry>> {
+        let has_any = |names: &[&str]| names.iter().any(|name| fields.contains_key(*name));
+        if !has_any(&["accept", "reject", "drop"]) || has_any(&["icmp-type", "source-port"]) {
+            return Ok(Vec::new());
+        }
+        let entry = Entry {
+            text: text.to_owned(),
+            accepts: has_any(&["accept"]),
+            is_ipv6: fields.get("rule family").map(|family| *family == "ipv6"),
+            protocol: fields.get("protocol value").map(|protocol| (*protocol).to_owned()),
+            source: Self::read_condition(fields, "source")?,
+            destination: Self::read_condition(fields, "destination")?,
+            ..Entry::default()
+        };
+        match (fields.get("service name"), fields.get("port port").zip(fields.get("port protocol"))) {
+            (Some(service), _) => self.expand_service(&entry, service),
+            (None, Some((ports, protocol))) => Ok(Vec::from_iter(with_port(&entry, ports, protocol))),
+            (None, None) => Ok(vec![entry]),
+        }
+    }
+
+    fn read_condition(fields: &BTreeMap<String, &str>, side: &str) -> Result<Addresses> {
+        let field = |name| fields.get(&format!("{side} {name}"));
+        let subnets = match (field("address").or(field("mac")), field("ipset")) {
+            (Some(address), _) => Self::resolve_addresses(address)?,
+            (None, Some(name)) => Self::resolve_addresses(&format!("ipset:{name}"))?,
+            (None, None) => return Ok(Addresses::Any),
+        };
+        Ok(if field("not").is_some() { Addresses::NotIn(subnets) } else { Addresses::In(subnets) })
+    }
+}
+
+/// Skips the version, the short name and the description with which all settings begin.
+fn skip_description(reply: &mut Reply) -> Option<()> {
+    (0..3).try_for_each(|_| reply.read_string().map(drop))
+}
+
+/// Empty `ports` stand for the whole protocol.
+fn with_port(entry: &Entry, ports: &str, protocol: &str) -> Option<Entry> {
+    let ports = if ports.is_empty() { None } else { Some(parse_port_range(ports)?) };
+    Some(Entry { ports, protocol: Some(protocol.to_owned()), ..entry.clone() })
+}
+
+/// Maps each `ELEMENT ATTRIBUTE` to its value, and each `ELEMENT` and `ELEMENT not` to an empty one.
+pub(super) fn parse_rich_rule(text: &str) -> BTreeMap<String, &str> {
+    let mut is_quoted = false;
+    let tokens = text.split(|character| {
+        is_quoted ^= character == '"';
+        character == ' ' && !is_quoted
+    });
+    let (mut fields, mut element) = (BTreeMap::new(), "");
+    for token in tokens {
+        match token.split_once('=') {
+            Some((name, value)) => fields.insert(format!("{element} {name}"), value.trim_matches('"')),
+            None if token.eq_ignore_ascii_case("not") => fields.insert(format!("{element} not"), ""),
+            None => {
+                element = token;
+                fields.insert(token.to_owned(), "")
+            }
+        };
+    }
+    fields
+}

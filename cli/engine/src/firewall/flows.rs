@@ -1,0 +1,139 @@
+//! The incoming traffic that a member of a swarm needs.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use nix::sys::socket::SockaddrStorage;
+use serde::{Deserialize, Serialize};
+use skep_net::Net;
+
+use super::rules::Port;
+use crate::ErrorKind;
+use crate::error::{Error, Result};
+
+/// This node's addresses and ports, and its peers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub data_path: IpAddr,
+    pub manager: Option<SocketAddr>,
+    pub node_port: u16,
+    pub control_peers: BTreeSet<IpAddr>,
+    /// `None` until the node has its network tables.
+    pub tunnels: Option<Tunnels>,
+    /// All peers are known, so that the rules for other addresses may be removed.
+    pub is_complete: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Tunnels {
+    pub port: u16,
+    pub peers: BTreeSet<IpAddr>,
+}
+
+/// Traffic to one port from one node, one subnet or anyone.
+#[derive(Debug, Clone)]
+pub(super) struct Flow {
+    pub port: Port,
+    pub source: IpNet,
+    pub destination: IpAddr,
+    pub interface: String,
+    /// The swarm fails without it. Other flows serve future nodes, or addresses that a peer may never use for this port.
+    pub is_required: bool,
+}
+
+impl Flow {
+    pub(super) fn is_from_anyone(&self) -> bool {
+        self.source.prefix_len() == 0
+    }
+
+    pub(super) fn is_from_one_node(&self) -> bool {
+        self.source.prefix_len() == self.source.max_prefix_len()
+    }
+}
+
+/// An address of this host.
+#[derive(Debug, Clone)]
+pub(super) struct LocalAddress {
+    pub interface: String,
+    pub address: IpNet,
+}
+
+impl LocalAddress {
+    fn flow(&self, port: Port, source: IpNet, is_required: bool) -> Flow {
+        Flow { port, source, destination: self.address.addr(), interface: self.interface.clone(), is_required }
+    }
+
+    fn private_subnet(&self) -> Option<IpNet> {
+        let subnet = self.address.trunc();
+        let is_private = |address| match address {
+            IpAddr::V4(address) => address.is_private(),
+            IpAddr::V6(address) => address.is_unique_local(),
+        };
+        let has_neighbours = subnet.prefix_len() < subnet.max_prefix_len();
+        (has_neighbours && is_private(subnet.network()) && is_private(subnet.broadcast())).then_some(subnet)
+    }
+}
+
+/// All addresses of the same family.
+pub(super) fn anyone(family: IpAddr) -> IpNet {
+    if family.is_ipv4() { Ipv4Net::default().into() } else { Ipv6Net::default().into() }
+}
+
+impl Member {
+    pub(super) fn flows_on_host(&self) -> Result<Vec<Flow>> {
+        self.flows(&list_local_addresses()?, Net::find_route_link)
+    }
+
+    /// Wide flows come first, because their rules make those of single nodes unnecessary.
+    pub(super) fn flows(&self, local: &[LocalAddress], route: impl Fn(IpAddr) -> Option<String>) -> Result<Vec<Flow>> {
+        if self.data_path.is_loopback() {
+            return Ok(Vec::new());
+        }
+        let find = |ip: IpAddr| {
+            let missing = || Error::new(ErrorKind::Unavailable, format!("no interface has this node's address {ip}"));
+            local.iter().find(|local| local.address.addr() == ip).ok_or_else(missing)
+        };
+        let data = find(self.data_path)?;
+        let mut ports = vec![(Port::Tcp(self.node_port), data)];
+        ports.extend(self.tunnels.iter().flat_map(|it| [(Port::Udp(it.port), data), (Port::Esp, data)]));
+        let tunnel_peers = self.tunnels.as_ref().map(|it| it.peers.clone()).unwrap_or_default();
+        let mut peers = &self.control_peers | &tunnel_peers;
+        peers.retain(|peer| !peer.is_loopback() && !peer.is_unspecified() && find(*peer).is_err());
+        let mut flows = Vec::new();
+        if let Some(manager) = self.manager {
+            let (port, local) = (Port::Tcp(manager.port()), find(manager.ip())?);
+            flows.push(local.flow(port, anyone(manager.ip()), peers.is_empty()));
+            ports.push((port, local));
+        }
+        let wide = |(port, local): &(Port, &LocalAddress)| Some(local.flow(*port, local.private_subnet()?, false));
+        flows.extend(ports.iter().filter_map(wide));
+        for peer in peers {
+            let on_link = ports.iter().find(|(_, local)| local.address.contains(&peer));
+            let Some(interface) = on_link.map(|(_, it)| it.interface.clone()).or_else(|| route(peer)) else { continue };
+            for (port, local) in ports.iter().filter(|(_, local)| local.address.addr().is_ipv4() == peer.is_ipv4()) {
+                let has_tunnel = tunnel_peers.contains(&peer);
+                let is_tcp_on_interface = matches!(port, Port::Tcp(_)) && interface == local.interface;
+                let is_required = if local.address == data.address { has_tunnel } else { is_tcp_on_interface };
+                if is_required || is_tcp_on_interface {
+                    flows.push(Flow { interface: interface.clone(), ..local.flow(*port, peer.into(), is_required) });
+                }
+            }
+        }
+        Ok(flows)
+    }
+}
+
+fn list_local_addresses() -> Result<Vec<LocalAddress>> {
+    let ip = |address: SockaddrStorage| match address.as_sockaddr_in() {
+        Some(address) => Some(IpAddr::from(address.ip())),
+        None => Some(address.as_sockaddr_in6()?.ip().into()),
+    };
+    let failed = |error| Error::new(ErrorKind::Internal, format!("cannot read the interfaces' addresses: {error}"));
+    let all = nix::ifaddrs::getifaddrs().map_err(failed)?.filter_map(|found| {
+        // `eth0:1` is a label of an address of `eth0`.
+        let interface = found.interface_name.split(':').next()?.to_owned();
+        Some(LocalAddress { interface, address: IpNet::with_netmask(ip(found.address?)?, ip(found.netmask?)?).ok()? })
+    });
+    Ok(all.collect())
+}

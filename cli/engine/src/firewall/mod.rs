@@ -1,0 +1,92 @@
+//! Opens the swarm's ports in firewalld and ufw for the other nodes, while this node is in a swarm.
+//!
+//! The agent's `monitor` follows the membership, `flows` lists the traffic that it needs, `plan` compares that with a firewall's
+//! `rules`, and `record` applies the difference. `check` reports what is still closed.
+//!
+//! Invariants:
+//! - A rule is recorded before it is added, and only recorded rules are removed.
+//! - No rule is added for traffic that the operator's rules already accept or deny.
+//! - An upgrade never admits more than before.
+//! - The firewall is never reloaded, which would drop the runtime rules of other programs.
+
+mod check;
+mod firewalld;
+mod flows;
+pub(crate) mod monitor;
+mod plan;
+mod record;
+mod rules;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, clippy::panic)]
+mod tests;
+mod tool;
+mod ufw;
+
+use serde::{Deserialize, Serialize};
+
+use self::rules::{Rule, Ruleset};
+use crate::error::Result;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Firewall {
+    Firewalld,
+    Ufw,
+}
+
+impl Firewall {
+    /// The firewalls that filter this process's network.
+    fn list_active() -> Result<Vec<Self>> {
+        if !is_in_host_network() {
+            return Ok(Vec::new());
+        }
+        let all = [(Self::Firewalld, firewalld::is_running()?), (Self::Ufw, ufw::is_enabled())];
+        Ok(all.into_iter().filter_map(|(firewall, is_active)| is_active.then_some(firewall)).collect())
+    }
+
+    fn read_rules(self) -> Result<Ruleset> {
+        match self {
+            Self::Firewalld => firewalld::read_rules(),
+            Self::Ufw => ufw::read_rules(),
+        }
+    }
+}
+
+impl Rule {
+    /// The rule as its firewall lists it.
+    fn text(&self) -> String {
+        match self.firewall {
+            Firewall::Firewalld => firewalld::rule_text(self),
+            Firewall::Ufw => ufw::rule_text(self),
+        }
+    }
+
+    /// The command with which an operator adds it.
+    fn command(&self) -> String {
+        match self.firewall {
+            Firewall::Firewalld => firewalld::command(self),
+            Firewall::Ufw => format!("ufw {}", self.text()),
+        }
+    }
+
+    fn add(&self) -> Result<()> {
+        match self.firewall {
+            Firewall::Firewalld => firewalld::add(self),
+            Firewall::Ufw => ufw::add(self),
+        }
+    }
+
+    /// Succeeds also if the rule is missing, or its firewall is stopped or uninstalled.
+    fn remove(&self) -> Result<()> {
+        match self.firewall {
+            Firewall::Firewalld => firewalld::remove(self),
+            Firewall::Ufw => ufw::remove(self),
+        }
+    }
+}
+
+/// A node in another network namespace shares /etc and the system bus with the host, but not its firewall.
+fn is_in_host_network() -> bool {
+    let [init, this] = ["/proc/1/ns/net", "/proc/thread-self/ns/net"].map(|link| std::fs::read_link(link).ok());
+    nix::unistd::geteuid().is_root() && (init.is_none() || init == this)
+}

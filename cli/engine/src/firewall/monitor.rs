@@ -1,0 +1,135 @@
+//! The agent's task that keeps the firewall in step with the swarm, and the status that it publishes for commands.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use skep_cluster::executor::NodeNetwork;
+use skep_cluster::node::Vitals;
+use skep_common::files::{self, Durability};
+use tokio::sync::watch;
+
+use super::flows::{Member, Tunnels};
+use super::{Firewall, is_in_host_network, record};
+use crate::blocking::run_blocking;
+use crate::engine::Engine;
+use crate::error::{Result, chain_of};
+
+/// How often the node's role and addresses are compared.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How soon a firewall that was enabled or changed is noticed, and a failure is retried.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The same while firewalld runs, which is expensive to query.
+const FIREWALLD_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// How long `swarm init` and `swarm join` wait for the rules.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The agent's last round.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Status {
+    pid: u32,
+    is_settled: bool,
+    pub member: Option<Member>,
+    pub error: Option<String>,
+}
+
+impl Status {
+    fn path(engine: &Engine) -> PathBuf {
+        engine.roots().run_root.join("swarm/firewall.json")
+    }
+
+    /// `None` unless the running agent wrote it.
+    pub(super) fn load(engine: &Engine) -> Option<Self> {
+        let status: Self = record::load(Self::path(engine)).ok()??;
+        (engine.agent_pid() == Some(status.pid.cast_signed())).then_some(status)
+    }
+
+    fn publish(&self, engine: &Engine) {
+        if let Err(error) = files::store_if_changed(&Self::path(engine), self, Durability::Volatile) {
+            tracing::debug!(%error, "cannot write the firewall's status");
+        }
+    }
+}
+
+/// Clones share the network tables.
+#[derive(Clone, Default)]
+pub(crate) struct FirewallMonitor(watch::Sender<Option<Tunnels>>);
+
+impl FirewallMonitor {
+    /// Sets the node's network tables; `None` when it leaves.
+    pub(crate) fn set_network(&self, network: Option<&NodeNetwork>) {
+        let tunnels = network.and_then(|network| {
+            // Each node has an endpoint without a task on each of its networks, which include the ingress network.
+            let endpoints = network.tables.endpoints.iter().filter(|endpoint| endpoint.task_id.is_empty());
+            let others = endpoints.filter(|endpoint| endpoint.node_addr != network.data_path_addr);
+            let peers: BTreeSet<_> = others.filter_map(|endpoint| endpoint.node_addr.parse().ok()).collect();
+            Some(Tunnels { port: network.tables.data_path_port.try_into().ok().filter(|port| *port != 0)?, peers })
+        });
+        self.0.send_if_modified(|known| std::mem::replace(known, tunnels) != *known);
+    }
+
+    fn member(&self, vitals: &Vitals) -> Option<Member> {
+        let (addresses, tunnels) = (vitals.member_addresses()?, self.0.borrow().clone());
+        Some(Member {
+            data_path: addresses.data_path,
+            manager: addresses.manager,
+            node_port: addresses.node_port,
+            control_peers: addresses.peers,
+            is_complete: addresses.has_session && tunnels.is_some(),
+            tunnels,
+        })
+    }
+
+    pub(crate) async fn run(self, engine: Engine, vitals: Vitals) {
+        if !is_in_host_network() {
+            return;
+        }
+        vitals.wait_until_started().await;
+        let mut changes = self.0.subscribe();
+        let (mut status, mut due) = (Status { pid: std::process::id(), ..Status::default() }, Instant::now());
+        loop {
+            let member = self.member(&vitals);
+            if member == status.member && Instant::now() < due {
+                tokio::time::timeout(POLL_INTERVAL, changes.changed()).await.ok();
+                continue;
+            }
+            status.is_settled &= member == status.member;
+            status.member.clone_from(&member);
+            status.publish(&engine);
+            let handle = engine.clone();
+            let pause = run_blocking(move || run_round(&handle, member.as_ref())).await;
+            let error = pause.as_ref().err().map(|error| chain_of(error));
+            if error.is_some() && error != status.error {
+                tracing::warn!(error, "cannot update the firewall's rules for the swarm; retrying");
+            }
+            let pause = pause.unwrap_or(RECHECK_INTERVAL);
+            (status.is_settled, status.error, due) = (!pause.is_zero(), error, Instant::now() + pause);
+            status.publish(&engine);
+        }
+    }
+}
+
+/// Returns the time until the next round; zero after a change.
+fn run_round(engine: &Engine, member: Option<&Member>) -> Result<Duration> {
+    let Some(member) = member else { return engine.close_unused_swarm_ports().map(|()| RECHECK_INTERVAL) };
+    let firewalls = if record::may_change_firewall()? { Firewall::list_active()? } else { Vec::new() };
+    if !firewalls.is_empty() && !record::reconcile(engine, &firewalls, member)? {
+        return Ok(Duration::ZERO);
+    }
+    Ok(if firewalls.contains(&Firewall::Firewalld) { FIREWALLD_RECHECK_INTERVAL } else { RECHECK_INTERVAL })
+}
+
+impl Engine {
+    /// Waits until the agent of a new member has tried to open its ports. [`Self::diagnose_firewall`] has the outcome.
+    pub(crate) async fn wait_for_firewall(&self) {
+        if !run_blocking(Firewall::list_active).await.is_ok_and(|firewalls| !firewalls.is_empty()) {
+            return;
+        }
+        let is_pending = |status: Status| !status.is_settled || status.member.is_none_or(|it| !it.is_complete);
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        while Status::load(self).is_some_and(is_pending) && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL / 20).await;
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Changes the firewalls, and keeps the record of skep's rules in /etc/skep.
+
+use std::path::{Path, PathBuf};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use skep_common::files::{self, Durability, FileLock};
+
+use super::flows::Member;
+use super::plan::{RULES_MAX, plan};
+use super::rules::{Port, Rule};
+use super::{Firewall, is_in_host_network};
+use crate::ErrorKind;
+use crate::engine::Engine;
+use crate::error::{Error, Result, chain_of};
+
+const INSTALLATION: &str = "/etc/skep/installed.json";
+const RECORD: &str = "/etc/skep/firewall.json";
+const LOCK: &str = "/etc/skep/firewall.lock";
+/// Changes in one round. An agent that is stopping waits for the round.
+const BATCH: usize = 8;
+
+/// The fields of the installer's record that concern the firewall.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Installation {
+    no_firewall: bool,
+    firewall_rules: Vec<OpenPort>,
+}
+
+/// A port that the installer of version 0.2.0 opened for everyone.
+#[derive(Deserialize)]
+struct OpenPort {
+    firewall: Firewall,
+    #[serde(default)]
+    zone: String,
+    port: String,
+}
+
+impl OpenPort {
+    fn into_rule(self) -> Option<Rule> {
+        let port = match self.port.split_once('/')? {
+            (number, "udp") => Port::Udp(number.parse().ok()?),
+            (number, _) => Port::Tcp(number.parse().ok()?),
+        };
+        Some(Rule { firewall: self.firewall, scope: self.zone, port, source: None, destination: None })
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Record {
+    rules: Vec<Rule>,
+    /// If an earlier version joined the current swarm: the ports that it had open.
+    ceiling: Option<Vec<Rule>>,
+    /// The node that the rules are for. Another node on this host does not remove them.
+    run_root: Option<PathBuf>,
+}
+
+impl Record {
+    fn lock_and_load(engine: &Engine) -> Result<(FileLock, Self)> {
+        let lock = FileLock::exclusive(Path::new(LOCK))?;
+        if let Some(record) = load(RECORD)? {
+            return Ok((lock, record));
+        }
+        let ports = load::<Installation>(INSTALLATION)?.unwrap_or_default().firewall_rules;
+        let rules = ports.into_iter().filter_map(OpenPort::into_rule).collect();
+        Ok((lock, Self { rules, ceiling: engine.is_in_swarm().then(Vec::new), run_root: None }))
+    }
+
+    fn save(&self) -> Result<()> {
+        Ok(files::store_if_changed(Path::new(RECORD), self, Durability::Durable)?)
+    }
+
+    fn add(&mut self, rule: &Rule) -> Result<()> {
+        if !self.rules.contains(rule) {
+            self.rules.push(rule.clone());
+        }
+        self.save()?;
+        rule.add().inspect(|()| tracing::info!(scope = rule.scope, rule = %rule.text(), "added a firewall rule"))
+    }
+
+    fn remove(&mut self, rule: &Rule) -> Result<()> {
+        rule.remove()?;
+        tracing::info!(scope = rule.scope, rule = %rule.text(), "removed a firewall rule");
+        self.rules.retain(|other| other != rule);
+        self.save()
+    }
+
+    fn remove_all(&mut self) -> Result<()> {
+        self.rules.clone().iter().try_for_each(|rule| self.remove(rule))
+    }
+
+    /// Returns whether there was nothing to change.
+    fn reconcile(&mut self, firewall: Firewall, member: &Member) -> Result<bool> {
+        let ruleset = firewall.read_rules()?;
+        if let Some(ceiling) = &mut self.ceiling {
+            // A port that the operator has closed since then stays closed.
+            let is_new = |rule: &&Rule| rule.is_open_to_all() && ruleset.has(rule) && !ceiling.contains(rule);
+            let open: Vec<Rule> = self.rules.iter().filter(is_new).cloned().collect();
+            ceiling.extend(open);
+        }
+        let mut plan = plan(&ruleset, &member.flows_on_host()?, &self.rules, self.ceiling.as_deref());
+        if !member.is_complete {
+            plan.remove.clear();
+        }
+        plan.add.iter().take(BATCH).try_for_each(|rule| self.add(rule))?;
+        plan.remove.iter().take(BATCH).try_for_each(|rule| self.remove(rule))?;
+        let is_settled = plan.add.is_empty() && plan.remove.is_empty();
+        if is_settled && plan.exceeds_limit {
+            let message = format!("the nodes need more than {RULES_MAX} rules: add rules for their subnets yourself");
+            return Err(Error::new(ErrorKind::NotSupported, message));
+        }
+        Ok(is_settled)
+    }
+}
+
+pub(super) fn load<T: DeserializeOwned>(path: impl AsRef<Path>) -> Result<Option<T>> {
+    files::load(path.as_ref()).map_err(|error| Error::new(ErrorKind::Internal, chain_of(&error)))
+}
+
+/// Whether skep is installed on this host, and without `--no-firewall`.
+pub(super) fn may_change_firewall() -> Result<bool> {
+    Ok(is_in_host_network() && load::<Installation>(INSTALLATION)?.is_some_and(|it| !it.no_firewall))
+}
+
+/// Makes one round of changes, and returns whether there was nothing to change.
+pub(super) fn reconcile(engine: &Engine, firewalls: &[Firewall], member: &Member) -> Result<bool> {
+    let (_lock, mut record) = Record::lock_and_load(engine)?;
+    // The node may have left while this waited for the lock.
+    if !engine.is_in_swarm() {
+        return Ok(true);
+    }
+    record.run_root = Some(engine.roots().run_root.clone());
+    firewalls.iter().try_fold(true, |is_settled, firewall| Ok(record.reconcile(*firewall, member)? && is_settled))
+}
+
+impl Engine {
+    /// Removes skep's rules from firewalld and ufw if this node is in no swarm. Blocks.
+    ///
+    /// # Errors
+    /// The firewall refuses, or the record of the rules cannot be used. Calling it again continues.
+    pub fn close_unused_swarm_ports(&self) -> Result<()> {
+        if !may_change_firewall()? {
+            return Ok(());
+        }
+        let (_lock, mut record) = Record::lock_and_load(self)?;
+        if self.is_in_swarm() || record.run_root.as_ref().is_some_and(|owner| *owner != self.roots().run_root) {
+            return Ok(());
+        }
+        record.ceiling = None;
+        record.save()?;
+        record.remove_all()
+    }
+
+    /// Removes skep's rules from firewalld and ufw, after [`Self::shut_down`]. Blocks.
+    ///
+    /// # Errors
+    /// As [`Self::close_unused_swarm_ports`].
+    pub fn close_swarm_ports(&self) -> Result<()> {
+        if !is_in_host_network() || ![INSTALLATION, RECORD].iter().any(|path| Path::new(path).exists()) {
+            return Ok(());
+        }
+        Record::lock_and_load(self)?.1.remove_all()?;
+        // A member needs the record to open the same ports after another installation.
+        if !self.is_in_swarm() {
+            files::remove_replaced(Path::new(RECORD))?;
+        }
+        Ok(files::remove_file(Path::new(LOCK))?)
+    }
+}

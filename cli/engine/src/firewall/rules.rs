@@ -1,0 +1,209 @@
+//! One model for the input rules of firewalld and ufw, and what they do with a flow.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use super::Firewall;
+use super::flows::Flow;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Port {
+    Tcp(u16),
+    Udp(u16),
+    Esp,
+}
+
+impl Port {
+    pub(super) fn protocol(self) -> &'static str {
+        match self {
+            Self::Tcp(_) => "tcp",
+            Self::Udp(_) => "udp",
+            Self::Esp => "esp",
+        }
+    }
+
+    pub(super) fn number(self) -> Option<u16> {
+        match self {
+            Self::Tcp(number) | Self::Udp(number) => Some(number),
+            Self::Esp => None,
+        }
+    }
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.number() {
+            Some(number) => write!(f, "{number}/{}", self.protocol()),
+            None => f.write_str("ESP"),
+        }
+    }
+}
+
+/// An accept rule of skep's.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Rule {
+    pub firewall: Firewall,
+    /// firewalld's zone or ufw's interface; empty for all interfaces.
+    pub scope: String,
+    pub port: Port,
+    pub source: Option<IpNet>,
+    pub destination: Option<IpAddr>,
+}
+
+impl Rule {
+    /// Only version 0.2.0 added such rules.
+    pub(super) fn is_open_to_all(&self) -> bool {
+        self.source.is_none() && self.destination.is_none()
+    }
+
+    /// Whether this rule accepts everything that `other` does.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        (self.firewall, self.port) == (other.firewall, other.port)
+            && (self.scope.is_empty() || self.scope == other.scope)
+            && self.source.is_none_or(|wide| other.source.is_some_and(|narrow| wide.contains(&narrow)))
+            && (self.destination.is_none() || self.destination == other.destination)
+    }
+}
+
+/// A condition on a packet's source or destination.
+#[derive(Debug, Clone, Default)]
+pub(super) enum Addresses {
+    #[default]
+    Any,
+    In(Vec<IpNet>),
+    NotIn(Vec<IpNet>),
+}
+
+impl Addresses {
+    fn contains(&self, subnet: IpNet) -> bool {
+        match self {
+            Self::Any => true,
+            Self::In(list) => list.iter().any(|listed| listed.contains(&subnet)),
+            Self::NotIn(list) => !list.iter().any(|listed| listed.contains(&subnet) || subnet.contains(listed)),
+        }
+    }
+}
+
+/// A rule that a firewall has, whoever added it. A condition that is `None` or empty matches everything.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Entry {
+    pub text: String,
+    pub scope: String,
+    pub accepts: bool,
+    pub is_ipv6: Option<bool>,
+    pub protocol: Option<String>,
+    pub ports: Option<RangeInclusive<u16>>,
+    pub source: Addresses,
+    pub destination: Addresses,
+}
+
+impl Entry {
+    fn matches_except_source(&self, scope: &str, flow: &Flow) -> bool {
+        let is_protocol = |name: &str| name == flow.port.protocol() || (name, flow.port) == ("50", Port::Esp);
+        (self.scope.is_empty() || matches_interface(&self.scope, scope))
+            && self.is_ipv6.is_none_or(|is_ipv6| is_ipv6 == flow.source.addr().is_ipv6())
+            && self.protocol.as_deref().is_none_or(is_protocol)
+            && self.ports.as_ref().is_none_or(|ports| flow.port.number().is_some_and(|port| ports.contains(&port)))
+            && self.destination.contains(flow.destination.into())
+    }
+}
+
+/// How firewalld assigns traffic to zones.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Zones {
+    /// The first match counts.
+    pub by_source: Vec<(IpNet, String)>,
+    pub by_interface: BTreeMap<String, String>,
+    pub default: String,
+}
+
+/// A firewall's input rules. The first match counts, and traffic without one is refused.
+#[derive(Debug, Clone)]
+pub(super) struct Ruleset {
+    pub firewall: Firewall,
+    pub zones: Option<Zones>,
+    pub entries: Vec<Entry>,
+}
+
+impl Ruleset {
+    /// The zone or interface that handles the flow.
+    pub(super) fn scope_of<'a>(&'a self, flow: &'a Flow) -> &'a str {
+        let Some(zones) = &self.zones else { return &flow.interface };
+        // New nodes are expected in the zone that has this node's address as a source.
+        let source = if flow.is_from_anyone() { flow.destination.into() } else { flow.source };
+        let by_source = zones.by_source.iter().find(|(subnet, _)| subnet.contains(&source));
+        let by_interface = zones.by_interface.iter().find(|(name, _)| matches_interface(name, &flow.interface));
+        by_source.map(|(_, zone)| zone).or(by_interface.map(|(_, zone)| zone)).unwrap_or(&zones.default)
+    }
+
+    /// The rule that would accept the flow.
+    pub(super) fn rule_for(&self, flow: &Flow) -> Rule {
+        Rule {
+            firewall: self.firewall,
+            scope: self.scope_of(flow).to_owned(),
+            port: flow.port,
+            source: (!flow.is_from_anyone()).then_some(flow.source),
+            destination: flow.is_from_anyone().then_some(flow.destination),
+        }
+    }
+
+    pub(super) fn first_match(&self, flow: &Flow) -> Option<&Entry> {
+        self.first_match_in(self.scope_of(flow), flow)
+    }
+
+    pub(super) fn first_match_in(&self, scope: &str, flow: &Flow) -> Option<&Entry> {
+        self.entries.iter().find(|entry| entry.matches_except_source(scope, flow) && entry.source.contains(flow.source))
+    }
+
+    pub(super) fn accepts(&self, flow: &Flow) -> bool {
+        self.first_match(flow).is_some_and(|entry| entry.accepts)
+    }
+
+    /// Whether a rule chooses the sources of the flow's port: it names that port, or admits one of the swarm's nodes.
+    pub(super) fn limits_sources(&self, flow: &Flow, all: &[Flow]) -> bool {
+        let scope = self.scope_of(flow);
+        self.entries.iter().filter(|entry| entry.accepts && entry.matches_except_source(scope, flow)).any(|entry| {
+            let names_port = flow.port.number().is_some_and(|port| entry.ports == Some(port..=port));
+            let mut nodes = all.iter().map(|other| other.source).chain([flow.destination.into()]);
+            names_port || nodes.any(|node| entry.source.contains(node))
+        })
+    }
+
+    pub(super) fn has(&self, rule: &Rule) -> bool {
+        let text = rule.text();
+        self.entries.iter().any(|entry| entry.scope == rule.scope && entry.text == text)
+    }
+
+    pub(super) fn without(&self, rules: &[Rule]) -> Self {
+        let texts: Vec<(&String, String)> = rules.iter().map(|rule| (&rule.scope, rule.text())).collect();
+        let mut rest = self.clone();
+        rest.entries.retain(|entry| !texts.iter().any(|(scope, text)| entry.scope == **scope && entry.text == *text));
+        rest
+    }
+}
+
+fn matches_interface(pattern: &str, name: &str) -> bool {
+    pattern.strip_suffix(['+', '*']).map_or(pattern == name, |prefix| name.starts_with(prefix))
+}
+
+/// Parses an address, optionally with a prefix length or a netmask.
+pub(super) fn parse_subnet(text: &str) -> Option<IpNet> {
+    let Some((address, mask)) = text.split_once('/') else { return text.parse::<IpAddr>().ok().map(IpNet::from) };
+    text.parse().ok().or_else(|| IpNet::with_netmask(address.parse().ok()?, mask.parse().ok()?).ok())
+}
+
+/// A single address has no prefix length.
+pub(super) fn format_subnet(subnet: IpNet) -> String {
+    if subnet.prefix_len() == subnet.max_prefix_len() { subnet.addr().to_string() } else { subnet.to_string() }
+}
+
+pub(super) fn parse_port_range(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once(['-', ':']).unwrap_or((text, text));
+    Some(first.parse().ok()?..=last.parse().ok()?)
+}

@@ -1,0 +1,152 @@
+//! Tests of planning and checking. The end-to-end tests use the real firewalls.
+
+use std::net::IpAddr;
+
+use super::check::{find_closed_ports, find_exposed_vxlan};
+use super::flows::{Flow, LocalAddress, Member, Tunnels};
+use super::plan::{RULES_MAX, plan};
+use super::rules::{Port, Rule, Ruleset, Zones, format_subnet, parse_subnet};
+use super::{Firewall, firewalld, ufw};
+
+/// A manager with `address` on eth1, which reaches other subnets through eth0.
+fn manager(address: &str, peers: &[impl AsRef<str>]) -> (Member, Vec<Flow>) {
+    let address = parse_subnet(address).unwrap();
+    let peers = || peers.iter().map(|peer| peer.as_ref().parse::<IpAddr>().unwrap()).collect();
+    let member = Member {
+        data_path: address.addr(),
+        manager: Some((address.addr(), 2377).into()),
+        node_port: 7946,
+        control_peers: peers(),
+        tunnels: Some(Tunnels { port: 4789, peers: peers() }),
+        is_complete: true,
+    };
+    let flows = member.flows(&[LocalAddress { interface: "eth1".into(), address }], |_| Some("eth0".into())).unwrap();
+    (member, flows)
+}
+
+/// ufw with the operator's tuples, followed by skep's rules.
+fn ufw_with(tuples: &[&str], rules: &[Rule]) -> Ruleset {
+    let added = rules.iter().map(|rule| {
+        let [to, from] =
+            [rule.destination.map(Into::into), rule.source].map(|it| format_subnet(it.unwrap_or_default()));
+        let port = rule.port.number().map_or("any".to_owned(), |number| number.to_string());
+        let direction = if rule.scope.is_empty() { "in".to_owned() } else { format!("in_{}", rule.scope) };
+        format!("allow {} {port} {to} any {from} {direction} comment=736b6570", rule.port.protocol())
+    });
+    let lines: Vec<String> = tuples.iter().map(ToString::to_string).chain(added).collect();
+    ufw::parse_rules(&format!("### tuple ### {}", lines.join("\n### tuple ### ")))
+}
+
+/// Applies plans until nothing changes. No step may close a port to a node.
+fn settle(tuples: &[&str], flows: &[Flow], mut rules: Vec<Rule>, ceiling: Option<&[Rule]>) -> Vec<Rule> {
+    for _ in 0..3 {
+        let before = ufw_with(tuples, &rules);
+        let plan = plan(&before, flows, &rules, ceiling);
+        if plan.add.is_empty() && plan.remove.is_empty() {
+            return rules;
+        }
+        rules.extend(plan.add);
+        rules.retain(|rule| !plan.remove.contains(rule));
+        let after = ufw_with(tuples, &rules);
+        assert!(flows.iter().all(|flow| !flow.is_required || !before.accepts(flow) || after.accepts(flow)));
+    }
+    panic!("the plan does not settle");
+}
+
+fn texts(rules: &[Rule]) -> Vec<String> {
+    rules.iter().map(Rule::text).collect()
+}
+
+fn open_port(port: Port) -> Rule {
+    Rule { firewall: Firewall::Ufw, scope: String::new(), port, source: None, destination: None }
+}
+
+#[test]
+fn a_thousand_nodes_on_a_private_subnet_need_five_rules() {
+    let peers: Vec<String> = (0..1000).map(|n| format!("10.0.{}.{}", 1 + n / 250, n % 250)).collect();
+    let expected = [
+        "allow in on eth1 from any to 10.0.0.1 port 2377 proto tcp",
+        "allow in on eth1 from 10.0.0.0/16 to any port 7946 proto tcp",
+        "allow in on eth1 from 10.0.0.0/16 to any port 4789 proto udp",
+        "allow in on eth1 from 10.0.0.0/16 to any proto esp",
+        "allow in on eth1 from 10.0.0.0/16 to any port 2377 proto tcp",
+    ];
+    assert_eq!(texts(&settle(&[], &manager("10.0.0.1/16", &peers).1, Vec::new(), None)), expected);
+    let routed = plan(&ufw_with(&[], &[]), &manager("10.0.0.1/24", &peers).1, &[], None);
+    assert_eq!((routed.add.len(), routed.exceeds_limit), (RULES_MAX, true));
+}
+
+#[test]
+fn on_a_public_subnet_the_rules_follow_the_nodes() {
+    let vxlan = |rules: &[Rule]| Vec::from_iter(texts(rules).into_iter().filter(|text| text.contains("4789")));
+    let rules = settle(&[], &manager("192.0.2.1/24", &["192.0.2.2"]).1, Vec::new(), None);
+    assert_eq!(vxlan(&rules), ["allow in on eth1 from 192.0.2.2 to any port 4789 proto udp"]);
+    let rules = settle(&[], &manager("192.0.2.1/24", &["198.51.100.3"]).1, rules, None);
+    assert_eq!(vxlan(&rules), ["allow in on eth0 from 198.51.100.3 to any port 4789 proto udp"]);
+}
+
+#[test]
+fn the_limits_and_denials_of_the_operator_are_not_widened() {
+    let (_, flows) = manager("10.0.0.1/16", &["10.0.0.2"]);
+    for tuple in [
+        "allow any any 0.0.0.0/0 any 10.0.0.0/24 in",
+        "allow any any 0.0.0.0/0 any 10.0.0.2 in",
+        "allow_log any any 0.0.0.0/0 any 0.0.0.0/0 in_eth1",
+        "deny any any 0.0.0.0/0 any 0.0.0.0/0 in_eth+",
+    ] {
+        assert_eq!(settle(&[tuple], &flows, Vec::new(), None), [], "{tuple}");
+    }
+    let unrelated = [
+        "allow any any 0.0.0.0/0 any 192.0.2.9 in",
+        "allow tcp 22 0.0.0.0/0 any 0.0.0.0/0 OpenSSH - in",
+        "route:allow any any 0.0.0.0/0 any 0.0.0.0/0 in",
+        "allow any any 0.0.0.0/0 any 0.0.0.0/0 out",
+        "allow any any ::/0 any ::/0 in",
+    ];
+    assert_eq!(settle(&unrelated, &flows, Vec::new(), None).len(), 5);
+}
+
+#[test]
+fn an_upgrade_narrows_the_open_ports_and_opens_no_other() {
+    let (_, flows) = manager("10.0.0.1/24", &["10.0.0.2"]);
+    assert_eq!(settle(&[], &flows, Vec::new(), Some(&[])), []);
+    let open = [open_port(Port::Udp(4789))];
+    let narrowed = settle(&[], &flows, open.to_vec(), Some(&open));
+    assert_eq!(texts(&narrowed), ["allow in on eth1 from 10.0.0.0/24 to any port 4789 proto udp"]);
+    assert_eq!(settle(&[], &flows, open.to_vec(), Some(&[])), open, "nothing can replace it");
+}
+
+#[test]
+fn a_source_chooses_the_zone_before_an_interface_does() {
+    let zones = Zones {
+        by_source: vec![(parse_subnet("fd00:2::/64").unwrap(), "work".into())],
+        by_interface: [("eth1".into(), "internal".into())].into(),
+        default: "public".into(),
+    };
+    let ruleset = Ruleset { firewall: Firewall::Firewalld, zones: Some(zones), entries: Vec::new() };
+    let mut rules = plan(&ruleset, &manager("fd00:1::1/64", &["fd00:1::2", "fd00:2::2", "fd00:3::2"]).1, &[], None).add;
+    rules.retain(|rule| rule.port == Port::Esp);
+    assert_eq!(Vec::from_iter(rules.iter().map(|rule| &rule.scope)), ["internal", "work", "public"]);
+    assert_eq!(rules[0].text(), r#"rule family="ipv6" source address="fd00:1::/64" protocol value="esp" accept"#);
+}
+
+#[test]
+fn the_check_names_denials_and_exposed_tunnels() {
+    let (member, flows) = manager("10.0.0.1/24", &["10.0.0.2"]);
+    let rules = settle(&[], &flows, Vec::new(), None);
+    let check = |tuple: &str| {
+        let ruleset = ufw_with(&[tuple], &rules);
+        let exposed = find_exposed_vxlan(&ruleset, &member, Some("eth0".into()));
+        Vec::from_iter(find_closed_ports(&ruleset, &flows).into_iter().chain(exposed).map(|it| it.problem)).join("\n")
+    };
+    assert_eq!(check("allow udp 4789 0.0.0.0/0 any 0.0.0.0/0 in_eth1"), "");
+    assert_eq!(check("reject tcp 80,7000:8000 0.0.0.0/0 any 10.0.0.2 in"), "ufw closes 7946/tcp to 10.0.0.2");
+    assert!(check("allow any 4789 0.0.0.0/0 any 0.0.0.0/0 in").starts_with("ufw opens 4789/udp to everyone"));
+}
+
+#[test]
+fn a_quoted_log_prefix_is_not_an_action() {
+    let fields = firewalld::parse_rich_rule(r#"rule source NOT ipset="a" log prefix="do not accept this" drop"#);
+    let names = ["drop", "log", "log prefix", "rule", "source", "source ipset", "source not"];
+    assert_eq!(Vec::from_iter(fields.keys()), names);
+}

@@ -1,0 +1,96 @@
+//! Reads ufw's rules from the files that `ufw status` lists, and changes them with `ufw`.
+
+use std::fs;
+use std::path::Path;
+
+use super::rules::{Addresses, Entry, Rule, Ruleset, format_subnet, parse_port_range, parse_subnet};
+use super::{Firewall, tool};
+use crate::ErrorKind;
+use crate::error::{Error, Result};
+
+const DEFAULTS: &str = "/etc/default/ufw";
+
+fn has_setting(path: &str, key: &str, value: &str) -> bool {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let found = text.lines().rev().find_map(|line| line.trim().strip_prefix(key)?.strip_prefix('='));
+    found.is_some_and(|found| found.trim_matches(['"', '\'']).eq_ignore_ascii_case(value))
+}
+
+pub(super) fn is_enabled() -> bool {
+    has_setting("/etc/ufw/ufw.conf", "ENABLED", "yes") && tool::is_installed("ufw")
+}
+
+/// Whether the kernel has its rules. A stopped ufw is still enabled.
+pub(super) fn is_loaded() -> Result<bool> {
+    Ok(tool::run("ufw", &["status"])?.contains("Status: active"))
+}
+
+pub(super) fn read_rules() -> Result<Ruleset> {
+    let read = |path: &str| fs::read_to_string(path).map_err(Error::file("read", Path::new(path)));
+    let mut text = read("/etc/ufw/user.rules")?;
+    if has_setting(DEFAULTS, "IPV6", "yes") {
+        text += &read("/etc/ufw/user6.rules")?;
+    }
+    let mut ruleset = parse_rules(&text);
+    if has_setting(DEFAULTS, "DEFAULT_INPUT_POLICY", "accept") {
+        ruleset.entries.push(Entry { text: "default allow incoming".to_owned(), accepts: true, ..Entry::default() });
+    }
+    Ok(ruleset)
+}
+
+pub(super) fn parse_rules(text: &str) -> Ruleset {
+    let tuples = text.lines().filter_map(|line| line.strip_prefix("### tuple ###"));
+    Ruleset { firewall: Firewall::Ufw, zones: None, entries: tuples.filter_map(parse_tuple).flatten().collect() }
+}
+
+/// `None` for a rule on outgoing or routed traffic, or on a source port.
+fn parse_tuple(tuple: &str) -> Option<Vec<Entry>> {
+    let fields: Vec<&str> = tuple.split(" comment=").next()?.split_whitespace().collect();
+    let [action, protocol, ports, destination, "any", source, .., direction] = fields[..] else { return None };
+    let interface = if direction == "in" { "" } else { direction.strip_prefix("in_")? };
+    let action = action.split('_').next().filter(|action| !action.starts_with("route:"))?;
+    let [from, to] = [source, destination].map(|subnet| if subnet.ends_with("/0") { "any" } else { subnet });
+    let entry = Entry {
+        text: format_rule(action, interface, [from, to], ports, protocol),
+        scope: interface.to_owned(),
+        accepts: matches!(action, "allow" | "limit"),
+        protocol: (protocol != "any").then(|| protocol.to_owned()),
+        source: Addresses::In(vec![parse_subnet(source)?]),
+        destination: Addresses::In(vec![parse_subnet(destination)?]),
+        ..Entry::default()
+    };
+    if ports == "any" {
+        return Some(vec![entry]);
+    }
+    ports.split(',').map(|range| Some(Entry { ports: Some(parse_port_range(range)?), ..entry.clone() })).collect()
+}
+
+fn format_rule(action: &str, interface: &str, [from, to]: [&str; 2], ports: &str, protocol: &str) -> String {
+    let option =
+        |name, value: &str| if matches!(value, "" | "any") { String::new() } else { format!(" {name} {value}") };
+    let (interface, ports, protocol) = (option("in on", interface), option("port", ports), option("proto", protocol));
+    format!("{action}{interface} from {from} to {to}{ports}{protocol}")
+}
+
+/// The rule as arguments of `ufw`.
+pub(super) fn rule_text(rule: &Rule) -> String {
+    let [from, to] = [rule.source, rule.destination.map(Into::into)].map(|it| it.map_or("any".into(), format_subnet));
+    let port = rule.port.number().map(|number| number.to_string()).unwrap_or_default();
+    format_rule("allow", &rule.scope, [&from, &to], &port, rule.port.protocol())
+}
+
+pub(super) fn add(rule: &Rule) -> Result<()> {
+    let text = rule_text(rule);
+    run(&format!("{text} comment skep"))?;
+    // ufw also exits with 0 when it skips a rule.
+    let skipped = || Error::new(ErrorKind::Unavailable, format!("`ufw {text}` did not add the rule"));
+    read_rules()?.has(rule).then_some(()).ok_or_else(skipped)
+}
+
+pub(super) fn remove(rule: &Rule) -> Result<()> {
+    if tool::is_installed("ufw") { run(&format!("delete {}", rule_text(rule))) } else { Ok(()) }
+}
+
+fn run(arguments: &str) -> Result<()> {
+    tool::run("ufw", &Vec::from_iter(arguments.split(' '))).map(drop)
+}
