@@ -28,6 +28,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -294,9 +295,14 @@ fn replace_json_file<T: Serialize>(path: &Path, value: &T, durability: Durabilit
     Ok(files::store(path, value, durability)?)
 }
 
+/// Creates a directory and its parents. Whatever the umask, other users cannot write to them or lock them.
+pub(crate) fn create_directory(path: &Path) -> std::io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o711).create(path)
+}
+
 fn create_parent_directory(path: &Path) -> Result<()> {
     let Some(parent) = path.parent() else { return Ok(()) };
-    Ok(fs::create_dir_all(parent).map_err(FileError::context("create directory", parent))?)
+    Ok(create_directory(parent).map_err(FileError::context("create directory", parent))?)
 }
 
 /// A directory's entry names, sorted; empty if it does not exist.

@@ -56,7 +56,10 @@ impl Namespace {
     }
 
     /// Has one `ip` inside do all of these commands: a start of it takes longer than they do.
-    pub(crate) fn ip(&self, commands: &[&str]) -> Result<()> {
+    ///
+    /// # Errors
+    /// One of them fails.
+    pub fn ip(&self, commands: &[&str]) -> Result<()> {
         let script = self.net.with_extension("ip");
         fs::write(&script, commands.join("\n"))?;
         self.tool(&["ip", "-batch", &script.to_string_lossy()]).map(drop)

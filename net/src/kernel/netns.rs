@@ -7,6 +7,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -103,7 +104,9 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
 /// a copy of the host's mounts can release all namespaces with one unmount.
 fn create_namespace_file(path: &Path) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(directory)?;
+    crate::files::create_directory(directory)?;
+    // Version 0.2.0 let every user read the directory, and so hold its lock.
+    fs::set_permissions(directory, fs::Permissions::from_mode(0o711))?;
     let _lock = lock_directory(directory)?;
     if unmount_directory_if_empty(directory)? {
         mount(Some(directory), directory, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;

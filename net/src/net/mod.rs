@@ -12,9 +12,9 @@ pub(crate) mod inspect;
 pub(crate) mod networks;
 pub(crate) mod port_drain;
 mod redirects;
+mod taken_subnets;
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -98,7 +98,7 @@ impl Net {
         for directory in [paths.networks_directory(), paths.sandboxes_directory(), paths.namespaces_directory()] {
             // On a frozen file system mkdir(2) waits, also for what is there.
             if !directory.is_dir() {
-                fs::create_dir_all(&directory).map_err(FileError::context("create directory", directory))?;
+                files::create_directory(&directory).map_err(FileError::context("create directory", directory))?;
             }
         }
         let networks = NetworkStore::new(paths.networks_directory());
@@ -272,6 +272,7 @@ impl Net {
         let mut intent = intent.clone();
         intent.dns = intent.dns.or(previous.as_ref().and_then(|record| record.intent.dns));
         let sandbox = resolve::resolve_sandbox(&state, &self.paths, &intent, previous.as_ref())?;
+        taken_subnets::check_new_bridges(&state, &sandbox)?;
         let (sandbox, first) = (Arc::new(sandbox), previous.is_none());
         let dns_redirect = previous.as_ref().map(|record| record.dns_redirect).unwrap_or_default();
         let record = SandboxRecord {

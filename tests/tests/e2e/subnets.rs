@@ -36,6 +36,21 @@ fn the_default_bridge_gets_other_settings_while_nobody_is_on_it() {
 }
 
 #[test]
+fn a_subnet_that_another_bridge_has_taken_is_refused_and_reported() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    node.skep(&["network", "create", "--subnet", "10.215.0.0/24", "app"]).ok();
+    node.namespace.ip(&["link add docker1 up type bridge", "address add 10.215.0.1/24 dev docker1"]).unwrap();
+    let run = || node.skep(&["run", "--rm", "--network", "app", "busybox", "true"]);
+    let is_reported = || node.skep(&["system", "check"]).stdout.contains("network app overlaps");
+    run().fails_saying(125, &["overlaps with 10.215.0.0/24 on docker1", "--subnet"]);
+    assert!(is_reported());
+    node.namespace.ip(&["link delete docker1", &format!("route add 10.215.0.0/16 via {}", lab.gateway())]).unwrap();
+    run().ok();
+    assert!(!is_reported());
+}
+
+#[test]
 fn subnets_are_taken_from_the_pools_that_docker_is_set_to() {
     let lab = Lab::without_images(1).unwrap();
     let skep = |words: &[&str]| {

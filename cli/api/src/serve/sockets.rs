@@ -199,8 +199,7 @@ async fn bind_unix_socket(
         fs::set_permissions(run_root, Permissions::from_mode(mode | 0o011))?;
     }
     // Two servers starting at once would each consider the other's socket stale.
-    let locked = File::open(directory)?;
-    locked.lock()?;
+    let _lock = lock_directory(directory).await?;
     remove_stale_socket(path).await?;
     let socket = UnixSocket::new_stream()?;
     socket.bind(path)?;
@@ -209,6 +208,19 @@ async fn bind_unix_socket(
     chown(path, None, terms.group)?;
     fs::set_permissions(path, Permissions::from_mode(terms.mode))?;
     Ok((socket.listen(LISTEN_BACKLOG)?, name))
+}
+
+/// Goes on without the lock after two seconds: a server holds it only briefly, but any user can lock a directory such as /run.
+async fn lock_directory(directory: &Path) -> io::Result<File> {
+    let file = File::open(directory)?;
+    for _ in 0..200 {
+        match file.try_lock() {
+            Ok(()) => break,
+            Err(fs::TryLockError::WouldBlock) => tokio::time::sleep(Duration::from_millis(10)).await,
+            Err(fs::TryLockError::Error(error)) => return Err(error),
+        }
+    }
+    Ok(file)
 }
 
 async fn remove_stale_socket(path: &Path) -> io::Result<()> {
