@@ -7,8 +7,8 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skep_common::files::{FileLock, directory_size, mounts_in_tree};
-use skep_runtime::Runtime;
 use skep_runtime::kernel::remove_with_mounts;
+use skep_runtime::{Roots, Runtime};
 
 use crate::ErrorKind;
 use crate::engine::Engine;
@@ -21,8 +21,8 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 const DATA_ENTRIES: &str = "advertised.json agent.log agent.log.1 build-cache builds cdi containers images leases networks proxy \
     shims.log shims.log.1 swarm swarm.lock swarm.new swarm.old upgrade-snapshots volumes";
 /// The same for its run root.
-const RUN_ENTRIES: &str = "ahead boot_id build-cache builds containers dashboard.sock dial-stdio.sock dns docker-sockets docker.sock \
-    ended events filters known.json leases net netns proxy proxy.empty recover.json recover.lock swarm upgrade.lock \
+const RUN_ENTRIES: &str = "ahead boot_id build-cache builds containers dashboard.sock data-root dial-stdio.sock dns docker-sockets \
+    docker.sock ended events filters known.json leases net netns proxy proxy.empty recover.json recover.lock swarm upgrade.lock \
     volume-operations volumes waiting.json";
 
 /// What a purge would delete.
@@ -64,10 +64,11 @@ impl Engine {
     /// Stops the agent, the proxy and all containers, and removes their links, firewall rules, cgroups and the run root. Stored data stays.
     ///
     /// # Errors
-    /// The agent does not exit, or something cannot be removed. Calling it again continues.
+    /// The run root belongs to another data root, the agent does not exit, or something cannot be removed. Calling it again continues.
     pub fn shut_down(&self) -> Result<()> {
         self.require_root()?;
         let roots = self.roots();
+        roots.check_run_root()?;
         if let Some(pid) = self.agent_pid() {
             kill(Pid::from_raw(pid), Signal::SIGTERM).ok();
             if matches!(FileLock::existing_within(&self.agent_lock_path(), AGENT_TIMEOUT), Ok(None)) {
@@ -76,7 +77,7 @@ impl Engine {
             }
         }
         self.stop_proxy()?;
-        if roots.root.join("containers").exists() {
+        if [&roots.root, &roots.run_root].iter().any(|root| root.join("containers").exists()) {
             Runtime::shut_down(roots.clone())?;
         }
         remove_skep_directory_entries(&roots.run_root, RUN_ENTRIES).map(drop)
@@ -97,11 +98,12 @@ impl Engine {
     }
 }
 
-/// A root may be shared with other data if it is not called `skep`, or is a link or a mount point.
+/// A root may be shared with other data if it is not the default one, or is a link or a mount point.
 fn remove_skep_directory_entries(root: &Path, entries: &str) -> Result<Vec<PathBuf>> {
     // Mount points are listed by their real paths.
     let Ok(real) = fs::canonicalize(root) else { return Ok(Vec::new()) };
-    let is_dedicated = root.ends_with("skep")
+    let default = Roots::default();
+    let is_dedicated = (root == default.root || root == default.run_root)
         && !root.components().as_path().is_symlink()
         && mounts_in_tree(&real).is_ok_and(|points| !points.contains(&real));
     let (removable, others): (Vec<PathBuf>, Vec<PathBuf>) =

@@ -8,6 +8,7 @@ pub(crate) mod name_generator;
 pub(crate) mod resolve;
 pub(crate) mod restart_policy;
 pub(crate) mod roots;
+mod run_root;
 pub mod state;
 pub(crate) mod transitions;
 pub(crate) mod volume_options;

@@ -30,6 +30,7 @@
 //!   netns/ net/ dns/               skep_net::Net
 //!   keeper.{json,lock,making}      rootless mode: see crate::rootless
 //!   known.json                     cache for container listings
+//!   data-root                      link to ROOT: see crate::records::run_root
 //!   boot_id                        boot for which `recover` has been done
 //!   waiting.json                   containers whose recovery waits for a swarm network
 //!   recover.json                   boot and ids of what `recover` is starting
@@ -76,7 +77,7 @@ impl Roots {
     /// Creates both directories and checks their owner. Their contents are trusted, including what to remove or kill.
     ///
     /// # Errors
-    /// One of them belongs to another user.
+    /// One of them belongs to another user, or the run directory to another data root.
     pub(crate) fn ensure_owned_directories(&self) -> Result<()> {
         for (directory, flag) in [(&self.root, "--root"), (&self.run_root, "--run-root")] {
             files::make_directory(directory)?;
@@ -86,7 +87,7 @@ impl Roots {
                 return Err(Error::InvalidConfig(refusal));
             }
         }
-        Ok(())
+        self.claim_run_root()
     }
 
     pub(crate) fn images(&self) -> PathBuf {

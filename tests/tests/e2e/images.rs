@@ -195,6 +195,7 @@ fn mirrors_come_first_and_may_be_down() {
     let gateway = lab.gateway();
     let mirror = rogue(&lab, 5003, Fault::None);
     node.root = lab.directory().join("mirrored");
+    node.run_root = lab.directory().join("mirrored-run");
     node.registries = lab.directory().join("mirrors.conf");
     fs::write(
         &node.registries,

@@ -1,0 +1,81 @@
+//! Ties a run directory to one data root.
+//!
+//! Crash recovery kills each container in the run directory that the data root does not have. So two data roots must never share one.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::{Path, PathBuf};
+
+use crate::error::{Error, Result};
+use crate::files::{self, FileLock};
+use crate::launch::Launch;
+use crate::records::roots::{ContainerPaths, Roots};
+
+/// A symbolic link in the run directory to the real path of its data root.
+const LINK: &str = "data-root";
+
+impl Roots {
+    /// The data root to which the run directory belongs, if that is not this one.
+    pub fn conflicting_root(&self) -> Option<PathBuf> {
+        let owner = fs::read_link(self.run_root.join(LINK)).ok().or_else(|| self.root_of_started_containers())?;
+        // After a rename of the data root, or its deletion while nothing ran.
+        let is_replaced = || {
+            matches!(owner.try_exists(), Ok(false)) && self.started_containers().all(|paths| paths.directory.exists())
+        };
+        (owner != self.root && !is_same_file(&owner, &self.root) && !is_replaced()).then_some(owner)
+    }
+
+    /// Checks, without changing anything, that the run directory can be used with this data root.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if it belongs to another one.
+    pub fn check_run_root(&self) -> Result<()> {
+        let Some(owner) = self.conflicting_root() else { return Ok(()) };
+        let (run_root, root, owner) = (self.run_root.display(), self.root.display(), owner.display());
+        Err(Error::InvalidConfig(format!(
+            "{run_root} belongs to the data root {owner}, and cannot be shared with {root}: use --root {owner}, or \
+             another --run-root. To switch this host to the SKEP_ROOT in /etc/skep/skep.env, run `skep system halt \
+             --release`, which stops all containers, and then `skep system install`"
+        )))
+    }
+
+    /// Records this data root in the run directory, unless that has another. Both directories exist.
+    pub(super) fn claim_run_root(&self) -> Result<()> {
+        let link = self.run_root.join(LINK);
+        if fs::read_link(&link).is_ok_and(|owner| owner == self.root || is_same_file(&owner, &self.root)) {
+            return Ok(());
+        }
+        let _lock = FileLock::exclusive(&link.with_extension("lock"))?;
+        self.check_run_root()?;
+        files::remove_file(&link)?;
+        match fs::canonicalize(&self.root).and_then(|root| symlink(root, &link)) {
+            // A full /run must not keep the user from stopping containers.
+            Err(error) if error.kind() == ErrorKind::StorageFull => Ok(()),
+            linked => linked.map_err(Error::file_error("create", &link)),
+        }
+    }
+
+    /// Version 0.2.0 made no link, but each of its containers names its writable layer, `ROOT/containers/ID/upper`.
+    fn root_of_started_containers(&self) -> Option<PathBuf> {
+        // Where both roots have containers, the user must still be able to stop them.
+        if self.started_containers().any(|paths| paths.directory.exists()) {
+            return None;
+        }
+        self.started_containers().find_map(|paths| {
+            let upper = Launch::load(&paths).ok()?.container.rootfs.upper;
+            upper.ancestors().nth(3).filter(|_| upper.exists()).map(Path::to_owned)
+        })
+    }
+
+    fn started_containers(&self) -> impl Iterator<Item = ContainerPaths> {
+        let entries = fs::read_dir(self.container_run_root()).into_iter().flatten().flatten();
+        let ids = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        ids.filter(|id| skep_common::names::is_id(id)).map(|id| self.container_paths(&id))
+    }
+}
+
+fn is_same_file(a: &Path, b: &Path) -> bool {
+    let identity = |path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
+    identity(a).is_some_and(|file| Some(file) == identity(b))
+}
